@@ -6,13 +6,13 @@ use std::thread;
 
 use rayon::prelude::*;
 
-use super::DataError;
-use super::input::{Input, Item, NamedSplit, ReadOptions};
+use super::input::{ChatEncoder, Input, Item, NamedSplit, ReadOptions};
 use super::manifest::{ShardEntry, shard_name, token_bytes};
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
 use super::staging::{FinishedShard, Staging};
 use super::tokenizer::Tokenizer;
+use super::{DataError, MASKED};
 
 /// The input and the options of the encoding.
 #[derive(Clone, Copy)]
@@ -40,10 +40,11 @@ pub(super) fn encode(
     staging: &Staging,
     finished: Vec<FinishedShard>,
 ) -> Result<Encoded, DataError> {
-    let (items, tokens) = finished.last().map_or((0, 0), |last| (last.items, last.tokens));
+    let (items, skip) = finished.last().map_or((0, 0), |last| (last.items, last.tokens));
     let shards: Vec<_> = finished.into_iter().map(|f| f.shard).collect();
+    let tokens = [shards.iter().map(|shard| shard.tokens).sum::<u64>().saturating_sub(skip), 0, 0];
     let split = NamedSplit::Train;
-    let mut encoder = Encoder { job, staging, items, skip: tokens, writer: None, shards, split };
+    let mut encoder = Encoder { job, staging, items, tokens, skip, writer: None, shards, split };
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_BATCHES);
         scope.spawn(move || {
@@ -55,18 +56,20 @@ pub(super) fn encode(
                 });
             batches.end(ended);
         });
-        let (mut done, mut counts) = (0, [0; 3]);
+        let mut done = 0;
         for batch in receive {
             let batch: ItemBatch = batch?;
-            let before = encoder.tokens();
-            encoder.split = batch.split;
+            if encoder.split != batch.split {
+                encoder.end_split()?;
+                encoder.split = batch.split;
+            }
             encoder.batch(&batch.items)?;
-            counts[batch.split as usize] += encoder.tokens() - before;
             done += batch.bytes;
             (job.progress)(done);
         }
+        encoder.end_split()?;
         encoder.close_shard()?;
-        let [_, validation_tokens, test_tokens] = counts;
+        let [_, validation_tokens, test_tokens] = encoder.tokens;
         Ok(Encoded { shards: encoder.shards, validation_tokens, test_tokens })
     })
 }
@@ -161,6 +164,8 @@ struct Encoder<'a> {
     staging: &'a Staging,
     /// Number of items that are completely written.
     items: u64,
+    /// Number of their tokens, by split.
+    tokens: [u64; 3],
     /// Number of tokens of the next item that are already in a finished shard.
     skip: u64,
     writer: Option<ShardWriter>,
@@ -170,17 +175,32 @@ struct Encoder<'a> {
 }
 
 impl Encoder<'_> {
-    /// Number of tokens written so far.
-    fn tokens(&self) -> u64 {
-        let open = self.writer.as_ref().map_or(0, ShardWriter::tokens);
-        open + self.shards.iter().map(|shard| shard.tokens).sum::<u64>()
+    /// Completes the last block of chats, so that no block has tokens of two splits.
+    fn end_split(&mut self) -> Result<(), DataError> {
+        self.item(&self.padding(u64::MAX))
     }
 
     fn batch(&mut self, items: &[Item]) -> Result<(), DataError> {
         let tokenizer = self.job.tokenizer;
-        let encoded = items.par_iter().map(|item| item.encode(tokenizer));
+        let encoded = items.par_iter().map(|item| match item {
+            // The template ends a chat.
+            Item::End if self.job.read_options.chats.is_some() => Ok(Vec::new()),
+            item => item.encode(tokenizer),
+        });
         let encoded: Result<Vec<_>, _> = encoded.collect();
-        encoded?.iter().try_for_each(|tokens| self.item(tokens))
+        encoded?.into_iter().try_for_each(|mut tokens| {
+            tokens.splice(..0, self.padding(tokens.len() as u64));
+            self.item(&tokens)
+        })
+    }
+
+    /// What fills the current block of chats if it has no room for `tokens` more.
+    fn padding(&self, tokens: u64) -> Vec<u32> {
+        let written = self.tokens[self.split as usize];
+        let block = self.job.read_options.chats.map(ChatEncoder::block_tokens);
+        let room = block.map_or(0, |block| (block - written % block) % block);
+        let count = if tokens > room { room as usize } else { 0 };
+        vec![self.job.tokenizer.end_of_text() | MASKED; count]
     }
 
     fn item(&mut self, tokens: &[u32]) -> Result<(), DataError> {
@@ -190,7 +210,10 @@ impl Encoder<'_> {
                 Some(writer) => writer,
                 none => {
                     let path = self.staging.dir().join(shard_name(self.shards.len()));
-                    let width = token_bytes(self.job.tokenizer.vocab_size());
+                    let width = token_bytes(
+                        self.job.tokenizer.vocab_size(),
+                        self.job.read_options.chats.is_some(),
+                    );
                     none.insert(ShardWriter::create(&path, width)?)
                 }
             };
@@ -212,6 +235,7 @@ impl Encoder<'_> {
             }
         }
         self.items += 1;
+        self.tokens[self.split as usize] += tokens.len() as u64;
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 
 mod assignment;
 mod attribution;
+mod batch;
 mod chat;
 mod corpus;
 mod encode;
@@ -38,6 +39,7 @@ mod tokenizer_training;
 mod validation;
 
 pub use assignment::{Assignment, BatchShard, Sample};
+pub use batch::Batch;
 pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
 pub use corpus::Corpus;
 pub use end_token::TOKENIZER_CONFIG;
@@ -45,7 +47,7 @@ pub use error::DataError;
 pub use eval_data::EvalData;
 pub use input::{DEFAULT_FIELD, NamedSplit, is_prepared};
 pub use left_out::{LeftOut, MaxBadRecords, list_names};
-pub use loader::{Batch, Config, Dataset, Loader};
+pub use loader::{Config, Dataset, Loader};
 pub use manifest::{Manifest, ShardEntry};
 pub use mixture::{MixtureSource, WeightedDir};
 pub use permutation::Permutation;
@@ -53,7 +55,7 @@ pub use prepare::{Options, PrepareProgress, PrepareStage, ProgressFn, prepare};
 pub use proof::{InvalidProof, MAX_PROOF_BYTES, ProvenSequence, Subset, check_proof};
 pub use provenance::{FilterEntry, InputEntry, Origin};
 pub use repeated_text::{PASSAGE, RepeatedText};
-pub use shard::Shard;
+pub use shard::{MASKED, Shard};
 pub use split::SplitRule;
 pub use synthetic::SyntheticLanguage;
 pub use text_codec::{TextCodec, TextStream};

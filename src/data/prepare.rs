@@ -13,8 +13,8 @@ use super::attribution::{Attribution, Attributions};
 use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
 use super::end_token::TOKENIZER_CONFIG;
 use super::input::{
-    DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits, find_inputs,
-    warn_of_foreign_tokens,
+    ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits,
+    find_inputs, warn_of_foreign_tokens,
 };
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::manifest::{Manifest, token_bytes};
@@ -44,6 +44,8 @@ pub struct Options {
     pub field: String,
     /// The column of Parquet and CSV that holds the text. Default `text`.
     pub column: String,
+    /// Reads records as chats even if they have a text. Default false.
+    pub chat: bool,
     /// The maximum number of unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
     /// The licence of all inputs, for the manifest. Default empty.
@@ -58,7 +60,8 @@ pub struct Options {
     pub shard_tokens: u64,
     /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
     pub block_tokens: Option<u64>,
-    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Default 0.
+    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Chats are
+    /// packed into sequences of this length. Default 0: it follows from the longest chat.
     pub seq_len: u64,
     /// One in this many blocks is held out. Default 64.
     pub heldout_one_in: u64,
@@ -66,6 +69,13 @@ pub struct Options {
     pub seed: u64,
     /// Whether files named as validation or test data are inputs like any other. Default false.
     pub ignore_splits: bool,
+}
+
+impl Options {
+    fn read_options(&self, tokenizer: Option<&Tokenizer>) -> ReadOptions<'_> {
+        let tokens = tokenizer.map(|it| (it.end_of_text(), it.vocab_size()));
+        ReadOptions { field: &self.field, column: &self.column, tokens, chats: None }
+    }
 }
 
 impl Default for Options {
@@ -78,6 +88,7 @@ impl Default for Options {
             split_special_tokens: false,
             field: DEFAULT_FIELD.into(),
             column: DEFAULT_FIELD.into(),
+            chat: false,
             max_bad_records: MaxBadRecords::Few,
             licence: String::new(),
             source: String::new(),
@@ -136,16 +147,19 @@ pub fn prepare(
     options: &Options,
     progress: ProgressFn<'_>,
 ) -> Result<Manifest, DataError> {
-    check_options(options)?;
-    check_output(out)?;
+    check_options(options).and_then(|()| check_output(out))?;
     let out = &files::follow_link(out);
     let key = options.sign.as_deref().map(SigningKey::load).transpose()?;
     let given = given_tokenizer(options)?;
-    let tokens = given.as_ref().map(|t| (t.end_of_text(), t.vocab_size()));
-    let read_options = ReadOptions { field: &options.field, column: &options.column, tokens };
+    let mut read_options = options.read_options(given.as_ref());
     let found = find_splits(inputs, read_options, options)?;
+    let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref(), None)?;
+    let given = chats.as_ref().map(|chats| chats.tokenizer().clone()).or(given);
+    read_options.chats = chats.as_ref();
     let Described { inputs, found, filters, entries, left_out } =
         describe(found, read_options, options, progress)?;
+    let block_tokens = chats.as_ref().map(ChatEncoder::block_tokens).or(options.block_tokens);
+    let options = &Options { block_tokens, ..options.clone() };
     given.iter().for_each(|given| warn_of_foreign_tokens(&inputs, read_options, given));
     let total_bytes = found.iter().map(|f| f.text_bytes).sum();
     let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
@@ -162,7 +176,8 @@ pub fn prepare(
     let (tokenizer, finished) = if let PreviousWork::Resumable(head, finished) = previous {
         let tokenizer = Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?;
         let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
-        report(PrepareStage::Resumed, kept * u64::from(token_bytes(tokenizer.vocab_size())));
+        let width = token_bytes(tokenizer.vocab_size(), chats.is_some());
+        report(PrepareStage::Resumed, kept * u64::from(width));
         (tokenizer, finished)
     } else {
         let train = || train_tokenizer(out, &inputs, &found, read_options, options, &report);
@@ -182,9 +197,7 @@ pub fn prepare(
     };
     let encoded = encode(job, &staging, finished)?;
     let manifest = manifest(options, &tokenizer, encoded, filters, entries, key.as_ref())?;
-    let path = staging.dir().join(Manifest::FILE);
-    let json = manifest.to_json().map_err(|e| DataError::write(&path)(e.into()))?;
-    files::replace(&path, &json)?;
+    manifest.save(staging.dir())?;
     staging.publish(out)?;
     Ok(manifest)
 }
@@ -245,7 +258,7 @@ fn manifest(
         signed: None,
         tokenizer: tokenizer.hash(),
         vocab_size: tokenizer.vocab_size(),
-        token_bytes: token_bytes(tokenizer.vocab_size()),
+        token_bytes: 0,
         tokens,
         documents: inputs.iter().filter_map(|i| i.origin.as_ref()).map(|o| o.documents).sum(),
         split: SplitRule {
@@ -257,6 +270,7 @@ fn manifest(
         shards,
         inputs,
     };
+    manifest.token_bytes = token_bytes(manifest.vocab_size, manifest.is_masked());
     manifest.split()?;
     manifest.root = manifest.compute_root();
     if let Some(key) = key {
@@ -298,6 +312,7 @@ fn describe(
     let filter = |name: &str, dropped| FilterEntry { name: name.into(), version: 1, dropped };
     let mut filters = vec![filter("empty", scan.empty), filter("exact-duplicate", scan.duplicates)];
     filters.extend(left_out.filters());
+    filters.extend(read_options.chats.map(ChatEncoder::truncation));
     let mut described =
         Described { inputs: vec![], found: vec![], filters, entries: vec![], left_out };
     for ((input, found), stated) in inputs.into_iter().zip(scan.inputs).zip(attributions) {
@@ -308,7 +323,7 @@ fn describe(
             bytes: found.file_bytes,
             hash: found.file_hash,
             origin: Some(Origin {
-                kind: input.kind_name(),
+                kind: input.kind_name(&read_options),
                 field: input.field_name(&read_options),
                 documents: found.documents,
                 licence: stated.licence,
@@ -332,7 +347,7 @@ fn preparation(
 ) -> Hash {
     let mut hasher = Hasher::new(Domain::Preparation);
     hasher.update(provenance_hash(filters, inputs).as_bytes());
-    // The documents of a token file also depend on its index.
+    // The documents of a token file also depend on its index, and chats on the template.
     found.iter().for_each(|found| _ = hasher.update(found.contents.as_bytes()));
     // A trained tokenizer depends only on the inputs and the size of its vocabulary.
     match tokenizer {
@@ -371,7 +386,8 @@ fn check_options(options: &Options) -> Result<(), DataError> {
             bounds: "1024 to 2^36",
         });
     }
-    let rule = SplitRule::new(options.block_tokens.unwrap_or(1025), options.heldout_one_in, 0);
+    let block = options.block_tokens.unwrap_or(options.seq_len.saturating_add(1).max(1025));
+    let rule = SplitRule::new(block, options.heldout_one_in, 0);
     // With this many tokens, every possible rule has two blocks, so this only checks the rule.
     Split::new(rule, 1 << 40).map(drop)
 }

@@ -25,7 +25,8 @@ pub struct InputEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
-    /// `txt`, `jsonl`, `csv`, `parquet` or a token format, with `+gz` or `+zst` if compressed.
+    /// `txt`, `jsonl`, `csv`, `parquet` or a token format, with `+gz` or `+zst` if compressed,
+    /// and then `+chat` if its records are chats.
     pub kind: String,
     /// The JSON field or Parquet column that was read; otherwise empty.
     pub field: String,
@@ -39,6 +40,9 @@ pub struct Origin {
     #[serde(default, skip_serializing_if = "NamedSplit::is_train")]
     pub split: NamedSplit,
 }
+
+/// The end of [`Origin::kind`] for an input of chats.
+pub(super) const CHAT_SUFFIX: &str = "+chat";
 
 /// A rule that removed documents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,13 +5,17 @@ mod audit;
 mod bad_config;
 mod bad_files;
 mod bench;
+#[path = "../support/chats.rs"]
+mod chat_data;
 mod chat_templates;
+mod chats;
 mod commands;
 mod config;
 mod dataset;
 mod difference;
 mod eval;
 mod federation;
+mod fine_tuning;
 mod full_disk;
 mod generate;
 mod gguf;

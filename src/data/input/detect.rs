@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use super::bin::{TokenFormat, headerless_fault};
+use super::chats::starts_with_chats;
 use super::csv_file::find_column;
 use super::token_index::MEGATRON_MAGIC;
 use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding, json};
@@ -131,6 +132,9 @@ fn detect_contents(
     let kind = match &ending.name[..] {
         "jsonl" | "ndjson" => FileKind::Json,
         "json" => match records {
+            Records::Absent(_) if starts_with_chats(&text[..], read_options.field) => {
+                FileKind::Json
+            }
             Records::Absent(reason) => return Detected::WithoutText(format!("JSON: {reason}")),
             Records::Present | Records::Unknown => FileKind::Json,
         },
