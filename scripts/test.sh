@@ -144,6 +144,7 @@ without_features() {
 
 # Installs what the labs need while cargo builds. Their scripts report what is missing.
 lab_packages() { { require_lab && require_network && require_firewalls && require_faketime; } >/dev/null || true; }
+clients() { { require_llama_cpp && require_lm_eval; } >/dev/null || true; }
 
 export NEUROSHARD_BIN=$target/debug/neuroshard NEUROSHARD=$target/debug/neuroshard
 export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/compile-for-checks.sh
@@ -164,6 +165,7 @@ begin 1 "crates of others" crates
 begin 1 "CUDA compiler" cuda_compiler
 all_ended || { summary; exit 1; }
 begin_in tools "packages for the labs" lab_packages
+begin_in tools "llama.cpp and lm_eval" clients
 begin 1 "build, with clippy" build_all
 begin 1 "emulator of a GPU" emulator
 all_ended || { summary; exit 1; }
@@ -199,6 +201,7 @@ begin 1 "alert rules, with promtool" scripts/test-alerts.sh
 begin 1 "the guide, block by block" scripts/test-guide.sh
 begin 1 "directories for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
 begin 1 "lm_eval and OpenAI's client against the server" scripts/test-lm-eval.sh "$NEUROSHARD_BIN"
+begin 1 "GGUF files in llama.cpp" scripts/test-gguf.sh
 begin 1 "machine code of the kernels" machine_code
 begin 1 "examples" examples
 begin 1 "workflows and deployment files" scripts/test-deploy.sh
