@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::data::{ChatMessage, ChatTemplate, DataError, TextCodec};
-use crate::model::{Dims, PackedModel};
+use crate::model::{Dims, PackedModel, Sampling};
 use crate::ops::{Kernels, Precision};
 
 /// A model that is ready to serve.
@@ -23,6 +23,8 @@ pub struct ServedModel {
     pub stop_tokens: Vec<u32>,
     /// How messages become a prompt. A base model has none.
     pub chat: Option<ChatTemplate>,
+    /// The sampling settings that a request does not give.
+    pub sampling: Sampling,
     /// The maximum length of prompt plus completion, in tokens.
     pub context: usize,
 }
@@ -42,11 +44,18 @@ impl ServedModel {
         self.codec.encode_plain_prompt(&lines.join("\n"))
     }
 
-    /// The text of a prompt. The token that starts a new document has no text.
+    /// The text of a prompt.
     pub(super) fn prompt_text(&self, prompt: &[u32]) -> Result<String, DataError> {
-        match prompt {
-            [token] if *token == self.codec.eos_token() => Ok(String::new()),
-            _ => self.codec.decode(prompt.strip_prefix(self.codec.bos()).unwrap_or(prompt)),
+        self.codec.decode(&prompt[self.hidden_tokens(prompt)..])
+    }
+
+    /// How many tokens at the start of a prompt have no text, because the client did not write
+    /// them: the tokenizer's BOS, or the token that stands for an empty prompt.
+    pub(super) fn hidden_tokens(&self, prompt: &[u32]) -> usize {
+        match self.codec.bos() {
+            _ if prompt == [self.codec.eos_token()] => 1,
+            bos if prompt.starts_with(bos) => bos.len(),
+            _ => 0,
         }
     }
 }

@@ -1,10 +1,13 @@
 //! Parses a response that a client has saved.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::fields::MAX_TOP_LOGPROBS;
+use super::request::ApiEndpoint;
 use super::{ChoiceReceipt, CompletionReceipt, Error};
 
 /// A response, as the client received it.
@@ -25,6 +28,25 @@ pub struct ShownChoice {
     pub text: String,
     /// `stop` or `length`.
     pub finish_reason: String,
+    /// The lists in `logprobs` that are not empty, by name.
+    pub logprobs: BTreeMap<String, Vec<Value>>,
+}
+
+impl ShownChoice {
+    /// The endpoint whose format the `logprobs` have.
+    pub(super) fn endpoint(&self) -> ApiEndpoint {
+        let is_chat = self.logprobs.contains_key("content");
+        if is_chat { ApiEndpoint::ChatCompletions } else { ApiEndpoint::Completions }
+    }
+
+    /// Appends the `logprobs` of a response or of a chunk.
+    pub(super) fn add_logprobs(&mut self, logprobs: &Value) {
+        for (name, list) in logprobs.as_object().into_iter().flatten() {
+            if let Some(list) = list.as_array().filter(|list| !list.is_empty()) {
+                self.logprobs.entry(name.clone()).or_default().extend_from_slice(list);
+            }
+        }
+    }
 }
 
 /// Token counts.
@@ -80,6 +102,7 @@ impl SavedCompletion {
                     [&choice["text"], &choice["message"]["content"], &choice["delta"]["content"]];
                 let texts = texts.into_iter().filter_map(Value::as_str);
                 shown[index].text.extend(texts);
+                shown[index].add_logprobs(&choice["logprobs"]);
                 shown[index].finish_reason.push_str(choice["finish_reason"].as_str().unwrap_or(""));
             }
             if !part["usage"].is_null() {
@@ -108,6 +131,10 @@ fn read_receipt(value: Value) -> Result<CompletionReceipt, Error> {
     let version = value["version"].clone();
     if version != CompletionReceipt::VERSION {
         return Err(Error::Version(version));
+    }
+    // A replay keeps this many scores per token in memory.
+    if let Some(top) = value["logprobs"].as_u64().filter(|&top| top > MAX_TOP_LOGPROBS as u64) {
+        return Err(Error::Logprobs(top));
     }
     serde_json::from_value(value).map_err(|error| Error::Json("`neuroshard`", error))
 }
@@ -141,7 +168,11 @@ mod tests {
         let (whole, stream) =
             (SavedCompletion::parse(&whole).unwrap(), SavedCompletion::parse(&stream).unwrap());
         assert_eq!((&whole.shown, &whole.receipt), (&stream.shown, &stream.receipt));
-        assert_eq!(whole.shown, [ShownChoice { text: "ab".into(), finish_reason: "stop".into() }]);
+        let (text, finish_reason) = ("ab".into(), "stop".into());
+        assert_eq!(whole.shown, [ShownChoice { text, finish_reason, ..ShownChoice::default() }]);
+        // The signature covers this text, so it must not gain the settings that were added later.
+        let written = format!("\"neuroshard\":{}", serde_json::to_string(&whole.receipt).unwrap());
+        assert_eq!(written, receipt.replace(' ', ""));
         assert_eq!(whole.positions(), 3);
     }
 
@@ -154,6 +185,7 @@ mod tests {
             (r#"{"choices":[{"index":99999}]}"#, "index 99999"),
             (r#"{"neuroshard":{"version":9}}"#, "version 9"),
             (r#"{"neuroshard":{"version":1}}"#, "missing field"),
+            (r#"{"neuroshard":{"version":1,"logprobs":21}}"#, "21 alternatives"),
             (r#"{"usage":1}"#, "`usage`"),
         ] {
             let error = SavedCompletion::parse(text).unwrap_err().to_string();

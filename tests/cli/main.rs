@@ -42,6 +42,7 @@ mod program;
 mod proxy;
 mod report;
 mod serve;
+mod serve_clients;
 mod settings;
 mod shell;
 mod simulate;

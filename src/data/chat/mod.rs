@@ -96,6 +96,11 @@ impl ChatTemplate {
         self.default.source()
     }
 
+    /// Whether the template can show tools to the model.
+    pub fn uses_tools(&self) -> bool {
+        self.tool_use.is_some() || self.source().contains("tools")
+    }
+
     /// The prompt for the assistant's next message. Special tokens in `messages` and `tools` stay
     /// plain text.
     pub fn prompt(

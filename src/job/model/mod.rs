@@ -233,7 +233,9 @@ impl Model {
 
     /// The end-of-document token, and the stop tokens of an imported chat model.
     fn stop_tokens(&self) -> Result<Vec<u32>, ModelError> {
+        // Like transformers, fall back on the model's config.
         let settings = self.checkpoint.attachment(GENERATION_CONFIG)?;
+        let settings = settings.or(self.checkpoint.attachment(CONFIG_FILE)?);
         let mut tokens = settings.map_or_else(Vec::new, |json| end_tokens(&json));
         tokens.push(self.codec()?.eos_token());
         Ok(tokens)

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use super::{Model, ModelError, run_of};
-use crate::serve::{ModelIdentity, ServedModel};
+use crate::model::Sampling;
+use crate::serve::{ModelIdentity, ServedModel, read_generation_config};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -22,10 +23,18 @@ impl Model {
             packed: self.load_packed(context)?,
             kernels: self.kernels.clone(),
             chat: self.chat_template()?,
+            sampling: self.recommended_sampling()?.unwrap_or_default(),
             codec,
             stop_tokens,
             context,
         })
+    }
+
+    /// The sampling settings of the model's `generation_config.json`, if it has any.
+    pub(super) fn recommended_sampling(&self) -> Result<Option<Sampling>, ModelError> {
+        let json = self.checkpoint.attachment(crate::export::GENERATION_CONFIG)?;
+        let sampling = json.map_or(Ok(None), |json| read_generation_config(&json));
+        sampling.map_err(|why| ModelError::GenerationConfig(self.path().to_owned(), why.message))
     }
 }
 
