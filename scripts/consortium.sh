@@ -6,7 +6,7 @@
 #
 # ARCHIVE is from scripts/release.sh. The imported model is first trained on BASE_TEXT. The last twentieth of each
 # institution's text is never given to it. Each institution has a network namespace, and Jena's firewall allows only
-# outgoing TCP 443. Needs root, two cores, iproute2 and nftables, and about ten minutes for the default of 4M tokens.
+# outgoing TCP 443. Needs root, two cores, iproute2 and nftables, and about twenty minutes for the default of 4M tokens.
 set -euo pipefail
 [[ $# == [45] ]] || { sed -n '2,/^set /s/^# \?//p' "$0"; exit 2; }
 if [ $$ != 1 ]; then

@@ -68,6 +68,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         let prompt = model.codec.decode(&saved.receipt.choices[0].prompt_tokens)?;
         out.line(format_args!("prompt     {}", shortened(&prompt)))?;
         out.line(format_args!("sampling   {}", json!(saved.receipt.sampling)))?;
+        let limits = saved.receipt.choices.iter().filter_map(|choice| choice.max_tokens);
+        let (limit, stop) =
+            (limits.fold(saved.receipt.max_tokens, usize::min), &saved.receipt.stop);
+        out.line(format_args!("max_tokens {limit}, stop {}", shortened(&json!(stop).to_string())))?;
         if !saved.receipt.logit_bias.is_empty() {
             out.line(format_args!("logit_bias {}", json!(saved.receipt.logit_bias)))?;
         }

@@ -30,8 +30,7 @@ pub struct Args {
     /// Score only the first N sequences. Default: all.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     sequences: Option<u64>,
-    /// Tokens per sequence. Default: as in training; for a DATA of prepared chats, as they are
-    /// packed.
+    /// Tokens per sequence. Default: as in training; for a DATA of chats, enough for them.
     #[arg(long, value_name = "TOKENS")]
     seq_len: Option<usize>,
     /// The JSON field or table column that contains the text. Default: text.

@@ -66,7 +66,8 @@ impl RunConfig {
     pub fn fit_steps(&mut self) {
         if let Some(tokens) = self.open.tokens {
             let batch_tokens = self.train.batch_sequences as f64 * self.train.seq_len as f64;
-            self.train.steps = (tokens / batch_tokens.max(1.0)).ceil() as u64;
+            let steps = (tokens / batch_tokens.max(1.0)).ceil() as u64;
+            self.train.steps = self.optim.first_step().saturating_add(steps);
         }
     }
 
@@ -80,16 +81,12 @@ impl RunConfig {
     pub fn fit_to_chats(&mut self, may_set_steps: bool) {
         let smallest = self.data.chat_manifests().min_by_key(|chats| chats.split.block_tokens);
         if let Some(chats) = smallest {
-            let packed = chats.split.block_tokens as usize - 1;
             if !self.given.contains("train.seq_len") {
-                self.train.seq_len = packed;
-            } else if self.train.seq_len < packed {
-                tracing::warn!(
-                    "the chats are packed for train.seq_len = {packed}, so some answers will be \
-                     cut off from their questions; use that length, or prepare them with \
-                     --seq-len {}",
-                    self.train.seq_len
-                );
+                self.train.seq_len = chats.split.block_tokens as usize - 1;
+            }
+            let problems = self.data.chat_manifests();
+            for problem in problems.filter_map(|chats| chats.cut_chats(self.train.seq_len)) {
+                tracing::warn!("{problem}");
             }
             if may_set_steps && self.is_length_open() && self.data.mixture.is_empty() {
                 let batch_tokens = self.train.batch_sequences * (self.train.seq_len + 1);

@@ -147,6 +147,20 @@ impl Corpus {
         Err(DataError::Input { path: self.dir.clone(), reason })
     }
 
+    /// Checks that, if both have chats, these are in the same format.
+    pub fn expect_template_of(&self, other: &Self) -> Result<(), DataError> {
+        match (&self.chat_settings, &other.chat_settings) {
+            (Some(own), Some(theirs)) if own["chat_template"] != theirs["chat_template"] => {
+                let reason = format!(
+                    "prepared with another chat template; prepare it again with --tokenizer {}",
+                    other.dir.join(Manifest::TOKENIZER_FILE).display()
+                );
+                Err(DataError::Input { path: self.dir.clone(), reason })
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Proves that training or held-out sequence `index` of `seq_len` predictions belongs to the
     /// dataset, for [`super::check_proof`]. Verifies the data for the proof first.
     pub fn prove(&self, subset: Subset, index: u64, seq_len: u32) -> Result<Vec<u8>, DataError> {

@@ -118,6 +118,18 @@ impl<'a> EvalData<'a> {
         Ok(Self { description, left_out, source, chats })
     }
 
+    /// For files of chats: the targets of the longest among the first `count`.
+    pub fn longest_chat(&self, mut count: u64) -> Result<Option<usize>, DataError> {
+        let mut longest = None;
+        if self.chats.is_some() {
+            self.read(usize::MAX, &mut |chat| {
+                (longest, count) = (longest.max(Some(chat.len() - 1)), count.saturating_sub(1));
+                count > 0
+            })?;
+        }
+        Ok(longest)
+    }
+
     /// The number of sequences, if it is known without reading them.
     pub fn num_sequences(&self, seq_len: usize) -> Option<u64> {
         let count = |range: &Range<u64>| (range.end - range.start - 1).div_ceil(seq_len as u64);

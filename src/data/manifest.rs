@@ -92,6 +92,17 @@ impl Manifest {
         self.inputs.iter().flat_map(|input| &input.origin).any(|it| it.kind.ends_with(CHAT_SUFFIX))
     }
 
+    /// The problem and its remedy, if sequences of `seq_len` would cut through its chats.
+    pub fn cut_chats(&self, seq_len: usize) -> Option<String> {
+        let packed = self.split.block_tokens - 1;
+        (self.is_masked() && (seq_len as u64) < packed).then(|| {
+            format!(
+                "the chats are packed for train.seq_len = {packed}, so some answers would be cut \
+                 off from their questions; prepare them with --seq-len {seq_len}"
+            )
+        })
+    }
+
     /// The split of this dataset.
     pub(super) fn split(&self) -> Result<Split, DataError> {
         Split::new(self.split, self.tokens)

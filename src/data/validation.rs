@@ -26,7 +26,12 @@ pub fn open_validation_sets(
             return invalid("data.validation needs a run on a dataset; set data.dir".into());
         };
         let corpus = Corpus::open(dir)?;
-        corpus.expect_tokenizer_of(trained)?;
+        if let Err(DataError::Input { reason, .. }) = corpus.expect_tokenizer_of(trained) {
+            return invalid(format!("{reason}, or remove it from data.validation"));
+        }
+        if let Some(problem) = corpus.manifest().cut_chats(seq_len) {
+            return invalid(problem);
+        }
         let mut all_trained = training.sources().iter().map(|it| &*it.dataset).chain([training]);
         let is_trained_on = all_trained.any(|it| it.hash() == corpus.manifest().dataset_hash());
         let dataset =

@@ -28,7 +28,14 @@ impl Genesis {
         }
         let corpus = Corpus::open(dir)?;
         match original {
-            Some(original) => corpus.expect_tokenizer_of(&Corpus::open(original)?)?,
+            Some(original) => {
+                let original = Corpus::open(original)?;
+                corpus.expect_tokenizer_of(&original)?;
+                corpus.expect_template_of(&original)?;
+                if let Some(reason) = corpus.manifest().cut_chats(self.train.seq_len) {
+                    return Err(DataError::Input { path: dir.to_owned(), reason });
+                }
+            }
             None if self.is_dataset(corpus.manifest()) => {}
             None => {
                 let reason = "not the dataset that federation.dataset names".into();

@@ -282,6 +282,9 @@ fn open_dataset(
         check_tokenizer_of(checkpoint, &dataset, dir)?;
     }
     check_vocab(vocab, &dataset)?;
+    let corpora = dataset.sources().iter().filter_map(|source| source.dataset.corpus());
+    let chats: Vec<_> = corpora.filter(|corpus| corpus.chat_settings().is_some()).collect();
+    chats.iter().try_for_each(|corpus| corpus.expect_template_of(chats[0]))?;
     Ok(Arc::new(dataset))
 }
 

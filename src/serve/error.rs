@@ -26,6 +26,9 @@ pub enum Error {
         own = CompletionReceipt::VERSION
     )]
     Version(Value),
+    /// Clients could show something other than the text that a replay checks.
+    #[error("no server of NeuroShard sends {0}; the response is forged or was edited")]
+    Ambiguous(String),
     /// A choice has this implausible index.
     #[error("choices: the index {0} is too large")]
     ChoiceIndex(usize),

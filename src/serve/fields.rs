@@ -132,8 +132,11 @@ impl Fields {
         let vocab = model.packed.vocab();
         let wanted = format!("expected token ids below {vocab}, each with a bias from -100 to 100");
         let bias = match self.take("logit_bias", &wanted)? {
-            Some(pairs @ Value::Array(_)) => {
-                serde_json::from_value::<Vec<_>>(pairs).map(LogitBias::from_iter)
+            Some(Value::Array(mut pairs)) => {
+                // `false` bans a token.
+                let biases = pairs.iter_mut().filter_map(|pair| pair.get_mut(1));
+                biases.filter(|bias| **bias == false).for_each(|bias| *bias = (-100).into());
+                serde_json::from_value::<Vec<_>>(pairs.into()).map(LogitBias::from_iter)
             }
             Some(map) => serde_json::from_value(map),
             None => Ok(LogitBias::new()),
@@ -216,6 +219,17 @@ impl Fields {
             return Ok(None);
         };
         check_length("tools", tools.to_string().len(), model).map(|()| Some(tools))
+    }
+
+    /// Variables for the chat template. Of texts, only plain words: these cannot forge a turn.
+    pub fn template_options(&mut self) -> Result<Map<String, Value>, ApiError> {
+        let (name, wanted) =
+            ("chat_template_kwargs", "expected booleans, numbers or words by name");
+        let options: Map<_, _> = self.take(name, wanted)?.unwrap_or_default();
+        let is_word = |text: &str| text.len() <= 32 && text.chars().all(char::is_alphanumeric);
+        let is_plain = |it: &Value| it.as_str().map_or(!it.is_array() && !it.is_object(), is_word);
+        let is_valid = options.values().all(is_plain);
+        if is_valid { Ok(options) } else { Err(ApiError::wrong_field(name, wanted)) }
     }
 
     /// The client's cap on the length of a completion. -1 means as many tokens as fit.

@@ -36,9 +36,10 @@ impl ServedModel {
         &self,
         messages: &[ChatMessage],
         tools: Option<&serde_json::Value>,
+        options: serde_json::Map<String, serde_json::Value>,
     ) -> Result<Vec<u32>, DataError> {
         if let Some(template) = &self.chat {
-            return template.prompt(&self.codec, messages, tools);
+            return template.with_options(options).prompt(&self.codec, messages, tools);
         }
         let lines: Vec<_> = messages.iter().map(|message| &message.content[..]).collect();
         self.codec.encode_plain_prompt(&lines.join("\n"))

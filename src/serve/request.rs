@@ -120,7 +120,8 @@ fn read_prompts(
     let (field, mut prompts) = match endpoint {
         ApiEndpoint::Completions => ("prompt", fields.prompts(model)?),
         ApiEndpoint::ChatCompletions => {
-            let prompt = model.chat_prompt(&fields.messages(model)?, fields.tools(model)?.as_ref());
+            let (messages, tools) = (fields.messages(model)?, fields.tools(model)?);
+            let prompt = model.chat_prompt(&messages, tools.as_ref(), fields.template_options()?);
             ("messages", vec![prompt.map_err(|error| ApiError::wrong_field("messages", error))?])
         }
     };

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::fields::MAX_TOP_LOGPROBS;
 use super::request::ApiEndpoint;
+use super::unsupported::is_empty;
 use super::{ChoiceReceipt, CompletionReceipt, Error};
 
 /// A response, as the client received it.
@@ -81,9 +82,9 @@ impl fmt::Display for Usage {
 impl SavedCompletion {
     /// Reads a response: its JSON, or the server-sent events of a stream.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let events = text.lines().filter_map(|line| line.strip_prefix("data:")).map(str::trim);
-        let events = events.filter(|event| *event != "[DONE]").collect::<Vec<_>>();
-        let parts = if events.is_empty() { vec![text] } else { events };
+        let events = stream_events(text)?;
+        let (is_stream, mut text_field) = (!events.is_empty(), None);
+        let parts = if is_stream { events } else { vec![text] };
         let (mut receipt, mut shown, mut usage) = (None, Vec::<ShownChoice>::new(), None);
         for part in parts {
             let mut part: Value =
@@ -91,17 +92,22 @@ impl SavedCompletion {
             if let Some(error) = part.get("error") {
                 return Err(Error::ServerError(error["message"].clone()));
             }
-            for choice in part["choices"].as_array().into_iter().flatten() {
-                let index = choice["index"].as_u64().unwrap_or(0) as usize;
+            for (place, choice) in part["choices"].as_array().into_iter().flatten().enumerate() {
+                let no_index = || Error::Ambiguous("a choice without an index".into());
+                let index = choice["index"].as_u64().ok_or_else(no_index)? as usize;
                 if index >= MAX_CHOICES {
                     return Err(Error::ChoiceIndex(index));
                 }
                 // In a stream, choices may first appear out of order.
                 shown.resize(shown.len().max(index + 1), ShownChoice::default());
-                let texts =
-                    [&choice["text"], &choice["message"]["content"], &choice["delta"]["content"]];
-                let texts = texts.into_iter().filter_map(Value::as_str);
-                shown[index].text.extend(texts);
+                let (field, text) = choice_text(choice, is_stream)?;
+                if index != if is_stream && place == 0 { index } else { place } {
+                    return Err(Error::Ambiguous("a choice out of order".into()));
+                }
+                if *text_field.get_or_insert(field) != field {
+                    return Err(Error::Ambiguous("both text and chat messages".into()));
+                }
+                shown[index].text.push_str(text);
                 shown[index].add_logprobs(&choice["logprobs"]);
                 shown[index].finish_reason.push_str(choice["finish_reason"].as_str().unwrap_or(""));
             }
@@ -124,6 +130,38 @@ impl SavedCompletion {
     pub fn positions(&self) -> usize {
         let count = |c: &ChoiceReceipt| c.prompt_tokens.len() + c.output_tokens.len();
         self.receipt.choices.iter().map(count).max().unwrap_or(0)
+    }
+}
+
+/// The data of the server-sent events that a client reads. None if `text` is no stream.
+fn stream_events(text: &str) -> Result<Vec<&str>, Error> {
+    // By the SSE standard, a carriage return alone also ends a line.
+    let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
+    if lines.clone().any(|line| line.starts_with("event:")) {
+        return Err(Error::Ambiguous("a named event".into()));
+    }
+    let events = lines.filter_map(|line| line.strip_prefix("data:")).map(str::trim);
+    Ok(events.take_while(|event| *event != "[DONE]").collect())
+}
+
+/// The field of a choice that has its text, and that text. Nothing else that a client would show
+/// may be there, because the replay would not cover it.
+fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), Error> {
+    let expect_only = |object: &Value, known: &[&str]| {
+        let mut fields = object.as_object().into_iter().flatten();
+        let other = fields.find(|(name, value)| !known.contains(&&name[..]) && !is_empty(value));
+        other.map_or(Ok(()), |(name, _)| Err(Error::Ambiguous(format!("the field {name:.40?}"))))
+    };
+    let chat = if is_stream { "delta" } else { "message" };
+    let field = if choice[chat].is_null() { "text" } else { chat };
+    expect_only(choice, &["index", "finish_reason", "logprobs", field])?;
+    expect_only(&choice[chat], &["role", "content"])?;
+    let role = &choice[chat]["role"];
+    match if choice[chat].is_object() { &choice[chat]["content"] } else { &choice["text"] } {
+        _ if !role.is_null() && role != "assistant" => Err(Error::Ambiguous("another role".into())),
+        Value::String(text) => Ok((field, text)),
+        Value::Null if choice[field].is_object() => Ok((field, "")),
+        _ => Err(Error::Ambiguous(format!("a `{field}` that is no text"))),
     }
 }
 
@@ -187,6 +225,20 @@ mod tests {
             (r#"{"neuroshard":{"version":1}}"#, "missing field"),
             (r#"{"neuroshard":{"version":1,"logprobs":21}}"#, "21 alternatives"),
             (r#"{"usage":1}"#, "`usage`"),
+            // A client would show something that the replay does not cover.
+            (r#"{"choices":[{"index":0,"text":"a","message":{"content":"b"}}]}"#, "\"text\""),
+            (r#"{"choices":[{"index":0,"message":{"content":["b"]}}]}"#, "no text"),
+            (r#"{"choices":[{"index":0,"message":{"tool_calls":[1]}}]}"#, "tool_calls"),
+            (r#"{"choices":[{"index":0,"message":{"role":"system"}}]}"#, "another role"),
+            (r#"{"choices":[{"index":0,"text":"a"},{"index":0,"text":"b"}]}"#, "out of order"),
+            (":\rdata: {\"usage\":1}\r\r\ndata: {}", "`usage`"),
+            ("data: {}\n\ndata: [DONE]\n\ndata: {\"usage\":1}", "no field `neuroshard`"),
+            ("event: other\ndata: {}", "named event"),
+            (
+                "data: {\"choices\":[{\"index\":0,\"text\":\"a\"}]}\n\n\
+                 data: {\"choices\":[{\"index\":0,\"delta\":{}}]}",
+                "both text and chat",
+            ),
         ] {
             let error = SavedCompletion::parse(text).unwrap_err().to_string();
             assert!(error.contains(why), "{text}: {error}");

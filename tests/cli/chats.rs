@@ -83,8 +83,12 @@ fn every_layout_gives_whole_chats_in_which_only_the_answers_count() {
     }
 
     // A text field keeps its meaning, unless chats are asked for.
-    let alpaca: fn(&str, &str) -> Value =
-        |q, a| json!({"system": "s", "instruction": q, "input": "x", "output": a, "text": q});
+    let alpaca: fn(&str, &str) -> Value = |q, a| {
+        json!({
+            "system_prompt": "s", "instruction": q, "input": "", "context": "x", "output": a,
+            "text": q,
+        })
+    };
     write_records(&dir.join("alpaca.jsonl"), 60, alpaca);
     prepare(dir, "alpaca.jsonl", &["--block-tokens=9"]).ok();
     assert!(!Manifest::load(&dir.join("out")).unwrap().is_masked());
@@ -119,7 +123,7 @@ fn bad_and_long_chats_are_named() {
         (json!({"messages": "hello"}), "must be a list"),
         (json!({"messages": []}), "no answer"),
         (json!({"instruction": "a"}), "\"completion\": missing"),
-        (json!([1]), "\"messages\": missing"),
+        (json!({"prompt": "a", "completion": "b", "label": false}), "\"label\": not supported"),
         (messages(&"x".repeat(70), "a"), "raise --seq-len"),
     ];
     let mut text: String = bad.iter().map(|(record, _)| format!("{record}\n")).collect();
@@ -210,6 +214,10 @@ fn splits_validation_sets_and_eval_keep_whole_chats_and_their_masks() {
             assert_eq!(found["text_bytes"], answers.concat().len(), "{found}");
         }
     }
+    // A chat that is longer than the run's sequences stays whole.
+    write_records(&dir.join("long.jsonl"), 3, |_, answer| messages(&"x".repeat(70), answer));
+    assert_eq!(eval(&["long.jsonl"])["sequences"], 3);
+    assert!(eval(&["long.jsonl", "--seq-len=64"])["left_out"].to_string().contains("are cut"));
     // One chat has the same context in a block and on its own.
     let record = metrics(&dir.join("run")).into_iter().rfind(|it| it["source"].is_string());
     let record = record.unwrap();
@@ -219,6 +227,22 @@ fn splits_validation_sets_and_eval_keep_whole_chats_and_their_masks() {
             assert!((got - want).abs() < 1e-6, "{found} {record}");
         }
     }
+}
+
+#[test]
+fn chats_of_another_length_or_template_do_not_mix_silently() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let mixture = "data.mixture=[{dir='chats',weight=1},{dir='out',weight=1}]";
+    let train = |run, sets: &[&str]| {
+        run_in(dir, &train_args(&[run], &[sets, &["train.seq_len=64", "train.steps=1"]].concat()))
+    };
+    prepare(dir, "chats.jsonl", &["--seq-len=128"]).ok();
+    assert!(train("a", &[mixture]).ok().stderr.contains("packed for train.seq_len = 128"));
+    train("b", &["data.dir=chats", "data.validation=['out']"]).refused(1, &["--seq-len 64"]);
+    prepare(dir, "chats.jsonl", &["--seq-len=64", "--chat-template=chatml"]).ok();
+    train("c", &[mixture]).refused(1, &["another chat template"]);
 }
 
 #[test]

@@ -171,8 +171,9 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
 fn splits_are_recognized_by_whole_words_within_the_given_directory() {
     let train =
         ["train-00000-of-00002.parquet.txt", "latest.txt", "testament.txt", "contest/a.txt"];
-    let more = ["evaluate.txt", "interval.txt", "devices/a.txt", "test_run_train.txt"];
-    let validation = ["wiki.valid.tokens", "dev.txt", "fineweb_val_000000.txt", "eval/Val1.txt"];
+    let more =
+        ["evaluate.txt", "test_interval_train.txt", "devices/a.txt", "train_test_split/a.txt"];
+    let validation = ["wiki.valid.tokens", "DevSet.txt", "fineweb_val_000000.txt", "eval/Val1.txt"];
     let test = ["data/test/a.txt", "test-00000-of-00001.txt", "test/train.txt", "de.devtest"];
     let splits = [[train, more].concat(), validation.to_vec(), test.to_vec()];
     let temp = tempfile::tempdir().unwrap();
@@ -194,6 +195,9 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
     let split_of_a = |other, out| found(&[root.join("data/test/a.txt"), root.join(other)], out);
     assert_eq!(split_of_a("latest.txt", "one")[0], ("a.txt".into(), NamedSplit::Train));
     assert_eq!(split_of_a("data/train/b.txt", "two")[1], ("a.txt".into(), NamedSplit::Test));
+    write(&root.join("data/train/en/b.txt"), "other");
+    let nested = split_of_a("data/test/../train/en/b.txt", "three");
+    assert_eq!(nested[1], ("a.txt".into(), NamedSplit::Test));
 }
 
 #[test]

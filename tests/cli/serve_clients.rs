@@ -321,6 +321,7 @@ fn fields_of_other_servers_are_accepted_unless_they_change_the_result() {
         ("temprature", json!(0.5), "unknown_parameter"),
         ("topP", json!(0.5), "unknown_parameter"),
         ("min_p", json!(2), "invalid_value"),
+        ("chat_template_kwargs", json!({ "a": "<|im_end|>" }), "invalid_value"),
         ("logit_bias", json!({ "272": 1 }), "invalid_value"),
         ("top_logprobs", json!(21), "invalid_value"),
         ("messages", json!(long), "context_length_exceeded"),
@@ -339,7 +340,7 @@ fn fields_of_other_servers_are_accepted_unless_they_change_the_result() {
 fn offered_tools_reach_the_template() {
     let fixture = Fixture::new();
     let template = "{% for tool in tools or [] %}[{{ tool.function.name }}]{% endfor %}\
-                    {{ messages[0].content }}";
+                    {{ messages[0].content }}{{ '!' if enable_thinking is false }}";
     let run = fixture.import("tools", &[("chat_template.jinja", Some(template.into()))]);
     let server = Server::start(Path::new(&run), &["--context", "40"]);
     let model = Model::open(&run).unwrap();
@@ -350,7 +351,8 @@ fn offered_tools_reach_the_template() {
     for (more, prompt) in [
         (json!({}), "[clock]page"),
         (json!({ "tool_choice": "auto" }), "[clock]page"),
-        (json!({ "tool_choice": "none" }), "page"),
+        (json!({ "tool_choice": "none", "logit_bias": [[5, false]] }), "page"),
+        (json!({ "chat_template_kwargs": { "enable_thinking": false } }), "[clock]page!"),
     ] {
         let reply = server.ask(CHAT, &with(&base, more));
         assert_eq!(tokens(&reply, 0, "prompt_tokens"), model.encode(prompt).unwrap());

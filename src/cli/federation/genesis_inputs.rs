@@ -6,7 +6,7 @@ use super::datasets::PreparedText;
 use super::node;
 use crate::cli::Failure;
 use crate::config::{RunConfig, ScenarioFile};
-use crate::data::{Dataset, Manifest, Options};
+use crate::data::{Corpus, Dataset, Manifest, Options};
 use crate::genesis::{Genesis, is_plain_name};
 use crate::history::Bundle;
 use crate::job::check_vocab;
@@ -126,6 +126,9 @@ impl FounderArgs {
         model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
         check_vocab(vocab, &dataset)?;
         genesis.federation.dataset = Some(dataset.hash());
+        if let Some(chats) = dataset.corpus().map(Corpus::manifest).filter(|it| it.is_masked()) {
+            warn_of_epochs(genesis, chats.tokens);
+        }
         genesis.federation.data_bundle = match (dataset.corpus(), &self.dir) {
             (None, _) => None,
             (Some(corpus), Some(node)) => {
@@ -138,5 +141,19 @@ impl FounderArgs {
             }
         };
         Ok(())
+    }
+}
+
+/// The default length of a federation is meant for pretraining.
+fn warn_of_epochs(genesis: &Genesis, chat_tokens: u64) {
+    let train = &genesis.train;
+    let per_step = (genesis.members.len() * train.batch_sequences * train.seq_len) as f64;
+    let epochs = train.steps as f64 * per_step / chat_tokens as f64;
+    if epochs > 10.0 {
+        tracing::warn!(
+            "this is {epochs:.0} epochs of the chats, so the model will memorize them; unless \
+             members bring more, add --set train.tokens={}",
+            2 * chat_tokens
+        );
     }
 }

@@ -18,7 +18,9 @@ impl ChatTemplate {
         tokenizer: Tokenizer,
     ) -> Result<Tokenizer, DataError> {
         let source = match choice.to_str() {
-            Some("chatml") => CHATML.into(),
+            Some("chatml") if tokenizer.bos().is_empty() => CHATML.into(),
+            // llama.cpp adds BOS to every prompt, so training must see it too.
+            Some("chatml") => format!("{{{{ bos_token }}}}{CHATML}"),
             _ => String::from_utf8(read_bounded(choice, MAX_FILE_BYTES)?).map_err(|e| {
                 let offset = e.utf8_error().valid_up_to() as u64;
                 DataError::InvalidUtf8 { path: choice.into(), offset }
@@ -32,8 +34,13 @@ impl ChatTemplate {
             .entry("bos_token".into())
             .or_insert(text(*tokenizer.bos().first().unwrap_or(&eos)));
         variables.insert("eos_token".into(), text(eos));
-        let template =
-            Self { path: choice.into(), default: Sandbox::new(&source), tool_use: None, variables };
+        let template = Self {
+            path: choice.into(),
+            default: Sandbox::new(&source),
+            tool_use: None,
+            variables,
+            options: Default::default(),
+        };
         // A template may assemble tokens from roles. Not every one accepts a system message.
         let mut written = source + &template.render(&sample_chat()[1..], None, true)?.text;
         written += &template.render(&sample_chat(), None, false).unwrap_or_default().text;

@@ -41,6 +41,8 @@ pub(super) fn assistant_spans(
     for (index, end) in message_ends {
         let before = previous.replace((index, end));
         let Some(message) = messages.get(index).filter(|m| m.role == "assistant") else { continue };
+        let content = Rendered::parse(message.content.trim_end()).text;
+        let content_start = end - common_bytes(text[..end].chars().rev(), content.chars().rev());
         let start = match before.filter(|&(before, _)| before < index) {
             Some((before, from)) => {
                 let role = &messages[before].role;
@@ -50,13 +52,14 @@ pub(super) fn assistant_spans(
                     headers.insert(role, prompt.text[from..].trim_start().to_owned());
                 }
                 let rest = text[from..end].trim_start();
-                end - rest.len() + common_bytes(rest.chars(), headers[role].chars())
+                let header_end =
+                    end - rest.len() + common_bytes(rest.chars(), headers[role].chars());
+                // A generation prompt may end with text that an answer happens to begin with.
+                let is_whole = rest.starts_with(&headers[role][..]);
+                if is_whole { header_end } else { header_end.min(content_start) }
             }
             // The assistant speaks first, so there is no generation prompt.
-            None => {
-                let content = Rendered::parse(message.content.trim_end()).text;
-                end - common_bytes(text[..end].chars().rev(), content.chars().rev())
-            }
+            None => content_start,
         };
         let next = special.get(special.partition_point(|(_, span)| span.start < end));
         let end_of_turn = next.filter(|(_, span)| text[end..span.start].trim().is_empty());

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::shard::read_bounded;
 use super::{DataError, TOKENIZER_CONFIG, TextCodec, Tokenizer};
@@ -43,6 +43,8 @@ pub struct ChatTemplate {
     tool_use: Option<Arc<Sandbox>>,
     /// `bos_token`, `eos_token` and the like.
     variables: BTreeMap<String, String>,
+    /// See [`Self::with_options`].
+    options: Map<String, Value>,
 }
 
 impl ChatTemplate {
@@ -83,12 +85,23 @@ impl ChatTemplate {
         };
         let (path, variables) = (sibling.with_file_name(file), read_variables(sibling, &read)?);
         let (default, tool_use) = (Sandbox::new(source), tool_use.map(Sandbox::new));
-        Ok(Some(Self { path, default, tool_use, variables }))
+        Ok(Some(Self { path, default, tool_use, variables, options: Map::new() }))
     }
 
     /// The text of the special token with a name such as `bos_token`.
     pub fn token(&self, name: &str) -> Option<&str> {
         self.variables.get(name).map(String::as_str)
+    }
+
+    /// Whether `error` says that a template has exceeded its time or memory.
+    pub fn is_over_limits(error: &DataError) -> bool {
+        matches!(error, DataError::Template { reason, .. } if reason == jinja::TOO_EXPENSIVE)
+    }
+
+    /// This template with further variables, such as Qwen 3's `enable_thinking`. They are not
+    /// escaped, so they must not contain untrusted text.
+    pub fn with_options(&self, options: Map<String, Value>) -> Self {
+        Self { options, ..self.clone() }
     }
 
     /// The Jinja source.
@@ -144,7 +157,8 @@ impl ChatTemplate {
         add_generation_prompt: bool,
     ) -> Result<Rendered, DataError> {
         let sandbox = self.tool_use.as_ref().filter(|_| tools.is_some()).unwrap_or(&self.default);
-        let mut context = json!(self.variables);
+        let mut context = json!(self.options);
+        self.variables.iter().for_each(|(name, text)| context[name] = json!(text));
         context["messages"] =
             messages.iter().map(|m| json!({ "role": m.role, "content": m.content })).collect();
         context["tools"] = tools.unwrap_or_default();

@@ -20,7 +20,9 @@ pub fn is_chat(has: impl Fn(&str) -> bool) -> bool {
 
 /// Whether [`parse`] looks at this field of a record.
 pub fn is_chat_field(name: &str) -> bool {
-    [&LISTS[..], &QUESTIONS, &INPUTS, &ANSWERS, &UNSUPPORTED, &["system"]].concat().contains(&name)
+    [&LISTS[..], &QUESTIONS, &INPUTS, &ANSWERS, &SYSTEM, &UNSUPPORTED, &SWITCHES]
+        .concat()
+        .contains(&name)
 }
 
 /// The messages of a record. At least one is the assistant's.
@@ -42,8 +44,7 @@ pub fn parse(record: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
                 continue;
             }
             let mut content = text(field, value)?;
-            if let Some((field, input)) = find(record, &INPUTS).filter(|it| !is_empty(it.1))
-                && role == "user"
+            if let Some((field, input)) = find_nonempty(record, &INPUTS).filter(|_| role == "user")
             {
                 content = format!("{content}\n\n{}", text(field, input)?);
             }
@@ -54,8 +55,10 @@ pub fn parse(record: &Value) -> Result<Vec<ChatMessage>, InvalidChat> {
     if !messages.iter().any(|it| it.role == "assistant" && !it.content.is_empty()) {
         return Err(invalid(last_field, "no answer of the assistant to learn from; add one"));
     }
-    if !is_empty(&record["system"]) && messages[0].role != "system" {
-        let content = text("system", &record["system"])?;
+    if let Some((field, system)) = find_nonempty(record, &SYSTEM)
+        && messages[0].role != "system"
+    {
+        let content = text(field, system)?;
         messages.insert(0, ChatMessage { role: "system".into(), content });
     }
     Ok(messages)
@@ -99,14 +102,23 @@ fn text(field: &str, value: &Value) -> Result<String, InvalidChat> {
 /// Rejects what would change the meaning of a chat if it were dropped silently.
 fn check_supported(object: &Value, place: &str) -> Result<(), InvalidChat> {
     let unsupported = UNSUPPORTED.into_iter().find(|&name| !is_empty(&object[name]));
-    let weight = (object["weight"].as_f64() == Some(0.0)).then_some("weight");
+    let is_off = |name: &&str| object[name] == false || object[name].as_f64() == Some(0.0);
+    // A numeric label is usually a class.
+    let off = SWITCHES.into_iter().filter(is_off).find(|&it| it != "label" || object[it] == false);
     let reason = "not supported; write the chat as plain system, user and assistant messages";
-    unsupported.or(weight).map_or(Ok(()), |name| Err(invalid(&format!("{place}{name}"), reason)))
+    unsupported.or(off).map_or(Ok(()), |name| Err(invalid(&format!("{place}{name}"), reason)))
 }
 
 /// The first of `names` that is not null.
 fn find<'a>(object: &'a Value, names: &[&'static str]) -> Option<(&'static str, &'a Value)> {
     names.iter().map(|&name| (name, &object[name])).find(|(_, value)| !value.is_null())
+}
+
+fn find_nonempty<'a>(
+    object: &'a Value,
+    names: &[&'static str],
+) -> Option<(&'static str, &'a Value)> {
+    names.iter().map(|&name| (name, &object[name])).find(|(_, value)| !is_empty(value))
 }
 
 fn is_empty(value: &Value) -> bool {
@@ -122,4 +134,17 @@ pub const LISTS: [&str; 3] = ["messages", "conversations", "conversation"];
 const QUESTIONS: [&str; 2] = ["instruction", "prompt"];
 const INPUTS: [&str; 2] = ["input", "context"];
 const ANSWERS: [&str; 3] = ["completion", "output", "response"];
-const UNSUPPORTED: [&str; 4] = ["tools", "tool_calls", "function_call", "history"];
+const SYSTEM: [&str; 2] = ["system", "system_prompt"];
+const UNSUPPORTED: [&str; 9] = [
+    "tools",
+    "tool_calls",
+    "functions",
+    "function_call",
+    "history",
+    "image",
+    "images",
+    "audio",
+    "reasoning_content",
+];
+/// If one of these is false or 0, the answer is not meant to be learned.
+const SWITCHES: [&str; 4] = ["weight", "loss", "train", "label"];

@@ -33,7 +33,10 @@ enum ChatError {
     Record(#[from] InvalidChat),
     #[error(transparent)]
     Template(#[from] DataError),
-    #[error("no answer begins within the first {0} tokens; raise --seq-len")]
+    #[error(
+        "no answer begins within the first {0} tokens; raise --seq-len (in a federation, \
+         train.seq_len), or check that the template prints the answer"
+    )]
     LateAnswer(u64),
 }
 
@@ -110,10 +113,20 @@ impl ChatEncoder {
         let row = if input.kind == FileKind::Parquet { "row" } else { "line" };
         let mut flush = |records: Vec<Result<(u64, Value), BadRecord>>| {
             let encode = |record: Result<(u64, Value), BadRecord>| {
-                let (number, record) = record?;
-                self.encode(&record).map_err(|e| BadRecord::new(row, number, e.to_string()))
+                let (number, record) = match record {
+                    Ok(record) => record,
+                    Err(bad) => return Ok(Err(bad)),
+                };
+                let bad = |error: ChatError| BadRecord::new(row, number, error.to_string());
+                match self.encode(&record) {
+                    // Skipping such records would cost seconds each.
+                    Err(ChatError::Template(error)) if ChatTemplate::is_over_limits(&error) => {
+                        Err(bad(error.into()).into_error(&input.path))
+                    }
+                    encoded => Ok(encoded.map_err(bad)),
+                }
             };
-            for tokens in records.into_par_iter().map(encode).collect::<Vec<_>>() {
+            for tokens in records.into_par_iter().map(encode).collect::<Result<Vec<_>, _>>()? {
                 let is_chat = tokens.is_ok();
                 visit(tokens.map(Item::Tokens))?;
                 if is_chat {

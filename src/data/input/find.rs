@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use super::bin::indexed_file;
+use super::bin::{TokenFormat, indexed_file};
 use super::detect::{Detected, FileEnding, detect};
 use super::{DEFAULT_FIELD, FileKind, Input, ReadOptions};
 use crate::data::DataError;
@@ -234,9 +234,13 @@ impl Finder<'_> {
             .map(|i| (i.kind, ending(i)))
             .collect();
         let has_records = data.iter().any(|(kind, _)| *kind != FileKind::Txt);
+        let is_nanogpt = data.iter().any(|it| it.0 == FileKind::Bin(TokenFormat::Headerless));
         for input in inputs {
             let is_text = input.kind == FileKind::Txt;
-            let reason = if is_text && describes_others(&input.path) {
+            let reason = if is_text && is_nanogpt {
+                // Its input.txt also has the text of val.bin.
+                Some("perhaps the source of the token files; name it explicitly to include it")
+            } else if is_text && describes_others(&input.path) {
                 let alone = if data.is_empty() {
                     !is_beside_others
                 } else {

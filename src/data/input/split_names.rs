@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, absolute};
 
 use serde::{Deserialize, Serialize};
 
@@ -30,16 +30,32 @@ impl NamedSplit {
         *self == Self::Train
     }
 
-    /// The split of the last keyword in the name of a file or directory. The keywords and their
-    /// separators are those of the Hugging Face hub, plus FLORES's `devtest`.
+    /// The split of the last keyword in the name of a file.
     pub(super) fn from_name(name: &str) -> Option<Self> {
+        Self::keywords(name).pop()
+    }
+
+    /// The split of a directory. One like `train_test_split` contains several.
+    fn from_dir_name(name: &str) -> Option<Self> {
+        let all = Self::keywords(name);
+        all.first().copied().filter(|first| all.iter().all(|other| other == first))
+    }
+
+    /// The keywords and their separators are those of the Hugging Face hub, and a few more.
+    fn keywords(name: &str) -> Vec<Self> {
         let is_separator = |c: char| "-._ ".contains(c) || c.is_ascii_digit();
-        name.to_lowercase().rsplit(is_separator).find_map(|word| match word {
+        let keyword = |word: &str| match word
+            .strip_suffix("set")
+            .or(word.strip_suffix("data"))
+            .unwrap_or(word)
+        {
             "train" | "training" => Some(Self::Train),
             "validation" | "valid" | "val" | "dev" => Some(Self::Validation),
+            "heldout" | "holdout" => Some(Self::Validation),
             "test" | "testing" | "devtest" | "eval" | "evaluation" => Some(Self::Test),
             _ => None,
-        })
+        };
+        name.to_lowercase().split(is_separator).filter_map(keyword).collect()
     }
 }
 
@@ -52,17 +68,22 @@ impl fmt::Display for NamedSplit {
 /// Sets the split of each input from the innermost part of its name that says validation or test,
 /// and sorts the inputs by split.
 pub fn assign_splits(inputs: &mut [Input]) {
-    let dir_split = |dir: &Path| NamedSplit::from_name(&dir.file_name()?.to_string_lossy());
-    let dirs = inputs.iter().filter_map(|input| input.path.parent());
-    let train_dirs = dirs.filter(|dir| dir_split(dir) == Some(NamedSplit::Train));
-    let split_roots: HashSet<_> = train_dirs.filter_map(Path::parent).map(Path::to_owned).collect();
+    let dir_split = |dir: &Path| NamedSplit::from_dir_name(&dir.file_name()?.to_string_lossy());
+    // Not the file itself, which may be a link into a cache.
+    let own_dir = |input: &Input| absolute(&input.path).ok()?.parent()?.canonicalize().ok();
+    let dirs: Vec<_> = inputs.iter().map(|input| own_dir(input).unwrap_or_default()).collect();
+    let above = dirs.iter().flat_map(|dir| dir.ancestors());
+    let train_dirs = above.filter(|dir| dir_split(dir) == Some(NamedSplit::Train));
+    let split_roots: HashSet<_> = train_dirs.filter_map(Path::parent).collect();
     let shared = shared_dirs(inputs);
-    for Input { path, name, split, .. } in inputs.iter_mut() {
-        // After `data/*/*.parquet` a name lacks its directory. That counts next to a `train`.
+    for (Input { name, split, .. }, dir) in inputs.iter_mut().zip(&dirs) {
+        let (parents, file) = name[shared..].rsplit_once('/').unwrap_or(("", &name[shared..]));
+        let parents = parents.rsplit('/').map(NamedSplit::from_dir_name);
+        // After `data/*/*.parquet` a name lacks its directories. They count next to a `train`.
         let is_split_dir = |dir: &&Path| dir.parent().is_some_and(|it| split_roots.contains(it));
-        let named = name[shared..].rsplit('/').map(NamedSplit::from_name);
-        let own_dir = path.parent().filter(is_split_dir).and_then(dir_split);
-        *split = named.chain([own_dir]).flatten().find(|it| !it.is_train()).unwrap_or_default();
+        let above = dir.ancestors().filter(is_split_dir).map(dir_split);
+        let all = [NamedSplit::from_name(file)].into_iter().chain(parents).chain(above);
+        *split = all.flatten().find(|it| !it.is_train()).unwrap_or_default();
     }
     inputs.sort_by_key(|input| input.split);
 }

@@ -23,7 +23,7 @@ pub struct EvalOptions {
     pub split: Option<EvalSplit>,
     /// The most sequences, from the first; in a mixture, of each dataset. Default: all.
     pub sequences: Option<u64>,
-    /// Tokens per sequence. Default: as in training; for `data` with chats, as they are packed.
+    /// Tokens per sequence. Default: as in training; for `data` with chats, enough for them.
     pub seq_len: Option<usize>,
     /// The JSON field or table column of the text. Default: `text`.
     pub field: Option<String>,
@@ -110,8 +110,15 @@ impl Model {
             };
             let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
             let (template, max_bad) = (self.chat_template()?, options.max_bad_records);
-            let files = EvalData::from_files(path, split, tokenizer, template, field, max_bad);
-            return scorer.score(&files?);
+            let mut files = EvalData::from_files(path, split, tokenizer, template, field, max_bad)?;
+            if let Some(longest) = files.longest_chat(limit)? {
+                let room = self.context_length()?.max(MIN_ROOM_FOR_CHATS);
+                let seq_len = options.seq_len.unwrap_or(longest.min(room));
+                let cut = format!("the context of chats beyond --seq-len {seq_len}: they are cut");
+                files.left_out.extend((longest > seq_len).then_some(cut));
+                scorer.seq_len = seq_len;
+            }
+            return scorer.score(&files);
         }
         let dataset = self.open_eval_dataset(options, split)?;
         if !dataset.sources().is_empty() {
@@ -271,3 +278,6 @@ impl Scorer<'_, '_> {
         Ok(losses)
     }
 }
+
+/// Chats of this length are scored whole, as `data prepare` would keep them.
+const MIN_ROOM_FOR_CHATS: usize = 2048;
