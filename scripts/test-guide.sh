@@ -34,6 +34,8 @@ smaller 'train.steps=500' 'train.steps=26'
 smaller 'range(10, 70)' 'range(10, 20)'
 smaller 'pairs\[:200]' 'pairs[:4]'
 smaller 'pairs\[200:]' 'pairs[4:]'
+smaller 'template chatml$' 'template chatml --seq-len 64'
+smaller 'dir=data.chats$' '& --set=train.{steps=64,batch_sequences=1} --set optim.lr=0.001'
 smaller '127.0.0.1:8000' "127.0.0.1:$((10000 + RANDOM % 10000))"
 
 extract_blocks "$guide" ""

@@ -77,7 +77,7 @@ impl RunConfig {
     }
 
     /// Takes the sequence length for which chats were packed and, if `may_set_steps`, enough steps
-    /// for [`CHAT_EPOCHS`], unless they are set. Then derives steps and optimizer again.
+    /// for two epochs, unless they are set. Then derives steps and optimizer again.
     pub fn fit_to_chats(&mut self, may_set_steps: bool) {
         let smallest = self.data.chat_manifests().min_by_key(|chats| chats.split.block_tokens);
         if let Some(chats) = smallest {
