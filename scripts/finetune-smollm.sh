@@ -3,12 +3,12 @@
 # plain text (forgetting), and how many unseen questions get a reply in the taught format that then ends. Compares the
 # masked loss of the first setting with that of transformers, and fails unless that setting follows the format.
 #   scripts/finetune-smollm.sh PROGRAM MODEL_FOLDER [SETTINGS...]
-# Each of SETTINGS is `default` or a list such as optim.kind=muon,optim.lr=1e-4. Without any: the default and three rates.
+# Each of SETTINGS is `default` or a list such as optim.kind=muon,optim.lr=1e-4. Without any: the default and two rates.
 # Environment: STEPS (100), SEQ_LEN (64), BATCH (1), PYTHON (with torch and transformers), TMPDIR (3 GB for SmolLM2-135M).
 set -euo pipefail
 program=$(realpath "$1") model=$(realpath "$2") python=${PYTHON:-python3} seq_len=${SEQ_LEN:-64}
 shift 2
-[ $# -gt 0 ] || set -- default optim.lr=1.5e-4 optim.lr=6e-4 optim.lr=1e-5
+[ $# -gt 0 ] || set -- default optim.lr=1.5e-4 optim.lr=1e-5
 scripts=$(realpath "$(dirname "$0")")
 temp=$(mktemp -d)
 trap 'rm -rf "$temp"' EXIT
