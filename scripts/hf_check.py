@@ -26,8 +26,9 @@ def tolerance(config, tokens, largest):
     """Both round to 24 bits after every addition. A logit depends on sums of n numbers in all, one
     layer's after the other's; errors of n roundings, as independent as they are, add to sqrt(n) of
     one, which is 2^-24 of the values. Eight deviations, in both programs."""
-    layer = 2 * config.hidden_size + config.num_attention_heads * config.head_dim
-    layer += config.head_dim + tokens + config.intermediate_size + 2 * config.hidden_size
+    head_dim = getattr(config, "head_dim", config.hidden_size // config.num_attention_heads)
+    layer = 2 * config.hidden_size + config.num_attention_heads * head_dim
+    layer += head_dim + tokens + config.intermediate_size + 2 * config.hidden_size
     n = config.num_hidden_layers * layer + 2 * config.hidden_size
     return 2 * 8 * 2**-24 * math.sqrt(n) * max(1.0, largest)
 
