@@ -95,6 +95,10 @@ pub enum Domain {
     Completion,
     /// The secret that chooses the coordinates on which a node measures drift.
     DriftSample,
+    /// The claim and the moves of a dispute.
+    Dispute,
+    /// The values of an execution trace.
+    Trace,
 }
 
 impl Domain {
@@ -142,6 +146,8 @@ impl Domain {
             Self::CustomerKey => "neuroshard 2026 v1 customer key",
             Self::Completion => "neuroshard 2026 v1 answer",
             Self::DriftSample => "neuroshard 2026 v2 drift sample",
+            Self::Dispute => "neuroshard 2026 v2 dispute",
+            Self::Trace => "neuroshard 2026 v2 trace",
         }
     }
 }

@@ -21,6 +21,7 @@ mod block;
 mod bounds;
 mod certified_ledger;
 pub mod consensus;
+mod dispute;
 mod economy;
 mod ledger;
 mod light_proof;
@@ -36,6 +37,9 @@ pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
 pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
 pub use bounds::StorageBounds;
 pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
+pub use dispute::{
+    Action, ClaimedExchange, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
+};
 pub use economy::{
     ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
 };

@@ -4,8 +4,8 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::consensus::convict;
 use super::{
-    Amendment, Amount, ArithmeticSet, BlobRef, Receipt, RulesUpgrade, SpanId, Testimony,
-    UpdateScale, Window,
+    Amendment, Amount, ArithmeticSet, BlobRef, DisputeId, Move, Receipt, RulesUpgrade, SpanId,
+    Testimony, UpdateScale, Window,
 };
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 
@@ -151,6 +151,17 @@ pub enum Payload {
         key: PeerId,
         /// As for `Invite`.
         height: u64,
+    },
+    /// A party's move in a dispute.
+    Move(Move),
+    /// The member's node has checked the fraud proof of a dispute.
+    Verdict {
+        /// The dispute.
+        dispute: DisputeId,
+        /// The proof.
+        proof: BlobRef,
+        /// Whether it convicts the author.
+        is_fraud: bool,
     },
 }
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
-    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, ExchangePlan, Payload,
-    Receipt, SpanId, Testimony, UpdateScale,
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, DisputeId, ExchangePlan, Move,
+    Payload, Receipt, SpanId, Testimony, Transcript, UpdateScale,
 };
 
 /// What a node has. The node keeps this up to date as its background work finishes.
@@ -32,6 +32,10 @@ pub struct Inventory {
     pub states: BTreeMap<u64, Hash>,
     /// The results of finished audits.
     pub testimonies: BTreeMap<SpanId, Testimony>,
+    /// The newest move that a trainer has computed in each dispute. A proof's bytes are served.
+    pub moves: BTreeMap<DisputeId, Move>,
+    /// The fraud proofs that the node has checked, and whether each convicts the author.
+    pub verdicts: BTreeMap<(DisputeId, BlobRef), bool>,
 }
 
 /// What a live trainer tells its node.
@@ -97,6 +101,8 @@ pub struct Orders {
     pub training: Option<TrainingOrder>,
     /// The spans to replay whose history is here, most urgent first.
     pub audits: Vec<AuditOrder>,
+    /// The fraud proofs to download from any member and to check.
+    pub proofs: Vec<ProofOrder>,
     /// When to ask again, unless the ledger or the inventory changes earlier.
     pub wake_at: Option<Duration>,
 }
@@ -148,7 +154,7 @@ pub struct WorkAssignment {
 }
 
 /// A span to replay. The closed exchanges `snapshot..end` have everything else.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditOrder {
     /// The span.
     pub span: SpanId,
@@ -158,6 +164,15 @@ pub struct AuditOrder {
     pub snapshot: u64,
     /// Its arithmetic.
     pub arithmetic: ArithmeticId,
-    /// Whether it has been challenged, so that this member is a juror.
-    pub is_disputed: bool,
+    /// A dispute about it in which this member is to move. Without one, it is to testify.
+    pub dispute: Option<Transcript>,
+}
+
+/// A fraud proof to check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProofOrder {
+    /// Its dispute, as the ledger has it.
+    pub transcript: Transcript,
+    /// Its bytes.
+    pub proof: BlobRef,
 }
