@@ -130,6 +130,9 @@ pub mod history;
 
 #[cfg(feature = "federation")]
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub mod dispute;
+#[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod spool;
 
 #[cfg(feature = "federation")]

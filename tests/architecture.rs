@@ -37,7 +37,7 @@ const LAYERS: &[&[&str]] = &[
     &["audit", "diloco"],
     &["genesis", "launch", "p2p", "report", "watch"],
     &["history"],
-    &["spool"],
+    &["dispute", "spool"],
     &["member", "node", "serve", "simulate"],
     &["config"],
     &["job"],

@@ -104,7 +104,7 @@ impl Transcript {
         let (last, earlier) = self.answers.split_last()?;
         let (after, action) = (self.hash_after(2 * earlier.len()), Action::Answer(last.clone()));
         let payload = Payload::Move(Move { dispute: self.id, after, action });
-        let transaction = Transaction { payload, signature: self.signature? };
+        let transaction = Transaction { payload, signature: self.signature.clone()? };
         let is_valid = earlier.len() == self.selections.len() && transaction.verify(federation);
         is_valid.then(|| transaction.member())
     }

@@ -92,7 +92,7 @@ impl<'a> ArchiveAudit<'a> {
         let (rank, ArchivedSpan { id, end, arithmetic, .. }) = (self.rank, *span);
         rank.on_rank_zero(|| span.check_snapshot(self.genesis, self.history))?;
         let snapshot = span.snapshot.unwrap_or(0);
-        let order = AuditOrder { span: id, end, snapshot, arithmetic, is_disputed: false };
+        let order = AuditOrder { span: id, end, snapshot, arithmetic, dispute: None };
         Ok(match engine.replay(&order, &mut |_| true)? {
             ReplayOutcome::Finished { finding: AuditFinding::Correct, .. } => SpanVerdict::Equal,
             ReplayOutcome::Finished {
