@@ -6,12 +6,14 @@
 //! Hashing group by group is as fast as hashing all at once, because a group fills the widest SIMD
 //! vectors. Checkpoints use the same tree to hash tensors that are partitioned over ranks.
 
+use std::io::{self, Read};
 use std::ops::Range;
 
 use blake3::hazmat::{
     ChainingValue, ContextKey, HasherExt, Mode, hash_derive_key_context, left_subtree_len,
     merge_subtrees_non_root, merge_subtrees_root,
 };
+use borsh::{BorshDeserialize, BorshSerialize};
 use rayon::prelude::*;
 
 use super::{Domain, Hash};
@@ -25,12 +27,67 @@ pub const GROUP_BYTES: u64 = 16 * CHUNK_BYTES;
 #[derive(Clone, Debug)]
 pub struct ByteTree {
     key: ContextKey,
+    is_plain: bool,
+}
+
+/// The chunks that contain a part of a byte string, and the siblings on their path to its hash.
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+pub struct ByteSlice {
+    data: Vec<u8>,
+    siblings: Vec<[u8; 32]>,
+}
+
+impl ByteSlice {
+    /// Opens the bytes `part` of the string of `len` bytes that `reader` yields, in one pass over
+    /// it. `part` must not be empty and must be within the string.
+    pub fn read(
+        tree: &ByteTree,
+        mut reader: impl Read,
+        len: u64,
+        part: &Range<u64>,
+    ) -> io::Result<Self> {
+        let slice = ByteTree::slice_range(part, len);
+        let (mut data, mut siblings) = (vec![0; (slice.end - slice.start) as usize], Vec::new());
+        for node in ByteTree::cover(len, &slice, false) {
+            if node.start == slice.end {
+                reader.read_exact(&mut data)?;
+            }
+            let (mut hasher, bytes) = (tree.hasher(), node.end - node.start);
+            hasher.set_input_offset(node.start).update_reader(reader.by_ref().take(bytes))?;
+            if hasher.count() != bytes {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            siblings.push(hasher.finalize_non_root());
+        }
+        if slice.end == len {
+            reader.read_exact(&mut data)?;
+        }
+        Ok(Self { data, siblings })
+    }
+
+    /// The bytes `part` of the string with this `hash`, if this is their opening. The caller must
+    /// authenticate `len`, as for [`ByteTree::slice_root`].
+    pub fn verify(
+        &self,
+        tree: &ByteTree,
+        hash: Hash,
+        len: u64,
+        part: &Range<u64>,
+    ) -> Option<&[u8]> {
+        let slice = ByteTree::slice_range(part, len);
+        tree.slice_root(len, &slice, &self.data, &self.siblings).filter(|root| *root == hash)?;
+        let end = part.end.checked_sub(slice.start)?;
+        self.data.get((part.start - slice.start) as usize..end as usize)
+    }
 }
 
 impl ByteTree {
+    /// The tree of plain BLAKE3, which names blobs. It has no [`Self::key`].
+    pub const PLAIN: Self = Self { key: [0; 32], is_plain: true };
+
     /// The tree of `domain`.
     pub fn new(domain: Domain) -> Self {
-        Self { key: hash_derive_key_context(domain.context()) }
+        Self { key: hash_derive_key_context(domain.context()), is_plain: false }
     }
 
     /// The BLAKE3 context key of the domain.
@@ -173,7 +230,7 @@ impl ByteTree {
 
     /// The chaining value of the subtree over `part` at byte `offset`; for the root, the hash.
     pub fn leaf(&self, offset: u64, part: &[u8], is_root: bool) -> [u8; 32] {
-        let mut hasher = blake3::Hasher::new_from_context_key(&self.key);
+        let mut hasher = self.hasher();
         if is_root {
             return *hasher.update(part).finalize().as_bytes();
         }
@@ -182,11 +239,18 @@ impl ByteTree {
 
     /// The chaining value of the parent of two subtrees; for the root, the hash.
     pub fn parent(&self, left: &ChainingValue, right: &ChainingValue, is_root: bool) -> [u8; 32] {
-        let mode = Mode::DeriveKeyMaterial(&self.key);
+        let mode = if self.is_plain { Mode::Hash } else { Mode::DeriveKeyMaterial(&self.key) };
         if is_root {
             return *merge_subtrees_root(left, right, mode).as_bytes();
         }
         merge_subtrees_non_root(left, right, mode)
+    }
+
+    fn hasher(&self) -> blake3::Hasher {
+        match self.is_plain {
+            true => blake3::Hasher::new(),
+            false => blake3::Hasher::new_from_context_key(&self.key),
+        }
     }
 
     fn merged(&self, values: &[ChainingValue], is_root: bool) -> [u8; 32] {
@@ -250,6 +314,11 @@ mod tests {
                 let mut siblings = tree.prove(&bytes, &values, &slice);
                 assert_eq!(tree.slice_root(len, &slice, &data, &siblings), root, "{len} {part:?}");
                 assert!(siblings.len() <= 2 * 9);
+                let opened = ByteSlice::read(&ByteTree::PLAIN, &bytes[..], len, &part).unwrap();
+                let hash = Hash(blake3::hash(&bytes).into());
+                let found = opened.verify(&ByteTree::PLAIN, hash, len, &part);
+                assert_eq!(found, bytes.get(part.start as usize..part.end as usize));
+                assert!(ByteSlice::read(&tree, &bytes[1..], len, &part).is_err());
                 data[0] ^= 1;
                 assert_ne!(tree.slice_root(len, &slice, &data, &siblings), root);
                 data[0] ^= 1;

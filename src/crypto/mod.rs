@@ -6,15 +6,17 @@ mod keys;
 pub mod merkle;
 mod merkle_map;
 mod peer;
+mod resumable;
 mod signature;
 #[cfg(feature = "federation")]
 mod vrf;
 
-pub use byte_tree::{ByteTree, CHUNK_BYTES, GROUP_BYTES};
+pub use byte_tree::{ByteSlice, ByteTree, CHUNK_BYTES, GROUP_BYTES};
 pub use hash::{Domain, Hash, HashParseError, Hasher, hash_file};
 pub use keys::{KeyError, SigningKey, random_bytes};
 pub use merkle_map::{MapProof, MerkleMap};
 pub use peer::PeerId;
+pub use resumable::ResumableHasher;
 pub use signature::{PeerSignature, Signature, SignatureParseError, SignatureScheme};
 #[cfg(feature = "federation")]
 pub use vrf::VrfProof;

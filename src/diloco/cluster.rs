@@ -6,12 +6,14 @@ use std::sync::Arc;
 use rayon::prelude::*;
 
 use super::fragment::SlabGroup;
-use super::{Error, Fragment, InnerTrainer, OuterState, Settings, StepAssignment, scheduled_lr};
+use super::{
+    Error, Fragment, InnerTrainer, OuterState, RankPlace, Settings, StepAssignment, scheduled_lr,
+};
 use crate::codec::{self, BLOCK, Codec, UpdateId};
-use crate::crypto::{Domain, Hash, Hasher, PeerId, SigningKey};
+use crate::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
 use crate::data::{Batch, Loader};
 use crate::protocol::{SchedulePosition, SpanId};
-use crate::train::{PrivateTraining, SpanRate, StepOutcome, StopReasons, Trainer};
+use crate::train::{self, PrivateTraining, SpanRate, StepOutcome, StopReasons, Trainer};
 
 /// A DiLoCo worker, without network or clock.
 ///
@@ -33,7 +35,7 @@ pub struct Cluster<I = Trainer> {
     assignment: StepAssignment,
     schedule: SchedulePosition,
     /// The running hash behind the execution key.
-    execution: Hasher,
+    execution: ResumableHasher,
 }
 
 /// The inputs of a [`Cluster`].
@@ -67,7 +69,7 @@ impl<I: InnerTrainer> Cluster<I> {
             first_step: 0,
             assignment: StepAssignment::default(),
             schedule: SchedulePosition::default(),
-            execution: Hasher::new(Domain::ExecutionKey),
+            execution: ResumableHasher::new(Some(Domain::ExecutionKey)),
             trainer,
             settings,
             codec,
@@ -92,7 +94,7 @@ impl<I: InnerTrainer> Cluster<I> {
                 .resize(if self.codec.uses_error_feedback() { weights.len() } else { 0 }, 0.0);
         }
         self.forget_residuals();
-        self.execution = Hasher::new(Domain::ExecutionKey);
+        self.execution = ResumableHasher::new(Some(Domain::ExecutionKey));
         self.execution.update(self.job.as_bytes()).update(&span.first.to_le_bytes());
         self.execution.update(&span.author.0);
         Ok(())
@@ -312,12 +314,51 @@ impl Cluster {
         SigningKey::from_secret(self.execution.finish().as_bytes())
     }
 
+    /// The running hash whose value is the secret of [`Self::execution_key`].
+    pub fn execution_hasher(&self) -> &ResumableHasher {
+        &self.execution
+    }
+
+    /// The whole error-feedback residual of the weight with the canonical index `tensor` on rank
+    /// `owner`, and `None` on the others. Zeros if the codec has none. Collective.
+    pub fn read_residual(&self, tensor: usize, owner: usize) -> Result<Option<Vec<f32>>, Error> {
+        let (world, mut whole) = (self.trainer.mesh().world(), Vec::<f32>::new());
+        let (me, ranks) = (world.rank(), world.size());
+        let holders = self.parts.iter().flat_map(|part| (0..ranks).map(move |rank| (part, rank)));
+        for (FragmentState { fragment, residual }, rank) in holders {
+            let slabs = fragment.owned_slabs(RankPlace { rank, ranks });
+            let tensor_of = |slab: usize| fragment.tensors[fragment.layout.slabs()[slab].tensor];
+            for (_, own) in slabs.filter(|(slab, _)| tensor_of(*slab) == tensor) {
+                let first = whole.len();
+                whole.resize(if me == owner { first + own.len() } else { 0 }, 0.0);
+                if !self.codec.uses_error_feedback() {
+                    continue;
+                }
+                let held = || bytemuck::cast_slice::<f32, u8>(&residual[own.clone()]).to_vec();
+                let bytes = match (me == rank, me == owner) {
+                    (true, true) => Ok(held()),
+                    (true, false) => world.send(owner, TAG, held()).wait(world.timeout()),
+                    (false, true) => world.receive(rank, TAG, 4 * own.len()).wait(world.timeout()),
+                    (false, false) => continue,
+                };
+                let bytes = bytes.map_err(train::Error::from)?;
+                if me == owner {
+                    bytemuck::cast_slice_mut(&mut whole[first..]).copy_from_slice(&bytes);
+                }
+            }
+        }
+        Ok((me == owner).then_some(whole))
+    }
+
     fn set_rate(&mut self) {
         let step = self.steps_done().saturating_sub(self.assignment.since);
         let lr = scheduled_lr(self.trainer.plan(), &self.schedule, step);
         self.trainer.set_rate(SpanRate { lr, adamw_factor: self.ramp() });
     }
 }
+
+/// The tag of the messages with residuals.
+const TAG: u32 = 3_991;
 
 /// Appends slabs to an update.
 struct Encoder {

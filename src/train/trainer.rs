@@ -245,6 +245,11 @@ impl Trainer {
         &self.mesh
     }
 
+    /// The loss history that decides whether an update is skipped.
+    pub fn spike_detector(&self) -> &LossSpikeDetector {
+        &self.guard
+    }
+
     /// Optimizer steps done.
     pub fn steps_done(&self) -> u64 {
         self.done

@@ -4,9 +4,10 @@
 use std::ops::Range;
 
 use super::{Error, Trainer};
-use crate::model::{Bucket, TiedHead};
+use crate::checkpoint::TensorGroup;
+use crate::model::{Bucket, Params, TiedHead};
 use crate::ops::elementwise;
-use crate::parallel::ZeroLayout;
+use crate::parallel::{Zero, ZeroLayout};
 use crate::tensor::{View, ViewMut};
 
 /// Consecutive elements of a weight, and the rank that reads or writes them.
@@ -33,14 +34,47 @@ impl Trainer {
     /// Copies each range to its owner's `own`. A rank may own at most one. Ranks that hold their
     /// own range send nothing. Collective.
     pub fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), Error> {
+        self.read_group(TensorGroup::Weights, ranges, own)
+    }
+
+    /// The whole weight or moment with the canonical index `tensor` on rank `owner`, and `None` on
+    /// the others. The second moments of Muon's matrices are zeros. Collective.
+    ///
+    /// # Panics
+    /// If the model has no such tensor.
+    pub fn read_tensor(
+        &self,
+        group: TensorGroup,
+        tensor: usize,
+        owner: usize,
+    ) -> Result<Option<Vec<f32>>, Error> {
+        let (name, shape) = Params::shapes(&self.plan.dims).into_named().swap_remove(tensor);
+        let (tensor_len, is_owner) = (shape.iter().product(), self.mesh.world().rank() == owner);
+        let mut whole = vec![0.0; if is_owner { tensor_len } else { 0 }];
+        if group != TensorGroup::SecondMoments || self.plan.has_second_moments(&name) {
+            for first in (0..tensor_len).step_by(MESSAGE_ELEMENTS) {
+                let range = first..tensor_len.min(first + MESSAGE_ELEMENTS);
+                let own = whole.get_mut(range.clone()).unwrap_or_default();
+                self.read_group(group, &[WeightRange { tensor, tensor_len, range, owner }], own)?;
+            }
+        }
+        Ok(is_owner.then_some(whole))
+    }
+
+    fn read_group(
+        &self,
+        group: TensorGroup,
+        ranges: &[WeightRange],
+        own: &mut [f32],
+    ) -> Result<(), Error> {
         let (world, mut sent, mut awaited) = (self.mesh.world(), Vec::new(), Vec::new());
         for range in ranges {
-            for Holder { rank, part } in self.sources(range) {
+            for Holder { rank, part } in self.sources(group, range) {
                 match (rank == world.rank(), range.owner == world.rank()) {
-                    (true, true) => self.copy_out(range, &part, &mut own[part.clone()])?,
+                    (true, true) => self.copy_out(group, range, &part, &mut own[part.clone()])?,
                     (true, false) => {
                         let mut values = vec![0.0; part.len()];
-                        self.copy_out(range, &part, &mut values)?;
+                        self.copy_out(group, range, &part, &mut values)?;
                         let bytes = bytemuck::cast_slice(&values).to_vec();
                         sent.push(world.send(range.owner, TAG, bytes));
                     }
@@ -97,9 +131,11 @@ impl Trainer {
     }
 
     /// One holder of each element: the owner itself if possible.
-    fn sources(&self, range: &WeightRange) -> Vec<Holder> {
+    fn sources(&self, group: TensorGroup, range: &WeightRange) -> Vec<Holder> {
         let (stage, division) = (self.stage_of(range.tensor), self.state.division);
-        if !division.has_whole_weights() {
+        // Not this rank's own share: all ranks must agree, and one may own all of a small tensor.
+        let partitioned = if group == TensorGroup::Weights { Zero::Weights } else { Zero::Moments };
+        if division.zero >= partitioned {
             return self.partitions(stage, range);
         }
         let rank = stage * division.ranks + range.owner % division.ranks;
@@ -127,23 +163,37 @@ impl Trainer {
     }
 
     /// A part of a range within what this rank holds of the tensor.
-    fn held_rows(&self, range: &WeightRange, part: &Range<usize>) -> Range<usize> {
-        let held = self.state.division.weights(range.tensor_len);
+    fn held_rows(
+        &self,
+        group: TensorGroup,
+        range: &WeightRange,
+        part: &Range<usize>,
+    ) -> Range<usize> {
+        let held = match group {
+            TensorGroup::Weights => self.state.division.weights(range.tensor_len),
+            _ => self.state.division.updated(range.tensor_len),
+        };
         let first = range.range.start + part.start - held.start;
         first..first + part.len()
     }
 
     fn copy_out(
         &self,
+        group: TensorGroup,
         range: &WeightRange,
         part: &Range<usize>,
         out: &mut [f32],
     ) -> Result<(), Error> {
-        let held = self.numbered(self.state.weights.iter().map(Bucket::as_ref));
+        let buckets = match group {
+            TensorGroup::Weights => &self.state.weights,
+            TensorGroup::FirstMoments => &self.state.m,
+            TensorGroup::SecondMoments => &self.state.v,
+        };
+        let held = self.numbered(buckets.iter().map(Bucket::as_ref));
         for (_, tensor) in held.into_iter().filter(|(number, _)| *number == range.tensor) {
             let from = tensor.view().reshape(&[tensor.shape().len()]);
             let to = ViewMut::from_slice(out, &[part.len()]);
-            elementwise::copy(self.kernels(), to, from.rows(self.held_rows(range, part)))?;
+            elementwise::copy(self.kernels(), to, from.rows(self.held_rows(group, range, part)))?;
         }
         Ok(())
     }
@@ -154,8 +204,10 @@ impl Trainer {
         part: &Range<usize>,
         values: &[f32],
     ) -> Result<(), Error> {
-        let (rows, mut weights) =
-            (self.held_rows(range, part), std::mem::take(&mut self.state.weights));
+        let (rows, mut weights) = (
+            self.held_rows(TensorGroup::Weights, range, part),
+            std::mem::take(&mut self.state.weights),
+        );
         let held = self.numbered(weights.iter_mut().map(Bucket::as_mut));
         let mut held = held.into_iter().filter(|(number, _)| *number == range.tensor);
         let copied = held.try_for_each(|(_, tensor)| {
@@ -170,3 +222,5 @@ impl Trainer {
 
 /// The tag of these messages.
 const TAG: u32 = 3_990;
+/// Bounds the buffers for reading a whole tensor (16 MiB).
+const MESSAGE_ELEMENTS: usize = 1 << 22;
