@@ -151,7 +151,9 @@ impl Dataset {
     pub fn hash(&self) -> Hash {
         match &self.source {
             Source::Prepared(corpus) => corpus.manifest().dataset_hash(),
-            Source::Mixture(sources) => mixture_hash(sources),
+            Source::Mixture(sources) => {
+                mixture_hash(sources.iter().map(|it| (it.dataset.hash(), it.weight)))
+            }
             Source::Synthetic(language) => language.hash(),
         }
     }
@@ -328,6 +330,7 @@ fn find(
 #[derive(Clone, Debug)]
 pub struct Loader {
     dataset: Arc<Dataset>,
+    hash: Hash,
     seed: u64,
     seq_len: usize,
     batch_sequences: usize,
@@ -345,7 +348,7 @@ impl Loader {
     /// per step.
     pub fn new(
         dataset: Arc<Dataset>,
-        mut seed: u64,
+        seed: u64,
         seq_len: usize,
         batch_sequences: usize,
     ) -> Result<Self, DataError> {
@@ -360,12 +363,10 @@ impl Loader {
             weights = sources.iter().map(|source| source.weight).collect();
             let count = |source: &MixtureSource| source.dataset.num_train_sequences(seq_len);
             counts = sources.iter().map(count).collect::<Result<_, _>>()?;
-            // If a federation lowers a weight, that source's count falls back. In the same order it
-            // would read again what it has just read.
-            seed ^= u64::from_le_bytes(std::array::from_fn(|i| dataset.hash().0[i]));
         }
         let start = (0, 0);
         Ok(Self {
+            hash: dataset.hash(),
             dataset,
             seed,
             seq_len,
@@ -433,17 +434,10 @@ impl Loader {
             .and_then(|steps| steps.checked_mul(self.batch_sequences as u64))
             .and_then(|p| p.checked_add(first)?.checked_add(i as u64))
             .filter(|_| i < self.batch_sequences);
-        let missing = |index| DataError::NoSuchSequence {
-            part: "training",
-            index,
-            count: self.batch_sequences as u64,
-        };
-        let position = position.ok_or_else(|| missing(i as u64))?;
-        let (source, position) = interleave(&self.weights, position);
-        let count = self.counts[source];
-        let (epoch, place) = (position / count, position % count);
-        let index = Permutation::new(count, self.seed, epoch).get(place);
-        Ok((source, index.ok_or_else(|| missing(place))?))
+        let (index, count) = (i as u64, self.batch_sequences as u64);
+        position
+            .and_then(|it| sample_at(&self.weights, &self.counts, self.seed, self.hash, it))
+            .ok_or(DataError::NoSuchSequence { part: "training", index, count })
     }
 
     /// Held-out sequence `index`, `(1, seq_len)`.
@@ -452,6 +446,25 @@ impl Loader {
         batch.push(&self.dataset.heldout_sequence(index, self.seq_len)?);
         Ok(batch)
     }
+}
+
+/// The source that `position` reads, and the index of the sequence there. The sources have these
+/// `weights` and `counts` of sequences, and if there are several, their mixture has this `hash`.
+pub(super) fn sample_at(
+    weights: &[u32],
+    counts: &[u64],
+    mut seed: u64,
+    hash: Hash,
+    position: u64,
+) -> Option<(usize, u64)> {
+    if weights.len() > 1 {
+        // If a federation lowers a weight, that source's count falls back. In the same order it
+        // would read again what it has just read.
+        seed ^= u64::from_le_bytes(std::array::from_fn(|i| hash.0[i]));
+    }
+    let (source, position) = interleave(weights, position);
+    let (epoch, place) = (position / counts[source], position % counts[source]);
+    Some((source, Permutation::new(counts[source], seed, epoch).get(place)?))
 }
 
 const MAX_SEQ_LEN: usize = 1 << 24;

@@ -74,15 +74,19 @@ impl Manifest {
             return Err(DataError::NotPrepared { dir: dir.into() });
         }
         let path = dir.join(Self::FILE);
-        let bytes = read_bounded(&path, MAX_FILE_BYTES)?;
-        let fail = |reason| DataError::Manifest { path: path.clone(), reason };
+        Self::parse(&read_bounded(&path, MAX_FILE_BYTES)?, &path)
+    }
+
+    /// Parses and checks a manifest. Errors name `path`.
+    pub fn parse(bytes: &[u8], path: &Path) -> Result<Self, DataError> {
+        let fail = |reason| DataError::Manifest { path: path.into(), reason };
         // Check the version first: other versions have other fields.
         let version: Version =
-            serde_json::from_slice(&bytes).map_err(|e| fail(format!("not a manifest: {e}")))?;
+            serde_json::from_slice(bytes).map_err(|e| fail(format!("not a manifest: {e}")))?;
         if !(1..=Self::VERSION).contains(&version.version) {
             return Err(fail(format!("version {} is unknown to this program", version.version)));
         }
-        let manifest: Self = serde_json::from_slice(&bytes).map_err(|e| fail(e.to_string()))?;
+        let manifest: Self = serde_json::from_slice(bytes).map_err(|e| fail(e.to_string()))?;
         manifest.check().map_err(|e| fail(e.to_string()))?;
         Ok(manifest)
     }

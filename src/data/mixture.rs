@@ -51,12 +51,12 @@ pub(super) fn open_sources(dirs: &[WeightedDir]) -> Result<Vec<MixtureSource>, D
     Ok(sources)
 }
 
-/// The identity of a mixture: its datasets and their weights, in order.
-pub(super) fn mixture_hash(sources: &[MixtureSource]) -> Hash {
+/// The identity of a mixture: the hashes of its datasets and their weights, in order.
+pub(super) fn mixture_hash(sources: impl Iterator<Item = (Hash, u32)>) -> Hash {
     let mut hasher = Hasher::new(Domain::Dataset);
     hasher.update(b"mixture");
-    for MixtureSource { weight, dataset, .. } in sources {
-        hasher.update(dataset.hash().as_bytes()).update(&weight.to_le_bytes());
+    for (hash, weight) in sources {
+        hasher.update(hash.as_bytes()).update(&weight.to_le_bytes());
     }
     hasher.finish()
 }

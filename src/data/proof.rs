@@ -176,14 +176,14 @@ impl Shard {
         let path: Vec<_> = path.iter().map(|&hash| Hash(hash)).collect();
         let leaf = shard_leaf(self.start, self.tokens, &hash);
         let at = (bytes.start - slice.start) as usize..(bytes.end - slice.start) as usize;
-        out.extend(data[at].chunks_exact(width as usize).map(|token| match token {
-            [a, b] => u32::from(u16::from_le_bytes([*a, *b])),
-            [a, b, c, d] => u32::from_le_bytes([*a, *b, *c, *d]),
-            // The width is 2 or 4.
-            _ => u32::MAX,
-        }));
+        out.extend(data[at].chunks_exact(width as usize).map(decode_token));
         merkle::root_from_path(leaf, self.index, facts.shards, &path).ok_or_else(missing)
     }
+}
+
+/// A stored token of two or four bytes.
+pub(super) fn decode_token(bytes: &[u8]) -> u32 {
+    bytes.iter().rfold(0, |token, &byte| token << 8 | u32::from(byte))
 }
 
 /// Checks that a manifest with these facts is possible.
@@ -201,7 +201,7 @@ fn check_facts(facts: &Facts) -> Result<(), InvalidProof> {
 }
 
 /// The tokens of a sequence, with inputs and targets, and the number of such sequences.
-fn sequence_range(
+pub(super) fn sequence_range(
     facts: &Facts,
     subset: Subset,
     index: u64,
@@ -227,7 +227,7 @@ fn sequence_range(
 }
 
 /// The bytes of tokens `range` within a shard that has the tokens `start..end`.
-fn bytes_in_shard(range: &Range<u64>, start: u64, end: u64, width: u64) -> Range<u64> {
+pub(super) fn bytes_in_shard(range: &Range<u64>, start: u64, end: u64, width: u64) -> Range<u64> {
     let (from, to) = (range.start.max(start), range.end.min(end));
     (from - start) * width..(to - start) * width
 }

@@ -358,7 +358,7 @@ impl Cluster {
 }
 
 /// The tag of the messages with residuals.
-const TAG: u32 = 3_991;
+const TAG: u32 = 3_992;
 
 /// Appends slabs to an update.
 struct Encoder {

@@ -57,6 +57,19 @@ impl Genesis {
         let run = train::Run { dir: "federation".into(), seed: self.federation.seed };
         Plan::new(&PlanSections { numerics, ..self.parts(&run) }, dataset)
     }
+
+    /// The plan of a public member in `arithmetic`, after `size` growths. A member's own differs
+    /// only in settings that cannot affect results, and in the dataset that its hash covers.
+    pub fn member_plan(
+        &self,
+        arithmetic: ArithmeticId,
+        size: u8,
+    ) -> Result<Plan, ValidationErrors> {
+        let unknown = || ValidationErrors::single("numerics", "is unknown to this version");
+        let numerics = arithmetic_numerics(arithmetic).ok_or_else(unknown)?;
+        let grown = Self { model: self.model_at(size)?, ..self.clone() };
+        grown.plan_in(&numerics, self.federation.dataset.unwrap_or(Hash([0; 32])))
+    }
 }
 
 #[cfg(test)]

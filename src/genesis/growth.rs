@@ -1,7 +1,7 @@
 //! The sequence of model sizes through which a federation can grow (Dynamic Layer Pool).
 
 use super::Genesis;
-use crate::model::Dims;
+use crate::model::{self, Dims};
 use crate::protocol::{GrowthRules, MAX_MODEL_SIZES, ModelSize};
 use crate::validation::ValidationErrors;
 
@@ -17,6 +17,17 @@ impl Genesis {
         let sizes = std::iter::successors(Some(first), |dims| Some(dims.next_larger()));
         // `validate` rejects more.
         Ok(sizes.take(1 + self.max_growths().min(MAX_MODEL_SIZES as usize)).collect())
+    }
+
+    /// `[model]` after `size` growths.
+    pub fn model_at(&self, size: u8) -> Result<model::Config, ValidationErrors> {
+        if size == 0 {
+            return Ok(self.model.clone());
+        }
+        let exceeded =
+            ValidationErrors::single("federation.max_growths", format!("is below {size}"));
+        let dims = *self.model_sizes()?.get(usize::from(size)).ok_or(exceeded)?;
+        Ok(model::Config { recompute: self.model.recompute, ..model::Config::of_dims(&dims) })
     }
 
     /// How many inner steps a member has done after an exchange. For models with one fragment.

@@ -130,6 +130,12 @@ impl Bundle {
         BlobRef { hash: Hash(blake3::hash(&index).into()), size_bytes: index.len() as u64 }
     }
 
+    /// The file `name` of the bundle `id`, if `index` is that bundle's.
+    pub(super) fn verified_file(id: BlobRef, index: &[u8], name: &str) -> Option<BlobRef> {
+        let bundle = Self::parse(index).ok().filter(|bundle| bundle.id() == id)?;
+        bundle.files.iter().find(|file| file.name == name).map(|file| file.blob)
+    }
+
     /// Its files.
     pub fn files(&self) -> &[BundleFile] {
         &self.files
@@ -244,7 +250,7 @@ impl History {
 
 const BUNDLES: &str = "bundles";
 /// No file of a bundle can have this name.
-const INDEX_FILE: &str = ".index";
+pub(super) const INDEX_FILE: &str = ".index";
 const WANTED: &str = ".wanted";
 const STATE: &str = ".state";
 const FORMAT: [u8; 4] = *b"NSB1";

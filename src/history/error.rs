@@ -55,6 +55,14 @@ pub enum Error {
         /// The one that the state needs.
         next: u64,
     },
+    /// The model has no such tensor, or the tensor is shorter.
+    #[error("the model has no elements {range:?} in tensor {tensor}")]
+    NoSuchWeights {
+        /// Its index in the canonical order.
+        tensor: usize,
+        /// The elements.
+        range: std::ops::Range<usize>,
+    },
     /// A rank's slice of the outer state does not fit in memory.
     #[error(
         "the outer state of {parameters} parameters needs {needed_mib} MiB here, but {free_mib} \

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::{Error, OuterSetup};
 use crate::aggregate::{self, AggregationStats, Input, RoundLimits, UpdateStats};
-use crate::codec::{Layout, Slab, UpdateFile};
+use crate::codec::{Slab, UpdateFile};
 use crate::crypto::PeerId;
 use crate::diloco::RankPlace;
 use crate::protocol::{AcceptedUpdate, BlobRef, ClosedExchange};
@@ -14,12 +14,12 @@ use crate::{codec, files};
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);
 
 /// An exchange whose updates are being read.
-pub(super) struct OpenExchange<'a> {
-    setup: &'a OuterSetup,
+pub(super) struct OpenExchange {
+    setup: OuterSetup,
     pub fragment: usize,
-    layout: &'a Layout,
+    size: usize,
     limits: RoundLimits,
-    updates: Vec<(&'a AcceptedUpdate, UpdateFile)>,
+    updates: Vec<(AcceptedUpdate, UpdateFile)>,
     stats: AggregationStats,
     skipped: Option<String>,
 }
@@ -33,39 +33,41 @@ pub struct OuterStep {
     pub skipped: Option<String>,
 }
 
-impl<'a> OpenExchange<'a> {
+impl OpenExchange {
     /// Opens the counted updates. The ranks divide the work of verifying them against their
     /// receipts, so none may use a result before all have succeeded.
     pub fn new(
-        setup: &'a OuterSetup,
-        closed: &'a ClosedExchange,
+        setup: &OuterSetup,
+        closed: &ClosedExchange,
         locate: Locate<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
         let (format, exchange) = (&setup.format, closed.plan.exchange);
         let fragment = (exchange % format.fragments()) as usize;
-        let layout = &format.fragments_of(closed.plan.size.into())[fragment].layout;
-        let open = |(index, update): (usize, &'a AcceptedUpdate)| {
+        let size = closed.plan.size.into();
+        let layout = &format.fragments_of(size)[fragment].layout;
+        let open = |(index, update): (usize, &AcceptedUpdate)| {
             let blob = update.receipt.result.update;
             let (path, id) = (locate(blob), format.id(exchange, update.member));
             if index % place.ranks == place.rank {
                 verify_blob(&path, blob)?;
             }
             let file = UpdateFile::open(&path, format.codec.as_ref(), layout, &id);
-            Ok((update, file.map_err(|source| Error::from_update(&path, source))?))
+            Ok((update.clone(), file.map_err(|source| Error::from_update(&path, source))?))
         };
         let updates = closed.counted().enumerate().map(open).collect::<Result<_, Error>>()?;
         let (limits, stats) = (setup.limits(closed), AggregationStats::default());
-        Ok(Self { setup, fragment, layout, limits, updates, stats, skipped: None })
+        Ok(Self { setup: setup.clone(), fragment, size, limits, updates, stats, skipped: None })
     }
 
     /// Overwrites `out` with the aggregate of a slab. Returns `false` if there is none, which
     /// depends only on the record of the exchange.
     pub fn aggregate(&mut self, slab: &Slab, out: &mut Vec<f32>) -> Result<bool, Error> {
         let (codec, mut opened) = (self.setup.format.codec.as_ref(), Vec::new());
+        let layout = &self.setup.format.fragments_of(self.size)[self.fragment].layout;
         for (accepted, file) in &mut self.updates {
-            let update = file.slab(codec, self.layout, slab);
-            opened.push((*accepted, update.map_err(|why| Error::from_update(file.path(), why))?));
+            let update = file.slab(codec, layout, slab);
+            opened.push((&*accepted, update.map_err(|why| Error::from_update(file.path(), why))?));
         }
         let inputs = opened.iter();
         let inputs = inputs.map(|(it, update)| Input {
@@ -76,7 +78,7 @@ impl<'a> OpenExchange<'a> {
         });
         let inputs: Vec<_> = inputs.collect();
         out.resize(slab.range.len(), 0.0);
-        match self.setup.aggregator.aggregate_slab(self.limits, self.layout, slab, &inputs, out) {
+        match self.setup.aggregator.aggregate_slab(self.limits, layout, slab, &inputs, out) {
             Ok(stats) => self.stats.merge(&stats),
             Err(aggregate::Error::Update { peer, source }) => return Err(self.blame(peer, source)),
             Err(error) => self.skipped = Some(error.to_string()),

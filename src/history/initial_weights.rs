@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -53,11 +54,7 @@ impl InitialWeights {
         let failed = |error| Error::from_io(path, error);
         let (file, mut tag) = (File::open(path).map_err(failed)?, [0; 4]);
         file.read_exact_at(&mut tag, 0).map_err(failed)?;
-        let (mut tensors, mut end) = (BTreeMap::new(), FORMAT.len() as u64);
-        for (name, shape) in expected_weights(dims) {
-            tensors.insert(name, (end, shape.len()));
-            end += 4 * (shape.len() + shape.len().div_ceil(CHUNK)) as u64;
-        }
+        let (tensors, end) = file_layout(dims);
         if tag != FORMAT || file.metadata().map_err(failed)?.len() != end {
             let what = "it does not hold the weights of the genesis file's model";
             return Err(Error::Damaged { path: path.to_owned(), what });
@@ -85,6 +82,40 @@ impl InitialWeights {
         }
         Ok(())
     }
+}
+
+/// Where elements of a tensor are in the file.
+pub(super) struct StoredRange {
+    /// From the first element to the last, with the checksums in between.
+    pub bytes: Range<u64>,
+    pub file_bytes: u64,
+    first: usize,
+}
+
+impl StoredRange {
+    /// `elements` must not be empty, and must be within the model's tensor `name`.
+    pub fn new(dims: &Dims, name: &str, elements: Range<usize>) -> Self {
+        let (tensors, file_bytes) = file_layout(dims);
+        let position = |element: usize| tensors[name].0 + 4 * (element + element / CHUNK) as u64;
+        let bytes = position(elements.start)..position(elements.end - 1) + 4;
+        Self { bytes, file_bytes, first: elements.start }
+    }
+
+    /// The elements among the `words` of [`Self::bytes`].
+    pub fn without_checksums(&self, words: impl Iterator<Item = f32>) -> impl Iterator<Item = f32> {
+        let numbered = words.zip(self.first % CHUNK..);
+        numbered.filter_map(|(word, number)| (number % (CHUNK + 1) != CHUNK).then_some(word))
+    }
+}
+
+/// [`InitialWeights::tensors`], and the length of the file.
+fn file_layout(dims: &Dims) -> (BTreeMap<String, (u64, usize)>, u64) {
+    let (mut tensors, mut end) = (BTreeMap::new(), FORMAT.len() as u64);
+    for (name, shape) in expected_weights(dims) {
+        tensors.insert(name, (end, shape.len()));
+        end += 4 * (shape.len() + shape.len().div_ceil(CHUNK)) as u64;
+    }
+    (tensors, end)
 }
 
 /// It covers the position, so that misplaced data does not pass.

@@ -5,14 +5,19 @@
 //! slab from a snapshot and the exchanges since. A node streams all slabs through it into its next
 //! snapshot ([`OuterSetup::stream`]), and so never holds a model. Each rank of a trainer or an
 //! auditor keeps its own slice in an [`OuterModel`].
+//!
+//! [`OuterOpening`] and [`SequenceOpening`] prove parts of a span's public inputs to a verifier
+//! that has no files.
 
 mod bundle;
 mod directory;
 mod error;
 mod exchange;
 mod initial_weights;
+mod opening;
 mod outer_model;
 mod replay;
+mod sequence_opening;
 mod setup;
 mod snapshot;
 
@@ -21,7 +26,9 @@ pub use directory::History;
 pub use error::Error;
 pub use exchange::{OuterStep, verify_blob};
 pub use initial_weights::{WEIGHTS_FILE, write_initial_weights};
+pub use opening::{OuterOpening, OuterReader};
 pub use outer_model::{OuterModel, SlabHashes};
 pub use replay::{ReplayInputs, StreamedStates};
+pub use sequence_opening::SequenceOpening;
 pub use setup::OuterSetup;
 pub use snapshot::SnapshotWriter;

@@ -37,28 +37,28 @@ pub struct StreamedStates {
 }
 
 /// A state, and the exchanges after it that have the same model size.
-pub(super) struct Replay<'a> {
-    setup: &'a OuterSetup,
-    base: Base<'a>,
+pub(super) struct Replay {
+    setup: OuterSetup,
+    base: Base,
     pub size: usize,
     /// The exchange after `base`.
     first: u64,
-    exchanges: Vec<OpenExchange<'a>>,
+    exchanges: Vec<OpenExchange>,
     aggregate: Vec<f32>,
 }
 
-enum Base<'a> {
+enum Base {
     Initial,
     Trained(InitialWeights),
     Snapshot(SnapshotFile),
-    Grown(Box<(Growth, SmallerModel<'a>)>),
+    Grown(Box<(Growth, CachedReplay)>),
 }
 
-/// The state before a growth, whose slabs are computed on demand.
-struct SmallerModel<'a> {
-    replay: Replay<'a>,
-    /// The last slab that was computed.
-    cached: Option<usize>,
+/// A state whose slabs are computed on demand, such as the one before a growth.
+pub(super) struct CachedReplay {
+    pub replay: Replay,
+    /// The fragment and number of the slab in `state`.
+    cached: Option<(usize, usize)>,
     state: OuterState,
 }
 
@@ -81,11 +81,11 @@ impl OuterSetup {
     }
 }
 
-impl<'a> Replay<'a> {
+impl Replay {
     /// Opens the files. See [`OpenExchange::new`] for `place`.
     pub fn new(
-        setup: &'a OuterSetup,
-        inputs: ReplayInputs<'a>,
+        setup: &OuterSetup,
+        inputs: ReplayInputs<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
         let mut replay = Self::from_base(setup, Base::Initial, 0, 0);
@@ -109,16 +109,22 @@ impl<'a> Replay<'a> {
                 let growth = Growth::at_step(from, to, setup.plan.seed, step);
                 let exceeded = || ValidationErrors::single("federation.max_growths", "is exceeded");
                 let growth = growth.ok_or_else(|| Error::Genesis(exceeded()))?;
-                let smaller = SmallerModel { replay, cached: None, state: OuterState::default() };
-                let base = Base::Grown(Box::new((growth, smaller)));
+                let base = Base::Grown(Box::new((growth, CachedReplay::new(replay))));
                 replay = Self::from_base(setup, base, size + 1, next + 1);
             }
         }
         Ok(replay)
     }
 
-    fn from_base(setup: &'a OuterSetup, base: Base<'a>, size: usize, first: u64) -> Self {
-        Self { setup, base, size, first, exchanges: Vec::new(), aggregate: Vec::new() }
+    fn from_base(setup: &OuterSetup, base: Base, size: usize, first: u64) -> Self {
+        Self {
+            setup: setup.clone(),
+            base,
+            size,
+            first,
+            exchanges: Vec::new(),
+            aggregate: Vec::new(),
+        }
     }
 
     /// Overwrites `out` with a slab after all exchanges. `visit` sees its weights at the start
@@ -130,7 +136,7 @@ impl<'a> Replay<'a> {
         out: &mut OuterState,
         mut visit: impl FnMut(Option<usize>, &[f32]),
     ) -> Result<(), Error> {
-        let OuterSetup { settings, format, plan, .. } = self.setup;
+        let OuterSetup { settings, format, plan, .. } = &self.setup;
         let layout = &format.fragments_of(self.size)[fragment].layout;
         let slab = &layout.slabs()[index];
         let (name, first) = (&layout.tensors()[slab.tensor].name, layout.within_tensor(slab).start);
@@ -174,7 +180,7 @@ impl<'a> Replay<'a> {
             states.hashes.pop();
             has_base = true;
         }
-        let (setup, mut slab) = (self.setup, OuterState::default());
+        let (setup, mut slab) = (self.setup.clone(), OuterState::default());
         let fragments = setup.format.fragments_of(self.size);
         let hashers = |count| Vec::from_iter((0..count).map(|_| Hasher::new(Domain::OuterState)));
         let (mut before, mut after) = (hashers(fragments.len()), hashers(self.exchanges.len()));
@@ -203,7 +209,21 @@ impl<'a> Replay<'a> {
     }
 }
 
-impl SmallerModel<'_> {
+impl CachedReplay {
+    pub fn new(replay: Replay) -> Self {
+        Self { replay, cached: None, state: OuterState::default() }
+    }
+
+    /// A slab after all exchanges.
+    pub fn slab(&mut self, fragment: usize, index: usize) -> Result<&OuterState, Error> {
+        // After an error, `state` is no slab at all.
+        if self.cached.take() != Some((fragment, index)) {
+            self.replay.slab(fragment, index, &mut self.state, |_, _| ())?;
+        }
+        self.cached = Some((fragment, index));
+        Ok(&self.state)
+    }
+
     /// Overwrites `out` with the larger model's weight `name`, from element `first` on.
     fn grow(
         &mut self,
@@ -229,16 +249,13 @@ impl SmallerModel<'_> {
         range: Range<usize>,
         mut out: &mut [f32],
     ) -> Result<(), Error> {
-        let layout = &self.replay.setup.format.fragments_of(self.replay.size)[0].layout;
+        let format = self.replay.setup.format.clone();
+        let layout = &format.fragments_of(self.replay.size)[0].layout;
         let tensor = layout.tensors().iter().find(|tensor| tensor.name == name);
         let mut next = tensor.map_or(0, |tensor| tensor.range.start) + range.start;
         while !out.is_empty() {
             let index = layout.slabs().partition_point(|slab| slab.range.end <= next);
-            if self.cached != Some(index) {
-                self.replay.slab(0, index, &mut self.state, |_, _| ())?;
-                self.cached = Some(index);
-            }
-            let OuterState { weights, momentum } = &self.state;
+            let OuterState { weights, momentum } = self.slab(0, index)?;
             let values = if part == GrownState::Weights { weights } else { momentum };
             let values = &values[next - layout.slabs()[index].range.start..];
             let (own, rest) = out.split_at_mut(out.len().min(values.len()));

@@ -13,6 +13,8 @@ mod spmd;
 mod traffic;
 
 mod fake_device;
+#[path = "../support/mutations.rs"]
+mod mutations;
 mod run_metrics;
 mod stages;
 #[path = "../support/sweep.rs"]

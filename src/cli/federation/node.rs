@@ -12,7 +12,6 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::crypto::PeerId;
-use crate::data::Dataset;
 use crate::genesis::{Admission, Genesis};
 use crate::history::OuterSetup;
 use crate::job::federation::{
@@ -191,12 +190,7 @@ pub fn other_federation(dir: &Path) -> Failure {
 
 /// What defines the outer states of a federation.
 pub fn outer_setup(genesis: &Genesis) -> Result<OuterSetup, Failure> {
-    let dims = genesis.model.dims()?;
-    let dataset = match genesis.federation.dataset {
-        Some(hash) => hash,
-        None => Dataset::open(&genesis.data, dims.vocab)?.hash(),
-    };
-    Ok(OuterSetup::new(genesis, &genesis.plan(dataset)?)?)
+    Ok(OuterSetup::new(genesis, &genesis.member_plan(genesis.arithmetic(), 0)?)?)
 }
 
 /// Sets the local dataset directory: `--data`, else that of `genesis` if it exists, else the one

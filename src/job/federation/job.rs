@@ -101,11 +101,8 @@ impl FederatedJob {
     pub fn plan_at(&self, genesis: &Genesis, size: u8, numerics: &Numerics) -> Result<Plan, Error> {
         let mut config = self.config_in(genesis, numerics);
         if size > 0 {
-            let sizes = genesis.model_sizes()?;
-            let exceeded = || Error::invalid("federation.max_growths", format!("is below {size}"));
-            let dims = sizes.get(usize::from(size)).ok_or_else(exceeded)?;
             let recompute = config.model.recompute;
-            config.model = model::Config { recompute, ..model::Config::of_dims(dims) };
+            config.model = model::Config { recompute, ..genesis.model_at(size)? };
         }
         plan_for(&config, &self.dataset)
     }

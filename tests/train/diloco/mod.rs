@@ -6,5 +6,6 @@ mod golden;
 mod ranks;
 mod reference;
 mod rounds;
+mod sequences;
 mod snapshot;
 mod trainer;

@@ -2,8 +2,10 @@
 
 use std::thread;
 
+use neuroshard::checkpoint::TensorGroup;
+use neuroshard::diloco::weights_layout;
 use neuroshard::parallel::Mesh;
-use neuroshard::{collective, diloco};
+use neuroshard::{codec, collective, diloco};
 
 use crate::diloco::federation::{Federation, Job, Work, averaging};
 
@@ -49,5 +51,61 @@ fn ranks_stages_and_zero_levels_change_no_bit() {
                 "{model:?} {sets:?}"
             );
         }
+    }
+}
+
+#[test]
+fn any_rank_reads_whole_weights_moments_and_residuals() {
+    let read = |ranks: usize, sets: &[&str]| {
+        let model = ["model.tied=true", "optim.kind=muon", "parallel.shards=2"];
+        let mut job = Job::new(&[&model, sets].concat());
+        let codec = codec::Config { kind: codec::CodecKind::TopK, ..Default::default() };
+        job.codec = codec.codec().unwrap().into();
+        let rank = |world| {
+            let mesh = Mesh::new(world, job.plan.parallel.stages, 2).unwrap();
+            let outer = diloco::Config { fragments: 2, ..averaging(2) };
+            let mut federation = Federation::on(&job, &outer, 1, &mesh);
+            federation.run(2);
+            let (cluster, mut owned) = (&federation.clusters[0], Vec::new());
+            for tensor in 0..weights_layout(&job.plan.dims).tensors().len() {
+                let read = |group| cluster.inner().read_tensor(group, tensor, tensor % ranks);
+                let mut all = Vec::from(TensorGroup::ALL.map(|group| read(group).unwrap()));
+                all.push(cluster.read_residual(tensor, tensor % ranks).unwrap());
+                assert!(
+                    all.iter().all(|it| it.is_some() == (tensor % ranks == mesh.world().rank()))
+                );
+                owned
+                    .extend(all.into_iter().enumerate().flat_map(|(i, it)| Some((i, tensor, it?))));
+            }
+            if ranks == 1 {
+                let mut weights = vec![0.0; job.plan.dims.parameters() as usize];
+                cluster.inner().read_weights(&mut weights).unwrap();
+                assert!(owned.iter().filter(|it| it.0 == 0).flat_map(|it| &it.2).eq(&weights));
+                let first = cluster.fragment(0).tensors.iter().flat_map(|it| &owned[4 * it + 3].2);
+                assert!(first.eq(cluster.residual(0)));
+            }
+            owned
+        };
+        let mut all: Vec<_> = thread::scope(|scope| {
+            let spawn = |world| scope.spawn(|| rank(world));
+            let all: Vec<_> = collective::thread_ranks(ranks).into_iter().map(spawn).collect();
+            all.into_iter().flat_map(|rank| rank.join().unwrap()).collect()
+        });
+        all.sort_by_key(|it| (it.1, it.0));
+        all
+    };
+    let expected = read(1, &[]);
+    // The embedding has AdamW, so its second moments are positive and its first ones are not.
+    let has_negative = |group: usize| expected[group].2.iter().any(|it| *it < 0.0);
+    assert!(has_negative(1) && !has_negative(2) && has_negative(3));
+    assert!(expected[2].2.iter().all(|it| *it > 0.0));
+    for (ranks, sets) in [
+        (2, &["parallel.zero=0"][..]),
+        (2, &["parallel.zero=1"]),
+        (2, &["parallel.stages=2"]),
+        (4, &["parallel.stages=2", "parallel.zero=2"]),
+        (4, &["parallel.stages=2", "parallel.zero=3"]),
+    ] {
+        assert!(read(ranks, sets) == expected, "{sets:?}");
     }
 }

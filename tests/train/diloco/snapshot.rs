@@ -11,13 +11,18 @@ use neuroshard::diloco::{
     Fragment, OuterState, RankPlace, Received, aggregate_round, fragments, weights_layout,
 };
 use neuroshard::genesis::{Genesis, GenesisMember};
-use neuroshard::history::{Error, History, OuterSetup, ReplayInputs, StreamedStates};
+use neuroshard::history::{
+    Bundle, Error, History, OuterOpening, OuterReader, OuterSetup, ReplayInputs, StreamedStates,
+    WEIGHTS_FILE, write_initial_weights,
+};
 use neuroshard::model::{self, GrownState, Growth};
 use neuroshard::protocol::{
     AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
     UpdateScale, WorkResult,
 };
 use neuroshard::rng::{Address, Purpose, fill_normal};
+
+use crate::mutations::assert_binding;
 
 /// A history of random updates, and the outer state that plain loops compute from them.
 struct Run {
@@ -260,4 +265,86 @@ fn damage_names_its_file_and_leaves_no_snapshot() {
         fs::write(&path, bytes).unwrap();
     }
     run.stream(1, 2).unwrap();
+}
+
+/// Reads and opens ranges in any order, and compares them with the whole outer model.
+/// Also mutates the opening of the first range.
+fn check_openings(
+    setup: &OuterSetup,
+    history: &History,
+    exchanges: Range<u64>,
+    ranges: &[(usize, Range<usize>)],
+) {
+    let (model, exchange) = (history.load(setup, exchanges.clone()).unwrap(), exchanges.end);
+    let mut reader = OuterReader::new(setup, history, exchanges.start, exchange).unwrap();
+    let (size, state) = (model.size() as u8, model.hash());
+    for (number, (tensor, range)) in ranges.iter().cloned().enumerate() {
+        let fragment = model.fragments().iter().find(|it| it.tensors.contains(&tensor)).unwrap();
+        let whole = &fragment.layout.tensors()[fragment.tensors.binary_search(&tensor).unwrap()];
+        let expected = &model.parts()[fragment.index].weights[whole.range.clone()][range.clone()];
+        assert_eq!(reader.read(tensor, range.clone()).unwrap(), expected);
+        let opening = reader.open(tensor, range.clone()).unwrap();
+        let verify =
+            |it: &OuterOpening| it.verify(setup, exchange, size, state, tensor, range.clone());
+        assert_eq!(verify(&opening).as_deref(), Some(expected));
+        if number == 0 {
+            assert!(assert_binding(&opening, verify) < 5000);
+        }
+        let beyond = 0..whole.range.len() + 1;
+        assert!(reader.read(tensor, beyond.clone()).is_err());
+        for (size, state, tensor, range) in [
+            (size, Hash([0; 32]), tensor, 0..1),
+            (200, state, tensor, range.clone()),
+            (size, state, usize::MAX, range.clone()),
+            (size, state, tensor, beyond),
+            (size, state, tensor, Range { start: 2, end: 1 }),
+        ] {
+            assert_eq!(opening.verify(setup, exchange, size, state, tensor, range), None);
+        }
+    }
+}
+
+#[test]
+fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
+    let mut run = Run::new(67, |it| (it.outer.fragments, it.codec.kind) = (2, CodecKind::TopK));
+    (0..3).for_each(|_| run.close(false));
+    run.stream(0, 1).unwrap();
+    // A rollback names an old file as a later snapshot.
+    run.history.add_snapshot(7, &run.snapshot(1)).unwrap();
+    let ranges = [(8, 255..258), (0, 0..67 * 96), (1, 95..96), (2, 1001..3000), (8, 7..7)];
+    for exchanges in [0..0, 0..3, 1..3, 7..7] {
+        check_openings(&run.setup, &run.history, exchanges, &ranges);
+    }
+    assert!(OuterReader::new(&run.setup, &run.history, 1, 0).is_err());
+}
+
+#[test]
+fn outer_weights_are_opened_across_slabs_and_a_growth() {
+    let mut run = Run::new(SLAB / 96 + 50, |genesis| {
+        (genesis.federation.max_growths, genesis.federation.round_s) = (Some(1), Some(60));
+    });
+    run.close(true);
+    let ranges = [(0, SLAB - 3..SLAB + 2), (14, 5..90), (0, SLAB + 9..SLAB + 700)];
+    check_openings(&run.setup, &run.history, 0..1, &ranges);
+}
+
+#[test]
+fn initial_weights_are_opened_against_their_bundle() {
+    let mut run = Run::new(1400, |_| ());
+    let (dir, dims) = (run.temp.path(), *run.setup.format().dims(0));
+    let fill = |name: &str, values: &mut [f32]| {
+        values.iter_mut().enumerate().for_each(|(i, it)| *it = (name.len() + i) as f32);
+        Ok::<_, Error>(())
+    };
+    write_initial_weights(&dir.join(WEIGHTS_FILE), &dims, fill).unwrap();
+    let bundle = Bundle::from_files(dir, vec![WEIGHTS_FILE.into()]).unwrap();
+    let added = run.history.add_bundle(&bundle, |it| dir.join(&it.name), |_| Ok::<_, Error>(()));
+    run.genesis.federation.initial_weights = Some(added.unwrap());
+    let plan = run.genesis.member_plan(run.genesis.arithmetic(), 0).unwrap();
+    let setup = OuterSetup::new(&run.genesis, &plan).unwrap();
+    // A checksum follows every 65,536 elements.
+    let ranges = [(0, 65_535..65_537), (0, 65_536..131_072), (0, 3..134_400), (13, 0..96)];
+    check_openings(&setup, &run.history, 0..0, &ranges);
+    let random = OuterReader::new(&run.setup, &run.history, 0, 0).unwrap().open(0, 0..1).unwrap();
+    assert_eq!(random.verify(&setup, 0, 0, setup.format().initial_state(), 0, 0..1), None);
 }

@@ -1,0 +1,225 @@
+//! Random access to outer weights, and openings of them against the hash that receipts name.
+
+use std::fs::File;
+use std::ops::Range;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::initial_weights::StoredRange;
+use super::replay::{CachedReplay, Replay};
+use super::setup::{combine_hashes, slab_hash};
+use super::{Bundle, Error, History, OuterSetup, ReplayInputs, WEIGHTS_FILE};
+use crate::crypto::{ByteSlice, ByteTree, Domain, Hash};
+use crate::diloco::{Fragment, RankPlace};
+use crate::model::fill_initial_weight;
+use crate::protocol::BlobRef;
+
+/// The outer weights before an exchange. It derives slabs on demand, and keeps only the last.
+pub struct OuterReader {
+    setup: OuterSetup,
+    history: History,
+    exchange: u64,
+    slabs: CachedReplay,
+    /// The hashes of all slabs by fragment, from the first opening on.
+    hashes: Option<Vec<Vec<Hash>>>,
+}
+
+/// Proves the values of a range of outer weights.
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+pub struct OuterOpening(Evidence);
+
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+enum Evidence {
+    /// The range is empty, or of random initial weights, which the verifier computes.
+    None,
+    /// The index of the bundle with the initial weights, and a slice of their file.
+    Initial { index: Vec<u8>, slice: ByteSlice },
+    /// The hashes of all fragments, those of the slabs of the tensor's fragment, and a slice of
+    /// each slab that the range touches.
+    State { fragments: Vec<Hash>, slabs: Vec<Hash>, slices: Vec<ByteSlice> },
+}
+
+impl OuterReader {
+    /// The weights before `exchange`, from the snapshot before exchange `snapshot`; 0 is the
+    /// initial state. Verifies the updates in between.
+    pub fn new(
+        setup: &OuterSetup,
+        history: &History,
+        snapshot: u64,
+        exchange: u64,
+    ) -> Result<Self, Error> {
+        if exchange < snapshot {
+            return Err(Error::OutOfOrder { exchange, next: snapshot });
+        }
+        let records = (snapshot..exchange).map(|exchange| history.require_closed(exchange));
+        let inputs = ReplayInputs {
+            first: snapshot,
+            snapshot: &history.base_path(setup, snapshot),
+            exchanges: &records.collect::<Result<Vec<_>, _>>()?,
+            locate: &|blob: BlobRef| history.update_path(blob.hash),
+        };
+        let slabs = CachedReplay::new(Replay::new(setup, inputs, RankPlace::SINGLE)?);
+        Ok(Self { setup: setup.clone(), history: history.clone(), exchange, slabs, hashes: None })
+    }
+
+    /// The elements `range` of the weight with the canonical index `tensor`.
+    pub fn read(&mut self, tensor: usize, range: Range<usize>) -> Result<Vec<f32>, Error> {
+        let place = Place::find(&self.setup, self.slabs.replay.size, tensor, range)?;
+        let mut values = Vec::with_capacity(place.range.len());
+        for (slab, part) in place.slabs() {
+            values.extend(&self.slabs.slab(place.fragment.index, slab)?.weights[part]);
+        }
+        Ok(values)
+    }
+
+    /// Opens what [`Self::read`] returns. The first opening derives all slabs for their hashes.
+    /// Before exchange 0, each one reads the whole file of the initial weights, if there is one.
+    pub fn open(&mut self, tensor: usize, range: Range<usize>) -> Result<OuterOpening, Error> {
+        let Self { setup, history, exchange, slabs, hashes } = self;
+        let place = Place::find(setup, slabs.replay.size, tensor, range)?;
+        if place.range.is_empty() || *exchange == 0 && setup.initial_weights.is_none() {
+            return Ok(OuterOpening(Evidence::None));
+        }
+        if let (0, Some(bundle)) = (*exchange, setup.initial_weights) {
+            let (index, path) = (history.open_bundle(bundle)?, history.base_path(setup, 0));
+            let stored = StoredRange::new(setup.format.dims(0), place.name(), place.range.clone());
+            let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
+            let slice = File::open(&path).and_then(read).map_err(|e| Error::from_io(&path, e))?;
+            return Ok(OuterOpening(Evidence::Initial { index: index.to_bytes(), slice }));
+        }
+        let (tree, mut slices) = (ByteTree::new(Domain::OuterState), Vec::new());
+        for (slab, part) in place.slabs() {
+            let bytes = bytemuck::cast_slice(&slabs.slab(place.fragment.index, slab)?.weights);
+            let slice = ByteSlice::read(&tree, bytes, bytes.len() as u64, &byte_range(part));
+            slices.push(slice.map_err(|error| Error::from_io(history.dir(), error))?);
+        }
+        let hashes = match hashes {
+            Some(hashes) => hashes,
+            None => hashes.insert(hash_slabs(setup, slabs)?),
+        };
+        let fragments = hashes.iter().map(|slabs| combine_hashes(slabs)).collect();
+        let slabs = hashes[place.fragment.index].clone();
+        Ok(OuterOpening(Evidence::State { fragments, slabs, slices }))
+    }
+}
+
+impl OuterOpening {
+    /// The elements `range` of the weight `tensor` before `exchange`, if this is their opening. The
+    /// model has then grown `size` times, and its outer state has the hash `state`.
+    pub fn verify(
+        &self,
+        setup: &OuterSetup,
+        exchange: u64,
+        size: u8,
+        state: Hash,
+        tensor: usize,
+        range: Range<usize>,
+    ) -> Option<Vec<f32>> {
+        let (format, size) = (&setup.format, usize::from(size));
+        let place = Place::find(setup, size, tensor, range).ok()?;
+        if exchange == 0 && (size, state) != (0, format.initial_state()) {
+            return None;
+        }
+        match (&self.0, exchange, setup.initial_weights) {
+            _ if place.range.is_empty() => Some(Vec::new()),
+            (Evidence::None, 0, None) => {
+                let (init, mut values) =
+                    (setup.plan.initialization(), vec![0.0; place.range.len()]);
+                let first = place.range.start;
+                fill_initial_weight(format.dims(0), init, place.name(), first, &mut values);
+                Some(values)
+            }
+            (Evidence::Initial { index, slice }, 0, Some(bundle)) => {
+                let file = Bundle::verified_file(bundle, index, WEIGHTS_FILE)?;
+                let stored = StoredRange::new(format.dims(0), place.name(), place.range.clone());
+                let bytes =
+                    slice.verify(&ByteTree::PLAIN, file.hash, file.size_bytes, &stored.bytes);
+                Some(stored.without_checksums(floats(bytes?)).collect())
+            }
+            (Evidence::State { fragments, slabs, slices }, 1.., _) => {
+                let Fragment { index, layout, .. } = place.fragment;
+                // The layout, not the opening, says what each hash is a hash of.
+                let is_valid = fragments.len() == format.fragments_of(size).len()
+                    && slabs.len() == layout.slabs().len()
+                    && slices.len() == place.slabs().count()
+                    && combine_hashes(fragments) == state
+                    && combine_hashes(slabs) == fragments[*index];
+                is_valid.then_some(())?;
+                let (tree, mut values) = (ByteTree::new(Domain::OuterState), Vec::new());
+                for ((slab, part), slice) in place.slabs().zip(slices) {
+                    let len = 4 * layout.slabs()[slab].range.len() as u64;
+                    values.extend(floats(slice.verify(
+                        &tree,
+                        slabs[slab],
+                        len,
+                        &byte_range(part),
+                    )?));
+                }
+                Some(values)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// A valid range of a tensor, and the fragment that has it.
+struct Place<'a> {
+    fragment: &'a Fragment,
+    /// The tensor's number in the fragment's layout.
+    tensor: usize,
+    range: Range<usize>,
+}
+
+impl<'a> Place<'a> {
+    fn find(
+        setup: &'a OuterSetup,
+        size: usize,
+        tensor: usize,
+        range: Range<usize>,
+    ) -> Result<Self, Error> {
+        let mut fragments = setup.format.fragments_of(size).iter();
+        match fragments.find_map(|it| Some((it, it.tensors.binary_search(&tensor).ok()?))) {
+            Some((fragment, tensor))
+                if size < setup.format.sizes()
+                    && (range.start..=fragment.layout.tensors()[tensor].range.len())
+                        .contains(&range.end) =>
+            {
+                Ok(Self { fragment, tensor, range })
+            }
+            _ => Err(Error::NoSuchWeights { tensor, range }),
+        }
+    }
+
+    fn name(&self) -> &str {
+        &self.fragment.layout.tensors()[self.tensor].name
+    }
+
+    /// The slabs that the range touches, and its elements within each.
+    fn slabs(&self) -> impl Iterator<Item = (usize, Range<usize>)> {
+        let layout = &self.fragment.layout;
+        let slabs = layout.slabs().iter().enumerate();
+        slabs.filter(|(_, slab)| slab.tensor == self.tensor).filter_map(|(index, slab)| {
+            let Range { start, end } = layout.within_tensor(slab);
+            let within = |element: usize| element.clamp(start, end) - start;
+            let part = within(self.range.start)..within(self.range.end);
+            (!part.is_empty()).then_some((index, part))
+        })
+    }
+}
+
+fn hash_slabs(setup: &OuterSetup, slabs: &mut CachedReplay) -> Result<Vec<Vec<Hash>>, Error> {
+    let fragments = setup.format.fragments_of(slabs.replay.size);
+    let hash_fragment = |Fragment { index, layout, .. }: &Fragment| {
+        let hash = |slab| Ok(slab_hash(&slabs.slab(*index, slab)?.weights));
+        (0..layout.slabs().len()).map(hash).collect()
+    };
+    fragments.iter().map(hash_fragment).collect()
+}
+
+fn byte_range(elements: Range<usize>) -> Range<u64> {
+    4 * elements.start as u64..4 * elements.end as u64
+}
+
+fn floats(bytes: &[u8]) -> impl Iterator<Item = f32> {
+    bytes.as_chunks().0.iter().map(|word| f32::from_le_bytes(*word))
+}
