@@ -18,7 +18,7 @@ impl MemberTrainer<'_> {
             let mut claim = None;
             let order = from_rank_zero(self.engine.world(), || {
                 claim = self.setup.spool.claim_audit(|order| self.can_audit(order))?;
-                Ok(claim.as_ref().map(|claim| claim.order))
+                Ok(claim.as_ref().map(|claim| claim.order.clone()))
             })?;
             let Some(order) = order else { break };
             self.announce(false);
@@ -49,7 +49,7 @@ impl MemberTrainer<'_> {
 
     /// One audit. A replay that fails for a local reason gives no testimony.
     fn audit(&mut self, order: &AuditOrder, report: Report<'_>) -> Result<(), Exit> {
-        let (AuditOrder { span, end, .. }, begun) = (*order, self.now);
+        let (AuditOrder { span, end, .. }, begun) = (order.clone(), self.now);
         let (mut testified, mut retry_after) = (None, LONG_RETRY);
         let author = self.engine.setup.genesis.member_name(&span.author);
         let warn = |why: &str| {

@@ -213,12 +213,12 @@ mod tests {
         let spool = Spool::open(dir.path()).unwrap();
         let order = |first| {
             let (span, arithmetic) = (SpanId { first, author: PeerId([7; 32]) }, ArithmeticId(0));
-            AuditOrder { span, end: first + 1, snapshot: 0, arithmetic, is_disputed: false }
+            AuditOrder { span, end: first + 1, snapshot: 0, arithmetic, dispute: None }
         };
         spool.write_audit_orders(&[order(4), order(2)]).unwrap();
         let claim = || spool.claim_audit(|_| true).unwrap();
         let (first, second) = (claim().unwrap(), claim().unwrap());
-        assert_eq!((first.order, second.order), (order(4), order(2)));
+        assert_eq!((&first.order, &second.order), (&order(4), &order(2)));
         assert!(claim().is_none());
         let testimony = Testimony::new(
             Hash([1; 32]),

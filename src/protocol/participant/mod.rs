@@ -237,7 +237,7 @@ impl Participant {
                 None => storage.fetch(ledger.replay_range(span.first, record.end), orders),
             }
         }
-        orders.audits.sort_by_key(|order| !order.is_disputed);
+        orders.audits.sort_by_key(|order| order.dispute.is_none());
     }
 }
 

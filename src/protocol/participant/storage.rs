@@ -87,7 +87,7 @@ impl<'a> Storage<'a> {
             end: span.end,
             snapshot,
             arithmetic: span.arithmetic,
-            is_disputed: span.is_disputed(),
+            dispute: None,
         })
     }
 

@@ -323,7 +323,7 @@ impl Member {
             end: span[span.len() - 1].exchange + 1,
             snapshot: Some(self.snapshot).filter(|at| *at <= span[0].span_start).unwrap_or(0),
             arithmetic: span[0].arithmetic,
-            is_disputed: false,
+            dispute: None,
         };
         let orders: Vec<_> =
             self.receipts.chunk_by(|a, b| a.span_start == b.span_start).map(order).collect();
