@@ -1,5 +1,7 @@
 //! Which part of the data a cluster trains on.
 
+use crate::protocol::{DataShare, ExchangePlan};
+
 /// Slot `peer` of the `peers` slots over which clusters divide the data loader's steps.
 ///
 /// With M slots, slot p reads loader step `first + t·M + p` in inner step `since + t`, so no batch
@@ -20,6 +22,12 @@ pub struct StepAssignment {
 }
 
 impl StepAssignment {
+    /// The assignment of a member that reads `batches` of its share of an exchange's data.
+    pub fn new(plan: &ExchangePlan, data: &DataShare, batches: u16) -> Self {
+        let (peer, peers, since) = (data.slot, data.slots, plan.first_step);
+        Self { peer, peers, since, first: data.first, batches: batches.into() }
+    }
+
     /// The first loader step of inner step `step` (from 0). `None` before the assignment applies,
     /// or on overflow.
     pub fn loader_step(&self, step: u64) -> Option<u64> {

@@ -94,9 +94,7 @@ impl<I: InnerTrainer> Cluster<I> {
                 .resize(if self.codec.uses_error_feedback() { weights.len() } else { 0 }, 0.0);
         }
         self.forget_residuals();
-        self.execution = ResumableHasher::new(Some(Domain::ExecutionKey));
-        self.execution.update(self.job.as_bytes()).update(&span.first.to_le_bytes());
-        self.execution.update(&span.author.0);
+        self.execution = execution_hasher(self.job, span);
         Ok(())
     }
 
@@ -111,12 +109,9 @@ impl<I: InnerTrainer> Cluster<I> {
         (self.assignment, self.schedule) = (assignment, schedule);
     }
 
-    /// The factor of AdamW's learning rate in the next step. A span at the very start of the run
-    /// has no ramp, because the schedule's own warm-up covers it.
+    /// The factor of AdamW's learning rate in the next step.
     pub fn ramp(&self) -> f64 {
-        let (first, length) = (self.first_step, self.settings.restart_ramp_steps);
-        let step = self.steps_done().saturating_sub(first) + 1;
-        if first == 0 || step >= length { 1.0 } else { step as f64 / length as f64 }
+        self.settings.ramp(self.first_step, self.steps_done())
     }
 
     /// Encodes this rank's part of the update of `exchange`, one slab at a time. The parts of all
@@ -262,6 +257,11 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.trainer
     }
 
+    /// Frees everything but the inner trainer.
+    pub fn into_inner(self) -> I {
+        self.trainer
+    }
+
     /// The inner trainer.
     pub fn inner_mut(&mut self) -> &mut I {
         &mut self.trainer
@@ -355,6 +355,13 @@ impl Cluster {
         let lr = scheduled_lr(self.trainer.plan(), &self.schedule, step);
         self.trainer.set_rate(SpanRate { lr, adamw_factor: self.ramp() });
     }
+}
+
+/// The hash behind a span's execution key, before its first step.
+pub fn execution_hasher(job: Hash, span: SpanId) -> ResumableHasher {
+    let mut hasher = ResumableHasher::new(Some(Domain::ExecutionKey));
+    hasher.update(job.as_bytes()).update(&span.first.to_le_bytes()).update(&span.author.0);
+    hasher
 }
 
 /// The tag of the messages with residuals.

@@ -23,7 +23,7 @@ mod settings;
 
 pub use aggregate_round::{AggregatedRound, Received, Rejection, aggregate_round};
 pub use assignment::StepAssignment;
-pub use cluster::{Cluster, ClusterSetup};
+pub use cluster::{Cluster, ClusterSetup, execution_hasher};
 pub use config::{Config, Optimizer};
 pub use error::Error;
 pub use fragment::{Fragment, fragments, weights_layout};

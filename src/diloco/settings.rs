@@ -30,6 +30,19 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// The factor of AdamW's learning rate after `done` inner steps, in a span that began after
+    /// `first`. A span at the very start of the run has no ramp: the schedule's warm-up covers it.
+    pub fn ramp(&self, first: u64, done: u64) -> f64 {
+        let (step, length) = (done.saturating_sub(first) + 1, self.restart_ramp_steps);
+        if first == 0 || step >= length { 1.0 } else { step as f64 / length as f64 }
+    }
+
+    /// The inner step (from 0) of an exchange of `steps` before which a member follows the previous
+    /// outer step. An amendment may have made exchanges shorter than the overlap.
+    pub fn follow_step(&self, steps: u64) -> u64 {
+        self.overlap_steps.min(steps - 1)
+    }
+
     /// Resolves and validates `config` for `peers` clusters that encode their updates with `codec`,
     /// and a model of `layers` blocks.
     ///

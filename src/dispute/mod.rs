@@ -1,61 +1,34 @@
-//! Fraud proofs. (Interface only.)
+//! Fraud proofs: the computation behind the bisection game of `protocol` (docs/PROOF.md).
+//!
+//! A [`Program`] spells a span out as stages, cells and operations, independently of ranks and
+//! devices. Nothing of it runs during training. In a dispute, a party's trainer replays up to the
+//! disputed stage, an [`Interpreter`] executes that stage, and a [`Turn`] makes a move of the
+//! hashes. The last move is a [`FraudProof`], with which anybody can recompute one 16 x 16 tile of
+//! one operation's output.
+//!
+//! The program must be bitwise identical to the trainer, or honest members could not defend
+//! themselves. `tests/federation/disputes` compares the two after every stage.
 
-use std::fmt;
+mod attention;
+mod bisection;
+mod cell;
+mod error;
+mod interpreter;
+mod kernels;
+mod model;
+mod optimizer;
+mod outer;
+mod program;
+mod proof;
+mod state;
+mod tiles;
+mod turn;
+mod value;
 
-use crate::genesis::Genesis;
-use crate::ops::Kernels;
-use crate::protocol::Transcript;
-
-/// A self-contained proof that the author of a span signed a false claim.
-#[derive(Clone, Debug)]
-pub struct FraudProof {
-    /// The federation.
-    pub genesis: Genesis,
-    /// The dispute, up to the author's last answer.
-    pub transcript: Transcript,
-}
-
-/// What a valid proof shows. It displays as one sentence: who computed what wrongly.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fraud {
-    /// Who signed the false claim.
-    pub signer: crate::crypto::PeerId,
-}
-
-/// Why a proof does not hold, or cannot be made.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The bytes are not a valid proof.
-    #[error("{0}")]
-    Invalid(String),
-}
-
-impl Error {
-    /// Whether every node rejects the proof alike. If not, the failure is this machine's.
-    pub fn is_verdict(&self) -> bool {
-        true
-    }
-}
-
-impl FraudProof {
-    /// The largest valid proof in a federation, in bytes.
-    pub fn max_bytes(_genesis: &Genesis) -> u64 {
-        1 << 28
-    }
-
-    /// Decodes a proof file.
-    pub fn from_bytes(_bytes: &[u8]) -> Result<Self, Error> {
-        unimplemented!()
-    }
-
-    /// Checks the proof with CPU kernels.
-    pub fn verify(&self, _cpu: &dyn Kernels) -> Result<Fraud, Error> {
-        unimplemented!()
-    }
-}
-
-impl fmt::Display for Fraud {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.signer)
-    }
-}
+pub use error::Error;
+pub use interpreter::{Interpreter, InterpreterSetup, OperationId};
+pub use optimizer::SpanProgress;
+pub use program::{Program, Slot};
+pub use proof::{Fraud, FraudProof};
+pub use state::TraceState;
+pub use turn::{Need, Replayed, Reply, Turn};

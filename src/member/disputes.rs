@@ -1,33 +1,350 @@
 //! Computes a member's next move in a dispute.
+//!
+//! All ranks replay the span with the trainer, up to the disputed stage. Rank 0 then interprets
+//! that stage alone, which takes as long as one step on one device.
 
-use super::{Error, SpanEngine};
-use crate::protocol::participant::AuditOrder;
-use crate::protocol::{Action, Transcript};
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::engine::{Advance, ExchangeRun, blob_ref};
+use super::rank_zero::from_all_ranks;
+use super::{Error, Honest, SpanEngine, from_rank_zero};
+use crate::checkpoint::TensorGroup;
+use crate::crypto::Hash;
+use crate::dispute::{
+    self, Interpreter, InterpreterSetup, Need, Program, Replayed, Reply, Slot, SpanProgress,
+    TraceState, Turn,
+};
+use crate::error_chain;
+use crate::parallel::available_bytes;
+use crate::protocol::participant::{AuditOrder, WorkAssignment};
+use crate::protocol::{Action, ClaimedExchange, Transcript, WorkResult};
 use crate::train::StopReasons;
 
 /// How the computation of a move has ended.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub enum MoveOutcome {
     /// With this action. Rank 0 also has the bytes of a fraud proof, if the action names one.
     Played(Action, Vec<u8>),
-    /// No move is safe, for this reason: the replay contradicts this member's own earlier result.
+    /// No move is safe, for this reason.
     Withheld(String),
     /// For these stop requests or, if there is none, because the caller has cancelled it.
     Interrupted(StopReasons),
+}
+
+/// What the ranks have replayed.
+#[derive(Default)]
+struct Recording {
+    hashes: Vec<Hash>,
+    /// On rank 0.
+    state: Option<TraceState>,
+    /// The result of the last exchange, if the replay got that far.
+    result: Option<WorkResult>,
+}
+
+/// A dispute that is being replayed.
+struct Replay<'a> {
+    program: &'a Program,
+    need: Need,
+    /// The stages that are done.
+    stages: usize,
+    recording: Recording,
+}
+
+/// How rank 0 has fared.
+#[derive(Serialize, Deserialize)]
+enum Decision {
+    Played(Action),
+    Withheld(String),
+    Cancelled,
 }
 
 impl SpanEngine<'_> {
     /// Computes the move of the party whose turn it is in `transcript`. `proceed` runs on rank 0
     /// from time to time, and cancels by returning `false`. Collective.
     ///
+    /// An author answers even for a false receipt. It computes every answer twice, because one
+    /// flipped bit in it would cost the stake.
+    ///
     /// # Errors
     /// If the replay fails for a local reason, as in [`Self::replay`].
     pub fn play(
         &mut self,
-        _order: &AuditOrder,
-        _transcript: &Transcript,
-        _proceed: &mut dyn FnMut() -> bool,
+        order: &AuditOrder,
+        transcript: &Transcript,
+        proceed: &mut dyn FnMut() -> bool,
     ) -> Result<MoveOutcome, Error> {
-        unimplemented!()
+        let first = self.play_once(order, transcript, proceed)?;
+        if !matches!(first, MoveOutcome::Played(Action::Answer(_), _)) {
+            return Ok(first);
+        }
+        Ok(match self.play_once(order, transcript, proceed)? {
+            second @ MoveOutcome::Played(..) if second != first => {
+                withheld(&dispute::Error::Inconsistent)
+            }
+            second => second,
+        })
+    }
+
+    fn play_once(
+        &mut self,
+        order: &AuditOrder,
+        transcript: &Transcript,
+        proceed: &mut dyn FnMut() -> bool,
+    ) -> Result<MoveOutcome, Error> {
+        let program = match Program::new(self.setup.genesis, transcript) {
+            Ok(program) => program,
+            Err(error) => return Ok(withheld(&error)),
+        };
+        let turn = match Turn::new(&program, transcript) {
+            Ok(turn) => turn,
+            Err(error) => return Ok(withheld(&error)),
+        };
+        let recording = Recording::default();
+        let mut replay = Replay { program: &program, need: turn.need(), stages: 0, recording };
+        if let ControlFlow::Break(Some(outcome)) =
+            self.replay_stages(order, transcript, &mut replay, proceed)?
+        {
+            return Ok(outcome);
+        }
+        let Recording { mut hashes, state, result } = replay.recording;
+        let is_bluffing =
+            transcript.is_authors_turn() && result.is_some_and(|it| it != *program.claim());
+        if let (Some(last), true) = (hashes.last_mut(), is_bluffing) {
+            *last = program.final_hash(program.claim());
+        }
+        // The interpreter needs the trainer's memory.
+        let inputs = matches!(replay.need, Need::State(_)).then(|| self.release_trainer());
+        let (genesis, mut proof) = (self.setup.genesis, Vec::new());
+        let mut inspect = |id: dispute::OperationId, output: &mut _| {
+            if is_bluffing {
+                program.substitute_claim(id, output);
+            }
+            let is_wanted =
+                id.operation > 0 || (self.stop_request() == StopReasons::NONE && proceed());
+            is_wanted.then_some(()).ok_or(dispute::Error::Cancelled)
+        };
+        self.world().set_timeout(INTERPRETER_TIMEOUT);
+        let decision = from_rank_zero(self.world(), || {
+            let replayed = match (inputs.as_ref().zip(state), &replay.need) {
+                (Some(((kernels, loader), state)), _) => {
+                    let (history, snapshot) = (&self.setup.history, order.snapshot);
+                    let (program, kernels, inspect) = (&program, kernels.clone(), &mut inspect);
+                    let setup =
+                        InterpreterSetup { program, kernels, loader, history, snapshot, inspect };
+                    Replayed::State(Interpreter::new(setup, state))
+                }
+                (None, Need::Nothing) => Replayed::Nothing,
+                (None, _) => Replayed::Hashes(hashes),
+            };
+            Ok(decide(turn.play(genesis, replayed), &mut proof))
+        });
+        self.world().set_timeout(self.setup.timeouts.disk_timeout());
+        Ok(match decision? {
+            Decision::Played(action) => MoveOutcome::Played(action, proof),
+            Decision::Withheld(why) => MoveOutcome::Withheld(why),
+            Decision::Cancelled => {
+                MoveOutcome::Interrupted(self.stop_request().gather(self.world())?)
+            }
+        })
+    }
+
+    /// Runs the trainer until the need is met. Breaks with an outcome if it cannot be.
+    fn replay_stages(
+        &mut self,
+        order: &AuditOrder,
+        transcript: &Transcript,
+        replay: &mut Replay<'_>,
+        proceed: &mut dyn FnMut() -> bool,
+    ) -> Result<ControlFlow<Option<MoveOutcome>>, Error> {
+        let stop = |outcome| Ok(ControlFlow::Break(Some(outcome)));
+        if replay.need == Need::Nothing {
+            return Ok(ControlFlow::Break(None));
+        }
+        for (index, ClaimedExchange { plan, data, receipt }) in
+            transcript.exchanges.iter().enumerate()
+        {
+            if !from_rank_zero(self.world(), || Ok(proceed()))? {
+                return stop(MoveOutcome::Interrupted(StopReasons::NONE));
+            }
+            self.prepare(None, receipt.arithmetic, plan)?;
+            match self.reach(plan.exchange, order.snapshot)? {
+                Some(state) if state == receipt.outer_state => {}
+                Some(_) => return stop(MoveOutcome::Withheld("its outer state differs".into())),
+                None => {
+                    return stop(MoveOutcome::Interrupted(
+                        self.stop_request().gather(self.world())?,
+                    ));
+                }
+            }
+            if index == 0 {
+                if replay.need == Need::State(0) {
+                    replay.recording.state = self.empty_state(replay.program)?;
+                    return Ok(ControlFlow::Break(None));
+                }
+                self.begin_span(transcript.id.span, plan.first_step)?;
+                self.record(replay, &[], false)?;
+            }
+            let run = self.begin_exchange(
+                WorkAssignment { plan: plan.clone(), data: *data },
+                receipt.batches,
+            );
+            if let ControlFlow::Break(outcome) = self.replay_stages_of(run, replay)? {
+                return Ok(ControlFlow::Break(outcome));
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    fn replay_stages_of(
+        &mut self,
+        mut run: ExchangeRun,
+        replay: &mut Replay<'_>,
+    ) -> Result<ControlFlow<Option<MoveOutcome>>, Error> {
+        let last = replay.program.stages();
+        let is_last_exchange = replay.stages + run.work.plan.steps as usize + 1 == last;
+        while !replay.is_done() {
+            match self.advance(&mut run, &Honest)? {
+                Advance::Stepped(StopReasons::NONE) => self.record(replay, &run.losses, false)?,
+                Advance::Stepped(stop) => {
+                    return Ok(ControlFlow::Break(Some(MoveOutcome::Interrupted(stop))));
+                }
+                Advance::NeedsOuterStep => unreachable!("a replay reaches the exchange first"),
+                Advance::Done(result, _) | Advance::Diverged(result, _) if is_last_exchange => {
+                    // After a step that is not finite, the state stays as it is.
+                    while replay.stages + 1 < last {
+                        self.record(replay, &run.losses, true)?;
+                    }
+                    if matches!(&replay.need, Need::Hashes(all) if all.ends_with(&[last])) {
+                        replay.recording.hashes.push(replay.program.final_hash(&result));
+                        replay.recording.result = Some(result);
+                    } else if replay.need == Need::State(last - 1) {
+                        replay.recording.result = Some(result);
+                    }
+                    break;
+                }
+                Advance::Done(..) => {
+                    return self.record(replay, &run.losses, false).map(ControlFlow::Continue);
+                }
+                Advance::Diverged(_, error) => {
+                    return Ok(ControlFlow::Break(Some(withheld(&error))));
+                }
+            }
+        }
+        Ok(ControlFlow::Break(None))
+    }
+
+    /// Counts a stage, and keeps the state after it, or its hash, if that is needed. Collective.
+    fn record(
+        &self,
+        replay: &mut Replay<'_>,
+        losses: &[u32],
+        has_diverged: bool,
+    ) -> Result<(), Error> {
+        replay.stages += 1;
+        let (program, cluster, world) = (replay.program, self.cluster(), self.world());
+        let progress = || SpanProgress {
+            spike_detector: cluster.inner().spike_detector().to_words(),
+            execution: cluster.execution_hasher().to_bytes(),
+            losses: losses.to_vec(),
+            has_diverged,
+        };
+        match &replay.need {
+            Need::Hashes(all) if all.binary_search(&replay.stages).is_ok() => {
+                // The ranks take turns to receive a tensor, so that they hash in parallel.
+                let (mut own, mut received) = (Vec::new(), None);
+                let count = program.lasting_tensors().count();
+                for (index, slot) in program.lasting_tensors().enumerate() {
+                    let values = self.read_slot(slot, index % world.size())?;
+                    received = received.or(values.map(|values| (index, slot, values)));
+                    if (index + 1).is_multiple_of(world.size()) || index + 1 == count {
+                        own.extend(
+                            received
+                                .take()
+                                .map(|(at, slot, it)| (at, program.tensor_hash(slot, &it))),
+                        );
+                    }
+                }
+                let mut all = from_all_ranks(world, own, |a, b| [a, b].concat())?;
+                all.sort_unstable();
+                let tensors = Vec::from_iter(all.into_iter().map(|(_, hash)| hash));
+                replay.recording.hashes.push(program.state_hash(&tensors, &progress()));
+            }
+            Need::State(stages) if *stages == replay.stages => {
+                let mut state = self.empty_state(program)?;
+                let mut stored =
+                    state.iter_mut().try_for_each(|it| it.set_progress(program, &progress()));
+                for slot in program.lasting_tensors() {
+                    if let (Some(values), Some(state), Ok(())) =
+                        (self.read_slot(slot, 0)?, &mut state, &stored)
+                    {
+                        stored = state.set_tensor(program, slot, &values);
+                    }
+                }
+                from_rank_zero(world, || Ok(stored?))?;
+                replay.recording.state = state;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// A whole tensor of the trainer, on rank `owner`. Collective.
+    fn read_slot(&self, slot: Slot, owner: usize) -> Result<Option<Vec<f32>>, Error> {
+        let (group, tensor) = match slot {
+            Slot::Weight(tensor) => (TensorGroup::Weights, tensor),
+            Slot::FirstMoment(tensor) => (TensorGroup::FirstMoments, tensor),
+            Slot::SecondMoment(tensor) => (TensorGroup::SecondMoments, tensor),
+            Slot::Residual(tensor) => return Ok(self.cluster().read_residual(tensor, owner)?),
+            _ => unreachable!("{slot:?} is empty between stages"),
+        };
+        Ok(self.cluster().inner().read_tensor(group, tensor, owner)?)
+    }
+
+    /// A state on rank 0, which is in the temporary directory if memory is short. Collective.
+    fn empty_state(&self, program: &Program) -> Result<Option<TraceState>, Error> {
+        let mut state = None;
+        from_rank_zero(self.world(), || {
+            let is_large = available_bytes().is_some_and(|free| free / 2 < program.state_bytes());
+            let name = format!("neuroshard-trace-{}", std::process::id());
+            state =
+                Some(TraceState::new(program, is_large.then(|| std::env::temp_dir().join(name)))?);
+            Ok(())
+        })?;
+        Ok(state)
     }
 }
+
+impl Replay<'_> {
+    /// For the last stage it goes on to the result, which tells an author whether it is bluffing.
+    fn is_done(&self) -> bool {
+        match &self.need {
+            Need::Nothing => true,
+            Need::Hashes(all) => self.recording.hashes.len() == all.len(),
+            Need::State(stages) => self.stages >= *stages && stages + 1 < self.program.stages(),
+        }
+    }
+}
+
+/// Turns rank 0's reply into an action, and moves the bytes of a proof to `proof`.
+fn decide(reply: Result<Reply, dispute::Error>, proof: &mut Vec<u8>) -> Decision {
+    match reply {
+        Ok(Reply::Answer(hashes)) => Decision::Played(Action::Answer(hashes)),
+        Ok(Reply::Select(index)) => Decision::Played(Action::Select(index)),
+        Ok(Reply::Prove(made)) => {
+            *proof = made.to_bytes();
+            Decision::Played(Action::Prove(blob_ref(proof)))
+        }
+        Err(dispute::Error::Cancelled) => Decision::Cancelled,
+        Err(error) => Decision::Withheld(error_chain::one_line(&error)),
+    }
+}
+
+fn withheld(error: &dyn std::error::Error) -> MoveOutcome {
+    MoveOutcome::Withheld(error_chain::one_line(error))
+}
+
+/// How long the other ranks wait for rank 0, which computes a whole step by itself.
+const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(86_400);

@@ -20,6 +20,7 @@ use crate::data::Loader;
 use crate::diloco::{Cluster, ClusterSetup, OuterState, RankPlace, Settings, StepAssignment};
 use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
+use crate::ops::Kernels;
 use crate::protocol::participant::WorkAssignment;
 use crate::protocol::{
     ArithmeticId, BlobRef, DataSource, ExchangePlan, MAX_EXCHANGE_STEPS, SpanId, WorkResult,
@@ -131,6 +132,12 @@ impl<'a> SpanEngine<'a> {
         &mut worker.cluster
     }
 
+    /// Ends the span and frees its trainer. Returns its device and its data.
+    pub(super) fn release_trainer(&mut self) -> (Arc<dyn Kernels>, Loader) {
+        let Some(worker) = self.worker.take() else { unreachable!("a trainer is prepared") };
+        (worker.cluster.into_inner().into_kernels(), worker.loader)
+    }
+
     /// Ends the span, and gives the prepared trainer the weights that were reached. Collective.
     pub(super) fn load_outer_weights(&mut self) -> Result<(), Error> {
         let Some(worker) = &mut self.worker else { unreachable!("a trainer is prepared") };
@@ -203,14 +210,7 @@ impl<'a> SpanEngine<'a> {
     pub(super) fn begin_exchange(&mut self, work: WorkAssignment, batches: u16) -> ExchangeRun {
         let Some(Worker { cluster, .. }) = &mut self.worker else { unreachable!("in a span") };
         let WorkAssignment { plan, data } = &work;
-        let assignment = StepAssignment {
-            peer: data.slot,
-            peers: data.slots,
-            since: plan.first_step,
-            first: data.first,
-            batches: batches.into(),
-        };
-        cluster.assign(assignment, plan.schedule);
+        cluster.assign(StepAssignment::new(plan, data, batches), plan.schedule);
         self.setup.timeouts.set_batches_per_step(batches.into());
         let has_followed = plan.exchange == cluster.span().first;
         ExchangeRun { work, batches, has_followed, losses: Vec::new(), step_time: Duration::ZERO }
@@ -228,8 +228,7 @@ impl<'a> SpanEngine<'a> {
             unreachable!("in a span")
         };
         let done = worker.cluster.steps_done() - plan.first_step;
-        // An amendment may have made exchanges shorter than the overlap.
-        if !run.has_followed && done >= settings.overlap_steps.min(plan.steps - 1) {
+        if !run.has_followed && done >= settings.follow_step(plan.steps) {
             if !has_state {
                 return Ok(Advance::NeedsOuterStep);
             }

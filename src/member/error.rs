@@ -6,7 +6,7 @@ use super::JobFailure;
 use crate::collective::{RankError, RankFailure};
 use crate::protocol::SpanId;
 use crate::validation::ValidationErrors;
-use crate::{collective, diloco, files, spool, train};
+use crate::{collective, diloco, dispute, files, spool, train};
 
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]
@@ -65,6 +65,9 @@ pub enum Error {
     /// A test member cannot forge its update.
     #[error("cannot run the attack")]
     Attack(#[source] JobFailure),
+    /// The trace for a dispute cannot be stored.
+    #[error(transparent)]
+    Dispute(#[from] dispute::Error),
     /// The spool cannot be used.
     #[error(transparent)]
     Spool(#[from] spool::Error),

@@ -287,4 +287,4 @@ const LOGIT_ELEMENTS: usize = 8 << 20;
 const MIN_LOGIT_ROWS: usize = 256;
 /// Maximum number of rows of logits in one call of the tc profile (docs/ARITHMETIC.md, section
 /// 16.4).
-const TC_LOGIT_ROWS: usize = 8192;
+pub const TC_LOGIT_ROWS: usize = 8192;

@@ -24,6 +24,7 @@ mod size_line;
 
 pub use activations::{
     ActivationMode, ActivationSpec, Activations, BlockActivations, MicroBatchActivations, Scratch,
+    TC_LOGIT_ROWS,
 };
 pub use bucket::{Bucket, TiedHead};
 pub use config::{Config, Dims, PRESETS, Preset, shortest_decimal};
@@ -40,7 +41,7 @@ pub use params::{
     fill_initial_weight, initial_weight, is_block_matrix, is_embedding, is_norm, is_vector,
     to_compute_dtype,
 };
-pub use pass::{ModelContext, Pass};
+pub use pass::{ModelContext, Pass, rotary_tables};
 pub use qkv::{QkNormActivations, QkvScratch};
 pub use rope_scaling::RopeScaling;
 pub use sampling::{LogitBias, Sampling, sample_token};

@@ -51,7 +51,7 @@ impl ModelContext {
         precision: Precision,
         positions: usize,
     ) -> Result<Self, ModelError> {
-        let (cos, sin) = rotary_tables(&dims, positions);
+        let (cos, sin) = rotary_tables(&dims, 0..positions);
         let load = |host: Tensor| -> Result<Tensor, OpError> {
             let mut tensor = kernels.zeros(host.dtype(), &host.shape())?;
             elementwise::copy(kernels, tensor.view_mut(), host.view())?;
@@ -301,17 +301,11 @@ fn own_or_scratch<'a, M, B>(
 }
 
 /// Cosines and sines `(positions, D/2)`, computed in f64 in software and rounded once.
-fn rotary_tables(dims: &Dims, positions: usize) -> (Tensor, Tensor) {
-    let half = dims.head_dim / 2;
-    let mut cos = vec![0.0f32; positions * half];
-    let mut sin = vec![0.0f32; positions * half];
-    for i in 0..half {
-        let frequency = dims.rope_frequency(i);
-        for p in 0..positions {
-            let angle = p as f64 * frequency;
-            cos[p * half + i] = libm::cos(angle) as f32;
-            sin[p * half + i] = libm::sin(angle) as f32;
-        }
-    }
-    (Tensor::from_slice(&cos, &[positions, half]), Tensor::from_slice(&sin, &[positions, half]))
+pub fn rotary_tables(dims: &Dims, positions: impl Iterator<Item = usize>) -> (Tensor, Tensor) {
+    let frequencies: Vec<_> = (0..dims.head_dim / 2).map(|i| dims.rope_frequency(i)).collect();
+    let angles = positions.flat_map(|p| frequencies.iter().map(move |f| p as f64 * f));
+    let (cos, sin): (Vec<_>, Vec<_>) =
+        angles.map(|angle| (libm::cos(angle) as f32, libm::sin(angle) as f32)).unzip();
+    let shape = [cos.len() / frequencies.len(), frequencies.len()];
+    (Tensor::from_slice(&cos, &shape), Tensor::from_slice(&sin, &shape))
 }

@@ -108,6 +108,21 @@ struct Square {
 }
 
 impl Orthogonalizer {
+    /// Newton-Schulz iterations.
+    pub const ITERATIONS: usize = 5;
+
+    /// The scalars of an iteration on a matrix of `shape` with the Frobenius norm `norm`: the factor
+    /// and the diagonal term for its Gram matrix A, then those for the square of that sum. Together
+    /// they give `a + b A + c A²` as `c (A + b/2c)² + (a - b²/4c)`.
+    pub fn terms(iteration: usize, shape: [usize; 2], norm: f64, lr_factor: f64) -> [[f64; 2]; 2] {
+        let [a, b, c] = COEFFICIENTS;
+        let length = STEP_LENGTH * (shape[0].max(shape[1]) as f64).sqrt() * lr_factor;
+        // The first iterate is normalized, and the last is scaled to the update size.
+        let before = if iteration == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };
+        let both = before * if iteration + 1 == Self::ITERATIONS { length } else { 1.0 };
+        [[before * before, b / (2.0 * c)], [both * c, both * (a - b * b / (4.0 * c))]]
+    }
+
     /// For matrices of `shapes`, in a run of `precision`.
     pub fn new(
         kernels: &dyn Kernels,
@@ -137,7 +152,7 @@ impl Orthogonalizer {
     /// FLOPs of the matmuls for one matrix.
     pub fn flops([rows, columns]: [usize; 2]) -> u128 {
         let (short, long) = (rows.min(columns) as u128, rows.max(columns) as u128);
-        ITERATIONS as u128 * 2 * short * short * (2 * long + short)
+        Self::ITERATIONS as u128 * 2 * short * short * (2 * long + short)
     }
 
     /// Approximately orthogonalizes `matrix` (f32, with Frobenius norm `norm`): its singular values
@@ -166,15 +181,12 @@ impl Orthogonalizer {
             DType::F32 => elementwise::copy(kernels, from.reborrow(), matrix.as_view())?,
             _ => elementwise::round(kernels, from.reborrow(), matrix.as_view())?,
         }
-        // `compute` reads it before writing it, and an audit compares all inputs.
+        // `compute` reads it before writing it.
         elementwise::fill(kernels, factor.factor.f32.view_mut(), 0.0)?;
-        let length = STEP_LENGTH * (rows.max(columns) as f64).sqrt() * lr_factor;
-        for iteration in 0..ITERATIONS {
-            // The first iterate is normalized, and the last is scaled to the update size.
-            let before = if iteration == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };
-            let after = if iteration + 1 == ITERATIONS { length } else { 1.0 };
-            let inp = from.as_view();
-            let factor = factor.compute(kernels, precision, inp, before, after)?;
+        for iteration in 0..Self::ITERATIONS {
+            let (inp, terms) =
+                (from.as_view(), Self::terms(iteration, [rows, columns], norm, lr_factor));
+            let factor = factor.compute(kernels, precision, inp, terms)?;
             if rows > columns {
                 let out = to.reborrow();
                 let args = matmul::Forward { out, inp, weight: factor, precision };
@@ -226,17 +238,14 @@ impl Factor {
         self.gram.f32.shape()[0]
     }
 
-    /// The factor applied to `x`: `(a + b A + c A²) * before * after`, where A is the Gram matrix
-    /// of `before * x`. It is computed as `c (A + b/2c)² + (a - b²/4c)`.
+    /// The factor applied to `x`, from [`Orthogonalizer::terms`].
     fn compute(
         &mut self,
         kernels: &dyn Kernels,
         precision: Precision,
         x: View<'_>,
-        before: f64,
-        after: f64,
+        [[gram_scale, shift], [scale, diagonal]]: [[f64; 2]; 2],
     ) -> Result<View<'_>, OpError> {
-        let [a, b, c] = COEFFICIENTS;
         if x.shape()[0] > x.shape()[1] {
             let (dweight, start) = (self.gram.f32.view_mut(), AccumulatorInit::Zero);
             let args = matmul::BackwardWeight { dweight, dout: x, inp: x, precision, start };
@@ -244,11 +253,8 @@ impl Factor {
         } else {
             self.gram.multiply(kernels, precision, x)?;
         }
-        let shift = b / (2.0 * c);
-        self.gram.scale(kernels, &mut self.constants, &self.factor, before * before, shift)?;
+        self.gram.scale(kernels, &mut self.constants, &self.factor, gram_scale, shift)?;
         self.factor.multiply(kernels, precision, self.gram.operand())?;
-        let both = before * after;
-        let (scale, diagonal) = (both * c, both * (a - b * b / (4.0 * c)));
         self.factor.scale(kernels, &mut self.constants, &self.gram, scale, diagonal)?;
         Ok(self.factor.operand())
     }
@@ -322,8 +328,6 @@ fn add_multiple(factor: f32) -> adamw::Scalars {
 
 /// Decay rate of the momentum.
 const MOMENTUM: f64 = 0.95;
-/// Newton-Schulz iterations.
-const ITERATIONS: usize = 5;
 /// Each iteration applies `a x + b x³ + c x⁵` to all singular values (Jordan et al. 2024).
 const COEFFICIENTS: [f64; 3] = [3.4445, -4.7750, 2.0315];
 /// Added to the norm, so that a matrix of zeros stays zero.

@@ -89,5 +89,5 @@ pub use signals::{StopReasons, StopSignal};
 pub use step::StepOutcome;
 pub use timeouts::Timeouts;
 pub use trainer::Trainer;
-pub use update::SpanRate;
+pub use update::{SpanRate, WeightSteps};
 pub use weight_ranges::WeightRange;

@@ -173,7 +173,7 @@ impl Plan {
     }
 
     /// Whether the weight `name` has second moments. Muon's matrices have none.
-    pub(super) fn has_second_moments(&self, name: &str) -> bool {
+    pub fn has_second_moments(&self, name: &str) -> bool {
         self.optim.kind != optim::InnerOptimizer::Muon || !model::is_block_matrix(name)
     }
 

@@ -235,6 +235,11 @@ impl Trainer {
         self.kernels.as_ref()
     }
 
+    /// Frees its memory, and returns the kernels.
+    pub fn into_kernels(self) -> Arc<dyn Kernels> {
+        self.kernels
+    }
+
     /// The plan it follows.
     pub fn plan(&self) -> &Plan {
         &self.plan

@@ -82,12 +82,12 @@ impl WeightSteps {
     }
 
     /// Muon's step of the matrices of block `layer`, if they have Muon.
-    pub(super) fn muon(&self, layer: usize) -> Option<&MuonStep> {
+    pub fn muon(&self, layer: usize) -> Option<&MuonStep> {
         self.steps_of(&format!("blocks.{layer}.qkv")).muon.as_ref()
     }
 
     /// AdamW's step of the weight `name`, if it has AdamW.
-    fn adamw(&self, name: &str) -> Option<&AdamWStep> {
+    pub fn adamw(&self, name: &str) -> Option<&AdamWStep> {
         let steps = self.steps_of(name);
         match (is_block_matrix(name), &steps.muon) {
             (true, Some(_)) => None,

@@ -1,0 +1,51 @@
+//! Dispute errors.
+
+use crate::data::DataError;
+use crate::ops::OpError;
+use crate::validation::ValidationErrors;
+use crate::{files, history};
+
+/// Why a fraud proof does not hold, or a move cannot be computed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The file is something else.
+    #[error("it is not a fraud proof of this version of neuroshard")]
+    NotAProof,
+    /// The proof does not convict the author, for this reason.
+    #[error("the proof does not hold: {0}")]
+    Invalid(&'static str),
+    /// The proof's federation cannot exist.
+    #[error("the proof does not hold: its genesis file is invalid")]
+    Genesis(#[from] ValidationErrors),
+    /// A party's replay differs from the one behind its earlier moves.
+    #[error("the replay contradicts this member's earlier moves; check this machine's memory")]
+    Inconsistent,
+    /// The caller has cancelled the computation.
+    #[error("cancelled")]
+    Cancelled,
+    /// A kernel failed.
+    #[error(transparent)]
+    Op(#[from] OpError),
+    /// The outer weights cannot be derived.
+    #[error(transparent)]
+    History(#[from] history::Error),
+    /// The dataset cannot be read.
+    #[error(transparent)]
+    Data(#[from] DataError),
+    /// The scratch directory cannot be used.
+    #[error(transparent)]
+    File(#[from] files::Error),
+}
+
+impl Error {
+    pub(super) const TRUNCATED: Self = Self::Invalid("an opening is missing or incomplete");
+    pub(super) const TRAILING: Self = Self::Invalid("it has data that the judge does not need");
+
+    /// Whether every node rejects the proof alike. If not, the failure is this machine's.
+    pub fn is_verdict(&self) -> bool {
+        matches!(
+            self,
+            Self::NotAProof | Self::Invalid(_) | Self::Genesis(_) | Self::Op(OpError::Token { .. })
+        )
+    }
+}

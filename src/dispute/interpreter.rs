@@ -1,0 +1,191 @@
+//! Executes the cells of a stage on one device, for a party to a dispute.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use borsh::BorshSerialize;
+
+use super::bisection::{Disputed, Level};
+use super::cell::{Cell, Operands, Source, Value};
+use super::program::{Program, Slot};
+use super::state::{TraceState, state_hash};
+use super::value::{Window, crop, encode_record};
+use super::{Error, tiles};
+use crate::crypto::Hash;
+use crate::data::{Batch, Loader};
+use crate::history::{History, OuterReader, SequenceOpening};
+use crate::ops::Kernels;
+use crate::tensor::Tensor;
+
+/// Names an operation of a [`Program`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OperationId {
+    /// The stage.
+    pub stage: usize,
+    /// The cell within the stage.
+    pub cell: usize,
+    /// The operation within the cell.
+    pub operation: usize,
+}
+
+/// The inputs of an [`Interpreter`].
+pub struct InterpreterSetup<'a> {
+    /// The program.
+    pub program: &'a Program,
+    /// The device. It needs memory for the operands of one operation.
+    pub kernels: Arc<dyn Kernels>,
+    /// The span's data.
+    pub loader: &'a Loader,
+    /// The closed exchanges from `snapshot` on.
+    pub history: &'a History,
+    /// The snapshot from which the outer weights derive; 0: the initial state.
+    pub snapshot: u64,
+    /// Sees the output of every operation. It may cancel, or alter it as a faulty machine would.
+    pub inspect: &'a mut dyn FnMut(OperationId, &mut Tensor) -> Result<(), Error>,
+}
+
+/// A [`Program`] in execution.
+pub struct Interpreter<'a> {
+    setup: InterpreterSetup<'a>,
+    state: TraceState,
+    /// The outputs of the current cell, and the slots that it has read.
+    values: BTreeMap<Source, Arc<Tensor>>,
+    /// The outer weights that were read last, with their exchange.
+    outer: Option<(usize, OuterReader)>,
+    /// The openings of everything that is read, while a proof is made.
+    witness: Option<Vec<u8>>,
+}
+
+impl<'a> Interpreter<'a> {
+    /// An interpreter that continues from the state between two stages.
+    pub fn new(setup: InterpreterSetup<'a>, state: TraceState) -> Self {
+        Self { setup, state, values: BTreeMap::new(), outer: None, witness: None }
+    }
+
+    /// Runs the next stage, and returns the hash of the state after it.
+    pub fn run_stage(&mut self, stage: usize) -> Result<Hash, Error> {
+        self.run_cells(stage, 0..self.setup.program.cells(stage))?;
+        self.state.hash()
+    }
+
+    /// This machine's answer for a part of the next stage. Below the level of cells, it stops
+    /// within the disputed cell.
+    pub(super) fn answer(&mut self, disputed: &Disputed) -> Result<Vec<Hash>, Error> {
+        let Disputed { level, stage, cell, operation, .. } = *disputed;
+        self.run_cells(stage, 0..if level == Level::Cells { disputed.range.start } else { cell })?;
+        let roots = self.state.roots()?;
+        if state_hash(&roots) != disputed.before {
+            return Err(Error::Inconsistent);
+        }
+        if level == Level::Cells {
+            let run = |cells| self.run_cells(stage, cells).and_then(|()| self.state.hash());
+            return disputed.parts().map(run).collect();
+        }
+        let cell = self.compute_cell(stage, cell)?;
+        let output =
+            |index: usize| (&self.values[&Source::Output(index)], cell.operations[index].format);
+        if level == Level::Operations {
+            let outputs = (0..cell.operations.len()).map(output);
+            let mut answer: Vec<_> = outputs.map(|(it, format)| tiles::root(it, &format)).collect();
+            answer.push(cell.next_state(roots, &answer));
+            return Ok(answer);
+        }
+        let (value, format) = output(operation);
+        Ok(disputed.parts().map(|part| tiles::subtree_hash(value, &format, part)).collect())
+    }
+
+    /// What a judge needs for a leaf in the cell where [`Self::answer`] has stopped: the hashes of
+    /// the slots before the cell, and the openings of what the tile reads, in order.
+    pub(super) fn witness(mut self, leaf: &Disputed) -> Result<Vec<u8>, Error> {
+        self.witness = Some(self.state.roots()?.iter().flat_map(|root| root.0).collect());
+        let cell = self.setup.program.cell(leaf.stage, leaf.cell);
+        if let Some(operation) = cell.operations.get(leaf.operation) {
+            operation.compute(&mut self, &operation.format.tile_window(leaf.range.start))?;
+        }
+        Ok(self.witness.unwrap_or_default())
+    }
+
+    fn run_cells(&mut self, stage: usize, cells: Range<usize>) -> Result<(), Error> {
+        for index in cells {
+            let cell = self.compute_cell(stage, index)?;
+            for &(slot, output) in &cell.writes {
+                let value = |it: usize| {
+                    (cell.operations[it].format, self.values[&Source::Output(it)].clone())
+                };
+                self.state.set(slot, output.map(value))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Computes the outputs of a cell, without changing the state.
+    fn compute_cell(&mut self, stage: usize, index: usize) -> Result<Cell<'a>, Error> {
+        let cell = self.setup.program.cell(stage, index);
+        self.values.clear();
+        for (number, operation) in cell.operations.iter().enumerate() {
+            let mut output = operation.compute(self, &operation.format.whole())?;
+            (self.setup.inspect)(
+                OperationId { stage, cell: index, operation: number },
+                &mut output,
+            )?;
+            self.values.insert(Source::Output(number), Arc::new(output));
+        }
+        Ok(cell)
+    }
+}
+
+impl Operands for Interpreter<'_> {
+    fn kernels(&self) -> Arc<dyn Kernels> {
+        self.setup.kernels.clone()
+    }
+
+    fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
+        if let (Source::Slot(slot), None) = (value.source, self.values.get(&value.source)) {
+            self.values.insert(value.source, self.state.get(slot)?);
+        }
+        let (tensor, whole) = (&self.values[&value.source], value.format.whole());
+        if let Some(witness) = &mut self.witness {
+            tiles::open(tensor, &value.format, window, witness);
+        }
+        Ok(if *window == whole { tensor.clone() } else { Arc::new(crop(tensor, &whole, window)) })
+    }
+
+    fn outer_weights(
+        &mut self,
+        exchange: usize,
+        tensor: usize,
+        elements: Range<usize>,
+    ) -> Result<Vec<f32>, Error> {
+        let InterpreterSetup { program, history, snapshot, .. } = self.setup;
+        let (_, reader) = match self.outer.take().filter(|(read, _)| *read == exchange) {
+            Some(outer) => self.outer.insert(outer),
+            None => {
+                let number = program.exchanges[exchange].plan.exchange;
+                let reader = OuterReader::new(&program.setup, history, snapshot, number)?;
+                self.outer.insert((exchange, reader))
+            }
+        };
+        if let Some(witness) = &mut self.witness {
+            _ = reader.open(tensor, elements.clone())?.serialize(witness);
+        }
+        Ok(reader.read(tensor, elements)?)
+    }
+
+    fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {
+        if let Some(witness) = &mut self.witness {
+            _ = SequenceOpening::new(self.setup.loader, step, index)?.serialize(witness);
+        }
+        Ok(self.setup.loader.sequences(step, index, 1)?)
+    }
+}
+
+impl Program {
+    /// Replaces the output of the very last operation with the author's claim. This is the only way
+    /// to answer for a false receipt without being provably wrong at once.
+    pub fn substitute_claim(&self, id: OperationId, output: &mut Tensor) {
+        if (id.stage + 1, id.cell + 1) == (self.stages(), self.cells(id.stage)) {
+            *output = encode_record(self.claim(), &self.format(Slot::Result));
+        }
+    }
+}

@@ -1,0 +1,357 @@
+//! The operations that run a kernel. For a window, each runs the same kernel on the smallest
+//! problem that has it: by the arithmetic contract, an output does not depend on the others.
+
+use std::sync::Arc;
+
+use super::Error;
+use super::cell::{Cell, Operands, Value};
+use super::value::{Format, Window, bytes, copy_overlap, covering, crop, scaled};
+use super::value::{shifted, shifted_down, side_by_side};
+use crate::model::rotary_tables;
+use crate::ops::matmul::AccumulatorInit;
+use crate::ops::{
+    Kernels, OpError, cross_entropy, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
+};
+use crate::tensor::{DType, Tensor, View, ViewMut};
+
+/// Runs a kernel on host tensors, which a GPU first receives. `outputs` have their initial values.
+pub(super) fn run<const I: usize, const O: usize>(
+    io: &dyn Operands,
+    inputs: [&Tensor; I],
+    mut outputs: [Tensor; O],
+    kernel: impl FnOnce(&dyn Kernels, [View<'_>; I], [ViewMut<'_>; O]) -> Result<(), OpError>,
+) -> Result<[Tensor; O], Error> {
+    let k = &*io.kernels();
+    if k.memory().is_none() {
+        kernel(k, inputs.map(Tensor::view), outputs.each_mut().map(Tensor::view_mut))?;
+        return Ok(outputs);
+    }
+    let upload = |host: &Tensor| {
+        let mut tensor = k.zeros(host.dtype(), &host.shape())?;
+        elementwise::copy(k, tensor.view_mut(), host.view()).map(|()| tensor)
+    };
+    let all: Result<Vec<_>, _> = inputs.into_iter().chain(&outputs).map(upload).collect();
+    let mut all = all?;
+    let (read, written) = all.split_at_mut(I);
+    let Ok(written) = <&mut [Tensor; O]>::try_from(written) else { unreachable!("there are O") };
+    kernel(k, std::array::from_fn(|i| read[i].view()), written.each_mut().map(Tensor::view_mut))?;
+    for (host, tensor) in outputs.iter_mut().zip(written) {
+        elementwise::copy(k, host.view_mut(), tensor.view())?;
+    }
+    Ok(outputs)
+}
+
+pub(super) fn flat(view: View<'_>) -> View<'_> {
+    view.reshape(&[view.shape().len()])
+}
+
+pub(super) fn flat_mut(view: ViewMut<'_>) -> ViewMut<'_> {
+    let len = view.shape().len();
+    view.reshape(&[len])
+}
+
+/// A window of an accumulator, or zeros where the accumulation begins.
+fn accumulator(
+    io: &mut dyn Operands,
+    existing: Option<Value>,
+    dtype: DType,
+    window: &Window,
+) -> Result<Tensor, Error> {
+    match existing {
+        Some(value) => Ok(Arc::unwrap_or_clone(io.read(value, window)?)),
+        None => Ok(Tensor::zeros(dtype, &window.shape())),
+    }
+}
+
+/// An RMSNorm and what its backward pass needs.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Norm {
+    pub out: Value,
+    inp: Value,
+    weight: Value,
+    rstd: Value,
+}
+
+impl Cell<'_> {
+    pub(super) fn cast(&mut self, value: Value, dtype: DType) -> Value {
+        if value.format.dtype == dtype {
+            return value;
+        }
+        self.add("a conversion", Format { dtype, ..value.format }, move |io, window| {
+            let (inp, out) = (io.read(value, window)?, Tensor::zeros(dtype, &window.shape()));
+            let convert = if dtype == DType::F32 { elementwise::widen } else { elementwise::round };
+            let [out] = run(io, [&inp], [out], |k, [inp], [out]| convert(k, out, inp))?;
+            Ok(out)
+        })
+    }
+
+    pub(super) fn sum(&mut self, name: &str, a: Value, b: Value) -> Value {
+        self.add(name, a.format, move |io, window| {
+            let (a, b) = (Arc::unwrap_or_clone(io.read(a, window)?), io.read(b, window)?);
+            let [out] = run(io, [&b], [a], |k, [b], [a]| elementwise::add(k, a, b))?;
+            Ok(out)
+        })
+    }
+
+    /// `inp · weightᵀ`.
+    pub(super) fn matmul(&mut self, name: &str, inp: Value, weight: Value) -> Value {
+        let (precision, dtype) = (self.program.plan.precision, inp.format.dtype);
+        let format = Format::matrix(dtype, inp.format.rows, weight.format.rows);
+        self.add(format!("the {name} matmul"), format, move |io, window| {
+            let (inp, weight) = (inp.rows(io, &window.rows)?, weight.rows(io, &window.columns)?);
+            let out = Tensor::zeros(dtype, &window.shape());
+            let [out] = run(io, [&inp, &weight], [out], |k, [inp, weight], [out]| {
+                matmul::forward(k, matmul::Forward { out, inp, weight, precision })
+            })?;
+            Ok(out)
+        })
+    }
+
+    /// `dout · weight`.
+    pub(super) fn matmul_input_gradient(
+        &mut self,
+        name: &str,
+        dout: Value,
+        weight: Value,
+    ) -> Value {
+        let (precision, dtype) = (self.program.plan.precision, dout.format.dtype);
+        let format = Format::matrix(dtype, dout.format.rows, weight.format.columns);
+        self.add(format!("the input gradient of the {name} matmul"), format, move |io, window| {
+            let (dout, weight) =
+                (dout.rows(io, &window.rows)?, weight.columns(io, &window.columns)?);
+            let dinp = Tensor::zeros(dtype, &window.shape());
+            let [dinp] = run(io, [&dout, &weight], [dinp], |k, [dout, weight], [dinp]| {
+                matmul::backward_input(k, matmul::BackwardInput { dinp, dout, weight, precision })
+            })?;
+            Ok(dinp)
+        })
+    }
+
+    /// `existing + doutᵀ · inp`.
+    pub(super) fn matmul_weight_gradient(
+        &mut self,
+        name: &str,
+        dout: Value,
+        inp: Value,
+        existing: Option<Value>,
+    ) -> Value {
+        let precision = self.program.plan.precision;
+        let format = Format::matrix(DType::F32, dout.format.columns, inp.format.columns);
+        let start = existing.map_or(AccumulatorInit::Zero, |_| AccumulatorInit::Existing);
+        self.add(format!("the weight gradient of the {name} matmul"), format, move |io, window| {
+            let (dout, inp) = (dout.columns(io, &window.rows)?, inp.columns(io, &window.columns)?);
+            let dweight = accumulator(io, existing, DType::F32, window)?;
+            let [dweight] = run(io, [&dout, &inp], [dweight], |k, [dout, inp], [dweight]| {
+                let args = matmul::BackwardWeight { dweight, dout, inp, precision, start };
+                matmul::backward_weight(k, args)
+            })?;
+            Ok(dweight)
+        })
+    }
+
+    pub(super) fn rmsnorm(&mut self, name: &str, inp: Value, weight: Value) -> Norm {
+        let (eps, Format { dtype, rows, columns, .. }) =
+            (self.program.plan.dims.norm_eps, inp.format);
+        let forward = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
+            let (inp, weight) = (inp.rows(io, rows)?, weight.whole(io)?);
+            let outputs =
+                [Tensor::zeros(dtype, &inp.shape()), Tensor::zeros(DType::F32, &[1, rows.len()])];
+            run(io, [&inp, &weight], outputs, |k, [inp, weight], [out, rstd]| {
+                let (weight, rstd) = (flat(weight), flat_mut(rstd));
+                rmsnorm::forward(k, rmsnorm::Forward { out, rstd, inp, weight, eps })
+            })
+        };
+        let out = self.add(name, inp.format, move |io, window| {
+            let [out, _] = forward(io, &window.rows)?;
+            Ok(crop(&out, &Window::new(window.rows.clone(), 0..columns), window))
+        });
+        let format = Format::matrix(DType::F32, 1, rows);
+        let rstd = self.add(format!("the rstd of {name}"), format, move |io, window| {
+            forward(io, &window.columns).map(|[_, rstd]| rstd)
+        });
+        Norm { out, inp, weight, rstd }
+    }
+
+    /// The gradients of the input and of the weight, added to those in `existing`.
+    pub(super) fn rmsnorm_backward(
+        &mut self,
+        name: &str,
+        norm: Norm,
+        dout: Value,
+        existing: [Option<Value>; 2],
+    ) -> [Value; 2] {
+        let (Norm { inp, weight, rstd, .. }, format) = (norm, norm.inp.format);
+        let backward = move |io: &mut dyn Operands, at: &Window, existing: [Option<Value>; 2]| {
+            let (dout, inp) = (io.read(dout, at)?, io.read(inp, at)?);
+            let (weight, rstd) = (weight.columns(io, &at.columns)?, rstd.columns(io, &at.rows)?);
+            let dinp = accumulator(io, existing[0], format.dtype, at)?;
+            let vector = Window::new(0..1, at.columns.clone());
+            let outputs = [dinp, accumulator(io, existing[1], DType::F32, &vector)?];
+            let inputs = [&*dout, &inp, &weight, &rstd];
+            run(io, inputs, outputs, |k, [dout, inp, weight, rstd], [dinp, dweight]| {
+                let (weight, rstd, dweight) = (flat(weight), flat(rstd), flat_mut(dweight));
+                rmsnorm::backward(k, rmsnorm::Backward { dinp, dweight, dout, inp, weight, rstd })
+            })
+        };
+        let dinp = self.add(format!("the input gradient of {name}"), format, move |io, window| {
+            let rows = Window::new(window.rows.clone(), 0..format.columns);
+            let [dinp, _] = backward(io, &rows, [existing[0], None])?;
+            Ok(crop(&dinp, &rows, window))
+        });
+        // A weight's gradient depends only on its own column.
+        let name = format!("the weight gradient of {name}");
+        let dweight = self.add(name, weight.format, move |io, window| {
+            let columns = Window::new(0..format.rows, window.columns.clone());
+            backward(io, &columns, [None, existing[1]]).map(|[_, dweight]| dweight)
+        });
+        [dinp, dweight]
+    }
+
+    /// Rotates the query and key heads of `qkv`.
+    pub(super) fn rope(&mut self, qkv: Value, direction: rope::Direction) -> Value {
+        let (dims, full) = (self.program.plan.dims, self.program.plan.train.seq_len);
+        self.add("RoPE", qkv.format, move |io, window| {
+            let (rows, all) = (&window.rows, covering(&window.columns, dims.head_dim));
+            let at = Window::new(rows.clone(), scaled(&all, dims.head_dim));
+            let x = Arc::unwrap_or_clone(io.read(qkv, &at)?);
+            let heads = (all.start..all.end.min(dims.heads + dims.kv_heads)).len();
+            if heads == 0 {
+                return Ok(crop(&x, &at, window));
+            }
+            // A part of a sequence gets a table of its own positions.
+            let seq_len = if rows.len().is_multiple_of(full) { full } else { rows.len() };
+            let (cos, sin) = rotary_tables(&dims, rows.clone().take(seq_len).map(|row| row % full));
+            let [x] = run(io, [&cos, &sin], [x], |k, [cos, sin], [x]| {
+                let first_position = 0;
+                rope::rotate(
+                    k,
+                    rope::Rotate { x, cos, sin, heads, seq_len, first_position, direction },
+                )
+            })?;
+            Ok(crop(&x, &at, window))
+        })
+    }
+
+    pub(super) fn swiglu(&mut self, inp: Value) -> Value {
+        let format = Format { columns: inp.format.columns / 2, ..inp.format };
+        self.add("SwiGLU", format, move |io, window| {
+            let (inp, out) =
+                (gate_and_up(io, inp, window)?, Tensor::zeros(format.dtype, &window.shape()));
+            let [out] = run(io, [&inp], [out], |k, [inp], [out]| {
+                swiglu::forward(k, swiglu::Forward { out, inp })
+            })?;
+            Ok(out)
+        })
+    }
+
+    pub(super) fn swiglu_backward(&mut self, inp: Value, dout: Value) -> Value {
+        let ffn = dout.format.columns;
+        self.add("the gradient of SwiGLU", inp.format, move |io, window| {
+            // The columns of `dout`, and where the window's begin in their gate and up.
+            let (rows, wanted) = (window.rows.clone(), &window.columns);
+            let (columns, first) = match (wanted.end <= ffn, wanted.start >= ffn) {
+                (true, _) => (wanted.clone(), 0),
+                (_, true) => (shifted_down(wanted, ffn), wanted.len()),
+                _ => (0..ffn, wanted.start),
+            };
+            let at = Window::new(rows.clone(), columns);
+            let (inp, dout) = (gate_and_up(io, inp, &at)?, io.read(dout, &at)?);
+            let dinp = Tensor::zeros(inp.dtype(), &inp.shape());
+            let [dinp] = run(io, [&inp, &dout], [dinp], |k, [inp, dout], [dinp]| {
+                swiglu::backward(k, swiglu::Backward { dinp, dout, inp })
+            })?;
+            let held = Window::new(rows.clone(), 0..2 * at.columns.len());
+            Ok(crop(&dinp, &held, &Window::new(rows, first..first + wanted.len())))
+        })
+    }
+
+    /// The loss of each row, and the gradient of `scale` times their sum.
+    pub(super) fn cross_entropy(
+        &mut self,
+        logits: Value,
+        targets: Value,
+        scale: f32,
+    ) -> [Value; 2] {
+        let both = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
+            let (logits, targets) = (logits.rows(io, rows)?, targets.columns(io, rows)?);
+            let outputs =
+                [Tensor::zeros(DType::F32, &[1, rows.len()]), Arc::unwrap_or_clone(logits)];
+            run(io, [&targets], outputs, |k, [targets], [losses, logits]| {
+                let (targets, losses) = (flat(targets), flat_mut(losses));
+                let args = cross_entropy::ForwardBackward { losses, logits, targets, scale };
+                cross_entropy::forward_backward(k, args)
+            })
+        };
+        let format = Format::matrix(DType::F32, 1, logits.format.rows);
+        let losses = self.add("the cross-entropy", format, move |io, window| {
+            both(io, &window.columns).map(|[losses, _]| losses)
+        });
+        let dlogits = self.add("the gradient of the logits", logits.format, move |io, window| {
+            let [_, dlogits] = both(io, &window.rows)?;
+            Ok(crop(&dlogits, &Window::new(window.rows.clone(), 0..logits.format.columns), window))
+        });
+        [losses, dlogits]
+    }
+
+    /// The rows `tokens` of `table`.
+    pub(super) fn embedding(&mut self, name: &str, table: Value, tokens: Value) -> Value {
+        let format = Format { rows: tokens.format.columns, ..table.format };
+        self.add(name, format, move |io, window| {
+            let mut out = Tensor::zeros(format.dtype, &window.shape());
+            let tokens = tokens.columns(io, &window.rows)?;
+            for (row, &token) in window.rows.clone().zip(tokens.host::<u32>()) {
+                let at = |row| Window::new(row..row + 1, window.columns.clone());
+                if token as usize >= table.format.rows {
+                    return Err(Error::Invalid("a token is outside the vocabulary"));
+                }
+                let own = io.read(table, &at(token as usize))?;
+                copy_overlap(&mut out, window, bytes(&own), &at(row));
+            }
+            Ok(out)
+        })
+    }
+
+    pub(super) fn embedding_backward(
+        &mut self,
+        tokens: Value,
+        dout: Value,
+        existing: Option<Value>,
+    ) -> Value {
+        let format = Format::matrix(DType::F32, self.program.plan.dims.vocab, dout.format.columns);
+        self.add("the gradient of the embedding", format, move |io, window| {
+            // Tokens outside the window go to a spare row.
+            let spare = window.rows.len();
+            let row = |token: &u32| (*token as usize).wrapping_sub(window.rows.start).min(spare);
+            let mut tokens = Arc::unwrap_or_clone(tokens.whole(io)?);
+            tokens.host_mut::<u32>().iter_mut().for_each(|token| *token = row(token) as u32);
+            let dout = dout.columns(io, &window.columns)?;
+            let held = Window::new(window.rows.start..window.rows.end + 1, window.columns.clone());
+            let dtable = crop(&accumulator(io, existing, DType::F32, window)?, window, &held);
+            let [dtable] = run(io, [&tokens, &dout], [dtable], |k, [tokens, dout], [dtable]| {
+                embedding::backward(k, embedding::Backward { dtable, tokens: flat(tokens), dout })
+            })?;
+            Ok(crop(&dtable, &held, window))
+        })
+    }
+
+    /// `(1, blocks)`: the sum of squares of each block of the flattened value.
+    pub(super) fn block_sums(&mut self, value: Value) -> Value {
+        let len = value.format.len();
+        let format = Format::matrix(DType::F32, 1, norm::block_count(len));
+        self.add("the sums of squares", format, move |io, window| {
+            let blocks = scaled(&window.columns, norm::BLOCK);
+            let elements = value.elements(io, &(blocks.start..blocks.end.min(len)))?;
+            let mut sums = Tensor::zeros(DType::F32, &window.shape());
+            run(io, [&elements], [], |k, [elements], []| {
+                norm::block_sums(k, sums.host_mut(), &[flat(elements)])
+            })?;
+            Ok(sums)
+        })
+    }
+}
+
+/// The input of SwiGLU for a window of its output.
+fn gate_and_up(io: &mut dyn Operands, inp: Value, window: &Window) -> Result<Tensor, Error> {
+    let up = Window::new(window.rows.clone(), shifted(&window.columns, inp.format.columns / 2));
+    Ok(side_by_side(&[&*io.read(inp, window)?, &*io.read(inp, &up)?]))
+}

@@ -1,0 +1,279 @@
+//! The cells that end a step, as in `train/step.rs`: the gradient norm, the decision to apply the
+//! update, and AdamW or Muon (docs/ARITHMETIC.md, section 11).
+
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::Error;
+use super::cell::{Axis, Cell, Operands, Value};
+use super::kernels::run;
+use super::model::{LossSums, canonical_bits};
+use super::program::{Slot, StepSpec};
+use super::value::{Window, bytes};
+use crate::crypto::{Domain, ResumableHasher};
+use crate::model::BlockMatrix;
+use crate::ops::norm;
+use crate::optim::{self, GradNorm, MuonStep, Orthogonalizer};
+use crate::parallel::tree_sum;
+use crate::tensor::{DType, Tensor};
+use crate::train::{LossSpikeDetector, Plan, SpikeDecision, WeightSteps};
+
+/// The scalar state that lasts from step to step.
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+pub struct SpanProgress {
+    /// [`LossSpikeDetector::to_words`].
+    pub spike_detector: Vec<u64>,
+    /// The state of the hash behind the execution key.
+    pub execution: Vec<u8>,
+    /// The bits of the losses in the current exchange.
+    pub losses: Vec<u32>,
+    /// Whether a step was not finite. No later step changes anything.
+    pub has_diverged: bool,
+}
+
+/// The squares of a step's gradients so far.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct GradientSquares {
+    /// The bits of their f64 sum.
+    sum: u64,
+    /// The state of the hash of their block sums.
+    digest: Vec<u8>,
+}
+
+/// The optimizer step, if it is applied.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct AppliedStep {
+    /// Earlier steps that were applied.
+    updates: u64,
+    /// The bits of the f32 factor of the gradients.
+    grad_scale: u32,
+}
+
+impl SpanProgress {
+    /// Records a step, and returns how to apply it.
+    fn decide(
+        &mut self,
+        plan: &Plan,
+        step: &StepSpec,
+        losses: &LossSums,
+        squares: &GradientSquares,
+    ) -> Result<Option<AppliedStep>, Error> {
+        self.losses.truncate(step.within_exchange);
+        let divisor = losses.targets.max(1) as f64;
+        let rescale = (step.batches as u64 * plan.tokens_per_step) as f64 / divisor;
+        let loss = tree_sum(&Vec::from_iter(losses.shards.iter().map(|it| f64::from_bits(*it))));
+        let (loss, norm) = (loss / divisor, f64::from_bits(squares.sum).sqrt() * rescale);
+        self.has_diverged |= !(loss.is_finite() && norm.is_finite());
+        if self.has_diverged {
+            return Ok(None);
+        }
+        self.losses.push((loss as f32).to_bits());
+        let mut execution = key_hasher(&self.execution);
+        execution.update(key_hasher(&squares.digest).finish().as_bytes());
+        self.execution = execution.to_bytes();
+
+        let train = &plan.train;
+        let mut detector = LossSpikeDetector::new(train.guard_deviations, train.guard_after);
+        let counts_fit = self.spike_detector.iter().take(2).all(|count| *count <= step.done);
+        if !(counts_fit && detector.restore(&self.spike_detector)) {
+            return Err(Error::Invalid("an operand is malformed"));
+        }
+        let is_applied = losses.targets == 0 || detector.judge(loss, norm) == SpikeDecision::Apply;
+        self.spike_detector = detector.to_words();
+        let grad_scale = optim::clip_scale(GradNorm(norm), plan.optim.clip) * rescale as f32;
+        Ok(is_applied.then(|| AppliedStep {
+            updates: step.done - detector.skipped(),
+            grad_scale: grad_scale.to_bits(),
+        }))
+    }
+}
+
+pub(super) fn key_hasher(state: &[u8]) -> ResumableHasher {
+    ResumableHasher::from_bytes(Some(Domain::ExecutionKey), state)
+}
+
+/// The optimizer's scalars, which depend on the step's decision.
+#[derive(Clone, Copy)]
+struct StepScalars<'a> {
+    plan: &'a Plan,
+    step: StepSpec,
+    decision: Value,
+}
+
+impl StepScalars<'_> {
+    /// `None` if the step is not applied.
+    fn read(&self, io: &mut dyn Operands) -> Result<Option<WeightSteps>, Error> {
+        let applied: Option<AppliedStep> = self.decision.record(io)?;
+        Ok(applied.map(|AppliedStep { updates, grad_scale }| {
+            let (updates, scale) = (updates.min(self.step.done), f32::from_bits(grad_scale));
+            WeightSteps::in_span(&self.plan.optim, updates, self.step.rate, scale)
+        }))
+    }
+
+    fn read_muon(&self, io: &mut dyn Operands) -> Result<Option<MuonStep>, Error> {
+        Ok(self.read(io)?.and_then(|steps| steps.muon(0).copied()))
+    }
+}
+
+fn read_copy(io: &mut dyn Operands, value: Value, window: &Window) -> Result<Tensor, Error> {
+    io.read(value, window).map(Arc::unwrap_or_clone)
+}
+
+impl<'a> Cell<'a> {
+    /// Adds a tensor's gradient to the global norm and to the digest for the execution key.
+    pub(super) fn gradient_norm(&mut self, tensor: usize) {
+        let mut gradient = self.load(Slot::Gradient(tensor));
+        if tensor == 0 && self.program.plan.dims.tied {
+            let head = self.take(Slot::Gradient(self.program.head_gradient()));
+            gradient = self.sum("the sum with the tied head's gradient", gradient, head);
+            self.store(Slot::Gradient(0), gradient);
+        }
+        let sums = self.block_sums(gradient);
+        let earlier = (tensor > 0).then(|| self.load(Slot::GradientSquares));
+        self.add_record("the gradient norm and its digest", Slot::GradientSquares, move |io| {
+            let (sum, mut digest) = match earlier.map(|it| it.record(io)).transpose()? {
+                Some(GradientSquares { sum, digest }) => (f64::from_bits(sum), key_hasher(&digest)),
+                None => (0.0, ResumableHasher::new(Some(Domain::ExecutionKey))),
+            };
+            let sums = sums.whole(io)?;
+            digest.update(bytes(&sums));
+            let sum = canonical_bits(norm::add_in_order(sum, sums.host()));
+            Ok(GradientSquares { sum, digest: digest.to_bytes() })
+        });
+    }
+
+    /// The loss, the execution key, loss-spike skipping and clipping.
+    pub(super) fn decide(&mut self, step: StepSpec) {
+        let (plan, progress) = (&self.program.plan, self.load(Slot::Progress));
+        let (losses, squares) = (self.take(Slot::LossSums), self.take(Slot::GradientSquares));
+        let decide = move |io: &mut dyn Operands| {
+            let mut progress: SpanProgress = progress.record(io)?;
+            let applied =
+                progress.decide(plan, &step, &losses.record(io)?, &squares.record(io)?)?;
+            Ok((progress, applied))
+        };
+        let name = "the loss, the spike statistics or the execution key";
+        self.add_record(name, Slot::Progress, move |io| decide(io).map(|(it, _)| it));
+        let name = "the clipping factor or the decision to skip";
+        self.add_record(name, Slot::Decision, move |io| decide(io).map(|(_, it)| it));
+    }
+
+    /// Updates a tensor and its moments.
+    pub(super) fn update(&mut self, step: StepSpec, tensor: usize) {
+        let (plan, tensors) = (&self.program.plan, &self.program.tensors);
+        let is_last = tensor + 1 == tensors.len();
+        let decision = if is_last { self.take(Slot::Decision) } else { self.load(Slot::Decision) };
+        let (scalars, grad) =
+            (StepScalars { plan, step, decision }, self.take(Slot::Gradient(tensor)));
+        match plan.has_second_moments(&tensors[tensor].0) {
+            true => self.adamw(scalars, tensor, grad),
+            false => self.muon(scalars, tensor, grad),
+        }
+    }
+
+    fn adamw(&mut self, scalars: StepScalars<'a>, tensor: usize, grad: Value) {
+        let name = &self.program.tensors[tensor].0;
+        let slots = [Slot::Weight(tensor), Slot::FirstMoment(tensor), Slot::SecondMoment(tensor)];
+        let [param, m, v] = slots.map(|slot| self.load(slot));
+        let outputs = ["AdamW's update", "AdamW's first moment", "AdamW's second moment"];
+        for (output, (what, slot)) in outputs.into_iter().zip(slots).enumerate() {
+            let new = self.add(what, grad.format, move |io, at| {
+                let mut state =
+                    [read_copy(io, param, at)?, read_copy(io, m, at)?, read_copy(io, v, at)?];
+                if let Some(step) = scalars.read(io)?.as_ref().and_then(|steps| steps.adamw(name)) {
+                    let grad = io.read(grad, at)?;
+                    state = run(io, [&grad], state, |k, [grad], [param, m, v]| {
+                        step.apply(k, &mut [step.tensors(name, param, m, v, grad, None)])
+                    })?;
+                }
+                Ok(Vec::from(state).swap_remove(output))
+            });
+            self.store(slot, new);
+        }
+    }
+
+    fn muon(&mut self, scalars: StepScalars<'a>, tensor: usize, grad: Value) {
+        let (param, m) = (self.load(Slot::Weight(tensor)), self.load(Slot::FirstMoment(tensor)));
+        let zeros = |at: &Window| Tensor::zeros(DType::F32, &at.shape());
+        let momentum = move |io: &mut dyn Operands, at: &Window| {
+            let m = read_copy(io, m, at)?;
+            let Some(step) = scalars.read_muon(io)? else { return Ok([zeros(at), m, zeros(at)]) };
+            let grad = io.read(grad, at)?;
+            run(
+                io,
+                [&grad],
+                [Tensor::clone(&grad), m, zeros(at)],
+                |k, [grad], [direction, m, v]| {
+                    step.update_momentum(k, &mut [step.momentum_tensors(direction, m, v, grad)])
+                },
+            )
+        };
+        let m = self
+            .add("Muon's momentum", grad.format, move |io, at| momentum(io, at).map(|[_, m, _]| m));
+        self.store(Slot::FirstMoment(tensor), m);
+        let direction = self.add("Muon's direction", grad.format, move |io, at| {
+            momentum(io, at).map(|[direction, ..]| direction)
+        });
+        let blocks = &self.program.weights.blocks;
+        let is_here = |matrix: &BlockMatrix| {
+            blocks.iter().any(|block| *matrix.weight.select(block.as_ref()) == tensor)
+        };
+        let matrices = BlockMatrix::all(&scalars.plan.dims).into_iter().filter(is_here);
+        let parts = matrices.map(|matrix| self.orthogonalize(direction, &matrix)).collect();
+        let direction = self.concatenate(parts, Axis::Rows);
+        let param = self.add("Muon's update", grad.format, move |io, at| {
+            let param = read_copy(io, param, at)?;
+            let Some(step) = scalars.read_muon(io)? else { return Ok(param) };
+            let (grad, outputs) =
+                (io.read(grad, at)?, [param, read_copy(io, direction, at)?, zeros(at)]);
+            let [param, ..] = run(io, [&grad], outputs, |k, [grad], [param, direction, v]| {
+                step.update_weights(k, &mut [step.weight_tensors(param, direction, v, grad, None)])
+            })?;
+            Ok(param)
+        });
+        self.store(Slot::Weight(tensor), param);
+    }
+
+    /// The Newton-Schulz iteration on one of the matrices in `direction`.
+    fn orthogonalize(&mut self, direction: Value, matrix: &BlockMatrix) -> Value {
+        let (plan, shape) = (&self.program.plan, matrix.shape());
+        let lr_factor = plan.optim.query_key_lr_factor.filter(|_| matrix.is_query_or_key);
+        let x = self.slice(direction, Window::new(matrix.rows.clone(), 0..matrix.columns));
+        let (sums, is_tall) = (self.block_sums(x), shape[0] > shape[1]);
+        let mut x = self.cast(x, plan.precision.activation_dtype());
+        for iteration in 0..Orthogonalizer::ITERATIONS {
+            // `scale * square + diagonal * identity`, for the Gram matrix (0) or its square (1).
+            let polynomial = |cell: &mut Self, square: Value, which: usize| {
+                let square = cell.cast(square, DType::F32);
+                let sum = cell.add("a Newton-Schulz polynomial", square.format, move |io, at| {
+                    let norm = norm::add_in_order(0.0, sums.whole(io)?.host()).sqrt();
+                    let terms =
+                        Orthogonalizer::terms(iteration, shape, norm, lr_factor.unwrap_or(1.0));
+                    let [scale, diagonal] = terms[which].map(|term| term as f32);
+                    let mut out = read_copy(io, square, at)?;
+                    let rows = out.host_mut::<f32>().chunks_mut(at.columns.len());
+                    for (row, i) in rows.zip(at.rows.clone()) {
+                        for (x, j) in row.iter_mut().zip(at.columns.clone()) {
+                            *x = diagonal.mul_add(f32::from(i == j), *x * scale);
+                        }
+                    }
+                    Ok(out)
+                });
+                cell.cast(sum, x.format.dtype)
+            };
+            let gram = match is_tall {
+                true => self.matmul_weight_gradient("Newton-Schulz", x, x, None),
+                false => self.matmul("Newton-Schulz", x, x),
+            };
+            let gram = polynomial(self, gram, 0);
+            let square = self.matmul("Newton-Schulz", gram, gram);
+            let factor = polynomial(self, square, 1);
+            x = match is_tall {
+                true => self.matmul("Newton-Schulz", x, factor),
+                false => self.matmul_input_gradient("Newton-Schulz", factor, x),
+            };
+        }
+        self.cast(x, DType::F32)
+    }
+}

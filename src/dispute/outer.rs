@@ -1,0 +1,205 @@
+//! The cells of the outer loop, as in `diloco/cluster.rs`: the start of a span, following an outer
+//! step, and the encoding of an update up to its receipt (docs/ARITHMETIC.md, section 17).
+
+use std::ops::Range;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use rayon::prelude::*;
+
+use super::Error;
+use super::cell::{Cell, Operands, Value};
+use super::optimizer::{SpanProgress, key_hasher};
+use super::program::Slot;
+use super::value::{Format, Window, bytes, bytes_mut, covering, crop, scaled, shifted_down};
+use crate::codec::{self, BLOCK, Codec};
+use crate::crypto::{ResumableHasher, SigningKey};
+use crate::diloco::execution_hasher;
+use crate::protocol::{BlobRef, WorkResult};
+use crate::tensor::{DType, Tensor};
+use crate::train::LossSpikeDetector;
+
+/// The bytes of an update so far.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct UpdateHash {
+    hasher: Vec<u8>,
+    /// If not, there is no update.
+    is_finite: bool,
+}
+
+impl Cell<'_> {
+    /// Sets a tensor to the outer weights, and its optimizer state and residual to zero.
+    pub(super) fn start(&mut self, tensor: usize) {
+        let program = self.program;
+        for slot in program.lasting_slots(tensor) {
+            let value = match slot {
+                Slot::Weight(_) => self.outer_weights(0, tensor),
+                _ => self.zeros(program.format(slot)),
+            };
+            self.store(slot, value);
+        }
+        if tensor > 0 {
+            return;
+        }
+        self.add_record("the initial statistics and execution key", Slot::Progress, move |_| {
+            let mut detector = LossSpikeDetector::new(0.0, 0);
+            detector.add_skipped(program.exchanges[0].plan.first_step);
+            Ok(SpanProgress {
+                spike_detector: detector.to_words(),
+                execution: execution_hasher(program.federation, program.span).to_bytes(),
+                losses: Vec::new(),
+                has_diverged: false,
+            })
+        });
+    }
+
+    /// Takes in the outer step before an exchange.
+    pub(super) fn follow(&mut self, exchange: usize, tensor: usize) {
+        let (outer, local) =
+            (self.outer_weights(exchange, tensor), self.load(Slot::Weight(tensor)));
+        let new = match self.program.settings.overlap_steps {
+            0 => outer,
+            _ => self
+                .zip("the mean with the outer weights", [local, outer], |a, b| 0.5 * a + 0.5 * b),
+        };
+        let progress = self.load(Slot::Progress);
+        let weights = self.add("the new local weights", local.format, move |io, window| {
+            let has_diverged = progress.record::<SpanProgress>(io)?.has_diverged;
+            Ok(Tensor::clone(&*io.read(if has_diverged { local } else { new }, window)?))
+        });
+        self.store(Slot::Weight(tensor), weights);
+    }
+
+    /// Encodes the pseudo-gradient of a tensor, and appends it to the update.
+    pub(super) fn encode(&mut self, exchange: usize, tensor: usize) {
+        let (program, codec) = (self.program, &*self.program.setup.format().codec);
+        let (outer, local) =
+            (self.outer_weights(exchange, tensor), self.load(Slot::Weight(tensor)));
+        let mut delta =
+            self.zip("the pseudo-gradient", [outer, local], |outer, local| outer - local);
+        if codec.uses_error_feedback() {
+            let (decay, residual) =
+                (program.settings.residual_decay as f32, Slot::Residual(tensor));
+            let operands = [self.load(residual), delta];
+            delta = self.zip("the error feedback", operands, move |e, delta| decay * e + delta);
+            let format = delta.format;
+            let error = self.add("the residual", format, move |io, window| {
+                let rows = format.elements_in(&window.rows);
+                let blocks = covering(&rows, BLOCK);
+                let (errors, _) = encode_blocks(io, codec, delta, &blocks)?;
+                let errors = &errors.host::<f32>()[shifted_down(&rows, blocks.start * BLOCK)];
+                let held = Window::new(window.rows.clone(), 0..format.columns);
+                Ok(crop(&Tensor::from_slice(errors, &held.shape()), &held, window))
+            });
+            self.store(residual, error);
+        }
+        let (count, longest) = (delta.format.len().div_ceil(BLOCK), delta.format.len().min(BLOCK));
+        let format = Format::records(count, 4 + codec.max_bytes(longest));
+        let blocks = self.add("the encoding of its update", format, move |io, window| {
+            let held = Window::new(window.rows.clone(), 0..format.columns);
+            let mut out = Tensor::zeros(DType::U32, &held.shape());
+            let rows = bytes_mut(&mut out).chunks_mut(4 * format.columns);
+            for (row, block) in rows.zip(encode_blocks(io, codec, delta, &window.rows)?.1) {
+                row[..block.len()].copy_from_slice(&block);
+            }
+            Ok(crop(&out, &held, window))
+        });
+        self.append_blocks(exchange, tensor, blocks);
+    }
+
+    /// Hashes some blocks at a time, which bounds the size of a proof.
+    fn append_blocks(&mut self, exchange: usize, tensor: usize, blocks: Value) {
+        let (program, Format { rows: count, columns, .. }) = (self.program, blocks.format);
+        let mut update = self.load(Slot::Update);
+        if program.fragment(exchange).tensors[0] == tensor {
+            update = self.add_record("the header of its update", Slot::Update, move |_| {
+                let (format, mut hasher) = (program.setup.format(), ResumableHasher::new(None));
+                let id = format.id(program.exchanges[exchange].plan.exchange, program.span.author);
+                hasher.update(&codec::header(
+                    &*format.codec,
+                    &program.fragment(exchange).layout,
+                    &id,
+                ));
+                Ok(UpdateHash { hasher: hasher.to_bytes(), is_finite: true })
+            });
+        }
+        let at_once = count.div_ceil(MAX_HASH_OPERATIONS).max(4);
+        for first in (0..count).step_by(at_once) {
+            update = self.add_record("the hash of its update", Slot::Update, move |io| {
+                let UpdateHash { hasher, mut is_finite } = update.record(io)?;
+                let mut hasher = ResumableHasher::from_bytes(None, &hasher);
+                let rows = blocks.rows(io, &(first..count.min(first + at_once)))?;
+                for (row, words) in
+                    bytes(&rows).chunks(4 * columns).zip(rows.host::<u32>().chunks(columns))
+                {
+                    match row.get(..4 + words[0] as usize) {
+                        Some(block) => _ = hasher.update(block),
+                        None => is_finite = false,
+                    }
+                }
+                Ok(UpdateHash { hasher: hasher.to_bytes(), is_finite })
+            });
+        }
+    }
+
+    /// Ends an exchange. After the last, the state is nothing but the result for its receipt.
+    pub(super) fn finish_exchange(&mut self, exchange: usize) {
+        let (program, update) = (self.program, self.take(Slot::Update));
+        if exchange + 1 < program.exchanges.len() {
+            return;
+        }
+        let progress = self.load(Slot::Progress);
+        self.writes.extend((0..program.slots()).map(|slot| (slot, None)));
+        let name = "the update hash, the losses or the execution key of its receipt";
+        self.add_record(name, Slot::Result, move |io| {
+            let SpanProgress { execution, mut losses, has_diverged, .. } = progress.record(io)?;
+            let UpdateHash { hasher, is_finite } = update.record(io)?;
+            let hasher = match is_finite && !has_diverged {
+                true => ResumableHasher::from_bytes(None, &hasher),
+                false => ResumableHasher::new(None),
+            };
+            let steps = program.exchanges[exchange].plan.steps as usize;
+            losses.resize(steps, losses.last().copied().unwrap_or(0));
+            let key = SigningKey::from_secret(key_hasher(&execution).finish().as_bytes());
+            Ok(WorkResult {
+                update: BlobRef { hash: hasher.finish(), size_bytes: hasher.len() },
+                losses,
+                execution_key: Some(key.public_key()),
+                epsilon_millionths: None,
+            })
+        });
+    }
+
+    fn outer_weights(&mut self, exchange: usize, tensor: usize) -> Value {
+        let format = self.program.format(Slot::Weight(tensor));
+        self.add("its copy of the outer weights", format, move |io, window| {
+            let held = Window::new(window.rows.clone(), 0..format.columns);
+            let rows = io.outer_weights(exchange, tensor, format.elements_in(&window.rows))?;
+            Ok(crop(&Tensor::from_slice(&rows, &held.shape()), &held, window))
+        })
+    }
+}
+
+/// The compression error of some blocks of `delta`, and the bytes of each after their length. A
+/// block that is not finite has only a length, which is too large.
+fn encode_blocks(
+    io: &mut dyn Operands,
+    codec: &dyn Codec,
+    delta: Value,
+    blocks: &Range<usize>,
+) -> Result<(Tensor, Vec<Vec<u8>>), Error> {
+    let Range { start, end } = scaled(blocks, BLOCK);
+    let mut values = delta.elements(io, &(start..end.min(delta.format.len())))?;
+    let encoded = values.host_mut().par_chunks_mut(BLOCK).map(|block| {
+        let mut bytes = Vec::new();
+        match codec::check_finite(block, 0) {
+            Ok(()) => codec::encode_slab(codec, block, &mut bytes),
+            Err(_) => bytes.extend(u32::MAX.to_le_bytes()),
+        }
+        bytes
+    });
+    let encoded = encoded.collect();
+    Ok((values, encoded))
+}
+
+/// Keeps the operations of a cell within one answer.
+const MAX_HASH_OPERATIONS: usize = 1024;

@@ -1,0 +1,386 @@
+//! A span as a program: stages, their cells, and the slots of the state between cells.
+//!
+//! It follows from the genesis file and the ledger's assignments alone, so a trace is the same on
+//! any ranks and devices. Cells are built on demand: a step can have billions.
+
+use super::Error;
+use super::cell::Cell;
+use super::model::{MicroBatchCell, MicroBatchIndex};
+use super::value::Format;
+use crate::crypto::{Hash, ResumableHasher};
+use crate::diloco::{Fragment, Settings, StepAssignment, scheduled_lr};
+use crate::genesis::Genesis;
+use crate::history::OuterSetup;
+use crate::model::Params;
+use crate::protocol::{
+    ClaimedExchange, MAX_BATCHES, MAX_EXCHANGE_STEPS, MAX_SPAN_EXCHANGES, SpanId, Transcript,
+};
+use crate::tensor::DType;
+use crate::train::{Plan, SpanRate};
+
+/// The computation that a dispute is about: a span up to the challenged receipt.
+///
+/// Its *stages* are the start, then for each exchange its inner steps and its encoding. A trainer
+/// can stop between any two of them.
+#[derive(Debug)]
+pub struct Program {
+    pub(super) plan: Plan,
+    pub(super) setup: OuterSetup,
+    pub(super) settings: Settings,
+    pub(super) federation: Hash,
+    pub(super) span: SpanId,
+    pub(super) exchanges: Vec<ClaimedExchange>,
+    /// The names and formats of the weights, in canonical order.
+    pub(super) tensors: Vec<(String, Format)>,
+    /// The index of each weight in `tensors`.
+    pub(super) weights: Params<usize>,
+    /// The first stage of each exchange, and then the number of stages.
+    first_stages: Vec<usize>,
+    /// The most steps in an exchange.
+    max_steps: usize,
+}
+
+/// A place in the state. A number is the index of a tensor, unless stated otherwise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Slot {
+    /// A weight.
+    Weight(usize),
+    /// Its first moment.
+    FirstMoment(usize),
+    /// Its second moment.
+    SecondMoment(usize),
+    /// Its error-feedback residual.
+    Residual(usize),
+    /// Its gradient over the step's batches so far.
+    Gradient(usize),
+    /// Its gradient over the current shard's micro-batches so far.
+    ShardGradient(usize),
+    /// Its gradient over 2ᵏ earlier shards, where k is the second number.
+    PartialGradient(usize, usize),
+    /// The residual stream before this layer.
+    Stream(usize),
+    /// The gradient of the residual stream.
+    StreamGradient,
+    /// The [`SpanProgress`](super::SpanProgress).
+    Progress,
+    /// The sums of the step's losses.
+    LossSums,
+    /// The sum of the squares of the step's gradients.
+    GradientSquares,
+    /// Whether and how the step is applied.
+    Decision,
+    /// The hash of the update so far.
+    Update,
+    /// What the receipt must say.
+    Result,
+}
+
+/// An inner step.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StepSpec {
+    /// The inner steps of the run before it.
+    pub done: u64,
+    /// Those of its exchange.
+    pub within_exchange: usize,
+    pub batches: usize,
+    pub rate: SpanRate,
+}
+
+/// Exchanges are counted from the span's first.
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Start,
+    Step { exchange: usize, step: usize },
+    Encode { exchange: usize },
+}
+
+impl Program {
+    /// The program of a dispute in a federation.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the ledger could not have accepted these exchanges as a public span.
+    pub fn new(genesis: &Genesis, transcript: &Transcript) -> Result<Self, Error> {
+        let (span, exchanges) = (transcript.id.span, transcript.exchanges.clone());
+        let first = exchanges.first().filter(|_| is_span(span, &exchanges));
+        let first = first.ok_or(Error::Invalid("its exchanges are not a span"))?;
+        let plan = genesis.member_plan(first.receipt.arithmetic, first.plan.size)?;
+        let mut tensors = Vec::new();
+        let weights = Params::shapes(&plan.dims).map(|name, shape| {
+            let columns = shape[shape.len() - 1];
+            let rows = shape.iter().product::<usize>() / columns;
+            tensors.push((name.to_owned(), Format::matrix(DType::F32, rows, columns)));
+            tensors.len() - 1
+        });
+        let steps = || exchanges.iter().map(|exchange| exchange.plan.steps as usize);
+        let mut first_stages = vec![1];
+        steps()
+            .for_each(|steps| first_stages.push(first_stages[first_stages.len() - 1] + steps + 1));
+        Ok(Self {
+            setup: OuterSetup::new(genesis, &genesis.member_plan(first.receipt.arithmetic, 0)?)?,
+            settings: genesis.outer_settings()?,
+            federation: genesis.hash(),
+            max_steps: steps().max().unwrap_or(0),
+            plan,
+            span,
+            exchanges,
+            tensors,
+            weights,
+            first_stages,
+        })
+    }
+
+    /// The number of stages.
+    pub fn stages(&self) -> usize {
+        self.first_stages[self.exchanges.len()]
+    }
+
+    /// The number of cells in a stage.
+    pub fn cells(&self, stage: usize) -> usize {
+        match self.stage(stage) {
+            Stage::Start => self.tensors.len(),
+            Stage::Step { exchange, step } => {
+                self.followed(exchange, step).len()
+                    + self.pass_cells(exchange)
+                    + 2 * self.tensors.len()
+                    + 1
+            }
+            Stage::Encode { exchange } => self.fragment(exchange).tensors.len() + 1,
+        }
+    }
+
+    /// The name and the number of elements of each operation's output in a cell.
+    pub fn operations(&self, stage: usize, cell: usize) -> Vec<(String, usize)> {
+        let operations = self.cell(stage, cell).operations.into_iter();
+        operations.map(|operation| (operation.name, operation.format.len())).collect()
+    }
+
+    /// The slots with a tensor that are filled between stages. So is [`Slot::Progress`].
+    pub fn lasting_tensors(&self) -> impl Iterator<Item = Slot> {
+        (0..self.tensors.len()).flat_map(|tensor| self.lasting_slots(tensor))
+    }
+
+    pub(super) fn lasting_slots(&self, tensor: usize) -> impl Iterator<Item = Slot> + use<> {
+        let has_second = self.plan.has_second_moments(&self.tensors[tensor].0);
+        let has_residual = self.setup.format().codec.uses_error_feedback();
+        [Slot::Weight(tensor), Slot::FirstMoment(tensor)]
+            .into_iter()
+            .chain(has_second.then_some(Slot::SecondMoment(tensor)))
+            .chain(has_residual.then_some(Slot::Residual(tensor)))
+    }
+
+    /// Such as `step 12 (round 1)`.
+    pub(super) fn stage_name(&self, stage: usize) -> String {
+        let round = |exchange: usize| self.exchanges[exchange].plan.exchange;
+        match self.stage(stage) {
+            Stage::Start => format!("the start of round {}", round(0)),
+            Stage::Step { exchange, step } => {
+                format!("step {} of round {}", step + 1, round(exchange))
+            }
+            Stage::Encode { exchange } => format!("the update of round {}", round(exchange)),
+        }
+    }
+
+    pub(super) fn cell(&self, stage: usize, index: usize) -> Cell<'_> {
+        let for_tensor = |tensor: usize| Cell::new(self, self.tensors[tensor].0.clone());
+        let mut cell;
+        match self.stage(stage) {
+            Stage::Start => {
+                cell = for_tensor(index);
+                cell.start(index);
+            }
+            Stage::Step { exchange, step } => return self.step_cell(exchange, step, index),
+            Stage::Encode { exchange } => match self.fragment(exchange).tensors.get(index) {
+                Some(&tensor) => {
+                    cell = for_tensor(tensor);
+                    cell.encode(exchange, tensor);
+                }
+                None => {
+                    cell = Cell::new(self, String::new());
+                    cell.finish_exchange(exchange);
+                }
+            },
+        }
+        cell
+    }
+
+    /// A step follows the outer step if that is due, runs its micro-batches, measures each
+    /// gradient, decides, and updates each weight.
+    fn step_cell(&self, exchange: usize, step: usize, index: usize) -> Cell<'_> {
+        let (followed, count) = (self.followed(exchange, step), self.tensors.len());
+        let for_tensor = |tensor: usize| Cell::new(self, self.tensors[tensor].0.clone());
+        let mut cell;
+        let Some(index) = index.checked_sub(followed.len()) else {
+            cell = for_tensor(followed[index]);
+            cell.follow(exchange, followed[index]);
+            return cell;
+        };
+        let Some(index) = index.checked_sub(self.pass_cells(exchange)) else {
+            return self.pass_cell(exchange, step, index);
+        };
+        let spec = self.step_spec(exchange, step);
+        if index < count {
+            cell = for_tensor(index);
+            cell.gradient_norm(index);
+        } else if index == count {
+            cell = Cell::new(self, String::new());
+            cell.decide(spec);
+        } else {
+            cell = for_tensor(index - count - 1);
+            cell.update(spec, index - count - 1);
+        }
+        cell
+    }
+
+    fn pass_cell(&self, exchange: usize, step: usize, index: usize) -> Cell<'_> {
+        let (layers, claimed) = (self.plan.dims.layers, &self.exchanges[exchange]);
+        let (number, part) = (index / (2 * layers + 3), index % (2 * layers + 3));
+        let (batch, within) =
+            (number / self.plan.grad_accum_steps, number % self.plan.grad_accum_steps);
+        let assignment = StepAssignment::new(&claimed.plan, &claimed.data, claimed.receipt.batches);
+        let first = assignment.loader_step(claimed.plan.first_step + step as u64);
+        let index = MicroBatchIndex {
+            loader_step: first.unwrap_or(u64::MAX).saturating_add(batch as u64),
+            batch,
+            batches: claimed.receipt.batches.into(),
+            shard: within / self.micro_batches_per_shard(),
+            micro: within % self.micro_batches_per_shard(),
+        };
+        let mut builder = MicroBatchCell { cell: Cell::new(self, String::new()), index };
+        let name = if part == 0 {
+            builder.embed();
+            "the embedding".into()
+        } else if part <= layers {
+            builder.forward(part - 1);
+            format!("layer {} forward", part - 1)
+        } else if part == layers + 1 {
+            builder.head();
+            "the head".into()
+        } else if let Some(layer) = (2 * layers + 1).checked_sub(part) {
+            builder.backward(layer);
+            format!("layer {layer} backward")
+        } else {
+            builder.embed_backward();
+            "the embedding backward".into()
+        };
+        Cell { name: format!("{name} of micro-batch {number}"), ..builder.cell }
+    }
+
+    fn step_spec(&self, exchange: usize, step: usize) -> StepSpec {
+        let ClaimedExchange { plan, receipt, .. } = &self.exchanges[exchange];
+        let done = plan.first_step + step as u64;
+        let rate = SpanRate {
+            lr: scheduled_lr(&self.plan, &plan.schedule, step as u64),
+            adamw_factor: self.settings.ramp(self.exchanges[0].plan.first_step, done),
+        };
+        StepSpec { done, within_exchange: step, batches: receipt.batches.into(), rate }
+    }
+
+    fn stage(&self, stage: usize) -> Stage {
+        let Some(exchange) = self.first_stages.partition_point(|it| *it <= stage).checked_sub(1)
+        else {
+            return Stage::Start;
+        };
+        match stage + 1 == self.first_stages[exchange + 1] {
+            true => Stage::Encode { exchange },
+            false => Stage::Step { exchange, step: stage - self.first_stages[exchange] },
+        }
+    }
+
+    /// The tensors that follow the previous exchange's outer step before this inner step.
+    fn followed(&self, exchange: usize, step: usize) -> &[usize] {
+        let due = self.settings.follow_step(self.exchanges[exchange].plan.steps);
+        if exchange > 0 && step as u64 == due { &self.fragment(exchange - 1).tensors } else { &[] }
+    }
+
+    /// The cells of all micro-batches of a step.
+    fn pass_cells(&self, exchange: usize) -> usize {
+        let batches = usize::from(self.exchanges[exchange].receipt.batches);
+        batches * self.plan.grad_accum_steps * (2 * self.plan.dims.layers + 3)
+    }
+
+    pub(super) fn micro_batches_per_shard(&self) -> usize {
+        self.plan.grad_accum_steps / self.plan.parallel.shards
+    }
+
+    pub(super) fn fragment(&self, exchange: usize) -> &Fragment {
+        let plan = &self.exchanges[exchange].plan;
+        let fragments = self.setup.format().fragments_of(plan.size.into());
+        &fragments[(plan.exchange % fragments.len() as u64) as usize]
+    }
+
+    /// The tensor index of the LM head's gradient. A tied head has one after all weights.
+    pub(super) fn head_gradient(&self) -> usize {
+        self.weights.lm_head.unwrap_or(self.tensors.len())
+    }
+
+    /// The number of slots.
+    pub(super) fn slots(&self) -> usize {
+        self.index(Slot::Stream(self.plan.dims.layers)) + 1
+    }
+
+    pub(super) fn index(&self, slot: Slot) -> usize {
+        let levels = self.plan.parallel.shards.next_power_of_two().ilog2() as usize;
+        let of_tensor = |tensor: usize, kind: usize| 7 + tensor * (6 + levels) + kind;
+        match slot {
+            Slot::StreamGradient => 0,
+            Slot::Progress => 1,
+            Slot::LossSums => 2,
+            Slot::GradientSquares => 3,
+            Slot::Decision => 4,
+            Slot::Update => 5,
+            Slot::Result => 6,
+            Slot::Weight(tensor) => of_tensor(tensor, 0),
+            Slot::FirstMoment(tensor) => of_tensor(tensor, 1),
+            Slot::SecondMoment(tensor) => of_tensor(tensor, 2),
+            Slot::Residual(tensor) => of_tensor(tensor, 3),
+            Slot::Gradient(tensor) => of_tensor(tensor, 4),
+            Slot::ShardGradient(tensor) => of_tensor(tensor, 5),
+            Slot::PartialGradient(tensor, level) => of_tensor(tensor, 6 + level),
+            Slot::Stream(layer) => of_tensor(self.tensors.len() + 1, layer),
+        }
+    }
+
+    pub(super) fn format(&self, slot: Slot) -> Format {
+        let record = |bytes: usize| Format::records(1, RECORD_BYTES + bytes);
+        match slot {
+            Slot::Weight(tensor)
+            | Slot::FirstMoment(tensor)
+            | Slot::SecondMoment(tensor)
+            | Slot::Residual(tensor)
+            | Slot::Gradient(tensor)
+            | Slot::ShardGradient(tensor)
+            | Slot::PartialGradient(tensor, _) => {
+                self.tensors.get(tensor).unwrap_or(&self.tensors[0]).1
+            }
+            Slot::Stream(_) | Slot::StreamGradient => {
+                let rows = self.plan.train.micro_batch_sequences * self.plan.train.seq_len;
+                Format::matrix(self.plan.precision.activation_dtype(), rows, self.plan.dims.width)
+            }
+            Slot::Progress => record(ResumableHasher::STATE_BYTES + 4 * self.max_steps),
+            Slot::LossSums => record(8 * self.plan.parallel.shards),
+            Slot::GradientSquares | Slot::Update => record(ResumableHasher::STATE_BYTES),
+            Slot::Decision => record(0),
+            Slot::Result => record(4 * self.max_steps),
+        }
+    }
+}
+
+/// Whether the ledger could have accepted these exchanges as a public member's span.
+fn is_span(span: SpanId, exchanges: &[ClaimedExchange]) -> bool {
+    let is_valid = |(index, ClaimedExchange { plan, receipt, .. }): (usize, &ClaimedExchange)| {
+        span.first.checked_add(index as u64) == Some(plan.exchange)
+            && (1..=MAX_EXCHANGE_STEPS).contains(&plan.steps)
+            && plan.first_step < u64::MAX / 2
+            && (receipt.exchange, receipt.span_start) == (plan.exchange, span.first)
+            && receipt.arithmetic == exchanges[0].receipt.arithmetic
+            && (1..=MAX_BATCHES).contains(&receipt.batches)
+            && receipt.result.losses.len() as u64 == plan.steps
+            && receipt.result.execution_key.is_some()
+    };
+    exchanges.len() as u64 <= MAX_SPAN_EXCHANGES
+        && exchanges.iter().enumerate().all(is_valid)
+        && exchanges.windows(2).all(|pair| pair[1].plan.continues(&pair[0].plan))
+}
+
+/// More than the fixed part of any record.
+const RECORD_BYTES: usize = 128;

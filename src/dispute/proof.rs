@@ -1,0 +1,229 @@
+//! The fraud proof, its file, and its judge.
+//!
+//! A proof opens only hashes that the author has signed, and public inputs. So it convicts nobody
+//! whose answers were all true, whatever the challenger did, and it needs no ledger to be checked.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::bisection::Disputed;
+use super::cell::{Operands, Source, Value};
+use super::state::state_hash;
+use super::value::{Window, bytes};
+use super::{Error, Program, tiles};
+use crate::crypto::{Domain, Hash, PeerId};
+use crate::data::Batch;
+use crate::genesis::Genesis;
+use crate::history::{OuterOpening, SequenceOpening};
+use crate::ops::Kernels;
+use crate::protocol::{ClaimedExchange, Transcript};
+use crate::tensor::Tensor;
+
+/// A self-contained proof that the author of a span signed a false claim.
+#[derive(Clone, Debug)]
+pub struct FraudProof {
+    /// The federation. Its hash does not cover the names of members.
+    pub genesis: Genesis,
+    /// The dispute, up to the author's last answer.
+    pub transcript: Transcript,
+    /// The challenger's selection in that answer.
+    selection: u32,
+    /// The hashes of the slots before the cell, then an opening for each read of the operation.
+    witness: Vec<u8>,
+}
+
+/// What a valid proof shows. It displays as one sentence: who computed what wrongly.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fraud {
+    /// Who signed the false claim.
+    pub signer: PeerId,
+    /// Its name in the genesis file, and the first digits of its key.
+    pub name: String,
+    /// What is wrong, such as `computed RoPE wrongly in layer 2 forward of ...`.
+    pub finding: String,
+}
+
+/// The file, between its tag and its checksum.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct ProofFile {
+    genesis: String,
+    transcript: Transcript,
+    selection: u32,
+    witness: Vec<u8>,
+}
+
+impl FraudProof {
+    pub(super) fn new(
+        genesis: &Genesis,
+        transcript: &Transcript,
+        selection: u32,
+        witness: Vec<u8>,
+    ) -> Self {
+        // A proof is public, and these are no part of the federation's hash.
+        let mut genesis = genesis.clone();
+        genesis.data.dir = None;
+        genesis.members.iter_mut().for_each(|member| member.addresses.clear());
+        Self { genesis, transcript: transcript.clone(), selection, witness }
+    }
+
+    /// More than the size of any valid proof in a federation, in bytes.
+    pub fn max_bytes(genesis: &Genesis) -> u64 {
+        let Some(dims) = genesis.model_sizes().ok().and_then(|mut sizes| sizes.pop()) else {
+            return 0;
+        };
+        let [seq_len, vocab, ffn, qkv] =
+            [genesis.train.seq_len, dims.vocab, dims.ffn, dims.qkv_width()].map(|it| it as u64);
+        // A matmul opens 16 rows of each operand. Attention opens up to two whole sequences.
+        let longest = genesis.tokens_per_batch().max(vocab).max(2 * ffn).max(qkv);
+        (128 << 20) + 256 * longest.max(dims.width as u64) + 32 * (seq_len + 16) * qkv
+    }
+
+    /// The file.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let Self { genesis, transcript, selection, witness } = self.clone();
+        let mut bytes = TAG.to_vec();
+        _ = ProofFile { genesis: genesis.to_toml(), transcript, selection, witness }
+            .serialize(&mut bytes);
+        bytes.extend(Hash::digest(Domain::Dispute, &bytes).0);
+        bytes
+    }
+
+    /// Decodes a file.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
+        let (body, checksum) = bytes.split_last_chunk().ok_or(Error::NotAProof)?;
+        let contents = body.strip_prefix(TAG).ok_or(Error::NotAProof)?;
+        if Hash::digest(Domain::Dispute, body).0 != *checksum {
+            return Err(Error::Invalid("the file is damaged or incomplete"));
+        }
+        let ProofFile { genesis: text, transcript, selection, witness } =
+            borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))?;
+        let parsed = (text.len() <= MAX_GENESIS_BYTES).then(|| toml::from_str::<Genesis>(&text));
+        let genesis = parsed.and_then(Result::ok).filter(|genesis| genesis.to_toml() == text);
+        let genesis = genesis.ok_or(Error::Invalid("its genesis file is malformed"))?;
+        Ok(Self { genesis, transcript, selection, witness })
+    }
+
+    /// Checks the proof. Any kernels that support its arithmetic will do, and a CPU's support all.
+    ///
+    /// # Errors
+    /// If it does not convict the author; see [`Error::is_verdict`].
+    pub fn verify(&self, kernels: Arc<dyn Kernels>) -> Result<Fraud, Error> {
+        let signer = self.transcript.signer(self.genesis.hash());
+        let signer = signer.ok_or(Error::Invalid("the author has not signed its answers"))?;
+        self.genesis.validate()?;
+        let program = Program::new(&self.genesis, &self.transcript)?;
+        let (disputed, answer) = Disputed::from_transcript(&program, &self.transcript)?;
+        let finding = match answer.filter(|answer| disputed.is_consistent(answer)) {
+            Some(answer) => {
+                let leaf = disputed.select(&program, answer, self.selection as usize)?;
+                self.judge(&program, &leaf, kernels)?
+            }
+            None if self.selection == 0 && self.witness.is_empty() => format!(
+                "answered a challenge of {} with hashes that contradict its own claims",
+                program.stage_name(program.stages() - 1)
+            ),
+            None => return Err(Error::TRAILING),
+        };
+        let key = format!("key {:.8}", signer.to_string());
+        let founder = self.genesis.members.iter().find(|member| member.key == signer);
+        let name = founder.map_or_else(|| key.clone(), |it| format!("{} ({key})", it.name));
+        Ok(Fraud { signer, name, finding })
+    }
+
+    /// Recomputes a leaf, and says what is wrong with it.
+    fn judge(
+        &self,
+        program: &Program,
+        leaf: &Disputed,
+        kernels: Arc<dyn Kernels>,
+    ) -> Result<String, Error> {
+        if !leaf.is_leaf() {
+            return Err(Error::Invalid("the bisection is not finished"));
+        }
+        let (slots, witness) =
+            self.witness.split_at_checked(32 * program.slots()).ok_or(Error::TRUNCATED)?;
+        let slots: Vec<_> = slots.as_chunks().0.iter().copied().map(Hash).collect();
+        if state_hash(&slots) != leaf.before {
+            return Err(Error::Invalid("the state does not have the hash that the author signed"));
+        }
+        let (genesis, cell) = (&self.genesis, program.cell(leaf.stage, leaf.cell));
+        let mut io = OpenedOperands { genesis, program, kernels, slots, leaf, witness };
+        let (hash, what, tile) = match cell.operations.get(leaf.operation) {
+            Some(operation) => {
+                let window = operation.format.tile_window(leaf.range.start);
+                let hash = tiles::tile_hash(bytes(&operation.compute(&mut io, &window)?));
+                (hash, operation.name.as_str(), operation.format.describe(&window))
+            }
+            None => {
+                (cell.next_state(io.slots, &leaf.outputs), "the hash of its state", String::new())
+            }
+        };
+        if !io.witness.is_empty() {
+            return Err(Error::TRAILING);
+        }
+        if hash == leaf.claimed {
+            return Err(Error::Invalid("the disputed result is correct"));
+        }
+        let cell = if cell.name.is_empty() { String::new() } else { format!("{}, ", cell.name) };
+        Ok(format!("miscomputed {what} ({cell}{}{tile})", program.stage_name(leaf.stage)))
+    }
+}
+
+impl fmt::Display for Fraud {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.name, self.finding)
+    }
+}
+
+/// What an operation reads before a judge: the openings of the witness, each checked.
+struct OpenedOperands<'a> {
+    genesis: &'a Genesis,
+    program: &'a Program,
+    kernels: Arc<dyn Kernels>,
+    slots: Vec<Hash>,
+    leaf: &'a Disputed,
+    witness: &'a [u8],
+}
+
+impl Operands for OpenedOperands<'_> {
+    fn kernels(&self) -> Arc<dyn Kernels> {
+        self.kernels.clone()
+    }
+
+    fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
+        let root = match value.source {
+            Source::Slot(slot) => self.slots[slot],
+            Source::Output(operation) => self.leaf.outputs[operation],
+        };
+        tiles::read_opening(&mut self.witness, &value.format, root, window).map(Arc::new)
+    }
+
+    fn outer_weights(
+        &mut self,
+        exchange: usize,
+        tensor: usize,
+        elements: Range<usize>,
+    ) -> Result<Vec<f32>, Error> {
+        let opening = OuterOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
+        let ClaimedExchange { plan, receipt, .. } = &self.program.exchanges[exchange];
+        let setup = &self.program.setup;
+        let weights =
+            opening.verify(setup, plan.exchange, plan.size, receipt.outer_state, tensor, elements);
+        weights.ok_or(Error::Invalid("its outer weights are not those that the receipt names"))
+    }
+
+    fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {
+        let opening =
+            SequenceOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
+        let batch =
+            opening.verify(self.genesis, &self.program.exchanges[0].plan.sources, step, index);
+        batch.ok_or(Error::Invalid("its tokens are not those of the dataset"))
+    }
+}
+
+/// The format and its version.
+const TAG: &[u8] = b"neuroshard fraud proof 1\n";
+const MAX_GENESIS_BYTES: usize = 1 << 20;

@@ -1,0 +1,175 @@
+//! The state between two cells, and its hash.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+
+use super::optimizer::SpanProgress;
+use super::program::{Program, Slot};
+use super::value::{Format, bytes, bytes_mut, encode_record};
+use super::{Error, tiles};
+use crate::crypto::{Domain, Hash};
+use crate::files;
+use crate::protocol::WorkResult;
+use crate::tensor::Tensor;
+
+/// The values in the slots of a [`Program`].
+#[derive(Debug)]
+pub struct TraceState {
+    slots: Vec<Option<Entry>>,
+    /// The directory for large values, if they do not fit in memory.
+    scratch: Option<PathBuf>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    format: Format,
+    /// `None` if it is in the scratch directory.
+    tensor: Option<Arc<Tensor>>,
+    /// Most values are overwritten before anybody asks for their hash.
+    root: OnceLock<Hash>,
+}
+
+/// The hash of an empty slot.
+pub(super) const EMPTY: Hash = Hash([0; 32]);
+
+impl TraceState {
+    /// The state before the first stage. Values over a megabyte are kept in `scratch`, if given: a
+    /// directory that this creates, and removes when it is dropped.
+    pub fn new(program: &Program, scratch: Option<PathBuf>) -> Result<Self, Error> {
+        scratch.iter().try_for_each(|dir| files::create_dir(dir, 0o700))?;
+        Ok(Self { slots: (0..program.slots()).map(|_| None).collect(), scratch })
+    }
+
+    /// Fills a slot with a trainer's flattened tensor.
+    pub fn set_tensor(
+        &mut self,
+        program: &Program,
+        slot: Slot,
+        values: &[f32],
+    ) -> Result<(), Error> {
+        let format = program.format(slot);
+        self.set(program.index(slot), Some((format, Arc::new(matrix(values, &format)))))
+    }
+
+    /// Fills [`Slot::Progress`].
+    pub fn set_progress(
+        &mut self,
+        program: &Program,
+        progress: &SpanProgress,
+    ) -> Result<(), Error> {
+        let format = program.format(Slot::Progress);
+        let record = Arc::new(encode_record(progress, &format));
+        self.set(program.index(Slot::Progress), Some((format, record)))
+    }
+
+    pub(super) fn set(
+        &mut self,
+        slot: usize,
+        value: Option<(Format, Arc<Tensor>)>,
+    ) -> Result<(), Error> {
+        if let (Some(Entry { tensor: None, .. }), Some(path)) =
+            (self.slots[slot].take(), self.path(slot))
+        {
+            fs::remove_file(&path).map_err(files::Error::new("remove", &path))?;
+        }
+        let Some((format, tensor)) = value else { return Ok(()) };
+        let path = self.path(slot).filter(|_| tensor.size_bytes() > 1 << 20);
+        if let Some(path) = &path {
+            fs::write(path, bytes(&tensor)).map_err(files::Error::new("write", path))?;
+        }
+        let tensor = path.is_none().then_some(tensor);
+        self.slots[slot] = Some(Entry { format, tensor, root: OnceLock::new() });
+        Ok(())
+    }
+
+    pub(super) fn get(&self, slot: usize) -> Result<Arc<Tensor>, Error> {
+        match (&self.slots[slot], self.path(slot)) {
+            (Some(Entry { tensor: Some(tensor), .. }), _) => Ok(tensor.clone()),
+            (Some(Entry { format, .. }), Some(path)) => {
+                let mut tensor = Tensor::zeros(format.dtype, &[format.rows, format.columns]);
+                let read =
+                    File::open(&path).and_then(|mut it| it.read_exact(bytes_mut(&mut tensor)));
+                read.map_err(files::Error::new("read", &path))?;
+                Ok(Arc::new(tensor))
+            }
+            _ => unreachable!("a cell reads the empty slot {slot}"),
+        }
+    }
+
+    /// The hash of each slot.
+    pub(super) fn roots(&self) -> Result<Vec<Hash>, Error> {
+        let root = |(slot, entry): (usize, &Option<Entry>)| match entry {
+            None => Ok(EMPTY),
+            Some(Entry { root, format, .. }) => {
+                if let Some(root) = root.get() {
+                    return Ok(*root);
+                }
+                let tensor = self.get(slot)?;
+                Ok(*root.get_or_init(|| tiles::root(&tensor, format)))
+            }
+        };
+        self.slots.iter().enumerate().map(root).collect()
+    }
+
+    /// The hash that names it in a dispute.
+    pub fn hash(&self) -> Result<Hash, Error> {
+        Ok(state_hash(&self.roots()?))
+    }
+
+    fn path(&self, slot: usize) -> Option<PathBuf> {
+        self.scratch.as_ref().map(|dir| dir.join(slot.to_string()))
+    }
+}
+
+impl Drop for TraceState {
+    fn drop(&mut self) {
+        self.scratch.iter().for_each(|dir| _ = fs::remove_dir_all(dir));
+    }
+}
+
+impl Program {
+    /// The hash of a slot with a trainer's flattened tensor.
+    pub fn tensor_hash(&self, slot: Slot, values: &[f32]) -> Hash {
+        let format = self.format(slot);
+        tiles::root(&matrix(values, &format), &format)
+    }
+
+    /// The hash of a state between stages, from those of its [`Self::lasting_tensors`], in order.
+    pub fn state_hash(&self, tensors: &[Hash], progress: &SpanProgress) -> Hash {
+        let (mut roots, format) = (vec![EMPTY; self.slots()], self.format(Slot::Progress));
+        self.lasting_tensors()
+            .zip(tensors)
+            .for_each(|(slot, root)| roots[self.index(slot)] = *root);
+        roots[self.index(Slot::Progress)] = tiles::root(&encode_record(progress, &format), &format);
+        state_hash(&roots)
+    }
+
+    /// The hash of the state after the last stage, if that has this result.
+    pub fn final_hash(&self, result: &WorkResult) -> Hash {
+        let (mut roots, format) = (vec![EMPTY; self.slots()], self.format(Slot::Result));
+        roots[self.index(Slot::Result)] = tiles::root(&encode_record(result, &format), &format);
+        state_hash(&roots)
+    }
+
+    /// The result that the author claims.
+    pub fn claim(&self) -> &WorkResult {
+        &self.exchanges[self.exchanges.len() - 1].receipt.result
+    }
+
+    /// The most memory that a [`TraceState`] needs, apart from one micro-batch's activations.
+    pub fn state_bytes(&self) -> u64 {
+        4 * self.plan.dims.parameters() * (self.slots() / self.tensors.len()) as u64
+    }
+}
+
+pub(super) fn state_hash(roots: &[Hash]) -> Hash {
+    Hash::digest(Domain::Trace, &Vec::from_iter(roots.iter().flat_map(|root| root.0)))
+}
+
+fn matrix(values: &[f32], format: &Format) -> Tensor {
+    let mut tensor = Tensor::from_slice(values, &[format.rows, format.columns]);
+    super::value::canonicalize_nans(&mut tensor);
+    tensor
+}

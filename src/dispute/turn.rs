@@ -1,0 +1,116 @@
+//! A party's move, from the transcript and from its own replay.
+
+use super::bisection::Disputed;
+use super::cell::Operands;
+use super::{Error, FraudProof, Interpreter, Program};
+use crate::crypto::Hash;
+use crate::genesis::Genesis;
+use crate::protocol::Transcript;
+
+/// The next move of a dispute, for whichever party is to make it.
+#[derive(Debug)]
+pub struct Turn<'a> {
+    program: &'a Program,
+    transcript: &'a Transcript,
+    disputed: Disputed,
+    /// The author's answer, if the challenger is to move.
+    answer: Option<&'a [Hash]>,
+}
+
+/// What a party must replay for a [`Turn`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Nothing.
+    Nothing,
+    /// The hashes of the states after these numbers of stages, which ascend.
+    Hashes(Vec<usize>),
+    /// The state after this number of stages.
+    State(usize),
+}
+
+/// What a [`Need`] asks for.
+#[allow(clippy::large_enum_variant, reason = "there is one per move")]
+pub enum Replayed<'a> {
+    /// Nothing.
+    Nothing,
+    /// The hashes.
+    Hashes(Vec<Hash>),
+    /// An interpreter with the state.
+    State(Interpreter<'a>),
+}
+
+/// A move, with the contents of its proof.
+#[derive(Debug)]
+pub enum Reply {
+    /// The author's answer.
+    Answer(Vec<Hash>),
+    /// The first part of the answer that the challenger disputes.
+    Select(u32),
+    /// The challenger's proof.
+    Prove(Box<FraudProof>),
+}
+
+impl<'a> Turn<'a> {
+    /// The turn after `transcript`.
+    pub fn new(program: &'a Program, transcript: &'a Transcript) -> Result<Self, Error> {
+        let (disputed, answer) = Disputed::from_transcript(program, transcript)?;
+        if answer.is_some() == transcript.is_authors_turn() {
+            return Err(Error::Inconsistent);
+        }
+        Ok(Self { program, transcript, disputed, answer })
+    }
+
+    /// What to replay.
+    pub fn need(&self) -> Need {
+        let is_malformed = self.answer.is_some_and(|answer| !self.disputed.is_consistent(answer));
+        match self.disputed.stage() {
+            _ if is_malformed || self.disputed.is_leaf() => Need::Nothing,
+            Some(stage) => Need::State(stage),
+            None => Need::Hashes(self.disputed.parts().map(|part| part.end).collect()),
+        }
+    }
+
+    /// The move.
+    ///
+    /// # Errors
+    /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves.
+    pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<Reply, Error> {
+        let Self { program, transcript, disputed, answer } = self;
+        let (own, interpreter) = match (replayed, answer) {
+            (Replayed::Hashes(hashes), _) => (hashes, None),
+            (Replayed::State(mut it), _) => (it.answer(&disputed)?, Some(it)),
+            // The challenger has selected a leaf instead of proving it wrong.
+            (Replayed::Nothing, None) => (vec![disputed.claimed], None),
+            (Replayed::Nothing, Some(answer)) if disputed.is_consistent(answer) => {
+                return Err(Error::Inconsistent);
+            }
+            (Replayed::Nothing, Some(_)) => {
+                return Ok(Reply::Prove(Box::new(FraudProof::new(
+                    genesis,
+                    transcript,
+                    0,
+                    Vec::new(),
+                ))));
+            }
+        };
+        let Some(answer) = answer else {
+            return disputed
+                .is_consistent(&own)
+                .then_some(Reply::Answer(own))
+                .ok_or(Error::Inconsistent);
+        };
+        let first = own.iter().zip(answer).position(|(own, other)| own != other);
+        let selection = first.ok_or(Error::Inconsistent)?;
+        let next = disputed.select(program, answer, selection)?;
+        match interpreter.filter(|_| next.is_leaf()) {
+            Some(interpreter) => {
+                // A proof that does not hold would cost the bond.
+                let (kernels, witness) = (interpreter.kernels(), interpreter.witness(&next)?);
+                let proof = FraudProof::new(genesis, transcript, selection as u32, witness);
+                proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
+                Ok(Reply::Prove(Box::new(proof)))
+            }
+            None => Ok(Reply::Select(selection as u32)),
+        }
+    }
+}
