@@ -3,17 +3,20 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use borsh::BorshSerialize;
 
 use super::bisection::{Disputed, Level};
-use super::cell::{Cell, Operands, Source, Value};
+use super::cell::{Cell, Operands, Operation, Source, Value};
 use super::program::{Program, Slot};
+use super::proof::Judge;
 use super::state::{TraceState, state_hash};
 use super::value::{Window, crop, encode_record};
 use super::{Error, tiles};
 use crate::crypto::Hash;
 use crate::data::{Batch, Loader};
+use crate::genesis::Genesis;
 use crate::history::{History, OuterReader, SequenceOpening};
 use crate::ops::Kernels;
 use crate::tensor::Tensor;
@@ -83,40 +86,88 @@ impl<'a> Interpreter<'a> {
             return disputed.parts().map(run).collect();
         }
         let cell = self.compute_cell(stage, cell)?;
-        let output =
-            |index: usize| (&self.values[&Source::Output(index)], cell.operations[index].format);
         if level == Level::Operations {
-            let outputs = (0..cell.operations.len()).map(output);
-            let mut answer: Vec<_> = outputs.map(|(it, format)| tiles::root(it, &format)).collect();
+            let mut answer = self.output_roots(&cell);
             answer.push(cell.next_state(roots, &answer));
             return Ok(answer);
         }
-        let (value, format) = output(operation);
-        Ok(disputed.parts().map(|part| tiles::subtree_hash(value, &format, part)).collect())
+        let (output, format) =
+            (&self.values[&Source::Output(operation)], cell.operations[operation].format);
+        Ok(disputed.parts().map(|part| tiles::subtree_hash(output, &format, part)).collect())
     }
 
     /// What a judge needs for a leaf in the cell where [`Self::answer`] has stopped: the hashes of
     /// the slots before the cell, and the openings of what the tile reads, in order.
     pub(super) fn witness(mut self, leaf: &Disputed) -> Result<Vec<u8>, Error> {
-        self.witness = Some(self.state.roots()?.iter().flat_map(|root| root.0).collect());
+        let mut witness = Vec::from_iter(self.state.roots()?.iter().flat_map(|root| root.0));
         let cell = self.setup.program.cell(leaf.stage, leaf.cell);
         if let Some(operation) = cell.operations.get(leaf.operation) {
-            operation.compute(&mut self, &operation.format.tile_window(leaf.range.start))?;
+            witness.extend(self.open_operands(operation, leaf.range.start)?);
         }
-        Ok(self.witness.unwrap_or_default())
+        Ok(witness)
+    }
+
+    /// Runs the next stage, and has a judge recompute every `stride`-th tile of each operation.
+    /// `report` gets the operation's name, the bytes of the witness, and the judge's time.
+    ///
+    /// # Errors
+    /// [`Error::Inconsistent`] if a judge finds another result.
+    pub fn judge_stage(
+        &mut self,
+        genesis: &Genesis,
+        stage: usize,
+        stride: usize,
+        report: &mut dyn FnMut(&str, usize, Duration),
+    ) -> Result<(), Error> {
+        let program = self.setup.program;
+        for index in 0..program.cells(stage) {
+            let (slots, cell) = (&self.state.roots()?, self.compute_cell(stage, index)?);
+            let outputs = &self.output_roots(&cell);
+            for (number, operation) in cell.operations.iter().enumerate() {
+                for tile in (0..operation.format.tiles()).step_by(stride) {
+                    let (witness, kernels) =
+                        (&self.open_operands(operation, tile)?, self.kernels());
+                    let (judge, begun) = (
+                        Judge { genesis, program, kernels, slots, outputs, witness },
+                        Instant::now(),
+                    );
+                    let hash = judge.tile_hash(operation, &operation.format.tile_window(tile))?;
+                    report(&operation.name, 32 * slots.len() + witness.len(), begun.elapsed());
+                    let output = &self.values[&Source::Output(number)];
+                    if hash != tiles::subtree_hash(output, &operation.format, tile..tile + 1) {
+                        return Err(Error::Inconsistent);
+                    }
+                }
+            }
+            self.apply_writes(&cell)?;
+        }
+        Ok(())
+    }
+
+    fn open_operands(&mut self, operation: &Operation<'_>, tile: usize) -> Result<Vec<u8>, Error> {
+        self.witness = Some(Vec::new());
+        let computed = operation.compute(self, &operation.format.tile_window(tile));
+        let witness = self.witness.take().unwrap_or_default();
+        computed.map(|_| witness)
+    }
+
+    fn output_roots(&self, cell: &Cell<'_>) -> Vec<Hash> {
+        let outputs = cell.operations.iter().enumerate();
+        outputs.map(|(at, it)| tiles::root(&self.values[&Source::Output(at)], &it.format)).collect()
     }
 
     fn run_cells(&mut self, stage: usize, cells: Range<usize>) -> Result<(), Error> {
         for index in cells {
             let cell = self.compute_cell(stage, index)?;
-            for &(slot, output) in &cell.writes {
-                let value = |it: usize| {
-                    (cell.operations[it].format, self.values[&Source::Output(it)].clone())
-                };
-                self.state.set(slot, output.map(value))?;
-            }
+            self.apply_writes(&cell)?;
         }
         Ok(())
+    }
+
+    fn apply_writes(&mut self, cell: &Cell<'_>) -> Result<(), Error> {
+        let value =
+            |at: usize| (cell.operations[at].format, self.values[&Source::Output(at)].clone());
+        cell.writes.iter().try_for_each(|(slot, output)| self.state.set(*slot, output.map(value)))
     }
 
     /// Computes the outputs of a cell, without changing the state.

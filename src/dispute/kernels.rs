@@ -22,7 +22,7 @@ pub(super) fn run<const I: usize, const O: usize>(
     kernel: impl FnOnce(&dyn Kernels, [View<'_>; I], [ViewMut<'_>; O]) -> Result<(), OpError>,
 ) -> Result<[Tensor; O], Error> {
     let k = &*io.kernels();
-    if k.memory().is_none() {
+    if !k.is_gpu() {
         kernel(k, inputs.map(Tensor::view), outputs.each_mut().map(Tensor::view_mut))?;
         return Ok(outputs);
     }

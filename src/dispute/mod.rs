@@ -7,7 +7,7 @@
 //! one operation's output.
 //!
 //! The program must be bitwise identical to the trainer, or honest members could not defend
-//! themselves. `tests/federation/disputes` compares the two after every stage.
+//! themselves. `tests/train/disputes` compares the two after every stage.
 
 mod attention;
 mod bisection;

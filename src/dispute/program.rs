@@ -148,10 +148,9 @@ impl Program {
         }
     }
 
-    /// The name and the number of elements of each operation's output in a cell.
-    pub fn operations(&self, stage: usize, cell: usize) -> Vec<(String, usize)> {
-        let operations = self.cell(stage, cell).operations.into_iter();
-        operations.map(|operation| (operation.name, operation.format.len())).collect()
+    /// What each operation of a cell computes.
+    pub fn operations(&self, stage: usize, cell: usize) -> Vec<String> {
+        self.cell(stage, cell).operations.into_iter().map(|operation| operation.name).collect()
     }
 
     /// The slots with a tensor that are filled between stages. So is [`Slot::Progress`].

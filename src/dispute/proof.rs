@@ -10,7 +10,7 @@ use std::sync::Arc;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::bisection::Disputed;
-use super::cell::{Operands, Source, Value};
+use super::cell::{Operands, Operation, Source, Value};
 use super::state::state_hash;
 use super::value::{Window, bytes};
 use super::{Error, Program, tiles};
@@ -150,20 +150,22 @@ impl FraudProof {
             return Err(Error::Invalid("the state does not have the hash that the author signed"));
         }
         let (genesis, cell) = (&self.genesis, program.cell(leaf.stage, leaf.cell));
-        let mut io = OpenedOperands { genesis, program, kernels, slots, leaf, witness };
         let (hash, what, tile) = match cell.operations.get(leaf.operation) {
             Some(operation) => {
+                let (slots, outputs) = (&slots[..], &leaf.outputs[..]);
+                let judge = Judge { genesis, program, kernels, slots, outputs, witness };
                 let window = operation.format.tile_window(leaf.range.start);
-                let hash = tiles::tile_hash(bytes(&operation.compute(&mut io, &window)?));
-                (hash, operation.name.as_str(), operation.format.describe(&window))
+                (
+                    judge.tile_hash(operation, &window)?,
+                    &*operation.name,
+                    operation.format.describe(&window),
+                )
             }
-            None => {
-                (cell.next_state(io.slots, &leaf.outputs), "the hash of its state", String::new())
+            None if witness.is_empty() => {
+                (cell.next_state(slots, &leaf.outputs), "the hash of its state", String::new())
             }
+            None => return Err(Error::TRAILING),
         };
-        if !io.witness.is_empty() {
-            return Err(Error::TRAILING);
-        }
         if hash == leaf.claimed {
             return Err(Error::Invalid("the disputed result is correct"));
         }
@@ -178,17 +180,26 @@ impl fmt::Display for Fraud {
     }
 }
 
-/// What an operation reads before a judge: the openings of the witness, each checked.
-struct OpenedOperands<'a> {
-    genesis: &'a Genesis,
-    program: &'a Program,
-    kernels: Arc<dyn Kernels>,
-    slots: Vec<Hash>,
-    leaf: &'a Disputed,
-    witness: &'a [u8],
+/// Recomputes a tile from the openings of a witness, and checks each of them.
+pub(super) struct Judge<'a> {
+    pub genesis: &'a Genesis,
+    pub program: &'a Program,
+    pub kernels: Arc<dyn Kernels>,
+    /// The hashes of the slots before the cell.
+    pub slots: &'a [Hash],
+    /// The hashes of the cell's outputs.
+    pub outputs: &'a [Hash],
+    pub witness: &'a [u8],
 }
 
-impl Operands for OpenedOperands<'_> {
+impl Judge<'_> {
+    pub fn tile_hash(mut self, operation: &Operation<'_>, tile: &Window) -> Result<Hash, Error> {
+        let hash = tiles::tile_hash(bytes(&operation.compute(&mut self, tile)?));
+        if self.witness.is_empty() { Ok(hash) } else { Err(Error::TRAILING) }
+    }
+}
+
+impl Operands for Judge<'_> {
     fn kernels(&self) -> Arc<dyn Kernels> {
         self.kernels.clone()
     }
@@ -196,7 +207,7 @@ impl Operands for OpenedOperands<'_> {
     fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
         let root = match value.source {
             Source::Slot(slot) => self.slots[slot],
-            Source::Output(operation) => self.leaf.outputs[operation],
+            Source::Output(operation) => self.outputs[operation],
         };
         tiles::read_opening(&mut self.witness, &value.format, root, window).map(Arc::new)
     }

@@ -2,6 +2,7 @@
 
 mod device;
 mod diloco;
+mod disputes;
 mod memory;
 mod model;
 mod placement;

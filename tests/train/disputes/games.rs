@@ -1,0 +1,271 @@
+//! Whole games. The honest party has a real trainer, on any ranks.
+
+use std::time::Instant;
+
+use neuroshard::dispute::FraudProof;
+use neuroshard::tensor::MemMut;
+
+use super::*;
+use crate::fake_device::FakeDevice;
+use crate::sweep;
+
+/// A flipped bit in the output of an operation.
+#[derive(Clone, Copy, Debug)]
+pub struct PlantedFault {
+    at: OperationId,
+    /// Taken modulo the number of bytes.
+    byte: usize,
+}
+
+impl PlantedFault {
+    pub fn random(program: &Program, random: &mut Random) -> Self {
+        loop {
+            let stage = random.below(program.stages());
+            let cell = random.below(program.cells(stage));
+            let operations = program.operations(stage, cell).len();
+            if operations > 0 {
+                let at = OperationId { stage, cell, operation: random.below(operations) };
+                return Self { at, byte: random.below(1 << 30) };
+            }
+        }
+    }
+
+    fn apply(&self, id: OperationId, output: &mut Tensor) {
+        if let (true, MemMut::Host(bytes)) = (id == self.at, output.view_mut().into_mem()) {
+            bytes[self.byte % bytes.len()] ^= 1;
+        }
+    }
+
+    /// The transcript of a dispute about the receipt of a machine with this fault, or about one with
+    /// a false loss if the fault is rounded away. `None` if the machine would have failed.
+    pub fn false_claim(&self, span: &Span) -> Option<Transcript> {
+        let (program, mut last) = (span.program(), Vec::new());
+        let mut inspect = |id, output: &mut Tensor| {
+            self.apply(id, output);
+            last = output.view().host_bytes().unwrap().to_vec();
+        };
+        span.interpret(&program, program.stages(), &mut inspect, |_, _| Ok(())).ok()?;
+        let mut result: WorkResult = borsh::BorshDeserialize::deserialize(&mut &last[..]).ok()?;
+        if result == *program.claim() {
+            result.losses[0] ^= 1;
+        }
+        let mut transcript = span.transcript.clone();
+        transcript.exchanges.last_mut().unwrap().receipt.result = result;
+        Program::new(&span.genesis, &transcript).is_ok().then_some(transcript)
+    }
+
+    /// The answer of an author that has this fault.
+    pub fn answer(&self, span: &Span, transcript: &Transcript) -> Vec<Hash> {
+        let program = Program::new(&span.genesis, transcript).unwrap();
+        let mut inspect = |id, output: &mut Tensor| {
+            self.apply(id, output);
+            program.substitute_claim(id, output);
+        };
+        match span.play_altered(&program, transcript, &mut inspect).unwrap() {
+            Reply::Answer(hashes) => hashes,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// Plays an honest challenger against `author`, and returns its proof.
+pub fn convict(
+    span: &Span,
+    mut transcript: Transcript,
+    ranks: Ranks,
+    author: &mut dyn FnMut(&Transcript) -> Vec<Hash>,
+) -> (FraudProof, String) {
+    loop {
+        let hashes = author(&transcript);
+        span.answer(&mut transcript, hashes);
+        assert!(transcript.answers.len() <= 7);
+        match span.play(&transcript, ranks) {
+            MoveOutcome::Played(Action::Select(index), _) => transcript.selections.push(index),
+            MoveOutcome::Played(Action::Prove(_), bytes) => {
+                let proof = FraudProof::from_bytes(&bytes).unwrap();
+                let fraud = proof.verify(cpu()).unwrap();
+                assert_eq!((fraud.signer, &proof.transcript), (span.key.public_key(), &transcript));
+                assert!((bytes.len() as u64) < FraudProof::max_bytes(&span.genesis));
+                return (proof, fraud.to_string());
+            }
+            other => panic!("the challenger has no move: {other:?}"),
+        }
+    }
+}
+
+/// An honest author's answers to the same selections, with the proof's witness.
+fn against_honest_author(span: &Span, proof: &FraudProof, ranks: Ranks) -> FraudProof {
+    let mut transcript = span.transcript.clone();
+    for turn in 0..proof.transcript.answers.len() {
+        let hashes = answered(span.play(&transcript, ranks));
+        span.answer(&mut transcript, hashes);
+        transcript.selections.extend(proof.transcript.selections.get(turn));
+    }
+    let mut forged = proof.clone();
+    forged.transcript = transcript;
+    forged
+}
+
+#[test]
+fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
+    let (mut random, games) = (Random(sweep::seed() << 20), sweep::cases(1000, 20));
+    let (mut played, mut located) = (0, 0);
+    while played < games {
+        let variant = VARIANTS[random.below(VARIANTS.len())];
+        let span = Span::small(variant, ARITHMETICS[played % 5], random.below(2) as u64);
+        let (program, ranks) = (span.program(), LAYOUTS[random.below(LAYOUTS.len())]);
+        let fault = PlantedFault::random(&program, &mut random);
+        let Some(transcript) = fault.false_claim(&span) else { continue };
+        println!("{variant:?} {ranks:?} {fault:?}");
+        let (proof, sentence) =
+            convict(&span, transcript, ranks, &mut |it| fault.answer(&span, it));
+        println!("{sentence}");
+        // The bisection finds the fault, unless it is rounded away before the end of its stage.
+        let OperationId { stage, cell, operation } = fault.at;
+        let is_located = sentence.contains(&program.operations(stage, cell)[operation]);
+        assert!(is_located || sentence.contains("of its receipt"));
+        let error = against_honest_author(&span, &proof, ranks).verify(cpu()).unwrap_err();
+        assert!(error.to_string().ends_with("the disputed result is correct"), "{error}");
+        (played, located) = (played + 1, located + usize::from(is_located));
+    }
+    println!("{played} games won by the honest party in each role; {located} named the operation");
+    assert!(located > 0);
+}
+
+#[test]
+fn no_strategy_saves_a_false_author() {
+    let (span, mut random) = (Span::small(VARIANTS[1], ArithmeticId(0), 1), Random(7));
+    // A fault in a weight gradient, which has several tiles.
+    let fault = PlantedFault { at: OperationId { stage: 2, cell: 3, operation: 9 }, byte: 2002 };
+    let claim = fault.false_claim(&span).unwrap();
+    type Lie = fn(&mut Vec<Hash>, &mut Random);
+    let lies: [Lie; 5] = [
+        |hashes, _| hashes[0].0[0] ^= 1,
+        |hashes, _| hashes.last_mut().unwrap().0[0] ^= 1,
+        |hashes, _| hashes.insert(0, hashes[0]),
+        |hashes, _| _ = hashes.remove(0),
+        |hashes, random| {
+            let count = hashes.len() - 1;
+            hashes[..count].iter_mut().for_each(|hash| hash.0[random.below(32)] ^= 1);
+        },
+    ];
+    for (turn, lie) in (0..4).flat_map(|turn| lies.map(|lie| (turn, lie))) {
+        // After its lie, it gives true hashes wherever it can, and ends them in the disputed one.
+        let mut honest = span.transcript.clone();
+        convict(&span, claim.clone(), LAYOUTS[0], &mut |transcript| {
+            honest.selections.clone_from(&transcript.selections);
+            let mut hashes = answered(span.play(&honest, LAYOUTS[0]));
+            span.answer(&mut honest, hashes.clone());
+            match transcript.selections.last().filter(|_| transcript.answers.len() > turn) {
+                Some(index) => {
+                    *hashes.last_mut().unwrap() =
+                        transcript.answers.last().unwrap()[*index as usize];
+                }
+                None => hashes = fault.answer(&span, transcript),
+            }
+            if transcript.answers.len() == turn {
+                lie(&mut hashes, &mut random);
+            }
+            hashes
+        });
+    }
+}
+
+#[test]
+fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
+    let span = Span::small(VARIANTS[0], ArithmeticId(0), 1);
+    type Change = fn(&mut ClaimedExchange);
+    let changes: [(Change, &str); 3] = [
+        (|it| it.data.slot = 0, "the tokens of its batch (the embedding of micro-batch 0, step 1"),
+        (|it| it.plan.schedule.lr = Some(LearningRate::new(0.1)), "AdamW's update (embedding"),
+        (|it| it.receipt.arithmetic = ArithmeticId(1), "the qkv matmul (layer 0 forward"),
+    ];
+    for (change, finding) in changes {
+        let mut other = span.transcript.clone();
+        other.exchanges.iter_mut().for_each(change);
+        let mut claim = span.transcript.clone();
+        claim.exchanges[1].receipt.result.update.size_bytes += 1;
+        other.exchanges[1].receipt.result = claim.exchanges[1].receipt.result.clone();
+        let (_, sentence) = convict(&span, claim, LAYOUTS[1], &mut |transcript| {
+            let (answers, selections) = (transcript.answers.clone(), transcript.selections.clone());
+            answered(span.play(&Transcript { answers, selections, ..other.clone() }, LAYOUTS[0]))
+        });
+        assert!(sentence.starts_with("anna (key ") && sentence.contains(finding), "{sentence}");
+    }
+}
+
+#[test]
+fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
+    let (span, mut random) = (Span::small(VARIANTS[2], ArithmeticId(3), 0), Random(sweep::seed()));
+    let mut transcript = span.transcript.clone();
+    for _ in 0..neuroshard::protocol::MAX_ANSWERS {
+        let hashes = answered(span.play(&transcript, LAYOUTS[3]));
+        let index = random.below(hashes.len()) as u32;
+        span.answer(&mut transcript, hashes);
+        assert!(matches!(span.play(&transcript, LAYOUTS[0]), MoveOutcome::Withheld(_)));
+        transcript.selections.push(index);
+    }
+    let fault = PlantedFault { at: OperationId { stage: 1, cell: 0, operation: 2 }, byte: 1 };
+    let (program, mut transcript) = (span.program(), span.transcript.clone());
+    let error = loop {
+        let hashes = answered(span.play(&transcript, LAYOUTS[0]));
+        span.answer(&mut transcript, hashes);
+        match span.play_altered(&program, &transcript, &mut |id, output| fault.apply(id, output)) {
+            Ok(Reply::Select(index)) => transcript.selections.push(index),
+            reply => break reply.unwrap_err(),
+        }
+    };
+    assert!(matches!(error, dispute::Error::Inconsistent) && transcript.answers.len() == 4);
+}
+
+/// More than 2,048 cells and tiles need two answers each. The embedding has several codec blocks,
+/// and is kept on disk.
+#[test]
+fn long_steps_and_large_tensors_take_more_answers() {
+    let large = ["model.vocab=17000", "outer.inner_steps=1", "train.batch_sequences=4"];
+    let long = ["train.batch_sequences=600", "outer.inner_steps=1"];
+    for (sets, stage, cell, operation) in [(&large[..], 2, 0, 3), (&long, 1, 2053, 2)] {
+        let span = Span::new(&[RAGGED, sets].concat(), ArithmeticId(1), 0, 1);
+        let fault = PlantedFault { at: OperationId { stage, cell, operation }, byte: 1_500_002 };
+        let claim = fault.false_claim(&span).unwrap();
+        let (proof, sentence) =
+            convict(&span, claim, LAYOUTS[0], &mut |it| fault.answer(&span, it));
+        assert!(
+            sentence.contains(&span.program().operations(stage, cell)[operation]),
+            "{sentence}"
+        );
+        assert_eq!(proof.transcript.answers.len(), 5, "{sentence}");
+    }
+}
+
+#[test]
+fn a_gpu_gives_the_answers_of_a_cpu() {
+    let (span, mut random) = (Span::small(VARIANTS[0], ArithmeticId(2), 0), Random(3));
+    let mut transcript = span.transcript.clone();
+    let gpu = || Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into())) as _;
+    for turn in 0..4 {
+        let hashes = answered(span.play_on(&transcript, LAYOUTS[0], &gpu));
+        assert_eq!(hashes, answered(span.play(&transcript, LAYOUTS[0])));
+        transcript.selections.push(if turn == 0 { 1 } else { random.below(hashes.len()) as u32 });
+        transcript.answers.push(hashes);
+    }
+}
+
+/// The largest proof at this size: the input gradient of the LM head.
+#[test]
+#[ignore = "a measurement that takes minutes: docs/results/2026-12-27-fraud-proofs.md"]
+fn a_game_at_125m() {
+    let sets = ["model.preset=125m", "train.seq_len=256", "train.batch_sequences=1"];
+    let sets = [&sets[..], &["outer.inner_steps=1", "optim.kind=adamw"]].concat();
+    let span = Span::new(&sets, ArithmeticId(0), 0, 1);
+    let operations = span.program().operations(1, 13);
+    let operation = operations.iter().position(|it| it.contains("input gradient of the lm_head"));
+    let at = OperationId { stage: 1, cell: 13, operation: operation.unwrap() };
+    let (fault, mut claim) = (PlantedFault { at, byte: 400_002 }, span.transcript.clone());
+    claim.exchanges[0].receipt.result.losses[0] ^= 1;
+    let (proof, sentence) = convict(&span, claim, LAYOUTS[0], &mut |it| fault.answer(&span, it));
+    let (bytes, begun) = (proof.to_bytes(), Instant::now());
+    FraudProof::from_bytes(&bytes).unwrap().verify(cpu()).unwrap();
+    let (answers, size) = (proof.transcript.answers.len(), bytes.len());
+    println!("{sentence}: {answers} answers, {size} bytes, verified in {:?}", begun.elapsed());
+}

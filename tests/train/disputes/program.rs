@@ -1,0 +1,113 @@
+//! The program computes what the trainer computes, and a judge can recompute any tile of it.
+
+use super::*;
+
+fn assert_equals_trainer(span: &Span, ranks: Ranks, case: &str) {
+    let program = span.program();
+    let hashes =
+        span.interpret(&program, program.stages(), &mut |_, _| (), |_, it| Ok(it)).unwrap();
+    assert_eq!(hashes, answered(span.play(&span.transcript, ranks)), "{case} on {ranks:?}");
+    assert_eq!(hashes.last(), Some(&program.final_hash(program.claim())), "{case}");
+}
+
+#[test]
+fn every_stage_equals_the_trainer_in_every_arithmetic_and_on_any_ranks() {
+    for (v, variant) in VARIANTS.into_iter().enumerate() {
+        for (a, arithmetic) in ARITHMETICS.into_iter().enumerate() {
+            let span = Span::small(variant, arithmetic, (v + a) as u64 % 2);
+            let case = format!("{variant:?} in {arithmetic:?}");
+            assert_equals_trainer(&span, LAYOUTS[(v + a) % LAYOUTS.len()], &case);
+        }
+    }
+}
+
+#[test]
+fn uneven_shard_trees_skipped_steps_and_several_logit_chunks_equal_the_trainer() {
+    let shards = ["train.batch_sequences=7", "train.micro_batch_sequences=1", "parallel.shards=7"];
+    let spikes = [
+        "train.guard_deviations=0.01",
+        "train.guard_after=1",
+        "outer.inner_steps=4",
+        "optim.lr=0.5",
+    ];
+    let chunks = [
+        "train.batch_sequences=828",
+        "train.micro_batch_sequences=828",
+        "parallel.shards=1",
+        "outer.inner_steps=1",
+    ];
+    for (sets, length) in [(&shards[..], 2), (&spikes, 2), (&chunks, 1)] {
+        let span = Span::new(&[RAGGED, sets].concat(), ArithmeticId(2), 0, length);
+        assert_equals_trainer(&span, LAYOUTS[0], &format!("{sets:?}"));
+    }
+}
+
+/// The author claims a result for training that ends in a NaN.
+#[test]
+fn a_span_that_diverges_equals_the_trainer() {
+    let mut span = Span::new(&[RAGGED, &["outer.inner_steps=5"]].concat(), ArithmeticId(1), 0, 1);
+    span.transcript.exchanges[0].plan.schedule.lr = Some(LearningRate::new(1e30));
+    let program = span.program();
+    let hashes =
+        span.interpret(&program, program.stages(), &mut |_, _| (), |_, it| Ok(it)).unwrap();
+    assert_eq!(hashes[4], hashes[5], "the state stands still");
+    // A challenger with the trainer agrees with all but the last of the author's hashes.
+    let (mut transcript, mut claimed) = (span.transcript.clone(), hashes.clone());
+    *claimed.last_mut().unwrap() = program.final_hash(program.claim());
+    span.answer(&mut transcript, claimed);
+    let last = Action::Select(hashes.len() as u32 - 1);
+    assert_eq!(span.play(&transcript, LAYOUTS[0]), MoveOutcome::Played(last, Vec::new()));
+    super::games::convict(&span, span.transcript.clone(), LAYOUTS[0], &mut |transcript| {
+        answered(span.play(transcript, LAYOUTS[0]))
+    });
+}
+
+/// A value without a judge would let the author cheat in it.
+#[test]
+fn every_tile_of_every_operation_of_a_round_has_a_judge() {
+    for (v, variant) in VARIANTS.into_iter().enumerate() {
+        let arithmetics =
+            if crate::sweep::cases(2, 1) > 1 { &ARITHMETICS[..] } else { &ARITHMETICS[v..=v] };
+        for arithmetic in arithmetics {
+            let one_step =
+                ["outer.inner_steps=2", "train.batch_sequences=4", "outer.overlap_steps=0"];
+            let span = Span::small(&[variant, &one_step].concat(), *arithmetic, 0);
+            let program = span.program();
+            // The stages of the second exchange have every kind of cell but those of the start.
+            let second = span.transcript.exchanges[0].plan.steps as usize + 2;
+            for stage in [0, second, program.stages() - 1] {
+                let mut tiles = 0;
+                let judged =
+                    span.interpret(&program, stage, &mut |_, _| (), |mut interpreter, _| {
+                        interpreter.judge_stage(&span.genesis, stage, 1, &mut |_, _, _| tiles += 1)
+                    });
+                assert!(
+                    judged.is_ok() && tiles > 0,
+                    "{variant:?} {arithmetic:?} {stage}: {judged:?}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "a measurement that takes minutes: docs/results/2026-12-27-fraud-proofs.md"]
+fn the_largest_proofs_at_125m() {
+    let sets = ["model.preset=125m", "train.seq_len=1024", "train.batch_sequences=1"];
+    let sets = [&sets[..], &["outer.inner_steps=1", "optim.kind=muon"]].concat();
+    let span = Span::new(&sets, ArithmeticId(0), 1, 1);
+    let (program, mut worst) = (span.program(), std::collections::BTreeMap::new());
+    let mut report = |name: &str, bytes: usize, time: std::time::Duration| {
+        let (most, longest) = worst.entry(name.to_owned()).or_insert((bytes, time));
+        (*most, *longest) = (bytes.max(*most), time.max(*longest));
+    };
+    let judged = span.interpret(&program, 0, &mut |_, _| (), |mut interpreter, _| {
+        (0..3).try_for_each(|stage| {
+            interpreter.judge_stage(&span.genesis, stage, usize::MAX, &mut report)
+        })
+    });
+    judged.unwrap();
+    worst
+        .iter()
+        .for_each(|(name, (bytes, time))| println!("{bytes:>10} bytes {time:>10.1?}  {name}"));
+}
