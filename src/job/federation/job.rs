@@ -138,3 +138,27 @@ pub fn federation_settings(genesis: &Genesis, dir: &Path) -> RunConfig {
         ..RunConfig::default()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::genesis::arithmetic_numerics;
+    use crate::protocol::ArithmeticId;
+
+    /// Otherwise a fraud proof could convict an honest member.
+    #[test]
+    fn a_members_own_settings_leave_its_plan_that_of_the_genesis() {
+        let mut genesis = Genesis::default();
+        (genesis.federation.max_growths, genesis.train.batch_sequences) = (Some(1), 192);
+        let mut config = federation_settings(&genesis, Path::new("member"));
+        config.train.micro_batch_sequences = 1;
+        let job = FederatedJob::with_settings(&genesis, &config).unwrap();
+        genesis.federation.dataset = Some(job.dataset.hash());
+        for (id, size) in (0..5).map(ArithmeticId).flat_map(|id| [(id, 0), (id, 1)]) {
+            let own = job.plan_at(&genesis, size, &arithmetic_numerics(id).unwrap()).unwrap();
+            assert_eq!(genesis.member_plan(id, size).unwrap().hashed_settings, own.hashed_settings);
+        }
+        assert!(genesis.member_plan(ArithmeticId(31), 0).is_err());
+        assert!(genesis.member_plan(ArithmeticId(0), 2).is_err());
+    }
+}

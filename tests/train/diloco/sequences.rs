@@ -1,14 +1,15 @@
-//! Openings of sequences and the plan of a member, against what a member's job builds.
+//! Openings of sequences, against the loader of a public member.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use neuroshard::crypto::PeerId;
-use neuroshard::data::{Corpus, Loader, Manifest, Options, prepare, verify_tokens};
-use neuroshard::genesis::{Genesis, GenesisMember, arithmetic_numerics};
+use neuroshard::data::{
+    self, Dataset, Loader, Manifest, Options, WeightedDir, prepare, verify_tokens,
+};
+use neuroshard::genesis::{Genesis, GenesisMember};
 use neuroshard::history::{Bundle, History, SequenceOpening};
-use neuroshard::job::federation::{FederatedJob, federation_settings};
-use neuroshard::protocol::{ArithmeticId, DataSource};
+use neuroshard::protocol::DataSource;
 
 use crate::mutations::assert_binding;
 
@@ -17,6 +18,11 @@ fn genesis() -> Genesis {
     (genesis.train.seq_len, genesis.train.batch_sequences) = (30, 6);
     (genesis.model.vocab, genesis.federation.seed) = (Some(300), 9);
     genesis
+}
+
+fn loader(genesis: &Genesis, data: &data::Config) -> Loader {
+    let plan = genesis.member_plan(genesis.arithmetic(), 0).unwrap();
+    plan.loader(Dataset::open(data, plan.dims.vocab).unwrap().into()).unwrap()
 }
 
 /// Prepares `text` as `name`, in shards that sequences straddle.
@@ -54,12 +60,12 @@ fn check(genesis: &Genesis, sources: &[DataSource], loader: &Loader, steps: u64)
 #[test]
 fn sequences_of_the_genesis_dataset_are_opened() {
     let (temp, mut genesis) = (tempfile::tempdir().unwrap(), genesis());
-    let synthetic = FederatedJob::open(&genesis).unwrap().loader;
+    let synthetic = loader(&genesis, &genesis.data);
     check(&genesis, &[], &synthetic, 0);
     let dir = text(temp.path());
     let mut manifest = Manifest::load(&dir).unwrap();
     (genesis.data.dir, genesis.federation.dataset) = (Some(dir), Some(manifest.dataset_hash()));
-    let loader = FederatedJob::open(&genesis).unwrap().loader;
+    let loader = loader(&genesis, &genesis.data);
     genesis.data.dir = None;
     // More than an epoch, so every border between shards is met.
     check(&genesis, &[], &loader, loader.num_train() / 6 + 2);
@@ -74,7 +80,7 @@ fn sequences_of_the_genesis_dataset_are_opened() {
 
 #[test]
 fn sequences_of_a_mixture_with_chats_are_opened() {
-    let (temp, mut genesis) = (tempfile::tempdir().unwrap(), genesis());
+    let (temp, genesis) = (tempfile::tempdir().unwrap(), genesis());
     let (history, text) = (History::new(&temp.path().join("history")), text(temp.path()));
     let chat = |i| {
         let turn = |role| format!(r#"{{"role": "{role}", "content": "say {i}"}}"#);
@@ -87,37 +93,25 @@ fn sequences_of_a_mixture_with_chats_are_opened() {
     let options = Options { tokenizer, chat_template, seq_len: 30, ..Options::default() };
     let chats = dataset(temp.path(), "chats.jsonl", (0..90).map(chat).collect(), options);
     let source = |dir: &Path, weight| {
-        let bundle = Bundle::from_dataset(dir, Corpus::open(dir).unwrap().manifest()).unwrap();
+        let bundle = Bundle::from_dataset(dir, &Manifest::load(dir).unwrap()).unwrap();
         let accept = |_: &Path| Ok::<_, neuroshard::history::Error>(());
         let bundle = history.add_bundle(&bundle, |file| dir.join(&file.name), accept).unwrap();
         DataSource { bundle, weight, contributor: PeerId([0; 32]) }
     };
     let sources = [source(&text, 3), source(&chats, 2)];
-    genesis.data.dir = Some(text);
-    let job = FederatedJob::open(&genesis).unwrap();
+    let on_mixture = |sources: &[DataSource]| {
+        let dir =
+            |it: &DataSource| WeightedDir { dir: history.bundle_dir(it.bundle), weight: it.weight };
+        let mixture = sources.iter().map(dir).collect();
+        loader(&genesis, &data::Config { mixture, ..Default::default() })
+    };
     for sources in [&sources[..], &sources[1..]] {
-        let loader = job.on_mixture(&history, sources).unwrap().loader;
+        let loader = on_mixture(sources);
         assert!(check(&genesis, sources, &loader, 5) > 0);
     }
-    let loader = job.on_mixture(&history, &sources).unwrap().loader;
+    let loader = on_mixture(&sources);
     let opening = SequenceOpening::new(&loader, 0, 0).unwrap();
     for others in [&[sources[1], sources[0]][..], &sources[..1], &[]] {
         assert_eq!(opening.verify(&genesis, others, 0, 0), None);
     }
-}
-
-#[test]
-fn a_members_own_settings_leave_its_plan_that_of_the_genesis() {
-    let mut genesis = genesis();
-    (genesis.federation.max_growths, genesis.train.batch_sequences) = (Some(1), 192);
-    let mut config = federation_settings(&genesis, Path::new("member"));
-    (config.train.micro_batch_sequences, config.model.recompute) = (1, Some(true));
-    let job = FederatedJob::with_settings(&genesis, &config).unwrap();
-    genesis.federation.dataset = Some(job.dataset.hash());
-    for (id, size) in (0..5).map(ArithmeticId).flat_map(|id| [(id, 0), (id, 1)]) {
-        let own = job.plan_at(&genesis, size, &arithmetic_numerics(id).unwrap()).unwrap();
-        assert_eq!(genesis.member_plan(id, size).unwrap().hashed_settings, own.hashed_settings);
-    }
-    assert!(genesis.member_plan(ArithmeticId(31), 0).is_err());
-    assert!(genesis.member_plan(ArithmeticId(0), 2).is_err());
 }
