@@ -57,7 +57,7 @@ impl LearningRate {
 /// default changes nothing, and withdraws a member's vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Amendment {
-    /// Rewards and fees. Applies at once, like the next four.
+    /// Rewards and fees. Applies at once, like the next five.
     pub economy: Option<Economy>,
     /// f.
     pub byzantine_fraction: Option<ByzantineFraction>,
@@ -65,6 +65,8 @@ pub struct Amendment {
     pub stakes: Vec<Member>,
     /// A member that must leave. It is not slashed.
     pub remove: Option<PeerId>,
+    /// A member that has defaulted in a dispute: its funds are unlocked, and its updates count.
+    pub reinstate: Option<PeerId>,
     /// A validator that trains on private text from now on, and its auditors.
     pub private_member: Option<(PeerId, BTreeSet<PeerId>)>,
     /// What changes for the exchanges that have no plan yet.
@@ -111,6 +113,7 @@ impl Amendment {
         let stake = |it: &Member| format!("stake of {} = {}", name(&it.id), Amount(it.stake));
         lines.extend(self.stakes.iter().map(stake));
         lines.extend(self.remove.map(|member| format!("remove {}", name(&member))));
+        lines.extend(self.reinstate.map(|member| format!("reinstate {}", name(&member))));
         lines.extend(self.private_member.iter().map(|(member, auditors)| {
             let auditors = Vec::from_iter(auditors.iter().map(name)).join(", ");
             let auditors = if auditors.is_empty() { "nobody" } else { &auditors };

@@ -119,11 +119,9 @@ pub enum Offence {
     FalseTraining,
     /// It trained as assigned, but published another update.
     FalseUpdate,
-    /// It attested a span that proved false.
-    FalseAttestation,
     /// It signed two conflicting consensus votes.
     DoubleVote,
-    /// It challenged a span that proved correct. This costs its bond.
+    /// It challenged a span and published an invalid proof. This costs its bond.
     FalseChallenge,
     /// It bought a draw and never finished the audit. This costs its bond.
     AbandonedDraw,
@@ -143,9 +141,8 @@ impl fmt::Display for Offence {
         f.write_str(match self {
             Self::FalseTraining => "it did not train as assigned",
             Self::FalseUpdate => "its update does not result from its training",
-            Self::FalseAttestation => "it attested a false span",
             Self::DoubleVote => "it signed two conflicting votes",
-            Self::FalseChallenge => "it challenged a correct span",
+            Self::FalseChallenge => "it could not prove its challenge",
             Self::AbandonedDraw => "it bought a draw and never finished the audit",
             Self::WrongState => "it repeatedly trained from a wrong outer state",
         })

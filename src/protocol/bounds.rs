@@ -1,6 +1,7 @@
 //! How much a node stores, as a function of the rules.
 
-use super::{MAX_OPEN_DRAWS, Rules};
+use super::{MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_DISPUTES, MAX_OPEN_DRAWS, Rules};
+use crate::crypto::Hash;
 
 /// What one node stores. Multiply by the size of an update and of a snapshot to get its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,7 +10,7 @@ pub struct StorageBounds {
     pub updates: u64,
     /// Snapshots of the outer state.
     pub snapshots: u64,
-    /// The encoded ledger, apart from its accounts (48 bytes each), its convictions (41 bytes
+    /// The encoded ledger, apart from its accounts (48 bytes each), its convictions (82 bytes
     /// each) and the amendments that members back (below 16 KiB each).
     pub ledger_bytes: u64,
 }
@@ -43,6 +44,9 @@ impl StorageBounds {
         // Every update may be a span of its own, which every other member has attested.
         let update_bytes = receipt_bytes + RECORD_BYTES + ATTESTATION_BYTES * members;
         let challenge_bytes = (ranges - 1) * members * receipt_bytes;
+        let disputes = (ranges - 1).min(MAX_DISPUTES as u64);
+        let answer_bytes = (MAX_ANSWERS * MAX_ANSWER_HASHES * size_of::<Hash>()) as u64;
+        let dispute_bytes = answer_bytes + 2 * RECORD_BYTES + ATTESTATION_BYTES * members;
         // An exchange has its plan twice.
         let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * rules.sources.len() as u64;
         Self {
@@ -50,6 +54,7 @@ impl StorageBounds {
             snapshots: ranges * (length / rules.snapshot_exchanges + 2),
             ledger_bytes: exchanges * (plan_bytes + members * update_bytes)
                 + challenge_bytes
+                + disputes * dispute_bytes
                 + (members + 8 + u64::from(rules.restore_points)) * 2 * RECORD_BYTES,
         }
     }

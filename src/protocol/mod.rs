@@ -7,6 +7,7 @@
 //! * [`Transaction`]: a signed statement. [`Block`]: transactions in consensus order.
 //! * [`Ledger`]: the replicated state. It only tallies what members state: which updates they hold,
 //!   that a window has passed, what a replay found. Thresholds are fractions of all stake.
+//! * [`DisputeRecord`]: the bisection game between the author of a span and its challenger.
 //! * [`Amendment`]: a change of the rules, or a rollback, that the members vote for.
 //! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
@@ -23,6 +24,7 @@ mod certified_ledger;
 pub mod consensus;
 mod dispute;
 mod economy;
+mod game;
 mod ledger;
 mod light_proof;
 pub mod participant;
@@ -43,12 +45,13 @@ pub use dispute::{
 pub use economy::{
     ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
 };
+pub use game::{DISPUTE_BUDGET_TICKS, DisputeRecord, MoveError, Party};
 pub use ledger::{
     Account, AccountProof, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, LedgerHead,
-    LedgerProof, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding,
-    MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal, RULES_VERSION,
-    Refusal, RefusalReason, RestorePoint, RulesUpgrade, SnapshotError, SpanPhase, SpanRecord,
-    Supply, UPGRADE_NOTICE, Window,
+    LedgerProof, MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord,
+    MemberStanding, MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal,
+    RULES_VERSION, Refusal, RefusalReason, RestorePoint, RulesUpgrade, SnapshotError, SpanPhase,
+    SpanRecord, Supply, UPGRADE_NOTICE, Window,
 };
 pub use light_proof::{LightProof, LightProofError, ProvedRecord};
 pub use quorum::Quorum;

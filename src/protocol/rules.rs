@@ -133,7 +133,7 @@ pub struct Rules {
     pub audit_percent: u8,
     /// The arithmetic that every member can replay until it announces otherwise.
     pub arithmetic: ArithmeticId,
-    /// Whether updates count, unpaid, although too few members can replay their arithmetic.
+    /// Whether updates count, unpaid, although no other member can replay their arithmetic.
     pub allows_unaudited: bool,
     /// The least time for posting a draw after a span has ended, in seconds.
     pub draw_window_s: u64,

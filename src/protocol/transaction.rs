@@ -62,7 +62,7 @@ pub enum Payload {
         /// Proof that the lottery chose the member. Without one, it buys the draw with a bond.
         proof: Option<VrfProof>,
     },
-    /// The result of a replay: an attestation, a challenge or a juror's vote.
+    /// The result of a replay: an attestation or a challenge.
     Audited(Testimony),
     /// Evidence that a validator signed two conflicting consensus votes; see [`convict`].
     DoubleVote {

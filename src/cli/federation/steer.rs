@@ -48,6 +48,9 @@ pub struct ProposeArgs {
     /// Remove a member. It keeps its earnings.
     #[arg(long, value_name = "MEMBER", group = "change")]
     remove: Option<String>,
+    /// Reinstate a member that has defaulted in a dispute, and unlock its funds.
+    #[arg(long, value_name = "MEMBER", group = "change")]
+    reinstate: Option<String>,
     /// Let a member train on text that it does not share (docs/PRIVACY.md). It must have no unpaid
     /// spans.
     #[arg(long, value_name = "MEMBER", group = "change")]
@@ -58,6 +61,7 @@ pub struct ProposeArgs {
     /// Upgrade to this version of the ledger's rules, instead of any other change.
     #[arg(long, value_name = "VERSION", group = "change", requires = "from_block")]
     #[arg(conflicts_with_all = ["settings", "data", "rollback", "stakes", "remove", "private"])]
+    #[arg(conflicts_with = "reinstate")]
     rules_version: Option<u32>,
     /// The upgrade's activation block. All members must propose the same one.
     #[arg(long, value_name = "HEIGHT", requires = "rules_version")]
@@ -110,6 +114,7 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     }
     amendment.stakes.sort_by_key(|member| member.id);
     amendment.remove = args.remove.as_ref().map(|name| voter.names.find(name)).transpose()?;
+    amendment.reinstate = args.reinstate.as_ref().map(|name| voter.names.find(name)).transpose()?;
     if let Some(member) = &args.private {
         let auditors = args.auditors.iter().map(|name| voter.names.find(name));
         amendment.private_member =

@@ -398,7 +398,7 @@ impl Reporter {
     }
 
     fn conviction(&self, conviction: &Conviction) -> ConvictionStatus {
-        let Conviction { member: id, exchange, offence } = *conviction;
+        let Conviction { member: id, exchange, offence, .. } = *conviction;
         let lost = Amount(self.fines.get(&(id, exchange)).copied().unwrap_or(0));
         ConvictionStatus { id, name: self.name(&id), exchange, offence, lost }
     }

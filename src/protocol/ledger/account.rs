@@ -143,8 +143,9 @@ impl Ledger {
                 free.push((member.owner, unlocking.amount));
             }
             if member.is_leaving() && oldest.is_none() {
-                free.push((member.owner, member.own_stake()));
-                gone.push((*id, member.granted));
+                free.push((member.owner, member.take_own(member.withdrawable())));
+                // Locked funds keep the record, so that an amendment can still release them.
+                gone.extend((member.own_stake() == 0).then_some((*id, member.granted)));
             }
         }
         for (owner, amount) in free {

@@ -100,6 +100,12 @@ impl Ledger {
                 return Err(RefusalReason::LastValidator);
             }
         }
+        if let Some(id) = amendment.reinstate {
+            let member = self.members.get(&id).ok_or(RefusalReason::UnknownMember(id))?;
+            if !member.is_suspended() && member.locked_bonds == 0 {
+                return Err(RefusalReason::Amendment("the member has not defaulted in a dispute"));
+            }
+        }
         if let Some((member, auditors)) = &amendment.private_member {
             self.examine_private_member(member, auditors)?;
         }
@@ -190,6 +196,9 @@ impl Ledger {
         if let Some(member) = amendment.remove.and_then(|id| self.members.get_mut(&id)) {
             member.wants_to_leave = true;
             self.begin_leaving(events);
+        }
+        if let Some(member) = amendment.reinstate.and_then(|id| self.members.get_mut(&id)) {
+            (member.counts_from, member.locked, member.locked_bonds) = (0, 0, 0);
         }
         self.rules.private_members.extend(amendment.private_member.clone());
         let earlier = std::mem::take(&mut self.governance.scheduled);

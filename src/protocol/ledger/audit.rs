@@ -1,15 +1,14 @@
-//! Attestations, challenges, the jury's verdict, and convictions.
-//!
-//! Only signed results count, and silence never does. A result holds once members with more than a
-//! third of all stake have each proved with its execution key that they computed it.
+//! Attestations, challenges, the vote on a private member's span, and convictions.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::member::Seats;
-use super::span::MAX_LOST_BONDS;
+use super::pay::Winners;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanRecord, Window};
 use crate::crypto::PeerId;
-use crate::protocol::{AuditFinding, Offence, Quorum, SpanId, Testimony, WorkResult};
+use crate::protocol::{
+    AuditFinding, BlobRef, DisputeId, Offence, Quorum, SpanId, Testimony, WorkResult,
+};
 
 /// A member's conviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -20,6 +19,14 @@ pub struct Conviction {
     pub exchange: u64,
     /// The offence.
     pub offence: Offence,
+    /// The fraud proof that has convicted it, if one has.
+    pub proof: Option<BlobRef>,
+}
+
+impl Conviction {
+    pub(super) fn new(member: PeerId, exchange: u64, offence: Offence) -> Self {
+        Self { member, exchange, offence, proof: None }
+    }
 }
 
 /// The number of convictions that the ledger keeps.
@@ -50,13 +57,14 @@ impl Ledger {
         if !self.may_audit(id, span) {
             return Err(RefusalReason::NotAuditor);
         }
-        if !record.draws.contains_key(&member.seat) && !record.is_disputed() {
+        if !record.draws.contains_key(&member.seat) && !record.awaits_vote() {
             return Err(RefusalReason::NotDrawn);
         }
         let result = match finding {
             AuditFinding::Correct => self.claim(span, record.end.saturating_sub(1)),
             AuditFinding::Differs { exchange, result } => {
-                self.examine_challenge(member, span, *exchange, result)?;
+                let id = DisputeId { span: *span, challenger: *id };
+                self.examine_challenge(member, &id, *exchange, result)?;
                 (span.first..record.end).contains(exchange).then_some(result)
             }
         };
@@ -70,12 +78,20 @@ impl Ledger {
     fn examine_challenge(
         &self,
         member: &MemberRecord,
-        span: &SpanId,
+        id: &DisputeId,
         exchange: u64,
         result: &WorkResult,
     ) -> Result<(), RefusalReason> {
-        if member.lost_bonds >= MAX_LOST_BONDS {
+        let span = &id.span;
+        if !member.has_bond() {
             return Err(RefusalReason::NotAuditor);
+        }
+        // Another member may have had this key.
+        if self.dispute(id).is_some() {
+            return Err(RefusalReason::Repeated);
+        }
+        if result.execution_key.is_some() && !self.has_room_for_dispute() {
+            return Err(RefusalReason::TooManyDisputes);
         }
         let closed = self.closed(exchange).ok_or(RefusalReason::NoDifference)?;
         self.examine_result(&span.author, &closed.plan, result)?;
@@ -100,8 +116,13 @@ impl Ledger {
         let Some(record) = self.spans.get_mut(&span) else { return };
         record.findings.insert(seat, testimony.finding.clone());
         if let AuditFinding::Differs { exchange, .. } = testimony.finding {
-            // A private member's other auditors get a full window to decide.
-            record.draws.entry(seat).and_modify(|draw| draw.until = lapses_at);
+            if record.awaits_vote() {
+                // The other auditors get a full window to decide. Then the draws expire: the
+                // coalition may be most of them, and would tie up the others' draws forever.
+                record.draws.entry(seat).and_modify(|draw| draw.until = lapses_at);
+            } else {
+                self.open_dispute(DisputeId { span, challenger: auditor }, seat, exchange);
+            }
             return events.push(LedgerEvent::SpanChallenged { span, auditor, exchange });
         }
         events.push(LedgerEvent::SpanAttested { span, auditor });
@@ -114,75 +135,51 @@ impl Ledger {
         }
     }
 
-    /// Applies the verdicts that now hold.
-    pub(super) fn judge(&mut self, events: &mut Vec<LedgerEvent>) {
-        let disputed = self.spans.iter().filter(|(_, span)| span.is_disputed());
+    /// Applies the findings on private members' spans that now hold. Their auditors may be mostly
+    /// Byzantine, so a finding never punishes another auditor.
+    pub(super) fn judge_private_spans(&mut self, events: &mut Vec<LedgerEvent>) {
+        let disputed = self.spans.iter().filter(|(_, span)| span.awaits_vote());
         let verdicts = disputed.filter_map(|(id, span)| Some((*id, self.verdict(id, span)?)));
         // All are decided before any is applied, so their order cannot matter.
-        for (id, verdict) in verdicts.collect::<Vec<_>>() {
+        for (id, (verdict, seats)) in verdicts.collect::<Vec<_>>() {
             let Some(span) = self.spans.get(&id).cloned() else { continue };
-            let is_public = !self.rules.private_members.contains_key(&id.author);
-            let said = |is_meant: &dyn Fn(&AuditFinding) -> bool| -> Vec<PeerId> {
-                // A private member's auditors may be mostly Byzantine, so they can only punish it.
-                let seats = span.findings.iter().filter(|(_, finding)| {
-                    is_meant(finding) && (is_public || **finding == verdict)
-                });
-                seats.filter_map(|(seat, _)| Some(self.seated(*seat)?.0)).collect()
-            };
-            let attestors = said(&|finding| *finding == AuditFinding::Correct);
-            let AuditFinding::Differs { exchange, result } = &verdict else {
-                for loser in said(&|finding| *finding != AuditFinding::Correct) {
-                    self.forfeit_bond(loser, id.first, Offence::FalseChallenge, &attestors, events);
-                }
+            let AuditFinding::Differs { exchange, result } = verdict else {
                 self.spans.remove(&id);
                 events.push(LedgerEvent::SpanAcquitted { span: id });
                 self.pay_span(&id, &span, events);
                 continue;
             };
-            let finders = said(&|finding| *finding == verdict);
-            let is_trained = self.claim(&id, *exchange).is_some_and(|claim| {
-                *claim == WorkResult { update: claim.update, ..result.clone() }
-            });
-            let offence = if is_trained { Offence::FalseUpdate } else { Offence::FalseTraining };
+            let conviction =
+                Conviction::new(id.author, exchange, self.offence(&id, exchange, &result));
             self.keep_snapshot_before_fraud(id.first);
-            if let Some((author, _)) = self.seated(span.seat) {
-                self.slash(author, *exchange, offence, &finders, events);
-            }
-            for attestor in attestors {
-                self.slash(attestor, *exchange, Offence::FalseAttestation, &finders, events);
-            }
+            self.slash(conviction, &Winners { seats, cost: 0 }, events);
         }
     }
 
-    /// The finding that holds for a disputed span, if one does.
-    fn verdict(&self, id: &SpanId, span: &SpanRecord) -> Option<AuditFinding> {
-        let holds = |finding: &&AuditFinding| {
-            let agreeing = span.findings.iter().filter(|(_, other)| other == finding);
-            let mut seats: Seats = agreeing.map(|(seat, _)| *seat).collect();
-            if let Some(auditors) = self.rules.private_members.get(&id.author) {
-                // A private member has chosen its auditors, and only they have its data.
-                let all = self.stake_where(|other, _| auditors.contains(other));
-                return Quorum::TwoThirds.is_reached(self.stake_of(&seats), all);
-            }
-            if **finding == AuditFinding::Correct {
-                // The author has vouched for the span with its receipts.
-                seats.insert(span.seat);
-            }
-            // Even a member with more than a third of the stake cannot decide by itself.
-            seats.len() > 1 && self.includes_honest(self.stake_of(&seats))
-        };
-        span.findings.values().find(holds).cloned()
+    /// The finding of more than two thirds of a private member's auditors by stake, with their
+    /// seats. It has chosen them, and only they have its data.
+    fn verdict(&self, id: &SpanId, span: &SpanRecord) -> Option<(AuditFinding, Seats)> {
+        let auditors = self.rules.private_members.get(&id.author)?;
+        let all = self.stake_where(|other, _| auditors.contains(other));
+        span.findings.values().find_map(|finding| {
+            let agreeing = span.findings.iter().filter(|(_, other)| *other == finding);
+            let seats: Seats = agreeing.map(|(seat, _)| *seat).collect();
+            Quorum::TwoThirds
+                .is_reached(self.stake_of(&seats), all)
+                .then(|| (finding.clone(), seats))
+        })
+    }
+
+    /// The author's offence, if a challenger's `result` for an exchange is the true one.
+    pub(super) fn offence(&self, span: &SpanId, exchange: u64, result: &WorkResult) -> Offence {
+        let is_trained = self
+            .claim(span, exchange)
+            .is_some_and(|claim| *claim == WorkResult { update: claim.update, ..result.clone() });
+        if is_trained { Offence::FalseUpdate } else { Offence::FalseTraining }
     }
 
     /// Records a conviction.
-    pub(super) fn convict(
-        &mut self,
-        member: PeerId,
-        exchange: u64,
-        offence: Offence,
-        events: &mut Vec<LedgerEvent>,
-    ) {
-        let conviction = Conviction { member, exchange, offence };
+    pub(super) fn convict(&mut self, conviction: Conviction, events: &mut Vec<LedgerEvent>) {
         if self.convictions.len() >= MAX_CONVICTIONS {
             self.convictions.remove(0);
         }

@@ -75,7 +75,7 @@ impl Ledger {
                 _ => false,
             }),
             Window::Audit => {
-                spans.any(|span| !span.draws.is_empty() && !span.awaits_jury())
+                spans.any(|span| !span.draws.is_empty())
                     || self.members.values().any(|member| {
                         matches!(
                             member.standing,

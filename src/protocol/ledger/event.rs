@@ -2,7 +2,7 @@
 
 use super::{Conviction, MemberStanding, PayReason, RulesUpgrade};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::SpanId;
+use crate::protocol::{BlobRef, DisputeId, Party, SpanId};
 
 /// An event for the node or its dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,19 +39,59 @@ pub enum LedgerEvent {
     SpanAttested {
         /// The span.
         span: SpanId,
-        /// The auditor or juror.
+        /// The auditor.
         auditor: PeerId,
     },
-    /// A replay differs from a span.
+    /// A replay differs from a span. Unless the span is private, this opens a dispute.
     SpanChallenged {
         /// The span.
         span: SpanId,
-        /// The auditor or juror.
+        /// The auditor.
         auditor: PeerId,
         /// The first exchange that differs.
         exchange: u64,
     },
-    /// The jury has found a challenged span correct.
+    /// A party has answered or selected.
+    DisputeMoved {
+        /// The dispute.
+        dispute: DisputeId,
+        /// Who has moved.
+        party: Party,
+        /// The moves of both parties so far.
+        moves: usize,
+    },
+    /// A challenger has published its fraud proof.
+    ProofPublished {
+        /// The dispute.
+        dispute: DisputeId,
+        /// The proof.
+        proof: BlobRef,
+    },
+    /// The members have found a fraud proof valid. The author's conviction follows.
+    FraudProved {
+        /// The dispute.
+        dispute: DisputeId,
+        /// The proof.
+        proof: BlobRef,
+    },
+    /// The members have found a fraud proof invalid, so the author has won this dispute.
+    ProofRejected {
+        /// The dispute.
+        dispute: DisputeId,
+        /// The proof.
+        proof: BlobRef,
+    },
+    /// A party has used up its time. Its bond is locked; an author's whole stake, and it is
+    /// suspended.
+    Defaulted {
+        /// The dispute.
+        dispute: DisputeId,
+        /// Its side.
+        party: Party,
+        /// Its current key.
+        member: PeerId,
+    },
+    /// A private member's auditors have found its challenged span correct.
     SpanAcquitted {
         /// The span.
         span: SpanId,

@@ -110,6 +110,9 @@ impl Ledger {
         if self.pending.updates.contains_key(id) {
             return Err(RefusalReason::Repeated);
         }
+        if member.is_suspended() {
+            return Err(RefusalReason::Defaulted);
+        }
         if member.counts_from > *exchange {
             return Err(RefusalReason::Suspended { until: member.counts_from });
         }
@@ -139,12 +142,12 @@ impl Ledger {
         }
     }
 
-    /// Whether a member cannot begin a span in this arithmetic now, because too few could audit it.
+    /// Whether a member cannot begin a span in this arithmetic now, because nobody could audit it.
     pub fn refuses_arithmetic(&self, author: &PeerId, arithmetic: ArithmeticId) -> bool {
         self.rules.audit_percent > 0
             && !self.rules.allows_unaudited
             && !self.rules.private_members.contains_key(author)
-            && !self.is_replayable(arithmetic)
+            && !self.is_replayable(author, arithmetic)
     }
 
     pub(super) fn record_receipt(&mut self, author: PeerId, id: Hash, receipt: &Receipt) {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{Ledger, LedgerEvent, MemberRecord, MemberStanding, Window};
+use super::pay::Winners;
+use super::{Conviction, Ledger, LedgerEvent, MemberRecord, MemberStanding, Window};
 use crate::crypto::PeerId;
 use crate::protocol::{ByzantineFraction, Member, Offence};
 
@@ -26,12 +27,16 @@ impl Ledger {
 
     fn apply_tallies(&mut self, events: &mut Vec<LedgerEvent>) {
         self.agree_on_states(events);
-        self.judge(events);
+        self.judge_proofs(events);
+        self.judge_private_spans(events);
         for (offender, reporter) in std::mem::take(&mut self.double_votes) {
-            self.slash(offender, self.progress.open, Offence::DoubleVote, &[reporter], events);
+            let seats = self.members.get(&reporter).map(|member| member.seat).into_iter().collect();
+            let conviction = Conviction::new(offender, self.progress.open, Offence::DoubleVote);
+            self.slash(conviction, &Winners { seats, cost: 0 }, events);
         }
         self.advance_clock(Window::Draw);
         if self.advance_clock(Window::Audit) {
+            self.tick_disputes(events);
             self.vest_pay();
         }
         self.settle_spans(events);
@@ -91,6 +96,8 @@ impl Ledger {
         for span in self.spans.values_mut() {
             span.draws.remove(&seat);
             span.findings.remove(&seat);
+            span.disputes.remove(&seat);
+            span.disputes.values_mut().for_each(|dispute| _ = dispute.verdicts.remove(&seat));
             span.attested.retain(|auditor| *auditor != seat);
         }
         Some((member, escrow))

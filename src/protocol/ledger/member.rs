@@ -11,7 +11,9 @@ use crate::protocol::{
 };
 
 /// A bond is this fraction of a member's collateral.
-pub(super) const BOND_DIVISOR: u64 = 10;
+const BOND_DIVISOR: u64 = 10;
+/// A member with this many forfeited or locked bonds may neither draw nor challenge.
+const MAX_LOST_BONDS: u32 = 3;
 
 /// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -22,7 +24,7 @@ pub enum MemberStanding {
     Newcomer,
     /// It votes on blocks, and its stake is part of every threshold, whether or not it is online.
     Validator,
-    /// It has left, but audits that involve it are still open.
+    /// It has left, but audits that involve it are still open, or its funds are locked.
     Leaving,
 }
 
@@ -39,6 +41,8 @@ pub struct MemberRecord {
     pub earned: u64,
     /// Funds that are unbonding.
     pub unlocking: Option<Unlocking>,
+    /// Own funds that defaults have locked until an amendment, in atoms; `u64::MAX` for all.
+    pub locked: u64,
     /// The key that owns its funds and rewards.
     pub owner: PeerId,
     /// Whether it votes.
@@ -57,6 +61,8 @@ pub struct MemberRecord {
     pub(super) wrong_states: u32,
     /// How many bonds it has forfeited.
     pub(super) lost_bonds: u32,
+    /// How many of its bonds are locked.
+    pub(super) locked_bonds: u32,
     /// The audit epoch at which an invitation, or a newcomer without attested work, lapses.
     pub(super) lapses_at: u64,
     /// The block from which it has had its key. It cannot grind a key to draw an older span.
@@ -120,6 +126,7 @@ impl MemberRecord {
             deposit: 0,
             earned: 0,
             unlocking: None,
+            locked: 0,
             owner: member.id,
             standing: MemberStanding::Invited,
             seat,
@@ -129,6 +136,7 @@ impl MemberRecord {
             upgrade: None,
             wrong_states: 0,
             lost_bonds: 0,
+            locked_bonds: 0,
             lapses_at: 0,
             key_height: height,
             used_height: height,
@@ -152,7 +160,17 @@ impl MemberRecord {
         self.standing == MemberStanding::Leaving
     }
 
-    /// What its owner can withdraw: the deposit and vested stake.
+    /// Whether it has defaulted as an author, so that only an amendment lets it train again.
+    pub fn is_suspended(&self) -> bool {
+        self.counts_from == u64::MAX
+    }
+
+    /// What its owner can withdraw: its own stake, unless that is locked.
+    pub fn withdrawable(&self) -> u64 {
+        self.own_stake().saturating_sub(self.locked)
+    }
+
+    /// Its own funds: the deposit and vested stake.
     pub fn own_stake(&self) -> u64 {
         self.stake.saturating_sub(self.granted).saturating_add(self.deposit)
     }
@@ -167,9 +185,23 @@ impl MemberRecord {
         self.collateral() / BOND_DIVISOR
     }
 
+    /// Whether it may still post a bond.
+    pub(super) fn has_bond(&self) -> bool {
+        self.lost_bonds.saturating_add(self.locked_bonds) < MAX_LOST_BONDS
+    }
+
+    /// Takes a bond's share of the unbonding funds, which backed it when it was posted.
+    pub(super) fn take_unbonding_bond(&mut self) -> u64 {
+        self.unlocking.as_mut().map_or(0, |unlocking| {
+            let part = unlocking.amount / BOND_DIVISOR;
+            unlocking.amount -= part;
+            part
+        })
+    }
+
     /// Whether it is a newcomer, or has left without stake while its spans are still open.
     pub(super) fn holds_newcomer_place(&self) -> bool {
-        self.is_newcomer() || (self.is_leaving() && self.stake == 0)
+        self.is_newcomer() || (self.is_leaving() && self.stake == 0 && self.locked == 0)
     }
 
     /// Its current invitee.

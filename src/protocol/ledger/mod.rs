@@ -6,7 +6,8 @@
 //!
 //! * `statement`: transaction validation and effects. `finish`: the end of a block, and membership.
 //! * `exchange`: the open exchange. `history`: plans, agreed states, snapshots and pruning.
-//! * `span`: spans and draws. `clock`: their windows. `audit`: challenges and the jury.
+//! * `span`: spans and draws. `clock`: their windows. `audit`: attestations and challenges.
+//! * `dispute`: bisection games, verdicts on their fraud proofs, and defaults.
 //! * `account`: balances and supply. `payment`: transfers and deposits. `pay`: rewards, slashing.
 //! * `amendment`: votes and their effects. `rollback`: restore points and rollbacks.
 //! * `probation`: open admission. `upgrade`: rules upgrades. `growth`: model growth.
@@ -19,6 +20,7 @@ mod account;
 mod amendment;
 mod audit;
 mod clock;
+mod dispute;
 mod event;
 mod exchange;
 mod finish;
@@ -46,6 +48,7 @@ pub use account::{Account, MemberFunds, Supply};
 pub use amendment::Proposal;
 pub use audit::Conviction;
 pub use clock::Window;
+pub use dispute::MAX_DISPUTES;
 pub use event::LedgerEvent;
 pub use exchange::{MissingPart, PendingUpdate};
 pub use growth::ModelGrowths;
@@ -62,7 +65,7 @@ pub use span::{DrawRecord, MAX_OPEN_DRAWS, SpanPhase, SpanRecord};
 pub use upgrade::{RULES_VERSION, RulesUpgrade, UPGRADE_NOTICE};
 
 use super::consensus::pace_factor;
-use super::transaction::{encode, transaction_id};
+use super::transaction::encode;
 use super::{
     Block, ByzantineFraction, Economy, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Rules, SpanId,
     Transaction,
@@ -186,7 +189,7 @@ impl Ledger {
                 true => next.check_content(transaction)?,
                 false => next.check(transaction)?,
             }
-            next.record(transaction.member(), transaction.id(), &transaction.payload, &mut events);
+            next.record_signed(transaction, &mut events);
         }
         next.last_block = block.id();
         next.finish_block(&mut events);
@@ -212,8 +215,7 @@ impl Ledger {
             if full || bytes + size > MAX_BLOCK_BYTES || next.check_content(transaction).is_err() {
                 continue;
             }
-            let (signer, id) = (transaction.member(), transaction.id());
-            next.record(signer, id, &transaction.payload, &mut Vec::new());
+            next.record_signed(transaction, &mut Vec::new());
             bytes += size;
             block.transactions.push(transaction.clone());
         }
@@ -234,7 +236,7 @@ impl Ledger {
             if self.examine(&signer, payload).is_ok()
                 && payload.verify_proofs(self.rules.federation, signer)
             {
-                self.record(signer, transaction_id(&signer, payload), payload, &mut events);
+                self.record(signer, None, payload, &mut events);
             }
         }
         self.last_block = block;
@@ -314,12 +316,14 @@ impl Ledger {
     }
 }
 
-/// Statements come before those that may refer to them, and payments last.
+/// Statements come before those that may refer to them, and payments last. Moves are large and
+/// have days, so they must not displace what an exchange waits for.
 fn order_in_block(payload: &Payload) -> u8 {
     match payload {
         Payload::Trainer { .. } => 0,
         Payload::Receipt(_) | Payload::Draw { .. } => 1,
-        payload if payload.is_payment() => 3,
+        Payload::Move(_) => 3,
+        payload if payload.is_payment() => 4,
         _ => 2,
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::member::BOND_DIVISOR;
+use super::member::Seats;
 use super::traffic::{UpdateTraffic, bandwidth_cost, bandwidth_shares};
-use super::{Ledger, LedgerEvent, MemberRecord, SpanRecord};
+use super::{Conviction, Ledger, LedgerEvent, MemberRecord, SpanRecord};
 use crate::crypto::PeerId;
-use crate::protocol::{ATOMS_PER_NEURO, ClosedExchange, Economy, Offence, SpanId};
+use crate::protocol::{ATOMS_PER_NEURO, ClosedExchange, Economy, MAX_REWARD_PERCENT, SpanId};
 
 /// The reason for a reward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -40,7 +40,7 @@ pub enum PayReason {
         /// The span.
         span: SpanId,
     },
-    /// Deciding a dispute, or reporting a double vote.
+    /// Winning a dispute, or reporting a double vote.
     Reward {
         /// The convicted member.
         offender: PeerId,
@@ -63,6 +63,14 @@ impl PayReason {
     }
 }
 
+/// The members that an offender pays.
+#[derive(Default)]
+pub(super) struct Winners {
+    pub seats: Seats,
+    /// What the replay has cost each of them, in atoms.
+    pub cost: u64,
+}
+
 impl Ledger {
     /// The reward for `batches` in all, on the model of this size and with this H, in atoms.
     pub fn pay_for(&self, batches: u64, size: u8, round_steps: u64) -> u64 {
@@ -77,14 +85,16 @@ impl Ledger {
         Economy::least_stake(pay, self.rules.audit_percent).unwrap_or(0).max(1)
     }
 
-    /// The most that a span pays: half of its author's collateral times the chance of a draw.
+    /// The most that a span pays: half of its author's collateral times the chance of a draw, and
+    /// less if the coalition could be most of its auditors.
     fn max_span_pay(&self, author: &PeerId, member: &MemberRecord, span: &SpanRecord) -> u64 {
         if span.is_from_newcomer {
             // It is paid only if it was audited.
-            return u64::MAX;
+            return if span.assurance_percent == 100 { u64::MAX } else { 0 };
         }
         let work = span.batches.1.max(1);
         let most = Economy::most_pay(member.collateral(), span.audit_percent);
+        let most = share(most, span.assurance_percent.into(), 100);
         share(most, self.peer_batches(author).min(work).into(), work.into())
     }
 
@@ -180,8 +190,9 @@ impl Ledger {
             && matches!(reason, PayReason::Training { .. })
             && !self.rules.private_members.contains_key(&id);
         let Some(member) = self.members.get_mut(&id) else { return };
-        let needed =
-            if member.is_newcomer() { amount } else { least.saturating_sub(member.own_stake()) };
+        let vests = vests && !member.is_suspended();
+        let keeps_all = member.is_newcomer() || member.is_suspended();
+        let needed = if keeps_all { amount } else { least.saturating_sub(member.own_stake()) };
         let staked = if vests { amount } else { amount.min(needed) };
         member.deposit = member.deposit.saturating_add(staked);
         member.earned = member.earned.saturating_add(if vests { staked } else { 0 });
@@ -193,12 +204,11 @@ impl Ledger {
     /// Ejects a member and takes all its funds, including pay in escrow.
     pub(super) fn slash(
         &mut self,
-        offender: PeerId,
-        exchange: u64,
-        offence: Offence,
-        finders: &[PeerId],
+        conviction: Conviction,
+        winners: &Winners,
         events: &mut Vec<LedgerEvent>,
     ) {
+        let offender = conviction.member;
         // Without a validator the chain could not even record the conviction.
         if self.stake_where(|id, _| *id != offender) == 0 {
             return;
@@ -207,50 +217,47 @@ impl Ledger {
         if member.holds_newcomer_place() {
             self.close_to_newcomers();
         }
-        self.convict(offender, exchange, offence, events);
+        self.convict(conviction, events);
         let own = member.own_stake().saturating_add(escrow);
-        let rest = self.reward(offender, own, finders, events);
+        let rest = self.reward(offender, own, winners, events);
         self.burn_from(offender, rest.saturating_add(member.granted), events);
     }
 
     /// Takes a member's bond: a tenth of its collateral, from its own funds first.
     pub(super) fn forfeit_bond(
         &mut self,
-        loser: PeerId,
-        exchange: u64,
-        offence: Offence,
-        winners: &[PeerId],
+        conviction: Conviction,
+        winners: &Winners,
         events: &mut Vec<LedgerEvent>,
     ) {
+        let loser = conviction.member;
         let Some(member) = self.members.get_mut(&loser) else { return };
-        // Unbonding funds backed the bond when it was posted.
-        let unlocking = member.unlocking.as_mut().map_or(0, |unlocking| {
-            let part = unlocking.amount / BOND_DIVISOR;
-            unlocking.amount -= part;
-            part
-        });
-        let bond = member.bond();
+        let (bond, unlocking) = (member.bond(), member.take_unbonding_bond());
         let own = member.take_own(bond);
         let granted = (bond - own).min(member.granted);
         (member.stake, member.granted) = (member.stake - granted, member.granted - granted);
         member.lost_bonds = member.lost_bonds.saturating_add(1);
-        self.convict(loser, exchange, offence, events);
+        self.convict(conviction, events);
         let rest = self.reward(loser, own.saturating_add(unlocking), winners, events);
         self.burn_from(loser, rest.saturating_add(granted), events);
     }
 
-    /// Pays `reward_percent` of an offender's `own` funds to the finders, by stake, and returns the
-    /// rest. Granted stake rewards nobody, or two colluding members could cash it out.
+    /// Pays the winners' replays and `reward_percent` of the remainder from an offender's `own`
+    /// funds, by stake, and returns the rest. Winners may be accomplices, so they get at most half,
+    /// and granted stake rewards nobody.
     fn reward(
         &mut self,
         offender: PeerId,
         own: u64,
-        finders: &[PeerId],
+        winners: &Winners,
         events: &mut Vec<LedgerEvent>,
     ) -> u64 {
-        let reward = share(own, self.rules.economy.reward_percent.min(100).into(), 100);
-        let finders = finders.iter().filter_map(|id| self.members.get(id));
-        let finders: Vec<_> = finders.map(|member| (member.seat, member.stake)).collect();
+        let costs = winners.cost.saturating_mul(winners.seats.len() as u64).min(own);
+        let reward = share(own - costs, self.rules.economy.reward_percent.into(), 100);
+        let reward = costs.saturating_add(reward).min(share(own, MAX_REWARD_PERCENT.into(), 100));
+        let finders = self.members.values().filter(|member| winners.seats.contains(&member.seat));
+        // A newcomer has no stake, but can win as an author.
+        let finders: Vec<_> = finders.map(|member| (member.seat, member.stake.max(1))).collect();
         let all = finders.iter().fold(0, |sum: u64, (_, stake)| sum.saturating_add(*stake));
         let mut rest = own;
         for (seat, stake) in finders {

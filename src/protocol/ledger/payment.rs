@@ -52,7 +52,7 @@ impl Ledger {
             }
             Payload::Unstake { member, amount, height } => {
                 let record = self.owned(signer, member)?;
-                let free = record.own_stake();
+                let free = record.withdrawable();
                 if amount.0 > free {
                     return Err(RefusalReason::StakeTooSmall { free, wanted: amount.0 });
                 }

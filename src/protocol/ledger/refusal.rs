@@ -6,8 +6,8 @@ use thiserror::Error;
 
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
-    Amount, MAX_BLOCK_BYTES, MAX_OPEN_DRAWS, MAX_TRANSACTIONS, RULES_VERSION, RulesError,
-    Transaction,
+    Amount, MAX_BLOCK_BYTES, MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_TRANSACTIONS, MoveError,
+    RULES_VERSION, RulesError, Transaction,
 };
 
 /// Why a block or transaction is rejected. The ledger is unchanged.
@@ -169,9 +169,9 @@ pub enum RefusalReason {
     /// The receipt names another outer state than the agreed one.
     #[error("the update did not start from the agreed outer state; the trainer must reload it")]
     OuterState,
-    /// No jury could replay the update.
+    /// Nobody could audit the update.
     #[error(
-        "too few members can replay this arithmetic, and the genesis file allows no unaudited \
+        "no other member can replay this arithmetic, and the genesis file allows no unaudited \
          members; train with the federation's numerics.profile"
     )]
     Arithmetic,
@@ -217,7 +217,7 @@ pub enum RefusalReason {
     /// The member may not audit this span.
     #[error(
         "the member may not audit this span: it is its own, private or unaudited, the member \
-         cannot replay its arithmetic, or has forfeited too many bonds"
+         cannot replay its arithmetic, or has too many forfeited or locked bonds"
     )]
     NotAuditor,
     /// A challenge must differ from a receipt of the span.
@@ -229,6 +229,18 @@ pub enum RefusalReason {
     /// The finding lacks proof of the computation.
     #[error("the finding is not signed with the execution key of its result")]
     ExecutionKey,
+    /// The ledger has room for a fixed number of disputes.
+    #[error("{MAX_DISPUTES} disputes are open; the draw stays open until one of them has ended")]
+    TooManyDisputes,
+    /// The dispute has ended, or never existed.
+    #[error("there is no such open dispute")]
+    UnknownDispute,
+    /// A move or a verdict is illegal.
+    #[error(transparent)]
+    Move(#[from] MoveError),
+    /// The member has defaulted in a dispute.
+    #[error("it has defaulted in a dispute, so it is suspended until an amendment reinstates it")]
+    Defaulted,
     /// The genesis file names this key.
     #[error("{0} trains on private text, or audits such a member, so its key must stay")]
     FixedKey(PeerId),
@@ -330,7 +342,7 @@ pub enum RefusalReason {
     NotOwner(PeerId),
     /// The withdrawal exceeds the withdrawable stake.
     #[error(
-        "only {} NEURO of the stake were paid or earned, so {} cannot be unstaked",
+        "only {} NEURO of the stake were paid or earned and are not locked, so {} cannot be unstaked",
         Amount(*.free),
         Amount(*.wanted)
     )]

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::pay::share;
-use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, Window};
+use super::pay::{Winners, share};
+use super::{Conviction, Ledger, LedgerEvent, MemberRecord, RefusalReason, Window};
 use crate::crypto::{Hash, PeerId, VrfProof};
 use crate::protocol::transaction::encode;
-use crate::protocol::{ArithmeticId, AuditFinding, AuditLot, ClosedExchange, Offence, SpanId};
+use crate::protocol::{
+    ArithmeticId, AuditFinding, AuditLot, ClosedExchange, DisputeRecord, Offence, Quorum, SpanId,
+};
 
 /// The most draws that an auditor may have open.
 pub const MAX_OPEN_DRAWS: usize = 2;
-/// A member that has forfeited this many bonds may neither draw nor testify against anyone.
-pub(super) const MAX_LOST_BONDS: u32 = 3;
 
 /// Whether a span can be extended or drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -45,14 +45,20 @@ pub struct SpanRecord {
     pub arithmetic: ArithmeticId,
     /// Its phase.
     pub phase: SpanPhase,
-    /// Whether enough members could replay it when it began. If not, it is neither drawn nor paid.
+    /// Whether another member could replay it when it began. If not, it is neither drawn nor paid.
     pub is_audited: bool,
     /// The pay in escrow, in atoms.
     pub pay: u64,
     /// The open draws, by the auditor's seat. A challenge keeps its draw open.
     pub draws: BTreeMap<u32, DrawRecord>,
-    /// Attestations, challenges and jurors' votes, by seat.
+    /// Attestations and challenges, by seat.
     pub findings: BTreeMap<u32, AuditFinding>,
+    /// The open disputes, by the challenger's seat. A private member's span has none.
+    pub disputes: BTreeMap<u32, DisputeRecord>,
+    /// Whether it will not be paid, although audits of it are still open.
+    pub is_forfeited: bool,
+    /// [`Ledger::assurance_percent`] when it began.
+    pub assurance_percent: u8,
     /// The auditors that the lottery chose and that have attested. They are paid with the span.
     pub(super) attested: Vec<u32>,
     /// The fewest and the most batches per step in its exchanges.
@@ -67,29 +73,26 @@ pub struct SpanRecord {
 /// An open draw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct DrawRecord {
-    /// The audit epoch at which it expires, unless the span is disputed.
+    /// The audit epoch at which it expires, unless its auditor is in a dispute about the span.
     pub until: u64,
     /// Whether the auditor bought it with a bond instead of winning the lottery.
     pub is_bought: bool,
 }
 
 impl SpanRecord {
-    /// Whether it has been challenged.
+    /// Whether a challenge of it is undecided.
     pub fn is_disputed(&self) -> bool {
-        self.findings.values().any(|finding| *finding != AuditFinding::Correct)
+        !self.disputes.is_empty() || self.awaits_vote()
     }
 
-    /// Whether it has a dispute that only a verdict ends. A private member's dispute can expire:
-    /// the coalition may be most of its auditors, and would tie up the others' draws forever.
-    pub(super) fn awaits_jury(&self) -> bool {
-        let is_proved = |finding: &AuditFinding| match finding {
-            AuditFinding::Differs { result, .. } => result.execution_key.is_some(),
-            AuditFinding::Correct => false,
-        };
-        self.findings.values().any(is_proved)
+    /// Whether it is a private member's and has been challenged, so that its auditors vote.
+    pub fn awaits_vote(&self) -> bool {
+        self.findings.values().any(|finding| {
+            matches!(finding, AuditFinding::Differs { result, .. } if result.execution_key.is_none())
+        })
     }
 
-    /// Whether the member on a seat could still be punished because of it.
+    /// Whether the member on a seat is its author, or has drawn or audited it.
     pub fn involves(&self, seat: u32) -> bool {
         self.seat == seat || self.draws.contains_key(&seat) || self.findings.contains_key(&seat)
     }
@@ -107,10 +110,28 @@ impl Ledger {
         newest.find(|(_, span)| span.seat == seat && span.phase == SpanPhase::Running)
     }
 
-    /// Whether a jury could judge work in this arithmetic: more than two thirds of all stake can
-    /// replay it.
-    pub fn is_replayable(&self, arithmetic: ArithmeticId) -> bool {
-        self.is_decided(|_, member| member.trainer.replays.contains(arithmetic))
+    /// Whether an author's work in this arithmetic is audited: another validator can replay it. An
+    /// author that is a quorum by itself, such as a lone founder, needs nobody else.
+    pub fn is_replayable(&self, author: &PeerId, arithmetic: ArithmeticId) -> bool {
+        let replays = |member: &MemberRecord| member.trainer.replays.contains(arithmetic);
+        self.stake_where(|id, member| id != author && replays(member)) > 0
+            || self.is_decided(|_, member| replays(member))
+    }
+
+    /// The percentage of the usual limit on a span's pay that work in this arithmetic can earn.
+    ///
+    /// That limit assumes that half of the draws are honest, and a third of all stake may falsely
+    /// claim to replay anything. So this is twice the share of the replaying stake that exceeds a
+    /// third: 0 up to a third of all stake, and 100 from two thirds on.
+    pub fn assurance_percent(&self, author: &PeerId, arithmetic: ArithmeticId) -> u8 {
+        if self.rules.quorum == Quorum::Majority || self.rules.private_members.contains_key(author)
+        {
+            return 100;
+        }
+        let able =
+            self.stake_where(|id, it| id == author || it.trainer.replays.contains(arithmetic));
+        let honest = able.saturating_sub(self.all_stake() / 3);
+        share(200, honest, able).min(100) as u8
     }
 
     /// Whether a member can and may replay a span.
@@ -155,7 +176,7 @@ impl Ledger {
         if !matches!(record.phase, SpanPhase::Drawing { .. }) {
             return Err(RefusalReason::DrawWindow);
         }
-        if !self.may_audit(id, span) || member.lost_bonds >= MAX_LOST_BONDS {
+        if !self.may_audit(id, span) || !member.has_bond() {
             return Err(RefusalReason::NotAuditor);
         }
         if record.involves(member.seat) {
@@ -187,7 +208,9 @@ impl Ledger {
             let has_auditors = match self.rules.private_members.get(&update.member) {
                 Some(auditors) => auditors.iter().any(|id| self.members.contains_key(id)),
                 // The receipt was checked. Withdrawing an announcement since then changes nothing.
-                None => !self.rules.allows_unaudited || self.is_replayable(arithmetic),
+                None => {
+                    !self.rules.allows_unaudited || self.is_replayable(&update.member, arithmetic)
+                }
             };
             let new = SpanRecord {
                 seat: member.seat,
@@ -198,6 +221,9 @@ impl Ledger {
                 pay: 0,
                 draws: BTreeMap::new(),
                 findings: BTreeMap::new(),
+                disputes: BTreeMap::new(),
+                is_forfeited: false,
+                assurance_percent: self.assurance_percent(&update.member, arithmetic),
                 attested: Vec::new(),
                 batches: (batches, batches),
                 audit_percent: self.rules.audit_percent,
@@ -266,25 +292,35 @@ impl Ledger {
         let is_meant = |id: &SpanId, span: &mut SpanRecord| {
             id.author == *author && (id.first..span.end).contains(&at)
         };
-        let Some((id, span)) = self.spans.extract_if(.., is_meant).next() else { return };
+        let Some((id, mut span)) = self.spans.extract_if(.., is_meant).next() else { return };
         self.pending.updates.retain(|by, it| by != author || it.receipt.span_start != id.first);
-        self.burn_from(*author, span.pay, events);
+        self.burn_from(*author, std::mem::take(&mut span.pay), events);
+        // A wrong state later in the span is no way out of a dispute.
+        span.disputes.retain(|_, dispute| dispute.exchange < at);
+        span.draws.retain(|seat, _| span.disputes.contains_key(seat));
+        let seat = span.seat;
+        if !span.disputes.is_empty() {
+            (span.end, span.phase, span.is_forfeited) = (at, SpanPhase::Drawn, true);
+            self.spans.insert(id, span);
+        }
         let (open, length) = (self.progress.open, self.rules.span_exchanges);
-        let Some((key, member)) = self.seated_mut(span.seat) else { return };
+        let Some((key, member)) = self.seated_mut(seat) else { return };
         member.wrong_states = member.wrong_states.saturating_add(1);
         if let Some(repeats) = member.wrong_states.checked_sub(TOLERATED_WRONG_STATES + 1) {
-            member.counts_from = open.saturating_add(length << repeats.min(32));
+            let until = open.saturating_add(length << repeats.min(32));
+            member.counts_from = member.counts_from.max(until);
             self.pending.updates.remove(&key);
-            self.convict(key, at, Offence::WrongState, events);
+            self.convict(Conviction::new(key, at, Offence::WrongState), events);
         }
     }
 
     /// Ends draw windows, expires draws, and pays the spans that nobody audits any more.
     pub(super) fn settle_spans(&mut self, events: &mut Vec<LedgerEvent>) {
         let (draw_epoch, audit_epoch) = (self.epoch(Window::Draw), self.epoch(Window::Audit));
-        // A challenge needs agreed states, and with a small f the author can delay those.
+        // A challenge needs room and agreed states, and the coalition can delay both.
+        let has_room = self.has_room_for_dispute();
         let is_early = |(id, span): &(&SpanId, &SpanRecord)| {
-            !span.draws.is_empty() && !self.has_agreed_states(id.first, span.end)
+            !(span.draws.is_empty() || (has_room && self.has_agreed_states(id.first, span.end)))
         };
         let early: Vec<_> = self.spans.iter().filter(is_early).map(|(id, _)| *id).collect();
         let (renewed, mut expired) = (self.deadline(Window::Audit), Vec::new());
@@ -292,8 +328,10 @@ impl Ledger {
         for (id, span) in &mut self.spans {
             if early.contains(id) {
                 span.draws.values_mut().for_each(|draw| draw.until = renewed);
-            } else if !span.awaits_jury() {
-                let over = span.draws.extract_if(.., |_, draw| draw.until <= audit_epoch);
+            } else {
+                let over = span.draws.extract_if(.., |seat, draw| {
+                    draw.until <= audit_epoch && !span.disputes.contains_key(seat)
+                });
                 let unfinished = over.filter(|(seat, _)| !span.findings.contains_key(seat));
                 expired.extend(unfinished.map(|(seat, draw)| (*id, seat, draw.is_bought)));
             }
@@ -302,7 +340,8 @@ impl Ledger {
             let Some((auditor, _)) = self.seated(seat) else { continue };
             events.push(LedgerEvent::DrawExpired { span, auditor });
             if is_bought {
-                self.forfeit_bond(auditor, span.first, Offence::AbandonedDraw, &[], events);
+                let conviction = Conviction::new(auditor, span.first, Offence::AbandonedDraw);
+                self.forfeit_bond(conviction, &Winners::default(), events);
             }
         }
         let is_over = |(id, span): &(&SpanId, &SpanRecord)| {
@@ -313,10 +352,11 @@ impl Ledger {
             self.spans.entry(id).and_modify(|span| span.phase = SpanPhase::Drawn);
         }
         let is_final = |_: &SpanId, span: &mut SpanRecord| {
-            span.phase == SpanPhase::Drawn && span.draws.is_empty() && !span.awaits_jury()
+            span.phase == SpanPhase::Drawn && span.draws.is_empty()
         };
         for (id, span) in self.spans.extract_if(.., is_final).collect::<Vec<_>>() {
-            match span.is_disputed() || (span.is_from_newcomer && span.attested.is_empty()) {
+            let is_unproven = span.is_from_newcomer && span.attested.is_empty();
+            match span.is_forfeited || span.awaits_vote() || is_unproven {
                 true => self.burn(span.pay),
                 false => self.pay_span(&id, &span, events),
             }

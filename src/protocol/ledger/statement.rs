@@ -4,8 +4,9 @@
 
 use super::scale::examine_votes;
 use super::{DrawRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding, RefusalReason, Window};
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{Amendment, MAX_STAKE, Payload};
+use crate::crypto::{PeerId, PeerSignature};
+use crate::protocol::transaction::transaction_id;
+use crate::protocol::{Amendment, MAX_STAKE, Payload, Transaction};
 
 impl Ledger {
     /// Whether the next block may have this statement by `id`. Verifies no signature.
@@ -19,10 +20,15 @@ impl Ledger {
         let member = self.members.get(id).ok_or(RefusalReason::NotMember)?;
         let is_own_business = matches!(
             payload,
-            Payload::Trainer { .. } | Payload::Receipt(_) | Payload::Leave { .. }
+            Payload::Trainer { .. }
+                | Payload::Receipt(_)
+                | Payload::Leave { .. }
+                | Payload::Move(_)
         );
         match member.standing {
-            MemberStanding::Leaving if !matches!(payload, Payload::Audited(_)) => {
+            MemberStanding::Leaving
+                if !matches!(payload, Payload::Audited(_) | Payload::Move(_)) =>
+            {
                 Err(RefusalReason::Leaving)
             }
             MemberStanding::Newcomer if !is_own_business => Err(RefusalReason::OnProbation),
@@ -59,6 +65,11 @@ impl Ledger {
             Payload::Tick { window, epoch } => self.examine_tick(member.seat, *window, *epoch),
             Payload::Draw { span, proof } => self.examine_draw(id, member, span, proof.as_ref()),
             Payload::Audited(testimony) => self.examine_testimony(id, member, testimony),
+            Payload::Move(next) => self.examine_move(member.seat, next),
+            Payload::Verdict { dispute, proof, .. } => {
+                let dispute = self.dispute(dispute).ok_or(RefusalReason::UnknownDispute)?;
+                Ok(dispute.examine_verdict(member.seat, *proof)?)
+            }
             Payload::DoubleVote { offender, .. } => {
                 let is_removable = self.stake_where(|other, _| other != offender) > 0;
                 match self.members.contains_key(offender) && is_removable {
@@ -82,11 +93,15 @@ impl Ledger {
         }
     }
 
-    /// Records an accepted statement by `id`, whose transaction has the ID `transaction`.
+    pub(super) fn record_signed(&mut self, signed: &Transaction, events: &mut Vec<LedgerEvent>) {
+        self.record(signed.member(), Some(&signed.signature), &signed.payload, events);
+    }
+
+    /// Records an accepted statement by `id`. Only simulations have no `signature`.
     pub(super) fn record(
         &mut self,
         id: PeerId,
-        transaction: Hash,
+        signature: Option<&PeerSignature>,
         payload: &Payload,
         events: &mut Vec<LedgerEvent>,
     ) {
@@ -99,7 +114,7 @@ impl Ledger {
         let Some(seat) = self.record_in_member(id, payload, events) else { return };
         match payload {
             Payload::Receipt(receipt) => {
-                self.record_receipt(id, transaction, receipt);
+                self.record_receipt(id, transaction_id(&id, payload), receipt);
                 events.push(LedgerEvent::ReceiptAdded { exchange: receipt.exchange, member: id });
             }
             Payload::Held { receipts, received, scales, .. } => {
@@ -118,6 +133,12 @@ impl Ledger {
                 events.push(LedgerEvent::SpanDrawn { span: *span, auditor: id });
             }
             Payload::Audited(testimony) => self.record_testimony(id, seat, testimony, events),
+            Payload::Move(next) => self.record_move(next, signature, events),
+            Payload::Verdict { dispute, is_fraud, .. } => {
+                if let Some(dispute) = self.dispute_mut(dispute) {
+                    dispute.verdicts.insert(seat, *is_fraud);
+                }
+            }
             Payload::DoubleVote { offender, .. } => _ = self.double_votes.insert(*offender, id),
             _ => {}
         }

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
+mod audits;
 mod orders;
 mod storage;
 mod stragglers;
@@ -16,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use orders::{
-    AuditOrder, Inventory, Orders, OuterOrder, StoredUpdate, TrainerOffer, TrainingOrder,
-    UpdateKey, WorkAssignment,
+    AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainerOffer,
+    TrainingOrder, UpdateKey, WorkAssignment,
 };
 
 use super::{ArithmeticId, Ledger, MemberRecord, MemberStanding, Payload, SpanId, Window};
@@ -81,10 +82,12 @@ impl Participant {
             wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
             wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged()));
             wanted.extend(self.draws(ledger, own));
+            wanted.extend(audits::order_verdicts(ledger, own, inventory, &mut orders));
         }
+        wanted.extend(audits::order_moves(ledger, own, inventory, &storage, &mut orders));
         if own.is_validator() || own.is_leaving() {
             wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
-            self.order_audits(ledger, own, inventory, &storage, &mut orders);
+            audits::order_replays(&self.id, ledger, inventory, &storage, &mut orders);
         }
         for payload in wanted {
             let is_new = self.in_flight.iter().all(|(sent, _)| *sent != payload);
@@ -213,31 +216,6 @@ impl Participant {
             }
         }
         draws
-    }
-
-    /// Orders the replay of the spans that this member has drawn, and of all disputed ones.
-    fn order_audits(
-        &self,
-        ledger: &Ledger,
-        own: &MemberRecord,
-        inventory: &Inventory,
-        storage: &Storage,
-        orders: &mut Orders,
-    ) {
-        for (span, record) in ledger.spans() {
-            let is_due = (record.draws.contains_key(&own.seat) || record.is_disputed())
-                && !record.findings.contains_key(&own.seat)
-                && !inventory.testimonies.contains_key(span)
-                && ledger.may_audit(&self.id, span);
-            if !is_due {
-                continue;
-            }
-            match storage.audit_order(span, record) {
-                Some(order) => orders.audits.push(order),
-                None => storage.fetch(ledger.replay_range(span.first, record.end), orders),
-            }
-        }
-        orders.audits.sort_by_key(|order| order.dispute.is_none());
     }
 }
 

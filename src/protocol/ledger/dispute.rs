@@ -1,0 +1,205 @@
+//! Disputes about public spans: their moves, verdicts and defaults.
+//!
+//! Each challenge is a game of its own, and its outcome decides nothing about the others. A proof
+//! convicts only the author. It refutes an answer, and an author can answer falsely about a correct
+//! span, so slashing the attestors would let it take honest members down with it.
+
+use super::member::Seats;
+use super::pay::Winners;
+use super::{Conviction, Ledger, LedgerEvent, RefusalReason};
+use crate::crypto::PeerSignature;
+use crate::protocol::{
+    Action, AuditFinding, BlobRef, ClaimedExchange, DisputeId, DisputeRecord, Move, MoveError,
+    Offence, Party, SpanId, Transcript,
+};
+
+/// The most disputes that can be open, which keeps their answers within 24 MiB of the ledger.
+/// Further challenges wait, and no draw expires meanwhile.
+pub const MAX_DISPUTES: usize = 32;
+
+impl Ledger {
+    /// The open disputes, those of the oldest span first.
+    pub fn disputes(&self) -> impl Iterator<Item = &DisputeRecord> {
+        self.spans.values().flat_map(|span| span.disputes.values())
+    }
+
+    /// An open dispute.
+    pub fn dispute(&self, id: &DisputeId) -> Option<&DisputeRecord> {
+        self.spans.get(&id.span)?.disputes.values().find(|dispute| dispute.id == *id)
+    }
+
+    /// The seat of a party to an open dispute. Unlike its key, that cannot change.
+    pub fn party_seat(&self, id: &DisputeId, party: Party) -> Option<u32> {
+        let span = self.spans.get(&id.span)?;
+        let (challenger, _) = span.disputes.iter().find(|(_, dispute)| dispute.id == *id)?;
+        Some(if party == Party::Author { span.seat } else { *challenger })
+    }
+
+    /// The claim and the moves of an open dispute.
+    pub fn transcript(&self, id: &DisputeId) -> Option<Transcript> {
+        let dispute = self.dispute(id)?;
+        Some(dispute.transcript(self.claimed_exchanges(&id.span, dispute.exchange)?))
+    }
+
+    fn claimed_exchanges(&self, span: &SpanId, last: u64) -> Option<Vec<ClaimedExchange>> {
+        let claimed = |exchange| {
+            let closed = self.closed(exchange)?;
+            let update = closed.update_from(&span.author)?;
+            let (plan, receipt) = (closed.plan.clone(), update.receipt.clone());
+            Some(ClaimedExchange { plan, data: update.data, receipt })
+        };
+        (span.first..=last).map(claimed).collect()
+    }
+
+    pub(super) fn has_room_for_dispute(&self) -> bool {
+        self.disputes().count() < MAX_DISPUTES
+    }
+
+    pub(super) fn open_dispute(&mut self, id: DisputeId, seat: u32, exchange: u64) {
+        let exchanges = self.claimed_exchanges(&id.span, exchange);
+        if let Some((span, exchanges)) = self.spans.get_mut(&id.span).zip(exchanges) {
+            span.disputes.insert(seat, DisputeRecord::new(id, exchanges));
+        }
+    }
+
+    pub(super) fn examine_move(&self, seat: u32, next: &Move) -> Result<(), RefusalReason> {
+        let dispute = self.dispute(&next.dispute).ok_or(RefusalReason::UnknownDispute)?;
+        let mut parties = [Party::Author, Party::Challenger].into_iter();
+        let party = parties.find(|party| self.party_seat(&next.dispute, *party) == Some(seat));
+        Ok(dispute.examine_move(party.ok_or(MoveError::OutOfTurn)?, next)?)
+    }
+
+    pub(super) fn record_move(
+        &mut self,
+        next: &Move,
+        signature: Option<&PeerSignature>,
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        let Some(record) = self.dispute_mut(&next.dispute) else { return };
+        let (dispute, party) = (next.dispute, record.turn());
+        record.play(&next.action, signature);
+        events.push(match next.action {
+            Action::Prove(proof) => LedgerEvent::ProofPublished { dispute, proof },
+            _ => LedgerEvent::DisputeMoved { dispute, party, moves: record.moves() },
+        });
+    }
+
+    pub(super) fn dispute_mut(&mut self, id: &DisputeId) -> Option<&mut DisputeRecord> {
+        self.spans.get_mut(&id.span)?.disputes.values_mut().find(|dispute| dispute.id == *id)
+    }
+
+    /// Applies the verdicts on fraud proofs that now hold.
+    pub(super) fn judge_proofs(&mut self, events: &mut Vec<LedgerEvent>) {
+        let decided = self.disputes().filter_map(|dispute| {
+            let holds = |is_fraud: &bool| {
+                let stated = dispute.verdicts.iter().filter(|(_, stated)| *stated == is_fraud);
+                let seats: Seats = stated.map(|(seat, _)| *seat).collect();
+                // One member cannot decide by itself, unless it is a quorum anyway.
+                (seats.len() > 1 && self.includes_honest(self.stake_of(&seats)))
+                    || self.has_two_thirds(&seats)
+            };
+            Some((dispute.id, dispute.proof?, [false, true].into_iter().find(holds)?))
+        });
+        // All are decided before any is applied, so that one slashing cannot tip another tally.
+        for (id, proof, is_fraud) in decided.collect::<Vec<_>>() {
+            match is_fraud {
+                true => self.convict_author(id, proof, events),
+                false => self.acquit_author(id, proof, events),
+            };
+        }
+    }
+
+    fn convict_author(
+        &mut self,
+        id: DisputeId,
+        proof: BlobRef,
+        events: &mut Vec<LedgerEvent>,
+    ) -> Option<()> {
+        let span = self.spans.get(&id.span)?;
+        let finding = span.findings.get(&self.party_seat(&id, Party::Challenger)?)?;
+        let AuditFinding::Differs { exchange, result } = finding else { return None };
+        let (member, offence) =
+            (self.seated(span.seat)?.0, self.offence(&id.span, *exchange, result));
+        let conviction = Conviction { member, exchange: *exchange, offence, proof: Some(proof) };
+        // All challengers share, or the author would let an accomplice finish first.
+        let winners = Winners { seats: span.disputes.keys().copied().collect(), cost: span.worth };
+        // The last validator cannot be slashed, so its span may outlive the conviction.
+        self.spans.get_mut(&id.span)?.is_forfeited = true;
+        self.close_dispute(&id);
+        events.push(LedgerEvent::FraudProved { dispute: id, proof });
+        self.keep_snapshot_before_fraud(id.span.first);
+        self.slash(conviction, &winners, events);
+        Some(())
+    }
+
+    fn acquit_author(
+        &mut self,
+        id: DisputeId,
+        proof: BlobRef,
+        events: &mut Vec<LedgerEvent>,
+    ) -> Option<()> {
+        let span = self.spans.get(&id.span)?;
+        let winners = Winners { seats: [span.seat].into(), cost: span.worth };
+        let (challenger, _) = self.seated(self.party_seat(&id, Party::Challenger)?)?;
+        self.close_dispute(&id);
+        events.push(LedgerEvent::ProofRejected { dispute: id, proof });
+        let conviction = Conviction::new(challenger, id.span.first, Offence::FalseChallenge);
+        self.forfeit_bond(conviction, &winners, events);
+        Some(())
+    }
+
+    /// Ends a dispute and its draw. The challenge stays on record, so it cannot be replayed.
+    fn close_dispute(&mut self, id: &DisputeId) {
+        let seat = self.party_seat(id, Party::Challenger);
+        if let Some((span, seat)) = self.spans.get_mut(&id.span).zip(seat) {
+            span.disputes.remove(&seat);
+            span.draws.remove(&seat);
+        }
+    }
+
+    /// Charges a tick of the audit clock, and ends the disputes in which a party is out of time.
+    pub(super) fn tick_disputes(&mut self, events: &mut Vec<LedgerEvent>) {
+        let disputes = self.spans.values_mut().flat_map(|span| span.disputes.values_mut());
+        let defaults: Vec<_> = disputes.filter_map(|it| Some((it.id, it.tick()?))).collect();
+        for (dispute, party) in defaults {
+            let Some(seat) = self.party_seat(&dispute, party) else { continue };
+            let Some((member, _)) = self.seated(seat) else { continue };
+            self.close_dispute(&dispute);
+            events.push(LedgerEvent::Defaulted { dispute, party, member });
+            match party {
+                Party::Author => self.suspend_author(&dispute.span, seat),
+                Party::Challenger => self.lock_bond(seat),
+            }
+        }
+    }
+
+    /// Suspends an author until an amendment reinstates it, and locks its funds together with the
+    /// span's pay. Its other disputes go on, and can still slash it.
+    fn suspend_author(&mut self, id: &SpanId, seat: u32) {
+        let Some(span) = self.spans.get_mut(id) else { return };
+        let is_first = !std::mem::replace(&mut span.is_forfeited, true);
+        // A newcomer's pay is burnt with the span, or a free key could hold a seat with it forever.
+        let pay = if span.is_from_newcomer { 0 } else { std::mem::take(&mut span.pay) };
+        let Some((key, member)) = self.seated_mut(seat) else { return };
+        let unlocking = member.unlocking.take().map_or(0, |unlocking| unlocking.amount);
+        member.deposit = member.deposit.saturating_add(unlocking).saturating_add(pay);
+        let was_newcomer = member.holds_newcomer_place();
+        (member.counts_from, member.locked, member.earned) = (u64::MAX, u64::MAX, 0);
+        if is_first && was_newcomer {
+            self.close_to_newcomers();
+        }
+        self.pending.updates.remove(&key);
+        self.end_running_span(seat);
+        // The members may want to undo updates that their author would not defend.
+        self.keep_snapshot_before_fraud(id.first);
+    }
+
+    /// Locks a challenger's bond, which counts as lost until an amendment reinstates it.
+    fn lock_bond(&mut self, seat: u32) {
+        let Some((_, member)) = self.seated_mut(seat) else { return };
+        let (bond, unlocking) = (member.bond(), member.take_unbonding_bond());
+        member.deposit = member.deposit.saturating_add(unlocking);
+        member.locked = member.locked.saturating_add(bond).saturating_add(unlocking);
+        member.locked_bonds = member.locked_bonds.saturating_add(1);
+    }
+}
