@@ -46,8 +46,13 @@ impl Game {
                 _ => self.f.lottery_draw(m, span),
             });
             self.f.offer(draws.collect::<Vec<_>>());
-            // The auditors, then the jury.
-            (0..2).for_each(|_| members.iter().for_each(|&m| self.audit(m, author, span)));
+            members.iter().for_each(|&m| self.audit(m, author, span));
+            loop {
+                let Some(dispute) = self.f.ledger.disputes().next().map(|it| it.id) else { break };
+                // An author that has trained replays its span to defend it.
+                self.worked[author] += i64::from(self.agents[author] != Agent::Lazy);
+                self.f.settle(&dispute);
+            }
         }
         self.f.pass(Window::Draw);
         if self.agents[LAST] == Agent::Nomad && first % 20 == 18 {

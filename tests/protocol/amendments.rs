@@ -198,8 +198,7 @@ fn a_removed_member_still_answers_for_its_spans() {
     f.amend(&Amendment { remove: Some(f.id(3)), ..Amendment::default() });
     let span = f.span(3, 0);
     f.block([buy(0, span)]);
-    f.block([f.testimony(0, span, 0)]);
-    f.block([f.testimony(1, span, 0)]);
+    f.prove_fraud(0, span);
     assert_eq!((f.convictions().len(), f.balance(3)), (1, 0));
 }
 
@@ -253,8 +252,7 @@ fn a_conviction_keeps_the_state_before_the_false_span() {
     let span = f.span(3, 6);
     f.block([buy(0, span)]);
     f.run_to(21);
-    f.block([f.testimony(0, span, 0)]);
-    let events = f.block([f.testimony(1, span, 0)]);
+    let events = f.prove_fraud(0, span);
     let is_data_pay =
         |it: &_| matches!(it, LedgerEvent::Paid { reason: PayReason::Dataset { .. }, .. });
     assert!(!f.is_member(3) && !events.iter().any(is_data_pay));

@@ -1,4 +1,4 @@
-//! The lottery, draws, attestations, the jury, bonds and double votes.
+//! The lottery, draws, attestations, arithmetics, bonds and double votes.
 
 use neuroshard::crypto::VrfProof;
 use neuroshard::protocol::{
@@ -6,9 +6,7 @@ use neuroshard::protocol::{
     RefusalReason, Rules, SpanId, Testimony, Window,
 };
 
-use crate::federation::{
-    ALL, Federation, GENESIS, STAKE, Statement, compute, hash, key, rules, rules_with,
-};
+use crate::federation::{ALL, Federation, GENESIS, STAKE, Statement, compute, key, rules};
 use crate::frozen;
 
 const SIX: [usize; 6] = [0, 1, 2, 3, 4, 5];
@@ -174,92 +172,41 @@ fn testimony_needs_a_draw_and_the_execution_key() {
 }
 
 #[test]
-fn more_than_a_third_convict_the_author_and_its_attestor() {
-    let (mut f, span) = with_span(1);
-    f.block([buy(0, span), buy(4, span)]);
-    f.block([f.testimony(4, span, 1), f.testimony(0, span, 0)]);
-    // Neither time nor another wrong result decides anything.
-    f.block([f.testimony(1, span, 0), f.testimony(3, span, 2)]);
-    f.pass(Window::Draw);
-    f.tick(Window::Audit, 20);
-    f.exchange(&SIX);
-    assert_eq!((f.ledger.closed(2).unwrap().counted().count(), f.convictions()), (6, vec![]));
-    f.block([f.testimony(2, span, 0)]);
-    assert_eq!(f.convictions(), [(5, Offence::FalseTraining), (4, Offence::FalseAttestation)]);
-    // Each had earned 3000. The finders share a tenth of that, and nothing of granted stake.
-    assert_eq!(ALL.map(|m| f.paid(m)), [2200, 2200, 2200, 2000]);
-    assert_eq!(f.ledger.supply().burnt, 2 * (STAKE + 2700));
-    let invitation = (0, Payload::Invite { member: f.id(5), height: f.height() });
-    assert_eq!(f.examine(&invitation), Err(RefusalReason::Ejected(f.id(5))));
-}
-
-#[test]
-fn true_training_with_another_update_is_named_as_such() {
-    let mut f = Federation::new(&rules(4));
-    f.exchange(&ALL);
-    f.block([f.receipt_with(3, |receipt| receipt.result.update.hash = hash(1))]);
-    f.exchange(&[0, 1, 2]);
-    let span = f.span(3, 0);
-    f.block([buy(0, span)]);
-    f.offer([0, 1].map(|m| f.testimony(m, span, 0)));
-    assert_eq!(f.convictions(), [(3, Offence::FalseUpdate)]);
-    assert_eq!(f.ledger.convictions()[0].exchange, 1);
-}
-
-#[test]
-fn a_false_challenge_costs_a_bond_and_three_cost_the_right_to_challenge() {
-    let mut f = Federation::new(&rules(6));
-    let mut collateral = STAKE;
-    f.train_to(8, &SIX);
-    for span in [0, 2, 4].map(|first| f.span(5, first)) {
-        f.block([buy(4, span)]);
-        f.block([f.testimony(4, span, 1)]);
-        // With the author, that is exactly a third until the challenger has lost stake.
-        let events = f.block([f.testimony(0, span, 0)]);
-        assert_eq!(events.contains(&LedgerEvent::SpanAcquitted { span }), span.first > 0);
-        if span.first == 0 {
-            f.block([f.testimony(1, span, 0)]);
-        }
-        collateral -= collateral / 10;
-        assert_eq!(f.member(4).collateral(), collateral);
-    }
-    assert_eq!((f.convictions(), f.paid(5)), (vec![(4, Offence::FalseChallenge); 3], 6000));
-    assert_eq!(f.examine(&buy(4, f.span(5, 6))), Err(RefusalReason::NotAuditor));
-}
-
-#[test]
-fn no_member_decides_a_dispute_alone() {
-    let mut f = Federation::new(&rules_with(&[5 * STAKE, STAKE, STAKE]));
-    f.variants[2] = 1;
-    f.train_to(2, &[0, 1, 2]);
-    let span = f.span(2, 0);
-    f.block([buy(0, span)]);
-    f.block([f.testimony(0, span, 0)]);
-    assert!(f.is_member(2));
-    f.block([f.testimony(1, span, 0)]);
-    assert!(!f.is_member(2));
-}
-
-#[test]
-fn an_arithmetic_is_audited_if_more_than_two_thirds_can_replay_it() {
+fn an_arithmetic_is_audited_if_one_other_member_can_replay_it() {
     for allows_unaudited in [false, true] {
         let mut f = Federation::new(&Rules { allows_unaudited, span_exchanges: 1, ..rules(6) });
         let special = |f: &Federation| f.receipt_with(0, |r| r.arithmetic = ArithmeticId(1));
-        f.each(&ALL, |f, m| replays(f, m, 3));
+        f.block([replays(&f, 0, 3)]);
         let expected = if allows_unaudited { Ok(()) } else { Err(RefusalReason::Arithmetic) };
         assert_eq!(f.examine(&special(&f)), expected);
         f.offer([special(&f)]);
         f.exchange(&[1, 2, 3, 4, 5]);
+        assert!(!f.ledger.spans().contains_key(&f.span(0, 0)));
         f.block([replays(&f, 4, 3)]);
+        f.variants[0] = 1;
         f.block([special(&f)]);
         f.exchange(&[1, 2, 3, 4, 5]);
         let span = f.span(0, 1);
-        assert_eq!(
-            [4, 5].map(|m| f.examine(&buy(m, span))),
-            [Ok(()), Err(RefusalReason::NotAuditor)]
-        );
+        assert!((chance(&f, 4, span) - 0.2).abs() < 1e-6);
+        assert_eq!(f.examine(&buy(5, span)), Err(RefusalReason::NotAuditor));
+        f.block([buy(4, span)]);
+        f.prove_fraud(4, span);
+        assert_eq!(f.convictions(), [(0, Offence::FalseTraining)]);
+    }
+}
+
+#[test]
+fn pay_in_an_arithmetic_is_limited_by_the_honest_stake_that_must_replay_it() {
+    // The usual limit is a tenth of the collateral.
+    for (replayers, percent) in [(2, 0), (3, 66), (4, 100), (6, 100)] {
+        let mut rules = Rules { span_exchanges: 1, ..rules(6) };
+        rules.economy.round_pay.0 = STAKE;
+        let mut f = Federation::new(&rules);
+        f.each(&SIX[..replayers], |f, m| replays(f, m, 3));
+        f.block([f.receipt_with(0, |receipt| receipt.arithmetic = ArithmeticId(1))]);
+        f.exchange(&SIX[1..]);
         f.pass(Window::Draw);
-        assert_eq!([0, 1].map(|m| f.paid(m)), [1000, 2000]);
+        assert_eq!(f.paid(0), STAKE / 10 * percent / 100, "{replayers}");
     }
 }
 

@@ -11,12 +11,12 @@ use neuroshard::protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard::protocol::{
-    Amount, ArithmeticSet, AuditFinding, Block, CertifiedLedger, LearningRate, LightProof, Member,
-    Payload, RulesUpgrade, Testimony, Window,
+    Action, Amount, ArithmeticSet, AuditFinding, Block, CertifiedLedger, DisputeId, LearningRate,
+    LightProof, Member, Move, Payload, RulesUpgrade, Testimony, Window,
 };
 
 use crate::amendments::{source, training};
-use crate::federation::{Federation, GENESIS, compute, hash, rules};
+use crate::federation::{Federation, GENESIS, compute, hash, rules, snapshot};
 use crate::hostile;
 
 const GOLDEN: &str = include_str!("../golden/protocol.txt");
@@ -50,6 +50,8 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
     (amendment.economy, amendment.remove) = (Some(*f.ledger.economy()), Some(f.id(3)));
     amendment.stakes = vec![Member { id: member, stake: 7 }];
     amendment.rollback = f.ledger.restore_points().keys().next().copied();
+    let dispute = DisputeId { span, challenger: member };
+    let play = |action| Payload::Move(Move { dispute, after: hash(2), action });
     vec![
         ("trainer", Payload::Trainer { sequence: 0, is_running: false, replays: ArithmeticSet(5) }),
         ("receipt", f.receipt(3).1),
@@ -71,6 +73,10 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
         ("unstake", Payload::Unstake { member, amount, height }),
         ("set_owner", Payload::SetOwner { member, owner: other, height }),
         ("replace_key", Payload::ReplaceKey { member, key: other, height }),
+        ("answer", play(Action::Answer(vec![hash(3), hash(4)]))),
+        ("select", play(Action::Select(1))),
+        ("prove", play(Action::Prove(snapshot(1)))),
+        ("verdict", Payload::Verdict { dispute, proof: snapshot(1), is_fraud: true }),
     ]
 }
 

@@ -1,7 +1,8 @@
 //! Ledger invariants under arbitrary statements.
 
 use neuroshard::protocol::{
-    Amount, ArithmeticSet, ByzantineFraction, Ledger, Payload, Quorum, Rules, SpanPhase, Window,
+    Action as MoveAction, Amount, ArithmeticSet, ByzantineFraction, Ledger, Move, Payload, Quorum,
+    Rules, SpanPhase, Window,
 };
 use proptest::prelude::*;
 
@@ -12,7 +13,7 @@ use crate::sweep::cases;
 type Action = (usize, u8, usize);
 
 fn blocks(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Vec<Action>>> {
-    let actions = proptest::collection::vec((0..7usize, 0..20u8, 0..60usize), 0..14);
+    let actions = proptest::collection::vec((0..7usize, 0..23u8, 0..60usize), 0..14);
     proptest::collection::vec(actions, count)
 }
 
@@ -50,6 +51,20 @@ fn statement(f: &Federation, (member, what, number): Action) -> Option<Statement
         16 => Payload::Unstake { member: own, amount, height },
         17 if number < 9 => Payload::SetOwner { member: own, owner: other, height },
         18 if number < 18 => Payload::ReplaceKey { member: own, key: other, height },
+        19 => f.next_move(&f.ledger.disputes().nth(number % 2)?.id)?.1,
+        20 | 21 => {
+            let record = f.ledger.disputes().nth(number % 2)?;
+            let (dispute, after) = (record.id, record.hash);
+            let action = match number / 2 % 3 {
+                0 => MoveAction::Answer(vec![hash(1); number % 5]),
+                1 => MoveAction::Select(number as u32 % 5),
+                _ => MoveAction::Prove(snapshot(1)),
+            };
+            match record.proof {
+                Some(proof) => Payload::Verdict { dispute, proof, is_fraud: what == 20 },
+                None => Payload::Move(Move { dispute, after, action }),
+            }
+        }
         _ => Payload::Transfer { to: other, amount, height },
     };
     Some((member, payload))
@@ -63,8 +78,11 @@ fn honest(f: &Federation, members: &[usize]) -> Vec<Statement> {
         all.extend([f.receipt(m), f.held(m), f.snapshot(m, f.open() / 4 * 4)]);
         all.extend(members.iter().all(is_ready).then(|| f.late(m)));
         all.push((m, Payload::Tick { window: Window::Draw, epoch: f.ledger.epoch(Window::Draw) }));
-        let disputed = f.ledger.spans().iter().filter(|(_, span)| span.is_disputed());
-        all.extend(disputed.map(|(span, _)| f.testimony(m, *span, 0)));
+        for id in f.ledger.disputes().map(|dispute| &dispute.id) {
+            all.extend(
+                f.next_move(id).filter(|(mover, _)| *mover == m).or_else(|| f.verdict(m, id)),
+            );
+        }
     }
     all
 }
@@ -77,7 +95,11 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
         assert_eq!(record.closed.is_some(), *number < after.open_exchange());
         assert!(before.closed(*number).is_none_or(|old| Some(old) == record.closed.as_ref()));
     }
+    for dispute in after.disputes() {
+        assert_eq!(after.transcript(&dispute.id).unwrap().hash(), dispute.hash);
+    }
     for (id, span) in after.spans() {
+        assert!(span.disputes.keys().all(|seat| span.draws.contains_key(seat)));
         let range = after.replay_range(id.first, span.end);
         assert!(range.clone().all(|n| after.closed(n).is_some()), "{id:?} cannot be replayed");
         assert!(

@@ -54,7 +54,7 @@ fn neither_a_new_key_nor_leaving_evades_a_verdict() {
     assert_eq!(chance(&f, 7, f.span(0, 0)), 0.0, "it could have ground this key");
     f.block([(7, Payload::Leave { height: f.height() })]);
     f.pass(Window::Draw);
-    f.offer([0, 1].map(|m| f.testimony(m, span, 0)));
+    f.prove_fraud(0, span);
     assert_eq!((f.convictions(), f.balance(3)), (vec![(7, Offence::FalseTraining)], 0));
 }
 
@@ -128,7 +128,7 @@ fn an_author_cannot_outwait_its_auditor_by_delaying_the_snapshot() {
     f.tick(Window::Audit, 20);
     f.train_to(4, &[3]);
     f.tick(Window::Audit, 4);
-    f.offer([0, 1].map(|m| f.testimony(m, span, 0)));
+    f.prove_fraud(0, span);
     assert_eq!(f.convictions(), [(3, Offence::FalseTraining)]);
 }
 
@@ -167,17 +167,24 @@ fn a_cheating_newcomer_cannot_make_room_for_its_next_key_by_leaving() {
     assert_eq!(f.examine(&join(&f, 5)), Err(RefusalReason::NoPlace { places: 1 }));
     let span = f.span(NEWCOMER, 0);
     f.block([buy(0, span)]);
-    f.offer([0, 1].map(|m| f.testimony(m, span, 0)));
+    f.prove_fraud(0, span);
     assert!(matches!(f.examine(&join(&f, 5)), Err(RefusalReason::ClosedUntil { .. })));
 }
 
 #[test]
 fn a_false_challenge_does_not_burn_a_newcomers_pay() {
-    let mut f = with_newcomer();
-    f.train_to(2, &[0, 1, 2, 3, NEWCOMER]);
+    let drawn = |seed| {
+        let mut f = Federation { seed, ..with_newcomer() };
+        f.train_to(2, &[0, 1, 2, 3, NEWCOMER]);
+        f.block([f.lottery_draw(0, f.span(NEWCOMER, 0))?]);
+        Some(f)
+    };
+    let mut f = (0..).find_map(drawn).unwrap();
     let span = f.span(NEWCOMER, 0);
-    f.block([buy(3, span)]);
-    f.offer([f.testimony(3, span, 1), f.testimony(0, span, 0), f.testimony(1, span, 0)]);
+    f.block([buy(3, span), f.testimony(0, span, 0)]);
+    let dispute = f.challenge(3, span, 1);
+    f.settle(&dispute);
+    f.pass(Window::Draw);
     assert_eq!(f.paid(NEWCOMER), 2000);
 }
 

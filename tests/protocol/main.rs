@@ -3,13 +3,16 @@
 mod agents;
 mod amendments;
 mod audits;
+mod bisection;
 mod codec;
 mod consensus;
 mod data_division;
+mod disputes;
 mod drift;
 mod economy;
 mod federation;
 mod frozen;
+mod game;
 mod growth;
 mod hostile;
 mod ledger;

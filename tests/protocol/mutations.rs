@@ -6,6 +6,7 @@ use neuroshard::protocol::consensus::vote_of;
 use neuroshard::protocol::{Block, CertifiedLedger, LightProof, Payload, Transaction, Window};
 use neuroshard::rng::{Address, Purpose};
 
+use crate::audits::buy;
 use crate::federation::{ALL, Federation, rules};
 use crate::sweep::{cases, seed};
 use crate::{frozen, hostile};
@@ -64,6 +65,39 @@ fn a_changed_receipt_is_no_receipt() {
         receipts[0].payload.clone(),
     );
     assert!(matches!(forged.payload, Payload::Receipt(_)) && f.ledger.check(&forged).is_err());
+}
+
+#[test]
+fn no_mutated_move_or_verdict_is_accepted() {
+    let mut f = Federation::new(&rules(4));
+    f.variants[3] = 1;
+    f.train_to(2, &ALL);
+    f.block([buy(0, f.span(3, 0))]);
+    let (id, mut game) = (f.challenge(0, f.span(3, 0), 0), Vec::new());
+    for verdict in [0, 1].into_iter().cycle() {
+        let Some(next) = f.next_move(&id).or_else(|| f.verdict(verdict, &id)) else { break };
+        game.push((f.ledger.clone(), f.sign(next.clone())));
+        f.block([next]);
+    }
+    let (mut choose, mut decoded) = (chooser(), 0);
+    for _ in 0..cases(1_000_000, 5000) {
+        let (ledger, whole) = &game[choose(game.len())];
+        let mut bytes = borsh::to_vec(whole).unwrap();
+        mutate(&mut bytes, &mut choose);
+        let Ok(changed) = borsh::from_slice::<Transaction>(&bytes) else { continue };
+        decoded += 1;
+        assert_eq!(ledger.check(&changed).is_ok(), changed == *whole, "{changed:?}");
+        // A party can sign any move, and those that are legal must leave a sound game.
+        if matches!(changed.payload, Payload::Move(_)) && ledger.check_content(&changed).is_ok() {
+            f.ledger = ledger.clone();
+            f.ledger.apply_unsigned(ledger.last_block(), [(changed.member(), &changed.payload)]);
+            assert_eq!(
+                f.ledger.transcript(&id).unwrap().hash(),
+                f.ledger.dispute(&id).unwrap().hash
+            );
+        }
+    }
+    assert!(decoded > 0);
 }
 
 /// Mutated golden messages.

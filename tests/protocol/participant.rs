@@ -7,7 +7,7 @@ use neuroshard::crypto::Hash;
 use neuroshard::protocol::participant::{Inventory, Orders, Participant, StoredUpdate, UpdateKey};
 use neuroshard::protocol::{BlobRef, Payload, Rules, Window};
 
-use crate::audits::replays;
+use crate::audits::{buy, replays};
 use crate::federation::{ALL, Federation, key, rules};
 use crate::probation::{NEWCOMER, with_newcomer};
 
@@ -92,6 +92,38 @@ fn a_draw_does_not_wait_for_the_history() {
     f.pass(Window::Draw);
     let orders = node.step(&f, 1);
     assert!(orders.audits.is_empty() && orders.fetch_updates.iter().any(|key| key.exchange == 0));
+}
+
+#[test]
+fn a_party_gets_the_history_then_moves_once_and_every_validator_checks_the_proof() {
+    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    f.train_to(2, &ALL);
+    f.block([buy(1, f.span(0, 0)), buy(0, f.span(1, 0))]);
+    let id = f.challenge(1, f.span(0, 0), 1);
+    f.train_to(12, &ALL);
+    f.pass(Window::Draw);
+    let valid = |key: &UpdateKey| (*key, StoredUpdate::Valid([].into()));
+    let updates = node.step(&f, 0).fetch_updates.iter().map(valid).collect();
+    let mut inventory = Inventory { updates, ..Inventory::default() };
+    let mut step = |f: &Federation, inventory: &Inventory| {
+        let orders = node.0.step(Duration::ZERO, &f.ledger, inventory);
+        (Vec::from_iter(orders.audits.iter().map(|it| it.dispute.clone())), orders)
+    };
+    while let Some((mover, payload)) = f.next_move(&id) {
+        let Payload::Move(next) = &payload else { panic!("no move") };
+        if mover == 0 {
+            // The inventory still has the last move.
+            assert_eq!(step(&f, &inventory).0, [f.ledger.transcript(&id), None]);
+            inventory.moves.insert(id, next.clone());
+        }
+        let (audits, orders) = step(&f, &inventory);
+        assert_eq!((audits, orders.statements.contains(&payload)), (vec![None], mover == 0));
+        f.block([(mover, payload)]);
+    }
+    let proof = step(&f, &inventory).1.proofs[0].proof;
+    inventory.verdicts.insert((id, proof), false);
+    let (_, orders) = step(&f, &inventory);
+    assert!(orders.proofs.is_empty() && orders.statements.contains(&f.verdict(0, &id).unwrap().1));
 }
 
 /// The first receipt may still reach the ledger, and then nobody else would have its bytes.

@@ -141,7 +141,7 @@ fn a_fraudulent_newcomer_is_slashed_and_joins_are_paused() {
     let span = f.span(NEWCOMER, f.open());
     f.train_to(span.first + 2, &EVERYBODY);
     f.block([buy(0, span)]);
-    f.offer([0, 1].map(|m| f.testimony(m, span, 0)));
+    f.prove_fraud(0, span);
     assert_eq!(f.paid(NEWCOMER), 0);
     assert_eq!(f.examine(&join(&f, NEWCOMER)), Err(RefusalReason::Ejected(f.id(NEWCOMER))));
     let exchange = f.open() + 20;

@@ -12,8 +12,10 @@ use neuroshard::protocol::participant::{
 use neuroshard::protocol::replica::{
     Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
-use neuroshard::protocol::{Block, Ledger, LedgerEvent, Payload, Rules, SpanId};
+use neuroshard::protocol::{Block, DisputeId, Ledger, LedgerEvent, Payload, Rules, SpanId};
 
+use crate::bisection;
+use crate::disputes::is_false;
 use crate::federation::{hash, receipt, replay, snapshot, state};
 use crate::network::{Machine, Random, Request};
 
@@ -70,6 +72,8 @@ pub enum Task {
     Outer,
     Train(u64),
     Audit(SpanId),
+    Move(DisputeId),
+    Judge(DisputeId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -169,8 +173,11 @@ impl Member {
             if order.assignments.contains_key(&order.open) && trained != Some(order.open) {
                 tasks.push(Task::Train(order.open));
             }
-            tasks.extend(orders.audits.iter().map(|audit| Task::Audit(audit.span)));
+            tasks.extend(orders.audits.iter().map(|audit| {
+                audit.dispute.as_ref().map_or(Task::Audit(audit.span), |it| Task::Move(it.id))
+            }));
         }
+        tasks.extend(orders.proofs.iter().map(|order| Task::Judge(order.transcript.id)));
         let begin = |task| {
             let after = match task {
                 Task::Train(_) => self.habits.training?,
@@ -210,6 +217,17 @@ impl Member {
                 inventory.receipt = Some(receipt);
             }
             Task::Train(_) => {}
+            Task::Move(id) => {
+                let play = |transcript| (id, bisection::play(&transcript, is_false(ledger, &id)));
+                inventory.moves.extend(ledger.transcript(&id).map(play));
+            }
+            Task::Judge(id) => {
+                let proof = ledger.dispute(&id).and_then(|dispute| dispute.proof);
+                if let Some((transcript, proof)) = ledger.transcript(&id).zip(proof) {
+                    let is_fraud = bisection::is_fraud(&transcript, proof, is_false(ledger, &id));
+                    inventory.verdicts.insert((id, proof), is_fraud);
+                }
+            }
             Task::Audit(span) => {
                 inventory.testimonies.extend(replay(ledger, id, span, 0).map(|it| (span, it)));
             }

@@ -13,6 +13,7 @@ use neuroshard::protocol::{
 use super::links::Item;
 use super::node::{Context, Node};
 use super::scenario::pick;
+use super::tactics::Tactic;
 use super::work::{InnerState, Truth, digest};
 use crate::network::Random;
 
@@ -30,6 +31,8 @@ pub struct Strategy {
     pub habits: Vec<Move>,
     /// What an identity tries as soon as one of its spans is drawn.
     pub escapes: Vec<Move>,
+    /// How it cheats in disputes.
+    pub tactics: Vec<Tactic>,
     /// The probability that an identity adds an arbitrary transaction to a block.
     pub noise: f64,
     /// Whether it abstains from consensus, so that blocks need all the more honest stake.
@@ -151,7 +154,10 @@ impl Strategy {
         let (silence, habit) = (pick(random, &[0.0, 0.2, 0.6]), pick(random, &[0.0, 0.15, 0.4]));
         let mut habits = some(random, &Move::REPEATABLE, habit);
         habits.extend([Move::Join].into_iter().chain(some(random, &[Move::Draw], 0.3)));
+        // A stream of its own, so that a seed without a dispute does not depend on the tactics.
+        let tactics = some(&mut Random::new(random.clone().bits64()), &Tactic::ALL, 0.35);
         Self {
+            tactics,
             lies: lies.concat(),
             lie_rate: pick(random, &[0.1, 0.3, 1.0]),
             claims_batches: random.chance(0.3),
@@ -198,9 +204,14 @@ impl Strategy {
                 if is_escape { &Move::ESCAPES } else { &Move::REPEATABLE },
             ));
         }
-        let id = node.id;
+        let (id, mut in_disputes) = (node.id, Vec::new());
+        for dispute in ledger.disputes() {
+            let acts = self.tactics.iter().map(|it| it.act(dispute, node, ledger, context));
+            in_disputes.extend(acts.flatten());
+        }
         let mut identity = Identity { node, member, ledger, context };
-        let payloads = moves.into_iter().filter_map(|kind| identity.payload(kind));
+        let payloads =
+            moves.into_iter().filter_map(|kind| identity.payload(kind)).chain(in_disputes);
         payloads.map(|it| (if it.is_payment() { member.owner } else { id }, it)).collect()
     }
 }
@@ -387,7 +398,7 @@ impl Identity<'_, '_> {
         let is_due =
             |until: u64| kind != Move::LateChallenge || until <= ledger.epoch(Window::Audit) + 1;
         let span = self.span(|span, record| {
-            (record.is_disputed() || record.draws.get(&seat).is_some_and(|draw| is_due(draw.until)))
+            (record.awaits_vote() || record.draws.get(&seat).is_some_and(|draw| is_due(draw.until)))
                 && !record.findings.contains_key(&seat)
                 && ledger.may_audit(&id, span)
         })?;

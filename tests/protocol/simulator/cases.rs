@@ -7,6 +7,7 @@ use super::adversary::{Lie, Move, Serving, Strategy};
 use super::scenario::{
     Admission, BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario, first_id,
 };
+use super::tactics::Tactic;
 use super::world::World;
 use crate::sweep;
 
@@ -90,6 +91,36 @@ fn a_member_without_a_trainer_is_slashed_whatever_it_withholds() {
 }
 
 #[test]
+fn no_tactic_saves_a_cheater_or_harms_an_honest_author() {
+    for tactic in Tactic::ALL {
+        let (tactics, habits) = (vec![tactic], vec![Move::Draw, Move::Challenge]);
+        let mut scenario = Scenario::new(&[25, 25, 20, 15, 15]);
+        (3..5).for_each(|node| scenario.members[node].is_honest = false);
+        scenario.strategy = Strategy { tactics, habits, ..always(&[Lie::Training]) };
+        let world = World::run(scenario);
+        for node in 3..5 {
+            let member = world.ledger.members().get(&world.nodes[node].id);
+            assert!(member.is_none_or(|it| it.is_suspended()), "{tactic:?}");
+        }
+        assert!(!world.coverage.contains_key("reinstatements"), "{tactic:?}");
+        assert!((0..3).all(|node| world.paid(node) == world.counted(node)), "{tactic:?}");
+    }
+}
+
+#[test]
+fn a_trainer_that_queues_for_a_day_before_every_move_does_not_default() {
+    let habits = vec![Move::Draw, Move::Challenge];
+    let mut scenario = attack(Strategy { habits, ..Strategy::default() });
+    let idle_exit = Some(MINUTE);
+    scenario.queue = Some(BatchQueue { mean_allocation: 8 * HOUR, mean_wait: DAY, idle_exit });
+    scenario.rules.byzantine_fraction = Some(ByzantineFraction::ZERO);
+    scenario.rules.audit_window_s = 3 * 86_400;
+    let world = World::run(scenario);
+    assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
+    assert!(!world.coverage.contains_key("reinstatements"));
+}
+
+#[test]
 fn claimed_batches_do_not_take_over_the_ledger() {
     for is_open in [false, true] {
         let habits = vec![Move::Stake, Move::Propose];
@@ -146,7 +177,6 @@ fn a_late_challenge_costs_the_challenger_and_burns_no_pay() {
     // The challenge comes long after the other nodes have deleted the span's history.
     (scenario.rules.audit_percent, scenario.rules.audit_window_s) = (2, 3 * 3600);
     let world = World::run(scenario);
-    assert!(world.coverage["acquittals"] > 0);
     assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
     assert!((0..3).all(|node| world.paid(node) == world.counted(node)));
 }

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::participant::UpdateKey;
 use neuroshard::protocol::{
-    AuditFinding, ClosedExchange, Economy, Ledger, LedgerEvent, MAX_OPEN_DRAWS, MemberStanding,
-    PayReason, SpanId, SpanPhase, StorageBounds, UpdateScale,
+    ArithmeticId, AuditFinding, ClosedExchange, DISPUTE_BUDGET_TICKS, DisputeId, Economy, Ledger,
+    LedgerEvent, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_OPEN_DRAWS, MemberStanding, Party, PayReason,
+    SpanId, SpanPhase, StorageBounds, UpdateScale,
 };
 
 use super::links::Item;
@@ -26,6 +27,8 @@ const MAX_FUTILE_EVENTS: u64 = 300_000;
 pub struct Checker {
     /// The spans that have been neither paid nor dropped.
     spans: BTreeMap<SpanId, OpenSpan>,
+    /// When each dispute last changed, and how long its author and its challenger have taken.
+    disputes: BTreeMap<DisputeId, (Millis, [Millis; 2])>,
     members: Vec<Record>,
     /// The loader steps that closed exchanges have used.
     used_data: u64,
@@ -48,7 +51,11 @@ struct OpenSpan {
     ended: Option<Millis>,
     /// When each node posted its open draw.
     draws: BTreeMap<usize, Millis>,
-    is_challenged_by_honest: bool,
+    /// The honest nodes that have challenged it, and have not defaulted.
+    challengers: BTreeSet<usize>,
+    /// Whether its author has defaulted in a dispute about it, or has named a wrong outer state.
+    is_forfeited: bool,
+    arithmetic: ArithmeticId,
 }
 
 #[derive(Clone, Default)]
@@ -64,6 +71,7 @@ impl Checker {
     pub fn new(world: &World) -> Self {
         Self {
             spans: BTreeMap::new(),
+            disputes: BTreeMap::new(),
             members: vec![Record::default(); world.nodes.len()],
             used_data: 0,
             admitted_in: BTreeMap::new(),
@@ -89,6 +97,7 @@ impl Checker {
         check_honest_members(world, before, events);
         self.check_votes(world, before, events);
         self.check_audits(world, events);
+        self.check_disputes(world, events);
         let gone = |id: &SpanId, _: &mut OpenSpan| !world.ledger.spans().contains_key(id);
         let gone: Vec<_> = self.spans.extract_if(.., gone).collect();
         for (id, span) in &gone {
@@ -103,7 +112,17 @@ impl Checker {
         let is_snapshot =
             |it: &_| matches!(it, LedgerEvent::Paid { reason: PayReason::Vote { .. }, .. });
         let is_settling = !gone.is_empty() || events.iter().any(is_snapshot);
-        if has_advanced || (world.ledger.is_finished() && is_settling) {
+        let is_move = |it: &_| {
+            matches!(
+                it,
+                LedgerEvent::DisputeMoved { .. }
+                    | LedgerEvent::ProofPublished { .. }
+                    | LedgerEvent::SpanChallenged { .. }
+                    | LedgerEvent::Defaulted { .. }
+            )
+        };
+        if has_advanced || events.iter().any(is_move) || (world.ledger.is_finished() && is_settling)
+        {
             (self.last_progress, self.futile_events) = (world.now, 0);
         }
     }
@@ -120,10 +139,6 @@ impl Checker {
                 LedgerEvent::SpanAttested { span, auditor } => {
                     self.spans.get_mut(span).unwrap().draws.remove(&world.node_of[auditor]);
                 }
-                LedgerEvent::SpanChallenged { span, auditor, .. } => {
-                    self.spans.get_mut(span).unwrap().is_challenged_by_honest |=
-                        world.is_honest(auditor);
-                }
                 LedgerEvent::DrawExpired { span, auditor } => {
                     let node = &world.nodes[world.node_of[auditor]];
                     let drawn_at =
@@ -139,6 +154,45 @@ impl Checker {
                 }
                 _ => {}
             }
+        }
+    }
+
+    /// **I1 (defaults).** A party defaults only after its own turns have lasted three audit windows.
+    fn check_disputes(&mut self, world: &World, events: &[LedgerEvent]) {
+        let window = world.scenario.rules.audit_window_s * SECOND;
+        for event in events {
+            let (id, party) = match *event {
+                LedgerEvent::SpanChallenged { span, auditor: challenger, .. } => {
+                    let honest = world.is_honest(&challenger).then(|| world.node_of[&challenger]);
+                    self.spans.get_mut(&span).unwrap().challengers.extend(honest);
+                    self.disputes.insert(DisputeId { span, challenger }, (world.now, [0; 2]));
+                    continue;
+                }
+                LedgerEvent::OuterStateDiffers { exchange, member } => {
+                    for (id, span) in self.spans.iter_mut().filter(|(id, _)| id.author == member) {
+                        span.is_forfeited |= (id.first..span.end).contains(&exchange);
+                    }
+                    continue;
+                }
+                LedgerEvent::DisputeMoved { dispute, party, .. }
+                | LedgerEvent::Defaulted { dispute, party, .. } => (dispute, party),
+                _ => continue,
+            };
+            let (since, taken) = self.disputes.get_mut(&id).unwrap();
+            taken[party as usize] += world.now - std::mem::replace(since, world.now);
+            let LedgerEvent::Defaulted { member, .. } = event else { continue };
+            let budget = u64::from(DISPUTE_BUDGET_TICKS) * window / 4;
+            assert!(taken[party as usize] >= budget, "I1: the {party:?} of {id:?} defaulted early");
+            let (span, node) =
+                (self.spans.get_mut(&id.span).unwrap(), world.node_of[&id.challenger]);
+            span.draws.remove(&node);
+            if party == Party::Challenger {
+                span.challengers.remove(&node);
+                continue;
+            }
+            span.is_forfeited = true;
+            let author = world.ledger.members().get(member);
+            assert!(author.is_none_or(|it| it.is_suspended()), "I2: {id:?} ended without effect");
         }
     }
 
@@ -189,8 +243,8 @@ impl Checker {
 
     /// **I4 (progress).** While honest trainers with more than 2f of all stake run, and honest
     /// nodes are online, exchanges close, whatever the coalition does. After the last one, every
-    /// span that involves an honest member is settled once two honest trainers run that can replay
-    /// it, and every honest validator reaches the final outer state.
+    /// span that involves an honest member is settled, and
+    /// every honest validator reaches the final outer state.
     pub fn check_progress(&mut self, world: &World, next_event: Option<Millis>) {
         let from = self.last_progress.max(world.calm_from);
         self.futile_events += 1;
@@ -244,7 +298,9 @@ impl Checker {
                 most_pay: 0,
                 ended: None,
                 draws: BTreeMap::new(),
-                is_challenged_by_honest: false,
+                challengers: BTreeSet::new(),
+                is_forfeited: false,
+                arithmetic: receipt.arithmetic,
             });
             let is_running = span.ended.is_none() && span.end == plan.exchange;
             assert!(
@@ -354,7 +410,8 @@ impl OpenSpan {
     }
 }
 
-/// **I1 (funds).** No honest member is convicted, suspended or ejected, or loses any of its funds.
+/// **I1 (funds).** No honest member is convicted or ejected, or loses any of its funds, and only a
+/// default suspends it.
 /// This needs no assumption about timing, crashes or lost disks. The exception is a private member
 /// that names Byzantine auditors.
 fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) {
@@ -378,16 +435,25 @@ fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) 
         let had_newcomer_span = world.scenario.members[node.index].admission == Admission::Newcomer;
         let funds = |ledger: &Ledger, id| ledger.member_funds(id).map(|it| it.earned() + it.stake);
         let has_lost = funds(&world.ledger, &node.id) < funds(before, id) && !had_newcomer_span;
-        assert!(!has_lost && new.counts_from == 0, "I1: honest node {} lost funds", node.index);
+        let has_defaulted = |it: &LedgerEvent| matches!(it, LedgerEvent::Defaulted { party: Party::Author, member, .. } if *member == node.id);
+        let may_be_suspended =
+            before.members()[id].is_suspended() || events.iter().any(has_defaulted);
+        assert!(
+            !has_lost && (new.counts_from == 0 || may_be_suspended),
+            "I1: honest node {} lost funds",
+            node.index
+        );
     }
 }
 
 /// **I1 (pay).** Every span of an honest validator is paid, if more than two thirds of the stake
 /// can replay its arithmetic: the price of its work up to the cap, less the price of the updates
-/// that the member has fetched. A newcomer's span is paid only if an auditor attests it.
+/// that the member has fetched. A newcomer's span is paid only if an auditor attests it, and a
+/// default locks the pay.
 ///
 /// **I5 (pay).** No span pays more than the price of its assigned work, or before it has been open
-/// to draws for the draw window or a jury has confirmed it.
+/// to draws for the draw window or a private member's auditors have confirmed it. The coalition is
+/// not paid in an arithmetic that no honest member replays.
 fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
     let paid = payment(world, id, span, events);
     let (rules, setup) = (&world.scenario.rules, &world.scenario.members[span.node]);
@@ -395,6 +461,7 @@ fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]
     if setup.is_honest
         && setup.arithmetic == rules.arithmetic
         && has_auditors
+        && !span.is_forfeited
         && setup.admission != Admission::Newcomer
     {
         let paid = paid.unwrap_or(0);
@@ -402,6 +469,10 @@ fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]
     }
     if let Some(paid) = paid {
         assert!(paid <= span.most_pay, "I5: {id:?} paid {paid} for work worth {}", span.most_pay);
+        let mut honest = world.scenario.members.iter().filter(|it| it.is_honest);
+        let is_auditable = honest.any(|it| it.replays.contains(span.arithmetic))
+            || rules.private_members.contains_key(&id.author);
+        assert!(is_auditable, "I5: {id:?} was paid, but only the coalition can replay it");
         let was_open = span.ended.is_some_and(|at| world.now >= at + rules.draw_window_s * SECOND)
             || events.contains(&LedgerEvent::SpanAcquitted { span: *id });
         assert!(was_open, "I5: {id:?} was paid before its draw window had passed");
@@ -418,24 +489,25 @@ fn payment(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) 
 }
 
 /// **I2 (verdicts).** A span is not paid while an honest member's draw is open. If an honest member
-/// challenges it, it is never paid: its author is slashed, or the span is void because it also
-/// named a wrong outer state. A private member's span needs the verdict of its own auditors. No
+/// challenges it and does not default, it is never paid: its author is slashed or suspended, or
+/// the span is void because it also named a wrong outer state.
+/// A private member's span needs the verdict of its own auditors. No
 /// span with a wrong outer state is paid, unless crashes have made honest nodes skip that state.
 fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
     let is_author = |member: &PeerId| world.node_of[member] == span.node;
-    let is_punished = events.iter().any(|event| match event {
-        LedgerEvent::Convicted(it) => is_author(&it.member) && it.offence.is_slashable(),
-        LedgerEvent::OuterStateDiffers { member, exchange } => {
-            *member == id.author && (id.first..span.end).contains(exchange)
-        }
-        _ => false,
+    let is_punished = events.iter().any(|event| {
+        matches!(event, LedgerEvent::Convicted(it) if is_author(&it.member) && it.offence.is_slashable())
     });
-    if is_punished || world.scenario.rules.private_members.contains_key(&id.author) {
+    let is_paid = payment(world, id, span, events).is_some();
+    assert!(!(span.is_forfeited && is_paid), "I2: the forfeited {id:?} was paid");
+    if is_punished
+        || span.is_forfeited
+        || world.scenario.rules.private_members.contains_key(&id.author)
+    {
         return;
     }
     let replay = &world.truth.replays[id];
-    assert!(!span.is_challenged_by_honest, "I2: the false {id:?} went unpunished");
-    let is_paid = payment(world, id, span, events).is_some();
+    assert!(span.challengers.is_empty(), "I2: the false {id:?} went unpunished");
     assert!(!(replay.has_wrong_state && is_paid), "I2: {id:?} was paid with a wrong outer state");
     let is_drawn = span.draws.keys().any(|node| world.nodes[*node].is_honest);
     let is_false = replay.finding != AuditFinding::Correct;
@@ -498,13 +570,19 @@ fn check_ledger_size(world: &World) {
     if ledger.height().is_multiple_of(16) {
         let worst = StorageBounds::worst(rules, world.nodes.len() as u64);
         let most = worst.updates / world.nodes.len() as u64;
+        // Answers have a bound of their own, which would dwarf everything else.
+        let answers = MAX_OPEN_DRAWS * world.nodes.len() * MAX_ANSWERS * MAX_ANSWER_HASHES * 32;
+        let worst = StorageBounds { ledger_bytes: worst.ledger_bytes - answers as u64, ..worst };
         let share = worst.ledger_bytes * (ledger.exchanges().len() as u64 + 8) / most;
         assert!(ledger_bytes(ledger) <= share.min(worst.ledger_bytes), "I6: the ledger is large");
     }
 }
 
 fn ledger_bytes(ledger: &Ledger) -> u64 {
-    let apart = 48 * ledger.accounts().count() + 41 * ledger.convictions().len();
+    let apart =
+        48 * ledger.accounts().count() + borsh::object_length(ledger.convictions()).unwrap();
+    let answers = ledger.disputes().flat_map(|it| ledger.transcript(&it.id).unwrap().answers);
+    let apart = apart + 32 * answers.flatten().count();
     let votes = ledger.members().values().map(|it| borsh::object_length(&it.proposes).unwrap());
     (ledger.to_snapshot().len() - apart - votes.sum::<usize>()) as u64
 }

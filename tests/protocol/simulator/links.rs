@@ -16,6 +16,7 @@ const PARALLEL_UPDATES: usize = 8;
 pub enum Item {
     Update(UpdateKey),
     Snapshot(u64, BlobRef),
+    Proof(BlobRef),
 }
 
 /// Blobs are verified piece by piece, so a download keeps its progress when its source changes.
@@ -42,11 +43,15 @@ impl Download {
     pub fn follow_orders(node: &mut Node) {
         let snapshots = node.orders.fetch_snapshots.iter().map(|(n, it)| Item::Snapshot(*n, *it));
         let wanted = snapshots.chain(node.orders.fetch_updates.iter().copied().map(Item::Update));
+        let proofs = node.orders.proofs.iter().map(|order| Item::Proof(order.proof));
+        let wanted = proofs.chain(wanted);
         let mut old = std::mem::take(&mut node.downloads);
         let download = |item| match old.iter().position(|download| download.item == item) {
             Some(index) => old.swap_remove(index),
             None => {
-                let (Item::Update(UpdateKey { blob, .. }) | Item::Snapshot(_, blob)) = item;
+                let (Item::Update(UpdateKey { blob, .. })
+                | Item::Snapshot(_, blob)
+                | Item::Proof(blob)) = item;
                 Self { item, missing_bytes: blob.size_bytes as f64, source: None, rate: 0.0 }
             }
         };
@@ -76,6 +81,7 @@ impl Links {
                         };
                         inventory.updates.insert(key, stored);
                     }
+                    Item::Proof(blob) => _ = nodes[index].proofs.insert(blob),
                     Item::Snapshot(exchange, blob) => {
                         inventory.snapshots.insert(exchange, blob);
 

@@ -14,6 +14,7 @@ mod links;
 mod node;
 mod scenario;
 mod steering;
+mod tactics;
 mod trainer;
 mod work;
 mod world;
@@ -33,13 +34,13 @@ static IS_TRACING: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NEUROSHARD_SIMULATOR_TRACE").is_some());
 
 /// What a search must have seen, or it has checked little.
-const EXPECTED: &str = "acquittals, attestations, expired draws, chain halted, departures, \
+const EXPECTED: &str = "Author defaults, Challenger defaults, attestations, expired draws, chain halted, departures, \
     growths, snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
     convicted: FalseTraining, convicted: FalseUpdate, convicted: FalseChallenge, \
     convicted: AbandonedDraw, fault: lost disk, fault: node crash, fault: preemption, \
     standing: Invited, standing: Newcomer, amendments, rollbacks";
 /// What a long search must have seen too.
-const EXPECTED_RARELY: &str = "convicted: FalseAttestation, convicted: WrongState, \
+const EXPECTED_RARELY: &str = "reinstatements, convicted: WrongState, \
     convicted: DoubleVote, fault: replaced key, fault: honest member leaves, stake vested, \
     newcomers promoted";
 /// A search gives up after this many violations.

@@ -1,20 +1,21 @@
 //! A node: the real [`Participant`], with a virtual disk that follows its orders.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard::crypto::{PeerId, SigningKey};
 use neuroshard::protocol::participant::{
-    Inventory, Orders, OuterOrder, Participant, StoredUpdate, UpdateKey,
+    Inventory, Orders, OuterOrder, Participant, ProofOrder, StoredUpdate, UpdateKey,
 };
-use neuroshard::protocol::{Ledger, Payload, SpanId};
+use neuroshard::protocol::{BlobRef, Ledger, Payload, SpanId};
 
 use super::links::{Download, Item};
 use super::scenario::{Millis, Scenario, node_key};
 use super::trainer::Trainer;
 use super::work::Truth;
+use crate::bisection;
 use crate::network::Random;
 
 /// What a node and its trainer see of the world.
@@ -38,6 +39,8 @@ pub struct Node {
     pub ledger: Rc<Ledger>,
     pub inbox: VecDeque<(Millis, Rc<Ledger>)>,
     pub inventory: Inventory,
+    /// The fraud proofs on its disk.
+    pub proofs: BTreeSet<BlobRef>,
     pub orders: Orders,
     pub downloads: Vec<Download>,
     pub trainer: Trainer,
@@ -65,6 +68,7 @@ impl Node {
             ledger: ledger.clone(),
             inbox: VecDeque::new(),
             inventory: Inventory::default(),
+            proofs: BTreeSet::new(),
             orders: Orders::default(),
             downloads: Vec::new(),
             trainer: Trainer::new(scenario.members[index].first_wait),
@@ -103,7 +107,7 @@ impl Node {
 
     pub fn lose_disk(&mut self, now: Millis, until: Millis) {
         self.crash(until);
-        (self.inventory, self.orders) = Default::default();
+        (self.inventory, self.orders, self.proofs) = Default::default();
         self.testified_at.clear();
         self.trainer.requeue(now, until - now);
     }
@@ -119,6 +123,7 @@ impl Node {
                 matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)))
             }
             Item::Snapshot(exchange, blob) => self.inventory.snapshots.get(exchange) == Some(blob),
+            Item::Proof(blob) => self.proofs.contains(blob),
         }
     }
 
@@ -129,7 +134,7 @@ impl Node {
     /// After a rollback, one file is the snapshot before two exchanges.
     pub fn has_bytes(&self, item: &Item) -> bool {
         match item {
-            Item::Update(_) => self.has(item),
+            Item::Update(_) | Item::Proof(_) => self.has(item),
             Item::Snapshot(_, blob) => self.inventory.snapshots.values().any(|it| it == blob),
         }
     }
@@ -196,6 +201,13 @@ impl Node {
         for (exchange, blob) in self.orders.fetch_snapshots.clone() {
             if self.has_bytes(&Item::Snapshot(exchange, blob)) {
                 self.change_inventory().snapshots.insert(exchange, blob);
+            }
+        }
+        for ProofOrder { transcript, proof } in self.orders.proofs.clone() {
+            if self.proofs.contains(&proof) {
+                let is_false = context.truth.is_false(&transcript);
+                let is_fraud = bisection::is_fraud(&transcript, proof, is_false);
+                self.change_inventory().verdicts.insert((transcript.id, proof), is_fraud);
             }
         }
         for key in &self.orders.drop_updates {

@@ -34,6 +34,20 @@ impl World {
     /// All honest validators vote for a random amendment.
     pub fn amend(&mut self) {
         let amendment = self.draw_amendment();
+        self.propose(&amendment);
+    }
+
+    /// They also reinstate an honest member that has defaulted, as often as it takes.
+    pub fn reinstate(&mut self) {
+        let mut members = self.ledger.members().iter();
+        let locked = members.find(|(id, member)| member.locked > 0 && self.is_honest(id));
+        if let Some((&id, _)) = locked {
+            self.propose(&Amendment { reinstate: Some(id), ..Amendment::default() });
+            self.count("reinstatements");
+        }
+    }
+
+    fn propose(&mut self, amendment: &Amendment) {
         let height = self.ledger.height() + 1;
         for id in self.honest_validators().map(|node| node.id).collect::<Vec<_>>() {
             self.submit(id, Payload::Propose { amendment: Box::new(amendment.clone()), height });

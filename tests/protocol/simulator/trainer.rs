@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use neuroshard::protocol::participant::{
     AuditOrder, StoredUpdate, TrainerOffer, TrainingOrder, UpdateKey, WorkAssignment,
 };
-use neuroshard::protocol::{ArithmeticSet, BlobRef, Receipt, SpanId, WorkResult};
+use neuroshard::protocol::{Action, BlobRef, Receipt, SpanId, WorkResult};
 
 use super::adversary::Lie;
 use super::node::{Context, Node};
 use super::scenario::{Millis, exponential};
+use super::tactics::Tactic;
 use super::work::{InnerState, digest};
+use crate::bisection;
 
 #[derive(Default)]
 pub struct Trainer {
@@ -91,14 +93,7 @@ impl Trainer {
                 node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
             } else {
                 let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
-                // Any arithmetic can be emulated. Operators do so if a dispute lacks jurors.
-                let ledger = &node.ledger;
-                let lacks_jurors =
-                    ledger.is_finished() && ledger.spans().values().any(|it| it.is_disputed());
-                let replays = match node.is_honest && lacks_jurors {
-                    true => ArithmeticSet(u32::MAX),
-                    false => context.scenario.members[node.index].replays,
-                };
+                let replays = context.scenario.members[node.index].replays;
                 (offer, node.trainer.job) =
                     (Some(TrainerOffer { is_training, replays }), Some(job));
             }
@@ -132,7 +127,11 @@ impl Job {
         let open = node.orders.training.as_ref().map(|order| order.open);
         let is_cancelled = match &self.task {
             Task::Train(receipt, _) => open.is_some_and(|open| open != receipt.exchange),
-            Task::Audit(order) => node.orders.audits.iter().all(|it| it.span != order.span),
+            Task::Audit(order) => node
+                .orders
+                .audits
+                .iter()
+                .all(|it| (it.span, &it.dispute) != (order.span, &order.dispute)),
             Task::Wait | Task::Load(_) => false,
         };
         if !matches!(self.task, Task::Wait) {
@@ -170,6 +169,13 @@ impl Job {
                 }
                 inventory.receipt = Some(receipt.clone());
                 self.last = Some((receipt, state));
+            }
+            Task::Audit(AuditOrder { dispute: Some(transcript), .. }) => {
+                let next = bisection::play(&transcript, context.truth.is_false(&transcript));
+                if let Action::Prove(proof) = next.action {
+                    node.proofs.insert(proof);
+                }
+                node.change_inventory().moves.insert(transcript.id, next);
             }
             Task::Audit(AuditOrder { span, .. }) => {
                 node.trainer.usage.auditing += context.now - self.since;
@@ -282,11 +288,20 @@ fn patience(context: &Context) -> Millis {
 }
 
 fn next_audit(node: &Node, context: &Context) -> Option<(Task, Millis)> {
-    let is_open = |order: &&AuditOrder| {
-        !node.trainer.given_up.contains(&order.span)
-            && !node.inventory.testimonies.contains_key(&order.span)
+    let is_open = |order: &&AuditOrder| match &order.dispute {
+        Some(transcript) => {
+            let is_author = transcript.is_authors_turn();
+            let stall = if is_author { Tactic::StallAsAuthor } else { Tactic::StallAsChallenger };
+            let last = node.inventory.moves.get(&transcript.id);
+            last.is_none_or(|last| last.after != transcript.hash())
+                && (node.is_honest || !context.scenario.strategy.tactics.contains(&stall))
+        }
+        None => {
+            !node.trainer.given_up.contains(&order.span)
+                && !node.inventory.testimonies.contains_key(&order.span)
+        }
     };
-    let order = *node.orders.audits.iter().find(is_open)?;
+    let order = node.orders.audits.iter().find(is_open)?.clone();
     let is_possible =
         order.snapshot <= order.span.first && node.has_history(order.snapshot, order.end, context);
     assert!(is_possible, "I2: node {} lacks the history for {order:?}", node.index);

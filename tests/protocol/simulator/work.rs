@@ -7,7 +7,7 @@ use neuroshard::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard::protocol::participant::{UpdateKey, WorkAssignment};
 use neuroshard::protocol::{
     AcceptedUpdate, AuditFinding, BlobRef, ClosedExchange, ExchangePlan, Receipt, Rules, SpanId,
-    Testimony, WorkResult,
+    Testimony, Transcript, WorkResult,
 };
 
 use super::scenario::Scenario;
@@ -124,6 +124,13 @@ impl Truth {
         let is_public = !self.rules.private_members.contains_key(&span.author);
         let key = state.filter(|_| is_public).map(InnerState::execution_key);
         Testimony::new(self.rules.federation, auditor, span, finding, key.as_ref())
+    }
+
+    /// Whether the claim of a dispute is false.
+    pub fn is_false(&self, transcript: &Transcript) -> bool {
+        let last = transcript.exchanges.last().unwrap().plan.exchange;
+        let finding = &self.replays[&transcript.id.span].finding;
+        matches!(finding, AuditFinding::Differs { exchange, .. } if *exchange <= last)
     }
 
     /// The model's size before an exchange.

@@ -304,6 +304,7 @@ impl World {
             self.count("history full");
         }
         self.admit_honest();
+        self.reinstate();
         self.start_needed_trainers();
         if self.faults < self.scenario.faults && self.random.chance(0.08) {
             self.faults += 1;
@@ -331,6 +332,7 @@ impl World {
             LedgerEvent::ExchangeClosed { .. } => "exchanges".to_owned(),
             LedgerEvent::SpanAttested { .. } => "attestations".to_owned(),
             LedgerEvent::SpanAcquitted { .. } => "acquittals".to_owned(),
+            LedgerEvent::Defaulted { party, .. } => format!("{party:?} defaults"),
             LedgerEvent::DrawExpired { .. } => "expired draws".to_owned(),
             LedgerEvent::OuterStateDiffers { .. } => "wrong outer states".to_owned(),
             LedgerEvent::ModelGrown { .. } => "growths".to_owned(),
@@ -490,6 +492,8 @@ fn kind(payload: &Payload) -> &'static str {
         Payload::Tick { .. } => "Tick",
         Payload::Draw { .. } => "Draw",
         Payload::Audited(_) => "Audited",
+        Payload::Move(_) => "Move",
+        Payload::Verdict { .. } => "Verdict",
         Payload::DoubleVote { .. } => "DoubleVote",
         Payload::Invite { .. } => "Invite",
         Payload::Leave { .. } => "Leave",
