@@ -2,8 +2,8 @@
 
 use neuroshard::crypto::VrfProof;
 use neuroshard::protocol::{
-    ArithmeticId, ArithmeticSet, AuditFinding, AuditLot, LedgerEvent, Offence, Payload,
-    RefusalReason, Rules, SpanId, Testimony, Window,
+    ArithmeticId, ArithmeticSet, AuditFinding, AuditLot, Offence, Payload, RefusalReason, Rules,
+    SpanId, Testimony, Window,
 };
 
 use crate::federation::{ALL, Federation, GENESIS, STAKE, Statement, compute, key, rules};
