@@ -46,7 +46,7 @@ RUST
 copy_sources() {
     cd "$root"
     for file in $(find src/{crypto,protocol,rng} tests/protocol/simulator -type f) \
-        tests/protocol/network/random.rs tests/support/sweep.rs; do
+        tests/protocol/{bisection,network/random}.rs tests/support/sweep.rs; do
         case $file in
         # The sequencer replaces consensus, which would take most of the time to build.
         src/protocol/mod.rs) grep -vE '^(pub )?(mod|use) (replica|certified_ledger|light_proof)' ;;
@@ -58,7 +58,7 @@ copy_sources() {
         esac < "$file" | write "$file"
     done
     echo '#![allow(unused)] pub mod crypto; pub mod protocol; pub mod rng;' | write src/lib.rs
-    echo 'mod network { pub mod random; pub use random::Random; } mod simulator;
+    echo 'mod network { pub mod random; pub use random::Random; } mod bisection; mod simulator;
           #[path = "../support/sweep.rs"] mod sweep;' | write tests/protocol/main.rs
     write Cargo.toml <<TOML
 [package]

@@ -174,13 +174,14 @@ impl Ledger {
     }
 
     /// Suspends an author until an amendment reinstates it, and locks its funds together with the
-    /// span's pay. Its other disputes go on, and can still slash it.
+    /// span's pay. Its other disputes go on, and can still slash it. Its running span ends only at
+    /// a close: if it is reinstated before, the quorum may need the update that continues it.
     fn suspend_author(&mut self, id: &SpanId, seat: u32) {
         let Some(span) = self.spans.get_mut(id) else { return };
         let is_first = !std::mem::replace(&mut span.is_forfeited, true);
         // A newcomer's pay is burnt with the span, or a free key could hold a seat with it forever.
         let pay = if span.is_from_newcomer { 0 } else { std::mem::take(&mut span.pay) };
-        let Some((key, member)) = self.seated_mut(seat) else { return };
+        let Some((_, member)) = self.seated_mut(seat) else { return };
         let unlocking = member.unlocking.take().map_or(0, |unlocking| unlocking.amount);
         member.deposit = member.deposit.saturating_add(unlocking).saturating_add(pay);
         let was_newcomer = member.holds_newcomer_place();
@@ -188,8 +189,6 @@ impl Ledger {
         if is_first && was_newcomer {
             self.close_to_newcomers();
         }
-        self.pending.updates.remove(&key);
-        self.end_running_span(seat);
         // The members may want to undo updates that their author would not defend.
         self.keep_snapshot_before_fraud(id.first);
     }

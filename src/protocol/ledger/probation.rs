@@ -96,7 +96,7 @@ impl Ledger {
         amount
     }
 
-    /// Pauses joins after a newcomer has wasted an auditor's work: keys are free, so it could rejoin.
+    /// Pauses joins after a newcomer has wasted an audit: keys are free, so it could rejoin.
     /// The pause keeps such work within the members' audit budget.
     pub(super) fn close_to_newcomers(&mut self) {
         let from = self.newcomer_limit.from_exchange.max(self.progress.open);

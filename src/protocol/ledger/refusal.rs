@@ -342,7 +342,8 @@ pub enum RefusalReason {
     NotOwner(PeerId),
     /// The withdrawal exceeds the withdrawable stake.
     #[error(
-        "only {} NEURO of the stake were paid or earned and are not locked, so {} cannot be unstaked",
+        "only {} NEURO of the stake were paid or earned and are not locked, so {} cannot be \
+         unstaked",
         Amount(*.free),
         Amount(*.wanted)
     )]

@@ -87,8 +87,9 @@ impl SpanRecord {
 
     /// Whether it is a private member's and has been challenged, so that its auditors vote.
     pub fn awaits_vote(&self) -> bool {
-        self.findings.values().any(|finding| {
-            matches!(finding, AuditFinding::Differs { result, .. } if result.execution_key.is_none())
+        self.findings.values().any(|finding| match finding {
+            AuditFinding::Differs { result, .. } => result.execution_key.is_none(),
+            AuditFinding::Correct => false,
         })
     }
 

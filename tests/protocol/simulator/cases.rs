@@ -188,7 +188,9 @@ fn a_stranger_cannot_mute_the_auditors() {
     let mut scenario = Scenario { strategy, ..Scenario::new(&[1; 4]) };
     let stranger = MemberSetup { is_honest: false, ..MemberSetup::founder(0) };
     scenario.members.push(MemberSetup { admission: Admission::Newcomer, ..stranger });
-    scenario.rules.is_open = true;
+    // A game takes several spans, because trainers move only between two.
+    (scenario.rules.is_open, scenario.rules.total_batches) =
+        (true, 3 * scenario.rules.total_batches);
     let world = World::run(scenario);
     assert!(world.offences(4).len() > 1, "it is caught with every new key");
     assert_eq!((world.paid(4), world.stake(4)), (0, 0));

@@ -157,7 +157,7 @@ impl Checker {
         }
     }
 
-    /// **I1 (defaults).** A party defaults only after its own turns have lasted three audit windows.
+    /// **I1 (defaults).** A party defaults only after its turns have lasted three audit windows.
     fn check_disputes(&mut self, world: &World, events: &[LedgerEvent]) {
         let window = world.scenario.rules.audit_window_s * SECOND;
         for event in events {
@@ -435,7 +435,10 @@ fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) 
         let had_newcomer_span = world.scenario.members[node.index].admission == Admission::Newcomer;
         let funds = |ledger: &Ledger, id| ledger.member_funds(id).map(|it| it.earned() + it.stake);
         let has_lost = funds(&world.ledger, &node.id) < funds(before, id) && !had_newcomer_span;
-        let has_defaulted = |it: &LedgerEvent| matches!(it, LedgerEvent::Defaulted { party: Party::Author, member, .. } if *member == node.id);
+        let has_defaulted = |event: &LedgerEvent| match event {
+            LedgerEvent::Defaulted { party: Party::Author, member, .. } => *member == node.id,
+            _ => false,
+        };
         let may_be_suspended =
             before.members()[id].is_suspended() || events.iter().any(has_defaulted);
         assert!(
@@ -495,8 +498,9 @@ fn payment(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) 
 /// span with a wrong outer state is paid, unless crashes have made honest nodes skip that state.
 fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
     let is_author = |member: &PeerId| world.node_of[member] == span.node;
-    let is_punished = events.iter().any(|event| {
-        matches!(event, LedgerEvent::Convicted(it) if is_author(&it.member) && it.offence.is_slashable())
+    let is_punished = events.iter().any(|event| match event {
+        LedgerEvent::Convicted(it) => is_author(&it.member) && it.offence.is_slashable(),
+        _ => false,
     });
     let is_paid = payment(world, id, span, events).is_some();
     assert!(!(span.is_forfeited && is_paid), "I2: the forfeited {id:?} was paid");

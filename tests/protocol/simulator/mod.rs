@@ -34,11 +34,12 @@ static IS_TRACING: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NEUROSHARD_SIMULATOR_TRACE").is_some());
 
 /// What a search must have seen, or it has checked little.
-const EXPECTED: &str = "Author defaults, Challenger defaults, attestations, expired draws, chain halted, departures, \
+const EXPECTED: &str = "attestations, expired draws, chain halted, departures, \
     growths, snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
     convicted: FalseTraining, convicted: FalseUpdate, convicted: FalseChallenge, \
     convicted: AbandonedDraw, fault: lost disk, fault: node crash, fault: preemption, \
-    standing: Invited, standing: Newcomer, amendments, rollbacks";
+    standing: Invited, standing: Newcomer, amendments, rollbacks, Author defaults, \
+    Challenger defaults";
 /// What a long search must have seen too.
 const EXPECTED_RARELY: &str = "reinstatements, convicted: WrongState, \
     convicted: DoubleVote, fault: replaced key, fault: honest member leaves, stake vested, \
@@ -85,6 +86,12 @@ fn an_early_outage_does_not_compound_the_wait_for_stragglers() {
 #[test]
 fn pay_is_reduced_only_by_the_updates_that_were_published() {
     search(34_509..34_510);
+}
+
+/// An author is suspended and reinstated within one exchange, whose quorum needs its update.
+#[test]
+fn a_reinstated_author_continues_its_span() {
+    search(86_413_229..86_413_230);
 }
 
 #[test]
