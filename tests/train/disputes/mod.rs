@@ -54,6 +54,14 @@ const RAGGED: &[&str] = &[
 /// They are multiples of it.
 const ALIGNED: &[&str] = &["model.head_dim=16", "model.ffn=32", "train.seq_len=32"];
 
+/// A smaller batch for whole games: the emulator of tensor cores pads each head to 128 tokens.
+const FEW_HEADS: &[&str] = &[
+    "model.heads=2",
+    "model.kv_heads=1",
+    "train.batch_sequences=2",
+    "train.micro_batch_sequences=1",
+];
+
 /// With [`RAGGED`], these cover every branch of the program.
 const VARIANTS: [&[&str]; 4] = [
     &["optim.kind=muon", "model.tied=true", "model.qk_norm=true", "codec.kind=sign"],
@@ -154,7 +162,7 @@ impl Span {
     }
 
     fn small(variant: &[&str], arithmetic: ArithmeticId, first: u64) -> Self {
-        Self::new(&[RAGGED, variant].concat(), arithmetic, first, 2)
+        Self::new(&[RAGGED, variant, FEW_HEADS].concat(), arithmetic, first, 2)
     }
 
     /// Trains a span with a [`Cluster`], and closes its exchanges.

@@ -14,7 +14,10 @@ fn assert_equals_trainer(span: &Span, ranks: Ranks, case: &str) {
 fn every_stage_equals_the_trainer_in_every_arithmetic_and_on_any_ranks() {
     for (v, variant) in VARIANTS.into_iter().enumerate() {
         for (a, arithmetic) in ARITHMETICS.into_iter().enumerate() {
-            let span = Span::small(variant, arithmetic, (v + a) as u64 % 2);
+            // Hopper and Ampere are slow to emulate, and share their cells with AMX.
+            let few = if matches!(a, 2 | 3) { FEW_HEADS } else { &[] };
+            let span =
+                Span::new(&[RAGGED, variant, few].concat(), arithmetic, (v + a) as u64 % 2, 2);
             let case = format!("{variant:?} in {arithmetic:?}");
             assert_equals_trainer(&span, LAYOUTS[(v + a) % LAYOUTS.len()], &case);
         }
@@ -31,13 +34,17 @@ fn uneven_shard_trees_skipped_steps_and_several_logit_chunks_equal_the_trainer()
         "optim.lr=0.5",
     ];
     let chunks = [
-        "train.batch_sequences=828",
-        "train.micro_batch_sequences=828",
+        "model.layers=1",
+        "model.heads=1",
+        "model.kv_heads=1",
+        "train.seq_len=128",
+        "train.batch_sequences=65",
+        "train.micro_batch_sequences=65",
         "parallel.shards=1",
         "outer.inner_steps=1",
     ];
     for (sets, length) in [(&shards[..], 2), (&spikes, 2), (&chunks, 1)] {
-        let span = Span::new(&[RAGGED, sets].concat(), ArithmeticId(2), 0, length);
+        let span = Span::new(&[RAGGED, sets].concat(), ArithmeticId(4), 0, length);
         assert_equals_trainer(&span, LAYOUTS[0], &format!("{sets:?}"));
     }
 }
@@ -66,12 +73,15 @@ fn a_span_that_diverges_equals_the_trainer() {
 #[test]
 fn every_tile_of_every_operation_of_a_round_has_a_judge() {
     for (v, variant) in VARIANTS.into_iter().enumerate() {
-        let arithmetics =
-            if crate::sweep::cases(2, 1) > 1 { &ARITHMETICS[..] } else { &ARITHMETICS[v..=v] };
+        let arithmetics = if crate::sweep::cases(2, 1) > 1 {
+            &ARITHMETICS[..]
+        } else {
+            &ARITHMETICS[[4, 1, 0, 0][v]..][..1]
+        };
         for arithmetic in arithmetics {
             let one_step =
                 ["outer.inner_steps=2", "train.batch_sequences=4", "outer.overlap_steps=0"];
-            let span = Span::small(&[variant, &one_step].concat(), *arithmetic, 0);
+            let span = Span::new(&[RAGGED, variant, &one_step].concat(), *arithmetic, 0, 2);
             let program = span.program();
             // The stages of the second exchange have every kind of cell but those of the start.
             let second = span.transcript.exchanges[0].plan.steps as usize + 2;
