@@ -69,7 +69,13 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: An audit has challenged a span. The jury needs this member's trainer or an auditor job.
+          summary: A span is disputed. Its author and its challenger each need a trainer or an auditor job.
+      - alert: NeuroShardMoveDue
+        expr: neuroshard_due_moves > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: This member is to move in a dispute, and its clock is running. Check that its trainer or an auditor job runs.
       # The mean over a mixture also rises when a harder dataset is added, so there each dataset counts by itself.
       - alert: NeuroShardHeldoutLossRising
         expr: >-

@@ -147,6 +147,9 @@ enum AuditCommand {
     /// Replay spans of a federation from an archive, offline.
     #[cfg(feature = "federation")]
     Federation(federation::audit::ArchiveArgs),
+    /// Check a fraud proof offline, and say who computed what wrongly.
+    #[cfg(feature = "federation")]
+    Verify(federation::verify::Args),
 }
 
 impl AuditArgs {
@@ -157,6 +160,8 @@ impl AuditArgs {
             (Some(AuditCommand::Completion(args)), _) => completion::run(&args, out),
             #[cfg(feature = "federation")]
             (Some(AuditCommand::Federation(args)), _) => federation::audit::run(&args, out),
+            #[cfg(feature = "federation")]
+            (Some(AuditCommand::Verify(args)), _) => federation::verify::run(&args, out),
             (None, Some(args)) => audit::run(&args, out),
             (None, None) => unreachable!("clap requires RUN unless there is a subcommand"),
         })

@@ -7,6 +7,7 @@ use super::{Error, MemberTrainer, ReplayOutcome, TrainingEvent, from_rank_zero};
 use crate::error_chain;
 use crate::protocol::participant::AuditOrder;
 use crate::protocol::{AuditFinding, Testimony};
+use crate::spool::Spool;
 
 impl MemberTrainer<'_> {
     /// Runs as many audits as are pending now, most urgent first, so that new ones cannot keep the
@@ -23,7 +24,10 @@ impl MemberTrainer<'_> {
             let Some(order) = order else { break };
             self.announce(false);
             self.observe(report)?;
-            self.audit(&order, report)?;
+            match &order.dispute {
+                Some(transcript) => self.take_turn(&order, transcript, report)?,
+                None => self.audit(&order, report)?,
+            }
             has_audited = true;
         }
         Ok(has_audited)
@@ -44,13 +48,25 @@ impl MemberTrainer<'_> {
 
     fn can_audit(&self, order: &AuditOrder) -> bool {
         self.setup.replays.contains(order.arithmetic)
-            && self.postponed.get(&order.span).is_none_or(|until| *until <= self.now)
+            && !self
+                .postponed
+                .iter()
+                .any(|(it, until)| is_same_task(it, order) && *until > self.now)
+    }
+
+    /// Notes that an order is done, or that it has failed and when to `retry` it.
+    pub(super) fn conclude(&mut self, order: &AuditOrder, retry: Option<Duration>) {
+        self.postponed.retain(|(_, until)| *until > self.now);
+        match retry {
+            Some(after) => self.postponed.push((order.clone(), self.now + after)),
+            None => self.busy_at = self.now,
+        }
     }
 
     /// One audit. A replay that fails for a local reason gives no testimony.
     fn audit(&mut self, order: &AuditOrder, report: Report<'_>) -> Result<(), Exit> {
         let (AuditOrder { span, end, .. }, begun) = (order.clone(), self.now);
-        let (mut testified, mut retry_after) = (None, LONG_RETRY);
+        let (mut testified, mut retry) = (None, LONG_RETRY);
         let author = self.engine.setup.genesis.member_name(&span.author);
         let warn = |why: &str| {
             tracing::warn!("cannot audit {author} from round {}: {why}", span.first);
@@ -70,22 +86,10 @@ impl MemberTrainer<'_> {
                 warn(&format!("its receipt for exchange {exchange} names another outer state"));
             }
             Ok(None) => warn("two replays differ; check this machine's memory"),
-            Err(Error::History { is_missing: true, cause, .. }) => {
-                retry_after = SHORT_RETRY;
-                warn(&cause);
-            }
-            Err(error @ (Error::History { .. } | Error::Job(_) | Error::NoSuchSpan { .. })) => {
-                warn(&error_chain::one_line(&error));
-            }
-            Err(error) => return Err(error.into()),
+            Err(error) => retry = retry_after(error, warn)?,
         }
         let observed = self.observe(report);
-        self.postponed.retain(|_, until| *until > self.now);
-        if testified.is_some() {
-            self.busy_at = self.now;
-        } else {
-            self.postponed.insert(span, self.now + retry_after);
-        }
+        self.conclude(order, testified.is_none().then_some(retry));
         report(&TrainingEvent::Audited { span, end, finding: testified, time: self.now - begun });
         observed
     }
@@ -98,10 +102,7 @@ impl MemberTrainer<'_> {
             return Ok(Some(outcome));
         }
         let spool = self.setup.spool;
-        let mut is_wanted = |_| {
-            let is_listed = |all: Vec<AuditOrder>| all.iter().any(|it| it.span == order.span);
-            spool.pending_audits().map_or(true, is_listed)
-        };
+        let mut is_wanted = |_| is_pending(spool, order);
         let finding = match self.engine.replay(order, &mut is_wanted)? {
             ReplayOutcome::Finished { finding: finding @ AuditFinding::Differs { .. }, .. } => {
                 finding
@@ -116,7 +117,32 @@ impl MemberTrainer<'_> {
     }
 }
 
+/// Whether the node still waits for the result of an order, as far as the spool can be read.
+pub(super) fn is_pending(spool: &Spool, order: &AuditOrder) -> bool {
+    spool.pending_audits().map_or(true, |all| all.iter().any(|it| is_same_task(it, order)))
+}
+
+/// Whether two orders have the same result. The snapshot that an order names may change.
+fn is_same_task(one: &AuditOrder, other: &AuditOrder) -> bool {
+    one.span == other.span && one.dispute == other.dispute
+}
+
+/// When to try a failed replay again, after a warning. Fails if the trainer cannot continue.
+pub(super) fn retry_after(error: Error, warn: impl Fn(&str)) -> Result<Duration, Error> {
+    match error {
+        Error::History { is_missing: true, cause, .. } => {
+            warn(&cause);
+            Ok(SHORT_RETRY)
+        }
+        Error::History { .. } | Error::Job(_) | Error::NoSuchSpan { .. } => {
+            warn(&error_chain::one_line(&error));
+            Ok(LONG_RETRY)
+        }
+        _ => Err(error),
+    }
+}
+
 /// When to try an audit again whose history was incomplete.
 const SHORT_RETRY: Duration = Duration::from_secs(30);
 /// The same after any other failure.
-const LONG_RETRY: Duration = Duration::from_secs(3600);
+pub(super) const LONG_RETRY: Duration = Duration::from_secs(3600);

@@ -1,8 +1,8 @@
 //! The only points at which a trainer can deviate from the protocol.
 
-use super::{Error, ReplayOutcome};
+use super::{Error, MoveOutcome, ReplayOutcome};
 use crate::diloco::Cluster;
-use crate::protocol::{ExchangePlan, Receipt};
+use crate::protocol::{ExchangePlan, Receipt, Transcript};
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do
 /// nothing, and audit replay never calls them.
@@ -20,6 +20,11 @@ pub trait Behavior {
 
     /// What to testify instead of replaying the span that begins with `first`.
     fn outcome_without_replay(&self, first: &Receipt) -> Option<ReplayOutcome> {
+        None
+    }
+
+    /// What to play in a dispute instead of computing the move.
+    fn move_without_replay(&self, transcript: &Transcript) -> Option<MoveOutcome> {
         None
     }
 }

@@ -8,11 +8,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::engine::blob_ref;
-use super::{Behavior, Error, OutgoingUpdate, ReplayOutcome};
+use super::{Behavior, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
 use crate::crypto::{PeerId, SigningKey};
 use crate::diloco::{Cluster, StepAssignment};
 use crate::genesis::Genesis;
-use crate::protocol::{AuditFinding, ExchangePlan, Receipt};
+use crate::protocol::{Action, AuditFinding, ExchangePlan, Receipt, Transcript};
 use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
 
 /// An attack by a member, as `--lie` names it.
@@ -67,7 +67,7 @@ pub enum TrainingAttack {
     ForgedMoments,
     /// It drops its residual, which changes nothing if the codec has no error feedback.
     ForgedResidual,
-    /// It accuses every member that it audits.
+    /// It accuses every member that it audits, and ends the dispute with an invalid fraud proof.
     FalseAccusation,
     /// It approves every update without replaying it.
     SleepingAuditor,
@@ -207,6 +207,14 @@ impl Behavior for Byzantine {
             _ => return None,
         };
         Some(ReplayOutcome::Finished { finding, key })
+    }
+
+    fn move_without_replay(&self, transcript: &Transcript) -> Option<MoveOutcome> {
+        let is_accuser = self.training_attack() == Some(TrainingAttack::FalseAccusation);
+        (is_accuser && !transcript.is_authors_turn()).then(|| {
+            let proof = transcript.hash().as_bytes().to_vec();
+            MoveOutcome::Played(Action::Prove(blob_ref(&proof)), proof)
+        })
     }
 }
 

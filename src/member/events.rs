@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use crate::metrics::EvalRecord;
-use crate::protocol::{AuditFinding, SpanId};
+use crate::protocol::{Action, AuditFinding, DisputeId, SpanId};
 use crate::train::StopReasons;
 
 /// Why a member's trainer has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberEnding {
-    /// The run is over, or this is an auditor, and no audit is left.
+    /// The run is over, or this is an auditor, and no audit or dispute is left.
     Finished,
     /// A stop was requested.
     Stopped(StopReasons),
@@ -59,6 +59,15 @@ pub enum TrainingEvent {
         end: u64,
         /// The result, or `None` if the span could not be replayed.
         finding: Option<AuditFinding>,
+        /// How long it took.
+        time: Duration,
+    },
+    /// The member has taken its turn in a dispute.
+    Moved {
+        /// The dispute.
+        dispute: DisputeId,
+        /// Its move, or `None` if that could not be computed.
+        action: Option<Action>,
         /// How long it took.
         time: Duration,
     },

@@ -272,8 +272,8 @@ impl MemberTrainer<'_> {
             && refused.is_some_and(|all| all.contains(receipt.arithmetic))
         {
             tracing::warn!(
-                "the update for round {} does not count yet: too few members can replay {}. They \
-                 need trainers or auditor jobs on such GPUs or on CPUs; or pass --set \
+                "the update for round {} does not count yet: no other member can replay {}. One \
+                 needs a trainer or auditor job on such GPUs or on CPUs; or pass --set \
                  numerics.profile=bf16, which is far slower on GPUs",
                 receipt.exchange,
                 arithmetic_name(receipt.arithmetic)

@@ -1,6 +1,5 @@
 //! The main loop of a member's trainer, and its view of the node.
 
-use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,8 +11,8 @@ use super::{
     from_rank_zero,
 };
 use crate::crypto::PeerId;
-use crate::protocol::participant::{TrainerOffer, TrainingOrder};
-use crate::protocol::{ArithmeticId, ArithmeticSet, ExchangePlan, Receipt, SpanId};
+use crate::protocol::participant::{AuditOrder, TrainerOffer, TrainingOrder};
+use crate::protocol::{ArithmeticId, ArithmeticSet, ExchangePlan, Receipt};
 use crate::spool::{Heartbeat, Spool};
 
 /// The inputs of a [`MemberTrainer`].
@@ -53,7 +52,7 @@ impl MemberSetup<'_> {
 pub enum TrainerRole {
     /// It trains, and audits between spans and while it waits.
     Trainer,
-    /// It runs the pending audits and ends. It may run beside the trainer.
+    /// It runs the pending audits, plays their disputes, and ends. It may run beside the trainer.
     Auditor,
 }
 
@@ -96,7 +95,7 @@ pub struct MemberTrainer<'a> {
     /// When it may say again that it waits for a dataset.
     pub(super) next_notice: Duration,
     /// The audits that have failed here, and when to try them again.
-    pub(super) postponed: BTreeMap<SpanId, Duration>,
+    pub(super) postponed: Vec<(AuditOrder, Duration)>,
 }
 
 pub(super) struct Outstanding {
@@ -152,7 +151,7 @@ impl<'a> MemberTrainer<'a> {
             last_plan: None,
             reloaded: None,
             next_notice: Duration::ZERO,
-            postponed: BTreeMap::new(),
+            postponed: Vec::new(),
             setup,
             engine,
         }
@@ -175,8 +174,16 @@ impl<'a> MemberTrainer<'a> {
     }
 
     fn audit_all(&mut self, report: Report<'_>) -> Result<(), Exit> {
-        while self.run_audits(report)? {}
-        Ok(())
+        loop {
+            if self.run_audits(report)? {
+                continue;
+            }
+            if !self.has_disputes()? {
+                return Ok(());
+            }
+            self.observe(report)?;
+            self.pause_up_to(Some(AUDITOR_IDLE), report)?;
+        }
     }
 
     /// Each pass of the loop is between two spans.
@@ -198,10 +205,13 @@ impl<'a> MemberTrainer<'a> {
                     || self.evaluate_final_weights(report)?
                     || self.now >= since + self.patience();
                 let may_end = is_evaluated && self.now >= since + LAST_DRAWS.min(draw_window);
-                if may_end && !self.has_audits()? {
+                if self.has_disputes()? {
+                    self.pause(report)?;
+                } else if may_end && !self.has_audits()? {
                     return Ok(());
+                } else {
+                    thread::sleep(POLL_PERIOD);
                 }
-                thread::sleep(POLL_PERIOD);
             } else if !self.train_span(report)? {
                 self.pause(report)?;
             }
@@ -280,8 +290,12 @@ impl<'a> MemberTrainer<'a> {
 
     /// Sleeps briefly, or unwinds if the trainer has been idle for too long.
     pub(super) fn pause(&mut self, report: Report<'_>) -> Result<(), Exit> {
+        self.pause_up_to(self.setup.idle, report)
+    }
+
+    fn pause_up_to(&mut self, limit: Option<Duration>, report: Report<'_>) -> Result<(), Exit> {
         let idle = self.now.saturating_sub(self.busy_at);
-        if self.setup.idle.is_some_and(|limit| idle >= limit) {
+        if limit.is_some_and(|limit| idle >= limit) {
             return Err(Exit::Ended(MemberEnding::Idle));
         }
         let reported = self.reported_at.saturating_sub(self.busy_at);
@@ -301,6 +315,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(10);
 const MAX_POLL_PERIOD: Duration = Duration::from_millis(500);
 /// How long a trainer stays for audits after the end of the run, or after its last audit.
 const LAST_DRAWS: Duration = Duration::from_secs(5);
+/// How long an auditor job waits for the other party of a dispute. Its scheduler then requeues it.
+const AUDITOR_IDLE: Duration = Duration::from_secs(900);
 /// A wait of this many of the trainer's own exchanges means that the federation has stalled.
 const PATIENCE_EXCHANGES: u32 = 4;
 const MIN_PATIENCE: Duration = Duration::from_secs(20);

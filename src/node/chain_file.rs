@@ -1,14 +1,17 @@
-//! A federation's chain, exported as one file that anyone can verify.
+//! A federation's chain, exported as one file that anyone can verify. The fraud proofs of its
+//! convictions may follow the end marker, each with its hash.
 
 use std::fs::File;
 use std::io;
-use std::io::{BufReader, BufWriter, Read, Write};
+use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
+use super::runtime::PROOFS;
 use super::store::StoredChain;
+use crate::crypto::Hash;
 use crate::files;
 use crate::protocol::{Block, Ledger, MAX_BLOCK_BYTES, MAX_SNAPSHOT_BYTES, SnapshotError};
 
@@ -66,6 +69,26 @@ pub(super) fn write_chain(chain: &StoredChain, genesis: &str, path: &Path) -> Re
     }
 }
 
+/// Appends the fraud proofs that the node in `dir` keeps to an exported chain. Returns how many.
+pub fn append_proofs(dir: &Path, path: &Path) -> Result<usize, Error> {
+    let (dir, mut count) = (dir.join(PROOFS), 0);
+    let names = if dir.exists() { files::list_names(&dir)? } else { Vec::new() };
+    let mut file =
+        File::options().append(true).open(path).map_err(files::Error::new("write", path))?;
+    for name in names {
+        let Some(Ok(hash)) = name.strip_suffix(".proof").map(str::parse::<Hash>) else { continue };
+        match files::read(&dir.join(&name))?.filter(|bytes| blake3::hash(bytes) == hash.0) {
+            Some(bytes) => {
+                write_part(&mut file, &(hash, bytes)).map_err(files::Error::new("write", path))?;
+                count += 1;
+            }
+            None => tracing::warn!("{} is damaged, and is left out", dir.join(name).display()),
+        }
+    }
+    file.sync_all().map_err(files::Error::new("write", path))?;
+    Ok(count)
+}
+
 enum WriteError {
     File(io::Error),
     Chain(Error),
@@ -110,6 +133,22 @@ impl ChainFile {
         let entry =
             borsh::from_slice(&bytes).map_err(|_| damaged("it contains an invalid block"))?;
         Ok(Some(entry))
+    }
+
+    /// After the last block: the next fraud proof, of at most `max_bytes`, with its hash.
+    pub fn next_proof(
+        &mut self,
+        max_bytes: u64,
+    ) -> Result<Option<(Hash, Vec<u8>)>, ChainFileError> {
+        if self.reader.fill_buf().map_err(files::Error::new("read", &self.path))?.is_empty() {
+            return Ok(None);
+        }
+        let damaged = |what| ChainFileError::Damaged { path: self.path.clone(), what };
+        let most = usize::try_from(max_bytes.saturating_add(64)).unwrap_or(usize::MAX);
+        let record = read_bytes(&mut self.reader, most).map_err(damaged)?;
+        let proof = borsh::from_slice::<(Hash, Vec<u8>)>(&record).ok();
+        let proof = proof.filter(|(hash, bytes)| blake3::hash(bytes) == hash.0);
+        proof.map(Some).ok_or_else(|| damaged("a fraud proof does not match its hash"))
     }
 }
 

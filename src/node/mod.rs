@@ -26,7 +26,7 @@ mod store;
 mod timers;
 
 pub use address_book::SignedContact;
-pub use chain_file::{ChainFile, ChainFileError};
+pub use chain_file::{ChainFile, ChainFileError, append_proofs};
 pub use directory::{KEY_FILE, check_directory, load_or_create_key};
 pub use error::Error;
 pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
@@ -38,7 +38,9 @@ pub use loopback::transfer_on_loopback;
 pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};
-pub use status::audits::{AuditLogEntry, AuditsStatus, ConvictionStatus, OpenAudit};
+pub use status::audits::{
+    AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
+};
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};

@@ -1,9 +1,11 @@
 //! Audits in the spool: the node lists the spans to replay, and the trainer or a separate auditor
-//! job claims one at a time and writes its testimony.
+//! job claims one at a time and writes its testimony, or in a dispute its move.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::{AUDITS, Error, Spool, read_json, write_json};
+use serde::de::DeserializeOwned;
+
+use super::{AUDITS, Error, MAX_JSON_BYTES, Spool, read_json, write_json};
 use crate::files::{self, DirLock};
 use crate::protocol::participant::AuditOrder;
 use crate::protocol::{SpanId, Testimony};
@@ -17,15 +19,21 @@ pub struct ClaimedAudit {
 }
 
 impl Spool {
-    /// Lists the spans to replay, most urgent first.
+    /// Lists the spans to replay, most urgent first. Those that exceed the size limit of the file
+    /// wait until earlier ones are done.
     pub fn write_audit_orders(&self, orders: &[AuditOrder]) -> Result<(), Error> {
-        write_json(&self.dir.join(ORDERS), &orders)
+        let mut bytes = 1;
+        let fits = |order: &&AuditOrder| {
+            bytes += serde_json::to_vec(order).map_or(0, |text| text.len() as u64 + 1);
+            bytes <= MAX_JSON_BYTES
+        };
+        write_json(&self.dir.join(ORDERS), &Vec::from_iter(orders.iter().take_while(fits)))
     }
 
-    /// The ordered audits that have no testimony yet, most urgent first, whether claimed or not.
+    /// The ordered audits that have no result yet, most urgent first, whether claimed or not.
     pub fn pending_audits(&self) -> Result<Vec<AuditOrder>, Error> {
         let mut orders: Vec<AuditOrder> = self.read_orders(ORDERS)?.unwrap_or_default();
-        orders.retain(|order| !matches!(self.testimony(&order.span), Ok(Some(_))));
+        orders.retain(|order| !matches!(self.is_done(order), Ok(true)));
         Ok(orders)
     }
 
@@ -35,7 +43,10 @@ impl Spool {
         accepts: impl Fn(&AuditOrder) -> bool,
     ) -> Result<Option<ClaimedAudit>, Error> {
         for order in self.pending_audits()?.into_iter().filter(accepts) {
-            let dir = self.audit_dir(&order.span);
+            let dir = match &order.dispute {
+                Some(transcript) => self.dispute_dir(&transcript.id),
+                None => self.audit_dir(&order.span),
+            };
             // The node, which removes it, may be another user of a shared spool.
             files::create_dir(&dir, 0o770)?;
             let lock = match DirLock::take(&dir) {
@@ -44,11 +55,18 @@ impl Spool {
                 taken => taken?,
             };
             // Its previous holder may have finished since the list was read.
-            if let (Ok(lock), None) = (lock, self.testimony(&order.span)?) {
+            if let (Ok(lock), false) = (lock, self.is_done(&order)?) {
                 return Ok(Some(ClaimedAudit { order, _lock: lock }));
             }
         }
         Ok(None)
+    }
+
+    fn is_done(&self, order: &AuditOrder) -> Result<bool, Error> {
+        Ok(match &order.dispute {
+            Some(turn) => self.last_move(&turn.id)?.is_some_and(|it| it.after == turn.hash()),
+            None => self.testimony(&order.span)?.is_some(),
+        })
     }
 
     /// Hands the node the result of a claimed audit.
@@ -63,12 +81,20 @@ impl Spool {
 
     /// The result of an audit, if it is finished.
     pub fn testimony(&self, span: &SpanId) -> Result<Option<Testimony>, Error> {
-        let dir = self.audit_dir(span);
+        let testimony: Option<Testimony> = self.read_result(&self.audit_dir(span), TESTIMONY)?;
+        Ok(testimony.filter(|testimony| testimony.span == *span))
+    }
+
+    /// Reads a file in the directory of an audit or a dispute.
+    pub(super) fn read_result<T: DeserializeOwned>(
+        &self,
+        dir: &Path,
+        name: &str,
+    ) -> Result<Option<T>, Error> {
         self.refresh(&self.dir.join(AUDITS));
         // Audits come and go, so their refresh times are not remembered.
-        super::touch(&dir);
-        let testimony: Option<Testimony> = read_json(&dir.join(TESTIMONY))?;
-        Ok(testimony.filter(|testimony| testimony.span == *span))
+        super::touch(dir);
+        read_json(&dir.join(name))
     }
 
     /// The results of all finished audits.
@@ -87,18 +113,24 @@ impl Spool {
 
     /// The spans whose audit has ever been claimed.
     fn audited(&self) -> Result<Vec<SpanId>, Error> {
+        Ok(self.claimed_names()?.iter().filter_map(|name| parse_span(name)).collect())
+    }
+
+    /// The names of the directories of all audits and disputes.
+    pub(super) fn claimed_names(&self) -> Result<Vec<String>, Error> {
         let dir = self.dir.join(AUDITS);
         self.refresh(&dir);
-        let parse = |name: &String| {
-            let (first, author) = name.split_once('-')?;
-            Some(SpanId { first: first.parse().ok()?, author: author.parse().ok()? })
-        };
-        Ok(files::list_names(&dir)?.iter().filter_map(parse).collect())
+        Ok(files::list_names(&dir)?)
     }
 
     fn audit_dir(&self, span: &SpanId) -> PathBuf {
         self.dir.join(AUDITS).join(format!("{}-{}", span.first, span.author))
     }
+}
+
+pub(super) fn parse_span(name: &str) -> Option<SpanId> {
+    let (first, author) = name.split_once('-')?;
+    Some(SpanId { first: first.parse().ok()?, author: author.parse().ok()? })
 }
 
 const ORDERS: &str = "audits.json";

@@ -1,11 +1,12 @@
 //! The spool: the directory through which a node and its trainer communicate.
 //!
 //! The node writes what to train and to audit, and keeps the [`History`] here. The trainer writes
-//! its update, testimonies, held-out loss and heartbeat, and never sees a key or socket. Files are
-//! replaced atomically, so either side can crash or restart at any time, and no timestamps are
-//! compared, so the two can run on different hosts of a network file system.
+//! its update, testimonies, moves, held-out loss and heartbeat, and never sees a key or socket.
+//! Files are replaced atomically, so either side can crash or restart at any time, and no
+//! timestamps are compared, so the two can run on different hosts of a network file system.
 
 mod audit;
+mod dispute;
 mod error;
 mod heartbeat;
 mod update;
@@ -184,7 +185,7 @@ fn open(path: &Path) -> Result<Option<File>, Error> {
     }
 }
 
-/// Holds a directory for each audit, with its lock and testimony.
+/// Holds a directory for each audit and each dispute, with its lock and its result.
 const AUDITS: &str = "audits";
 const EVALUATION: &str = "evaluation.json";
 const MEMBER: &str = "member";

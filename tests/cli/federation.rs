@@ -180,15 +180,66 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     let again = ["localnet", "--dir", "f", "--minutes", "5", "--lie", "false_step", "--archive"];
     let sets = small_settings("train.steps=90 federation.audit_percent=100");
     let first: Vec<_> = again.into_iter().chain(sets.iter().map(String::as_str)).collect();
-    let printed = run_in(temp.path(), &first).ok().stdout;
-    for words in ["will replay david's span", "challenged ", "david, ejected", "all 3 members"] {
+    let printed = run_in(temp.path(), &[&first[..], &["--json"]].concat()).ok().stdout;
+    let dispute = ["challenged ", "move 1: david answers", "the fraud proof holds"];
+    for words in dispute.iter().chain(&["will replay david's", "david, ejected", "all 3 members"]) {
         assert!(printed.contains(words), "no `{words}` in {printed}");
     }
+    let json: serde_json::Value = serde_json::from_str(printed.lines().last().unwrap()).unwrap();
+    let proof = json["caught"][0]["fraud_proof"].as_str().expect(&printed);
+    let finding = check_fraud_proof(temp.path(), proof);
+    assert!(finding.contains("david") && printed.contains(&finding), "{finding}\n{printed}");
+    check_exported_proof(temp.path(), proof, &finding);
     // Every span was paid before the end.
     let ledger = run_in(temp.path(), &["ledger", "show", "--dir", "f/anna"]).ok().stdout;
     assert!(!ledger.contains("span of"), "{ledger}");
     let printed = run_in(temp.path(), &again).ok().stdout;
     assert!(printed.contains("david, ejected") && printed.contains("all 3 members"), "{printed}");
+    assert!(Path::new(proof).exists(), "the node restores the file");
+}
+
+/// Checks `audit verify` on a proof of the localnet in `dir/f`. Returns what the proof shows.
+fn check_fraud_proof(dir: &Path, proof: &str) -> String {
+    let verify = |args: &[&str]| run_in(dir, &[&["audit", "verify"], args].concat());
+    let json = verify(&[proof, "--json", "--genesis", "f/genesis.toml"]).ok().stdout;
+    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+    let finding = json["fraud"].as_str().unwrap().to_owned();
+    assert!(verify(&[proof]).ok().stdout.contains(&finding));
+
+    let genesis = fs::read_to_string(dir.join("f/genesis.toml")).unwrap();
+    fs::write(dir.join("other.toml"), genesis.replace("seed = 1", "seed = 2")).unwrap();
+    let is_invalid = |args: &[&str], words: &str| {
+        let ran = verify(args);
+        let is_told = ran.stdout.starts_with("INVALID") && ran.stdout.contains(words);
+        assert!(ran.code == Some(1) && is_told, "{args:?}: {}{}", ran.stdout, ran.stderr);
+    };
+    is_invalid(&[proof, "--genesis", "other.toml"], "is about federation");
+    let bytes = fs::read(proof).unwrap();
+    for at in [0, bytes.len() / 2, bytes.len() - 1] {
+        let mut tampered = bytes.clone();
+        tampered[at] ^= 1;
+        fs::write(dir.join("tampered"), tampered).unwrap();
+        is_invalid(&["tampered"], "");
+    }
+    fs::File::create(dir.join("sparse")).unwrap().set_len(1 << 40).unwrap();
+    is_invalid(&["sparse"], "larger than any fraud proof");
+    verify(&["missing"]).refused(2, &["missing"]);
+    finding
+}
+
+/// Checks that `ledger verify` confirms the slashing with an intact proof only.
+fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
+    let export = |to| run_in(dir, &["ledger", "export", "--dir", "f/anna", "--out", to]).ok();
+    let verify = |chain| run_in(dir, &["ledger", "verify", chain]);
+    export("whole");
+    assert!(verify("whole").ok().stdout.contains(finding));
+    let mut chain = fs::read(dir.join("whole")).unwrap();
+    *chain.last_mut().unwrap() ^= 1;
+    fs::write(dir.join("tampered"), chain).unwrap();
+    verify("tampered").refused(1, &["a fraud proof does not match its hash"]);
+    fs::remove_file(proof).unwrap();
+    export("bare");
+    assert!(verify("bare").ok().stdout.contains("not checked the slashing of david"));
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod simulate;
 mod steer;
 mod train;
 mod train_report;
+pub mod verify;
 
 pub use node::write_model;
 pub use serve::ServeArgs;

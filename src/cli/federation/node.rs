@@ -16,7 +16,7 @@ use crate::data::Dataset;
 use crate::genesis::{Admission, Genesis};
 use crate::history::OuterSetup;
 use crate::job::federation::{
-    AgreedModel, FederatedJob, continue_prompt, node_history, with_local_data,
+    AgreedModel, FederatedJob, continue_prompt, node_history, verifier_kernels, with_local_data,
 };
 use crate::node::{ContinueText, MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands};
 use crate::protocol::replica::Pace;
@@ -288,6 +288,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
         dir: node_dir,
         genesis,
         outer,
+        cpu: verifier_kernels()?,
         key,
         network,
         pace,

@@ -28,8 +28,9 @@ pub struct MemberArgs {
     /// continue.
     #[arg(long, value_name = "DIR", conflicts_with_all = NOT_WITH_NODE)]
     node: Option<PathBuf>,
-    /// With --node: replay the spans that the node has drawn for audits, train nothing, and exit.
-    /// This may run beside the trainer, on other hardware.
+    /// With --node: replay the spans that the node has drawn for audits, play the member's
+    /// disputes, train nothing, and exit. This may run beside the trainer, on other hardware. The
+    /// exit code is 85 if the other party of a dispute has not moved for 15 minutes.
     #[arg(long, requires = "node")]
     audits_only: bool,
     /// With --node: exit with code 85 after waiting this long with nothing to train or audit, to
@@ -129,7 +130,7 @@ impl MemberArgs {
 
     fn idle(&self, genesis: Option<&Genesis>) -> Option<Duration> {
         match self.idle {
-            // An auditor job never waits.
+            // An auditor job never waits for its node.
             _ if self.audits_only => Some(Duration::ZERO),
             None => default_idle(genesis),
             Some(seconds) => (seconds > 0).then(|| Duration::from_secs(seconds)),

@@ -10,7 +10,7 @@ use crate::job::federation::MemberEvent;
 use crate::member::{RoundReport, TrainingEvent};
 use crate::node::{NodeStatus, StartCommands, describe_batches};
 use crate::plot::format_duration;
-use crate::protocol::{ArithmeticId, AuditFinding};
+use crate::protocol::{Action, ArithmeticId, AuditFinding, DisputeId};
 
 /// Prints events, and adds up how the allocation was used.
 pub struct MemberPrinter<'a> {
@@ -21,7 +21,7 @@ pub struct MemberPrinter<'a> {
     auditing: Duration,
     /// The time in the node's status when the trainer last reported a wait.
     status_time: Option<u64>,
-    /// The audits that have ended with a finding.
+    /// The audits that have ended with a finding, and the moves in disputes.
     pub audits: usize,
     /// Those that failed for a local reason.
     pub failed_audits: usize,
@@ -111,7 +111,32 @@ impl<'a> MemberPrinter<'a> {
                 let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
                 format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
             }
+            TrainingEvent::Moved { dispute, action, time } => {
+                self.move_line(dispute, action.as_ref(), *time)
+            }
         })
+    }
+
+    fn move_line(
+        &mut self,
+        dispute: &DisputeId,
+        action: Option<&Action>,
+        time: Duration,
+    ) -> String {
+        self.auditing += time;
+        *(if action.is_some() { &mut self.audits } else { &mut self.failed_audits }) += 1;
+        let played = match action {
+            Some(Action::Answer(hashes)) => format!("answered with {} hashes", hashes.len()),
+            Some(Action::Select(index)) => format!("selected hash {index}"),
+            Some(Action::Prove(proof)) => format!("wrote a proof of {} bytes", proof.size_bytes),
+            None => "the move could not be computed".to_owned(),
+        };
+        let [author, challenger] =
+            [dispute.span.author, dispute.challenger].map(|id| self.genesis.member_name(&id));
+        let (first, seconds) = (dispute.span.first, time.as_secs_f64());
+        format!(
+            "dispute of {challenger} with {author}, from round {first}: {played}; {seconds:.1} s"
+        )
     }
 
     /// Why the trainer has nothing to do, according to its node.

@@ -61,7 +61,7 @@ impl Node {
         let blobs = self.network.blobs().clone();
         let updates = self.inventory.updates.keys().map(|key| key.blob);
         let snapshots = self.inventory.snapshots.values().copied();
-        let others = self.downloads.blobs().chain(self.bundles.blobs());
+        let others = self.downloads.blobs().chain(self.bundles.blobs()).chain(self.served_proofs());
         let used: BTreeSet<_> = updates.chain(snapshots).chain(others).collect();
         let stored = blobs.list().into_iter().chain(blobs.list_partial());
         let stored = stored.map(|(hash, size_bytes)| BlobRef { hash, size_bytes });

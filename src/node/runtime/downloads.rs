@@ -1,4 +1,4 @@
-//! Downloads the ordered updates and snapshots.
+//! Downloads the ordered updates, snapshots and fraud proofs.
 //!
 //! Each blob has a task that retries until it succeeds or is no longer ordered. There is no total
 //! timeout, and every attempt resumes the last. The updates of the open exchange never queue. Older
@@ -21,7 +21,7 @@ use crate::error_chain::one_line;
 use crate::node::Error;
 use crate::p2p::{FetchError, Network};
 use crate::protocol::participant::{StoredUpdate, UpdateKey};
-use crate::protocol::{BlobRef, UpdateScale};
+use crate::protocol::{BlobRef, DisputeId, UpdateScale};
 
 /// The running downloads.
 #[derive(Debug)]
@@ -34,9 +34,12 @@ pub(super) struct Downloads {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Download {
+pub(super) enum Download {
     Update(UpdateKey),
     Snapshot(u64, BlobRef),
+    /// A fraud proof that awaits this node's verdict.
+    Proof(DisputeId, BlobRef),
+    ConvictingProof(BlobRef),
 }
 
 /// How many bytes of a blob came from each member.
@@ -52,8 +55,15 @@ impl Downloads {
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
         self.running.keys().map(|download| match download {
             Download::Update(key) => key.blob,
-            Download::Snapshot(_, blob) => *blob,
+            Download::Snapshot(_, blob)
+            | Download::Proof(_, blob)
+            | Download::ConvictingProof(blob) => *blob,
         })
+    }
+
+    /// Forgets a download whose task has ended.
+    pub fn finish(&mut self, download: Download) {
+        self.running.remove(&download);
     }
 }
 
@@ -63,7 +73,7 @@ impl Node {
         let updates = self.orders.fetch_updates.iter().map(|key| Download::Update(*key));
         let snapshots = self.orders.fetch_snapshots.iter();
         let snapshots = snapshots.map(|(exchange, blob)| Download::Snapshot(*exchange, *blob));
-        let ordered: Vec<_> = updates.chain(snapshots).collect();
+        let ordered: Vec<_> = updates.chain(snapshots).chain(self.wanted_proofs()).collect();
         let is_ordered = BTreeSet::from_iter(&ordered);
         let cancelled = self.downloads.running.extract_if(.., |it, _| !is_ordered.contains(it));
         cancelled.for_each(|(_, task)| task.abort());
@@ -72,6 +82,8 @@ impl Node {
                 let task = match download {
                     Download::Update(key) => self.download_update(key),
                     Download::Snapshot(exchange, blob) => self.download_snapshot(exchange, blob),
+                    Download::Proof(dispute, proof) => self.check_proof(dispute, proof),
+                    Download::ConvictingProof(proof) => self.keep_proof(proof),
                 };
                 self.downloads.running.insert(download, task);
             }
@@ -129,7 +141,7 @@ impl Node {
         senders: Senders,
         checked: Result<UpdateSample, codec::Error>,
     ) {
-        self.downloads.running.remove(&Download::Update(key));
+        self.downloads.finish(Download::Update(key));
         let stored = match checked {
             Ok(sample) => {
                 let (ledger, scales) = (self.replica.ledger(), &mut self.inventory.scales);
@@ -148,14 +160,14 @@ impl Node {
 
     /// Adds a downloaded or computed snapshot to the inventory.
     pub(super) fn take_snapshot(&mut self, exchange: u64, blob: BlobRef) -> Result<(), Error> {
-        self.downloads.running.remove(&Download::Snapshot(exchange, blob));
+        self.downloads.finish(Download::Snapshot(exchange, blob));
         self.inventory.snapshots.insert(exchange, blob);
         self.save_snapshot_index()
     }
 
     /// Restarts a download that has found its update damaged on disk.
     pub(super) fn take_lost_update(&mut self, key: UpdateKey) -> Result<(), Error> {
-        self.downloads.running.remove(&Download::Update(key));
+        self.downloads.finish(Download::Update(key));
         self.take_lost(key.blob)
     }
 
@@ -221,6 +233,6 @@ const MAX_BACKLOG: usize = 4;
 const MAX_CHECKS: usize = 2;
 /// Without a connection to the author, another member usually has an update this much later.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(2);
+pub(super) const MAX_UPDATE_PAUSE: Duration = Duration::from_secs(2);
 /// Longer, because every attempt verifies what is on disk already.
 pub(super) const MAX_SNAPSHOT_PAUSE: Duration = Duration::from_secs(30);

@@ -3,7 +3,7 @@
 //!
 //! * `start`: startup. `effects`: the replica's effects. `reconcile`: the participant's orders.
 //! * `downloads`, `blobs`: fetching, recovering and deleting updates and snapshots.
-//! * `bundles`: datasets and the initial model.
+//! * `bundles`: datasets and the initial model. `proofs`: fraud proofs.
 //! * `outer_state`: outer steps and snapshots. `spool_reader`, `spool_writer`: the trainer.
 //! * `admission`: membership. `state_sync`: the ledger from other members.
 //! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
@@ -19,6 +19,7 @@ mod local_requests;
 mod membership_check;
 mod outer_state;
 mod poll;
+mod proofs;
 mod reconcile;
 mod spool_reader;
 mod spool_writer;
@@ -42,6 +43,7 @@ use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
 use crate::genesis::{Genesis, GenesisMember, UpdateFormat};
 use crate::history::OuterSetup;
+use crate::ops::Kernels;
 use crate::p2p::{self, IncomingRequest, Network};
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders, Participant};
@@ -54,6 +56,8 @@ use bundles::Bundles;
 use downloads::Downloads;
 use local_requests::LocalRequests;
 use outer_state::OuterWorker;
+pub(super) use proofs::PROOFS;
+use proofs::Proofs;
 use reconcile::Done;
 use spool_reader::SpoolReader;
 use spool_writer::SpoolWriter;
@@ -68,6 +72,8 @@ pub struct NodeSetup {
     pub genesis: Genesis,
     /// What defines its outer states.
     pub outer: OuterSetup,
+    /// The CPU kernels that check fraud proofs.
+    pub cpu: Arc<dyn Kernels>,
     /// The key of the member.
     pub key: Arc<SigningKey>,
     /// Its ports and addresses. Later starts remember them.
@@ -163,6 +169,7 @@ struct Node {
     tasks: JoinSet<Result<Done, Error>>,
     downloads: Downloads,
     bundles: Bundles,
+    proofs: Proofs,
     collector: BlobCollector,
     outer: OuterWorker,
     /// `None` while it runs in the background.
@@ -251,7 +258,8 @@ impl Node {
     /// Writes the status if it is due, or if the node has come to this `end`.
     fn write_status(&mut self, end: Option<NodeEnd>) -> Result<(), Error> {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
-        let view = NodeView { replica, network, inventory, orders, has_trainer: self.has_trainer };
+        let (proofs, has_trainer) = (&self.proofs.kept, self.has_trainer);
+        let view = NodeView { replica, network, inventory, orders, proofs, has_trainer };
         match end {
             Some(end) => reporter.write(&view, end),
             None => reporter.write_if_due(&view),

@@ -5,14 +5,16 @@ use std::collections::BTreeSet;
 
 use super::downloads::Senders;
 use super::outer_state::OuterProgress;
+use super::proofs::Rejection;
 use super::spool_reader::{SpoolNews, SpoolReader};
 use super::spool_writer::SpoolWriter;
 use super::{Node, SyncedLedger};
 use crate::aggregate::UpdateSample;
 use crate::codec;
-use crate::node::{Error, SignedContact};
-use crate::protocol::BlobRef;
+use crate::dispute::Fraud;
+use crate::node::{Error, KeptProof, SignedContact};
 use crate::protocol::participant::UpdateKey;
+use crate::protocol::{BlobRef, DisputeId};
 
 /// The result of a background task.
 pub(super) enum Done {
@@ -24,6 +26,10 @@ pub(super) enum Done {
     Bundle(BlobRef, bool),
     /// An update that needed no download is damaged on disk.
     LostUpdate(UpdateKey),
+    /// The fraud proof of a dispute was checked.
+    Verdict(DisputeId, BlobRef, Result<Fraud, Rejection>),
+    /// The fraud proof of a conviction was written to its file.
+    ProofKept(BlobRef, KeptProof),
     /// Work on the outer state has ended.
     Outer(Box<OuterProgress>),
     /// The trainer's side of the spool was read.
@@ -66,6 +72,8 @@ impl Node {
     }
 
     fn drop_files(&mut self) -> Result<(), Error> {
+        let ledger = self.replica.ledger();
+        self.inventory.verdicts.retain(|(dispute, _), _| ledger.dispute(dispute).is_some());
         let dropped = BTreeSet::from_iter(&self.orders.drop_updates);
         self.inventory.updates.retain(|key, _| !dropped.contains(key));
         self.has_changed |= !dropped.is_empty();
@@ -84,6 +92,8 @@ impl Node {
             Done::Snapshot(exchange, blob) => self.take_snapshot(exchange, blob)?,
             Done::Bundle(id, is_ready) => self.take_bundle(id, is_ready),
             Done::LostUpdate(key) => self.take_lost_update(key)?,
+            Done::Verdict(dispute, proof, verdict) => self.take_verdict(dispute, proof, verdict),
+            Done::ProofKept(proof, kept) => self.take_kept_proof(proof, kept),
             Done::Outer(progress) => self.take_outer_progress(*progress)?,
             Done::SpoolWritten(writer, lost) => {
                 self.spool_writer = Some(*writer);

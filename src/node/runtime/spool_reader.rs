@@ -1,9 +1,10 @@
-//! Reads what the trainer writes: its heartbeat, update, testimonies and held-out loss.
+//! Reads what the trainer writes: its heartbeat, update, testimonies, moves and held-out loss.
 //!
 //! The spool is polled, because writes from another host raise no file events. That happens in the
 //! background, so a slow file system never delays a vote.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use crate::metrics::MetricsRecord;
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::{TrainerOffer, UpdateKey};
-use crate::protocol::{Receipt, SpanId, Testimony};
+use crate::protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
 use crate::spool::{Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
 
 /// The state between polls.
@@ -28,7 +29,7 @@ pub(super) struct SpoolReader {
     format: Arc<UpdateFormat>,
     blobs: Arc<BlobStore>,
     monitor: TrainerMonitor,
-    /// When the testimonies are read next.
+    /// When the testimonies and moves are read next.
     testimonies_at: Instant,
     /// A damaged update is not read again before this.
     update_at: Instant,
@@ -39,6 +40,7 @@ pub(super) struct SpoolNews {
     trainer: Option<TrainerOffer>,
     update: Option<OwnUpdate>,
     testimonies: Option<BTreeMap<SpanId, Testimony>>,
+    moves: Option<BTreeMap<DisputeId, Move>>,
     evaluation: Vec<MetricsRecord>,
 }
 
@@ -72,14 +74,47 @@ impl SpoolReader {
 
     fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
         let (now, mut testimonies, mut evaluation) = (Instant::now(), None, Vec::new());
+        let mut moves = None;
         if now >= self.testimonies_at {
             self.testimonies_at = now + TESTIMONY_INTERVAL;
             let all = self.spool.testimonies()?.into_iter();
             testimonies = Some(all.map(|testimony| (testimony.span, testimony)).collect());
+            moves = Some(self.read_moves()?);
             evaluation = self.spool.evaluation()?;
         }
         let trainer = self.monitor.poll(&self.spool, now)?;
-        Ok(SpoolNews { trainer, testimonies, evaluation, update: self.read_update(wanted)? })
+        Ok(SpoolNews { trainer, testimonies, moves, evaluation, update: self.read_update(wanted)? })
+    }
+
+    /// The trainer's moves. The proofs that they name are in the blob store afterwards.
+    fn read_moves(&self) -> Result<BTreeMap<DisputeId, Move>, Error> {
+        let mut moves = BTreeMap::new();
+        for played in self.spool.moves()? {
+            if let Action::Prove(proof) = played.action
+                && !self.store_proof(&played.dispute, proof)?
+            {
+                tracing::warn!("the trainer's fraud proof is damaged; it will be computed again");
+                self.spool.discard_move(&played.dispute);
+            } else {
+                moves.insert(played.dispute, played);
+            }
+        }
+        Ok(moves)
+    }
+
+    /// Returns whether the proof is intact.
+    fn store_proof(&self, dispute: &DisputeId, proof: BlobRef) -> Result<bool, Error> {
+        let is_stored = || self.blobs.size_bytes(proof.hash) == Some(proof.size_bytes);
+        if !is_stored()
+            && let Some(file) = self.spool.open_proof(dispute)?
+        {
+            match self.blobs.add_stream(file.take(proof.size_bytes)) {
+                // On NFS, reading fails if the dispute has ended and its directory is gone.
+                Err(_) if self.spool.last_move(dispute)?.is_none() => {}
+                added => _ = added?,
+            }
+        }
+        Ok(is_stored())
     }
 
     fn read_update(&mut self, wanted: &WantedUpdate) -> Result<Option<OwnUpdate>, Error> {
@@ -130,6 +165,10 @@ impl Node {
         if let Some(testimonies) = news.testimonies {
             self.has_changed |= self.inventory.testimonies != testimonies;
             self.inventory.testimonies = testimonies;
+        }
+        if let Some(moves) = news.moves {
+            self.has_changed |= self.inventory.moves != moves;
+            self.inventory.moves = moves;
         }
         self.reporter.add_evaluation(self.replica.ledger(), &news.evaluation);
         if let Some(OwnUpdate { receipt, work, checked }) = news.update {

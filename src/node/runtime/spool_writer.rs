@@ -8,7 +8,7 @@ use super::{Done, Node};
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::{AuditOrder, TrainingOrder};
-use crate::protocol::{BlobRef, ClosedExchange, SpanId};
+use crate::protocol::{ArithmeticId, BlobRef, ClosedExchange, DisputeId, SpanId};
 use crate::spool::Spool;
 
 /// Knows what it has written. After a restart it writes everything again, which repairs damage.
@@ -26,6 +26,8 @@ struct SpoolContents {
     audits: Vec<AuditOrder>,
     /// The spans whose testimonies may still matter.
     spans: BTreeSet<SpanId>,
+    /// The open disputes in which this member is a party, with the arithmetic of each.
+    disputes: BTreeMap<DisputeId, ArithmeticId>,
     exchanges: BTreeSet<u64>,
     /// The exchanges that rollbacks have cancelled, which have no record.
     cancelled: BTreeSet<u64>,
@@ -61,9 +63,11 @@ impl SpoolWriter {
                 return lost.map(Some).ok_or(error.into());
             }
         }
+        self.spool.write_disputed_arithmetics(wanted.disputes.values().copied().collect())?;
         self.spool.write_training_order(wanted.training.as_ref())?;
         self.spool.write_audit_orders(&wanted.audits)?;
         self.spool.retain_audits(|span| wanted.spans.contains(span))?;
+        self.spool.retain_disputes(|dispute| wanted.disputes.contains_key(dispute))?;
         self.prune(&wanted, added)?;
         self.written = Some(wanted);
         Ok(None)
@@ -102,6 +106,7 @@ impl Node {
             training: orders.training.clone(),
             audits: orders.audits.clone(),
             spans: ledger.spans().keys().copied().collect(),
+            disputes: self.own_disputes(),
             exchanges: orders.history.iter().copied().collect(),
             cancelled: ledger
                 .exchanges()

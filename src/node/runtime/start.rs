@@ -30,7 +30,7 @@ impl Node {
     /// Opens everything and starts the replica.
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let mut config = setup.network_config();
-        let NodeSetup { dir, genesis, outer, key, pace, name, report, .. } = setup;
+        let NodeSetup { dir, genesis, outer, cpu, key, pace, name, report, .. } = setup;
         let (id, format) = (key.public_key(), outer.format().clone());
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
@@ -62,6 +62,7 @@ impl Node {
             tasks: JoinSet::new(),
             downloads: Downloads::new(),
             bundles: super::Bundles::new(&genesis),
+            proofs: super::Proofs::new(&genesis, cpu),
             collector: Default::default(),
             inventory: Default::default(),
             orders: Default::default(),

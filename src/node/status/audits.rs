@@ -1,11 +1,17 @@
 //! The part of a node's status about spans, audits, disputes and convictions.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::overview::round_amount;
-use crate::crypto::PeerId;
+use crate::crypto::{Hash, PeerId};
+use crate::plot::format_duration;
 use crate::protocol::participant::Orders;
-use crate::protocol::{Amount, AuditFinding, Ledger, LedgerEvent, Offence, SpanId, SpanPhase};
+use crate::protocol::{
+    Amount, AuditFinding, BlobRef, Conviction, DisputeId, DisputeRecord, Ledger, LedgerEvent,
+    Offence, Party, SpanId, SpanPhase, Window,
+};
 
 /// The state of all audits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,8 +22,11 @@ pub struct AuditsStatus {
     pub ended_spans: usize,
     /// The spans that are being audited, oldest first.
     pub open: Vec<OpenAudit>,
-    /// The replays that wait for this member's trainer, as auditor or juror.
+    /// The replays that wait for this member's trainer, for audits and disputes.
     pub own_pending: usize,
+    /// Those of them that are moves in disputes, so that this member's clock is running.
+    #[serde(default)]
+    pub due_moves: usize,
     /// Replays that have reproduced a span, as far as this node has seen them.
     pub attestations: u64,
     /// Recent events, newest last.
@@ -35,8 +44,24 @@ pub struct OpenAudit {
     pub replaying: Vec<PeerId>,
     /// The members whose replay has reproduced it.
     pub attesting: Vec<PeerId>,
-    /// The members whose replay differs. If there is one, a jury decides.
+    /// The members whose replay differs.
     pub challenging: Vec<PeerId>,
+    /// The open disputes with them. A private member's auditors vote instead.
+    #[serde(default)]
+    pub disputes: Vec<OpenDispute>,
+}
+
+/// A dispute between the author of a span and a challenger.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenDispute {
+    /// The challenger.
+    pub challenger: PeerId,
+    /// The moves of both parties so far.
+    pub moves: usize,
+    /// The party that is to move, or `None` while a fraud proof awaits its verdict.
+    pub turn: Option<PeerId>,
+    /// What is left of the time budget whose clock is running, at least.
+    pub seconds_left: u64,
 }
 
 /// An event of an audit.
@@ -63,9 +88,36 @@ pub struct ConvictionStatus {
     pub offence: Offence,
     /// What it has lost, if this node has seen it.
     pub lost: Amount,
+    /// The hash of the fraud proof on which it rests, if any.
+    pub proof_hash: Option<Hash>,
+    /// That proof, once this node has it.
+    pub proof: Option<KeptProof>,
+}
+
+/// The fraud proof of a conviction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeptProof {
+    /// Its file on the node's host.
+    pub path: String,
+    /// What it shows, in one sentence.
+    pub finding: String,
 }
 
 impl ConvictionStatus {
+    /// `fines` has what convictions have cost, by member and exchange.
+    pub(super) fn new(
+        conviction: &Conviction,
+        name: String,
+        fines: &BTreeMap<(PeerId, u64), u64>,
+        proofs: &BTreeMap<BlobRef, KeptProof>,
+    ) -> Self {
+        let Conviction { member: id, exchange, offence, proof } = *conviction;
+        let lost = Amount(fines.get(&(id, exchange)).copied().unwrap_or(0));
+        let proof_hash = proof.map(|proof| proof.hash);
+        let proof = proof.and_then(|proof| proofs.get(&proof).cloned());
+        Self { id, name, exchange, offence, lost, proof_hash, proof }
+    }
+
     /// The conviction and its consequences, in words.
     pub fn line(&self) -> String {
         let Self { exchange, offence, lost, .. } = self;
@@ -100,6 +152,7 @@ impl OpenAudit {
                 replaying: replaying.filter_map(member).collect(),
                 attesting: found(true),
                 challenging: found(false),
+                disputes: record.disputes.values().map(|it| OpenDispute::new(ledger, it)).collect(),
             }
         });
         audits.collect()
@@ -116,8 +169,32 @@ impl OpenAudit {
         let parts = parts.map(|(what, members)| {
             format!("{what} {}", members.iter().map(&name).collect::<Vec<_>>().join(", "))
         });
-        let jury = (!self.challenging.is_empty()).then(|| "awaiting the jury".to_owned());
-        parts.chain(jury).collect::<Vec<_>>().join("; ")
+        let disputes = self.disputes.iter().map(|dispute| dispute.state(&name));
+        parts.chain(disputes).collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl OpenDispute {
+    fn new(ledger: &Ledger, record: &DisputeRecord) -> Self {
+        let (party, tick) = (record.turn(), Window::Audit.tick(ledger.rules()));
+        let seat = ledger.party_seat(&record.id, party).filter(|_| record.proof.is_none());
+        // The current tick may be almost over.
+        let ticks = record.ticks_left(party).saturating_sub(1);
+        Self {
+            challenger: record.id.challenger,
+            moves: record.moves(),
+            turn: seat.and_then(|seat| Some(ledger.seated(seat)?.0)),
+            seconds_left: tick.saturating_mul(ticks).as_secs(),
+        }
+    }
+
+    fn state(&self, name: impl Fn(&PeerId) -> String) -> String {
+        let left = format_duration(self.seconds_left as f64);
+        let state = match &self.turn {
+            Some(party) => format!("move {} is {}'s, within {left}", self.moves + 1, name(party)),
+            None => format!("a fraud proof after {} moves awaits its verdict", self.moves),
+        };
+        format!("dispute with {}: {state}", name(&self.challenger))
     }
 }
 
@@ -125,6 +202,7 @@ impl AuditsStatus {
     /// Brings the spans up to date.
     pub(super) fn follow(&mut self, ledger: &Ledger, orders: &Orders) {
         self.own_pending = orders.audits.len();
+        self.due_moves = orders.audits.iter().filter(|it| it.dispute.is_some()).count();
         let spans = ledger.spans();
         self.running_spans = spans.values().filter(|it| it.phase == SpanPhase::Running).count();
         self.ended_spans = spans.len() - self.running_spans;
@@ -152,17 +230,53 @@ impl AuditsStatus {
                 ("challenged", format!("{auditor} replayed {span}: round {exchange} differs"))
             }
             LedgerEvent::SpanAcquitted { span } => {
-                ("acquitted", format!("the jury found {} correct", of(span)))
+                ("acquitted", format!("its auditors found {} correct", of(span)))
             }
             LedgerEvent::DrawExpired { span, auditor } => {
                 ("expired", format!("{} did not replay {} in time", name(auditor), of(span)))
             }
-            _ => return None,
+            _ => describe_dispute(event, &name, of)?,
         };
         self.log.push(AuditLogEntry { time, kind: kind.into(), text });
         self.log.drain(..self.log.len().saturating_sub(LOGGED_EVENTS));
         self.log.last()
     }
+}
+
+/// The kind and the text of an event, if it is about a dispute. `of` describes a span.
+fn describe_dispute(
+    event: &LedgerEvent,
+    name: impl Fn(&PeerId) -> String,
+    of: impl Fn(&SpanId) -> String,
+) -> Option<(&'static str, String)> {
+    let about = |id: &DisputeId| format!("{} against {}", name(&id.challenger), of(&id.span));
+    Some(match event {
+        LedgerEvent::DisputeMoved { dispute, party, moves } => {
+            let played = match party {
+                Party::Author => format!("{} answers with hashes", name(&dispute.span.author)),
+                Party::Challenger => format!("{} disputes one of them", name(&dispute.challenger)),
+            };
+            ("dispute", format!("{}, move {moves}: {played}", about(dispute)))
+        }
+        LedgerEvent::ProofPublished { dispute, proof } => {
+            let bytes = proof.size_bytes;
+            ("dispute", format!("{}: a fraud proof of {bytes} bytes", about(dispute)))
+        }
+        LedgerEvent::FraudProved { dispute, .. } => {
+            ("verdict", format!("{}: the fraud proof holds", about(dispute)))
+        }
+        LedgerEvent::ProofRejected { dispute, .. } => {
+            ("verdict", format!("{}: the fraud proof is invalid", about(dispute)))
+        }
+        LedgerEvent::Defaulted { dispute, party, member } => {
+            let result = match party {
+                Party::Author => "it is suspended, and its funds are locked",
+                Party::Challenger => "its bond is locked",
+            };
+            ("default", format!("{}: {} ran out of time; {result}", about(dispute), name(member)))
+        }
+        _ => return None,
+    })
 }
 
 const LOGGED_EVENTS: usize = 64;

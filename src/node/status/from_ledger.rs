@@ -176,7 +176,10 @@ fn standing(ledger: &Ledger, member: &MemberRecord) -> String {
                 [member.deposit, ledger.first_stake()].map(Amount).map(round_amount);
             format!("on probation, earning its first stake: {earned} of {stake} NEURO")
         }
-        MemberStanding::Leaving => "has left, but audits that involve it are still open".into(),
+        MemberStanding::Leaving => "has left, but its audits are open or its funds locked".into(),
+        MemberStanding::Validator if member.is_suspended() => {
+            "suspended until an amendment: it ran out of time in a dispute".into()
+        }
         MemberStanding::Validator if member.counts_from > ledger.open_exchange() => {
             format!("suspended: its updates count again from round {}", member.counts_from)
         }

@@ -160,8 +160,8 @@ impl NodeStatus {
             return trainer("its updates are refused")
                 .with_severity(Severity::Warning)
                 .detail(format!(
-                    "too few members can replay its arithmetic, {arithmetic}. More than two thirds \
-                     of the stake need a trainer or auditor job on such GPUs or on CPUs; or train \
+                    "no other member can replay its arithmetic, {arithmetic}. One of them needs a \
+                     trainer or auditor job on such GPUs or on CPUs; or train \
                      in bf16, which is far slower on GPUs"
                 ))
                 .fix_with(&format!("{} --set numerics.profile=bf16", commands.trainer));
@@ -169,6 +169,10 @@ impl NodeStatus {
         match (self.has_trainer, is_needed) {
             (true, _) => trainer("running"),
             (false, false) => trainer("done"),
+            (false, true) if self.audits.due_moves > 0 => trainer("needed for a dispute")
+                .with_severity(Severity::Warning)
+                .detail("start it or an auditor job before this member's time is up")
+                .fix_with(&commands.trainer),
             (false, true) => trainer("not running")
                 .with_severity(Severity::Waiting)
                 .detail("start it, unless its job is queued")

@@ -56,7 +56,7 @@ pub struct NodeStatus {
     pub phase: NodePhase,
     /// Whether this member's trainer is alive.
     pub has_trainer: bool,
-    /// The arithmetic of its last update, if too few members can replay that for it to count.
+    /// The arithmetic of its last update, if no other member can replay that, so it does not count.
     pub refused_arithmetic: Option<String>,
     /// Why it has ended, if it failed.
     pub failure: Option<String>,
@@ -189,7 +189,7 @@ pub struct MemberStatus {
     pub is_training: bool,
     /// The arithmetic of its last update.
     pub arithmetic: Option<String>,
-    /// Whether too few members can replay its last update, which therefore earns nothing.
+    /// Whether no other member can replay its last update, which therefore earns nothing.
     pub is_unaudited: bool,
     /// The exchange of its last update.
     pub last_update: Option<u64>,

@@ -181,8 +181,11 @@ impl NodeStatus {
             if audit.challenging.is_empty() { fact } else { fact.with_severity(Severity::Warning) }
         });
         let convicted = self.convictions.iter().rev().take(SHOWN_EVENTS);
-        let convicted =
-            convicted.map(|it| Fact::new("convicted", format!("{}, {}", it.name, it.line())));
+        let convicted = convicted.flat_map(|it| {
+            let proof = it.proof.as_ref();
+            let proof = proof.map(|it| Fact::new("fraud proof", &it.finding).detail(&it.path));
+            [Fact::new("convicted", format!("{}, {}", it.name, it.line()))].into_iter().chain(proof)
+        });
         let log = audits.log.iter().rev().take(SHOWN_EVENTS);
         let log = log.map(|entry| Fact::new(&entry.kind, &entry.text).at(entry.time));
         let facts = [passed].into_iter().chain(convicted).chain(open).chain(log).collect();

@@ -22,17 +22,16 @@ use crate::history::OuterStep;
 use crate::metrics::{MetricsRecord, StepRecord};
 use crate::model::Dims;
 use crate::node::{
-    AuditsStatus, ConvictionStatus, Error, ExchangeStatus, FundsStatus, MemberStatus, NodePhase,
-    NodeStatus, OwnContribution, OwnWork, ProposalStatus, Report, RoundWait, StartCommands,
+    AuditsStatus, ConvictionStatus, Error, ExchangeStatus, FundsStatus, KeptProof, MemberStatus,
+    NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, Report, RoundWait,
+    StartCommands,
 };
 use crate::p2p::Network;
 use crate::plot::format_si;
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders};
 use crate::protocol::replica::Replica;
-use crate::protocol::{
-    Amount, BlobRef, Conviction, Ledger, LedgerEvent, Offence, PayReason, Receipt,
-};
+use crate::protocol::{BlobRef, Conviction, Ledger, LedgerEvent, Offence, PayReason, Receipt};
 use crate::spool::UpdateWork;
 use crate::train::Plan;
 
@@ -83,6 +82,7 @@ pub(crate) struct NodeView<'a> {
     pub network: &'a Network,
     pub inventory: &'a Inventory,
     pub orders: &'a Orders,
+    pub proofs: &'a BTreeMap<BlobRef, KeptProof>,
     /// Whether the trainer's heartbeat is running.
     pub has_trainer: bool,
 }
@@ -360,6 +360,9 @@ impl Reporter {
         let missing_bytes = |blob: &BlobRef| {
             view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
         };
+        let conviction = |it: &Conviction| {
+            ConvictionStatus::new(it, self.name(&it.member), &self.fines, view.proofs)
+        };
         NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -389,18 +392,12 @@ impl Reporter {
             next_exchange,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
             audits: self.audits.clone(),
-            convictions: ledger.convictions().iter().map(|it| self.conviction(it)).collect(),
+            convictions: ledger.convictions().iter().map(conviction).collect(),
             contribution: self.contribution,
             funds: FundsStatus::new(ledger, &self.member),
             heldout: self.curves.curves.borrow().heldout.clone(),
             exchanges: self.exchanges.iter().cloned().collect(),
         }
-    }
-
-    fn conviction(&self, conviction: &Conviction) -> ConvictionStatus {
-        let Conviction { member: id, exchange, offence } = *conviction;
-        let lost = Amount(self.fines.get(&(id, exchange)).copied().unwrap_or(0));
-        ConvictionStatus { id, name: self.name(&id), exchange, offence, lost }
     }
 
     fn members(&self, view: &NodeView) -> Vec<MemberStatus> {

@@ -2,7 +2,7 @@
 
 use super::log::StatusLog;
 use super::*;
-use crate::node::{Fact, NodeHealth, OpenAudit, Severity, StartCommands};
+use crate::node::{Fact, NodeHealth, OpenAudit, OpenDispute, Severity, StartCommands};
 use crate::protocol::SpanId;
 
 const NOW: u64 = 1_000_004;
@@ -67,11 +67,16 @@ fn members_and_disputes_are_shown() {
     assert_eq!(fact(&status, "david").severity, Severity::Waiting);
 
     let (span, challenging) = (SpanId { first: 0, author: id(4) }, vec![id(3)]);
-    let audit = OpenAudit { span, end: 2, replaying: vec![], attesting: vec![], challenging };
+    let dispute = OpenDispute { challenger: id(3), moves: 2, turn: Some(id(4)), seconds_left: 90 };
+    let (replaying, attesting, disputes) = (vec![], vec![], vec![dispute]);
+    let audit = OpenAudit { span, end: 2, replaying, attesting, challenging, disputes };
     status.audits.open.push(audit);
     let dispute = fact(&status, "david, rounds 0 to 1");
-    assert_eq!(dispute.value, "challenged by <!-- sections -->; awaiting the jury");
+    let words = "; dispute with <!-- sections -->: move 3 is david's, within 1 min 30 s";
+    assert_eq!(dispute.value, format!("challenged by <!-- sections -->{words}"));
     assert_eq!(dispute.severity, Severity::Warning);
+    (status.has_trainer, status.audits.own_pending, status.audits.due_moves) = (false, 1, 1);
+    assert_eq!(fact(&status, "trainer").severity, Severity::Warning);
 }
 
 #[test]

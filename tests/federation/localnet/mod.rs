@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use crate::program::{Process, TIMEOUT, ok, program};
 use neuroshard::crypto::PeerId;
-use neuroshard::node::{NodePhase, NodeStatus, RoundWait};
+use neuroshard::node::{KeptProof, NodePhase, NodeStatus, RoundWait};
 use neuroshard::protocol::{ATOMS_PER_NEURO, Offence};
 use rustix::process::Signal;
 
@@ -309,6 +309,10 @@ fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
         convicted.iter().map(|convicted| (convicted.id, convicted.offence)).collect();
     assert_eq!(found, [(federation.keys[3], Offence::FalseTraining)]);
     assert!(convicted[0].lost.0 >= ATOMS_PER_NEURO, "{convicted:?}");
+    federation.wait("all nodes keep the fraud proof", |this| {
+        let is_kept = |proof: &KeptProof| Path::new(&proof.path).exists();
+        (0..3).all(|index| this.shows(index, |it| it.convictions[0].proof.iter().any(is_kept)))
+    });
     (0..3).for_each(|index| federation.wait_for_exchanges(index, 2));
     federation.check_agreement();
     // Its own node reports this too, and does not restart.
@@ -318,6 +322,20 @@ fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
     federation.nodes[3] = None;
     let (dir, genesis) = (federation.dir(3), federation.genesis());
     refused(&["node", "--dir", &dir, "--genesis", &genesis], "slashed and ejected");
+}
+
+#[test]
+fn a_false_accuser_loses_its_bond() {
+    let mut federation = Federation::with(12, 3, &["federation.audit_percent=100"]);
+    (0..3).for_each(|index| federation.start_node(index));
+    (0..2).for_each(|index| federation.start_trainer(index));
+    federation.start_attacker(2, &["--lie", "false_accusation"]);
+    federation.wait("a verdict", |this| this.shows(0, |status| !status.convictions.is_empty()));
+    for conviction in NodeStatus::read(&federation.path(0)).unwrap().convictions {
+        let found = (conviction.id, conviction.offence, conviction.proof_hash);
+        assert_eq!(found, (federation.keys[2], Offence::FalseChallenge, None));
+    }
+    assert!(!federation.path(0).join("proofs").exists());
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn the_log_and_the_health_check_tell_what_stops_the_training() {
 
     // Without a trainer, m1 has not announced that it can replay this arithmetic.
     federation.start_attacker(0, &["--set", "numerics.profile=f32"]);
-    let cause = "its updates are refused (too few members can replay its arithmetic, f32";
+    let cause = "its updates are refused (no other member can replay its arithmetic, f32";
     federation.wait_for_status(0, cause);
     federation.wait_for_log("node.log", 0, cause);
     assert!(federation.log("node.log").contains("--set numerics.profile=bf16"));
@@ -138,6 +138,7 @@ const FAULTS: &[(&str, &str, &str)] = &[
     ("TrainerAbsent", "neuroshard_trainer_up", "0+0x4400"),
     ("TooFewTrainers", "neuroshard_waiting_for_trainers", "1+0x4400"),
     ("Dispute", "neuroshard_open_disputes", "1+0x4400"),
+    ("MoveDue", "neuroshard_due_moves", "1+0x4400"),
     ("HeldoutLossRising", "neuroshard_heldout_loss", "3+0x99 4+0x4300"),
 ];
 

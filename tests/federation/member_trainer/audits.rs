@@ -3,8 +3,12 @@
 use std::fs;
 
 use neuroshard::codec::encode;
-use neuroshard::crypto::Hash;
-use neuroshard::protocol::{AuditFinding, BlobRef, Testimony, WorkResult};
+use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::protocol::participant::AuditOrder;
+use neuroshard::protocol::{
+    Action, ArithmeticSet, AuditFinding, BlobRef, ClaimedExchange, DisputeId, Testimony,
+    Transcript, WorkResult,
+};
 
 use crate::member_trainer::{ADAMW, Member};
 
@@ -62,6 +66,48 @@ fn an_auditor_cannot_sign_with_an_execution_key_that_it_has_not_computed() {
     assert_ne!(asleep.proof.map(|proof| proof.signer), claim.execution_key);
     let accused = member.audit(&["--lie", "false_accusation"]).remove(0);
     assert_ne!(&challenge(accused, "false_accusation").1, claim);
+}
+
+#[test]
+fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open() {
+    let member = trained(&Member::new(&[]), &[], 1);
+    let (audit, work) = (member.order_audits().remove(0), member.work(0));
+    let receipt = member.receipts[0].clone();
+    let exchanges = vec![ClaimedExchange { plan: work.plan, data: work.data, receipt }];
+    let turns = [1, 2].map(|index| {
+        let id = DisputeId { span: audit.span, challenger: PeerId::from_index(index) };
+        let (answers, selections, signature) = Default::default();
+        Transcript { id, exchanges: exchanges.clone(), answers, selections, signature }
+    });
+    let orders = turns.clone().map(|turn| AuditOrder { dispute: Some(turn), ..audit.clone() });
+    member.spool.write_audit_orders(&orders).unwrap();
+    member.spool.write_disputed_arithmetics([audit.arithmetic].into_iter().collect()).unwrap();
+    member.order(|order| (order.is_finished, order.assignments) = (true, [].into()));
+    let start = |args: &[&str]| {
+        let mut command = member.command(&[]);
+        command.args(args);
+        member.start(command)
+    };
+    let mut trainer = start(&["--idle", "1", "--ranks", "2"]);
+    assert_eq!(member.wait("the end", || trainer.0.try_wait().unwrap()).code(), Some(85));
+    let answers = || {
+        turns.clone().map(|turn| {
+            let played = member.spool.last_move(&turn.id).unwrap()?;
+            assert!(played.after == turn.hash() && matches!(played.action, Action::Answer(_)));
+            Some(played.action)
+        })
+    };
+    let first = answers();
+    assert!(first.iter().all(Option::is_some));
+
+    // An auditor job gives the same answers on other ranks, and waits for the challengers.
+    member.spool.retain_disputes(|_| false).unwrap();
+    let mut job = start(&["--audits-only"]);
+    member.wait("the same answers", || (answers() == first).then_some(()));
+    std::thread::sleep(std::time::Duration::from_millis(500));
+    assert!(job.0.try_wait().unwrap().is_none());
+    member.spool.write_disputed_arithmetics(ArithmeticSet(0)).unwrap();
+    assert_eq!(member.wait("the end", || job.0.try_wait().unwrap()).code(), Some(0));
 }
 
 #[test]

@@ -168,7 +168,7 @@ fn a_trainer_says_why_its_arithmetic_is_refused() {
     let member = Member::new(&[]);
     member.order(|order| order.refused_arithmetics.0 = u32::MAX);
     let _trainer = member.start_ranks(1, &[]);
-    member.wait_for_words("round 0 does not count yet: too few members can replay bf16");
+    member.wait_for_words("round 0 does not count yet: no other member can replay bf16");
 }
 
 #[test]

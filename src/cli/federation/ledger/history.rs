@@ -7,6 +7,7 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::Names;
+use super::slashings::Slashings;
 use crate::cli::federation::genesis;
 use crate::cli::federation::node::genesis_of;
 use crate::cli::output::Stdout;
@@ -183,8 +184,13 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     // Local paths are not exported.
     genesis.data.dir = None;
     node::export_chain(&args.dir, &genesis.to_toml(), &args.out)?;
+    let proofs = match node::append_proofs(&args.dir, &args.out)? {
+        0 => String::new(),
+        1 => " and its fraud proof".to_owned(),
+        count => format!(" and its {count} fraud proofs"),
+    };
     let bytes = std::fs::metadata(&args.out)?.len();
-    out.line(format_args!("wrote the chain to {}, {bytes} bytes", args.out.display()))?;
+    out.line(format_args!("wrote the chain{proofs} to {}, {bytes} bytes", args.out.display()))?;
     Ok(CommandStatus::Done)
 }
 
@@ -197,7 +203,9 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
     };
     let (federation, first) = (genesis.hash(), chain.base.height());
     let (begun, mut transactions) = (Instant::now(), 0);
-    let ledger = verify_chain(&mut chain, &genesis, |block, _, _| {
+    let mut slashings = Slashings::new(&chain.base);
+    let ledger = verify_chain(&mut chain, &genesis, |block, events, ledger| {
+        slashings.follow(events, ledger);
         transactions += block.transactions.len();
         Ok::<_, ChainError>(())
     })?;
@@ -218,6 +226,7 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
         "NEURO       {} minted, all accounted for",
         Amount(ledger.supply().minted)
     ))?;
+    slashings.verify(&mut chain, &genesis, out)?;
     Ok(CommandStatus::Done)
 }
 

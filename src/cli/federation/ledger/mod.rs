@@ -5,6 +5,7 @@ mod history;
 mod payment;
 mod proof;
 mod show;
+mod slashings;
 mod spans;
 
 use std::path::{Path, PathBuf};
@@ -46,9 +47,9 @@ pub enum Command {
     CustomerKey(payment::CustomerKeyArgs),
     /// List all payments and their blocks.
     History(history::Args),
-    /// Export the chain to a file.
+    /// Export the chain and its fraud proofs to a file.
     Export(history::ExportArgs),
-    /// Verify an exported chain offline: every signature, rule and amount.
+    /// Verify an exported chain offline: every signature, rule, amount and fraud proof.
     Verify(history::ChainCheckArgs),
     /// Write a light-client proof of a key's balance, stake and convictions.
     Prove(proof::AccountProofArgs),

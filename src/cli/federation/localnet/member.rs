@@ -94,7 +94,7 @@ impl Member {
                         "lost        {name}'s {role} ({status}); the others carry on"
                     ))?;
                 }
-                // A jury may be called after the trainers have finished.
+                // A span may be drawn or challenged after the trainers have finished.
                 (None, Some(_)) if shows(&|node| node.audits.own_pending > 0) => {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
                 }

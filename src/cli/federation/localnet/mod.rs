@@ -147,6 +147,9 @@ fn watch(
             model.read(&observer.dir)?;
             print_sample("sample", model, out)?;
         }
+        // The report names the files of the fraud proofs.
+        is_over &=
+            status.convictions.iter().all(|it| it.proof.is_some() || it.proof_hash.is_none());
         last = Some(status);
         if is_over {
             break;

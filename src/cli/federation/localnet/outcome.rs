@@ -11,7 +11,7 @@ use crate::cli::{CommandStatus, Failure, summary};
 use crate::crypto::Hash;
 use crate::files;
 use crate::job::federation::AgreedModel;
-use crate::node::{ConvictionStatus, NodeStatus, RoundWait, round_amount};
+use crate::node::{ConvictionStatus, KeptProof, NodeStatus, RoundWait, round_amount};
 use crate::protocol::Amount;
 use crate::train::{Evaluation, StopSignal};
 
@@ -128,9 +128,12 @@ impl Outcome {
             out.line(self.json(agree))?;
         } else {
             let run = run.display().to_string();
-            let commands =
-                [("generate text", command_line(["generate", &run])), ("resume training", resume)];
-            next_commands(out, &commands[..if self.is_finished { 1 } else { 2 }])?;
+            let proof = self.convictions.iter().find_map(|it| it.proof.as_ref());
+            let verify = |proof: &KeptProof| command_line(["audit", "verify", &proof.path]);
+            let mut commands = vec![("generate text", command_line(["generate", &run]))];
+            commands.extend(proof.map(|proof| ("check the proof", verify(proof))));
+            commands.extend((!self.is_finished).then_some(("resume training", resume)));
+            next_commands(out, &commands)?;
         }
         Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })
     }
@@ -153,6 +156,9 @@ impl Outcome {
         }
         for conviction in &self.convictions {
             out.line(format_args!("convicted      {}, {}", conviction.name, conviction.line()))?;
+            if let Some(KeptProof { path, finding }) = &conviction.proof {
+                out.line(format_args!("fraud proof    {finding}\n               {path}"))?;
+            }
         }
         Ok(())
     }
@@ -169,6 +175,7 @@ impl Outcome {
                 "round": conviction.exchange,
                 "kind": conviction.offence,
                 "lost": conviction.lost,
+                "fraud_proof": conviction.proof.as_ref().map(|proof| &proof.path),
             })).collect::<Vec<_>>(),
             "attestations": self.attestations,
             "earned": self.earned.iter().cloned().collect::<BTreeMap<_, _>>(),

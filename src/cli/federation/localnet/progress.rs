@@ -1,7 +1,10 @@
 //! Prints the rounds, audits and convictions of a running `localnet`, each once.
 
+use std::collections::BTreeSet;
+
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::crypto::Hash;
 use crate::node::NodeStatus;
 
 /// Remembers what has been printed. The statuses may come from different nodes.
@@ -11,6 +14,8 @@ pub struct RoundPrinter {
     has_printed_page: bool,
     next_exchange: u64,
     convictions: usize,
+    /// The fraud proofs that were printed.
+    proofs: BTreeSet<Hash>,
     /// The audit events that were printed last.
     events: Vec<String>,
 }
@@ -19,7 +24,8 @@ impl RoundPrinter {
     /// Begins after the rounds in the status of an `earlier` run.
     pub fn new(earlier: Option<NodeStatus>, started: u64) -> Self {
         let next_exchange = earlier.map_or(0, |status| status.next_exchange);
-        Self { started, has_printed_page: false, next_exchange, convictions: 0, events: Vec::new() }
+        let (proofs, events) = Default::default();
+        Self { started, has_printed_page: false, next_exchange, convictions: 0, proofs, events }
     }
 
     /// Prints what is new in `status`.
@@ -45,6 +51,16 @@ impl RoundPrinter {
             out.line(format_args!("convicted   {}, {}", member.name, member.line()))?;
         }
         self.convictions = self.convictions.max(status.convictions.len());
+        for conviction in &status.convictions {
+            if let (Some(hash), Some(proof)) = (conviction.proof_hash, &conviction.proof)
+                && self.proofs.insert(hash)
+            {
+                out.line(format_args!(
+                    "fraud proof {}\n            {}",
+                    proof.finding, proof.path
+                ))?;
+            }
+        }
         Ok(())
     }
 }

@@ -66,7 +66,7 @@ fn add_health(out: &mut Metrics, status: &NodeStatus) {
         ("stalled", "a round is overdue despite its trainers", status.stalled_seconds.is_some()),
         (
             "arithmetic_refused",
-            "too few can replay this member",
+            "nobody can replay this member",
             status.refused_arithmetic.is_some(),
         ),
         ("finished", "training is complete", is_over),
@@ -120,7 +120,8 @@ fn add_protocol(out: &mut Metrics, status: &NodeStatus) {
     );
     out.add("budget_tokens", "gauge", "Counted tokens at which the run ends.", status.total_tokens);
     let audits = &status.audits;
-    let disputes = audits.open.iter().filter(|audit| !audit.challenging.is_empty()).count();
+    let disputes = audits.open.iter().map(|audit| audit.disputes.len()).sum();
+    let proven = status.convictions.iter().filter(|it| it.proof_hash.is_some()).count();
     let unaudited = status.members.iter().filter(|member| member.is_unaudited).count();
     for (name, help, value) in [
         ("trainer_up", "1 if this member's trainer is alive.", status.has_trainer.into()),
@@ -133,9 +134,11 @@ fn add_protocol(out: &mut Metrics, status: &NodeStatus) {
         ("unpaid_spans", "Spans that have ended and are not paid yet.", audits.ended_spans),
         ("open_proposals", "Amendments that are open for votes.", status.proposals.len()),
         ("open_audits", "Spans with an open draw or a dispute.", audits.open.len()),
-        ("open_disputes", "Spans that await a jury.", disputes),
-        ("unaudited_members", "Members whose work too few can replay.", unaudited),
+        ("open_disputes", "Disputes that are being played or await a verdict.", disputes),
+        ("due_moves", "Disputes in which this member is to move.", audits.due_moves),
+        ("unaudited_members", "Members whose work nobody else can replay.", unaudited),
         ("convictions", "Convictions on the ledger.", status.convictions.len()),
+        ("proven_convictions", "Those that rest on a fraud proof.", proven),
     ] {
         out.add(name, "gauge", help, value);
     }

@@ -1,0 +1,65 @@
+//! `neuroshard audit verify`: checks a fraud proof offline.
+
+use std::path::PathBuf;
+
+use serde_json::json;
+
+use super::genesis;
+use crate::cli::output::{Stdout, printable};
+use crate::cli::{CommandStatus, Failure};
+use crate::error_chain::one_line;
+use crate::job::federation::verify_proof_file;
+
+/// Arguments of `audit verify`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A node keeps the proof of every conviction in DIR/proofs. Checking one needs no other file, no
+network and no GPU. Anyone can found a federation with any names in it, so compare the printed hash
+with that of the federation that you mean, or pass --genesis.
+Exit codes: 0 the proof holds, 1 it is invalid, 2 it cannot be checked.")]
+pub struct Args {
+    /// The fraud proof.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Reject the proof unless it is about the federation with this genesis file.
+    #[arg(long, value_name = "FILE")]
+    genesis: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Runs the command.
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let required = args.genesis.as_deref().map(genesis::load).transpose()?;
+    let (proof, fraud) = match verify_proof_file(&args.file, required.as_ref()) {
+        Ok(verified) => verified,
+        Err(error) if error.is_verdict() => {
+            let reason = one_line(&error);
+            match args.json {
+                true => out.json(&json!({ "valid": false, "reason": reason }))?,
+                false => out.line(format_args!("INVALID     {}", printable(&reason)))?,
+            }
+            return Ok(CommandStatus::Failed);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let (name, federation) = (&proof.genesis.federation.name, proof.genesis.hash());
+    if args.json {
+        out.json(&json!({
+            "valid": true,
+            "fraud": fraud.to_string(),
+            "member": proof.genesis.member_name(&fraud.signer),
+            "key": fraud.signer,
+            "span_start": proof.transcript.id.span.first,
+            "federation": federation,
+            "federation_name": name,
+        }))?;
+    } else {
+        // The names come from the file.
+        out.line(format_args!("fraud       {}", printable(&fraud.to_string())))?;
+        out.line(format_args!("signed by   {}", fraud.signer))?;
+        out.line(format_args!("federation  {} ({federation})", printable(name)))?;
+    }
+    Ok(CommandStatus::Done)
+}

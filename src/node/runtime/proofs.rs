@@ -1,0 +1,210 @@
+//! Fraud proofs: checks those that await a verdict, and keeps those that have convicted a member.
+//!
+//! Each has a task among the `downloads`, which fetches it and then checks it. All proofs that the
+//! node has are in the blob store, and so are served to the other members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::sleep;
+
+use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
+use super::{Done, Node};
+use crate::crypto::Hash;
+use crate::dispute::{self, Fraud, FraudProof};
+use crate::error_chain::one_line;
+use crate::files;
+use crate::genesis::Genesis;
+use crate::node::{Error, KeptProof};
+use crate::ops::Kernels;
+use crate::p2p::{BlobStore, Network};
+use crate::protocol::participant::ProofOrder;
+use crate::protocol::{Action, ArithmeticId, BlobRef, DisputeId, Transcript};
+
+/// The directory with the proofs of all convictions, in the directory of a node.
+pub const PROOFS: &str = "proofs";
+
+pub(super) struct Proofs {
+    verifier: Arc<Verifier>,
+    /// The proofs that have been written to [`PROOFS`] since the start.
+    pub kept: BTreeMap<BlobRef, KeptProof>,
+}
+
+struct Verifier {
+    federation: Hash,
+    max_bytes: u64,
+    cpu: Arc<dyn Kernels>,
+    /// One check at a time, because each takes a core and holds its proof in memory.
+    turn: Arc<Semaphore>,
+}
+
+/// Why a proof does not convict anybody.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Rejection {
+    #[error("it is larger than any valid proof")]
+    TooLarge,
+    #[error("it is about another federation or another dispute")]
+    OtherDispute,
+    #[error(transparent)]
+    Invalid(#[from] dispute::Error),
+}
+
+impl Proofs {
+    pub fn new(genesis: &Genesis, cpu: Arc<dyn Kernels>) -> Self {
+        let (federation, max_bytes) = (genesis.hash(), FraudProof::max_bytes(genesis));
+        let verifier = Verifier { federation, max_bytes, cpu, turn: Arc::new(Semaphore::new(1)) };
+        Self { verifier: Arc::new(verifier), kept: BTreeMap::new() }
+    }
+}
+
+impl Node {
+    /// The open disputes in which this member is a party, with the arithmetic of each.
+    pub(super) fn own_disputes(&self) -> BTreeMap<DisputeId, ArithmeticId> {
+        let ledger = self.replica.ledger();
+        let Some(own) = ledger.members().get(&self.replica.id()) else { return BTreeMap::new() };
+        let disputes = ledger.spans().values().flat_map(|span| {
+            let played = span.disputes.iter().filter(|it| [span.seat, *it.0].contains(&own.seat));
+            played.map(|(_, dispute)| (dispute.id, span.arithmetic))
+        });
+        disputes.collect()
+    }
+
+    /// The proofs to check, and those of convictions that are not kept yet.
+    pub(super) fn wanted_proofs(&self) -> impl Iterator<Item = Download> {
+        let ordered = self.orders.proofs.iter().map(|it| (it.transcript.id, it.proof));
+        let unchecked = ordered.filter(|key| !self.inventory.verdicts.contains_key(key));
+        let convicting = self.replica.ledger().convictions().iter().filter_map(|it| it.proof);
+        let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
+        let unchecked = unchecked.map(|(dispute, proof)| Download::Proof(dispute, proof));
+        unchecked.chain(missing.map(Download::ConvictingProof))
+    }
+
+    /// The proofs that the blob store must hold, besides those that are being downloaded.
+    pub(super) fn served_proofs(&self) -> impl Iterator<Item = BlobRef> {
+        let own = self.inventory.moves.values().filter_map(|played| match played.action {
+            Action::Prove(proof) => Some(proof),
+            _ => None,
+        });
+        let checked = self.inventory.verdicts.keys().map(|(_, proof)| *proof);
+        own.chain(checked).chain(self.proofs.kept.keys().copied())
+    }
+
+    /// Starts the task for an order among `Orders::proofs`.
+    pub(super) fn check_proof(&mut self, dispute: DisputeId, proof: BlobRef) -> AbortHandle {
+        let is_meant = |order: &&ProofOrder| order.transcript.id == dispute;
+        let order = self.orders.proofs.iter().find(is_meant).expect("it was just ordered");
+        let (network, verifier) = (self.network.clone(), self.proofs.verifier.clone());
+        let transcript = Some(order.transcript.clone());
+        self.tasks.spawn(async move {
+            let verdict = verifier.fetch_and_check(&network, proof, transcript).await;
+            Ok(Done::Verdict(dispute, proof, verdict))
+        })
+    }
+
+    pub(super) fn take_verdict(
+        &mut self,
+        dispute: DisputeId,
+        proof: BlobRef,
+        verdict: Result<Fraud, Rejection>,
+    ) {
+        self.downloads.finish(Download::Proof(dispute, proof));
+        self.inventory.verdicts.insert((dispute, proof), verdict.is_ok());
+        let challenger = self.reporter.name(&dispute.challenger);
+        (self.report)(&match verdict {
+            Ok(fraud) => format!("audit: {challenger}'s fraud proof holds: {fraud}"),
+            Err(why) => format!("audit: {challenger}'s fraud proof is invalid: {}", one_line(&why)),
+        });
+    }
+
+    /// Starts the task for the proof of a conviction, which this node may not have seen before.
+    /// After a restart it runs again, which repairs a damaged file.
+    pub(super) fn keep_proof(&mut self, proof: BlobRef) -> AbortHandle {
+        let (network, verifier) = (self.network.clone(), self.proofs.verifier.clone());
+        let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
+        self.tasks.spawn(async move {
+            let finding = match verifier.fetch_and_check(&network, proof, None).await {
+                Ok(fraud) => fraud.to_string(),
+                Err(why) => format!("THIS NODE FINDS THE PROOF INVALID: {}", one_line(&why)),
+            };
+            let write = move || -> Result<Done, Error> {
+                let path = dir.join(PROOFS).join(format!("{}.proof", proof.hash));
+                files::create_dir(&dir.join(PROOFS), 0o755)?;
+                if let Some(bytes) = network.blobs().read(proof.hash)? {
+                    files::replace(&path, &bytes)?;
+                }
+                Ok(Done::ProofKept(proof, KeptProof { path: path.display().to_string(), finding }))
+            };
+            spawn_blocking(write).await?
+        })
+    }
+
+    pub(super) fn take_kept_proof(&mut self, proof: BlobRef, kept: KeptProof) {
+        self.downloads.finish(Download::ConvictingProof(proof));
+        (self.report)(&format!("audit: the fraud proof of a conviction is in {}", kept.path));
+        self.proofs.kept.insert(proof, kept);
+    }
+}
+
+impl Verifier {
+    /// The verdict on a proof, however long that takes. It must be about `transcript`, if one is
+    /// given. A failure of this machine is no verdict, so the check is then repeated.
+    async fn fetch_and_check(
+        self: Arc<Self>,
+        network: &Network,
+        proof: BlobRef,
+        transcript: Option<Transcript>,
+    ) -> Result<Fraud, Rejection> {
+        if proof.size_bytes > self.max_bytes {
+            return Err(Rejection::TooLarge);
+        }
+        let (challenger, max_pause) = match &transcript {
+            Some(transcript) => (Some(transcript.id.challenger), MAX_UPDATE_PAUSE),
+            None => (None, MAX_SNAPSHOT_PAUSE),
+        };
+        loop {
+            fetch(network, proof, challenger, None, max_pause).await;
+            let turn = self.turn.clone().acquire_owned().await;
+            let (this, blobs, transcript) =
+                (self.clone(), network.blobs().clone(), transcript.clone());
+            let check = move || {
+                let _turn = turn;
+                let bytes = read_intact(&blobs, proof)?;
+                Ok::<_, files::Error>(bytes.map(|bytes| this.check(&bytes, transcript.as_ref())))
+            };
+            let why = match spawn_blocking(check).await {
+                Ok(Ok(Some(Err(Rejection::Invalid(why))))) if !why.is_verdict() => one_line(&why),
+                Ok(Ok(Some(verdict))) => return verdict,
+                Ok(Ok(None)) => "it is damaged on disk".to_owned(),
+                Ok(Err(error)) => one_line(&error),
+                // Otherwise one proof that triggers a bug would stop every node, at every start.
+                Err(panic) => one_line(&panic),
+            };
+            tracing::warn!("cannot check the fraud proof {}: {why}; will try again", proof.hash);
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn check(&self, bytes: &[u8], transcript: Option<&Transcript>) -> Result<Fraud, Rejection> {
+        let proof = FraudProof::from_bytes(bytes)?;
+        let is_other = transcript.is_some_and(|transcript| *transcript != proof.transcript);
+        if is_other || proof.genesis.hash() != self.federation {
+            return Err(Rejection::OtherDispute);
+        }
+        Ok(proof.verify(self.cpu.as_ref())?)
+    }
+}
+
+/// The bytes of a blob. `None` if it is damaged; it is then removed, so that it is fetched again.
+fn read_intact(blobs: &BlobStore, blob: BlobRef) -> Result<Option<Vec<u8>>, files::Error> {
+    let bytes = files::read(&blobs.path_of(blob.hash))?;
+    let bytes = bytes.filter(|bytes| blake3::hash(bytes) == blob.hash.0);
+    if bytes.is_none() {
+        blobs.remove(blob.hash)?;
+    }
+    Ok(bytes)
+}
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
