@@ -22,7 +22,7 @@ pub use chain::{ChainError, verify_chain};
 pub use completion::continue_prompt;
 pub use datasets::{add_dataset, with_local_data};
 pub use error::FederationError;
-pub use fraud_proof::{FraudProofError, verifier_kernels, verify_proof, verify_proof_file};
+pub use fraud_proof::{verifier_kernels, verify_proof, verify_proof_file};
 pub use initial_model::InitialModel;
 pub use job::{FederatedJob, federation_settings};
 pub use member_run::{MemberEvent, MemberRun, default_idle};

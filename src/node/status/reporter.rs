@@ -360,9 +360,6 @@ impl Reporter {
         let missing_bytes = |blob: &BlobRef| {
             view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
         };
-        let conviction = |it: &Conviction| {
-            ConvictionStatus::new(it, self.name(&it.member), &self.fines, view.proofs)
-        };
         NodeStatus {
             time: unix_time(),
             started: self.started,
@@ -392,7 +389,11 @@ impl Reporter {
             next_exchange,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
             audits: self.audits.clone(),
-            convictions: ledger.convictions().iter().map(conviction).collect(),
+            convictions: (ledger.convictions().iter())
+                .map(|it| {
+                    ConvictionStatus::new(it, self.name(&it.member), &self.fines, view.proofs)
+                })
+                .collect(),
             contribution: self.contribution,
             funds: FundsStatus::new(ledger, &self.member),
             heldout: self.curves.curves.borrow().heldout.clone(),
