@@ -235,6 +235,11 @@ impl Trainer {
         self.kernels.as_ref()
     }
 
+    /// Frees its memory, and returns the kernels.
+    pub fn into_kernels(self) -> Arc<dyn Kernels> {
+        self.kernels
+    }
+
     /// The plan it follows.
     pub fn plan(&self) -> &Plan {
         &self.plan
@@ -243,6 +248,11 @@ impl Trainer {
     /// The ranks it is spread over.
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
+    }
+
+    /// The loss history that decides whether an update is skipped.
+    pub fn spike_detector(&self) -> &LossSpikeDetector {
+        &self.guard
     }
 
     /// Optimizer steps done.
