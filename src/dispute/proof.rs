@@ -127,10 +127,7 @@ impl FraudProof {
             ),
             None => return Err(Error::TRAILING),
         };
-        let key = format!("key {:.8}", signer.to_string());
-        let founder = self.genesis.members.iter().find(|member| member.key == signer);
-        let name = founder.map_or_else(|| key.clone(), |it| format!("{} ({key})", it.name));
-        Ok(Fraud { signer, name, finding })
+        Ok(Fraud { signer, name: String::new(), finding }.with_name_from(&self.genesis))
     }
 
     /// Recomputes a leaf, and says what is wrong with it.
@@ -169,6 +166,17 @@ impl FraudProof {
         }
         let cell = if cell.name.is_empty() { String::new() } else { format!("{}, ", cell.name) };
         Ok(format!("miscomputed {what} ({cell}{}{tile})", program.stage_name(leaf.stage)))
+    }
+}
+
+impl Fraud {
+    /// Names the signer as `genesis` does. A challenger can put any names into its proof, so
+    /// whoever has the federation's genesis file should use that.
+    pub fn with_name_from(self, genesis: &Genesis) -> Self {
+        let key = format!("key {:.8}", self.signer.to_string());
+        let founder = genesis.members.iter().find(|member| member.key == self.signer);
+        let name = founder.map_or_else(|| key.clone(), |it| format!("{} ({key})", it.name));
+        Self { name, ..self }
     }
 }
 

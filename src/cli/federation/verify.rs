@@ -14,8 +14,8 @@ use crate::job::federation::verify_proof_file;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A node keeps the proof of every conviction in DIR/proofs. Checking one needs no other file, no
-network and no GPU. Anyone can found a federation with any names in it, so compare the printed hash
-with that of the federation that you mean, or pass --genesis.
+network and no GPU. The keys and the federation's hash are proven, but the names of members are
+those in the proof unless you pass --genesis.
 Exit codes: 0 the proof holds, 1 it is invalid, 2 it cannot be checked.")]
 pub struct Args {
     /// The fraud proof.
@@ -49,7 +49,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         out.json(&json!({
             "valid": true,
             "fraud": fraud.to_string(),
-            "member": proof.genesis.member_name(&fraud.signer),
+            "member": required.as_ref().unwrap_or(&proof.genesis).member_name(&fraud.signer),
             "key": fraud.signer,
             "span_start": proof.transcript.id.span.first,
             "federation": federation,

@@ -81,7 +81,8 @@ pub fn verify_proof(
     if let Some(required) = required.map(Genesis::hash).filter(|required| *required != found) {
         return Err(FraudProofError::OtherFederation { found, required });
     }
-    let fraud = proof.verify(verifier_kernels()?.as_ref())?;
+    let fraud =
+        proof.verify(verifier_kernels()?)?.with_name_from(required.unwrap_or(&proof.genesis));
     Ok((proof, fraud))
 }
 

@@ -13,7 +13,6 @@ use tokio::time::sleep;
 
 use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
 use super::{Done, Node};
-use crate::crypto::Hash;
 use crate::dispute::{self, Fraud, FraudProof};
 use crate::error_chain::one_line;
 use crate::files;
@@ -34,8 +33,7 @@ pub(super) struct Proofs {
 }
 
 struct Verifier {
-    federation: Hash,
-    max_bytes: u64,
+    genesis: Genesis,
     cpu: Arc<dyn Kernels>,
     /// One check at a time, because each takes a core and holds its proof in memory.
     turn: Arc<Semaphore>,
@@ -54,8 +52,8 @@ pub(super) enum Rejection {
 
 impl Proofs {
     pub fn new(genesis: &Genesis, cpu: Arc<dyn Kernels>) -> Self {
-        let (federation, max_bytes) = (genesis.hash(), FraudProof::max_bytes(genesis));
-        let verifier = Verifier { federation, max_bytes, cpu, turn: Arc::new(Semaphore::new(1)) };
+        let verifier =
+            Verifier { genesis: genesis.clone(), cpu, turn: Arc::new(Semaphore::new(1)) };
         Self { verifier: Arc::new(verifier), kept: BTreeMap::new() }
     }
 }
@@ -157,7 +155,7 @@ impl Verifier {
         proof: BlobRef,
         transcript: Option<Transcript>,
     ) -> Result<Fraud, Rejection> {
-        if proof.size_bytes > self.max_bytes {
+        if proof.size_bytes > FraudProof::max_bytes(&self.genesis) {
             return Err(Rejection::TooLarge);
         }
         let (challenger, max_pause) = match &transcript {
@@ -190,10 +188,10 @@ impl Verifier {
     fn check(&self, bytes: &[u8], transcript: Option<&Transcript>) -> Result<Fraud, Rejection> {
         let proof = FraudProof::from_bytes(bytes)?;
         let is_other = transcript.is_some_and(|transcript| *transcript != proof.transcript);
-        if is_other || proof.genesis.hash() != self.federation {
+        if is_other || proof.genesis.hash() != self.genesis.hash() {
             return Err(Rejection::OtherDispute);
         }
-        Ok(proof.verify(self.cpu.as_ref())?)
+        Ok(proof.verify(self.cpu.clone())?.with_name_from(&self.genesis))
     }
 }
 
