@@ -33,7 +33,7 @@ pub enum Command {
     /// Run a local federation, including one Byzantine member.
     Localnet(localnet::Args),
     /// Run a member's node: networking, consensus and aggregation.
-    Node(node::Args),
+    Node(Box<node::Args>),
     /// Create, check or show a federation's genesis file.
     #[command(subcommand)]
     Genesis(genesis::Command),
