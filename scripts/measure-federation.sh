@@ -163,9 +163,11 @@ case $what in
       [ "$used" -le "$most" ] || most=$used
       usage "$trainer" >trainer.new 2>/dev/null && ! grep -q 'memory 0 MB' trainer.new && mv trainer.new trainer.usage
       sleep 1
-      # A span may be drawn after its auditor's trainer has ended.
-      pgrep -f "^$NEUROSHARD train --node n" >/dev/null ||
-        for member in n1 n2 n3; do "$NEUROSHARD" train --node $member --audits-only >>$member.log 2>&1; done
+      # A span may be drawn or challenged after the trainers have ended, and a dispute needs both parties.
+      for member in "${members[@]}"; do
+        pgrep -f "^$NEUROSHARD train --node $member( |$)" >/dev/null ||
+          "$NEUROSHARD" train --node "$member" --audits-only >>"$member.log" 2>&1 &
+      done
     done
     echo "$(status n1 next_exchange) rounds in $SECONDS s; the directory of n1 had at most $((most / 1000000)) MB"
     echo "node of n1: $(usage "$(nodes "n1 ")")"

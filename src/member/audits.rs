@@ -46,7 +46,7 @@ impl MemberTrainer<'_> {
         })
     }
 
-    fn can_audit(&self, order: &AuditOrder) -> bool {
+    pub(super) fn can_audit(&self, order: &AuditOrder) -> bool {
         self.setup.replays.contains(order.arithmetic)
             && !self
                 .postponed

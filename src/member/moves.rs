@@ -15,6 +15,12 @@ impl MemberTrainer<'_> {
         Ok(from_rank_zero(self.engine.world(), disputed)?.0 & self.setup.replays.0 != 0)
     }
 
+    /// Whether the member is to move in a dispute on which no other process works. Collective.
+    pub(super) fn has_turn(&self) -> Result<bool, Error> {
+        let is_turn = |order: &AuditOrder| order.dispute.is_some() && self.can_audit(order);
+        from_rank_zero(self.engine.world(), || Ok(self.setup.spool.claim_audit(is_turn)?.is_some()))
+    }
+
     /// One turn. A computation that fails for a local reason gives no move.
     pub(super) fn take_turn(
         &mut self,

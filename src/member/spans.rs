@@ -17,6 +17,10 @@ impl MemberTrainer<'_> {
         let Some(mut work) = self.begin_span(report)? else { return Ok(false) };
         let end = work.plan.exchange + self.engine.setup.genesis.span_exchanges();
         while self.train_exchange(&work, report)? {
+            // A dispute has many turns and pins the history, so none waits for a whole span.
+            if self.has_turn()? {
+                break;
+            }
             let next = work.plan.exchange + 1;
             match self.assignment(next).filter(|it| next < end && it.plan.continues(&work.plan)) {
                 Some(following) if self.has_budget(following) => work = following.clone(),

@@ -104,8 +104,9 @@ fn check_traffic(status: &NodeStatus) {
 
 fn convict(lab: &Lab, span_s: u64) {
     let david = lab.status(DAVID).member;
-    // Somebody draws a span with a probability of 70%.
-    let status = lab.wait_for(8 * span_s, "David is ejected", || {
+    // Somebody draws a span with a probability of 70%. Each move of the dispute then takes a round
+    // and a replay.
+    let status = lab.wait_for(16 * span_s, "David is ejected", || {
         ANNA.status().filter(|status| status.is_ejected(david))
     });
     println!("ejected in round {}", status.exchange);

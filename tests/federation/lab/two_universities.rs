@@ -192,7 +192,7 @@ impl Scenario {
         });
         self.lab.stop(MALLORY, Trainer, Signal::TERM);
         self.begin_training(MALLORY, &["--lie", "fewer_steps"]);
-        let after = self.wait_for_ledger(90, "Mallory is ejected", |l| l.member(key).is_none());
+        let after = self.wait_for_ledger(150, "Mallory is ejected", |l| l.member(key).is_none());
         let (before, after) = (before.supply.burnt, after.supply.burnt);
         assert!(after.0 > before.0 + ATOMS_PER_NEURO, "burnt: {before} before, {after} after");
         self.lab.wait_for_exit(10, MALLORY, Trainer);
