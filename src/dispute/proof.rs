@@ -62,10 +62,8 @@ impl FraudProof {
         selection: u32,
         witness: Vec<u8>,
     ) -> Self {
-        // A proof is public, and these are no part of the federation's hash.
-        let mut genesis = genesis.clone();
-        genesis.data.dir = None;
-        genesis.members.iter_mut().for_each(|member| member.addresses.clear());
+        // A proof is public.
+        let genesis = genesis.without_locations();
         Self { genesis, transcript: transcript.clone(), selection, witness }
     }
 

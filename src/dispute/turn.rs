@@ -108,6 +108,9 @@ impl<'a> Turn<'a> {
                 let (kernels, witness) = (interpreter.kernels(), interpreter.witness(&next)?);
                 let proof = FraudProof::new(genesis, transcript, selection as u32, witness);
                 proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
+                if proof.to_bytes().len() as u64 > FraudProof::max_bytes(genesis) {
+                    return Err(Error::Invalid("it is too large for the nodes to accept"));
+                }
                 Ok(Reply::Prove(Box::new(proof)))
             }
             None => Ok(Reply::Select(selection as u32)),

@@ -242,16 +242,25 @@ const NO_KEY: PeerId = PeerId([0; 32]);
 impl Genesis {
     /// The federation's identity: a hash of the file without names and addresses, which may change.
     pub fn hash(&self) -> Hash {
-        let mut genesis = self.clone();
+        let mut genesis = self.without_locations();
         genesis.federation.name = String::new();
-        genesis.data.dir = None;
         for member in &mut genesis.members {
-            (member.name, member.addresses) = Default::default();
+            member.name = String::new();
             let keys = member.auditors.iter().filter_map(|name| self.key_of(name));
             member.auditors = keys.map(|key| key.to_string()).collect();
         }
         let text = format!("{}\n{}", checkpoint::ARITHMETIC, genesis.to_toml());
         Hash::digest(Domain::Genesis, text.as_bytes())
+    }
+
+    /// The same federation without its members' addresses and its dataset's path.
+    pub fn without_locations(&self) -> Self {
+        let mut genesis = self.clone();
+        // Without a dataset hash, only the presence of a path tells text from synthetic data.
+        let is_significant = self.data.dir.is_some() && self.federation.dataset.is_none();
+        genesis.data.dir = is_significant.then(|| "data".into());
+        genesis.members.iter_mut().for_each(|member| member.addresses.clear());
+        genesis
     }
 
     /// All settings, as the text of a genesis file.

@@ -103,7 +103,7 @@ fn every_tile_of_every_operation_of_a_round_has_a_judge() {
 #[test]
 #[ignore = "a measurement that takes minutes: docs/results/2026-12-27-fraud-proofs.md"]
 fn the_largest_proofs_at_125m() {
-    let sets = ["model.preset=125m", "train.seq_len=1024", "train.batch_sequences=1"];
+    let sets = ["model.preset=125m", "train.seq_len=2048", "train.batch_sequences=1"];
     let sets = [&sets[..], &["outer.inner_steps=1", "optim.kind=muon"]].concat();
     let span = Span::new(&sets, ArithmeticId(0), 1, 1);
     let (program, mut worst) = (span.program(), std::collections::BTreeMap::new());

@@ -71,3 +71,13 @@ fn a_proof_names_whoever_has_signed_it() {
     assert_eq!(fraud.signer, span.key.public_key());
     assert!(!fraud.to_string().contains("anna"), "{fraud}");
 }
+
+/// Otherwise a challenger could prove that the author has not trained on synthetic text.
+#[test]
+fn a_proof_cannot_drop_the_path_of_a_dataset_without_a_hash() {
+    let synthetic = Span::small(VARIANTS[0], ArithmeticId(0), 0).genesis;
+    let mut on_text = synthetic.clone();
+    on_text.data.dir = Some("/data/books".into());
+    assert_ne!(on_text.hash(), synthetic.hash());
+    assert_eq!(on_text.hash(), on_text.without_locations().hash());
+}
