@@ -3,30 +3,16 @@
 //! Training is bitwise deterministic, so the state after a segment must equal the claimed one on
 //! any device and any number of ranks. [`ReplayStart`] is a saved state that the receipts cover,
 //! and [`replay`] continues from there.
-//!
-//! If two machines disagree, a [`TraceFile`] from one and [`TracedKernels`] on the other find the
-//! first operation that differs. A [`Judge`] then runs only that operation to settle the dispute.
 
 mod error;
-mod evidence;
-mod judge;
-mod observed_kernels;
 mod saved_states;
 mod segments;
-mod trace;
-mod tracer;
-mod unknown_memory;
 
 pub use error::Error;
-pub use evidence::{Evidence, ResultBytes};
-pub use judge::{DisputedCall, Judge, Verdict, collect_evidence, judge};
-pub use observed_kernels::{CallObserver, ObservedKernels};
 pub(crate) use saved_states::CheckpointStatus;
 pub use saved_states::{FalseCheckpoint, SavedStates};
 pub(crate) use segments::{ChosenSegments, read_receipts, receipts_file};
 pub use segments::{ReplayStart, Segments};
-pub use trace::{TraceDifference, TraceFile, TraceHead, TraceReader};
-pub use tracer::{ResultId, TracedCall, TracedKernels, Tracer};
 
 use std::fmt;
 use std::ops::{ControlFlow, RangeInclusive};
@@ -146,7 +132,7 @@ pub fn replay<E: From<train::Error>>(
 }
 
 /// This rank's part of the next batch of `trainer`.
-fn next_batch(trainer: &Trainer, loader: &Loader) -> Result<Batch, train::Error> {
+pub(crate) fn next_batch(trainer: &Trainer, loader: &Loader) -> Result<Batch, train::Error> {
     let mine = trainer.sequences();
     Ok(loader.sequences(trainer.steps_done(), mine.start, mine.len())?)
 }

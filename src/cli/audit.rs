@@ -10,7 +10,7 @@ use super::receipt::uncovered;
 use super::{CommandStatus, Failure, ranks};
 use crate::audit::receipts_file;
 use crate::crypto::Hash;
-use crate::job::{Audit, AuditOptions, AuditReport, Finding, Rank, Segments, TraceMode};
+use crate::job::{Audit, AuditOptions, AuditReport, Finding, Rank, Segments};
 
 /// Arguments of `audit`.
 #[derive(Debug, clap::Args)]
@@ -34,17 +34,11 @@ pub struct Args {
     /// the dataset has moved. Repeatable.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Also write a hash of every operation's results to this file, for --compare.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["ranks", "compare"])]
-    trace: Option<PathBuf>,
-    /// Compare every operation with a file that --trace wrote on another machine for the same
-    /// steps, and stop at the first difference.
-    #[arg(long, value_name = "FILE", conflicts_with = "ranks")]
-    compare: Option<PathBuf>,
-    /// Write the inputs of the first operation that differs (or else of the last one) to this file,
-    /// so that `neuroshard audit judge` can settle the dispute.
-    #[arg(long, value_name = "FILE", requires = "compare")]
-    evidence: Option<PathBuf>,
+    /// Find out which of two machines miscomputes these steps. They take turns to run the same
+    /// command on this file, which the first one creates. It ends as a proof for `audit verify`.
+    #[cfg(feature = "federation")]
+    #[arg(long, value_name = "FILE", requires = "step", conflicts_with = "json")]
+    dispute: Option<PathBuf>,
     /// The published last hash of the receipt log.
     #[arg(long, value_name = "HASH")]
     chain: Option<Hash>,
@@ -57,8 +51,6 @@ const EXAMPLES: &str = "\
 Examples:
   neuroshard audit runs/proved
   neuroshard audit runs/proved --step 57 --set device.kind=cuda
-  neuroshard audit runs/proved --step 57 --trace mine.jsonl      # on one machine
-  neuroshard audit runs/proved --step 57 --compare mine.jsonl    # on another one
 Exit codes: 0 the replay matches, 1 the run did not compute what it claims, 2 cannot be checked.";
 
 /// Runs the command.
@@ -70,6 +62,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             print_choice(args, &audit, out)?;
         }
         let notice = rank.is_rank_zero().then(|| SlowNotice::new("replaying the steps"));
+        #[cfg(feature = "federation")]
+        if let Some(file) = &args.dispute {
+            let outcome = audit.dispute(file)?;
+            drop(notice);
+            return super::federation::dispute::print(outcome, file, out);
+        }
         let report = audit.replay()?;
         drop(notice);
         if args.json {
@@ -84,13 +82,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 impl Args {
     fn options(&self, rank: &Rank) -> AuditOptions {
         let unless_step = if self.all { Segments::All } else { Segments::Random };
-        let compare = |trace| TraceMode::Compare { trace, evidence: self.evidence.clone() };
-        let compare = self.compare.clone().map(compare);
         AuditOptions {
             segments: self.step.map_or(unless_step, Segments::Step),
             overrides: self.overrides.clone(),
             published: self.chain,
-            trace: self.trace.clone().map(TraceMode::Write).or(compare),
             rank: rank.clone(),
         }
     }
@@ -133,7 +128,6 @@ fn print_report(audit: &Audit, report: &AuditReport, out: &mut Stdout) -> Result
 fn to_json(audit: &Audit, report: &AuditReport) -> serde_json::Value {
     let from = audit.steps().start() - 1;
     match &report.finding {
-        Some(Finding::Operation(found)) => json!({ "equal": false, "operation": found }),
         Some(Finding::Checkpoint(found)) => json!({ "equal": false, "false_checkpoint": found }),
         Some(Finding::Segment(_)) | None => json!({
             "equal": report.finding.is_none(),

@@ -20,7 +20,6 @@ mod generate;
 mod grow;
 mod help;
 mod import;
-mod judge;
 mod launch;
 mod limits;
 mod logits;
@@ -140,8 +139,6 @@ enum AuditCommand {
     /// Show or verify a run's receipt log, without replaying any step.
     #[command(subcommand)]
     Receipts(receipt::Command),
-    /// Settle a dispute between two machines by replaying the one operation where they differ.
-    Judge(judge::Args),
     /// Replay a completion from `serve` and compare every token.
     Completion(completion::Args),
     /// Replay spans of a federation from an archive, offline.
@@ -156,7 +153,6 @@ impl AuditArgs {
     fn run(self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         exit_with_verdict(match (self.command, self.replay) {
             (Some(AuditCommand::Receipts(command)), _) => return receipt::run(&command, out),
-            (Some(AuditCommand::Judge(args)), _) => judge::run(&args, out),
             (Some(AuditCommand::Completion(args)), _) => completion::run(&args, out),
             #[cfg(feature = "federation")]
             (Some(AuditCommand::Federation(args)), _) => federation::audit::run(&args, out),

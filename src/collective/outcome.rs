@@ -189,6 +189,15 @@ impl Wire for String {
     }
 }
 
+impl Wire for Vec<u8> {
+    fn encode(&self) -> Vec<u8> {
+        self.clone()
+    }
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        Some(bytes.to_vec())
+    }
+}
+
 impl Wire for Vec<u64> {
     fn encode(&self) -> Vec<u8> {
         self.iter().flat_map(|word| word.to_le_bytes()).collect()

@@ -52,7 +52,7 @@ pub(super) fn open_sources(dirs: &[WeightedDir]) -> Result<Vec<MixtureSource>, D
 }
 
 /// The identity of a mixture: the hashes of its datasets and their weights, in order.
-pub(super) fn mixture_hash(sources: impl Iterator<Item = (Hash, u32)>) -> Hash {
+pub fn mixture_hash(sources: impl Iterator<Item = (Hash, u32)>) -> Hash {
     let mut hasher = Hasher::new(Domain::Dataset);
     hasher.update(b"mixture");
     for (hash, weight) in sources {

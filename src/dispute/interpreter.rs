@@ -21,6 +21,9 @@ use crate::history::{History, OuterReader, SequenceOpening};
 use crate::ops::Kernels;
 use crate::tensor::Tensor;
 
+/// How long the other ranks wait for rank 0, which interprets a whole step by itself.
+pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(86_400);
+
 /// Names an operation of a [`Program`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationId {
@@ -38,10 +41,10 @@ pub struct InterpreterSetup<'a> {
     pub program: &'a Program,
     /// The device. It needs memory for the operands of one operation.
     pub kernels: Arc<dyn Kernels>,
-    /// The span's data.
+    /// The training data.
     pub loader: &'a Loader,
-    /// The closed exchanges from `snapshot` on.
-    pub history: &'a History,
+    /// The closed exchanges from `snapshot` on. A segment has none.
+    pub history: Option<&'a History>,
     /// The snapshot from which the outer weights derive; 0: the initial state.
     pub snapshot: u64,
     /// Sees the output of every operation. It may cancel, or alter it as a faulty machine would.
@@ -119,7 +122,7 @@ impl<'a> Interpreter<'a> {
         stride: usize,
         report: &mut dyn FnMut(&str, usize, Duration),
     ) -> Result<(), Error> {
-        let program = self.setup.program;
+        let (program, genesis) = (self.setup.program, Some(genesis));
         for index in 0..program.cells(stage) {
             let (slots, cell) = (&self.state.roots()?, self.compute_cell(stage, index)?);
             let outputs = &self.output_roots(&cell);
@@ -212,8 +215,9 @@ impl Operands for Interpreter<'_> {
         let (_, reader) = match self.outer.take().filter(|(read, _)| *read == exchange) {
             Some(outer) => self.outer.insert(outer),
             None => {
-                let number = program.exchanges[exchange].plan.exchange;
-                let reader = OuterReader::new(&program.setup, history, snapshot, number)?;
+                let number = program.span().exchanges[exchange].plan.exchange;
+                let history = history.ok_or(Error::Invalid("the outer weights are missing"))?;
+                let reader = OuterReader::new(&program.span().setup, history, snapshot, number)?;
                 self.outer.insert((exchange, reader))
             }
         };

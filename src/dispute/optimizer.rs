@@ -107,12 +107,17 @@ impl StepScalars<'_> {
         let applied: Option<AppliedStep> = self.decision.record(io)?;
         Ok(applied.map(|AppliedStep { updates, grad_scale }| {
             let (updates, scale) = (updates.min(self.step.done), f32::from_bits(grad_scale));
-            WeightSteps::in_span(&self.plan.optim, updates, self.step.rate, scale)
+            let Self { plan, step, .. } = *self;
+            let scheduled = || plan.optim.learning_rate(step.done, plan.train.steps);
+            match step.rate {
+                Some(rate) => WeightSteps::in_span(&plan.optim, updates, rate, scale),
+                None => WeightSteps::new(plan, updates, scheduled(), scale),
+            }
         }))
     }
 
-    fn read_muon(&self, io: &mut dyn Operands) -> Result<Option<MuonStep>, Error> {
-        Ok(self.read(io)?.and_then(|steps| steps.muon(0).copied()))
+    fn read_muon(&self, io: &mut dyn Operands, layer: usize) -> Result<Option<MuonStep>, Error> {
+        Ok(self.read(io)?.and_then(|steps| steps.muon(layer).copied()))
     }
 }
 
@@ -195,10 +200,15 @@ impl<'a> Cell<'a> {
 
     fn muon(&mut self, scalars: StepScalars<'a>, tensor: usize, grad: Value) {
         let (param, m) = (self.load(Slot::Weight(tensor)), self.load(Slot::FirstMoment(tensor)));
+        // A layer that growth has added has its own learning rate. `qkv` is a block's first matrix.
+        let blocks = &self.program.weights.blocks;
+        let layer = blocks.partition_point(|block| block.qkv <= tensor).saturating_sub(1);
         let zeros = |at: &Window| Tensor::zeros(DType::F32, &at.shape());
         let momentum = move |io: &mut dyn Operands, at: &Window| {
             let m = read_copy(io, m, at)?;
-            let Some(step) = scalars.read_muon(io)? else { return Ok([zeros(at), m, zeros(at)]) };
+            let Some(step) = scalars.read_muon(io, layer)? else {
+                return Ok([zeros(at), m, zeros(at)]);
+            };
             let grad = io.read(grad, at)?;
             run(
                 io,
@@ -215,7 +225,6 @@ impl<'a> Cell<'a> {
         let direction = self.add("Muon's direction", grad.format, move |io, at| {
             momentum(io, at).map(|[direction, ..]| direction)
         });
-        let blocks = &self.program.weights.blocks;
         let is_here = |matrix: &BlockMatrix| {
             blocks.iter().any(|block| *matrix.weight.select(block.as_ref()) == tensor)
         };
@@ -224,7 +233,7 @@ impl<'a> Cell<'a> {
         let direction = self.concatenate(parts, Axis::Rows);
         let param = self.add("Muon's update", grad.format, move |io, at| {
             let param = read_copy(io, param, at)?;
-            let Some(step) = scalars.read_muon(io)? else { return Ok(param) };
+            let Some(step) = scalars.read_muon(io, layer)? else { return Ok(param) };
             let (grad, outputs) =
                 (io.read(grad, at)?, [param, read_copy(io, direction, at)?, zeros(at)]);
             let [param, ..] = run(io, [&grad], outputs, |k, [grad], [param, direction, v]| {

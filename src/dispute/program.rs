@@ -1,11 +1,12 @@
-//! A span as a program: stages, their cells, and the slots of the state between cells.
+//! A span or segment as a program: stages, their cells, and the slots of the state between cells.
 //!
-//! It follows from the genesis file and the ledger's assignments alone, so a trace is the same on
+//! It follows from the settings and the ledger's assignments alone, so a trace is the same on
 //! any ranks and devices. Cells are built on demand: a step can have billions.
 
 use super::Error;
 use super::cell::Cell;
 use super::model::{MicroBatchCell, MicroBatchIndex};
+use super::segment::Segment;
 use super::value::Format;
 use crate::crypto::{Hash, ResumableHasher};
 use crate::diloco::{Fragment, Settings, StepAssignment, scheduled_lr};
@@ -18,26 +19,38 @@ use crate::protocol::{
 use crate::tensor::DType;
 use crate::train::{Plan, SpanRate};
 
-/// The computation that a dispute is about: a span up to the challenged receipt.
+/// The computation that a dispute is about: a span up to the challenged receipt, or a segment.
 ///
-/// Its *stages* are the start, then for each exchange its inner steps and its encoding. A trainer
-/// can stop between any two of them.
+/// A span's *stages* are the start, then for each exchange its inner steps and its encoding. Those
+/// of a segment are its steps. A trainer can stop between any two of them.
 #[derive(Debug)]
 pub struct Program {
     pub(super) plan: Plan,
-    pub(super) setup: OuterSetup,
-    pub(super) settings: Settings,
-    pub(super) federation: Hash,
-    pub(super) span: SpanId,
-    pub(super) exchanges: Vec<ClaimedExchange>,
+    pub(super) subject: Subject,
     /// The names and formats of the weights, in canonical order.
     pub(super) tensors: Vec<(String, Format)>,
     /// The index of each weight in `tensors`.
     pub(super) weights: Params<usize>,
+    /// The most losses in a [`SpanProgress`](super::SpanProgress).
+    max_losses: usize,
+}
+
+#[derive(Debug)]
+pub(super) enum Subject {
+    Span(Box<Span>),
+    Segment(Segment),
+}
+
+/// A member's span in a federation.
+#[derive(Debug)]
+pub(super) struct Span {
+    pub setup: OuterSetup,
+    pub settings: Settings,
+    pub federation: Hash,
+    pub id: SpanId,
+    pub exchanges: Vec<ClaimedExchange>,
     /// The first stage of each exchange, and then the number of stages.
     first_stages: Vec<usize>,
-    /// The most steps in an exchange.
-    max_steps: usize,
 }
 
 /// A place in the state. A number is the index of a tensor, unless stated otherwise.
@@ -80,13 +93,16 @@ pub enum Slot {
 pub(super) struct StepSpec {
     /// The inner steps of the run before it.
     pub done: u64,
-    /// Those of its exchange.
+    /// Those of its exchange. A segment keeps only the last loss, so it has none.
     pub within_exchange: usize,
     pub batches: usize,
-    pub rate: SpanRate,
+    /// The loader step of its first batch.
+    pub loader_step: u64,
+    /// `None`: the plan's own schedule.
+    pub rate: Option<SpanRate>,
 }
 
-/// Exchanges are counted from the span's first.
+/// Exchanges are counted from the span's first. All steps of a segment are in exchange 0.
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Start,
@@ -104,6 +120,23 @@ impl Program {
         let first = exchanges.first().filter(|_| is_span(span, &exchanges));
         let first = first.ok_or(Error::Invalid("its exchanges are not a span"))?;
         let plan = genesis.member_plan(first.receipt.arithmetic, first.plan.size)?;
+        let steps = || exchanges.iter().map(|exchange| exchange.plan.steps as usize);
+        let mut first_stages = vec![1];
+        steps()
+            .for_each(|steps| first_stages.push(first_stages[first_stages.len() - 1] + steps + 1));
+        let max_losses = steps().max().unwrap_or(0);
+        let span = Span {
+            setup: OuterSetup::new(genesis, &genesis.member_plan(first.receipt.arithmetic, 0)?)?,
+            settings: genesis.outer_settings()?,
+            federation: genesis.hash(),
+            id: span,
+            exchanges,
+            first_stages,
+        };
+        Ok(Self::with_subject(plan, Subject::Span(span.into()), max_losses))
+    }
+
+    pub(super) fn with_subject(plan: Plan, subject: Subject, max_losses: usize) -> Self {
         let mut tensors = Vec::new();
         let weights = Params::shapes(&plan.dims).map(|name, shape| {
             let columns = shape[shape.len() - 1];
@@ -111,27 +144,21 @@ impl Program {
             tensors.push((name.to_owned(), Format::matrix(DType::F32, rows, columns)));
             tensors.len() - 1
         });
-        let steps = || exchanges.iter().map(|exchange| exchange.plan.steps as usize);
-        let mut first_stages = vec![1];
-        steps()
-            .for_each(|steps| first_stages.push(first_stages[first_stages.len() - 1] + steps + 1));
-        Ok(Self {
-            setup: OuterSetup::new(genesis, &genesis.member_plan(first.receipt.arithmetic, 0)?)?,
-            settings: genesis.outer_settings()?,
-            federation: genesis.hash(),
-            max_steps: steps().max().unwrap_or(0),
-            plan,
-            span,
-            exchanges,
-            tensors,
-            weights,
-            first_stages,
-        })
+        Self { plan, subject, tensors, weights, max_losses }
+    }
+
+    /// For the cells and claims that only a span has.
+    pub(super) fn span(&self) -> &Span {
+        let Subject::Span(span) = &self.subject else { unreachable!("a segment has only steps") };
+        span
     }
 
     /// The number of stages.
     pub fn stages(&self) -> usize {
-        self.first_stages[self.exchanges.len()]
+        match &self.subject {
+            Subject::Span(span) => span.first_stages[span.exchanges.len()],
+            Subject::Segment(segment) => segment.steps as usize,
+        }
     }
 
     /// The number of cells in a stage.
@@ -140,7 +167,7 @@ impl Program {
             Stage::Start => self.tensors.len(),
             Stage::Step { exchange, step } => {
                 self.followed(exchange, step).len()
-                    + self.pass_cells(exchange)
+                    + self.pass_cells(&self.step_spec(exchange, step))
                     + 2 * self.tensors.len()
                     + 1
             }
@@ -160,7 +187,7 @@ impl Program {
 
     pub(super) fn lasting_slots(&self, tensor: usize) -> impl Iterator<Item = Slot> + use<> {
         let has_second = self.plan.has_second_moments(&self.tensors[tensor].0);
-        let has_residual = self.setup.format().codec.uses_error_feedback();
+        let has_residual = matches!(&self.subject, Subject::Span(it) if it.setup.format().codec.uses_error_feedback());
         [Slot::Weight(tensor), Slot::FirstMoment(tensor)]
             .into_iter()
             .chain(has_second.then_some(Slot::SecondMoment(tensor)))
@@ -169,7 +196,10 @@ impl Program {
 
     /// Such as `step 12 (round 1)`.
     pub(super) fn stage_name(&self, stage: usize) -> String {
-        let round = |exchange: usize| self.exchanges[exchange].plan.exchange;
+        if let Subject::Segment(segment) = &self.subject {
+            return format!("step {}", segment.first_step + stage as u64 + 1);
+        }
+        let round = |exchange: usize| self.span().exchanges[exchange].plan.exchange;
         match self.stage(stage) {
             Stage::Start => format!("the start of round {}", round(0)),
             Stage::Step { exchange, step } => {
@@ -213,10 +243,10 @@ impl Program {
             cell.follow(exchange, followed[index]);
             return cell;
         };
-        let Some(index) = index.checked_sub(self.pass_cells(exchange)) else {
-            return self.pass_cell(exchange, step, index);
-        };
         let spec = self.step_spec(exchange, step);
+        let Some(index) = index.checked_sub(self.pass_cells(&spec)) else {
+            return self.pass_cell(&spec, index);
+        };
         if index < count {
             cell = for_tensor(index);
             cell.gradient_norm(index);
@@ -230,17 +260,15 @@ impl Program {
         cell
     }
 
-    fn pass_cell(&self, exchange: usize, step: usize, index: usize) -> Cell<'_> {
-        let (layers, claimed) = (self.plan.dims.layers, &self.exchanges[exchange]);
+    fn pass_cell(&self, step: &StepSpec, index: usize) -> Cell<'_> {
+        let layers = self.plan.dims.layers;
         let (number, part) = (index / (2 * layers + 3), index % (2 * layers + 3));
         let (batch, within) =
             (number / self.plan.grad_accum_steps, number % self.plan.grad_accum_steps);
-        let assignment = StepAssignment::new(&claimed.plan, &claimed.data, claimed.receipt.batches);
-        let first = assignment.loader_step(claimed.plan.first_step + step as u64);
         let index = MicroBatchIndex {
-            loader_step: first.unwrap_or(u64::MAX).saturating_add(batch as u64),
+            loader_step: step.loader_step.saturating_add(batch as u64),
             batch,
-            batches: claimed.receipt.batches.into(),
+            batches: step.batches,
             shard: within / self.micro_batches_per_shard(),
             micro: within % self.micro_batches_per_shard(),
         };
@@ -265,36 +293,51 @@ impl Program {
     }
 
     fn step_spec(&self, exchange: usize, step: usize) -> StepSpec {
-        let ClaimedExchange { plan, receipt, .. } = &self.exchanges[exchange];
-        let done = plan.first_step + step as u64;
-        let rate = SpanRate {
-            lr: scheduled_lr(&self.plan, &plan.schedule, step as u64),
-            adamw_factor: self.settings.ramp(self.exchanges[0].plan.first_step, done),
+        let span = match &self.subject {
+            Subject::Span(span) => span,
+            Subject::Segment(segment) => {
+                let (done, rate) = (segment.first_step + step as u64, None);
+                return StepSpec { done, within_exchange: 0, batches: 1, loader_step: done, rate };
+            }
         };
-        StepSpec { done, within_exchange: step, batches: receipt.batches.into(), rate }
+        let ClaimedExchange { plan, data, receipt } = &span.exchanges[exchange];
+        let done = plan.first_step + step as u64;
+        let rate = Some(SpanRate {
+            lr: scheduled_lr(&self.plan, &plan.schedule, step as u64),
+            adamw_factor: span.settings.ramp(span.exchanges[0].plan.first_step, done),
+        });
+        let loader_step = StepAssignment::new(plan, data, receipt.batches).loader_step(done);
+        let (loader_step, batches) = (loader_step.unwrap_or(u64::MAX), receipt.batches.into());
+        StepSpec { done, within_exchange: step, batches, loader_step, rate }
     }
 
     fn stage(&self, stage: usize) -> Stage {
-        let Some(exchange) = self.first_stages.partition_point(|it| *it <= stage).checked_sub(1)
+        let Subject::Span(span) = &self.subject else {
+            return Stage::Step { exchange: 0, step: stage };
+        };
+        let Some(exchange) = span.first_stages.partition_point(|it| *it <= stage).checked_sub(1)
         else {
             return Stage::Start;
         };
-        match stage + 1 == self.first_stages[exchange + 1] {
+        match stage + 1 == span.first_stages[exchange + 1] {
             true => Stage::Encode { exchange },
-            false => Stage::Step { exchange, step: stage - self.first_stages[exchange] },
+            false => Stage::Step { exchange, step: stage - span.first_stages[exchange] },
         }
     }
 
     /// The tensors that follow the previous exchange's outer step before this inner step.
     fn followed(&self, exchange: usize, step: usize) -> &[usize] {
-        let due = self.settings.follow_step(self.exchanges[exchange].plan.steps);
-        if exchange > 0 && step as u64 == due { &self.fragment(exchange - 1).tensors } else { &[] }
+        let due = || self.span().settings.follow_step(self.span().exchanges[exchange].plan.steps);
+        if exchange > 0 && step as u64 == due() {
+            &self.fragment(exchange - 1).tensors
+        } else {
+            &[]
+        }
     }
 
     /// The cells of all micro-batches of a step.
-    fn pass_cells(&self, exchange: usize) -> usize {
-        let batches = usize::from(self.exchanges[exchange].receipt.batches);
-        batches * self.plan.grad_accum_steps * (2 * self.plan.dims.layers + 3)
+    fn pass_cells(&self, step: &StepSpec) -> usize {
+        step.batches * self.plan.grad_accum_steps * (2 * self.plan.dims.layers + 3)
     }
 
     pub(super) fn micro_batches_per_shard(&self) -> usize {
@@ -302,8 +345,8 @@ impl Program {
     }
 
     pub(super) fn fragment(&self, exchange: usize) -> &Fragment {
-        let plan = &self.exchanges[exchange].plan;
-        let fragments = self.setup.format().fragments_of(plan.size.into());
+        let plan = &self.span().exchanges[exchange].plan;
+        let fragments = self.span().setup.format().fragments_of(plan.size.into());
         &fragments[(plan.exchange % fragments.len() as u64) as usize]
     }
 
@@ -355,11 +398,11 @@ impl Program {
                 let rows = self.plan.train.micro_batch_sequences * self.plan.train.seq_len;
                 Format::matrix(self.plan.precision.activation_dtype(), rows, self.plan.dims.width)
             }
-            Slot::Progress => record(ResumableHasher::STATE_BYTES + 4 * self.max_steps),
+            Slot::Progress => record(ResumableHasher::STATE_BYTES + 4 * self.max_losses),
             Slot::LossSums => record(8 * self.plan.parallel.shards),
             Slot::GradientSquares | Slot::Update => record(ResumableHasher::STATE_BYTES),
             Slot::Decision => record(0),
-            Slot::Result => record(4 * self.max_steps),
+            Slot::Result => record(4 * self.max_losses),
         }
     }
 }

@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::bisection::Disputed;
+use super::bisection::{Disputed, Moves};
 use super::cell::{Operands, Operation, Source, Value};
+use super::program::Subject;
 use super::state::state_hash;
 use super::value::{Window, bytes};
 use super::{Error, Program, tiles};
@@ -29,10 +30,16 @@ pub struct FraudProof {
     pub genesis: Genesis,
     /// The dispute, up to the author's last answer.
     pub transcript: Transcript,
-    /// The challenger's selection in that answer.
-    selection: u32,
+    witness: Witness,
+}
+
+/// The challenger's last move. The default says that an answer contradicts earlier ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(super) struct Witness {
+    /// Its selection in the author's last answer.
+    pub selection: u32,
     /// The hashes of the slots before the cell, then an opening for each read of the operation.
-    witness: Vec<u8>,
+    pub openings: Vec<u8>,
 }
 
 /// What a valid proof shows. It displays as one sentence: who computed what wrongly.
@@ -51,20 +58,14 @@ pub struct Fraud {
 struct ProofFile {
     genesis: String,
     transcript: Transcript,
-    selection: u32,
-    witness: Vec<u8>,
+    witness: Witness,
 }
 
 impl FraudProof {
-    pub(super) fn new(
-        genesis: &Genesis,
-        transcript: &Transcript,
-        selection: u32,
-        witness: Vec<u8>,
-    ) -> Self {
+    pub(super) fn new(genesis: &Genesis, transcript: &Transcript, witness: Witness) -> Self {
         // A proof is public.
         let genesis = genesis.without_locations();
-        Self { genesis, transcript: transcript.clone(), selection, witness }
+        Self { genesis, transcript: transcript.clone(), witness }
     }
 
     /// More than the size of any valid proof in a federation, in bytes.
@@ -81,27 +82,17 @@ impl FraudProof {
 
     /// The file.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let Self { genesis, transcript, selection, witness } = self.clone();
-        let mut bytes = TAG.to_vec();
-        _ = ProofFile { genesis: genesis.to_toml(), transcript, selection, witness }
-            .serialize(&mut bytes);
-        bytes.extend(Hash::digest(Domain::Dispute, &bytes).0);
-        bytes
+        let Self { genesis, transcript, witness } = self.clone();
+        seal(TAG, &ProofFile { genesis: genesis.to_toml(), transcript, witness })
     }
 
     /// Decodes a file.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
-        let (body, checksum) = bytes.split_last_chunk().ok_or(Error::NotAProof)?;
-        let contents = body.strip_prefix(TAG).ok_or(Error::NotAProof)?;
-        if Hash::digest(Domain::Dispute, body).0 != *checksum {
-            return Err(Error::Invalid("the file is damaged or incomplete"));
-        }
-        let ProofFile { genesis: text, transcript, selection, witness } =
-            borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))?;
+        let ProofFile { genesis: text, transcript, witness } = unseal(TAG, bytes)?;
         let parsed = (text.len() <= MAX_GENESIS_BYTES).then(|| toml::from_str::<Genesis>(&text));
         let genesis = parsed.and_then(Result::ok).filter(|genesis| genesis.to_toml() == text);
         let genesis = genesis.ok_or(Error::Invalid("its genesis file is malformed"))?;
-        Ok(Self { genesis, transcript, selection, witness })
+        Ok(Self { genesis, transcript, witness })
     }
 
     /// Checks the proof. Any kernels that support its arithmetic will do, and a CPU's support all.
@@ -113,25 +104,59 @@ impl FraudProof {
         let signer = signer.ok_or(Error::Invalid("the author has not signed its answers"))?;
         self.genesis.validate()?;
         let program = Program::new(&self.genesis, &self.transcript)?;
-        let (disputed, answer) = Disputed::from_transcript(&program, &self.transcript)?;
-        let finding = match answer.filter(|answer| disputed.is_consistent(answer)) {
+        let moves = Moves::from_transcript(&program, &self.transcript);
+        let finding = self.witness.judge(&program, Some(&self.genesis), moves, kernels)?;
+        Ok(Fraud { signer, name: String::new(), finding }.with_name_from(&self.genesis))
+    }
+}
+
+/// A file: the tag of its format, its contents, and a checksum.
+pub(super) fn seal(tag: &[u8], contents: &impl BorshSerialize) -> Vec<u8> {
+    let mut bytes = tag.to_vec();
+    _ = contents.serialize(&mut bytes);
+    bytes.extend(Hash::digest(Domain::Dispute, &bytes).0);
+    bytes
+}
+
+/// The contents of a file from [`seal`].
+pub(super) fn unseal<T: BorshDeserialize>(tag: &[u8], bytes: &[u8]) -> Result<T, Error> {
+    let (body, checksum) = bytes.split_last_chunk().ok_or(Error::NotAProof)?;
+    let contents = body.strip_prefix(tag).ok_or(Error::NotAProof)?;
+    if Hash::digest(Domain::Dispute, body).0 != *checksum {
+        return Err(Error::Invalid("the file is damaged or incomplete"));
+    }
+    borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))
+}
+
+impl Witness {
+    /// Says what the author has done wrong in `moves`, which end with an answer. A span needs its
+    /// `genesis`.
+    pub fn judge(
+        &self,
+        program: &Program,
+        genesis: Option<&Genesis>,
+        moves: Moves<'_>,
+        kernels: Arc<dyn Kernels>,
+    ) -> Result<String, Error> {
+        let (disputed, answer) = Disputed::after(program, moves)?;
+        match answer.filter(|answer| disputed.is_consistent(answer)) {
             Some(answer) => {
-                let leaf = disputed.select(&program, answer, self.selection as usize)?;
-                self.judge(&program, &leaf, kernels)?
+                let leaf = disputed.select(program, answer, self.selection as usize)?;
+                self.judge_leaf(program, genesis, &leaf, kernels)
             }
-            None if self.selection == 0 && self.witness.is_empty() => format!(
+            None if *self == Self::default() => Ok(format!(
                 "answered a challenge of {} with hashes that contradict its own claims",
                 program.stage_name(program.stages() - 1)
-            ),
-            None => return Err(Error::TRAILING),
-        };
-        Ok(Fraud { signer, name: String::new(), finding }.with_name_from(&self.genesis))
+            )),
+            None => Err(Error::TRAILING),
+        }
     }
 
     /// Recomputes a leaf, and says what is wrong with it.
-    fn judge(
+    fn judge_leaf(
         &self,
         program: &Program,
+        genesis: Option<&Genesis>,
         leaf: &Disputed,
         kernels: Arc<dyn Kernels>,
     ) -> Result<String, Error> {
@@ -139,12 +164,12 @@ impl FraudProof {
             return Err(Error::Invalid("the bisection is not finished"));
         }
         let (slots, witness) =
-            self.witness.split_at_checked(32 * program.slots()).ok_or(Error::TRUNCATED)?;
+            self.openings.split_at_checked(32 * program.slots()).ok_or(Error::TRUNCATED)?;
         let slots: Vec<_> = slots.as_chunks().0.iter().copied().map(Hash).collect();
         if state_hash(&slots) != leaf.before {
-            return Err(Error::Invalid("the state does not have the hash that the author signed"));
+            return Err(Error::Invalid("the state does not have the hash that the author gave"));
         }
-        let (genesis, cell) = (&self.genesis, program.cell(leaf.stage, leaf.cell));
+        let cell = program.cell(leaf.stage, leaf.cell);
         let (hash, what, tile) = match cell.operations.get(leaf.operation) {
             Some(operation) => {
                 let (slots, outputs) = (&slots[..], &leaf.outputs[..]);
@@ -162,7 +187,7 @@ impl FraudProof {
             None => return Err(Error::TRAILING),
         };
         if hash == leaf.claimed {
-            return Err(Error::Invalid("the disputed result is correct"));
+            return Err(Error::Invalid(IS_CORRECT));
         }
         let cell = if cell.name.is_empty() { String::new() } else { format!("{}, ", cell.name) };
         Ok(format!("miscomputed {what} ({cell}{}{tile})", program.stage_name(leaf.stage)))
@@ -188,7 +213,8 @@ impl fmt::Display for Fraud {
 
 /// Recomputes a tile from the openings of a witness, and checks each of them.
 pub(super) struct Judge<'a> {
-    pub genesis: &'a Genesis,
+    /// `None` for a segment.
+    pub genesis: Option<&'a Genesis>,
     pub program: &'a Program,
     pub kernels: Arc<dyn Kernels>,
     /// The hashes of the slots before the cell.
@@ -225,8 +251,8 @@ impl Operands for Judge<'_> {
         elements: Range<usize>,
     ) -> Result<Vec<f32>, Error> {
         let opening = OuterOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
-        let ClaimedExchange { plan, receipt, .. } = &self.program.exchanges[exchange];
-        let setup = &self.program.setup;
+        let ClaimedExchange { plan, receipt, .. } = &self.program.span().exchanges[exchange];
+        let setup = &self.program.span().setup;
         let weights =
             opening.verify(setup, plan.exchange, plan.size, receipt.outer_state, tensor, elements);
         weights.ok_or(Error::Invalid("its outer weights are not those that the receipt names"))
@@ -235,12 +261,21 @@ impl Operands for Judge<'_> {
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {
         let opening =
             SequenceOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
-        let batch =
-            opening.verify(self.genesis, &self.program.exchanges[0].plan.sources, step, index);
+        let batch = match &self.program.subject {
+            Subject::Span(span) => self.genesis.and_then(|genesis| {
+                opening.verify(genesis, &span.exchanges[0].plan.sources, step, index)
+            }),
+            Subject::Segment(it) => {
+                let data = (it.dataset, &it.weights[..], it.synthetic_seed);
+                opening.verify_in_run(&self.program.plan, data, step, index)
+            }
+        };
         batch.ok_or(Error::Invalid("its tokens are not those of the dataset"))
     }
 }
 
+/// Why a proof fails that is in order, but against an author who is right.
+pub(super) const IS_CORRECT: &str = "the disputed result is correct";
 /// The format and its version.
 const TAG: &[u8] = b"neuroshard fraud proof 1\n";
 const MAX_GENESIS_BYTES: usize = 1 << 20;

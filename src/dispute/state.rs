@@ -153,9 +153,10 @@ impl Program {
         state_hash(&roots)
     }
 
-    /// The result that the author claims.
+    /// The result that the author of a span claims.
     pub fn claim(&self) -> &WorkResult {
-        &self.exchanges[self.exchanges.len() - 1].receipt.result
+        let exchanges = &self.span().exchanges;
+        &exchanges[exchanges.len() - 1].receipt.result
     }
 
     /// The most memory that a [`TraceState`] needs, apart from one micro-batch's activations.

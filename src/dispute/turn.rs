@@ -1,7 +1,8 @@
 //! A party's move, from the transcript and from its own replay.
 
-use super::bisection::Disputed;
+use super::bisection::{Disputed, Moves};
 use super::cell::Operands;
+use super::proof::Witness;
 use super::{Error, FraudProof, Interpreter, Program};
 use crate::crypto::Hash;
 use crate::genesis::Genesis;
@@ -10,8 +11,14 @@ use crate::protocol::Transcript;
 /// The next move of a dispute, for whichever party is to make it.
 #[derive(Debug)]
 pub struct Turn<'a> {
-    program: &'a Program,
     transcript: &'a Transcript,
+    position: Position<'a>,
+}
+
+/// Where a dispute about a span or a segment stands.
+#[derive(Debug)]
+pub(super) struct Position<'a> {
+    program: &'a Program,
     disputed: Disputed,
     /// The author's answer, if the challenger is to move.
     answer: Option<&'a [Hash]>,
@@ -50,17 +57,55 @@ pub enum Reply {
     Prove(Box<FraudProof>),
 }
 
+/// A move whose proof, if any, has not been checked.
+pub(super) enum Choice {
+    Answer(Vec<Hash>),
+    Select(u32),
+    Prove(Witness),
+}
+
 impl<'a> Turn<'a> {
     /// The turn after `transcript`.
     pub fn new(program: &'a Program, transcript: &'a Transcript) -> Result<Self, Error> {
-        let (disputed, answer) = Disputed::from_transcript(program, transcript)?;
-        if answer.is_some() == transcript.is_authors_turn() {
-            return Err(Error::Inconsistent);
-        }
-        Ok(Self { program, transcript, disputed, answer })
+        let position = Position::new(program, Moves::from_transcript(program, transcript))?;
+        Ok(Self { transcript, position })
     }
 
     /// What to replay.
+    pub fn need(&self) -> Need {
+        self.position.need()
+    }
+
+    /// The move.
+    ///
+    /// # Errors
+    /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves.
+    pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<Reply, Error> {
+        let kernels = if let Replayed::State(it) = &replayed { Some(it.kernels()) } else { None };
+        Ok(match self.position.choose(replayed)? {
+            Choice::Answer(hashes) => Reply::Answer(hashes),
+            Choice::Select(index) => Reply::Select(index),
+            Choice::Prove(witness) => {
+                let proof = FraudProof::new(genesis, self.transcript, witness);
+                // A proof that does not hold would cost the bond.
+                if let Some(kernels) = kernels {
+                    proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
+                }
+                Reply::Prove(Box::new(proof))
+            }
+        })
+    }
+}
+
+impl<'a> Position<'a> {
+    pub fn new(program: &'a Program, moves: Moves<'a>) -> Result<Self, Error> {
+        let (disputed, answer) = Disputed::after(program, moves)?;
+        if answer.is_some() == (moves.answers.len() == moves.selections.len()) {
+            return Err(Error::Inconsistent);
+        }
+        Ok(Self { program, disputed, answer })
+    }
+
     pub fn need(&self) -> Need {
         let is_malformed = self.answer.is_some_and(|answer| !self.disputed.is_consistent(answer));
         match self.disputed.stage() {
@@ -70,12 +115,8 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// The move.
-    ///
-    /// # Errors
-    /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves.
-    pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<Reply, Error> {
-        let Self { program, transcript, disputed, answer } = self;
+    pub fn choose(self, replayed: Replayed<'_>) -> Result<Choice, Error> {
+        let Self { program, disputed, answer } = self;
         let (own, interpreter) = match (replayed, answer) {
             (Replayed::Hashes(hashes), _) => (hashes, None),
             (Replayed::State(mut it), _) => (it.answer(&disputed)?, Some(it)),
@@ -84,36 +125,20 @@ impl<'a> Turn<'a> {
             (Replayed::Nothing, Some(answer)) if disputed.is_consistent(answer) => {
                 return Err(Error::Inconsistent);
             }
-            (Replayed::Nothing, Some(_)) => {
-                return Ok(Reply::Prove(Box::new(FraudProof::new(
-                    genesis,
-                    transcript,
-                    0,
-                    Vec::new(),
-                ))));
-            }
+            (Replayed::Nothing, Some(_)) => return Ok(Choice::Prove(Witness::default())),
         };
         let Some(answer) = answer else {
             return disputed
                 .is_consistent(&own)
-                .then_some(Reply::Answer(own))
+                .then_some(Choice::Answer(own))
                 .ok_or(Error::Inconsistent);
         };
         let first = own.iter().zip(answer).position(|(own, other)| own != other);
         let selection = first.ok_or(Error::Inconsistent)?;
-        let next = disputed.select(program, answer, selection)?;
-        match interpreter.filter(|_| next.is_leaf()) {
-            Some(interpreter) => {
-                // A proof that does not hold would cost the bond.
-                let (kernels, witness) = (interpreter.kernels(), interpreter.witness(&next)?);
-                let proof = FraudProof::new(genesis, transcript, selection as u32, witness);
-                proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
-                if proof.to_bytes().len() as u64 > FraudProof::max_bytes(genesis) {
-                    return Err(Error::Invalid("it is too large for the nodes to accept"));
-                }
-                Ok(Reply::Prove(Box::new(proof)))
-            }
-            None => Ok(Reply::Select(selection as u32)),
-        }
+        let (next, selection) = (disputed.select(program, answer, selection)?, selection as u32);
+        Ok(match interpreter.filter(|_| next.is_leaf()) {
+            Some(it) => Choice::Prove(Witness { selection, openings: it.witness(&next)? }),
+            None => Choice::Select(selection),
+        })
     }
 }

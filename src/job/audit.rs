@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs};
 
-use super::{Error, Rank, check_device, open_device, place_layers, plan_for};
+use super::{Error, Rank, check_device, place_layers, plan_for};
 use crate::audit::{
-    ChosenSegments, DisputedCall, Evidence, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit,
-    Segments, TraceDifference, TraceFile, TraceHead, TraceReader, TracedKernels, Tracer,
+    ChosenSegments, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit, Segments,
 };
 use crate::config::RunConfig;
 use crate::crypto::Hash;
@@ -26,10 +25,11 @@ pub struct Audit {
     pub(crate) receipts: Receipts,
     pub(crate) chosen: ChosenSegments,
     pub(crate) kernels: Arc<dyn Kernels>,
-    options: AuditOptions,
+    pub(super) options: AuditOptions,
+    config: RunConfig,
     checkpoints: PathBuf,
-    plan: Plan,
-    loader: Loader,
+    pub(super) plan: Plan,
+    pub(super) loader: Loader,
     mesh: Mesh,
     layers: std::ops::Range<usize>,
 }
@@ -43,25 +43,8 @@ pub struct AuditOptions {
     pub overrides: Vec<String>,
     /// The last hash of the receipt log as it was published, to check that the log is that one.
     pub published: Option<Hash>,
-    /// Also hashes the results of every operation. Needs a single rank.
-    pub trace: Option<TraceMode>,
     /// This rank. Default: a single one.
     pub rank: Rank,
-}
-
-/// What an audit does with the hashes of all operations, to find where two machines disagree.
-#[derive(Clone, Debug)]
-pub enum TraceMode {
-    /// Writes them to this file.
-    Write(PathBuf),
-    /// Compares them with another machine's, and stops at the first difference.
-    Compare {
-        /// The file that the other machine wrote for the same steps.
-        trace: PathBuf,
-        /// Where to write the inputs of the first operation that differs (or else of the last
-        /// operation), for [`judge`](super::judge()).
-        evidence: Option<PathBuf>,
-    },
 }
 
 /// The result of an audit.
@@ -83,8 +66,6 @@ pub enum Finding {
     Segment(SegmentAudit),
     /// A checkpoint is not the state after its steps.
     Checkpoint(FalseCheckpoint),
-    /// An operation has other results than in the other machine's trace.
-    Operation(TraceDifference),
 }
 
 impl Audit {
@@ -104,7 +85,7 @@ impl Audit {
         let read = || -> Result<_, Error> {
             let (receipts, own) = read_run(run, options.published)?;
             let chosen = options.segments.choose(&receipts, &checkpoints, &own.train, random)?;
-            let config = replay_config(run, own, Default::default(), &options.overrides)?;
+            let config = replay_config(run, own, &options.overrides)?;
             Ok((receipts, chosen, config))
         };
         let (receipts, chosen, mut config) = rank.agree(read())?;
@@ -124,7 +105,23 @@ impl Audit {
         let (mesh, kernels) = (rank.connect_mesh(&plan, &device)?.mesh, device.kernels);
         let placement = rank.agree(place_layers(&plan, &mesh, kernels.as_ref()))?;
         let layers = placement.stages[mesh.stage()].clone();
-        Ok(Self { receipts, chosen, kernels, options, checkpoints, plan, loader, mesh, layers })
+        Ok(Self {
+            receipts,
+            chosen,
+            kernels,
+            options,
+            config,
+            checkpoints,
+            plan,
+            loader,
+            mesh,
+            layers,
+        })
+    }
+
+    /// The run's settings, with this machine's device and parallelism.
+    pub fn config(&self) -> &RunConfig {
+        &self.config
     }
 
     /// The optimizer steps that will be replayed, counted from 1.
@@ -136,30 +133,15 @@ impl Audit {
     /// Replays the chosen segments, up to the first difference. Collective.
     ///
     /// # Errors
-    /// If a step fails, or a checkpoint, trace or evidence file cannot be used. A difference is not
-    /// an error: see [`AuditReport::finding`].
+    /// If a step fails, or a checkpoint cannot be used. A difference is not an error: see
+    /// [`AuditReport::finding`].
     pub fn replay(&self) -> Result<AuditReport, Error> {
         let from = self.steps().start() - 1;
-        let head = TraceHead::new(&self.plan, from);
-        let open = |mode| Trace::open(mode, &head, &self.kernels);
-        let mut trace =
-            self.options.rank.agree(self.options.trace.as_ref().map(open).transpose())?;
         let saved = SavedStates::list(&self.checkpoints)?;
-        let traced = trace.as_ref().map(|trace| trace.kernels.clone() as Arc<dyn Kernels>);
-        let mut trainer = self.trainer(traced.unwrap_or_else(|| self.kernels.clone()))?;
-        let mut finding = None;
+        let (mut trainer, mut finding) = (self.trainer()?, None);
         let run_step = |trainer: &mut Trainer, batch: &Batch| -> Result<_, Error> {
-            let outcome = match &mut trace {
-                Some(trace) => {
-                    let outcome = trace.kernels.observe_step(trainer, batch)?;
-                    finding = trace.finish_step(outcome.step)?.map(Finding::Operation);
-                    outcome
-                }
-                None => trainer.step(batch, StopReasons::NONE)?,
-            };
-            if finding.is_none() {
-                finding = saved.compare(trainer)?.map(Finding::Checkpoint);
-            }
+            let outcome = trainer.step(batch, StopReasons::NONE)?;
+            finding = saved.compare(trainer)?.map(Finding::Checkpoint);
             Ok(if finding.is_none() {
                 ControlFlow::Continue(outcome)
             } else {
@@ -168,10 +150,6 @@ impl Audit {
         };
         let range = self.chosen.start.segment..=self.chosen.last;
         let segments = audit::replay(&mut trainer, &self.loader, &self.receipts, range, run_step)?;
-        drop(trainer);
-        if let Some(trace) = trace {
-            self.write_evidence(&trace, &head)?;
-        }
         let differing = segments.iter().find(|segment| !segment.differences.is_empty());
         let finding = finding.or_else(|| differing.cloned().map(Finding::Segment));
         let is_all = self.options.segments == Segments::All;
@@ -179,26 +157,14 @@ impl Audit {
         Ok(AuditReport { finding, segments, unchecked_steps })
     }
 
-    /// A trainer on `kernels` with the state that the replay starts from.
-    fn trainer(&self, kernels: Arc<dyn Kernels>) -> Result<Trainer, train::Error> {
+    /// A trainer with the state that the replay starts from.
+    pub(super) fn trainer(&self) -> Result<Trainer, train::Error> {
+        let kernels = self.kernels.clone();
         let (plan, mesh, layers) = (&self.plan, &self.mesh, self.layers.clone());
         match &self.chosen.start.checkpoint {
             Some(path) => Trainer::from_checkpoint(kernels, plan, mesh, layers, path),
             None => Trainer::new(kernels, plan, mesh, layers),
         }
-    }
-
-    /// Writes the evidence about the operation at which `trace` ended, if it was requested.
-    fn write_evidence(&self, trace: &Trace, head: &TraceHead) -> Result<(), Error> {
-        let Some(TraceMode::Compare { trace: theirs, evidence: Some(path) }) = &self.options.trace
-        else {
-            return Ok(());
-        };
-        let ((step, call), kept) = (trace.last, trace.kernels.observer.take_kept());
-        let disputed = DisputedCall { trace: TraceReader::open(theirs, head)?, step, call, kept };
-        let (kernels, cpu) = (self.kernels.clone(), open_device(&backend::Config::cpu())?);
-        let start = |kernels| self.trainer(kernels);
-        Ok(audit::collect_evidence(&start, &self.loader, kernels, cpu, disputed)?.write(path)?)
     }
 }
 
@@ -223,52 +189,12 @@ impl fmt::Display for Finding {
                 let (path, parts) = (checkpoint.display(), Mismatch::list(differences));
                 write!(f, "{path} is not the state after its steps: {parts}")
             }
-            Self::Operation(TraceDifference { step, call, operation, other }) => {
-                write!(f, "step {step}, operation {call}: ")?;
-                match other.as_deref().unwrap_or("none") {
-                    other if other == operation => write!(f, "other results of {operation}"),
-                    other => write!(f, "{operation} here, {other} there"),
-                }
-            }
         }
     }
 }
 
-/// Traced kernels, and the file that their hashes are written to or compared with.
-struct Trace {
-    kernels: Arc<TracedKernels>,
-    file: TraceFile,
-    /// Step and number of the first operation that differs, or else of the last one so far.
-    last: (u64, usize),
-}
-
-impl Trace {
-    fn open(mode: &TraceMode, head: &TraceHead, kernels: &Arc<dyn Kernels>) -> Result<Self, Error> {
-        let file = match mode {
-            TraceMode::Write(path) => TraceFile::create(path, head)?,
-            TraceMode::Compare { trace, evidence } => {
-                evidence.as_deref().map_or(Ok(()), Evidence::make_room)?;
-                TraceFile::Compared(TraceReader::open(trace, head)?)
-            }
-        };
-        let kernels = Arc::new(TracedKernels::new(kernels.clone(), Tracer::default()));
-        Ok(Self { kernels, file, last: (0, 0) })
-    }
-
-    /// Writes or compares the operations of `step`, which has just run.
-    fn finish_step(&mut self, step: u64) -> Result<Option<TraceDifference>, Error> {
-        let calls = self.kernels.observer.take_calls();
-        let found = self.file.add(step, &calls)?;
-        self.last = (step, found.as_ref().map_or(calls.len().saturating_sub(1), |at| at.call));
-        Ok(found)
-    }
-}
-
 /// Reads the receipts and the config of the run directory `run`.
-pub(super) fn read_run(
-    run: &Path,
-    published: Option<Hash>,
-) -> Result<(Receipts, RunConfig), Error> {
+fn read_run(run: &Path, published: Option<Hash>) -> Result<(Receipts, RunConfig), Error> {
     if !run.is_dir() {
         return Err(audit::Error::NotARun(run.to_owned()).into());
     }
@@ -284,23 +210,15 @@ pub(super) fn read_run(
 }
 
 /// The run's `own` config, with the auditor's device and parallelism.
-pub(super) fn replay_config(
-    run: &Path,
-    mut own: RunConfig,
-    device: backend::Config,
-    overrides: &[String],
-) -> Result<RunConfig, Error> {
-    own.device = device;
+fn replay_config(run: &Path, mut own: RunConfig, overrides: &[String]) -> Result<RunConfig, Error> {
+    own.device = backend::Config::default();
     own.parallel = parallel::Config { shards: own.parallel.shards, ..Default::default() };
     let name = RunDir::new(run).config().display().to_string();
     Ok(RunConfig::load_over(&name, &own, |_| true, None, overrides)?)
 }
 
 /// Opens the dataset, and checks that `config` describes the job of the receipts.
-pub(super) fn open_replay(
-    config: &RunConfig,
-    receipts: &Receipts,
-) -> Result<(Plan, Loader), Error> {
+fn open_replay(config: &RunConfig, receipts: &Receipts) -> Result<(Plan, Loader), Error> {
     let dims = config.model.dims()?;
     if let Some(dir) = config.data.dirs().find(|dir| !dir.exists()) {
         let set = if config.data.dir.is_some() { "data.dir=DIR" } else { "data.mixture=[...]" };

@@ -1,7 +1,7 @@
 //! The library API: everything that the command line does, without flags or printing.
 //!
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
-//! * [`Audit`] replays segments of a run against its receipts; [`judge()`] settles a dispute.
+//! * [`Audit`] replays segments of a run against its receipts.
 //! * [`Model`] opens a checkpoint to generate and score text.
 //!
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
@@ -16,7 +16,6 @@ pub(crate) mod federation;
 mod grown_run;
 mod growth;
 mod inherit;
-mod judge;
 mod model;
 mod ranks;
 mod resolve;
@@ -29,14 +28,13 @@ pub(crate) use arithmetic::{
     REFERENCE_SLOWDOWN, check_device, check_head_dim, choose_arithmetic, native_tensor_core,
     warn_of_amx, warn_of_reference_profile,
 };
-pub use audit::{Audit, AuditOptions, AuditReport, Finding, TraceMode};
+pub use audit::{Audit, AuditOptions, AuditReport, Finding};
 pub(crate) use device::open_device;
 pub(crate) use error::Blame;
 pub use error::Error;
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
 pub(crate) use grown_run::GrownRun;
-pub use judge::{Ruling, judge};
 pub(crate) use model::{
     CheckpointDiff, ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, TensorDiff,
     check_directory, checkpoints_of, find_checkpoint, free_bytes, generate_tokens,
@@ -55,14 +53,13 @@ pub(crate) use setup::{
 pub(crate) use start::{free_name, newest_checkpoint};
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
-pub use crate::audit::{
-    Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments, TraceDifference,
-    Verdict,
-};
+pub use crate::audit::{Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments};
 pub use crate::backend::{Config as DeviceConfig, DeviceKind};
 pub use crate::config::{Error as ConfigError, RunConfig};
 pub use crate::crypto::Hash;
 pub use crate::data::{MaxBadRecords, NamedSplit};
+#[cfg(feature = "federation")]
+pub use crate::dispute::Error as DisputeError;
 pub use crate::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use crate::model::{DecodingRequest, Dims, Sampling};
 pub use crate::train::{

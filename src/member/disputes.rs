@@ -4,21 +4,17 @@
 //! that stage alone, which takes as long as one step on one device.
 
 use std::ops::ControlFlow;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use super::engine::{Advance, ExchangeRun, blob_ref};
-use super::rank_zero::from_all_ranks;
 use super::{Error, Honest, SpanEngine, from_rank_zero};
-use crate::checkpoint::TensorGroup;
 use crate::crypto::Hash;
 use crate::dispute::{
-    self, Interpreter, InterpreterSetup, Need, Program, Replayed, Reply, Slot, SpanProgress,
-    TraceState, Turn,
+    self, INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Need, Program, Replayed, Reply,
+    TraceState, TrainerState, Turn,
 };
 use crate::error_chain;
-use crate::parallel::available_bytes;
 use crate::protocol::participant::{AuditOrder, WorkAssignment};
 use crate::protocol::{Action, ClaimedExchange, Transcript, WorkResult};
 use crate::train::StopReasons;
@@ -130,7 +126,7 @@ impl SpanEngine<'_> {
         let decision = from_rank_zero(self.world(), || {
             let replayed = match (inputs.as_ref().zip(state), &replay.need) {
                 (Some(((kernels, loader), state)), _) => {
-                    let (history, snapshot) = (&self.setup.history, order.snapshot);
+                    let (history, snapshot) = (Some(&self.setup.history), order.snapshot);
                     let (program, kernels, inspect) = (&program, kernels.clone(), &mut inspect);
                     let setup =
                         InterpreterSetup { program, kernels, loader, history, snapshot, inspect };
@@ -181,7 +177,8 @@ impl SpanEngine<'_> {
             }
             if index == 0 {
                 if replay.need == Need::State(0) {
-                    replay.recording.state = self.empty_state(replay.program)?;
+                    replay.recording.state =
+                        TraceState::on_rank_zero::<Error>(replay.program, self.world())?;
                     return Ok(ControlFlow::Break(None));
                 }
                 self.begin_span(transcript.id.span, plan.first_step)?;
@@ -244,76 +241,24 @@ impl SpanEngine<'_> {
         has_diverged: bool,
     ) -> Result<(), Error> {
         replay.stages += 1;
-        let (program, cluster, world) = (replay.program, self.cluster(), self.world());
-        let progress = || SpanProgress {
-            spike_detector: cluster.inner().spike_detector().to_words(),
+        let (program, cluster) = (replay.program, self.cluster());
+        let state = TrainerState::<Error> {
+            trainer: cluster.inner(),
+            read_residual: &|tensor, owner| Ok(cluster.read_residual(tensor, owner)?),
             execution: cluster.execution_hasher().to_bytes(),
-            losses: losses.to_vec(),
+            losses,
             has_diverged,
         };
         match &replay.need {
             Need::Hashes(all) if all.binary_search(&replay.stages).is_ok() => {
-                // The ranks take turns to receive a tensor, so that they hash in parallel.
-                let (mut own, mut received) = (Vec::new(), None);
-                let count = program.lasting_tensors().count();
-                for (index, slot) in program.lasting_tensors().enumerate() {
-                    let values = self.read_slot(slot, index % world.size())?;
-                    received = received.or(values.map(|values| (index, slot, values)));
-                    if (index + 1).is_multiple_of(world.size()) || index + 1 == count {
-                        own.extend(
-                            received
-                                .take()
-                                .map(|(at, slot, it)| (at, program.tensor_hash(slot, &it))),
-                        );
-                    }
-                }
-                let mut all = from_all_ranks(world, own, |a, b| [a, b].concat())?;
-                all.sort_unstable();
-                let tensors = Vec::from_iter(all.into_iter().map(|(_, hash)| hash));
-                replay.recording.hashes.push(program.state_hash(&tensors, &progress()));
+                replay.recording.hashes.push(state.hash(program)?);
             }
             Need::State(stages) if *stages == replay.stages => {
-                let mut state = self.empty_state(program)?;
-                let mut stored =
-                    state.iter_mut().try_for_each(|it| it.set_progress(program, &progress()));
-                for slot in program.lasting_tensors() {
-                    if let (Some(values), Some(state), Ok(())) =
-                        (self.read_slot(slot, 0)?, &mut state, &stored)
-                    {
-                        stored = state.set_tensor(program, slot, &values);
-                    }
-                }
-                from_rank_zero(world, || Ok(stored?))?;
-                replay.recording.state = state;
+                replay.recording.state = state.gather(program)?;
             }
             _ => {}
         }
         Ok(())
-    }
-
-    /// A whole tensor of the trainer, on rank `owner`. Collective.
-    fn read_slot(&self, slot: Slot, owner: usize) -> Result<Option<Vec<f32>>, Error> {
-        let (group, tensor) = match slot {
-            Slot::Weight(tensor) => (TensorGroup::Weights, tensor),
-            Slot::FirstMoment(tensor) => (TensorGroup::FirstMoments, tensor),
-            Slot::SecondMoment(tensor) => (TensorGroup::SecondMoments, tensor),
-            Slot::Residual(tensor) => return Ok(self.cluster().read_residual(tensor, owner)?),
-            _ => unreachable!("{slot:?} is empty between stages"),
-        };
-        Ok(self.cluster().inner().read_tensor(group, tensor, owner)?)
-    }
-
-    /// A state on rank 0, which is in the temporary directory if memory is short. Collective.
-    fn empty_state(&self, program: &Program) -> Result<Option<TraceState>, Error> {
-        let mut state = None;
-        from_rank_zero(self.world(), || {
-            let is_large = available_bytes().is_some_and(|free| free / 2 < program.state_bytes());
-            let name = format!("neuroshard-trace-{}", std::process::id());
-            state =
-                Some(TraceState::new(program, is_large.then(|| std::env::temp_dir().join(name)))?);
-            Ok(())
-        })?;
-        Ok(state)
     }
 }
 
@@ -345,6 +290,3 @@ fn decide(reply: Result<Reply, dispute::Error>, proof: &mut Vec<u8>) -> Decision
 fn withheld(error: &dyn std::error::Error) -> MoveOutcome {
     MoveOutcome::Withheld(error_chain::one_line(error))
 }
-
-/// How long the other ranks wait for rank 0, which computes a whole step by itself.
-const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(86_400);

@@ -30,39 +30,12 @@ fn a_stranger_checks_a_training() {
     neuroshard(&["audit", run, "--chain", &"0".repeat(64)])
         .refused(2, &["not the published receipts"]);
 
-    // Two machines compare each operation, and one of them has a fault.
-    let (trace, faulty) = (temp.path().join("trace"), temp.path().join("faulty"));
-    let (trace, faulty) = (trace.to_str().unwrap(), faulty.to_str().unwrap());
-    let step = ["audit", run, "--step", "12"];
-    neuroshard(&[&step[..], &["--trace", trace]].concat()).ok();
-    let other = ["--set", "device.level=portable", "--set", "device.threads=2"];
-    let compared = [&step[..], &other, &["--compare", trace]].concat();
-    assert!(neuroshard(&compared).ok().stdout.contains("equal "));
-    let text = fs::read_to_string(trace).unwrap();
-    let line = text.lines().find(|l| l.contains("\"step\":12,") && l.contains("swiglu::backward"));
-    let line = line.unwrap();
-    let mut value: serde_json::Value = serde_json::from_str(line).unwrap();
-    value["results"][0] = "0".repeat(64).into();
-    fs::write(faulty, text.replace(line, &value.to_string())).unwrap();
-    let evidence = temp.path().join("evidence");
-    let evidence = evidence.to_str().unwrap();
-    let compared = [&step[..], &["--compare", faulty, "--evidence", evidence]].concat();
-    let ran = neuroshard(&compared).refused(1, &[]);
-    let expected =
-        format!("step 12, operation {}: other results of swiglu::backward", value["call"]);
-    assert!(ran.stdout.contains(&expected), "{expected}: {}", ran.stdout);
-    let ran = neuroshard(&["audit", "judge", run, faulty, evidence]).refused(1, &[]);
-    assert!(ran.stdout.contains("WRONG "), "{}", ran.stdout);
-    neuroshard(&["audit", "judge", run, trace, evidence]).refused(2, &["about another trace"]);
-    neuroshard(&[&step[..], &["--compare", trace, "--evidence", evidence]].concat()).ok();
-    assert!(neuroshard(&["audit", "judge", run, trace, evidence]).ok().stdout.contains("RIGHT "));
-    let other = [&step[..], &["--set", "model.recompute=true", "--compare", trace]].concat();
-    neuroshard(&other).refused(2, &["--set model.recompute=false; pass the same"]);
-    neuroshard(&["audit", "judge", run, evidence, trace]).refused(2, &["cannot use"]);
-
-    fs::write(faulty, "a letter").unwrap();
-    let refused = neuroshard(&[&step[..], &["--trace", faulty]].concat());
-    refused.refused(2, &["exists and is not a trace"]);
+    // Two machines that agree have no dispute. `tests/train/disputes` has those that do not.
+    let file = temp.path().join("dispute");
+    let step = ["audit", run, "--step", "12", "--dispute", file.to_str().unwrap()];
+    assert!(neuroshard(&step).ok().stdout.contains("the second machine's turn"));
+    let other = ["--set", "device.level=portable", "--set", "model.recompute=true"];
+    assert!(neuroshard(&[&step[..], &other].concat()).ok().stdout.contains("equal "));
 
     // Another job, another step and missing receipts are each reported.
     for (args, words) in [

@@ -93,7 +93,7 @@ fn a_command_line_that_makes_no_sense_exits_with_2() {
 
 #[test]
 fn a_former_command_names_its_replacement() {
-    neuroshard(&["judge", "a", "b", "c"]).refused(2, &["neuroshard audit judge"]);
+    neuroshard(&["answer", "a", "b"]).refused(2, &["neuroshard audit completion"]);
     neuroshard(&["receipt", "show", "a"]).refused(2, &["neuroshard audit receipts"]);
     neuroshard(&["answer", "verify", "a"]).refused(2, &["neuroshard audit completion"]);
     neuroshard(&["logits", "--help"]).refused(2, &["neuroshard checkpoint logits"]);

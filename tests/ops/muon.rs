@@ -1,9 +1,5 @@
 //! Muon's orthogonalization.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
-use neuroshard::audit::{CallObserver, ObservedKernels};
 use neuroshard::backend::cpu::tc::sum;
 use neuroshard::ops::{Kernels, Precision, TensorCore, norm};
 use neuroshard::optim::{Config, MuonStep, Orthogonalizer, norms};
@@ -200,33 +196,6 @@ fn nothing_becomes_of_zeros() {
     let zeros = Matrix { columns: 7, x: vec![0.0; 35] };
     for precision in PRECISIONS {
         each_cpu(|cpu, _| assert_eq!(orthogonalize(cpu, &zeros, precision), zeros.x));
-    }
-}
-
-#[derive(Debug, Default)]
-struct Allocated(AtomicUsize);
-
-impl CallObserver for Allocated {
-    fn begin_step(&self, _: u64) {}
-    fn begin(&self, _: &'static str, _: &[View<'_>]) -> bool {
-        true
-    }
-    fn end(&self, _: &dyn Kernels, _: &mut [ViewMut<'_>]) -> Result<(), OpError> {
-        Ok(())
-    }
-    fn allocated(&self, tensor: View<'_>) {
-        self.0.fetch_add(tensor.size_bytes(), Ordering::SeqCst);
-    }
-}
-
-#[test]
-fn its_memory_is_known_before() {
-    let cpu: Arc<dyn Kernels> = Arc::new(Cpu::new(SimdLevel::PORTABLE, 1).unwrap());
-    for precision in PRECISIONS {
-        let kernels = ObservedKernels::new(cpu.clone(), Allocated::default());
-        Orthogonalizer::new(&kernels, precision, &MATRICES).unwrap();
-        let allocated = kernels.observer.0.into_inner() as u128;
-        assert_eq!(allocated, Orthogonalizer::bytes(precision, &MATRICES), "{precision:?}");
     }
 }
 

@@ -9,6 +9,8 @@ use neuroshard::collective::single_rank;
 use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::Dataset;
+use neuroshard::ops::{Precision, TensorCore};
+use neuroshard::optim::Orthogonalizer;
 use neuroshard::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard::train::{Plan, StopReasons, Trainer};
 
@@ -74,4 +76,16 @@ fn waves_stay_within_their_buffers_and_change_no_bit() {
         waves.push(wave);
     }
     assert_eq!(waves, [4, 8, 1, 1, 4, 8]);
+}
+
+#[test]
+fn muon_allocates_what_it_announces() {
+    let shapes = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
+    let tensor_cores = [TensorCore::Hopper, TensorCore::Amx].map(Precision::Tc);
+    for precision in [Precision::F32, Precision::Bf16].into_iter().chain(tensor_cores) {
+        let device = FakeDevice(Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), AtomicU64::new(0));
+        Orthogonalizer::new(&device, precision, &shapes).unwrap();
+        let allocated = u128::from(device.1.into_inner());
+        assert_eq!(allocated, Orthogonalizer::bytes(precision, &shapes), "{precision:?}");
+    }
 }

@@ -1,7 +1,5 @@
 //! Receipts are independent of the machine, match their replay, and cannot be forged.
 
-mod judge;
-
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -1,0 +1,116 @@
+//! Reads the state between two stages from a trainer on any ranks.
+
+use super::{Error, Program, Slot, SpanProgress, TraceState};
+use crate::checkpoint::TensorGroup;
+use crate::collective::{self, Communicator, RankFailure, merge_outcomes, run_on_rank_zero};
+use crate::crypto::Hash;
+use crate::parallel::available_bytes;
+use crate::train::{self, Trainer};
+
+/// The error type of a caller that replays on several ranks.
+pub trait ReplayError:
+    std::error::Error + From<Error> + From<train::Error> + From<collective::Error> + From<RankFailure>
+{
+}
+
+impl<E> ReplayError for E
+where
+    E: std::error::Error + From<Error> + From<train::Error>,
+    E: From<collective::Error> + From<RankFailure>,
+{
+}
+
+/// A whole tensor, on one rank only.
+type Gathered = Option<Vec<f32>>;
+
+/// A trainer between two stages, with the state that its caller keeps.
+pub struct TrainerState<'a, E> {
+    /// This rank's trainer.
+    pub trainer: &'a Trainer,
+    /// Gathers the error-feedback residual of a tensor on a rank. Collective.
+    pub read_residual: &'a dyn Fn(usize, usize) -> Result<Gathered, E>,
+    /// [`SpanProgress::execution`].
+    pub execution: Vec<u8>,
+    /// [`SpanProgress::losses`].
+    pub losses: &'a [u32],
+    /// [`SpanProgress::has_diverged`].
+    pub has_diverged: bool,
+}
+
+impl<E: ReplayError> TrainerState<'_, E> {
+    /// The hash that names it in a dispute. Collective.
+    pub fn hash(&self, program: &Program) -> Result<Hash, E> {
+        // The ranks take turns to receive a tensor, so that they hash in parallel.
+        let (world, count) = (self.world(), program.lasting_tensors().count());
+        let (mut own, mut received) = (vec![[0; 32]; count], None);
+        for (index, slot) in program.lasting_tensors().enumerate() {
+            let values = self.read(slot, index % world.size())?;
+            received = received.or(values.map(|values| (index, slot, values)));
+            let is_due = (index + 1).is_multiple_of(world.size()) || index + 1 == count;
+            if let Some((index, slot, values)) = received.take_if(|_| is_due) {
+                own[index] = program.tensor_hash(slot, &values).0;
+            }
+        }
+        let merge = |a: Vec<u8>, b: Vec<u8>| Ok(a.iter().zip(b).map(|(a, b)| a | b).collect());
+        let all = merge_outcomes::<_, E>(world, Ok(own.into_flattened()), merge)?;
+        let tensors = Vec::from_iter(all.as_chunks().0.iter().copied().map(Hash));
+        Ok(program.state_hash(&tensors, &self.progress()))
+    }
+
+    /// A copy on rank 0. Collective.
+    pub fn gather(&self, program: &Program) -> Result<Option<TraceState>, E> {
+        let mut state = TraceState::on_rank_zero::<E>(program, self.world())?;
+        let mut stored =
+            state.iter_mut().try_for_each(|it| it.set_progress(program, &self.progress()));
+        for slot in program.lasting_tensors() {
+            if let (Some(values), Some(state), Ok(())) = (self.read(slot, 0)?, &mut state, &stored)
+            {
+                stored = state.set_tensor(program, slot, &values);
+            }
+        }
+        run_on_rank_zero(self.world(), || stored.map_err(E::from))?;
+        Ok(state)
+    }
+
+    fn world(&self) -> &dyn Communicator {
+        self.trainer.mesh().world().as_ref()
+    }
+
+    fn progress(&self) -> SpanProgress {
+        SpanProgress {
+            spike_detector: self.trainer.spike_detector().to_words(),
+            execution: self.execution.clone(),
+            losses: self.losses.to_vec(),
+            has_diverged: self.has_diverged,
+        }
+    }
+
+    /// A whole tensor, on rank `owner`. Collective.
+    fn read(&self, slot: Slot, owner: usize) -> Result<Gathered, E> {
+        let (group, tensor) = match slot {
+            Slot::Weight(tensor) => (TensorGroup::Weights, tensor),
+            Slot::FirstMoment(tensor) => (TensorGroup::FirstMoments, tensor),
+            Slot::SecondMoment(tensor) => (TensorGroup::SecondMoments, tensor),
+            Slot::Residual(tensor) => return (self.read_residual)(tensor, owner),
+            _ => unreachable!("{slot:?} is empty between stages"),
+        };
+        Ok(self.trainer.read_tensor(group, tensor, owner)?)
+    }
+}
+
+impl TraceState {
+    /// An empty state on rank 0, which is in the temporary directory if memory is short. Collective.
+    pub fn on_rank_zero<E: ReplayError>(
+        program: &Program,
+        world: &dyn Communicator,
+    ) -> Result<Option<Self>, E> {
+        let mut state = None;
+        run_on_rank_zero::<_, E>(world, || {
+            let is_large = available_bytes().is_some_and(|free| free / 2 < program.state_bytes());
+            let name = format!("neuroshard-trace-{}", std::process::id());
+            state = Some(Self::new(program, is_large.then(|| std::env::temp_dir().join(name)))?);
+            Ok(())
+        })?;
+        Ok(state)
+    }
+}
