@@ -6,8 +6,8 @@
 //! hashes. The last move is a [`FraudProof`], with which anybody can recompute one 16 x 16 tile of
 //! one operation's output.
 //!
-//! A [`SegmentDispute`] is the same game about some steps of a plain run. Its moves are unsigned, and
-//! travel in a file instead of the ledger.
+//! A [`SegmentDispute`] is the same game about some steps of a plain run. Its moves are unsigned,
+//! and travel in a file instead of the ledger.
 //!
 //! The program must be bitwise identical to the trainer, or honest members could not defend
 //! themselves. `tests/train/disputes` compares the two after every stage.

@@ -187,7 +187,10 @@ impl Program {
 
     pub(super) fn lasting_slots(&self, tensor: usize) -> impl Iterator<Item = Slot> + use<> {
         let has_second = self.plan.has_second_moments(&self.tensors[tensor].0);
-        let has_residual = matches!(&self.subject, Subject::Span(it) if it.setup.format().codec.uses_error_feedback());
+        let has_residual = match &self.subject {
+            Subject::Span(span) => span.setup.format().codec.uses_error_feedback(),
+            Subject::Segment(_) => false,
+        };
         [Slot::Weight(tensor), Slot::FirstMoment(tensor)]
             .into_iter()
             .chain(has_second.then_some(Slot::SecondMoment(tensor)))

@@ -1,7 +1,7 @@
 //! Disputes about a segment of a plain run, which two machines settle by passing a file.
 //!
-//! The first machine is the author, and the second the challenger. Both start from a checkpoint that
-//! they have compared with the receipts, so the file has only the hash of that state.
+//! The first machine is the author, and the second the challenger. Both start from a checkpoint
+//! that they have compared with the receipts, so the file has only the hash of that state.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -2,21 +2,23 @@
 
 use super::{Error, Program, Slot, SpanProgress, TraceState};
 use crate::checkpoint::TensorGroup;
-use crate::collective::{self, Communicator, RankFailure, merge_outcomes, run_on_rank_zero};
+use crate::collective::{
+    Communicator, Error as CommError, RankFailure, merge_outcomes, run_on_rank_zero,
+};
 use crate::crypto::Hash;
 use crate::parallel::available_bytes;
 use crate::train::{self, Trainer};
 
 /// The error type of a caller that replays on several ranks.
 pub trait ReplayError:
-    std::error::Error + From<Error> + From<train::Error> + From<collective::Error> + From<RankFailure>
+    std::error::Error + From<Error> + From<train::Error> + From<CommError> + From<RankFailure>
 {
 }
 
 impl<E> ReplayError for E
 where
     E: std::error::Error + From<Error> + From<train::Error>,
-    E: From<collective::Error> + From<RankFailure>,
+    E: From<CommError> + From<RankFailure>,
 {
 }
 
@@ -99,7 +101,7 @@ impl<E: ReplayError> TrainerState<'_, E> {
 }
 
 impl TraceState {
-    /// An empty state on rank 0, which is in the temporary directory if memory is short. Collective.
+    /// An empty state on rank 0, in the temporary directory if memory is short. Collective.
     pub fn on_rank_zero<E: ReplayError>(
         program: &Program,
         world: &dyn Communicator,
