@@ -8,7 +8,7 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::device::DeviceArgs;
-use super::output::Stdout;
+use super::output::{Stdout, printable};
 use super::{CommandStatus, Failure};
 use crate::job::{MAX_TOKENS, Model};
 use crate::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
@@ -66,12 +66,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     } else {
         out.line(format_args!("equal      {usage}, replayed in {seconds:.2} s"))?;
         let prompt = model.codec.decode(&saved.receipt.choices[0].prompt_tokens)?;
-        out.line(format_args!("prompt     {}", shortened(&prompt)))?;
+        out.line(format_args!("prompt     {:?}", shortened(&prompt)))?;
         out.line(format_args!("sampling   {}", json!(saved.receipt.sampling)))?;
         let limits = saved.receipt.choices.iter().filter_map(|choice| choice.max_tokens);
-        let (limit, stop) =
-            (limits.fold(saved.receipt.max_tokens, usize::min), &saved.receipt.stop);
-        out.line(format_args!("max_tokens {limit}, stop {}", shortened(&json!(stop).to_string())))?;
+        let limit = limits.fold(saved.receipt.max_tokens, usize::min);
+        let stop = shortened(&format!("{:?}", saved.receipt.stop));
+        out.line(format_args!("max_tokens {limit}, stop {stop}"))?;
         if !saved.receipt.logit_bias.is_empty() {
             out.line(format_args!("logit_bias {}", json!(saved.receipt.logit_bias)))?;
         }
@@ -107,7 +107,13 @@ fn print_mismatch(mismatch: &CompletionMismatch, out: &mut Stdout) -> Result<(),
             (place, text(claimed), text(computed))
         }
         CompletionMismatch::Shown { field, claimed, computed } => {
-            (field.clone(), shortened(claimed), shortened(computed))
+            // The other fields are numbers or JSON.
+            let is_text = field.ends_with(".text") || field.ends_with(".finish_reason");
+            let show = |value: &str| match shortened(value) {
+                text if is_text => format!("{text:?}"),
+                value => printable(&value),
+            };
+            (field.clone(), show(claimed), show(computed))
         }
     };
     out.line(format_args!(
@@ -115,10 +121,10 @@ fn print_mismatch(mismatch: &CompletionMismatch, out: &mut Stdout) -> Result<(),
     ))
 }
 
-/// Quotes `text`, keeping only the end if it is long.
+/// `text`, or only its end if it is long.
 fn shortened(text: &str) -> String {
     let start = text.char_indices().rev().nth(MAX_CHARS - 1).map_or(0, |(at, _)| at);
-    format!("{}{:?}", if start == 0 { "" } else { "..." }, &text[start..])
+    format!("{}{}", if start == 0 { "" } else { "..." }, &text[start..])
 }
 
 const MAX_CHARS: usize = 200;

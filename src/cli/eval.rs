@@ -8,7 +8,7 @@ use serde_json::json;
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr, printable};
 use super::{CommandStatus, Failure};
-use crate::job::{EvalOptions, EvalReport, EvalSplit, Evaluation, MaxBadRecords, NamedSplit};
+use crate::job::{EvalOptions, EvalReport, Evaluation, MaxBadRecords, NamedSplit};
 use crate::plot::format_duration;
 
 /// Arguments of `eval`.
@@ -25,8 +25,8 @@ pub struct Args {
     data: Option<PathBuf>,
     /// The part to score. Without validation files, a dataset's held-out blocks are its validation
     /// split. Default: all of DATA, or the validation split of the run's dataset.
-    #[arg(long, value_name = "NAME", value_enum)]
-    split: Option<Split>,
+    #[arg(long, value_name = "train|validation|test", value_parser = parse_split)]
+    split: Option<NamedSplit>,
     /// Score only the first N sequences. Default: all.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     sequences: Option<u64>,
@@ -44,12 +44,9 @@ pub struct Args {
     json: bool,
 }
 
-#[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum Split {
-    All,
-    Train,
-    Validation,
-    Test,
+fn parse_split(name: &str) -> Result<NamedSplit, &'static str> {
+    let found = NamedSplit::ALL.into_iter().find(|split| split.to_string() == name);
+    found.ok_or("expected train, validation or test")
 }
 
 /// Runs the command.
@@ -57,12 +54,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let model = args.model.open()?;
     let options = EvalOptions {
         data: args.path.clone().or_else(|| args.data.clone()),
-        split: args.split.map(|split| match split {
-            Split::All => EvalSplit::All,
-            Split::Train => EvalSplit::Only(NamedSplit::Train),
-            Split::Validation => EvalSplit::Only(NamedSplit::Validation),
-            Split::Test => EvalSplit::Only(NamedSplit::Test),
-        }),
+        split: args.split,
         sequences: args.sequences,
         seq_len: args.seq_len,
         field: args.field.clone(),

@@ -6,7 +6,7 @@ use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::export;
-use crate::export::{ExportDtype, ExportSummary, GgufDtype};
+use crate::export::{ExportDtype, ExportSummary};
 use crate::files::ScratchDir;
 use crate::job::{ExportedTokenizer, Model};
 use crate::launch::quote;
@@ -40,7 +40,7 @@ enum Dtype {
     F32,
     /// Half the size.
     Bf16,
-    /// Half the size, more precise. GGUF only.
+    /// Half the size, more precise.
     F16,
     /// 8.5 bits per weight. GGUF only.
     #[value(name = "q8_0", alias = "Q8_0")]
@@ -50,22 +50,23 @@ enum Dtype {
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (model, source, _scratch) = open_model(&args.checkpoint)?;
+    let dtype =
+        match args.dtype.unwrap_or(if args.gguf.is_some() { Dtype::F16 } else { Dtype::F32 }) {
+            Dtype::F32 => ExportDtype::F32,
+            Dtype::Bf16 => ExportDtype::Bf16,
+            Dtype::F16 => ExportDtype::F16,
+            Dtype::Q8_0 => ExportDtype::Q8_0,
+        };
     if let Some(dir) = &args.hf {
-        export_hf(args, &model, &source, dir, out)?;
+        let (summary, tokenizer) = model.export(dir, dtype, args.max_file_bytes)?;
+        print_summary(&model, &source, summary, out)?;
+        print_directory(dir, tokenizer, out)?;
     }
     if let Some(file) = &args.gguf {
-        let dtype = match args.dtype.unwrap_or(Dtype::F16) {
-            Dtype::F32 => GgufDtype::F32,
-            Dtype::Bf16 => GgufDtype::Bf16,
-            Dtype::F16 => GgufDtype::F16,
-            Dtype::Q8_0 => GgufDtype::Q8_0,
-        };
         print_summary(&model, &source, model.export_gguf(file, dtype)?, out)?;
         out.line(format_args!("file        {}", file.display()))?;
-        next_commands(
-            out,
-            &[("try it", format!("llama-server -m {}", quote(&file.to_string_lossy())))],
-        )?;
+        let command = format!("llama-server -m {}", quote(&file.to_string_lossy()));
+        next_commands(out, &[("try it", command)])?;
     }
     Ok(CommandStatus::Done)
 }
@@ -87,20 +88,11 @@ fn print_summary(
     Ok(())
 }
 
-fn export_hf(
-    args: &Args,
-    model: &Model,
-    source: &str,
+fn print_directory(
     dir: &Path,
+    tokenizer: ExportedTokenizer,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
-    let dtype = match args.dtype.unwrap_or(Dtype::F32) {
-        Dtype::F32 => ExportDtype::F32,
-        Dtype::Bf16 => ExportDtype::Bf16,
-        Dtype::F16 | Dtype::Q8_0 => return Err("--dtype: --hf supports only f32 and bf16".into()),
-    };
-    let (summary, tokenizer) = model.export(dir, dtype, args.max_file_bytes)?;
-    print_summary(model, source, summary, out)?;
     out.line(match tokenizer {
         ExportedTokenizer::None => "tokenizer   none, as in the imported model",
         ExportedTokenizer::Imported => "tokenizer   the imported model's, unchanged",

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
-use crate::data::{ChatMessage, ChatTemplate};
+use crate::data::{ChatMessage, ChatTemplate, TextCodec};
 use crate::job::{Completion, GenerateOptions, MAX_TOKENS, Model, ModelError, Sampling};
 
 /// Arguments of `generate`.
@@ -186,11 +186,10 @@ impl Args {
         prompt: &str,
     ) -> Result<Vec<u32>, ModelError> {
         let Some(template) = template else {
-            return if self.split_special_tokens {
-                model.encode_plain(prompt)
-            } else {
-                model.encode(prompt)
-            };
+            let is_plain = self.split_special_tokens;
+            let encode =
+                if is_plain { TextCodec::encode_plain_prompt } else { TextCodec::encode_prompt };
+            return Ok(encode(model.codec()?, prompt)?);
         };
         let message =
             |role: &str, text: &str| ChatMessage { role: role.into(), content: text.into() };

@@ -7,7 +7,7 @@ use super::Failure;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use crate::backend;
-use crate::data::{Dataset, Loader};
+use crate::data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, TextCodec};
 use crate::job::{
     GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name,
     generate_tokens,
@@ -289,17 +289,26 @@ fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Resul
     Ok(())
 }
 
-/// A sample document from the model, with a fixed seed. Empty if this rank does not hold the whole
-/// model.
+/// A sample from the model, with a fixed seed: the start of a document or, after training on chats,
+/// a reply. Empty if this rank does not hold the whole model.
 pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>, Failure> {
-    let max_tokens = SAMPLE_TOKENS.min(trainer.plan().train.seq_len.saturating_sub(1));
-    let options = GenerateOptions { max_tokens, seed: trainer.plan().seed, ..Default::default() };
-    let request = options.request(vec![dataset.end_of_text()]);
     let Some(model) = trainer.model()? else { return Ok(Vec::new()) };
-    let model = PackedModel::new(trainer.kernels(), model)?;
-    let tokens =
-        generate_tokens(trainer.kernels(), &model, request, &[], |_| ControlFlow::Continue(()))?;
-    Ok(wrapped(&dataset.decode(&tokens)?))
+    let (kernels, seq_len) = (trainer.kernels(), trainer.plan().train.seq_len);
+    let (mut prompt, mut stop, mut text) = (vec![dataset.end_of_text()], Vec::new(), String::new());
+    if let Some(chats) = dataset.corpora().find(|corpus| corpus.manifest().is_masked())
+        && let Some(template) = ChatTemplate::next_to(&chats.dir().join(Manifest::TOKENIZER_FILE))?
+    {
+        let codec = TextCodec::Tokenizer(Box::new(chats.tokenizer().clone()));
+        let greeting = ChatMessage { role: "user".into(), content: "Hello!".into() };
+        (stop, text) = (dataset.stop_tokens(), format!("> {}\n", greeting.content));
+        prompt = template.prompt(&codec, &[greeting], None)?;
+        prompt.drain(..prompt.len().saturating_sub(seq_len - seq_len / 4));
+    }
+    let max_tokens = SAMPLE_TOKENS.min(seq_len.saturating_sub(prompt.len()));
+    let options = GenerateOptions { max_tokens, seed: trainer.plan().seed, ..Default::default() };
+    let (model, request) = (PackedModel::new(kernels, model)?, options.request(prompt));
+    let tokens = generate_tokens(kernels, &model, request, &stop, |_| ControlFlow::Continue(()))?;
+    Ok(wrapped(&(text + &dataset.decode(&tokens)?)))
 }
 
 /// At most this many ranks are listed.

@@ -90,9 +90,7 @@ impl RunConfig {
             }
             if may_set_steps && self.is_length_open() && self.data.mixture.is_empty() {
                 let batch_tokens = self.train.batch_sequences * (self.train.seq_len + 1);
-                let held_out = chats.split.validation_tokens + chats.split.test_tokens;
-                let steps = (CHAT_EPOCHS * chats.tokens.saturating_sub(held_out))
-                    .div_ceil(batch_tokens as u64);
+                let steps = chats.fine_tuning_tokens().div_ceil(batch_tokens as u64);
                 self.train.steps = self.optim.first_step().saturating_add(steps);
             }
         }
@@ -138,8 +136,6 @@ pub(super) fn batch_sequences_near(tokens: f64, train: &train::Config) -> usize 
     ((sequences * 2.0 / 3.0) as usize).next_power_of_two().max(train.batch_sequences)
 }
 
-/// The default length of a run on chats, as for SmolLM2 (arXiv:2502.02737) and Tülu 3.
-const CHAT_EPOCHS: u64 = 2;
 /// No corpus is larger.
 pub(super) const MAX_TOKENS: f64 = 1e15;
 

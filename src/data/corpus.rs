@@ -147,18 +147,19 @@ impl Corpus {
         Err(DataError::Input { path: self.dir.clone(), reason })
     }
 
-    /// Checks that, if both have chats, these are in the same format.
-    pub fn expect_template_of(&self, other: &Self) -> Result<(), DataError> {
-        match (&self.chat_settings, &other.chat_settings) {
-            (Some(own), Some(theirs)) if own["chat_template"] != theirs["chat_template"] => {
-                let reason = format!(
-                    "prepared with another chat template; prepare it again with --tokenizer {}",
-                    other.dir.join(Manifest::TOKENIZER_FILE).display()
-                );
-                Err(DataError::Input { path: self.dir.clone(), reason })
-            }
-            _ => Ok(()),
-        }
+    /// Checks that all of `corpora` that have a chat template have the same.
+    pub fn expect_one_template<'a>(
+        corpora: impl IntoIterator<Item = &'a Self>,
+    ) -> Result<(), DataError> {
+        let template = |it: &'a Self| Some((&it.dir, &it.chat_settings()?["chat_template"]));
+        let mut templates = corpora.into_iter().filter_map(template);
+        let Some((first, wanted)) = templates.next() else { return Ok(()) };
+        let Some((dir, _)) = templates.find(|&(_, other)| other != wanted) else { return Ok(()) };
+        let reason = format!(
+            "prepared with another chat template; prepare it again with --tokenizer {}",
+            first.join(Manifest::TOKENIZER_FILE).display()
+        );
+        Err(DataError::Input { path: dir.clone(), reason })
     }
 
     /// Proves that training or held-out sequence `index` of `seq_len` predictions belongs to the

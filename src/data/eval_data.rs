@@ -12,10 +12,7 @@ use super::input::{
     warn_of_foreign_tokens,
 };
 use super::left_out::{LeftOut, MaxBadRecords, list_names};
-use super::{ChatTemplate, Corpus, DataError, Dataset, MASKED, NamedSplit, Options, Tokenizer};
-
-/// Receives the inputs of a sequence and one more token. Returns whether to go on.
-pub type VisitSequence<'a> = &'a mut dyn FnMut(&[u32]) -> bool;
+use super::{ChatTemplate, Corpus, DataError, Dataset, NamedSplit, Options, Tokenizer};
 
 /// Text to score.
 #[derive(Debug)]
@@ -24,9 +21,9 @@ pub struct EvalData<'a> {
     pub description: String,
     /// What it lacks of the files or the dataset, besides unreadable records.
     pub left_out: Vec<String>,
+    /// Whether it consists of chats, which should not be cut.
+    pub has_chats: bool,
     source: Source<'a>,
-    /// Set for files of chats.
-    chats: Option<ChatEncoder>,
 }
 
 #[derive(Debug)]
@@ -35,7 +32,16 @@ enum Source<'a> {
     /// position 0 is the end-of-text token before the stream.
     Prepared(&'a Corpus, Vec<Range<u64>>),
     Synthetic(&'a Dataset),
-    Files(Vec<Input>, ReadOptions<'a>, &'a Tokenizer, MaxBadRecords),
+    Files(Box<Files<'a>>),
+}
+
+#[derive(Debug)]
+struct Files<'a> {
+    inputs: Vec<Input>,
+    options: ReadOptions<'a>,
+    chats: Option<ChatEncoder>,
+    tokenizer: &'a Tokenizer,
+    max_bad_records: MaxBadRecords,
 }
 
 impl<'a> EvalData<'a> {
@@ -44,7 +50,7 @@ impl<'a> EvalData<'a> {
         let Some(corpus) = dataset.corpus() else {
             let description = "the held-out stories of the synthetic language".into();
             let source = Source::Synthetic(dataset);
-            return Self { description, left_out: Vec::new(), source, chats: None };
+            return Self { description, left_out: Vec::new(), has_chats: false, source };
         };
         let (manifest, mut left_out) = (corpus.manifest(), Vec::new());
         let whole = 0..manifest.tokens;
@@ -73,12 +79,8 @@ impl<'a> EvalData<'a> {
         let ranges = ranges.into_iter().map(|it| it.start + skip..it.end + 1);
         let description =
             describe(corpus.dir(), split) + if is_blocks { " (held-out blocks)" } else { "" };
-        Self {
-            description,
-            left_out,
-            source: Source::Prepared(corpus, ranges.collect()),
-            chats: None,
-        }
+        let source = Source::Prepared(corpus, ranges.collect());
+        Self { description, left_out, has_chats: manifest.is_masked(), source }
     }
 
     /// The files of one split in `path`, or all, as `data prepare` reads them, but with their
@@ -113,38 +115,26 @@ impl<'a> EvalData<'a> {
         let (field, column, seq_len) = (field.into(), field.into(), u64::MAX);
         let whole = Options { field, column, seq_len, ..Options::default() };
         let chats = ChatEncoder::for_inputs(&inputs, &whole, Some(tokenizer), template)?;
-        left_out.extend(chats.is_some().then(|| ONLY_ANSWERS.into()));
-        let source = Source::Files(inputs, options, tokenizer, max_bad_records);
-        Ok(Self { description, left_out, source, chats })
+        let has_chats = chats.is_some();
+        left_out.extend(has_chats.then(|| ONLY_ANSWERS.into()));
+        let files = Files { inputs, options, chats, tokenizer, max_bad_records };
+        Ok(Self { description, left_out, has_chats, source: Source::Files(Box::new(files)) })
     }
 
-    /// For files of chats: the targets of the longest among the first `count`.
-    pub fn longest_chat(&self, mut count: u64) -> Result<Option<usize>, DataError> {
-        let mut longest = None;
-        if self.chats.is_some() {
-            self.read(usize::MAX, &mut |chat| {
-                (longest, count) = (longest.max(Some(chat.len() - 1)), count.saturating_sub(1));
-                count > 0
-            })?;
-        }
-        Ok(longest)
-    }
-
-    /// The number of sequences, if it is known without reading them.
-    pub fn num_sequences(&self, seq_len: usize) -> Option<u64> {
-        let count = |range: &Range<u64>| (range.end - range.start - 1).div_ceil(seq_len as u64);
-        match &self.source {
-            Source::Prepared(_, ranges) => Some(ranges.iter().map(count).sum()),
-            Source::Synthetic(dataset) => dataset.num_heldout(seq_len).ok(),
-            Source::Files(..) => None,
-        }
-    }
-
-    /// Visits the sequences, of at most `seq_len` targets each, until `visit` declines. Returns
-    /// the records that were skipped.
-    pub fn read(&self, seq_len: usize, visit: VisitSequence<'_>) -> Result<LeftOut, DataError> {
-        let (mut cutter, mut bad) =
-            (Cutter { seq_len, pending: vec![], visit }, LeftOut::default());
+    /// Visits the first `limit` sequences: at most `seq_len` inputs each, and one more token.
+    /// Returns their number, or `limit + 1` if there are more, and the records that were skipped.
+    pub fn read<E: From<DataError>>(
+        &self,
+        seq_len: usize,
+        limit: u64,
+        mut visit: impl FnMut(&[u32]) -> Result<(), E>,
+    ) -> Result<(u64, LeftOut), E> {
+        let (mut count, mut failure, mut bad) = (0, None, LeftOut::default());
+        let visit = &mut |sequence: &[u32]| {
+            count += 1;
+            count <= limit && visit(sequence).map_err(|error| failure = Some(error)).is_ok()
+        };
+        let mut cutter = Cutter { seq_len, pending: Vec::new(), visit };
         let ended = match &self.source {
             Source::Prepared(corpus, ranges) => {
                 ranges.iter().try_for_each(|range| cutter.read_range(corpus, range))
@@ -152,41 +142,21 @@ impl<'a> EvalData<'a> {
             Source::Synthetic(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
                 cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
             }),
-            Source::Files(inputs, options, tokenizer, max_bad) => cutter
-                .read_files(
-                    inputs,
-                    ReadOptions { chats: self.chats.as_ref(), ..*options },
-                    tokenizer,
-                    &mut bad,
-                )
-                .and_then(|records| bad.check(*max_bad, records)),
+            Source::Files(files) => cutter.read_files(files, &mut bad),
         };
         match ended {
-            Ok(()) | Err(DataError::Stopped) => Ok(bad),
-            Err(error) => Err(error),
+            Ok(()) | Err(DataError::Stopped) => failure.map_or(Ok((count, bad)), Err),
+            Err(error) => Err(error.into()),
         }
     }
 
-    /// Bytes of text that `tokens` stand for. Special and masked tokens have none.
-    pub fn text_bytes(&self, tokens: &[u32]) -> Result<u64, DataError> {
-        let tokenizer = match &self.source {
-            Source::Prepared(corpus, _) => corpus.tokenizer(),
-            Source::Files(_, _, tokenizer, _) => tokenizer,
-            Source::Synthetic(dataset) => {
-                let parts = tokens.split(|&token| token == dataset.end_of_text());
-                return parts.map(|part| Ok(dataset.decode(part)?.len() as u64)).sum();
-            }
-        };
-        // Byte-level BPE spells each byte as one character up to U+0143. Unlike decoding, this is
-        // exact when a sequence ends within a character. Added tokens are spelled as they are.
-        let bytes = |text: String| match text.chars().all(|c| c <= '\u{143}') {
-            true => text.chars().count() as u64,
-            false => text.len() as u64,
-        };
-        let is_special =
-            |it| it == tokenizer.end_of_text() || tokenizer.special_tokens().contains(it);
-        let of_text = tokens.iter().filter(|&&it| it & MASKED == 0 && !is_special(it));
-        Ok(of_text.filter_map(|&token| tokenizer.token_text(token)).map(bytes).sum())
+    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
+    pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
+        match &self.source {
+            Source::Prepared(corpus, _) => corpus.tokenizer().text_bytes(tokens),
+            Source::Synthetic(dataset) => dataset.text_bytes(tokens),
+            Source::Files(files) => files.tokenizer.text_bytes(tokens),
+        }
     }
 }
 
@@ -199,7 +169,7 @@ fn describe(path: &Path, split: Option<NamedSplit>) -> String {
 struct Cutter<'a> {
     seq_len: usize,
     pending: Vec<u32>,
-    visit: VisitSequence<'a>,
+    visit: &'a mut dyn FnMut(&[u32]) -> bool,
 }
 
 impl Cutter<'_> {
@@ -233,14 +203,10 @@ impl Cutter<'_> {
         self.finish()
     }
 
-    /// Returns the number of records, including those added to `bad`.
-    fn read_files(
-        &mut self,
-        inputs: &[Input],
-        options: ReadOptions<'_>,
-        tokenizer: &Tokenizer,
-        bad: &mut LeftOut,
-    ) -> Result<u64, DataError> {
+    /// Adds the unreadable records to `bad`.
+    fn read_files(&mut self, files: &Files<'_>, bad: &mut LeftOut) -> Result<(), DataError> {
+        let Files { inputs, tokenizer, .. } = files;
+        let options = ReadOptions { chats: files.chats.as_ref(), ..files.options };
         let (mut records, mut is_open) = (0, false);
         if options.chats.is_none() {
             self.push(&[tokenizer.end_of_text()])?;
@@ -264,7 +230,7 @@ impl Cutter<'_> {
                 Ok(())
             })?;
         }
-        self.finish().map(|()| records)
+        self.finish().and_then(|()| bad.check(files.max_bad_records, records))
     }
 }
 

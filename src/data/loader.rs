@@ -11,7 +11,7 @@ use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
 use super::synthetic::SyntheticLanguage;
-use super::{Batch, DataError, MASKED, Manifest};
+use super::{Batch, DataError, Manifest};
 use crate::crypto::Hash;
 
 /// `[data]`: the training dataset.
@@ -107,13 +107,15 @@ impl Dataset {
         if let Source::Mixture(sources) = &self.source { sources } else { &[] }
     }
 
+    /// The prepared directories: one, those of a mixture, or none.
+    pub fn corpora(&self) -> impl Iterator<Item = &Corpus> {
+        let all = self.sources().iter().map(|source| &*source.dataset).chain([self]);
+        all.filter_map(|it| if let Source::Prepared(it) = &it.source { Some(&**it) } else { None })
+    }
+
     /// The prepared directory, if there is one. Of a mixture, the first: all have its tokenizer.
     pub fn corpus(&self) -> Option<&Corpus> {
-        match &self.source {
-            Source::Prepared(corpus) => Some(corpus),
-            Source::Mixture(sources) => sources[0].dataset.corpus(),
-            Source::Synthetic(_) => None,
-        }
+        self.corpora().next()
     }
 
     /// The synthetic language, if that is the data.
@@ -121,20 +123,6 @@ impl Dataset {
         match &self.source {
             Source::Prepared(_) | Source::Mixture(_) => None,
             Source::Synthetic(language) => Some(language),
-        }
-    }
-
-    /// The smallest vocabulary that a model of the data can have. It may be smaller than
-    /// [`Self::vocab_size`], because no text has the special tokens of its tokenizer.
-    pub fn text_vocab_size(&self) -> usize {
-        match &self.source {
-            // A chat template does have them.
-            Source::Prepared(corpus) if corpus.manifest().is_masked() => self.vocab_size(),
-            Source::Prepared(corpus) => corpus.tokenizer().text_vocab_size(),
-            Source::Mixture(sources) => {
-                sources.iter().fold(0, |most, it| most.max(it.dataset.text_vocab_size()))
-            }
-            Source::Synthetic(language) => language.vocab_size(),
         }
     }
 
@@ -172,23 +160,22 @@ impl Dataset {
         Ok((count > 0).then(|| sum / count as f64))
     }
 
-    /// Bytes of text that a model predicts in the first `count` held-out sequences, excluding
-    /// special and masked tokens. 0 for a mixture, whose sources are evaluated separately.
+    /// Bytes of text that a model predicts in the first `count` held-out sequences. 0 for a
+    /// mixture, whose sources are evaluated separately.
     pub fn heldout_bytes(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
         let count = if self.sources().is_empty() { count } else { 0 };
-        let (mut bytes, end) = (0, self.end_of_text());
-        let tokenizer = self.corpus().map(Corpus::tokenizer);
-        let is_special = |token| tokenizer.is_some_and(|it| it.special_tokens().contains(token));
-        for index in 0..count {
-            let tokens = self.heldout_sequence(index, seq_len)?;
-            for part in tokens[1..].split(|&it| it == end || it & MASKED != 0 || is_special(it)) {
-                let text = self.decode(part)?;
-                // A truncated character counts as at least one byte.
-                let cut = text.matches(char::REPLACEMENT_CHARACTER).count();
-                bytes += (text.len() - 2 * cut) as u64;
-            }
-        }
-        Ok(bytes)
+        (0..count)
+            .map(|index| Ok(self.text_bytes(&self.heldout_sequence(index, seq_len)?[1..])))
+            .sum()
+    }
+
+    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
+    pub(super) fn text_bytes(&self, tokens: &[u32]) -> u64 {
+        let Some(language) = self.synthetic() else {
+            return self.corpus().map_or(0, |corpus| corpus.tokenizer().text_bytes(tokens));
+        };
+        let stories = tokens.split(|&token| token == SyntheticLanguage::END);
+        stories.map(|story| language.decode(story).len() as u64).sum()
     }
 
     /// Number of training sequences with `seq_len` predictions.
@@ -215,7 +202,7 @@ impl Dataset {
         })
     }
 
-    /// Training sequence `index`: `seq_len + 1` tokens with their [`MASKED`] flags.
+    /// Training sequence `index`: `seq_len + 1` tokens with their [`super::MASKED`] flags.
     pub fn train_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_train_sequences(seq_len)?;
         if index >= count {
@@ -236,7 +223,7 @@ impl Dataset {
         Ok(tokens)
     }
 
-    /// Held-out sequence `index`: `seq_len + 1` tokens with their [`MASKED`] flags.
+    /// Held-out sequence `index`: `seq_len + 1` tokens with their [`super::MASKED`] flags.
     pub fn heldout_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_heldout(seq_len)?;
         if index >= count {
@@ -279,11 +266,16 @@ impl Dataset {
 
     /// The token that ends a document. A new text begins after it.
     pub fn end_of_text(&self) -> u32 {
-        match &self.source {
-            Source::Prepared(corpus) => corpus.tokenizer().end_of_text(),
-            Source::Mixture(sources) => sources[0].dataset.end_of_text(),
-            Source::Synthetic(_) => SyntheticLanguage::END,
-        }
+        self.corpus().map_or(SyntheticLanguage::END, |corpus| corpus.tokenizer().end_of_text())
+    }
+
+    /// The tokens that end a completion: that of a chat's turn, if any, then [`Self::end_of_text`].
+    pub fn stop_tokens(&self) -> Vec<u32> {
+        let end_of_turn = self.corpora().find_map(|corpus| {
+            corpus.tokenizer().token_id(corpus.chat_settings()?["eot_token"].as_str()?)
+        });
+        let end = self.end_of_text();
+        end_of_turn.filter(|&token| token != end).into_iter().chain([end]).collect()
     }
 
     fn check(&self, seq_len: usize) -> Result<(), DataError> {

@@ -92,6 +92,11 @@ impl Manifest {
         self.inputs.iter().flat_map(|input| &input.origin).any(|it| it.kind.ends_with(CHAT_SUFFIX))
     }
 
+    /// The default length of a run on chats: two epochs, as for SmolLM2 (arXiv:2502.02737).
+    pub fn fine_tuning_tokens(&self) -> u64 {
+        2 * self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
+    }
+
     /// The problem and its remedy, if sequences of `seq_len` would cut through its chats.
     pub fn cut_chats(&self, seq_len: usize) -> Option<String> {
         let packed = self.split.block_tokens - 1;

@@ -9,6 +9,9 @@ use tokenizers::AddedToken;
 /// A token, and the bytes of the text that it stands for.
 pub(super) type TokenSpan = (u32, Range<usize>);
 
+/// Says by its text whether an added token counts as special, although it is not marked so.
+pub(super) type AlsoSpecial<'a> = &'a dyn Fn(&str) -> bool;
+
 /// Matches a tokenizer's special tokens by the rules of the `tokenizers` crate, which itself can
 /// only parse all of them or none.
 #[derive(Clone, Debug)]
@@ -31,15 +34,15 @@ impl SpecialTokens {
         self.added.iter().any(|(id, added)| *id == token && added.special)
     }
 
-    /// The offset of the first added token at or after `from`, and whether it is special.
-    pub fn next_start(&self, text: &str, from: usize) -> Option<(usize, bool)> {
+    /// The offset of the first added token at or after `from`, and that token.
+    pub fn next_added(&self, text: &str, from: usize) -> Option<(usize, &AddedToken)> {
         let found = self.matcher.find(&text[from..])?;
-        Some((from + found.start(), self.added[found.pattern()].1.special))
+        Some((from + found.start(), &self.added[found.pattern()].1))
     }
 
     /// The special tokens in `text`, with the white space that they absorb. A token that contains
     /// one of the ascending offsets `plain` is left as text.
-    pub fn find(&self, text: &str, plain: &[usize]) -> Vec<TokenSpan> {
+    pub fn find(&self, text: &str, plain: &[usize], also: AlsoSpecial<'_>) -> Vec<TokenSpan> {
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let mut spans: Vec<TokenSpan> = Vec::new();
         for found in self.matcher.find_iter(text) {
@@ -49,7 +52,8 @@ impl SpecialTokens {
             let is_plain = next_plain.is_some_and(|&at| at < found.end())
                 || token.single_word && (before.ends_with(is_word) || after.starts_with(is_word));
             let previous_end = spans.last().map_or(0, |(_, span)| span.end);
-            if !token.special || is_plain || found.start() < previous_end {
+            if !(token.special || also(&token.content)) || is_plain || found.start() < previous_end
+            {
                 continue;
             }
             let start = if token.lstrip { before.trim_end() } else { before }.len();

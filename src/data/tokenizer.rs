@@ -16,7 +16,7 @@ use tokenizers::{
 use super::shard::read_bounded;
 use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
 use super::text::Pieces;
-use super::{ChatTemplate, DataError, end_token};
+use super::{ChatTemplate, DataError, MASKED, end_token};
 use crate::crypto::{Domain, Hash};
 
 /// The token between documents.
@@ -212,12 +212,6 @@ impl Tokenizer {
         largest.map_or(0, |largest| largest.max(self.end_of_text)) as usize + 1
     }
 
-    /// The special token with this text.
-    pub fn special_token(&self, text: &str) -> Option<u32> {
-        let added = self.inner.get_added_tokens_decoder();
-        self.inner.token_to_id(text).filter(|id| added.get(id).is_some_and(|token| token.special))
-    }
-
     /// The token with this text, as the file has it.
     pub fn token_id(&self, text: &str) -> Option<u32> {
         self.inner.token_to_id(text)
@@ -226,6 +220,23 @@ impl Tokenizer {
     /// The text of a token as the file has it.
     pub fn token_text(&self, token: u32) -> Option<String> {
         self.inner.id_to_token(token)
+    }
+
+    /// The bytes that a token stands for, which may be part of a character.
+    pub fn token_bytes(&self, token: u32) -> Vec<u8> {
+        // Byte-level BPE spells the unprintable bytes as the characters from U+0100 on.
+        let unprintable = || (0..=b' ').chain(0x7f..=0xa0).chain([0xad]);
+        let byte = |c: char| u8::try_from(c).ok().or_else(|| unprintable().nth(c as usize - 0x100));
+        let text = self.token_text(token).unwrap_or_default();
+        text.chars().map(byte).collect::<Option<_>>().unwrap_or_else(|| text.into_bytes())
+    }
+
+    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
+    pub(super) fn text_bytes(&self, tokens: &[u32]) -> u64 {
+        let is_text = |&&token: &&u32| {
+            token & MASKED == 0 && token != self.end_of_text && !self.special.contains(token)
+        };
+        tokens.iter().filter(is_text).map(|&token| self.token_bytes(token).len() as u64).sum()
     }
 
     /// The tokens of a plain text, without BOS. Its pieces are encoded on all threads.
@@ -242,8 +253,10 @@ impl Tokenizer {
 
     /// The tokens of a piece of a document, on this thread.
     pub(super) fn encode_piece(&self, piece: &str) -> Result<Vec<u32>, DataError> {
-        let special =
-            if self.split_special_tokens { vec![] } else { self.special.find(piece, &[]) };
+        if self.split_special_tokens {
+            return self.encode_plain(piece);
+        }
+        let special = self.special.find(piece, &[], &|_| false);
         encode_between(piece, &special, |plain| self.encode_plain(plain))
     }
 
@@ -254,7 +267,7 @@ impl Tokenizer {
 
     /// Like [`Self::encode`], but special tokens in the text become those tokens.
     pub fn encode_special(&self, text: &str) -> Result<Vec<u32>, DataError> {
-        self.encode_around(text, &self.special.find(text, &[]))
+        self.encode_around(text, &self.special.find(text, &[], &|_| false))
     }
 
     /// The tokens of a text that is plain except for the `special` tokens.

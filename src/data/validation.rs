@@ -32,8 +32,9 @@ pub fn open_validation_sets(
         if let Some(problem) = corpus.manifest().cut_chats(seq_len) {
             return invalid(problem);
         }
-        let mut all_trained = training.sources().iter().map(|it| &*it.dataset).chain([training]);
-        let is_trained_on = all_trained.any(|it| it.hash() == corpus.manifest().dataset_hash());
+        Corpus::expect_one_template(training.corpora().chain([&corpus]))?;
+        let hash = corpus.manifest().dataset_hash();
+        let is_trained_on = training.corpora().any(|it| it.manifest().dataset_hash() == hash);
         let dataset =
             Dataset::from(if is_trained_on { corpus } else { corpus.into_validation_set() });
         if dataset.num_heldout(seq_len)? == 0 {

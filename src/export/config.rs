@@ -5,7 +5,6 @@ use std::path::Path;
 use serde_json::{Map, Value, json};
 
 use super::model_type::{LLAMA, ModelType};
-use super::write::ExportDtype;
 use super::{Error, rope, unsupported};
 use crate::model;
 use crate::model::Dims;
@@ -24,7 +23,7 @@ pub struct HfConfig {
 impl HfConfig {
     /// The text of `config.json` for weights of type `dtype`. `original` is that of the imported
     /// model, which is preserved except for the fields that the weights determine.
-    pub(super) fn to_json(self, dtype: ExportDtype, original: Option<&[u8]>) -> String {
+    pub(super) fn to_json(self, dtype: &str, original: Option<&[u8]>) -> String {
         let (dims, model_type) = (&self.dims, ModelType::from_dims(&self.dims));
         let own = json!({
             "architectures": [model_type.architecture],
@@ -47,8 +46,8 @@ impl HfConfig {
             "initializer_range": 0.02,
             "use_cache": true,
             // Versions of transformers read one or the other.
-            "dtype": dtype.name(),
-            "torch_dtype": dtype.name(),
+            "dtype": dtype,
+            "torch_dtype": dtype,
             // The token that ends a document also comes before the next one.
             "bos_token_id": self.eos_token,
             "eos_token_id": self.eos_token,
@@ -237,7 +236,7 @@ mod tests {
         ] {
             let dims = Dims { tied, norm_eps, rope_base, ..DIMS };
             let model = HfConfig { dims, positions: 77, eos_token };
-            for dtype in [ExportDtype::F32, ExportDtype::Bf16] {
+            for dtype in ["float32", "bfloat16"] {
                 let text = model.to_json(dtype, None);
                 assert_eq!(read(&text).unwrap(), model, "{text}");
                 // The text itself must be short, not 0.000009999999747378752.
@@ -251,7 +250,7 @@ mod tests {
     fn golden_config() {
         let model = HfConfig { dims: DIMS, positions: 64, eos_token: Some(0) };
         let golden = include_str!("../../tests/golden/hf-config.json");
-        assert_eq!(model.to_json(ExportDtype::Bf16, None), golden);
+        assert_eq!(model.to_json("bfloat16", None), golden);
     }
 
     #[test]
@@ -261,7 +260,7 @@ mod tests {
             "vocab_size": 9, "torch_dtype": "float16", "sliding_window": 500, "new": {"a": 1}}"#;
         for (positions, want) in [(64, 500), (600, 600)] {
             let model = HfConfig { dims: DIMS, positions, eos_token: Some(0) };
-            let text = model.to_json(ExportDtype::F32, Some(original.as_bytes()));
+            let text = model.to_json("float32", Some(original.as_bytes()));
             let config: Value = serde_json::from_str(&text).unwrap();
             let want = [
                 ("model_type", json!("mistral")),
@@ -294,8 +293,7 @@ mod tests {
 
     #[test]
     fn bad_dimensions_are_reported_with_hf_names() {
-        let good =
-            HfConfig { dims: DIMS, positions: 64, eos_token: None }.to_json(ExportDtype::F32, None);
+        let good = HfConfig { dims: DIMS, positions: 64, eos_token: None }.to_json("float32", None);
         for (from, to, words) in [
             ("\"num_key_value_heads\": 2", "\"num_key_value_heads\": 4", "num_key_value_heads: 4"),
             ("\"head_dim\": 4", "\"head_dim\": 3", "head_dim: 3 is odd"),

@@ -8,6 +8,7 @@
 
 mod config;
 mod dir;
+mod dtype;
 mod error;
 mod gguf;
 mod header;
@@ -22,11 +23,12 @@ mod write;
 
 pub use config::{CONFIG_FILE, HfConfig, trained_context};
 pub use dir::HfDir;
+pub use dtype::ExportDtype;
 pub use error::Error;
-pub use gguf::{GgufContents, GgufDtype, write_gguf};
+pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles};
 pub use tensors::{HfTensor, Weight, weights};
 pub use tokenizer::{
     GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
 };
-pub use write::{Contents, DEFAULT_FILE_BYTES, ExportDtype, ExportSummary, stage, write};
+pub use write::{Contents, DEFAULT_FILE_BYTES, ExportSummary, stage, write};

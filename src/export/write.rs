@@ -5,26 +5,16 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use half::bf16;
 use safetensors::Dtype;
 
-use super::Error;
 use super::config::{CONFIG_FILE, HfConfig};
 use super::kept::{self, KeptFile};
 use super::shards::{INDEX_FILE, ShardLayout};
 use super::tensors::{HfTensor, Weight, weights};
 use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE, generation_config, tokenizer_config};
+use super::{Error, ExportDtype};
 use crate::data::TOKENIZER_CONFIG;
 use crate::files::{self, StagedDir};
-
-/// The number format of the exported weights.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ExportDtype {
-    /// Unchanged.
-    F32,
-    /// Rounded to the nearest bf16, ties to even.
-    Bf16,
-}
 
 /// The contents of the directory, except for the weights.
 #[derive(Debug)]
@@ -73,9 +63,17 @@ pub fn write(
     contents: &Contents<'_>,
     fill: WeightSource<'_>,
 ) -> Result<ExportSummary, Error> {
+    let (dtype, dtype_name) = match contents.dtype {
+        ExportDtype::F32 => (Dtype::F32, "float32"),
+        ExportDtype::Bf16 => (Dtype::BF16, "bfloat16"),
+        ExportDtype::F16 => (Dtype::F16, "float16"),
+        ExportDtype::Q8_0 => {
+            return Err(Error::rejected(out, "only GGUF has q8_0", "choose another --dtype"));
+        }
+    };
     let staging = stage(out)?;
     let all = weights(&contents.model.dims);
-    let shards = ShardLayout::new(&all, contents.dtype.dtype(), contents.max_file_bytes);
+    let shards = ShardLayout::new(&all, dtype, contents.max_file_bytes);
     let shards = shards
         .map_err(|why| Error::rejected(out, why.to_string(), "safetensors cannot store it"))?;
     let mut files = Vec::new();
@@ -86,33 +84,34 @@ pub fn write(
         made.write_all_at(&file.head, 0).map_err(Error::io("write", &path))?;
         files.push((path, made));
     }
-    let mut values = Vec::new();
-    for weight in &all {
-        values.resize(weight.shape.iter().product(), 0.0);
-        fill(weight, &mut values).map_err(Error::Weights)?;
-        let mut rest = &values[..];
-        for part in &weight.parts {
-            let (mine, others) = rest.split_at(part.shape.iter().product());
-            rest = others;
-            let (i, offset) = shards.locations[&part.name];
-            let (path, file) = &files[i];
-            write_tensor(path, file, offset, part, contents.dtype, mine)?;
-        }
-    }
+    for_each_tensor(&all, fill, |tensor, values| {
+        let (i, mut offset) = shards.locations[&tensor.name];
+        let (path, file) = &files[i];
+        values.chunks(PIECE_ELEMENTS).try_for_each(|piece| {
+            let bytes = contents.dtype.encode(path, &tensor.name, piece)?;
+            file.write_all_at(&bytes, offset).map_err(Error::io("write", path))?;
+            offset += bytes.len() as u64;
+            Ok(())
+        })
+    })?;
     for (path, file) in &files {
         file.sync_all().map_err(Error::io("sync", path))?;
     }
     if let Some(index) = shards.index() {
         staging.write(INDEX_FILE, index.as_bytes())?;
     }
-    write_descriptions(&staging, contents)?;
+    write_descriptions(&staging, contents, dtype_name)?;
     staging.publish()?;
     let (tensors, tensor_bytes) = (shards.locations.len(), shards.tensor_bytes());
     Ok(ExportSummary { files: files.len(), tensors, tensor_bytes })
 }
 
 /// Writes everything but the weights, preserving the files of an imported model.
-fn write_descriptions(staging: &StagedDir, contents: &Contents<'_>) -> Result<(), Error> {
+fn write_descriptions(
+    staging: &StagedDir,
+    contents: &Contents<'_>,
+    dtype: &str,
+) -> Result<(), Error> {
     let (model, kept) = (contents.model, contents.kept);
     let own = [
         (TOKENIZER_FILE, contents.tokenizer.to_vec()),
@@ -131,56 +130,28 @@ fn write_descriptions(staging: &StagedDir, contents: &Contents<'_>) -> Result<()
             staging.write(&file.name, &file.bytes)?;
         }
     }
-    let config = model.to_json(contents.dtype, kept::find(kept, CONFIG_FILE));
+    let config = model.to_json(dtype, kept::find(kept, CONFIG_FILE));
     Ok(staging.write(CONFIG_FILE, config.as_bytes())?)
 }
 
-/// Writes one tensor to its place, in pieces.
-fn write_tensor(
-    path: &Path,
-    file: &File,
-    mut offset: u64,
-    part: &HfTensor,
-    dtype: ExportDtype,
-    values: &[f32],
+/// Gets each of `weights` from `fill`, and calls `visit` with the values of its tensors, in order.
+pub(super) fn for_each_tensor(
+    weights: &[Weight],
+    fill: WeightSource<'_>,
+    mut visit: impl FnMut(&HfTensor, &[f32]) -> Result<(), Error>,
 ) -> Result<(), Error> {
-    let mut rounded = Vec::new();
-    for piece in values.chunks(PIECE_ELEMENTS) {
-        let bytes: &[u8] = match dtype {
-            ExportDtype::F32 => bytemuck::cast_slice(piece),
-            ExportDtype::Bf16 => {
-                rounded.clear();
-                rounded.extend(piece.iter().map(|&x| bf16::from_f32(x)));
-                let lost =
-                    piece.iter().zip(&rounded).find(|(x, r)| x.is_finite() && !r.is_finite());
-                if let Some((value, _)) = lost {
-                    let what = format!("tensor {}: {value} is too large for bf16", part.name);
-                    return Err(Error::rejected(path, what, "export with --dtype f32"));
-                }
-                bytemuck::cast_slice(&rounded)
-            }
-        };
-        file.write_all_at(bytes, offset).map_err(Error::io("write", path))?;
-        offset += bytes.len() as u64;
+    let mut values = Vec::new();
+    for weight in weights {
+        values.resize(weight.shape.iter().product(), 0.0);
+        fill(weight, &mut values).map_err(Error::Weights)?;
+        let mut rest = &values[..];
+        for part in &weight.parts {
+            let (own, later) = rest.split_at(part.shape.iter().product());
+            visit(part, own)?;
+            rest = later;
+        }
     }
     Ok(())
-}
-
-impl ExportDtype {
-    /// Its name in `config.json`.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::F32 => "float32",
-            Self::Bf16 => "bfloat16",
-        }
-    }
-
-    fn dtype(self) -> Dtype {
-        match self {
-            Self::F32 => Dtype::F32,
-            Self::Bf16 => Dtype::BF16,
-        }
-    }
 }
 
 /// The default maximum bytes of tensors per file: 5 GB, as in transformers.

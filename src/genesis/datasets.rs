@@ -31,7 +31,7 @@ impl Genesis {
             Some(original) => {
                 let original = Corpus::open(original)?;
                 corpus.expect_tokenizer_of(&original)?;
-                corpus.expect_template_of(&original)?;
+                Corpus::expect_one_template([&original, &corpus])?;
                 if let Some(reason) = corpus.manifest().cut_chats(self.train.seq_len) {
                     return Err(DataError::Input { path: dir.to_owned(), reason });
                 }

@@ -61,7 +61,7 @@ impl GrownRun {
     pub fn write(&self) -> Result<Hash, Error> {
         let staging = export::stage(&self.start.config.run.dir)?;
         let mut files = attachments(&self.dataset);
-        train::inherit_attachments(&mut files, &self.parent)?;
+        train::inherit_attachments(&mut files, &self.parent, self.plan.train.seq_len)?;
         let text = self.start.config_text(&self.start.config)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();
         let (_, hash) = train::grow(&self.parent, &self.plan, &text, files, &checkpoints)?;

@@ -42,7 +42,7 @@ pub(crate) use model::{
     check_directory, checkpoints_of, find_checkpoint, free_bytes, generate_tokens,
 };
 pub use model::{
-    Completion, EvalObserver, EvalOptions, EvalReport, EvalSplit, GenerateOptions, Generation,
+    Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
     GenerationEvent, Model, ModelError, ModelOptions, Score,
 };
 pub use ranks::Rank;

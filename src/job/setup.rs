@@ -20,12 +20,11 @@ pub fn plan_for(config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {
 /// Checks that the model has an embedding row for every token of the dataset.
 pub fn check_vocab(vocab: usize, dataset: &Dataset) -> Result<(), Error> {
     // Special tokens without a row do no harm unless the text has them.
-    let mut corpora = dataset.sources().iter().filter_map(|it| it.dataset.corpus());
-    let has_rows = |corpus: &Corpus| corpus.check_tokens(vocab).is_ok();
+    let has_rows = |corpus: &Corpus| {
+        vocab >= corpus.tokenizer().text_vocab_size() && corpus.check_tokens(vocab).is_ok()
+    };
     if vocab >= dataset.vocab_size()
-        || vocab >= dataset.text_vocab_size()
-            && dataset.corpus().is_none_or(has_rows)
-            && corpora.all(has_rows)
+        || dataset.corpus().is_some() && dataset.corpora().all(has_rows)
     {
         return Ok(());
     }
@@ -39,13 +38,8 @@ pub fn attachments(dataset: &Dataset) -> Vec<Attachment> {
     let Some(corpus) = dataset.corpus() else { return Vec::new() };
     let tokenizer = corpus.tokenizer();
     let mut files = vec![(TOKENIZER_FILE, tokenizer.json().to_vec())];
-    let mut corpora = dataset.sources().iter().filter_map(|it| it.dataset.corpus()).chain([corpus]);
-    if let Some(chat) = corpora.find_map(|corpus| corpus.chat_settings()) {
-        let end_of_turn = chat["eot_token"].as_str().and_then(|text| tokenizer.token_id(text));
-        let mut stop_tokens =
-            Vec::from_iter(end_of_turn.into_iter().chain([tokenizer.end_of_text()]));
-        stop_tokens.dedup();
-        let generation = serde_json::json!({ "eos_token_id": stop_tokens });
+    if let Some(chat) = dataset.corpora().find_map(Corpus::chat_settings) {
+        let generation = serde_json::json!({ "eos_token_id": dataset.stop_tokens() });
         files.push((TOKENIZER_CONFIG, format!("{chat:#}\n").into_bytes()));
         files.push((GENERATION_CONFIG, format!("{generation:#}\n").into_bytes()));
     } else {

@@ -15,7 +15,9 @@ use super::{
 };
 use crate::config::RunConfig;
 use crate::crypto::Hash;
-use crate::data::{Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets};
+use crate::data::{
+    Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
+};
 use crate::metrics::{RunDir, SourceEvalRecord};
 use crate::model::Dims;
 use crate::ops::Kernels;
@@ -282,9 +284,7 @@ fn open_dataset(
         check_tokenizer_of(checkpoint, &dataset, dir)?;
     }
     check_vocab(vocab, &dataset)?;
-    let corpora = dataset.sources().iter().filter_map(|source| source.dataset.corpus());
-    let chats: Vec<_> = corpora.filter(|corpus| corpus.chat_settings().is_some()).collect();
-    chats.iter().try_for_each(|corpus| corpus.expect_template_of(chats[0]))?;
+    Corpus::expect_one_template(dataset.corpora())?;
     Ok(Arc::new(dataset))
 }
 

@@ -123,11 +123,27 @@ impl NeuroLlm {
         pass.losses(self.head(), &mut acts.micro_batch, &mut acts.scratch)
     }
 
+    /// The loss of each target of one sequence, in nats.
+    pub fn token_losses(
+        &self,
+        kernels: &dyn Kernels,
+        batch: MicroBatch<'_>,
+    ) -> Result<Vec<f32>, ModelError> {
+        let mut acts = self.forward_only(kernels, batch.tokens.len())?;
+        self.losses(kernels, batch, &mut acts)?;
+        super::head::to_host(kernels, acts.losses().view()).with_context(|| "losses".into())
+    }
+
+    /// Activations for one sequence of `len` tokens, without backward pass.
+    fn forward_only(&self, kernels: &dyn Kernels, len: usize) -> Result<Activations, ModelError> {
+        let mode = ActivationMode::ForwardOnly;
+        let new = Activations::new(kernels, self.dims(), self.precision(), (1, len), mode);
+        new.with_context(|| "activations".into())
+    }
+
     /// Logits `(T, V)` of one sequence.
     pub fn logits(&self, kernels: &dyn Kernels, tokens: &[u32]) -> Result<Vec<f32>, ModelError> {
-        let (extent, activation_mode) = ((1, tokens.len()), ActivationMode::ForwardOnly);
-        let new = Activations::new(kernels, self.dims(), self.precision(), extent, activation_mode);
-        let mut acts = new.with_context(|| "activations".into())?;
+        let mut acts = self.forward_only(kernels, tokens.len())?;
         self.forward(kernels, MicroBatch { tokens, targets: tokens }, &mut acts)?;
         let mut logits = Vec::with_capacity(tokens.len() * self.dims().vocab);
         let pass = self.context.pass(kernels, &acts.micro_batch)?;

@@ -1,7 +1,6 @@
 //! Detokenizes a completion incrementally and cuts it before the first stop string.
 
 use std::mem;
-use std::ops::Range;
 use std::sync::Arc;
 
 use crate::data::{DataError, TextCodec, TextStream};
@@ -25,24 +24,24 @@ impl FinishReason {
     }
 }
 
-/// Stop strings, sorted so that those with a common prefix are a range: an implicit trie.
+/// Stop strings, sorted for binary search. None is a prefix of another.
 #[derive(Clone, Debug)]
 pub struct StopStrings(Arc<[String]>);
 
 impl StopStrings {
     /// Sorts the strings once, for all completions of a request.
     pub fn new(strings: &[String]) -> Self {
-        let mut strings = strings.to_vec();
+        let mut strings = Vec::from_iter(strings.iter().filter(|stop| !stop.is_empty()).cloned());
         strings.sort_unstable();
+        strings.dedup_by(|later, kept| later.starts_with(kept.as_str()));
         Self(strings.into())
     }
 
-    /// Of a `range` of strings that share `depth` bytes, those that continue with `byte`.
-    fn narrow(&self, range: Range<usize>, depth: usize, byte: u8) -> Range<usize> {
-        let strings = &self.0[range.clone()];
-        let start = strings.partition_point(|stop| stop.as_bytes().get(depth) < Some(&byte));
-        let end = strings.partition_point(|stop| stop.as_bytes().get(depth) <= Some(&byte));
-        range.start + start..range.start + end
+    /// Whether `text` starts with a stop string, and whether one starts with `text`.
+    fn compare(&self, text: &str) -> (bool, bool) {
+        let (before, after) = self.0.split_at(self.0.partition_point(|stop| &stop[..] <= text));
+        let is_match = before.last().is_some_and(|stop| text.starts_with(stop));
+        (is_match, after.first().is_some_and(|stop| stop.starts_with(text)))
     }
 }
 
@@ -53,17 +52,13 @@ pub struct CompletionText {
     stop: StopStrings,
     /// A suffix that is held back because it may be the start of a stop string.
     held: String,
-    /// The lengths of the suffixes that start a stop string, the longest first, each with the range
-    /// of those strings. So a byte costs one binary search per suffix, however many strings there
-    /// are.
-    partial: Vec<(usize, Range<usize>)>,
 }
 
 impl CompletionText {
     /// Starts after the tokens of a prompt.
     pub fn new(codec: &TextCodec, prompt: &[u32], stop: StopStrings) -> Result<Self, DataError> {
         let stream = TextStream::new(codec, prompt)?;
-        Ok(Self { stream, stop, held: String::new(), partial: Vec::new() })
+        Ok(Self { stream, stop, held: String::new() })
     }
 
     /// Appends a token. Returns the newly released text, and whether a stop string was hit.
@@ -78,26 +73,16 @@ impl CompletionText {
     }
 
     fn push_text(&mut self, new: &str) -> (String, bool) {
-        let mut end = usize::MAX;
-        for (byte, length) in new.bytes().zip(self.held.len() + 1..) {
-            self.partial.push((0, 0..self.stop.0.len()));
-            self.partial.retain_mut(|(depth, range)| {
-                *range = self.stop.narrow(range.clone(), *depth, byte);
-                *depth += 1;
-                let Some(shortest) = self.stop.0[range.clone()].first() else { return false };
-                if shortest.len() == *depth {
-                    end = end.min(length - *depth);
-                }
-                true
-            });
-        }
         self.held.push_str(new);
-        if end < self.held.len() {
-            self.held.truncate(end);
-            return (self.finish(), true);
+        let mut certain = self.held.len();
+        for (start, _) in self.held.char_indices() {
+            match self.stop.compare(&self.held[start..]) {
+                (true, _) => return (self.finish()[..start].to_owned(), true),
+                (_, true) => certain = certain.min(start),
+                _ => {}
+            }
         }
-        let uncertain = self.partial.first().map_or(0, |(depth, _)| *depth);
-        let rest = self.held.split_off(self.held.len() - uncertain);
+        let rest = self.held.split_off(certain);
         (mem::replace(&mut self.held, rest), false)
     }
 }

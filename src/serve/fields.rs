@@ -329,7 +329,7 @@ fn check_length(field: &str, bytes: usize, model: &ServedModel) -> Result<(), Ap
 
 /// An upper bound on the bytes per token of any tokenizer.
 const MAX_TOKEN_BYTES: usize = 256;
-/// Bounds the partial matches that each byte of a completion extends.
+/// Bounds the text that is held back, and searched again after each token.
 const MAX_STOP_BYTES: usize = 1000;
 /// A bias that no logit or temperature outweighs. JSON has no infinity.
 const BANNED: f64 = -1e9;

@@ -106,25 +106,11 @@ fn token_name(bytes: &[u8]) -> String {
 
 /// The bytes that a token adds to a text.
 fn token_bytes(codec: &TextCodec, token: u32, is_start: bool) -> Result<Vec<u8>, DataError> {
-    let alone = codec.decode(&[token])?;
-    if let TextCodec::Tokenizer(tokenizer) = codec
-        && alone.contains(char::REPLACEMENT_CHARACTER)
-        && let Some(bytes) = tokenizer.token_text(token).as_deref().and_then(spelled_bytes)
-    {
-        return Ok(bytes);
+    if let Some(tokenizer) = codec.tokenizer() {
+        return Ok(tokenizer.token_bytes(token));
     }
+    let alone = codec.decode(&[token])?;
     // The second of two copies keeps its leading space.
     let twice = codec.decode(&[token, token])?;
     Ok(twice.strip_prefix(&alone).filter(|_| !is_start).unwrap_or(&alone).into())
-}
-
-/// The bytes of a vocabulary entry: SentencePiece's `<0xE2>`, or GPT-2's characters, in which the
-/// unprintable bytes are numbered from U+0100.
-fn spelled_bytes(entry: &str) -> Option<Vec<u8>> {
-    if let Some(digits) = entry.strip_prefix("<0x").and_then(|rest| rest.strip_suffix('>')) {
-        return Some(vec![u8::from_str_radix(digits, 16).ok()?]);
-    }
-    let unprintable = || (0..=b' ').chain(0x7f..=0xa0).chain([0xad]);
-    let byte = |c: char| u8::try_from(c).ok().or_else(|| unprintable().nth(c as usize - 0x100));
-    entry.chars().map(byte).collect()
 }

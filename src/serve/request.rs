@@ -132,7 +132,10 @@ fn read_prompts(
             prompt.push(model.codec.eos_token());
         }
         if let Some(token) = prompt.iter().find(|&&token| token as usize >= vocab) {
-            let why = format!("token {token} is outside the vocabulary of {vocab}");
+            let why = format!(
+                "token {token} is outside the vocabulary of {vocab}; remove it, or spell out \
+                 special tokens with `split_special_tokens`"
+            );
             return Err(ApiError::wrong_field(field, why));
         }
         if prompt.len() + max_tokens.min(1) > model.context {

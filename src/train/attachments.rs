@@ -5,16 +5,38 @@ use serde_json::{Map, Value};
 use super::Error;
 use crate::checkpoint::{Attachment, SavedCheckpoint};
 use crate::data::{CHAT_TEMPLATE, TOKENIZER_CONFIG};
-use crate::export::{GENERATION_CONFIG, TOKENIZER_FILE, end_tokens};
+use crate::export::{CONFIG_FILE, GENERATION_CONFIG, TOKENIZER_FILE, end_tokens, trained_context};
 
-/// Adds the files of `saved`, the checkpoint that a run starts from, to its `own`; see [`merge`].
-/// Nothing is added if only one of them has a tokenizer: the files describe other tokens.
-pub fn inherit(own: &mut Vec<Attachment>, saved: &SavedCheckpoint) -> Result<(), Error> {
+/// Adds the files of `saved`, the checkpoint that a run of `seq_len` starts from, to its `own`; see
+/// [`merge`]. They are left out if only one side has a tokenizer: they describe other tokens.
+pub fn inherit(
+    own: &mut Vec<Attachment>,
+    saved: &SavedCheckpoint,
+    seq_len: usize,
+) -> Result<(), Error> {
     let inherited = saved.attachments()?;
     if find(own, TOKENIZER_FILE).is_some() == find(&inherited, TOKENIZER_FILE).is_some() {
         merge(own, inherited);
     }
+    keep_context(own, context_length(saved)?, seq_len);
     Ok(())
+}
+
+/// The longest sequence that the weights of `saved` or their ancestors were trained on, in tokens.
+pub fn context_length(saved: &SavedCheckpoint) -> Result<usize, Error> {
+    let own = saved.manifest().plan.get("train.seq_len").and_then(|text| text.parse().ok());
+    let earlier = saved.attachment(CONFIG_FILE)?.and_then(|config| trained_context(&config));
+    Ok(own.max(earlier).unwrap_or(0))
+}
+
+/// Records an ancestor's `context` length in the `config.json` of a run, as an import has it,
+/// unless that file or the run's `seq_len` covers it.
+pub fn keep_context(files: &mut Vec<Attachment>, context: usize, seq_len: usize) {
+    if context > find(files, CONFIG_FILE).and_then(trained_context).unwrap_or(0).max(seq_len) {
+        let mut config = object(files, CONFIG_FILE);
+        config.insert("max_position_embeddings".into(), context.into());
+        replace(files, CONFIG_FILE, config);
+    }
 }
 
 /// Adds the files of a model to those of the dataset that it is trained on. The model's win, except

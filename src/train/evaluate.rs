@@ -24,9 +24,7 @@ impl Evaluation {
     pub fn perplexity(&self) -> f64 {
         libm::exp(self.loss)
     }
-}
 
-impl Evaluation {
     /// The loss in bits per byte for a text of `text_bytes`, which does not depend on the
     /// vocabulary. `None` if the text is empty.
     pub fn bits_per_byte(&self, text_bytes: u64) -> Option<f64> {

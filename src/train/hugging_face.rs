@@ -10,7 +10,7 @@ use super::observer::{Observer, TrainEvent};
 use super::resume::{expected_weights, saved_dims};
 use super::setup::RunSetup;
 use super::signals::StopSignal;
-use super::{Config, Error};
+use super::{Config, Error, context_length};
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use crate::data::Dataset;
 use crate::export::{Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight};
@@ -22,8 +22,6 @@ use crate::{error_chain, export, files};
 pub struct ExportOptions {
     /// The tokenizer files.
     pub text: TextFiles,
-    /// The run's sequence length.
-    pub seq_len: usize,
     /// The number format of the weights.
     pub dtype: ExportDtype,
     /// The maximum bytes of tensors per file.
@@ -46,7 +44,11 @@ pub fn export_checkpoint(
         kept.map(|Attachment { name, bytes }| KeptFile::from_checkpoint(&name, bytes)).collect();
     let text = &options.text;
     let contents = Contents {
-        model: &HfConfig { dims, positions: options.seq_len, eos_token: Some(text.eos_token) },
+        model: &HfConfig {
+            dims,
+            positions: context_length(saved)?,
+            eos_token: Some(text.eos_token),
+        },
         tokenizer: &text.tokenizer,
         eos_text: text.eos_text.as_deref(),
         kept: &kept,
@@ -88,7 +90,7 @@ impl Exporter {
         setup: &RunSetup<'_>,
         saved: Option<&(u64, PathBuf)>,
     ) -> Result<Option<Self>, Error> {
-        let &Config { export_every, keep_exports, stop_after, seq_len, .. } = &setup.plan.train;
+        let &Config { export_every, keep_exports, stop_after, .. } = &setup.plan.train;
         if export_every == 0 || !setup.mesh.is_rank_zero() {
             return Ok(None);
         }
@@ -99,8 +101,7 @@ impl Exporter {
             files::remove_dir(&dir.join(name))?;
         }
         let (dtype, max_file_bytes) = (ExportDtype::F32, export::DEFAULT_FILE_BYTES);
-        let options =
-            ExportOptions { text, seq_len, dtype, max_file_bytes, stop: setup.stop.clone() };
+        let options = ExportOptions { text, dtype, max_file_bytes, stop: setup.stop.clone() };
         let (every, last, keep) = (export_every, stop_after, keep_exports);
         let mut exporter = Self { dir, every, last, keep, options, running: None, waiting: None };
         if let Some((step, checkpoint)) = saved.filter(|(step, _)| exporter.is_due(*step)) {

@@ -439,7 +439,8 @@ fn open_parent(
         StartMode::New | StartMode::Resume => Ok(None),
     };
     let parent = agree(world, parent.map_err(Error::from))?;
-    let inherit = |saved| attachments::inherit(&mut setup.attachments, saved);
+    let inherit =
+        |saved| attachments::inherit(&mut setup.attachments, saved, setup.plan.train.seq_len);
     agree(world, found.as_ref().or(parent.as_ref()).map_or(Ok(()), inherit))?;
     Ok(match parent {
         Some(saved) if setup.plan.growth.is_some() => (Some(grow(setup, &saved)?), None),

@@ -243,6 +243,13 @@ fn chats_of_another_length_or_template_do_not_mix_silently() {
     train("b", &["data.dir=chats", "data.validation=['out']"]).refused(1, &["--seq-len 64"]);
     prepare(dir, "chats.jsonl", &["--seq-len=64", "--chat-template=chatml"]).ok();
     train("c", &[mixture]).refused(1, &["another chat template"]);
+    train("d", &["data.dir=chats", "data.validation=['out']"])
+        .refused(1, &["another chat template"]);
+    // As in a federation whose first dataset is plain text.
+    let [plain, chats, out] =
+        ["plain", "chats", "out"].map(|it| Corpus::open(&dir.join(it)).unwrap());
+    assert!(Corpus::expect_one_template([&plain, &chats, &chats]).is_ok());
+    assert!(Corpus::expect_one_template([&plain, &chats, &out]).is_err());
 }
 
 #[test]
@@ -255,7 +262,27 @@ fn a_model_pretrained_here_learns_to_answer_and_to_stop() {
     write_records(&dir.join("yes.jsonl"), 60, |question, _| messages(question, "it is"));
     ok("data prepare yes.jsonl --out=yes --tokenizer=plain/tokenizer.json --chat-template=chatml \
         --seq-len=32");
-    ok("train chat --from=base --set=data.dir=yes --set=train.batch_sequences=1 \
+    let said = ok("train chat --from=base --set=data.dir=yes --set=train.batch_sequences=1 \
         --set=train.steps=40 --set=optim.lr=0.02");
+    let sample = said.split_once("sample\n    > Hello!\n").expect(&said).1;
+    assert!(sample.starts_with("    it is\n") && !sample.contains("<|"), "{said}");
     assert_eq!(ok("generate chat --chat --greedy --prompt=say"), "it is\n");
+}
+
+#[test]
+fn a_special_token_without_an_embedding_is_explained() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    prepare_chats(dir);
+    let ok = |line: &str| run_in(dir, &line.split(' ').collect::<Vec<_>>()).ok();
+    prepare(dir, "text.txt", &[]).ok();
+    run_in(dir, &train_args(&["run"], &["data.dir=out", "model.vocab=290", "train.steps=1"])).ok();
+    fs::write(dir.join("odd.txt"), "say <|im_end|> now ".repeat(5)).unwrap();
+    let prepare = "data prepare odd.txt --tokenizer=model/tokenizer.json --block-tokens=5";
+    ok(&format!("{prepare} --out=parsed"));
+    for data in ["odd.txt", "parsed"] {
+        run_in(dir, &["eval", "run", data]).refused(1, &["token 291", "--split-special-tokens"]);
+    }
+    ok(&format!("{prepare} --out=spelled --split-special-tokens"));
+    ok("eval run spelled");
 }

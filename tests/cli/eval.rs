@@ -96,18 +96,18 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
         run_in(dir, &[&prepare[..], &blocks].concat()).ok().stderr.contains("no training files")
     );
     let all = Manifest::load(&dir.join("plain")).unwrap().tokens;
-    let [whole, trained, held] =
-        ["all", "train", "validation"].map(|split| eval(dir, &["--data=plain", "--split", split]));
+    let whole = eval(dir, &["plain"]);
+    let [trained, held] = ["train", "validation"].map(|it| eval(dir, &["plain", "--split", it]));
     let [tokens, trained, held_tokens] =
         [&whole, &trained, &held].map(|it| it["tokens"].as_u64().unwrap());
     assert_eq!((tokens, trained + held_tokens / 19 * 20), (all, all));
     assert!(held["left_out"].to_string().contains(&format!("of {} blocks", held_tokens / 19)));
     assert_eq!(eval(dir, &["--data=plain"]), whole);
 
-    for (data, rest) in [("plain", format!("{}", all.div_ceil(16) - 2)), ("set", "all".into())] {
+    for data in ["plain", "set"] {
         let said = run_in(dir, &["eval", "r", "--data", data, "--sequences=2"]).ok().stdout;
         assert!(said.contains("the first 2 sequences") && said.contains("32 in 2"), "{said}");
-        assert!(said.contains(&format!("left out     {rest} later sequences")), "{said}");
+        assert!(said.contains("left out     all later sequences"), "{said}");
     }
     write(&dir.join("bad.jsonl"), "{\"body\": \"a b\"}\n{\"body\": \"\"}\n{\"body\": \"cut\n");
     let found = eval(dir, &["bad.jsonl", "--field=body"]);

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard::config::RunConfig;
+use neuroshard::job::Model;
 use neuroshard::optim::InnerOptimizer;
 
 use crate::chat_data::prepare_chats;
@@ -116,5 +117,53 @@ fn a_federation_fine_tunes_with_the_same_defaults() {
         let genesis = fs::read_to_string(dir.join(file)).unwrap();
         assert!(genesis.contains(&format!("\nlr = {want}\n")), "{want}: {genesis}");
         assert!(genesis.contains("seq_len = 64\n") && !genesis.contains("muon"), "{genesis}");
+    }
+}
+
+#[test]
+fn a_federation_takes_its_lengths_from_the_chats() {
+    let temp = pretrained(&[]);
+    let dir = temp.path();
+    let new = |name: &str, args: &str| {
+        let line = format!("genesis new {name}.toml --dir={name} --set=outer.inner_steps=4 {args}");
+        run_in(dir, &line.split(' ').collect::<Vec<_>>())
+    };
+    for (name, args) in [
+        ("a", "--data=chats"),
+        ("b", "--set=data.dir=chats --from=r"),
+        ("c", "--data=chats.jsonl --from=tuned"),
+    ] {
+        if name == "c" {
+            settings(dir, "tuned", "train tuned --from r", &["data.dir=chats", "train.steps=3"]);
+        }
+        new(name, args).ok();
+        let genesis = fs::read_to_string(dir.join(format!("{name}.toml"))).unwrap();
+        // Two epochs are less than one round.
+        assert!(
+            genesis.contains("\nseq_len = 64\n") && genesis.contains("\nsteps = 4\n"),
+            "{genesis}"
+        );
+    }
+    new("d", "--data=chats --set=train.steps=8").ok();
+    new("e", "--data=chats --set=train.seq_len=32").refused(1, &["chats", "--seq-len 32"]);
+}
+
+#[test]
+fn fine_tuning_on_short_chats_keeps_the_context_length() {
+    let temp = pretrained(&["train.seq_len=96", "train.batch_sequences=1"]);
+    let dir = temp.path();
+    let ok = |line: &str| run_in(dir, &line.split(' ').collect::<Vec<_>>()).ok();
+    ok("train chat --from=r --set=data.dir=chats --set=train.steps=4 --set=train.stop_after=3");
+    ok("train chat --resume --set=train.stop_after=4");
+    ok("train later --from=chat --set=train.steps=5");
+    ok("grow --checkpoint=r --out=grown --set=model.layers=2 --set=train.seq_len=32 \
+        --set=train.steps=9");
+    ok("genesis new g.toml --dir=node --from=r --data=chats");
+    ok("node model --dir=node --out=agreed");
+    for run in ["later", "grown", "agreed"] {
+        assert_eq!(Model::open(dir.join(run)).unwrap().context_length().unwrap(), 96, "{run}");
+        ok(&format!("export {run} --hf={run}-hf"));
+        let config = fs::read_to_string(dir.join(format!("{run}-hf/config.json"))).unwrap();
+        assert!(config.contains("\"max_position_embeddings\": 96,"), "{config}");
     }
 }

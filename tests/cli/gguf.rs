@@ -125,6 +125,14 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
         }
     }
     run("export m --gguf f32").refused(1, &["exists"]);
+    // The same rounding in the other format.
+    run("export m --hf half --dtype f16").ok();
+    run("import --hf half --out rounded").ok();
+    run("export rounded --gguf again").ok();
+    assert_eq!(
+        read(&dir.join("again")).1["blk.0.ffn_up.weight"],
+        read(&dir.join("f16")).1["blk.0.ffn_up.weight"]
+    );
     run("export m --hf other --dtype q8_0").refused(1, &["--dtype"]);
 
     // llama.cpp would split words differently without a word.

@@ -241,7 +241,8 @@ fn sampling_settings_follow_their_definitions_and_are_audited() {
         "presence_penalty": 0.5, "frequency_penalty": 0.2, "repetition_penalty": 1.2,
     });
     let reply = server.ask(TEXT, &with(&base, all));
-    assert!(fixture.audit(&reply).ok().stdout.contains(r#""min_p":0.1"#));
+    let said = fixture.audit(&reply).ok().stdout;
+    assert!(said.contains(r#""min_p":0.1"#) && said.contains(", stop ["), "{said}");
     for name in
         ["min_p", "presence_penalty", "frequency_penalty", "repetition_penalty", "logit_bias"]
     {

@@ -1,4 +1,4 @@
-//! Token files of Megatron, datatrove, llm.c and nanoGPT as inputs of `data prepare`.
+//! Token files of Megatron, llm.c and nanoGPT as inputs of `data prepare`.
 
 use std::fs;
 
@@ -85,9 +85,6 @@ fn every_format_gives_the_shards_of_its_text() {
         &[("a.bin", &bytes(&plain, 2)), ("a.idx", &megatron_index(8, 2, &[14, 7, 17], &[0]))],
         "",
     );
-    for (width, named) in [(2, ""), (4, "a.ds.index")] {
-        check(&[("a.ds", &bytes(&plain, width)), ("a.ds.index", &bytes(&[14, 21, 38], 8))], named);
-    }
     let header = [bytes(&[20_240_801, 7, 41], 4), vec![0; 1012]].concat();
     check(&[("a.bin", &[header, bytes(&stream, 4)].concat())], "");
     check(&[("train.bin", &bytes(&stream, 2))], "");
@@ -126,9 +123,6 @@ fn faults_of_an_index_are_named() {
     check(&bytes(&[5, -1], 1), &megatron_index(2, 1, &[2], &[0, 1]), "token -1 at 1");
     check(&bytes(&[1 << 32], 8), &megatron_index(5, 8, &[1], &[0, 1]), "token 4294967296 at 0");
     base.assert_refused(&[("a.idx", &index)], "without its tokens");
-    for (ends, words) in [([15, 23, 40], "ends at token 40"), ([23, 15, 41], "document 1 ends")] {
-        base.assert_refused(&[("a.ds", &data), ("a.ds.index", &bytes(&ends, 8))], words);
-    }
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn check(dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> usize {
         for (i, got) in values.iter().enumerate() {
             let want = match dtype {
                 ExportDtype::F32 => value(weight, i),
-                ExportDtype::Bf16 => bf16::from_f32(value(weight, i)).to_f32(),
+                _ => bf16::from_f32(value(weight, i)).to_f32(),
             };
             assert_eq!(got.to_bits(), want.to_bits(), "{} {i}: {got} {want}", weight.name);
         }

@@ -22,8 +22,8 @@ use crate::{data, train};
 pub struct Args {
     /// Input files and directories: plain text (one document per file), JSON Lines or JSON arrays
     /// (one per object) and CSV or TSV (one per row), optionally compressed with gzip or zstd;
-    /// Parquet (one per row); token files of Megatron (.bin and .idx), datatrove, llm.c and
-    /// nanoGPT. Formats are detected from the contents. Skipped files are listed.
+    /// Parquet (one per row); token files of Megatron (.bin and .idx), llm.c and nanoGPT. Formats
+    /// are detected from the contents. Skipped files are listed.
     #[arg(required = true)]
     inputs: Vec<PathBuf>,
     /// The output directory, which must be empty or not exist.

@@ -9,7 +9,7 @@ use super::node::genesis_of;
 use crate::cli::Failure;
 use crate::cli::data::prepare::prepare;
 use crate::cli::output::Stdout;
-use crate::data::{Manifest, Options};
+use crate::data::{Corpus, Manifest, Options};
 use crate::files;
 use crate::history::BundleState;
 use crate::job::federation::{add_dataset, node_history};
@@ -85,7 +85,7 @@ pub fn with_text(
         (Some(index), 0) => _ = sources.remove(index),
         (Some(index), _) => sources[index].weight = weight,
     }
-    check_shards(dir, &sources)?;
+    check_mixture(dir, &sources)?;
     Ok(sources)
 }
 
@@ -100,20 +100,22 @@ pub fn fetch_all(dir: &Path, sources: &[DataSource], out: &mut Stdout) -> Result
         }
         fetch(dir, bundle, out)?;
     }
-    check_shards(dir, sources)
+    check_mixture(dir, sources)
 }
 
-/// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
-fn check_shards(dir: &Path, sources: &[DataSource]) -> Result<(), Failure> {
-    let (history, mut shards) = (node_history(dir), 0);
-    for source in sources {
-        shards += Manifest::load(&history.bundle_dir(source.bundle))?.shards.len();
+/// Checks what depends on all datasets of a mixture together.
+fn check_mixture(dir: &Path, sources: &[DataSource]) -> Result<(), Failure> {
+    let history = node_history(dir);
+    let (dirs, mut shards) = (sources.iter().map(|it| history.bundle_dir(it.bundle)), 0);
+    for dir in dirs.clone() {
+        shards += Manifest::load(&dir)?.shards.len();
     }
     if shards > MAX_MIXTURE_SHARDS {
         let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
         return Err(format!("the mixture has {shards} shards, but {most}").into());
     }
-    Ok(())
+    let corpora = dirs.map(|dir| Corpus::open(&dir)).collect::<Result<Vec<_>, _>>()?;
+    Ok(Corpus::expect_one_template(&corpora)?)
 }
 
 fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
@@ -146,5 +148,6 @@ fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
 
 const NO_TOKENIZER: &str = "this federation has no dataset that nodes share, and so no tokenizer \
     for other text; found one with `genesis new --data`";
+/// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
 const MAX_MIXTURE_SHARDS: usize = 50_000;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
 use crate::crypto::PeerId;
-use crate::data::Dataset;
+use crate::data::{Dataset, Manifest};
 use crate::files;
 use crate::genesis::{Admission, Genesis, GenesisMember};
 use crate::model::Dims;
@@ -104,13 +104,16 @@ fn new(args: &NewArgs, out: &mut Stdout) -> Result<(), Failure> {
         None => ScenarioFile::from_text("the command line", ""),
     };
     let given = GivenSettings { file: args.config.as_deref(), overrides: &args.overrides };
-    let (model, file) = args.founder.open_model(file, given)?;
-    let load = |defaults: &'static str, derived: &[String]| {
-        let file = with_members(file.clone().with_defaults(defaults), members.clone())?;
-        Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
+    let model = args.founder.open_model()?;
+    let settings = |chats: Option<&Manifest>| {
+        let file = given.with_defaults(file.clone(), model.as_ref(), chats)?;
+        let load = |defaults: &'static str, derived: &[String]| {
+            let file = with_members(file.clone().with_defaults(defaults), members.clone())?;
+            Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
+        };
+        load("", &args.slowest.settings(load)?)
     };
-    let mut genesis = load("", &args.slowest.settings(load)?)?;
-    args.founder.complete(&mut genesis, model.as_ref())?;
+    let genesis = args.founder.complete(model.as_ref(), settings)?;
     files::write_new(&args.file, &[genesis.to_toml().as_bytes()])?;
     let mut next = Vec::new();
     if let Some(dir) = &args.founder.dir {

@@ -6,7 +6,7 @@ use super::datasets::PreparedText;
 use super::node;
 use crate::cli::Failure;
 use crate::config::{RunConfig, ScenarioFile};
-use crate::data::{Corpus, Dataset, Manifest, Options};
+use crate::data::{Dataset, Manifest, Options};
 use crate::genesis::{Genesis, is_plain_name};
 use crate::history::Bundle;
 use crate::job::check_vocab;
@@ -46,8 +46,24 @@ pub struct GivenSettings<'a> {
 }
 
 impl GivenSettings<'_> {
-    fn optim(&self, key: &str) -> Result<Option<String>, Failure> {
-        Ok(RunConfig::given_text(self.file, self.overrides, "optim", key)?)
+    /// `file` with the defaults that an initial model and a dataset of chats imply.
+    pub fn with_defaults(
+        &self,
+        mut file: ScenarioFile,
+        model: Option<&InitialModel>,
+        chats: Option<&Manifest>,
+    ) -> Result<ScenarioFile, Failure> {
+        let given = |section, key| RunConfig::given_text(self.file, self.overrides, section, key);
+        if let Some(chats) = chats {
+            file = file.with_defaults(&format!("train.seq_len = {}", chats.split.block_tokens - 1));
+            if given("train", "steps")?.is_none() {
+                file =
+                    file.with_defaults(&format!("train.tokens = {}", chats.fine_tuning_tokens()));
+            }
+        }
+        let optimizer = given("optim", "kind")?;
+        let of_model = model.map(|model| model.defaults(optimizer.as_deref(), chats.is_some()));
+        Ok(file.with_defaults(&of_model.unwrap_or_default()))
     }
 }
 
@@ -73,40 +89,24 @@ impl FounderArgs {
         Ok([&[format!("{name}={key}{}", address.unwrap_or_default())], listed].concat())
     }
 
-    /// Opens `--from`, and adds the settings that it implies below those of `file`.
-    pub fn open_model(
-        &self,
-        file: ScenarioFile,
-        given: GivenSettings<'_>,
-    ) -> Result<(Option<InitialModel>, ScenarioFile), Failure> {
-        let Some(path) = &self.from else { return Ok((None, file)) };
-        let model = InitialModel::open(path)?;
-        let chats = self.data.iter().flat_map(|dir| Manifest::load(dir)).find(Manifest::is_masked);
-        let file =
-            file.with_defaults(&model.defaults(given.optim("kind")?.as_deref(), chats.as_ref()));
-        Ok((Some(model), file))
+    /// Opens `--from`.
+    pub fn open_model(&self) -> Result<Option<InitialModel>, Failure> {
+        Ok(self.from.as_deref().map(InitialModel::open).transpose()?)
     }
 
-    /// Adds the dataset and the initial model to `genesis`, and their files to the node.
+    /// The genesis file with the dataset and the initial model, whose files the node gets.
+    /// `settings` loads all else, with the defaults for a dataset of chats if there is one.
     pub fn complete(
         &self,
-        genesis: &mut Genesis,
         model: Option<&InitialModel>,
-    ) -> Result<(), Failure> {
+        settings: impl Fn(Option<&Manifest>) -> Result<Genesis, Failure>,
+    ) -> Result<Genesis, Failure> {
+        let mut genesis = settings(None)?;
         if let Some(model) = model
             && genesis.model.dims()? != model.dims
         {
             return Err("--from determines the model; leave out the keys of [model]".into());
         }
-        self.add_data(genesis, model)?;
-        genesis.validate()?;
-        if let Some((model, dir)) = model.zip(self.dir.as_deref()) {
-            model.add_to(genesis, &node_history(dir))?;
-        }
-        Ok(())
-    }
-
-    fn add_data(&self, genesis: &mut Genesis, model: Option<&InitialModel>) -> Result<(), Failure> {
         let options = Options {
             tokenizer: model.and_then(InitialModel::tokenizer),
             vocab_size: genesis.model.vocab.unwrap_or(Options::default().vocab_size),
@@ -115,9 +115,26 @@ impl FounderArgs {
         };
         let prepare = |text: &Path| PreparedText::new(text, self.dir.as_deref(), &options);
         let prepared = self.data.as_deref().map(prepare).transpose()?;
-        if let Some(prepared) = &prepared {
-            genesis.data.dir = Some(prepared.dir.clone());
+        let dir = prepared.as_ref().map(|it| it.dir.clone()).or(genesis.data.dir.take());
+        if let Some(dir) = &dir
+            && let Some(chats) = Some(Manifest::load(dir)?).filter(Manifest::is_masked)
+        {
+            genesis = settings(Some(&chats))?;
+            if let Some(problem) = chats.cut_chats(genesis.train.seq_len) {
+                return Err(format!("{}: {problem}", dir.display()).into());
+            }
+            warn_of_epochs(&genesis, chats.tokens);
         }
+        genesis.data.dir = dir;
+        self.add_data(&mut genesis, model)?;
+        genesis.validate()?;
+        if let Some((model, dir)) = model.zip(self.dir.as_deref()) {
+            model.add_to(&mut genesis, &node_history(dir))?;
+        }
+        Ok(genesis)
+    }
+
+    fn add_data(&self, genesis: &mut Genesis, model: Option<&InitialModel>) -> Result<(), Failure> {
         if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
             genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
         }
@@ -126,9 +143,6 @@ impl FounderArgs {
         model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
         check_vocab(vocab, &dataset)?;
         genesis.federation.dataset = Some(dataset.hash());
-        if let Some(chats) = dataset.corpus().map(Corpus::manifest).filter(|it| it.is_masked()) {
-            warn_of_epochs(genesis, chats.tokens);
-        }
         genesis.federation.data_bundle = match (dataset.corpus(), &self.dir) {
             (None, _) => None,
             (Some(corpus), Some(node)) => {
@@ -144,7 +158,7 @@ impl FounderArgs {
     }
 }
 
-/// The default length of a federation is meant for pretraining.
+/// A single round may be too long for a few chats.
 fn warn_of_epochs(genesis: &Genesis, chat_tokens: u64) {
     let train = &genesis.train;
     let per_step = (genesis.members.len() * train.batch_sequences * train.seq_len) as f64;
@@ -152,8 +166,7 @@ fn warn_of_epochs(genesis: &Genesis, chat_tokens: u64) {
     if epochs > 10.0 {
         tracing::warn!(
             "this is {epochs:.0} epochs of the chats, so the model will memorize them; unless \
-             members bring more, add --set train.tokens={}",
-            2 * chat_tokens
+             members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
         );
     }
 }

@@ -4,8 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::sandbox::Sandbox;
-use super::{ChatMessage, ChatTemplate, MAX_FILE_BYTES, read_variables};
+use super::{ChatTemplate, MAX_FILE_BYTES, read_variables, sample_chat};
 use crate::data::shard::read_bounded;
 use crate::data::{DataError, Tokenizer};
 
@@ -34,16 +33,12 @@ impl ChatTemplate {
             .entry("bos_token".into())
             .or_insert(text(*tokenizer.bos().first().unwrap_or(&eos)));
         variables.insert("eos_token".into(), text(eos));
-        let template = Self {
-            path: choice.into(),
-            default: Sandbox::new(&source),
-            tool_use: None,
-            variables,
-            options: Default::default(),
-        };
+        let template = Self::new(choice.into(), &source, variables);
         // A template may assemble tokens from roles. Not every one accepts a system message.
-        let mut written = source + &template.render(&sample_chat()[1..], None, true)?.text;
-        written += &template.render(&sample_chat(), None, false).unwrap_or_default().text;
+        let mut written =
+            source + &template.render(&sample_chat("user assistant"), None, true)?.text;
+        let with_system = template.render(&sample_chat("system user assistant"), None, false);
+        written += &with_system.unwrap_or_default().text;
         let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || "_-".contains(c));
         let names = written.split("<|").skip(1).filter_map(|rest| Some(rest.split_once("|>")?.0));
         let mut tokens: Vec<_> = names.filter(is_name).map(|name| format!("<|{name}|>")).collect();
@@ -67,10 +62,11 @@ impl ChatTemplate {
                 { "name": "tool_use", "template": tool_use.source() },
             ]),
         };
-        let (tokens, mask) = self.conversation(tokenizer, &sample_chat()[1..])?;
+        let (tokens, mask) = self.conversation(tokenizer, &sample_chat("user assistant"))?;
         let reply = tokens.iter().zip(mask).filter(|(_, is_assistant)| *is_assistant);
         let mut texts = reply.rev().filter_map(|(&token, _)| tokenizer.token_text(token));
-        match texts.find(|text| tokenizer.special_token(text).is_some()) {
+        let is_marker = &|text: &str| self.is_role_marker(text);
+        match texts.find(|text| !tokenizer.special_tokens().find(text, &[], is_marker).is_empty()) {
             Some(text) => config["eot_token"] = text.into(),
             None => tracing::warn!(
                 "{}: no special token ends the assistant's turn, so a model cannot learn to stop; \
@@ -80,11 +76,6 @@ impl ChatTemplate {
         }
         Ok(config)
     }
-}
-
-fn sample_chat() -> [ChatMessage; 3] {
-    ["system", "user", "assistant"]
-        .map(|role| ChatMessage { role: role.into(), content: "a".into() })
 }
 
 const CHATML: &str = "{% for message in messages %}\

@@ -2,14 +2,16 @@
 //!
 //! The first character of each special token in a message is replaced by a mark. The template
 //! cannot tell the difference, short of looking for that token, and afterwards the character is
-//! restored and known to be plain text. Messages without special tokens are not changed.
+//! restored and known to be plain text. Messages without special tokens are not changed. Role
+//! markers count as special tokens; see [`super::ChatTemplate::is_role_marker`].
 
+use std::iter;
 use std::ops::Range;
 
 use serde_json::Value;
 
-use crate::data::Tokenizer;
-use crate::data::special_tokens::TokenSpan;
+use crate::data::special_tokens::{AlsoSpecial, TokenSpan};
+use crate::data::{DataError, Tokenizer};
 
 /// The output of a template, with its marks resolved. All offsets are in bytes.
 #[derive(Debug, Default)]
@@ -47,35 +49,56 @@ impl Rendered {
     }
 
     /// The special tokens that the template itself wrote.
-    pub fn special_tokens(&self, tokenizer: &Tokenizer) -> Vec<TokenSpan> {
-        tokenizer.special_tokens().find(&self.text, &self.plain)
+    pub fn special_tokens(&self, tokenizer: &Tokenizer, also: AlsoSpecial<'_>) -> Vec<TokenSpan> {
+        tokenizer.special_tokens().find(&self.text, &self.plain, also)
+    }
+
+    /// The tokens between which the text is plain: [`Self::special_tokens`], and the first
+    /// character of each escaped role marker, since the tokenizer parses those that are whole.
+    pub fn fixed_tokens(
+        &self,
+        tokenizer: &Tokenizer,
+        also: AlsoSpecial<'_>,
+    ) -> Result<Vec<TokenSpan>, DataError> {
+        let mut tokens = self.special_tokens(tokenizer, also);
+        for &at in &self.plain {
+            let next = tokenizer.special_tokens().next_added(&self.text, at);
+            if next.is_some_and(|(start, it)| start == at && !it.special && also(&it.content)) {
+                let end = at + self.text[at..].chars().next().map_or(0, char::len_utf8);
+                let spans = iter::once(at..end).chain(iter::repeat(end..end));
+                tokens.extend(tokenizer.encode(&self.text[at..end])?.into_iter().zip(spans));
+            }
+        }
+        tokens.sort_by_key(|(_, span)| (span.start, span.end));
+        Ok(tokens)
     }
 }
 
 /// Escapes the special tokens in untrusted text, and anything that would pass for a mark.
-pub(super) fn escape(tokenizer: &Tokenizer, text: &str) -> String {
+pub(super) fn escape(tokenizer: &Tokenizer, also: AlsoSpecial<'_>, text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
-    let mut next = tokenizer.special_tokens().next_start(text, 0);
+    let mut next = tokenizer.special_tokens().next_added(text, 0);
     for (at, c) in text.char_indices() {
-        if c == OPEN || next == Some((at, true)) {
+        let added = next.filter(|&(start, _)| start == at);
+        if c == OPEN || added.is_some_and(|(_, token)| token.special || also(&token.content)) {
             escaped += &format!("{OPEN}{}{CLOSE}", u32::from(c));
         } else {
             escaped.push(c);
         }
-        if next.is_some_and(|(start, _)| start == at) {
-            next = tokenizer.special_tokens().next_start(text, at + c.len_utf8());
+        if added.is_some() {
+            next = tokenizer.special_tokens().next_added(text, at + c.len_utf8());
         }
     }
     escaped
 }
 
-/// Applies [`escape`] to every key and string.
-pub(super) fn escape_json(tokenizer: &Tokenizer, value: &Value) -> Value {
-    let (text, inner) = (|text| escape(tokenizer, text), |value| escape_json(tokenizer, value));
+/// Applies `escape` to every key and string.
+pub(super) fn escape_json(escape: &impl Fn(&str) -> String, value: &Value) -> Value {
+    let inner = |value| escape_json(escape, value);
     match value {
-        Value::String(string) => text(string).into(),
+        Value::String(string) => escape(string).into(),
         Value::Array(items) => items.iter().map(inner).collect(),
-        Value::Object(fields) => fields.iter().map(|(key, v)| (text(key), inner(v))).collect(),
+        Value::Object(fields) => fields.iter().map(|(key, v)| (escape(key), inner(v))).collect(),
         other => other.clone(),
     }
 }

@@ -4,7 +4,7 @@
 //! message. Rendering ever longer prefixes of the chat would not find them: Qwen 3 rewrites earlier
 //! turns, and Mistral moves the system message. So the ends of the messages are marked instead.
 
-use std::collections::BTreeMap;
+use std::collections::HashSet;
 use std::ops::Range;
 
 use super::marks::{self, Rendered};
@@ -35,32 +35,31 @@ pub(super) fn assistant_spans(
                       {% generation %} and {% endgeneration %}";
         return Err(template.error(None, reason.into()));
     }
-    // The text from the end of a message to the start of a reply, by the role of that message.
-    let mut headers = BTreeMap::new();
+    // Texts between a message and a reply that proved to be the generation prompt. Most templates
+    // have only one, so a long chat needs few renderings.
+    let mut headers = HashSet::new();
     let (mut spans, mut previous) = (Vec::new(), None);
     for (index, end) in message_ends {
         let before = previous.replace((index, end));
         let Some(message) = messages.get(index).filter(|m| m.role == "assistant") else { continue };
         let content = Rendered::parse(message.content.trim_end()).text;
-        let content_start = end - common_bytes(text[..end].chars().rev(), content.chars().rev());
-        let start = match before.filter(|&(before, _)| before < index) {
-            Some((before, from)) => {
-                let role = &messages[before].role;
-                if !headers.contains_key(role) {
-                    let prompt = template.render(&marked[..index], None, true)?;
-                    let from = prompt.message_ends.last().map_or(0, |&(_, at)| at);
-                    headers.insert(role, prompt.text[from..].trim_start().to_owned());
-                }
-                let rest = text[from..end].trim_start();
-                let header_end =
-                    end - rest.len() + common_bytes(rest.chars(), headers[role].chars());
-                // A generation prompt may end with text that an answer happens to begin with.
-                let is_whole = rest.starts_with(&headers[role][..]);
-                if is_whole { header_end } else { header_end.min(content_start) }
+        let mut start = end - common_bytes(text[..end].chars().rev(), content.chars().rev());
+        let is_verbatim = end - start >= content.trim_start().len();
+        // If the assistant speaks first, there is no generation prompt.
+        if let Some((_, from)) = before.filter(|&(before, _)| before < index)
+            && !(is_verbatim && text.get(from..start).is_some_and(|it| headers.contains(it)))
+        {
+            let prompt = template.render(&marked[..index], None, true)?;
+            let header = &prompt.text[prompt.message_ends.last().map_or(0, |&(_, at)| at)..];
+            let (header, rest) = (header.trim_start(), text[from..end].trim_start());
+            let common = common_bytes(rest.chars(), header.chars());
+            if common == header.len() {
+                start = end - rest.len() + common;
+                headers.insert(&text[from..start]);
+            } else if !is_verbatim {
+                start = end - rest.len() + common;
             }
-            // The assistant speaks first, so there is no generation prompt.
-            None => content_start,
-        };
+        }
         let next = special.get(special.partition_point(|(_, span)| span.start < end));
         let end_of_turn = next.filter(|(_, span)| text[end..span.start].trim().is_empty());
         spans.push(start..end_of_turn.map_or(end, |(_, span)| span.end));

@@ -14,7 +14,7 @@ mod sandbox;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde_json::{Map, Value, json};
 
@@ -45,6 +45,8 @@ pub struct ChatTemplate {
     variables: BTreeMap<String, String>,
     /// See [`Self::with_options`].
     options: Map<String, Value>,
+    /// What it renders for chats with every role.
+    sample_text: Arc<OnceLock<String>>,
 }
 
 impl ChatTemplate {
@@ -83,9 +85,21 @@ impl ChatTemplate {
                 return Err(invalid(sibling, TOKENIZER_CONFIG, why).into());
             }
         };
-        let (path, variables) = (sibling.with_file_name(file), read_variables(sibling, &read)?);
-        let (default, tool_use) = (Sandbox::new(source), tool_use.map(Sandbox::new));
-        Ok(Some(Self { path, default, tool_use, variables, options: Map::new() }))
+        let template =
+            Self::new(sibling.with_file_name(file), source, read_variables(sibling, &read)?);
+        Ok(Some(Self { tool_use: tool_use.map(Sandbox::new), ..template }))
+    }
+
+    fn new(path: PathBuf, source: &str, variables: BTreeMap<String, String>) -> Self {
+        let (options, sample_text) = Default::default();
+        Self {
+            path,
+            default: Sandbox::new(source),
+            tool_use: None,
+            variables,
+            options,
+            sample_text,
+        }
     }
 
     /// The text of the special token with a name such as `bos_token`.
@@ -125,9 +139,11 @@ impl ChatTemplate {
         let tokenizer = codec.tokenizer().ok_or_else(|| {
             self.error(None, "the model has no tokenizer.json; import it with one".into())
         })?;
-        let tools = tools.map(|tools| marks::escape_json(tokenizer, tools));
-        let rendered = self.render(&escape(tokenizer, messages), tools, true)?;
-        tokenizer.encode_around(&rendered.text, &rendered.special_tokens(tokenizer))
+        let is_marker = &|text: &str| self.is_role_marker(text);
+        let escape = |text: &str| marks::escape(tokenizer, is_marker, text);
+        let tools = tools.map(|tools| marks::escape_json(&escape, tools));
+        let rendered = self.render(&escape_messages(escape, messages), tools, true)?;
+        tokenizer.encode_around(&rendered.text, &rendered.fixed_tokens(tokenizer, is_marker)?)
     }
 
     /// The tokens of a whole chat, and for each whether it is the assistant's, including the token
@@ -137,16 +153,31 @@ impl ChatTemplate {
         tokenizer: &Tokenizer,
         messages: &[ChatMessage],
     ) -> Result<(Vec<u32>, Vec<bool>), DataError> {
-        let messages = escape(tokenizer, messages);
+        let is_marker = &|text: &str| self.is_role_marker(text);
+        let messages = escape_messages(|text| marks::escape(tokenizer, is_marker, text), messages);
         let rendered = self.render(&messages, None, false)?;
-        let special = rendered.special_tokens(tokenizer);
+        let special = rendered.special_tokens(tokenizer, is_marker);
         let turns = mask::assistant_spans(self, &messages, &rendered, &special)?;
-        let tokens = tokenizer.encode_with_spans(&rendered.text, &special)?;
+        let fixed = rendered.fixed_tokens(tokenizer, is_marker)?;
+        let tokens = tokenizer.encode_with_spans(&rendered.text, &fixed)?;
         let is_assistant = |span: &std::ops::Range<usize>| {
             let next = turns.get(turns.partition_point(|turn| turn.end <= span.start));
             next.is_some_and(|turn| turn.start < span.end)
         };
         Ok(tokens.iter().map(|(token, span)| (*token, is_assistant(span))).unzip())
+    }
+
+    /// Whether the template delimits turns with this added token. Some tokenizers, such as
+    /// DeepSeek's, do not mark those as special. Reasoning tags belong to the messages.
+    fn is_role_marker(&self, text: &str) -> bool {
+        let render = |roles| {
+            self.with_options(Map::new()).render(&sample_chat(roles), None, false).map(|it| it.text)
+        };
+        // Not every template accepts every role.
+        let chats = ["user assistant user", "system user assistant", "user assistant tool"];
+        let sample = || chats.into_iter().flat_map(render).collect();
+        let is_tag = text.len() > 1 && text.starts_with(|c: char| c.is_ascii_punctuation());
+        is_tag && !text.contains("think") && self.sample_text.get_or_init(sample).contains(text)
     }
 
     /// Runs the template on escaped messages.
@@ -175,8 +206,12 @@ impl ChatTemplate {
     }
 }
 
-fn escape(tokenizer: &Tokenizer, messages: &[ChatMessage]) -> Vec<ChatMessage> {
-    let escape = |text: &str| marks::escape(tokenizer, text);
+/// A chat with one message for each word of `roles`.
+fn sample_chat(roles: &str) -> Vec<ChatMessage> {
+    roles.split(' ').map(|role| ChatMessage { role: role.into(), content: "a".into() }).collect()
+}
+
+fn escape_messages(escape: impl Fn(&str) -> String, messages: &[ChatMessage]) -> Vec<ChatMessage> {
     let escaped =
         |m: &ChatMessage| ChatMessage { role: escape(&m.role), content: escape(&m.content) };
     messages.iter().map(escaped).collect()

@@ -1,4 +1,4 @@
-//! Files of tokens: llm.c, Megatron, datatrove and nanoGPT (docs/DATA.md, "Token files").
+//! Files of tokens: llm.c, Megatron and nanoGPT (docs/DATA.md, "Token files").
 //!
 //! All hold little-endian integers, one document after the other. They differ in what describes
 //! those: a header, an index file, or nothing.
@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use super::token_index::{self, DocumentIndex};
+use super::megatron_index;
 use super::{Item, Visit};
 use crate::data::DataError;
 
@@ -18,8 +18,6 @@ pub enum TokenFormat {
     LlmC,
     /// `NAME.bin`, described by `NAME.idx`.
     Megatron,
-    /// `NAME.ds`, with the ends of its documents in `NAME.ds.index`.
-    Datatrove,
     /// Nothing but uint16 tokens, as nanoGPT writes them.
     Headerless,
 }
@@ -27,10 +25,9 @@ pub enum TokenFormat {
 impl TokenFormat {
     /// The format that a header or an index file identifies. `start` is the file's first bytes.
     pub fn detect(path: &Path, start: &[u8]) -> Option<Self> {
-        let has_index = |format: &Self| format.index_path(path).is_some_and(|it| it.is_file());
         let has_header = LLM_C.iter().any(|(magic, ..)| start.starts_with(&magic.to_le_bytes()));
-        let indexed = [Self::Megatron, Self::Datatrove].into_iter().find(has_index);
-        has_header.then_some(Self::LlmC).or(indexed)
+        let has_index = companion(path, "bin", "idx").is_some();
+        has_index.then_some(Self::Megatron).or(has_header.then_some(Self::LlmC))
     }
 
     /// Its name in the manifest.
@@ -38,29 +35,20 @@ impl TokenFormat {
         match self {
             Self::LlmC => "bin",
             Self::Megatron => "megatron",
-            Self::Datatrove => "datatrove",
             Self::Headerless => "uint16",
-        }
-    }
-
-    fn index_path(self, path: &Path) -> Option<PathBuf> {
-        match (self, path.extension()?.to_str()?) {
-            (Self::Megatron, "bin") => Some(path.with_extension("idx")),
-            (Self::Datatrove, "ds") => Some(path.with_extension("ds.index")),
-            _ => None,
         }
     }
 }
 
 /// The token file that `path` is the index of, if both exist.
 pub fn indexed_file(path: &Path) -> Option<PathBuf> {
-    let is_indexed = |format: TokenFormat, data: &Path| {
-        format.index_path(data).is_some_and(|index| index == path) && data.is_file()
-    };
-    let candidates = [(TokenFormat::Megatron, "bin"), (TokenFormat::Datatrove, "")];
-    candidates.into_iter().find_map(|(format, extension)| {
-        Some(path.with_extension(extension)).filter(|data| is_indexed(format, data))
-    })
+    companion(path, "idx", "bin")
+}
+
+/// The file of the same name with the extension `other`, if it exists and `path` has `own`.
+fn companion(path: &Path, own: &str, other: &str) -> Option<PathBuf> {
+    let has_own = path.extension().is_some_and(|extension| extension == own);
+    Some(path.with_extension(other)).filter(|other| has_own && other.is_file())
 }
 
 /// Why a file that begins with `start` cannot be uint16 tokens, if that is evident.
@@ -77,7 +65,7 @@ pub fn headerless_fault(start: &[u8], vocab_size: usize) -> Option<String> {
         "it is text, which needs the extension .txt".into()
     } else if runs.any(|run| run.len() > 256) {
         "it begins with padding or an unknown header".into()
-    } else if tokens.iter().skip(1).step_by(2).all(|&token| token == 0) {
+    } else if tokens.len() > 1 && tokens.iter().skip(1).step_by(2).all(|&token| token == 0) {
         "every second token is 0, so its integers are wider".into()
     } else {
         let at = tokens.iter().position(|&token| usize::from(token) >= vocab_size)?;
@@ -106,6 +94,10 @@ impl TokenType {
     }
 }
 
+/// The number of tokens up to the end of each document. They do not decrease, and the last is the
+/// end of the file; otherwise there is an error.
+pub type DocumentEnds = Box<dyn Iterator<Item = Result<u64, DataError>>>;
+
 /// Reads a token file. A document ends where the index says so, at the separator of `tokens`, and
 /// at the end of the file.
 pub fn read(
@@ -122,14 +114,16 @@ pub fn read(
     };
     let mut file = File::open(path).map_err(DataError::read(path))?;
     let length = file.metadata().map_err(DataError::read(path))?.len();
-    let DocumentIndex { token_type, ends } = match (format, format.index_path(path)) {
-        (TokenFormat::Megatron, Some(index)) => token_index::megatron(&index, length)?,
-        (TokenFormat::Datatrove, Some(index)) => token_index::datatrove(&index, length)?,
-        (TokenFormat::LlmC, _) => read_header(path, &mut file, length)?,
-        _ if length % 2 == 1 => {
+    let unindexed = |(bytes, tokens)| -> (_, DocumentEnds) {
+        (TokenType::unsigned(bytes), Box::new(std::iter::once(Ok(tokens))))
+    };
+    let (token_type, ends) = match format {
+        TokenFormat::Megatron => megatron_index::open(&path.with_extension("idx"), length)?,
+        TokenFormat::LlmC => unindexed(read_header(path, &mut file, length)?),
+        TokenFormat::Headerless if length % 2 == 0 => unindexed((2, length / 2)),
+        TokenFormat::Headerless => {
             return Err(fail(format!("{length} bytes are not whole uint16 tokens; {COPY_AGAIN}")));
         }
-        _ => DocumentIndex::single(TokenType::unsigned(2), length / 2),
     };
     let (mut file, mut at) = (BufReader::with_capacity(1 << 20, file), 0);
     for end in ends {
@@ -165,8 +159,9 @@ pub fn read(
     Ok(())
 }
 
-/// Checks the header of llm.c against the file's `length`, and moves past it.
-fn read_header(path: &Path, file: &mut File, length: u64) -> Result<DocumentIndex, DataError> {
+/// Checks the header of llm.c against the file's `length`, and moves past it. Returns the bytes per
+/// token, and the number of tokens.
+fn read_header(path: &Path, file: &mut File, length: u64) -> Result<(u64, u64), DataError> {
     let fail = |reason: String| Err(DataError::Input { path: path.to_path_buf(), reason });
     let Some(payload) = length.checked_sub(HEADER_BYTES) else {
         return fail(format!("truncated: {length} bytes, less than a header; {COPY_AGAIN}"));
@@ -183,7 +178,7 @@ fn read_header(path: &Path, file: &mut File, length: u64) -> Result<DocumentInde
             "its header says {count} tokens, but the file has {length} bytes; {COPY_AGAIN}"
         ));
     }
-    Ok(DocumentIndex::single(TokenType::unsigned(bytes), count.into()))
+    Ok((bytes, count.into()))
 }
 
 /// Magic, version and bytes per token: for GPT-2, and for Llama 3.

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::bin::{TokenFormat, headerless_fault};
 use super::chats::starts_with_chats;
 use super::csv_file::find_column;
-use super::token_index::MEGATRON_MAGIC;
+use super::megatron_index::MEGATRON_MAGIC;
 use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding, json};
 use crate::data::DataError;
 

@@ -10,11 +10,11 @@ mod encoding;
 mod find;
 mod json;
 mod json_field;
+mod megatron_index;
 mod packed_pages;
 mod parquet_file;
 mod split_names;
 mod token_check;
-mod token_index;
 
 use std::io;
 use std::io::Read;

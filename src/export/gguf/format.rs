@@ -1,58 +1,14 @@
-//! The bytes of GGUF: metadata, tensor descriptions and number formats. All are little-endian.
+//! The bytes of GGUF: metadata and tensor descriptions. Numbers are little-endian.
 
-use half::{bf16, f16};
+use crate::export::dtype::{ExportDtype, Q8_BLOCK};
 
-/// The number format of the matrices in a GGUF file. The values are ggml's type codes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GgufDtype {
-    /// Unchanged.
-    F32 = 0,
-    /// Rounded to the nearest f16, ties to even.
-    F16 = 1,
-    /// Blocks of 32 weights: an f16 scale, and 32 signed bytes.
-    Q8_0 = 8,
-    /// Rounded to the nearest bf16, ties to even.
-    Bf16 = 30,
-}
-
-impl GgufDtype {
-    /// The value of `general.file_type`.
-    pub(super) fn file_type(self) -> u32 {
-        match self {
-            Self::F32 => 0,
-            Self::F16 => 1,
-            Self::Q8_0 => 7,
-            Self::Bf16 => 32,
-        }
-    }
-
-    /// Appends whole blocks of `values`. Fails with the first that has no finite encoding.
-    pub(super) fn encode(self, values: &[f32], bytes: &mut Vec<u8>) -> Result<(), f32> {
-        let largest = match self {
-            Self::F32 => f32::INFINITY,
-            Self::F16 => f16::MAX.to_f32(),
-            Self::Q8_0 => f16::MAX.to_f32() * 127.0,
-            Self::Bf16 => bf16::MAX.to_f32(),
-        };
-        if let Some(&value) = values.iter().find(|x| x.is_nan() || x.abs() > largest) {
-            return Err(value);
-        }
-        match self {
-            Self::F32 => bytes.extend(values.iter().flat_map(|x| x.to_le_bytes())),
-            Self::F16 => bytes.extend(values.iter().flat_map(|&x| f16::from_f32(x).to_le_bytes())),
-            Self::Bf16 => {
-                bytes.extend(values.iter().flat_map(|&x| bf16::from_f32(x).to_le_bytes()))
-            }
-            Self::Q8_0 => {
-                for block in values.chunks(Q8_BLOCK) {
-                    let scale = block.iter().fold(0.0, |most: f32, x| most.max(x.abs())) / 127.0;
-                    let inverse = if scale == 0.0 { 0.0 } else { scale.recip() };
-                    bytes.extend(f16::from_f32(scale).to_le_bytes());
-                    bytes.extend(block.iter().map(|x| (x * inverse).round() as i8 as u8));
-                }
-            }
-        }
-        Ok(())
+/// ggml's code for a tensor of `dtype`, and the `general.file_type` of a model of such tensors.
+pub(super) fn type_codes(dtype: ExportDtype) -> (u32, u32) {
+    match dtype {
+        ExportDtype::F32 => (0, 0),
+        ExportDtype::F16 => (1, 1),
+        ExportDtype::Q8_0 => (8, 7),
+        ExportDtype::Bf16 => (30, 32),
     }
 }
 
@@ -62,15 +18,17 @@ pub(super) struct TensorInfo {
     pub name: String,
     /// Outermost dimension first; GGUF stores the reverse.
     pub shape: Vec<usize>,
-    pub dtype: GgufDtype,
+    pub dtype: ExportDtype,
 }
 
 impl TensorInfo {
     /// Vectors stay f32, as llama.cpp requires. Rows that are not whole blocks fall back to f16.
-    pub fn new(name: String, shape: &[usize], wanted: GgufDtype) -> Self {
+    pub fn new(name: String, shape: &[usize], wanted: ExportDtype) -> Self {
         let dtype = match (shape, wanted) {
-            ([_], _) => GgufDtype::F32,
-            ([_, columns], GgufDtype::Q8_0) if !columns.is_multiple_of(Q8_BLOCK) => GgufDtype::F16,
+            ([_], _) => ExportDtype::F32,
+            ([_, columns], ExportDtype::Q8_0) if !columns.is_multiple_of(Q8_BLOCK) => {
+                ExportDtype::F16
+            }
             _ => wanted,
         };
         Self { name, shape: shape.to_vec(), dtype }
@@ -79,9 +37,9 @@ impl TensorInfo {
     pub fn size_bytes(&self) -> usize {
         let elements: usize = self.shape.iter().product();
         match self.dtype {
-            GgufDtype::F32 => 4 * elements,
-            GgufDtype::F16 | GgufDtype::Bf16 => 2 * elements,
-            GgufDtype::Q8_0 => elements / Q8_BLOCK * (2 + Q8_BLOCK),
+            ExportDtype::F32 => 4 * elements,
+            ExportDtype::F16 | ExportDtype::Bf16 => 2 * elements,
+            ExportDtype::Q8_0 => elements / Q8_BLOCK * (2 + Q8_BLOCK),
         }
     }
 }
@@ -112,7 +70,7 @@ impl Metadata {
             tensor.name.as_str().append(&mut bytes);
             (tensor.shape.len() as u32).append(&mut bytes);
             bytes.extend(tensor.shape.iter().rev().flat_map(|&n| (n as u64).to_le_bytes()));
-            (tensor.dtype as u32).append(&mut bytes);
+            type_codes(tensor.dtype).0.append(&mut bytes);
             bytes.extend(offset.to_le_bytes());
             offset += tensor.size_bytes().next_multiple_of(ALIGNMENT) as u64;
         }
@@ -160,4 +118,3 @@ impl<T: MetadataValue> MetadataValue for Vec<T> {
 /// GGUF's default, in bytes.
 pub(super) const ALIGNMENT: usize = 32;
 const VERSION: u32 = 3;
-const Q8_BLOCK: usize = 32;

@@ -10,14 +10,14 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-use super::tensors::{HfTensor, Weight, weights};
-use super::write::WeightSource;
-use super::{Error, ExportSummary};
+use super::model_type::ModelType;
+use super::tensors::{HfTensor, weights};
+use super::write::{WeightSource, for_each_tensor};
+use super::{Error, ExportDtype, ExportSummary};
 use crate::data::{ChatTemplate, Tokenizer};
 use crate::files;
 use crate::model::{Dims, RopeScaling};
-pub use format::GgufDtype;
-use format::{ALIGNMENT, Metadata, TensorInfo};
+use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
 
 /// The contents of a GGUF file, except for the weights.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct GgufContents<'a> {
     /// The tokens that end a completion.
     pub stop_tokens: &'a [u32],
     /// The number format of the matrices.
-    pub dtype: GgufDtype,
+    pub dtype: ExportDtype,
 }
 
 /// Creates the file `out`, which must not exist. Calls `fill` once per weight, so only one weight
@@ -77,55 +77,33 @@ fn write_draft(
     infos.extend(divisors.iter().map(|all| info("rope_freqs.weight".into(), &[all.len()])));
     let failed = |error: io::Error| Error::io("write", out)(error);
     writer.write_all(&metadata.header(&infos)).map_err(failed)?;
-    let mut write = |info: &TensorInfo, values: &[f32]| {
+    let mut remaining = infos.iter();
+    let mut write = |values: &[f32]| {
+        let Some(info) = remaining.next() else { unreachable!("every tensor has an entry") };
         // llama.cpp's Llama rotates adjacent dimensions of a head, not `i` with `i + D/2`.
         let is_rotated = [".attn_q.", ".attn_k."].iter().any(|part| info.name.contains(part));
-        let interleaves = is_rotated && architecture(dims) == "llama";
-        let (rows, d, mut bytes) = (info.shape[0], dims.head_dim, Vec::new());
+        let interleaves = is_rotated && !ModelType::from_dims(dims).is_qwen();
+        let (rows, d) = (info.shape[0], dims.head_dim);
         let columns = values.len() / rows;
         for row in 0..rows {
             let row = if interleaves { row / d * d + row % 2 * d / 2 + row % d / 2 } else { row };
-            bytes.clear();
-            info.dtype.encode(&values[row * columns..][..columns], &mut bytes).map_err(
-                |value| {
-                    let what = format!("tensor {}: {value} does not fit the data type", info.name);
-                    Error::rejected(out, what, "export with --dtype f32")
-                },
-            )?;
+            let bytes = info.dtype.encode(out, &info.name, &values[row * columns..][..columns])?;
             writer.write_all(&bytes).map_err(failed)?;
         }
         let padding = info.size_bytes().next_multiple_of(ALIGNMENT) - info.size_bytes();
         writer.write_all(&[0; ALIGNMENT][..padding]).map_err(failed)
     };
-    let (mut values, mut remaining) = (Vec::new(), infos.iter());
-    for weight @ Weight { shape, parts, .. } in &all {
-        values.resize(shape.iter().product(), 0.0);
-        fill(weight, &mut values).map_err(Error::Weights)?;
-        let mut rest = &values[..];
-        for info in remaining.by_ref().take(parts.len()) {
-            let (part, later) = rest.split_at(info.shape.iter().product());
-            write(info, part)?;
-            rest = later;
-        }
-    }
-    remaining.zip(&divisors).try_for_each(|(info, divisors)| write(info, divisors))?;
+    for_each_tensor(&all, fill, |_, values| write(values))?;
+    divisors.iter().try_for_each(|divisors| write(divisors))?;
     writer.flush().map_err(failed)?;
     let tensor_bytes = infos.iter().map(|info| info.size_bytes() as u64).sum();
     Ok(ExportSummary { files: 1, tensors: infos.len(), tensor_bytes })
 }
 
-/// llama.cpp's name of the architecture.
-fn architecture(dims: &Dims) -> &'static str {
-    match (dims.qk_norm, dims.qkv_bias) {
-        (true, _) => "qwen3",
-        (false, true) => "qwen2",
-        (false, false) => "llama",
-    }
-}
-
 fn model_metadata(out: &Path, contents: &GgufContents<'_>) -> Result<Metadata, Error> {
     let (dims, mut metadata) = (contents.dims, Metadata::default());
-    let architecture = architecture(dims);
+    // llama.cpp has the same names as transformers.
+    let architecture = ModelType::from_dims(dims).name;
     if architecture != "llama" && rope_divisors(dims).is_some() {
         let what = format!("llama.cpp's {architecture} has no RoPE scaling like Llama 3's");
         return Err(Error::rejected(out, what, USE_HF));
@@ -136,7 +114,7 @@ fn model_metadata(out: &Path, contents: &GgufContents<'_>) -> Result<Metadata, E
     }
     metadata.add("general.architecture", architecture);
     metadata.add("general.name", contents.name);
-    metadata.add("general.file_type", contents.dtype.file_type());
+    metadata.add("general.file_type", type_codes(contents.dtype).1);
     metadata.add("general.quantization_version", 2u32);
     let key = |name: &str| format!("{architecture}.{name}");
     for (name, extent) in [

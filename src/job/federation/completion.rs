@@ -51,7 +51,7 @@ pub fn continue_prompt(dir: &Path, genesis: &Genesis, prompt: &str) -> Result<St
             ControlFlow::Break(())
         }
     };
-    let stop_tokens = [dataset.end_of_text()];
+    let stop_tokens = dataset.stop_tokens();
     let tokens = generate_tokens(kernels.as_ref(), &model, request, &stop_tokens, in_time);
     Ok(dataset.decode(&tokens.map_err(model_error)?)?)
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::FederationError;
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use crate::config::RunConfig;
-use crate::data::{Dataset, Manifest};
+use crate::data::Dataset;
 use crate::export::{CONFIG_FILE, HfDir};
 use crate::files::{self, StagedDir};
 use crate::genesis::Genesis;
@@ -60,8 +60,8 @@ impl InitialModel {
 
     /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
     /// inherits a run's optimizer and learning rate, unless it is given another `optimizer` or
-    /// fine-tunes: an imported model, or on the dataset of `chats`.
-    pub fn defaults(&self, optimizer: Option<&str>, chats: Option<&Manifest>) -> String {
+    /// fine-tunes: an imported model, or on chats.
+    pub fn defaults(&self, optimizer: Option<&str>, on_chats: bool) -> String {
         let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
         let (mut train, mut optim) = (train::Config::default(), "finetune_from = 0".to_owned());
         // Other values suit only a model that has had them since its initialization.
@@ -80,7 +80,7 @@ impl InitialModel {
                 let is_imported = saved.manifest().progress.step == 0
                     && saved.manifest().config.contains(DERIVED)
                     && derived_keys(saved.manifest()).contains(&"optim.lr");
-                let continues = !is_imported && chats.is_none();
+                let continues = !is_imported && !on_chats;
                 if continues && own.finetune_from.is_none() {
                     optim.clear();
                 }
@@ -91,9 +91,6 @@ impl InitialModel {
                         format!("kind = '{kind}'\nlr = {lr:?}\nembedding_lr_factor = {factor:?}");
                 }
             }
-        }
-        if let Some(chats) = chats {
-            train.seq_len = chats.split.block_tokens as usize - 1;
         }
         format!(
             "data.synthetic_seed = {synthetic_seed}\ntrain.seq_len = {}\n[model]\n{model}[optim]\n\
@@ -141,6 +138,9 @@ impl InitialModel {
             }
         };
         kept.retain(|file| file.name != TOKENIZER_FILE);
+        if let Source::Run(saved, _) = &self.source {
+            train::keep_context(&mut kept, train::context_length(saved)?, genesis.train.seq_len);
+        }
         kept.iter().try_for_each(|file| staged.write(&file.name, &file.bytes))?;
         let names = Vec::from_iter(kept.into_iter().map(|file| file.name));
         genesis.federation.model_files = (!names.is_empty()).then(|| add(names)).transpose()?;

@@ -111,7 +111,11 @@ pub enum Error {
     #[error("at least one token is required")]
     NoTokens,
     /// A token ID (first field) is not below the vocabulary size (second).
-    #[error("token {0} is outside the vocabulary of {1}")]
+    #[error(
+        "token {0} is outside the vocabulary of {1}; if it is a special token without an \
+         embedding, remove it from the text, or spell it out with the --split-special-tokens of \
+         `generate` or `data prepare`"
+    )]
     UnknownToken(u32, usize),
     /// The text to score has this many tokens, fewer than two.
     #[error("the text is too short to score: it has {0} tokens, and at least 2 are required")]

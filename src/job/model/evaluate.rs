@@ -5,12 +5,10 @@ use std::path::{Path, PathBuf};
 use super::{Model, ModelError, check_tokenizer_of};
 use crate::data;
 use crate::data::{
-    Batch, Corpus, DataError, Dataset, EvalData, MaxBadRecords, NamedSplit, TextCodec,
+    Batch, DataError, Dataset, EvalData, MASKED, MaxBadRecords, NamedSplit, TextCodec,
 };
 use crate::metrics::SourceEvalRecord;
-use crate::model::{ActivationMode, Activations, MicroBatch, NeuroLlm};
-use crate::ops::elementwise;
-use crate::tensor::ViewMut;
+use crate::model::{MicroBatch, NeuroLlm};
 use crate::train::Evaluation;
 
 /// What [`Model::evaluate`] scores.
@@ -19,8 +17,9 @@ pub struct EvalOptions {
     /// A prepared dataset, or a file or directory that `neuroshard data prepare` could read.
     /// Default: the run's dataset.
     pub data: Option<PathBuf>,
-    /// The part to score. Default: all of `data`, or the validation split of the run's dataset.
-    pub split: Option<EvalSplit>,
+    /// The part to score. A dataset without validation files has its held-out blocks as that split.
+    /// Default: all of `data`, or the validation split of the run's dataset.
+    pub split: Option<NamedSplit>,
     /// The most sequences, from the first; in a mixture, of each dataset. Default: all.
     pub sequences: Option<u64>,
     /// Tokens per sequence. Default: as in training; for `data` with chats, enough for them.
@@ -29,15 +28,6 @@ pub struct EvalOptions {
     pub field: Option<String>,
     /// The most unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
-}
-
-/// A part of the data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EvalSplit {
-    /// Every token.
-    All,
-    /// One split. A dataset without validation files has its held-out blocks as that split.
-    Only(NamedSplit),
 }
 
 /// The result of [`Model::evaluate`].
@@ -90,43 +80,26 @@ impl Model {
             let (key, value) = ("seq_len", seq_len as u64);
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" }.into());
         }
-        let split = match options.split {
-            Some(EvalSplit::All) => None,
-            Some(EvalSplit::Only(split)) => Some(split),
-            None => options.data.is_none().then_some(NamedSplit::Validation),
-        };
+        let split = options.split.or(options.data.is_none().then_some(NamedSplit::Validation));
         if self.config.privacy.is_on() {
             tracing::warn!(
                 "the model is private, but its loss is not: it reveals information about the \
                  evaluated text"
             );
         }
-        let limit = options.sequences.unwrap_or(u64::MAX);
-        let mut scorer =
-            Scorer { model: self, weights: None, acts: None, seq_len, limit, observer };
+        let mut scorer = Scorer { model: self, weights: None, options, observer };
         if let Some(path) = options.data.as_deref().filter(|path| !data::is_prepared(path)) {
             let TextCodec::Tokenizer(tokenizer) = self.codec()? else {
                 return Err(ModelError::OnlyStories(self.path().to_owned()));
             };
             let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
             let (template, max_bad) = (self.chat_template()?, options.max_bad_records);
-            let mut files = EvalData::from_files(path, split, tokenizer, template, field, max_bad)?;
-            if let Some(longest) = files.longest_chat(limit)? {
-                let room = self.context_length()?.max(MIN_ROOM_FOR_CHATS);
-                let seq_len = options.seq_len.unwrap_or(longest.min(room));
-                let cut = format!("the context of chats beyond --seq-len {seq_len}: they are cut");
-                files.left_out.extend((longest > seq_len).then_some(cut));
-                scorer.seq_len = seq_len;
-            }
-            return scorer.score(&files);
+            return scorer
+                .score(&EvalData::from_files(path, split, tokenizer, template, field, max_bad)?);
         }
         let dataset = self.open_eval_dataset(options, split)?;
         if !dataset.sources().is_empty() {
             return scorer.score_mixture(&dataset, split);
-        }
-        let chats = dataset.corpus().map(Corpus::manifest).filter(|it| it.is_masked());
-        if let (Some(chats), Some(_), None) = (chats, &options.data, options.seq_len) {
-            scorer.seq_len = chats.split.block_tokens as usize - 1;
         }
         let report = scorer.score(&EvalData::from_dataset(&dataset, split))?;
         let entropy_floor = dataset.heldout_floor(report.evaluation.sequences, seq_len)?;
@@ -173,50 +146,51 @@ struct Scorer<'a, 'o> {
     model: &'a Model,
     /// Loaded for the first sequence, after the data has been checked.
     weights: Option<NeuroLlm>,
-    /// For the length of the last sequence.
-    acts: Option<(usize, Activations)>,
-    seq_len: usize,
-    limit: u64,
+    options: &'a EvalOptions,
     observer: EvalObserver<'o>,
 }
 
 impl Scorer<'_, '_> {
     fn score(&mut self, data: &EvalData<'_>) -> Result<EvalReport, ModelError> {
-        let (seq_len, limit, known) = (self.seq_len, self.limit, data.num_sequences(self.seq_len));
-        // Counting the sequences of files also finds their faults before hours are spent on them.
-        let mut count = known.unwrap_or(0);
-        if known.is_none() {
-            data.read(seq_len, &mut |_| {
-                count += 1;
-                count <= limit
+        let (model, limit) = (self.model, self.options.sequences.unwrap_or(u64::MAX));
+        let (mut scored, mut left_out) = (data.description.clone(), data.left_out.clone());
+        let mut seq_len = self.options.seq_len.unwrap_or(model.config.train.seq_len);
+        if data.has_chats && self.options.data.is_some() {
+            let mut longest = 1;
+            data.read(usize::MAX, limit, |chat| {
+                longest = longest.max(chat.len() - 1);
+                Ok::<_, DataError>(())
             })?;
+            let room = model.context_length()?.max(MIN_ROOM_FOR_CHATS);
+            seq_len = self.options.seq_len.unwrap_or(longest.min(room));
+            let cut = format!("the context of chats beyond --seq-len {seq_len}: they are cut");
+            left_out.extend((longest > seq_len).then_some(cut));
         }
-        let mut evaluation = Evaluation::default();
-        let (mut sum, mut text_bytes, mut outcome) = (0.0, 0, Ok(()));
-        let mut add = |sequence: &[u32]| -> Result<bool, ModelError> {
-            if evaluation.sequences == limit {
-                return Ok(false);
-            }
+        // A first pass finds faults in the data before hours are spent on it.
+        let (count, bad) = data.read(seq_len, limit, |sequence| {
+            model.check_tokens(&Vec::from_iter(sequence.iter().map(|token| token & !MASKED)))
+        })?;
+        let (mut evaluation, mut sum, mut text_bytes) = (Evaluation::default(), 0.0, 0);
+        data.read(seq_len, limit, |sequence| {
+            let weights = self.weights.take().map_or_else(|| model.load(seq_len), Ok)?;
             let mut batch = Batch::default();
             batch.push(sequence);
-            sum = self.losses(&batch)?.into_iter().fold(sum, |sum, loss| sum + f64::from(loss));
-            text_bytes += data.text_bytes(&sequence[1..])?;
+            let input = MicroBatch { tokens: &batch.inputs, targets: &batch.targets };
+            let losses =
+                self.weights.insert(weights).token_losses(model.kernels.as_ref(), input)?;
+            sum = losses.into_iter().fold(sum, |sum, loss| sum + f64::from(loss));
+            text_bytes += data.text_bytes(&sequence[1..]);
             evaluation.tokens += batch.unmasked_targets();
             evaluation.sequences += 1;
             evaluation.loss = sum / evaluation.tokens.max(1) as f64;
             (self.observer)(&evaluation, count.min(limit));
-            Ok(true)
-        };
-        let bad =
-            data.read(seq_len, &mut |it| add(it).map_err(|e| outcome = Err(e)) == Ok(true))?;
-        outcome?;
-        let (mut scored, mut left_out) = (data.description.clone(), data.left_out.clone());
+            Ok::<_, ModelError>(())
+        })?;
         left_out.extend(bad.to_string().lines().map(str::to_owned));
         if count > limit {
-            let rest = known.map_or_else(|| "all".into(), |known| (known - limit).to_string());
             scored =
                 format!("the first {limit} sequences of {}", scored.trim_start_matches("all of "));
-            left_out.insert(0, format!("{rest} later sequences; omit --sequences to score them"));
+            left_out.insert(0, "all later sequences; omit --sequences to score them".into());
         }
         if evaluation.tokens == 0 {
             return Err(ModelError::NothingToScore(scored, left_out));
@@ -238,12 +212,13 @@ impl Scorer<'_, '_> {
         mixture: &Dataset,
         split: Option<NamedSplit>,
     ) -> Result<EvalReport, ModelError> {
-        let mut all = EvalReport { seq_len: self.seq_len, ..EvalReport::default() };
+        let mut all = EvalReport::default();
         for data::MixtureSource { name, weight, dataset } in mixture.sources() {
             let own = self.score(&EvalData::from_dataset(dataset, split))?;
             all.evaluation.loss += f64::from(*weight) * own.evaluation.loss;
             all.evaluation.tokens += own.evaluation.tokens;
             all.evaluation.sequences += own.evaluation.sequences;
+            all.seq_len = own.seq_len;
             all.text_bytes += own.text_bytes;
             all.scored.extend(own.scored);
             all.left_out.extend(own.left_out.iter().map(|what| format!("{name}: {what}")));
@@ -257,25 +232,6 @@ impl Scorer<'_, '_> {
         }
         all.evaluation.loss /= mixture.sources().iter().map(|it| f64::from(it.weight)).sum::<f64>();
         Ok(all)
-    }
-
-    /// The loss of each target of one sequence.
-    fn losses(&mut self, batch: &Batch) -> Result<Vec<f32>, ModelError> {
-        let (kernels, len) = (self.model.kernels.as_ref(), batch.targets.len());
-        let model = self.weights.take().map_or_else(|| self.model.load(self.seq_len), Ok)?;
-        let model = self.weights.insert(model);
-        let mode = ActivationMode::ForwardOnly;
-        let new = || Activations::new(kernels, model.dims(), model.precision(), (1, len), mode);
-        let acts = self.acts.take().filter(|it| it.0 == len).map_or_else(new, |it| Ok(it.1))?;
-        let (_, acts) = self.acts.insert((len, acts));
-        model.losses(
-            kernels,
-            MicroBatch { tokens: &batch.inputs, targets: &batch.targets },
-            acts,
-        )?;
-        let mut losses = vec![0.0f32; len];
-        elementwise::copy(kernels, ViewMut::from_slice(&mut losses, &[len]), acts.losses().view())?;
-        Ok(losses)
     }
 }
 

@@ -6,8 +6,7 @@ use super::{Model, ModelError};
 use crate::checkpoint::TensorGroup;
 use crate::data::TextCodec;
 use crate::export::{
-    ExportDtype, ExportSummary, GgufContents, GgufDtype, TOKENIZER_FILE, TextFiles, Weight,
-    write_gguf,
+    ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, write_gguf,
 };
 use crate::train::{ExportOptions, StopSignal, export_checkpoint};
 
@@ -26,7 +25,7 @@ impl Model {
     pub(crate) fn export_gguf(
         &self,
         path: &Path,
-        dtype: GgufDtype,
+        dtype: ExportDtype,
     ) -> Result<ExportSummary, ModelError> {
         let tokenizer = self.codec()?.tokenizer();
         let template = self.chat_template()?;
@@ -61,8 +60,7 @@ impl Model {
                 (TextFiles::from_language(&language, self.dims.vocab), ExportedTokenizer::Synthetic)
             }
         };
-        let (seq_len, stop) = (self.config.train.seq_len, StopSignal::new());
-        let options = ExportOptions { text, seq_len, dtype, max_file_bytes, stop };
+        let options = ExportOptions { text, dtype, max_file_bytes, stop: StopSignal::new() };
         let summary = export_checkpoint(&self.checkpoint, &options, dir)?;
         Ok(match self.check_has_tokenizer() {
             _ if !dir.join(TOKENIZER_FILE).exists() => (summary, ExportedTokenizer::None),

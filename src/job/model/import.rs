@@ -12,7 +12,7 @@ use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
 use crate::metrics::RunDir;
 use crate::model::Dims;
 use crate::tensor::{DType, Tensor};
-use crate::train::{LossSpikeDetector, Plan, state_table};
+use crate::train::{LossSpikeDetector, Plan, keep_context, state_table};
 use crate::{checkpoint, collective, export, model};
 
 /// What to import, and the settings for training it further.
@@ -84,8 +84,9 @@ impl Import<'_> {
         let json = json.map(|bytes| Attachment { name: TOKENIZER_FILE.into(), bytes });
         let kept = files.into_iter();
         let kept = kept.map(|f| Attachment { name: f.checkpoint_name(), bytes: f.bytes });
-        let attachments: Vec<_> = json.into_iter().chain(kept).collect();
+        let mut attachments: Vec<_> = json.into_iter().chain(kept).collect();
         let kept_files = attachments.len();
+        keep_context(&mut attachments, source.model().positions, config.train.seq_len);
         let toml = derived_comment(&config, &[]) + &config.to_toml().map_err(Error::from)?;
         let state_hash = write(&source, staging.dir(), &toml, &plan, attachments)?;
         let text = format!("{BEGAN_FROM}the import of {:?}.\n{toml}", self.source);

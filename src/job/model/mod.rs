@@ -21,17 +21,15 @@ use super::open_device;
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
 use crate::config::RunConfig;
 use crate::data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
-use crate::export::{
-    CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens, trained_context,
-};
+use crate::export::{CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens};
 use crate::model::{Dims, NeuroLlm, PackedModel, Params};
 use crate::ops::Kernels;
-use crate::train::{expected_weights, saved_dims};
+use crate::train::{context_length, expected_weights, saved_dims};
 use crate::{backend, checkpoint, collective};
 
 pub(crate) use diff::{CheckpointDiff, TensorDiff};
 pub use error::Error as ModelError;
-pub use evaluate::{EvalObserver, EvalOptions, EvalReport, EvalSplit};
+pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
 pub(crate) use export::ExportedTokenizer;
 pub use generate::{Completion, GenerateOptions, Generation, GenerationEvent};
 pub(crate) use generate::{MAX_TOKENS, free_bytes, generate_tokens};
@@ -135,14 +133,12 @@ impl Model {
         self.kernels.describe()
     }
 
-    /// The longest sequence that the model was trained on, here or before its import, in tokens.
+    /// The longest sequence that the model was trained on, in this run or before it, in tokens.
     ///
     /// # Errors
     /// If the checkpoint cannot be read.
     pub fn context_length(&self) -> Result<usize, ModelError> {
-        let imported = self.checkpoint.attachment(CONFIG_FILE)?;
-        let imported = imported.and_then(|config| trained_context(&config));
-        Ok(imported.unwrap_or(0).max(self.config.train.seq_len))
+        Ok(context_length(&self.checkpoint)?)
     }
 
     /// Tokenizes `text` as transformers does: with a BOS token if the tokenizer adds one, and with
@@ -152,14 +148,6 @@ impl Model {
     /// If the model was imported without its tokenizer, or the tokenizer rejects the text.
     pub fn encode(&self, text: &str) -> Result<Vec<u32>, ModelError> {
         Ok(self.codec()?.encode_prompt(text)?)
-    }
-
-    /// Like [`Model::encode`], for untrusted text: special tokens in it are spelled out.
-    ///
-    /// # Errors
-    /// As [`Model::encode`].
-    pub fn encode_plain(&self, text: &str) -> Result<Vec<u32>, ModelError> {
-        Ok(self.codec()?.encode_plain_prompt(text)?)
     }
 
     /// The logits `(T, V)` that follow each of the `T` tokens, row-major.

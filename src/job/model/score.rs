@@ -7,9 +7,7 @@ use crate::checkpoint::SavedCheckpoint;
 use crate::config::RunConfig;
 use crate::data::{Dataset, Tokenizer};
 use crate::export::TOKENIZER_FILE;
-use crate::model::{ActivationMode, Activations, MicroBatch};
-use crate::ops::elementwise;
-use crate::tensor::ViewMut;
+use crate::model::MicroBatch;
 
 /// How likely a text is under a model.
 #[derive(Clone, Debug, PartialEq)]
@@ -48,17 +46,12 @@ impl Model {
         let (count, kernels) = (tokens.len() - 1, self.kernels.clone());
         let (window, kernels) = (self.context_length()?.clamp(1, count), kernels.as_ref());
         let model = self.dense(window)?;
-        let mode = ActivationMode::ForwardOnly;
-        let mut acts =
-            Activations::new(kernels, model.dims(), model.precision(), (1, window), mode)?;
-        let (mut log_probs, mut losses) = (Vec::with_capacity(count), vec![0.0f32; window]);
+        let mut log_probs = Vec::with_capacity(count);
         while log_probs.len() < count {
-            // The last window ends with the text, so that all have the same length.
+            // The last window ends with the text, so that it has a whole context too.
             let start = log_probs.len().saturating_sub(window / 2).min(count - window);
             let (inputs, targets) = (&tokens[start..][..window], &tokens[start + 1..][..window]);
-            model.losses(kernels, MicroBatch { tokens: inputs, targets }, &mut acts)?;
-            let host = ViewMut::from_slice(&mut losses, &[window]);
-            elementwise::copy(kernels, host, acts.losses().view())?;
+            let losses = model.token_losses(kernels, MicroBatch { tokens: inputs, targets })?;
             let scored = log_probs.len() - start;
             log_probs.extend(losses[scored..].iter().map(|loss| -loss));
         }

@@ -1,41 +1,25 @@
-//! The index files of Megatron and datatrove, which say where the documents of a token file end.
+//! The `.idx` files of Megatron, which say where the documents of a token file end.
 //!
 //! An index may be larger than memory, so its entries are read and checked one at a time.
 
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
-use std::iter;
 use std::path::{Path, PathBuf};
 
-use super::bin::TokenType;
+use super::bin::{DocumentEnds, TokenType};
 use crate::data::DataError;
 
 /// The first bytes of a Megatron index.
 pub const MEGATRON_MAGIC: &[u8] = b"MMIDIDX\0\0";
-
-/// What a token file holds.
-pub struct DocumentIndex {
-    pub token_type: TokenType,
-    /// The number of tokens up to the end of each document. They do not decrease, and the last is
-    /// the end of the file; otherwise there is an error.
-    pub ends: Box<dyn Iterator<Item = Result<u64, DataError>>>,
-}
-
-impl DocumentIndex {
-    /// For a file of `tokens` without an index.
-    pub fn single(token_type: TokenType, tokens: u64) -> Self {
-        Self { token_type, ends: Box::new(iter::once(Ok(tokens))) }
-    }
-}
 
 /// Opens the index of a Megatron `.bin` of `data_bytes`.
 ///
 /// It has the magic, the version (u64), a dtype code (u8), and the numbers of sequences and of
 /// document boundaries (u64 each). Then come each sequence's length (i32), each sequence's byte
 /// offset (i64), the boundaries as sequence numbers (i64), and perhaps a mode per sequence (i8).
-pub fn megatron(path: &Path, data_bytes: u64) -> Result<DocumentIndex, DataError> {
+pub fn open(path: &Path, data_bytes: u64) -> Result<(TokenType, DocumentEnds), DataError> {
     let mut index = IndexReader::open(path, 0)?;
-    if index.file_bytes < MEGATRON_HEADER_BYTES || index.array::<9>()? != MEGATRON_MAGIC {
+    if index.file_bytes < HEADER_BYTES || index.array::<9>()? != MEGATRON_MAGIC {
         return Err(index.fault("no MMIDIDX header (Megatron's mmap format)".into()));
     }
     let (version, [code]) = (index.number()?, index.array()?);
@@ -48,15 +32,15 @@ pub fn megatron(path: &Path, data_bytes: u64) -> Result<DocumentIndex, DataError
         _ => return Err(index.fault(format!("version {version}, but only 1 is known"))),
     };
     let needed = 12 * u128::from(sequences) + 8 * u128::from(boundaries);
-    let found = u128::from(index.file_bytes - MEGATRON_HEADER_BYTES);
+    let found = u128::from(index.file_bytes - HEADER_BYTES);
     if found != needed && found != needed + u128::from(sequences) {
         return Err(index.fault(format!(
             "{found} bytes follow the header, but {sequences} sequences and {boundaries} document \
              boundaries take {needed}"
         )));
     }
-    let mut offsets = IndexReader::open(path, MEGATRON_HEADER_BYTES + 4 * sequences)?;
-    let mut documents = IndexReader::open(path, MEGATRON_HEADER_BYTES + 12 * sequences)?;
+    let mut offsets = IndexReader::open(path, HEADER_BYTES + 4 * sequences)?;
+    let mut documents = IndexReader::open(path, HEADER_BYTES + 12 * sequences)?;
     // Writers that never end a document leave only the leading 0: each sequence is then a document.
     let (has_documents, mut sequence, mut at) = (boundaries > 1, 0, 0);
     let count = if has_documents { boundaries } else { sequences + 1 };
@@ -84,34 +68,7 @@ pub fn megatron(path: &Path, data_bytes: u64) -> Result<DocumentIndex, DataError
         }
         Ok(at / token_type.bytes)
     };
-    Ok(DocumentIndex { token_type, ends: Box::new((0..count).map(end)) })
-}
-
-/// Opens the index of a datatrove `.ds` of `data_bytes`: a u64 for the end of each document.
-pub fn datatrove(path: &Path, data_bytes: u64) -> Result<DocumentIndex, DataError> {
-    let mut index = IndexReader::open(path, 0)?;
-    let bytes = index.file_bytes;
-    if bytes == 0 || bytes % 8 != 0 {
-        return Err(index.fault(format!("{bytes} bytes are not a list of u64")));
-    }
-    let tokens = IndexReader::open(path, bytes - 8)?.number()?;
-    let fits = |width: &u64| tokens.checked_mul(*width) == Some(data_bytes);
-    let Some(width) = [2, 4].into_iter().find(fits) else {
-        let reason = format!("it ends at token {tokens}, but the .ds has {data_bytes} bytes");
-        return Err(index.fault(reason));
-    };
-    let mut last = 0;
-    let end = move |i: u64| {
-        let end = index.number()?;
-        if !(last..=tokens).contains(&end) {
-            let bounds = format!("not within {last} to {tokens}");
-            return Err(index.fault(format!("document {i} ends at token {end}, {bounds}")));
-        }
-        last = end;
-        Ok(end)
-    };
-    let ends = Box::new((0..bytes / 8).map(end));
-    Ok(DocumentIndex { token_type: TokenType::unsigned(width), ends })
+    Ok((token_type, Box::new((0..count).map(end))))
 }
 
 /// Reads the numbers of an index file in order.
@@ -140,11 +97,9 @@ impl IndexReader {
     }
 
     fn fault(&self, what: String) -> DataError {
-        // A list of unreadable inputs shows the reason under the name of the token file.
-        let name = self.path.extension().unwrap_or_default().to_string_lossy();
-        let reason = format!("invalid .{name} file: {what}; copy or write both files again");
+        let reason = format!("invalid .idx file: {what}; copy or write both files again");
         DataError::Input { path: self.path.clone(), reason }
     }
 }
 
-const MEGATRON_HEADER_BYTES: u64 = 34;
+const HEADER_BYTES: u64 = 34;
