@@ -93,7 +93,7 @@ impl DisputeRecord {
 
     /// The party whose clock runs. While a proof awaits its verdict that is the challenger, which
     /// may be withholding the bytes.
-    pub fn turn(&self) -> Party {
+    pub fn mover(&self) -> Party {
         if self.answers.len() == self.selections.len() { Party::Author } else { Party::Challenger }
     }
 
@@ -126,7 +126,7 @@ impl DisputeRecord {
     pub fn examine_move(&self, party: Party, next: &Move) -> Result<(), MoveError> {
         let require = |holds, error| if holds { Ok(()) } else { Err(error) };
         require((next.dispute, next.after) == (self.id, self.hash), MoveError::Stale)?;
-        require(party == self.turn() && self.proof.is_none(), MoveError::OutOfTurn)?;
+        require(party == self.mover() && self.proof.is_none(), MoveError::OutOfTurn)?;
         match (party, &next.action) {
             (Party::Author, Action::Answer(hashes)) => {
                 let count = hashes.len();
@@ -173,7 +173,7 @@ impl DisputeRecord {
         if std::mem::take(&mut self.has_moved) {
             return None;
         }
-        let party = self.turn();
+        let party = self.mover();
         let left = match party {
             Party::Author => &mut self.author_ticks,
             Party::Challenger => &mut self.challenger_ticks,

@@ -36,7 +36,7 @@ impl Federation {
 
     /// The best move of the party whose turn it is, unless the proof is out.
     pub fn next_move(&self, id: &DisputeId) -> Option<Statement> {
-        let turn = self.ledger.dispute(id).filter(|it| it.proof.is_none())?.turn();
+        let turn = self.ledger.dispute(id).filter(|it| it.proof.is_none())?.mover();
         let (key, _) = self.ledger.seated(self.ledger.party_seat(id, turn)?)?;
         let next = bisection::play(&self.ledger.transcript(id)?, is_false(&self.ledger, id));
         Some((self.keys.iter().position(|it| it.public_key() == key)?, Payload::Move(next)))
@@ -76,7 +76,7 @@ impl Federation {
     /// Lets the party to move use up all its time.
     #[track_caller]
     fn time_out(&mut self, id: &DisputeId, party: Party) {
-        assert_eq!(self.ledger.dispute(id).unwrap().turn(), party);
+        assert_eq!(self.ledger.dispute(id).unwrap().mover(), party);
         self.tick(Window::Audit, TIMEOUT - 1);
         assert!(self.ledger.dispute(id).is_some() && self.ledger.needs_tick(Window::Audit));
         self.tick(Window::Audit, 1);

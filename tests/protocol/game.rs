@@ -77,7 +77,7 @@ fn a_tick_is_charged_only_to_a_party_that_has_had_all_of_it() {
         (Some(answer(2)), 1, [3, 3]),
         (Some(Action::Prove(snapshot(1))), 3, [3, 5]),
     ] {
-        let party = game.turn();
+        let party = game.mover();
         action.into_iter().for_each(|action| step(&mut game, party, action).unwrap());
         (0..ticks).for_each(|_| assert_eq!(game.tick(), None));
         assert_eq!([Author, Challenger].map(|party| budget - game.ticks_left(party)), used);
@@ -90,7 +90,7 @@ fn a_tick_is_charged_only_to_a_party_that_has_had_all_of_it() {
 fn the_longest_game_has_a_bounded_length() {
     let (mut game, mut ticks) = (game(), 0);
     for turn in 0..2 * MAX_ANSWERS {
-        let party = game.turn();
+        let party = game.mover();
         // Each party moves only when another tick would be its last.
         loop {
             assert_eq!(game.tick(), None);

@@ -76,7 +76,7 @@ impl Ledger {
         events: &mut Vec<LedgerEvent>,
     ) {
         let Some(record) = self.dispute_mut(&next.dispute) else { return };
-        let (dispute, party) = (next.dispute, record.turn());
+        let (dispute, party) = (next.dispute, record.mover());
         record.play(&next.action, signature);
         events.push(match next.action {
             Action::Prove(proof) => LedgerEvent::ProofPublished { dispute, proof },

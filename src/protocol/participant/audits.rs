@@ -15,13 +15,13 @@ pub(super) fn order_moves(
     orders: &mut Orders,
 ) -> Vec<Payload> {
     let waiting = ledger.disputes().filter(|dispute| {
-        dispute.proof.is_none() && ledger.party_seat(&dispute.id, dispute.turn()) == Some(own.seat)
+        dispute.proof.is_none() && ledger.party_seat(&dispute.id, dispute.mover()) == Some(own.seat)
     });
     let (mut waiting, mut moves) = (Vec::from_iter(waiting), Vec::new());
-    waiting.sort_by_key(|dispute| dispute.ticks_left(dispute.turn()));
+    waiting.sort_by_key(|dispute| dispute.ticks_left(dispute.mover()));
     for dispute in waiting {
         let computed = inventory.moves.get(&dispute.id);
-        match computed.filter(|it| dispute.examine_move(dispute.turn(), it).is_ok()) {
+        match computed.filter(|it| dispute.examine_move(dispute.mover(), it).is_ok()) {
             Some(next) => moves.push(Payload::Move(next.clone())),
             None => {
                 order(ledger, &dispute.id.span, ledger.transcript(&dispute.id), storage, orders)

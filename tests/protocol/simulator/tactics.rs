@@ -47,7 +47,7 @@ impl Tactic {
                 hashes[index] = digest(&index);
                 Action::Answer(hashes)
             }
-            (0 | 1, _) if record.turn() == Party::Challenger => {
+            (0 | 1, _) if record.mover() == Party::Challenger => {
                 Action::Select(random.below(5) as u32)
             }
             (0..=2, _) => {
