@@ -176,7 +176,7 @@ impl OpenAudit {
 
 impl OpenDispute {
     fn new(ledger: &Ledger, record: &DisputeRecord) -> Self {
-        let (party, tick) = (record.turn(), Window::Audit.tick(ledger.rules()));
+        let (party, tick) = (record.mover(), Window::Audit.tick(ledger.rules()));
         let seat = ledger.party_seat(&record.id, party).filter(|_| record.proof.is_none());
         // The current tick may be almost over.
         let ticks = record.ticks_left(party).saturating_sub(1);
