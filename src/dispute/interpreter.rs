@@ -22,7 +22,7 @@ use crate::ops::Kernels;
 use crate::tensor::Tensor;
 
 /// How long the other ranks wait for rank 0, which interprets a whole step by itself.
-pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(86_400);
+pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
 /// Names an operation of a [`Program`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -239,7 +239,7 @@ impl Program {
     /// Replaces the output of the very last operation with the author's claim. This is the only way
     /// to answer for a false receipt without being provably wrong at once.
     pub fn substitute_claim(&self, id: OperationId, output: &mut Tensor) {
-        if (id.stage + 1, id.cell + 1) == (self.stages(), self.cells(id.stage)) {
+        if self.is_last_cell(id.stage, id.cell) {
             *output = encode_record(self.claim(), &self.format(Slot::Result));
         }
     }

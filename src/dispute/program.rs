@@ -175,6 +175,10 @@ impl Program {
         }
     }
 
+    pub(super) fn is_last_cell(&self, stage: usize, cell: usize) -> bool {
+        (stage + 1, cell + 1) == (self.stages(), self.cells(stage))
+    }
+
     /// What each operation of a cell computes.
     pub fn operations(&self, stage: usize, cell: usize) -> Vec<String> {
         self.cell(stage, cell).operations.into_iter().map(|operation| operation.name).collect()
@@ -208,7 +212,7 @@ impl Program {
             Stage::Step { exchange, step } => {
                 format!("step {} of round {}", step + 1, round(exchange))
             }
-            Stage::Encode { exchange } => format!("the update of round {}", round(exchange)),
+            Stage::Encode { exchange } => format!("the end of round {}", round(exchange)),
         }
     }
 

@@ -13,14 +13,15 @@ use super::bisection::{Disputed, Moves};
 use super::cell::{Operands, Operation, Source, Value};
 use super::program::Subject;
 use super::state::state_hash;
-use super::value::{Window, bytes};
+use super::value::{Window, bytes, decode_record};
 use super::{Error, Program, tiles};
 use crate::crypto::{Domain, Hash, PeerId};
 use crate::data::Batch;
 use crate::genesis::Genesis;
 use crate::history::{OuterOpening, SequenceOpening};
+use crate::model::Dims;
 use crate::ops::Kernels;
-use crate::protocol::{ClaimedExchange, Transcript};
+use crate::protocol::{ClaimedExchange, Transcript, WorkResult};
 use crate::tensor::Tensor;
 
 /// A self-contained proof that the author of a span signed a false claim.
@@ -102,11 +103,26 @@ impl FraudProof {
     pub fn verify(&self, kernels: Arc<dyn Kernels>) -> Result<Fraud, Error> {
         let signer = self.transcript.signer(self.genesis.hash());
         let signer = signer.ok_or(Error::Invalid("the author has not signed its answers"))?;
+        check_size(&self.genesis.model_sizes()?)?;
         self.genesis.validate()?;
         let program = Program::new(&self.genesis, &self.transcript)?;
         let moves = Moves::from_transcript(&program, &self.transcript);
         let finding = self.witness.judge(&program, Some(&self.genesis), moves, kernels)?;
         Ok(Fraud { signer, name: String::new(), finding }.with_name_from(&self.genesis))
+    }
+}
+
+/// Refuses models that nobody trains, because a judge's tables grow with layers and parameters.
+pub(super) fn check_size(sizes: &[Dims]) -> Result<(), Error> {
+    // An upper bound, in a type that cannot overflow.
+    let parameters = sizes.iter().map(|it| {
+        let rows = it.layers as f64 * (2 * it.qkv_width() + 3 * it.ffn) as f64;
+        (rows + 2.0 * it.vocab as f64) * it.width as f64
+    });
+    let parameters: f64 = parameters.sum();
+    match sizes.iter().all(|dims| dims.layers <= MAX_LAYERS) && parameters <= MAX_PARAMETERS {
+        true => Ok(()),
+        false => Err(Error::Invalid("its model is larger than any that can be trained")),
     }
 }
 
@@ -175,9 +191,11 @@ impl Witness {
                 let (slots, outputs) = (&slots[..], &leaf.outputs[..]);
                 let judge = Judge { genesis, program, kernels, slots, outputs, witness };
                 let window = operation.format.tile_window(leaf.range.start);
+                let is_receipt = genesis.is_some() && program.is_last_cell(leaf.stage, leaf.cell);
+                let field = is_receipt.then(|| judge.clone().false_field(operation)).flatten();
                 (
                     judge.tile_hash(operation, &window)?,
-                    &*operation.name,
+                    field.unwrap_or(&operation.name),
                     operation.format.describe(&window),
                 )
             }
@@ -212,6 +230,7 @@ impl fmt::Display for Fraud {
 }
 
 /// Recomputes a tile from the openings of a witness, and checks each of them.
+#[derive(Clone)]
 pub(super) struct Judge<'a> {
     /// `None` for a segment.
     pub genesis: Option<&'a Genesis>,
@@ -225,6 +244,18 @@ pub(super) struct Judge<'a> {
 }
 
 impl Judge<'_> {
+    /// What is false in the receipt. Any tile of a record reads the operands of the whole.
+    fn false_field(mut self, receipt: &Operation<'_>) -> Option<&'static str> {
+        let result = receipt.compute(&mut self, &receipt.format.whole()).ok()?;
+        let (result, claim) = (decode_record::<WorkResult>(&result).ok()?, self.program.claim());
+        let fields = [
+            (result.losses != claim.losses, "the losses of its receipt"),
+            (result.execution_key != claim.execution_key, "the execution key of its receipt"),
+            (result.update != claim.update, "the update of its receipt"),
+        ];
+        fields.into_iter().find_map(|(is_false, name)| is_false.then_some(name))
+    }
+
     pub fn tile_hash(mut self, operation: &Operation<'_>, tile: &Window) -> Result<Hash, Error> {
         let hash = tiles::tile_hash(bytes(&operation.compute(&mut self, tile)?));
         if self.witness.is_empty() { Ok(hash) } else { Err(Error::TRAILING) }
@@ -278,4 +309,7 @@ impl Operands for Judge<'_> {
 pub(super) const IS_CORRECT: &str = "the disputed result is correct";
 /// The format and its version.
 const TAG: &[u8] = b"neuroshard fraud proof 1\n";
+const MAX_LAYERS: usize = 4096;
+/// Of all sizes through which a model can grow, together.
+const MAX_PARAMETERS: f64 = 4e12;
 const MAX_GENESIS_BYTES: usize = 1 << 20;

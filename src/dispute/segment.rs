@@ -13,7 +13,7 @@ use serde::Deserialize;
 
 use super::bisection::Moves;
 use super::program::Subject;
-use super::proof::{IS_CORRECT, Witness, seal, unseal};
+use super::proof::{IS_CORRECT, Witness, check_size, seal, unseal};
 use super::turn::{Choice, Position};
 use super::{Error, Need, Program, ReplayError, Replayed, TraceState, TrainerState};
 use crate::audit::next_batch;
@@ -29,6 +29,7 @@ pub struct SegmentDispute {
     segment: Segment,
     /// The hash of the state before the segment.
     before: Hash,
+    #[borsh(deserialize_with = "crate::protocol::read_answers")]
     answers: Vec<Vec<Hash>>,
     selections: Vec<u32>,
     proof: Option<Witness>,
@@ -148,6 +149,7 @@ impl SegmentDispute {
         if privacy.is_on() {
             return Err(Error::Private);
         }
+        check_size(&[model.dims().map_err(|_| MALFORMED)?])?;
         let sections = PlanSections { run, model, data, numerics, parallel, train, optim, privacy };
         let mut plan = Plan::new(&sections, segment.dataset).map_err(|_| MALFORMED)?;
         if let Some(parent) = Parent::from_settings(&segment.settings) {

@@ -76,7 +76,7 @@ pub(super) fn tile_hash(bytes: &[u8]) -> Hash {
 /// Appends an opening of `window`: depth first, the bytes of each tile that it touches, and the
 /// hash of each subtree that it does not.
 pub(super) fn open(value: &Tensor, format: &Format, window: &Window, out: &mut Vec<u8>) {
-    let mut pending = vec![0..format.tiles()];
+    let mut pending = Vec::from_iter(Some(0..format.tiles()));
     while let Some(tiles) = pending.pop() {
         if !format.touches(&tiles, window) {
             out.extend(subtree_hash(value, format, tiles).0);

@@ -6,6 +6,8 @@
 //! move is a fraud proof. The ledger keeps the turns and the clocks. What the hashes mean, and so
 //! whether a proof holds, is decided by `dispute::FraudProof` on every node.
 
+use std::io;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +60,7 @@ pub struct Transcript {
     /// The span, from its first exchange to the one whose receipt is challenged.
     pub exchanges: Vec<ClaimedExchange>,
     /// The author's answers. It moves first.
+    #[borsh(deserialize_with = "read_answers")]
     pub answers: Vec<Vec<Hash>>,
     /// The index that the challenger has selected in each answer; one fewer while it is to move.
     pub selections: Vec<u32>,
@@ -122,5 +125,13 @@ impl Action {
     /// The hash of a transcript after this action, from the one before it.
     pub(super) fn chain(&self, before: Hash) -> Hash {
         Hash::digest(Domain::Dispute, &encode(&(before, self)))
+    }
+}
+
+/// Decodes at most [`MAX_ANSWERS`] answers. An empty one takes six times its bytes in memory.
+pub fn read_answers(reader: &mut impl io::Read) -> io::Result<Vec<Vec<Hash>>> {
+    match u32::deserialize_reader(reader)? as usize {
+        count @ ..=MAX_ANSWERS => (0..count).map(|_| Vec::deserialize_reader(reader)).collect(),
+        _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }

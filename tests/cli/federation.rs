@@ -232,14 +232,15 @@ fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
     let export = |to| run_in(dir, &["ledger", "export", "--dir", "f/anna", "--out", to]).ok();
     let verify = |chain| run_in(dir, &["ledger", "verify", chain]);
     export("whole");
-    assert!(verify("whole").ok().stdout.contains(finding));
+    let (_, what) = finding.split_once(") ").unwrap();
+    assert!(verify("whole").ok().stdout.contains(what));
     let mut chain = fs::read(dir.join("whole")).unwrap();
     *chain.last_mut().unwrap() ^= 1;
     fs::write(dir.join("tampered"), chain).unwrap();
     verify("tampered").refused(1, &["a fraud proof does not match its hash"]);
     fs::remove_file(proof).unwrap();
     export("bare");
-    assert!(verify("bare").ok().stdout.contains("not checked the slashing of david"));
+    verify("bare").refused(1, &["cannot check the slashing of david"]);
 }
 
 #[test]

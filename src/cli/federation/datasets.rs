@@ -107,8 +107,14 @@ pub fn fetch_all(dir: &Path, sources: &[DataSource], out: &mut Stdout) -> Result
 fn check_mixture(dir: &Path, sources: &[DataSource]) -> Result<(), Failure> {
     let history = node_history(dir);
     let (dirs, mut shards) = (sources.iter().map(|it| history.bundle_dir(it.bundle)), 0);
+    let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
     for dir in dirs.clone() {
         shards += Manifest::load(&dir)?.shards.len();
+        bytes += dir.join(Manifest::FILE).metadata().map_or(0, |file| file.len());
+    }
+    if bytes > MAX_MIXTURE_MANIFEST_BYTES {
+        let why = "too many for a fraud proof; prepare datasets from fewer files";
+        return Err(format!("the mixture's manifests have {bytes} bytes, {why}").into());
     }
     if shards > MAX_MIXTURE_SHARDS {
         let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
@@ -150,4 +156,7 @@ const NO_TOKENIZER: &str = "this federation has no dataset that nodes share, and
     for other text; found one with `genesis new --data`";
 /// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
 const MAX_MIXTURE_SHARDS: usize = 50_000;
+/// A fraud proof about tokens has them once per sequence. If that proof could not be published, a
+/// cheater would steer every dispute to it.
+const MAX_MIXTURE_MANIFEST_BYTES: u64 = 32 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -56,9 +56,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Err(error) => return Err(error.into()),
     };
     let (name, federation) = (&proof.genesis.federation.name, proof.genesis.hash());
+    // The federation's hash covers the keys of its founders.
+    let is_founder = proof.genesis.members.iter().any(|member| member.key == fraud.signer);
     if args.json {
         out.json(&json!({
             "valid": true,
+            "founder": is_founder,
             "fraud": fraud.to_string(),
             "member": required.as_ref().unwrap_or(&proof.genesis).member_name(&fraud.signer),
             "key": fraud.signer,
@@ -70,6 +73,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         // The names come from the file.
         out.line(format_args!("fraud       {}", printable(&fraud.to_string())))?;
         out.line(format_args!("signed by   {}", fraud.signer))?;
+        if !is_founder {
+            out.line("            not a founder: `ledger verify` shows whether it was a member")?;
+        }
         out.line(format_args!("federation  {} ({federation})", printable(name)))?;
     }
     Ok(CommandStatus::Done)

@@ -81,3 +81,18 @@ fn a_proof_cannot_drop_the_path_of_a_dataset_without_a_hash() {
     assert_ne!(on_text.hash(), synthetic.hash());
     assert_eq!(on_text.hash(), on_text.without_locations().hash());
 }
+
+#[test]
+fn a_small_file_cannot_make_a_judge_build_a_huge_model() {
+    let mut span = Span::small(VARIANTS[0], ArithmeticId(0), 0);
+    let (program, mut transcript) = (span.program(), span.transcript.clone());
+    span.genesis.model.layers = Some(1_000_000);
+    span.answer(&mut transcript, vec![Hash([0; 32])]);
+    let Ok(Reply::Prove(mut proof)) = span.play_altered(&program, &transcript, &mut |_, _| ())
+    else {
+        panic!("a malformed answer is proved at once")
+    };
+    assert!(proof.verify(cpu()).unwrap_err().to_string().contains("larger than any"));
+    proof.transcript.answers.resize(13, Vec::new());
+    assert!(FraudProof::from_bytes(&proof.to_bytes()).is_err());
+}

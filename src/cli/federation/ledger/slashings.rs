@@ -48,7 +48,7 @@ impl Slashings {
         }
     }
 
-    /// Checks the proofs that follow the last block of `chain`, and names those that are missing.
+    /// Checks the proofs that follow the last block of `chain`, of which none may be missing.
     pub fn verify(
         mut self,
         chain: &mut ChainFile,
@@ -66,21 +66,19 @@ impl Slashings {
                 format!("the fraud proof against {who} is not confirmed: {}", one_line(&error))
             })?;
             let (id, transcript) = (proof.transcript.id, proof.transcript.hash());
-            if self.disputes.get(&hash).is_some_and(|decided| *decided != id)
+            // Of a dispute before the first block, only the conviction is known.
+            let is_named = [fraud.signer, id.span.author].contains(&conviction.member);
+            if self.disputes.get(&hash).map_or(!is_named, |decided| *decided != id)
                 || self.transcripts.get(&id).is_some_and(|played| *played != transcript)
             {
                 return Err(
                     format!("the fraud proof against {who} is about another dispute").into()
                 );
             }
-            out.line(format_args!("slashed     {who}: {}", printable(&fraud.to_string())))?;
+            out.line(format_args!("slashed     {who}: it {}", printable(&fraud.finding)))?;
         }
-        for (hash, conviction) in &self.convictions {
-            out.line(format_args!(
-                "not checked the slashing of {}: the export lacks its fraud proof, {hash}.proof",
-                describe(conviction)
-            ))?;
-        }
-        Ok(())
+        let Some((hash, conviction)) = self.convictions.first_key_value() else { return Ok(()) };
+        let (who, remedy) = (describe(conviction), "export again once the node has fetched it");
+        Err(format!("cannot check the slashing of {who}: {hash}.proof is missing; {remedy}").into())
     }
 }
