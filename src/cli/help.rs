@@ -69,8 +69,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// The commands and flags that a build without the feature `federation` lacks.
-const NEED_FEDERATION: &str = "localnet genesis node ledger simulate proxy --node --encrypted --price --charge-all \
-     --dispute";
+const NEED_FEDERATION: &str = "\
+    localnet genesis node ledger simulate proxy --node --encrypted --price --charge-all --dispute";
 
 /// Former top-level commands and their replacements.
 const MOVED: [(&str, &str); 3] = [

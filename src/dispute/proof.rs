@@ -266,8 +266,8 @@ impl Operands for Judge<'_> {
                 opening.verify(genesis, &span.exchanges[0].plan.sources, step, index)
             }),
             Subject::Segment(it) => {
-                let data = (it.dataset, &it.weights[..], it.synthetic_seed);
-                opening.verify_in_run(&self.program.plan, data, step, index)
+                let (plan, seed) = (&self.program.plan, it.synthetic_seed);
+                opening.verify_in_run(plan, it.dataset, &it.weights, seed, step, index)
             }
         };
         batch.ok_or(Error::Invalid("its tokens are not those of the dataset"))

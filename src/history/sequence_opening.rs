@@ -77,7 +77,9 @@ impl SequenceOpening {
     pub fn verify_in_run(
         &self,
         plan: &Plan,
-        (dataset, weights, synthetic_seed): (Hash, &[u32], u64),
+        dataset: Hash,
+        weights: &[u32],
+        synthetic_seed: u64,
         step: u64,
         index: usize,
     ) -> Option<Batch> {

@@ -190,7 +190,8 @@ fn a_grown_run_on_a_mixture_equals_its_program_and_its_tokens_are_opened() {
     let temp = tempfile::tempdir().unwrap();
     prepare_datasets(temp.path());
     let mixture = "--set data.mixture=[{dir='text',weight=1},{dir='chats',weight=2}]";
-    let parent = Segment::first_run(temp.path(), &format!("{mixture} --set numerics.profile=bf16"));
+    let flags = format!("{mixture} --set numerics.profile=bf16 --set optim.schedule=constant");
+    let parent = Segment::first_run(temp.path(), &flags);
     parent.assert_program_equals_trainer("--ranks 2");
     // With another batch size, the position in the data does not follow from the step.
     let flags = "--from run --set train.steps=6 --set model.layers=2 --set train.batch_sequences=4";
