@@ -4,6 +4,7 @@
 //! that stage alone, which takes as long as one step on one device.
 
 use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
@@ -105,21 +106,35 @@ impl SpanEngine<'_> {
         {
             return Ok(outcome);
         }
-        let Recording { mut hashes, state, result } = replay.recording;
-        let is_bluffing =
-            transcript.is_authors_turn() && result.is_some_and(|it| it != *program.claim());
+        self.decide_on_rank_zero(order, turn, replay, transcript.is_authors_turn(), proceed)
+    }
+
+    /// Makes the move from what has been replayed, interpreting a stage if need be. Collective.
+    fn decide_on_rank_zero(
+        &mut self,
+        order: &AuditOrder,
+        turn: Turn<'_>,
+        replay: Replay<'_>,
+        is_author: bool,
+        proceed: &mut dyn FnMut() -> bool,
+    ) -> Result<MoveOutcome, Error> {
+        let (Recording { mut hashes, state, result }, program) = (replay.recording, replay.program);
+        let is_bluffing = is_author && result.is_some_and(|it| it != *program.claim());
         if let (Some(last), true) = (hashes.last_mut(), is_bluffing) {
             *last = program.final_hash(program.claim());
         }
         // The interpreter needs the trainer's memory.
         let inputs = matches!(replay.need, Need::State(_)).then(|| self.release_trainer());
-        let (genesis, mut proof) = (self.setup.genesis, Vec::new());
+        let (genesis, mut proof, mut asked) = (self.setup.genesis, Vec::new(), Instant::now());
         let mut inspect = |id: dispute::OperationId, output: &mut _| {
             if is_bluffing {
                 program.substitute_claim(id, output);
             }
-            let is_wanted =
-                id.operation > 0 || (self.stop_request() == StopReasons::NONE && proceed());
+            if asked.elapsed() < PROCEED_INTERVAL {
+                return Ok(());
+            }
+            asked = Instant::now();
+            let is_wanted = self.stop_request() == StopReasons::NONE && proceed();
             is_wanted.then_some(()).ok_or(dispute::Error::Cancelled)
         };
         self.world().set_timeout(INTERPRETER_TIMEOUT);
@@ -127,7 +142,7 @@ impl SpanEngine<'_> {
             let replayed = match (inputs.as_ref().zip(state), &replay.need) {
                 (Some(((kernels, loader), state)), _) => {
                     let (history, snapshot) = (Some(&self.setup.history), order.snapshot);
-                    let (program, kernels, inspect) = (&program, kernels.clone(), &mut inspect);
+                    let (kernels, inspect) = (kernels.clone(), &mut inspect);
                     let setup =
                         InterpreterSetup { program, kernels, loader, history, snapshot, inspect };
                     Replayed::State(Interpreter::new(setup, state))
@@ -290,3 +305,6 @@ fn decide(reply: Result<Reply, dispute::Error>, proof: &mut Vec<u8>) -> Decision
 fn withheld(error: &dyn std::error::Error) -> MoveOutcome {
     MoveOutcome::Withheld(error_chain::one_line(error))
 }
+
+/// How often the interpreter asks whether to go on, which reads the spool.
+const PROCEED_INTERVAL: Duration = Duration::from_secs(1);

@@ -47,7 +47,8 @@ pub enum Error {
     },
     /// The run directory is taken.
     #[error(
-        "{} holds a run already; continue it with --resume, or choose another run.dir",
+        "{} holds a run already; continue it with --resume, or choose another run.dir; a \
+         federation member's trainer takes --node DIR",
         .path.display()
     )]
     RunExists {

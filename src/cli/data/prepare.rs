@@ -136,7 +136,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 /// Prepares a dataset, and shows the progress.
 pub fn prepare(inputs: &[PathBuf], dir: &Path, options: &Options) -> Result<Manifest, Failure> {
-    let printer = Printer { bar: bytes_bar(), begun: Instant::now(), current: Mutex::default() };
+    let current = Mutex::new(("starting", None));
+    let printer = Printer { bar: bytes_bar(), begun: Instant::now(), current };
     let prepared = thread::scope(|scope| {
         let (running, ended) = mpsc::channel::<()>();
         if printer.bar.is_none() {

@@ -200,6 +200,7 @@ impl NodeStatus {
         let refused = all.find(|(id, _)| *id == member.id).map(|(_, why)| why.clone());
         let (link, error) = match &member.route {
             _ if member.id == self.member => ("this member", None),
+            Some(route) if route.starts_with("relay") => ("connected through a relay", None),
             Some(_) => ("connected", None),
             None => ("no direct connection", member.last_error.clone()),
         };
