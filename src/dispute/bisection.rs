@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::program::Program;
+use super::program::TraceProgram;
 use super::state::{EMPTY, state_hash};
 use super::{Error, tiles};
 use crate::crypto::Hash;
@@ -40,7 +40,7 @@ pub(super) struct Moves<'a> {
 
 impl<'a> Moves<'a> {
     /// A span starts from nothing, and ends in its receipt.
-    pub fn from_transcript(program: &Program, transcript: &'a Transcript) -> Self {
+    pub fn from_transcript(program: &TraceProgram, transcript: &'a Transcript) -> Self {
         Self {
             before: state_hash(&vec![EMPTY; program.slots()]),
             claimed: program.final_hash(program.claim()),
@@ -72,7 +72,7 @@ impl Disputed {
     /// author has given an answer that contradicts its earlier ones. Also returns the answer for
     /// that part, if there is one.
     pub(super) fn after<'a>(
-        program: &Program,
+        program: &TraceProgram,
         moves: Moves<'a>,
     ) -> Result<(Self, Option<&'a [Hash]>), Error> {
         let mut disputed = Self {
@@ -123,7 +123,7 @@ impl Disputed {
     /// Narrows the dispute to part `index` of a consistent answer.
     pub(super) fn select(
         mut self,
-        program: &Program,
+        program: &TraceProgram,
         answer: &[Hash],
         index: usize,
     ) -> Result<Self, Error> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
-use super::program::{Program, Slot};
+use super::program::{Slot, TraceProgram};
 use super::state::{EMPTY, state_hash};
 use super::value::{
     Format, Window, bytes, canonicalize_nans, copy_overlap, crop, decode_record, encode_record,
@@ -23,7 +23,7 @@ use crate::tensor::{DType, Tensor};
 
 /// A cell, and its builder.
 pub(super) struct Cell<'a> {
-    pub program: &'a Program,
+    pub program: &'a TraceProgram,
     /// What it computes, such as `layer 3 forward`.
     pub name: String,
     pub operations: Vec<Operation<'a>>,
@@ -106,7 +106,7 @@ impl Value {
 }
 
 impl<'a> Cell<'a> {
-    pub fn new(program: &'a Program, name: String) -> Self {
+    pub fn new(program: &'a TraceProgram, name: String) -> Self {
         Self { program, name, operations: Vec::new(), writes: Vec::new() }
     }
 

@@ -9,7 +9,7 @@ use borsh::BorshSerialize;
 
 use super::bisection::{Disputed, Level};
 use super::cell::{Cell, Operands, Operation, Source, Value};
-use super::program::{Program, Slot};
+use super::program::{Slot, TraceProgram};
 use super::proof::Judge;
 use super::state::{TraceState, state_hash};
 use super::value::{Window, crop, encode_record};
@@ -24,7 +24,7 @@ use crate::tensor::Tensor;
 /// How long the other ranks wait for rank 0, which interprets a whole step by itself.
 pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
-/// Names an operation of a [`Program`].
+/// Names an operation of a [`TraceProgram`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationId {
     /// The stage.
@@ -38,7 +38,7 @@ pub struct OperationId {
 /// The inputs of an [`Interpreter`].
 pub struct InterpreterSetup<'a> {
     /// The program.
-    pub program: &'a Program,
+    pub program: &'a TraceProgram,
     /// The device. It needs memory for the operands of one operation.
     pub kernels: Arc<dyn Kernels>,
     /// The training data.
@@ -51,7 +51,7 @@ pub struct InterpreterSetup<'a> {
     pub inspect: &'a mut dyn FnMut(OperationId, &mut Tensor) -> Result<(), Error>,
 }
 
-/// A [`Program`] in execution.
+/// A [`TraceProgram`] in execution.
 pub struct Interpreter<'a> {
     setup: InterpreterSetup<'a>,
     state: TraceState,
@@ -235,7 +235,7 @@ impl Operands for Interpreter<'_> {
     }
 }
 
-impl Program {
+impl TraceProgram {
     /// Replaces the output of the very last operation with the author's claim. This is the only way
     /// to answer for a false receipt without being provably wrong at once.
     pub fn substitute_claim(&self, id: OperationId, output: &mut Tensor) {

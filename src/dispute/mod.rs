@@ -1,6 +1,6 @@
 //! Fraud proofs: the computation behind the bisection game of `protocol` (docs/PROOF.md).
 //!
-//! A [`Program`] spells a span out as stages, cells and operations, independently of ranks and
+//! A [`TraceProgram`] spells a span out as stages, cells and operations, independently of ranks and
 //! devices. Nothing of it runs during training. In a dispute, a party's trainer replays up to the
 //! disputed stage, an [`Interpreter`] executes that stage, and a [`Turn`] makes a move of the
 //! hashes. The last move is a [`FraudProof`], with which anybody can recompute one 16 x 16 tile of
@@ -33,9 +33,9 @@ mod value;
 pub use error::Error;
 pub use interpreter::{INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, OperationId};
 pub use optimizer::SpanProgress;
-pub use program::{Program, Slot};
+pub use program::{Slot, TraceProgram};
 pub use proof::{Fraud, FraudProof};
 pub use segment::{SegmentDispute, SegmentFault, SegmentOutcome};
 pub use state::TraceState;
 pub use trainer_state::{ReplayError, TrainerState};
-pub use turn::{Need, Replayed, Reply, Turn};
+pub use turn::{Need, NextMove, Replayed, Turn};

@@ -24,7 +24,7 @@ use crate::train::{Plan, SpanRate};
 /// A span's *stages* are the start, then for each exchange its inner steps and its encoding. Those
 /// of a segment are its steps. A trainer can stop between any two of them.
 #[derive(Debug)]
-pub struct Program {
+pub struct TraceProgram {
     pub(super) plan: Plan,
     pub(super) subject: Subject,
     /// The names and formats of the weights, in canonical order.
@@ -110,7 +110,7 @@ enum Stage {
     Encode { exchange: usize },
 }
 
-impl Program {
+impl TraceProgram {
     /// The program of a dispute in a federation.
     ///
     /// # Errors

@@ -14,7 +14,7 @@ use super::cell::{Operands, Operation, Source, Value};
 use super::program::Subject;
 use super::state::state_hash;
 use super::value::{Window, bytes, decode_record};
-use super::{Error, Program, tiles};
+use super::{Error, TraceProgram, tiles};
 use crate::crypto::{Domain, Hash, PeerId};
 use crate::data::Batch;
 use crate::genesis::Genesis;
@@ -105,7 +105,7 @@ impl FraudProof {
         let signer = signer.ok_or(Error::Invalid("the author has not signed its answers"))?;
         check_size(&self.genesis.model_sizes()?)?;
         self.genesis.validate()?;
-        let program = Program::new(&self.genesis, &self.transcript)?;
+        let program = TraceProgram::new(&self.genesis, &self.transcript)?;
         let moves = Moves::from_transcript(&program, &self.transcript);
         let finding = self.witness.judge(&program, Some(&self.genesis), moves, kernels)?;
         Ok(Fraud { signer, name: String::new(), finding }.with_name_from(&self.genesis))
@@ -149,7 +149,7 @@ impl Witness {
     /// `genesis`.
     pub fn judge(
         &self,
-        program: &Program,
+        program: &TraceProgram,
         genesis: Option<&Genesis>,
         moves: Moves<'_>,
         kernels: Arc<dyn Kernels>,
@@ -171,7 +171,7 @@ impl Witness {
     /// Recomputes a leaf, and says what is wrong with it.
     fn judge_leaf(
         &self,
-        program: &Program,
+        program: &TraceProgram,
         genesis: Option<&Genesis>,
         leaf: &Disputed,
         kernels: Arc<dyn Kernels>,
@@ -234,7 +234,7 @@ impl fmt::Display for Fraud {
 pub(super) struct Judge<'a> {
     /// `None` for a segment.
     pub genesis: Option<&'a Genesis>,
-    pub program: &'a Program,
+    pub program: &'a TraceProgram,
     pub kernels: Arc<dyn Kernels>,
     /// The hashes of the slots before the cell.
     pub slots: &'a [Hash],

@@ -15,7 +15,7 @@ use super::bisection::Moves;
 use super::program::Subject;
 use super::proof::{IS_CORRECT, Witness, check_size, seal, unseal};
 use super::turn::{Choice, Position};
-use super::{Error, Need, Program, ReplayError, Replayed, TraceState, TrainerState};
+use super::{Error, Need, ReplayError, Replayed, TraceProgram, TraceState, TrainerState};
 use crate::audit::next_batch;
 use crate::crypto::{Domain, Hash, ResumableHasher};
 use crate::data::{Dataset, Loader};
@@ -141,7 +141,7 @@ impl SegmentDispute {
     ///
     /// # Errors
     /// [`Error::Private`], or [`Error::Invalid`] if no run has these steps and settings.
-    pub fn program(&self) -> Result<Program, Error> {
+    pub fn program(&self) -> Result<TraceProgram, Error> {
         let segment = &self.segment;
         let parsed = (segment.tables.len() <= 1 << 16).then(|| toml::from_str(&segment.tables));
         let tables: Tables = parsed.and_then(Result::ok).ok_or(MALFORMED)?;
@@ -161,11 +161,11 @@ impl SegmentDispute {
         if !is_in_run || !train::differing_settings(settings, &plan.hashed_settings).is_empty() {
             return Err(MALFORMED);
         }
-        Ok(Program::with_subject(plan, Subject::Segment(segment.clone()), 1))
+        Ok(TraceProgram::with_subject(plan, Subject::Segment(segment.clone()), 1))
     }
 
     /// What the machine whose turn it is must replay.
-    pub fn need(&self, program: &Program) -> Result<Need, Error> {
+    pub fn need(&self, program: &TraceProgram) -> Result<Need, Error> {
         match self.proof {
             Some(_) => Ok(Need::Nothing),
             None => Ok(Position::new(program, self.moves())?.need()),
@@ -176,7 +176,7 @@ impl SegmentDispute {
     /// rank 0 the state. Collective.
     pub fn replay<E: ReplayError>(
         &mut self,
-        program: &Program,
+        program: &TraceProgram,
         need: &Need,
         trainer: &mut Trainer,
         loader: &Loader,
@@ -226,7 +226,7 @@ impl SegmentDispute {
     /// Makes the next move. `judge` checks a proof, so it should not be the disputing device.
     pub fn play(
         &mut self,
-        program: &Program,
+        program: &TraceProgram,
         replayed: Replayed<'_>,
         judge: Arc<dyn Kernels>,
     ) -> Result<SegmentOutcome, Error> {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use super::optimizer::SpanProgress;
-use super::program::{Program, Slot};
+use super::program::{Slot, TraceProgram};
 use super::value::{Format, bytes, bytes_mut, encode_record};
 use super::{Error, tiles};
 use crate::crypto::{Domain, Hash};
@@ -14,7 +14,7 @@ use crate::files;
 use crate::protocol::WorkResult;
 use crate::tensor::Tensor;
 
-/// The values in the slots of a [`Program`].
+/// The values in the slots of a [`TraceProgram`].
 #[derive(Debug)]
 pub struct TraceState {
     slots: Vec<Option<Entry>>,
@@ -37,7 +37,7 @@ pub(super) const EMPTY: Hash = Hash([0; 32]);
 impl TraceState {
     /// The state before the first stage. Values over a megabyte are kept in `scratch`, if given: a
     /// directory that this creates, and removes when it is dropped.
-    pub fn new(program: &Program, scratch: Option<PathBuf>) -> Result<Self, Error> {
+    pub fn new(program: &TraceProgram, scratch: Option<PathBuf>) -> Result<Self, Error> {
         scratch.iter().try_for_each(|dir| files::create_dir(dir, 0o700))?;
         Ok(Self { slots: (0..program.slots()).map(|_| None).collect(), scratch })
     }
@@ -45,7 +45,7 @@ impl TraceState {
     /// Fills a slot with a trainer's flattened tensor.
     pub fn set_tensor(
         &mut self,
-        program: &Program,
+        program: &TraceProgram,
         slot: Slot,
         values: &[f32],
     ) -> Result<(), Error> {
@@ -56,7 +56,7 @@ impl TraceState {
     /// Fills [`Slot::Progress`].
     pub fn set_progress(
         &mut self,
-        program: &Program,
+        program: &TraceProgram,
         progress: &SpanProgress,
     ) -> Result<(), Error> {
         let format = program.format(Slot::Progress);
@@ -129,7 +129,7 @@ impl Drop for TraceState {
     }
 }
 
-impl Program {
+impl TraceProgram {
     /// The hash of a slot with a trainer's flattened tensor.
     pub fn tensor_hash(&self, slot: Slot, values: &[f32]) -> Hash {
         let format = self.format(slot);

@@ -1,6 +1,6 @@
 //! Reads the state between two stages from a trainer on any ranks.
 
-use super::{Error, Program, Slot, SpanProgress, TraceState};
+use super::{Error, Slot, SpanProgress, TraceProgram, TraceState};
 use crate::checkpoint::TensorGroup;
 use crate::collective::{
     Communicator, Error as CommError, RankFailure, merge_outcomes, run_on_rank_zero,
@@ -41,7 +41,7 @@ pub struct TrainerState<'a, E> {
 
 impl<E: ReplayError> TrainerState<'_, E> {
     /// The hash that names it in a dispute. Collective.
-    pub fn hash(&self, program: &Program) -> Result<Hash, E> {
+    pub fn hash(&self, program: &TraceProgram) -> Result<Hash, E> {
         // The ranks take turns to receive a tensor, so that they hash in parallel.
         let (world, count) = (self.world(), program.lasting_tensors().count());
         let (mut own, mut received) = (vec![[0; 32]; count], None);
@@ -60,7 +60,7 @@ impl<E: ReplayError> TrainerState<'_, E> {
     }
 
     /// A copy on rank 0. Collective.
-    pub fn gather(&self, program: &Program) -> Result<Option<TraceState>, E> {
+    pub fn gather(&self, program: &TraceProgram) -> Result<Option<TraceState>, E> {
         let mut state = TraceState::on_rank_zero::<E>(program, self.world())?;
         let mut stored =
             state.iter_mut().try_for_each(|it| it.set_progress(program, &self.progress()));
@@ -103,7 +103,7 @@ impl<E: ReplayError> TrainerState<'_, E> {
 impl TraceState {
     /// An empty state on rank 0, in the temporary directory if memory is short. Collective.
     pub fn on_rank_zero<E: ReplayError>(
-        program: &Program,
+        program: &TraceProgram,
         world: &dyn Communicator,
     ) -> Result<Option<Self>, E> {
         let mut state = None;

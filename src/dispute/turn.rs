@@ -3,7 +3,7 @@
 use super::bisection::{Disputed, Moves};
 use super::cell::Operands;
 use super::proof::Witness;
-use super::{Error, FraudProof, Interpreter, Program};
+use super::{Error, FraudProof, Interpreter, TraceProgram};
 use crate::crypto::Hash;
 use crate::genesis::Genesis;
 use crate::protocol::Transcript;
@@ -18,7 +18,7 @@ pub struct Turn<'a> {
 /// Where a dispute about a span or a segment stands.
 #[derive(Debug)]
 pub(super) struct Position<'a> {
-    program: &'a Program,
+    program: &'a TraceProgram,
     disputed: Disputed,
     /// The author's answer, if the challenger is to move.
     answer: Option<&'a [Hash]>,
@@ -48,7 +48,7 @@ pub enum Replayed<'a> {
 
 /// A move, with the contents of its proof.
 #[derive(Debug)]
-pub enum Reply {
+pub enum NextMove {
     /// The author's answer.
     Answer(Vec<Hash>),
     /// The first part of the answer that the challenger disputes.
@@ -66,7 +66,7 @@ pub(super) enum Choice {
 
 impl<'a> Turn<'a> {
     /// The turn after `transcript`.
-    pub fn new(program: &'a Program, transcript: &'a Transcript) -> Result<Self, Error> {
+    pub fn new(program: &'a TraceProgram, transcript: &'a Transcript) -> Result<Self, Error> {
         let position = Position::new(program, Moves::from_transcript(program, transcript))?;
         Ok(Self { transcript, position })
     }
@@ -80,25 +80,25 @@ impl<'a> Turn<'a> {
     ///
     /// # Errors
     /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves.
-    pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<Reply, Error> {
+    pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<NextMove, Error> {
         let kernels = if let Replayed::State(it) = &replayed { Some(it.kernels()) } else { None };
         Ok(match self.position.choose(replayed)? {
-            Choice::Answer(hashes) => Reply::Answer(hashes),
-            Choice::Select(index) => Reply::Select(index),
+            Choice::Answer(hashes) => NextMove::Answer(hashes),
+            Choice::Select(index) => NextMove::Select(index),
             Choice::Prove(witness) => {
                 let proof = FraudProof::new(genesis, self.transcript, witness);
                 // A proof that does not hold would cost the bond.
                 if let Some(kernels) = kernels {
                     proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
                 }
-                Reply::Prove(Box::new(proof))
+                NextMove::Prove(Box::new(proof))
             }
         })
     }
 }
 
 impl<'a> Position<'a> {
-    pub fn new(program: &'a Program, moves: Moves<'a>) -> Result<Self, Error> {
+    pub fn new(program: &'a TraceProgram, moves: Moves<'a>) -> Result<Self, Error> {
         let (disputed, answer) = Disputed::after(program, moves)?;
         if answer.is_some() == (moves.answers.len() == moves.selections.len()) {
             return Err(Error::Inconsistent);

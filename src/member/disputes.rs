@@ -12,8 +12,8 @@ use super::engine::{Advance, ExchangeRun, blob_ref};
 use super::{Error, Honest, SpanEngine, from_rank_zero};
 use crate::crypto::Hash;
 use crate::dispute::{
-    self, INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Need, Program, Replayed, Reply,
-    TraceState, TrainerState, Turn,
+    self, INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Need, NextMove, Replayed,
+    TraceProgram, TraceState, TrainerState, Turn,
 };
 use crate::error_chain;
 use crate::protocol::participant::{AuditOrder, WorkAssignment};
@@ -43,7 +43,7 @@ struct Recording {
 
 /// A dispute that is being replayed.
 struct Replay<'a> {
-    program: &'a Program,
+    program: &'a TraceProgram,
     need: Need,
     /// The stages that are done.
     stages: usize,
@@ -91,7 +91,7 @@ impl SpanEngine<'_> {
         transcript: &Transcript,
         proceed: &mut dyn FnMut() -> bool,
     ) -> Result<MoveOutcome, Error> {
-        let program = match Program::new(self.setup.genesis, transcript) {
+        let program = match TraceProgram::new(self.setup.genesis, transcript) {
             Ok(program) => program,
             Err(error) => return Ok(withheld(&error)),
         };
@@ -289,11 +289,11 @@ impl Replay<'_> {
 }
 
 /// Turns rank 0's reply into an action, and moves the bytes of a proof to `proof`.
-fn decide(reply: Result<Reply, dispute::Error>, proof: &mut Vec<u8>) -> Decision {
+fn decide(reply: Result<NextMove, dispute::Error>, proof: &mut Vec<u8>) -> Decision {
     match reply {
-        Ok(Reply::Answer(hashes)) => Decision::Played(Action::Answer(hashes)),
-        Ok(Reply::Select(index)) => Decision::Played(Action::Select(index)),
-        Ok(Reply::Prove(made)) => {
+        Ok(NextMove::Answer(hashes)) => Decision::Played(Action::Answer(hashes)),
+        Ok(NextMove::Select(index)) => Decision::Played(Action::Select(index)),
+        Ok(NextMove::Prove(made)) => {
             *proof = made.to_bytes();
             Decision::Played(Action::Prove(blob_ref(proof)))
         }

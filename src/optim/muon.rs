@@ -111,7 +111,7 @@ impl Orthogonalizer {
     /// Newton-Schulz iterations.
     pub const ITERATIONS: usize = 5;
 
-    /// The scalars of an iteration on a matrix of `shape` with the Frobenius norm `norm`: the factor
+    /// The scalars of an iteration on a matrix of `shape` with Frobenius norm `norm`: the factor
     /// and the diagonal term for its Gram matrix A, then those for the square of that sum. Together
     /// they give `a + b A + c A²` as `c (A + b/2c)² + (a - b²/4c)`.
     pub fn terms(iteration: usize, shape: [usize; 2], norm: f64, lr_factor: f64) -> [[f64; 2]; 2] {

@@ -60,7 +60,7 @@ pub struct OpenDispute {
     pub moves: usize,
     /// The party that is to move, or `None` while a fraud proof awaits its verdict.
     pub turn: Option<PeerId>,
-    /// What is left of the time budget whose clock is running, at least.
+    /// The least time that is left for the next move.
     pub seconds_left: u64,
 }
 

@@ -18,7 +18,7 @@ pub struct PlantedFault {
 }
 
 impl PlantedFault {
-    pub fn random(program: &Program, random: &mut Random) -> Self {
+    pub fn random(program: &TraceProgram, random: &mut Random) -> Self {
         loop {
             let stage = random.below(program.stages());
             let cell = random.below(program.cells(stage));
@@ -36,7 +36,7 @@ impl PlantedFault {
         }
     }
 
-    /// The transcript of a dispute about the receipt of a machine with this fault, or about one with
+    /// A new dispute about the receipt of a machine with this fault, or about a receipt with
     /// a false loss if the fault is rounded away. `None` if the machine would have failed.
     pub fn false_claim(&self, span: &Span) -> Option<Transcript> {
         let (program, mut last) = (span.program(), Vec::new());
@@ -51,18 +51,18 @@ impl PlantedFault {
         }
         let mut transcript = span.transcript.clone();
         transcript.exchanges.last_mut().unwrap().receipt.result = result;
-        Program::new(&span.genesis, &transcript).is_ok().then_some(transcript)
+        TraceProgram::new(&span.genesis, &transcript).is_ok().then_some(transcript)
     }
 
     /// The answer of an author that has this fault.
     pub fn answer(&self, span: &Span, transcript: &Transcript) -> Vec<Hash> {
-        let program = Program::new(&span.genesis, transcript).unwrap();
+        let program = TraceProgram::new(&span.genesis, transcript).unwrap();
         let mut inspect = |id, output: &mut Tensor| {
             self.apply(id, output);
             program.substitute_claim(id, output);
         };
         match span.play_altered(&program, transcript, &mut inspect).unwrap() {
-            Reply::Answer(hashes) => hashes,
+            NextMove::Answer(hashes) => hashes,
             other => panic!("{other:?}"),
         }
     }
@@ -210,7 +210,7 @@ fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
         let hashes = answered(span.play(&transcript, LAYOUTS[0]));
         span.answer(&mut transcript, hashes);
         match span.play_altered(&program, &transcript, &mut |id, output| fault.apply(id, output)) {
-            Ok(Reply::Select(index)) => transcript.selections.push(index),
+            Ok(NextMove::Select(index)) => transcript.selections.push(index),
             reply => break reply.unwrap_err(),
         }
     };

@@ -15,8 +15,8 @@ use neuroshard::crypto::{Hash, PeerId, SigningKey};
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::diloco::{Cluster, ClusterSetup, StepAssignment};
 use neuroshard::dispute::{
-    self, Interpreter, InterpreterSetup, Need, OperationId, Program, Replayed, Reply, TraceState,
-    Turn,
+    self, Interpreter, InterpreterSetup, Need, NextMove, OperationId, Replayed, TraceProgram,
+    TraceState, Turn,
 };
 use neuroshard::genesis::Genesis;
 use neuroshard::history::{History, OuterSetup};
@@ -234,8 +234,8 @@ impl Span {
         _ = fs::remove_file(&file);
     }
 
-    fn program(&self) -> Program {
-        Program::new(&self.genesis, &self.transcript).unwrap()
+    fn program(&self) -> TraceProgram {
+        TraceProgram::new(&self.genesis, &self.transcript).unwrap()
     }
 
     /// The move of a party with a real trainer.
@@ -273,7 +273,7 @@ impl Span {
     /// Interprets the first `stages` of a program, and passes on the interpreter and their hashes.
     fn interpret<T>(
         &self,
-        program: &Program,
+        program: &TraceProgram,
         stages: usize,
         inspect: &mut dyn FnMut(OperationId, &mut Tensor),
         then: impl FnOnce(Interpreter<'_>, Vec<Hash>) -> Result<T, dispute::Error>,
@@ -295,10 +295,10 @@ impl Span {
     /// The move of a party that runs `program` on the interpreter alone, altered by `inspect`.
     fn play_altered(
         &self,
-        program: &Program,
+        program: &TraceProgram,
         transcript: &Transcript,
         inspect: &mut dyn FnMut(OperationId, &mut Tensor),
-    ) -> Result<Reply, dispute::Error> {
+    ) -> Result<NextMove, dispute::Error> {
         let turn = Turn::new(program, transcript)?;
         match turn.need() {
             Need::Nothing => turn.play(&self.genesis, Replayed::Nothing),

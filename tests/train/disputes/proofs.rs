@@ -63,7 +63,8 @@ fn a_proof_names_whoever_has_signed_it() {
     span.key = SigningKey::from_secret(&[6; 32]);
     let mut transcript = span.transcript.clone();
     span.answer(&mut transcript, vec![Hash([0; 32])]);
-    let Ok(Reply::Prove(proof)) = span.play_altered(&span.program(), &transcript, &mut |_, _| ())
+    let Ok(NextMove::Prove(proof)) =
+        span.play_altered(&span.program(), &transcript, &mut |_, _| ())
     else {
         panic!("a malformed answer is proved at once")
     };
@@ -88,11 +89,19 @@ fn a_small_file_cannot_make_a_judge_build_a_huge_model() {
     let (program, mut transcript) = (span.program(), span.transcript.clone());
     span.genesis.model.layers = Some(1_000_000);
     span.answer(&mut transcript, vec![Hash([0; 32])]);
-    let Ok(Reply::Prove(mut proof)) = span.play_altered(&program, &transcript, &mut |_, _| ())
+    let Ok(NextMove::Prove(mut proof)) = span.play_altered(&program, &transcript, &mut |_, _| ())
     else {
         panic!("a malformed answer is proved at once")
     };
     assert!(proof.verify(cpu()).unwrap_err().to_string().contains("larger than any"));
     proof.transcript.answers.resize(13, Vec::new());
     assert!(FraudProof::from_bytes(&proof.to_bytes()).is_err());
+}
+
+#[test]
+fn the_golden_proof_still_holds() {
+    let proof = FraudProof::from_bytes(&fs::read("tests/golden/fraud.proof").unwrap()).unwrap();
+    let sentence =
+        "david (key 5bf85412) miscomputed the update of its receipt (the end of round 0)";
+    assert_eq!(proof.verify(cpu()).unwrap().to_string(), sentence);
 }
