@@ -11,7 +11,7 @@ use crate::train::{self, Numerics, Plan, PlanSections, Profile};
 use crate::validation::ValidationErrors;
 
 /// Indexed by id. Receipts name these, so entries may only be appended.
-const ARITHMETICS: [(&str, Profile, TensorCore); 5] = [
+const ARITHMETICS: [(&str, Profile, TensorCore); ArithmeticId::COUNT] = [
     ("bf16", Profile::Bf16, TensorCore::Hopper),
     ("f32", Profile::F32, TensorCore::Hopper),
     ("hopper", Profile::Tc, TensorCore::Hopper),

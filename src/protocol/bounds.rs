@@ -1,6 +1,9 @@
 //! How much a node stores, as a function of the rules.
 
-use super::{MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_DISPUTES, MAX_OPEN_DRAWS, Rules};
+use super::{
+    MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_CHALLENGES, MAX_DISPUTES, MAX_OPEN_DRAWS, Rules,
+    SHARED_DISPUTES,
+};
 use crate::crypto::Hash;
 
 /// What one node stores. Multiply by the size of an update and of a snapshot to get its disk.
@@ -27,13 +30,19 @@ impl StorageBounds {
         Self { snapshots: intervals + 1 + u64::from(rules.restore_points), ..bounds }
     }
 
-    /// Under any attack: the recent history at its limit, and as much again for every draw that
-    /// the members can have open.
+    /// Under any attack: the recent history at its limit, and as much again for every draw and
+    /// dispute that the members can have open.
     pub fn worst(rules: &Rules, members: u64) -> Self {
-        let ranges = 1 + MAX_OPEN_DRAWS as u64 * members;
+        let ranges = 1 + (MAX_OPEN_DRAWS + MAX_CHALLENGES) as u64 * members;
         let bounds = Self::new(rules, members, rules.max_history(), ranges);
         // The snapshot before a fraud, and those of two proposed rollbacks.
         Self { snapshots: bounds.snapshots + u64::from(rules.restore_points) + 3, ..bounds }
+    }
+
+    /// The most disputes that these members can have open.
+    pub fn disputes(members: u64) -> u64 {
+        let most = (MAX_CHALLENGES as u64 * members).min(SHARED_DISPUTES as u64 + members);
+        most.min(MAX_DISPUTES as u64)
     }
 
     /// For `ranges` stretches of history, each of `length` closed exchanges.
@@ -44,7 +53,7 @@ impl StorageBounds {
         // Every update may be a span of its own, which every other member has attested.
         let update_bytes = receipt_bytes + RECORD_BYTES + ATTESTATION_BYTES * members;
         let challenge_bytes = (ranges - 1) * members * receipt_bytes;
-        let disputes = (ranges - 1).min(MAX_DISPUTES as u64);
+        let disputes = (ranges - 1).min(Self::disputes(members));
         let answer_bytes = (MAX_ANSWERS * MAX_ANSWER_HASHES * size_of::<Hash>()) as u64;
         let dispute_bytes = answer_bytes + 2 * RECORD_BYTES + ATTESTATION_BYTES * members;
         // An exchange has its plan twice.

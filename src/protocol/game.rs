@@ -11,8 +11,9 @@ use super::{
 };
 use crate::crypto::{Hash, PeerSignature};
 
-/// Each party's time budget for a whole game, in ticks of the audit clock: three audit windows.
-pub const DISPUTE_BUDGET_TICKS: u32 = 12;
+/// The time for each move, and for the verdict on a proof, in ticks of the audit clock. A move may
+/// need a replay, and may have to wait for another, so this is two audit windows.
+pub const MOVE_TICKS: u32 = 8;
 
 /// A side in a dispute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +55,8 @@ pub enum MoveError {
 pub struct DisputeRecord {
     /// Its identity.
     pub id: DisputeId,
+    /// Orders the open disputes by the time of their challenges.
+    pub sequence: u64,
     /// The exchange whose receipt is challenged.
     pub exchange: u64,
     /// [`Transcript::hash`], which the next move must name.
@@ -65,19 +68,19 @@ pub struct DisputeRecord {
     answers: Vec<Vec<Hash>>,
     selections: Vec<u32>,
     signature: Option<PeerSignature>,
-    author_ticks: u32,
-    challenger_ticks: u32,
-    /// Whether the current tick has seen a move, or the challenge.
-    has_moved: bool,
+    ticks_left: u32,
+    /// Whether the current tick is not charged, because the mover has not had all of it.
+    is_paused: bool,
 }
 
 impl DisputeRecord {
     /// A dispute about the last of a span's `exchanges`, in which the author is to move.
-    pub fn new(id: DisputeId, exchanges: Vec<ClaimedExchange>) -> Self {
+    pub fn new(id: DisputeId, sequence: u64, exchanges: Vec<ClaimedExchange>) -> Self {
         let exchange = exchanges.last().map_or(id.span.first, |last| last.plan.exchange);
         let (answers, selections) = (Vec::new(), Vec::new());
         Self {
             id,
+            sequence,
             exchange,
             hash: Transcript { id, exchanges, answers, selections, signature: None }.hash(),
             proof: None,
@@ -85,9 +88,8 @@ impl DisputeRecord {
             answers: Vec::new(),
             selections: Vec::new(),
             signature: None,
-            author_ticks: DISPUTE_BUDGET_TICKS,
-            challenger_ticks: DISPUTE_BUDGET_TICKS,
-            has_moved: true,
+            ticks_left: MOVE_TICKS,
+            is_paused: true,
         }
     }
 
@@ -102,12 +104,9 @@ impl DisputeRecord {
         self.answers.len() + self.selections.len()
     }
 
-    /// What is left of a party's time budget, in ticks of the audit clock.
+    /// The time that a party has for its next move, in ticks of the audit clock.
     pub fn ticks_left(&self, party: Party) -> u32 {
-        match party {
-            Party::Author => self.author_ticks,
-            Party::Challenger => self.challenger_ticks,
-        }
+        if party == self.mover() { self.ticks_left } else { MOVE_TICKS }
     }
 
     /// The game so far, given the `exchanges` with which it began.
@@ -144,7 +143,7 @@ impl DisputeRecord {
 
     /// Makes a move that [`Self::examine_move`] has accepted. `signature` is its transaction's.
     pub fn play(&mut self, action: &Action, signature: Option<&PeerSignature>) {
-        self.has_moved = true;
+        (self.ticks_left, self.is_paused) = (MOVE_TICKS, true);
         match action {
             Action::Answer(hashes) => {
                 self.answers.push(hashes.clone());
@@ -165,20 +164,16 @@ impl DisputeRecord {
         if self.verdicts.contains_key(&seat) { Err(MoveError::RepeatedVerdict) } else { Ok(()) }
     }
 
+    /// Stops the clock for the rest of the current tick, as a move does.
+    pub fn pause(&mut self) {
+        self.is_paused = true;
+    }
+
     /// Ends a tick of the audit clock. Returns the party that defaults, if one does.
-    ///
-    /// Only a tick without any move is charged, because only that was wholly one party's. The
-    /// moves are bounded, and so are the free ticks.
     pub fn tick(&mut self) -> Option<Party> {
-        if std::mem::take(&mut self.has_moved) {
-            return None;
+        if !std::mem::take(&mut self.is_paused) {
+            self.ticks_left = self.ticks_left.saturating_sub(1);
         }
-        let party = self.mover();
-        let left = match party {
-            Party::Author => &mut self.author_ticks,
-            Party::Challenger => &mut self.challenger_ticks,
-        };
-        *left = left.saturating_sub(1);
-        (*left == 0).then_some(party)
+        (self.ticks_left == 0).then_some(self.mover())
     }
 }

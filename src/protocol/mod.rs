@@ -45,13 +45,13 @@ pub use dispute::{
 pub use economy::{
     ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
 };
-pub use game::{DISPUTE_BUDGET_TICKS, DisputeRecord, MoveError, Party};
+pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
 pub use ledger::{
     Account, AccountProof, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, LedgerHead,
-    LedgerProof, MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord,
-    MemberStanding, MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal,
-    RULES_VERSION, Refusal, RefusalReason, RestorePoint, RulesUpgrade, SnapshotError, SpanPhase,
-    SpanRecord, Supply, UPGRADE_NOTICE, Window,
+    LedgerProof, MAX_CHALLENGES, MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds,
+    MemberRecord, MemberStanding, MissingPart, ModelGrowths, NewcomerLimit, PayReason,
+    PendingUpdate, Proposal, RULES_VERSION, Refusal, RefusalReason, RestorePoint, RulesUpgrade,
+    SHARED_DISPUTES, SnapshotError, SpanPhase, SpanRecord, Supply, UPGRADE_NOTICE, Window,
 };
 pub use light_proof::{LightProof, LightProofError, ProvedRecord};
 pub use quorum::Quorum;

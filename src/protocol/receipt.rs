@@ -46,6 +46,11 @@ pub struct BlobRef {
 )]
 pub struct ArithmeticId(pub u8);
 
+impl ArithmeticId {
+    /// The number of arithmetics. No honest member could replay one with a higher id.
+    pub const COUNT: usize = 5;
+}
+
 /// The arithmetics that a trainer can replay, one bit each.
 #[derive(
     Clone,

@@ -211,6 +211,31 @@ fn pay_in_an_arithmetic_is_limited_by_the_honest_stake_that_must_replay_it() {
 }
 
 #[test]
+fn an_accomplice_cannot_vouch_for_an_arithmetic_that_does_not_exist() {
+    let mut f = Federation::new(&rules(6));
+    f.block([replays(&f, 4, u32::MAX)]);
+    let examine = |id| f.examine(&f.receipt_with(5, |it| it.arithmetic = ArithmeticId(id)));
+    let unknown = |id| Err(RefusalReason::UnknownArithmetic(id));
+    assert_eq!([4, 5, 31].map(examine), [Ok(()), unknown(5), unknown(31)]);
+}
+
+#[test]
+fn fast_members_that_cannot_replay_a_span_do_not_raise_its_pay() {
+    // Members 1 to 3 are slow. The author and 4 to 6 are four times as fast.
+    for (replayers, pay) in [(5, STAKE / 40), (7, STAKE / 10)] {
+        let (mut rules, all) = (Rules { span_exchanges: 1, ..rules(7) }, [0, 1, 2, 3, 4, 5, 6]);
+        rules.economy.round_pay.0 = STAKE;
+        let mut f = Federation::new(&rules);
+        f.requested_batches[..7].copy_from_slice(&[4, 1, 1, 1, 4, 4, 4]);
+        f.each(&all[..replayers], |f, m| replays(f, m, 3));
+        f.train_to(8, &all);
+        f.block([f.receipt_with(0, |receipt| receipt.arithmetic = ArithmeticId(1))]);
+        f.exchange(&all[1..]);
+        assert_eq!(f.ledger.spans()[&f.span(0, 8)].pay, pay, "{replayers}");
+    }
+}
+
+#[test]
 fn a_double_vote_is_slashed_on_its_evidence_alone() {
     let mut f = Federation::new(&rules(4));
     let mut payloads = frozen::payloads(&f).into_iter();

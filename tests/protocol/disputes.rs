@@ -2,9 +2,9 @@
 
 use neuroshard::protocol::Party::{Author, Challenger};
 use neuroshard::protocol::{
-    Action, Amendment, Amount, ByzantineFraction, DISPUTE_BUDGET_TICKS, DisputeId, Ledger,
-    LedgerEvent, MAX_ANSWER_HASHES, MAX_DISPUTES, Move, MoveError, Offence, Party, Payload,
-    RefusalReason, Rules, SpanId, Window,
+    Action, Amendment, Amount, AuditFinding, ByzantineFraction, DisputeId, Ledger, LedgerEvent,
+    MAX_ANSWER_HASHES, MAX_CHALLENGES, MOVE_TICKS, Move, MoveError, Offence, Party, Payload,
+    RefusalReason, Rules, SHARED_DISPUTES, SpanId, Testimony, Window,
 };
 
 use crate::audits::buy;
@@ -17,7 +17,7 @@ use crate::probation::{NEWCOMER, join, with_newcomer};
 
 const SIX: [usize; 6] = [0, 1, 2, 3, 4, 5];
 /// The ticks after a move until its opponent defaults.
-const TIMEOUT: usize = DISPUTE_BUDGET_TICKS as usize + 1;
+const TIMEOUT: usize = MOVE_TICKS as usize + 1;
 
 /// Whether a true replay differs from the claim of a dispute.
 pub fn is_false(ledger: &Ledger, id: &DisputeId) -> bool {
@@ -365,8 +365,8 @@ fn a_wrong_state_later_in_the_span_is_no_way_out_of_a_dispute() {
 }
 
 #[test]
-fn a_draw_does_not_expire_while_there_is_no_room_for_its_challenge() {
-    let count = MAX_DISPUTES / 2 + 2;
+fn self_challenges_cannot_take_the_room_for_a_first_challenge() {
+    let count = SHARED_DISPUTES / 2 + 2;
     let mut f = Federation::new(&Rules { max_members: 64, ..rules(count) });
     f.keys = (0..count).map(key).collect();
     let all = Vec::from_iter(0..count);
@@ -378,12 +378,134 @@ fn a_draw_does_not_expire_while_there_is_no_room_for_its_challenge() {
     let spans = [0, 2].map(|first| f.span(0, first));
     f.block(all[1..].iter().flat_map(|&m| spans.map(|span| buy(m, span))));
     f.block(Vec::from_iter((2..count).flat_map(|m| spans.map(|span| f.testimony(m, span, 0)))));
-    let late = f.testimony(1, spans[0], 0);
-    assert_eq!(f.examine(&late), Err(RefusalReason::TooManyDisputes));
-    for epoch in 0..TIMEOUT as u64 {
-        f.each(&all, |_, m| (m, Payload::Tick { window: Window::Audit, epoch }));
+    f.challenge(1, spans[0], 0);
+    assert_eq!(f.ledger.disputes().count(), SHARED_DISPUTES + 1);
+    assert_eq!(f.examine(&f.testimony(1, spans[1], 0)), Err(RefusalReason::TooManyDisputes));
+}
+
+#[test]
+fn a_draw_does_not_expire_while_there_is_no_room_for_its_challenge() {
+    let mut f = Federation::new(&rules(6));
+    f.variants = [1; 12];
+    f.train_to(2, &SIX);
+    for span in [1, 2, 3, 4].map(|author| f.span(author, 0)) {
+        f.block([buy(0, span)]);
+        f.challenge(0, span, 0);
     }
+    assert_eq!(f.ledger.disputes().count(), MAX_CHALLENGES);
+    let span = f.span(5, 0);
+    f.block([buy(0, span), buy(1, span)]);
+    let late = f.testimony(0, span, 0);
+    assert_eq!(f.examine(&late), Err(RefusalReason::TooManyDisputes));
+    f.tick(Window::Audit, TIMEOUT);
+    assert_eq!(Vec::from_iter(f.ledger.spans()[&span].draws.keys()), [&0]);
     f.block([late]);
+}
+
+#[test]
+fn an_auditor_that_needs_a_window_for_each_move_convicts() {
+    let (mut f, span) = drawn(1, &[0]);
+    let id = f.challenge(0, span, 0);
+    while let Some(next) = f.next_move(&id) {
+        f.tick(Window::Audit, if next.0 == 0 { TIMEOUT - 1 } else { 0 });
+        f.block([next]);
+    }
+    f.tick(Window::Audit, TIMEOUT - 1);
+    f.settle(&id);
+    assert_eq!(f.convictions(), [(5, Offence::FalseTraining)]);
+}
+
+#[test]
+fn concurrent_challenges_cannot_make_a_present_author_default() {
+    let (mut f, span) = drawn(0, &[1, 2, 3, 4]);
+    let ids = [3, 1, 4, 2].map(|challenger| f.challenge(challenger, span, 1));
+    let queue = f.ledger.awaited_moves(f.member(5).seat);
+    assert_eq!(Vec::from_iter(queue.iter().map(|it| it.id)), ids);
+    for id in ids {
+        f.tick(Window::Audit, TIMEOUT - 1);
+        f.block(f.next_move(&id));
+    }
+    assert!(!f.member(5).is_suspended());
+}
+
+#[test]
+fn only_an_older_dispute_that_waits_for_the_same_member_pauses_a_clock() {
+    // The accomplice's game is younger, waits for the accomplice, or for a withheld proof.
+    for case in 0..3 {
+        let (mut f, span) = drawn(1, &[0, 4]);
+        let older = (case > 0).then(|| f.challenge(4, span, 2));
+        let honest = f.challenge(0, span, 0);
+        match older {
+            None => _ = f.challenge(4, span, 2),
+            Some(id) if case == 1 => _ = f.block(f.next_move(&id)),
+            Some(id) => f.bisect(&id),
+        }
+        f.time_out(&honest, Author);
+    }
+    // An author that stalls in both gains one deadline.
+    let (mut f, span) = drawn(1, &[0, 4]);
+    let (older, honest) = (f.challenge(4, span, 2), f.challenge(0, span, 0));
+    f.time_out(&older, Author);
+    assert_eq!(f.ledger.dispute(&honest).unwrap().ticks_left(Author), MOVE_TICKS);
+    f.tick(Window::Audit, TIMEOUT - 1);
+    assert!(f.ledger.dispute(&honest).is_none());
+}
+
+#[test]
+fn a_withheld_proof_does_not_pause_its_challengers_other_game() {
+    let mut f = Federation::new(&rules(6));
+    f.train_to(2, &SIX);
+    let spans = [3, 5].map(|author| f.span(author, 0));
+    f.block(spans.map(|span| buy(4, span)));
+    let [older, younger] = spans.map(|span| f.challenge(4, span, 1));
+    f.bisect(&older);
+    f.block(f.next_move(&younger));
+    f.time_out(&younger, Challenger);
+}
+
+#[test]
+fn a_stalling_author_does_not_blind_its_auditor() {
+    let mut f = with_newcomer();
+    f.variants[NEWCOMER] = 1;
+    f.train_to(4, &[0, 1, 2, 3, NEWCOMER]);
+    f.block([buy(0, f.span(NEWCOMER, 0))]);
+    f.challenge(0, f.span(NEWCOMER, 0), 0);
+    assert_eq!(f.examine(&buy(0, f.span(NEWCOMER, 2))), Err(RefusalReason::AuthorInDispute));
+    f.block([buy(0, f.span(1, 0)), buy(0, f.span(2, 0))]);
+    assert!(f.ledger.spans()[&f.span(2, 0)].draws.contains_key(&f.member(0).seat));
+    // Nor can an author escape an auditor by challenging it.
+    f.block([buy(3, f.span(1, 0))]);
+    f.challenge(3, f.span(1, 0), 1);
+    f.block([buy(1, f.span(3, 0))]);
+}
+
+#[test]
+fn an_accused_authors_pay_can_be_neither_spent_nor_withdrawn_nor_vested() {
+    for is_open in [false, true] {
+        let mut f = Federation::new(&Rules { is_open, ..rules(6) });
+        f.train_to(2, &SIX);
+        f.block([buy(4, f.span(5, 0))]);
+        let id = f.challenge(4, f.span(5, 0), 1);
+        f.train_to(30, &SIX);
+        f.pass(Window::Draw);
+        f.tick(Window::Audit, 4);
+        assert!(f.balance(0) > 0 || f.member(0).stake > STAKE);
+        assert_eq!((f.balance(5), f.member(5).deposit, f.member(5).stake), (0, 28_000, STAKE));
+        assert_eq!(f.examine(&f.unstake(5, 1)), Err(RefusalReason::AuthorInDispute));
+        f.settle(&id);
+        f.block([f.unstake(5, 28_000)]);
+    }
+}
+
+#[test]
+fn a_challenge_may_name_an_empty_update() {
+    let (mut f, span) = drawn(1, &[0]);
+    let plan = &f.ledger.closed(8).unwrap().plan;
+    let (mut result, key) = compute(f.ledger.rules(), span.author, plan, 0);
+    result.update.size_bytes = 0;
+    let finding = AuditFinding::Differs { exchange: 8, result };
+    f.block([(0, Payload::Audited(Testimony::new(GENESIS, f.id(0), span, finding, key.as_ref())))]);
+    assert_eq!(f.ledger.disputes().count(), 1);
 }
 
 #[test]

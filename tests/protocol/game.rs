@@ -3,15 +3,15 @@
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::Party::{Author, Challenger};
 use neuroshard::protocol::{
-    Action, DISPUTE_BUDGET_TICKS, DisputeId, DisputeRecord, MAX_ANSWER_HASHES, MAX_ANSWERS, Move,
-    MoveError, Party, SpanId,
+    Action, DisputeId, DisputeRecord, MAX_ANSWER_HASHES, MAX_ANSWERS, MOVE_TICKS, Move, MoveError,
+    Party, SpanId,
 };
 
 use crate::federation::{hash, snapshot};
 
 fn game() -> DisputeRecord {
     let span = SpanId { first: 0, author: PeerId::from_index(1) };
-    DisputeRecord::new(DisputeId { span, challenger: PeerId::from_index(2) }, Vec::new())
+    DisputeRecord::new(DisputeId { span, challenger: PeerId::from_index(2) }, 0, Vec::new())
 }
 
 fn answer(count: usize) -> Action {
@@ -63,27 +63,17 @@ fn the_parties_alternate_within_bounds_until_the_proof() {
 }
 
 #[test]
-fn a_tick_is_charged_only_to_a_party_that_has_had_all_of_it() {
+fn each_move_and_the_verdict_have_two_full_windows() {
     let mut game = game();
-    let budget = DISPUTE_BUDGET_TICKS;
-    // A move, then the ticks after it, and what both parties have used by then.
-    for (action, ticks, used) in [
-        (None, 1, [0, 0]),
-        (None, 2, [2, 0]),
-        (Some(answer(2)), 0, [2, 0]),
-        (Some(Action::Select(0)), 1, [2, 0]),
-        (Some(answer(2)), 4, [2, 3]),
-        (Some(Action::Select(1)), 2, [3, 3]),
-        (Some(answer(2)), 1, [3, 3]),
-        (Some(Action::Prove(snapshot(1))), 3, [3, 5]),
-    ] {
+    for action in [answer(2), Action::Select(0), answer(2), Action::Prove(snapshot(1))] {
         let party = game.mover();
-        action.into_iter().for_each(|action| step(&mut game, party, action).unwrap());
-        (0..ticks).for_each(|_| assert_eq!(game.tick(), None));
-        assert_eq!([Author, Challenger].map(|party| budget - game.ticks_left(party)), used);
+        assert_eq!(run_out(&mut game.clone()), (party, MOVE_TICKS + 1));
+        (0..MOVE_TICKS).for_each(|_| assert_eq!(game.tick(), None));
+        game.pause();
+        assert_eq!((game.tick(), game.ticks_left(party)), (None, 1));
+        step(&mut game, party, action).unwrap();
     }
-    assert_eq!(run_out(&mut game), (Challenger, budget - 5));
-    assert_eq!(run_out(&mut self::game()), (Author, budget + 1));
+    assert_eq!(run_out(&mut game), (Challenger, MOVE_TICKS + 1));
 }
 
 #[test]
@@ -104,5 +94,5 @@ fn the_longest_game_has_a_bounded_length() {
         assert_eq!(step(&mut game, party, action), expected);
     }
     step(&mut game, Challenger, Action::Prove(snapshot(1))).unwrap();
-    assert_eq!(ticks + run_out(&mut game).1, 2 * (MAX_ANSWERS as u32 + DISPUTE_BUDGET_TICKS));
+    assert_eq!(ticks + run_out(&mut game).1, (2 * MAX_ANSWERS as u32 + 1) * MOVE_TICKS + 1);
 }

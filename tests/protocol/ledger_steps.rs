@@ -94,7 +94,8 @@ fn malformed_receipts_are_refused() {
     use RefusalReason::{Batches, OuterState, ResultForm, SpanStart, TooEarly, UpdateSize};
     let f = Federation::new(&rules(4));
     type Change = fn(&mut Receipt);
-    let cases: [(Change, _); 10] = [
+    let cases: [(Change, _); 11] = [
+        (|r| r.result.update.size_bytes = 0, RefusalReason::EmptyUpdate),
         (|r| r.exchange = 1, TooEarly { what: "exchange", number: 1, now: 0 }),
         (|r| r.batches = 0, Batches { batches: 0, max: 1 }),
         (|r| r.batches = 2, Batches { batches: 2, max: 1 }),

@@ -90,7 +90,7 @@ impl Ledger {
         if self.dispute(id).is_some() {
             return Err(RefusalReason::Repeated);
         }
-        if result.execution_key.is_some() && !self.has_room_for_dispute() {
+        if result.execution_key.is_some() && !self.has_room_for_dispute(member.seat) {
             return Err(RefusalReason::TooManyDisputes);
         }
         let closed = self.closed(exchange).ok_or(RefusalReason::NoDifference)?;

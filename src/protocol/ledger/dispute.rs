@@ -6,16 +6,20 @@
 
 use super::member::Seats;
 use super::pay::Winners;
-use super::{Conviction, Ledger, LedgerEvent, RefusalReason};
+use super::{Conviction, Ledger, LedgerEvent, RefusalReason, SpanRecord};
 use crate::crypto::PeerSignature;
 use crate::protocol::{
     Action, AuditFinding, BlobRef, ClaimedExchange, DisputeId, DisputeRecord, Move, MoveError,
     Offence, Party, SpanId, Transcript,
 };
 
-/// The most disputes that can be open, which keeps their answers within 24 MiB of the ledger.
-/// Further challenges wait, and no draw expires meanwhile.
-pub const MAX_DISPUTES: usize = 32;
+/// The most disputes that a member can have open as the challenger.
+pub const MAX_CHALLENGES: usize = 4;
+/// With this many disputes open, only a member that is the challenger in none can open another.
+pub const SHARED_DISPUTES: usize = 32;
+/// The most disputes that can be open, which keeps their answers within 96 MiB of a ledger
+/// snapshot. It takes more than 96 challengers to reach it.
+pub const MAX_DISPUTES: usize = 128;
 
 impl Ledger {
     /// The open disputes, those of the oldest span first.
@@ -51,14 +55,48 @@ impl Ledger {
         (span.first..=last).map(claimed).collect()
     }
 
-    pub(super) fn has_room_for_dispute(&self) -> bool {
-        self.disputes().count() < MAX_DISPUTES
+    /// The disputes that wait for a move by the member on a seat, oldest first.
+    pub fn awaited_moves(&self, seat: u32) -> Vec<&DisputeRecord> {
+        let own = self.turns().filter(|(mover, _)| *mover == seat);
+        let mut own: Vec<_> = own.map(|(_, dispute)| dispute).collect();
+        own.sort_by_key(|dispute| dispute.sequence);
+        own
+    }
+
+    /// The disputes that wait for a move, each with the seat of its mover.
+    fn turns(&self) -> impl Iterator<Item = (u32, &DisputeRecord)> {
+        self.spans.values().flat_map(|span| {
+            let playing = span.disputes.iter().filter(|(_, dispute)| dispute.proof.is_none());
+            playing.map(|(challenger, dispute)| match dispute.mover() {
+                Party::Author => (span.seat, dispute),
+                Party::Challenger => (*challenger, dispute),
+            })
+        })
+    }
+
+    /// Whether the member on a seat is the author in an open dispute. Its funds are then frozen, or
+    /// it could prolong the game and take out what it earns meanwhile.
+    pub(super) fn is_accused(&self, seat: u32) -> bool {
+        self.spans.values().any(|span| span.seat == seat && !span.disputes.is_empty())
+    }
+
+    /// The spans about which the member on a seat has an open dispute as the challenger.
+    pub(super) fn challenged_by(&self, seat: u32) -> impl Iterator<Item = &SpanRecord> {
+        self.spans.values().filter(move |span| span.disputes.contains_key(&seat))
+    }
+
+    /// Whether the member on a seat can open a dispute now.
+    pub(super) fn has_room_for_dispute(&self, seat: u32) -> bool {
+        let own = self.challenged_by(seat).count();
+        let most = if own == 0 { MAX_DISPUTES } else { SHARED_DISPUTES };
+        own < MAX_CHALLENGES && self.disputes().count() < most
     }
 
     pub(super) fn open_dispute(&mut self, id: DisputeId, seat: u32, exchange: u64) {
         let exchanges = self.claimed_exchanges(&id.span, exchange);
+        let sequence = self.disputes().map(|it| it.sequence.saturating_add(1)).max().unwrap_or(0);
         if let Some((span, exchanges)) = self.spans.get_mut(&id.span).zip(exchanges) {
-            span.disputes.insert(seat, DisputeRecord::new(id, exchanges));
+            span.disputes.insert(seat, DisputeRecord::new(id, sequence, exchanges));
         }
     }
 
@@ -154,6 +192,17 @@ impl Ledger {
         if let Some((span, seat)) = self.spans.get_mut(&id.span).zip(seat) {
             span.disputes.remove(&seat);
             span.draws.remove(&seat);
+        }
+    }
+
+    /// A member computes one move at a time, so only the oldest dispute that waits for it is
+    /// charged. Later challenges cannot prolong a game, and so every pause ends.
+    pub(super) fn pause_queued_disputes(&mut self) {
+        let mut turns: Vec<_> = self.turns().map(|(seat, it)| (it.sequence, seat, it.id)).collect();
+        turns.sort_unstable();
+        let mut busy = Seats::new();
+        for (_, _, id) in turns.into_iter().filter(|(_, seat, _)| !busy.insert(*seat)) {
+            self.dispute_mut(&id).into_iter().for_each(DisputeRecord::pause);
         }
     }
 

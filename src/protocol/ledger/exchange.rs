@@ -126,6 +126,13 @@ impl Ledger {
             }
         }
         self.examine_result(id, &record.plan, result)?;
+        // A replay that diverges has an empty update, and must differ from every receipt.
+        if result.update.size_bytes == 0 {
+            return Err(RefusalReason::EmptyUpdate);
+        }
+        if usize::from(receipt.arithmetic.0) >= ArithmeticId::COUNT {
+            return Err(RefusalReason::UnknownArithmetic(receipt.arithmetic.0));
+        }
         if record.agreed_state().is_some_and(|agreed| agreed != receipt.outer_state) {
             return Err(RefusalReason::OuterState);
         }

@@ -21,6 +21,7 @@ impl Ledger {
         }
         self.close_exchange(events);
         self.release_funds(events);
+        self.pause_queued_disputes();
         self.prune_history();
         self.rotate_restore_points();
     }

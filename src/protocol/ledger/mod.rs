@@ -48,7 +48,7 @@ pub use account::{Account, MemberFunds, Supply};
 pub use amendment::Proposal;
 pub use audit::Conviction;
 pub use clock::Window;
-pub use dispute::MAX_DISPUTES;
+pub use dispute::{MAX_CHALLENGES, MAX_DISPUTES, SHARED_DISPUTES};
 pub use event::LedgerEvent;
 pub use exchange::{MissingPart, PendingUpdate};
 pub use growth::ModelGrowths;

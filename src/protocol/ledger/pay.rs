@@ -95,7 +95,20 @@ impl Ledger {
         let work = span.batches.1.max(1);
         let most = Economy::most_pay(member.collateral(), span.audit_percent);
         let most = share(most, span.assurance_percent.into(), 100);
-        share(most, self.peer_batches(author).min(work).into(), work.into())
+        share(most, self.replay_batches(author, span).min(work).into(), work.into())
+    }
+
+    /// As [`Self::peer_batches`], but the speed of those who cannot replay the span does not help:
+    /// they count as the slowest that can.
+    fn replay_batches(&self, author: &PeerId, span: &SpanRecord) -> u16 {
+        let speed = |it: &MemberRecord| {
+            it.trainer.replays.contains(span.arithmetic).then_some(it.trainer.batches)
+        };
+        let others = self.members.iter().filter(|(id, it)| *id != author && it.is_validator());
+        let slowest = others.filter_map(|(_, it)| speed(it)).min().unwrap_or(1);
+        let level =
+            self.honest_level(|id, it| (id != author).then(|| speed(it).unwrap_or(slowest)));
+        level.unwrap_or(self.rules.max_batches)
     }
 
     /// Puts the rewards of an exchange into the escrow of their spans, less the price of the
@@ -189,9 +202,10 @@ impl Ledger {
         let vests = self.rules.is_open
             && matches!(reason, PayReason::Training { .. })
             && !self.rules.private_members.contains_key(&id);
+        let is_accused = self.is_accused(seat);
         let Some(member) = self.members.get_mut(&id) else { return };
         let vests = vests && !member.is_suspended();
-        let keeps_all = member.is_newcomer() || member.is_suspended();
+        let keeps_all = member.is_newcomer() || member.is_suspended() || is_accused;
         let needed = if keeps_all { amount } else { least.saturating_sub(member.own_stake()) };
         let staked = if vests { amount } else { amount.min(needed) };
         member.deposit = member.deposit.saturating_add(staked);

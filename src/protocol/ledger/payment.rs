@@ -52,6 +52,9 @@ impl Ledger {
             }
             Payload::Unstake { member, amount, height } => {
                 let record = self.owned(signer, member)?;
+                if self.is_accused(record.seat) {
+                    return Err(RefusalReason::AuthorInDispute);
+                }
                 let free = record.withdrawable();
                 if amount.0 > free {
                     return Err(RefusalReason::StakeTooSmall { free, wanted: amount.0 });

@@ -65,6 +65,7 @@ impl Ledger {
     pub(super) fn promote_newcomers(&mut self, events: &mut Vec<LedgerEvent>) {
         let least = self.first_stake();
         let ready = self.members.iter().filter(|(_, m)| m.is_newcomer() && m.earned >= least);
+        let ready = ready.filter(|(_, member)| !self.is_accused(member.seat));
         for id in ready.map(|(id, _)| *id).collect::<Vec<_>>() {
             let promoted = self.newcomer_limit.promoted;
             let allowance = self.all_stake().saturating_sub(promoted) / VESTING_DIVISOR;
@@ -81,7 +82,9 @@ impl Ledger {
         if self.epoch(Window::Audit).is_multiple_of(Window::Audit.ticks().into()) {
             self.newcomer_limit.promoted = 0;
             for Member { id, stake } in self.validators() {
-                self.vest(&id, stake / VESTING_DIVISOR);
+                if self.members.get(&id).is_some_and(|member| !self.is_accused(member.seat)) {
+                    self.vest(&id, stake / VESTING_DIVISOR);
+                }
             }
         }
     }

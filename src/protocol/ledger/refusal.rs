@@ -6,8 +6,8 @@ use thiserror::Error;
 
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
-    Amount, MAX_BLOCK_BYTES, MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_TRANSACTIONS, MoveError,
-    RULES_VERSION, RulesError, Transaction,
+    Amount, MAX_BLOCK_BYTES, MAX_OPEN_DRAWS, MAX_TRANSACTIONS, MoveError, RULES_VERSION,
+    RulesError, Transaction,
 };
 
 /// Why a block or transaction is rejected. The ledger is unchanged.
@@ -144,6 +144,12 @@ pub enum RefusalReason {
     /// Each new key could publish an update, which all nodes would have to fetch.
     #[error("the member has just got its key and published with it; wait for the next round")]
     NewKey,
+    /// Only a replay that has diverged has no update.
+    #[error("the update is empty")]
+    EmptyUpdate,
+    /// The arithmetic does not exist.
+    #[error("there is no arithmetic with id {0}")]
+    UnknownArithmetic(u8),
     /// The update is too large.
     #[error("the update has {bytes} bytes; at most {max} are allowed")]
     UpdateSize {
@@ -230,8 +236,11 @@ pub enum RefusalReason {
     #[error("the finding is not signed with the execution key of its result")]
     ExecutionKey,
     /// The ledger has room for a fixed number of disputes.
-    #[error("{MAX_DISPUTES} disputes are open; the draw stays open until one of them has ended")]
+    #[error("too many disputes are open; the draw stays open until there is room for another")]
     TooManyDisputes,
+    /// An author cannot unstake during a dispute, and its challenger cannot draw it again.
+    #[error("a dispute about a span of this author must end first")]
+    AuthorInDispute,
     /// The dispute has ended, or never existed.
     #[error("there is no such open dispute")]
     UnknownDispute,

@@ -13,7 +13,7 @@ use crate::protocol::{
     ArithmeticId, AuditFinding, AuditLot, ClosedExchange, DisputeRecord, Offence, Quorum, SpanId,
 };
 
-/// The most draws that an auditor may have open.
+/// The most draws that an auditor may have open, apart from those in a dispute.
 pub const MAX_OPEN_DRAWS: usize = 2;
 
 /// Whether a span can be extended or drawn.
@@ -183,7 +183,14 @@ impl Ledger {
         if record.involves(member.seat) {
             return Err(RefusalReason::Repeated);
         }
-        let open = || self.spans.values().filter(|other| other.draws.contains_key(&member.seat));
+        // An author that stalls must not tie up its auditors, neither their draws nor their games.
+        if self.challenged_by(member.seat).any(|other| other.seat == record.seat) {
+            return Err(RefusalReason::AuthorInDispute);
+        }
+        let open = || {
+            let drawn = self.spans.values().filter(|other| other.draws.contains_key(&member.seat));
+            drawn.filter(|other| !other.disputes.contains_key(&member.seat))
+        };
         // Newcomers risk nothing, so they must not be able to keep every auditor busy.
         if open().count() >= MAX_OPEN_DRAWS
             || (record.is_from_newcomer && open().any(|other| other.is_from_newcomer))
@@ -319,23 +326,22 @@ impl Ledger {
     pub(super) fn settle_spans(&mut self, events: &mut Vec<LedgerEvent>) {
         let (draw_epoch, audit_epoch) = (self.epoch(Window::Draw), self.epoch(Window::Audit));
         // A challenge needs room and agreed states, and the coalition can delay both.
-        let has_room = self.has_room_for_dispute();
-        let is_early = |(id, span): &(&SpanId, &SpanRecord)| {
-            !(span.draws.is_empty() || (has_room && self.has_agreed_states(id.first, span.end)))
-        };
-        let early: Vec<_> = self.spans.iter().filter(is_early).map(|(id, _)| *id).collect();
+        let mut waiting = Vec::new();
+        for (id, span) in self.spans.iter().filter(|(_, span)| !span.draws.is_empty()) {
+            let is_early = !self.has_agreed_states(id.first, span.end);
+            let waits = |seat: &&u32| is_early || !self.has_room_for_dispute(**seat);
+            waiting.extend(span.draws.keys().filter(waits).map(|seat| (*id, *seat)));
+        }
         let (renewed, mut expired) = (self.deadline(Window::Audit), Vec::new());
-
         for (id, span) in &mut self.spans {
-            if early.contains(id) {
-                span.draws.values_mut().for_each(|draw| draw.until = renewed);
-            } else {
-                let over = span.draws.extract_if(.., |seat, draw| {
-                    draw.until <= audit_epoch && !span.disputes.contains_key(seat)
-                });
-                let unfinished = over.filter(|(seat, _)| !span.findings.contains_key(seat));
-                expired.extend(unfinished.map(|(seat, draw)| (*id, seat, draw.is_bought)));
-            }
+            let over = span.draws.extract_if(.., |seat, draw| {
+                if waiting.contains(&(*id, *seat)) {
+                    draw.until = renewed;
+                }
+                draw.until <= audit_epoch && !span.disputes.contains_key(seat)
+            });
+            let unfinished = over.filter(|(seat, _)| !span.findings.contains_key(seat));
+            expired.extend(unfinished.map(|(seat, draw)| (*id, seat, draw.is_bought)));
         }
         for (span, seat, is_bought) in expired {
             let Some((auditor, _)) = self.seated(seat) else { continue };

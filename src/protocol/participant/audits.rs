@@ -5,8 +5,8 @@ use super::{AuditOrder, Inventory, Orders, ProofOrder};
 use crate::crypto::PeerId;
 use crate::protocol::{Ledger, MemberRecord, Payload, SpanId, Transcript};
 
-/// Orders a move in each dispute that waits for this member, the one with the least time left
-/// first. Returns the moves that its trainer has computed.
+/// Orders a move in each dispute that waits for this member, the oldest first, because only
+/// its clock runs. Returns the moves that its trainer has computed.
 pub(super) fn order_moves(
     ledger: &Ledger,
     own: &MemberRecord,
@@ -14,12 +14,8 @@ pub(super) fn order_moves(
     storage: &Storage,
     orders: &mut Orders,
 ) -> Vec<Payload> {
-    let waiting = ledger.disputes().filter(|dispute| {
-        dispute.proof.is_none() && ledger.party_seat(&dispute.id, dispute.mover()) == Some(own.seat)
-    });
-    let (mut waiting, mut moves) = (Vec::from_iter(waiting), Vec::new());
-    waiting.sort_by_key(|dispute| dispute.ticks_left(dispute.mover()));
-    for dispute in waiting {
+    let mut moves = Vec::new();
+    for dispute in ledger.awaited_moves(own.seat) {
         let computed = inventory.moves.get(&dispute.id);
         match computed.filter(|it| dispute.examine_move(dispute.mover(), it).is_ok()) {
             Some(next) => moves.push(Payload::Move(next.clone())),

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::participant::UpdateKey;
 use neuroshard::protocol::{
-    ArithmeticId, AuditFinding, ClosedExchange, DISPUTE_BUDGET_TICKS, DisputeId, Economy, Ledger,
-    LedgerEvent, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_OPEN_DRAWS, MemberStanding, Party, PayReason,
-    SpanId, SpanPhase, StorageBounds, UpdateScale,
+    ArithmeticId, AuditFinding, ClosedExchange, DisputeId, Economy, Ledger, LedgerEvent,
+    MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_CHALLENGES, MAX_OPEN_DRAWS, MOVE_TICKS, MemberStanding,
+    Party, PayReason, SpanId, SpanPhase, StorageBounds, UpdateScale,
 };
 
 use super::links::Item;
@@ -27,8 +27,8 @@ const MAX_FUTILE_EVENTS: u64 = 300_000;
 pub struct Checker {
     /// The spans that have been neither paid nor dropped.
     spans: BTreeMap<SpanId, OpenSpan>,
-    /// When each dispute last changed, and how long its author and its challenger have taken.
-    disputes: BTreeMap<DisputeId, (Millis, [Millis; 2])>,
+    /// When each dispute last changed.
+    disputes: BTreeMap<DisputeId, Millis>,
     members: Vec<Record>,
     /// The loader steps that closed exchanges have used.
     used_data: u64,
@@ -157,7 +157,7 @@ impl Checker {
         }
     }
 
-    /// **I1 (defaults).** A party defaults only after its turns have lasted three audit windows.
+    /// **I1 (defaults).** A party defaults only after its turn has lasted two audit windows.
     fn check_disputes(&mut self, world: &World, events: &[LedgerEvent]) {
         let window = world.scenario.rules.audit_window_s * SECOND;
         for event in events {
@@ -165,7 +165,7 @@ impl Checker {
                 LedgerEvent::SpanChallenged { span, auditor: challenger, .. } => {
                     let honest = world.is_honest(&challenger).then(|| world.node_of[&challenger]);
                     self.spans.get_mut(&span).unwrap().challengers.extend(honest);
-                    self.disputes.insert(DisputeId { span, challenger }, (world.now, [0; 2]));
+                    self.disputes.insert(DisputeId { span, challenger }, world.now);
                     continue;
                 }
                 LedgerEvent::OuterStateDiffers { exchange, member } => {
@@ -174,15 +174,15 @@ impl Checker {
                     }
                     continue;
                 }
+                LedgerEvent::ProofPublished { dispute, .. } => (dispute, Party::Challenger),
                 LedgerEvent::DisputeMoved { dispute, party, .. }
                 | LedgerEvent::Defaulted { dispute, party, .. } => (dispute, party),
                 _ => continue,
             };
-            let (since, taken) = self.disputes.get_mut(&id).unwrap();
-            taken[party as usize] += world.now - std::mem::replace(since, world.now);
+            let taken = world.now - self.disputes.insert(id, world.now).unwrap();
             let LedgerEvent::Defaulted { member, .. } = event else { continue };
-            let budget = u64::from(DISPUTE_BUDGET_TICKS) * window / 4;
-            assert!(taken[party as usize] >= budget, "I1: the {party:?} of {id:?} defaulted early");
+            let deadline = u64::from(MOVE_TICKS) * window / 4;
+            assert!(taken >= deadline, "I1: the {party:?} of {id:?} defaulted early");
             let (span, node) =
                 (self.spans.get_mut(&id.span).unwrap(), world.node_of[&id.challenger]);
             span.draws.remove(&node);
@@ -558,24 +558,31 @@ fn check_supply(ledger: &Ledger) {
 }
 
 /// **I6 (ledger).** The ledger is within [`StorageBounds::worst`]: recent history is at most
-/// `Rules::max_history` exchanges, and each member pins at most two more stretches with its draws.
+/// `Rules::max_history` exchanges, and each member pins a stretch with each draw and dispute.
 fn check_ledger_size(world: &World) {
     let (ledger, rules) = (&world.ledger, &world.scenario.widest_rules());
     let recent = ledger.open_exchange() - ledger.history_start();
     assert!(recent <= rules.max_history(), "I6: the recent history has {recent} exchanges");
     let pins =
         ledger.spans().values().filter(|span| span.phase == SpanPhase::Drawn && span.is_audited);
-    assert!(pins.count() <= MAX_OPEN_DRAWS * world.nodes.len(), "I6: too many spans pin history");
+    let disputes = StorageBounds::disputes(world.nodes.len() as u64) as usize;
+    assert!(ledger.disputes().count() <= disputes, "I6: too many disputes are open");
+    assert!(
+        pins.count() <= MAX_OPEN_DRAWS * world.nodes.len() + disputes,
+        "I6: too many spans pin history"
+    );
     for member in ledger.members().values() {
         let draws = ledger.spans().values().filter(|span| span.draws.contains_key(&member.seat));
-        assert!(draws.count() <= MAX_OPEN_DRAWS, "I6: a member pins too much history");
+        let games = draws.clone().filter(|span| span.disputes.contains_key(&member.seat)).count();
+        let is_bounded = games <= MAX_CHALLENGES && draws.count() - games <= MAX_OPEN_DRAWS;
+        assert!(is_bounded, "I6: a member pins too much history");
     }
     // Encoding is slow, and the bound for the exchanges that the ledger has is the tighter one.
     if ledger.height().is_multiple_of(16) {
         let worst = StorageBounds::worst(rules, world.nodes.len() as u64);
         let most = worst.updates / world.nodes.len() as u64;
         // Answers have a bound of their own, which would dwarf everything else.
-        let answers = MAX_OPEN_DRAWS * world.nodes.len() * MAX_ANSWERS * MAX_ANSWER_HASHES * 32;
+        let answers = disputes * MAX_ANSWERS * MAX_ANSWER_HASHES * 32;
         let worst = StorageBounds { ledger_bytes: worst.ledger_bytes - answers as u64, ..worst };
         let share = worst.ledger_bytes * (ledger.exchanges().len() as u64 + 8) / most;
         assert!(ledger_bytes(ledger) <= share.min(worst.ledger_bytes), "I6: the ledger is large");
