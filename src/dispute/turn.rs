@@ -91,6 +91,9 @@ impl<'a> Turn<'a> {
                 if let Some(kernels) = kernels {
                     proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
                 }
+                if proof.to_bytes().len() as u64 > FraudProof::max_bytes(genesis) {
+                    return Err(Error::Invalid("it is too large for the nodes to accept"));
+                }
                 NextMove::Prove(Box::new(proof))
             }
         })
