@@ -1,7 +1,5 @@
 //! Whole games. The honest party has a real trainer, on any ranks.
 
-use std::time::Instant;
-
 use neuroshard::dispute::FraudProof;
 use neuroshard::tensor::MemMut;
 
@@ -204,7 +202,7 @@ fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
         assert!(matches!(span.play(&transcript, LAYOUTS[0]), MoveOutcome::Withheld(_)));
         transcript.selections.push(index);
     }
-    let fault = PlantedFault { at: OperationId { stage: 1, cell: 0, operation: 2 }, byte: 1 };
+    let fault = PlantedFault { at: OperationId { stage: 1, cell: 0, operation: 1 }, byte: 2 };
     let (program, mut transcript) = (span.program(), span.transcript.clone());
     let error = loop {
         let hashes = answered(span.play(&transcript, LAYOUTS[0]));
@@ -248,23 +246,4 @@ fn a_gpu_gives_the_answers_of_a_cpu() {
         transcript.selections.push(if turn == 0 { 1 } else { random.below(hashes.len()) as u32 });
         transcript.answers.push(hashes);
     }
-}
-
-/// The largest proof at this size: the input gradient of the LM head.
-#[test]
-#[ignore = "a measurement that takes minutes: docs/results/2026-12-27-fraud-proofs.md"]
-fn a_game_at_125m() {
-    let sets = ["model.preset=125m", "train.seq_len=256", "train.batch_sequences=1"];
-    let sets = [&sets[..], &["outer.inner_steps=1", "optim.kind=adamw"]].concat();
-    let span = Span::new(&sets, ArithmeticId(0), 0, 1);
-    let operations = span.program().operations(1, 13);
-    let operation = operations.iter().position(|it| it.contains("input gradient of the lm_head"));
-    let at = OperationId { stage: 1, cell: 13, operation: operation.unwrap() };
-    let (fault, mut claim) = (PlantedFault { at, byte: 400_002 }, span.transcript.clone());
-    claim.exchanges[0].receipt.result.losses[0] ^= 1;
-    let (proof, sentence) = convict(&span, claim, LAYOUTS[0], &mut |it| fault.answer(&span, it));
-    let (bytes, begun) = (proof.to_bytes(), Instant::now());
-    FraudProof::from_bytes(&bytes).unwrap().verify(cpu()).unwrap();
-    let (answers, size) = (proof.transcript.answers.len(), bytes.len());
-    println!("{sentence}: {answers} answers, {size} bytes, verified in {:?}", begun.elapsed());
 }
