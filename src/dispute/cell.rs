@@ -81,6 +81,11 @@ impl Operation<'_> {
 }
 
 impl Value {
+    /// A window that the caller may overwrite.
+    pub fn copy(self, io: &mut dyn Operands, window: &Window) -> Result<Tensor, Error> {
+        io.read(self, window).map(Arc::unwrap_or_clone)
+    }
+
     pub fn rows(self, io: &mut dyn Operands, rows: &Range<usize>) -> Result<Arc<Tensor>, Error> {
         io.read(self, &Window::new(rows.clone(), 0..self.format.columns))
     }
@@ -174,7 +179,7 @@ impl<'a> Cell<'a> {
         self.add("a slice", format, move |io, Window { rows, columns }| {
             let (rows, columns) =
                 (shifted(rows, part.rows.start), shifted(columns, part.columns.start));
-            Ok(Arc::unwrap_or_clone(io.read(value, &Window::new(rows, columns))?))
+            value.copy(io, &Window::new(rows, columns))
         })
     }
 
@@ -223,7 +228,7 @@ impl<'a> Cell<'a> {
         f: impl Fn(f32, f32) -> f32 + 'a,
     ) -> Value {
         self.add(name, a.format, move |io, window| {
-            let (mut out, b) = (Arc::unwrap_or_clone(io.read(a, window)?), io.read(b, window)?);
+            let (mut out, b) = (a.copy(io, window)?, io.read(b, window)?);
             out.host_mut().iter_mut().zip(b.host()).for_each(|(a, b)| *a = f(*a, *b));
             Ok(out)
         })

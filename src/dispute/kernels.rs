@@ -58,7 +58,7 @@ fn accumulator(
     window: &Window,
 ) -> Result<Tensor, Error> {
     match existing {
-        Some(value) => Ok(Arc::unwrap_or_clone(io.read(value, window)?)),
+        Some(value) => value.copy(io, window),
         None => Ok(Tensor::zeros(dtype, &window.shape())),
     }
 }
@@ -87,7 +87,7 @@ impl Cell<'_> {
 
     pub(super) fn sum(&mut self, name: &str, a: Value, b: Value) -> Value {
         self.add(name, a.format, move |io, window| {
-            let (a, b) = (Arc::unwrap_or_clone(io.read(a, window)?), io.read(b, window)?);
+            let (a, b) = (a.copy(io, window)?, io.read(b, window)?);
             let [out] = run(io, [&b], [a], |k, [b], [a]| elementwise::add(k, a, b))?;
             Ok(out)
         })
@@ -213,7 +213,7 @@ impl Cell<'_> {
         self.add("RoPE", qkv.format, move |io, window| {
             let (rows, all) = (&window.rows, covering(&window.columns, dims.head_dim));
             let at = Window::new(rows.clone(), scaled(&all, dims.head_dim));
-            let x = Arc::unwrap_or_clone(io.read(qkv, &at)?);
+            let x = qkv.copy(io, &at)?;
             let heads = (all.start..all.end.min(dims.heads + dims.kv_heads)).len();
             if heads == 0 {
                 return Ok(crop(&x, &at, window));

@@ -1,8 +1,6 @@
 //! The cells that end a step, as in `train/step.rs`: the gradient norm, the decision to apply the
 //! update, and AdamW or Muon (docs/ARITHMETIC.md, section 11).
 
-use std::sync::Arc;
-
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
@@ -121,10 +119,6 @@ impl StepScalars<'_> {
     }
 }
 
-fn read_copy(io: &mut dyn Operands, value: Value, window: &Window) -> Result<Tensor, Error> {
-    io.read(value, window).map(Arc::unwrap_or_clone)
-}
-
 impl<'a> Cell<'a> {
     /// Adds a tensor's gradient to the global norm and to the digest for the execution key.
     pub(super) fn gradient_norm(&mut self, tensor: usize) {
@@ -184,8 +178,7 @@ impl<'a> Cell<'a> {
         let outputs = ["AdamW's update", "AdamW's first moment", "AdamW's second moment"];
         for (output, (what, slot)) in outputs.into_iter().zip(slots).enumerate() {
             let new = self.add(what, grad.format, move |io, at| {
-                let mut state =
-                    [read_copy(io, param, at)?, read_copy(io, m, at)?, read_copy(io, v, at)?];
+                let mut state = [param.copy(io, at)?, m.copy(io, at)?, v.copy(io, at)?];
                 if let Some(step) = scalars.read(io)?.as_ref().and_then(|steps| steps.adamw(name)) {
                     let grad = io.read(grad, at)?;
                     state = run(io, [&grad], state, |k, [grad], [param, m, v]| {
@@ -205,7 +198,7 @@ impl<'a> Cell<'a> {
         let layer = blocks.partition_point(|block| block.qkv <= tensor).saturating_sub(1);
         let zeros = |at: &Window| Tensor::zeros(DType::F32, &at.shape());
         let momentum = move |io: &mut dyn Operands, at: &Window| {
-            let m = read_copy(io, m, at)?;
+            let m = m.copy(io, at)?;
             let Some(step) = scalars.read_muon(io, layer)? else {
                 return Ok([zeros(at), m, zeros(at)]);
             };
@@ -232,10 +225,9 @@ impl<'a> Cell<'a> {
         let parts = matrices.map(|matrix| self.orthogonalize(direction, &matrix)).collect();
         let direction = self.concatenate(parts, Axis::Rows);
         let param = self.add("Muon's update", grad.format, move |io, at| {
-            let param = read_copy(io, param, at)?;
+            let param = param.copy(io, at)?;
             let Some(step) = scalars.read_muon(io, layer)? else { return Ok(param) };
-            let (grad, outputs) =
-                (io.read(grad, at)?, [param, read_copy(io, direction, at)?, zeros(at)]);
+            let (grad, outputs) = (io.read(grad, at)?, [param, direction.copy(io, at)?, zeros(at)]);
             let [param, ..] = run(io, [&grad], outputs, |k, [grad], [param, direction, v]| {
                 step.update_weights(k, &mut [step.weight_tensors(param, direction, v, grad, None)])
             })?;
@@ -260,7 +252,7 @@ impl<'a> Cell<'a> {
                     let terms =
                         Orthogonalizer::terms(iteration, shape, norm, lr_factor.unwrap_or(1.0));
                     let [scale, diagonal] = terms[which].map(|term| term as f32);
-                    let mut out = read_copy(io, square, at)?;
+                    let mut out = square.copy(io, at)?;
                     let rows = out.host_mut::<f32>().chunks_mut(at.columns.len());
                     for (row, i) in rows.zip(at.rows.clone()) {
                         for (x, j) in row.iter_mut().zip(at.columns.clone()) {

@@ -13,9 +13,7 @@ use crate::diloco::{Fragment, Settings, StepAssignment, scheduled_lr};
 use crate::genesis::Genesis;
 use crate::history::OuterSetup;
 use crate::model::Params;
-use crate::protocol::{
-    ClaimedExchange, MAX_BATCHES, MAX_EXCHANGE_STEPS, MAX_SPAN_EXCHANGES, SpanId, Transcript,
-};
+use crate::protocol::{ClaimedExchange, MAX_BATCHES, MAX_SPAN_EXCHANGES, SpanId, Transcript};
 use crate::tensor::DType;
 use crate::train::{Plan, SpanRate};
 
@@ -418,8 +416,7 @@ impl TraceProgram {
 fn is_span(span: SpanId, exchanges: &[ClaimedExchange]) -> bool {
     let is_valid = |(index, ClaimedExchange { plan, receipt, .. }): (usize, &ClaimedExchange)| {
         span.first.checked_add(index as u64) == Some(plan.exchange)
-            && (1..=MAX_EXCHANGE_STEPS).contains(&plan.steps)
-            && plan.first_step < u64::MAX / 2
+            && plan.is_plausible()
             && (receipt.exchange, receipt.span_start) == (plan.exchange, span.first)
             && receipt.arithmetic == exchanges[0].receipt.arithmetic
             && (1..=MAX_BATCHES).contains(&receipt.batches)

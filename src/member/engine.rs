@@ -22,9 +22,7 @@ use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
 use crate::ops::Kernels;
 use crate::protocol::participant::WorkAssignment;
-use crate::protocol::{
-    ArithmeticId, BlobRef, DataSource, ExchangePlan, MAX_EXCHANGE_STEPS, SpanId, WorkResult,
-};
+use crate::protocol::{ArithmeticId, BlobRef, DataSource, ExchangePlan, SpanId, WorkResult};
 use crate::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
 use crate::{diloco, history, train};
 
@@ -342,11 +340,6 @@ impl Worker<'_> {
         let execution_key = Some(self.cluster.execution_key().public_key());
         WorkResult { update, losses, execution_key, epsilon_millionths: None }
     }
-}
-
-/// Whether a plan that was read from a file could be the ledger's.
-pub(super) fn is_plausible(plan: &ExchangePlan) -> bool {
-    (1..=MAX_EXCHANGE_STEPS).contains(&plan.steps) && plan.first_step < u64::MAX / 2
 }
 
 /// The hash and size by which a receipt names an update.

@@ -1,6 +1,6 @@
 //! Audit replay: recomputes a span from the public history, and compares it with its receipts.
 
-use super::engine::{Advance, ExchangeRun, is_plausible};
+use super::engine::{Advance, ExchangeRun};
 use super::{Error, Honest, SpanEngine, from_rank_zero};
 use crate::crypto::SigningKey;
 use crate::protocol::participant::{AuditOrder, WorkAssignment};
@@ -88,7 +88,7 @@ impl SpanEngine<'_> {
             Ok(update.map(|update| (work(update.data), update.receipt.clone())))
         })?;
         let belongs = |(work, receipt): &(WorkAssignment, Receipt)| {
-            receipt.span_start == span.first && is_plausible(&work.plan)
+            receipt.span_start == span.first && work.plan.is_plausible()
         };
         claim.filter(belongs).ok_or(Error::NoSuchSpan { span, exchange })
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::engine::{Advance, ExchangeRun, is_plausible};
+use super::engine::{Advance, ExchangeRun};
 use super::trainer::{Exit, Outstanding, Report};
 use super::{Error, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero};
 use crate::crypto::{Domain, Hash, Hasher};
@@ -33,7 +33,7 @@ impl MemberTrainer<'_> {
     /// The member's work in an exchange, according to the newest order.
     fn assignment(&self, exchange: u64) -> Option<&WorkAssignment> {
         let work = self.order.as_ref()?.assignments.get(&exchange)?;
-        (work.plan.exchange == exchange && is_plausible(&work.plan)).then_some(work)
+        (work.plan.exchange == exchange && work.plan.is_plausible()).then_some(work)
     }
 
     fn has_differential_privacy(&self) -> bool {

@@ -4,7 +4,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
-use super::{DataSource, LearningRate};
+use super::{DataSource, LearningRate, MAX_EXCHANGE_STEPS};
 use crate::crypto::{Hash, PeerId};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
@@ -136,6 +136,11 @@ pub struct ExchangePlan {
 }
 
 impl ExchangePlan {
+    /// Whether a plan that was read from a file could be the ledger's.
+    pub fn is_plausible(&self) -> bool {
+        (1..=MAX_EXCHANGE_STEPS).contains(&self.steps) && self.first_step < u64::MAX / 2
+    }
+
     /// Whether a span can run on from `previous` into this exchange: with the same model and data.
     pub fn continues(&self, previous: &Self) -> bool {
         (self.size, &self.sources) == (previous.size, &previous.sources)
