@@ -9,11 +9,13 @@ mod audit;
 mod dispute;
 mod error;
 mod heartbeat;
+mod pool;
 mod update;
 
 pub use audit::ClaimedAudit;
 pub use error::Error;
 pub use heartbeat::{Heartbeat, TrainerMonitor};
+pub use pool::{NextSize, PoolMachine, PoolStatus};
 pub use update::{SpooledUpdate, UpdateWork};
 
 use std::collections::BTreeMap;
