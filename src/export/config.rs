@@ -112,6 +112,7 @@ impl HfConfig {
             rope_scaling: rope::scaling(path, &value)?,
             qkv_bias: model_type.qkv_bias,
             qk_norm: model_type.qk_norm,
+            cut_every: 0,
         };
         if let Some(error) = dims.validate().err().unwrap_or_default().iter().next() {
             return Err(Error::rejected(path, with_hf_names(&error.to_string()), NO_SUCH_MODEL));

@@ -101,6 +101,7 @@ pub(super) mod tests {
         rope_scaling: None,
         qkv_bias: false,
         qk_norm: false,
+        cut_every: 0,
     };
 
     #[test]

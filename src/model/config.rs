@@ -71,6 +71,11 @@ pub struct Config {
     /// logits. The model is exported as Qwen 3. Not with `qkv_bias`. Default: `false`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub qk_norm: Option<bool>,
+    /// In training, round the residual stream and its gradient to 8 bits after every this many
+    /// layers. Pipeline stages that meet at such a cut send 9 bits per element. Inference and
+    /// export ignore it. Default: `0`, no cuts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cut_every: Option<usize>,
 }
 
 /// The sizes of a valid model.
@@ -107,6 +112,13 @@ pub struct Dims {
     /// Whether query and key heads are normalized (Qwen 3).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub qk_norm: bool,
+    /// Layers between two cuts in training; 0: no cuts.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub cut_every: usize,
+}
+
+fn is_zero(value: &usize) -> bool {
+    *value == 0
 }
 
 /// A named set of sizes.
@@ -162,6 +174,7 @@ impl Config {
             rope_high_freq_factor: llama3.map(|(_, high, _)| high),
             qkv_bias: dims.qkv_bias.then_some(true),
             qk_norm: dims.qk_norm.then_some(true),
+            cut_every: (dims.cut_every > 0).then_some(dims.cut_every),
         }
     }
 
@@ -197,6 +210,7 @@ impl Config {
             rope_scaling: self.rope_scaling()?,
             qkv_bias: self.qkv_bias.unwrap_or(false),
             qk_norm: self.qk_norm.unwrap_or(false),
+            cut_every: self.cut_every.unwrap_or(0),
         };
         let mut errors = dims.validate().err().unwrap_or_default();
         if self.head_dim.is_none() && reshaped && heads > 0 && !width.is_multiple_of(heads) {
@@ -244,8 +258,13 @@ pub fn shortest_decimal(value: f32) -> f64 {
 impl Dims {
     /// Whether all weights have the same shapes as in `other`.
     pub fn has_shape_of(&self, other: &Self) -> bool {
-        let Self { norm_eps, rope_base, rope_scaling, .. } = *other;
-        Self { norm_eps, rope_base, rope_scaling, ..*self } == *other
+        let Self { norm_eps, rope_base, rope_scaling, cut_every, .. } = *other;
+        Self { norm_eps, rope_base, rope_scaling, cut_every, ..*self } == *other
+    }
+
+    /// Whether a cut lies before block `layer`.
+    pub fn is_cut(&self, layer: usize) -> bool {
+        (1..self.layers).contains(&layer) && layer.is_multiple_of(self.cut_every)
     }
 
     /// Checks that these sizes describe a valid model.

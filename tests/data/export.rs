@@ -23,6 +23,7 @@ const UNTIED: Dims = Dims {
     rope_scaling: None,
     qkv_bias: false,
     qk_norm: false,
+    cut_every: 0,
 };
 
 /// One key/value head per query head, heads wider than the model, a tied head.

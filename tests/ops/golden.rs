@@ -56,6 +56,7 @@ fn llama(name: &'static str) -> Llama {
         rope_scaling: None,
         qkv_bias: false,
         qk_norm: false,
+        cut_every: 0,
     };
     let names = hugging_face_names(&dims);
     let mapped: usize = names.as_ref().into_named().iter().map(|(_, parts)| parts.len()).sum();

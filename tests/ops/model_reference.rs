@@ -66,6 +66,7 @@ impl Case {
             rope_scaling,
             qkv_bias,
             qk_norm,
+            cut_every: 0,
         }
     }
 

@@ -28,6 +28,7 @@ fn dims(tied: bool) -> Dims {
         rope_scaling: None,
         qkv_bias: false,
         qk_norm: false,
+        cut_every: 0,
     }
 }
 
