@@ -127,6 +127,9 @@ mod watch;
 #[cfg(feature = "federation")]
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod history;
+#[cfg(feature = "federation")]
+#[cfg_attr(all(doc, not(internals)), doc(hidden))]
+pub mod pool;
 
 #[cfg(feature = "federation")]
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]

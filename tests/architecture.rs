@@ -36,7 +36,7 @@ const LAYERS: &[&[&str]] = &[
     &["train"],
     &["audit", "diloco"],
     &["genesis", "launch", "p2p", "report", "watch"],
-    &["history"],
+    &["history", "pool"],
     &["dispute", "spool"],
     &["member", "node", "serve", "simulate"],
     &["config"],

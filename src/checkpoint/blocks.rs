@@ -7,11 +7,12 @@ use rayon::prelude::*;
 use super::Error;
 use super::span::Span;
 use super::subtree::{HashPiece, Tree};
+use crate::files::StoredFile;
 
 /// A span whose bytes are in a file.
 pub(super) trait FileBacked: Span {
     /// The file, and where its bytes start in it.
-    fn location(&self) -> (&File, u64);
+    fn location(&self) -> (&StoredFile, u64);
 }
 
 /// Some bytes of a tensor, to be read and hashed.
@@ -81,7 +82,7 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
 fn prefetch<S: FileBacked>(batch: &[Block<S>]) {
     for block in batch {
         let (file, at) = block.span.location();
-        read_ahead(file, at, block.span.len());
+        file.local().inspect(|file| read_ahead(file, at, block.span.len()));
     }
 }
 
@@ -114,7 +115,7 @@ mod tests {
         let bytes: Vec<u8> = (0..len).map(|i| (i * 31 % 251) as u8).collect();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&bytes).unwrap();
-        let tree = Tree::new();
+        let (tree, file) = (Tree::new(), file.into());
         // No split, splits at odd offsets, and one next to a batch boundary.
         for cut in [0, slice, 7 * slice, BATCH_BYTES - slice, BATCH_BYTES + slice] {
             let (mut slices, mut at) = (Vec::new(), 0);

@@ -8,7 +8,6 @@
 //! state. Threads, level, micro-batch and directory names do not enter.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -18,6 +17,7 @@ use super::subtree::{Duplicates, Tree};
 use super::{Error, TensorSlice, TensorSpec, slice};
 use crate::collective::Communicator;
 use crate::crypto::{Domain, Hash, Hasher};
+use crate::files::StoredFile;
 use crate::ops::Kernels;
 
 /// The state of a run apart from its tensors.
@@ -94,7 +94,7 @@ pub(super) fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]
 
 /// [`hash_bytes`] of `len` bytes of `file` from `start`: pieces are read and hashed on all threads
 /// of the current pool, through buffers that stay in cache.
-pub fn hash_range(file: &File, start: u64, len: u64) -> io::Result<Hash> {
+pub fn hash_range(file: &StoredFile, start: u64, len: u64) -> io::Result<Hash> {
     Tree::new().root(FileSpan { file, at: start, len })
 }
 
@@ -135,6 +135,7 @@ mod tests {
         let bytes: Vec<u8> = (0..3_000_017u32).map(|i| (i * 31 % 251) as u8).collect();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&bytes).unwrap();
+        let file = file.into();
         for (start, len) in [
             (0, 0),
             (5, 1),

@@ -1,8 +1,6 @@
 //! `manifest.json`: what a checkpoint holds, sealed by a hash of the manifest itself (`seal.rs`).
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +9,7 @@ use super::digest::ARITHMETIC;
 use super::seal::{UNSEALED, is_seal_valid, seal};
 use super::{Error, Progress, TensorGroup};
 use crate::crypto::Hash;
+use crate::files::Storage;
 
 /// The value of the `format` field.
 pub const FORMAT: &str = "neuroshard checkpoint";
@@ -101,17 +100,21 @@ impl Manifest {
 
     /// Reads and checks the manifest of the checkpoint in `dir`.
     pub fn read(dir: &Path) -> Result<Self, Error> {
+        Self::read_in(&Storage::Shared, dir)
+    }
+
+    /// Like [`Self::read`], for a checkpoint in `storage`.
+    pub fn read_in(storage: &Storage, dir: &Path) -> Result<Self, Error> {
         let path = dir.join(FILE);
         let malformed = |why: String| Error::Malformed { path: path.clone(), why };
-        let file = match File::open(&path) {
+        let file = match storage.open(&path) {
             Ok(file) => file,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
                 return Err(Error::NotACheckpoint { path: dir.to_owned() });
             }
             Err(e) => return Err(Error::io("open", &path)(e)),
         };
-        let mut text = Vec::new();
-        file.take(MAX_BYTES + 1).read_to_end(&mut text).map_err(Error::io("read", &path))?;
+        let text = file.read_start(MAX_BYTES + 1).map_err(Error::io("read", &path))?;
         if text.len() as u64 > MAX_BYTES {
             return Err(malformed(format!("more than {MAX_BYTES} bytes")));
         }

@@ -1,13 +1,12 @@
 //! Opens a checkpoint as untrusted input: it may be corrupt, foreign or malicious.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::manifest::{FileEntry, Manifest, TensorEntry};
 use super::{Attachment, Error, NamedShape, TensorGroup, TensorSpec, digest};
 use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
+use crate::files::{Storage, StoredFile};
 use crate::tensor::Shape;
 
 /// A checkpoint on disk whose manifest and file layout are verified, but not yet its tensors.
@@ -19,7 +18,7 @@ pub struct SavedCheckpoint {
     table: Vec<TensorSpec>,
     /// The groups whose files are open.
     groups: Vec<TensorGroup>,
-    files: BTreeMap<String, File>,
+    files: BTreeMap<String, StoredFile>,
 }
 
 impl SavedCheckpoint {
@@ -31,13 +30,18 @@ impl SavedCheckpoint {
 
     /// Like [`Self::open`], but opens only the files of `groups`. The others need not exist.
     pub fn open_groups(path: &Path, groups: &[TensorGroup]) -> Result<Self, Error> {
-        let manifest = Manifest::read(path)?;
+        Self::open_in(&Storage::Shared, path, groups)
+    }
+
+    /// Like [`Self::open_groups`], for a checkpoint in `storage`.
+    pub fn open_in(storage: &Storage, path: &Path, groups: &[TensorGroup]) -> Result<Self, Error> {
+        let manifest = Manifest::read_in(storage, path)?;
         let is_file_of =
             |groups: &[TensorGroup], name: &str| groups.iter().any(|g| g.file() == name);
         let mut files = BTreeMap::new();
         for entry in &manifest.files {
             if is_file_of(groups, &entry.name) || !is_file_of(&TensorGroup::ALL, &entry.name) {
-                files.insert(entry.name.clone(), open_file(path, entry)?);
+                files.insert(entry.name.clone(), open_file(storage, path, entry)?);
             }
         }
         let (path, table, groups) = (path.to_owned(), Vec::new(), groups.to_vec());
@@ -65,7 +69,7 @@ impl SavedCheckpoint {
         let not_shared = || Error::NotShared { path: path.to_owned() };
         let mine = match opened {
             Some(saved) => Ok(saved),
-            None => match Self::open(path) {
+            None => match Self::open_in(&comm.storage(), path, &TensorGroup::ALL) {
                 Ok(saved) if saved.manifest.seal == seal => Ok(saved),
                 Ok(_) | Err(Error::NotACheckpoint { .. }) => Err(not_shared()),
                 Err(error) => Err(error),
@@ -151,7 +155,7 @@ impl SavedCheckpoint {
         Ok(Some(bytes))
     }
 
-    pub(super) fn file(&self, group: TensorGroup) -> Result<(PathBuf, &File), Error> {
+    pub(super) fn file(&self, group: TensorGroup) -> Result<(PathBuf, &StoredFile), Error> {
         let path = self.path.join(group.file());
         match self.files.get(group.file()) {
             Some(file) => Ok((path, file)),
@@ -163,7 +167,8 @@ impl SavedCheckpoint {
     fn check_layout(&self) -> Result<(), Error> {
         let mut left = BTreeMap::new();
         for group in &self.groups {
-            left.extend(offsets(&self.path.join(group.file()))?);
+            let (path, file) = self.file(*group)?;
+            left.extend(offsets(&path, file)?);
         }
         let weights = self.manifest.tensors.iter().filter(|t| t.group == TensorGroup::Weights);
         let shapes: BTreeMap<_, _> = weights.map(|entry| (&entry.name, &entry.shape)).collect();
@@ -198,15 +203,15 @@ impl SavedCheckpoint {
 }
 
 /// Opens one file of a checkpoint and checks its length and the hash of its head.
-fn open_file(dir: &Path, entry: &FileEntry) -> Result<File, Error> {
+fn open_file(storage: &Storage, dir: &Path, entry: &FileEntry) -> Result<StoredFile, Error> {
     let plain = !entry.name.is_empty() && !entry.name.contains(['/', '\\', '\0']);
     if !plain || entry.name.starts_with('.') {
         let why = format!("{:?} is not a file name", entry.name);
         return Err(Error::Malformed { path: dir.join(super::manifest::FILE), why });
     }
     let path = dir.join(&entry.name);
-    let file = File::open(&path).map_err(Error::io("open", &path))?;
-    let got = file.metadata().map_err(Error::io("inspect", &path))?.len();
+    let file = storage.open(&path).map_err(Error::io("open", &path))?;
+    let got = file.size_bytes().map_err(Error::io("inspect", &path))?;
     if got != entry.size_bytes {
         return Err(Error::WrongSize { path, want: entry.size_bytes, got });
     }
@@ -222,10 +227,9 @@ fn open_file(dir: &Path, entry: &FileEntry) -> Result<File, Error> {
 }
 
 /// Offset in the file and size of every tensor of a safetensors file, in bytes, by name.
-pub(super) fn offsets(path: &Path) -> Result<BTreeMap<String, (u64, u64)>, Error> {
-    let file = File::open(path).map_err(Error::io("open", path))?;
-    let size_bytes = file.metadata().map_err(Error::io("inspect", path))?.len();
-    let (head_bytes, metadata) = header(path, &file, size_bytes)?;
+fn offsets(path: &Path, file: &StoredFile) -> Result<BTreeMap<String, (u64, u64)>, Error> {
+    let size_bytes = file.size_bytes().map_err(Error::io("inspect", path))?;
+    let (head_bytes, metadata) = header(path, file, size_bytes)?;
     let place = |(name, info): (String, &safetensors::tensor::TensorInfo)| {
         let (start, end) = info.data_offsets;
         (name, (head_bytes + start as u64, (end - start) as u64))
@@ -234,9 +238,9 @@ pub(super) fn offsets(path: &Path) -> Result<BTreeMap<String, (u64, u64)>, Error
 }
 
 /// Length of the part before the tensors of a safetensors file, and its tensor table.
-pub(super) fn header(
+fn header(
     path: &Path,
-    file: &File,
+    file: &StoredFile,
     size_bytes: u64,
 ) -> Result<(u64, safetensors::tensor::Metadata), Error> {
     let malformed = |why: String| Error::Malformed { path: path.to_owned(), why };

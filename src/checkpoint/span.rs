@@ -3,12 +3,11 @@
 //! Reading, writing and hashing go over the bytes once, piece by piece, while a piece is in cache.
 
 use std::cell::RefCell;
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
 
 use super::blocks::FileBacked;
 use super::flush::Flush;
+use crate::files::StoredFile;
 
 /// A run of consecutive bytes.
 pub(super) trait Span: Sized + Send {
@@ -63,7 +62,7 @@ impl Span for ZeroSpan {
 /// Bytes to be written to a file.
 pub(super) struct WriteSpan<'a> {
     pub bytes: &'a [u8],
-    pub file: &'a File,
+    pub file: &'a StoredFile,
     /// The file offset.
     pub at: u64,
     pub flush: &'a Flush,
@@ -91,7 +90,7 @@ impl Span for WriteSpan<'_> {
 /// A buffer to be filled from a file.
 pub(super) struct ReadSpan<'a> {
     pub bytes: &'a mut [u8],
-    pub file: &'a File,
+    pub file: &'a StoredFile,
     /// The file offset.
     pub at: u64,
 }
@@ -116,14 +115,14 @@ impl Span for ReadSpan<'_> {
 }
 
 impl FileBacked for ReadSpan<'_> {
-    fn location(&self) -> (&File, u64) {
+    fn location(&self) -> (&StoredFile, u64) {
         (self.file, self.at)
     }
 }
 
 /// A range of a file that is only hashed.
 pub(super) struct FileSpan<'a> {
-    pub file: &'a File,
+    pub file: &'a StoredFile,
     /// The file offset.
     pub at: u64,
     pub len: u64,
@@ -155,7 +154,7 @@ impl Span for FileSpan<'_> {
 }
 
 impl FileBacked for FileSpan<'_> {
-    fn location(&self) -> (&File, u64) {
+    fn location(&self) -> (&StoredFile, u64) {
         (self.file, self.at)
     }
 }

@@ -1,7 +1,5 @@
 //! Reading and verifying the tensors of a checkpoint, by all ranks together.
 
-use std::os::unix::fs::FileExt;
-
 use super::blocks::{self, Block, FileBacked};
 use super::slice::{self, Index};
 use super::span::{FileSpan, ReadSpan};
@@ -62,7 +60,8 @@ impl SavedCheckpoint {
     /// from the bytes on disk. Collective: the same on all ranks.
     pub fn verify(&self, comm: &dyn Communicator) -> Result<Hash, Error> {
         let tree = Tree::new();
-        let mine = self.scan(&tree, comm.rank(), comm.size());
+        let share = comm.storage().reader_share(comm.rank(), comm.size());
+        let mine = share.map_or(Ok(Vec::new()), |(rank, ranks)| self.scan(&tree, rank, ranks));
         let hashes = slice::hashes(&tree, self.table(), mine, Duplicates::Refused, comm)?;
         let hashes = slice::all(self.table(), hashes)?;
         self.verify_zeros()?;

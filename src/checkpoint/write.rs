@@ -1,7 +1,7 @@
 //! Writing a checkpoint: under a temporary name, by all ranks, synced, then renamed.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -18,7 +18,7 @@ use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
 use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
-use crate::files;
+use crate::files::{self, Storage};
 
 /// The contents of a checkpoint.
 #[derive(Debug)]
@@ -132,12 +132,19 @@ fn finish(
     comm: &dyn Communicator,
 ) -> Result<(PathBuf, Hash), Error> {
     let (tree, table) = (Tree::new(), &contents.table);
-    let mine = before.and_then(|()| write_slices(unfinished, contents, layout, &tree));
+    let mine =
+        before.and_then(|()| write_slices(&comm.storage(), unfinished, contents, layout, &tree));
     let hashes = slice::hashes(&tree, table, mine, Duplicates::Refused, comm)?;
     let hashes = slice::all(table, hashes)?;
     let hash = digest::combine(&contents.progress, table, &hashes);
     let path = dir::path_for_step(checkpoints, contents.progress.step);
     run_on_rank_zero(comm, || -> Result<(), Error> {
+        if matches!(comm.storage(), Storage::Served) {
+            // The other ranks' slices may have arrived after this rank's own sync.
+            for path in layout.files.iter().map(|file| unfinished.join(file.name)) {
+                File::open(&path).and_then(|it| it.sync_all()).map_err(Error::io("sync", &path))?;
+            }
+        }
         describe(unfinished, contents, layout, &hashes, hash)?;
         // The commit point.
         Ok(files::replace_dir(unfinished, &path)?)
@@ -147,6 +154,7 @@ fn finish(
 
 /// Writes and syncs this rank's slices, and returns their hash pieces.
 fn write_slices(
+    storage: &Storage,
     dir: &Path,
     contents: &Contents<'_>,
     layout: &CheckpointLayout,
@@ -156,14 +164,14 @@ fn write_slices(
     let mut files = Vec::new();
     for file in &layout.files {
         let path = dir.join(file.name);
-        let opened = OpenOptions::new().write(true).open(&path).map_err(|e| match e.kind() {
+        let opened = storage.open_to_write(&path).map_err(|e| match e.kind() {
             // Rank 0 has reported that it created the file.
             io::ErrorKind::NotFound => Error::NotShared { path: dir.to_owned() },
             _ => Error::io("open", &path)(e),
         })?;
         files.push((file.name, path, opened));
     }
-    let open: Vec<&File> = files.iter().map(|(_, _, file)| file).collect();
+    let open: Vec<&File> = files.iter().filter_map(|(_, _, file)| file.local()).collect();
     let write = |flush: &Flush| {
         slice::pieces_of(table, &contents.slices, |i, first, bytes| {
             let name = table[i].group.file();

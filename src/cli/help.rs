@@ -64,13 +64,14 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     ("Verification", &["audit"]),
     ("Federation", &["localnet", "genesis", "node", "ledger", "simulate"]),
-    ("Cluster and hardware", &["doctor", "plan", "launch", "bench"]),
+    ("Cluster and hardware", &["doctor", "plan", "launch", "pool", "bench"]),
     ("Shell", &["completions", "man"]),
 ];
 
 /// The commands and flags that a build without the feature `federation` lacks.
 const NEED_FEDERATION: &str = "\
-    localnet genesis node ledger simulate proxy --node --encrypted --price --charge-all --dispute";
+    localnet genesis node ledger simulate proxy pool --pool --node --encrypted \
+    --price --charge-all --dispute";
 
 /// Former top-level commands and their replacements.
 const MOVED: [(&str, &str); 3] = [

@@ -47,6 +47,9 @@ pub struct Args {
     #[cfg(feature = "federation")]
     #[command(flatten)]
     member: super::federation::MemberArgs,
+    #[cfg(feature = "federation")]
+    #[command(flatten)]
+    pub pool: super::federation::LeaderArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -72,6 +75,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         return args.member.run(dir, args, &stop, begun, out);
     }
     let config = args.job_config();
+    #[cfg(feature = "federation")]
+    if args.pool.is_pool()? {
+        return lead_pool(args, &config, &stop, begun, out);
+    }
     // Even a rank with invalid settings must meet the others; `Job::open` reports the error once.
     let dir = config.run_dir().unwrap_or_else(|_| PathBuf::from("."));
     ranks::run(args.ranks, &dir, out, |rank, out| {
@@ -95,6 +102,44 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         rank.barrier()?;
         Ok(if outcome.is_finished() { CommandStatus::Done } else { CommandStatus::Stopped })
     })
+}
+
+/// Trains on a pool, whose key is kept beside the run.
+#[cfg(feature = "federation")]
+fn lead_pool(
+    args: &Args,
+    config: &JobConfig,
+    stop: &StopSignal,
+    begun: Instant,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let settings = config.resolve()?.config;
+    let dir = settings.run.dir;
+    let mut own = dir.components().as_path().as_os_str().to_owned();
+    own.push(".pool");
+    let leader = args.pool.start(own.as_ref(), settings.device, stop, out)?;
+    let (mut printer, mut is_first) = (Printer { out, progress: None, reopening: None }, true);
+    let outcome = leader.train(config, begun, |event| {
+        if let JobEvent::Started(job) = event
+            && std::mem::take(&mut is_first)
+        {
+            let _ = summary::print_start(job, printer.out);
+        }
+        let _ = printer.print(event);
+    });
+    drop(printer);
+    match outcome? {
+        Some(outcome) if outcome.is_finished() => {
+            return summary::print_end(&outcome, &dir, out).map(|()| CommandStatus::Done);
+        }
+        Some(outcome) => out.line(format_args!("wrote the checkpoint of step {}", outcome.step))?,
+        None => {}
+    }
+    out.line(format_args!(
+        "stopped by {}; the machines wait for the same command with --resume-or-start",
+        stop.reasons()
+    ))?;
+    Ok(CommandStatus::Stopped)
 }
 
 impl Args {

@@ -1,19 +1,19 @@
 //! Random access to an update on disk.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::update::{Source, check_header, check_length};
 use super::{Codec, Error, Layout, MAX_HEADER_BYTES, Slab, Update, UpdateId};
+use crate::files::{Storage, StoredFile};
 
 /// An update in a file, which must have been validated. It keeps no file open and only a few bytes
 /// per tensor, so that a node can read thousands of updates in one pass.
 #[derive(Debug)]
 pub struct UpdateFile {
     path: PathBuf,
+    /// A file of another machine needs no descriptor, and stays open for its read-ahead.
+    remote: Option<StoredFile>,
     /// Whether every block has the maximum length, so that their positions need no reading.
     is_full: bool,
     /// The positions of some blocks: the first of each tensor so far, and the next.
@@ -24,18 +24,20 @@ pub struct UpdateFile {
 impl UpdateFile {
     /// Reads the header. The update must have this `layout`, `codec` and `id`.
     pub fn open(
+        storage: &Storage,
         path: &Path,
         codec: &dyn Codec,
         layout: &Layout,
         id: &UpdateId,
     ) -> Result<Self, Error> {
-        let (file, mut header) = (File::open(path)?, Vec::new());
-        (&file).take(MAX_HEADER_BYTES as u64).read_to_end(&mut header)?;
+        let file = storage.open(path)?;
+        let header = file.read_start(MAX_HEADER_BYTES as u64)?;
         let start = check_header(&header, codec, layout, id)?;
         let longest = layout.blocks().iter().map(|block| 4 + codec.max_bytes(block.len()));
-        let is_full = file.metadata()?.len() == (start + longest.sum::<usize>()) as u64;
+        let is_full = file.size_bytes()? == (start + longest.sum::<usize>()) as u64;
         Ok(Self {
             path: path.to_owned(),
+            remote: storage.is_remote().then_some(file),
             is_full,
             positions: [(0, start)].into(),
             next: (0, start),
@@ -54,7 +56,8 @@ impl UpdateFile {
         layout: &Layout,
         slab: &Slab,
     ) -> Result<Update<'a>, Error> {
-        let (file, first, mut blocks) = (File::open(&self.path)?, slab.blocks.start, Vec::new());
+        let file = self.remote.clone().map_or_else(|| Storage::Shared.open(&self.path), Ok)?;
+        let (first, mut blocks) = (slab.blocks.start, Vec::new());
         let known = self.positions.range(..=first).map(|(block, position)| (*block, *position));
         let nearest = known.rev().take(1).chain(Some(self.next).filter(|it| it.0 <= first)).max();
         let (start, mut position) = nearest.unwrap_or(self.next);

@@ -1,13 +1,12 @@
 //! The framing of an update: a header, followed by length-prefixed blocks.
 
-use std::fs::File;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 
 use rayon::prelude::*;
 
 use super::{BLOCK, Codec, Codes, Error, Layout, SignBlock};
 use crate::crypto::{Hash, PeerId};
+use crate::files::StoredFile;
 
 /// Identifies an update. Readers check it before anything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +44,7 @@ pub struct Update<'a> {
 #[derive(Debug)]
 pub(super) enum Source<'a> {
     Memory(&'a [u8]),
-    File(File),
+    File(StoredFile),
 }
 
 /// Encodes the update `values` (flat, of `layout`). With error feedback, `values` becomes the

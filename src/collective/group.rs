@@ -9,6 +9,7 @@ use super::call::{Call, Operation};
 use super::group_link::World;
 use super::transport::{GroupTransport, Tags};
 use super::{Communicator, Error, Link, Partition, Request};
+use crate::files::Storage;
 
 /// Creates one group of all ranks of `link`. Collective. `hosts[r]` is the host of rank r: equal
 /// numbers mean the same host. Errors name ranks by their numbers in `link`, also in split groups.
@@ -226,6 +227,10 @@ impl Communicator for Group {
 
     fn set_timeout(&self, timeout: Duration) {
         self.world.set_timeout(timeout);
+    }
+
+    fn storage(&self) -> Storage {
+        self.world.link.storage()
     }
 
     fn abort(&self, code: i32) -> ! {

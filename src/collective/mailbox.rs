@@ -93,6 +93,11 @@ impl Mailbox {
         }
     }
 
+    /// The size of the messages that no receive has taken yet.
+    pub fn unread_bytes(&self) -> usize {
+        self.lock().arrived_bytes
+    }
+
     /// Whether the peer is gone, or this rank is ending.
     pub fn is_closed(&self) -> bool {
         self.lock().closed

@@ -57,10 +57,11 @@ pub use failure::{RankError, RankFailure, agree, agree_after_io};
 pub use group::new_group;
 pub use hosts::Hosts;
 pub(crate) use hosts::host_name;
+pub use mailbox::Mailbox;
 pub use open_mpi::{open_mpi_kill_timeout, skip_kill_timeout, skip_kill_timeout_at_exit};
 pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
-pub use request::{Completer, Request};
+pub use request::{Completer, Request, StallWatch};
 pub use start::{ConnectedRanks, StartOptions, is_rank_zero, start};
 pub use threads::{single_rank, thread_ranks};
 pub(crate) use topology::{format_list, numa_nodes};
@@ -68,6 +69,8 @@ pub(crate) use topology::{format_list, numa_nodes};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
+
+use crate::files::Storage;
 
 /// The handle of one rank on its group. Every rank must call the same methods in the same order
 /// with the same sizes. If a rank does not, or does not respond before the timeout, the error names
@@ -115,6 +118,10 @@ pub trait Communicator: Debug + Send + Sync {
     fn timeout(&self) -> Duration;
     /// Sets the timeout of this group and of the groups split from it.
     fn set_timeout(&self, timeout: Duration);
+    /// How this rank reaches the files of the job.
+    fn storage(&self) -> Storage {
+        Storage::Shared
+    }
     /// Ends every rank of the job now, with this exit code.
     fn abort(&self, code: i32) -> !;
 }
@@ -132,6 +139,10 @@ pub trait Link: Debug + Send + Sync {
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
     /// Starts to receive exactly `len` bytes. Another length is an error on both ranks.
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request;
+    /// How this rank reaches the files of the job.
+    fn storage(&self) -> Storage {
+        Storage::Shared
+    }
     /// Ends every rank of the job now, as far as this rank can.
     fn abort(&self, code: i32) -> !;
 }

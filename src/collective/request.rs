@@ -1,5 +1,7 @@
 //! The handle of a non-blocking send or receive.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError, sync_channel};
 use std::time::Duration;
 
@@ -14,6 +16,16 @@ pub(super) const LARGEST_TAG: u32 = (1 << 24) - 1;
 pub struct Request {
     peer: usize,
     end: Receiver<Result<Vec<u8>, Error>>,
+    watch: Option<Arc<StallWatch>>,
+}
+
+/// The timeout policy of a link whose job recovers from a stalled rank.
+#[derive(Debug, Default)]
+pub struct StallWatch {
+    /// No wait times out sooner.
+    pub min_timeout: Duration,
+    /// Whether a wait has timed out.
+    pub has_fired: AtomicBool,
 }
 
 /// The other end of a [`Request`], for the code that does the transfer.
@@ -32,7 +44,7 @@ impl Request {
     /// A transfer with rank `peer`, and its other end.
     pub fn new(peer: usize) -> (Self, Completer) {
         let (sender, end) = sync_channel(1);
-        (Self { peer, end }, Completer(sender))
+        (Self { peer, end, watch: None }, Completer(sender))
     }
 
     /// A transfer that has already ended.
@@ -43,7 +55,7 @@ impl Request {
     }
 
     /// A failed transfer if `peer` is not one of `size` ranks or `tag` is too large.
-    pub(super) fn invalid(peer: usize, size: usize, tag: u32) -> Option<Self> {
+    pub fn invalid(peer: usize, size: usize, tag: u32) -> Option<Self> {
         let what = if peer >= size {
             format!("rank {peer} of {size} does not exist")
         } else if tag > LARGEST_TAG {
@@ -52,6 +64,11 @@ impl Request {
             return None;
         };
         Some(Self::completed(peer, Err(Error::Group { what })))
+    }
+
+    /// The same transfer, waited for under `watch`.
+    pub fn watched_by(self, watch: &Arc<StallWatch>) -> Self {
+        Self { watch: Some(watch.clone()), ..self }
     }
 
     /// The other rank.
@@ -70,9 +87,11 @@ impl Request {
 
     /// Waits for the end of the transfer, at most for `timeout`.
     pub fn wait(self, timeout: Duration) -> Result<Vec<u8>, Error> {
+        let timeout = self.watch.as_ref().map_or(timeout, |watch| timeout.max(watch.min_timeout));
         match self.end.recv_timeout(timeout) {
             Ok(result) => result,
             Err(RecvTimeoutError::Timeout) => {
+                self.watch.inspect(|watch| watch.has_fired.store(true, Ordering::Relaxed));
                 Err(Error::Silent { ranks: vec![self.peer], waited: timeout })
             }
             Err(RecvTimeoutError::Disconnected) => Err(Error::Lost { rank: self.peer }),

@@ -1,15 +1,19 @@
 //! Opens a prepared dataset.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rayon::prelude::*;
 
 use super::manifest::{Manifest, shard_path};
 use super::proof::Subset;
-use super::shard::{MASKED, Shard};
+use super::shard::{MASKED, Shard, decode_tokens};
+use super::shard_header::ShardHeader;
 use super::split::Split;
 use super::tokenizer::Tokenizer;
 use super::{DataError, TOKENIZER_CONFIG, end_token, proof};
+use crate::files::{RemoteFiles, ScratchDir, Storage};
 
 /// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
 /// when they are first read.
@@ -21,7 +25,9 @@ pub struct Corpus {
     /// Its `tokenizer_config.json`, if that has a chat template.
     chat_settings: Option<serde_json::Value>,
     split: Split,
+    /// Empty if they are `remote`.
     shards: Vec<Shard>,
+    remote: Option<Arc<dyn RemoteFiles>>,
     /// The first token of each shard, and the end of the last shard.
     starts: Vec<u64>,
 }
@@ -29,6 +35,40 @@ pub struct Corpus {
 impl Corpus {
     /// Opens the directory and checks everything except the tokens.
     pub fn open(dir: &Path) -> Result<Self, DataError> {
+        let mut corpus = Self::open_without_shards(dir)?;
+        let manifest = &corpus.manifest;
+        for entry in &manifest.shards {
+            corpus.shards.push(Shard::open_checked(&shard_path(dir, entry), &|header| {
+                header.tokens == entry.tokens
+                    && header.token_bytes == manifest.token_bytes
+                    && header.version == manifest.version
+                    && header.hash == entry.hash
+            })?);
+        }
+        Ok(corpus)
+    }
+
+    /// Opens a directory of `storage`. From another machine, only the manifest, the tokenizer and
+    /// the tokens that are read are transferred. That machine verifies the tokens, because it reads
+    /// the same ones.
+    pub(super) fn open_in(storage: &Storage, dir: &Path) -> Result<Self, DataError> {
+        let Storage::Remote(remote) = storage else { return Self::open(dir) };
+        let copy = ScratchDir::create().map_err(|it| DataError::read(&it.path)(it.source))?;
+        let names = [Manifest::FILE, Manifest::TOKENIZER_FILE].into_iter();
+        for name in names.chain(end_token::SETTINGS_FILES) {
+            let path = dir.join(name);
+            match storage.read(&path, MAX_REMOTE_FILE_BYTES) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                read => read
+                    .and_then(|bytes| std::fs::write(copy.path().join(name), bytes))
+                    .map_err(DataError::read(&path))?,
+            }
+        }
+        let (dir, remote) = (dir.to_owned(), Some(remote.clone()));
+        Ok(Self { dir, remote, ..Self::open_without_shards(copy.path())? })
+    }
+
+    fn open_without_shards(dir: &Path) -> Result<Self, DataError> {
         let manifest = Manifest::load(dir)?;
         let path = dir.join(Manifest::TOKENIZER_FILE);
         let tokenizer = Tokenizer::load(&path)?;
@@ -43,19 +83,8 @@ impl Corpus {
             return Err(DataError::Manifest { path, reason });
         }
         let mut starts = vec![0];
-        let mut shards = Vec::with_capacity(manifest.shards.len());
-        let mut total = 0;
         for entry in &manifest.shards {
-            let path = shard_path(dir, entry);
-            let shard = Shard::open_checked(&path, &|header| {
-                header.tokens == entry.tokens
-                    && header.token_bytes == manifest.token_bytes
-                    && header.version == manifest.version
-                    && header.hash == entry.hash
-            })?;
-            total += entry.tokens;
-            starts.push(total);
-            shards.push(shard);
+            starts.push(starts[starts.len() - 1] + entry.tokens);
         }
         let split = manifest.split()?;
         let settings = end_token::read_settings(&path)?.into_iter();
@@ -69,7 +98,8 @@ impl Corpus {
             tokenizer,
             chat_settings,
             split,
-            shards,
+            shards: Vec::new(),
+            remote: None,
             starts,
         })
     }
@@ -198,6 +228,10 @@ impl Corpus {
         Self { split: self.split.for_validation(), ..self }
     }
 
+    pub(super) fn is_remote(&self) -> bool {
+        self.remote.is_some()
+    }
+
     pub(super) fn split(&self) -> &Split {
         &self.split
     }
@@ -208,7 +242,7 @@ impl Corpus {
         let mut index = self.starts.partition_point(|&s| s <= start) - 1;
         let (mut start, mut rest) = (start, out);
         while !rest.is_empty() {
-            let Some(shard) = self.shards.get(index) else {
+            let Some(entry) = self.manifest.shards.get(index) else {
                 return Err(DataError::Manifest {
                     path: self.dir.join(Manifest::FILE),
                     reason: format!("there is no token {start}"),
@@ -216,7 +250,16 @@ impl Corpus {
             };
             let available = usize::try_from(self.starts[index + 1] - start).unwrap_or(usize::MAX);
             let (now, later) = rest.split_at_mut(available.min(rest.len()));
-            shard.read(start - self.starts[index], now, self.manifest.vocab_size)?;
+            let first = start - self.starts[index];
+            if let Some(remote) = &self.remote {
+                let (path, width) = (shard_path(&self.dir, entry), self.manifest.token_bytes);
+                let offset = ShardHeader::BYTES as u64 + first * u64::from(width);
+                let mut bytes = vec![0; now.len() * width as usize];
+                remote.read(&path, offset, &mut bytes).map_err(DataError::read(&path))?;
+                decode_tokens(&bytes, now);
+            } else {
+                self.shards[index].read(first, now, self.manifest.vocab_size)?;
+            }
             start += now.len() as u64;
             rest = later;
             index += 1;
@@ -225,5 +268,7 @@ impl Corpus {
     }
 }
 
+/// Above the limits of the manifest and the tokenizer, whose parsers reject a truncated file.
+const MAX_REMOTE_FILE_BYTES: u64 = 256 << 20;
 /// Tokens that [`Corpus::check_tokens`] reads at once.
 const CHECKED_TOKENS: usize = 1 << 16;

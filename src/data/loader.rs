@@ -1,8 +1,10 @@
 //! The data loader. The sequences of a step are a pure function of its number, so any step can be
 //! loaded on its own.
 
+use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,6 +15,7 @@ use super::permutation::Permutation;
 use super::synthetic::SyntheticLanguage;
 use super::{Batch, DataError, Manifest};
 use crate::crypto::Hash;
+use crate::files::Storage;
 
 /// `[data]`: the training dataset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -36,11 +39,15 @@ pub struct Config {
     pub validation: Vec<PathBuf>,
     /// Seed of the synthetic stories, if there is no dataset.
     pub synthetic_seed: u64,
+    /// Where the directories are.
+    #[serde(skip)]
+    pub storage: Storage,
 }
 
 impl Default for Config {
     fn default() -> Self {
-        Self { dir: None, mixture: Vec::new(), validation: Vec::new(), synthetic_seed: 1 }
+        let (dir, mixture, validation, storage) = Default::default();
+        Self { dir, mixture, validation, synthetic_seed: 1, storage }
     }
 }
 
@@ -91,9 +98,9 @@ impl Dataset {
                 return Err(DataError::Input { path: dir.clone(), reason });
             }
             (Some(dir), []) | (None, [WeightedDir { dir, weight: 1.. }]) => {
-                return Ok(Corpus::open(dir)?.into());
+                return Ok(Corpus::open_in(&config.storage, dir)?.into());
             }
-            (None, mixture @ [_, ..]) => Source::Mixture(open_sources(mixture)?),
+            (None, mixture @ [_, ..]) => Source::Mixture(open_sources(&config.storage, mixture)?),
             (None, []) => Source::Synthetic(SyntheticLanguage::new(
                 synthetic_vocab_size,
                 config.synthetic_seed,
@@ -298,6 +305,9 @@ impl Dataset {
     }
 }
 
+/// Sequences that are read from another machine at a time.
+const REMOTE_READS: usize = 128;
+
 /// The source of a mixture that has sequence `index`, and the sequence's index in it.
 fn find(
     sources: &[MixtureSource],
@@ -403,10 +413,22 @@ impl Loader {
 
     /// Sequences `first..first + count` of a step: a micro-batch or a shard of its batch.
     pub fn sequences(&self, step: u64, first: usize, count: usize) -> Result<Batch, DataError> {
-        let mut batch = Batch::default();
-        for i in first..first.saturating_add(count) {
-            let index = self.sequence_at(step, i)?;
-            batch.push(&self.dataset.train_sequence(index, self.seq_len)?);
+        let read = |i| self.dataset.train_sequence(self.sequence_at(step, i)?, self.seq_len);
+        let (mut batch, end) = (Batch::default(), first.saturating_add(count));
+        if !self.dataset.corpus().is_some_and(Corpus::is_remote) {
+            return (first..end)
+                .try_for_each(|i| read(i).map(|it| batch.push(&it)))
+                .map(|()| batch);
+        }
+        // Each read takes a round trip, so they overlap.
+        for first in (first..end).step_by(REMOTE_READS) {
+            thread::scope(|scope| {
+                let places = first..end.min(first + REMOTE_READS);
+                let reads: Vec<_> = places.map(|i| scope.spawn(move || read(i))).collect();
+                let read =
+                    reads.into_iter().map(|it| it.join().unwrap_or_else(|p| resume_unwind(p)));
+                read.into_iter().try_for_each(|tokens| tokens.map(|it| batch.push(&it)))
+            })?;
         }
         Ok(batch)
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Corpus, DataError, Dataset};
 use crate::crypto::{Domain, Hash, Hasher};
+use crate::files::Storage;
 
 /// An element of `data.mixture`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -34,14 +35,17 @@ pub struct MixtureSource {
 }
 
 /// Opens the datasets of a mixture, and checks that they have the same tokenizer.
-pub(super) fn open_sources(dirs: &[WeightedDir]) -> Result<Vec<MixtureSource>, DataError> {
+pub(super) fn open_sources(
+    storage: &Storage,
+    dirs: &[WeightedDir],
+) -> Result<Vec<MixtureSource>, DataError> {
     let mut sources: Vec<MixtureSource> = Vec::new();
     for (index, WeightedDir { dir, weight }) in dirs.iter().enumerate() {
         let invalid = |reason: String| Err(DataError::Input { path: dir.clone(), reason });
         if *weight == 0 {
             return invalid("its weight is 0; raise it, or remove it from data.mixture".into());
         }
-        let corpus = Corpus::open(dir)?;
+        let corpus = Corpus::open_in(storage, dir)?;
         if let Some(first) = sources.first().and_then(|first| first.dataset.corpus()) {
             corpus.expect_tokenizer_of(first)?;
         }

@@ -139,15 +139,7 @@ impl Shard {
         let range = start * width..end * width;
         self.verify_range(&range)?;
         let bytes = &self.payload()[range.start as usize..range.end as usize];
-        if width == 2 {
-            for (o, b) in out.iter_mut().zip(bytes.chunks_exact(2)) {
-                *o = u32::from(u16::from_le_bytes([b[0], b[1]]));
-            }
-        } else {
-            for (o, b) in out.iter_mut().zip(bytes.chunks_exact(4)) {
-                *o = u32::from_le_bytes([b[0], b[1], b[2], b[3]]);
-            }
-        }
+        decode_tokens(bytes, out);
         match out.iter().position(|&t| (t & !MASKED) as usize >= vocab_size) {
             None => Ok(()),
             Some(i) => {
@@ -243,6 +235,17 @@ impl Shard {
 
     fn fail(&self, bytes: Option<Range<u64>>, reason: String) -> DataError {
         DataError::Shard { path: self.path.clone(), bytes, reason }
+    }
+}
+
+/// Overwrites `out` with the tokens in `bytes`, which has two or four bytes for each.
+pub(super) fn decode_tokens(bytes: &[u8], out: &mut [u32]) {
+    if bytes.len() == 2 * out.len() {
+        let tokens = bytes.as_chunks().0.iter().map(|token| u32::from(u16::from_le_bytes(*token)));
+        out.iter_mut().zip(tokens).for_each(|(out, token)| *out = token);
+    } else {
+        let tokens = bytes.as_chunks().0.iter().map(|token| u32::from_le_bytes(*token));
+        out.iter_mut().zip(tokens).for_each(|(out, token)| *out = token);
     }
 }
 

@@ -25,7 +25,7 @@ pub fn open_validation_sets(
         let Some(trained) = training.corpus() else {
             return invalid("data.validation needs a run on a dataset; set data.dir".into());
         };
-        let corpus = Corpus::open(dir)?;
+        let corpus = Corpus::open_in(&config.storage, dir)?;
         if let Err(DataError::Input { reason, .. }) = corpus.expect_tokenizer_of(trained) {
             return invalid(format!("{reason}, or remove it from data.validation"));
         }

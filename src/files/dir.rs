@@ -187,6 +187,11 @@ pub fn unfinished_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{UNFINISHED}{name}"))
 }
 
+/// Whether `path` is an [`unfinished_path`].
+pub fn is_unfinished(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(UNFINISHED.as_bytes()))
+}
+
 /// Removes the directories [`unfinished_path`] whose `name` begins with `prefix`.
 pub fn remove_unfinished(dir: &Path, prefix: &str) -> Result<(), Error> {
     let prefix = format!("{UNFINISHED}{prefix}");

@@ -5,13 +5,15 @@
 
 mod dir;
 mod lock;
+mod storage;
 
 pub use dir::{
     ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
-    list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir, sync_dir,
-    unfinished_path,
+    is_unfinished, list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir,
+    sync_dir, unfinished_path,
 };
 pub use lock::DirLock;
+pub use storage::{RemoteFiles, Storage, StoredFile};
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};

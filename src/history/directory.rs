@@ -1,14 +1,14 @@
 //! The directory with a federation's closed exchanges, their updates, and snapshots.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::{Error, OuterModel, OuterSetup, ReplayInputs};
 use crate::crypto::Hash;
 use crate::diloco::RankPlace;
-use crate::files;
+use crate::files::{self, Storage};
 use crate::protocol::{BlobRef, ClosedExchange};
 
 /// A directory with `exchanges/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
@@ -16,12 +16,19 @@ use crate::protocol::{BlobRef, ClosedExchange};
 #[derive(Clone, Debug)]
 pub struct History {
     dir: PathBuf,
+    storage: Storage,
 }
 
 impl History {
     /// The history in `dir`, for reading. This touches no file.
     pub fn new(dir: &Path) -> Self {
-        Self { dir: dir.to_owned() }
+        Self { dir: dir.to_owned(), storage: Storage::Shared }
+    }
+
+    /// The history in the directory `dir` of `storage`. If that is remote, only
+    /// [`Self::closed`] and [`Self::catch_up`] reach it.
+    pub fn in_storage(storage: Storage, dir: &Path) -> Self {
+        Self { dir: dir.to_owned(), storage }
     }
 
     /// Opens or creates the history in `dir`.
@@ -59,7 +66,7 @@ impl History {
     /// The record of a closed exchange, if it is here.
     pub fn closed(&self, exchange: u64) -> Result<Option<ClosedExchange>, Error> {
         let path = self.exchange_path(exchange);
-        let Some(file) = read(&path, MAX_RECORD_BYTES)? else { return Ok(None) };
+        let Some(file) = read_in(&self.storage, &path, MAX_RECORD_BYTES)? else { return Ok(None) };
         let record = file.strip_prefix(&FORMAT).and_then(<[u8]>::split_last_chunk::<32>);
         let record = record.filter(|(record, hash)| blake3::hash(record) == **hash);
         match record.and_then(|(record, _)| borsh::from_slice::<ClosedExchange>(record).ok()) {
@@ -87,7 +94,9 @@ impl History {
         let (snapshot, exchange) = (exchanges.start, exchanges.end);
         let locate = |blob: BlobRef| self.update_path(blob.hash);
         // Only the last exchanges before a snapshot are cheaper to replay than it is to load.
-        let is_near = |next: u64| next + 2 >= snapshot && self.exchange_path(next).exists();
+        let is_near = |next: u64| {
+            next + 2 >= snapshot && self.storage.open(&self.exchange_path(next)).is_ok()
+        };
         let is_usable =
             |next| next == exchange || next < exchange && (next >= snapshot || is_near(next));
         while let Some(next) = slot.as_ref().map(OuterModel::next).filter(|next| is_usable(*next)) {
@@ -183,13 +192,12 @@ impl History {
 
 /// Reads at most `max_bytes` of a file. `None` if it is absent, or was removed meanwhile.
 pub(super) fn read(path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| {
-        bytes.try_reserve_exact(file.metadata()?.len().min(max_bytes) as usize)?;
-        file.take(max_bytes).read_to_end(&mut bytes)
-    });
-    match read.map_err(|error| (error.kind(), error)) {
-        Ok(_) => Ok(Some(bytes)),
+    read_in(&Storage::Shared, path, max_bytes)
+}
+
+fn read_in(storage: &Storage, path: &Path, max_bytes: u64) -> Result<Option<Vec<u8>>, Error> {
+    match storage.read(path, max_bytes).map_err(|error| (error.kind(), error)) {
+        Ok(bytes) => Ok(Some(bytes)),
         Err((io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle, _)) => Ok(None),
         Err((_, error)) => Err(files::Error::new("read", path)(error).into()),
     }

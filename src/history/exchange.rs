@@ -46,13 +46,14 @@ impl OpenExchange {
         let fragment = (exchange % format.fragments()) as usize;
         let size = closed.plan.size.into();
         let layout = &format.fragments_of(size)[fragment].layout;
+        let share = setup.storage.reader_share(place.rank, place.ranks);
         let open = |(index, update): (usize, &AcceptedUpdate)| {
             let blob = update.receipt.result.update;
             let (path, id) = (locate(blob), format.id(exchange, update.member));
-            if index % place.ranks == place.rank {
+            if share.is_some_and(|(reader, readers)| index % readers == reader) {
                 verify_blob(&path, blob)?;
             }
-            let file = UpdateFile::open(&path, format.codec.as_ref(), layout, &id);
+            let file = UpdateFile::open(&setup.storage, &path, format.codec.as_ref(), layout, &id);
             Ok((update.clone(), file.map_err(|source| Error::from_update(&path, source))?))
         };
         let updates = closed.counted().enumerate().map(open).collect::<Result<_, Error>>()?;

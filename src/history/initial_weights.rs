@@ -5,14 +5,12 @@
 //! genesis file can name it by hash.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::Write;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::Error;
-use crate::files;
+use crate::files::{self, Storage, StoredFile};
 use crate::model::Dims;
 use crate::train::expected_weights;
 
@@ -43,19 +41,19 @@ pub fn write_initial_weights<E: From<files::Error>>(
 /// The open file.
 pub(super) struct InitialWeights {
     path: PathBuf,
-    file: File,
+    file: StoredFile,
     /// The offset of each tensor in bytes, and its number of elements.
     tensors: BTreeMap<String, (u64, usize)>,
 }
 
 impl InitialWeights {
     /// Opens the weights of a model with these dimensions.
-    pub fn open(path: &Path, dims: &Dims) -> Result<Self, Error> {
+    pub fn open(storage: &Storage, path: &Path, dims: &Dims) -> Result<Self, Error> {
         let failed = |error| Error::from_io(path, error);
-        let (file, mut tag) = (File::open(path).map_err(failed)?, [0; 4]);
+        let (file, mut tag) = (storage.open(path).map_err(failed)?, [0; 4]);
         file.read_exact_at(&mut tag, 0).map_err(failed)?;
         let (tensors, end) = file_layout(dims);
-        if tag != FORMAT || file.metadata().map_err(failed)?.len() != end {
+        if tag != FORMAT || file.size_bytes().map_err(failed)? != end {
             let what = "it does not hold the weights of the genesis file's model";
             return Err(Error::Damaged { path: path.to_owned(), what });
         }
@@ -132,6 +130,9 @@ const CHUNK: usize = 1 << 16;
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+    use std::os::unix::fs::FileExt;
+
     use super::*;
     use crate::model;
 
@@ -146,7 +147,7 @@ mod tests {
             Ok::<_, Error>(())
         };
         write_initial_weights(&path, &dims, fill).unwrap();
-        let weights = InitialWeights::open(&path, &dims).unwrap();
+        let weights = InitialWeights::open(&Storage::Shared, &path, &dims).unwrap();
         assert!(weights.tensors["embedding"].1 > 2 * CHUNK);
         for (name, (_, len)) in &weights.tensors {
             let mut out = vec![f32::NAN; len - 3];
@@ -155,6 +156,8 @@ mod tests {
         }
         File::options().write(true).open(&path).unwrap().write_all_at(&[9], 100).unwrap();
         assert!(matches!(weights.read("embedding", 0, &mut [0.0]), Err(Error::Damaged { .. })));
-        assert!(InitialWeights::open(&path, &Dims { layers: 2, ..dims }).is_err());
+        assert!(
+            InitialWeights::open(&Storage::Shared, &path, &Dims { layers: 2, ..dims }).is_err()
+        );
     }
 }

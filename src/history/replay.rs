@@ -94,8 +94,11 @@ impl Replay {
             let size = file.size;
             replay = Self::from_base(setup, Base::Snapshot(file), size, inputs.first);
         } else if setup.initial_weights.is_some() {
-            replay.base =
-                Base::Trained(InitialWeights::open(inputs.snapshot, setup.format.dims(0))?);
+            replay.base = Base::Trained(InitialWeights::open(
+                &setup.storage,
+                inputs.snapshot,
+                setup.format.dims(0),
+            )?);
         }
         for (closed, next) in inputs.exchanges.iter().zip(inputs.first..) {
             let (plan, size) = (&closed.plan, replay.size);

@@ -6,6 +6,7 @@ use super::Error;
 use crate::aggregate::{Aggregator, RoundLimits};
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::Settings;
+use crate::files::Storage;
 use crate::genesis::{Genesis, UpdateFormat};
 use crate::protocol::{BlobRef, ClosedExchange};
 use crate::train::Plan;
@@ -18,6 +19,8 @@ pub struct OuterSetup {
     pub(super) format: Arc<UpdateFormat>,
     pub(super) plan: Arc<Plan>,
     pub(super) initial_weights: Option<BlobRef>,
+    /// Where the snapshots and updates are.
+    pub storage: Storage,
 }
 
 impl OuterSetup {
@@ -29,6 +32,7 @@ impl OuterSetup {
             format: Arc::new(UpdateFormat::new(genesis).map_err(Error::Genesis)?),
             plan: Arc::new(plan.clone()),
             initial_weights: genesis.federation.initial_weights,
+            storage: Storage::Shared,
         })
     }
 

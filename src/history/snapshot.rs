@@ -7,7 +7,6 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -16,7 +15,7 @@ use super::{Error, OuterSetup};
 use crate::codec::Layout;
 use crate::crypto::Hash;
 use crate::diloco::OuterState;
-use crate::files;
+use crate::files::{self, StoredFile};
 use crate::genesis::UpdateFormat;
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -39,7 +38,7 @@ pub struct SnapshotWriter {
 #[derive(Debug)]
 pub(super) struct SnapshotFile {
     path: PathBuf,
-    file: File,
+    file: StoredFile,
     /// How often its model has grown.
     pub size: usize,
 }
@@ -86,11 +85,13 @@ impl SnapshotFile {
     /// Opens the snapshot before exchange `next`. The genesis file, not the snapshot, bounds what
     /// is read.
     pub fn open(setup: &OuterSetup, path: &Path, next: u64) -> Result<Self, Error> {
-        let file = files::open(path)?.ok_or_else(|| Error::Missing { path: path.into() })?;
         let damaged = |what| Err(Error::Damaged { path: path.to_owned(), what });
         let failed = |error| Error::from_io(path, error);
-        let header = Header::deserialize_reader(&mut &file).map_err(failed)?;
-        let (size, length) = (header.size as usize, file.metadata().map_err(failed)?.len());
+        let (file, mut header) =
+            (setup.storage.open(path).map_err(failed)?, [0; HEADER_BYTES as _]);
+        file.read_exact_at(&mut header, 0).map_err(failed)?;
+        let header = Header::try_from_slice(&header).map_err(failed)?;
+        let (size, length) = (header.size as usize, file.size_bytes().map_err(failed)?);
         if header.format != FORMAT {
             damaged("it is not a snapshot of this version")
         } else if header.federation != setup.format.job {

@@ -17,7 +17,7 @@ use crate::config::RunConfig;
 use crate::crypto::{Domain, Hash, hash_file};
 use crate::data::Dataset;
 use crate::ops::Kernels;
-use crate::parallel::{Mesh, Placement};
+use crate::parallel::{HostState, Mesh, Pipeline, Placement, TrainingJob};
 use crate::train::Plan;
 use crate::{backend, collective, limits, train};
 
@@ -31,6 +31,18 @@ pub struct Rank {
     pub(crate) world: Arc<dyn Communicator>,
     /// `None` if all ranks are threads of this process.
     processes: Option<Arc<ConnectedRanks>>,
+    pool: Option<Arc<PoolSeat>>,
+}
+
+/// What a rank knows of its pool.
+#[derive(Debug)]
+pub(crate) struct PoolSeat {
+    /// The machines of all ranks.
+    pub pipeline: Pipeline,
+    /// This machine's device, which outlasts the rank.
+    pub kernels: Arc<dyn Kernels>,
+    /// This machine's name.
+    pub name: String,
 }
 
 /// The device of a rank.
@@ -61,7 +73,7 @@ pub(crate) struct PeakMemory {
 
 impl Default for Rank {
     fn default() -> Self {
-        Self { world: collective::single_rank(), processes: None }
+        Self { world: collective::single_rank(), processes: None, pool: None }
     }
 }
 
@@ -74,7 +86,7 @@ impl Rank {
     pub fn connect(dir: &Path) -> Result<Self, Error> {
         let options = StartOptions { run_dir: dir.to_owned(), timeout: CONNECT_TIMEOUT };
         let ranks = collective::start(&options)?;
-        Ok(Self { world: ranks.world.clone(), processes: Some(Arc::new(ranks)) })
+        Ok(Self { world: ranks.world.clone(), processes: Some(Arc::new(ranks)), pool: None })
     }
 
     /// Creates `count` ranks in this process. Each needs its own thread.
@@ -87,7 +99,31 @@ impl Rank {
             return Err(Error::invalid("--ranks", reason));
         }
         let worlds = collective::thread_ranks(count).into_iter();
-        Ok(worlds.map(|world| Self { world, processes: None }).collect())
+        Ok(worlds.map(|world| Self { world, processes: None, pool: None }).collect())
+    }
+
+    /// A stage of a pool.
+    #[allow(dead_code, reason = "pools need the feature `federation`")]
+    pub(crate) fn in_pool(world: Arc<dyn Communicator>, seat: PoolSeat) -> Self {
+        Self { world, processes: None, pool: Some(Arc::new(seat)) }
+    }
+
+    /// Whether it is a stage of a pool, whose leader has derived all settings.
+    pub(crate) fn is_in_pool(&self) -> bool {
+        self.pool.is_some()
+    }
+
+    /// Places `plan` on the machines of the pool, if there is one, and sets its schedule.
+    pub(crate) fn place_in_pool(
+        &self,
+        plan: &mut Plan,
+        host_state: HostState,
+    ) -> Result<Option<Placement>, Error> {
+        let Some(pool) = &self.pool else { return Ok(None) };
+        let placed = pool.pipeline.place(&TrainingJob { host_state, ..plan.job() });
+        let placed = placed.map_err(Box::new)?;
+        plan.pipeline_slack = placed.slack;
+        Ok(Some(placed.placement))
     }
 
     /// Whether this is rank 0, which writes the job's logs and receipts.
@@ -118,6 +154,10 @@ impl Rank {
     /// Opens this rank's share of the host's cores or GPUs. More threads than cores are rejected
     /// unless `parallel.oversubscribe` is set. Collective.
     pub(crate) fn open_device(&self, config: &RunConfig) -> Result<RankDevice, Error> {
+        if let Some(pool) = &self.pool {
+            let binding = format!("{}: {}", pool.name, pool.kernels.describe());
+            return Ok(RankDevice { kernels: pool.kernels.clone(), binding });
+        }
         let (parallel, threads) = (&config.parallel, config.device.threads);
         let (cpus, local_ranks) = match &self.processes {
             None => (self.share_cores(config)?, (0..self.world.size()).collect()),
@@ -215,12 +255,14 @@ impl Rank {
             return Ok(());
         }
         let version = || Hash::digest(Domain::Program, env!("CARGO_PKG_VERSION").as_bytes());
-        let program = std::env::current_exe().and_then(|path| hash_file(Domain::Program, &path));
+        // The machines of a pool have their own builds, of one version.
+        let program = std::env::current_exe().ok().filter(|_| !self.is_in_pool());
+        let program = program.and_then(|path| hash_file(Domain::Program, &path).ok());
         // The device may differ between hosts, but no other setting may.
         let shared = RunConfig { device: Default::default(), ..config.clone() };
         let shared = self.agree(shared.to_toml())?;
         let hashes = [
-            ("another neuroshard program", program.unwrap_or_else(|_| version())),
+            ("another neuroshard program", program.unwrap_or_else(version)),
             ("other data (another [data] dir or its contents)", data.hash()),
             ("another plan (other settings)", plan.hash),
             ("other settings", Hash::digest(Domain::Plan, shared.as_bytes())),
@@ -232,7 +274,8 @@ impl Rank {
     /// Arranges the ranks as `plan` says, and connects their devices. Collective.
     pub(crate) fn connect_mesh(&self, plan: &Plan, device: &RankDevice) -> Result<RankMesh, Error> {
         let (parallel, me) = (&plan.parallel, self.world.rank());
-        let mesh = self.agree(Mesh::new(self.world.clone(), parallel.stages, parallel.shards))?;
+        let stages = if self.is_in_pool() { self.world.size() } else { parallel.stages };
+        let mesh = self.agree(Mesh::new(self.world.clone(), stages, parallel.shards))?;
         let (group, kernels) = (mesh.dp_group().as_ref(), device.kernels.as_ref());
         let devices =
             self.agree(collective::connect_devices(group, kernels, parallel.device_link, me))?;
@@ -251,7 +294,7 @@ impl Rank {
         let mut all = vec![0u64; self.world.size()];
         self.world.all_gather(&mine.to_ne_bytes(), bytemuck::cast_slice_mut(&mut all))?;
         let predicted = (0..all.len()).map(|rank| placed.memory[rank / placed.dp_size].total());
-        if self.processes.is_none() {
+        if self.processes.is_none() && !self.is_in_pool() {
             return Ok(vec![PeakMemory { measured: mine, predicted: predicted.sum() }]);
         }
         let peak = |(measured, predicted)| PeakMemory { measured, predicted };

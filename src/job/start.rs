@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use serde::{Deserialize, Serialize};
+
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
 use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
@@ -35,6 +37,39 @@ pub(super) enum FirstState {
     Resumed(Option<Box<Manifest>>),
     /// The checkpoint of another run, in this directory.
     Parent(PathBuf, Box<Manifest>),
+}
+
+/// [`FirstState`] with the directories of its checkpoints, for the machines of a pool.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum StateSource {
+    Random,
+    Resumed(Option<PathBuf>),
+    Parent(PathBuf),
+}
+
+#[allow(dead_code, reason = "pools need the feature `federation`")]
+impl Start {
+    /// Where the first state is.
+    pub(super) fn source(&self) -> StateSource {
+        let checkpoints = RunDir::new(&self.config.run.dir).checkpoints();
+        let path = |it: &Manifest| checkpoint::path_for_step(&checkpoints, it.progress.step);
+        match &self.state {
+            FirstState::Random => StateSource::Random,
+            FirstState::Resumed(manifest) => StateSource::Resumed(manifest.as_deref().map(path)),
+            FirstState::Parent(path, _) => StateSource::Parent(path.clone()),
+        }
+    }
+
+    /// The start that another machine has resolved. Its checkpoints are where its data is.
+    pub(super) fn from_source(config: RunConfig, source: StateSource) -> Result<Self, Error> {
+        let read = |dir: &Path| Manifest::read_in(&config.data.storage, dir).map(Box::new);
+        let state = match source {
+            StateSource::Random => FirstState::Random,
+            StateSource::Resumed(dir) => FirstState::Resumed(dir.as_deref().map(read).transpose()?),
+            StateSource::Parent(dir) => FirstState::Parent(dir.clone(), read(&dir)?),
+        };
+        Ok(Self { config, state, comments: String::new(), request: JobConfig::default() })
+    }
 }
 
 impl Start {

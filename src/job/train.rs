@@ -21,9 +21,10 @@ use crate::data::{
 use crate::metrics::{RunDir, SourceEvalRecord};
 use crate::model::Dims;
 use crate::ops::Kernels;
-use crate::parallel::Placement;
+use crate::parallel::{HostState, Placement};
 use crate::train::{
-    Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup, StopSignal, TrainEvent, Trainer,
+    Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal,
+    TrainEvent, Trainer,
 };
 use crate::{collective, train};
 
@@ -120,17 +121,19 @@ impl Job {
         Self::from_start(options.rank.agree(config.resolve())?, options)
     }
 
-    fn from_start(start: Start, options: JobOptions) -> Result<Self, Error> {
+    pub(super) fn from_start(start: Start, options: JobOptions) -> Result<Self, Error> {
         let rank = &options.rank;
         let device = rank.open_device(&start.config)?;
         let kernels = device.kernels.as_ref();
 
         // Fit the settings that were not given to the device, the ranks and the dataset.
         let mut config = start.config.clone();
-        let core = native_tensor_core(rank, kernels)?.filter(|_| start.is_new());
+        let core =
+            native_tensor_core(rank, kernels)?.filter(|_| start.is_new() && !rank.is_in_pool());
         let chose_arithmetic =
             core.is_some_and(|core| choose_arithmetic(&mut config, core, start.is_from_scratch()));
-        let dataset = rank.agree(open_dataset(&start, &mut config, rank.world.size()))?;
+        let replicas = if rank.is_in_pool() { 1 } else { rank.world.size() };
+        let dataset = rank.agree(open_dataset(&start, &mut config, replicas))?;
         rank.agree(fit_privacy(&start, &mut config, &dataset, kernels))?;
 
         let mut plan = rank.agree(start.plan(&config, &dataset))?;
@@ -146,7 +149,9 @@ impl Job {
         let validation = open_validation(rank, &config, &dataset)?;
 
         let ranks = rank.connect_mesh(&plan, &device)?;
-        let placement = rank.agree(place_layers(&plan, &ranks.mesh, kernels))?;
+        let placement = rank.agree(rank.place_in_pool(&mut plan, HostState::CheckpointCopy))?;
+        let place = || rank.agree(place_layers(&plan, &ranks.mesh, kernels));
+        let placement = placement.map_or_else(place, Ok)?;
         let loader = plan.loader(dataset)?;
         let started = options.started.unwrap_or_else(Instant::now);
         let deadline = deadline(plan.train.wall_clock_s, started);
@@ -196,10 +201,16 @@ impl Job {
                 return self.finish(outcome);
             }
             // Free the smaller model before the larger one is allocated.
-            drop(outcome);
+            let ending = RunEnding::Stopped(StopReasons::REPLACEMENT);
+            let stopped =
+                self.options.rank.is_in_pool().then_some(RunOutcome { ending, ..outcome });
             let (start, options) = (self.grow(step)?, self.options.clone());
             let (plateau, before) = (is_flat.then_some(growth.when_flat), &self.plan.dims);
             observer(JobEvent::Grown { step, plateau, before, config: &start.config });
+            if let Some(outcome) = stopped {
+                // The larger model may need other machines.
+                return self.finish(outcome);
+            }
             drop(self);
             self = Self::from_start(start, options)?;
         }
@@ -240,7 +251,8 @@ impl Job {
         let (rank, config) = (&self.options.rank, self.config.grown()?);
         let grow = || grow_checkpoint(&self.start, &config, self.loader.dataset(), step);
         rank.agree(rank.is_rank_zero().then(grow).transpose())?;
-        let newest = rank.agree(newest_checkpoint(&config.run.dir))?;
+        let newest = (!rank.is_in_pool()).then(|| newest_checkpoint(&config.run.dir));
+        let newest = rank.agree(newest.transpose())?.flatten();
         let state = FirstState::Resumed(newest.map(|(_, manifest)| Box::new(manifest)));
         Ok(Start { config, state, ..self.start.clone() })
     }
@@ -269,7 +281,7 @@ impl JobOutcome {
 }
 
 /// Opens the dataset. A new run first takes its vocabulary from it, and fits its batch to `ranks`.
-fn open_dataset(
+pub(super) fn open_dataset(
     start: &Start,
     config: &mut RunConfig,
     ranks: usize,

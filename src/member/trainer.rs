@@ -14,6 +14,7 @@ use crate::crypto::PeerId;
 use crate::protocol::participant::{AuditOrder, TrainerOffer, TrainingOrder};
 use crate::protocol::{ArithmeticId, ArithmeticSet, ExchangePlan, Receipt};
 use crate::spool::{Heartbeat, Spool};
+use crate::train::StopReasons;
 
 /// The inputs of a [`MemberTrainer`].
 pub struct MemberSetup<'a> {
@@ -68,6 +69,8 @@ pub struct MemberTrainer<'a> {
     started: Instant,
     /// Rank 0's clock at the last [`Self::observe`].
     pub(super) now: Duration,
+    /// Whether rank 0 then wanted to place the layers anew.
+    wants_replacement: bool,
     /// When it last trained or audited.
     pub(super) busy_at: Duration,
     /// The node's newest order, and whether that still stands.
@@ -117,6 +120,7 @@ pub(super) type Report<'r> = &'r mut dyn FnMut(&TrainingEvent);
 struct Observation {
     now: Duration,
     has_membership_ended: bool,
+    wants_replacement: bool,
     order: Option<TrainingOrder>,
     /// Whether the outstanding update was accepted, once its exchange has closed.
     is_accepted: Option<bool>,
@@ -137,6 +141,7 @@ impl<'a> MemberTrainer<'a> {
             heartbeat: None,
             started: Instant::now(),
             now: Duration::ZERO,
+            wants_replacement: false,
             busy_at: Duration::ZERO,
             order: None,
             is_order_current: false,
@@ -212,6 +217,8 @@ impl<'a> MemberTrainer<'a> {
                 } else {
                     thread::sleep(POLL_PERIOD);
                 }
+            } else if self.wants_replacement {
+                return Err(Exit::Ended(MemberEnding::Stopped(StopReasons::REPLACEMENT)));
             } else if !self.train_span(report)? {
                 self.pause(report)?;
             }
@@ -232,6 +239,7 @@ impl<'a> MemberTrainer<'a> {
         let seen = from_rank_zero(world, || self.look())?;
         let stop = self.engine.stop_request().gather(world).map_err(Error::from)?;
         (self.now, self.is_order_current) = (seen.now, seen.order.is_some());
+        self.wants_replacement = seen.wants_replacement;
         self.order = seen.order.or(self.order.take());
         if let Some(is_accepted) = seen.is_accepted
             && let Some(Outstanding { report: round, .. }) = self.outstanding.take()
@@ -268,7 +276,8 @@ impl<'a> MemberTrainer<'a> {
             Some(closed.update_from(&self.setup.peer).is_some_and(|it| it.receipt == *receipt))
         });
         let (now, has_membership_ended) = (self.started.elapsed(), spool.has_membership_ended());
-        Ok(Observation { now, has_membership_ended, order, is_accepted })
+        let wants_replacement = !self.engine.setup.stop.replacement().is_empty();
+        Ok(Observation { now, has_membership_ended, wants_replacement, order, is_accepted })
     }
 
     /// Whether the ledger will not take the outstanding receipt, so that a new span must replace

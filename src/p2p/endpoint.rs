@@ -112,11 +112,22 @@ pub(super) async fn bind(
 ) -> Result<Endpoint, StartError> {
     let timeout = config.peer_timeout * TRANSFER_TIMEOUT_FACTOR;
     let transport = transport(timeout, config.congestion_control, STREAMS);
+    bind_with(config.listen, key, transport, gate, relays).await
+}
+
+/// Opens a port whose connections may also take `relays`.
+pub(super) async fn bind_with(
+    address: SocketAddr,
+    key: &SigningKey,
+    transport: QuicTransportConfig,
+    gate: Gate,
+    relays: RelayTransport,
+) -> Result<Endpoint, StartError> {
     let builder = builder(key, transport)
         .hooks(gate)
         .add_custom_transport(Arc::new(relays))
         .path_selector(Arc::new(PreferDirect));
-    bind_to(builder, config.listen).await
+    bind_to(builder, address).await
 }
 
 /// The timeout of the message connections of a node with this many peers. It grows with them, which

@@ -10,10 +10,12 @@
 //! * Requests ([`Network::ask`]) have one response, and are all that non-members may send.
 //!
 //! [`StreamListener`] and [`StreamConnector`] connect a server to clients, without a federation.
+//! [`ChannelNetwork`] connects the machines of a pool.
 //!
 //! This layer only authenticates senders: a message may be lost, or repeated by its sender.
 
 mod blobs;
+mod channels;
 mod config;
 mod endpoint;
 mod exposure;
@@ -41,6 +43,7 @@ use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
 
 pub use blobs::{BlobStore, FetchError, FetchReport, SMALL_BLOB_BYTES};
+pub use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::{Config, CongestionControl};
 pub use members::PeerAddress;
 pub use peer::{PeerInfo, Route};

@@ -195,20 +195,16 @@ impl Peer {
 
     pub(super) fn info(&self) -> PeerInfo {
         let current = self.current.borrow().clone().filter(is_open);
-        let paths = current.as_ref().map(Connection::paths);
-        // Until iroh has selected a path, the first one is in use.
-        let path = paths.as_ref().and_then(|paths| {
-            paths.iter().find(|path| path.is_selected()).or_else(|| paths.iter().next())
-        });
-        let route = path.as_ref().and_then(|path| match path.remote_addr() {
+        let route = |address: &TransportAddr| match address {
             TransportAddr::Ip(address) => Some(Route::Direct(*address)),
             TransportAddr::Custom(path) => Some(Route::Relay(RelayPath::from_address(path)?.relay)),
             _ => None,
-        });
+        };
+        let path = current.and_then(|it| path_in_use(&it, |address, rtt| (route(address), rtt)));
         let connections = lock(&self.connections);
         PeerInfo {
-            route,
-            round_trip: path.map(|path| path.rtt()),
+            route: path.and_then(|(route, _)| route),
+            round_trip: path.map(|(_, round_trip)| round_trip),
             connected_since: connections.connected_since,
             reached_us: connections.reached_us,
             received_bytes: self.received_bytes.load(Ordering::Relaxed),
@@ -261,8 +257,19 @@ pub(super) fn describe(reason: &ConnectionError) -> String {
     }
 }
 
+/// Passes the remote address and the round-trip time of the path that packets take to `look`.
+pub(super) fn path_in_use<T>(
+    connection: &Connection,
+    look: impl FnOnce(&TransportAddr, Duration) -> T,
+) -> Option<T> {
+    let paths = connection.paths();
+    // Until iroh has selected a path, the first one is in use.
+    let path = paths.iter().find(|path| path.is_selected()).or_else(|| paths.iter().next())?;
+    Some(look(path.remote_addr(), path.rtt()))
+}
+
 /// Sanitizes and truncates an error, which may contain text from the peer.
-fn printable(text: &str) -> String {
+pub(super) fn printable(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(MAX_ERROR_CHARS).collect()
 }
 

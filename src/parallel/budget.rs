@@ -3,7 +3,7 @@
 use super::memory::RankMemory;
 
 /// The memory that a rank may use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct MemoryBudget {
     /// Bytes where it computes: on its GPU, or else on its host.
     pub bytes: u64,

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::config::Zero;
 use super::matrices::muon_bytes;
+use super::pipeline::micro_batches_ahead;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
 use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
@@ -39,6 +40,9 @@ pub struct TrainingJob {
     pub is_private: bool,
     /// What stays in host memory even if the ranks compute on GPUs.
     pub host_state: HostState,
+    /// The extra micro-batches in flight per later stage, which hide the latency of the links:
+    /// twice the time of a hop, divided by that of a micro-batch. 0 within a cluster.
+    pub pipeline_slack: f64,
 }
 
 /// The state that a rank keeps in host memory on any device.
@@ -142,13 +146,14 @@ impl TrainingJob {
         self.zero >= Zero::Gradients
     }
 
-    /// Number of micro-batches whose activations a rank holds at once: a wave, or in the 1F1B
-    /// schedule at most the number of stages from its own to the last.
+    /// Number of micro-batches whose activations a rank holds at once: a wave, or in a pipeline
+    /// one more than it runs ahead.
     pub fn micro_batches_in_flight(&self, position: &RankPosition) -> usize {
         if self.activation_mode == ActivationMode::ForwardOnly {
             return 1;
         }
-        let ahead = (position.stages - position.stage).min(self.micro_batches(position.dp_size));
+        let ahead = micro_batches_ahead(position.stages - 1 - position.stage, self.pipeline_slack);
+        let ahead = (ahead + 1).min(self.micro_batches(position.dp_size));
         ahead.max(self.wave(position).micro_batches)
     }
 

@@ -26,6 +26,8 @@ pub struct PlacementInput {
     pub stages: usize,
     /// Memory that each rank may use, by world rank.
     pub budgets: Vec<MemoryBudget>,
+    /// The speed of each stage, in any unit. Empty if they are equal.
+    pub speeds: Vec<f64>,
 }
 
 /// The layers of each stage, and the memory that its ranks need.
@@ -69,7 +71,8 @@ impl PlacementInput {
             return Err(MeshError::Stages(stages, job.dims.layers));
         }
         data_parallel_size(budgets.len(), stages, job.shards)?;
-        Ok(Self { job, stages, budgets: budgets.into_iter().map(Into::into).collect() })
+        let budgets = budgets.into_iter().map(Into::into).collect();
+        Ok(Self { job, stages, budgets, speeds: Vec::new() })
     }
 
     /// Number of ranks that share a stage.
@@ -106,13 +109,21 @@ impl PlacementInput {
                 fitting
             })
             .collect();
-        Some(self.placed(&balanced(&self.job, &caps)?, available))
+        Some(self.placed(&self.balanced(&caps)?, available))
     }
 
     /// The fastest division, even if it does not fit.
     pub(super) fn unbounded(&self) -> Option<Placement> {
         let caps = vec![self.job.dims.layers; self.stages];
-        Some(self.placed(&balanced(&self.job, &caps)?, self.available()))
+        Some(self.placed(&self.balanced(&caps)?, self.available()))
+    }
+
+    /// Number of layers for each stage, up to its entry in `caps`. Stages end at cuts if they can,
+    /// because the residual stream is smaller there.
+    fn balanced(&self, caps: &[usize]) -> Option<Vec<usize>> {
+        let in_units = |unit| balanced(&self.job, caps, &self.speeds, unit);
+        let cut_every = Some(self.job.dims.cut_every).filter(|&layers| layers > 1);
+        cut_every.and_then(in_units).or_else(|| in_units(1))
     }
 
     fn placed(&self, counts: &[usize], available: Vec<MemoryBudget>) -> Placement {
@@ -134,27 +145,29 @@ impl PlacementInput {
     }
 }
 
-/// Number of layers for each stage, from 1 to its entry in `caps`, so that the slowest stage is as
-/// fast as possible. `None` if the layers do not fit.
-fn balanced(job: &TrainingJob, caps: &[usize]) -> Option<Vec<usize>> {
+/// Number of layers for each stage, up to its entry in `caps`, so that the slowest stage is as fast
+/// as possible. All stages begin at multiples of `unit`. `None` if the layers do not fit.
+fn balanced(job: &TrainingJob, caps: &[usize], speeds: &[f64], unit: usize) -> Option<Vec<usize>> {
     let (layers, stages) = (job.dims.layers, caps.len());
-    let room = caps.iter().try_fold(0usize, |sum, &cap| {
-        // A stage has at least one block.
-        (cap > 0).then(|| sum.saturating_add(cap))
-    })?;
-    if room < layers || layers < stages {
+    // A stage has at least one unit, and the last one the incomplete unit.
+    let (units, mut counts) = (layers.div_ceil(unit), vec![unit; stages]);
+    counts[stages - 1] = layers - (units - 1) * unit;
+    if units < stages || counts.iter().zip(caps).any(|(count, cap)| count > cap) {
         return None;
     }
-    let costs = StageCosts::from_job(job);
-    let mut counts = vec![1; stages];
+    let (costs, fastest) = (StageCosts::from_job(job), speeds.iter().copied().fold(0.0, f64::max));
+    let time = |stage: usize, count: usize| {
+        let flops = costs.stage(stage, stages, count);
+        speeds.get(stage).map_or(flops, |speed| (flops as f64 * (fastest / speed)) as u128)
+    };
     let after_one_more = |stage: usize, count: usize| {
-        (caps[stage] > count).then(|| Reverse((costs.stage(stage, stages, count + 1), stage)))
+        (caps[stage] >= count + unit).then(|| Reverse((time(stage, count + unit), stage)))
     };
     let mut candidates: BinaryHeap<_> =
-        (0..stages).filter_map(|stage| after_one_more(stage, 1)).collect();
-    for _ in stages..layers {
+        (0..stages).filter_map(|stage| after_one_more(stage, counts[stage])).collect();
+    for _ in stages..units {
         let Reverse((_, stage)) = candidates.pop()?;
-        counts[stage] += 1;
+        counts[stage] += unit;
         candidates.extend(after_one_more(stage, counts[stage]));
     }
     Some(counts)

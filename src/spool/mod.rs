@@ -31,7 +31,7 @@ use serde::de::DeserializeOwned;
 
 use crate::crypto::PeerId;
 use crate::files;
-use crate::files::DirLock;
+use crate::files::{DirLock, Storage};
 use crate::history::History;
 use crate::metrics::MetricsRecord;
 use crate::protocol::participant::TrainingOrder;
@@ -54,6 +54,12 @@ impl Spool {
         files::create_dir(&dir.join(AUDITS), OWNER_ONLY)?;
         let history = History::create(&dir.join(Self::HISTORY))?;
         Ok(Self { dir: dir.to_owned(), history, refreshed: Arc::default() })
+    }
+
+    /// The spool in the directory `dir` of another machine. Only its history may be used.
+    pub fn in_storage(storage: Storage, dir: &Path) -> Self {
+        let history = History::in_storage(storage, &dir.join(Self::HISTORY));
+        Self { dir: dir.to_owned(), history, refreshed: Arc::default() }
     }
 
     /// Lets the spool's group run trainers. Readers need to write too, to refresh their caches.

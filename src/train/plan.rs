@@ -61,6 +61,8 @@ pub struct Plan {
     pub grad_accum_steps: usize,
     /// Tokens in an optimizer step.
     pub tokens_per_step: u64,
+    /// See [`parallel::TrainingJob::pipeline_slack`]. It does not affect results.
+    pub pipeline_slack: f64,
     /// The checkpoint of another run that this one started from.
     pub parent: Option<Parent>,
     /// The growth from the parent's model, if that was smaller.
@@ -103,6 +105,7 @@ impl Plan {
             seed: parts.run.seed,
             grad_accum_steps: train.batch_sequences / train.micro_batch_sequences,
             tokens_per_step: (train.batch_sequences * train.seq_len) as u64,
+            pipeline_slack: 0.0,
             parent: None,
             growth: None,
             hash: hash_settings(&hashed_settings),
@@ -169,6 +172,7 @@ impl Plan {
             optimizer: self.optim.kind,
             is_private: self.privacy.is_on(),
             host_state: parallel::HostState::CheckpointCopy,
+            pipeline_slack: self.pipeline_slack,
         }
     }
 

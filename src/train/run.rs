@@ -187,13 +187,12 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         }
         let started = Instant::now();
         let (step, mine) = (self.trainer.steps_done(), self.trainer.sequences());
+        let stop = self.setup.stop.reasons() | self.setup.stop.replacement();
         let outcome = match &self.private {
-            Some(private) => {
-                private.step(self.setup.loader, &mut self.trainer, self.setup.stop.reasons())
-            }
+            Some(private) => private.step(self.setup.loader, &mut self.trainer, stop),
             None => {
                 let batch = self.setup.loader.sequences(step, mine.start, mine.len())?;
-                self.trainer.step(&batch, self.setup.stop.reasons())
+                self.trainer.step(&batch, stop)
             }
         };
         let outcome = outcome.map_err(|error| in_step(step + 1, error))?;

@@ -19,6 +19,7 @@ use crate::collective::Communicator;
 pub struct StopSignal {
     /// The number of the signal that requested the stop; 0 if none has.
     signal: Arc<AtomicUsize>,
+    replacement: Arc<AtomicBool>,
 }
 
 impl StopSignal {
@@ -80,6 +81,18 @@ impl StopSignal {
         let _ = self.signal.compare_exchange(0, reason, Ordering::Relaxed, Ordering::Relaxed);
     }
 
+    /// Asks for a stop that loses no work, so that a pool can place the layers anew: a run stops
+    /// after its step, and a member after its span. This is no stop request, and can be withdrawn.
+    pub(crate) fn set_replacement(&self, is_wanted: bool) {
+        self.replacement.store(is_wanted, Ordering::Relaxed);
+    }
+
+    /// [`StopReasons::REPLACEMENT`] if that is wanted.
+    pub(crate) fn replacement(&self) -> StopReasons {
+        let is_wanted = self.replacement.load(Ordering::Relaxed);
+        if is_wanted { StopReasons::REPLACEMENT } else { StopReasons::NONE }
+    }
+
     /// Whether a stop has been requested.
     pub fn is_requested(&self) -> bool {
         self.signal.load(Ordering::Relaxed) != 0
@@ -111,6 +124,8 @@ impl StopReasons {
     pub const REQUESTED: Self = Self(1);
     /// `train.wall_clock_s` or the scheduler's time limit.
     pub const TIME_LIMIT: Self = Self(1 << 3);
+    /// A pool places the layers anew.
+    pub const REPLACEMENT: Self = Self(1 << 6);
     /// The member that this job trains for has left its federation.
     pub const MEMBERSHIP_ENDED: Self = Self(1 << 63);
 
@@ -146,7 +161,8 @@ impl BitOrAssign for StopReasons {
 
 impl fmt::Display for StopReasons {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = ["SIGTERM", "SIGINT", "SIGUSR1", "the wall clock", "SIGHUP", "mpirun"];
+        let all =
+            ["SIGTERM", "SIGINT", "SIGUSR1", "the wall clock", "SIGHUP", "mpirun", "the pool"];
         let set = all.iter().enumerate().filter(|(bit, _)| self.0 >> bit & 1 == 1);
         f.write_str(&set.map(|(_, name)| *name).collect::<Vec<_>>().join(" and "))
     }

@@ -132,8 +132,8 @@ impl Trainer {
         let (stage, dp_size) = (mesh.stage(), division.ranks);
         let position = RankPosition { stages: stages.len(), stage, layers: layers.len(), dp_size };
         let wave = plan.job().wave(&position);
-        let schedule = Schedule::new(zero, mesh.stages(), wave);
-        let under_way = schedule.micro_batches_under_way(mesh, micro_batches.count);
+        let schedule = Schedule::new(plan, mesh, wave);
+        let under_way = schedule.micro_batches_under_way(micro_batches.count);
         let layout = StageLayout::new(dims, layers);
         let mut state = State::new(kernels.as_ref(), plan, layout, division)?;
         let stage = ModelStage::new(kernels.clone(), plan, &state, micro_batches, wave, under_way)?;
@@ -178,7 +178,7 @@ impl Trainer {
         if micro_batches == self.stage.micro_batches {
             return Ok(());
         }
-        let under_way = self.schedule.micro_batches_under_way(&self.mesh, micro_batches.count);
+        let under_way = self.schedule.micro_batches_under_way(micro_batches.count);
         self.stage.resize(&self.plan.dims, micro_batches, under_way)
     }
 

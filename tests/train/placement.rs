@@ -37,6 +37,7 @@ fn job(dims: Dims) -> TrainingJob {
         optimizer: InnerOptimizer::AdamW,
         is_private: false,
         host_state: HostState::CheckpointCopy,
+        pipeline_slack: 0.0,
     }
 }
 

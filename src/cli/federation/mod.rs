@@ -15,6 +15,7 @@ mod localnet;
 mod network;
 mod node;
 mod node_status;
+mod pool;
 mod proxy;
 mod serve;
 mod simulate;
@@ -24,6 +25,7 @@ mod train_report;
 pub mod verify;
 
 pub use node::write_model;
+pub use pool::LeaderArgs;
 pub use serve::ServeArgs;
 pub use train::{MemberArgs, member_config};
 
@@ -42,6 +44,9 @@ pub enum Command {
     /// Show balances, transfer NEURO and verify the chain.
     #[command(subcommand)]
     Ledger(ledger::Command),
+    /// Pool machines over the internet, so that their memory adds up.
+    #[command(subcommand)]
+    Pool(pool::Command),
     /// Simulate DiLoCo clusters with network faults and attackers.
     Simulate(simulate::Args),
     /// Expose a remote server locally, through an encrypted tunnel.
@@ -55,6 +60,7 @@ pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure>
         Command::Node(args) => node::run(&args, out),
         Command::Genesis(command) => genesis::run(&command, out),
         Command::Ledger(command) => ledger::run(&command, out),
+        Command::Pool(command) => pool::run(&command, out),
         Command::Simulate(args) => simulate::run(&args, out),
         Command::Proxy(args) => proxy::run(&args, out),
     }

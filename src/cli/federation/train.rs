@@ -86,6 +86,15 @@ impl MemberArgs {
         // A rank with an error must still meet the others.
         let member = self.open(dir, args, stop, started).map_err(Arc::new);
         let rendezvous = dir.join(if self.audits_only { AUDITOR } else { STATE });
+        if args.pool.is_pool()? && !is_idle && !stop.is_requested() {
+            let member = member.map_err(job::Error::from)?;
+            let device = member.config.device.clone();
+            let leader = args.pool.start(&rendezvous.join("pool"), device, stop, out)?;
+            let mut printer = MemberPrinter::new(dir, &member.genesis);
+            let ending =
+                leader.train_member(&member, &mut |event| _ = printer.print(event, out))?;
+            return Ok(self.conclude(ending, &printer, started, out));
+        }
         ranks::run(args.ranks, &rendezvous, out, |rank, out| {
             let world = rank.world.as_ref();
             let is_stopped = !stop.reasons().gather(world).map_err(job::Error::from)?.is_empty();
@@ -100,15 +109,21 @@ impl MemberArgs {
             let mut printer = MemberPrinter::new(dir, &member.genesis);
             // Training continues even if nobody reads its output.
             let ending = member.run(rank, &mut |event| _ = printer.print(event, out))?;
-            let (line, status) = self.conclude(ending, &printer);
-            _ = out.line(line).and_then(|()| out.line(printer.usage_line(started.elapsed())));
+            let status = self.conclude(ending, &printer, started, out);
             rank.barrier()?;
             Ok(status)
         })
     }
 
-    fn conclude(&self, ending: MemberEnding, printer: &MemberPrinter) -> (String, CommandStatus) {
-        match ending {
+    /// Prints how the trainer has ended, and how it has used its time.
+    fn conclude(
+        &self,
+        ending: MemberEnding,
+        printer: &MemberPrinter,
+        started: Instant,
+        out: &mut Stdout,
+    ) -> CommandStatus {
+        let (line, status) = match ending {
             MemberEnding::Finished if self.audits_only => {
                 let (done, failed) = (printer.audits, printer.failed_audits);
                 let status = if failed > 0 { CommandStatus::Failed } else { CommandStatus::Done };
@@ -125,7 +140,9 @@ impl MemberArgs {
                 (format!("stopped by {by}; the same command continues"), CommandStatus::Stopped)
             }
             MemberEnding::Idle => (IDLE.into(), CommandStatus::Stopped),
-        }
+        };
+        _ = out.line(line).and_then(|()| out.line(printer.usage_line(started.elapsed())));
+        status
     }
 
     fn idle(&self, genesis: Option<&Genesis>) -> Option<Duration> {

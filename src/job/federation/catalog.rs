@@ -156,7 +156,8 @@ impl<'a> JobCatalog<'a> {
     ) -> Result<SpanEngine<'a>, Error> {
         let (genesis, history, world) =
             (self.genesis, self.history.clone(), self.rank.world.clone());
-        let outer = OuterSetup::new(genesis, self.public.plan())?;
+        let mut outer = OuterSetup::new(genesis, self.public.plan())?;
+        outer.storage = world.storage();
         let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };
         Ok(SpanEngine::new(setup)?)
     }
@@ -216,13 +217,14 @@ impl<'a> JobCatalog<'a> {
             let (device, arithmetic) = (self.device(), arithmetic_name(spec.arithmetic));
             return Err(FederationError::Unsupported { device, arithmetic }.into());
         };
-        let plan = self.job(spec)?.plan_at(self.genesis, spec.size, &numerics)?;
+        let mut plan = self.job(spec)?.plan_at(self.genesis, spec.size, &numerics)?;
         if self.has_gpus {
             check_head_dim(plan.precision, plan.dims.head_dim)?;
         }
         let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
         let outer_state = HostState::OuterState { bytes_per_parameter };
-        match place_in_memory(&plan, outer_state, self.memory.clone()) {
+        let placed = self.rank.place_in_pool(&mut plan, outer_state).transpose();
+        match placed.unwrap_or_else(|| place_in_memory(&plan, outer_state, self.memory.clone())) {
             Ok(placement) => Ok((plan, placement)),
             Err(error) if spec.size == 0 => Err(error),
             Err(error) => {

@@ -6,7 +6,7 @@ use super::ChainError;
 use crate::crypto::Hash;
 use crate::data::DataError;
 use crate::job::{Error, ModelError};
-use crate::{diloco, export, history, member, spool};
+use crate::{diloco, export, history, member, pool, spool};
 
 /// Why a member cannot train, or the agreed model cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +29,9 @@ pub enum FederationError {
         .0.join("; ")
     )]
     OtherSettings(Vec<String>),
+    /// A pool cannot be led or joined.
+    #[error(transparent)]
+    Pool(#[from] pool::Error),
     /// A private dataset was not prepared with the federation's tokenizer file.
     #[error(
         "{}: prepared with another tokenizer than the federation's; prepare it again with \

@@ -76,7 +76,9 @@ impl FederatedJob {
         let mut config = self.config.clone();
         let open = |&DataSource { bundle, weight, .. }: &DataSource| {
             // This verifies the manifest, against which the tokens are verified when they are read.
-            history.open_bundle(bundle)?;
+            if !self.config.data.storage.is_remote() {
+                history.open_bundle(bundle)?;
+            }
             Ok(WeightedDir { dir: history.bundle_dir(bundle), weight })
         };
         config.data.mixture = sources.iter().map(open).collect::<Result<_, Error>>()?;

@@ -76,35 +76,55 @@ impl MemberRun {
     /// Trains and audits until the run or the membership ends, a stop request, or the idle limit.
     /// An auditor job ends when no audit is left for it. Collective.
     pub fn run(&self, rank: &Rank, report: Report<'_>) -> Result<MemberEnding, Error> {
-        let world = rank.world.as_ref();
-        let spool = rank.agree(Spool::open(&self.dir.join(SPOOL)))?;
+        let (storage, dir) = (rank.world.storage(), self.dir.join(SPOOL));
+        let spool = rank.agree(match storage.is_remote() {
+            true => Ok(Spool::in_storage(storage, &dir)),
+            false => Spool::open(&dir),
+        })?;
         let notify = |owner: &str| report(MemberEvent::WaitingForLock(owner));
         let needs_lock = rank.is_rank_zero() && self.role == TrainerRole::Trainer;
         let _lock = rank.agree(needs_lock.then(|| spool.lock(notify)).transpose())?;
-        let mut notice = Some(MemberEvent::WaitingForNode);
+        if needs_lock && !rank.is_in_pool() {
+            _ = spool.write_pool_status(None);
+        }
+        let ending = match self.await_node(&spool, rank, report)? {
+            Ok(peer) => self.run_as(peer, &spool, rank, report)?,
+            Err(ending) => ending,
+        };
+        // No rank may exit while another still works: MPI would take that for the end of the job.
+        rank.barrier()?;
+        Ok(ending)
+    }
+
+    /// Waits until the node has started and has the files. Returns the member, or why the trainer
+    /// has given up. Collective.
+    pub(super) fn await_node(
+        &self,
+        spool: &Spool,
+        rank: &Rank,
+        report: Report<'_>,
+    ) -> Result<Result<PeerId, MemberEnding>, Error> {
+        let (world, mut notice) = (rank.world.as_ref(), Some(MemberEvent::WaitingForNode));
         let mut next_notice = Instant::now();
-        let ending = loop {
+        loop {
             let is_idle = self.idle.is_some_and(|idle| self.started.elapsed() >= idle);
             let look = || Ok((spool.member(), self.missing_files(spool.history()), is_idle));
             match from_rank_zero(world, look)? {
-                (Some(peer), None, _) => break self.run_as(peer, &spool, rank, report)?,
+                (Some(peer), None, _) => return Ok(Ok(peer)),
                 (Some(_), Some(missing), _) if next_notice <= Instant::now() => {
                     (notice, next_notice) = (None, Instant::now() + NOTICE_INTERVAL);
                     report(MemberEvent::WaitingForFiles(&missing));
                 }
-                (_, _, true) => break MemberEnding::Idle,
+                (_, _, true) => return Ok(Err(MemberEnding::Idle)),
                 (_, _, false) => {}
             }
             let stop = self.stop.reasons().gather(world)?;
             if !stop.is_empty() {
-                break MemberEnding::Stopped(stop);
+                return Ok(Err(MemberEnding::Stopped(stop)));
             }
             notice.take().into_iter().for_each(&mut *report);
             sleep(POLL_PERIOD);
-        };
-        // No rank may exit while another still works: MPI would take that for the end of the job.
-        world.barrier()?;
-        Ok(ending)
+        }
     }
 
     /// What the node must fetch before any span can be computed.
@@ -133,12 +153,13 @@ impl MemberRun {
         let Self { genesis, config, stop, role, idle, .. } = self;
         let is_trainer = *role == TrainerRole::Trainer;
         // Otherwise a rank would wait forever for its slice of the history.
-        let is_shared = spool.member() == Some(peer);
+        let is_shared = rank.is_in_pool() || spool.member() == Some(peer);
         let unshared = || Error::from(FederationError::NotShared(self.dir.clone()));
         rank.agree(is_shared.then_some(()).ok_or_else(unshared))?;
         let mut catalog = JobCatalog::new(genesis, spool.history(), config, rank)?;
         report(MemberEvent::Connected(&catalog.ranks));
-        let has_published = rank.agree(spool.receipt())?.is_some();
+        let has_published = rank.is_rank_zero().then(|| spool.receipt());
+        let has_published = rank.agree(has_published.transpose())?.flatten().is_some();
         let own = is_trainer.then_some(OwnMember { peer, dir: &config.run.dir, has_published });
         let order = from_rank_zero(rank.world.as_ref(), || Ok(spool.training_order()?))?;
         let private = order.map_or_else(|| genesis.private_members(), |it| it.private_members);

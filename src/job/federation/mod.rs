@@ -13,6 +13,7 @@ mod initial_model;
 mod job;
 mod member_run;
 mod overhead;
+mod pool;
 mod private_text;
 mod segment_dispute;
 
@@ -28,4 +29,5 @@ pub use initial_model::InitialModel;
 pub use job::{FederatedJob, federation_settings};
 pub use member_run::{MemberEvent, MemberRun, default_idle};
 pub use overhead::{OverheadBench, PhaseCost, ProcessCosts};
+pub use pool::{LocalMachine, MachineOptions, PoolLeader};
 pub use private_text::{PrivateText, check_texts};

@@ -1,7 +1,6 @@
 //! Compares the settings and tensors of two checkpoints.
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rayon::prelude::*;
@@ -9,6 +8,7 @@ use serde::Serialize;
 
 use super::{ModelError, checkpoints_of, find_checkpoint};
 use crate::checkpoint::{SavedCheckpoint, TensorEntry};
+use crate::files::StoredFile;
 use crate::{checkpoint, train};
 
 /// Two checkpoints and what differs.
@@ -97,7 +97,7 @@ impl TensorDiff {
 /// The bytes of a tensor in its file.
 struct TensorBytes {
     path: PathBuf,
-    file: File,
+    file: StoredFile,
     /// `None` for zeros that are not stored.
     start: Option<u64>,
     size_bytes: u64,
@@ -107,7 +107,7 @@ struct TensorBytes {
 fn open(saved: &SavedCheckpoint, entry: &TensorEntry) -> Result<TensorBytes, ModelError> {
     let path = saved.path().join(entry.group.file());
     let cannot = |error| ModelError::Read(path.clone(), error);
-    let file = File::open(&path).map_err(cannot)?;
+    let file = File::open(&path).map_err(cannot)?.into();
     let damaged = || ModelError::DamagedTensor(path.clone(), entry.group.key(&entry.name));
     let size_bytes = entry.size_bytes().ok_or_else(damaged)?;
     let hash = match entry.offset {

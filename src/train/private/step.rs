@@ -85,7 +85,7 @@ impl Trainer {
                 tokens_per_gradient: seq_len,
             };
             let Self { state, stage, comm, plan, .. } = self;
-            let under_way = self.schedule.micro_batches_under_way(&self.mesh, micro_batches.count);
+            let under_way = self.schedule.micro_batches_under_way(micro_batches.count);
             // Also clears the losses of the step before.
             stage.resize(&plan.dims, micro_batches, under_way)?;
             stage.empty_places.clone_from(&batch.empty);

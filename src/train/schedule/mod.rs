@@ -17,39 +17,40 @@ mod breadth_first;
 mod depth_first;
 mod pipeline;
 
-use super::Error;
 use super::comm::Comm;
 use super::model_stage::ModelStage;
 use super::state::State;
+use super::{Error, Plan};
 use crate::data::Batch;
-use crate::parallel::{Mesh, Wave, Zero};
+use crate::parallel::{Mesh, Wave, Zero, micro_batches_ahead};
 
 /// The order of a step's passes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Schedule {
     /// Every bucket keeps its whole gradient. Holds the number of micro-batches in a wave.
     DepthFirst(usize),
-    /// As depth first, in several stages.
-    Pipeline,
+    /// As depth first, in several stages. Holds the number of micro-batches that this one runs ahead.
+    Pipeline(usize),
     /// All blocks share the memory of one gradient; activations are kept for all micro-batches.
     BreadthFirst,
 }
 
 impl Schedule {
     /// The schedule for a plan.
-    pub fn new(zero: Zero, stages: usize, wave: Wave) -> Self {
-        match (zero >= Zero::Gradients, stages) {
+    pub fn new(plan: &Plan, mesh: &Mesh, wave: Wave) -> Self {
+        let later = mesh.stages() - 1 - mesh.stage();
+        match (plan.parallel.zero >= Zero::Gradients, mesh.stages()) {
             (true, _) => Self::BreadthFirst,
             (false, 1) => Self::DepthFirst(wave.micro_batches),
-            (false, _) => Self::Pipeline,
+            (false, _) => Self::Pipeline(micro_batches_ahead(later, plan.pipeline_slack)),
         }
     }
 
     /// How many of its `count` micro-batches a rank keeps activations for at a time.
-    pub fn micro_batches_under_way(self, mesh: &Mesh, count: usize) -> usize {
+    pub fn micro_batches_under_way(self, count: usize) -> usize {
         match self {
             Self::DepthFirst(wave) => wave,
-            Self::Pipeline => count.min(mesh.stages() - mesh.stage()),
+            Self::Pipeline(ahead) => count.min(ahead + 1),
             Self::BreadthFirst => count,
         }
     }
@@ -69,7 +70,7 @@ impl Schedule {
             Self::DepthFirst(wave) => {
                 depth_first::forward_backward(wave, batch, state, stage, comm)
             }
-            Self::Pipeline => pipeline::forward_backward(batch, state, stage, comm),
+            Self::Pipeline(ahead) => pipeline::forward_backward(ahead, batch, state, stage, comm),
             Self::BreadthFirst => breadth_first::forward_backward(batch, state, stage, comm),
         }
     }

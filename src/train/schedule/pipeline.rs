@@ -10,7 +10,8 @@
 //! ```
 //!
 //! So a stage keeps the activations of as many micro-batches as there are stages from it on,
-//! however many a step has.
+//! however many a step has. Over slow links it runs further ahead, so that it has work while its
+//! micro-batches travel ([`crate::parallel::TrainingJob::pipeline_slack`]).
 
 use super::super::Error;
 use super::super::comm::Comm;
@@ -19,15 +20,16 @@ use super::super::state::State;
 use super::depth_first::{backward, forward};
 use crate::data::Batch;
 
-/// All micro-batches through this stage.
+/// All micro-batches through this stage, which runs `ahead` forward passes first.
 pub(super) fn forward_backward(
+    ahead: usize,
     batch: &Batch,
     state: &State,
     stage: &mut ModelStage,
     comm: &mut Comm,
 ) -> Result<(), Error> {
-    let ((number, stages), count) = (comm.peers.stage(), stage.micro_batches.count);
-    let ahead = count.min(stages - 1 - number);
+    let count = stage.micro_batches.count;
+    let ahead = count.min(ahead);
     for micro in 0..ahead {
         forward(micro, batch, state, stage, comm)?;
     }

@@ -75,7 +75,8 @@ fn a_file_gives_its_slabs_in_any_order() {
         std::fs::write(&file, &bytes).unwrap();
         let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
         let mut stored =
-            UpdateFile::open(file.path(), codec.as_ref(), &layout, &UPDATE_ID).unwrap();
+            UpdateFile::open(&Default::default(), file.path(), codec.as_ref(), &layout, &UPDATE_ID)
+                .unwrap();
         let (mut found, mut expected) = (Codes::default(), Codes::default());
         for slab in [2, 3, 0, 2, 1, 3].map(|index| &layout.slabs()[index]) {
             let blocks = stored.slab(codec.as_ref(), &layout, slab).unwrap();

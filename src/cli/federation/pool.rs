@@ -1,0 +1,192 @@
+//! `neuroshard pool join`, and the flags with which `train` leads a pool.
+
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::address::NodeAddress;
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::{CommandStatus, Failure};
+use crate::config::RunConfig;
+use crate::crypto::Hash;
+use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
+use crate::job::{DeviceConfig, StopSignal, command_line};
+use crate::node::{BindAddress, NetworkOptions};
+use crate::plot::format_si;
+use crate::pool::{Invitation, MachineEnding, PoolEvent};
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Add this machine's memory and device to a pool.
+    Join(JoinArgs),
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = JOIN_HELP)]
+pub struct JoinArgs {
+    /// The invitation that `neuroshard train --pool` prints, or a file with it.
+    invitation: String,
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// Shorthand for --set device.threads=N.
+    #[arg(long, value_name = "N")]
+    threads: Option<usize>,
+    /// Override a setting of [device], such as device.kind=cpu. The leader decides all others.
+    #[arg(long = "set", value_name = "device.KEY=VALUE")]
+    overrides: Vec<String>,
+    /// Where to keep a copy of the run's newest checkpoint, if the leader asks this machine to.
+    #[arg(long, value_name = "DIR", default_value = "pool-backups")]
+    backups: PathBuf,
+    /// Keep no copy.
+    #[arg(long, conflicts_with = "backups")]
+    no_backup: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct MachineArgs {
+    /// The most memory that this machine uses for a pool, such as 6GiB or 900MB; with a GPU, of the
+    /// GPU's. Default: all that is free.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    memory: Option<u64>,
+    /// This machine's name in the pool's logs. Default: its host name.
+    #[arg(long)]
+    name: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Pool (docs/POOLS.md)")]
+pub struct LeaderArgs {
+    /// Lead a pool: print an invitation, and spread the layers over the machines that join with
+    /// `neuroshard pool join`. They must reach this one; they need not reach each other. A new run
+    /// defaults to model.cut_every=1.
+    #[arg(long, conflicts_with = "ranks")]
+    pool: bool,
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// The pool's port, for UDP and for the TCP relay. Default: that of --advertise, or 4921.
+    #[arg(long, value_name = "[ADDRESS:]PORT", requires = "pool")]
+    listen: Option<BindAddress>,
+    /// Where machines reach this one: a host name, or the public address of a gateway that forwards
+    /// the port. Can be repeated. Default: the addresses of this machine.
+    #[arg(long, value_name = "HOST:PORT", requires = "pool")]
+    advertise: Vec<NodeAddress>,
+}
+
+const JOIN_HELP: &str = "\
+The machine needs no open port, no dataset and no copy of the model. It reconnects whenever the
+leader restarts, and exits when the pool has finished. On Ctrl-C or SIGTERM it leaves the pool in
+good order, with code 85. docs/POOLS.md is the guide.";
+
+impl LeaderArgs {
+    /// Whether `--pool` is given. Its other flags are rejected without it.
+    pub fn is_pool(&self) -> Result<bool, Failure> {
+        if !self.pool && (self.machine.memory.is_some() || self.machine.name.is_some()) {
+            return Err(
+                "--memory and --name: only with --pool; for ranks, set parallel.memory_gib".into(),
+            );
+        }
+        Ok(self.pool)
+    }
+
+    /// Opens the device and the ports, and prints the invitation. `dir` keeps the pool's key.
+    pub fn start(
+        &self,
+        dir: &Path,
+        device: DeviceConfig,
+        stop: &StopSignal,
+        out: &mut Stdout,
+    ) -> Result<PoolLeader, Failure> {
+        let is_direct = |address: &NodeAddress| !address.is_relay();
+        let default = (!self.advertise.iter().any(is_direct)).then(|| DEFAULT_PORT.parse().ok());
+        let options = NetworkOptions {
+            listen: self.listen.or(default.flatten()),
+            advertise: self.advertise.clone(),
+            relay: Some(BindAddress::default()),
+            ..NetworkOptions::default()
+        };
+        let (local, network) = (self.machine.open(device)?, options.config(Hash([0; 32]), &[]));
+        let leader = PoolLeader::start(local, dir, network, stop, Arc::new(print_event))?;
+        let invitation = leader.invitation();
+        let addresses = NodeAddress::list(&invitation.leader.addresses);
+        out.line(format_args!("pool      at {addresses}; on each other machine, run"))?;
+        let command = command_line(["pool", "join", &invitation.to_string()]);
+        out.line(format_args!("\n  {command}\n"))?;
+        let file = dir.join("invitation");
+        out.line(format_args!(
+            "          keep the invitation secret; it is also in {}",
+            file.display()
+        ))?;
+        Ok(leader)
+    }
+}
+
+impl MachineArgs {
+    fn open(&self, device: DeviceConfig) -> Result<LocalMachine, Failure> {
+        let (name, memory_bytes) = (self.name.clone(), self.memory);
+        Ok(LocalMachine::open(&MachineOptions { name, memory_bytes, device })?)
+    }
+}
+
+/// Runs the command.
+pub fn run(Command::Join(args): &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let (stop, invitation) =
+        (StopSignal::with_signal_handlers()?, Invitation::load(&args.invitation)?);
+    if let Some(other) = args.overrides.iter().find(|it| !it.trim_start().starts_with("device.")) {
+        return Err(format!("--set {other}: the pool's leader decides all but [device]").into());
+    }
+    let mut device = RunConfig::load(None, &args.overrides)?.device;
+    device.threads = args.threads.unwrap_or(device.threads);
+    let local = args.machine.open(device)?;
+    out.line(format_args!("device    {}", local.device()))?;
+    let backups = (!args.no_backup).then(|| args.backups.clone());
+    let (line, status) = match local.join(invitation, backups, &stop, Arc::new(print_event))? {
+        MachineEnding::Finished => ("the pool has finished".into(), CommandStatus::Done),
+        MachineEnding::Stopped => {
+            (format!("stopped by {}; left the pool", stop.reasons()), CommandStatus::Stopped)
+        }
+    };
+    out.line(line).map(|()| status)
+}
+
+fn print_event(event: PoolEvent) {
+    let text = match event {
+        PoolEvent::Joined(machine) => format!(
+            "{} has joined: {} MiB for layers, {}, {}, round trip {:.0} ms",
+            machine.offer.name,
+            machine.profile.budget.bytes >> 20,
+            format_si(machine.profile.flops_per_s, "FLOP/s"),
+            format_si(8.0 * machine.profile.bytes_per_s, "bit/s"),
+            2e3 * machine.profile.latency_s
+        ),
+        PoolEvent::Left(name, reason) => format!("{name} has left: {reason}"),
+        PoolEvent::Refused(reason) => format!("refused {reason}"),
+        PoolEvent::Admitted => "joined".to_owned(),
+        PoolEvent::Reconnecting(reason) => format!("waiting for the leader at {reason}"),
+        PoolEvent::Notice(text) => text,
+        PoolEvent::BackedUp(dir, step) => format!("copied step {step} to {}", dir.display()),
+    };
+    // A progress bar may be on the last line.
+    let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
+    print_to_stderr(format_args!("{clear}pool      {text}\n"));
+}
+
+fn parse_size(text: &str) -> Result<u64, Failure> {
+    const UNITS: [(&str, f64); 6] = [
+        ("MiB", 1048576.0),
+        ("GiB", 1073741824.0),
+        ("MB", 1e6),
+        ("GB", 1e9),
+        ("M", 1048576.0),
+        ("G", 1073741824.0),
+    ];
+    let parse = |(unit, size): &(&str, f64)| {
+        Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * size)
+    };
+    let bytes = UNITS.iter().find_map(parse).filter(|bytes| (MIN_BYTES..1e15).contains(bytes));
+    Ok(bytes.ok_or("expected a size of at least 48MiB, with MiB, GiB, MB or GB")? as u64)
+}
+
+/// The network's buffers and the program itself.
+const MIN_BYTES: f64 = (48 << 20) as f64;
+/// After those of a node and its dashboard.
+const DEFAULT_PORT: &str = "4921";

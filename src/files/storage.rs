@@ -1,0 +1,220 @@
+//! Positional access to the files of rank 0, for ranks that do not share its file system.
+
+use std::collections::VecDeque;
+use std::fmt::Debug;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// How a rank reaches the files of its job: datasets, checkpoints and a federation's history.
+#[derive(Clone, Debug, Default)]
+pub enum Storage {
+    /// All ranks see one file system.
+    #[default]
+    Shared,
+    /// They are on this rank's disk, and it serves them to the others.
+    Served,
+    /// They are on the disk of rank 0.
+    Remote(Arc<dyn RemoteFiles>),
+}
+
+/// The files of another machine, under the paths that they have there. Every call takes a round
+/// trip. A missing file is [`io::ErrorKind::NotFound`].
+pub trait RemoteFiles: Debug + Send + Sync {
+    /// The length of a file, in bytes.
+    fn size(&self, path: &Path) -> io::Result<u64>;
+    /// Fills `out` with the bytes from `offset` on.
+    fn read(&self, path: &Path, offset: u64, out: &mut [u8]) -> io::Result<()>;
+    /// Overwrites bytes of an existing file, without syncing them.
+    fn write(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()>;
+}
+
+/// An open file of a [`Storage`].
+#[derive(Clone, Debug)]
+pub struct StoredFile(Arc<Place>);
+
+#[derive(Debug)]
+enum Place {
+    Local(File),
+    Remote(RemoteFile),
+}
+
+#[derive(Debug)]
+struct RemoteFile {
+    files: Arc<dyn RemoteFiles>,
+    path: PathBuf,
+    size_bytes: u64,
+    /// Read-ahead for small reads: the last windows, with their offsets.
+    windows: Mutex<VecDeque<(u64, Vec<u8>)>>,
+}
+
+impl Storage {
+    /// Opens a file to read it.
+    pub fn open(&self, path: &Path) -> io::Result<StoredFile> {
+        let Self::Remote(files) = self else { return File::open(path).map(StoredFile::from) };
+        let (files, size_bytes, windows) = (files.clone(), files.size(path)?, Mutex::default());
+        let file = RemoteFile { files, path: path.to_owned(), size_bytes, windows };
+        Ok(StoredFile(Arc::new(Place::Remote(file))))
+    }
+
+    /// Opens an existing file to overwrite parts of it.
+    pub fn open_to_write(&self, path: &Path) -> io::Result<StoredFile> {
+        match self {
+            Self::Remote(_) => self.open(path),
+            _ => OpenOptions::new().write(true).open(path).map(StoredFile::from),
+        }
+    }
+
+    /// Reads at most `max_bytes` of a file.
+    pub fn read(&self, path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
+        self.open(path)?.read_start(max_bytes)
+    }
+
+    /// Whether the files are on another machine.
+    pub fn is_remote(&self) -> bool {
+        matches!(self, Self::Remote(_))
+    }
+
+    /// The share of `rank` of `ranks` in reading whole files, as its index and the number of
+    /// readers. Files that only one rank has are cheapest to read there.
+    pub fn reader_share(&self, rank: usize, ranks: usize) -> Option<(usize, usize)> {
+        match self {
+            Self::Shared => Some((rank, ranks)),
+            Self::Served => Some((0, 1)),
+            Self::Remote(_) => None,
+        }
+    }
+}
+
+/// Where files are never affects a result.
+impl PartialEq for Storage {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Storage {}
+
+impl From<File> for StoredFile {
+    fn from(file: File) -> Self {
+        Self(Arc::new(Place::Local(file)))
+    }
+}
+
+impl StoredFile {
+    /// The file, if it is on this machine.
+    pub fn local(&self) -> Option<&File> {
+        if let Place::Local(file) = &*self.0 { Some(file) } else { None }
+    }
+
+    /// Its length.
+    pub fn size_bytes(&self) -> io::Result<u64> {
+        match &*self.0 {
+            Place::Local(file) => Ok(file.metadata()?.len()),
+            Place::Remote(file) => Ok(file.size_bytes),
+        }
+    }
+
+    /// Reads its first `max_bytes`, or all if it is shorter.
+    pub fn read_start(&self, max_bytes: u64) -> io::Result<Vec<u8>> {
+        let (length, mut bytes) = (self.size_bytes()?.min(max_bytes) as usize, Vec::new());
+        bytes.try_reserve_exact(length)?;
+        bytes.resize(length, 0);
+        self.read_exact_at(&mut bytes, 0).map(|()| bytes)
+    }
+
+    /// Fills `out` with the bytes from `offset` on.
+    pub fn read_exact_at(&self, out: &mut [u8], offset: u64) -> io::Result<()> {
+        match &*self.0 {
+            Place::Local(file) => file.read_exact_at(out, offset),
+            Place::Remote(file) => file.read(out, offset),
+        }
+    }
+
+    /// Overwrites the bytes from `offset` on.
+    pub fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        match &*self.0 {
+            Place::Local(file) => file.write_all_at(bytes, offset),
+            Place::Remote(file) => file.files.write(&file.path, offset, bytes),
+        }
+    }
+}
+
+impl RemoteFile {
+    fn read(&self, mut out: &mut [u8], mut offset: u64) -> io::Result<()> {
+        if offset.saturating_add(out.len() as u64) > self.size_bytes {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if out.len() as u64 >= WINDOW_BYTES {
+            return self.files.read(&self.path, offset, out);
+        }
+        // The windows are valid after every statement.
+        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        while !out.is_empty() {
+            let start = offset - offset % WINDOW_BYTES;
+            let Some((_, bytes)) = windows.iter().find(|(at, _)| *at == start) else {
+                let mut bytes = vec![0; WINDOW_BYTES.min(self.size_bytes - start) as usize];
+                self.files.read(&self.path, start, &mut bytes)?;
+                windows.truncate(WINDOWS - 1);
+                windows.push_front((start, bytes));
+                continue;
+            };
+            let bytes = &bytes[(offset - start) as usize..];
+            let (now, later) = out.split_at_mut(out.len().min(bytes.len()));
+            now.copy_from_slice(&bytes[..now.len()]);
+            (offset, out) = (offset + now.len() as u64, later);
+        }
+        Ok(())
+    }
+}
+
+/// About the bandwidth-delay product of 100 Mbit/s and 50 ms.
+const WINDOW_BYTES: u64 = 512 << 10;
+/// Threads that decode neighbouring blocks read on both sides of a window's end.
+const WINDOWS: usize = 2;
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    /// One file in memory, which counts its reads.
+    #[derive(Debug)]
+    struct Counting(Vec<u8>, AtomicUsize);
+
+    impl RemoteFiles for Counting {
+        fn size(&self, _: &Path) -> io::Result<u64> {
+            Ok(self.0.len() as u64)
+        }
+        fn read(&self, _: &Path, offset: u64, out: &mut [u8]) -> io::Result<()> {
+            self.1.fetch_add(1, Ordering::Relaxed);
+            out.copy_from_slice(&self.0[offset as usize..][..out.len()]);
+            Ok(())
+        }
+        fn write(&self, _: &Path, _: u64, _: &[u8]) -> io::Result<()> {
+            unreachable!("the test only reads")
+        }
+    }
+
+    #[test]
+    fn small_sequential_reads_take_one_round_trip_per_window() {
+        // Two windows and a part, in pieces that straddle their ends.
+        let bytes: Vec<u8> = (0..2 * WINDOW_BYTES + 777).map(|i| (i % 251) as u8).collect();
+        let remote = Arc::new(Counting(bytes.clone(), 0.into()));
+        let file = Storage::Remote(remote.clone()).open(Path::new("any")).unwrap();
+        for (index, want) in bytes.chunks(1001).enumerate() {
+            let mut got = vec![0; want.len()];
+            file.read_exact_at(&mut got, 1001 * index as u64).unwrap();
+            assert_eq!(got, want);
+        }
+        assert_eq!(remote.1.load(Ordering::Relaxed), 3);
+        assert_eq!(file.read_start(u64::MAX).unwrap(), bytes);
+        for offset in [bytes.len() as u64 - 1, u64::MAX] {
+            let error = file.read_exact_at(&mut [0; 2], offset).unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The loop of a pool's leader: wait for memory, form a pipeline, run it, and decide what its end
+//! means.
+
+use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use super::Task;
+use super::machine::{LocalMachine, failure};
+use super::sizes::{ModelSizes, describe, ids};
+use crate::error_chain::one_line;
+use crate::genesis::arithmetic_name;
+use crate::job::federation::FederationError;
+use crate::job::{Error, Rank};
+use crate::p2p;
+use crate::pool::{Candidate, Failure, Fault, FileAccess, Invitation, Leader, PoolObserver};
+use crate::protocol::ArithmeticId;
+use crate::spool::Spool;
+use crate::train::StopSignal;
+
+/// The first machine of a pool, which has the files and directs the others.
+pub struct PoolLeader {
+    pub(super) local: LocalMachine,
+    pub(super) leader: Leader,
+    pub(super) stop: StopSignal,
+}
+
+/// What the next formation has to do.
+pub(super) struct Demand {
+    pub task: Task,
+    pub sizes: ModelSizes,
+    /// What every machine must support.
+    pub arithmetic: ArithmeticId,
+    pub access: FileAccess,
+    /// The spool of a member, which knows the model's size and takes the pool's status.
+    pub spool: Option<Spool>,
+}
+
+impl PoolLeader {
+    /// Opens the ports of `network`. `dir` keeps the pool's key and gets its invitation.
+    pub fn start(
+        local: LocalMachine,
+        dir: &Path,
+        network: p2p::Config,
+        stop: &StopSignal,
+        observer: PoolObserver,
+    ) -> Result<Self, Error> {
+        let leader = Leader::start(dir, network, local.offer.clone(), observer);
+        Ok(Self { leader: leader.map_err(FederationError::from)?, local, stop: stop.clone() })
+    }
+
+    /// What admits a machine.
+    pub fn invitation(&self) -> &Invitation {
+        self.leader.invitation()
+    }
+
+    /// Forms pipelines for `demand` and calls `run` as rank 0 of each, until that has a result.
+    /// `None` if a stop is requested while no pipeline runs. Errors reach all machines.
+    pub(super) fn supervise<D, T>(
+        &self,
+        mut demand: impl FnMut() -> Result<(Demand, D), Error>,
+        mut run: impl FnMut(Rank, D) -> Result<Option<T>, Error>,
+    ) -> Result<Option<T>, Error> {
+        let mut attempts = || loop {
+            let (demand, input) = demand()?;
+            self.leader.set_access(demand.access.clone());
+            let Some(placed) = self.await_machines(&demand) else { return Ok(None) };
+            if let Some(result) = self.attempt(&demand, &placed, |rank| run(rank, input))? {
+                return Ok(Some(result));
+            }
+        };
+        attempts().inspect_err(|error: &Error| self.leader.finish(Some(&one_line(error))))
+    }
+
+    /// Waits until the model fits. Returns the machines of its stages, or `None` after a stop
+    /// request.
+    fn await_machines(&self, demand: &Demand) -> Option<Vec<Candidate>> {
+        let mut seen = None;
+        while !self.stop.is_requested() {
+            let (machines, size) = (self.machines(demand, &[]), demand.size());
+            if seen.replace((ids(&machines), size)) != seen {
+                let placed = demand.sizes.select(&machines, size);
+                let stages = placed.as_deref().unwrap_or_default();
+                self.leader.announce(&demand.publish(&machines, stages, size));
+                if placed.is_some() {
+                    return placed;
+                }
+            }
+            thread::sleep(POLL_PERIOD);
+        }
+        None
+    }
+
+    /// The usable machines. Dismisses those that cannot compute the pool's arithmetic.
+    fn machines(&self, demand: &Demand, placed: &[Candidate]) -> Vec<Candidate> {
+        let mut machines = self.leader.machines(&ids(placed));
+        let lacks = |it: &mut Candidate| !it.offer.arithmetics.contains(demand.arithmetic);
+        for machine in machines.extract_if(1.., lacks) {
+            let reason = format!(
+                "its device cannot compute the pool's arithmetic, {}; join with a GPU that has \
+                 these tensor cores, or with --set device.kind=cpu",
+                arithmetic_name(demand.arithmetic)
+            );
+            self.leader.dismiss(machine.id, &reason);
+        }
+        machines
+    }
+
+    /// Runs one formation. `None` if another should follow.
+    fn attempt<T>(
+        &self,
+        demand: &Demand,
+        placed: &[Candidate],
+        run: impl FnOnce(Rank) -> Result<Option<T>, Error>,
+    ) -> Result<Option<T>, Error> {
+        let task =
+            serde_json::to_value(&demand.task).map_err(|why| Error::invalid("--pool", why))?;
+        self.stop.set_replacement(false);
+        let formation = self.leader.begin(placed, task).map_err(FederationError::from)?;
+        let outcome = thread::scope(|scope| {
+            let (_running, ended) = mpsc::channel();
+            scope.spawn(move || self.watch(demand, placed, &ended));
+            let outcome = self.local.rank_in(&formation).and_then(run);
+            outcome.map_err(|error| (failure(&formation, &error), error))
+        });
+        let mut failures = self.leader.end(placed, outcome.is_err());
+        let (own, error) = match outcome {
+            Ok(result) => return Ok(result),
+            Err(failed) => failed,
+        };
+        let is_outgrown = !demand.sizes.fits(placed, demand.size());
+        let is_own = own.fault == Fault::Own && !is_outgrown;
+        failures.push((placed[0].clone(), own));
+        let first = |fault| failures.iter().find(|(_, failure)| failure.fault == fault);
+        // Whatever else has failed may have done so because of the network.
+        let (machine, Failure { message, .. }) = match (first(Fault::Network), first(Fault::Own)) {
+            (None, _) if is_own => return Err(error),
+            (None, Some((machine, failure))) if !is_outgrown => {
+                self.leader.dismiss(machine.id, &failure.message);
+                return Ok(None);
+            }
+            (network, _) => {
+                let is_gone = |it: &&(Candidate, _)| !self.leader.machines(&[]).contains(&it.0);
+                failures.iter().find(is_gone).or(network).unwrap_or(&failures[failures.len() - 1])
+            }
+        };
+        self.leader.announce(&format!("interrupted by {}: {message}", machine.offer.name));
+        Ok(None)
+    }
+
+    /// Until `ended` is disconnected, keeps the status current, and asks the formation to make way
+    /// for a better one.
+    fn watch(&self, demand: &Demand, placed: &[Candidate], ended: &mpsc::Receiver<()>) {
+        let mut seen = None;
+        while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
+            let (machines, size) = (self.machines(demand, placed), demand.size());
+            if seen.replace((ids(&machines), size)) != seen {
+                let best = demand.sizes.select(&machines, size);
+                let is_better = |best: Vec<_>| demand.sizes.is_better(&best, placed, size);
+                self.stop.set_replacement(best.is_some_and(is_better));
+                demand.publish(&machines, placed, size);
+            }
+        }
+    }
+}
+
+impl Demand {
+    /// How often the model has grown.
+    fn size(&self) -> usize {
+        let order = self.spool.as_ref().and_then(|spool| spool.training_order().ok()?);
+        let size = order.and_then(|order| Some(order.assignments.get(&order.open)?.plan.size));
+        size.map_or(0, usize::from).min(self.sizes.0.len() - 1)
+    }
+
+    /// Hands the node the status, and returns it as text.
+    fn publish(&self, machines: &[Candidate], placed: &[Candidate], size: usize) -> String {
+        let status = self.sizes.status(machines, placed, size);
+        // The trainer's own writes report a broken file system.
+        _ = self.spool.as_ref().map(|spool| spool.write_pool_status(Some(&status)));
+        describe(&status)
+    }
+}
+
+const POLL_PERIOD: Duration = Duration::from_millis(200);

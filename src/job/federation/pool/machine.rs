@@ -1,0 +1,163 @@
+//! This machine as a part of a pool: its device, its offer, and its rank in each formation.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{Task, TaskKind};
+use crate::config::RunConfig;
+use crate::genesis::replayable_arithmetics;
+use crate::job::federation::{FederationError, MemberRun};
+use crate::job::ranks::PoolSeat;
+use crate::job::start::Start;
+use crate::job::{Blame, Error, Job, JobOptions, Rank, native_tensor_core};
+use crate::member::TrainerRole;
+use crate::ops::{Kernels, Precision, TensorCore, matmul};
+use crate::parallel::{MemoryBudget, available_bytes};
+use crate::pool::{
+    Failure, Formation, Invitation, Machine, MachineEnding, NETWORK_BYTES, Offer, PoolObserver,
+};
+use crate::train::StopSignal;
+use crate::{backend, collective};
+
+/// What an operator gives to a pool.
+#[derive(Clone, Debug, Default)]
+pub struct MachineOptions {
+    /// A name for logs. Default: the host name.
+    pub name: Option<String>,
+    /// The most memory to use, in bytes: the GPU's if there is one. Default: what is free.
+    pub memory_bytes: Option<u64>,
+    /// The device.
+    pub device: backend::Config,
+}
+
+/// This machine, with its device open and measured.
+pub struct LocalMachine {
+    pub(super) kernels: Arc<dyn Kernels>,
+    /// The tensor core with which a new run would train here.
+    pub(super) tensor_core: Option<TensorCore>,
+    pub offer: Offer,
+}
+
+impl LocalMachine {
+    /// Opens the device and times a matmul on it.
+    pub fn open(options: &MachineOptions) -> Result<Self, Error> {
+        let rank = Rank::default();
+        let config = RunConfig { device: options.device.clone(), ..RunConfig::default() };
+        let kernels = rank.open_device(&config)?.kernels;
+        let tensor_core = native_tensor_core(&rank, kernels.as_ref())?;
+        let (host, device) = (available_bytes().unwrap_or(UNKNOWN_BYTES), kernels.memory());
+        let free = device.as_ref().map_or(host, |device| device.free_bytes);
+        let bytes = options.memory_bytes.unwrap_or(free);
+        if bytes > free + free / 10 {
+            let (bytes, free) = (bytes >> 20, free >> 20);
+            tracing::warn!("--memory offers {bytes} MiB, but only {free} MiB are free");
+        }
+        let for_stage = |bytes: u64| bytes.saturating_sub(NETWORK_BYTES);
+        let budget = match device {
+            Some(_) => MemoryBudget { bytes, host_bytes: Some(for_stage(host)) },
+            None => for_stage(bytes).into(),
+        };
+        let precision = tensor_core.map_or(Precision::Bf16, Precision::Tc);
+        let flops_per_s = matmul_flops(kernels.as_ref(), precision);
+        let offer = Offer {
+            name: options.name.clone().unwrap_or_else(collective::host_name),
+            budget,
+            flops_per_s: TRAINING_SHARE * flops_per_s.map_err(crate::train::Error::from)?,
+            arithmetics: replayable_arithmetics(kernels.as_ref()),
+            keeps_backup: false,
+        };
+        Ok(Self { kernels, tensor_core, offer })
+    }
+
+    /// The device, for logs.
+    pub fn device(&self) -> String {
+        self.kernels.describe()
+    }
+
+    /// Works for the pool of `invitation` until that finishes, or `stop` is requested. With
+    /// `backups`, it may keep a copy of the run below this directory.
+    pub fn join(
+        &self,
+        invitation: Invitation,
+        backups: Option<PathBuf>,
+        stop: &StopSignal,
+        observer: PoolObserver,
+    ) -> Result<MachineEnding, Error> {
+        let offer = Offer { keeps_backup: backups.is_some(), ..self.offer.clone() };
+        let backups = backups.unwrap_or_default();
+        let machine = Machine { invitation, offer, backups, stop: stop.clone(), observer };
+        let mut work = |formation: &Formation| {
+            let worked = self.rank_in(formation).and_then(|rank| work(formation, rank, stop));
+            worked.err().map(|error| failure(formation, &error))
+        };
+        Ok(machine.run(&mut work).map_err(FederationError::from)?)
+    }
+
+    /// Connects to the other ranks of a formation. Collective.
+    pub(super) fn rank_in(&self, formation: &Formation) -> Result<Rank, Error> {
+        let (world, pipeline) = formation.connect().map_err(FederationError::from)?;
+        let (kernels, name) = (self.kernels.clone(), self.offer.name.clone());
+        Ok(Rank::in_pool(world, PoolSeat { pipeline, kernels, name }))
+    }
+}
+
+/// Classifies a rank's error for the leader.
+pub(super) fn failure(formation: &Formation, error: &Error) -> Failure {
+    formation.failure(error, error.blame() == Blame::OtherRank)
+}
+
+/// Runs a rank other than the leader's. Collective.
+fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Error> {
+    let task = serde_json::from_value(formation.task().clone());
+    let Task { mut config, given, kind } =
+        task.map_err(|why| Error::invalid("the pool's task", why))?;
+    (config.given, config.data.storage) = (given, rank.world.storage());
+    // The leader's time limit comes first, because it has started earlier.
+    let (stop, started) = (stop.clone(), Instant::now());
+    match kind {
+        TaskKind::Run(source) => {
+            let start = Start::from_source(config, source)?;
+            let job = Job::from_start(start, JobOptions { rank, stop, started: Some(started) })?;
+            job.train(|_| ()).map(drop)
+        }
+        TaskKind::Member { dir, genesis, is_auditor, idle } => {
+            let role = if is_auditor { TrainerRole::Auditor } else { TrainerRole::Trainer };
+            let (genesis, private_texts, attack) = (*genesis, Vec::new(), None);
+            let member = MemberRun {
+                dir,
+                genesis,
+                config,
+                role,
+                idle,
+                private_texts,
+                attack,
+                stop,
+                started,
+            };
+            member.run(&rank, &mut |_| ()).map(drop)
+        }
+    }
+}
+
+/// The FLOP/s of the fastest of a few square matmuls.
+fn matmul_flops(kernels: &dyn Kernels, precision: Precision) -> Result<f64, crate::ops::OpError> {
+    let size = if kernels.is_gpu() { 4096 } else { 384 };
+    let matrix = || kernels.zeros(precision.activation_dtype(), &[size, size]);
+    let (mut out, inp, weight) = (matrix()?, matrix()?, matrix()?);
+    let (begun, mut best) = (Instant::now(), Duration::MAX);
+    while begun.elapsed() < MEASURE_TIME {
+        let (started, out, inp, weight) =
+            (Instant::now(), out.view_mut(), inp.view(), weight.view());
+        matmul::forward(kernels, matmul::Forward { out, inp, weight, precision })?;
+        kernels.synchronize()?;
+        best = best.min(started.elapsed());
+    }
+    Ok(2.0 * (size as f64).powi(3) / best.as_secs_f64())
+}
+
+const MEASURE_TIME: Duration = Duration::from_millis(200);
+/// A whole step reaches about this share of a matmul's FLOP/s.
+const TRAINING_SHARE: f64 = 0.7;
+/// What a machine offers whose free memory is unknown, unless its operator says.
+const UNKNOWN_BYTES: u64 = 4 << 30;

@@ -1,0 +1,44 @@
+//! Trains a run, or for a member of a federation, on the machines of a pool.
+//!
+//! `leader` decides when to form a pipeline and of which machines, `workloads` starts the leader's
+//! own rank of a run or a member's trainer, and `machine` the ranks of the others.
+
+mod leader;
+mod machine;
+mod sizes;
+mod workloads;
+
+pub use leader::PoolLeader;
+pub use machine::{LocalMachine, MachineOptions};
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::RunConfig;
+use crate::genesis::Genesis;
+use crate::job::start::StateSource;
+
+/// What the ranks of a formation compute. Its paths are the leader's.
+#[derive(Serialize, Deserialize)]
+struct Task {
+    /// With nothing left to derive.
+    config: RunConfig,
+    /// [`RunConfig::given`].
+    given: BTreeSet<String>,
+    kind: TaskKind,
+}
+
+#[derive(Serialize, Deserialize)]
+enum TaskKind {
+    Run(StateSource),
+    Member { dir: PathBuf, genesis: Box<Genesis>, is_auditor: bool, idle: Option<Duration> },
+}
+
+impl Task {
+    fn new(config: &RunConfig, kind: TaskKind) -> Self {
+        Self { config: config.clone(), given: config.given.clone(), kind }
+    }
+}

@@ -1,0 +1,118 @@
+//! Which of a pool's machines train which of the model's sizes.
+
+use crate::crypto::PeerId;
+use crate::parallel::{MachineProfile, Pipeline, TrainingJob};
+use crate::plot::format_si;
+use crate::pool::{Candidate, NETWORK_BYTES};
+use crate::spool::{NextSize, PoolMachine, PoolStatus};
+
+/// For each size that the model may have, from the initial one on, the jobs that a pool must fit to
+/// train and to audit it. The first of each is the pool's own.
+pub(super) struct ModelSizes(pub Vec<Vec<TrainingJob>>);
+
+impl ModelSizes {
+    /// The machines that fit the most sizes and then are the fastest at the `current` one, in the
+    /// order of their stages. `None` if that does not fit.
+    pub fn select(&self, machines: &[Candidate], current: usize) -> Option<Vec<Candidate>> {
+        let profiles = profiles(machines);
+        let select = |size| Pipeline::select(&profiles, &self.up_to(size), &self.0[current][0]);
+        let order = (current..self.0.len()).map_while(select).last()?;
+        Some(order.into_iter().map(|index| machines[index].clone()).collect())
+    }
+
+    /// Whether `new` is worth the checkpoint, or the pause between two spans, that a change takes.
+    pub fn is_better(&self, new: &[Candidate], old: &[Candidate], current: usize) -> bool {
+        let [new, old] = [new, old].map(|machines| Pipeline::new(profiles(machines)));
+        let step_s = |it: &Pipeline| it.place(&self.0[current][0]).map_or(f64::MAX, |it| it.step_s);
+        self.fitting(&new) > self.fitting(&old) || step_s(&new) < MIN_GAIN * step_s(&old)
+    }
+
+    /// Whether `placed` can train the model at this size.
+    pub fn fits(&self, placed: &[Candidate], size: usize) -> bool {
+        self.fitting(&Pipeline::new(profiles(placed))) > size
+    }
+
+    /// The state of a pool of `machines`, of which `placed` train, if any.
+    pub fn status(
+        &self,
+        machines: &[Candidate],
+        placed: &[Candidate],
+        current: usize,
+    ) -> PoolStatus {
+        let (pipeline, job) = (Pipeline::new(profiles(placed)), &self.0[current][0]);
+        let fitting = if placed.is_empty() { 0 } else { self.fitting(&pipeline) };
+        let placement = (fitting > current).then(|| pipeline.place(job).ok()).flatten();
+        let mut stages = placement.into_iter().flat_map(|it| it.placement.stages);
+        let spare = machines.iter().filter(|it| !ids(placed).contains(&it.id));
+        let machine = |Candidate { offer, profile, .. }: &Candidate| PoolMachine {
+            name: offer.name.clone(),
+            memory_bytes: match offer.budget.host_bytes {
+                Some(_) => offer.budget.bytes,
+                None => offer.budget.bytes.saturating_add(NETWORK_BYTES),
+            },
+            layers: stages.next().unwrap_or_default(),
+            round_trip_ms: 2e3 * profile.latency_s,
+        };
+        let parameters = |size: usize| self.0[size][0].dims.parameters();
+        let next = Some(fitting.max(current)).filter(|size| *size < self.0.len()).map(|size| {
+            let missing_bytes = match self.select(machines, size) {
+                // The pool takes in a new machine at its next span.
+                Some(_) => Some(0),
+                None => Pipeline::missing_bytes(&profiles(machines), &self.up_to(size))
+                    .map(|bytes| bytes + NETWORK_BYTES),
+            };
+            NextSize { parameters: parameters(size), missing_bytes }
+        });
+        PoolStatus {
+            machines: placed.iter().chain(spare).map(machine).collect(),
+            parameters: parameters(current),
+            largest_parameters: (fitting > current).then(|| parameters(fitting - 1)),
+            next,
+        }
+    }
+
+    /// The number of sizes that fit.
+    fn fitting(&self, pipeline: &Pipeline) -> usize {
+        self.0.iter().take_while(|jobs| jobs.iter().all(|job| pipeline.fits(job))).count()
+    }
+
+    fn up_to(&self, size: usize) -> Vec<TrainingJob> {
+        self.0[..=size].concat()
+    }
+}
+
+/// Which machine has which layers, or what the pool waits for.
+pub(super) fn describe(status: &PoolStatus) -> String {
+    let model = |parameters: u64| format_si(parameters as f64, "parameters");
+    let missing = |next: &NextSize| match next.missing_bytes {
+        Some(bytes) => format!("another machine with {} MiB", bytes.div_ceil(1 << 20)),
+        None => "more memory on the leader, for the embedding and the first layer".to_owned(),
+    };
+    if let (None, Some(next)) = (status.largest_parameters, &status.next) {
+        let (count, model) = (status.machines.len(), model(status.parameters));
+        let machines = if count == 1 { "machine" } else { "machines" };
+        return format!(
+            "waiting: {model} do not fit on {count} {machines}; they need {}",
+            missing(next)
+        );
+    }
+    let machine = |PoolMachine { name, layers, .. }: &PoolMachine| match layers.len() {
+        0 => format!("{name} is spare"),
+        1 => format!("{name} has layer {}", layers.start),
+        _ => format!("{name} has layers {}-{}", layers.start, layers.end - 1),
+    };
+    let next = status.next.iter().filter(|next| next.missing_bytes != Some(0));
+    let next = next.map(|next| format!("; {} need {}", model(next.parameters), missing(next)));
+    status.machines.iter().map(machine).collect::<Vec<_>>().join(", ") + &next.collect::<String>()
+}
+
+pub(super) fn ids(machines: &[Candidate]) -> Vec<PeerId> {
+    machines.iter().map(|machine| machine.id).collect()
+}
+
+fn profiles(machines: &[Candidate]) -> Vec<MachineProfile> {
+    machines.iter().map(|machine| machine.profile).collect()
+}
+
+/// A new placement must take at most this share of the old one's time.
+const MIN_GAIN: f64 = 0.9;

@@ -1,0 +1,186 @@
+//! What a pool's leader can run: a run of its own, or the trainer of a federation member.
+
+use std::time::Instant;
+
+use super::leader::{Demand, PoolLeader};
+use super::sizes::ModelSizes;
+use super::{Task, TaskKind};
+use crate::config::RunConfig;
+use crate::genesis::arithmetic_id;
+use crate::job::federation::{FederatedJob, MemberEvent, MemberRun, with_local_data};
+use crate::job::start::{Start, StateSource};
+use crate::job::train::open_dataset;
+use crate::job::{
+    Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_device,
+    choose_arithmetic,
+};
+use crate::member::{MemberEnding, TrainerRole};
+use crate::metrics::RunDir;
+use crate::node::SPOOL;
+use crate::ops::TensorCore;
+use crate::parallel::{HostState, TrainingJob, Zero};
+use crate::pool::FileAccess;
+use crate::spool::Spool;
+use crate::train::{RunEnding, TrainEvent};
+
+impl PoolLeader {
+    /// Trains a run as [`Job`] does, and resumes it from its last checkpoint whenever the machines
+    /// change. `None` after a stop request that came between two placements.
+    pub fn train(
+        &self,
+        config: &JobConfig,
+        started: Instant,
+        mut observer: impl FnMut(JobEvent<'_>),
+    ) -> Result<Option<JobOutcome>, Error> {
+        let mut config = config.clone();
+        let demand = || {
+            let start = config.resolve();
+            config.resume = ResumeMode::IfPresent;
+            self.run_demand(start?)
+        };
+        let outcome = self.supervise(demand, |rank, start| {
+            let options = JobOptions { rank, stop: self.stop.clone(), started: Some(started) };
+            let outcome = Job::from_start(start, options)?.train(|event| {
+                if let JobEvent::Train(
+                    TrainEvent::Saved { path, .. } | TrainEvent::Resuming { path, .. },
+                ) = event
+                {
+                    self.leader.request_backup(path);
+                }
+                observer(event);
+            })?;
+            // Otherwise a machine has come or is leaving.
+            let is_over = outcome.ending == RunEnding::Finished || self.stop.is_requested();
+            Ok(is_over.then_some(outcome))
+        })?;
+        if outcome.as_ref().is_some_and(JobOutcome::is_finished) {
+            self.leader.finish(None);
+        }
+        Ok(outcome)
+    }
+
+    /// Derives the settings that the other machines cannot.
+    fn run_demand(&self, mut start: Start) -> Result<(Demand, Start), Error> {
+        let mut config = for_pool(&start.config)?;
+        if start.is_new() {
+            config.model.cut_every.get_or_insert(1);
+            // A pool's CPUs are rarely all alike, and those without AMX would have to emulate it.
+            let core = self.local.tensor_core.filter(|core| *core != TensorCore::Amx);
+            core.map(|core| choose_arithmetic(&mut config, core, start.is_from_scratch()));
+        }
+        let dataset = open_dataset(&start, &mut config, 1)?;
+        let plan = start.plan(&config, &dataset)?;
+        check_device(&plan, self.local.kernels.as_ref())?;
+        warn_of_traffic(&plan.job());
+        start.config = config;
+        let (config, source) = (&start.config, start.source());
+        let checkpoints = RunDir::new(&config.run.dir).checkpoints();
+        let mut readable = data_dirs(config);
+        readable.push(checkpoints.clone());
+        if let StateSource::Parent(path) = &source {
+            readable.push(path.clone());
+        }
+        let demand = Demand {
+            task: Task::new(config, TaskKind::Run(source)),
+            sizes: ModelSizes(vec![vec![plan.job()]]),
+            arithmetic: arithmetic_id(&config.numerics),
+            access: FileAccess { readable, checkpoints: Some(checkpoints) },
+            spool: None,
+        };
+        Ok((demand, start))
+    }
+
+    /// Trains and audits for a member as [`MemberRun::run`] does, and begins a new span whenever
+    /// the machines change.
+    pub fn train_member(
+        &self,
+        member: &MemberRun,
+        report: &mut dyn FnMut(MemberEvent<'_>),
+    ) -> Result<MemberEnding, Error> {
+        if !member.private_texts.is_empty() {
+            return Err(Error::invalid("--private-text", NO_PRIVACY));
+        }
+        let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
+        let spool = Spool::open(&member.dir.join(SPOOL))?;
+        if let Err(ending) = member.await_node(&spool, &Rank::default(), report)? {
+            return Ok(ending);
+        }
+        let config = &mut member.config;
+        if config.given.insert("data.dir".into()) {
+            config.data.dir = with_local_data(&member.genesis, spool.history())?.data.dir;
+        }
+        let core = self.local.tensor_core.filter(|core| *core != TensorCore::Amx);
+        core.map(|core| choose_arithmetic(config, core, false));
+        config.given.extend(["numerics.profile", "numerics.tensor_core"].map(String::from));
+        let demand = || Ok((member_demand(&member, &spool)?, ()));
+        let ending = self.supervise(demand, |rank, ()| {
+            let ending = member.run(&rank, report)?;
+            let is_over = !matches!(ending, MemberEnding::Stopped(_)) || self.stop.is_requested();
+            Ok(is_over.then_some(ending))
+        })?;
+        if matches!(ending, Some(MemberEnding::Finished | MemberEnding::NoMember)) {
+            self.leader.finish(None);
+        }
+        Ok(ending.unwrap_or(MemberEnding::Stopped(self.stop.reasons())))
+    }
+}
+
+fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
+    let MemberRun { dir, genesis, config, role, idle, .. } = member;
+    let federated = FederatedJob::with_settings(genesis, config)?;
+    let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
+    let host_state = HostState::OuterState { bytes_per_parameter };
+    let jobs = |size| {
+        let plans =
+            [&config.numerics, &genesis.numerics].map(|it| federated.plan_at(genesis, size, it));
+        plans.into_iter().map(|plan| Ok(TrainingJob { host_state, ..plan?.job() })).collect()
+    };
+    let sizes = (0..=genesis.federation.max_growths.unwrap_or(0)).map(jobs);
+    let sizes = ModelSizes(sizes.collect::<Result<_, Error>>()?);
+    warn_of_traffic(&sizes.0[0][0]);
+    let mut readable = data_dirs(config);
+    readable.push(spool.history().dir().to_owned());
+    let (dir, genesis, idle) = (dir.clone(), Box::new(genesis.clone()), *idle);
+    let kind = TaskKind::Member { dir, genesis, is_auditor: *role == TrainerRole::Auditor, idle };
+    Ok(Demand {
+        task: Task::new(config, kind),
+        sizes,
+        arithmetic: arithmetic_id(&config.numerics),
+        access: FileAccess { readable, checkpoints: None },
+        spool: (*role == TrainerRole::Trainer).then(|| spool.clone()),
+    })
+}
+
+/// `config` without the layout of a cluster, because a pool chooses its own.
+fn for_pool(config: &RunConfig) -> Result<RunConfig, Error> {
+    if config.privacy.is_on() {
+        return Err(Error::invalid("privacy.epsilon", NO_PRIVACY));
+    }
+    let layout = ["parallel.stages", "parallel.memory_gib"];
+    if let Some(key) = layout.into_iter().find(|key| config.given.contains(*key)) {
+        return Err(Error::invalid(key, "a pool chooses its stages; limit memory with --memory"));
+    }
+    let mut config = config.clone();
+    let parallel = &mut config.parallel;
+    (parallel.stages, parallel.zero) = (1, parallel.zero.min(Zero::Moments));
+    parallel.memory_gib.clear();
+    Ok(config)
+}
+
+fn data_dirs(config: &RunConfig) -> Vec<std::path::PathBuf> {
+    config.data.dirs().map(Into::into).chain(config.data.validation.clone()).collect()
+}
+
+fn warn_of_traffic(TrainingJob { dims, .. }: &TrainingJob) {
+    if dims.cut_every == 0 {
+        tracing::warn!("without model.cut_every, activations travel with their full precision");
+    }
+    if dims.tied {
+        let mib = (8 * dims.vocab * dims.width) >> 20;
+        tracing::warn!(
+            "with model.tied, the first and last stage exchange {mib} MiB in every step"
+        );
+    }
+}
+
+const NO_PRIVACY: &str = "a pool would send the private text to its machines; train without --pool";

@@ -1,0 +1,189 @@
+//! The leader's end of the control channels: whom it admits, and what it learns from them.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::AsyncRead;
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::leader::{Entry, Shared};
+use super::port::Opened;
+use super::wire::{self, Close, Command, MAX_BYTES, Opening, Report};
+use super::{Candidate, Failure, Offer, PoolEvent, file_service, lock};
+use crate::address::NodeAddress;
+use crate::crypto::PeerId;
+use crate::p2p::{Channel, PeerAddress, SecureStream};
+
+/// Admits machines until the port is closed.
+pub(super) async fn serve(shared: Arc<Shared>) {
+    // Strangers must not be able to fill the log.
+    let last = std::sync::Mutex::new(None::<std::time::Instant>);
+    let refused = |reason| {
+        let mut last = lock(&last);
+        if last.is_none_or(|last| last.elapsed() > Duration::from_secs(1)) {
+            *last = Some(std::time::Instant::now());
+            (shared.observer)(PoolEvent::Refused(format!("a peer: {reason}")));
+        }
+    };
+    let handle = |Opened { channel, stream, opening }| match opening {
+        Opening::Join { token, offer, addresses } if shared.invitation.admits(token) => {
+            if shared.register(channel.peer()) {
+                return Close::Registered.close(&channel, "");
+            }
+            tokio::spawn(shared.clone().run_channel(channel, stream, offer, addresses));
+        }
+        _ => {
+            Close::Refused.close(&channel, UNINVITED);
+            refused(UNINVITED.into());
+        }
+    };
+    shared.port.clone().serve(handle, &refused).await;
+}
+
+impl Shared {
+    /// Lets the relay forward for an invited machine. Returns whether that is new. The relay has
+    /// hidden its connection among those of strangers so far, so it must make another.
+    fn register(&self, id: PeerId) -> bool {
+        let mut roster = lock(&self.roster);
+        if roster.registered.contains(&id) {
+            return false;
+        }
+        roster.registered.truncate(MAX_MACHINES);
+        roster.registered.push_front(id);
+        let present = roster.machines.iter().map(|entry| &entry.candidate.id);
+        let peers = present.chain(&roster.registered);
+        let peers = peers.map(|&peer| PeerAddress { peer, addresses: Vec::new() });
+        self.port.network.set_peers(&peers.collect::<Vec<_>>());
+        true
+    }
+
+    /// Serves an invited machine until it leaves.
+    async fn run_channel(
+        self: Arc<Self>,
+        channel: Channel,
+        stream: SecureStream,
+        offer: Offer,
+        addresses: Vec<NodeAddress>,
+    ) {
+        let ((mut reports, mut writer), mut tasks) = (stream.into_inner(), JoinSet::new());
+        let (commands, mut queue) = unbounded_channel();
+        _ = commands.send(Command::Welcome);
+        tasks.spawn(file_service::serve(channel.clone(), self.access.clone()));
+        tasks.spawn(async move {
+            while let Some(command) = queue.recv().await {
+                _ = wire::send(&mut writer, &command).await;
+            }
+        });
+        let offer = Offer { name: wire::printable(&offer.name, MAX_NAME_CHARS), ..offer };
+        let name = offer.name.clone();
+        let serve = async {
+            let candidate = measured(channel.peer(), offer, &mut reports).await?;
+            let observed = channel.observed_address().map(NodeAddress::from);
+            let direct = addresses.into_iter().filter(|address| !address.is_relay());
+            let addresses = NodeAddress::bounded(observed.into_iter().chain(direct));
+            let (channel, (is_busy, is_leaving, failure)) = (channel.clone(), Default::default());
+            let id = candidate.id;
+            self.add(Entry {
+                candidate,
+                addresses,
+                channel,
+                commands,
+                is_busy,
+                is_leaving,
+                failure,
+            })?;
+            Ok(self.read_reports(id, &mut reports).await)
+        };
+        let (Ok(error) | Err(error)) = serve.await;
+        let is_refused = error.kind() == io::ErrorKind::InvalidData;
+        let code = if is_refused { Close::Refused } else { Close::Released };
+        let ended = timeout(Duration::ZERO, channel.closed()).await;
+        let reason = ended.map_or_else(|_| error.to_string(), |end| end.reason);
+        code.close(&channel, &reason);
+        let is_own = |entry: &mut Entry| entry.channel.is_same(&channel);
+        let removed = lock(&self.roster).machines.extract_if(.., is_own).next();
+        removed.iter().for_each(|entry| self.note_loss(entry));
+        if is_refused {
+            (self.observer)(PoolEvent::Refused(format!("{name}: {reason}")));
+        } else if removed.is_some() {
+            (self.observer)(PoolEvent::Left(name, reason));
+        }
+    }
+
+    fn add(&self, entry: Entry) -> io::Result<()> {
+        let (mut roster, candidate) = (lock(&self.roster), entry.candidate.clone());
+        // It may be back before its old channel has timed out here.
+        for old in roster.machines.extract_if(.., |old| old.candidate.id == candidate.id) {
+            Close::Released.close(&old.channel, "");
+            self.note_loss(&old);
+        }
+        if roster.machines.len() + 1 >= MAX_MACHINES {
+            return Err(wire::invalid(format!("the pool has its {MAX_MACHINES} machines")));
+        }
+        roster.machines.push(entry);
+        (self.observer)(PoolEvent::Joined(candidate));
+        Ok(())
+    }
+
+    fn note_loss(&self, entry: &Entry) {
+        let link = self.port.link().filter(|link| link.has_stage(entry.candidate.id));
+        link.filter(|_| entry.is_busy).inspect(|link| link.close());
+        self.changed.notify_all();
+    }
+
+    /// Returns why the reports have ended.
+    async fn read_reports(&self, id: PeerId, reports: &mut (impl AsyncRead + Unpin)) -> io::Error {
+        loop {
+            let (failure, is_leaving) = match wire::receive(reports, MAX_BYTES).await {
+                Ok(Report::Ended { failure, is_leaving }) => (failure, is_leaving),
+                Ok(Report::Measured { .. }) => return wire::invalid(OUT_OF_TURN.into()),
+                Err(error) => return error,
+            };
+            let link = self.port.link().filter(|link| failure.is_some() && link.has_stage(id));
+            if let Some(entry) = lock(&self.roster).find(id) {
+                let printable = |it: Failure| Failure {
+                    message: wire::printable(&it.message, MAX_BYTES),
+                    ..it
+                };
+                (entry.is_busy, entry.failure) = (false, failure.map(printable));
+                entry.is_leaving |= is_leaving;
+            }
+            self.changed.notify_all();
+            if let Some(link) = link {
+                tokio::spawn(async move {
+                    sleep(GRACE).await;
+                    link.close();
+                });
+            }
+        }
+    }
+}
+
+/// Waits until a machine has measured its link.
+async fn measured(
+    id: PeerId,
+    offer: Offer,
+    reports: &mut (impl AsyncRead + Unpin),
+) -> io::Result<Candidate> {
+    let report = timeout(MEASURE_TIMEOUT, wire::receive(reports, MAX_BYTES)).await;
+    let report = report.map_err(|_| wire::invalid("its link is slower than 1 Mbit/s".into()))?;
+    let Report::Measured { latency_s, bytes_per_s } = report? else {
+        return Err(wire::invalid(OUT_OF_TURN.into()));
+    };
+    let candidate = Candidate::new(id, offer, latency_s, bytes_per_s);
+    let implausible = || wire::invalid("its speed, latency or bandwidth is impossible".into());
+    candidate.profile.is_plausible().then_some(candidate).ok_or_else(implausible)
+}
+
+/// The time between one rank's failure and the end of its formation, in which the ranks that fail
+/// for the same reason can still tell that from a consequence.
+pub(super) const GRACE: Duration = Duration::from_secs(1);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(70);
+/// With the leader.
+const MAX_MACHINES: usize = 64;
+const MAX_NAME_CHARS: usize = 40;
+const UNINVITED: &str = "its invitation is not for this pool; ask the pool's operator for one";
+const OUT_OF_TURN: &str = "a message is out of turn";

@@ -1,0 +1,72 @@
+//! A copy of the run's newest checkpoint on a second machine, in case the leader's disk is lost.
+
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::Receiver;
+
+use super::{PoolEvent, PoolObserver};
+use crate::checkpoint::{self, FILES, Manifest, SavedCheckpoint};
+use crate::collective::single_rank;
+use crate::error_chain::one_line;
+use crate::files::{self, StagedDir, Storage};
+use crate::metrics::RunDir;
+
+/// Copies the checkpoints in `requests` into the run directory `dir`, until the channel ends. If
+/// they come faster than that, it skips to the newest.
+pub(super) fn keep_backups(
+    storage: &Storage,
+    requests: &Receiver<PathBuf>,
+    dir: &Path,
+    observer: &PoolObserver,
+) {
+    while let Ok(first) = requests.recv() {
+        let source = requests.try_iter().last().unwrap_or(first);
+        match copy_checkpoint(storage, &source, &RunDir::new(dir).checkpoints()) {
+            Ok(step) => observer(PoolEvent::BackedUp(dir.to_owned(), step)),
+            // The leader has removed it meanwhile, or is gone.
+            Err(_) if storage.open(&source.join(FILES[0])).is_err() => {}
+            Err(error) => tracing::warn!("cannot keep a copy of the run: {}", one_line(&error)),
+        }
+    }
+}
+
+/// Replaces everything in `checkpoints` by a verified copy of `source`. Returns its step.
+fn copy_checkpoint(
+    storage: &Storage,
+    source: &Path,
+    checkpoints: &Path,
+) -> Result<u64, checkpoint::Error> {
+    // Opening it checks the names of its files.
+    let saved = SavedCheckpoint::open_in(storage, source, &checkpoint::TensorGroup::ALL)?;
+    let (manifest, step) = (saved.manifest(), saved.manifest().progress.step);
+    let path = checkpoint::path_for_step(checkpoints, step);
+    if Manifest::read(&path).is_ok_and(|old| old == *manifest) {
+        return Ok(step);
+    }
+    files::create_dir(checkpoints, 0o700)?;
+    checkpoint::remove_unfinished(checkpoints)?;
+    let staged = StagedDir::create(&path)?;
+    for name in manifest.files.iter().map(|file| &*file.name).chain([FILES[0]]) {
+        let to = staged.dir().join(name);
+        copy_file(storage, &source.join(name), &to).map_err(files::Error::new("write", &to))?;
+    }
+    SavedCheckpoint::open(staged.dir())?.verify(single_rank().as_ref())?;
+    files::replace_dir(staged.dir(), &path)?;
+    for old in checkpoint::list_steps(checkpoints)?.into_iter().filter(|old| *old != step) {
+        files::retire_dir(&checkpoint::path_for_step(checkpoints, old))?;
+    }
+    Ok(step)
+}
+
+fn copy_file(storage: &Storage, from: &Path, to: &Path) -> std::io::Result<()> {
+    let (from, to) = (storage.open(from)?, std::fs::File::create_new(to)?);
+    let (size, mut bytes) = (from.size_bytes()?, vec![0; COPY_BYTES]);
+    for offset in (0..size).step_by(COPY_BYTES) {
+        bytes.truncate((size - offset).min(COPY_BYTES as u64) as usize);
+        from.read_exact_at(&mut bytes, offset)?;
+        to.write_all_at(&bytes, offset)?;
+    }
+    to.sync_all()
+}
+
+const COPY_BYTES: usize = 2 << 20;

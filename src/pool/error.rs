@@ -1,0 +1,41 @@
+//! The errors of a pool's network.
+
+use std::io;
+
+use crate::crypto::KeyError;
+use crate::{collective, files, p2p};
+
+/// Why a machine cannot lead or join a pool.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The text is not an invitation.
+    #[error(
+        "not an invitation to a pool, nor a file with one; copy the whole word after `pool join` \
+         from the output of the pool's leader"
+    )]
+    InvalidInvitation,
+    /// The leader does not admit this machine, or no longer, for this reason.
+    #[error("the pool's leader has refused this machine: {0}")]
+    Refused(String),
+    /// The leader has ended with this error.
+    #[error("the pool's leader has failed: {0}")]
+    LeaderFailed(String),
+    /// The machine with this rank did not connect in time.
+    #[error("no connection to the machine of stage {0}")]
+    Unreachable(usize),
+    /// The ranks cannot form a group.
+    #[error(transparent)]
+    Collective(#[from] collective::Error),
+    /// The ports cannot be opened.
+    #[error(transparent)]
+    Start(#[from] p2p::StartError),
+    /// The pool's key cannot be read or written.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// A file cannot be written.
+    #[error(transparent)]
+    File(#[from] files::Error),
+    /// The operating system has refused threads or random numbers.
+    #[error("cannot start the pool's network")]
+    System(#[source] io::Error),
+}

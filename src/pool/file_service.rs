@@ -1,0 +1,209 @@
+//! The leader's files, for the other machines. Each request has a stream of the control channel.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::Handle;
+use tokio::task::{JoinSet, spawn_blocking};
+
+use super::link::PIECE_BYTES;
+use super::lock;
+use super::wire::{self, Close, MAX_BYTES};
+use crate::files::{self, RemoteFiles};
+use crate::p2p::{Channel, SecureStream};
+
+/// The files that the leader serves.
+#[derive(Clone, Debug, Default)]
+pub struct FileAccess {
+    /// The directories whose files may be read.
+    pub readable: Vec<PathBuf>,
+    /// The directory whose unfinished checkpoints may be filled in.
+    pub checkpoints: Option<PathBuf>,
+}
+
+/// A machine's view of the leader's files.
+#[derive(Clone, Debug)]
+pub(super) struct FileClient {
+    pub channel: Channel,
+    pub runtime: Handle,
+}
+
+/// Moves up to [`PIECE_BYTES`] each way: `sent` bytes follow it, and `wanted` follow the answer.
+#[derive(Debug, Serialize, Deserialize)]
+struct FileRequest {
+    /// `None` only moves the bytes, to measure the link.
+    path: Option<PathBuf>,
+    offset: u64,
+    sent: usize,
+    wanted: usize,
+}
+
+/// The size of the file.
+type Answer = Result<u64, FileFailure>;
+
+#[derive(Debug, Serialize, Deserialize)]
+enum FileFailure {
+    NotFound,
+    TooShort,
+    Other(String),
+}
+
+impl FileAccess {
+    /// Writes `sent` or reads `wanted` bytes. Returns them, and the size of the file.
+    fn execute(&self, request: &FileRequest, sent: &[u8]) -> io::Result<(u64, Vec<u8>)> {
+        let mut bytes = vec![0; request.wanted];
+        let Some(path) = &request.path else { return Ok((0, bytes)) };
+        let file = self.open(path, !sent.is_empty())?;
+        let size = file.metadata()?.len();
+        if request.offset.saturating_add(sent.len().max(bytes.len()) as u64) > size {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        file.write_all_at(sent, request.offset)?;
+        file.read_exact_at(&mut bytes, request.offset)?;
+        Ok((size, bytes))
+    }
+
+    fn open(&self, path: &Path, writes: bool) -> io::Result<File> {
+        let is_in = |dir: &PathBuf| {
+            let is_plain =
+                |rest: &Path| rest.components().all(|it| matches!(it, Component::Normal(_)));
+            path.strip_prefix(dir).is_ok_and(is_plain)
+        };
+        let is_open = match writes {
+            true => {
+                self.checkpoints.iter().any(is_in)
+                    && path.parent().is_some_and(files::is_unfinished)
+            }
+            false => self.readable.iter().any(is_in),
+        };
+        if !is_open {
+            return Err(io::Error::other("the pool's leader does not serve this file"));
+        }
+        OpenOptions::new().read(true).write(writes).open(path)
+    }
+}
+
+/// Answers the requests of a machine, until its channel ends.
+pub(super) async fn serve(channel: Channel, access: Arc<Mutex<FileAccess>>) {
+    let mut requests = JoinSet::new();
+    while let Ok(stream) = channel.accept().await {
+        while requests.try_join_next().is_some() {}
+        if requests.len() >= 2 * REQUESTS_IN_FLIGHT {
+            requests.join_next().await;
+        }
+        let (channel, access) = (channel.clone(), lock(&access).clone());
+        requests.spawn(async move {
+            let failed = answer(stream, access).await.err();
+            if let Some(error) = failed.filter(|it| it.kind() == io::ErrorKind::InvalidData) {
+                Close::Refused.close(&channel, &error.to_string());
+            }
+        });
+    }
+}
+
+async fn answer(mut stream: SecureStream, access: FileAccess) -> io::Result<()> {
+    let request: FileRequest = wire::receive(&mut stream, MAX_BYTES).await?;
+    let length = request.sent.max(request.wanted);
+    if length > PIECE_BYTES {
+        return Err(wire::invalid(format!("a request for {length} bytes exceeds {PIECE_BYTES}")));
+    }
+    let mut sent = vec![0; request.sent];
+    stream.read_exact(&mut sent).await?;
+    let (answer, bytes) = match spawn_blocking(move || access.execute(&request, &sent)).await? {
+        Ok((size, bytes)) => (Ok(size), bytes),
+        Err(error) => (Err(FileFailure::from(error)), Vec::new()),
+    };
+    wire::send(&mut stream, &answer).await?;
+    stream.write_all(&bytes).await
+}
+
+impl From<io::Error> for FileFailure {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::NotFound => Self::NotFound,
+            io::ErrorKind::UnexpectedEof => Self::TooShort,
+            _ => Self::Other(error.to_string()),
+        }
+    }
+}
+
+impl FileClient {
+    /// The one-way latency in seconds, and the bytes per second in the slower direction.
+    pub fn measure(&self) -> io::Result<(f64, f64)> {
+        let time = |sent: &[u8], wanted: &mut [u8]| {
+            let started = Instant::now();
+            self.transfer(None, 0, sent, wanted).map(|_| started.elapsed().as_secs_f64())
+        };
+        let best = |sent: &[u8], wanted: &mut [u8]| {
+            // The first transfer includes QUIC's slow start.
+            (0..2).try_fold(f64::MAX, |best, _| time(sent, wanted).map(|it| it.min(best)))
+        };
+        let (round_trip, mut probe) = (best(&[], &mut [])?, vec![0; PROBE_BYTES]);
+        let slower = best(&probe, &mut [])?.max(best(&[], &mut probe)?);
+        Ok((round_trip / 2.0, PROBE_BYTES as f64 / (slower - round_trip).max(slower / 4.0)))
+    }
+
+    /// Writes `sent` or reads `wanted`, in concurrent pieces. Returns the size of the file.
+    fn transfer(
+        &self,
+        path: Option<&Path>,
+        offset: u64,
+        sent: &[u8],
+        wanted: &mut [u8],
+    ) -> io::Result<u64> {
+        let (mut pieces, mut size) = (JoinSet::new(), 0);
+        let mut starts = (0..sent.len().max(wanted.len()).max(1)).step_by(PIECE_BYTES);
+        let piece = |start: usize, len: usize| start.min(len)..len.min(start + PIECE_BYTES);
+        loop {
+            for start in starts.by_ref().take(REQUESTS_IN_FLIGHT - pieces.len()) {
+                let (sent, wanted) = (&sent[piece(start, sent.len())], piece(start, wanted.len()));
+                let (path, offset) = (path.map(Path::to_owned), offset + start as u64);
+                let request = FileRequest { path, offset, sent: sent.len(), wanted: wanted.len() };
+                let asked = ask(self.channel.clone(), request, sent.to_vec());
+                pieces.spawn_on(async { asked.await.map(|it| (wanted, it)) }, &self.runtime);
+            }
+            let Some(done) = self.runtime.block_on(pieces.join_next()) else { return Ok(size) };
+            let (range, (file_bytes, bytes)) = done??;
+            wanted[range].copy_from_slice(&bytes);
+            size = file_bytes;
+        }
+    }
+}
+
+async fn ask(channel: Channel, request: FileRequest, sent: Vec<u8>) -> io::Result<(u64, Vec<u8>)> {
+    let mut stream = channel.open().await?;
+    wire::send(&mut stream, &request).await?;
+    stream.write_all(&sent).await?;
+    let answer: Answer = wire::receive(&mut stream, MAX_BYTES).await?;
+    let size = answer.map_err(|failure| match failure {
+        FileFailure::NotFound => io::ErrorKind::NotFound.into(),
+        FileFailure::TooShort => io::ErrorKind::UnexpectedEof.into(),
+        FileFailure::Other(reason) => io::Error::other(wire::printable(&reason, MAX_BYTES)),
+    })?;
+    let mut bytes = vec![0; request.wanted];
+    stream.read_exact(&mut bytes).await.map(|_| (size, bytes))
+}
+
+impl RemoteFiles for FileClient {
+    fn size(&self, path: &Path) -> io::Result<u64> {
+        self.transfer(Some(path), 0, &[], &mut [])
+    }
+
+    fn read(&self, path: &Path, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.transfer(Some(path), offset, &[], out).map(drop)
+    }
+
+    fn write(&self, path: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.transfer(Some(path), offset, bytes, &mut []).map(drop)
+    }
+}
+
+/// The concurrent pieces of one read or write.
+const REQUESTS_IN_FLIGHT: usize = 4;
+const PROBE_BYTES: usize = 2 << 20;

@@ -1,0 +1,289 @@
+//! The [`Link`] between the ranks of a formation: one QUIC connection for every two.
+//!
+//! A message travels in pieces, each on a stream of its own, because one stream is limited to its
+//! flow-control window per round trip. The first piece starts with the tag (`u32`) and the length
+//! (`u64`). If any connection ends, a rank closes all of them, so that every wait in the formation
+//! fails at once.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::port::Port;
+use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
+use super::{Error, Failure, Fault, PEER_TIMEOUT, lock};
+use crate::collective::{self, Communicator, Completer, Link, Mailbox, Request, StallWatch};
+use crate::crypto::PeerId;
+use crate::error_chain::one_line;
+use crate::files::Storage;
+use crate::p2p::{Channel, PeerAddress};
+use crate::parallel::Pipeline;
+
+/// One machine's part in a pipeline of some of the pool's machines.
+#[derive(Debug)]
+pub struct Formation(pub(super) Arc<PoolLink>);
+
+#[derive(Debug)]
+pub(super) struct PoolLink {
+    assignment: Assignment,
+    storage: Storage,
+    /// By rank.
+    slots: Vec<Slot>,
+    stalls: Arc<StallWatch>,
+    is_closed: watch::Sender<bool>,
+    /// Whether a connection has ended without being closed, or was never made.
+    has_broken: AtomicBool,
+}
+
+#[derive(Debug)]
+struct Slot {
+    mailbox: Mailbox,
+    channel: OnceLock<Channel>,
+    outbox: UnboundedSender<Outgoing>,
+    /// The other end of `outbox`, until a connection takes it.
+    queue: Mutex<Option<UnboundedReceiver<Outgoing>>>,
+}
+
+type Outgoing = (u32, Vec<u8>, Completer);
+
+impl Formation {
+    /// What the leader has asked for.
+    pub fn task(&self) -> &serde_json::Value {
+        &self.0.assignment.task
+    }
+
+    /// Waits for the connections, and measures them. Returns the ranks and their machines.
+    /// Collective.
+    pub fn connect(&self) -> Result<(Arc<dyn Communicator>, Pipeline), Error> {
+        let (link, deadline) = (&self.0, Instant::now() + CONNECT_TIMEOUT);
+        let (rank, size) = (link.rank(), link.size());
+        let is_missing =
+            |&other: &usize| other != rank && link.slots[other].channel.get().is_none();
+        while let Some(missing) = (0..size).find(is_missing) {
+            let is_late = Instant::now() > deadline;
+            if is_late || link.is_closed() {
+                link.has_broken.fetch_or(is_late, Ordering::Relaxed);
+                return Err(Error::Unreachable(missing));
+            }
+            std::thread::sleep(RETRY_PAUSE / 10);
+        }
+        let world = collective::new_group(link.clone(), (0..size as u64).collect())?;
+        let next = link.slots.get(rank + 1).and_then(|slot| slot.channel.get());
+        let mine = next.map_or(0, |channel| channel.round_trip().as_micros() as u32);
+        let mut all = vec![[0; 4]; size];
+        world.all_gather(&mine.to_le_bytes(), all.as_flattened_mut())?;
+        let latencies_s = all[..size - 1].iter().map(|it| f64::from(u32::from_le_bytes(*it)) / 2e6);
+        let machines = link.assignment.stages.iter().map(|stage| stage.profile).collect();
+        Ok((world, Pipeline { machines, latencies_s: latencies_s.collect() }))
+    }
+
+    /// Classifies this rank's `error`, which `is_from_other_rank` if that is known. Call it at
+    /// once: the leader ends a formation soon after any failure.
+    pub fn failure(&self, error: &dyn std::error::Error, is_from_other_rank: bool) -> Failure {
+        let link = &self.0;
+        let flags = [&link.has_broken, &link.stalls.has_fired];
+        let fault = if flags.iter().any(|flag| flag.load(Ordering::Relaxed)) {
+            Fault::Network
+        } else if is_from_other_rank || link.is_closed() {
+            Fault::Consequence
+        } else {
+            Fault::Own
+        };
+        Failure { fault, message: wire::printable(&one_line(error), MAX_BYTES / 8) }
+    }
+}
+
+impl PoolLink {
+    /// Makes this the link of `port`, and starts to dial the lower ranks.
+    pub fn start(
+        port: &Arc<Port>,
+        runtime: &Handle,
+        assignment: Assignment,
+        storage: Storage,
+    ) -> Arc<Self> {
+        let slot = |rank| {
+            let (outbox, queue) = unbounded_channel();
+            let (mailbox, queue) = (Mailbox::new(rank), Mutex::new(Some(queue)));
+            Slot { mailbox, channel: OnceLock::new(), outbox, queue }
+        };
+        let link = Arc::new(Self {
+            slots: (0..assignment.stages.len()).map(slot).collect(),
+            stalls: Arc::new(StallWatch { min_timeout: MIN_TIMEOUT, ..Default::default() }),
+            is_closed: watch::Sender::new(false),
+            has_broken: false.into(),
+            assignment,
+            storage,
+        });
+        port.replace_link(Some(link.clone()));
+        for rank in 0..link.rank() {
+            runtime.spawn(link.clone().dial(port.clone(), rank));
+        }
+        link
+    }
+
+    async fn dial(self: Arc<Self>, port: Arc<Port>, rank: usize) {
+        let to = PeerAddress { peer: self.assignment.stages[rank].peer, addresses: Vec::new() };
+        let opening = Opening::Link { formation: self.assignment.formation, rank: self.rank() };
+        while !self.is_closed() {
+            let dial = async {
+                let (channel, mut stream) = port.dial(&to, &opening).await?;
+                wire::receive(&mut stream, MAX_BYTES).await.map(|()| channel)
+            };
+            match timeout(PEER_TIMEOUT, dial).await {
+                Ok(Ok(channel)) => return self.run(rank, channel).await,
+                _ => sleep(RETRY_PAUSE).await,
+            }
+        }
+    }
+
+    /// Whether `peer` is the higher rank `rank` of this formation.
+    pub fn expects(&self, formation: u64, rank: usize, peer: PeerId) -> bool {
+        let Assignment { formation: own, stages, .. } = &self.assignment;
+        formation == *own
+            && rank > self.rank()
+            && stages.get(rank).is_some_and(|it| it.peer == peer)
+    }
+
+    pub fn has_stage(&self, peer: PeerId) -> bool {
+        self.assignment.stages.iter().any(|stage| stage.peer == peer)
+    }
+
+    /// Carries the messages to and from `rank`, until the formation is over.
+    pub async fn run(&self, rank: usize, channel: Channel) {
+        let (slot, mut is_closed) = (&self.slots[rank], self.is_closed.subscribe());
+        let Some(mut queue) = lock(&slot.queue).take() else {
+            return Close::Released.close(&channel, "");
+        };
+        _ = slot.channel.set(channel.clone());
+        let ended = tokio::select! {
+            ended = write_messages(&channel, &mut queue) => ended,
+            ended = self.read_messages(&channel, &slot.mailbox) => ended,
+            _ = is_closed.wait_for(|is_closed| *is_closed) => Ok(()),
+        };
+        match ended {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                tracing::warn!("stage {rank} is refused: {error}");
+                Close::Refused.close(&channel, &error.to_string());
+            }
+            _ => Close::Released.close(&channel, ""),
+        }
+        if !self.is_closed() && !Close::Released.is(channel.closed().await.code) {
+            self.has_broken.store(true, Ordering::Relaxed);
+        }
+        self.close();
+    }
+
+    async fn read_messages(&self, channel: &Channel, mailbox: &Mailbox) -> io::Result<()> {
+        let budget = self.assignment.stages[self.rank()].profile.budget;
+        let limit = budget.host_bytes.unwrap_or(budget.bytes);
+        loop {
+            let mut first = channel.accept().await?;
+            let (tag, length) = (first.read_u32_le().await?, first.read_u64_le().await?);
+            let mut bytes = Vec::new();
+            let unread = length.saturating_add(mailbox.unread_bytes() as u64);
+            if unread > limit || bytes.try_reserve_exact(length as usize).is_err() {
+                let reason = format!("a message of {length} bytes exceeds the receiver's memory");
+                return Err(wire::invalid(reason));
+            }
+            bytes.resize(length as usize, 0);
+            let mut first = Some(first);
+            for piece in bytes.chunks_mut(PIECE_BYTES) {
+                let mut stream = match first.take() {
+                    Some(stream) => stream,
+                    None => channel.accept().await?,
+                };
+                stream.read_exact(piece).await?;
+            }
+            mailbox.deliver(tag, bytes);
+        }
+    }
+
+    /// Fails every transfer, now and later.
+    pub fn close(&self) {
+        self.is_closed.send_replace(true);
+        for slot in &self.slots {
+            slot.mailbox.close();
+            lock(&slot.queue).take();
+        }
+    }
+
+    pub fn is_closed(&self) -> bool {
+        *self.is_closed.borrow()
+    }
+}
+
+/// A send is complete when QUIC has taken its bytes.
+async fn write_messages(
+    channel: &Channel,
+    queue: &mut UnboundedReceiver<Outgoing>,
+) -> io::Result<()> {
+    while let Some((tag, bytes, completer)) = queue.recv().await {
+        let mut stream = channel.open().await?;
+        let header = [&tag.to_le_bytes()[..], &(bytes.len() as u64).to_le_bytes()].concat();
+        stream.write_all(&header).await?;
+        for (index, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
+            if index > 0 {
+                stream = channel.open().await?;
+            }
+            stream.write_all(piece).await?;
+        }
+        completer.finish(Ok(bytes));
+    }
+    Ok(())
+}
+
+impl Link for PoolLink {
+    fn rank(&self) -> usize {
+        self.assignment.rank
+    }
+
+    fn size(&self) -> usize {
+        self.slots.len()
+    }
+
+    fn describe(&self) -> String {
+        "a pool, over QUIC".into()
+    }
+
+    fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request {
+        Request::invalid(to, self.size(), tag).unwrap_or_else(|| {
+            let (request, completer) = Request::new(to);
+            if to == self.rank() {
+                self.slots[to].mailbox.deliver(tag, bytes);
+                completer.finish(Ok(Vec::new()));
+            } else {
+                // A completer that is dropped reports the rank as lost.
+                _ = self.slots[to].outbox.send((tag, bytes, completer));
+            }
+            request.watched_by(&self.stalls)
+        })
+    }
+
+    fn receive(&self, from: usize, tag: u32, len: usize) -> Request {
+        Request::invalid(from, self.size(), tag)
+            .unwrap_or_else(|| self.slots[from].mailbox.receive(tag, len).watched_by(&self.stalls))
+    }
+
+    fn storage(&self) -> Storage {
+        self.storage.clone()
+    }
+
+    fn abort(&self, code: i32) -> ! {
+        std::process::exit(code)
+    }
+}
+
+/// Below the window of a stream.
+pub(super) const PIECE_BYTES: usize = 1 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// Checkpoints share the links, and may slow a step down far more than in a cluster. Machines that
+/// die are noticed sooner, by their silence.
+const MIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,0 +1,71 @@
+//! Pools: machines anywhere on the internet that add their memory to train one model.
+//!
+//! The machines of a pool trust each other. One is the [`Leader`]: it has the files, admits the
+//! others by [`Invitation`], and forms them into a pipeline. Each [`Formation`] is a group of ranks
+//! like any other, so everything above [`Communicator`](crate::collective::Communicator) runs
+//! unchanged. When a machine comes or goes, the leader ends the formation and starts another.
+//!
+//! This module only connects machines. What they compute is opaque to it, and
+//! `parallel::Pipeline` decides who takes part. docs/POOLS.md is the guide.
+//!
+//! * `leader`, `admission`: the roster, and the leader's end of each control channel.
+//! * `machine`: the other end. `wire`: their messages.
+//! * `link`: the bytes between the ranks of a formation. `port`: incoming connections.
+//! * `file_service`: reads and writes of the leader's files. `backup`: a second copy of a run.
+
+mod admission;
+mod backup;
+mod error;
+mod file_service;
+mod invitation;
+mod leader;
+mod link;
+mod machine;
+mod port;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+pub use error::Error;
+pub use file_service::FileAccess;
+pub use invitation::Invitation;
+pub use leader::{Candidate, Leader};
+pub use link::Formation;
+pub use machine::{Machine, MachineEnding};
+pub use wire::{Failure, Fault, Offer};
+
+/// What happens in a pool, for its operators.
+#[derive(Clone, Debug, PartialEq)]
+pub enum PoolEvent {
+    /// The leader has admitted this machine.
+    Joined(Candidate),
+    /// The machine with this name has left, for this reason.
+    Left(String, String),
+    /// The leader has refused a peer, for this reason.
+    Refused(String),
+    /// This machine is in the pool.
+    Admitted,
+    /// This machine cannot reach the leader, for this reason, and keeps trying.
+    Reconnecting(String),
+    /// News from the leader: the placement, or what the pool waits for.
+    Notice(String),
+    /// This machine has a copy of the run in this directory, at this step.
+    BackedUp(std::path::PathBuf, u64),
+}
+
+/// Receives the events of a pool, on any thread.
+pub type PoolObserver = Arc<dyn Fn(PoolEvent) + Send + Sync>;
+
+/// The memory that a machine reserves for QUIC's buffers and for file transfers.
+pub const NETWORK_BYTES: u64 = 32 << 20;
+
+/// A machine that is silent for two thirds of this is lost.
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Ignores poisoning: the protected data is valid after every statement.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
