@@ -184,6 +184,7 @@ begin_in labs "a federation on hosts of their own" scripts/test-federation.sh
 begin_in labs "a federation in campus networks" scripts/test-campus.sh
 begin_in labs "two universities, from genesis to export" scripts/two-universities.sh short
 begin_in labs "a federation on slow links" scripts/test-slow-links.sh
+begin_in labs "a pool behind NATs" scripts/test-pool.sh
 
 # The long steps start first. Test executables come late too: with a thread for each core, they fill the gaps at the end.
 begin 1 "kernels on the emulator, and planted bugs" scripts/test-emulator.sh

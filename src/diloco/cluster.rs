@@ -77,6 +77,12 @@ impl<I: InnerTrainer> Cluster<I> {
         }
     }
 
+    /// Divides the slabs among the ranks as in these copies of its fragments.
+    pub fn with_fragments(self, fragments: &[Fragment]) -> Self {
+        let part = |it: &Fragment| FragmentState { fragment: it.clone(), residual: Vec::new() };
+        Self { parts: fragments.iter().map(part).collect(), ..self }
+    }
+
     /// Begins `span` after `first_step` inner steps, from the outer weights before its first
     /// exchange, with zero optimizer state and zero residuals. Nothing that the cluster did before
     /// affects it. Collective.

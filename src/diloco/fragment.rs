@@ -17,6 +17,8 @@ pub struct Fragment {
     pub tensors: Vec<usize>,
     /// Its flat vector.
     pub layout: Layout,
+    /// The slabs of each rank. Empty if the ranks divide them evenly.
+    slices: Vec<Range<usize>>,
 }
 
 /// At most one slab of every rank. The ranks move these at once, and then each works on its own.
@@ -27,15 +29,35 @@ pub(super) struct SlabGroup {
 }
 
 impl Fragment {
+    /// Gives every rank the slabs of its own pipeline stage, whose blocks are in `stages`, so that
+    /// no weights travel between ranks for an update or an outer step. This changes no result.
+    pub fn align_with_stages(&mut self, dims: &Dims, stages: &[Range<usize>]) {
+        let (mut tensors, mut end) = (0, 0);
+        let slice = |layers: &Range<usize>| {
+            let buckets = Bucket::shapes(dims, layers.clone(), TiedHead::Shared).into_iter();
+            tensors += buckets.map(|bucket| bucket.into_named().len()).sum::<usize>();
+            let start = end;
+            end = self.layout.slabs().partition_point(|slab| self.tensors[slab.tensor] < tensors);
+            start..end
+        };
+        self.slices = stages.iter().map(slice).collect();
+    }
+
+    /// The numbers of a rank's slabs.
+    fn slice(&self, RankPlace { rank, ranks }: RankPlace) -> Range<usize> {
+        let aligned = self.slices.get(rank).filter(|_| self.slices.len() == ranks);
+        aligned.cloned().unwrap_or_else(|| self.layout.slice(rank, ranks))
+    }
+
     /// The elements of a rank's slice in the flat vector.
     pub fn owned_elements(&self, place: RankPlace) -> Range<usize> {
-        self.layout.elements_in(&self.layout.slice(place.rank, place.ranks))
+        self.layout.elements_in(&self.slice(place))
     }
 
     /// The numbers of a rank's slabs, and their elements within its slice.
     pub fn owned_slabs(&self, place: RankPlace) -> impl Iterator<Item = (usize, Range<usize>)> {
         let first = self.owned_elements(place).start;
-        self.layout.slice(place.rank, place.ranks).map(move |index| {
+        self.slice(place).map(move |index| {
             let range = &self.layout.slabs()[index].range;
             (index, range.start - first..range.end - first)
         })
@@ -65,7 +87,7 @@ impl Fragment {
     /// The first slab of every rank, then the second, and so on.
     pub(super) fn groups(&self, place: RankPlace) -> impl Iterator<Item = SlabGroup> {
         let (layout, mut owned) = (&self.layout, self.owned_slabs(place));
-        let mut slices: Vec<_> = (0..place.ranks).map(|r| layout.slice(r, place.ranks)).collect();
+        let mut slices: Vec<_> = (0..place.ranks).map(|rank| self.slice(RankPlace { rank, ..place })).collect();
         std::iter::from_fn(move || {
             let next_range = |(owner, slice): (usize, &mut Range<usize>)| {
                 let slab = &layout.slabs()[slice.next()?];
@@ -111,6 +133,7 @@ pub fn fragments(dims: &Dims, count: usize) -> Vec<Fragment> {
         index,
         tensors: tensors.iter().map(|tensor| tensor.0).collect(),
         layout: Layout::new(tensors.into_iter().map(|(_, name, elements)| (name, elements))),
+        slices: Vec::new(),
     };
     members.into_iter().enumerate().map(fragment).collect()
 }
@@ -122,6 +145,27 @@ mod tests {
     fn dims(layers: usize, tied: bool) -> Dims {
         let config = crate::model::Config::default();
         Dims { layers, tied, ..config.dims().expect("the default model") }
+    }
+
+    #[test]
+    fn aligned_slices_hold_the_tensors_of_their_stages() {
+        for (tied, count) in [(false, 1), (true, 1), (false, 3)] {
+            let (dims, stages) = (dims(6, tied), [0..1, 1..5, 5..6]);
+            for mut fragment in fragments(&dims, count) {
+                fragment.align_with_stages(&dims, &stages);
+                let (layout, mut slabs) = (&fragment.layout, 0);
+                for (rank, layers) in stages.iter().enumerate() {
+                    let buckets = Bucket::shapes(&dims, layers.clone(), TiedHead::Shared);
+                    let held: Vec<_> = buckets.into_iter().flat_map(Bucket::into_named).collect();
+                    for (slab, _) in fragment.owned_slabs(RankPlace { rank, ranks: 3 }) {
+                        let name = &layout.tensors()[layout.slabs()[slab].tensor].name;
+                        assert!(held.iter().any(|(own, _)| own == name), "{name} on {rank}");
+                        slabs += 1;
+                    }
+                }
+                assert_eq!(slabs, layout.slabs().len());
+            }
+        }
     }
 
     #[test]

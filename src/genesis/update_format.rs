@@ -1,6 +1,7 @@
 //! The layout and codec of a federation's updates, for each model size.
 
 use std::io::Read;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::Genesis;
@@ -13,7 +14,7 @@ use crate::model::{Dims, Initialization, fill_initial_weight};
 use crate::validation::ValidationErrors;
 
 /// The format of updates. A model's *size* is the number of times it has grown.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct UpdateFormat {
     pub(crate) job: Hash,
     pub(crate) codec: Arc<dyn Codec>,
@@ -71,6 +72,12 @@ impl UpdateFormat {
 
     pub(crate) fn fragments_of(&self, size: usize) -> &[Fragment] {
         &self.of(size).1
+    }
+
+    /// See [`Fragment::align_with_stages`].
+    pub(crate) fn align_with_stages(&mut self, size: usize, stages: &[Range<usize>]) {
+        let (dims, fragments) = &mut self.sizes[size];
+        fragments.iter_mut().for_each(|fragment| fragment.align_with_stages(dims, stages));
     }
 
     /// The largest update for each size, in bytes.

@@ -1,5 +1,6 @@
 //! What defines a federation's outer states.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::Error;
@@ -34,6 +35,11 @@ impl OuterSetup {
             initial_weights: genesis.federation.initial_weights,
             storage: Storage::Shared,
         })
+    }
+
+    /// Divides the outer state of a size among the ranks as its pipeline `stages` are.
+    pub fn align_with_stages(&mut self, size: usize, stages: &[Range<usize>]) {
+        Arc::make_mut(&mut self.format).align_with_stages(size, stages);
     }
 
     /// The format of updates.

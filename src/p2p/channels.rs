@@ -138,9 +138,12 @@ impl Channel {
         })?
     }
 
-    /// Closes it at once. The peer learns `code` and the beginning of `reason`.
+    /// Closes it at once, unless it has ended. The peer learns `code` and the beginning of `reason`.
     pub fn close(&self, code: u32, reason: &str) {
-        self.0.close(VarInt::from_u32(code), reason.as_bytes());
+        // Closing again would overwrite the peer's reason.
+        if self.0.close_reason().is_none() {
+            self.0.close(VarInt::from_u32(code), reason.as_bytes());
+        }
     }
 
     /// Waits until it has ended.

@@ -55,6 +55,11 @@ pub enum HostState {
         /// The size of the whole outer state, which all ranks divide evenly.
         bytes_per_parameter: u64,
     },
+    /// The outer state of its own layers, as the machines of a pool divide it.
+    StageOuterState {
+        /// The size of the outer state.
+        bytes_per_parameter: u64,
+    },
 }
 
 /// A rank's position in the mesh.
@@ -405,6 +410,9 @@ impl RankMemory {
                 let parameters = Buckets::new(&job.dims, &model, TensorKind::Weights).elements();
                 let slice = parameters.div_ceil((position.stages * ranks) as u128);
                 self.outer_state = bounded(slice * u128::from(bytes_per_parameter));
+            }
+            HostState::StageOuterState { bytes_per_parameter } => {
+                self.outer_state = bounded(all.elements() * u128::from(bytes_per_parameter));
             }
         }
     }

@@ -1,1 +1,200 @@
+//! A real leader on loopback, against honest and hostile peers.
 
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, channel};
+use std::time::Duration;
+use std::{fs, thread};
+
+use tempfile::TempDir;
+use tokio::io::AsyncWriteExt;
+use tokio::runtime::Runtime;
+
+use super::link::PIECE_BYTES;
+use super::port::Port;
+use super::wire::{Close, MAX_BYTES, Opening, Version};
+use super::*;
+use crate::crypto::{Hash, SigningKey};
+use crate::files::unfinished_path;
+use crate::p2p::{self, ChannelEnd};
+use crate::protocol::ArithmeticSet;
+use crate::train::StopSignal;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MEMORY_BYTES: u64 = 8 << 20;
+
+fn offer() -> Offer {
+    let (name, budget, arithmetics) = ("a\x1b[2Jb".into(), MEMORY_BYTES.into(), ArithmeticSet(1));
+    Offer { name, budget, flops_per_s: 1e9, arithmetics, keeps_backup: false }
+}
+
+fn loopback(pool: Hash) -> p2p::Config {
+    p2p::Config::new(pool, ([127, 0, 0, 1], 0).into())
+}
+
+fn leader() -> (Leader, Receiver<PoolEvent>, TempDir) {
+    let (dir, (events, received)) = (tempfile::tempdir().unwrap(), channel());
+    let observer = Arc::new(move |event| _ = events.send(event));
+    let leader = Leader::start(dir.path(), loopback(Hash([0; 32])), offer(), observer);
+    (leader.unwrap(), received, dir)
+}
+
+fn machine(invitation: &Invitation) -> Machine {
+    let (invitation, observer) = (invitation.clone(), Arc::new(drop));
+    Machine { invitation, offer: offer(), backups: "".into(), stop: StopSignal::new(), observer }
+}
+
+fn stranger(invitation: &Invitation) -> (Runtime, Arc<Port>) {
+    let config = loopback(Hash(invitation.leader.peer.0));
+    let (runtime, port) = Port::bind(config, &SigningKey::generate().unwrap()).unwrap();
+    port.network.set_peers(std::slice::from_ref(&invitation.leader));
+    (runtime, port)
+}
+
+/// Runs a formation of the leader and one machine, and returns how the machine's part has failed.
+fn formation(
+    access: FileAccess,
+    first: impl FnOnce(&Formation),
+    mut second: impl FnMut(&Formation) -> Option<Failure> + Send,
+) -> Option<Failure> {
+    let (leader, events, _dir) = leader();
+    let machine = machine(leader.invitation());
+    leader.set_access(access);
+    thread::scope(|scope| {
+        let joined = scope.spawn(|| machine.run(&mut second));
+        // If `first` fails, the machine must not wait for the leader.
+        let leader = OnDrop(leader);
+        let PoolEvent::Joined(other) = events.recv_timeout(TIMEOUT).unwrap() else { panic!() };
+        assert_eq!(other.offer.name, "a [2Jb");
+        let placed = leader.0.machines(&[]);
+        first(&leader.0.begin(&placed, ().into()).unwrap());
+        let failure = leader.0.end(&placed, false).pop().map(|(_, failure)| failure);
+        drop(leader);
+        assert_eq!(joined.join().unwrap().unwrap(), MachineEnding::Finished);
+        failure
+    })
+}
+
+struct OnDrop(Leader);
+
+impl Drop for OnDrop {
+    fn drop(&mut self) {
+        self.0.finish(None);
+    }
+}
+
+#[test]
+fn every_typo_in_an_invitation_is_noticed() {
+    let (leader, _, dir) = leader();
+    let (text, file) = (leader.invitation().to_string(), dir.path().join("invitation"));
+    for word in [&text, file.to_str().unwrap()] {
+        assert_eq!(Invitation::load(word).unwrap(), *leader.invitation());
+    }
+    for at in 0..text.len() {
+        let other = if &text[at..=at] == "a" { "b" } else { "a" };
+        assert!(Invitation::load(&[&text[..at], other, &text[at + 1..]].concat()).is_err(), "{at}");
+        assert!(Invitation::load(&text[..at]).is_err(), "{at}");
+    }
+}
+
+#[test]
+fn an_uninvited_machine_is_told_so() {
+    let (leader, events, _dir) = leader();
+    let forged = Invitation { token: Hash([7; 32]), ..leader.invitation().clone() };
+    let error = machine(&forged).run(&mut |_| unreachable!()).unwrap_err().to_string();
+    assert!(error.contains("its invitation is not for this pool"), "{error}");
+    assert!(matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Refused(_)));
+    assert_eq!(leader.machines(&[]).len(), 1);
+}
+
+#[test]
+fn bad_first_messages_get_a_reason() {
+    let (leader, _, _dir) = leader();
+    let (runtime, port) = stranger(leader.invitation());
+    let framed = |text: Vec<u8>| [(text.len() as u32).to_le_bytes().to_vec(), text].concat();
+    let version = |version: Version| framed(serde_json::to_vec(&version).unwrap());
+    let link = serde_json::to_vec(&Opening::Link { formation: 0, rank: 1 }).unwrap();
+    let cases = [
+        (version(Version { protocol: 99, ..Version::own() }), "pool protocol 99"),
+        (version(Version { program: "0.1".into(), ..Version::own() }), "it runs 0.1"),
+        (version(Version { arithmetic: 99, ..Version::own() }), "version 99 of the arithmetic"),
+        (framed(b"GET / HTTP/1.1".into()), "malformed message"),
+        ([version(Version::own()), framed(b"{}".into())].concat(), "malformed message"),
+        ((MAX_BYTES as u32 + 1).to_le_bytes().into(), "exceeds"),
+        (u32::MAX.to_le_bytes().into(), "exceeds"),
+        ([version(Version::own()), framed(link)].concat(), "not a stage"),
+    ];
+    for (bytes, want) in cases {
+        let ChannelEnd { code, reason } = runtime.block_on(async {
+            let channel = port.network.connect(&leader.invitation().leader).await.unwrap();
+            let mut stream = channel.open().await.unwrap();
+            stream.write_all(&bytes).await.unwrap();
+            channel.closed().await
+        });
+        assert!(Close::Refused.is(code) && reason.contains(want), "{reason}");
+    }
+    runtime.block_on(port.close());
+}
+
+#[test]
+fn an_impossible_offer_is_refused() {
+    let (leader, _, _dir) = leader();
+    let mut machine = machine(leader.invitation());
+    machine.offer.flops_per_s = -1.0;
+    let error = machine.run(&mut |_| unreachable!()).unwrap_err().to_string();
+    assert!(error.contains("is impossible"), "{error}");
+}
+
+#[test]
+fn messages_of_any_length_arrive_in_order_and_an_oversized_one_ends_the_formation() {
+    let lengths = [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 2 * PIECE_BYTES + 1, 3];
+    let message = |length: usize| (0..length).map(|i| (i % 251) as u8).collect::<Vec<_>>();
+    let send = |formation: &Formation| {
+        let (world, pipeline) = formation.connect().unwrap();
+        assert!(pipeline.latencies_s[0] > 0.0);
+        let sent = lengths.map(|length| world.send(1, 5, message(length)));
+        sent.into_iter().for_each(|request| _ = request.wait(TIMEOUT).unwrap());
+        world.barrier().unwrap();
+        _ = world.send(1, 5, vec![0; MEMORY_BYTES as usize + 1]).wait(TIMEOUT);
+        assert!(world.barrier().is_err());
+    };
+    let failure = formation(FileAccess::default(), send, |formation| {
+        let (world, _) = formation.connect().unwrap();
+        for length in lengths {
+            assert!(world.receive(0, 5, length).wait(TIMEOUT).unwrap() == message(length));
+        }
+        world.barrier().unwrap();
+        Some(formation.failure(&world.receive(0, 5, 1).wait(TIMEOUT).unwrap_err(), false))
+    });
+    assert_eq!(failure.unwrap().fault, Fault::Network);
+}
+
+#[test]
+fn a_machine_reaches_only_the_files_that_the_leader_serves() {
+    let dir = tempfile::tempdir().unwrap();
+    let served = dir.path().join("served");
+    let (done, open) = (served.join("00000001"), unfinished_path(&served, "00000002"));
+    let bytes: Vec<u8> = (0..5 * PIECE_BYTES + 9).map(|i| (i % 251) as u8).collect();
+    let secrets = [dir.path().join("key"), dir.path().join("served-key"), served.join("../key")];
+    [&done, &open].into_iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
+    secrets.iter().for_each(|path| fs::write(path, "secret").unwrap());
+    let (done, open) = (done.join("weights"), open.join("weights"));
+    fs::write(&done, &bytes).and_then(|()| fs::write(&open, vec![0; bytes.len()])).unwrap();
+    let access = FileAccess { readable: vec![served.clone()], checkpoints: Some(served.clone()) };
+    let failure = formation(access, |formation| drop(formation.connect().unwrap()), |formation| {
+        let storage = formation.connect().unwrap().0.storage();
+        let write = |path: &Path, at| storage.open_to_write(path)?.write_all_at(&bytes, at);
+        assert!(storage.read(&done, u64::MAX).unwrap() == bytes);
+        assert_eq!(storage.read(&served.join("none"), 1).unwrap_err().kind(), ErrorKind::NotFound);
+        for path in &secrets {
+            assert!(storage.read(path, 9).unwrap_err().to_string().contains("does not serve"));
+        }
+        assert!(write(&done, 0).unwrap_err().to_string().contains("does not serve"));
+        write(&open, 0).unwrap();
+        // A file does not grow.
+        assert_eq!(write(&open, 1 << 40).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+        None
+    });
+    assert!(failure.is_none() && fs::read(open).unwrap() == bytes);
+}

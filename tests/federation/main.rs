@@ -7,6 +7,7 @@ mod lab;
 mod localnet;
 mod member_trainer;
 mod network;
+mod pool;
 
 #[path = "../support/program.rs"]
 mod program;

@@ -5,6 +5,7 @@ mod diloco;
 mod disputes;
 mod memory;
 mod model;
+mod pipelines;
 mod placement;
 mod privacy;
 mod ranks;

@@ -15,16 +15,16 @@ use neuroshard::tensor::Tensor;
 use neuroshard::{backend, collective, model, parallel};
 use proptest::prelude::*;
 
-fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {
+pub fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {
     let (layers, vocab, tied) = (Some(layers), Some(vocab), Some(tied));
     model::Config { layers, vocab, tied, ..Default::default() }.dims().unwrap()
 }
 
-fn preset(name: &str) -> Dims {
+pub fn preset(name: &str) -> Dims {
     model::Config { preset: Some(name.into()), ..Default::default() }.dims().unwrap()
 }
 
-fn job(dims: Dims) -> TrainingJob {
+pub fn job(dims: Dims) -> TrainingJob {
     TrainingJob {
         dims,
         batch_sequences: 16,

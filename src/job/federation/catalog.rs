@@ -39,6 +39,8 @@ pub(super) struct JobCatalog<'a> {
     has_gpus: bool,
     /// The memory of each rank, measured before any model was allocated.
     memory: Vec<MemoryBudget>,
+    /// The arithmetic of its settings.
+    arithmetic: ArithmeticId,
     /// The arithmetics that the devices of all ranks support.
     supported: ArithmeticSet,
     public: FederatedJob,
@@ -91,6 +93,7 @@ impl<'a> JobCatalog<'a> {
             ranks,
             has_gpus,
             memory,
+            arithmetic: arithmetic_id(&config.numerics),
             supported,
             public,
             private,
@@ -158,6 +161,11 @@ impl<'a> JobCatalog<'a> {
             (self.genesis, self.history.clone(), self.rank.world.clone());
         let mut outer = OuterSetup::new(genesis, self.public.plan())?;
         outer.storage = world.storage();
+        let sizes = if self.rank.is_in_pool() { outer.format().sizes() } else { 0 };
+        for size in 0..sizes {
+            let spec = JobSpec { size: size as u8, arithmetic: self.arithmetic, private_member: None };
+            _ = self.place(spec).map(|(_, placed)| outer.align_with_stages(size, &placed.stages));
+        }
         let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };
         Ok(SpanEngine::new(setup)?)
     }
@@ -223,7 +231,8 @@ impl<'a> JobCatalog<'a> {
         }
         let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
         let outer_state = HostState::OuterState { bytes_per_parameter };
-        let placed = self.rank.place_in_pool(&mut plan, outer_state).transpose();
+        let by_stage = HostState::StageOuterState { bytes_per_parameter };
+        let placed = self.rank.place_in_pool(&mut plan, by_stage).transpose();
         match placed.unwrap_or_else(|| place_in_memory(&plan, outer_state, self.memory.clone())) {
             Ok(placement) => Ok((plan, placement)),
             Err(error) if spec.size == 0 => Err(error),

@@ -83,7 +83,7 @@ impl ModelSizes {
 
 /// Which machine has which layers, or what the pool waits for.
 pub(super) fn describe(status: &PoolStatus) -> String {
-    let model = |parameters: u64| format_si(parameters as f64, "parameters");
+    let model = |parameters: u64| format!("{} parameters", format_si(parameters as f64, ""));
     let missing = |next: &NextSize| match next.missing_bytes {
         Some(bytes) => format!("another machine with {} MiB", bytes.div_ceil(1 << 20)),
         None => "more memory on the leader, for the embedding and the first layer".to_owned(),

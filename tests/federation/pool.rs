@@ -1,0 +1,189 @@
+//! Pools of real processes on loopback. Each machine has a directory of its own, and the leader's
+//! paths are relative, so no machine can read the leader's files by itself.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use neuroshard::checkpoint::{Manifest, list_steps, path_for_step};
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::program::{Process, TIMEOUT, program};
+
+/// It needs three machines with [`MEMORY`].
+const CONFIG: &str = "
+model = { width = 64, layers = 6, heads = 2, kv_heads = 1, ffn = 192, cut_every = 1 }
+data.dir = 'data'
+device.threads = 1
+train = { steps = 100000, seq_len = 16, batch_sequences = 8, checkpoint_every = 5, eval_sequences = 2 }
+";
+const MEMORY: &str = "56.5MiB";
+
+struct Pool {
+    dir: TempDir,
+    port: u16,
+}
+
+impl Pool {
+    fn new() -> Self {
+        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let pool = Self { dir: tempfile::tempdir().unwrap(), port };
+        let text: String = (0..20_000_u32).map(|i| format!("{} ", i * i % 977)).collect();
+        fs::write(pool.path("leader", "text.txt"), text).unwrap();
+        fs::write(pool.path("leader", "run.toml"), CONFIG).unwrap();
+        pool.run("data prepare text.txt --out data --vocab-size 300");
+        pool
+    }
+
+    fn path(&self, machine: &str, name: &str) -> PathBuf {
+        fs::create_dir_all(self.dir.path().join(machine)).unwrap();
+        self.dir.path().join(machine).join(name)
+    }
+
+    fn start(&self, machine: &str, args: &str) -> Process {
+        let mut command = program(&args.split_whitespace().collect::<Vec<_>>());
+        command.current_dir(self.path(machine, ""));
+        Process::start(&self.path(machine, "log"), command)
+    }
+
+    /// Runs a command on the leader, which must succeed.
+    fn run(&self, args: &str) {
+        assert_eq!(self.exit_code(self.start("leader", args)), 0, "{}", self.log("leader"));
+    }
+
+    fn lead(&self, more: &str) -> Process {
+        let pool = format!("--pool --name leader --memory {MEMORY} --listen 127.0.0.1:{}", self.port);
+        let leader = self.start("leader", &format!("train run {pool} {more}"));
+        self.wait("leader", "keep the invitation secret", 1);
+        leader
+    }
+
+    fn join(&self, name: &str) -> Process {
+        let invitation = "../leader/run.pool/invitation";
+        let machine =
+            self.start(name, &format!("pool join {invitation} --name {name} --memory {MEMORY} --threads 1"));
+        self.wait("leader", &format!("{name} has joined"), 1);
+        machine
+    }
+
+    fn log(&self, machine: &str) -> String {
+        fs::read_to_string(self.path(machine, "log")).unwrap()
+    }
+
+    #[track_caller]
+    fn poll<T>(&self, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            if let Some(found) = look() {
+                return found;
+            }
+            assert!(Instant::now() < deadline, "no {what}:\n{}", self.log("leader"));
+            std::thread::sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// Waits until a machine has printed `text` so many times.
+    #[track_caller]
+    fn wait(&self, machine: &str, text: &str, times: usize) {
+        self.poll(text, || (self.log(machine).matches(text).count() >= times).then_some(()));
+    }
+
+    /// Waits for two more checkpoints, since one may have been begun before.
+    #[track_caller]
+    fn progresses(&self) {
+        self.wait("leader", "saved", self.log("leader").matches("saved").count() + 2);
+    }
+
+    #[track_caller]
+    fn exit_code(&self, mut process: Process) -> i32 {
+        self.poll("exit", || process.0.try_wait().unwrap()).code().unwrap()
+    }
+
+    /// Checks that one machine alone reaches the newest state of `run`.
+    fn assert_same_as_alone(&self, run: &Path, more: &str) {
+        let pooled = newest(run);
+        let stop = format!("--set train.stop_after={}", pooled.progress.step);
+        self.run(&format!("train alone --config run.toml {stop} {more}"));
+        assert_eq!(newest(&self.path("leader", "alone")).state_hash, pooled.state_hash);
+    }
+}
+
+fn newest(run: &Path) -> Manifest {
+    let checkpoints = run.join("checkpoints");
+    let step = *list_steps(&checkpoints).unwrap().last().unwrap();
+    Manifest::read(&path_for_step(&checkpoints, step)).unwrap()
+}
+
+#[test]
+fn machines_come_and_go_and_the_result_is_that_of_one_machine() {
+    let pool = Pool::new();
+    let leader = pool.lead("--config run.toml");
+    let a = pool.join("a");
+    pool.wait("leader", "do not fit on 2 machines; they need another machine with", 1);
+    let b = pool.join("b");
+    pool.progresses();
+
+    // One that leaves in good order costs no step.
+    b.signal(Signal::TERM);
+    assert_eq!(pool.exit_code(b), 85);
+    pool.wait("leader", "do not fit on 2 machines", 2);
+    let run = pool.path("leader", "run");
+    let metrics = fs::read_to_string(run.join("metrics.jsonl")).unwrap();
+    assert_eq!(metrics.matches("\"grad_norm\"").count() as u64, newest(&run).progress.step);
+
+    // One stalls, is replaced, and comes back.
+    let c = pool.join("c");
+    pool.progresses();
+    c.signal(Signal::STOP);
+    let _d = pool.join("d");
+    pool.wait("leader", "c has left", 1);
+    pool.progresses();
+    c.signal(Signal::CONT);
+    pool.wait("leader", "c has joined", 2);
+
+    // The machines outlast the leader.
+    leader.signal(Signal::TERM);
+    assert_eq!(pool.exit_code(leader), 85);
+    let stop = newest(&run).progress.step + 7;
+    let leader = pool.lead(&format!("--resume --set train.stop_after={stop}"));
+    assert_eq!([leader, a].map(|it| pool.exit_code(it)), [0, 0]);
+    assert_eq!(newest(&run).progress.step, stop);
+    pool.assert_same_as_alone(&run, "");
+}
+
+#[test]
+fn a_run_survives_the_loss_of_the_leaders_disk() {
+    let pool = Pool::new();
+    let (leader, machines) = (pool.lead("--config run.toml"), ["a", "b"].map(|it| pool.join(it)));
+    pool.wait("a", "copied step", 2);
+    drop((leader, machines));
+    fs::remove_dir_all(pool.path("leader", "run")).unwrap();
+    let copy = fs::read_dir(pool.path("a", "pool-backups")).unwrap().next().unwrap().unwrap().path();
+    let stop = newest(&copy).progress.step + 3;
+    pool.run(&format!("train {} --resume --set train.stop_after={stop}", copy.display()));
+    pool.assert_same_as_alone(&copy, "");
+}
+
+#[test]
+fn a_model_that_grows_waits_for_the_memory_that_it_needs() {
+    let growth = "--set growth.at_step=4 --set growth.layers=8 --set optim.schedule=wsd";
+    let pool = Pool::new();
+    let leader = pool.lead(&format!("--config run.toml {growth} --set train.stop_after=8"));
+    let _machines = ["a", "b"].map(|it| pool.join(it));
+    pool.wait("leader", "do not fit on 3 machines", 1);
+    let _more = ["c"].map(|it| pool.join(it));
+    assert_eq!(pool.exit_code(leader), 0);
+    pool.assert_same_as_alone(&pool.path("leader", "run"), growth);
+}
+
+#[test]
+fn an_error_of_the_run_reaches_every_machine() {
+    let pool = Pool::new();
+    let leader = pool.lead("--config run.toml --set optim.lr=1e30 --set optim.clip=0");
+    let machines = ["a", "b"].map(|it| pool.join(it));
+    assert_eq!((pool.exit_code(leader), machines.map(|it| pool.exit_code(it))), (1, [1, 1]));
+    let log = pool.log("b");
+    assert!(log.contains("the pool's leader has failed") && log.contains("not finite"), "{log}");
+}
