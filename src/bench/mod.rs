@@ -14,6 +14,7 @@ mod adamw;
 mod attention;
 mod case;
 mod cross_entropy;
+mod cut;
 mod digest;
 mod elementwise;
 mod embedding;

@@ -1,8 +1,8 @@
 //! Selects cases by operation, profile and shape. Shapes come from models or from the user.
 
 use super::{
-    Case, adamw, attention, cross_entropy, digest, elementwise, embedding, matmul, norm, rmsnorm,
-    rope, swiglu,
+    Case, adamw, attention, cross_entropy, cut, digest, elementwise, embedding, matmul, norm,
+    rmsnorm, rope, swiglu,
 };
 use crate::model::Dims;
 use crate::ops::{Precision, TensorCore};
@@ -29,13 +29,14 @@ pub struct Selection {
 type Operation = (&'static str, &'static str, fn(&Selection) -> Vec<Case>);
 
 /// All operations.
-pub const OPERATIONS: [Operation; 11] = [
+pub const OPERATIONS: [Operation; 12] = [
     ("embedding", "NxCxV", embedding::cases),
     ("rmsnorm", "NxC", rmsnorm::cases),
     ("matmul", "NxIxO", matmul::cases),
     ("rope", "BxTxHxKxD", rope::cases),
     ("attention", "BxTxHxKxD", attention::cases),
     ("swiglu", "NxF", swiglu::cases),
+    ("cut", "NxC", cut::cases),
     ("cross_entropy", "NxV", cross_entropy::cases),
     ("adamw", "N", adamw::cases),
     ("norm", "N", norm::cases),

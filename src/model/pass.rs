@@ -12,7 +12,9 @@ use super::neurollm::MicroBatch;
 use super::params::BlockParams;
 use super::{ModelError, WithContext, block};
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{Kernels, OpError, Precision, attention, elementwise, embedding, rmsnorm, rope};
+use crate::ops::{
+    Kernels, OpError, Precision, attention, cut, elementwise, embedding, rmsnorm, rope,
+};
 use crate::tensor::{Tensor, View};
 
 /// The sizes of a model, its profile, and its rotary tables.
@@ -132,7 +134,7 @@ impl Pass<'_> {
     }
 
     /// Runs the blocks `layers` with their `weights`. With `final_norm`, also computes the norm
-    /// after the last block.
+    /// after the last block. The stream is rounded at cuts, unless only forward runs.
     pub fn forward(
         &self,
         layers: Range<usize>,
@@ -143,16 +145,17 @@ impl Pass<'_> {
     ) -> Result<(), ModelError> {
         let (k, eps) = (self.kernels, self.dims.norm_eps);
         let (first, count) = (acts.first_layer, acts.residuals.len());
-        let Scratch { sublayer_out, qkv, residual_mid, blocks, head, .. } = scratch;
+        let Scratch { sublayer_out, qkv, residual_mid, blocks, head, backward } = scratch;
         let (residual_mid, blocks) =
             own_or_scratch(acts.residual_mid.as_mut(), acts.blocks.as_mut(), residual_mid, blocks);
         let residuals = &mut acts.residuals;
         let (mid_count, block_count) = (residual_mid.len(), blocks.len());
+        let is_cut = |layer| backward.is_some() && self.dims.is_cut(layer);
         for (nth, (layer, weights_here)) in layers.clone().zip(weights).enumerate() {
             let at = layer - first;
             let block_acts = &mut blocks[at % block_count];
             let (input, mid) = (&residuals[at % count], &mut residual_mid[at % mid_count]);
-            if nth == 0 {
+            if nth == 0 || is_cut(layer) {
                 self.attn_norm(layer, weights_here, input, block_acts)?;
             }
             block::forward(self, layer, weights_here, input, block_acts, mid, sublayer_out, qkv)?;
@@ -160,7 +163,7 @@ impl Pass<'_> {
             let sum = &mut residuals[(at + 1) % count];
             let next = (weights.get(nth + 1), final_norm, head.as_mut());
             let (out, rstd, weight) = match next {
-                (Some(next), ..) => {
+                (Some(next), ..) if !is_cut(layer + 1) => {
                     let block_acts = &mut blocks[(at + 1) % block_count];
                     (&mut block_acts.attn_norm, &mut block_acts.attn_rstd, &next.attn_norm)
                 }
@@ -168,13 +171,12 @@ impl Pass<'_> {
                     (&mut head.final_norm, &mut head.final_rstd, weight)
                 }
                 _ => {
-                    elementwise::add(
-                        k,
-                        sublayer_out.view_mut(),
-                        residual_mid[at % mid_count].view(),
-                    )
-                    .with_context(|| format!("block {layer}, residual add"))?;
+                    elementwise::add(k, sublayer_out.view_mut(), mid.view())
+                        .with_context(|| format!("block {layer}, residual add"))?;
                     std::mem::swap(sublayer_out, sum);
+                    if is_cut(layer + 1) {
+                        self.cut(layer + 1, sum)?;
+                    }
                     continue;
                 }
             };
@@ -182,7 +184,7 @@ impl Pass<'_> {
                 out: out.view_mut(),
                 rstd: rstd.view_mut(),
                 sum: sum.view_mut(),
-                residual: residual_mid[at % mid_count].view(),
+                residual: mid.view(),
                 inp: sublayer_out.view(),
                 weight: weight.view(),
                 eps,
@@ -222,7 +224,13 @@ impl Pass<'_> {
             block::forward(self, layer, weights, input, block_acts, mid, sublayer_out, qkv)?;
         }
         let saved = block::Saved { input, residual_mid: mid, acts: block_acts };
-        block::backward(self, layer, weights, saved, grads, start, dresidual, backward, qkv)
+        block::backward(self, layer, weights, saved, grads, start, dresidual, backward, qkv)?;
+        if self.dims.is_cut(layer) { self.cut(layer, dresidual) } else { Ok(()) }
+    }
+
+    /// Rounds the residual stream `(N, C)` before block `layer`, or its gradient.
+    fn cut(&self, layer: usize, stream: &mut Tensor) -> Result<(), ModelError> {
+        cut::round(self.kernels, stream.view_mut()).with_context(|| format!("block {layer}, cut"))
     }
 
     /// Adds the gradient of the embedding table to `dtable (V, C)`. The last stream is the input.

@@ -10,6 +10,7 @@
 pub mod adamw;
 pub mod attention;
 pub mod cross_entropy;
+pub mod cut;
 pub mod digest;
 pub mod elementwise;
 pub mod embedding;
@@ -38,6 +39,7 @@ pub trait Kernels:
     + adamw::Kernel
     + attention::Kernel
     + cross_entropy::Kernel
+    + cut::Kernel
     + digest::Kernel
     + elementwise::Kernel
     + embedding::Kernel

@@ -1,4 +1,6 @@
 //! Forward-only passes: for held-out losses, and to inspect a batch that diverged.
+//!
+//! Like inference, they ignore cuts.
 
 use super::comm::Comm;
 use super::pipeline_peers::MessageKind;
@@ -103,8 +105,8 @@ impl ForwardOnly {
                 comm.peers.send(other, MessageKind::Losses, View::from_slice(&losses, &shape))?;
             }
         } else {
-            let stream = acts.residual_index(layout.layers().end);
-            comm.peers.send_activations(&acts.residuals[stream])?;
+            let stream = acts.residuals[acts.residual_index(layout.layers().end)].view();
+            comm.peers.send(comm.peers.stage().0 + 1, MessageKind::Activations, stream)?;
             comm.peers.receive(last_stage, MessageKind::Losses, here)?;
         }
         comm.peers.flush()?;

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::gradients::{GradAccumulator, MicroBatches};
+use super::pipeline_peers::Boundary;
 use super::state::State;
 use super::{Error, Plan};
 use crate::data::Batch;
@@ -201,6 +202,12 @@ impl ModelStage {
             Some(gradient) => self.gradients.keep_embedding_rows(micro, gradient),
             None => Ok(()),
         }
+    }
+
+    /// The boundaries before and after this stage.
+    pub fn boundaries(&self) -> [Boundary; 2] {
+        let (stream, layers) = (&self.scratch.sublayer_out, &self.spec.layers);
+        [layers.start, layers.end].map(|at| Boundary::new(stream, self.context.dims().is_cut(at)))
     }
 
     /// The residual stream before the first block.

@@ -1,4 +1,6 @@
 //! Point-to-point traffic between pipeline stages: activations forward, their gradients back.
+//!
+//! Stages that meet at a cut exchange the packed form of [`cut`], which loses nothing more.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -6,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use super::Error;
 use crate::collective::{Communicator, Request};
-use crate::ops::{Kernels, OpError, elementwise};
+use crate::ops::{Kernels, OpError, cut, elementwise};
 use crate::parallel::Mesh;
-use crate::tensor::{Mem, MemMut, Tensor, View, ViewMut};
+use crate::tensor::{HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MessageKind {
@@ -30,6 +32,23 @@ pub(super) enum MessageKind {
     ClippingFactors = 8,
 }
 
+/// How a micro-batch's residual stream and its gradient travel between two stages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Boundary {
+    /// Size of a message.
+    bytes: usize,
+    /// Whether a message is the packed form.
+    is_cut: bool,
+}
+
+impl Boundary {
+    /// For tensors like `stream (N, C)`.
+    pub fn new(stream: &Tensor, is_cut: bool) -> Self {
+        let packed = cut::packed_bytes(stream.shape()[0], stream.shape()[1]);
+        Self { bytes: if is_cut { packed } else { stream.size_bytes() }, is_cut }
+    }
+}
+
 /// This rank's counterparts in the other stages.
 #[derive(Debug)]
 pub(super) struct PipelinePeers {
@@ -37,6 +56,8 @@ pub(super) struct PipelinePeers {
     mesh: Mesh,
     timeout: Duration,
     sent: VecDeque<Request>,
+    /// With the previous stage and with the next.
+    boundaries: [Boundary; 2],
     /// Receives from the previous stage, if there is one.
     activations: Option<Inbox>,
     /// Receives from the next stage, if there is one.
@@ -51,7 +72,7 @@ struct Inbox {
     world: Arc<dyn Communicator>,
     from: usize,
     kind: MessageKind,
-    bytes: usize,
+    boundary: Boundary,
     started: VecDeque<Request>,
     left: usize,
 }
@@ -59,8 +80,17 @@ struct Inbox {
 impl PipelinePeers {
     /// The pipeline peers in `mesh`. A rank may stay silent for `timeout`.
     pub fn new(kernels: Arc<dyn Kernels>, mesh: Mesh, timeout: Duration) -> Self {
-        let (sent, waited) = Default::default();
-        Self { kernels, mesh, timeout, sent, activations: None, gradients: None, waited }
+        let (sent, boundaries, waited) = Default::default();
+        Self {
+            kernels,
+            mesh,
+            timeout,
+            sent,
+            boundaries,
+            activations: None,
+            gradients: None,
+            waited,
+        }
     }
 
     /// Sets how long a rank may stay silent.
@@ -73,11 +103,14 @@ impl PipelinePeers {
         (self.mesh.stage(), self.mesh.stages())
     }
 
-    /// Starts to receive what the neighbours send in a step of `micro_batches` micro-batches, each
-    /// with a residual stream of `bytes` bytes.
-    pub fn start_step(&mut self, bytes: usize, micro_batches: usize) {
+    /// Starts to receive what the neighbours send in a step of `micro_batches` micro-batches, over
+    /// the `boundaries` before and after this stage.
+    pub fn start_step(&mut self, boundaries: [Boundary; 2], micro_batches: usize) {
+        self.boundaries = boundaries;
         let (stage, stages) = self.stage();
-        let from = |stage, kind| self.start_receiving(stage, kind, bytes, micro_batches);
+        let from = |other: usize, kind| {
+            self.start_receiving(other, kind, self.boundary_with(other), micro_batches)
+        };
         let activations = stage.checked_sub(1).map(|before| from(before, MessageKind::Activations));
         let next = (stage + 1 < stages).then_some(stage + 1);
         let gradients = next.map(|next| from(next, MessageKind::ActivationGradients));
@@ -86,7 +119,7 @@ impl PipelinePeers {
 
     /// Sends the residual stream after this stage to the next one.
     pub fn send_activations(&mut self, stream: &Tensor) -> Result<(), Error> {
-        self.send(self.mesh.stage() + 1, MessageKind::Activations, stream.view())
+        self.send_stream(self.mesh.stage() + 1, MessageKind::Activations, stream)
     }
 
     /// The residual stream of the next micro-batch, from the previous stage.
@@ -97,7 +130,7 @@ impl PipelinePeers {
 
     /// Sends the gradient of the residual stream before this stage to the previous stage.
     pub fn send_gradient(&mut self, gradient: &Tensor) -> Result<(), Error> {
-        self.send(self.mesh.stage() - 1, MessageKind::ActivationGradients, gradient.view())
+        self.send_stream(self.mesh.stage() - 1, MessageKind::ActivationGradients, gradient)
     }
 
     /// The gradient of the residual stream after this stage, from the next one.
@@ -113,6 +146,24 @@ impl PipelinePeers {
         kind: MessageKind,
         elements: View<'_>,
     ) -> Result<(), Error> {
+        self.send_bytes(stage, kind, bytes_of(self.kernels.as_ref(), elements)?)
+    }
+
+    fn boundary_with(&self, neighbour: usize) -> Boundary {
+        self.boundaries[usize::from(neighbour > self.mesh.stage())]
+    }
+
+    /// Starts to send a residual stream or its gradient to a neighbouring stage.
+    fn send_stream(&mut self, stage: usize, kind: MessageKind, x: &Tensor) -> Result<(), Error> {
+        if !self.boundary_with(stage).is_cut {
+            return self.send(stage, kind, x.view());
+        }
+        let (kernels, mut buffer) = (self.kernels.as_ref(), HostBuffer::zeroed(0));
+        let host = Mem::Host(elementwise::copy_to_host(kernels, x.view(), &mut buffer)?);
+        self.send_bytes(stage, kind, cut::pack(kernels, View::new(host, x.dtype(), x.shape()))?)
+    }
+
+    fn send_bytes(&mut self, stage: usize, kind: MessageKind, bytes: Vec<u8>) -> Result<(), Error> {
         while let Some(mut request) = self.sent.pop_front() {
             match request.poll() {
                 Some(ended) => drop(ended?),
@@ -122,7 +173,6 @@ impl PipelinePeers {
                 }
             }
         }
-        let bytes = bytes_of(self.kernels.as_ref(), elements)?;
         let to = self.mesh.counterpart(stage);
         self.sent.push_back(self.mesh.world().send(to, kind as u32, bytes));
         Ok(())
@@ -135,7 +185,8 @@ impl PipelinePeers {
         kind: MessageKind,
         out: ViewMut<'_>,
     ) -> Result<(), Error> {
-        let mut inbox = self.start_receiving(stage, kind, out.as_view().size_bytes(), 1);
+        let raw = Boundary { bytes: out.as_view().size_bytes(), is_cut: false };
+        let mut inbox = self.start_receiving(stage, kind, raw, 1);
         inbox.receive(self.kernels.as_ref(), out, self.timeout, &mut self.waited)
     }
 
@@ -149,16 +200,17 @@ impl PipelinePeers {
         Ok(())
     }
 
-    /// Prepares to receive `count` tensors of `bytes` bytes from the counterpart in `stage`.
+    /// Prepares to receive `count` tensors from the counterpart in `stage`.
     fn start_receiving(
         &self,
         stage: usize,
         kind: MessageKind,
-        bytes: usize,
+        boundary: Boundary,
         count: usize,
     ) -> Inbox {
         let (world, from) = (self.mesh.world().clone(), self.mesh.counterpart(stage));
-        let mut inbox = Inbox { world, from, kind, bytes, started: VecDeque::new(), left: count };
+        let mut inbox =
+            Inbox { world, from, kind, boundary, started: VecDeque::new(), left: count };
         inbox.start();
         inbox
     }
@@ -182,6 +234,11 @@ impl Inbox {
         *waited += started.elapsed();
         self.start();
         let (bytes, dtype, shape) = (bytes?, out.dtype(), out.shape());
+        if self.boundary.is_cut {
+            let mut host = Tensor::zeros(dtype, &shape);
+            cut::unpack(kernels, host.view_mut(), &bytes)?;
+            return Ok(elementwise::copy(kernels, out, host.view())?);
+        }
         // A device copies only to and from its own memory.
         if out.as_view().host_bytes().is_some() {
             if let MemMut::Host(out) = out.into_mem() {
@@ -195,7 +252,11 @@ impl Inbox {
     /// Posts receives up to the prefetch depth.
     fn start(&mut self) {
         while self.left > 0 && self.started.len() < AHEAD {
-            self.started.push_back(self.world.receive(self.from, self.kind as u32, self.bytes));
+            self.started.push_back(self.world.receive(
+                self.from,
+                self.kind as u32,
+                self.boundary.bytes,
+            ));
             self.left -= 1;
         }
     }

@@ -1,6 +1,6 @@
-//! Operations on rows: RMSNorm, RoPE, SwiGLU, embedding, cross-entropy.
+//! Operations on rows: RMSNorm, RoPE, SwiGLU, cuts, embedding, cross-entropy.
 
-use neuroshard::ops::{cross_entropy, embedding, rmsnorm, rope, swiglu};
+use neuroshard::ops::{cross_entropy, cut, embedding, rmsnorm, rope, swiglu};
 use neuroshard::tensor::DType;
 
 use crate::case::{Device, SHAPES, paint, same};
@@ -123,6 +123,23 @@ fn swiglu_is_the_same() {
             swiglu::backward(device.0, args).unwrap();
             vec![("out", device.bits(&out)), ("dinp", device.bits(&dinp))]
         });
+    }
+}
+
+#[test]
+fn cut_is_the_same() {
+    for (dtype, &(n, c)) in cases(SHAPES) {
+        // Also scales around the smallest one, and subnormals.
+        for factor in [90.0, 8e-31, 1e-38] {
+            same(&format!("cut {dtype:?} {n} x {c}, times {factor}"), |device| {
+                let mut values: Vec<_> = paint(n * c, 1009).iter().map(|x| x * factor).collect();
+                let special = [3e4, f32::NAN, f32::NEG_INFINITY, f32::MAX];
+                values.iter_mut().step_by(101).zip(special).for_each(|(x, special)| *x = special);
+                let mut x = device.put(dtype, &[n, c], &values);
+                cut::round(device.0, x.view_mut()).unwrap();
+                vec![("x", device.bits(&x))]
+            });
+        }
     }
 }
 

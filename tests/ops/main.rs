@@ -11,6 +11,7 @@ mod attention;
 mod bf16_dot;
 mod chain;
 mod cross_entropy;
+mod cut;
 mod digest;
 mod elementwise;
 mod embedding;

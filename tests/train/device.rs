@@ -171,6 +171,15 @@ fn tc_on_a_device_leaves_the_hosts_files() {
 }
 
 #[test]
+fn cuts_are_packed_from_a_device() {
+    let temp = tempfile::tempdir().unwrap();
+    let (host, fake) = (temp.path().join("host"), temp.path().join("fake"));
+    let sets = ["model.cut_every=1", "parallel.stages=2"];
+    let want = hash(&run(1, Device::Host, &host, &sets[..1], StartMode::New));
+    assert_eq!(hash(&run(2, Device::Fake, &fake, &sets, StartMode::New)), want);
+}
+
+#[test]
 fn models_tied_over_stages_train_on_a_device() {
     let temp = tempfile::tempdir().unwrap();
     let (host, dir) = (temp.path().join("host"), temp.path().join("device"));

@@ -143,6 +143,15 @@ fn a_step_sends_what_the_plan_says() {
 }
 
 #[test]
+fn stages_that_meet_at_a_cut_send_nine_bits_per_element() {
+    let sent = |cuts| counted(&["parallel.stages=4", "model.ffn=32", "model.vocab=256", cuts], 4);
+    let (raw, cut) = (sent("model.cut_every=0"), sent("model.cut_every=2"));
+    let saved = Vec::from_iter(raw.iter().zip(cut).map(|(raw, cut)| raw - cut));
+    let each = 8 * 32 * 128 * (32 - 9) / 8;
+    assert_eq!(saved, [0, each, each, 0]);
+}
+
+#[test]
 fn a_rank_alone_sends_nothing() {
     assert_eq!(counted(&["parallel.zero=3"], 1), [0]);
 }

@@ -13,6 +13,7 @@ mod adamw;
 mod attention;
 mod copy_rate;
 mod cross_entropy;
+pub(super) mod cut;
 mod digest;
 mod elementwise;
 mod embedding;

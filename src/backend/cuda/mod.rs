@@ -20,6 +20,7 @@ mod ceiling;
 mod comm_stream;
 mod cross_entropy;
 pub mod cublaslt;
+mod cut;
 pub mod device;
 mod digest;
 pub mod driver;

@@ -11,6 +11,7 @@ use crate::genesis::{Genesis, is_plain_name};
 use crate::history::Bundle;
 use crate::job::check_vocab;
 use crate::job::federation::{InitialModel, add_dataset, node_history};
+use crate::model::Dims;
 use crate::node::{SPOOL, load_or_create_key};
 use crate::spool::Spool;
 
@@ -103,7 +104,7 @@ impl FounderArgs {
     ) -> Result<Genesis, Failure> {
         let mut genesis = settings(None)?;
         if let Some(model) = model
-            && genesis.model.dims()? != model.dims
+            && (Dims { cut_every: model.dims.cut_every, ..genesis.model.dims()? }) != model.dims
         {
             return Err("--from determines the model; leave out the keys of [model]".into());
         }

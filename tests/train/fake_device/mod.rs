@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use neuroshard::backend::cpu::Cpu;
 use neuroshard::ops::{
-    Kernels, OpError, Precision, adamw, attention, cross_entropy, digest, elementwise, embedding,
-    matmul, norm, rmsnorm, rope, swiglu,
+    Kernels, OpError, Precision, adamw, attention, cross_entropy, cut, digest, elementwise,
+    embedding, matmul, norm, rmsnorm, rope, swiglu,
 };
 use neuroshard::tensor::{DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 
@@ -182,6 +182,18 @@ impl swiglu::Kernel for FakeDevice {
     fn swiglu_backward(&self, args: swiglu::Backward<'_>) -> Result<(), OpError> {
         let (dinp, dout, inp) = (open_mut(args.dinp), open(args.dout), open(args.inp));
         self.0.swiglu_backward(swiglu::Backward { dinp, dout, inp })
+    }
+}
+
+impl cut::Kernel for FakeDevice {
+    fn cut_round(&self, x: ViewMut<'_>) -> Result<(), OpError> {
+        self.0.cut_round(open_mut(x))
+    }
+    fn cut_pack(&self, packed: &mut [u8], inp: View<'_>) -> Result<(), OpError> {
+        self.0.cut_pack(packed, inp)
+    }
+    fn cut_unpack(&self, out: ViewMut<'_>, packed: &[u8]) -> Result<(), OpError> {
+        self.0.cut_unpack(out, packed)
     }
 }
 

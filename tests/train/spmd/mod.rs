@@ -208,6 +208,38 @@ fn ranks_do_not_show_in_a_qwen() {
 }
 
 #[test]
+fn stages_on_and_off_cuts_do_not_show() {
+    let profiles = ["numerics.profile=f32", "numerics.profile=bf16", TC];
+    let cuts = ["model.cut_every=1", "model.cut_every=2", "model.cut_every=2"];
+    for (profile, cuts) in profiles.into_iter().zip(cuts) {
+        let sets = [profile, "model.ffn=16", "train.batch_sequences=4", cuts];
+        let (want, uncut) = (one_rank(&sets), one_rank(&sets[..3]));
+        assert_ne!(want.outcomes[0].loss, uncut.outcomes[0].loss, "{sets:?}");
+        assert!((want.outcomes[0].grad_norm / uncut.outcomes[0].grad_norm - 1.0).abs() < 0.01);
+        for (ranks, stages, set) in [
+            (1, vec![0..1, 1..3], "parallel.zero=0"),
+            (1, vec![0..2, 2..3], "model.recompute=true"),
+            (1, even_stages(3, 3), "parallel.zero=1"),
+            (1, even_stages(3, 1), "parallel.zero=2"),
+            (2, even_stages(3, 3), "parallel.zero=3"),
+        ] {
+            let sets = [&sets[..], &[set]].concat();
+            assert_same(&want, &Case { stages, ..case(ranks, 1, &sets) });
+        }
+    }
+}
+
+#[test]
+fn evaluation_ignores_cuts() {
+    let losses = |cuts| {
+        on_mesh(&case(1, 2, &[cuts]), None, |trainer, _, loader| {
+            trainer.losses(&loader.heldout(0).unwrap()).unwrap()
+        })
+    };
+    assert_eq!(losses("model.cut_every=1"), losses("model.cut_every=0"));
+}
+
+#[test]
 fn stages_do_not_show() {
     for (nth, [profile, head]) in models().enumerate() {
         let want = one_rank(&[profile, head]);
