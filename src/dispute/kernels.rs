@@ -10,7 +10,8 @@ use super::value::{shifted, shifted_down, side_by_side};
 use crate::model::rotary_tables;
 use crate::ops::matmul::AccumulatorInit;
 use crate::ops::{
-    Kernels, OpError, cross_entropy, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
+    Kernels, OpError, cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope,
+    swiglu,
 };
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
@@ -90,6 +91,20 @@ impl Cell<'_> {
             let (a, b) = (a.copy(io, window)?, io.read(b, window)?);
             let [out] = run(io, [&b], [a], |k, [b], [a]| elementwise::add(k, a, b))?;
             Ok(out)
+        })
+    }
+
+    /// The stream before block `layer`, or its gradient, rounded if a cut lies there.
+    pub(super) fn cut(&mut self, name: &str, layer: usize, value: Value) -> Value {
+        if !self.program.plan.dims.is_cut(layer) {
+            return value;
+        }
+        self.add(name, value.format, move |io, window| {
+            let groups = scaled(&covering(&window.columns, cut::GROUP), cut::GROUP);
+            let at = Window::new(window.rows.clone(), groups).intersect(&value.format.whole());
+            let x = value.copy(io, &at)?;
+            let [x] = run(io, [], [x], |k, [], [x]| cut::round(k, x))?;
+            Ok(crop(&x, &at, window))
         })
     }
 

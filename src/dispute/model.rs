@@ -68,6 +68,7 @@ impl MicroBatchCell<'_> {
         let acts = self.block(self.cell.load(Slot::Stream(layer)), &weights);
         let out = self.cell.matmul("ffn_out", acts.swiglu, weights.ffn_out);
         let stream = self.cell.sum("the residual sum", acts.residual_mid, out);
+        let stream = self.cell.cut("the cut of the stream", layer + 1, stream);
         self.cell.store(Slot::Stream(layer + 1), stream);
     }
 
@@ -127,6 +128,7 @@ impl MicroBatchCell<'_> {
         let dnorm = self.linear_backward("qkv", at.qkv, weights.qkv, acts.attn_norm.out, dqkv);
         let dinput =
             self.norm_backward("attn_norm", at.attn_norm, acts.attn_norm, dnorm, Some(dmid));
+        let dinput = self.cell.cut("the cut of the gradient", layer, dinput);
         self.cell.store(Slot::StreamGradient, dinput);
     }
 

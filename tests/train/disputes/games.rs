@@ -105,6 +105,26 @@ fn against_honest_author(span: &Span, proof: &FraudProof, ranks: Ranks) -> Fraud
 }
 
 #[test]
+fn a_fault_in_a_cut_is_proved() {
+    let span = Span::small(CUTS, ArithmeticId(0), 0);
+    let (program, stage) = (span.program(), 1);
+    for name in ["the cut of the stream", "the cut of the gradient"] {
+        let find = |cell| {
+            let operation = program.operations(stage, cell).iter().position(|it| it == name)?;
+            Some(OperationId { stage, cell, operation })
+        };
+        // The exponent of an element in the second tile of a group.
+        let at = (0..program.cells(stage)).find_map(find).unwrap();
+        let fault = PlantedFault { at, byte: 4 * 20 + 3 };
+        let claim = fault.false_claim(&span).unwrap();
+        let (proof, sentence) =
+            convict(&span, claim, LAYOUTS[2], &mut |it| fault.answer(&span, it));
+        assert!(sentence.contains(name), "{sentence}");
+        assert!(against_honest_author(&span, &proof, LAYOUTS[0]).verify(cpu()).is_err());
+    }
+}
+
+#[test]
 fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
     let (mut random, games) = (Random(sweep::seed() << 20), sweep::cases(1000, 10));
     let (mut played, mut located) = (0, 0);

@@ -63,7 +63,10 @@ const FEW_HEADS: &[&str] = &[
     "train.micro_batch_sequences=1",
 ];
 
-/// With [`RAGGED`], these cover every branch of the program.
+/// A whole group of a cut, and a ragged one.
+const CUTS: &[&str] = &["model.cut_every=1", "model.width=40"];
+
+/// With [`RAGGED`] and [`CUTS`], these cover every branch of the program.
 const VARIANTS: [&[&str]; 4] = [
     &["optim.kind=muon", "model.tied=true", "model.qk_norm=true", "codec.kind=sign"],
     &["optim.kind=adamw", "model.tied=false", "model.qkv_bias=true", "codec.kind=top_k"],

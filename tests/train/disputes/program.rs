@@ -49,6 +49,21 @@ fn uneven_shard_trees_skipped_steps_and_several_logit_chunks_equal_the_trainer()
     }
 }
 
+#[test]
+fn cuts_equal_the_trainer_and_have_a_judge() {
+    for (arithmetic, layout) in [(0, 0), (1, 2), (4, 3)] {
+        let span = Span::new(&[RAGGED, CUTS, FEW_HEADS].concat(), ArithmeticId(arithmetic), 0, 1);
+        assert_equals_trainer(&span, LAYOUTS[layout], "cuts");
+        let mut tiles = 0;
+        let judged = span.interpret(&span.program(), 1, &mut |_, _| (), |mut interpreter, _| {
+            let report = &mut |name: &str, _, _| tiles += usize::from(name.contains("the cut"));
+            interpreter.judge_stage(&span.genesis, 1, 1, report)
+        });
+        // Two micro-batches, forward and backward, of three tiles each.
+        assert!(judged.is_ok() && tiles == 12, "{arithmetic}: {tiles} tiles, {judged:?}");
+    }
+}
+
 /// The author claims a result for training that ends in a NaN.
 #[test]
 fn a_span_that_diverges_equals_the_trainer() {
