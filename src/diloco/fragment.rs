@@ -18,7 +18,7 @@ pub struct Fragment {
     /// Its flat vector.
     pub layout: Layout,
     /// The slabs of each rank. Empty if the ranks divide them evenly.
-    slices: Vec<Range<usize>>,
+    pub slices: Vec<Range<usize>>,
 }
 
 /// At most one slab of every rank. The ranks move these at once, and then each works on its own.
@@ -87,7 +87,8 @@ impl Fragment {
     /// The first slab of every rank, then the second, and so on.
     pub(super) fn groups(&self, place: RankPlace) -> impl Iterator<Item = SlabGroup> {
         let (layout, mut owned) = (&self.layout, self.owned_slabs(place));
-        let mut slices: Vec<_> = (0..place.ranks).map(|rank| self.slice(RankPlace { rank, ..place })).collect();
+        let mut slices: Vec<_> =
+            (0..place.ranks).map(|rank| self.slice(RankPlace { rank, ..place })).collect();
         std::iter::from_fn(move || {
             let next_range = |(owner, slice): (usize, &mut Range<usize>)| {
                 let slab = &layout.slabs()[slice.next()?];

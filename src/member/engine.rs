@@ -184,7 +184,8 @@ impl<'a> SpanEngine<'a> {
         let (settings, codec) = (self.settings.clone(), self.codec.clone());
         let job = self.setup.genesis.hash();
         let cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
-        let cluster = cluster.with_fragments(self.setup.outer.format().fragments_of(plan.size.into()));
+        let cluster =
+            cluster.with_fragments(self.setup.outer.format().fragments_of(plan.size.into()));
         let sources = plan.sources.clone();
         self.worker = Some(Worker { spec, sources, cluster, loader, private, seeded: None });
         Ok(())

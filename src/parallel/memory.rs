@@ -10,7 +10,7 @@ use super::pipeline::micro_batches_ahead;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
 use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
-use crate::ops::Precision;
+use crate::ops::{Precision, cut};
 use crate::optim::InnerOptimizer;
 use crate::tensor::DType;
 
@@ -143,6 +143,12 @@ impl TrainingJob {
     pub fn stream_bytes(&self) -> u128 {
         let each = self.precision.activation_dtype().size_bytes() as u128;
         each * self.rows() * self.dims.width as u128
+    }
+
+    /// Bytes that a micro-batch sends between two stages, if they meet at a cut or elsewhere.
+    pub fn boundary_bytes(&self, is_cut: bool) -> u128 {
+        let packed = self.rows() * cut::packed_bytes(1, self.dims.width) as u128;
+        if is_cut { packed } else { self.stream_bytes() }
     }
 
     /// Whether the schedule is breadth-first: each layer runs all micro-batches before the next, so

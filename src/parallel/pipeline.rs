@@ -143,10 +143,7 @@ impl Pipeline {
     /// A micro-batch's seconds in the slowest stage or link, and on each hop.
     fn times(&self, job: &TrainingJob, placement: &Placement) -> (f64, Vec<f64>) {
         let transfer = |(two, before): (&[MachineProfile], &std::ops::Range<usize>)| {
-            let bytes = match job.dims.is_cut(before.end) {
-                true => job.rows() as f64 * job.dims.width as f64 * 1.125,
-                false => job.stream_bytes() as f64,
-            };
+            let bytes = job.boundary_bytes(job.dims.is_cut(before.end)) as f64;
             bytes / two[0].bytes_per_s.min(two[1].bytes_per_s)
         };
         let transfers: Vec<f64> =

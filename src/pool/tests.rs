@@ -182,19 +182,26 @@ fn a_machine_reaches_only_the_files_that_the_leader_serves() {
     let (done, open) = (done.join("weights"), open.join("weights"));
     fs::write(&done, &bytes).and_then(|()| fs::write(&open, vec![0; bytes.len()])).unwrap();
     let access = FileAccess { readable: vec![served.clone()], checkpoints: Some(served.clone()) };
-    let failure = formation(access, |formation| drop(formation.connect().unwrap()), |formation| {
-        let storage = formation.connect().unwrap().0.storage();
-        let write = |path: &Path, at| storage.open_to_write(path)?.write_all_at(&bytes, at);
-        assert!(storage.read(&done, u64::MAX).unwrap() == bytes);
-        assert_eq!(storage.read(&served.join("none"), 1).unwrap_err().kind(), ErrorKind::NotFound);
-        for path in &secrets {
-            assert!(storage.read(path, 9).unwrap_err().to_string().contains("does not serve"));
-        }
-        assert!(write(&done, 0).unwrap_err().to_string().contains("does not serve"));
-        write(&open, 0).unwrap();
-        // A file does not grow.
-        assert_eq!(write(&open, 1 << 40).unwrap_err().kind(), ErrorKind::UnexpectedEof);
-        None
-    });
+    let failure = formation(
+        access,
+        |formation| drop(formation.connect().unwrap()),
+        |formation| {
+            let storage = formation.connect().unwrap().0.storage();
+            let write = |path: &Path, at| storage.open_to_write(path)?.write_all_at(&bytes, at);
+            assert!(storage.read(&done, u64::MAX).unwrap() == bytes);
+            assert_eq!(
+                storage.read(&served.join("none"), 1).unwrap_err().kind(),
+                ErrorKind::NotFound
+            );
+            for path in &secrets {
+                assert!(storage.read(path, 9).unwrap_err().to_string().contains("does not serve"));
+            }
+            assert!(write(&done, 0).unwrap_err().to_string().contains("does not serve"));
+            write(&open, 0).unwrap();
+            // A file does not grow.
+            assert_eq!(write(&open, 1 << 40).unwrap_err().kind(), ErrorKind::UnexpectedEof);
+            None
+        },
+    );
     assert!(failure.is_none() && fs::read(open).unwrap() == bytes);
 }

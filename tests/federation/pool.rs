@@ -54,7 +54,8 @@ impl Pool {
     }
 
     fn lead(&self, more: &str) -> Process {
-        let pool = format!("--pool --name leader --memory {MEMORY} --listen 127.0.0.1:{}", self.port);
+        let pool =
+            format!("--pool --name leader --memory {MEMORY} --listen 127.0.0.1:{}", self.port);
         let leader = self.start("leader", &format!("train run {pool} {more}"));
         self.wait("leader", "keep the invitation secret", 1);
         leader
@@ -62,8 +63,10 @@ impl Pool {
 
     fn join(&self, name: &str) -> Process {
         let invitation = "../leader/run.pool/invitation";
-        let machine =
-            self.start(name, &format!("pool join {invitation} --name {name} --memory {MEMORY} --threads 1"));
+        let machine = self.start(
+            name,
+            &format!("pool join {invitation} --name {name} --memory {MEMORY} --threads 1"),
+        );
         self.wait("leader", &format!("{name} has joined"), 1);
         machine
     }
@@ -160,7 +163,8 @@ fn a_run_survives_the_loss_of_the_leaders_disk() {
     pool.wait("a", "copied step", 2);
     drop((leader, machines));
     fs::remove_dir_all(pool.path("leader", "run")).unwrap();
-    let copy = fs::read_dir(pool.path("a", "pool-backups")).unwrap().next().unwrap().unwrap().path();
+    let copy =
+        fs::read_dir(pool.path("a", "pool-backups")).unwrap().next().unwrap().unwrap().path();
     let stop = newest(&copy).progress.step + 3;
     pool.run(&format!("train {} --resume --set train.stop_after={stop}", copy.display()));
     pool.assert_same_as_alone(&copy, "");

@@ -163,7 +163,8 @@ impl<'a> JobCatalog<'a> {
         outer.storage = world.storage();
         let sizes = if self.rank.is_in_pool() { outer.format().sizes() } else { 0 };
         for size in 0..sizes {
-            let spec = JobSpec { size: size as u8, arithmetic: self.arithmetic, private_member: None };
+            let spec =
+                JobSpec { size: size as u8, arithmetic: self.arithmetic, private_member: None };
             _ = self.place(spec).map(|(_, placed)| outer.align_with_stages(size, &placed.stages));
         }
         let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };

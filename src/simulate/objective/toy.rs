@@ -173,7 +173,7 @@ impl diloco::InnerTrainer for ToyTrainer {
         (0..self.tensors.len()).for_each(|tensor| all[tensor % count].push(tensor));
         let fragment = |(index, tensors): (usize, Vec<usize>)| {
             let named = tensors.iter().map(|&i| (format!("toy.{i}"), self.tensors[i].len()));
-            Fragment { index, layout: Layout::new(named), tensors }
+            Fragment { slices: Vec::new(), index, layout: Layout::new(named), tensors }
         };
         all.into_iter().enumerate().map(fragment).collect()
     }

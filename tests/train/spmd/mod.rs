@@ -50,11 +50,12 @@ struct Case {
     dp_size: usize,
     stages: Vec<Range<usize>>,
     sets: Vec<String>,
+    slack: f64,
 }
 
 fn case(dp_size: usize, stages: usize, sets: &[&str]) -> Case {
     let sets = sets.iter().map(|s| (*s).to_owned()).collect();
-    Case { dp_size, stages: even_stages(3, stages), sets }
+    Case { dp_size, stages: even_stages(3, stages), sets, slack: 0.0 }
 }
 
 /// A rank's final report.
@@ -72,6 +73,7 @@ fn plan_of(case: &Case) -> (RunConfig, Plan, Loader) {
     let vocab = config.model.dims().unwrap().vocab;
     let dataset = Arc::new(Dataset::open(&config.data, vocab).unwrap());
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
+    let plan = Plan { pipeline_slack: case.slack, ..plan };
     let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     (config, plan, loader)
@@ -208,6 +210,16 @@ fn ranks_do_not_show_in_a_qwen() {
 }
 
 #[test]
+fn micro_batches_in_flight_do_not_show() {
+    let sets = ["model.cut_every=1", "train.batch_sequences=8", "train.micro_batch_sequences=1"];
+    let want = one_rank(&sets);
+    // Some stages run further ahead, all do, and all run every forward pass first.
+    for slack in [0.4, 2.0, 100.0] {
+        assert_same(&want, &Case { slack, ..case(1, 3, &sets) });
+    }
+}
+
+#[test]
 fn stages_on_and_off_cuts_do_not_show() {
     let profiles = ["numerics.profile=f32", "numerics.profile=bf16", TC];
     let cuts = ["model.cut_every=1", "model.cut_every=2", "model.cut_every=2"];
@@ -251,7 +263,7 @@ fn stages_do_not_show() {
         assert_same(&want, &case(ranks, 2, &[profile, head, &zero]));
         let sets = [profile, head].map(str::to_owned).to_vec();
         let stages = [vec![0..2, 2..3], vec![0..1, 1..3]][nth % 2].clone();
-        assert_same(&want, &Case { dp_size: 2, stages, sets });
+        assert_same(&want, &Case { dp_size: 2, stages, sets, slack: 0.0 });
     }
 }
 
