@@ -199,8 +199,8 @@ impl<'a> Stage<'a> {
 
     /// Bytes of the residual stream for one micro-batch.
     fn boundary_bytes(&self) -> f64 {
-        let is_cut = |stage: &std::ops::Range<usize>| self.input.job.dims.is_cut(stage.start);
-        self.input.job.boundary_bytes(self.placement.stages[1..].iter().all(is_cut)) as f64
+        let job = &self.input.job;
+        job.boundary_bytes(job.dims.cut_every > 0) as f64
     }
 
     /// Seconds for a transfer from one stage to the next.
