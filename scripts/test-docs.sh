@@ -57,8 +57,9 @@ for word in "$@"; do
   args+=("$word") before=$word
 done
 case "$1 ${2:-}" in
-  # Both run until somebody stops them.
+  # These run until somebody stops them.
   "node --dir") limit="timeout --preserve-status 2" ;;
+  "pool join") limit="timeout --preserve-status 2" ;;
   "train --node") limit="timeout --preserve-status 2" small=(device.threads=1 parallel.oversubscribe=true) ;;
   localnet* | "genesis new")
     [ "$1" = localnet ] || rm -f "$3"

@@ -1,7 +1,11 @@
 //! Pipelines over unequal machines and slow links: who takes part, and with which layers.
 
-use neuroshard::model::Dims;
-use neuroshard::parallel::{MachineProfile, Pipeline, RankMemory, RankPosition, TrainingJob};
+use neuroshard::model::{ActivationMode, Dims, PRESETS};
+use neuroshard::ops::{Precision, TensorCore};
+use neuroshard::optim::InnerOptimizer;
+use neuroshard::parallel::{
+    MachineProfile, MemoryBudget, Pipeline, RankMemory, RankPosition, TrainingJob,
+};
 
 use crate::placement::{dims, job, preset};
 
@@ -72,4 +76,34 @@ fn the_missing_memory_is_exactly_enough() {
     let with = |bytes| Pipeline::select(&[pool[0], pool[1], machine(bytes)], &[], &job[0]);
     assert!(with(missing).is_some() && with(missing - (1 << 20)).is_none());
     assert_eq!(Pipeline::missing_bytes(&[machine(1 << 20), machine(1 << 40)], &job), None);
+}
+
+#[test]
+fn the_predictions_for_gaming_gpus_are_those_of_the_planner() {
+    let job = |name| TrainingJob {
+        batch_sequences: 512,
+        seq_len: 2048,
+        shards: 1,
+        activation_mode: ActivationMode::Recomputed,
+        precision: Precision::Tc(TensorCore::Ampere),
+        optimizer: InnerOptimizer::Muon,
+        ..job(Dims { cut_every: 1, ..preset(name) })
+    };
+    let budget = MemoryBudget { bytes: 24_000_000_000, host_bytes: Some(64_000_000_000) };
+    let row = |count: usize| {
+        let pipeline = |job: &TrainingJob, bytes_per_s| {
+            let gpu = MachineProfile { budget, flops_per_s: 50e12, latency_s: 0.0, bytes_per_s };
+            let stages = count.min(job.dims.layers);
+            Pipeline { machines: vec![gpu; stages], latencies_s: vec![0.025; stages - 1] }
+        };
+        let mut names = PRESETS.iter().rev().map(|preset| preset.name);
+        let name = names.find(|name| pipeline(&job(name), 1.0).fits(&job(name))).unwrap();
+        let [slow, fast] = [100e6, 1e9].map(|bits_per_s| {
+            let placed = pipeline(&job(name), bits_per_s / 8.0).place(&job(name)).unwrap();
+            (512.0 * 2048.0 / placed.step_s / 100.0).round() * 100.0
+        });
+        format!("| {count} | `{name}` | {slow} | {fast} |\n")
+    };
+    let table = [2, 4, 8, 16, 32, 64].map(row).concat();
+    assert!(include_str!("../../docs/SCALING.md").contains(&table), "{table}");
 }
