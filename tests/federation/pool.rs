@@ -19,7 +19,7 @@ data.dir = 'data'
 device.threads = 1
 train = { steps = 100000, seq_len = 16, batch_sequences = 8, checkpoint_every = 5, eval_sequences = 2 }
 ";
-const MEMORY: &str = "56.5MiB";
+const MEMORY: &str = "57.8MiB";
 
 struct Pool {
     dir: TempDir,

@@ -499,6 +499,7 @@ fn extents_of_any_size_overflow_nothing() {
         ..Default::default()
     };
     let huge = TrainingJob {
+        pipeline_slack: 0.0,
         dims: model.dims().unwrap(),
         batch_sequences: 1 << 20,
         micro_batch_sequences: 1 << 20,

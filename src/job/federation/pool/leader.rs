@@ -122,12 +122,12 @@ impl PoolLeader {
             let (_running, ended) = mpsc::channel();
             scope.spawn(move || self.watch(demand, placed, &ended));
             let outcome = self.local.rank_in(&formation).and_then(run);
-            outcome.map_err(|error| (failure(&formation, &error), error))
+            outcome.map_err(|error| Box::new((failure(&formation, &error), error)))
         });
         let mut failures = self.leader.end(placed, outcome.is_err());
         let (own, error) = match outcome {
             Ok(result) => return Ok(result),
-            Err(failed) => failed,
+            Err(failed) => *failed,
         };
         let is_outgrown = !demand.sizes.fits(placed, demand.size());
         let is_own = own.fault == Fault::Own && !is_outgrown;
