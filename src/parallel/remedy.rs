@@ -6,9 +6,9 @@ use super::budget::MemoryBudget;
 use super::config::Zero;
 use super::memory::{RankMemory, TrainingJob};
 use super::placement::{Placement, PlacementInput};
-use super::table::readable;
 use crate::model::ActivationMode;
 use crate::ops::Precision;
+use crate::plot::format_bytes;
 
 /// The error for a job that does not fit its ranks.
 #[derive(Clone, Debug, PartialEq)]
@@ -35,10 +35,10 @@ impl fmt::Display for DoesNotFit {
         if self.remedies.is_empty() {
             writeln!(f, "no choice of stages, zero, recompute and micro-batch fits these ranks")?;
         }
-        write!(f, "without changes, every rank needs {}", readable(self.needed_bytes))?;
+        write!(f, "without changes, every rank needs {}", format_bytes(self.needed_bytes))?;
         if self.table.has_gpus() {
             let host = self.table.memory.iter().map(RankMemory::on_host).max().unwrap_or(0);
-            write!(f, " on its GPU and {} on its host", readable(host))?;
+            write!(f, " on its GPU and {} on its host", format_bytes(host))?;
         }
         Ok(())
     }

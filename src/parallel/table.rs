@@ -5,6 +5,7 @@ use std::fmt;
 use super::budget::MemoryBudget;
 use super::memory::RankMemory;
 use super::placement::Placement;
+use crate::plot::format_bytes;
 
 impl Placement {
     /// Whether any stage computes on GPUs, whose memory is apart from their hosts'.
@@ -50,12 +51,6 @@ fn span(first: usize, last: usize) -> String {
     if first == last { first.to_string() } else { format!("{first}-{last}") }
 }
 
-/// Formats bytes as MiB, or as GiB if the number is large.
-pub(super) fn readable(bytes: u64) -> String {
-    let mib = bytes as f64 / f64::from(1 << 20);
-    if mib < 100_000.0 { format!("{mib:.1} MiB") } else { format!("{:.1} GiB", mib / 1024.0) }
-}
-
 impl fmt::Display for Placement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all: Vec<usize> = (0..self.stages.len()).collect();
@@ -74,12 +69,14 @@ impl fmt::Display for Placement {
             for (class, (name, _)) in RankMemory::default().rows().iter().enumerate() {
                 let bytes = |stage: usize| self.memory[stage].rows()[class].1;
                 if all.iter().any(|&stage| bytes(stage) > 0) {
-                    line(f, name, &|stage| readable(bytes(stage)))?;
+                    line(f, name, &|stage| format_bytes(bytes(stage)))?;
                 }
             }
             for (name, values) in self.summary() {
                 if values.iter().any(Option::is_some) {
-                    line(f, name, &|stage| values[stage].map_or_else(|| "-".to_owned(), readable))?;
+                    line(f, name, &|stage| {
+                        values[stage].map_or_else(|| "-".to_owned(), format_bytes)
+                    })?;
                 }
             }
         }

@@ -15,7 +15,7 @@ mod svg;
 pub use axis::Scale;
 pub use chart::{Axis, Chart, Series};
 pub use downsample::DownsampledSeries;
-pub use number::{format_duration, format_number, format_si};
+pub use number::{format_bytes, format_duration, format_number, format_si};
 pub use style::STYLE;
 pub use svg::escape_html;
 pub(crate) use svg::{line, text};

@@ -15,6 +15,12 @@ pub fn format_si(x: f64, unit: &str) -> String {
     format!("{digits} {prefix}{unit}").trim_end().to_owned()
 }
 
+/// Bytes as MiB, or as GiB if the number is large.
+pub fn format_bytes(bytes: u64) -> String {
+    let mib = bytes as f64 / f64::from(1 << 20);
+    if mib < 100_000.0 { format!("{mib:.1} MiB") } else { format!("{:.1} GiB", mib / 1024.0) }
+}
+
 /// A number with `digits` significant digits. Very large or small numbers have a power of ten.
 pub fn format_number(x: f64, digits: usize) -> String {
     if x == 0.0 || !x.is_finite() {

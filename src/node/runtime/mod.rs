@@ -48,7 +48,7 @@ use crate::p2p::{self, IncomingRequest, Network};
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders, Participant};
 use crate::protocol::replica::{Pace, Replica};
-use crate::spool::Spool;
+use crate::spool::{PoolStatus, Spool};
 use admission::Membership;
 pub use admission::{accept_newcomer, invite};
 use blobs::BlobCollector;
@@ -182,6 +182,8 @@ struct Node {
     local: LocalRequests,
     /// Whether the trainer's heartbeat is running.
     has_trainer: bool,
+    /// The last status of the trainer's pool.
+    pool: Option<PoolStatus>,
     is_archive: bool,
     is_on_probation: bool,
     /// The membership has ended.
@@ -258,8 +260,8 @@ impl Node {
     /// Writes the status if it is due, or if the node has come to this `end`.
     fn write_status(&mut self, end: Option<NodeEnd>) -> Result<(), Error> {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
-        let (proofs, has_trainer) = (&self.proofs.kept, self.has_trainer);
-        let view = NodeView { replica, network, inventory, orders, proofs, has_trainer };
+        let (proofs, has_trainer, pool) = (&self.proofs.kept, self.has_trainer, self.pool.as_ref());
+        let view = NodeView { replica, network, inventory, orders, proofs, has_trainer, pool };
         match end {
             Some(end) => reporter.write(&view, end),
             None => reporter.write_if_due(&view),

@@ -1,4 +1,4 @@
-//! Reads what the trainer writes: its heartbeat, update, testimonies, moves and held-out loss.
+//! Reads what the trainer writes: its heartbeat, update, testimonies, moves, held-out loss and pool.
 //!
 //! The spool is polled, because writes from another host raise no file events. That happens in the
 //! background, so a slow file system never delays a vote.
@@ -19,7 +19,7 @@ use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::{TrainerOffer, UpdateKey};
 use crate::protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
-use crate::spool::{Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
+use crate::spool::{PoolStatus, Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
 
 /// The state between polls.
 #[derive(Debug)]
@@ -29,6 +29,7 @@ pub(super) struct SpoolReader {
     format: Arc<UpdateFormat>,
     blobs: Arc<BlobStore>,
     monitor: TrainerMonitor,
+    pool: Option<PoolStatus>,
     /// When the testimonies and moves are read next.
     testimonies_at: Instant,
     /// A damaged update is not read again before this.
@@ -69,7 +70,16 @@ impl SpoolReader {
         blobs: Arc<BlobStore>,
     ) -> Self {
         let (monitor, now) = (TrainerMonitor::default(), Instant::now());
-        Self { spool, member, format, blobs, monitor, testimonies_at: now, update_at: now }
+        Self {
+            spool,
+            member,
+            format,
+            blobs,
+            monitor,
+            pool: None,
+            testimonies_at: now,
+            update_at: now,
+        }
     }
 
     fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
@@ -81,6 +91,7 @@ impl SpoolReader {
             testimonies = Some(all.map(|testimony| (testimony.span, testimony)).collect());
             moves = Some(self.read_moves()?);
             evaluation = self.spool.evaluation()?;
+            self.pool = self.spool.pool_status()?;
         }
         let trainer = self.monitor.poll(&self.spool, now)?;
         Ok(SpoolNews { trainer, testimonies, moves, evaluation, update: self.read_update(wanted)? })
@@ -159,6 +170,7 @@ impl Node {
 
     pub(super) fn take_spool_news(&mut self, reader: SpoolReader, news: SpoolNews) {
         self.has_trainer = reader.monitor.is_alive();
+        self.pool.clone_from(&reader.pool);
         self.spool_reader = Some(reader);
         self.has_changed |= self.inventory.trainer != news.trainer;
         self.inventory.trainer = news.trainer;

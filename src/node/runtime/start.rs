@@ -71,6 +71,7 @@ impl Node {
             timers: Default::default(),
             has_changed: true,
             has_trainer: false,
+            pool: None,
             has_left: false,
             is_archive,
             is_on_probation,

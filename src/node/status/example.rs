@@ -1,6 +1,7 @@
 //! A status for tests.
 
 use super::*;
+use crate::spool::{NextSize, PoolMachine};
 
 /// A test status: four members with hostile names after three rounds, one of them disconnected and
 /// one Byzantine.
@@ -18,6 +19,7 @@ pub(super) fn example() -> NodeStatus {
         port: 4919,
         phase: NodePhase::Training,
         has_trainer: true,
+        pool: Some(example_pool()),
         refused_arithmetic: None,
         stalled_seconds: None,
         failure: None,
@@ -53,6 +55,22 @@ pub(super) fn example() -> NodeStatus {
             sources: [("books".into(), 1.25)].into(),
         }),
         exchanges: (0..3).map(example_exchange).collect(),
+    }
+}
+
+/// Two stages and a spare machine.
+fn example_pool() -> PoolStatus {
+    let machine = |(name, layers): (&str, _)| PoolMachine {
+        name: name.into(),
+        memory_bytes: 96 << 20,
+        layers,
+        round_trip_ms: 12.4,
+    };
+    PoolStatus {
+        machines: [("desk", 0..5), ("<script>lap\ntop", 5..6), ("attic", 0..0)].map(machine).into(),
+        parameters: 1_000_000,
+        largest_parameters: Some(1_500_000),
+        next: Some(NextSize { parameters: 2_250_000, missing_bytes: Some(80 << 20) }),
     }
 }
 

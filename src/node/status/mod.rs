@@ -9,6 +9,7 @@ pub(super) mod health;
 mod log;
 pub(super) mod overview;
 pub(super) mod page;
+mod pool;
 pub(super) mod reporter;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ use crate::crypto::{Hash, PeerId};
 use crate::files;
 use crate::metrics::StepRecord;
 use crate::protocol::Amount;
+use crate::spool::PoolStatus;
 use audits::{AuditsStatus, ConvictionStatus};
 use curves::HeldoutLoss;
 #[cfg(test)]
@@ -56,6 +58,9 @@ pub struct NodeStatus {
     pub phase: NodePhase,
     /// Whether this member's trainer is alive.
     pub has_trainer: bool,
+    /// The trainer's machines, if it is a pool.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<PoolStatus>,
     /// The arithmetic of its last update, if no other member can replay that, so it does not count.
     pub refused_arithmetic: Option<String>,
     /// Why it has ended, if it failed.

@@ -96,7 +96,8 @@ impl NodeStatus {
         let title = if is_alive { "Members" } else { "Members, as last seen" };
         let first = [("Node", node), ("Training", self.summary()), (title, members)];
         let first = first.into_iter().map(|(title, facts)| Topic { title, facts });
-        first.chain([self.audit_topic(), self.own_topic(), self.reward_topic()]).collect()
+        let last = [self.audit_topic(), self.own_topic(), self.reward_topic()];
+        first.chain(self.pool_topic()).chain(last).collect()
     }
 
     pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {

@@ -32,7 +32,7 @@ use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders};
 use crate::protocol::replica::Replica;
 use crate::protocol::{BlobRef, Conviction, Ledger, LedgerEvent, Offence, PayReason, Receipt};
-use crate::spool::UpdateWork;
+use crate::spool::{PoolStatus, UpdateWork};
 use crate::train::Plan;
 
 pub(crate) struct Reporter {
@@ -85,6 +85,7 @@ pub(crate) struct NodeView<'a> {
     pub proofs: &'a BTreeMap<BlobRef, KeptProof>,
     /// Whether the trainer's heartbeat is running.
     pub has_trainer: bool,
+    pub pool: Option<&'a PoolStatus>,
 }
 
 /// Whether a status is the node's last.
@@ -372,6 +373,7 @@ impl Reporter {
             port: view.network.port(),
             phase,
             has_trainer: view.has_trainer,
+            pool: view.pool.cloned(),
             refused_arithmetic: (view.inventory.receipt.as_ref())
                 .and_then(|receipt| refused_arithmetic(ledger, self.member, receipt)),
             failure,

@@ -80,6 +80,23 @@ fn members_and_disputes_are_shown() {
 }
 
 #[test]
+fn a_pool_shows_its_layers_and_the_memory_that_it_lacks() {
+    let mut status = example();
+    for (name, text) in [
+        ("desk", "layers 0 to 4 (96.0 MiB, 12 ms round trip)"),
+        ("<script>lap\u{fffd}top", "layer 5 (96.0 MiB, 12 ms round trip)"),
+        ("attic", "spare (96.0 MiB, 12 ms round trip)"),
+        ("capacity", "1.5 M parameters (the model has 1 M parameters)"),
+        ("next size", "2.25 M parameters (needs another machine with 80.0 MiB)"),
+    ] {
+        assert_eq!(fact(&status, name).text(), text);
+    }
+    status.pool.as_mut().unwrap().largest_parameters = None;
+    let waiting = fact(&status, "capacity");
+    assert!(waiting.severity == Severity::Warning && waiting.detail.ends_with("with 80.0 MiB"));
+}
+
+#[test]
 fn a_stall_is_logged_once_then_with_backoff_and_when_it_ends() {
     let mut log = StatusLog::default();
     let mut lines = |time, stalled_seconds| {

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, thread};
 
-use neuroshard::node::NodeStatus;
+use neuroshard::node::{NodeStatus, SPOOL};
+use neuroshard::spool::{NextSize, PoolMachine, PoolStatus, Spool};
 
 use super::Federation;
 use crate::program::{Process, TIMEOUT};
@@ -27,6 +28,9 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     let mut federation = Federation::with(11, 1, &["train.seq_len=32", "outer.inner_steps=20"]);
     federation.start_all();
     federation.wait("four rounds", |this| this.next(0) >= 4);
+    let spool = Spool::open(&federation.path(0).join(SPOOL)).unwrap();
+    spool.write_pool_status(Some(&pool_status())).unwrap();
+    federation.wait("the pool's status", |this| this.shows(0, |status| status.pool.is_some()));
     let address = NodeStatus::read(&federation.path(0)).unwrap().page.unwrap();
     let (work, origin) = (federation.temp.path().to_owned(), format!("http://{address}"));
 
@@ -43,6 +47,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
             &dom,
             &["node of <b>m0</b>", "<title>federation: m0", ask, r#"role="alert" hidden="""#],
         );
+        assert_has(&dom, &["&lt;b&gt;laptop", "layers 4 to 5", "another machine with 80.0 MiB"]);
     }
     assert_ne!(completion(address), "");
 
@@ -53,6 +58,22 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     let restart = format!("node --dir {}", federation.dir(0));
     assert_has(&dom, &[r#"<p id="gone" role="alert">"#, &restart]);
     assert_has(&dom, &["The node is not responding", "<title>m0 is not responding"]);
+}
+
+/// Two stages and a spare machine.
+fn pool_status() -> PoolStatus {
+    let machine = |(name, layers): (&str, _)| PoolMachine {
+        name: name.into(),
+        memory_bytes: 96 << 20,
+        layers,
+        round_trip_ms: 12.0,
+    };
+    PoolStatus {
+        machines: [("desk", 0..4), ("<b>laptop", 4..6), ("attic", 0..0)].map(machine).into(),
+        parameters: 1_000_000,
+        largest_parameters: Some(1_500_000),
+        next: Some(NextSize { parameters: 2_250_000, missing_bytes: Some(80 << 20) }),
+    }
 }
 
 /// Calls a function of scripts/browser.sh. Returns what it prints.

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use crate::node::status::curves::{
     Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
 };
+use crate::node::status::pool;
 use crate::node::{Fact, MemberStatus, NodeStatus, Severity, StartCommands, Topic};
 use crate::plot;
 use crate::plot::{Axis, Chart, Scale, Series, escape_html};
@@ -65,6 +66,7 @@ pub(super) fn sections(
         "</table></div><p class=\"key\"><i class=\"good\"></i> counted <i class=\"critical\"></i> \
          rejected <i></i> no update</p></section>\n",
     );
+    add_pool(&mut out, status);
     let topics = [status.audit_topic(), status.own_topic(), status.reward_topic()];
     for (Topic { title, facts }, id) in topics.into_iter().zip(["audits", "own", "rewards"]) {
         let _ = writeln!(out, "<section id=\"{id}\"><h2>{title}</h2><dl>");
@@ -126,6 +128,30 @@ fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
     );
 }
 
+/// A row per machine, with its layers marked in a bar of all layers. The script can only replace
+/// sections, so this one exists even without a pool.
+fn add_pool(out: &mut String, status: &NodeStatus) {
+    out.push_str("<section id=\"pool\">");
+    if let Some(pool) = &status.pool {
+        let _ = writeln!(out, "<h2>{}</h2><dl>", status.pool_title());
+        let layers = pool.machines.iter().map(|it| it.layers.end).max().unwrap_or(0).max(1);
+        for machine in &pool.machines {
+            let Fact { name, value, detail, .. } = pool::machine(machine);
+            let (name, first, held) =
+                (escape_html(&name), machine.layers.start, machine.layers.len());
+            let _ = writeln!(
+                out,
+                "<div class=\"good\"><dt>{name}</dt><dd><svg aria-hidden=\"true\" \
+                 viewBox=\"0 0 {layers} 1\" preserveAspectRatio=\"none\"><rect x=\"{first}\" \
+                 width=\"{held}\" height=\"1\"/></svg>{value} <small>{detail}</small></dd></div>"
+            );
+        }
+        pool::capacity(pool).iter().for_each(|fact| add_fact(out, fact));
+        out.push_str("</dl>");
+    }
+    out.push_str("</section>\n");
+}
+
 /// The charts of the whole run.
 pub(super) fn charts(curves: &Curves) -> Vec<Chart> {
     let series = |name: &str, tag: &str| {
@@ -180,6 +206,7 @@ mod tests {
         for text in ["&lt;script&gt;alert", "&lt;b&gt;far", "held-out, &lt;", "&gt; lr</li>"] {
             assert!(html.contains(text), "{text}");
         }
+        assert!(html.contains("&lt;script&gt;lap") && html.contains("<rect x=\"5\" width=\"1\""));
         // A name that contains the placeholder does not duplicate the sections.
         assert_eq!(html.matches("<h1>").count(), 1);
         assert!(html.ends_with("</html>\n") && !html.contains("NaN"));
