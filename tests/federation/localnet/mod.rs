@@ -8,6 +8,7 @@ mod data;
 mod jobs;
 mod joining;
 mod monitoring;
+mod pool;
 mod rewards;
 mod steering;
 mod supervision;

@@ -28,14 +28,16 @@ Example:
 Each member runs a node process and a trainer process. The nodes talk over QUIC and reach consensus
 on every round. If you kill one of these processes, the others carry on, and it is restarted a few
 seconds later. Ctrl-C stops them all; the same --dir resumes.
-With --grow, the model grows during training (docs/GROWTH.md).")]
+With --grow, the model grows during training (docs/GROWTH.md). With --pool, it grows because
+machines join the members' pools and add their memory.")]
 pub struct Args {
-    /// Number of members, up to 64. Default: 4, or those that DIR has.
+    /// Number of members, up to 64. Default: 4 (2 with --pool), or those that DIR has.
     #[arg(long, value_name = "N",
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=MOST_MEMBERS))]
     members: Option<usize>,
-    /// Number of Byzantine members: the last ones.
-    #[arg(long = "liars", value_name = "N", default_value = DEFAULT_BYZANTINE)]
+    /// Number of Byzantine members: the last ones. With --pool, the default is 0.
+    #[arg(long = "liars", value_name = "N", default_value = DEFAULT_BYZANTINE,
+          default_value_if("pool", "true", "0"))]
     byzantine: usize,
     /// Their attack. Poisoned updates (docs/ATTACKERS.md): sign_flip, noise, fixed_direction,
     /// norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike, blind_spike or
@@ -67,6 +69,10 @@ pub struct Args {
     /// Grow the model as soon as the members can train a larger one.
     #[arg(long)]
     grow: bool,
+    /// Make each trainer a pool of machines that can each hold only the initial model. They join
+    /// one after another, and the model grows.
+    #[arg(long, conflicts_with_all = ["grow", "private_text"])]
+    pub pool: bool,
     /// Let the first member keep every round, for `neuroshard audit DIR/anna`.
     #[arg(long)]
     pub archive: bool,
@@ -104,6 +110,7 @@ impl Args {
                 words.extend([flag.to_owned(), choice]);
             }
         }
+        words.extend(self.pool.then(|| "--pool".to_owned()));
         words.extend(self.private_text.iter().map(PrivateText::argument));
         command_line(words)
     }
@@ -117,7 +124,7 @@ impl Args {
         if files::is_occupied(dir)? {
             return Err(other_files(dir));
         }
-        let count = self.members.unwrap_or(DEFAULT_MEMBERS);
+        let count = self.members.unwrap_or(if self.pool { POOL_MEMBERS } else { DEFAULT_MEMBERS });
         self.honest(count)?;
         let (mut members, mut sockets) = (Vec::new(), Vec::new());
         for index in 0..count {
@@ -141,8 +148,8 @@ impl Args {
             .into());
         }
         let mut genesis = self.settings(members)?;
-        if self.grow && genesis.max_growths() == 0 {
-            return Err("--grow has no effect with federation.max_growths = 0".into());
+        if let Some(flag) = self.unmet_growth_flag(&genesis) {
+            return Err(format!("{flag} has no effect with federation.max_growths = 0").into());
         }
         check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
@@ -164,14 +171,20 @@ impl Args {
         let found = genesis.members.len();
         let conflict = if self.config.is_some() || !self.overrides.is_empty() {
             "whose settings are fixed".to_owned()
-        } else if self.grow && genesis.max_growths() == 0 {
-            "whose model never grows (--grow)".to_owned()
+        } else if let Some(flag) = self.unmet_growth_flag(&genesis) {
+            format!("whose model never grows ({flag})")
         } else if self.members.is_some_and(|members| members != found) {
             format!("of {found} members")
         } else {
             return Ok(genesis);
         };
         Err(format!("{} has a federation {conflict}; use a new --dir", dir.display()).into())
+    }
+
+    /// The flag that asks for growth, if `genesis` allows none.
+    fn unmet_growth_flag(&self, genesis: &Genesis) -> Option<&'static str> {
+        let flag = self.grow.then_some("--grow").or(self.pool.then_some("--pool"));
+        flag.filter(|_| genesis.max_growths() == 0)
     }
 
     /// The settings of a new federation: the user's, over the defaults that suit them.
@@ -184,12 +197,17 @@ impl Args {
         let mut file = genesis::with_members(file, members)?;
         if self.grow {
             file = file.with_defaults(GROWING);
+        } else if self.pool {
+            file = file.with_defaults(POOLING);
         }
         if self.config.is_some() {
             return Ok(load_genesis(&file, &self.overrides)?);
         }
         for (_, default) in IMPLIED.iter().filter(|(key, _)| is_set(*key)) {
             file = file.with_defaults(default);
+        }
+        if self.pool && !is_set("model.preset") {
+            file = file.with_defaults(POOL_SETTINGS);
         }
         file = file.with_defaults(SETTINGS);
         // The demo's learning rate suits only its own model; a preset gets a fitted optimizer.
@@ -235,6 +253,7 @@ fn name(index: usize) -> String {
 
 const SETTINGS: &str = include_str!("settings.toml");
 const DEMO_MODEL: &str = include_str!("demo_model.toml");
+const POOL_SETTINGS: &str = include_str!("pool.toml");
 /// Enough for hours; `--minutes` ends the demo.
 const DEMO_ROUNDS: u64 = 10_000;
 /// Keys that would have no effect with [`SETTINGS`], and the default that each implies instead.
@@ -246,9 +265,14 @@ const IMPLIED: [(&str, &str); 3] = [
 /// The defaults of `--grow`: a round is long enough for several batches per step, and so for a
 /// larger model.
 const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_s = 8 }";
+/// The same for `--pool`, whose stages may meet after any layer.
+const POOLING: &str =
+    "federation = { max_growths = 2, growth_rounds = 2, round_s = 4 }\nmodel.cut_every = 1";
 /// The shared copy of the genesis file.
 const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;
+/// The fewest that can audit each other.
+const POOL_MEMBERS: usize = 2;
 const DEFAULT_BYZANTINE: &str = "1";
 const DEFAULT_ATTACK: &str = "sign_flip";
 const DEFAULT_MINUTES: &str = "3";

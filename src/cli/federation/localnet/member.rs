@@ -3,12 +3,13 @@
 use std::fs::File;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::cli::federation::directory::STATE;
 use crate::cli::output::Stdout;
 use crate::cli::{Failure, STOPPED};
 use crate::crypto::PeerId;
@@ -25,6 +26,8 @@ pub struct Member {
     pub dir: PathBuf,
     node: Process,
     trainer: Process,
+    /// The machines of its pool, apart from the trainer.
+    machines: Vec<Process>,
 }
 
 /// A child process and its log.
@@ -55,7 +58,25 @@ impl Member {
             dir: dir.to_owned(),
             node: start("node.log", ["node", "--dir", &path, "--listen", address], node)?,
             trainer: start("trainer.log", ["train", "--node", &path, "--threads", "1"], trainer)?,
+            machines: Vec::new(),
         })
+    }
+
+    /// The number of machines that run for its pool. `None` without their leader, the trainer.
+    pub fn machines(&mut self) -> Option<usize> {
+        self.trainer.is_running().then_some(1 + self.machines.len())
+    }
+
+    /// Starts a machine that joins its pool.
+    pub fn add_machine(&mut self, memory_bytes: u64) -> Result<(), Failure> {
+        let is_taken = |log: &Path| self.machines.iter().any(|machine| machine.log == log);
+        let log = |number| self.dir.join(format!("machine-{number}.log"));
+        let number = (2..usize::MAX).find(|&number| !is_taken(&log(number))).unwrap_or_default();
+        let invitation = self.dir.join(STATE).join("pool/invitation").display().to_string();
+        let mut arguments = ["pool", "join", &invitation, "--threads=1"].map(String::from).to_vec();
+        arguments.extend(machine_arguments(&self.name, number, memory_bytes));
+        self.machines.push(Process::start(log(number), arguments)?);
+        Ok(())
     }
 
     /// The status of its node, if that is running and has written one since Unix time `started`.
@@ -84,8 +105,7 @@ impl Member {
                 (None, Some(_)) if shows(&|node| node.is_ejected(self.id)) => {}
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
                 (None, Some(status)) if role == "node" || !status.success() => {
-                    let stopped = [0, STOPPED.into()].map(Some);
-                    if status.signal().is_none() && !stopped.contains(&status.code()) {
+                    if has_failed(status) {
                         let why = process.last_words();
                         return Err(format!("{name}'s {role} failed ({status}); {why}").into());
                     }
@@ -101,22 +121,52 @@ impl Member {
                 _ => {}
             }
         }
+        self.supervise_machines(out)
+    }
+
+    /// Forgets the machines that have ended. They are replaced when the pool needs their memory.
+    fn supervise_machines(&mut self, out: &mut Stdout) -> Result<(), Failure> {
+        if !self.trainer.is_running() {
+            // A new leader has a new invitation.
+            self.machines.clear();
+        }
+        let name = &self.name;
+        for mut machine in self.machines.extract_if(.., |machine| !machine.is_running()) {
+            let status = machine.child.wait()?;
+            if has_failed(status) {
+                let why = machine.last_words();
+                return Err(format!("a machine of {name}'s pool failed ({status}); {why}").into());
+            } else if !status.success() {
+                out.line(format_args!("lost        a machine of {name}'s pool ({status})"))?;
+            }
+        }
         Ok(())
     }
 
     /// Asks all processes to stop, and kills those that have not after a timeout.
     pub fn stop_all(members: Vec<Self>) {
-        let mut processes: Vec<_> = members.into_iter().flat_map(|m| [m.trainer, m.node]).collect();
-        let is_running = |process: &mut Process| matches!(process.child.try_wait(), Ok(None));
+        let processes = |it: Self| [it.trainer, it.node].into_iter().chain(it.machines);
+        let mut processes: Vec<_> = members.into_iter().flat_map(processes).collect();
         // The PID of an exited process may have been reused.
-        processes.retain_mut(is_running);
+        processes.retain_mut(Process::is_running);
         processes.iter().for_each(|it| _ = kill_process(Pid::from_child(&it.child), Signal::TERM));
         let end = Instant::now() + STOP_TIMEOUT;
         while !processes.is_empty() && Instant::now() < end {
             sleep(Duration::from_millis(20));
-            processes.retain_mut(is_running);
+            processes.retain_mut(Process::is_running);
         }
     }
+}
+
+/// The flags of a machine in a member's pool. The leader has number 1.
+pub fn machine_arguments(member: &str, number: usize, memory_bytes: u64) -> [String; 2] {
+    let mib = memory_bytes as f64 / f64::from(1 << 20);
+    [format!("--name={member}-{number}"), format!("--memory={mib}MiB")]
+}
+
+/// Whether a process has ended with an error, rather than being killed or stopped.
+fn has_failed(status: ExitStatus) -> bool {
+    status.signal().is_none() && ![0, STOPPED.into()].map(Some).contains(&status.code())
 }
 
 impl Process {
@@ -129,6 +179,10 @@ impl Process {
         // Ctrl-C reaches only this process, which stops the others in order.
         command.process_group(0).stdout(file.try_clone()?).stderr(file);
         Ok(Self { child: command.spawn()?, log, arguments, restart_at: None })
+    }
+
+    fn is_running(&mut self) -> bool {
+        matches!(self.child.try_wait(), Ok(None))
     }
 
     /// The name of its log, and the last lines in it.

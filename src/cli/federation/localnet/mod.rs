@@ -3,6 +3,7 @@
 mod arguments;
 mod member;
 mod outcome;
+mod pools;
 mod progress;
 
 pub use arguments::Args;
@@ -18,10 +19,12 @@ use crate::genesis::Genesis;
 use crate::job::federation::{AgreedModel, PrivateText, check_texts};
 use crate::member::MemberAttack;
 use crate::node::{NodePhase, NodeStatus, unix_time};
+use crate::plot::format_bytes;
 use crate::protocol::ByzantineFraction;
 use crate::train::StopSignal;
-use member::Member;
+use member::{Member, machine_arguments};
 use outcome::Outcome;
+use pools::Pools;
 use progress::RoundPrinter;
 
 /// Runs the command.
@@ -35,24 +38,21 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         args.dir.clone().unwrap_or_else(|| PathBuf::from(format!("runs/localnet-{}", unix_time())));
     let genesis = args.genesis(&dir)?;
     let honest = args.honest(genesis.members.len())?;
-    if let (MemberAttack::Training(lie), 0) = (args.lie, genesis.audit_percent()) {
-        let name = lie.name();
-        return Err(format!(
-            "--lie {name}: only audits can detect it; remove federation.audit_percent = 0"
-        )
-        .into());
-    }
-    for member in &genesis.members {
-        check_texts(&genesis, &genesis.private_members(), member.key, &args.private_text)?;
-    }
+    check(args, &genesis)?;
     let dirs: Vec<PathBuf> = genesis.members.iter().map(|member| dir.join(&member.name)).collect();
     let present = remaining_members(&genesis, &dirs[0]);
     print_start(&genesis, &present, honest, args.lie.name(), &dir, out)?;
+    let mut pools = args.pool.then(|| Pools::new(&genesis)).transpose()?;
+    let limit_bytes = pools.as_ref().map(|pools| pools.limit_bytes);
+    if let Some(limit) = limit_bytes.map(format_bytes) {
+        out.line(format_args!("pools       each trainer begins as one machine with {limit}"))?;
+    }
     let mut model = AgreedModel::new(&genesis)?;
     model.read(&dirs[0])?;
     let started = unix_time();
     let start = |index: usize| {
-        start_member(args, &genesis, index, &dirs[index], (index >= honest).then_some(args.lie))
+        let attack = (index >= honest).then_some(args.lie);
+        start_member(args, &genesis, index, &dirs[index], attack, limit_bytes)
     };
     let mut members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
     let before = match model.exchanges() {
@@ -67,22 +67,39 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         // The final report takes a few seconds.
         end: begun + time.saturating_sub(END_TIME.min(time / 10)),
     };
-    let last = watch(&mut members, &mut model, &times, &stop, out)?;
+    let last = watch(&mut members, &mut model, pools.as_mut(), &times, &stop, out)?;
     out.line("\nstopping all members")?;
     let is_present = |member: &&Member| {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_ejected(member.id))
     };
     let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
     Member::stop_all(members);
-    Outcome::find(&dirs, model)?.print(&dir, args.command(&dir), args.json, out)
+    Outcome::find(&dirs, model, pools)?.print(&dir, args.command(&dir), args.json, out)
 }
 
+/// Checks the flags against the federation.
+fn check(args: &Args, genesis: &Genesis) -> Result<(), Failure> {
+    if let (MemberAttack::Training(lie), 0) = (args.lie, genesis.audit_percent()) {
+        let name = lie.name();
+        return Err(format!(
+            "--lie {name}: only audits can detect it; remove federation.audit_percent = 0"
+        )
+        .into());
+    }
+    for member in &genesis.members {
+        check_texts(genesis, &genesis.private_members(), member.key, &args.private_text)?;
+    }
+    Ok(())
+}
+
+/// With `limit_bytes`, the trainer leads a pool.
 fn start_member(
     args: &Args,
     genesis: &Genesis,
     index: usize,
     dir: &Path,
     attack: Option<MemberAttack>,
+    limit_bytes: Option<u64>,
 ) -> Result<Member, Failure> {
     let member = &genesis.members[index];
     node::set_genesis(dir, genesis)?;
@@ -92,6 +109,10 @@ fn start_member(
     trainer.extend(attack.map(|attack| format!("--lie={}", attack.name())));
     // All members share this host, and the demo's model is too small for a GPU's tensor cores.
     trainer.push("--set=device.kind=cpu".to_owned());
+    if let Some(bytes) = limit_bytes {
+        trainer.extend(["--pool", "--listen=127.0.0.1:0"].map(String::from));
+        trainer.extend(machine_arguments(&member.name, 1, bytes));
+    }
     Member::start(member, dir, &node, &trainer)
 }
 
@@ -117,6 +138,7 @@ struct Times {
 fn watch(
     members: &mut [Member],
     model: &mut AgreedModel,
+    mut pools: Option<&mut Pools>,
     times: &Times,
     stop: &StopSignal,
     out: &mut Stdout,
@@ -128,12 +150,14 @@ fn watch(
         let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_ejected(member.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
             member.supervise(out)?;
+            pools.iter().try_for_each(|pools| pools.extend(member, times.started, out))?;
         }
         // Any node can tell what happens, so the first one that is running does.
         let mut remaining = members.iter().filter(|member| is_member(member));
         let observed = remaining.clone().find_map(|it| Some((it, it.status(times.started)?)));
         let Some((observer, status)) = observed else { continue };
         printer.print(&status, out)?;
+        pools.iter_mut().for_each(|pools| pools.observe(&status));
         let is_finished = |status: NodeStatus| status.phase == NodePhase::Finished;
         let mut is_over = status.phase == NodePhase::Finished
             && remaining.all(|member| member.status(times.started).is_some_and(is_finished));

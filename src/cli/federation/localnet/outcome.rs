@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
+use super::pools::Pools;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary};
@@ -35,11 +36,16 @@ pub struct Outcome {
     escrowed: Vec<(String, Amount)>,
     model: AgreedModel,
     evaluation: Option<Evaluation>,
+    pools: Option<Pools>,
 }
 
 impl Outcome {
     /// Reads the state of the nodes in `dirs`, and evaluates the first node's model.
-    pub fn find(dirs: &[PathBuf], mut model: AgreedModel) -> Result<Self, Failure> {
+    pub fn find(
+        dirs: &[PathBuf],
+        mut model: AgreedModel,
+        pools: Option<Pools>,
+    ) -> Result<Self, Failure> {
         let observer = dirs.first().ok_or("no node is running; the same command resumes")?;
         let statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
         let first = statuses.iter().flatten().next();
@@ -78,6 +84,7 @@ impl Outcome {
             escrowed,
             model,
             evaluation,
+            pools,
         })
     }
 
@@ -114,6 +121,7 @@ impl Outcome {
                 found.loss
             ))?;
         }
+        self.pools.iter().try_for_each(|pools| pools.print(self.model.job.plan().dims, out))?;
         self.print_members(out)?;
         let n = known.len();
         out.line(match (hash, agree) {
@@ -164,7 +172,7 @@ impl Outcome {
     }
 
     fn json(&self, agree: bool) -> serde_json::Value {
-        json!({
+        let mut result = json!({
             "members": self.states.len(),
             "rounds": self.rounds,
             "outer_hash": self.states,
@@ -182,6 +190,10 @@ impl Outcome {
             "escrowed": self.escrowed.iter().cloned().collect::<BTreeMap<_, _>>(),
             "refused": self.refused.values().sum::<u64>(),
             "refused_members": self.refused,
-        })
+        });
+        if let Some(pools) = &self.pools {
+            result["growths"] = pools.growths().into();
+        }
+        result
     }
 }

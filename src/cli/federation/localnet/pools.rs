@@ -1,0 +1,130 @@
+//! `localnet --pool`: adds machines to the members' pools, and records how the model grows.
+
+use serde_json::{Value, json};
+
+use super::member::Member;
+use crate::cli::Failure;
+use crate::cli::output::Stdout;
+use crate::genesis::Genesis;
+use crate::model::Dims;
+use crate::node::NodeStatus;
+use crate::parallel::{RankMemory, RankPosition, TrainingJob};
+use crate::plot::{format_bytes, format_si};
+use crate::pool::NETWORK_BYTES;
+
+/// The pools of all members. Their machines are alike.
+pub struct Pools {
+    /// The memory of each machine: just enough to train the initial model alone.
+    pub limit_bytes: u64,
+    /// The job of the initial model.
+    job: TrainingJob,
+    /// The first round that may have a growth which is not recorded yet.
+    first_round: Option<u64>,
+    growths: Vec<GrowthRecord>,
+}
+
+/// A growth during this run.
+struct GrowthRecord {
+    /// The last round of the smaller model.
+    round: u64,
+    /// The machines in a pool by then.
+    machines: usize,
+    parameters: u64,
+    /// The training loss of `round`.
+    loss_before: Option<f64>,
+    /// The training loss of the next round, once it has closed.
+    loss_after: Option<f64>,
+}
+
+impl Pools {
+    /// Derives the machines' memory from the prediction for the initial model.
+    pub fn new(genesis: &Genesis) -> Result<Self, Failure> {
+        let job = genesis.member_job()?;
+        let memory = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
+        // Members qualify for a growth with several batches per step, whose sum needs another copy
+        // of the gradients.
+        let needed = memory.total() + memory.gradients + NETWORK_BYTES;
+        let limit_bytes = needed.next_multiple_of(LIMIT_GRANULARITY_BYTES);
+        Ok(Self { limit_bytes, job, first_round: None, growths: Vec::new() })
+    }
+
+    /// Records the growths in an observer's `status`.
+    pub fn observe(&mut self, status: &NodeStatus) {
+        let first_round = self.first_round.get_or_insert(status.exchange);
+        for done in &status.exchanges {
+            if let Some(growth) = self.growths.last_mut().filter(|it| it.round + 1 == done.exchange)
+            {
+                growth.loss_after = done.loss;
+            }
+            if let Some(parameters) = done.grown_to.filter(|_| done.exchange >= *first_round) {
+                *first_round = done.exchange + 1;
+                self.growths.push(GrowthRecord {
+                    round: done.exchange,
+                    machines: status.pool.as_ref().map_or(0, |pool| pool.machines.len()),
+                    parameters,
+                    loss_before: done.loss,
+                    loss_after: None,
+                });
+            }
+        }
+    }
+
+    /// Starts another machine if a member's pool waits for memory, or has trained its largest
+    /// model for a while. The members have run since Unix time `started`.
+    pub fn extend(
+        &self,
+        member: &mut Member,
+        started: u64,
+        out: &mut Stdout,
+    ) -> Result<(), Failure> {
+        let Some(NodeStatus { pool: Some(pool), exchanges, .. }) = member.status(started) else {
+            return Ok(());
+        };
+        let is_due = exchanges.iter().rev().take_while(|it| it.grown_to.is_none()).count()
+            >= ROUNDS_PER_SIZE;
+        let is_needed = pool.largest_parameters.is_none_or(|it| is_due && it == pool.parameters);
+        // The last machine has joined, and the model has a layer for another.
+        let machines = pool.machines.len();
+        let has_room = member.machines() == Some(machines) && machines < self.job.dims.layers;
+        let Some(next) = pool.next.filter(|_| is_needed && has_room) else { return Ok(()) };
+        member.add_machine(self.limit_bytes)?;
+        out.line(format_args!(
+            "pool        machine {} joins {}'s pool, which cannot hold {} parameters yet",
+            machines + 1,
+            member.name,
+            format_si(next.parameters as f64, "")
+        ))
+    }
+
+    /// Prints the growths, and compares a machine's memory with the final model of `dims`.
+    pub fn print(&self, dims: Dims, out: &mut Stdout) -> Result<(), Failure> {
+        for GrowthRecord { round, machines, parameters, loss_before, loss_after } in &self.growths {
+            let parameters = format_si(*parameters as f64, "");
+            let [before, after] = [loss_before, loss_after]
+                .map(|loss| loss.map_or("-".to_owned(), |loss| format!("{loss:.4}")));
+            out.line(format_args!(
+                "growth         to {parameters} parameters on {machines} machines after round \
+                 {round}; loss {before} before, {after} after"
+            ))?;
+        }
+        let job = TrainingJob { dims, ..self.job.clone() };
+        let needed = RankMemory::predict(&job, &RankPosition::single_rank(&dims)).total();
+        let verdict = if needed + NETWORK_BYTES > self.limit_bytes { "only " } else { "" };
+        let [needed, network, limit] = [needed, NETWORK_BYTES, self.limit_bytes].map(format_bytes);
+        out.line(format_args!(
+            "memory         one machine would need {needed} for this model and {network} for the \
+             network; each has {verdict}{limit}"
+        ))
+    }
+
+    /// The growths, for `--json`.
+    pub fn growths(&self) -> Vec<Value> {
+        let growth = |it: &GrowthRecord| json!({ "round": it.round, "machines": it.machines, "parameters": it.parameters });
+        self.growths.iter().map(growth).collect()
+    }
+}
+
+/// Rounds of a model size before the next machine starts.
+const ROUNDS_PER_SIZE: usize = 4;
+/// Fine enough to tell the sizes of a toy model apart.
+const LIMIT_GRANULARITY_BYTES: u64 = 64 << 10;
