@@ -1,4 +1,4 @@
-//! Reads what the trainer writes: its heartbeat, update, testimonies, moves, held-out loss and pool.
+//! Reads what the trainer writes: its heartbeat, update, testimonies, moves, loss and pool status.
 //!
 //! The spool is polled, because writes from another host raise no file events. That happens in the
 //! background, so a slow file system never delays a vote.

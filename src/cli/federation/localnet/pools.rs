@@ -119,8 +119,10 @@ impl Pools {
 
     /// The growths, for `--json`.
     pub fn growths(&self) -> Vec<Value> {
-        let growth = |it: &GrowthRecord| json!({ "round": it.round, "machines": it.machines, "parameters": it.parameters });
-        self.growths.iter().map(growth).collect()
+        let growths = self.growths.iter().map(|GrowthRecord { round, machines, parameters, .. }| {
+            json!({ "round": round, "machines": machines, "parameters": parameters })
+        });
+        growths.collect()
     }
 }
 
@@ -128,3 +130,30 @@ impl Pools {
 const ROUNDS_PER_SIZE: usize = 4;
 /// Fine enough to tell the sizes of a toy model apart.
 const LIMIT_GRANULARITY_BYTES: u64 = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::cli::federation::Command::Localnet;
+    use crate::cli::{Cli, Command};
+    use crate::parallel::{PlacementInput, place};
+
+    #[test]
+    fn each_default_size_needs_one_more_machine() {
+        let cli = Cli::try_parse_from(["neuroshard", "localnet", "--pool"]).unwrap();
+        let Command::Federation(Localnet(args)) = cli.command else { panic!("another command") };
+        let genesis = args.genesis(tempfile::tempdir().unwrap().path()).unwrap();
+        let (pools, sizes) = (Pools::new(&genesis).unwrap(), genesis.model_sizes().unwrap());
+        let fits = |dims: Dims, budgets: Vec<u64>| {
+            let job = TrainingJob { dims, ..pools.job.clone() };
+            place(&PlacementInput::new(job, budgets.len(), budgets).unwrap()).is_ok()
+        };
+        let budget = pools.limit_bytes - NETWORK_BYTES;
+        let machines = |dims: &Dims| (1..=6).find(|&count| fits(*dims, vec![budget; count]));
+        assert_eq!(Vec::from_iter(sizes.iter().map(machines)), [1, 2, 3].map(Some));
+        // Not even a machine that needs no network could train the last size.
+        assert!(!fits(sizes[2], vec![pools.limit_bytes]));
+    }
+}
