@@ -1,11 +1,13 @@
 //! What defines a federation's outer states.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::Error;
 use crate::aggregate::{Aggregator, RoundLimits};
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::Settings;
+use crate::files::Storage;
 use crate::genesis::{Genesis, UpdateFormat};
 use crate::protocol::{BlobRef, ClosedExchange};
 use crate::train::Plan;
@@ -18,6 +20,8 @@ pub struct OuterSetup {
     pub(super) format: Arc<UpdateFormat>,
     pub(super) plan: Arc<Plan>,
     pub(super) initial_weights: Option<BlobRef>,
+    /// Where the snapshots and updates are.
+    pub storage: Storage,
 }
 
 impl OuterSetup {
@@ -29,7 +33,13 @@ impl OuterSetup {
             format: Arc::new(UpdateFormat::new(genesis).map_err(Error::Genesis)?),
             plan: Arc::new(plan.clone()),
             initial_weights: genesis.federation.initial_weights,
+            storage: Storage::Shared,
         })
+    }
+
+    /// Divides the outer state of a size among the ranks as its pipeline `stages` are.
+    pub fn align_with_stages(&mut self, size: usize, stages: &[Range<usize>]) {
+        Arc::make_mut(&mut self.format).align_with_stages(size, stages);
     }
 
     /// The format of updates.

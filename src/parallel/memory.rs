@@ -6,10 +6,11 @@ use serde::Serialize;
 
 use super::config::Zero;
 use super::matrices::muon_bytes;
+use super::pipeline::micro_batches_ahead;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
 use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
-use crate::ops::Precision;
+use crate::ops::{Precision, cut};
 use crate::optim::InnerOptimizer;
 use crate::tensor::DType;
 
@@ -39,6 +40,9 @@ pub struct TrainingJob {
     pub is_private: bool,
     /// What stays in host memory even if the ranks compute on GPUs.
     pub host_state: HostState,
+    /// The extra micro-batches in flight per later stage, which hide the latency of the links:
+    /// twice the time of a hop, divided by that of a micro-batch. 0 within a cluster.
+    pub pipeline_slack: f64,
 }
 
 /// The state that a rank keeps in host memory on any device.
@@ -49,6 +53,11 @@ pub enum HostState {
     /// Its slice of the outer state. A member of a federation writes no checkpoints.
     OuterState {
         /// The size of the whole outer state, which all ranks divide evenly.
+        bytes_per_parameter: u64,
+    },
+    /// The outer state of its own layers, as the machines of a pool divide it.
+    StageOuterState {
+        /// The size of the outer state.
         bytes_per_parameter: u64,
     },
 }
@@ -136,19 +145,26 @@ impl TrainingJob {
         each * self.rows() * self.dims.width as u128
     }
 
+    /// Bytes that a micro-batch sends between two stages, if they meet at a cut or elsewhere.
+    pub fn boundary_bytes(&self, is_cut: bool) -> u128 {
+        let packed = self.rows() * cut::packed_bytes(1, self.dims.width) as u128;
+        if is_cut { packed } else { self.stream_bytes() }
+    }
+
     /// Whether the schedule is breadth-first: each layer runs all micro-batches before the next, so
     /// only one layer needs full gradients at a time.
     pub fn is_breadth_first(&self) -> bool {
         self.zero >= Zero::Gradients
     }
 
-    /// Number of micro-batches whose activations a rank holds at once: a wave, or in the 1F1B
-    /// schedule at most the number of stages from its own to the last.
+    /// Number of micro-batches whose activations a rank holds at once: a wave, or in a pipeline
+    /// one more than it runs ahead.
     pub fn micro_batches_in_flight(&self, position: &RankPosition) -> usize {
         if self.activation_mode == ActivationMode::ForwardOnly {
             return 1;
         }
-        let ahead = (position.stages - position.stage).min(self.micro_batches(position.dp_size));
+        let ahead = micro_batches_ahead(position.stages - 1 - position.stage, self.pipeline_slack);
+        let ahead = (ahead + 1).min(self.micro_batches(position.dp_size));
         ahead.max(self.wave(position).micro_batches)
     }
 
@@ -400,6 +416,9 @@ impl RankMemory {
                 let parameters = Buckets::new(&job.dims, &model, TensorKind::Weights).elements();
                 let slice = parameters.div_ceil((position.stages * ranks) as u128);
                 self.outer_state = bounded(slice * u128::from(bytes_per_parameter));
+            }
+            HostState::StageOuterState { bytes_per_parameter } => {
+                self.outer_state = bounded(all.elements() * u128::from(bytes_per_parameter));
             }
         }
     }

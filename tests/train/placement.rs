@@ -15,16 +15,16 @@ use neuroshard::tensor::Tensor;
 use neuroshard::{backend, collective, model, parallel};
 use proptest::prelude::*;
 
-fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {
+pub fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {
     let (layers, vocab, tied) = (Some(layers), Some(vocab), Some(tied));
     model::Config { layers, vocab, tied, ..Default::default() }.dims().unwrap()
 }
 
-fn preset(name: &str) -> Dims {
+pub fn preset(name: &str) -> Dims {
     model::Config { preset: Some(name.into()), ..Default::default() }.dims().unwrap()
 }
 
-fn job(dims: Dims) -> TrainingJob {
+pub fn job(dims: Dims) -> TrainingJob {
     TrainingJob {
         dims,
         batch_sequences: 16,
@@ -37,6 +37,7 @@ fn job(dims: Dims) -> TrainingJob {
         optimizer: InnerOptimizer::AdamW,
         is_private: false,
         host_state: HostState::CheckpointCopy,
+        pipeline_slack: 0.0,
     }
 }
 
