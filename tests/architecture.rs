@@ -87,8 +87,8 @@ const ONLY_IN: &[(&str, &[&str], &str)] = &[
     ),
     (
         "tokio::",
-        &["src/node/", "src/p2p/", "src/http/", "src/serve/"],
-        "the trainer never starts an asynchronous runtime",
+        &["src/node/", "src/p2p/", "src/http/", "src/serve/", "src/pool/"],
+        "the trainer starts an asynchronous runtime only in a pool",
     ),
     ("iroh::", &["src/p2p/"], "the rest of the node does not depend on the transport"),
 ];

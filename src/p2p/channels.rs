@@ -138,7 +138,7 @@ impl Channel {
         })?
     }
 
-    /// Closes it at once, unless it has ended. The peer learns `code` and the beginning of `reason`.
+    /// Closes it at once, unless it has ended. The peer learns `code` and the start of `reason`.
     pub fn close(&self, code: u32, reason: &str) {
         // Closing again would overwrite the peer's reason.
         if self.0.close_reason().is_none() {

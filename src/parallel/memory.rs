@@ -55,11 +55,8 @@ pub enum HostState {
         /// The size of the whole outer state, which all ranks divide evenly.
         bytes_per_parameter: u64,
     },
-    /// The outer state of its own layers, as the machines of a pool divide it.
-    StageOuterState {
-        /// The size of the outer state.
-        bytes_per_parameter: u64,
-    },
+    /// The outer state of its own layers, as in a pool: this many bytes per parameter.
+    StageOuterState(u64),
 }
 
 /// A rank's position in the mesh.
@@ -417,7 +414,7 @@ impl RankMemory {
                 let slice = parameters.div_ceil((position.stages * ranks) as u128);
                 self.outer_state = bounded(slice * u128::from(bytes_per_parameter));
             }
-            HostState::StageOuterState { bytes_per_parameter } => {
+            HostState::StageOuterState(bytes_per_parameter) => {
                 self.outer_state = bounded(all.elements() * u128::from(bytes_per_parameter));
             }
         }

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::leader::{Entry, Shared};
 use super::port::Opened;
 use super::wire::{self, Close, Command, MAX_BYTES, Opening, Report};
-use super::{Candidate, Failure, Offer, PoolEvent, file_service, lock};
+use super::{Candidate, Offer, PoolEvent, StageFailure, file_service, lock};
 use crate::address::NodeAddress;
 use crate::crypto::PeerId;
 use crate::p2p::{Channel, PeerAddress, SecureStream};
@@ -144,7 +144,7 @@ impl Shared {
             };
             let link = self.port.link().filter(|link| failure.is_some() && link.has_stage(id));
             if let Some(entry) = lock(&self.roster).find(id) {
-                let printable = |it: Failure| Failure {
+                let printable = |it: StageFailure| StageFailure {
                     message: wire::printable(&it.message, MAX_BYTES),
                     ..it
                 };

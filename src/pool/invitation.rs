@@ -15,13 +15,13 @@ use crate::p2p::PeerAddress;
 /// The leader's key and addresses, and the secret that admits a machine. It is valid for any number
 /// of machines, as long as the leader keeps its key.
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct Invitation {
+pub struct PoolInvitation {
     /// The leader.
     pub leader: PeerAddress,
     pub(super) token: Hash,
 }
 
-impl Invitation {
+impl PoolInvitation {
     pub(super) fn new(key: &SigningKey, leader: PeerAddress) -> Self {
         Self { leader, token: key.derive(Domain::Invitation, b"pool") }
     }
@@ -53,7 +53,7 @@ impl Invitation {
     }
 }
 
-impl fmt::Display for Invitation {
+impl fmt::Display for PoolInvitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Writing to memory cannot fail for this type.
         let mut bytes = borsh::to_vec(self).unwrap_or_default();
@@ -63,9 +63,9 @@ impl fmt::Display for Invitation {
 }
 
 /// Without the secret.
-impl fmt::Debug for Invitation {
+impl fmt::Debug for PoolInvitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Invitation({})", self.leader.peer)
+        write!(f, "PoolInvitation({})", self.leader.peer)
     }
 }
 

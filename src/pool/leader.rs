@@ -12,8 +12,8 @@ use super::link::PoolLink;
 use super::port::Port;
 use super::wire::{Assignment, Close, Command, Stage};
 use super::{
-    Error, Failure, Fault, FileAccess, Formation, Invitation, Offer, PoolEvent, PoolObserver,
-    admission, lock,
+    Error, FailureOrigin, FileAccess, Formation, Offer, PoolEvent, PoolInvitation, PoolObserver,
+    StageFailure, admission, lock,
 };
 use crate::address::NodeAddress;
 use crate::crypto::{Hash, PeerId, SigningKey, random_bytes};
@@ -41,7 +41,7 @@ pub struct Candidate {
 
 pub(super) struct Shared {
     pub port: Arc<Port>,
-    pub invitation: Invitation,
+    pub invitation: PoolInvitation,
     pub access: Arc<Mutex<FileAccess>>,
     pub roster: Mutex<Roster>,
     /// Notified when a machine reports or leaves.
@@ -66,7 +66,7 @@ pub(super) struct Entry {
     pub is_busy: bool,
     pub is_leaving: bool,
     /// How its last formation has failed.
-    pub failure: Option<Failure>,
+    pub failure: Option<StageFailure>,
 }
 
 impl Leader {
@@ -83,7 +83,7 @@ impl Leader {
         let key = if path.exists() { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
         network.federation = Hash(key.public_key().0);
         let (runtime, port) = Port::bind(network, &key)?;
-        let invitation = Invitation::new(&key, port.network.address());
+        let invitation = PoolInvitation::new(&key, port.network.address());
         files::replace_private(&dir.join("invitation"), format!("{invitation}\n").as_bytes())?;
         let (access, roster, changed) = Default::default();
         let shared = Arc::new(Shared { port, invitation, access, roster, changed, observer });
@@ -94,7 +94,7 @@ impl Leader {
     }
 
     /// What admits a machine.
-    pub fn invitation(&self) -> &Invitation {
+    pub fn invitation(&self) -> &PoolInvitation {
         &self.shared.invitation
     }
 
@@ -140,7 +140,7 @@ impl Leader {
 
     /// Ends the formation of `placed`. If the leader's part `has_failed`, the others are cut short.
     /// Returns the failures of the others. One that is lost or does not report has failed too.
-    pub fn end(&self, placed: &[Candidate], has_failed: bool) -> Vec<(Candidate, Failure)> {
+    pub fn end(&self, placed: &[Candidate], has_failed: bool) -> Vec<(Candidate, StageFailure)> {
         let Shared { port, roster, changed, .. } = &*self.shared;
         let wait = |timeout| {
             let is_busy = |roster: &mut Roster| {
@@ -156,7 +156,9 @@ impl Leader {
             lock(roster).find(machine.id).map(|entry| entry.commands.send(Command::Release));
         }
         let mut roster = wait(REPORT_TIMEOUT);
-        let lost = |what: &str| Some(Failure { fault: Fault::Network, message: what.into() });
+        let lost = |what: &str| {
+            Some(StageFailure { origin: FailureOrigin::Network, message: what.into() })
+        };
         let failure = |machine: &Candidate| match roster.find(machine.id) {
             Some(entry) if entry.is_busy => lost("it has stalled"),
             Some(entry) => entry.failure.take(),

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::port::Port;
 use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
-use super::{Error, Failure, Fault, PEER_TIMEOUT, lock};
+use super::{Error, FailureOrigin, PEER_TIMEOUT, StageFailure, lock};
 use crate::collective::{self, Communicator, Completer, Link, Mailbox, Request, StallWatch};
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
@@ -86,17 +86,17 @@ impl Formation {
 
     /// Classifies this rank's `error`, which `is_from_other_rank` if that is known. Call it at
     /// once: the leader ends a formation soon after any failure.
-    pub fn failure(&self, error: &dyn std::error::Error, is_from_other_rank: bool) -> Failure {
+    pub fn failure(&self, error: &dyn std::error::Error, is_from_other_rank: bool) -> StageFailure {
         let link = &self.0;
         let flags = [&link.has_broken, &link.stalls.has_fired];
-        let fault = if flags.iter().any(|flag| flag.load(Ordering::Relaxed)) {
-            Fault::Network
+        let origin = if flags.iter().any(|flag| flag.load(Ordering::Relaxed)) {
+            FailureOrigin::Network
         } else if is_from_other_rank || link.is_closed() {
-            Fault::Consequence
+            FailureOrigin::Consequence
         } else {
-            Fault::Own
+            FailureOrigin::Own
         };
-        Failure { fault, message: wire::printable(&one_line(error), MAX_BYTES / 8) }
+        StageFailure { origin, message: wire::printable(&one_line(error), MAX_BYTES / 8) }
     }
 }
 

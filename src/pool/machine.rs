@@ -16,7 +16,8 @@ use super::link::PoolLink;
 use super::port::{Opened, Port};
 use super::wire::{self, Assignment, Close, Command, MAX_COMMAND_BYTES, Opening, Report};
 use super::{
-    Error, Failure, Formation, Invitation, Offer, PEER_TIMEOUT, PoolEvent, PoolObserver, backup,
+    Error, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver, StageFailure,
+    backup,
 };
 use crate::address::NodeAddress;
 use crate::crypto::{Hash, SigningKey};
@@ -28,7 +29,7 @@ use crate::train::StopSignal;
 #[derive(Clone)]
 pub struct Machine {
     /// The pool.
-    pub invitation: Invitation,
+    pub invitation: PoolInvitation,
     /// What the machine brings.
     pub offer: Offer,
     /// Where it keeps copies of runs, in a directory for each pool.
@@ -49,7 +50,7 @@ pub enum MachineEnding {
 }
 
 /// Computes a machine's part in a formation.
-type Work<'a> = &'a mut dyn FnMut(&Formation) -> Option<Failure>;
+type Work<'a> = &'a mut dyn FnMut(&Formation) -> Option<StageFailure>;
 
 /// A control channel, as the task that reads it sees it.
 struct Session {

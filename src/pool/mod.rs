@@ -1,7 +1,7 @@
 //! Pools: machines anywhere on the internet that add their memory to train one model.
 //!
 //! The machines of a pool trust each other. One is the [`Leader`]: it has the files, admits the
-//! others by [`Invitation`], and forms them into a pipeline. Each [`Formation`] is a group of ranks
+//! others by [`PoolInvitation`], and forms them into a pipeline. Each [`Formation`] is a group of ranks
 //! like any other, so everything above [`Communicator`](crate::collective::Communicator) runs
 //! unchanged. When a machine comes or goes, the leader ends the formation and starts another.
 //!
@@ -31,11 +31,11 @@ use std::time::Duration;
 
 pub use error::Error;
 pub use file_service::FileAccess;
-pub use invitation::Invitation;
+pub use invitation::PoolInvitation;
 pub use leader::{Candidate, Leader};
 pub use link::Formation;
 pub use machine::{Machine, MachineEnding};
-pub use wire::{Failure, Fault, Offer};
+pub use wire::{FailureOrigin, Offer, StageFailure};
 
 /// What happens in a pool, for its operators.
 #[derive(Clone, Debug, PartialEq)]

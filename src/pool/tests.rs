@@ -40,12 +40,12 @@ fn leader() -> (Leader, Receiver<PoolEvent>, TempDir) {
     (leader.unwrap(), received, dir)
 }
 
-fn machine(invitation: &Invitation) -> Machine {
+fn machine(invitation: &PoolInvitation) -> Machine {
     let (invitation, observer) = (invitation.clone(), Arc::new(drop));
     Machine { invitation, offer: offer(), backups: "".into(), stop: StopSignal::new(), observer }
 }
 
-fn stranger(invitation: &Invitation) -> (Runtime, Arc<Port>) {
+fn stranger(invitation: &PoolInvitation) -> (Runtime, Arc<Port>) {
     let config = loopback(Hash(invitation.leader.peer.0));
     let (runtime, port) = Port::bind(config, &SigningKey::generate().unwrap()).unwrap();
     port.network.set_peers(std::slice::from_ref(&invitation.leader));
@@ -56,8 +56,8 @@ fn stranger(invitation: &Invitation) -> (Runtime, Arc<Port>) {
 fn formation(
     access: FileAccess,
     first: impl FnOnce(&Formation),
-    mut second: impl FnMut(&Formation) -> Option<Failure> + Send,
-) -> Option<Failure> {
+    mut second: impl FnMut(&Formation) -> Option<StageFailure> + Send,
+) -> Option<StageFailure> {
     let (leader, events, _dir) = leader();
     let machine = machine(leader.invitation());
     leader.set_access(access);
@@ -89,19 +89,22 @@ fn every_typo_in_an_invitation_is_noticed() {
     let (leader, _, dir) = leader();
     let (text, file) = (leader.invitation().to_string(), dir.path().join("invitation"));
     for word in [&text, file.to_str().unwrap()] {
-        assert_eq!(Invitation::load(word).unwrap(), *leader.invitation());
+        assert_eq!(PoolInvitation::load(word).unwrap(), *leader.invitation());
     }
     for at in 0..text.len() {
         let other = if &text[at..=at] == "a" { "b" } else { "a" };
-        assert!(Invitation::load(&[&text[..at], other, &text[at + 1..]].concat()).is_err(), "{at}");
-        assert!(Invitation::load(&text[..at]).is_err(), "{at}");
+        assert!(
+            PoolInvitation::load(&[&text[..at], other, &text[at + 1..]].concat()).is_err(),
+            "{at}"
+        );
+        assert!(PoolInvitation::load(&text[..at]).is_err(), "{at}");
     }
 }
 
 #[test]
 fn an_uninvited_machine_is_told_so() {
     let (leader, events, _dir) = leader();
-    let forged = Invitation { token: Hash([7; 32]), ..leader.invitation().clone() };
+    let forged = PoolInvitation { token: Hash([7; 32]), ..leader.invitation().clone() };
     let error = machine(&forged).run(&mut |_| unreachable!()).unwrap_err().to_string();
     assert!(error.contains("its invitation is not for this pool"), "{error}");
     assert!(matches!(events.recv_timeout(TIMEOUT).unwrap(), PoolEvent::Refused(_)));
@@ -167,7 +170,7 @@ fn messages_of_any_length_arrive_in_order_and_an_oversized_one_ends_the_formatio
         world.barrier().unwrap();
         Some(formation.failure(&world.receive(0, 5, 1).wait(TIMEOUT).unwrap_err(), false))
     });
-    assert_eq!(failure.unwrap().fault, Fault::Network);
+    assert_eq!(failure.unwrap().origin, FailureOrigin::Network);
 }
 
 #[test]

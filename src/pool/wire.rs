@@ -31,16 +31,16 @@ pub struct Offer {
 
 /// How a rank's part in a formation has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct StageFailure {
     /// Whose fault it is.
-    pub fault: Fault,
+    pub origin: FailureOrigin,
     /// The error with its causes.
     pub message: String,
 }
 
-/// The origin of a [`Failure`].
+/// The origin of a [`StageFailure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fault {
+pub enum FailureOrigin {
     /// A machine was lost or stalled, or a connection broke. Another attempt may succeed.
     Network,
     /// This rank, which would fail again.
@@ -102,7 +102,7 @@ pub(super) enum Report {
     /// The answer to [`Command::Welcome`].
     Measured { latency_s: f64, bytes_per_s: f64 },
     /// Its part in the formation has ended, and whether it wants no other.
-    Ended { failure: Option<Failure>, is_leaving: bool },
+    Ended { failure: Option<StageFailure>, is_leaving: bool },
 }
 
 /// The code with which a channel is closed.

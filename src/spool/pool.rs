@@ -39,8 +39,8 @@ pub struct PoolMachine {
 pub struct NextSize {
     /// Its parameters.
     pub parameters: u64,
-    /// The memory of the smallest further machine with which it would fit. `None` if no machine
-    /// would help, because the leader cannot hold the first stage.
+    /// The memory of the smallest further machine with which it would fit; 0 if a spare one is
+    /// about to be placed. `None` if no machine would help, because the leader is too small.
     pub missing_bytes: Option<u64>,
 }
 

@@ -17,7 +17,12 @@ const CONFIG: &str = "
 model = { width = 64, layers = 6, heads = 2, kv_heads = 1, ffn = 192, cut_every = 1 }
 data.dir = 'data'
 device.threads = 1
-train = { steps = 100000, seq_len = 16, batch_sequences = 8, checkpoint_every = 5, eval_sequences = 2 }
+[train]
+steps = 100000
+seq_len = 16
+batch_sequences = 8
+checkpoint_every = 5
+eval_sequences = 2
 ";
 const MEMORY: &str = "57.8MiB";
 
@@ -172,7 +177,7 @@ fn a_run_survives_the_loss_of_the_leaders_disk() {
 
 #[test]
 fn a_model_that_grows_waits_for_the_memory_that_it_needs() {
-    let growth = "--set growth.at_step=4 --set growth.layers=8 --set optim.schedule=wsd";
+    let growth = "--set growth.at_step=4 --set growth.to_layers=8 --set optim.schedule=wsd";
     let pool = Pool::new();
     let leader = pool.lead(&format!("--config run.toml {growth} --set train.stop_after=8"));
     let _machines = ["a", "b"].map(|it| pool.join(it));

@@ -13,7 +13,7 @@ use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
 use crate::job::{DeviceConfig, StopSignal, command_line};
 use crate::node::{BindAddress, NetworkOptions};
 use crate::plot::format_si;
-use crate::pool::{Invitation, MachineEnding, PoolEvent};
+use crate::pool::{MachineEnding, PoolEvent, PoolInvitation};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -130,7 +130,7 @@ impl MachineArgs {
 /// Runs the command.
 pub fn run(Command::Join(args): &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (stop, invitation) =
-        (StopSignal::with_signal_handlers()?, Invitation::load(&args.invitation)?);
+        (StopSignal::with_signal_handlers()?, PoolInvitation::load(&args.invitation)?);
     if let Some(other) = args.overrides.iter().find(|it| !it.trim_start().starts_with("device.")) {
         return Err(format!("--set {other}: the pool's leader decides all but [device]").into());
     }

@@ -232,7 +232,7 @@ impl<'a> JobCatalog<'a> {
         }
         let bytes_per_parameter = self.genesis.outer_bytes_per_parameter()?;
         let outer_state = HostState::OuterState { bytes_per_parameter };
-        let by_stage = HostState::StageOuterState { bytes_per_parameter };
+        let by_stage = HostState::StageOuterState(bytes_per_parameter);
         let placed = self.rank.place_in_pool(&mut plan, by_stage).transpose();
         match placed.unwrap_or_else(|| place_in_memory(&plan, outer_state, self.memory.clone())) {
             Ok(placement) => Ok((plan, placement)),

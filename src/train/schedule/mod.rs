@@ -29,7 +29,7 @@ use crate::parallel::{Mesh, Wave, Zero, micro_batches_ahead};
 pub(super) enum Schedule {
     /// Every bucket keeps its whole gradient. Holds the number of micro-batches in a wave.
     DepthFirst(usize),
-    /// As depth first, in several stages. Holds the number of micro-batches that this one runs ahead.
+    /// As depth first, in several stages. Holds how many micro-batches this one runs ahead.
     Pipeline(usize),
     /// All blocks share the memory of one gradient; activations are kept for all micro-batches.
     BreadthFirst,

@@ -14,7 +14,9 @@ use crate::genesis::arithmetic_name;
 use crate::job::federation::FederationError;
 use crate::job::{Error, Rank};
 use crate::p2p;
-use crate::pool::{Candidate, Failure, Fault, FileAccess, Invitation, Leader, PoolObserver};
+use crate::pool::{
+    Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver, StageFailure,
+};
 use crate::protocol::ArithmeticId;
 use crate::spool::Spool;
 use crate::train::StopSignal;
@@ -51,7 +53,7 @@ impl PoolLeader {
     }
 
     /// What admits a machine.
-    pub fn invitation(&self) -> &Invitation {
+    pub fn invitation(&self) -> &PoolInvitation {
         self.leader.invitation()
     }
 
@@ -130,21 +132,26 @@ impl PoolLeader {
             Err(failed) => *failed,
         };
         let is_outgrown = !demand.sizes.fits(placed, demand.size());
-        let is_own = own.fault == Fault::Own && !is_outgrown;
+        let is_own = own.origin == FailureOrigin::Own && !is_outgrown;
         failures.push((placed[0].clone(), own));
-        let first = |fault| failures.iter().find(|(_, failure)| failure.fault == fault);
+        let first = |origin| failures.iter().find(|(_, failure)| failure.origin == origin);
         // Whatever else has failed may have done so because of the network.
-        let (machine, Failure { message, .. }) = match (first(Fault::Network), first(Fault::Own)) {
-            (None, _) if is_own => return Err(error),
-            (None, Some((machine, failure))) if !is_outgrown => {
-                self.leader.dismiss(machine.id, &failure.message);
-                return Ok(None);
-            }
-            (network, _) => {
-                let is_gone = |it: &&(Candidate, _)| !self.leader.machines(&[]).contains(&it.0);
-                failures.iter().find(is_gone).or(network).unwrap_or(&failures[failures.len() - 1])
-            }
-        };
+        let (machine, StageFailure { message, .. }) =
+            match (first(FailureOrigin::Network), first(FailureOrigin::Own)) {
+                (None, _) if is_own => return Err(error),
+                (None, Some((machine, failure))) if !is_outgrown => {
+                    self.leader.dismiss(machine.id, &failure.message);
+                    return Ok(None);
+                }
+                (network, _) => {
+                    let is_gone = |it: &&(Candidate, _)| !self.leader.machines(&[]).contains(&it.0);
+                    failures
+                        .iter()
+                        .find(is_gone)
+                        .or(network)
+                        .unwrap_or(&failures[failures.len() - 1])
+                }
+            };
         self.leader.announce(&format!("interrupted by {}: {message}", machine.offer.name));
         Ok(None)
     }

@@ -15,7 +15,8 @@ use crate::member::TrainerRole;
 use crate::ops::{Kernels, Precision, TensorCore, matmul};
 use crate::parallel::{MemoryBudget, available_bytes};
 use crate::pool::{
-    Failure, Formation, Invitation, Machine, MachineEnding, NETWORK_BYTES, Offer, PoolObserver,
+    Formation, Machine, MachineEnding, NETWORK_BYTES, Offer, PoolInvitation, PoolObserver,
+    StageFailure,
 };
 use crate::train::StopSignal;
 use crate::{backend, collective};
@@ -79,7 +80,7 @@ impl LocalMachine {
     /// `backups`, it may keep a copy of the run below this directory.
     pub fn join(
         &self,
-        invitation: Invitation,
+        invitation: PoolInvitation,
         backups: Option<PathBuf>,
         stop: &StopSignal,
         observer: PoolObserver,
@@ -103,7 +104,7 @@ impl LocalMachine {
 }
 
 /// Classifies a rank's error for the leader.
-pub(super) fn failure(formation: &Formation, error: &Error) -> Failure {
+pub(super) fn failure(formation: &Formation, error: &Error) -> StageFailure {
     formation.failure(error, error.blame() == Blame::OtherRank)
 }
 

@@ -129,7 +129,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let MemberRun { dir, genesis, config, role, idle, .. } = member;
     let federated = FederatedJob::with_settings(genesis, config)?;
     let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
-    let host_state = HostState::StageOuterState { bytes_per_parameter };
+    let host_state = HostState::StageOuterState(bytes_per_parameter);
     let jobs = |size| {
         let plans =
             [&config.numerics, &genesis.numerics].map(|it| federated.plan_at(genesis, size, it));
