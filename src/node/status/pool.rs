@@ -35,6 +35,7 @@ pub(super) fn machine(machine: &PoolMachine) -> Fact {
 pub(super) fn capacity(pool: &PoolStatus) -> Vec<Fact> {
     let parameters = |count: u64| format!("{} parameters", format_si(count as f64, ""));
     let missing = pool.next.map(|NextSize { missing_bytes, .. }| match missing_bytes {
+        Some(0) => "fits from the next span on".to_owned(),
         Some(bytes) => format!("needs another machine with {}", format_bytes(bytes)),
         None => "needs more memory on the pool's machines; another one would not help".to_owned(),
     });

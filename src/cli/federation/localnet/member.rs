@@ -73,7 +73,8 @@ impl Member {
         let log = |number| self.dir.join(format!("machine-{number}.log"));
         let number = (2..usize::MAX).find(|&number| !is_taken(&log(number))).unwrap_or_default();
         let invitation = self.dir.join(STATE).join("pool/invitation").display().to_string();
-        let mut arguments = ["pool", "join", &invitation, "--threads=1"].map(String::from).to_vec();
+        let first = ["pool", "join", &invitation, "--threads=1", "--set=device.kind=cpu"];
+        let mut arguments = first.map(String::from).to_vec();
         arguments.extend(machine_arguments(&self.name, number, memory_bytes));
         self.machines.push(Process::start(log(number), arguments)?);
         Ok(())

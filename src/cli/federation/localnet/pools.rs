@@ -8,7 +8,7 @@ use crate::cli::output::Stdout;
 use crate::genesis::Genesis;
 use crate::model::Dims;
 use crate::node::NodeStatus;
-use crate::parallel::{RankMemory, RankPosition, TrainingJob};
+use crate::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
 use crate::plot::{format_bytes, format_si};
 use crate::pool::NETWORK_BYTES;
 
@@ -39,7 +39,9 @@ struct GrowthRecord {
 impl Pools {
     /// Derives the machines' memory from the prediction for the initial model.
     pub fn new(genesis: &Genesis) -> Result<Self, Failure> {
-        let job = genesis.member_job()?;
+        let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
+        let host_state = HostState::StageOuterState { bytes_per_parameter };
+        let job = TrainingJob { host_state, ..genesis.member_job()? };
         let memory = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
         // Members qualify for a growth with several batches per step, whose sum needs another copy
         // of the gradients.
@@ -86,7 +88,8 @@ impl Pools {
         // The last machine has joined, and the model has a layer for another.
         let machines = pool.machines.len();
         let has_room = member.machines() == Some(machines) && machines < self.job.dims.layers;
-        let Some(next) = pool.next.filter(|_| is_needed && has_room) else { return Ok(()) };
+        let next = pool.next.filter(|next| next.missing_bytes != Some(0));
+        let Some(next) = next.filter(|_| is_needed && has_room) else { return Ok(()) };
         member.add_machine(self.limit_bytes)?;
         out.line(format_args!(
             "pool        machine {} joins {}'s pool, which cannot hold {} parameters yet",
