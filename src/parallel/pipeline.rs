@@ -95,7 +95,7 @@ impl Pipeline {
     }
 
     /// The memory of the smallest further machine with which all `jobs` would fit, to a MiB. `None`
-    /// if no machine helps, because the first cannot hold the embedding and one block.
+    /// if no machine helps, because the first is too small or every layer has its machine.
     pub fn missing_bytes(machines: &[MachineProfile], jobs: &[TrainingJob]) -> Option<u64> {
         let fits = |mib: u64| {
             let more = MachineProfile { budget: (mib << 20).into(), ..machines[0] };

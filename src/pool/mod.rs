@@ -1,9 +1,9 @@
 //! Pools: machines anywhere on the internet that add their memory to train one model.
 //!
 //! The machines of a pool trust each other. One is the [`Leader`]: it has the files, admits the
-//! others by [`PoolInvitation`], and forms them into a pipeline. Each [`Formation`] is a group of ranks
-//! like any other, so everything above [`Communicator`](crate::collective::Communicator) runs
-//! unchanged. When a machine comes or goes, the leader ends the formation and starts another.
+//! others by [`PoolInvitation`], and forms them into a pipeline. Each [`Formation`] is a group of
+//! ranks like any other, so everything above the communicator runs unchanged.
+//! When a machine comes or goes, the leader ends the formation and starts another.
 //!
 //! This module only connects machines. What they compute is opaque to it, and
 //! `parallel::Pipeline` decides who takes part. docs/POOLS.md is the guide.

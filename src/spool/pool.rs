@@ -40,7 +40,8 @@ pub struct NextSize {
     /// Its parameters.
     pub parameters: u64,
     /// The memory of the smallest further machine with which it would fit; 0 if a spare one is
-    /// about to be placed. `None` if no machine would help, because the leader is too small.
+    /// about to be placed. `None` if no machine would help: the leader is too small, or every
+    /// layer has its machine.
     pub missing_bytes: Option<u64>,
 }
 

@@ -40,7 +40,7 @@ impl Pools {
     /// Derives the machines' memory from the prediction for the initial model.
     pub fn new(genesis: &Genesis) -> Result<Self, Failure> {
         let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
-        let host_state = HostState::StageOuterState { bytes_per_parameter };
+        let host_state = HostState::StageOuterState(bytes_per_parameter);
         let job = TrainingJob { host_state, ..genesis.member_job()? };
         let memory = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
         // Members qualify for a growth with several batches per step, whose sum needs another copy
