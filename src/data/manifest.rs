@@ -91,6 +91,13 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// The names of all files that may belong to the dataset.
+    pub fn file_names(&self) -> impl Iterator<Item = &str> {
+        let small = [Self::FILE, Self::TOKENIZER_FILE].into_iter();
+        let small = small.chain(super::end_token::SETTINGS_FILES);
+        small.chain(self.shards.iter().map(|shard| shard.file.as_str()))
+    }
+
     /// Whether the dataset consists of chats, which are packed into blocks and have a loss mask.
     pub fn is_masked(&self) -> bool {
         self.inputs.iter().flat_map(|input| &input.origin).any(|it| it.kind.ends_with(CHAT_SUFFIX))

@@ -20,9 +20,8 @@ use super::messages::CONNECT_TIMEOUT;
 use super::peer::{describe, path_in_use, printable};
 use super::relay::{LinkTls, RelayDialer, RelayTransport, Switch};
 use super::routes::Routes;
-use super::{Config, PeerAddress, RequestError, SecureStream, StartError};
+use super::{Config, PeerAddress, RequestError, SecureStream, StartError, streams};
 use crate::crypto::{PeerId, SigningKey};
-use crate::error_chain::one_line;
 
 /// A port that accepts [`Channel`]s from anyone, and opens them.
 #[derive(Debug)]
@@ -80,7 +79,7 @@ impl ChannelNetwork {
         let connecting = self.endpoint.connect(self.routes.locate(id).await, PROTOCOL);
         let connection = timeout(CONNECT_TIMEOUT, connecting).await;
         let connection = connection.map_err(|_| unreachable(self.routes.note_silence(to.peer)))?;
-        connection.map(Channel).map_err(|error| unreachable(printable(&one_line(&error))))
+        connection.map(Channel).map_err(|error| unreachable(printable(&streams::describe(&error))))
     }
 
     /// The handshake of the next incoming channel. `None` once the port is closed.

@@ -124,7 +124,7 @@ impl StreamConnector {
     }
 }
 
-fn describe(error: &ConnectError) -> String {
+pub(super) fn describe(error: &ConnectError) -> String {
     let ConnectError::Connecting {
         source: ConnectingError::ConnectionError { source, .. }, ..
     } = error

@@ -21,16 +21,23 @@ pub(super) fn keep_backups(
 ) {
     while let Ok(first) = requests.recv() {
         let source = requests.try_iter().last().unwrap_or(first);
+        if RunDir::new(dir).config().exists() {
+            tracing::warn!("no backups: somebody has trained in {}; move it away", dir.display());
+            continue;
+        }
         match copy_checkpoint(storage, &source, &RunDir::new(dir).checkpoints()) {
             Ok(step) => observer(PoolEvent::BackedUp(dir.to_owned(), step)),
             // The leader has removed it meanwhile, or is gone.
             Err(_) if storage.open(&source.join(FILES[0])).is_err() => {}
-            Err(error) => tracing::warn!("cannot keep a copy of the run: {}", one_line(&error)),
+            Err(error) => {
+                tracing::warn!("no backup until the next checkpoint: {}", one_line(&error));
+            }
         }
     }
 }
 
-/// Replaces everything in `checkpoints` by a verified copy of `source`. Returns its step.
+/// Adds a verified copy of `source` to `checkpoints`, and returns its step. It replaces only
+/// earlier steps of the same job: a leader that has lost its run starts over.
 fn copy_checkpoint(
     storage: &Storage,
     source: &Path,
@@ -52,8 +59,11 @@ fn copy_checkpoint(
     }
     SavedCheckpoint::open(staged.dir())?.verify(single_rank().as_ref())?;
     files::replace_dir(staged.dir(), &path)?;
-    for old in checkpoint::list_steps(checkpoints)?.into_iter().filter(|old| *old != step) {
-        files::retire_dir(&checkpoint::path_for_step(checkpoints, old))?;
+    for old in checkpoint::list_steps(checkpoints)?.into_iter().filter(|old| *old < step) {
+        let old = checkpoint::path_for_step(checkpoints, old);
+        if Manifest::read(&old).is_ok_and(|old| old.plan_hash == manifest.plan_hash) {
+            files::retire_dir(&old)?;
+        }
     }
     Ok(step)
 }

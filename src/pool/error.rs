@@ -20,6 +20,9 @@ pub enum Error {
     /// The leader has ended with this error.
     #[error("the pool's leader has failed: {0}")]
     LeaderFailed(String),
+    /// The pool with this directory is led by this other process.
+    #[error("the pool of {0} already has a leader, {1}; stop that first")]
+    InUse(std::path::PathBuf, String),
     /// The machine with this rank did not connect in time.
     #[error("no connection to the machine of stage {0}")]
     Unreachable(usize),

@@ -21,7 +21,7 @@ use crate::p2p::{Channel, SecureStream};
 /// The files that the leader serves.
 #[derive(Clone, Debug, Default)]
 pub struct FileAccess {
-    /// The directories whose files may be read.
+    /// The files, and the directories with files, that may be read.
     pub readable: Vec<PathBuf>,
     /// The directory whose unfinished checkpoints may be filled in.
     pub checkpoints: Option<PathBuf>,
@@ -52,6 +52,20 @@ enum FileFailure {
     NotFound,
     TooShort,
     Other(String),
+}
+
+/// The leader's answer that it cannot read or write a file.
+#[derive(Debug, thiserror::Error)]
+#[error("on the pool's leader: {0}")]
+pub(super) struct LeaderFileError(String);
+
+impl LeaderFileError {
+    /// Whether one is among the causes of `error`.
+    pub fn is_cause_of(error: &(dyn std::error::Error + 'static)) -> bool {
+        let causes = std::iter::successors(Some(error), |error| error.source());
+        let mut inner = causes.filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref());
+        inner.any(|inner| inner.is::<Self>())
+    }
 }
 
 impl FileAccess {
@@ -90,7 +104,7 @@ impl FileAccess {
 }
 
 /// Answers the requests of a machine, until its channel ends.
-pub(super) async fn serve(channel: Channel, access: Arc<Mutex<FileAccess>>) {
+pub(super) async fn serve(channel: Channel, access: Arc<Mutex<Arc<FileAccess>>>) {
     let mut requests = JoinSet::new();
     while let Ok(stream) = channel.accept().await {
         while requests.try_join_next().is_some() {}
@@ -107,7 +121,7 @@ pub(super) async fn serve(channel: Channel, access: Arc<Mutex<FileAccess>>) {
     }
 }
 
-async fn answer(mut stream: SecureStream, access: FileAccess) -> io::Result<()> {
+async fn answer(mut stream: SecureStream, access: Arc<FileAccess>) -> io::Result<()> {
     let request: FileRequest = wire::receive(&mut stream, MAX_BYTES).await?;
     let length = request.sent.max(request.wanted);
     if length > PIECE_BYTES {
@@ -181,10 +195,13 @@ async fn ask(channel: Channel, request: FileRequest, sent: Vec<u8>) -> io::Resul
     wire::send(&mut stream, &request).await?;
     stream.write_all(&sent).await?;
     let answer: Answer = wire::receive(&mut stream, MAX_BYTES).await?;
-    let size = answer.map_err(|failure| match failure {
-        FileFailure::NotFound => io::ErrorKind::NotFound.into(),
-        FileFailure::TooShort => io::ErrorKind::UnexpectedEof.into(),
-        FileFailure::Other(reason) => io::Error::other(wire::printable(&reason, MAX_BYTES)),
+    let size = answer.map_err(|failure| {
+        let (kind, reason) = match failure {
+            FileFailure::NotFound => (io::ErrorKind::NotFound, "no such file".into()),
+            FileFailure::TooShort => (io::ErrorKind::UnexpectedEof, "the file is too short".into()),
+            FileFailure::Other(why) => (io::ErrorKind::Other, wire::printable(&why, MAX_BYTES)),
+        };
+        io::Error::new(kind, LeaderFileError(reason))
     })?;
     let mut bytes = vec![0; request.wanted];
     stream.read_exact(&mut bytes).await.map(|_| (size, bytes))

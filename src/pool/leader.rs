@@ -17,7 +17,7 @@ use super::{
 };
 use crate::address::NodeAddress;
 use crate::crypto::{Hash, PeerId, SigningKey, random_bytes};
-use crate::files::{self, Storage};
+use crate::files::{self, DirLock, Storage};
 use crate::p2p::{self, Channel};
 use crate::parallel::MachineProfile;
 
@@ -26,6 +26,7 @@ pub struct Leader {
     shared: Arc<Shared>,
     own: Candidate,
     runtime: Runtime,
+    _lock: DirLock,
 }
 
 /// A machine of the pool.
@@ -42,7 +43,7 @@ pub struct Candidate {
 pub(super) struct Shared {
     pub port: Arc<Port>,
     pub invitation: PoolInvitation,
-    pub access: Arc<Mutex<FileAccess>>,
+    pub access: Arc<Mutex<Arc<FileAccess>>>,
     pub roster: Mutex<Roster>,
     /// Notified when a machine reports or leaves.
     pub changed: Condvar,
@@ -79,6 +80,8 @@ impl Leader {
         observer: PoolObserver,
     ) -> Result<Self, Error> {
         files::create_dir(dir, 0o700)?;
+        let taken = DirLock::take_within(dir, LOCK_TIMEOUT, |_| ())?;
+        let _lock = taken.map_err(|held| Error::InUse(dir.to_owned(), held.owner))?;
         let path = dir.join("key");
         let key = if path.exists() { SigningKey::load(&path) } else { SigningKey::create(&path) }?;
         network.federation = Hash(key.public_key().0);
@@ -90,7 +93,7 @@ impl Leader {
         runtime.spawn(admission::serve(shared.clone()));
         // Its link is measured together with that of each other machine.
         let own = Candidate::new(key.public_key(), offer, 0.0, 1e12);
-        Ok(Self { shared, own, runtime })
+        Ok(Self { shared, own, runtime, _lock })
     }
 
     /// What admits a machine.
@@ -109,7 +112,7 @@ impl Leader {
 
     /// Replaces the files that machines may read and write.
     pub fn set_access(&self, access: FileAccess) {
-        *lock(&self.shared.access) = access;
+        *lock(&self.shared.access) = Arc::new(access);
     }
 
     /// Starts `task` on these machines, in the order of their stages. The first is the leader.
@@ -227,6 +230,8 @@ impl Roster {
     }
 }
 
+/// How long a previous leader may take to exit.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a machine may take to notice the end of its formation: the rest of a micro-batch. A
 /// later one is left out until it reports.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);

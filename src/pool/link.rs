@@ -16,6 +16,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
+use super::file_service::LeaderFileError;
 use super::port::Port;
 use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
 use super::{Error, FailureOrigin, PEER_TIMEOUT, StageFailure, lock};
@@ -86,10 +87,16 @@ impl Formation {
 
     /// Classifies this rank's `error`, which `is_from_other_rank` if that is known. Call it at
     /// once: the leader ends a formation soon after any failure.
-    pub fn failure(&self, error: &dyn std::error::Error, is_from_other_rank: bool) -> StageFailure {
+    pub fn failure(
+        &self,
+        error: &(dyn std::error::Error + 'static),
+        is_from_other_rank: bool,
+    ) -> StageFailure {
         let link = &self.0;
         let flags = [&link.has_broken, &link.stalls.has_fired];
-        let origin = if flags.iter().any(|flag| flag.load(Ordering::Relaxed)) {
+        let origin = if flags.iter().any(|flag| flag.load(Ordering::Relaxed))
+            || LeaderFileError::is_cause_of(error)
+        {
             FailureOrigin::Network
         } else if is_from_other_rank || link.is_closed() {
             FailureOrigin::Consequence

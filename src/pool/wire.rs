@@ -41,7 +41,7 @@ pub struct StageFailure {
 /// The origin of a [`StageFailure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureOrigin {
-    /// A machine was lost or stalled, or a connection broke. Another attempt may succeed.
+    /// A lost or stalled machine, a connection, or a file of the leader. A new attempt will tell.
     Network,
     /// This rank, which would fail again.
     Own,

@@ -170,7 +170,18 @@ fn a_run_survives_the_loss_of_the_leaders_disk() {
     fs::remove_dir_all(pool.path("leader", "run")).unwrap();
     let copy =
         fs::read_dir(pool.path("a", "pool-backups")).unwrap().next().unwrap().unwrap().path();
-    let stop = newest(&copy).progress.step + 3;
+    let step = newest(&copy).progress.step;
+    // A leader that starts over must not displace the later backup.
+    let later = path_for_step(&copy.join("checkpoints"), 99_999);
+    fs::rename(path_for_step(&copy.join("checkpoints"), step), &later).unwrap();
+    ["leader", "a"].into_iter().for_each(|it| fs::write(pool.path(it, "log"), "").unwrap());
+    let again = (pool.lead("--config run.toml"), ["a", "b"].map(|it| pool.join(it)));
+    pool.wait("a", "copied step", 1);
+    drop(again);
+    let kept = pool.path("a", "kept");
+    fs::create_dir_all(kept.join("checkpoints")).unwrap();
+    fs::rename(later, path_for_step(&kept.join("checkpoints"), step)).unwrap();
+    let (copy, stop) = (kept, step + 3);
     pool.run(&format!("train {} --resume --set train.stop_after={stop}", copy.display()));
     pool.assert_same_as_alone(&copy, "");
 }

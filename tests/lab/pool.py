@@ -76,8 +76,8 @@ class Pool:
         print(f"one machine and the pool have the state {pooled}")
         return int(re.search(r"peak memory +(\d+)", output)[1])
 
-    def print_placement(self):
-        print(re.findall(r"pool +(.* has layer.*)", self.log())[-1])
+    def placement(self):
+        return re.findall(r"pool +(.* has layer.*)", self.log())[-1]
 
 
 def check(is_so, otherwise):
@@ -102,7 +102,7 @@ def nat(args):
     pool = Pool(args, ["n1", "home2", "home3", "n4"], [*SMALL, "train.steps=12", "train.checkpoint_every=4"], 57.7)
     pool.start_all()
     pool.compare_with_one_machine(pool.finish(240))
-    pool.print_placement()
+    print(pool.placement())
     check("4 stages" in pool.log() and "interrupted" not in pool.log(), "all four train without interruption")
 
 
@@ -117,7 +117,7 @@ def memory(args):
             (pool.cgroups[host] / limit).write_text(str(args.mib << 20))
         pool.start_all()
         pooled = pool.finish(3600)
-        pool.print_placement()
+        print(pool.placement())
         peaks = [int((group / peak).read_text()) >> 20 for group in pool.cgroups.values()]
         print(f"limit {args.mib} MiB; peaks of the cgroups, with the page cache: {peaks}")
         print(re.findall(r"peak memory.*", pool.log())[-1])
@@ -141,10 +141,10 @@ def links(args):
         pool = Pool(args, HOSTS[:args.machines], settings, args.mib, f"run{turn}")
         pool.start_all()
         hashes.add(pool.finish(3600))
-        check(f"{args.machines} stages" in pool.log(), f"--mib must be so low that {args.machines} machines are needed")
+        check(pool.placement().count("has layer") == args.machines, "--mib must be so low that all machines are needed")
         rates[name] += [step["tokens_per_s"] for step in pool.steps()[1:]]
         print(name, *re.findall(r"has joined: .*", pool.log())[:1], end="; ")
-        pool.print_placement()
+        print(pool.placement())
     fast, slow = map(statistics.median, rates.values())
     print(f"tokens/s: {fast:.0f} unshaped, {slow:.0f} over 100 Mbit/s and 50 ms: {100 * slow / fast:.1f}%")
     check(len(hashes) == 1, "the links do not change the result")

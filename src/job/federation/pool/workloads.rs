@@ -1,11 +1,13 @@
 //! What a pool's leader can run: a run of its own, or the trainer of a federation member.
 
+use std::path::PathBuf;
 use std::time::Instant;
 
 use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
+use crate::data::Manifest;
 use crate::genesis::arithmetic_id;
 use crate::job::federation::{FederatedJob, MemberEvent, MemberRun, with_local_data};
 use crate::job::start::{Start, StateSource};
@@ -19,6 +21,7 @@ use crate::metrics::RunDir;
 use crate::node::SPOOL;
 use crate::ops::TensorCore;
 use crate::parallel::{HostState, TrainingJob, Zero};
+use crate::plot::format_bytes;
 use crate::pool::FileAccess;
 use crate::spool::Spool;
 use crate::train::{RunEnding, TrainEvent};
@@ -75,7 +78,7 @@ impl PoolLeader {
         start.config = config;
         let (config, source) = (&start.config, start.source());
         let checkpoints = RunDir::new(&config.run.dir).checkpoints();
-        let mut readable = data_dirs(config);
+        let mut readable = data_files(config)?;
         readable.push(checkpoints.clone());
         if let StateSource::Parent(path) = &source {
             readable.push(path.clone());
@@ -138,7 +141,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let sizes = (0..=genesis.federation.max_growths.unwrap_or(0)).map(jobs);
     let sizes = ModelSizes(sizes.collect::<Result<_, Error>>()?);
     warn_of_traffic(&sizes.0[0][0]);
-    let mut readable = data_dirs(config);
+    let mut readable = data_files(config)?;
     readable.push(spool.history().dir().to_owned());
     let (dir, genesis, idle) = (dir.clone(), Box::new(genesis.clone()), *idle);
     let kind = TaskKind::Member { dir, genesis, is_auditor: *role == TrainerRole::Auditor, idle };
@@ -167,8 +170,13 @@ fn for_pool(config: &RunConfig) -> Result<RunConfig, Error> {
     Ok(config)
 }
 
-fn data_dirs(config: &RunConfig) -> Vec<std::path::PathBuf> {
-    config.data.dirs().map(Into::into).chain(config.data.validation.clone()).collect()
+/// Not their directories, which may hold anything else, such as keys.
+fn data_files(config: &RunConfig) -> Result<Vec<PathBuf>, Error> {
+    let mut files = Vec::new();
+    for dir in config.data.dirs().chain(config.data.validation.iter().map(PathBuf::as_path)) {
+        files.extend(Manifest::load(dir)?.file_names().map(|name| dir.join(name)));
+    }
+    Ok(files)
 }
 
 fn warn_of_traffic(TrainingJob { dims, .. }: &TrainingJob) {
@@ -176,10 +184,8 @@ fn warn_of_traffic(TrainingJob { dims, .. }: &TrainingJob) {
         tracing::warn!("without model.cut_every, activations travel with their full precision");
     }
     if dims.tied {
-        let mib = (8 * dims.vocab * dims.width) >> 20;
-        tracing::warn!(
-            "with model.tied, the first and last stage exchange {mib} MiB in every step"
-        );
+        let bytes = format_bytes((8 * dims.vocab * dims.width) as u64);
+        tracing::warn!("with model.tied, the first and last stage exchange {bytes} in every step");
     }
 }
 
