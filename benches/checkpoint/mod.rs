@@ -18,6 +18,7 @@ fn hashing(criterion: &mut Criterion) {
     let bytes: Vec<u8> = (0..len).map(|i| ((i * 2_654_435_761) >> 7) as u8).collect();
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&bytes).unwrap();
+    let file = file.into();
     assert_eq!(hash_range(&file, 0, len as u64).unwrap(), hash_bytes(&bytes));
 
     let mut group = criterion.benchmark_group("checkpoint_hash");
