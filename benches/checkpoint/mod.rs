@@ -18,13 +18,13 @@ fn hashing(criterion: &mut Criterion) {
     let bytes: Vec<u8> = (0..len).map(|i| ((i * 2_654_435_761) >> 7) as u8).collect();
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&bytes).unwrap();
-    let file = file.into();
-    assert_eq!(hash_range(&file, 0, len as u64).unwrap(), hash_bytes(&bytes));
+    let stored = file.try_clone().unwrap().into();
+    assert_eq!(hash_range(&stored, 0, len as u64).unwrap(), hash_bytes(&bytes));
 
     let mut group = criterion.benchmark_group("checkpoint_hash");
     group.sample_size(10).throughput(Throughput::Bytes(len as u64));
     group.bench_function("ours, file in the page cache", |b| {
-        b.iter(|| hash_range(&file, 0, len as u64).unwrap());
+        b.iter(|| hash_range(&stored, 0, len as u64).unwrap());
     });
     group.bench_function("blake3 update_rayon, memory", |b| {
         b.iter(|| {
