@@ -16,15 +16,17 @@ pub(super) struct BatchChoice {
 }
 
 impl BatchChoice {
-    /// No measurement yet, for rounds of `inner_steps` that should take `round_s` seconds.
-    pub fn new(round_s: u64, inner_steps: u64, max_batches: u16) -> Self {
-        let (step_s, max_batches) = (round_s as f64 / inner_steps as f64, max_batches.max(1));
-        Self { step_s, max_batches, times: VecDeque::new(), chosen: max_batches }
+    /// For rounds of `inner_steps` that should take `round_s` seconds. One batch until
+    /// [`Self::reset`].
+    pub fn new(round_s: u64, inner_steps: u64) -> Self {
+        let step_s = round_s as f64 / inner_steps as f64;
+        Self { step_s, max_batches: 1, times: VecDeque::new(), chosen: 1 }
     }
 
-    /// Forgets the measurements, because the model has grown.
-    pub fn reset(&mut self) {
+    /// Starts over for a new model size, at which a step may have `max_batches`.
+    pub fn reset(&mut self, max_batches: u16) {
         self.times.clear();
+        self.max_batches = max_batches.max(1);
         self.chosen = self.max_batches;
     }
 
@@ -83,7 +85,11 @@ mod tests {
 
     #[test]
     fn the_choice_follows_the_measured_speed() {
-        let round_s = |round_s| BatchChoice::new(round_s, 10, 12);
+        let round_s = |round_s| {
+            let mut choice = BatchChoice::new(round_s, 10);
+            choice.reset(12);
+            choice
+        };
         assert_eq!(after(&mut round_s(0), 3, 1), 1);
         // 10 inner steps in 10 s: a second for each.
         let mut choice = round_s(10);

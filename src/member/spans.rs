@@ -81,8 +81,11 @@ impl MemberTrainer<'_> {
             }
             prepared => prepared?,
         }
-        if self.last_plan.replace(work.plan.clone()).is_some_and(|before| before.size != size) {
-            self.choice.reset();
+        let before = self.last_plan.replace(work.plan.clone()).map(|plan| plan.size);
+        if before != Some(size) {
+            self.choice.reset(self.setup.max_batches.get(usize::from(size)).map_or(1, |it| *it));
+        }
+        if before.is_some_and(|before| before != size) {
             let parameters = self.engine.cluster().inner().plan().dims.parameters();
             report(&TrainingEvent::Grown { parameters });
         }
@@ -243,7 +246,7 @@ impl MemberTrainer<'_> {
             arithmetic: self.setup.arithmetic,
             batches,
             requested_batches: self.choice.chosen(),
-            largest_size: self.setup.largest_size.max(plan.size),
+            largest_size: (self.setup.max_batches.len().saturating_sub(1) as u8).max(plan.size),
             result,
         };
         // The device also waits while the host encodes the update and merges the outer step.

@@ -30,10 +30,9 @@ pub struct MemberSetup<'a> {
     pub arithmetic: ArithmeticId,
     /// The arithmetics that these ranks can replay.
     pub replays: ArithmeticSet,
-    /// The most batches per inner step that the federation and the memory allow.
-    pub max_batches: u16,
-    /// The largest model size for which the ranks have memory.
-    pub largest_size: u8,
+    /// For each model size for which the ranks have memory, the most batches per inner step that
+    /// the federation and the memory allow.
+    pub max_batches: &'a [u16],
     /// How long to wait with nothing to do before ending; `None` for no limit.
     pub idle: Option<Duration>,
     /// The updates that a private member has released. Without it, such a member releases none.
@@ -152,7 +151,7 @@ impl<'a> MemberTrainer<'a> {
             training: Duration::ZERO,
             evaluating: Duration::ZERO,
             reported_at: Duration::ZERO,
-            choice: BatchChoice::new(round_s, genesis.outer.inner_steps, setup.max_batches),
+            choice: BatchChoice::new(round_s, genesis.outer.inner_steps),
             last_plan: None,
             reloaded: None,
             next_notice: Duration::ZERO,

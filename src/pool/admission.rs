@@ -82,8 +82,10 @@ impl Shared {
         let serve = async {
             let candidate = measured(channel.peer(), offer, &mut reports).await?;
             let observed = channel.observed_address().map(NodeAddress::from);
-            let direct = addresses.into_iter().filter(|address| !address.is_relay());
-            let addresses = NodeAddress::bounded(observed.into_iter().chain(direct));
+            // A machine that came through the relay may receive UDP without being able to answer.
+            // A handshake that reached it that way first would never complete.
+            let direct = addresses.into_iter().filter(|it| observed.is_some() && !it.is_relay());
+            let addresses = NodeAddress::bounded(observed.clone().into_iter().chain(direct));
             let (channel, (is_busy, is_leaving, failure)) = (channel.clone(), Default::default());
             let id = candidate.id;
             self.add(Entry {

@@ -14,6 +14,9 @@ pub enum Error {
          from the output of the pool's leader"
     )]
     InvalidInvitation,
+    /// The file with this name cannot be read.
+    #[error("{0:.200} is not an invitation to a pool, and cannot be read as a file with one")]
+    InvitationFile(String, #[source] io::Error),
     /// The leader does not admit this machine, or no longer, for this reason.
     #[error("the pool's leader has refused this machine: {0}")]
     Refused(String),

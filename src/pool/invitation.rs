@@ -29,13 +29,13 @@ impl PoolInvitation {
     /// Parses an invitation, or else reads it from the file with this name.
     ///
     /// # Errors
-    /// [`Error::InvalidInvitation`], also after a typo.
+    /// [`Error::InvalidInvitation`], also after a typo, or why the file cannot be read.
     pub fn load(word: &str) -> Result<Self, Error> {
-        let from_file = || {
-            let bytes = Storage::Shared.read(Path::new(word), MAX_BYTES).ok()?;
-            Self::parse(str::from_utf8(&bytes).ok()?)
+        let bytes = match Storage::Shared.read(Path::new(word), MAX_BYTES) {
+            Err(_) if word.trim().starts_with(PREFIX) && !word.contains('/') => word.into(),
+            read => read.map_err(|cause| Error::InvitationFile(word.to_owned(), cause))?,
         };
-        Self::parse(word).or_else(from_file).ok_or(Error::InvalidInvitation)
+        str::from_utf8(&bytes).ok().and_then(Self::parse).ok_or(Error::InvalidInvitation)
     }
 
     fn parse(text: &str) -> Option<Self> {

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
+use tokio::time::{Instant, timeout_at};
 
 use super::link::PoolLink;
 use super::port::Port;
 use super::wire::{Assignment, Close, Command, Stage};
 use super::{
-    Error, FailureOrigin, FileAccess, Formation, Offer, PoolEvent, PoolInvitation, PoolObserver,
-    StageFailure, admission, lock,
+    Error, FailureOrigin, FileAccess, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation,
+    PoolObserver, StageFailure, admission, lock,
 };
 use crate::address::NodeAddress;
 use crate::crypto::{Hash, PeerId, SigningKey, random_bytes};
@@ -202,9 +203,18 @@ impl Leader {
     /// the leader to start again.
     pub fn finish(&self, error: Option<&str>) {
         let code = if error.is_some() { Close::Failed } else { Close::Finished };
-        for entry in lock(&self.shared.roster).machines.drain(..) {
-            code.close(&entry.channel, error.unwrap_or_default());
+        let machines = std::mem::take(&mut lock(&self.shared.roster).machines);
+        // QUIC does not retransmit the closing of a connection, which a busy link may drop.
+        for entry in &machines {
+            _ = entry.commands.send(Command::Finish(error.map(str::to_owned)));
         }
+        self.runtime.block_on(async {
+            let deadline = Instant::now() + PEER_TIMEOUT;
+            for entry in &machines {
+                _ = timeout_at(deadline, entry.channel.closed()).await;
+                code.close(&entry.channel, error.unwrap_or_default());
+            }
+        });
     }
 }
 

@@ -14,7 +14,9 @@ use tokio::time::{sleep, timeout};
 use super::file_service::FileClient;
 use super::link::PoolLink;
 use super::port::{Opened, Port};
-use super::wire::{self, Assignment, Close, Command, MAX_COMMAND_BYTES, Opening, Report};
+use super::wire::{
+    self, Assignment, Close, Command, MAX_BYTES, MAX_COMMAND_BYTES, Opening, Report,
+};
 use super::{
     Error, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver, StageFailure,
     backup,
@@ -56,6 +58,7 @@ type Work<'a> = &'a mut dyn FnMut(&Formation) -> Option<StageFailure>;
 struct Session {
     machine: Machine,
     port: Arc<Port>,
+    channel: Channel,
     storage: Storage,
     /// `None` after a formation's end.
     formations: Sender<Option<Formation>>,
@@ -145,16 +148,20 @@ impl Machine {
         let storage = Storage::Remote(Arc::new(client.clone()));
         let ((formations, started), (backups, requests)) = (mpsc::channel(), mpsc::channel());
         let (machine, port) = (self.clone(), port.clone());
-        let session = Session { machine, port, storage: storage.clone(), formations, backups };
+        let files = storage.clone();
+        let session = Session { machine, port, channel, storage: files, formations, backups };
         let (commands, mut reports) = stream.into_inner();
-        runtime.spawn(session.read_commands(commands));
+        let finished = runtime.spawn(session.read_commands(commands));
         let dir = self.backups.join(format!("{:.8}", self.invitation.leader.peer.to_string()));
         std::thread::scope(|scope| {
             scope.spawn(move || backup::keep_backups(&storage, &requests, &dir, &self.observer));
             _ = self.work(&client, &started, &mut reports, work);
-            Close::Released.close(&channel, "it was stopped");
+            Close::Released.close(&client.channel, "it was stopped");
         });
-        runtime.block_on(channel.closed())
+        match runtime.block_on(finished) {
+            Ok(Some(end)) => end,
+            _ => runtime.block_on(client.channel.closed()),
+        }
     }
 
     fn work(
@@ -186,8 +193,10 @@ impl Machine {
 }
 
 impl Session {
-    /// Acts on commands at once, even while the machine computes.
-    async fn read_commands(self, mut commands: impl AsyncRead + Unpin) {
+    /// Acts on commands at once, even while the machine computes. Returns how the pool has ended,
+    /// if the leader has said so.
+    async fn read_commands(self, mut commands: impl AsyncRead + Unpin) -> Option<ChannelEnd> {
+        let mut end = None;
         while let Ok(command) = wire::receive(&mut commands, MAX_COMMAND_BYTES).await {
             match command {
                 Command::Start(assignment) if assignment.is_valid() => {
@@ -204,10 +213,18 @@ impl Session {
                     let lines: Vec<_> = text.lines().map(|it| wire::printable(it, 400)).collect();
                     (self.machine.observer)(PoolEvent::Notice(lines.join("\n")));
                 }
+                Command::Finish(error) => {
+                    let code = if error.is_some() { Close::Failed } else { Close::Finished };
+                    let reason = wire::printable(&error.unwrap_or_default(), MAX_BYTES);
+                    end = Some(ChannelEnd { code: Some(code as u64), reason });
+                    Close::Released.close(&self.channel, "");
+                    break;
+                }
                 _ => break,
             }
         }
         self.port.replace_link(None);
+        end
     }
 
     fn start(&self, assignment: Assignment) -> Formation {

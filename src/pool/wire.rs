@@ -77,6 +77,8 @@ pub(super) enum Command {
     /// It should copy the checkpoint in this directory.
     Backup(PathBuf),
     Notice(String),
+    /// The pool's work is done, or has failed with this error. The machine closes the channel.
+    Finish(Option<String>),
 }
 
 /// A machine's place in a formation.

@@ -56,7 +56,10 @@ impl<'a> MemberPrinter<'a> {
                 let own = own.map(|own| format!("trains in {}, ", arithmetic_name(own)));
                 format!("numerics  {}replays {replays}", own.unwrap_or_default())
             }
-            MemberEvent::SingleBatch => "memory    for only one batch per step".into(),
+            MemberEvent::SingleBatch(0) => "memory    for only one batch per step".into(),
+            MemberEvent::SingleBatch(size) => {
+                format!("memory    for only one batch per step after growth {size}")
+            }
             MemberEvent::Training(event) => match self.training_line(event) {
                 Some(line) => line,
                 None => return Ok(()),

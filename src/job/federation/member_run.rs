@@ -56,8 +56,8 @@ pub enum MemberEvent<'a> {
         own: Option<ArithmeticId>,
         replays: ArithmeticSet,
     },
-    /// The ranks have no memory to accumulate gradients over several batches.
-    SingleBatch,
+    /// After this many growths, the ranks have no memory to accumulate gradients over batches.
+    SingleBatch(usize),
     Training(&'a TrainingEvent),
 }
 
@@ -171,10 +171,12 @@ impl MemberRun {
         } else {
             arithmetic_id(&config.numerics)
         };
-        let (max_batches, largest_size) = if is_trainer {
-            rank.agree(self.capacity(&catalog, is_private.then_some(peer), arithmetic, report))?
-        } else {
-            (1, catalog.largest_size(JobSpec { size: 0, arithmetic, private_member: None }))
+        let private_member = (is_trainer && is_private).then_some(peer);
+        let spec = JobSpec { size: 0, arithmetic, private_member };
+        let largest_size = catalog.largest_size(spec);
+        let max_batches = match is_trainer {
+            true => rank.agree(self.max_batches(&catalog, spec, largest_size, report))?,
+            false => Vec::new(),
         };
         let replays = catalog.replays(largest_size);
         if !is_trainer {
@@ -193,8 +195,7 @@ impl MemberRun {
             role: *role,
             arithmetic,
             replays,
-            max_batches,
-            largest_size,
+            max_batches: &max_batches,
             idle: *idle,
             begun_rounds: catalog.begun_rounds.as_ref(),
             behavior: byzantine.as_ref().map_or::<&dyn Behavior, _>(&Honest, |member| member),
@@ -203,30 +204,32 @@ impl MemberRun {
         Ok(trainer.run(&mut |event| report(MemberEvent::Training(event)))?)
     }
 
-    /// The most batches per step and the largest model size for which the ranks have memory. Fails
-    /// if they cannot train at all.
-    fn capacity(
+    /// For each model size up to `largest_size`, the most batches per step for which the ranks have
+    /// memory. Fails if they cannot train at all.
+    fn max_batches(
         &self,
         catalog: &JobCatalog<'_>,
-        private_member: Option<PeerId>,
-        arithmetic: ArithmeticId,
+        spec: JobSpec,
+        largest_size: u8,
         report: Report<'_>,
-    ) -> Result<(u16, u8), Error> {
+    ) -> Result<Vec<u16>, Error> {
         let genesis = &self.genesis;
-        let has_noise = private_member.is_some() && genesis.privacy.is_on();
+        let has_noise = spec.private_member.is_some() && genesis.privacy.is_on();
         // Its noise does not depend on the arithmetic, and must never mask two different gradients.
-        if has_noise && arithmetic != genesis.arithmetic() {
+        if has_noise && spec.arithmetic != genesis.arithmetic() {
             return Err(invalid("a private member must keep the federation's [numerics]"));
         }
-        let spec = JobSpec { size: 0, arithmetic, private_member };
-        let (_, placement) = catalog.place(spec)?;
         // The number of sequences in a private step is secret, and one batch on average.
-        let mut max_batches = if has_noise { 1 } else { genesis.max_batches() };
-        if max_batches > 1 && !placement.fits_accumulation() {
-            report(MemberEvent::SingleBatch);
-            max_batches = 1;
+        let allowed = if has_noise { 1 } else { genesis.max_batches() };
+        let at_size = |size| {
+            let (_, placement) = catalog.place(JobSpec { size, ..spec })?;
+            Ok(if placement.fits_accumulation() { allowed } else { 1 })
+        };
+        let max_batches: Vec<_> = (0..=largest_size).map(at_size).collect::<Result<_, Error>>()?;
+        if let Some(size) = max_batches.iter().position(|most| *most < allowed) {
+            report(MemberEvent::SingleBatch(size));
         }
-        Ok((max_batches, catalog.largest_size(spec)))
+        Ok(max_batches)
     }
 
     /// The private members that `peer` should audit, but whose datasets it was not given.

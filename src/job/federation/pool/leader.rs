@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Task;
 use super::machine::{LocalMachine, failure};
@@ -37,6 +37,8 @@ pub(super) struct Demand {
     pub access: FileAccess,
     /// The spool of a member, which knows the model's size and takes the pool's status.
     pub spool: Option<Spool>,
+    /// When to stop waiting for memory.
+    pub deadline: Option<Instant>,
 }
 
 impl PoolLeader {
@@ -88,6 +90,9 @@ impl PoolLeader {
                 if placed.is_some() {
                     return placed;
                 }
+            }
+            if demand.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                self.stop.request_for_time_limit();
             }
             thread::sleep(POLL_PERIOD);
         }

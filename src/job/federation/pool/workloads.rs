@@ -10,6 +10,7 @@ use crate::config::RunConfig;
 use crate::data::Manifest;
 use crate::genesis::arithmetic_id;
 use crate::job::federation::{FederatedJob, MemberEvent, MemberRun, with_local_data};
+use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
 use crate::job::train::open_dataset;
 use crate::job::{
@@ -39,7 +40,7 @@ impl PoolLeader {
         let demand = || {
             let start = config.resolve();
             config.resume = ResumeMode::IfPresent;
-            self.run_demand(start?)
+            self.run_demand(start?, started)
         };
         let outcome = self.supervise(demand, |rank, start| {
             let options = JobOptions { rank, stop: self.stop.clone(), started: Some(started) };
@@ -63,7 +64,7 @@ impl PoolLeader {
     }
 
     /// Derives the settings that the other machines cannot.
-    fn run_demand(&self, mut start: Start) -> Result<(Demand, Start), Error> {
+    fn run_demand(&self, mut start: Start, started: Instant) -> Result<(Demand, Start), Error> {
         let mut config = for_pool(&start.config)?;
         if start.is_new() {
             config.model.cut_every.get_or_insert(1);
@@ -89,6 +90,7 @@ impl PoolLeader {
             arithmetic: arithmetic_id(&config.numerics),
             access: FileAccess { readable, checkpoints: Some(checkpoints) },
             spool: None,
+            deadline: deadline(config.train.wall_clock_s, started),
         };
         Ok((demand, start))
     }
@@ -129,7 +131,7 @@ impl PoolLeader {
 }
 
 fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
-    let MemberRun { dir, genesis, config, role, idle, .. } = member;
+    let MemberRun { dir, genesis, config, role, idle, started, .. } = member;
     let federated = FederatedJob::with_settings(genesis, config)?;
     let bytes_per_parameter = genesis.outer_bytes_per_parameter()?;
     let host_state = HostState::StageOuterState(bytes_per_parameter);
@@ -144,6 +146,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     let mut readable = data_files(config)?;
     readable.push(spool.history().dir().to_owned());
     let (dir, genesis, idle) = (dir.clone(), Box::new(genesis.clone()), *idle);
+    let idle_end = idle.and_then(|idle| Instant::now().checked_add(idle));
     let kind = TaskKind::Member { dir, genesis, is_auditor: *role == TrainerRole::Auditor, idle };
     Ok(Demand {
         task: Task::new(config, kind),
@@ -151,6 +154,7 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
         arithmetic: arithmetic_id(&config.numerics),
         access: FileAccess { readable, checkpoints: None },
         spool: (*role == TrainerRole::Trainer).then(|| spool.clone()),
+        deadline: idle_end.into_iter().chain(deadline(config.train.wall_clock_s, *started)).min(),
     })
 }
 
