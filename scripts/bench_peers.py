@@ -38,17 +38,24 @@ QUIET = 0.05  # share of the cores that others may take
 BINARY = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "release" / "neuroshard"
 
 
-def torch_side(model, dtype, compiled, threads, seconds):
-    import torch
+def llama(model):
+    """transformers' Llama with the shape of a preset, and random weights."""
     from transformers import LlamaConfig, LlamaForCausalLM
 
-    torch.set_num_threads(threads)
-    torch.manual_seed(1)
-    c, l, h, k, f, v, b, t = MODELS[model]
+    c, l, h, k, f, v, _, t = MODELS[model]
     config = LlamaConfig(hidden_size=c, num_hidden_layers=l, num_attention_heads=h, num_key_value_heads=k,
                          intermediate_size=f, vocab_size=v, max_position_embeddings=t, rms_norm_eps=1e-5,
                          tie_word_embeddings=False, attn_implementation="sdpa", use_cache=False)
-    net = LlamaForCausalLM(config).train()
+    return LlamaForCausalLM(config).train()
+
+
+def torch_side(model, dtype, compiled, threads, seconds):
+    import torch
+
+    torch.set_num_threads(threads)
+    torch.manual_seed(1)
+    *_, v, b, t = MODELS[model]
+    net = llama(model)
     opt = torch.optim.AdamW(net.parameters(), lr=1e-4, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
 
     def loss_of(tokens, targets):
@@ -223,4 +230,5 @@ def main():
     out.write_text(json.dumps({"cpu": name, "threads": args.threads, "rows": rows, "ratios": ratios}, indent=1))
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -3,6 +3,8 @@
 # run on the same threads, in alternation; prints a table of speeds and one of ratios, and writes
 # both as JSON.
 #   scripts/bench_peers.sh [--models nano,tiny,125m] [--threads 2] [--rounds 3] [--seconds 12]
+# With --time-to-loss, trains on real text instead, and compares the time to one held-out loss.
+#   scripts/bench_peers.sh --time-to-loss BOOK.txt... [--help]
 # Installs PyTorch and transformers from PyPI into target/peers (some GB); PEERS_PYTHON names a
 # Python that has them already.
 set -euo pipefail
@@ -12,6 +14,7 @@ require_rust
 require_cc
 
 cargo build --release --locked
-require_peers_python
+require_peers_python matplotlib
 command -v g++ >/dev/null || install_packages g++ || echo "g++ is missing: torch.compile will be left out" >&2
+[ "${1:-}" != --time-to-loss ] || exec "$python" scripts/time_to_loss.py "${@:2}"
 exec "$python" scripts/bench_peers.py "$@"
