@@ -8,6 +8,7 @@
 # Installs PyTorch and transformers from PyPI into target/peers (some GB); PEERS_PYTHON names a
 # Python that has them already.
 set -euo pipefail
+caller=$PWD
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh
 require_rust
@@ -15,6 +16,10 @@ require_cc
 
 cargo build --release --locked
 require_peers_python matplotlib
-command -v g++ >/dev/null || install_packages g++ || echo "g++ is missing: torch.compile will be left out" >&2
-[ "${1:-}" != --time-to-loss ] || exec "$python" scripts/time_to_loss.py "${@:2}"
+command -v g++ >/dev/null || install_packages g++ || echo "g++ is missing, so torch.compile cannot run" >&2
+if [ "${1:-}" = --time-to-loss ]; then
+  # The texts and --out are relative to the caller's directory.
+  CARGO_TARGET_DIR=$(realpath "${CARGO_TARGET_DIR:-target}") exec env -C "$caller" \
+    "$(realpath -s "$(command -v "$python")")" "$PWD/scripts/time_to_loss.py" "${@:2}"
+fi
 exec "$python" scripts/bench_peers.py "$@"

@@ -207,14 +207,14 @@ def main():
     parser = argparse.ArgumentParser(prog="bench_peers.sh --time-to-loss", description=__doc__,
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("texts", nargs="+", type=pathlib.Path, metavar="TEXT", help="UTF-8 files, 10 MB or more in all")
-    parser.add_argument("--model", default="nano", choices=["nano", "tiny"])
+    parser.add_argument("--model", default="nano", choices=["nano", "tiny"], help="the peers are tuned for nano only")
     parser.add_argument("--tokens", type=float, default=8e5, help="of our run that sets the target")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--set", action="append", default=[], metavar="PEER.KEY=VALUE", help="such as adamw.lr=2e-3")
     parser.add_argument("--ours", action="append", default=[], metavar="SECTION.KEY=VALUE", help="for tuning: a setting of ours")
     parser.add_argument("--only", choices=NAMES, help="for tuning: one run of this side with --tokens")
-    parser.add_argument("--out", type=pathlib.Path, default="target/time_to_loss", help="gets the suffixes .json and .svg")
+    parser.add_argument("--out", type=pathlib.Path, default=BINARY.parents[1] / "time_to_loss", help="gets the suffixes .json and .svg")
     args = parser.parse_args()
     for setting in args.set:
         try:

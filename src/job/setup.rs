@@ -76,12 +76,12 @@ pub fn place_in_memory(
 
 /// The deadline of a run that `started` then: its own time limit or Slurm's.
 pub fn deadline(wall_clock_s: u64, started: Instant) -> Option<Instant> {
-    let own = (wall_clock_s > 0).then(|| started + Duration::from_secs(wall_clock_s));
+    let own = started.checked_add(Duration::from_secs(wall_clock_s)).filter(|_| wall_clock_s > 0);
     let end = std::env::var("SLURM_JOB_END_TIME").ok().and_then(|text| text.parse().ok());
     let left = end.and_then(|end: u64| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
         Some(Duration::from_secs(end).saturating_sub(now))
     });
-    let slurm = left.map(|left| Instant::now() + left);
+    let slurm = left.and_then(|left| Instant::now().checked_add(left));
     own.into_iter().chain(slurm).min()
 }

@@ -32,7 +32,8 @@ impl PoolInvitation {
     /// [`Error::InvalidInvitation`], also after a typo, or why the file cannot be read.
     pub fn load(word: &str) -> Result<Self, Error> {
         let bytes = match Storage::Shared.read(Path::new(word), MAX_BYTES) {
-            Err(_) if word.trim().starts_with(PREFIX) && !word.contains('/') => word.into(),
+            // An error must not quote what may be a mistyped secret.
+            Err(_) if word.split('/').any(|part| part.len() > MAX_NAME_BYTES) => word.into(),
             read => read.map_err(|cause| Error::InvitationFile(word.to_owned(), cause))?,
         };
         str::from_utf8(&bytes).ok().and_then(Self::parse).ok_or(Error::InvalidInvitation)
@@ -70,4 +71,6 @@ impl fmt::Debug for PoolInvitation {
 }
 
 const PREFIX: &str = "pool1";
+/// The longest file name that an error quotes. Every invitation is longer.
+const MAX_NAME_BYTES: usize = 50;
 const MAX_BYTES: u64 = 1 << 16;
