@@ -24,6 +24,7 @@ batch_sequences = 8
 checkpoint_every = 5
 eval_sequences = 2
 ";
+const ENDLESS: &str = "--set train.wall_clock_s=9223372036854775807";
 const MEMORY: &str = "57.8MiB";
 
 struct Pool {
@@ -196,6 +197,19 @@ fn a_model_that_grows_waits_for_the_memory_that_it_needs() {
     let _more = ["c"].map(|it| pool.join(it));
     assert_eq!(pool.exit_code(leader), 0);
     pool.assert_same_as_alone(&pool.path("leader", "run"), growth);
+}
+
+#[test]
+fn the_time_limit_ends_a_wait_for_memory() {
+    let pool = Pool::new();
+    let leader = pool.lead("--config run.toml --set train.wall_clock_s=1");
+    assert_eq!(pool.exit_code(leader), 85, "{}", pool.log("leader"));
+    assert_eq!(pool.exit_code(pool.start("a", "pool join missing/invitation")), 1);
+    assert!(pool.log("a").contains("missing/invitation is not an invitation"), "{}", pool.log("a"));
+    let secret = fs::read_to_string(pool.path("leader", "run.pool/invitation")).unwrap();
+    assert_eq!(pool.exit_code(pool.start("a", &format!("pool join {}", &secret[1..]))), 1);
+    assert!(!pool.log("a").contains(&secret[5..25]), "{}", pool.log("a"));
+    pool.run(&format!("train alone --config run.toml --set train.steps=1 {ENDLESS}"));
 }
 
 #[test]
