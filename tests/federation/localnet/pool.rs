@@ -5,10 +5,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard::node::NodeStatus;
+use neuroshard::protocol::Offence;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{Process, TIMEOUT, program};
+use super::{Federation, Process, TIMEOUT, program};
 
 /// The proportions of the default model, with a sixteenth of its weights.
 const SETTINGS: &[&str] = &[
@@ -52,4 +53,54 @@ fn the_model_outgrows_every_machine() {
         assert!(first[key].as_u64().unwrap() < second[key].as_u64().unwrap(), "{key}: {printed}");
     }
     assert!(printed.contains("each has only") && result["caught"] == Value::Array(vec![]));
+}
+
+/// Enough for one of the two layers below, but not for both.
+const MEMORY: &str = "--memory=57.5MiB";
+
+/// A pool audits an ordinary member and is audited by it, loses a machine, and wins a dispute.
+#[test]
+fn a_pool_is_a_member_like_any_other() {
+    let sets = [
+        "federation.audit_percent=100",
+        "model.width=96",
+        "model.ffn=256",
+        "model.layers=2",
+        "model.tied=false",
+        "model.cut_every=1",
+        "train.seq_len=4",
+    ];
+    let mut federation = Federation::with(25, 2, &sets);
+    (0..2).for_each(|index| federation.start_node(index));
+    federation.start_attacker(0, &["--pool", "--listen=127.0.0.1:0", "--name=leader", MEMORY]);
+    federation.start_trainer(1);
+    let log = |this: &Federation, index| {
+        fs::read_to_string(this.path(index).join("trainer.log")).unwrap()
+    };
+    federation.wait("the pool waits", |this| log(this, 0).contains("do not fit on 1 machine"));
+    let join = |this: &Federation, name: &str| {
+        let invitation = this.path(0).join("trainer/pool/invitation").display().to_string();
+        let args = ["pool", "join", &invitation, "--threads=1", "--name", name, MEMORY];
+        let machine = Process::start(&this.path(0).join(format!("{name}.log")), program(&args));
+        this.wait("it has a layer", |this| log(this, 0).contains(&format!("{name} has layer 1")));
+        this.wait_until_counted(0);
+        machine
+    };
+    let has_audited = |this: &Federation, auditor, author: &str| {
+        let is_audit = |line: &str| line.contains(author) && line.contains(": correct");
+        log(this, auditor).lines().any(is_audit)
+    };
+    let first = join(&federation, "first");
+    federation.wait("audits in both directions", |this| {
+        has_audited(this, 0, "audit of m1") && has_audited(this, 1, "audit of m0")
+    });
+    drop(first);
+    let _second = join(&federation, "second");
+
+    federation.trainers[1] = None;
+    federation.start_attacker(1, &["--lie=false_step"]);
+    federation.wait("a verdict", |this| this.shows(0, |status| !status.convictions.is_empty()));
+    let convictions = NodeStatus::read(&federation.path(0)).unwrap().convictions;
+    let found = Vec::from_iter(convictions.iter().map(|it| (it.id, it.offence)));
+    assert_eq!(found, [(federation.keys[1], Offence::FalseTraining)], "{}", federation.logs());
 }
