@@ -10,8 +10,7 @@ use crate::protocol::{MAX_SPAN_EXCHANGES, StorageBounds};
 use crate::rng::{Address, Purpose, fill_normal};
 use crate::validation::ValidationErrors;
 
-/// The latency of an exchange's blocks, measured on one machine
-/// (docs/results/2026-12-20-federation.md).
+/// The latency of an exchange's blocks, measured with four members on one machine (protocol 1).
 const BLOCKS_S: f64 = 0.7;
 
 /// A node's memory apart from its peers and the ledger (docs/results/2026-12-26-real-sizes.md).
