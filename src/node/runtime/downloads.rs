@@ -178,6 +178,7 @@ impl Node {
             return Ok(());
         }
         self.network.blobs().remove(blob.hash)?;
+        self.lost_blobs += 1;
         self.inventory.updates.retain(|key, _| key.blob != blob);
         self.inventory.snapshots.retain(|_, other| *other != blob);
         Ok(())

@@ -176,6 +176,8 @@ struct Node {
     spool_reader: Option<SpoolReader>,
     /// The same.
     spool_writer: Option<SpoolWriter>,
+    /// How many blobs were found damaged or missing since the start.
+    lost_blobs: u64,
     reporter: Reporter,
     sync: StateSync,
     membership: Membership,

@@ -34,11 +34,22 @@ struct SpoolContents {
     snapshots: BTreeMap<u64, BlobRef>,
     /// [`Ledger::history_start`](crate::protocol::Ledger::history_start).
     start: u64,
+    /// How many blobs the node has found damaged or missing.
+    lost_blobs: u64,
 }
 
 impl SpoolWriter {
     pub fn new(spool: Spool, blobs: Arc<BlobStore>, is_archive: bool) -> Self {
         Self { spool, blobs, is_archive, written: None }
+    }
+
+    /// The exchanges of `wanted` that the next write must add.
+    fn prepare(&mut self, wanted: &SpoolContents) -> Vec<u64> {
+        // A blob may be dropped and replaced between two writes. Its name is then the same, but the
+        // spool still links to the damaged file.
+        self.written.take_if(|written| written.lost_blobs != wanted.lost_blobs);
+        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !it.exchanges.contains(n));
+        wanted.exchanges.iter().copied().filter(is_new).collect()
     }
 
     /// Writes `wanted`, of whose exchanges `added` are new. Returns a blob that it lacks for this.
@@ -116,15 +127,44 @@ impl Node {
                 .collect(),
             snapshots: self.inventory.snapshots.clone(),
             start: ledger.history_start(),
+            lost_blobs: self.lost_blobs,
         };
         let is_stale = |writer: &mut SpoolWriter| writer.written.as_ref() != Some(&wanted);
         let Some(mut writer) = self.spool_writer.take_if(is_stale) else { return };
-        let is_new = |n: &&u64| writer.written.as_ref().is_none_or(|it| !it.exchanges.contains(n));
-        let added = wanted.exchanges.iter().filter(is_new);
-        let added: Vec<_> = added.filter_map(|n| ledger.closed(*n).cloned()).collect();
+        let added = writer.prepare(&wanted).into_iter();
+        let added: Vec<_> = added.filter_map(|n| ledger.closed(n).cloned()).collect();
         self.tasks.spawn_blocking(move || {
             let lost = writer.write(wanted, &added)?;
             Ok(Done::SpoolWritten(Box::new(writer), lost))
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blob_that_is_replaced_between_two_writes_is_linked_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Arc::new(BlobStore::open(&dir.path().join("blobs")).unwrap());
+        let spool = Spool::open(&dir.path().join("spool")).unwrap();
+        let path = spool.history().snapshot_path(4);
+        let blob = BlobRef { hash: blobs.add_bytes(b"state").unwrap(), size_bytes: 5 };
+        let mut writer = SpoolWriter::new(spool, blobs.clone(), false);
+        let mut write = |lost_blobs| {
+            let (snapshots, exchanges) = ([(4, blob)].into(), [4].into());
+            let wanted = SpoolContents { snapshots, exchanges, lost_blobs, ..Default::default() };
+            let added = writer.prepare(&wanted);
+            assert_eq!(writer.write(wanted, &[]).unwrap(), None);
+            added
+        };
+        assert_eq!((write(0), write(0)), (vec![4], vec![]));
+
+        std::fs::write(&path, b"stale").unwrap();
+        blobs.remove(blob.hash).unwrap();
+        blobs.add_bytes(b"state").unwrap();
+        assert_eq!(write(1), [4]);
+        assert_eq!(std::fs::read(&path).unwrap(), b"state");
     }
 }

@@ -56,6 +56,7 @@ impl Node {
             drift: DriftMonitor::new(&genesis.aggregate),
             spool_reader: Some(SpoolReader::new(spool.clone(), id, format.clone(), blobs.clone())),
             spool_writer: Some(SpoolWriter::new(spool.clone(), blobs, is_archive)),
+            lost_blobs: 0,
             outer: OuterWorker::new(outer),
             federation: rules.federation,
             begun: Instant::now(),
