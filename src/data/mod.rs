@@ -3,7 +3,6 @@
 //! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one or a mixture of
 //! several, or generates the synthetic language. [`Loader`] selects the sequences of each step.
 
-mod assignment;
 mod attribution;
 mod batch;
 mod chat;
@@ -39,7 +38,6 @@ mod tokenizer;
 mod tokenizer_training;
 mod validation;
 
-pub use assignment::{Assignment, BatchShard, Sample};
 pub use batch::Batch;
 pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
 pub use corpus::Corpus;

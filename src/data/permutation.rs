@@ -1,5 +1,4 @@
-//! A keyed permutation of `[0, n)`. Any position is computed in O(1), in both directions, without a
-//! table.
+//! A keyed permutation of `[0, n)`. Any position is computed in O(1), without a table.
 //!
 //! A Feistel network in radix `a = ceil(sqrt(n))` with cycle walking (Black and Rogaway 2002,
 //! "Ciphers with arbitrary finite domains", methods 2 and 3). It acts on `x = l * a + r` below
@@ -51,23 +50,14 @@ impl Permutation {
 
     /// The element at `position`. `None` if `position >= n`.
     pub fn get(&self, position: u64) -> Option<u64> {
-        self.walk(position, Self::forward)
-    }
-
-    /// The position of `element`: the inverse of [`Self::get`].
-    pub fn position_of(&self, element: u64) -> Option<u64> {
-        self.walk(element, Self::backward)
-    }
-
-    /// Applies `pass` until the value is in range. The network permutes `[0, a * a)`, so this
-    /// follows a cycle that contains the start, and therefore ends.
-    fn walk(&self, start: u64, pass: fn(&Self, u64) -> u64) -> Option<u64> {
-        if start >= self.n {
+        if position >= self.n {
             return None;
         }
-        let mut x = pass(self, start);
+        // The network permutes `[0, a * a)`, so this follows a cycle that contains the position,
+        // and therefore ends.
+        let mut x = self.forward(position);
         while x >= self.n {
-            x = pass(self, x);
+            x = self.forward(x);
         }
         Some(x)
     }
@@ -76,14 +66,6 @@ impl Permutation {
         let (mut l, mut r) = (x / self.radix, x % self.radix);
         for round in 0..ROUNDS {
             (l, r) = (r, (l + self.round(round, r)) % self.radix);
-        }
-        l * self.radix + r
-    }
-
-    fn backward(&self, x: u64) -> u64 {
-        let (mut l, mut r) = (x / self.radix, x % self.radix);
-        for round in (0..ROUNDS).rev() {
-            (l, r) = ((r + self.radix - self.round(round, l)) % self.radix, l);
         }
         l * self.radix + r
     }
@@ -113,24 +95,22 @@ mod tests {
                 for position in 0..n {
                     let element = permutation.get(position).unwrap();
                     assert!(!std::mem::replace(&mut seen[element as usize], true));
-                    assert_eq!(permutation.position_of(element), Some(position));
                 }
                 assert_eq!(permutation.get(n), None);
-                assert_eq!(permutation.position_of(u64::MAX), None);
+                assert_eq!(permutation.get(u64::MAX), None);
             }
         }
         assert_eq!(Permutation::new(0, 1, 1).get(0), None);
     }
 
-    /// The position of element 0 in small orders, over many epochs: all positions are about equally
-    /// frequent.
+    /// The first element of small orders, over many epochs: all are about equally frequent.
     #[test]
     fn small_orders_are_even() {
         for n in 2..9 {
             let epochs = 8000;
             let mut counts = vec![0; n as usize];
             for epoch in 0..epochs {
-                counts[Permutation::new(n, 4, epoch).position_of(0).unwrap() as usize] += 1;
+                counts[Permutation::new(n, 4, epoch).get(0).unwrap() as usize] += 1;
             }
             let mean = epochs as f64 / n as f64;
             let chi: f64 = counts.iter().map(|&c| (f64::from(c) - mean).powi(2) / mean).sum();

@@ -126,8 +126,6 @@ impl StopReasons {
     pub const TIME_LIMIT: Self = Self(1 << 3);
     /// A pool places the layers anew.
     pub const REPLACEMENT: Self = Self(1 << 6);
-    /// The member that this job trains for has left its federation.
-    pub const MEMBERSHIP_ENDED: Self = Self(1 << 63);
 
     /// Whether no stop is requested.
     pub fn is_empty(self) -> bool {

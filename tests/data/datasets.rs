@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use neuroshard::data::{
-    Config, Corpus, DataError, Dataset, Loader, Manifest, Options, Permutation, PrepareProgress,
+    Config, Corpus, DataError, Dataset, Loader, Manifest, Options, PrepareProgress,
     PrepareStage, Shard, Tokenizer, prepare,
 };
 use neuroshard::rng::{Address, Purpose};
@@ -438,19 +438,6 @@ fn changed_or_unfit_tokenizers_are_refused() {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
-
-    #[test]
-    fn permutations_invert(
-        n in 1u64..1 << 40, seed: u64, epoch in 0u64..1 << 48, position: u64,
-    ) {
-        let permutation = Permutation::new(n, seed, epoch);
-        let position = position % n;
-        let element = permutation.get(position).unwrap();
-        prop_assert!(element < n);
-        prop_assert_eq!(permutation.position_of(element), Some(position));
-        let inverse = permutation.position_of(position).unwrap();
-        prop_assert_eq!(permutation.get(inverse), Some(position));
-    }
 
     #[test]
     fn below_is_below(n in 1u64.., seed: u64, index: u64) {

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard::crypto::{ByteTree, Domain, Hash, PeerSignature, SigningKey};
 use neuroshard::data::{
-    Assignment, BatchShard, Config, Corpus, DataError, Dataset, FilterEntry, InputEntry, Loader,
-    Manifest, Options, Origin, Sample, ShardEntry, SplitRule, Subset, check_proof, prepare,
+    Config, Corpus, DataError, Dataset, FilterEntry, InputEntry, Loader,
+    Manifest, Options, Origin, Permutation, ShardEntry, SplitRule, Subset, check_proof, prepare,
 };
 use neuroshard::rng::{Address, Purpose};
 use proptest::prelude::*;
@@ -407,64 +407,29 @@ fn proofs_are_those_of_the_document() {
 }
 
 #[test]
-fn assignments_are_those_of_the_document() {
+fn samples_are_those_of_the_document() {
     for line in golden("sample") {
         let n: Vec<u64> = line[1..].iter().map(|n| n.parse().unwrap()).collect();
-        let [seed, sequences, peers, inner_steps, batch_sequences, shards, first] =
+        let [seed, sequences, members, inner_steps, batch, shards, first] =
             n[..7].try_into().unwrap();
-        let assignment =
-            Assignment { seed, sequences, peers, inner_steps, batch_sequences, shards, first };
-        let batch_shard = BatchShard { round: n[7], peer: n[8], inner_step: n[9], shard: n[10] };
-        let sample = Sample { epoch: n[12], sequence: n[13] };
-        assert_eq!(assignment.sample(batch_shard, n[11]), Some(sample), "{line:?}");
-        assert_eq!(assignment.locate(sample), Some((batch_shard, n[11])), "{line:?}");
+        let [round, member, inner_step, shard, row, epoch, sequence] = n[7..].try_into().unwrap();
+        let step = first + (round * inner_steps + inner_step) * members + member;
+        let position = step * batch + shard * (batch / shards) + row;
+        assert_eq!(position / sequences, epoch, "{line:?}");
+        let order = Permutation::new(sequences, seed, epoch);
+        assert_eq!(order.get(position % sequences), Some(sequence), "{line:?}");
     }
 }
 
-/// A peer's assignment is what its loader reads.
 #[test]
-fn assignments_are_what_the_loader_reads() {
+fn the_loader_reads_each_epoch_in_its_permutation() {
     let dataset = std::sync::Arc::new(Dataset::open(&Config::default(), 512).unwrap());
     let loader = Loader::new(dataset, 9, 64, 8).unwrap();
-    let assignment = Assignment {
-        seed: 9,
-        sequences: loader.num_train(),
-        peers: 3,
-        inner_steps: 4,
-        batch_sequences: 8,
-        shards: 2,
-        first: 0,
-    };
-    for (round, peer, inner_step, shard) in [(0, 0, 0, 0), (2, 1, 3, 1), (7, 2, 0, 1)] {
-        let batch_shard = BatchShard { round, peer, inner_step, shard };
-        let step = (round * 4 + inner_step) * 3 + peer;
-        for (row, sample) in assignment.samples(batch_shard).unwrap().iter().enumerate() {
-            let i = shard as usize * 4 + row;
-            assert_eq!(loader.sequence_at(step, i).unwrap(), sample.sequence);
-        }
-    }
-}
-
-proptest! {
-    /// `locate` is the inverse of `sample`, with up to 2^40 sequences.
-    #[test]
-    fn assignments_invert(
-        seed: u64, sequences in 1u64..=1 << 40, peers in 1u64..2000, inner_steps in 1u64..1000,
-        shards in 1u64..32, rows in 1u64..64, first in 0u64..1 << 30, at: [u64; 4],
-        round in 0u64..1 << 20,
-    ) {
-        let assignment = Assignment {
-            seed, sequences, peers, inner_steps, batch_sequences: shards * rows, shards, first,
-        };
-        let batch_shard = BatchShard {
-            round, peer: at[0] % peers, inner_step: at[1] % inner_steps, shard: at[2] % shards,
-        };
-        let row = at[3] % rows;
-        // With few sequences, this many rounds need more epochs than the key can have.
-        if let Some(sample) = assignment.sample(batch_shard, row) {
-            prop_assert!(sample.sequence < sequences);
-            prop_assert_eq!(assignment.locate(sample), Some((batch_shard, row)));
-        }
+    let sequences = loader.num_train();
+    for (step, row) in [(0, 0), (34, 5), (sequences + 86, 7)] {
+        let position = step * 8 + row;
+        let order = Permutation::new(sequences, 9, position / sequences);
+        assert_eq!(loader.sequence_at(step, row as usize).ok(), order.get(position % sequences));
     }
 }
 
