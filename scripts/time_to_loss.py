@@ -7,7 +7,7 @@ logarithmic axes.
 
 Our time is that of the whole process, with its start and its checkpoint. A peer's is that of its steps only, and its compile
 time is listed apart. The peers use torch.compile, fused AdamW, and bf16 autocast where the CPU has bf16 instructions.
-Nothing else may run meanwhile. With the defaults, this takes about 25 minutes on two cores.
+Nothing else may run meanwhile. With the defaults, this takes about 35 minutes on two cores.
 """
 
 import argparse
@@ -25,7 +25,8 @@ from bench_peers import BINARY, MODELS, QUIET, busy_seconds, cpu, llama
 # Tuned for `nano` on novels (docs/results/2026-12-28-time-to-loss.md). `hold` is the share of the steps before the linear decay.
 PEERS = {
     "adamw": dict(batch=4, lr=1.2e-3, embedding_lr=0.06, head_lr=3e-3, beta1=0.8, beta2=0.99, warmup=0.1, hold=0.4),
-    "muon": dict(batch=4, lr=3e-3, embedding_lr=0.06, head_lr=3e-3, beta1=0.7, beta2=0.999, warmup=0.02, hold=0.0, momentum=0.9),
+    "muon": dict(batch=8, lr=4.5e-3, embedding_lr=0.08, head_lr=4.5e-3, beta1=0.7, beta2=0.999, warmup=0.02, hold=0.0, momentum=0.9,
+                 ns_steps=5),
 }
 NAMES = {"ours": "NeuroShard, defaults", "adamw": "PyTorch, tuned AdamW", "muon": "PyTorch, tuned Muon"}
 HELD_OUT_SHARE = 1 / 64
@@ -68,15 +69,31 @@ class Corpus:
             for parts in texts.values())
         self.held_out_bytes = sum(len(text.encode()) for text in texts["validation"])
 
+    def bits_per_byte(self, net):
+        """Of a transformers model on the held-out text, in f32."""
+        import torch
+
+        with torch.no_grad():
+            rows = [self.held_out[at:at + SEQ_LEN + 1] for at in range(0, len(self.held_out) - 1, SEQ_LEN)]
+            nats = sum(torch.nn.functional.cross_entropy(net(input_ids=row[None, :-1]).logits[0], row[1:], reduction="sum").item()
+                       for row in rows)
+        return nats / math.log(2) / self.held_out_bytes
+
 
 def train_ours(args, corpus, tokens):
+    import torch
+    import transformers
+
     run = corpus.dir.with_name(f"run-{tokens}")
     settings = [f"model.preset={args.model}", f"data.dir={corpus.dir}", f"train.tokens={tokens}", f"run.seed={args.seed}",
                 f"device.threads={args.threads}", "device.kind=cpu", "train.eval_every=0", "train.checkpoint_every=0", *args.ours]
     start = time.perf_counter()
     neuroshard("train", run, *(f"--set={setting}" for setting in settings))
     seconds = time.perf_counter() - start
-    return {"seconds": seconds, "bits_per_byte": json.loads(neuroshard("eval", run, "--json"))["bits_per_byte"]}
+    # One scorer for all sides.
+    neuroshard("export", run, "--hf", run / "hf")
+    net = transformers.AutoModelForCausalLM.from_pretrained(run / "hf", dtype=torch.float32)
+    return {"seconds": seconds, "bits_per_byte": corpus.bits_per_byte(net)}
 
 
 def newton_schulz_f32(x, coefficients, steps, eps):
@@ -104,7 +121,8 @@ def optimizers(side, net, settings):
     if not HAS_BF16:
         sys.modules["torch.optim._muon"]._zeropower_via_newtonschulz = newton_schulz_f32
     return [torch.optim.AdamW(groups, **adamw),
-            torch.optim.Muon(matrices, momentum=settings["momentum"], adjust_lr_fn="match_rms_adamw", **shared)]
+            torch.optim.Muon(matrices, momentum=settings["momentum"], ns_steps=int(settings["ns_steps"]),
+                             adjust_lr_fn="match_rms_adamw", **shared)]
 
 
 def train_peer(args, corpus, tokens, side):
@@ -140,11 +158,7 @@ def train_peer(args, corpus, tokens, side):
             schedule.step()
         net.zero_grad()
     seconds = time.perf_counter() - start
-
-    with torch.no_grad():
-        rows = [corpus.held_out[at:at + SEQ_LEN + 1] for at in range(0, len(corpus.held_out) - 1, SEQ_LEN)]
-        nats = sum(loss_of(row[None]).item() * (len(row) - 1) for row in rows)
-    return {"seconds": seconds, "compile_seconds": compile_seconds, "bits_per_byte": nats / math.log(2) / corpus.held_out_bytes}
+    return {"seconds": seconds, "compile_seconds": compile_seconds, "bits_per_byte": corpus.bits_per_byte(net)}
 
 
 def train(args, corpus, tokens, side):

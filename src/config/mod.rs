@@ -153,7 +153,7 @@ impl RunConfig {
             config.fit_default_batch();
         }
         config.given = given;
-        let mut errors = config.take_tokens(&document).err().unwrap_or_default();
+        let mut errors = config.take_tokens(&document, defaults).err().unwrap_or_default();
         if defaults != OptimizerDefaults::Plain {
             let mut keys = document.keys();
             if defaults == OptimizerDefaults::FittedToTrained {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::RunConfig;
 use super::document::Document;
 use crate::model::Dims;
-use crate::optim::{Schedule, best_batch_tokens, suits_query_key_lr_factor};
+use crate::optim::{Schedule, best_batch_tokens, is_short_run, suits_query_key_lr_factor};
 use crate::train;
 use crate::train::MAX_STEPS;
 use crate::validation::ValidationErrors;
@@ -38,7 +38,11 @@ pub(super) const FROM_SCRATCH_KEYS: [&str; 2] =
 
 impl RunConfig {
     /// Applies `train.tokens`, and derives a batch size from it unless `document` sets one.
-    pub(super) fn take_tokens(&mut self, document: &Document) -> Result<(), ValidationErrors> {
+    pub(super) fn take_tokens(
+        &mut self,
+        document: &Document,
+        defaults: OptimizerDefaults,
+    ) -> Result<(), ValidationErrors> {
         let invalid = |reason: &str| Err(ValidationErrors::single("train.tokens", reason));
         let Some(tokens) = self.train.tokens.take() else { return Ok(()) };
         if !(1.0..=MAX_TOKENS).contains(&tokens) {
@@ -48,6 +52,13 @@ impl RunConfig {
             return invalid("train.steps also sets the length of the run; set only one of them");
         }
         if document.text("train", "batch_sequences").is_none() {
+            let half = self.train.batch_sequences / 2;
+            if defaults == OptimizerDefaults::Fitted
+                && self.is_short(tokens)
+                && half.saturating_mul(self.train.seq_len) >= SHORT_RUN_BATCH_TOKENS
+            {
+                self.train.batch_sequences = half;
+            }
             self.train.batch_sequences =
                 batch_sequences_near(best_batch_tokens(tokens), &self.train);
             self.fit_default_batch();
@@ -60,6 +71,14 @@ impl RunConfig {
             self.train.steps = 1;
             invalid(&format!("{tokens} tokens need too many steps at this batch size"))
         }
+    }
+
+    /// Whether a run of this many tokens gets the defaults of a short run.
+    fn is_short(&self, tokens: f64) -> bool {
+        let is_plain = self.optim.finetune_from.is_none()
+            && !self.privacy.is_on()
+            && !self.growth.is_planned();
+        is_plain && self.model.dims().is_ok_and(|it| is_short_run(it.block_parameters(), tokens))
     }
 
     /// Derives the number of steps from `train.tokens`.
@@ -109,6 +128,9 @@ impl RunConfig {
         {
             self.optim.query_key_lr_factor = None;
         }
+        if !self.given.contains("optim.newton_schulz_steps") {
+            self.optim.newton_schulz_steps = None;
+        }
     }
 
     /// Tunes the unset optimizer settings to the run. A private run keeps the fixed defaults, which
@@ -124,7 +146,9 @@ impl RunConfig {
                 .then(|| self.growth.model(&self.model).and_then(|model| model.dims()));
             // Invalid sizes are rejected later.
             let grows_to = grown.map(|grown| grown.unwrap_or(dims));
-            self.optim = self.optim.fitted(self.train.extent(&dims, grows_to), is_open);
+            let mut extent = self.train.extent(&dims, grows_to);
+            extent.is_short = self.is_short(extent.batch_tokens as f64 * extent.steps as f64);
+            self.optim = self.optim.fitted(extent, is_open);
         }
     }
 }
@@ -136,6 +160,8 @@ pub(super) fn batch_sequences_near(tokens: f64, train: &train::Config) -> usize 
     ((sequences * 2.0 / 3.0) as usize).next_power_of_two().max(train.batch_sequences)
 }
 
+/// The smallest default batch of a short run. Smaller ones learn more per token, but not per second.
+const SHORT_RUN_BATCH_TOKENS: usize = 2048;
 /// No corpus is larger.
 pub(super) const MAX_TOKENS: f64 = 1e15;
 
@@ -216,6 +242,39 @@ mod tests {
     }
 
     #[test]
+    fn only_short_runs_of_small_models_take_cheap_steps() {
+        let recipe = |run: &RunConfig| {
+            let optim = &run.optim;
+            (run.train.batch_sequences, optim.kind, optim.newton_schulz_steps, optim.betas[0])
+        };
+        let (muon, adamw) = (InnerOptimizer::Muon, InnerOptimizer::AdamW);
+        let (short, usual) = ((8, muon, Some(2), 0.5), (16, muon, None, 0.9));
+        for (set, want) in [
+            ("model.preset=nano", short),
+            ("model.preset=tiny", short),
+            ("train.tokens=3e6", usual),
+            ("train.batch_sequences=16", usual),
+            ("model.layers=1", usual),
+            ("model.layers=30", usual),
+            ("train.seq_len=128", (16, muon, Some(2), 0.5)),
+            ("optim.newton_schulz_steps=5", (8, muon, Some(5), 0.5)),
+            ("optim.kind=adamw", (8, adamw, None, 0.9)),
+            ("optim.finetune_from=0", (16, adamw, None, 0.9)),
+            ("privacy.noise=1", (16, adamw, None, 0.9)),
+        ] {
+            assert_eq!(recipe(&new_run(&["train.tokens=8e5", set]).unwrap()), want, "{set}");
+        }
+        let mut run = new_run(&["train.tokens=8e5"]).unwrap();
+        assert_eq!(run.optim.lr, 5e-3);
+        let mut grown = run.clone();
+        grown.fit_to_grown(&run.model.dims().unwrap());
+        assert_eq!(grown.optim.newton_schulz_steps, None);
+        // With many ranks the steps are large again.
+        assert!(run.fit_to_ranks(16));
+        assert_eq!(recipe(&run), usual);
+    }
+
+    #[test]
     fn a_model_that_is_to_grow_keeps_its_learning_rate_until_late() {
         for sets in [&["growth.at_step=100", "growth.to_layers=8"][..], &["optim.decay_steps=9"]] {
             assert_eq!(new_run(sets).unwrap().optim.schedule, Schedule::Wsd, "{sets:?}");
@@ -254,7 +313,7 @@ mod tests {
             std::fs::write(file.path(), text).unwrap();
             RunConfig::load(Some(file.path()), &[set.to_owned()]).unwrap().train.steps
         };
-        assert_eq!(steps("[train]\nsteps = 7\n", "train.tokens=1e6"), 245);
+        assert_eq!(steps("[train]\nsteps = 7\n", "train.tokens=1e6"), 489);
         assert_eq!(steps("[train]\ntokens = 1e6\n", "train.steps=7"), 7);
     }
 
@@ -265,7 +324,7 @@ mod tests {
                 .map(|run| (run.train.steps, run.train.batch_sequences))
                 .map_err(|e| e.to_string())
         };
-        assert_eq!(of(&["train.tokens=1e6"]), Ok((245, 16)));
+        assert_eq!(of(&["train.tokens=1e6"]), Ok((489, 8)));
         assert_eq!(of(&["train.tokens=1e9"]), Ok((15_259, 256)));
         assert_eq!(of(&["train.tokens=1000000", "train.batch_sequences=1"]), Ok((3907, 1)));
         for (wrong, why) in [

@@ -12,7 +12,7 @@ use super::value::{Window, bytes};
 use crate::crypto::{Domain, ResumableHasher};
 use crate::model::BlockMatrix;
 use crate::ops::norm;
-use crate::optim::{self, GradNorm, MuonStep, Orthogonalizer};
+use crate::optim::{self, GradNorm, MuonStep};
 use crate::parallel::tree_sum;
 use crate::tensor::{DType, Tensor};
 use crate::train::{LossSpikeDetector, Plan, SpikeDecision, WeightSteps};
@@ -243,14 +243,14 @@ impl<'a> Cell<'a> {
         let x = self.slice(direction, Window::new(matrix.rows.clone(), 0..matrix.columns));
         let (sums, is_tall) = (self.block_sums(x), shape[0] > shape[1]);
         let mut x = self.cast(x, plan.precision.activation_dtype());
-        for iteration in 0..Orthogonalizer::ITERATIONS {
+        let iteration = plan.optim.newton_schulz();
+        for step in 0..iteration.steps() {
             // `scale * square + diagonal * identity`, for the Gram matrix (0) or its square (1).
             let polynomial = |cell: &mut Self, square: Value, which: usize| {
                 let square = cell.cast(square, DType::F32);
                 let sum = cell.add("a Newton-Schulz polynomial", square.format, move |io, at| {
                     let norm = norm::add_in_order(0.0, sums.whole(io)?.host()).sqrt();
-                    let terms =
-                        Orthogonalizer::terms(iteration, shape, norm, lr_factor.unwrap_or(1.0));
+                    let terms = iteration.terms(step, shape, norm, lr_factor.unwrap_or(1.0));
                     let [scale, diagonal] = terms[which].map(|term| term as f32);
                     let mut out = square.copy(io, at)?;
                     let rows = out.host_mut::<f32>().chunks_mut(at.columns.len());

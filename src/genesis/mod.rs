@@ -140,7 +140,7 @@ pub struct FederationConfig {
     pub draw_window_s: u64,
     /// Seconds that an auditor has for its replay, including its wait in a batch queue.
     pub audit_window_s: u64,
-    /// Whether updates count, unpaid, if too few members can replay their author's arithmetic.
+    /// Whether updates count, unpaid, if no other member can replay their author's arithmetic.
     pub allow_unaudited: bool,
 }
 

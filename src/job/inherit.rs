@@ -147,13 +147,14 @@ pub(super) fn derived_keys(manifest: &Manifest) -> Vec<&'static str> {
 /// The start of [`derived_comment`].
 pub(super) const DERIVED: &str = "# Not set explicitly: ";
 /// Settings that are fitted to one training job.
-const DERIVABLE: [&str; 11] = [
+const DERIVABLE: [&str; 12] = [
     "optim.betas",
     "optim.decay_steps",
     "optim.embedding_lr_factor",
     "optim.kind",
     "optim.lr",
     "optim.min_lr",
+    "optim.newton_schulz_steps",
     "optim.query_key_lr_factor",
     "optim.schedule",
     "optim.warmup_steps",
@@ -173,10 +174,11 @@ const OF_PRESET: [&str; 6] =
 const NEED_CONSTANT_RATE: [(&str, &str); 3] =
     [("growth", "at_step"), ("growth", "when_flat"), ("optim", "decay_steps")];
 /// Settings whose values suit only one optimizer.
-const OF_OPTIMIZER: [&str; 5] = [
+const OF_OPTIMIZER: [&str; 6] = [
     "optim.betas",
     "optim.lr",
     "optim.min_lr",
     "optim.embedding_lr_factor",
+    "optim.newton_schulz_steps",
     "optim.query_key_lr_factor",
 ];

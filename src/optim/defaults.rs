@@ -1,6 +1,6 @@
 //! Default hyperparameters of a new run, derived from the model and batch sizes.
 
-use super::{Config, InnerOptimizer, Schedule};
+use super::{Config, InnerOptimizer, NewtonSchulz, Schedule};
 
 /// The quantities that determine the default hyperparameters.
 #[derive(Clone, Copy, Debug)]
@@ -17,6 +17,8 @@ pub struct TrainingExtent {
     pub is_tied: bool,
     /// If the model is to grow during the run: `block_parameters` in the end.
     pub grows_to: Option<u64>,
+    /// Whether [`is_short_run`] holds, for one trainer that starts from random weights.
+    pub is_short: bool,
 }
 
 impl Config {
@@ -28,6 +30,7 @@ impl Config {
         // Every run stores `betas`, but older runs lack the keys added since. This keeps their
         // meaning.
         let is_new_and_open = |key| is_open(key) && is_open("betas");
+        extent.is_short &= is_open("betas");
         let kind = match is_new_and_open("kind") {
             true if is_pretraining && extent.suits_muon() => InnerOptimizer::Muon,
             true => InnerOptimizer::AdamW,
@@ -49,10 +52,15 @@ impl Config {
             let helps = kind == InnerOptimizer::Muon && suits_query_key_lr_factor(largest);
             fitted.query_key_lr_factor = helps.then_some(2.0);
         }
+        let is_short = kind == InnerOptimizer::Muon && extent.is_short && extent.has_small_steps();
+        if is_new_and_open("newton_schulz_steps") {
+            fitted.newton_schulz_steps = is_short.then(|| NewtonSchulz::POLAR_EXPRESS.steps());
+        }
         if is_open("lr") {
             let lr = best_lr(extent.block_parameters as f64, extent.batch_tokens as f64, schedule);
             fitted.lr = two_digits(match kind {
                 _ if !is_pretraining => lr / FINETUNE_LR_DIVISOR,
+                InnerOptimizer::Muon if is_short => lr * SHORT_RUN_LR_FACTOR,
                 InnerOptimizer::Muon => lr,
                 InnerOptimizer::AdamW => lr / 4.0,
             });
@@ -62,7 +70,8 @@ impl Config {
             }
         }
         if is_open("betas") {
-            fitted.betas[1] = extent.beta2(kind);
+            let beta1 = if is_short { SHORT_RUN_BETA1 } else { Self::default().betas[0] };
+            fitted.betas = [beta1, extent.beta2(kind)];
         }
         if is_open("min_lr") {
             let ends_at_zero = matches!(schedule, Schedule::Wsd | Schedule::Linear);
@@ -81,7 +90,12 @@ impl Config {
 impl TrainingExtent {
     /// Whether the batch is large enough to amortize Muon's matmuls, whose cost per step is fixed.
     fn suits_muon(&self) -> bool {
-        self.batch_tokens >= 10 * self.width as u64
+        self.batch_tokens >= if self.is_short { 5 } else { 10 } * self.width as u64
+    }
+
+    /// Whether five Newton-Schulz steps would take more than about a tenth of the time.
+    fn has_small_steps(&self) -> bool {
+        self.batch_tokens < 16 * self.width as u64
     }
 
     /// Half the factor of the original Transformer (Vaswani et al. 2017, section 3.4), capped at
@@ -114,6 +128,13 @@ pub fn best_batch_tokens(tokens: f64) -> f64 {
     0.58 * libm::pow(tokens, 0.571)
 }
 
+/// Whether a model from `nano` to `tiny` trains on fewer `tokens` than its blocks have weights.
+/// Such runs reach a loss sooner with more, cheaper and bolder steps
+/// (docs/results/2026-12-28-time-to-loss.md).
+pub fn is_short_run(block_parameters: u64, tokens: f64) -> bool {
+    (1_000_000..=10_000_000).contains(&block_parameters) && tokens <= block_parameters as f64
+}
+
 /// Whether the model is no larger than `tiny`, the largest tested with a higher learning rate for
 /// queries and keys. In long runs of large models, Muon's attention logits can explode even without
 /// it (Kimi Team 2025, arXiv:2507.20534).
@@ -144,5 +165,9 @@ fn two_digits(x: f64) -> f64 {
 const REMEMBERED_TOKENS: u64 = 20 << 19;
 /// Fine-tuning takes this much less than [`best_lr`] (`scripts/finetune-smollm.sh`).
 const FINETUNE_LR_DIVISOR: f64 = 8.0;
+/// The beta1 of the embedding and LM head in a short run.
+const SHORT_RUN_BETA1: f64 = 0.5;
+/// Multiplies [`best_lr`] in a short run.
+const SHORT_RUN_LR_FACTOR: f64 = 1.3;
 /// Longer warm-ups do not help.
 const MAX_WARMUP: u64 = 1000;

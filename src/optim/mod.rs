@@ -8,8 +8,8 @@ mod schedule;
 
 pub use adamw::AdamWStep;
 pub use clip::{GradNorm, clip_scale};
-pub use defaults::{TrainingExtent, best_batch_tokens, suits_query_key_lr_factor};
-pub use muon::{MuonStep, Orthogonalizer, norms};
+pub use defaults::{TrainingExtent, best_batch_tokens, is_short_run, suits_query_key_lr_factor};
+pub use muon::{MuonStep, NewtonSchulz, Orthogonalizer, norms};
 pub use schedule::{Schedule, new_layer_factor};
 
 use schemars::JsonSchema;
@@ -22,8 +22,9 @@ use crate::validation::ValidationErrors;
 #[serde(deny_unknown_fields, default)]
 pub struct Config {
     /// The optimizer for the matrices of the transformer blocks; all other weights use AdamW.
-    /// Default: `"muon"` if a step has at least ten times `model.width` tokens; `"adamw"` for
-    /// smaller steps, fine-tuning, private runs, scenario files, and if `betas` is set.
+    /// Default: `"muon"` if a step has at least ten times `model.width` tokens (five times in a
+    /// short run); `"adamw"` for smaller steps, fine-tuning, private runs, scenario files, and if
+    /// `betas` is set.
     #[serde(skip_serializing_if = "InnerOptimizer::is_adamw")]
     pub kind: InnerOptimizer,
     /// Peak learning rate. Default: derived from the model and batch size (docs/MUON.md); 6e-4 for
@@ -43,9 +44,13 @@ pub struct Config {
     /// new models up to the size of `tiny`; 1 otherwise, in scenario files, and if `betas` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_key_lr_factor: Option<f64>,
-    /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9, and 0.95 to
-    /// 0.999, higher for smaller batches (docs/MUON.md); `[0.9, 0.95]` for private runs and in
-    /// scenario files.
+    /// With Muon, the steps of the Newton-Schulz iteration: 2 or 5. Default: 2 in a short run of a
+    /// small model (docs/MUON.md), otherwise 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub newton_schulz_steps: Option<usize>,
+    /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9 (0.5 in a short
+    /// run), and 0.95 to 0.999, higher for smaller batches (docs/MUON.md); `[0.9, 0.95]` for
+    /// private runs and in scenario files.
     #[schemars(extend("default" = null))]
     pub betas: [f64; 2],
     /// Added to the square root of the second moment.
@@ -111,6 +116,7 @@ impl Default for Config {
             embedding_lr_factor: None,
             embedding_scale: None,
             query_key_lr_factor: None,
+            newton_schulz_steps: None,
             betas: [0.9, 0.95],
             eps: 1e-8,
             weight_decay: 0.1,
@@ -143,6 +149,14 @@ impl Config {
         self.embedding_scale.unwrap_or(1.0)
     }
 
+    /// Muon's orthogonalization.
+    pub fn newton_schulz(&self) -> NewtonSchulz {
+        match self.newton_schulz_steps {
+            Some(2) => NewtonSchulz::POLAR_EXPRESS,
+            _ => NewtonSchulz::JORDAN,
+        }
+    }
+
     /// The largest multiplier of the learning rate that any weight has.
     pub fn max_lr_factor(&self) -> f64 {
         let embedding = self.embedding_lr_factor() * self.embedding_scale().max(1.0);
@@ -165,6 +179,13 @@ impl Config {
                 positive(factor) && factor <= MAX_FACTOR,
                 format!("optim.{key}"),
                 format!("{factor} is not a positive number up to {MAX_FACTOR}"),
+            );
+        }
+        if let Some(steps) = self.newton_schulz_steps {
+            errors.require(
+                steps == self.newton_schulz().steps(),
+                "optim.newton_schulz_steps",
+                format!("{steps} is neither 2 nor 5"),
             );
         }
         errors.require(

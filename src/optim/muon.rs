@@ -79,9 +79,41 @@ impl MuonStep {
     }
 }
 
+/// A Newton-Schulz iteration. Each step applies `a x + b x³ + c x⁵` to all singular values.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct NewtonSchulz(&'static [[f64; 3]]);
+
+impl NewtonSchulz {
+    /// Five steps (Jordan et al. 2024). Singular values from 0.003 of the Frobenius norm end
+    /// between 0.68 and 1.21.
+    pub const JORDAN: Self = Self(&[[3.4445, -4.7750, 2.0315]; 5]);
+    /// Two steps, each with the minimax polynomial for its range of inputs, widened by 2% for
+    /// rounding (Amsel et al. 2025, arXiv:2505.16932). Singular values from 0.04 of the Frobenius
+    /// norm end between 0.70 and 1.30, which is enough early in the training of narrow models.
+    pub const POLAR_EXPRESS: Self = Self(&[[6.9295, -18.4579, 12.9008], [2.6844, -1.9320, 0.4213]]);
+
+    /// The number of steps.
+    pub fn steps(self) -> usize {
+        self.0.len()
+    }
+
+    /// The scalars of `step` on a matrix of `shape` with Frobenius norm `norm`: the factor and the
+    /// diagonal term for its Gram matrix A, then those for the square of that sum. Together they
+    /// give `a + b A + c A²` as `c (A + b/2c)² + (a - b²/4c)`.
+    pub fn terms(self, step: usize, shape: [usize; 2], norm: f64, lr_factor: f64) -> [[f64; 2]; 2] {
+        let [a, b, c] = self.0[step];
+        let length = STEP_LENGTH * (shape[0].max(shape[1]) as f64).sqrt() * lr_factor;
+        // The first iterate is normalized, and the last is scaled to the update size.
+        let before = if step == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };
+        let both = before * if step + 1 == self.steps() { length } else { 1.0 };
+        [[before * before, b / (2.0 * c)], [both * c, both * (a - b * b / (4.0 * c))]]
+    }
+}
+
 /// Scratch memory for orthogonalizing matrices one at a time.
 #[derive(Debug)]
 pub struct Orthogonalizer {
+    iteration: NewtonSchulz,
     precision: Precision,
     /// The current and the next iterate, in the matmul input type.
     iterates: [Tensor; 2],
@@ -108,24 +140,10 @@ struct Square {
 }
 
 impl Orthogonalizer {
-    /// Newton-Schulz iterations.
-    pub const ITERATIONS: usize = 5;
-
-    /// The scalars of an iteration on a matrix of `shape` with Frobenius norm `norm`: the factor
-    /// and the diagonal term for its Gram matrix A, then those for the square of that sum. Together
-    /// they give `a + b A + c A²` as `c (A + b/2c)² + (a - b²/4c)`.
-    pub fn terms(iteration: usize, shape: [usize; 2], norm: f64, lr_factor: f64) -> [[f64; 2]; 2] {
-        let [a, b, c] = COEFFICIENTS;
-        let length = STEP_LENGTH * (shape[0].max(shape[1]) as f64).sqrt() * lr_factor;
-        // The first iterate is normalized, and the last is scaled to the update size.
-        let before = if iteration == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };
-        let both = before * if iteration + 1 == Self::ITERATIONS { length } else { 1.0 };
-        [[before * before, b / (2.0 * c)], [both * c, both * (a - b * b / (4.0 * c))]]
-    }
-
     /// For matrices of `shapes`, in a run of `precision`.
     pub fn new(
         kernels: &dyn Kernels,
+        iteration: NewtonSchulz,
         precision: Precision,
         shapes: &[[usize; 2]],
     ) -> Result<Self, OpError> {
@@ -134,6 +152,7 @@ impl Orthogonalizer {
             extents(shapes).into_iter().map(|extent| Factor::new(kernels, precision, extent));
         let iterate = || kernels.zeros(precision.activation_dtype(), &[largest]);
         Ok(Self {
+            iteration,
             precision,
             iterates: [iterate()?, iterate()?],
             factors: factors.collect::<Result<_, _>>()?,
@@ -149,10 +168,10 @@ impl Orthogonalizer {
         2 * each * largest.unwrap_or(0) + factors.sum::<u128>()
     }
 
-    /// FLOPs of the matmuls for one matrix.
+    /// FLOPs of the matmuls for one matrix, with the longest iteration.
     pub fn flops([rows, columns]: [usize; 2]) -> u128 {
         let (short, long) = (rows.min(columns) as u128, rows.max(columns) as u128);
-        Self::ITERATIONS as u128 * 2 * short * short * (2 * long + short)
+        NewtonSchulz::JORDAN.steps() as u128 * 2 * short * short * (2 * long + short)
     }
 
     /// Approximately orthogonalizes `matrix` (f32, with Frobenius norm `norm`): its singular values
@@ -183,9 +202,9 @@ impl Orthogonalizer {
         }
         // `compute` reads it before writing it.
         elementwise::fill(kernels, factor.factor.f32.view_mut(), 0.0)?;
-        for iteration in 0..Self::ITERATIONS {
+        for step in 0..self.iteration.steps() {
             let (inp, terms) =
-                (from.as_view(), Self::terms(iteration, [rows, columns], norm, lr_factor));
+                (from.as_view(), self.iteration.terms(step, [rows, columns], norm, lr_factor));
             let factor = factor.compute(kernels, precision, inp, terms)?;
             if rows > columns {
                 let out = to.reborrow();
@@ -238,7 +257,7 @@ impl Factor {
         self.gram.f32.shape()[0]
     }
 
-    /// The factor applied to `x`, from [`Orthogonalizer::terms`].
+    /// The factor applied to `x`, from [`NewtonSchulz::terms`].
     fn compute(
         &mut self,
         kernels: &dyn Kernels,
@@ -328,8 +347,6 @@ fn add_multiple(factor: f32) -> adamw::Scalars {
 
 /// Decay rate of the momentum.
 const MOMENTUM: f64 = 0.95;
-/// Each iteration applies `a x + b x³ + c x⁵` to all singular values (Jordan et al. 2024).
-const COEFFICIENTS: [f64; 3] = [3.4445, -4.7750, 2.0315];
 /// Added to the norm, so that a matrix of zeros stays zero.
 const NORM_EPS: f64 = 1e-7;
 /// The update RMS at learning rate 1, chosen to match AdamW (Liu et al. 2025, arXiv:2502.16982).

@@ -157,6 +157,7 @@ impl Config {
             steps: self.steps,
             is_tied: dims.tied,
             grows_to: grows_to.map(|dims| dims.block_parameters()),
+            is_short: false,
         }
     }
 

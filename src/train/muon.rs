@@ -44,7 +44,8 @@ impl MuonMemory {
         }
         let matrices = parallel::matrix_owners(&plan.dims, division.ranks);
         let shapes: Vec<_> = matrices.iter().map(|(matrix, _)| matrix.shape()).collect();
-        let orthogonalizer = Orthogonalizer::new(kernels, plan.precision, &shapes)?;
+        let orthogonalizer =
+            Orthogonalizer::new(kernels, plan.optim.newton_schulz(), plan.precision, &shapes)?;
         let query_key_lr_factor = plan.optim.query_key_lr_factor.unwrap_or(1.0);
         let block = Bucket::Block { layer: 0, weights: BlockParams::shapes(&plan.dims) };
         let mut zeros = Vec::new();

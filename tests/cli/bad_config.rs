@@ -48,6 +48,7 @@ fn each_wrong_value_is_named() {
         ("optim.betas=[0.9,1.5]", &["optim.betas"]),
         ("optim.kind=sgd", &["optim.kind", "adamw", "muon"]),
         ("optim.embedding_scale=-1", &["optim.embedding_scale", "positive"]),
+        ("optim.newton_schulz_steps=4", &["optim.newton_schulz_steps", "neither 2 nor 5"]),
         ("optim.query_key_lr_factor=nan", &["optim.query_key_lr_factor", "positive"]),
         ("optim.embedding_lr_factor=0", &["optim.embedding_lr_factor", "positive"]),
         ("optim.schedule=steps", &["optim.schedule", "cosine"]),

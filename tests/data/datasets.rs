@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use neuroshard::data::{
-    Config, Corpus, DataError, Dataset, Loader, Manifest, Options, PrepareProgress,
-    PrepareStage, Shard, Tokenizer, prepare,
+    Config, Corpus, DataError, Dataset, Loader, Manifest, Options, PrepareProgress, PrepareStage,
+    Shard, Tokenizer, prepare,
 };
 use neuroshard::rng::{Address, Purpose};
 use proptest::prelude::*;

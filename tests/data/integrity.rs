@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use neuroshard::crypto::{ByteTree, Domain, Hash, PeerSignature, SigningKey};
 use neuroshard::data::{
-    Config, Corpus, DataError, Dataset, FilterEntry, InputEntry, Loader,
-    Manifest, Options, Origin, Permutation, ShardEntry, SplitRule, Subset, check_proof, prepare,
+    Config, Corpus, DataError, Dataset, FilterEntry, InputEntry, Loader, Manifest, Options, Origin,
+    Permutation, ShardEntry, SplitRule, Subset, check_proof, prepare,
 };
 use neuroshard::rng::{Address, Purpose};
 use proptest::prelude::*;

@@ -2,7 +2,7 @@
 
 use neuroshard::backend::cpu::tc::sum;
 use neuroshard::ops::{Kernels, Precision, TensorCore, norm};
-use neuroshard::optim::{Config, MuonStep, Orthogonalizer, norms};
+use neuroshard::optim::{Config, MuonStep, NewtonSchulz, Orthogonalizer, norms};
 use neuroshard::tensor::{View, ViewMut};
 
 use crate::chain::dot;
@@ -18,8 +18,23 @@ const PRECISIONS: [Precision; 4] = [
 /// Rows and columns: wide, tall, square, one row, sizes without a common factor, and a model's.
 const MATRICES: [[usize; 2]; 6] = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
 
-/// The coefficients of docs/ARITHMETIC.md, section 11.1.
-const ABC: [f64; 3] = [3.4445, -4.7750, 2.0315];
+/// The iterations, with their coefficients from docs/ARITHMETIC.md, section 11.1.
+const ITERATIONS: [(NewtonSchulz, &[[f64; 3]]); 2] = [
+    (NewtonSchulz::JORDAN, &[[3.4445, -4.7750, 2.0315]; 5]),
+    (NewtonSchulz::POLAR_EXPRESS, &[[6.9295, -18.4579, 12.9008], [2.6844, -1.9320, 0.4213]]),
+];
+
+/// Every iteration in every precision.
+fn variants() -> impl Iterator<Item = (NewtonSchulz, &'static [[f64; 3]], Precision)> {
+    ITERATIONS
+        .into_iter()
+        .flat_map(|(it, steps)| PRECISIONS.map(|precision| (it, steps, precision)))
+}
+
+/// What the iteration makes of a singular value, relative to the Frobenius norm, in f64.
+fn iterate(steps: &[[f64; 3]], value: f64) -> f64 {
+    steps.iter().fold(value, |s, [a, b, c]| a * s + b * s.powi(3) + c * s.powi(5))
+}
 
 /// A matrix in rows.
 #[derive(Clone, Debug)]
@@ -77,20 +92,19 @@ impl Matrix {
 }
 
 /// docs/ARITHMETIC.md, section 11.1, in plain code.
-fn naive(matrix: &Matrix, precision: Precision) -> Matrix {
+fn naive(matrix: &Matrix, steps: &[[f64; 3]], precision: Precision) -> Matrix {
     let chain = |a: &[f32], b: &[f32]| match precision {
         Precision::Tc(core) => sum::chain(core, 0.0, &narrow(a), &narrow(b)),
         _ => dot(precision, a, b),
     };
-    let [a, b, c] = ABC;
     let sums = matrix.x.chunks(norm::BLOCK);
     let sums = sums.map(|x| f64::from(row_sum(x.len(), |i, p| x[i].mul_add(x[i], p))));
     let norm = sums.fold(0.0, |total, sum| total + sum).sqrt();
     let length = 0.2 * (matrix.rows().max(matrix.columns) as f64).sqrt();
     let mut x = matrix.clone().rounded(precision);
-    for iteration in 0..5 {
+    for (iteration, [a, b, c]) in steps.iter().enumerate() {
         let s = if iteration == 0 { 1.0 / (norm + 1e-7) } else { 1.0 };
-        let t = if iteration == 4 { length } else { 1.0 };
+        let t = if iteration + 1 == steps.len() { length } else { 1.0 };
         let is_tall = x.rows() > x.columns;
         let gram = match is_tall {
             true => x.transposed().times(&x.transposed(), &chain),
@@ -108,10 +122,15 @@ fn naive(matrix: &Matrix, precision: Precision) -> Matrix {
     x
 }
 
-fn orthogonalize(kernels: &dyn Kernels, matrix: &Matrix, precision: Precision) -> Vec<f32> {
+fn orthogonalize(
+    kernels: &dyn Kernels,
+    matrix: &Matrix,
+    iteration: NewtonSchulz,
+    precision: Precision,
+) -> Vec<f32> {
     let shape = [matrix.rows(), matrix.columns];
     // Memory for other matrices makes no difference.
-    let mut memory = Orthogonalizer::new(kernels, precision, &[[3, 99], shape]).unwrap();
+    let mut memory = Orthogonalizer::new(kernels, iteration, precision, &[[3, 99], shape]).unwrap();
     let norm = norms(kernels, &[View::from_slice(&matrix.x, &shape)]).unwrap()[0];
     let mut x = matrix.x.clone();
     for _ in 0..2 {
@@ -145,10 +164,10 @@ fn singular_values(matrix: &Matrix) -> Vec<f64> {
 fn orthogonal_matrices_keep_the_contract() {
     for (nth, shape) in MATRICES.into_iter().enumerate() {
         let matrix = Matrix::random(shape, nth as u64);
-        for precision in PRECISIONS {
-            let want = naive(&matrix, precision);
+        for (iteration, steps, precision) in variants() {
+            let want = naive(&matrix, steps, precision);
             each_cpu(|cpu, name| {
-                let got = orthogonalize(cpu, &matrix, precision);
+                let got = orthogonalize(cpu, &matrix, iteration, precision);
                 assert_bits(&format!("{shape:?}, {precision:?}, {name}"), &got, &want.x);
             });
         }
@@ -162,27 +181,19 @@ fn directions_keep_their_planes_and_lose_their_lengths() {
         let matrix = Matrix::random(shape, 7);
         let length = 0.2 * (shape[0].max(shape[1]) as f64).sqrt();
         let before = singular_values(&matrix);
-        let largest = before.iter().copied().fold(0.0, f64::max);
         let norm = before.iter().map(|s| s * s).sum::<f64>().sqrt();
-        for precision in PRECISIONS {
-            let what = format!("{shape:?}, {precision:?}");
-            let x = orthogonalize(&cpu, &matrix, precision);
+        for (iteration, steps, precision) in variants() {
+            let what = format!("{shape:?}, {} steps, {precision:?}", steps.len());
+            let x = orthogonalize(&cpu, &matrix, iteration, precision);
             let result = Matrix { columns: shape[1], x };
             let mut after: Vec<_> = singular_values(&result).iter().map(|s| s / length).collect();
             after.sort_by(f64::total_cmp);
-            // Newton-Schulz applied to a singular value, in f64.
-            let [a, b, c] = ABC;
-            let step = |s: f64, _| a * s + b * s.powi(3) + c * s.powi(5);
-            let mut want: Vec<_> = before.iter().map(|s| (0..5).fold(s / norm, step)).collect();
+            let mut want: Vec<_> = before.iter().map(|s| iterate(steps, s / norm)).collect();
             want.sort_by(f64::total_cmp);
             let tolerance = if precision == Precision::F32 { 1e-4 } else { 0.1 };
             for (got, want) in after.iter().zip(&want) {
                 assert!((got - want).abs() < tolerance, "{what}: {got} is not {want}");
             }
-            // Singular values above a hundredth of the largest are near 1.
-            let small = before.iter().filter(|s| **s < largest / 100.0).count();
-            let near = after[small..].iter().all(|s| (0.6..1.3).contains(s));
-            assert!(near, "{what}: {after:?}");
             // The update RMS matches AdamW's.
             let squares = result.x.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>();
             let size = (squares / result.x.len() as f64).sqrt();
@@ -192,10 +203,36 @@ fn directions_keep_their_planes_and_lose_their_lengths() {
 }
 
 #[test]
+fn singular_values_end_in_the_documented_ranges() {
+    for ((_, steps), (least, range)) in ITERATIONS.iter().zip([(3, 0.68..1.21), (40, 0.70..1.30)]) {
+        for value in (10 * least..=10_000).map(|i| f64::from(i) / 1e4) {
+            assert!(range.contains(&iterate(steps, value)), "{} steps: {value}", steps.len());
+        }
+    }
+}
+
+/// One singular value is then the whole norm, and rounding must not push it to where the
+/// polynomials diverge. Early gradients are nearly like this.
+#[test]
+fn matrices_of_rank_one_stay_bounded() {
+    let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
+    for seed in 0..20 {
+        let (left, right) = (Matrix::random([6, 1], seed), Matrix::random([13, 1], seed + 100));
+        let matrix = left.times(&right, &|a, b| 1e3 * a[0] * b[0]);
+        for (iteration, _, precision) in variants() {
+            let x = orthogonalize(&cpu, &matrix, iteration, precision);
+            let values = singular_values(&Matrix { columns: 13, x });
+            let is_bounded = values.iter().all(|s| *s < 1.4 * 0.2 * 13f64.sqrt());
+            assert!(is_bounded, "seed {seed}, {iteration:?}, {precision:?}: {values:?}");
+        }
+    }
+}
+
+#[test]
 fn nothing_becomes_of_zeros() {
     let zeros = Matrix { columns: 7, x: vec![0.0; 35] };
-    for precision in PRECISIONS {
-        each_cpu(|cpu, _| assert_eq!(orthogonalize(cpu, &zeros, precision), zeros.x));
+    for (iteration, _, precision) in variants() {
+        each_cpu(|cpu, _| assert_eq!(orthogonalize(cpu, &zeros, iteration, precision), zeros.x));
     }
 }
 

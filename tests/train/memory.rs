@@ -10,7 +10,7 @@ use neuroshard::config::RunConfig;
 use neuroshard::crypto::Hash;
 use neuroshard::data::Dataset;
 use neuroshard::ops::{Precision, TensorCore};
-use neuroshard::optim::Orthogonalizer;
+use neuroshard::optim::{NewtonSchulz, Orthogonalizer};
 use neuroshard::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard::train::{Plan, StopReasons, Trainer};
 
@@ -84,7 +84,7 @@ fn muon_allocates_what_it_announces() {
     let tensor_cores = [TensorCore::Hopper, TensorCore::Amx].map(Precision::Tc);
     for precision in [Precision::F32, Precision::Bf16].into_iter().chain(tensor_cores) {
         let device = FakeDevice(Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), AtomicU64::new(0));
-        Orthogonalizer::new(&device, precision, &shapes).unwrap();
+        Orthogonalizer::new(&device, NewtonSchulz::JORDAN, precision, &shapes).unwrap();
         let allocated = u128::from(device.1.into_inner());
         assert_eq!(allocated, Orthogonalizer::bytes(precision, &shapes), "{precision:?}");
     }

@@ -70,7 +70,14 @@ const CUTS: &[&str] = &["model.cut_every=1", "model.width=40"];
 const VARIANTS: [&[&str]; 4] = [
     &["optim.kind=muon", "model.tied=true", "model.qk_norm=true", "codec.kind=sign"],
     &["optim.kind=adamw", "model.tied=false", "model.qkv_bias=true", "codec.kind=top_k"],
-    &["outer.inner_steps=4", "outer.fragments=2", "outer.overlap_steps=1", "codec.kind=int8"],
+    &[
+        "outer.inner_steps=4",
+        "outer.fragments=2",
+        "outer.overlap_steps=1",
+        "codec.kind=int8",
+        "optim.kind=muon",
+        "optim.newton_schulz_steps=2",
+    ],
     ALIGNED,
 ];
 

@@ -52,6 +52,8 @@ warmup_steps = 4
 const MUON: &str = "38dedc6b1f4b1fec47a1928bd79b52958a33804a35112e7c6eb453986410f9e2";
 /// The same with scales and a linear schedule.
 const SCALED_MUON: &str = "dafe9807b2af1574baa41bf8cc9be296913b4a99067659c1766172c9ac036a52";
+/// [`MUON`] with two Newton-Schulz steps.
+const TWO_STEP_MUON: &str = "776922cb79cb591c86acdebf7a523d9311cbb73ad0c89da22976f76782e11005";
 
 fn config(dir: &Path, sets: &[&str]) -> RunConfig {
     let mut all: Vec<String> = vec![format!("run.dir={}", dir.display())];
@@ -246,6 +248,8 @@ fn a_run_with_muon_is_always_the_same() {
     let scaled =
         ["optim.embedding_scale=3", "optim.query_key_lr_factor=1.5", "optim.schedule=linear"];
     assert_eq!(fresh(&with(&scaled)).to_string(), SCALED_MUON);
+    assert_eq!(fresh(&with(&["optim.newton_schulz_steps=5"])), want);
+    assert_eq!(fresh(&with(&["optim.newton_schulz_steps=2"])).to_string(), TWO_STEP_MUON);
     // The effect of the factor for the other weights.
     assert_eq!(fresh(&with(&["optim.embedding_lr_factor=2"])), want);
     assert_ne!(fresh(&with(&["optim.embedding_lr_factor=1"])), want);
