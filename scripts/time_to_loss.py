@@ -7,7 +7,7 @@ logarithmic axes.
 
 Our time is that of the whole process, with its start and its checkpoint. A peer's is that of its steps only, and its compile
 time is listed apart. The peers use torch.compile, fused AdamW, and bf16 autocast where the CPU has bf16 instructions.
-Nothing else may run meanwhile. With the defaults, this takes about 35 minutes on two cores.
+Nothing else may run meanwhile. With the defaults, this takes about 30 minutes on two cores.
 """
 
 import argparse

@@ -160,7 +160,7 @@ pub(super) fn batch_sequences_near(tokens: f64, train: &train::Config) -> usize 
     ((sequences * 2.0 / 3.0) as usize).next_power_of_two().max(train.batch_sequences)
 }
 
-/// The smallest default batch of a short run. Smaller ones learn more per token, but not per second.
+/// The smallest default batch of a short run. Less is better per token, but not per second.
 const SHORT_RUN_BATCH_TOKENS: usize = 2048;
 /// No corpus is larger.
 pub(super) const MAX_TOKENS: f64 = 1e15;

@@ -37,12 +37,11 @@ impl Config {
             false => self.kind,
         };
         // New layers need a long phase at a high learning rate.
-        let schedule =
-            match (is_open("schedule"), extent.grows_to.is_some() || self.decay_steps > 0) {
-                (true, true) => Schedule::Wsd,
-                (true, false) => Schedule::Linear,
-                (false, _) => self.schedule,
-            };
+        let schedule = match is_open("schedule") {
+            true if extent.grows_to.is_some() || self.decay_steps > 0 => Schedule::Wsd,
+            true => Schedule::Linear,
+            false => self.schedule,
+        };
         let mut fitted = Self { kind, schedule, ..self.clone() };
         if is_new_and_open("embedding_scale") {
             fitted.embedding_scale = extent.embedding_scale();

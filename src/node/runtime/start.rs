@@ -31,11 +31,10 @@ impl Node {
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let mut config = setup.network_config();
         let NodeSetup { dir, genesis, outer, cpu, key, pace, name, report, .. } = setup;
-        let (id, format) = (key.public_key(), outer.format().clone());
+        let (id, format, is_archive) = (key.public_key(), outer.format().clone(), setup.archive);
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
         let is_on_probation = own_record(&restored.ledger, id)?.is_newcomer();
-        let is_archive = setup.archive;
         store.kept_blocks = if is_archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = Spool::open(&dir.join(SPOOL))?;
