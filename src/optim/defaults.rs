@@ -1,6 +1,6 @@
 //! Default hyperparameters of a new run, derived from the model and batch sizes.
 
-use super::{Config, InnerOptimizer, NewtonSchulz, Schedule};
+use super::{Config, InnerOptimizer, Schedule};
 
 /// The quantities that determine the default hyperparameters.
 #[derive(Clone, Copy, Debug)]
@@ -51,15 +51,15 @@ impl Config {
             let helps = kind == InnerOptimizer::Muon && suits_query_key_lr_factor(largest);
             fitted.query_key_lr_factor = helps.then_some(2.0);
         }
-        let is_short = kind == InnerOptimizer::Muon && extent.is_short && extent.has_small_steps();
+        let has_short_recipe = kind == InnerOptimizer::Muon && extent.suits_short_run_recipe();
         if is_new_and_open("newton_schulz_steps") {
-            fitted.newton_schulz_steps = is_short.then(|| NewtonSchulz::POLAR_EXPRESS.steps());
+            fitted.newton_schulz_steps = has_short_recipe.then_some(2);
         }
         if is_open("lr") {
             let lr = best_lr(extent.block_parameters as f64, extent.batch_tokens as f64, schedule);
             fitted.lr = two_digits(match kind {
                 _ if !is_pretraining => lr / FINETUNE_LR_DIVISOR,
-                InnerOptimizer::Muon if is_short => lr * SHORT_RUN_LR_FACTOR,
+                InnerOptimizer::Muon if has_short_recipe => lr * SHORT_RUN_LR_FACTOR,
                 InnerOptimizer::Muon => lr,
                 InnerOptimizer::AdamW => lr / 4.0,
             });
@@ -69,7 +69,7 @@ impl Config {
             }
         }
         if is_open("betas") {
-            let beta1 = if is_short { SHORT_RUN_BETA1 } else { Self::default().betas[0] };
+            let beta1 = if has_short_recipe { SHORT_RUN_BETA1 } else { Self::default().betas[0] };
             fitted.betas = [beta1, extent.beta2(kind)];
         }
         if is_open("min_lr") {
@@ -92,9 +92,10 @@ impl TrainingExtent {
         self.batch_tokens >= if self.is_short { 5 } else { 10 } * self.width as u64
     }
 
-    /// Whether five Newton-Schulz steps would take more than about a tenth of the time.
-    fn has_small_steps(&self) -> bool {
-        self.batch_tokens < 16 * self.width as u64
+    /// Whether the run is short, and its batch so small that five Newton-Schulz steps would take
+    /// more than about a tenth of the time.
+    fn suits_short_run_recipe(&self) -> bool {
+        self.is_short && self.batch_tokens < 16 * self.width as u64
     }
 
     /// Half the factor of the original Transformer (Vaswani et al. 2017, section 3.4), capped at
@@ -128,17 +129,18 @@ pub fn best_batch_tokens(tokens: f64) -> f64 {
 }
 
 /// Whether a model from `nano` to `tiny` trains on fewer `tokens` than its blocks have weights.
-/// Such runs reach a loss sooner with more, cheaper and bolder steps
+/// Such runs reach a loss sooner with smaller batches and a higher learning rate
 /// (docs/results/2026-12-28-time-to-loss.md).
 pub fn is_short_run(block_parameters: u64, tokens: f64) -> bool {
-    (1_000_000..=10_000_000).contains(&block_parameters) && tokens <= block_parameters as f64
+    (1_000_000..=MAX_TUNED_PARAMETERS).contains(&block_parameters)
+        && tokens <= block_parameters as f64
 }
 
 /// Whether the model is no larger than `tiny`, the largest tested with a higher learning rate for
 /// queries and keys. In long runs of large models, Muon's attention logits can explode even without
 /// it (Kimi Team 2025, arXiv:2507.20534).
 pub fn suits_query_key_lr_factor(block_parameters: u64) -> bool {
-    block_parameters <= 10_000_000
+    block_parameters <= MAX_TUNED_PARAMETERS
 }
 
 /// A good learning rate for the blocks, with Muon.
@@ -160,6 +162,8 @@ fn two_digits(x: f64) -> f64 {
     format!("{x:.1e}").parse().unwrap_or(x)
 }
 
+/// Weights in the blocks, a little above those of `tiny`: the largest model that we have tuned on.
+const MAX_TUNED_PARAMETERS: u64 = 10_000_000;
 /// Matches the usual beta2 of 0.95 (a horizon of 20 steps) at half a million tokens per step.
 const REMEMBERED_TOKENS: u64 = 20 << 19;
 /// Fine-tuning takes this much less than [`best_lr`] (`scripts/finetune-smollm.sh`).

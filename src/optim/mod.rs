@@ -44,8 +44,9 @@ pub struct Config {
     /// new models up to the size of `tiny`; 1 otherwise, in scenario files, and if `betas` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_key_lr_factor: Option<f64>,
-    /// With Muon, the steps of the Newton-Schulz iteration: 2 or 5. Default: 2 in a short run of a
-    /// small model (docs/MUON.md), otherwise 5.
+    /// With Muon, the steps of the Newton-Schulz iteration: 2 or 5. Two suit only narrow matrices,
+    /// and are untested above `tiny`. Default: 2 in a short run of a small model (docs/MUON.md),
+    /// otherwise 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newton_schulz_steps: Option<usize>,
     /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9 (0.5 in a short

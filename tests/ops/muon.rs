@@ -181,6 +181,7 @@ fn directions_keep_their_planes_and_lose_their_lengths() {
         let matrix = Matrix::random(shape, 7);
         let length = 0.2 * (shape[0].max(shape[1]) as f64).sqrt();
         let before = singular_values(&matrix);
+        let largest = before.iter().copied().fold(0.0, f64::max);
         let norm = before.iter().map(|s| s * s).sum::<f64>().sqrt();
         for (iteration, steps, precision) in variants() {
             let what = format!("{shape:?}, {} steps, {precision:?}", steps.len());
@@ -193,6 +194,12 @@ fn directions_keep_their_planes_and_lose_their_lengths() {
             let tolerance = if precision == Precision::F32 { 1e-4 } else { 0.1 };
             for (got, want) in after.iter().zip(&want) {
                 assert!((got - want).abs() < tolerance, "{what}: {got} is not {want}");
+            }
+            if iteration == NewtonSchulz::JORDAN {
+                // Singular values above a hundredth of the largest are near 1.
+                let small = before.iter().filter(|s| **s < largest / 100.0).count();
+                let near = after[small..].iter().all(|s| (0.6..1.3).contains(s));
+                assert!(near, "{what}: {after:?}");
             }
             // The update RMS matches AdamW's.
             let squares = result.x.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>();

@@ -43,8 +43,8 @@ impl SpoolWriter {
         Self { spool, blobs, is_archive, written: None }
     }
 
-    /// The exchanges of `wanted` that the next write must add.
-    fn prepare(&mut self, wanted: &SpoolContents) -> Vec<u64> {
+    /// Returns the exchanges of `wanted` that the next write must add: all, if a blob was lost.
+    fn begin_write(&mut self, wanted: &SpoolContents) -> Vec<u64> {
         // A blob may be dropped and replaced between two writes. Its name is then the same, but the
         // spool still links to the damaged file.
         self.written.take_if(|written| written.lost_blobs != wanted.lost_blobs);
@@ -131,7 +131,7 @@ impl Node {
         };
         let is_stale = |writer: &mut SpoolWriter| writer.written.as_ref() != Some(&wanted);
         let Some(mut writer) = self.spool_writer.take_if(is_stale) else { return };
-        let added = writer.prepare(&wanted).into_iter();
+        let added = writer.begin_write(&wanted).into_iter();
         let added: Vec<_> = added.filter_map(|n| ledger.closed(n).cloned()).collect();
         self.tasks.spawn_blocking(move || {
             let lost = writer.write(wanted, &added)?;
@@ -155,7 +155,7 @@ mod tests {
         let mut write = |lost_blobs| {
             let (snapshots, exchanges) = ([(4, blob)].into(), [4].into());
             let wanted = SpoolContents { snapshots, exchanges, lost_blobs, ..Default::default() };
-            let added = writer.prepare(&wanted);
+            let added = writer.begin_write(&wanted);
             assert_eq!(writer.write(wanted, &[]).unwrap(), None);
             added
         };
