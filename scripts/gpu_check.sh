@@ -143,15 +143,7 @@ tests() {
 equal() { "$bin" bench equal --runs $RUNS "${device[@]}"; }
 
 # Random products against the tensor core's model.
-tensor_core() {
-  local who bad=0 whose=('')
-  # Our kernels, and every plan of cuBLASLt's that its probe admits.
-  [ "$kind" = cuda ] && whose=(ours cublaslt)
-  for who in "${whose[@]}"; do
-    "$bin" bench tensor-core --outputs $OUTPUTS --seconds 450 "${device[@]}" ${who:+--product $who} || bad=1
-  done
-  return $bad
-}
+tensor_core() { "$bin" bench tensor-core --outputs $OUTPUTS --seconds 450 "${device[@]}"; }
 
 # A training is the same training on both devices.
 hashes() {

@@ -119,7 +119,7 @@ standin_gpu() {
   [ -d target/cuda ] || { echo "SKIPPED LOUDLY: no stand-in driver for Arm without scripts/setup-cuda.sh"; return; }
   ln -s "$(command -v aarch64-linux-gnu-g++)" "$work/g++"
   PATH=$work:$PATH logged gpu scripts/build-standin.sh "$out" &&
-    logged gpu env -u CUDA_VISIBLE_DEVICES STANDIN_GPU=h100 NEUROSHARD_CUBLASLT=/none "${QEMU[@]}" -E "LD_LIBRARY_PATH=$out/standin" \
+    logged gpu env -u CUDA_VISIBLE_DEVICES STANDIN_GPU=h100 "${QEMU[@]}" -E "LD_LIBRARY_PATH=$out/standin" \
       "$built/neuroshard" $(training gpu-arm "${model[@]}" device.kind=cuda device.self_test=false) &&
     logged gpu "${X86[@]}" $(training gpu-x86 "${model[@]}" numerics.profile=tc) && have_one_state gpu-arm gpu-x86
 }

@@ -83,7 +83,6 @@ case "$1 ${2:-}" in
   simulate*)
     rm -rf runs/toy
     [[ "$*" == *toy.toml* ]] || args+=(--dry-run) ;;
-  watch*) args+=(--once) ;;
   # It answers while the page goes on. `--help` also names a saved answer.
   "serve runs"*)
     [ ! -e "$HOME/server.pid" ] || xargs kill <"$HOME/server.pid"

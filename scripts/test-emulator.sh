@@ -52,7 +52,7 @@ NEUROSHARD_EMULATOR_TRACE=$PWD/$trace "$tests" --show-output --skip training --s
 # on_standin COMMAND...: runs it on a host with eight A100s.
 on_standin() {
   env -u CUDA_VISIBLE_DEVICES LD_LIBRARY_PATH="$PWD/$out/standin" STANDIN_GPU=a100 STANDIN_GPUS=8 \
-    NEUROSHARD_NCCL="$PWD/$out/standin" NEUROSHARD_CUBLASLT=/none NEUROSHARD_TEST_DEVICE=cuda "$@"
+    NEUROSHARD_NCCL="$PWD/$out/standin" NEUROSHARD_TEST_DEVICE=cuda "$@"
 }
 
 echo "-- collectives over NCCL"

@@ -122,7 +122,6 @@ mod launch;
 pub mod p2p;
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod report;
-mod watch;
 
 #[cfg(feature = "federation")]
 #[cfg_attr(all(doc, not(internals)), doc(hidden))]

@@ -33,19 +33,6 @@ pub struct LaunchParam {
     pub values: &'static [usize],
 }
 
-/// What computes the matmuls of the `tc` profile. Results are always bitwise identical.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum GemmProvider {
-    /// The kernels of this program.
-    Ours,
-    /// cuBLASLt, for each shape where one of its algorithms gives the same bits.
-    Cublaslt,
-    /// The faster of these two. It is measured when a shape first occurs.
-    #[default]
-    Auto,
-}
-
 /// Lists all parameters, as `key: operation, default of [values]`.
 macro_rules! launch_params {
     ($($(#[$doc:meta])* $key:ident: $op:literal, $default:literal of [$($value:literal),*];)*) => {
@@ -54,13 +41,11 @@ macro_rules! launch_params {
         #[serde(deny_unknown_fields, default)]
         pub struct Launches {
             $($(#[$doc])* pub $key: usize,)*
-            /// What computes the matmuls of the `tc` profile.
-            pub product: GemmProvider,
         }
 
         impl Default for Launches {
             fn default() -> Self {
-                Self { $($key: $default,)* product: GemmProvider::default() }
+                Self { $($key: $default,)* }
             }
         }
 
@@ -212,18 +197,6 @@ mod tests {
         assert!(wrong.to_string().contains("rope_thread"), "{wrong}");
         let wrong = Tuning::from_toml(&text.replace("= 512", "= 500")).unwrap_err();
         assert!(wrong.to_string().contains("launch.rope_threads = 500"), "{wrong}");
-    }
-
-    #[test]
-    fn the_gemm_provider_is_parsed() {
-        let file = |line: &str| {
-            Tuning::from_toml(&format!("device = \"x\"\nversion = \"1\"\n[launch]\n{line}\n"))
-        };
-        assert_eq!(file("").unwrap().launch.product, GemmProvider::Auto);
-        assert_eq!(file("product = \"ours\"").unwrap().launch.product, GemmProvider::Ours);
-        assert_eq!(file("product = \"cublaslt\"").unwrap().launch.product, GemmProvider::Cublaslt);
-        let wrong = file("product = \"cublas\"").unwrap_err();
-        assert!(wrong.to_string().contains("cublas"), "{wrong}");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::{CommandStatus, Failure, device, machine};
 use crate::backend::cpu::SimdLevel;
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::driver::Gpu;
-use crate::backend::cuda::{Cuda, cublaslt, driver, embedded};
+use crate::backend::cuda::{Cuda, driver, embedded};
 use crate::collective::{mpi, nccl};
 use crate::config::RunConfig;
 use crate::job::SelfTest;
@@ -49,7 +49,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     driver(out)?;
     kernels(out)?;
-    cublaslt(out)?;
     match nccl::probe() {
         Ok(nccl) => out.line(row("NCCL", format!("{} ({})", nccl.version(), nccl.path())))?,
         Err(error) => missing(out, "NCCL", error, NO_NCCL)?,
@@ -134,23 +133,6 @@ fn kernels(out: &mut Stdout) -> Result<(), Failure> {
     out.line(row("kernels", text))
 }
 
-/// Prints whether the library is there and can plan matmuls on the first GPU.
-fn cublaslt(out: &mut Stdout) -> Result<(), Failure> {
-    let library = match cublaslt::Library::load() {
-        Ok(library) => library,
-        Err(error) => return missing(out, "cuBLASLt", error, NO_CUBLASLT),
-    };
-    out.line(row("cuBLASLt", format!("{} ({})", library.version(), library.path())))?;
-    let gpu = match Gpu::open(0) {
-        Ok(gpu) => gpu,
-        Err(error) => return missing(out, "plans", error, NO_CUBLASLT),
-    };
-    match cublaslt::Session::open(library, &gpu) {
-        Ok(_) => out.line(row("plans", PLANS)),
-        Err(error) => missing(out, "plans", error, NO_CUBLASLT),
-    }
-}
-
 /// Joins the lines of a text.
 fn one_line(text: &str) -> String {
     text.lines().map(str::trim).collect::<Vec<_>>().join("; ").replace(":; ", ": ")
@@ -176,8 +158,6 @@ const NO_AMX: &str = "numerics.tensor_core = \"amx\" is emulated: bitwise identi
 const NO_GPU: &str =
     "device.kind = \"cuda\" does not work; the CPU is bitwise identical, but slower";
 const NO_KERNELS: &str = "device.kind = \"cuda\" does not work in this build, with any GPU";
-const NO_CUBLASLT: &str = "only speed: the built-in kernels compute all matmuls";
-const PLANS: &str = "cuBLASLt may run matmuls of the tc profile; each shape is verified first";
 const NO_NCCL: &str = "ranks communicate through host memory, not from GPU to GPU";
 const NO_MPI: &str = "ranks of mpirun and srun --mpi=pmix cannot connect; use sockets instead: \
                       srun --mpi=none, NEUROSHARD_RENDEZVOUS, or --ranks N on one machine";

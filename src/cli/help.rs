@@ -57,7 +57,7 @@ pub fn print_usage_error(error: &clap::Error) {
 }
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Training", &["train", "data", "config", "watch", "report", "grow", "privacy"]),
+    ("Training", &["train", "data", "config", "report", "grow", "privacy"]),
     (
         "Models and inference",
         &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],

@@ -122,7 +122,8 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             let status = command_line(["node", "status", "--dir", &dir.to_string_lossy()]);
             commands.push(("check the member", status));
         } else if args.array.is_none() {
-            commands.push(("watch it", command_line(["watch", &run_dir.to_string_lossy()])));
+            commands
+                .push(("plot its progress", command_line(["report", &run_dir.to_string_lossy()])));
         }
         next_commands(out, &commands)?;
     }

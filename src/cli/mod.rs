@@ -43,7 +43,6 @@ mod summary;
 mod train;
 mod troubleshooting;
 mod warnings;
-mod watch;
 
 use std::error::Error;
 use std::process::ExitCode;
@@ -103,8 +102,6 @@ enum Command {
     Import(import::Args),
     /// Grow a trained model while preserving its function.
     Grow(grow::Args),
-    /// Monitor a run's loss, throughput and remaining time (q quits).
-    Watch(watch::Args),
     /// Write an HTML report of runs and simulations.
     Report(report::Args),
     /// Check this machine's hardware, speed and missing dependencies.
@@ -248,7 +245,6 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Export(args) => export::run(&args, out),
         Command::Import(args) => import::run(&args, out),
         Command::Grow(args) => grow::run(&args, out),
-        Command::Watch(args) => watch::run(&args, out),
         Command::Report(args) => report::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
         Command::Launch(command) => launch::run(&command, out),
@@ -306,13 +302,12 @@ const AFTER_HELP: &str = "\
 First steps:
   neuroshard doctor
   neuroshard train runs/first --set train.steps=200
-  neuroshard watch runs/first                      # in another terminal
+  neuroshard report runs/first --out report.html
   neuroshard generate runs/first
 
 `neuroshard COMMAND --help` explains a command, `neuroshard config reference` every setting.
 
-Warnings go to stderr. `RUST_LOG=error` silences them; `RUST_LOG=neuroshard=info` also reports
-the decisions of autotuning.
+Warnings go to stderr. `RUST_LOG=error` silences them.
 
 Exit codes:
   0   done

@@ -4,7 +4,7 @@ use super::Failure;
 use super::output::Stdout;
 pub(super) use crate::job::command_line;
 
-/// Prints `next:` and one line per command with its purpose, such as `("watch it",
+/// Prints `next:` and one line per command with its purpose, such as `("serve it",
 /// command_line([..]))`. Prints nothing if there are no commands.
 pub fn next_commands(out: &mut Stdout, commands: &[(&str, String)]) -> Result<(), Failure> {
     out.print(&next_lines(commands))
@@ -23,10 +23,10 @@ mod tests {
 
     #[test]
     fn commands_are_aligned_and_quoted() {
-        let watch = command_line(["watch", "runs/my first"]);
-        assert!(watch.ends_with(" watch 'runs/my first'"), "{watch}");
-        let text = next_lines(&[("watch", "a".to_owned()), ("all as a page", "b c".to_owned())]);
-        assert_eq!(text, "\nnext:\n  watch          a\n  all as a page  b c\n");
+        let serve = command_line(["serve", "runs/my first"]);
+        assert!(serve.ends_with(" serve 'runs/my first'"), "{serve}");
+        let text = next_lines(&[("serve", "a".to_owned()), ("all as a page", "b c".to_owned())]);
+        assert_eq!(text, "\nnext:\n  serve          a\n  all as a page  b c\n");
         assert_eq!(next_lines(&[]), "");
     }
 }

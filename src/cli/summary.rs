@@ -244,15 +244,6 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
     let peaks: Vec<_> = peak_memory.iter().enumerate().map(describe).collect();
     out.line(format_args!("peak memory     {}", peaks.join(", ")))?;
     print_sample(&outcome.trainer, dataset, out)?;
-    let decisions = outcome.trainer.kernels().decisions();
-    if !decisions.is_empty() {
-        let by_library = decisions.iter().filter(|line| line.contains(": cublaslt (")).count();
-        out.line(format_args!(
-            "matmuls         {by_library} of {} shapes by cuBLASLt: {}",
-            decisions.len(),
-            dir.device().display()
-        ))?;
-    }
     out.line(format_args!("settings        {}", dir.config().display()))?;
     out.line(format_args!("metrics         {}", dir.metrics().display()))?;
     if let Some(path) = &outcome.checkpoint {

@@ -128,6 +128,4 @@ pub struct DeviceRecord {
     pub profile: String,
     /// Version of this program.
     pub version: String,
-    /// Autotuning decisions: which kernel runs which matmul.
-    pub decisions: Vec<String>,
 }

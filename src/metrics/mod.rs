@@ -1,19 +1,17 @@
 //! The run directory: the files that `train` writes and other commands read.
 //!
 //! [`RunDir`] defines the layout. A [`MetricsRecord`] is one line of `metrics.jsonl`;
-//! [`StepLog`] appends lines and [`TailReader`] follows them. `device.json` holds a
-//! [`DeviceRecord`]. [`EventFile`] mirrors the metrics for TensorBoard.
+//! [`StepLog`] appends lines. `device.json` holds a [`DeviceRecord`].
+//! [`EventFile`] mirrors the metrics for TensorBoard.
 
 mod config;
 mod dir;
 mod log;
 mod record;
-mod tail;
 mod tensorboard;
 
 pub use config::Config;
 pub use dir::{DeviceRecord, RunDir};
 pub use log::{StepLog, last_eval_step, read_json_line};
 pub use record::{EvalRecord, MetricsRecord, SourceEvalRecord, StepRecord};
-pub use tail::{FileChange, NewLines, TailReader};
 pub use tensorboard::EventFile;

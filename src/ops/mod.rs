@@ -51,11 +51,6 @@ pub trait Kernels:
 {
     /// The device, for logs: `cpu avx512bf16, 2 threads`.
     fn describe(&self) -> String;
-    /// The choices that the kernels made after measurements, one per line, for the records of a
-    /// run. They change the speed, never the results.
-    fn decisions(&self) -> Vec<String> {
-        Vec::new()
-    }
     /// A tensor of zeros in the memory of the device.
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError>;
     /// The peak FLOP/s of matmuls of `precision`, for model FLOP utilization (PaLM, Chowdhery et

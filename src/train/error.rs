@@ -57,7 +57,7 @@ pub enum Error {
     },
     /// Another process trains the run.
     #[error(
-        "{} is being trained by {owner}; stop that process or wait for it; `neuroshard watch` \
+        "{} is being trained by {owner}; stop that process or wait for it; `neuroshard report` \
          shows its progress",
         .path.display()
     )]

@@ -11,7 +11,7 @@ use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
 use super::private::{PrivacyStatement, PrivateTraining, open_private};
 use super::receipts::ReceiptWriter;
-use super::run_log::{open_events, open_log, write_device};
+use super::run_log::{open_events, open_log};
 use super::save::Saver;
 use super::setup::{RunSetup, StartMode};
 use super::step::StepOutcome;
@@ -317,9 +317,6 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// Starts a checkpoint of this step, unless one exists.
     fn save(&mut self) -> Result<(), Error> {
-        if self.log.is_some() {
-            write_device(&self.setup)?;
-        }
         self.world.set_timeout(self.timeouts.disk_timeout());
         if let Some(log) = &mut self.log {
             log.sync().map_err(Error::file("write", log.path()))?;

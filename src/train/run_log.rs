@@ -24,13 +24,12 @@ pub(super) fn open_events(setup: &RunSetup<'_>, done: u64) -> Result<Option<Even
     new.map(Some).map_err(Error::file("create an event file in", dir))
 }
 
-/// Records this rank's device, and the kernel choices made so far.
-pub(super) fn write_device(setup: &RunSetup<'_>) -> Result<(), Error> {
+/// Records this rank's device.
+fn write_device(setup: &RunSetup<'_>) -> Result<(), Error> {
     let record = DeviceRecord {
         device: setup.kernels.describe(),
         profile: setup.plan.precision.name().into(),
         version: env!("CARGO_PKG_VERSION").into(),
-        decisions: setup.kernels.decisions(),
     };
     Ok(setup.dir.write_device(&record)?)
 }

@@ -79,10 +79,7 @@ fn the_commands_succeed(profile: &str) {
     let device = std::fs::read_to_string(dir.join("device.json")).unwrap();
     let device: serde_json::Value = serde_json::from_str(&device).unwrap();
     assert!(device["device"].as_str().unwrap().starts_with("cpu "), "{device}");
-    assert_eq!(
-        (&device["profile"], &device["decisions"]),
-        (&profile.into(), &serde_json::json!([]))
-    );
+    assert_eq!(device["profile"], profile);
     let logits = json(&["checkpoint", "logits", "--checkpoint", run, "--tokens", "1,2,3"]);
     let rows = logits["logits"].as_array().unwrap();
     assert_eq!((rows.len(), rows[0].as_array().unwrap().len()), (3, 64));
@@ -108,7 +105,7 @@ fn doctor_looks_at_everything_and_says_what_lacks_cost() {
     let ran = neuroshard(&["doctor"]).ok();
     assert!(ran.stdout.starts_with("ready: trains on "), "{}", ran.stdout);
     assert!(ran.stdout.contains("\nnext:\n"), "{}", ran.stdout);
-    for what in ["CPU ", "level ", "memory ", "speed ", "AMX ", "cuBLASLt ", "NCCL ", "MPI "] {
+    for what in ["CPU ", "level ", "memory ", "speed ", "AMX ", "NCCL ", "MPI "] {
         assert!(ran.stdout.lines().any(|line| line.starts_with(what)), "{what}: {}", ran.stdout);
     }
     let missing = ran.stdout.lines().filter(|line| line.contains("missing: ")).count();

@@ -1,13 +1,17 @@
 //! Signals, and kills at any time: only the steps since the last checkpoint are lost.
 
-use std::fs;
+use std::fs::{self, File, OpenOptions};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use rustix::pty::{self, OpenptFlags};
+use rustix::termios::{self, Winsize};
+
 use crate::process::{PROGRAM, losses, metrics, neuroshard, small_run, start, state_hash, train};
-use crate::watch::new_terminal;
 
 /// Takes about a second, so that signals arrive before the end.
 const LONG: [&str; 2] = ["train.steps=3000", "train.checkpoint_every=500"];
@@ -172,4 +176,18 @@ fn killed_at_any_moment_it_ends_at_the_same_bits() {
     assert_eq!(state_hash(&dir.join("checkpoints/00000400")), want);
     assert_eq!(losses(&dir), losses(&whole));
     assert!(metrics(&dir).iter().all(|line| line["kind"].is_string()));
+}
+
+/// Both ends of a pseudoterminal.
+fn new_terminal() -> (OwnedFd, File) {
+    let main = pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
+    pty::grantpt(&main).unwrap();
+    pty::unlockpt(&main).unwrap();
+    let name = pty::ptsname(&main, Vec::new()).unwrap();
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).custom_flags(0o400); // O_NOCTTY
+    let tty = options.open(name.to_str().unwrap()).unwrap();
+    let size = Winsize { ws_row: 30, ws_col: 110, ws_xpixel: 0, ws_ypixel: 0 };
+    termios::tcsetwinsize(&tty, size).unwrap();
+    (main, tty)
 }

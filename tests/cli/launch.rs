@@ -241,7 +241,7 @@ fn submitting_prints_the_jobs_number_or_says_why_not() {
     let (code, words, errors) = submit(path());
     assert!(code == Some(0) && errors.is_empty(), "{errors}");
     assert!(words.starts_with("submitted job 42\n"), "{words}");
-    assert!(words.contains("squeue --jobs 42\n") && words.contains(" watch runs/"), "{words}");
+    assert!(words.contains("squeue --jobs 42\n") && words.contains(" report runs/"), "{words}");
     sbatch("#!/bin/sh\ncat > /dev/null\necho 'invalid account' >&2\nexit 1\n");
     let (code, _, words) = submit(path());
     assert!(code == Some(1) && words.contains("invalid account"), "{words}");

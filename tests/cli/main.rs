@@ -53,4 +53,3 @@ mod sweep;
 mod tensorboard;
 mod token_files;
 mod warnings;
-mod watch;

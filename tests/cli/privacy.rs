@@ -34,7 +34,6 @@ fn a_private_run_has_the_same_bits_on_any_ranks_and_keeps_its_secret() {
         .collect();
     assert!(spent.is_sorted() && spent.len() >= 2 && *spent.last().unwrap() <= 8.0, "{spent:?}");
     let says = |args: &[&str]| run_in(dir, args).ok().stdout;
-    assert!(says(&["watch", "--once", "r"]).contains("privacy     epsilon "));
     let shown = says(&["checkpoint", "show", "r"]);
     assert!(
         shown.contains(&format!("privacy         epsilon {:.3}", spent.last().unwrap())),

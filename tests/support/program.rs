@@ -47,6 +47,7 @@ pub fn program(args: &[&str]) -> Command {
 pub fn ok(args: &[&str]) -> String {
     let output = program(args).output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{args:?}: {errors}");
-    String::from_utf8(output.stdout).unwrap()
+    let printed = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{args:?}: {}\n{printed}{errors}", output.status);
+    printed
 }

@@ -118,38 +118,6 @@ pub enum Work {
         /// Number of bytes.
         bytes: usize,
     },
-    /// [`CudaDevice::call_library`].
-    Library(LibraryCall),
-}
-
-/// Work that an NVIDIA library enqueues itself.
-pub trait LibraryWork: Debug + Send + Sync {
-    /// Enqueues the work on the stream with this handle ([`Stream::handle`]), which belongs to the
-    /// calling thread's device. After the first call, it may also be called during graph capture.
-    fn enqueue(&self, stream: u64, at: &[DeviceAddress; 4]) -> Result<(), CudaError>;
-}
-
-/// A call of [`LibraryWork`], with its addresses.
-#[derive(Clone, Debug)]
-pub struct LibraryCall {
-    /// The work.
-    pub work: Arc<dyn LibraryWork>,
-    /// Addresses; `work` knows their meaning.
-    pub addresses: [DeviceAddress; 4],
-}
-
-impl LibraryCall {
-    /// Equal for two calls of the same work.
-    pub fn identity(&self) -> usize {
-        Arc::as_ptr(&self.work).addr()
-    }
-}
-
-impl PartialEq for LibraryCall {
-    fn eq(&self, other: &Self) -> bool {
-        // Both are alive, so equal addresses mean the same work.
-        self.identity() == other.identity() && self.addresses == other.addresses
-    }
 }
 
 /// A graph that the device has stored.
@@ -201,16 +169,7 @@ pub trait CudaDevice: Debug + Send + Sync {
             }),
             Work::Copy { to, from, bytes } => self.copy(*to, *from, *bytes),
             Work::Clear { to, bytes } => self.clear(*to, *bytes),
-            Work::Library(call) => self.call_library(call),
         })
-    }
-    /// Runs a call of a library. Only for devices with a [`Self::stream`].
-    ///
-    /// As with [`Self::launch`], the work must access only live allocations, and only the launchers
-    /// of this backend call this.
-    fn call_library(&self, call: &LibraryCall) -> Result<(), CudaError> {
-        let cause = format!("this device has no stream for {:?}", call.work);
-        Err(CudaError::Driver { call: "a library call", cause })
     }
     /// Creates a graph of `work` without running it. Returns `None` if the device has no graphs.
     fn capture_graph(&self, work: &[Work]) -> Result<Option<GraphId>, CudaError> {
@@ -393,14 +352,6 @@ pub enum CudaError {
         /// The function.
         call: &'static str,
         /// The driver's error text.
-        cause: String,
-    },
-    /// A call of a library on the device's stream failed.
-    #[error("{call}: {cause}")]
-    Library {
-        /// The function.
-        call: &'static str,
-        /// The library's error text.
         cause: String,
     },
     /// The emulator is not available, or a call failed.

@@ -4,11 +4,6 @@
 //! write, `synchronize`). A batch that occurs a second time is captured as a graph, which needs
 //! only one driver call. Training steps repeat the same work, so they run as graphs from the third
 //! step on. This is invisible to callers.
-//!
-//! A cuBLASLt matmul is recorded as a `LibraryCall` (the plan and four addresses) and compared like
-//! other work. The library is called during stream capture, so its kernels join the graph. It loads
-//! and allocates nothing then, because both the plan and the batch have already run. If CUDA
-//! rejects the capture, the batch runs without a graph.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,8 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use super::device::{
-    CudaDevice, CudaError, DeviceAddress, Event, GraphId, Launch, LibraryCall, Matrix, Memory,
-    Stream, Work,
+    CudaDevice, CudaError, DeviceAddress, Event, GraphId, Launch, Matrix, Memory, Stream, Work,
 };
 
 /// A device that runs work in batches.
@@ -45,8 +39,6 @@ struct Batch {
     work: Vec<Work>,
     /// `None` until the batch occurs a second time.
     graph: Option<GraphId>,
-    /// CUDA rejected to capture a library call in it.
-    capture_refused: bool,
     last_used: u64,
 }
 
@@ -82,15 +74,8 @@ impl GraphDevice {
         match state.known.get_mut(&key) {
             Some(batch) if batch.work == work => {
                 batch.last_used = clock;
-                if batch.graph.is_none() && !batch.capture_refused {
-                    batch.graph = match self.device.capture_graph(&work) {
-                        Err(error) if is_refused_capture(&error, &work) => {
-                            tracing::warn!("a library call runs without a graph: {error}");
-                            batch.capture_refused = true;
-                            None
-                        }
-                        recorded => recorded?,
-                    };
+                if batch.graph.is_none() {
+                    batch.graph = self.device.capture_graph(&work)?;
                 }
                 match batch.graph {
                     Some(graph) => self.device.launch_graph(graph),
@@ -102,10 +87,8 @@ impl GraphDevice {
                 if state.known.len() >= MAX_KNOWN_BATCHES {
                     self.forget_oldest(state);
                 }
-                let replaced = state.known.insert(
-                    key,
-                    Batch { work, graph: None, capture_refused: false, last_used: clock },
-                );
+                let replaced =
+                    state.known.insert(key, Batch { work, graph: None, last_used: clock });
                 self.forget(replaced);
                 Ok(())
             }
@@ -178,10 +161,6 @@ impl CudaDevice for GraphDevice {
         self.device.max_shared_bytes(kernel)
     }
 
-    fn call_library(&self, call: &LibraryCall) -> Result<(), CudaError> {
-        self.add(Work::Library(call.clone()))
-    }
-
     fn synchronize(&self) -> Result<(), CudaError> {
         self.flush(&mut self.state())?;
         self.device.synchronize()
@@ -249,15 +228,8 @@ impl Hash for Work {
             }
             Self::Copy { to, from, bytes } => (to, from, bytes).hash(hasher),
             Self::Clear { to, bytes } => (to, bytes).hash(hasher),
-            Self::Library(call) => (call.identity(), call.addresses).hash(hasher),
         }
     }
-}
-
-/// Whether the capture failed because of a library call, so the work can still run without a graph.
-fn is_refused_capture(error: &CudaError, work: &[Work]) -> bool {
-    !matches!(error, CudaError::Sticky { .. })
-        && work.iter().any(|work| matches!(work, Work::Library(_)))
 }
 
 /// Shorter batches run call by call, because a graph would not be faster.

@@ -1,5 +1,5 @@
-//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` uses tensor cores: with cuBLASLt (`cublaslt`) or
-//! Hopper's warpgroups if they passed their tests on this device, else with mma.sync.
+//! Matmuls. `f32` and `bf16` use plain FMAs, `tc` uses tensor cores: with Hopper's warpgroups if
+//! they passed their tests on this device, else with mma.sync.
 
 use super::Cuda;
 use super::device::{DeviceAddress, Matrix};
@@ -59,7 +59,7 @@ impl Kernel for Cuda {
 
 /// Which operands are contiguous along k.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Layout {
+enum Layout {
     /// Both along.
     Forward,
     /// A along k, B not.
@@ -70,7 +70,7 @@ pub(super) enum Layout {
 
 impl Layout {
     /// Whether A and B are contiguous along k.
-    pub fn along(self) -> [bool; 2] {
+    fn along(self) -> [bool; 2] {
         match self {
             Self::Forward => [true, true],
             Self::BackwardInput => [true, false],
@@ -80,14 +80,14 @@ impl Layout {
 }
 
 /// `out(M, N) = [out +] A · B`.
-pub(super) struct Gemm {
-    pub out: DeviceAddress,
-    pub a: DeviceAddress,
-    pub b: DeviceAddress,
+struct Gemm {
+    out: DeviceAddress,
+    a: DeviceAddress,
+    b: DeviceAddress,
     /// M, N and K.
-    pub extents: [usize; 3],
-    pub layout: Layout,
-    pub start: AccumulatorInit,
+    extents: [usize; 3],
+    layout: Layout,
+    start: AccumulatorInit,
 }
 
 impl Gemm {
@@ -101,20 +101,8 @@ impl Gemm {
         let whole = |x: Matrix| whole_runs(DType::Bf16, x.columns, &[x.address]);
         let aligned = self.operands().into_iter().all(whole);
         let has_outputs = self.extents.iter().all(|x| *x > 0);
-        if !aligned || !has_outputs {
+        if !aligned || !has_outputs || cuda.launches.matmul_wgmma == 0 {
             return self.run_mma(cuda, op, aligned);
-        }
-        match cuda.cublaslt_call(op, self)? {
-            Some(call) => cuda.device.call_library(&call).map_err(|error| cuda.op_error(op, error)),
-            None => self.run_own_kernel(cuda, op),
-        }
-    }
-
-    /// Uses our best kernel for tensor cores. The matmul must not be empty, and all rows must
-    /// consist of whole runs of 16 bytes.
-    pub fn run_own_kernel(&self, cuda: &Cuda, op: &'static str) -> Result<(), OpError> {
-        if cuda.launches.matmul_wgmma == 0 {
-            return self.run_mma(cuda, op, true);
         }
         match cuda.tensor_maps(op, &self.operands())? {
             Some(maps) => self.run_wgmma(cuda, op, maps),
@@ -123,7 +111,7 @@ impl Gemm {
     }
 
     /// A and B as they are stored.
-    pub fn operands(&self) -> [Matrix; 2] {
+    fn operands(&self) -> [Matrix; 2] {
         let [m, n, k] = self.extents;
         let [along_a, along_b] = self.layout.along();
         let matrix = |address, outer, along| {
@@ -144,7 +132,7 @@ impl Gemm {
     }
 
     /// Uses tensor cores with mma.sync. `aligned`: all rows consist of whole runs of 16 bytes.
-    pub fn run_mma(&self, cuda: &Cuda, op: &'static str, aligned: bool) -> Result<(), OpError> {
+    fn run_mma(&self, cuda: &Cuda, op: &'static str, aligned: bool) -> Result<(), OpError> {
         let [m, n, _] = self.extents;
         let tiles = m.div_ceil(MMA_TILE) * n.div_ceil(MMA_TILE);
         let call = cuda.kernel(op, self.names()[if aligned { 2 } else { 3 }]);

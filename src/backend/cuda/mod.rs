@@ -9,9 +9,8 @@
 //! The host synchronizes once per step, for the losses and the gradient norm. Loss-spike skipping
 //! and gradient clipping run in f64 on the host.
 //!
-//! Kernels are used only after a test on the device itself: ours against the CPU's
-//! (`job::self_test`), and each matmul of cuBLASLt against ours (`cublaslt`). docs/KERNELS.md is
-//! the guide. **Nothing here has run on a GPU yet.**
+//! Kernels are used only after they have matched the CPU's on the device itself (`job::self_test`).
+//! docs/KERNELS.md is the guide. **Nothing here has run on a GPU yet.**
 
 mod adamw;
 mod attention;
@@ -19,7 +18,6 @@ mod buffer;
 mod ceiling;
 mod comm_stream;
 mod cross_entropy;
-pub mod cublaslt;
 mod cut;
 pub mod device;
 mod digest;
@@ -45,13 +43,12 @@ use std::time::Duration;
 pub use attention::{MAX_HEAD, TC_HEAD_DIMS};
 use buffer::Buffer;
 pub use comm_stream::CommStream;
-use cublaslt::{Plans, WORKSPACE_BYTES};
 use device::CudaDevice;
 pub use elementwise::InPlaceAdd;
 use scratch::Scratch;
 use tensor_maps::TensorMaps;
 
-use crate::backend::tuning::{GemmProvider, Launches};
+use crate::backend::tuning::Launches;
 use crate::ops::{DeviceMemory, Kernels, OpError, Precision, TensorCore};
 use crate::tensor::{DType, Shape, Tensor};
 
@@ -62,7 +59,6 @@ pub struct Cuda {
     scratch: Arc<Scratch>,
     launches: Launches,
     tensor_maps: Arc<Mutex<TensorMaps>>,
-    plans: Arc<Plans>,
 }
 
 impl Cuda {
@@ -72,7 +68,6 @@ impl Cuda {
             device,
             scratch: Arc::default(),
             tensor_maps: Arc::default(),
-            plans: Arc::default(),
             launches: Launches::default(),
         }
     }
@@ -144,9 +139,7 @@ impl Kernels for Cuda {
         // If the driver does not report the memory, a later allocation fails instead.
         let bus_id = self.device.stream()?.bus_id;
         let free_bytes = self.device.memory().ok()?.free_bytes;
-        // This runs before the first matmul, when the workspace of cuBLASLt is not yet allocated.
-        let taken = if self.launches.product == GemmProvider::Ours { 0 } else { WORKSPACE_BYTES };
-        Some(DeviceMemory { bus_id, free_bytes: free_bytes.saturating_sub(taken as u64) })
+        Some(DeviceMemory { bus_id, free_bytes })
     }
 
     fn zeros(&self, dtype: DType, shape: &[usize]) -> Result<Tensor, OpError> {
@@ -166,10 +159,6 @@ impl Kernels for Cuda {
             _ => (f64::NAN, f64::NAN),
         };
         if matches!(precision, Precision::Tc(_)) { mma } else { fmas }
-    }
-
-    fn decisions(&self) -> Vec<String> {
-        self.plans.lines(self.launches.product)
     }
 
     fn as_any_device(&self) -> Option<&dyn Any> {

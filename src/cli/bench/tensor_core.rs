@@ -1,18 +1,12 @@
 //! `neuroshard bench tensor-core`: checks random matmuls bitwise against the tensor-core model.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
-use serde::de::value;
-
 use super::{Settings, open_reference};
-use crate::backend;
-use crate::backend::tuning::{GemmProvider, Launches};
 use crate::bench::tensor_core::compare;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
-use crate::ops::{Kernels, Precision};
+use crate::ops::Precision;
 use crate::train::{Numerics, Profile};
 
 /// Arguments of `bench tensor-core`.
@@ -26,26 +20,6 @@ pub struct Args {
     /// Stop after this many seconds, even if fewer outputs were compared; 0: no limit.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     seconds: u64,
-    /// GEMM implementation on a GPU: ours, cublaslt (where it is bitwise identical) or auto (the
-    /// faster one). Default: the value in device.tuning.
-    #[arg(long, value_name = "NAME", value_parser = parse_provider)]
-    product: Option<GemmProvider>,
-}
-
-/// Parses the name as a tuning file does.
-fn parse_provider(name: &str) -> Result<GemmProvider, value::Error> {
-    GemmProvider::deserialize(value::StrDeserializer::new(name))
-}
-
-/// Opens the device with the chosen GEMM implementation.
-fn open(args: &Args, config: &backend::Config) -> Result<Arc<dyn Kernels>, Failure> {
-    let Some(product) = args.product else { return device::open(config) };
-    let Some(kernels_of) = backend::open_tunable(config)? else {
-        return Err("--product is only for GPUs: use --set device.kind=cuda".into());
-    };
-    let launch =
-        backend::load_tuning(config)?.map_or_else(Launches::default, |tuning| tuning.launch);
-    Ok(kernels_of(Launches { product, ..launch }))
 }
 
 /// Runs the command. It fails at the end if any output differed.
@@ -55,7 +29,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let Precision::Tc(core) = numerics.precision() else {
         return Err("the tc profile has no tensor core".into());
     };
-    let kernels = open(args, &config.device)?;
+    let kernels = device::open(&config.device)?;
     let model = open_reference(&config.device)?;
     out.line(format_args!(
         "matmuls of {} against the {core:?} model on {}",
@@ -80,9 +54,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         }
     }
     out.line(format_args!("{outputs} outputs, {different} of them different"))?;
-    for decision in kernels.decisions() {
-        out.line(format_args!("  {decision}"))?;
-    }
     if outputs < args.outputs {
         out.line(format_args!("NOT ALL: {} were requested, but time ran out", args.outputs))?;
     }

@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::{env, fmt, fs};
 
 use crate::backend::cuda::{Cuda, driver, embedded};
-use crate::backend::tuning::{GemmProvider, Launches};
 use crate::backend::{self, Unavailable};
 use crate::bench::equal::{BitComparison, check};
 use crate::bench::{OPERATIONS, tensor_core};
@@ -63,8 +62,7 @@ impl SelfTest {
     /// Tests every operation on `gpu`, and caches the result. The CPU uses `threads` threads.
     pub fn run(gpu: &Cuda, threads: usize) -> Result<Self, Unavailable> {
         let cpu = backend::select(&backend::Config { threads, ..backend::Config::cpu() })?;
-        // cuBLASLt would hide our matmuls, against which each of its shapes is tested later.
-        let launches = Launches { product: GemmProvider::Ours, ..gpu.launches() };
+        let launches = gpu.launches();
         let test = |op| {
             let compare = |launches| compare(op, &gpu.with_launches(launches), cpu.as_ref());
             let (mismatches, error) = match compare(launches) {

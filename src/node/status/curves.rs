@@ -1,5 +1,5 @@
 //! The curves of the whole run. The node logs them in its directory like a run's metrics, with one
-//! step per exchange, so that `report`, `watch` and TensorBoard can read them.
+//! step per exchange, so that `report` and TensorBoard can read them.
 
 use std::collections::BTreeMap;
 use std::fs::File;

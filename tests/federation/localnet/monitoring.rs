@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::{env, fs};
 
-use neuroshard::metrics::{MetricsRecord, TailReader};
+use neuroshard::metrics::MetricsRecord;
 use neuroshard::node::{NodePhase, NodeStatus};
 use serde_json::{Value, json};
 
@@ -34,7 +34,9 @@ impl Federation {
     }
 
     fn records(&self) -> Vec<MetricsRecord> {
-        TailReader::new(&self.path(0).join("metrics.jsonl")).read_new().unwrap().lines
+        let text = fs::read_to_string(self.path(0).join("metrics.jsonl")).unwrap_or_default();
+        // The last line may still be incomplete.
+        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
     /// The body of a page of m0's dashboard.
@@ -118,7 +120,6 @@ fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
     for chart in ["Training loss over tokens", "Held-out loss over tokens", "Learning rate"] {
         assert!(html.contains(chart) && !html.contains("config.toml"), "{chart}");
     }
-    assert!(ok(&["watch", &dir, "--once"]).contains("round 12"));
     refused(&["generate", &dir], "node model");
     let mut files = fs::read_dir(&dir).unwrap().flatten();
     assert!(files.any(|it| it.file_name().to_string_lossy().starts_with("events.out.tfevents.")));

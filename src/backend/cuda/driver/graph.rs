@@ -1,8 +1,4 @@
 //! CUDA graphs: recorded work, captured from a stream.
-//!
-//! The work of a library is captured too, and its kernels become nodes of the graph. This work has
-//! already run once (`LibraryWork::enqueue`), so the library loads and allocates nothing during the
-//! capture.
 
 use cudarc::driver::{result, sys};
 

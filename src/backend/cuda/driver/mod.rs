@@ -23,8 +23,7 @@ use cudarc::driver::{result, sys};
 pub use detect::{GpuInfo, detect_gpus, is_gpu_present, usable_gpu};
 
 use super::device::{
-    CudaDevice, CudaError, DeviceAddress, Event, GraphId, Launch, LibraryCall, Matrix, Memory,
-    Stream, Work,
+    CudaDevice, CudaError, DeviceAddress, Event, GraphId, Launch, Matrix, Memory, Stream, Work,
 };
 use context::Context;
 use error::lock;
@@ -188,13 +187,6 @@ impl CudaDevice for Gpu {
     fn max_shared_bytes(&self, kernel: &'static str) -> Result<usize, CudaError> {
         self.context.bind()?;
         self.context.max_shared_bytes(kernel)
-    }
-
-    fn call_library(&self, call: &LibraryCall) -> Result<(), CudaError> {
-        self.context.bind()?;
-        call.work.enqueue(self.stream.0 as u64, &call.addresses)?;
-        self.context.note_launch("(in a library)");
-        Ok(())
     }
 
     fn synchronize(&self) -> Result<(), CudaError> {
