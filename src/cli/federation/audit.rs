@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::json;
 
@@ -21,7 +21,7 @@ use crate::job::federation::{
     node_history,
 };
 use crate::job::{self, Rank};
-use crate::node;
+use crate::node::{self, NodeStatus};
 
 /// Arguments of `audit federation`.
 #[derive(Debug, clap::Args)]
@@ -136,11 +136,10 @@ impl ArchiveArgs {
     }
 
     fn read(&self, history: &History, genesis: &Genesis) -> Result<Archive, job::Error> {
-        let exchanges = history.exchanges()?;
         let beside = Some(self.archive.join(CHAIN_FILE)).filter(|file| file.is_file());
         let chain = self.chain.clone().or(beside);
         if chain.is_some() || History::is_in(&self.archive) {
-            return Archive::read(history, &exchanges, genesis, chain.as_deref());
+            return Archive::read(history, genesis, chain.as_deref());
         }
         let scratch = ScratchDir::create()?;
         let chain = scratch.path().join(CHAIN_FILE);
@@ -148,7 +147,24 @@ impl ArchiveArgs {
             let reason = format!("the node's own chain cannot be read ({error}); name a file");
             job::Error::invalid("--chain", reason)
         })?;
-        Archive::read(history, &exchanges, genesis, Some(&chain))
+        self.await_last_round(history);
+        Archive::read(history, genesis, Some(&chain))
+    }
+
+    /// A running node archives a round shortly after its block. Until then the round would look
+    /// withheld, as it does if this wait times out.
+    fn await_last_round(&self, history: &History) {
+        let is_running =
+            || NodeStatus::read(&self.archive).is_some_and(|it| it.is_alive(node::unix_time()));
+        let Ok(ledger) = node::read_ledger(&self.archive) else { return };
+        let last = ledger.exchanges().keys().rfind(|n| ledger.closed(**n).is_some());
+        let deadline = Instant::now() + ARCHIVING_TIMEOUT;
+        while last.is_some_and(|n| !history.exchange_path(*n).exists())
+            && is_running()
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_millis(50));
+        }
     }
 
     /// The spans that `--member` and `--round` select.
@@ -311,3 +327,4 @@ impl Report<'_> {
 
 /// The name of the chain in an archive.
 const CHAIN_FILE: &str = "chain";
+const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);

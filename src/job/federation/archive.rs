@@ -67,14 +67,9 @@ pub struct ChainCoverage {
 type Snapshots = BTreeMap<u64, Option<BlobRef>>;
 
 impl Archive {
-    /// Reads the records of `exchanges`, and compares them with `chain`. This reads no update. For
-    /// a running node, list the exchanges before exporting the chain, so that it covers them.
-    pub fn read(
-        history: &History,
-        exchanges: &[u64],
-        genesis: &Genesis,
-        chain: Option<&Path>,
-    ) -> Result<Self, Error> {
+    /// Reads the records of the exchanges, and compares them with `chain`. This reads no update.
+    pub fn read(history: &History, genesis: &Genesis, chain: Option<&Path>) -> Result<Self, Error> {
+        let exchanges = &history.exchanges()?;
         let mut snapshots: Snapshots =
             history.snapshots()?.into_iter().map(|n| (n, None)).collect();
         let mut cancelled = BTreeSet::new();

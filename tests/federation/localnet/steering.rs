@@ -3,7 +3,6 @@
 use std::fs;
 
 use neuroshard::node::read_ledger;
-use serde_json::Value;
 
 use super::{Federation, refused};
 use crate::program::{ok, program};
@@ -66,7 +65,8 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     federation.wait_for_exchanges(0, 6);
     federation.trainers = vec![None, None];
     let before = federation.model_hash(0, "before");
-    let round = federation.open_exchange() - 4;
+    // One more snapshot may be agreed meanwhile. That rotates out every other restore point.
+    let round = (federation.open_exchange() - 4) / 8 * 8;
     federation.amend(&[&format!("--rollback={round}"), "--set=optim.lr=1e-12"]);
     let point = format!("m1/spool/history/snapshots/{:012}", federation.open_exchange());
     federation.wait("the snapshot is restored", |this| this.temp.path().join(&point).exists());
@@ -76,6 +76,11 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     assert!(listed.contains("optim.lr = 1e-12\n  "), "{listed}");
     (0..2).for_each(|index| federation.start_trainer(index));
     federation.wait_for_exchanges(0, 6);
+    // A round that closes while the archive is read is not missing.
+    for _ in 0..4 {
+        let listed = ok(&["audit", "federation", &federation.dir(1), "--list"]);
+        assert!(!listed.contains("missing"), "{listed}");
+    }
     federation.trainers = vec![None, None];
     federation.model_hash(0, "after");
     let weights = |run: &str| {
@@ -99,12 +104,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     assert!(federation.shows(0, |it| it.exchanges.last().unwrap().lr <= 1.1e-12));
 
     // Every span on either side of the rollbacks replays from the archive and the chain.
-    let audit = ["audit", "federation", &federation.dir(1), "--json"];
-    federation.wait("the archive has the last round", |_| {
-        let listed: Value = serde_json::from_str(&ok(&[&audit[..], &["--list"]].concat())).unwrap();
-        listed["missing"].as_array().unwrap().is_empty()
-    });
-    ok(&[&audit[..], &["--all"]].concat());
+    ok(&["audit", "federation", &federation.dir(1), "--all"]);
     federation.check_agreement();
     assert!(federation.shows(0, |it| it.convictions.is_empty() && it.audits.attestations > 0));
     assert!(!federation.logs().contains("the archive lacks"), "{}", federation.logs());
