@@ -85,7 +85,7 @@ pub(super) fn settings_json(tokenizer: &Tokenizer, token: u32) -> Option<Vec<u8>
 }
 
 /// The files that may name the end of a document, the first choice first.
-pub(super) const SETTINGS_FILES: [&str; 4] =
+pub const SETTINGS_FILES: [&str; 4] =
     [TOKENIZER_CONFIG, "special_tokens_map.json", "generation_config.json", "config.json"];
 /// The file that names a tokenizer's class and special tokens.
 pub const TOKENIZER_CONFIG: &str = "tokenizer_config.json";

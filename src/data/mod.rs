@@ -41,7 +41,7 @@ mod validation;
 pub use batch::Batch;
 pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
 pub use corpus::Corpus;
-pub use end_token::TOKENIZER_CONFIG;
+pub use end_token::{SETTINGS_FILES, TOKENIZER_CONFIG};
 pub use error::DataError;
 pub use eval_data::EvalData;
 pub use input::{DEFAULT_FIELD, NamedSplit, is_prepared};

@@ -1,9 +1,9 @@
 //! Which datasets a federation can train on.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::Genesis;
-use crate::data::{Corpus, DataError, Dataset, Manifest};
+use crate::data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
 use crate::protocol::DataSource;
 
 impl Genesis {
@@ -14,8 +14,8 @@ impl Genesis {
     }
 
     /// Checks every byte of a dataset, and that no trainer can fail on it. A contributed dataset
-    /// must have the tokenizer of the genesis dataset in `original`; without that, it must be the
-    /// genesis dataset itself.
+    /// must have the tokenizer of the genesis dataset in `original`, and its chat settings or none.
+    /// Without `original`, it must be the genesis dataset itself.
     pub fn check_dataset(&self, dir: &Path, original: Option<&Path>) -> Result<(), DataError> {
         // Before the tokenizer is loaded: a hostile one could exhaust the node's memory.
         let tokenizer = |dir: &Path| std::fs::read(dir.join(Manifest::TOKENIZER_FILE)).ok();
@@ -26,12 +26,16 @@ impl Genesis {
             );
             return Err(DataError::Input { path: dir.to_owned(), reason });
         }
+        original.map_or(Ok(()), |original| check_settings_size(dir, original))?;
         let corpus = Corpus::open(dir)?;
         match original {
             Some(original) => {
                 let original = Corpus::open(original)?;
                 corpus.expect_tokenizer_of(&original)?;
-                Corpus::expect_one_template([&original, &corpus])?;
+                // Exports include these settings, so they could carry a hidden prompt or remote code.
+                if corpus.chat_settings().is_some_and(|own| Some(own) != original.chat_settings()) {
+                    return Err(other_settings(dir.join(TOKENIZER_CONFIG), original.dir()));
+                }
                 if let Some(reason) = corpus.manifest().cut_chats(self.train.seq_len) {
                     return Err(DataError::Input { path: dir.to_owned(), reason });
                 }
@@ -53,3 +57,25 @@ impl Genesis {
         self.federation.dataset.is_none_or(|hash| hash == manifest.dataset_hash())
     }
 }
+
+/// Parsed JSON can take over a hundred times the size of its file.
+fn check_settings_size(dir: &Path, original: &Path) -> Result<(), DataError> {
+    let size = |dir: &Path, name| dir.join(name).metadata().map_or(0, |file| file.len());
+    let is_large = |name: &_| size(dir, *name) > size(original, *name).max(MAX_NEW_SETTINGS_BYTES);
+    SETTINGS_FILES
+        .into_iter()
+        .find(is_large)
+        .map_or(Ok(()), |name| Err(other_settings(dir.join(name), original)))
+}
+
+fn other_settings(path: PathBuf, original: &Path) -> DataError {
+    let reason = format!(
+        "a contribution cannot change the federation's chat template or tokenizer settings; prepare \
+         it again with --tokenizer {} and without --chat-template",
+        original.join(Manifest::TOKENIZER_FILE).display()
+    );
+    DataError::Input { path, reason }
+}
+
+/// Enough to name an end-of-document token.
+const MAX_NEW_SETTINGS_BYTES: u64 = 4096;

@@ -7,6 +7,7 @@
 //! * `bundles/HASH.SIZE.wanted`: the operator asks the node to fetch it.
 //! * `bundles/HASH.SIZE.state`: the node's [`BundleState`], for whoever waits.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -111,7 +112,13 @@ impl Bundle {
         let is_bounded = |files: &Vec<BundleFile>| {
             files.iter().filter(|file| !file.is_bulk()).count() <= MAX_SMALL_FILES
         };
-        let files = files.filter(is_bounded).ok_or(Error::InvalidIndex)?;
+        // Each entry is hashed and may be copied, but its blob is uploaded only once.
+        let has_few_repeats = |files: &Vec<BundleFile>| {
+            let mut seen = BTreeSet::new();
+            let repeats = files.iter().filter(|file| !seen.insert(file.blob.hash));
+            repeats.map(|file| u128::from(file.blob.size_bytes)).sum::<u128>() <= MAX_REPEATED_BYTES
+        };
+        let files = files.filter(is_bounded).filter(has_few_repeats).ok_or(Error::InvalidIndex)?;
         match files.iter().find(|file| !file.is_valid()) {
             Some(file) => Err(Error::InvalidBundleFile(format!("{:.80}", file.name))),
             None => Ok(Self { files }),
@@ -255,6 +262,7 @@ const WANTED: &str = ".wanted";
 const STATE: &str = ".state";
 const FORMAT: [u8; 4] = *b"NSB1";
 const MAX_NAME_BYTES: usize = 200;
+const MAX_REPEATED_BYTES: u128 = 1 << 30;
 const MAX_SMALL_FILES: usize = 32;
 
 #[cfg(test)]
@@ -264,7 +272,7 @@ mod tests {
     fn index(files: &[(&str, u64)]) -> Vec<u8> {
         let file = |&(name, size_bytes): &(&str, u64)| BundleFile {
             name: name.into(),
-            blob: BlobRef { hash: Hash([1; 32]), size_bytes },
+            blob: BlobRef { hash: Hash([size_bytes as u8; 32]), size_bytes },
         };
         Bundle { files: files.iter().map(file).collect() }.to_bytes()
     }
@@ -280,6 +288,7 @@ mod tests {
         let names = Vec::from_iter((10..50).map(|number| format!("{number}.json")));
         let many = Vec::from_iter(names.iter().map(|name| (name.as_str(), 1)));
         assert!(Bundle::parse(&index(&many)).is_err());
+        assert!(Bundle::parse(&index(&[("a.tokens", 1 << 31), ("b.tokens", 1 << 31)])).is_err());
         let endless = [&FORMAT[..], &[0xff; 8]].concat();
         let sizes = [("a.json", 1 << 27), ("a.tokens", u64::MAX)].map(|file| index(&[file]));
         for bad in [index(&[("a", 1), ("a", 2)]), endless, good[..20].into()].iter().chain(&sizes) {

@@ -210,3 +210,41 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     });
     assert!(!history.has_bundle(id));
 }
+
+#[test]
+fn a_contribution_cannot_bring_its_own_chat_settings() {
+    let temp = tempfile::tempdir().unwrap();
+    let path = |name: &str| temp.path().join(name);
+    fs::write(path("a.txt"), (0..3000).map(|n| format!("{n} ")).collect::<String>()).unwrap();
+    let chat = |n| format!("{{\"instruction\": \"{n}\", \"output\": \"b\"}}\n");
+    fs::write(path("a.jsonl"), (0..300).map(chat).collect::<String>()).unwrap();
+    let make = |input, out, tokenizer_of: Option<&str>, template: Option<&str>| {
+        let tokenizer = tokenizer_of.map(|dir| path(dir).join("tokenizer.json"));
+        let chat_template = template.map(Into::into);
+        let options = Options {
+            vocab_size: 300,
+            seq_len: 64,
+            tokenizer,
+            chat_template,
+            ..Options::default()
+        };
+        prepare(&[path(input)], &path(out), &options, &|_| {}).unwrap();
+    };
+    make("a.txt", "text", None, None);
+    make("a.txt", "more text", Some("text"), None);
+    make("a.txt", "templated", Some("text"), Some("chatml"));
+    make("a.jsonl", "chats", Some("templated"), None);
+    let mut genesis = neuroshard::genesis::Genesis::default();
+    genesis.train.seq_len = 64;
+    for (contribution, original) in [("more text", "text"), ("chats", "templated")] {
+        let check = || genesis.check_dataset(&path(contribution), Some(&path(original)));
+        check().unwrap();
+        let file = path(contribution).join("tokenizer_config.json");
+        let settings = fs::read_to_string(&file).unwrap_or(r#"{"chat_template": "x"}"#.into());
+        // The second is malformed, so its error shows that nothing has parsed it.
+        for hostile in [settings.replacen('{', r#"{"auto_map": {},"#, 1), "[".repeat(5000)] {
+            fs::write(&file, hostile).unwrap();
+            assert!(check().unwrap_err().to_string().contains("a contribution cannot change"));
+        }
+    }
+}
