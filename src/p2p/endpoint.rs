@@ -209,7 +209,7 @@ pub(super) fn transport(
 }
 
 /// Version of messages and blobs on the wire.
-const VERSION: u32 = 14;
+const VERSION: u32 = 15;
 /// The TLS identifier of the only key exchange.
 const X25519: u16 = 0x001d;
 /// See [`message_timeout`].

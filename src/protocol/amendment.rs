@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
 use super::{
-    Amount, BlobRef, ByzantineFraction, Economy, GrowthRules, MAX_REPLAY_FACTOR, Member, Rules,
+    Amount, BlobRef, ByzantineFraction, Economy, GrowthRules, Ledger, MAX_REPLAY_FACTOR, Member,
+    Rules,
 };
 use crate::crypto::{Domain, Hash, PeerId};
 
@@ -24,7 +25,7 @@ pub struct DataSource {
     pub bundle: BlobRef,
     /// Its share of the sequences, relative to the other sources; at least 1.
     pub weight: u32,
-    /// The member that is paid when it is trained on.
+    /// The first key of the member that is paid when it is trained on.
     pub contributor: PeerId,
 }
 
@@ -54,7 +55,7 @@ impl LearningRate {
 }
 
 /// Changes that take effect together, once more than two thirds of all stake back them. The
-/// default changes nothing, and withdraws a member's vote.
+/// default changes nothing, and withdraws a member's vote. Members are named by their first keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Amendment {
     /// Rewards and fees. Applies at once, like the next five.
@@ -102,8 +103,10 @@ impl Amendment {
         format!("{:.32}", self.id().to_string())
     }
 
-    /// What it changes in `rules`, one line each, with the keys of the genesis file.
-    pub fn describe(&self, rules: &Rules, name: &dyn Fn(&PeerId) -> String) -> Vec<String> {
+    /// What it changes in `ledger`, one line each, with the keys of the genesis file.
+    pub fn describe(&self, ledger: &Ledger, name: &dyn Fn(&PeerId) -> String) -> Vec<String> {
+        let rules = ledger.rules();
+        let name = &|id: &PeerId| name(&ledger.current_key(id).unwrap_or(*id));
         let mut lines = Vec::from_iter(self.rollback.map(|to| format!("roll back to round {to}")));
         self.training.describe(rules, name, &mut lines);
         lines.extend(self.byzantine_fraction.map(|ByzantineFraction(units)| {

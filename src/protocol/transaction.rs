@@ -147,8 +147,9 @@ pub enum Payload {
     ReplaceKey {
         /// The member.
         member: PeerId,
-        /// The key of its new node.
-        key: PeerId,
+        /// A signature by the new key. Without it, a cheater could hand its seat, and the blame for
+        /// its spans, to an honest node that is waiting to join.
+        consent: PeerSignature,
         /// As for `Invite`.
         height: u64,
     },
@@ -175,12 +176,31 @@ pub struct Transaction {
 }
 
 impl Payload {
+    /// The payload with which `owner` makes `key` the node key of `member`.
+    pub fn replace_key(
+        owner: PeerId,
+        member: PeerId,
+        key: &SigningKey,
+        federation: Hash,
+        height: u64,
+    ) -> Self {
+        let terms = encode(&(federation, owner, member, height));
+        Self::ReplaceKey {
+            member,
+            consent: PeerSignature::new(key, Domain::KeyConsent, &terms),
+            height,
+        }
+    }
+
     /// Whether the signatures inside the payload are valid for this `signer`.
     pub fn verify_proofs(&self, federation: Hash, signer: PeerId) -> bool {
         match self {
             Self::Audited(testimony) => testimony.verify(federation, signer),
             Self::DoubleVote { offender, evidence } => {
                 convict(federation, evidence) == Some(*offender)
+            }
+            Self::ReplaceKey { member, consent, height } => {
+                consent.verify(Domain::KeyConsent, &encode(&(federation, signer, member, height)))
             }
             _ => true,
         }

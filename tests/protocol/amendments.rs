@@ -307,3 +307,25 @@ fn a_member_becomes_private_only_once_its_public_spans_are_settled() {
     f.train_to(4, &ALL);
     assert_eq!([1, 2].map(|m| f.ledger.may_audit(&f.id(m), &f.span(3, 2))), [false, true]);
 }
+
+#[test]
+fn a_new_key_neither_voids_nor_redirects_a_vote() {
+    let mut f = Federation::new(&rules(4));
+    let stakes = vec![Member { id: f.id(2), stake: 5 }];
+    let amendment = Amendment { remove: Some(f.id(3)), stakes, ..Amendment::default() };
+    f.each(&[0, 1], |f, m| f.vote(m, &amendment));
+    f.block([f.replace_key(3, 3, 7), f.replace_key(2, 2, 8)]);
+    assert_eq!(f.examine(&f.replace_key(1, 1, 3)), Err(RefusalReason::AlreadyMember(f.id(3))));
+    f.block([f.vote(8, &amendment)]);
+    assert_eq!((f.validators(), f.member(8).stake), (vec![0, 1, 8], 5));
+}
+
+#[test]
+fn a_contributor_is_still_paid_with_a_new_key() {
+    let data = Some(source(&Federation::new(&rules(4)), 0, 1));
+    let mut f = Federation::new(&Rules { data, ..rules(4) });
+    f.block([f.replace_key(0, 0, 7)]);
+    f.train_to(2, &[1, 2, 3]);
+    f.pass(Window::Draw);
+    assert_eq!(f.paid(7), 3 * 200);
+}

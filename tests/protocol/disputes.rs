@@ -329,8 +329,7 @@ fn a_game_survives_new_keys_leaving_a_rollback_and_state_sync() {
     let id = f.challenge(0, span, 0);
     for (old, new) in [(5, 7), (0, 8)] {
         let (_, next) = f.next_move(&id).unwrap();
-        let (member, key, height) = (f.id(old), f.id(new), f.height());
-        f.block([(old, Payload::ReplaceKey { member, key, height })]);
+        f.block([f.replace_key(old, old, new)]);
         assert_eq!(f.examine(&(old, next.clone())), Err(RefusalReason::NotMember));
         f.block([(new, Payload::Leave { height: f.height() })]);
         f.block([(new, next)]);

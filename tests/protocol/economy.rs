@@ -182,9 +182,7 @@ fn the_owner_replaces_a_stolen_key_and_loses_nothing() {
     let member = f.id(0);
     f.exchange(&ALL);
     f.block([(0, Payload::SetOwner { member, owner: f.id(9), height: f.height() })]);
-    let replace = |f: &Federation, signer, key| {
-        (signer, Payload::ReplaceKey { member, key: f.id(key), height: f.height() })
-    };
+    let replace = |f: &Federation, signer, key| f.replace_key(signer, 0, key);
     assert_eq!(f.examine(&replace(&f, 0, 7)), Err(RefusalReason::NotOwner(member)));
     assert_eq!(f.examine(&replace(&f, 9, 1)), Err(RefusalReason::AlreadyMember(f.id(1))));
     f.block([replace(&f, 9, 7)]);

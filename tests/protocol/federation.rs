@@ -253,6 +253,11 @@ impl Federation {
         )
     }
 
+    pub fn replace_key(&self, owner: usize, old: usize, new: usize) -> Statement {
+        let (member, key) = (self.id(old), &self.keys[new]);
+        (owner, Payload::replace_key(self.id(owner), member, key, GENESIS, self.height()))
+    }
+
     pub fn late(&self, member: usize) -> Statement {
         (member, Payload::Late { exchange: self.open() })
     }

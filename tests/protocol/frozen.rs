@@ -72,7 +72,7 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
         ("stake", Payload::Stake { member, amount, height }),
         ("unstake", Payload::Unstake { member, amount, height }),
         ("set_owner", Payload::SetOwner { member, owner: other, height }),
-        ("replace_key", Payload::ReplaceKey { member, key: other, height }),
+        ("replace_key", f.replace_key(1, 1, 4).1),
         ("answer", play(Action::Answer(vec![hash(3), hash(4)]))),
         ("select", play(Action::Select(1))),
         ("prove", play(Action::Prove(snapshot(1)))),

@@ -50,7 +50,7 @@ fn statement(f: &Federation, (member, what, number): Action) -> Option<Statement
         15 => Payload::Stake { member: own, amount, height },
         16 => Payload::Unstake { member: own, amount, height },
         17 if number < 9 => Payload::SetOwner { member: own, owner: other, height },
-        18 if number < 18 => Payload::ReplaceKey { member: own, key: other, height },
+        18 if number < 18 => f.replace_key(member, member, number % 9).1,
         19 => f.next_move(&f.ledger.disputes().nth(number % 2)?.id)?.1,
         20 | 21 => {
             let record = f.ledger.disputes().nth(number % 2)?;

@@ -6,17 +6,13 @@ use neuroshard::protocol::{
 };
 
 use crate::audits::{buy, chance, replays};
-use crate::federation::{ALL, Federation, STAKE, Statement, hash, rules, rules_with};
+use crate::federation::{ALL, Federation, STAKE, hash, rules, rules_with};
 use crate::probation::{NEWCOMER, join, with_newcomer};
 use crate::sweep::cases;
 
 fn invite(f: &mut Federation, member: usize) {
     let (member, height) = (f.id(member), f.height());
     f.offer(f.validators().into_iter().map(|m| (m, Payload::Invite { member, height })));
-}
-
-fn replace_key(f: &Federation, owner: usize, old: usize, new: usize) -> Statement {
-    (owner, Payload::ReplaceKey { member: f.id(old), key: f.id(new), height: f.height() })
 }
 
 #[test]
@@ -34,14 +30,34 @@ fn a_new_key_can_complete_the_quorum_but_not_continue_a_span_or_flood_the_exchan
     let mut f = Federation::new(&rules(4));
     f.exchange(&ALL);
     f.block([f.receipt(0)]);
-    f.block([replace_key(&f, 0, 0, 7)]);
+    f.block([f.replace_key(0, 0, 7)]);
     // No replay could cover the old key's exchanges under the new name.
     let continued = f.receipt_with(7, |receipt| receipt.span_start = 0);
     assert_eq!(f.examine(&continued), Err(RefusalReason::SpanStart { start: 0 }));
     f.block([f.receipt(7)]);
-    assert_eq!(f.examine(&replace_key(&f, 0, 7, 8)), Err(RefusalReason::NewKey));
+    assert_eq!(f.examine(&f.replace_key(0, 7, 8)), Err(RefusalReason::NewKey));
     f.exchange(&[1, 2]);
-    assert_eq!(f.examine(&replace_key(&f, 0, 7, 8)), Ok(()));
+    assert_eq!(f.examine(&f.replace_key(0, 7, 8)), Ok(()));
+}
+
+#[test]
+fn a_seat_cannot_be_forced_on_a_key() {
+    let mut f = Federation::new(&rules(4));
+    let with_consent = |consent| (3, Payload::ReplaceKey { member: f.id(3), consent, height: 1 });
+    let [own, for_another_seat] = [3, 2].map(|member| match f.replace_key(member, member, 7).1 {
+        Payload::ReplaceKey { consent, .. } => consent,
+        _ => unreachable!(),
+    });
+    let mut forged = own.clone();
+    forged.signer = f.id(8);
+    let [valid, forged, copied] = [own, forged, for_another_seat].map(with_consent);
+    let federation = f.ledger.rules().federation;
+    assert_eq!(
+        [&valid, &forged, &copied].map(|it| f.sign(it.clone()).verify(federation)),
+        [true, false, false]
+    );
+    f.offer([forged, copied]);
+    assert_eq!(f.validators(), ALL);
 }
 
 #[test]
@@ -50,7 +66,7 @@ fn neither_a_new_key_nor_leaving_evades_a_verdict() {
     f.variants[3] = 1;
     f.train_to(2, &ALL);
     let span = f.span(3, 0);
-    f.block([buy(0, span), replace_key(&f, 3, 3, 7)]);
+    f.block([buy(0, span), f.replace_key(3, 3, 7)]);
     assert_eq!(chance(&f, 7, f.span(0, 0)), 0.0, "it could have ground this key");
     f.block([(7, Payload::Leave { height: f.height() })]);
     f.pass(Window::Draw);

@@ -55,7 +55,15 @@ fn private_work_is_paid_only_with_auditors_and_never_votes() {
 #[test]
 fn keys_that_the_genesis_file_names_stay() {
     let f = federation(&[0], 0);
-    let replace = |m| (m, Payload::ReplaceKey { member: f.id(m), key: f.id(9), height: 1 });
+    let replace = |m| f.replace_key(m, m, 9);
     let expected = |m| if m == 1 { Ok(()) } else { Err(RefusalReason::FixedKey(f.id(m))) };
     assert_eq!(ALL.map(|m| f.examine(&replace(m))), ALL.map(expected));
+}
+
+#[test]
+fn the_key_of_a_former_private_member_exempts_no_other_seat_from_audits() {
+    let mut f = federation(&[0], 0);
+    f.block([(2, Payload::Leave { height: f.height() })]);
+    Window::ALL.into_iter().for_each(|window| f.pass(window));
+    assert_eq!(f.examine(&f.replace_key(1, 1, 2)), Err(RefusalReason::FixedKey(f.id(2))));
 }

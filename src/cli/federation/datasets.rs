@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::ledger::signing_key;
 use super::node::genesis_of;
 use crate::cli::Failure;
 use crate::cli::data::prepare::prepare;
 use crate::cli::output::Stdout;
-use crate::data::{Corpus, Manifest, Options};
+use crate::crypto::PeerId;
+use crate::data::{Manifest, Options};
 use crate::files;
 use crate::history::BundleState;
 use crate::job::federation::{add_dataset, node_history};
@@ -58,6 +58,7 @@ pub fn with_text(
     sources: &[DataSource],
     text: &Path,
     weight: u32,
+    contributor: PeerId,
     out: &mut Stdout,
 ) -> Result<Vec<DataSource>, Failure> {
     let (genesis, history, mut sources) = (genesis_of(dir)?, node_history(dir), sources.to_vec());
@@ -80,7 +81,7 @@ pub fn with_text(
         (None, _) => sources.push(DataSource {
             bundle: add_dataset(&genesis, &history, &prepared.dir, Some(&original))?,
             weight,
-            contributor: signing_key(dir, None)?.public_key(),
+            contributor,
         }),
         (Some(index), 0) => _ = sources.remove(index),
         (Some(index), _) => sources[index].weight = weight,
@@ -108,7 +109,7 @@ fn check_mixture(dir: &Path, sources: &[DataSource]) -> Result<(), Failure> {
     let history = node_history(dir);
     let (dirs, mut shards) = (sources.iter().map(|it| history.bundle_dir(it.bundle)), 0);
     let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
-    for dir in dirs.clone() {
+    for dir in dirs {
         shards += Manifest::load(&dir)?.shards.len();
         bytes += dir.join(Manifest::FILE).metadata().map_or(0, |file| file.len());
     }
@@ -120,8 +121,7 @@ fn check_mixture(dir: &Path, sources: &[DataSource]) -> Result<(), Failure> {
         let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
         return Err(format!("the mixture has {shards} shards, but {most}").into());
     }
-    let corpora = dirs.map(|dir| Corpus::open(&dir)).collect::<Result<Vec<_>, _>>()?;
-    Ok(Corpus::expect_one_template(&corpora)?)
+    Ok(())
 }
 
 fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {

@@ -10,6 +10,7 @@ use crate::aggregate::Clip;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
+use crate::crypto::PeerId;
 use crate::job::federation::node_history;
 use crate::node;
 use crate::protocol::{
@@ -109,22 +110,23 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     for stake in &args.stakes {
         let expected = || format!("--stake {stake}: expected MEMBER=AMOUNT, such as jena=2");
         let (member, amount) = stake.split_once('=').ok_or_else(expected)?;
-        let (id, Amount(stake)) = (voter.names.find(member)?, amount.parse()?);
+        let (id, Amount(stake)) = (voter.first_key(member)?, amount.parse()?);
         amendment.stakes.push(Member { id, stake });
     }
     amendment.stakes.sort_by_key(|member| member.id);
-    amendment.remove = args.remove.as_ref().map(|name| voter.names.find(name)).transpose()?;
-    amendment.reinstate = args.reinstate.as_ref().map(|name| voter.names.find(name)).transpose()?;
+    amendment.remove = args.remove.as_ref().map(|name| voter.first_key(name)).transpose()?;
+    amendment.reinstate = args.reinstate.as_ref().map(|name| voter.first_key(name)).transpose()?;
     if let Some(member) = &args.private {
-        let auditors = args.auditors.iter().map(|name| voter.names.find(name));
+        let auditors = args.auditors.iter().map(|name| voter.first_key(name));
         amendment.private_member =
-            Some((voter.names.find(member)?, auditors.collect::<Result<_, _>>()?));
+            Some((voter.first_key(member)?, auditors.collect::<Result<_, _>>()?));
     }
     amendment.rollback = args.rollback.map(|round| voter.restore_point(round)).transpose()?;
     let Some(text) = &args.data else { return voter.back(&amendment, out) };
+    let own = voter.first_key(&signing_key(&args.dir, None)?.public_key().to_string())?;
     let before = voter.ledger.sources();
     amendment.training.sources =
-        Some(datasets::with_text(&args.dir, before, text, args.weight, out)?);
+        Some(datasets::with_text(&args.dir, before, text, args.weight, own, out)?);
     // A preparation can take hours.
     let voter = Voter::open(&args.dir)?;
     if voter.ledger.sources() != before {
@@ -166,6 +168,12 @@ impl<'a> Voter<'a> {
     fn open(dir: &'a Path) -> Result<Self, Failure> {
         let names = Names::read(dir).with_genesis(&genesis_of(dir)?);
         Ok(Self { dir, ledger: node::read_ledger(dir)?, names })
+    }
+
+    /// How an amendment names the member with this name or node key.
+    fn first_key(&self, member: &str) -> Result<PeerId, Failure> {
+        let id = self.names.find(member)?;
+        Ok(self.ledger.members().get(&id).map_or(id, |member| member.first_key))
     }
 
     fn find(&self, id: &str) -> Option<&Amendment> {
@@ -241,10 +249,12 @@ impl<'a> Voter<'a> {
         }
         let members = self.ledger.members().iter();
         let members =
-            members.filter(|(id, it)| it.is_validator() && amendment.remove != Some(**id));
+            members.filter(|(_, it)| it.is_validator() && amendment.remove != Some(it.first_key));
         let stakes = Vec::from_iter(members.map(|(id, member)| {
-            let granted =
-                stakes.iter().find(|it| it.id == *id).map_or(member.granted, |it| it.stake);
+            let granted = stakes
+                .iter()
+                .find(|it| it.id == member.first_key)
+                .map_or(member.granted, |it| it.stake);
             (member.stake - member.granted + granted, id)
         }));
         let all: u64 = stakes.iter().map(|(stake, _)| stake).sum();
@@ -263,7 +273,7 @@ impl<'a> Voter<'a> {
         out.line(format_args!("proposal {}", amendment.short_id()))?;
         // Members choose their names, so a name alone could be another's.
         let name = |id: &_| format!("{} (key {:.16})", self.names.name(id), id.to_string());
-        for line in amendment.describe(self.ledger.rules(), &name) {
+        for line in amendment.describe(&self.ledger, &name) {
             out.line(format_args!("  {line}"))?;
         }
         Ok(())
@@ -289,7 +299,7 @@ impl<'a> Voter<'a> {
         let byzantine_fraction = Some(ledger.byzantine_fraction());
         let current = Amendment { byzantine_fraction, training, ..Amendment::default() };
         out.line(format_args!("settings in round {}", ledger.open_exchange()))?;
-        for line in current.describe(&rules, &|id| self.names.name(id)) {
+        for line in current.describe(ledger, &|id| self.names.name(id)) {
             out.line(format_args!("  {line}"))?;
         }
         let points = Vec::from_iter(self.stored_restore_points().iter().map(u64::to_string));

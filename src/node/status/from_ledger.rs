@@ -39,7 +39,7 @@ impl ProposalStatus {
     pub(super) fn all(ledger: &Ledger, name: &dyn Fn(&PeerId) -> String) -> Vec<Self> {
         let proposals = ledger.proposals().into_iter().map(|proposal| Self {
             id: proposal.amendment.short_id(),
-            changes: proposal.amendment.describe(ledger.rules(), name).join(", "),
+            changes: proposal.amendment.describe(ledger, name).join(", "),
             stake_share: proposal.stake as f64 / ledger.all_stake().max(1) as f64,
             backers: proposal.backers,
         });

@@ -246,7 +246,7 @@ impl Reporter {
             LedgerEvent::Amended { id, from } => {
                 // A later block may have replaced it already.
                 let amendment = ledger.last_amendment().filter(|it| it.id() == id);
-                let changes = amendment.map(|it| it.describe(ledger.rules(), &|id| self.name(id)));
+                let changes = amendment.map(|it| it.describe(ledger, &|id| self.name(id)));
                 let changes = changes.map_or_else(|| id.to_string(), |lines| lines.join(", "));
                 (self.report)(&format!("amendment accepted: {changes} (in force by round {from})"));
                 self.curves.annotate(from, changes);

@@ -36,6 +36,12 @@ impl Ledger {
         proposals.into_values().collect()
     }
 
+    /// The node key of the member that joined with `first_key`.
+    pub fn current_key(&self, first_key: &PeerId) -> Result<PeerId, RefusalReason> {
+        let found = self.members.iter().find(|(_, member)| member.first_key == *first_key);
+        found.map(|(id, _)| *id).ok_or(RefusalReason::UnknownMember(*first_key))
+    }
+
     /// The amendment that was accepted last.
     pub fn last_amendment(&self) -> Option<&Amendment> {
         self.governance.last.as_ref()
@@ -94,6 +100,7 @@ impl Ledger {
             return Err(RefusalReason::NoRestorePoint { exchange });
         }
         if let Some(id) = remove {
+            let id = &self.current_key(id)?;
             let member = self.members.get(id).filter(|member| !member.is_leaving());
             member.ok_or(RefusalReason::UnknownMember(*id))?;
             if self.stake_where(|other, _| other != id) == 0 {
@@ -101,7 +108,7 @@ impl Ledger {
             }
         }
         if let Some(id) = amendment.reinstate {
-            let member = self.members.get(&id).ok_or(RefusalReason::UnknownMember(id))?;
+            let member = &self.members[&self.current_key(&id)?];
             if !member.is_suspended() && member.locked_bonds == 0 {
                 return Err(RefusalReason::Amendment("the member has not defaulted in a dispute"));
             }
@@ -118,14 +125,14 @@ impl Ledger {
         auditors: &BTreeSet<PeerId>,
     ) -> Result<(), RefusalReason> {
         let validator = |id: &PeerId| {
-            let member = self.members.get(id).filter(|member| member.is_validator());
+            let member = self.members.get(&self.current_key(id)?).filter(|it| it.is_validator());
             member.ok_or(RefusalReason::UnknownMember(*id))
         };
         let seat = validator(id)?.seat;
         auditors.iter().try_for_each(|auditor| validator(auditor).map(|_| ()))?;
         // Its spans are judged by the rules under which they began.
-        let has_work =
-            self.pending.updates.contains_key(id) || self.spans.values().any(|it| it.seat == seat);
+        let has_work = self.pending.updates.contains_key(&self.current_key(id)?)
+            || self.spans.values().any(|it| it.seat == seat);
         let why = if has_work {
             "the member has unpaid spans; stop its trainer, and wait until they are paid"
         } else if auditors.contains(id) {
@@ -155,7 +162,7 @@ impl Ledger {
             return Err(RefusalReason::Amendment("each member can have one stake, above 0"));
         }
         for Member { id, stake } in stakes {
-            let member = self.members.get(id).filter(|member| member.is_validator());
+            let member = self.members.get(&self.current_key(id)?).filter(|it| it.is_validator());
             let member = member.ok_or(RefusalReason::UnknownMember(*id))?;
             all = all.saturating_add(stake.saturating_sub(member.granted));
         }
@@ -193,14 +200,19 @@ impl Ledger {
             self.progress.byzantine_fraction = fraction;
         }
         amendment.stakes.iter().for_each(|member| self.grant(*member));
-        if let Some(member) = amendment.remove.and_then(|id| self.members.get_mut(&id)) {
+        if let Some(member) = amendment.remove.and_then(|id| self.named_mut(id)) {
             member.wants_to_leave = true;
             self.begin_leaving(events);
         }
-        if let Some(member) = amendment.reinstate.and_then(|id| self.members.get_mut(&id)) {
+        if let Some(member) = amendment.reinstate.and_then(|id| self.named_mut(id)) {
             (member.counts_from, member.locked, member.locked_bonds) = (0, 0, 0);
         }
-        self.rules.private_members.extend(amendment.private_member.clone());
+        if let Some((member, auditors)) = &amendment.private_member {
+            // Their keys cannot change from now on.
+            let current = |id| self.current_key(id).unwrap_or(*id);
+            let (member, auditors) = (current(member), auditors.iter().map(current).collect());
+            self.rules.private_members.insert(member, auditors);
+        }
         let earlier = std::mem::take(&mut self.governance.scheduled);
         self.governance.scheduled = amendment.training.clone().or(earlier);
         if let Some(exchange) = amendment.rollback {
@@ -209,9 +221,14 @@ impl Ledger {
         self.governance.last = Some(amendment);
     }
 
+    fn named_mut(&mut self, first_key: PeerId) -> Option<&mut MemberRecord> {
+        self.members.values_mut().find(|member| member.first_key == first_key)
+    }
+
     /// Sets a member's granted stake, by minting or burning the difference.
     fn grant(&mut self, Member { id, stake }: Member) {
-        let Some(old) = self.members.get(&id).map(|member| member.granted) else { return };
+        let Ok(id) = self.current_key(&id) else { return };
+        let old = self.members[&id].granted;
         let granted = old.min(stake).saturating_add(self.mint(stake.saturating_sub(old)));
         self.burn(old.saturating_sub(stake));
         self.members.entry(id).and_modify(|member| {

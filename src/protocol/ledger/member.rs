@@ -45,6 +45,8 @@ pub struct MemberRecord {
     pub locked: u64,
     /// The key that owns its funds and rewards.
     pub owner: PeerId,
+    /// The key with which it joined. Amendments name it by this, so a new key cannot dodge one.
+    pub first_key: PeerId,
     /// Whether it votes.
     pub standing: MemberStanding,
     /// Its index, which survives a change of key.
@@ -128,6 +130,7 @@ impl MemberRecord {
             unlocking: None,
             locked: 0,
             owner: member.id,
+            first_key: member.id,
             standing: MemberStanding::Invited,
             seat,
             trainer,

@@ -169,7 +169,8 @@ impl Ledger {
         let all = sources.iter().map(|source| u64::from(source.weight)).sum();
         let total = share(reward, self.rules.economy.dataset_percent.into(), 100);
         for source in sources {
-            let Some(seat) = self.members.get(&source.contributor).map(|it| it.seat) else {
+            let contributor = self.members.values().find(|it| it.first_key == source.contributor);
+            let Some(seat) = contributor.map(|it| it.seat) else {
                 continue;
             };
             let amount = self.mint(share(total, source.weight.into(), all));

@@ -81,15 +81,15 @@ impl Ledger {
                 }
                 self.examine_height(record.used_height, *height)
             }
-            Payload::ReplaceKey { member, key, height } => {
+            Payload::ReplaceKey { member, consent, height } => {
                 let record = self.owned(signer, member)?;
-                self.examine_newcomer(key)?;
-                let mut private = self.rules.private_members.iter();
-                if private.any(|(id, auditors)| id == member || auditors.contains(member)) {
-                    return Err(RefusalReason::FixedKey(*member));
-                }
-                if !key.is_valid_key() {
-                    return Err(RefusalReason::NoKey(*key));
+                self.examine_newcomer(&consent.signer)?;
+                // The new key may be that of a private member or an auditor that has left.
+                for key in [member, &consent.signer] {
+                    let mut private = self.rules.private_members.iter();
+                    if private.any(|(id, auditors)| id == key || auditors.contains(key)) {
+                        return Err(RefusalReason::FixedKey(*key));
+                    }
                 }
                 if self.has_new_key(record) && self.pending.updates.contains_key(member) {
                     return Err(RefusalReason::NewKey);
@@ -189,12 +189,12 @@ impl Ledger {
                     (record.owner, record.used_height) = (*owner, block);
                 }
             }
-            Payload::ReplaceKey { member, key, .. } => {
+            Payload::ReplaceKey { member, consent, .. } => {
                 if let Some(record) = self.members.remove(member) {
                     // Updates name their author, so the old key's span cannot continue.
                     self.pending.updates.remove(member);
                     let record = MemberRecord { used_height: block, key_height: block, ..record };
-                    self.members.insert(*key, record);
+                    self.members.insert(consent.signer, record);
                 }
             }
             _ => {}

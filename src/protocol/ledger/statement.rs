@@ -202,7 +202,7 @@ impl Ledger {
         if self.convictions.iter().any(is_ejected) {
             return Err(RefusalReason::Ejected(*key));
         }
-        match self.members.contains_key(key) {
+        match self.members.contains_key(key) || self.current_key(key).is_ok() {
             true => Err(RefusalReason::AlreadyMember(*key)),
             false => Ok(()),
         }

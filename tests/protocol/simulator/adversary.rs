@@ -326,7 +326,7 @@ impl Identity<'_, '_> {
             Move::SetOwner => {
                 Payload::SetOwner { member, owner: pick(random, &[member, stranger]), height }
             }
-            Move::ReplaceKey => Payload::ReplaceKey { member, key: stranger, height },
+            Move::ReplaceKey => self.node.key_replacement(self.member.owner, height),
         })
     }
 

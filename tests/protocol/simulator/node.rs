@@ -84,6 +84,12 @@ impl Node {
         &self.key
     }
 
+    /// The payload with which `owner` gives this node its next key.
+    pub fn key_replacement(&self, owner: PeerId, height: u64) -> Payload {
+        let key = node_key(self.index, self.generation + 1);
+        Payload::replace_key(owner, self.id, &key, self.ledger.rules().federation, height)
+    }
+
     /// Restarts the node and its trainer with the next key.
     pub fn replace_key(&mut self, now: Millis) {
         self.generation += 1;

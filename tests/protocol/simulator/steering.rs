@@ -41,8 +41,8 @@ impl World {
     pub fn reinstate(&mut self) {
         let mut members = self.ledger.members().iter();
         let locked = members.find(|(id, member)| member.locked > 0 && self.is_honest(id));
-        if let Some((&id, _)) = locked {
-            self.propose(&Amendment { reinstate: Some(id), ..Amendment::default() });
+        if let Some((_, member)) = locked {
+            self.propose(&Amendment { reinstate: Some(member.first_key), ..Amendment::default() });
             self.count("reinstatements");
         }
     }
@@ -61,7 +61,8 @@ impl World {
             nodes.any(|node| node.inventory.snapshots.get(exchange) == Some(&point.snapshot))
         });
         let points: Vec<_> = points.map(|(exchange, _)| *exchange).collect();
-        let coalition = self.ledger.members().keys().find(|id| !self.is_honest(id)).copied();
+        let coalition = self.ledger.members().iter().find(|(id, _)| !self.is_honest(id));
+        let coalition = coalition.map(|(_, member)| member.first_key);
         let (random, rules, mut amendment) =
             (&mut self.random, &self.scenario.rules, Amendment::default());
         if !points.is_empty() && random.chance(0.6) {
@@ -77,7 +78,8 @@ impl World {
             }
             4 => training.audit_percent = Some(pick(random, &[LEAST_AUDIT_PERCENT, 100])),
             5 => {
-                let (contributor, weight) = (self.nodes[0].id, 1 + random.below(9) as u32);
+                let (contributor, weight) =
+                    (super::scenario::first_id(0), 1 + random.below(9) as u32);
                 let source = |index| DataSource { bundle: bundle(index), weight, contributor };
                 training.sources = Some((0..1 + random.below(2)).map(source).collect());
             }

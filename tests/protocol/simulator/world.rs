@@ -424,8 +424,7 @@ impl World {
                 "fault: node crash"
             }
             7 => {
-                let key = self.nodes[index].next_id;
-                self.submit(owner, Payload::ReplaceKey { member, key, height });
+                self.submit(owner, self.nodes[index].key_replacement(owner, height));
                 self.submit(owner, Payload::Unstake { member, amount, height });
                 "fault: replaced key"
             }

@@ -65,20 +65,26 @@ pub struct StakeArgs {
 #[derive(Debug, clap::Args)]
 pub struct OwnerArgs {
     #[command(flatten)]
-    keys: KeyArgs,
+    signing: SigningArgs,
+    /// The new owner's public key, or its member's name.
+    #[arg(value_name = "KEY")]
+    owner: String,
+    /// The member: the public key of its node, or its name. Default: that of the node in DIR.
+    #[arg(long, value_name = "KEY")]
+    member: Option<String>,
     /// Allow an owner that the ledger does not know yet. A typo loses the member.
     #[arg(long)]
     new: bool,
 }
 
-/// Arguments of `ledger replace-key`, and most of `ledger owner`.
+/// Arguments of `ledger replace-key`.
 #[derive(Debug, clap::Args)]
 pub struct KeyArgs {
     #[command(flatten)]
     signing: SigningArgs,
-    /// The new public key, or its member's name.
-    #[arg(value_name = "KEY")]
-    other: String,
+    /// The file with the new secret key: NEW_DIR/key, after `neuroshard node key --dir NEW_DIR`.
+    #[arg(value_name = "FILE")]
+    new_key: PathBuf,
     /// The member: the public key of its node, or its name. Default: that of the node in DIR.
     #[arg(long, value_name = "KEY")]
     member: Option<String>,
@@ -190,9 +196,8 @@ pub fn unstake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
 
 /// Runs `ledger owner`.
 pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let OwnerArgs { keys: args, new } = args;
-    let owner = Names::read(&args.signing.dir).find(&args.other)?;
-    if args.signing.sign.is_none() && !new {
+    let owner = Names::read(&args.signing.dir).find(&args.owner)?;
+    if args.signing.sign.is_none() && !args.new {
         check_known(&args.signing.dir, owner)?;
     }
     let member = args.signing.member(args.member.as_ref())?;
@@ -201,9 +206,14 @@ pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
 
 /// Runs `ledger replace-key`.
 pub fn replace_key(args: &KeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let key = Names::read(&args.signing.dir).find(&args.other)?;
-    let member = args.signing.member(args.member.as_ref())?;
-    args.signing.send(|height| Payload::ReplaceKey { member, key, height }, out)
+    let (signing, key) = (&args.signing, SigningKey::load(&args.new_key)?);
+    let owner = signing_key(&signing.dir, signing.key.as_ref())?.public_key();
+    let member = signing.member(args.member.as_ref())?;
+    let federation = match &signing.at {
+        Some(at) => parse_at(at)?.0,
+        None => node::read_ledger(&signing.dir)?.rules().federation,
+    };
+    signing.send(|height| Payload::replace_key(owner, member, &key, federation, height), out)
 }
 
 /// Runs `ledger leave`.
