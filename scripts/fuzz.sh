@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs every fuzz target for some seconds: scripts/fuzz.sh [SECONDS]. See fuzz/README.md.
+# Runs every fuzz target for some seconds: scripts/fuzz.sh [SECONDS [PATTERN]]. See fuzz/README.md.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-seconds=${1:-60} out=target/fuzz
+seconds=${1:-60} pattern=${2:-.} out=target/fuzz
 command -v c++ >/dev/null || { echo "SKIPPED LOUDLY: libFuzzer needs a C++ compiler (apt install g++)"; exit 0; }
 
 # The same versions of all crates as in the program.
@@ -17,7 +17,27 @@ mkdir -p $out/corpus/{block,update,message}
 while read -r name digits; do
   basenc --base16 --decode <<<"${digits^^}" >"$out/corpus/message/$name-$(md5sum <<<"$digits" | head -c 8)"
 done <tests/golden/protocol.txt
-for target in block update message; do
-  "$out/$host/debug/$target" $out/corpus/$target -artifact_prefix=$out/$target- -max_total_time="$seconds" \
-    -max_len=65536 -timeout=10 -rss_limit_mb=2048
+
+failed=0
+# fuzz TARGET NAME
+fuzz() {
+  [[ $2 =~ $pattern ]] || return 0
+  if "$out/$host/debug/$1" "$out/corpus/$2" -artifact_prefix="$out/$2-" -max_total_time="$seconds" \
+    -max_len=65536 -timeout=10 -rss_limit_mb=2048 >"$out/$2.log" 2>&1; then
+    echo "ok      $2: $(tail -n 1 "$out/$2.log")"
+  else
+    echo "FAILED  $2: see $out/$2.log"
+    failed=1
+  fi
+}
+for target in block update message; do fuzz $target $target; done
+
+FUZZ_DIR=$(mktemp -d)
+export FUZZ_DIR
+trap 'rm -rf "$FUZZ_DIR"' EXIT
+formats=$("$out/$host/debug/file")
+for format in $formats; do
+  install -D "$FUZZ_DIR/$format" "$out/corpus/${format/\//-}/example"
+  FUZZ_FORMAT=$format fuzz file "${format/\//-}"
 done
+exit $failed

@@ -5,5 +5,6 @@ mod checkpoint;
 mod checkpoint_ranks;
 mod datasets;
 mod export;
+mod hostile;
 mod inputs;
 mod integrity;

@@ -1,0 +1,31 @@
+//! Any bytes as a foreign file. `FUZZ_FORMAT` names the format, and `FUZZ_DIR` a scratch directory.
+//! Without a format, this writes the valid examples there and lists them.
+#![no_main]
+
+#[path = "../../tests/data/hostile/formats.rs"]
+mod formats;
+
+use std::path::PathBuf;
+use std::sync::LazyLock;
+use std::{env, fs, panic, process};
+
+use formats::{FORMATS, Format, write_examples};
+use libfuzzer_sys::fuzz_target;
+
+static TARGET: LazyLock<(&Format, PathBuf)> = LazyLock::new(|| {
+    let root = PathBuf::from(env::var("FUZZ_DIR").expect("FUZZ_DIR"));
+    write_examples(&root);
+    let Ok(path) = env::var("FUZZ_FORMAT") else {
+        FORMATS.iter().for_each(|format| println!("{}", format.path));
+        process::exit(0)
+    };
+    // libFuzzer's hook would also abort on the panics of libraries that our readers catch.
+    drop(panic::take_hook());
+    (FORMATS.iter().find(|format| format.path == path).expect("a format"), root.join(path))
+});
+
+fuzz_target!(init: _ = &*TARGET, |bytes: &[u8]| {
+    let (format, path) = &*TARGET;
+    fs::write(path, bytes).expect("FUZZ_DIR is writable");
+    _ = (format.read)(path).map_err(|error| error.to_string());
+});
