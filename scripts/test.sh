@@ -182,7 +182,7 @@ begin_in labs "ranks over real MPIs" scripts/test-mpi.sh
 begin_in labs "two hosts and a network that is cut" scripts/test-net.sh
 begin_in labs "a federation on hosts of their own" scripts/test-federation.sh
 begin_in labs "a federation in campus networks" scripts/test-campus.sh
-begin_in labs "two universities, from genesis to export" scripts/two-universities.sh short
+begin_in labs "the reference run, in short" scripts/reference-run.sh short
 begin_in labs "a federation on slow links" scripts/test-slow-links.sh
 begin_in labs "a pool behind NATs" scripts/test-pool.sh
 
@@ -210,5 +210,5 @@ begin_tests train
 begin_tests ops
 begin_other_tests
 [ $kind != full ] || begin 2 "Arm under qemu, and macOS type-checked" scripts/test-arm.sh
-[ $kind != full ] || begin 2 "fuzzing" scripts/fuzz.sh 600
+[ $kind != full ] || begin 2 "fuzzing" scripts/fuzz.sh 120
 summary

@@ -5,8 +5,8 @@
 
 mod campus;
 mod four_members;
+mod reference_run;
 mod slow_links;
-mod two_universities;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -96,6 +96,7 @@ impl Site {
 enum Role {
     Node,
     Trainer,
+    PoolMachine,
     Server,
     Proxy,
 }
