@@ -106,7 +106,10 @@ impl Amendment {
     /// What it changes in `ledger`, one line each, with the keys of the genesis file.
     pub fn describe(&self, ledger: &Ledger, name: &dyn Fn(&PeerId) -> String) -> Vec<String> {
         let rules = ledger.rules();
-        let name = &|id: &PeerId| name(&ledger.current_key(id).unwrap_or(*id));
+        let name = &|id: &PeerId| match ledger.current_key(id) {
+            Ok(key) if key != *id => format!("{}, formerly {}", name(&key), name(id)),
+            _ => name(id),
+        };
         let mut lines = Vec::from_iter(self.rollback.map(|to| format!("roll back to round {to}")));
         self.training.describe(rules, name, &mut lines);
         lines.extend(self.byzantine_fraction.map(|ByzantineFraction(units)| {

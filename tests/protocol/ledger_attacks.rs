@@ -226,3 +226,15 @@ fn changing_owners_creates_no_accounts_beyond_the_limit() {
     let change = Payload::SetOwner { member: f.id(0), owner: f.id(9), height: f.height() };
     assert_eq!(f.examine(&(0, change)), Err(RefusalReason::TooManyAccounts));
 }
+
+#[test]
+fn a_stolen_key_cannot_outdate_its_replacement() {
+    let mut f = Federation::new(&rules(4));
+    f.block([f.replace_key(0, 0, 7)]);
+    let signed_offline = f.replace_key(0, 7, 8);
+    f.block([(7, Payload::Invite { member: f.id(9), height: f.height() })]);
+    f.block([signed_offline.clone()]);
+    // It cannot be replayed, even if the old key returns.
+    f.block([f.replace_key(0, 8, 7)]);
+    assert!(f.examine(&signed_offline).is_err());
+}

@@ -94,7 +94,8 @@ impl Ledger {
                 if self.has_new_key(record) && self.pending.updates.contains_key(member) {
                     return Err(RefusalReason::NewKey);
                 }
-                self.examine_height(record.used_height, *height)
+                // Not `used_height`, which a thief could advance in every block with the old key.
+                self.examine_height(record.key_height, *height)
             }
             _ => Err(RefusalReason::NotMember),
         }
