@@ -104,8 +104,8 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
             optim.weight_decay /= members as f64;
         }
         let is_whole = genesis.outer.fragments == 1 && genesis.outer.overlap_steps == 0;
-        // A complete file has `betas`, and keeps its earlier meaning.
-        if genesis.outer.lr.is_none() && is_open("betas") && is_whole && members > 1 {
+        let is_new = !optim::Config::is_resolved(is_open);
+        if genesis.outer.lr.is_none() && is_new && is_whole && members > 1 {
             genesis.outer.lr = Some(OUTER_LR[members - 2]);
         }
     }

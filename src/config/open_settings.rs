@@ -186,7 +186,10 @@ mod tests {
         assert!(lr(&["model.preset=125m"]) < optim.lr);
         assert!(lr(&["train.batch_sequences=64"]) > optim.lr);
         assert_eq!(lr(&["optim.lr=0.01"]), 0.01);
-        assert_eq!(new_run(&["optim.betas=[0.9, 0.9]"]).unwrap().optim.kind, InnerOptimizer::AdamW);
+        assert_eq!(new_run(&["optim.betas=[0.9, 0.9]"]).unwrap().optim.kind, InnerOptimizer::Muon);
+        let stored = RunConfig::default().to_toml().unwrap();
+        let is_open = |key: &str| !stored.contains(&format!("\n{key} = "));
+        assert!(optim::Config::is_resolved(is_open));
         // The noise of a private training was measured with the plain defaults.
         assert_eq!(new_run(&["privacy.noise=1"]).unwrap().optim, optim::Config::default());
     }
@@ -221,7 +224,7 @@ mod tests {
             ("optim.lr=1e-3", (Some(7.0), 1.0, Some(2.0))),
             ("optim.kind=adamw", (Some(7.0), 4.0, None)),
             ("model.tied=true", (None, 2.0, Some(2.0))),
-            ("optim.betas=[0.9, 0.95]", (None, 4.0, None)),
+            ("optim.betas=[0.9, 0.95]", (Some(7.0), 1.0, Some(2.0))),
         ] {
             assert_eq!(scales(new_run(&[set]).unwrap().optim), want, "{set}");
         }

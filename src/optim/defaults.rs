@@ -22,15 +22,20 @@ pub struct TrainingExtent {
 }
 
 impl Config {
+    /// Whether the keys that every stored config has are set. Such a config omits the optional keys
+    /// that were off or did not exist yet, so they must not get the defaults of a new run.
+    pub fn is_resolved(is_open: impl Fn(&str) -> bool) -> bool {
+        !["betas", "eps", "weight_decay", "clip"].into_iter().any(is_open)
+    }
+
     /// This config, with every key for which `is_open` holds set to its default for a new run of
     /// this extent.
     pub fn fitted(&self, mut extent: TrainingExtent, is_open: impl Fn(&str) -> bool) -> Self {
         let is_pretraining = self.finetune_from.is_none();
         extent.steps = extent.steps.saturating_sub(self.first_step());
-        // Every run stores `betas`, but older runs lack the keys added since. This keeps their
-        // meaning.
-        let is_new_and_open = |key| is_open(key) && is_open("betas");
-        extent.is_short &= is_open("betas");
+        let is_new = !Self::is_resolved(&is_open);
+        let is_new_and_open = |key| is_new && is_open(key);
+        extent.is_short &= is_new;
         let kind = match is_new_and_open("kind") {
             true if is_pretraining && extent.suits_muon() => InnerOptimizer::Muon,
             true => InnerOptimizer::AdamW,

@@ -23,8 +23,8 @@ use crate::validation::ValidationErrors;
 pub struct Config {
     /// The optimizer for the matrices of the transformer blocks; all other weights use AdamW.
     /// Default: `"muon"` if a step has at least ten times `model.width` tokens (five times in a
-    /// short run); `"adamw"` for smaller steps, fine-tuning, private runs, scenario files, and if
-    /// `betas` is set.
+    /// short run); `"adamw"` for smaller steps, fine-tuning, private runs, scenario files, and in
+    /// stored configs.
     #[serde(skip_serializing_if = "InnerOptimizer::is_adamw")]
     pub kind: InnerOptimizer,
     /// Peak learning rate. Default: derived from the model and batch size (docs/MUON.md); 6e-4 for
@@ -36,12 +36,12 @@ pub struct Config {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_lr_factor: Option<f64>,
     /// Multiplier for the embedding's initialization and step size. Default: `sqrt(model.width) /
-    /// 2`, at most 10; none for tied and imported models, private runs, scenario files, and if
-    /// `betas` is set.
+    /// 2`, at most 10; none for tied and imported models, private runs, scenario files, and in
+    /// stored configs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub embedding_scale: Option<f64>,
     /// With Muon, the learning-rate multiplier for the query and key projections. Default: 2 for
-    /// new models up to the size of `tiny`; 1 otherwise, in scenario files, and if `betas` is set.
+    /// new models up to the size of `tiny`; 1 otherwise, in scenario files, and in stored configs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub query_key_lr_factor: Option<f64>,
     /// With Muon, the steps of the Newton-Schulz iteration: 2 or 5. Two suit only narrow matrices,
