@@ -35,7 +35,7 @@ for target in block update message; do fuzz $target $target; done
 FUZZ_DIR=$(mktemp -d)
 export FUZZ_DIR
 trap 'rm -rf "$FUZZ_DIR"' EXIT
-formats=$("$out/$host/debug/file")
+formats=$("$out/$host/debug/file" 2>$out/examples.log)
 for format in $formats; do
   install -D "$FUZZ_DIR/$format" "$out/corpus/${format/\//-}/example"
   FUZZ_FORMAT=$format fuzz file "${format/\//-}"

@@ -24,7 +24,7 @@ static TARGET: LazyLock<(&Format, PathBuf)> = LazyLock::new(|| {
     (FORMATS.iter().find(|format| format.path == path).expect("a format"), root.join(path))
 });
 
-fuzz_target!(init: _ = &*TARGET, |bytes: &[u8]| {
+fuzz_target!(init: LazyLock::force(&TARGET), |bytes: &[u8]| {
     let (format, path) = &*TARGET;
     fs::write(path, bytes).expect("FUZZ_DIR is writable");
     _ = (format.read)(path).map_err(|error| error.to_string());
