@@ -71,7 +71,8 @@ fn check_settings_size(dir: &Path, original: &Path) -> Result<(), DataError> {
 fn other_settings(path: PathBuf, original: &Path) -> DataError {
     let reason = format!(
         "a contribution cannot change the federation's chat template or tokenizer settings; prepare \
-         it again with --tokenizer {} and without --chat-template",
+         it again with --tokenizer {} and without --chat-template. A federation whose first \
+         dataset has no template cannot train on chats",
         original.join(Manifest::TOKENIZER_FILE).display()
     );
     DataError::Input { path, reason }

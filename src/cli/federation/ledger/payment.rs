@@ -153,6 +153,7 @@ impl SigningArgs {
     fn member(&self, member: Option<&String>) -> Result<PeerId, Failure> {
         match member {
             Some(text) => Names::read(&self.dir).find(text),
+            None if self.sign.is_some() => Err("--sign needs --member with the node's key".into()),
             None => Ok(signing_key(&self.dir, None)?.public_key()),
         }
     }
