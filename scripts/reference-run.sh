@@ -10,6 +10,7 @@
 #
 # MINUTES (75) is how long the federation trains; the rest takes about half as long again. MODEL (tiny) is the initial preset,
 # and ROUND_S (60) the target round time, in which each member must manage 20 batches of 512 tokens for the model to grow.
+# Only the short form has been run so far, so these defaults are estimates.
 # Needs root. The new directory DIR keeps everything, including loss.svg and, with Chromium, pictures of the dashboard.
 set -euo pipefail
 project=$(realpath "$(dirname "$0")/..")

@@ -26,8 +26,10 @@ from bench_peers import BINARY, MODELS, QUIET, busy_seconds, cpu, llama
 PEERS = {
     "adamw": dict(batch=4, lr=1.2e-3, embedding_lr=0.06, head_lr=3e-3, beta1=0.8, beta2=0.99, warmup=0.1, hold=0.4),
     "muon": dict(batch=8, lr=4.5e-3, embedding_lr=0.08, head_lr=4.5e-3, beta1=0.7, beta2=0.999, warmup=0.02, hold=0.0, momentum=0.9,
-                 ns_steps=5),
+                 ns_steps=2),
 }
+# docs/ARITHMETIC.md, section 11.1.
+TWO_STEPS = [(6.9295, -18.4579, 12.9008), (2.6844, -1.9320, 0.4213)]
 NAMES = {"ours": "NeuroShard, defaults", "adamw": "PyTorch, tuned AdamW", "muon": "PyTorch, tuned Muon"}
 HELD_OUT_SHARE = 1 / 64
 SEQ_LEN = 256
@@ -96,12 +98,13 @@ def train_ours(args, corpus, tokens):
     return {"seconds": seconds, "bits_per_byte": corpus.bits_per_byte(net)}
 
 
-def newton_schulz_f32(x, coefficients, steps, eps):
-    """PyTorch's Muon always iterates in bf16, which is many times slower on a CPU without those instructions."""
+def newton_schulz(x, coefficients, steps, eps):
+    """Replaces PyTorch's, which lacks our two-step coefficients and computes in bf16 even where that is many times slower."""
     if x.size(0) > x.size(1):
-        return newton_schulz_f32(x.T, coefficients, steps, eps).T
-    (a, b, c), x = coefficients, x / x.norm().clamp(min=eps)
-    for _ in range(steps):
+        return newton_schulz(x.T, coefficients, steps, eps).T
+    x = x.bfloat16() if HAS_BF16 else x
+    x = x / x.norm().clamp(min=eps)
+    for a, b, c in TWO_STEPS if steps == 2 else [coefficients] * steps:
         gram = x @ x.T
         x = x.addmm(gram.addmm(gram, gram, beta=b, alpha=c), x, beta=a)
     return x
@@ -118,8 +121,7 @@ def optimizers(side, net, settings):
     adamw = dict(shared, betas=(settings["beta1"], settings["beta2"]), fused=True)
     if side == "adamw":
         return [torch.optim.AdamW([*groups, {"params": matrices}], **adamw)]
-    if not HAS_BF16:
-        sys.modules["torch.optim._muon"]._zeropower_via_newtonschulz = newton_schulz_f32
+    sys.modules["torch.optim._muon"]._zeropower_via_newtonschulz = newton_schulz
     return [torch.optim.AdamW(groups, **adamw),
             torch.optim.Muon(matrices, momentum=settings["momentum"], ns_steps=int(settings["ns_steps"]),
                              adjust_lr_fn="match_rms_adamw", **shared)]
