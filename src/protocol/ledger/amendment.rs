@@ -108,7 +108,10 @@ impl Ledger {
             }
         }
         if let Some(id) = amendment.reinstate {
-            let member = &self.members[&self.current_key(&id)?];
+            let member = self
+                .members
+                .get(&self.current_key(&id)?)
+                .ok_or(RefusalReason::UnknownMember(id))?;
             if !member.is_suspended() && member.locked_bonds == 0 {
                 return Err(RefusalReason::Amendment("the member has not defaulted in a dispute"));
             }
@@ -228,7 +231,7 @@ impl Ledger {
     /// Sets a member's granted stake, by minting or burning the difference.
     fn grant(&mut self, Member { id, stake }: Member) {
         let Ok(id) = self.current_key(&id) else { return };
-        let old = self.members[&id].granted;
+        let Some(old) = self.members.get(&id).map(|member| member.granted) else { return };
         let granted = old.min(stake).saturating_add(self.mint(stake.saturating_sub(old)));
         self.burn(old.saturating_sub(stake));
         self.members.entry(id).and_modify(|member| {
