@@ -32,7 +32,7 @@ impl Genesis {
             Some(original) => {
                 let original = Corpus::open(original)?;
                 corpus.expect_tokenizer_of(&original)?;
-                // Exports include these settings, so they could carry a hidden prompt or remote code.
+                // Exports include these settings, which could carry a prompt or remote code.
                 if corpus.chat_settings().is_some_and(|own| Some(own) != original.chat_settings()) {
                     return Err(other_settings(dir.join(TOKENIZER_CONFIG), original.dir()));
                 }
@@ -70,7 +70,7 @@ fn check_settings_size(dir: &Path, original: &Path) -> Result<(), DataError> {
 
 fn other_settings(path: PathBuf, original: &Path) -> DataError {
     let reason = format!(
-        "a contribution cannot change the federation's chat template or tokenizer settings; prepare \
+        "a contribution cannot change the federation's chat template or its settings; prepare \
          it again with --tokenizer {} and without --chat-template. A federation whose first \
          dataset has no template cannot train on chats",
         original.join(Manifest::TOKENIZER_FILE).display()

@@ -360,7 +360,7 @@ fn genesis() -> Genesis {
     load_genesis(&ScenarioFile::from_text(GENESIS, &text), &[]).unwrap()
 }
 
-/// The bytes with which one machine of a pool trains the initial model, on several batches per step.
+/// The bytes with which one pool machine trains the initial model, on several batches per step.
 fn memory_for_initial_model() -> u64 {
     let host_state = HostState::StageOuterState(genesis().outer_bytes_per_parameter().unwrap());
     let job = TrainingJob { host_state, ..genesis().member_job().unwrap() };
