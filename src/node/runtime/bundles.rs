@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
+use super::disk_budget::{DiskBudget, Reservation};
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use super::{Done, Node, Report};
 use crate::data::{DataError, Manifest};
@@ -30,6 +31,7 @@ use crate::protocol::BlobRef;
 /// The bundles that this node has or wants.
 pub(super) struct Bundles {
     genesis: Arc<Genesis>,
+    disk: Arc<DiskBudget>,
     known: BTreeMap<BlobRef, (Arc<Transfer>, Phase)>,
     looked: Option<Duration>,
 }
@@ -45,6 +47,7 @@ enum Phase {
 struct Transfer {
     id: BlobRef,
     genesis: Arc<Genesis>,
+    disk: Arc<DiskBudget>,
     history: History,
     network: Arc<Network>,
     report: Report,
@@ -55,7 +58,7 @@ struct Transfer {
 
 #[derive(Debug, thiserror::Error)]
 enum TransferError {
-    #[error("it needs {0}, but the disk has only {1} free; free up space")]
+    #[error("it needs {0}, but the disk has only {1} to spare; free up space")]
     DiskFull(String, String),
     #[error(transparent)]
     Data(#[from] DataError),
@@ -69,7 +72,8 @@ enum TransferError {
 
 impl Bundles {
     pub fn new(genesis: &Genesis) -> Self {
-        Self { genesis: Arc::new(genesis.clone()), known: BTreeMap::new(), looked: None }
+        let genesis = Arc::new(genesis.clone());
+        Self { genesis, disk: Arc::default(), known: BTreeMap::new(), looked: None }
     }
 
     /// The blobs that must not be collected.
@@ -119,6 +123,7 @@ impl Node {
                 let transfer = Arc::new(Transfer {
                     id,
                     genesis: self.bundles.genesis.clone(),
+                    disk: self.bundles.disk.clone(),
                     history: history.clone(),
                     network: self.network.clone(),
                     report: self.report.clone(),
@@ -192,12 +197,13 @@ impl Transfer {
                 false => missing.push(file.blob),
             }
         }
-        self.check_disk(&missing)?;
+        let reservation = self.reserve_disk(&missing)?;
         for blob in missing {
             fetch(network, blob, None, None, MAX_SNAPSHOT_PAUSE).await;
             self.stored_bytes.fetch_add(blob.size_bytes, Relaxed);
             is_intact = false;
         }
+        drop(reservation);
         if is_intact {
             return Ok(());
         }
@@ -273,19 +279,17 @@ impl Transfer {
     }
 
     /// A full disk would stop the node.
-    fn check_disk(&self, missing: &[BlobRef]) -> Result<(), TransferError> {
-        let Ok(disk) = rustix::fs::statvfs(self.history.dir()) else { return Ok(()) };
+    fn reserve_disk(&self, missing: &[BlobRef]) -> Result<Option<Reservation<'_>>, TransferError> {
+        let Ok(disk) = rustix::fs::statvfs(self.history.dir()) else { return Ok(None) };
         let rest = |blob: &BlobRef| {
             let [partial, _] = self.network.blobs().part_paths(blob.hash, blob.size_bytes);
             blob.size_bytes.saturating_sub(fs::metadata(partial).map_or(0, |it| 512 * it.blocks()))
         };
         let needed: u64 = missing.iter().map(rest).sum();
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        // The hash trees add 0.4%, and the node needs room for its rounds.
-        if needed <= free - free / 10 {
-            return Ok(());
-        }
-        Err(TransferError::DiskFull(format_si(needed as f64, "B"), format_si(free as f64, "B")))
+        self.disk.reserve(needed, free).map(Some).map_err(|spare| {
+            TransferError::DiskFull(format_si(needed as f64, "B"), format_si(spare as f64, "B"))
+        })
     }
 
     fn check(&self, dir: &Path) -> Result<(), TransferError> {

@@ -12,6 +12,7 @@
 mod admission;
 mod blobs;
 mod bundles;
+mod disk_budget;
 mod downloads;
 mod effects;
 mod key_check;

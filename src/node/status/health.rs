@@ -82,7 +82,8 @@ impl NodeStatus {
             NodePhase::TooFewMembers => self.explain_halt(critical("no consensus quorum")),
             NodePhase::Ejected => {
                 let own = self.convictions.iter().rev().find(|it| it.id == self.member);
-                critical("ejected").detail(own.map(|own| own.line()).unwrap_or_default())
+                let otherwise = || "its key has left, or was removed or replaced".into();
+                critical("ejected").detail(own.map_or_else(otherwise, |own| own.line()))
             }
             NodePhase::Abstaining => critical("abstaining")
                 .detail(ABSTAINING)
