@@ -125,8 +125,8 @@ pub struct FederationConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_s: Option<u64>,
     /// How often the model may grow, each time to about a third more (docs/GROWTH.md). It does when
-    /// members with three quarters of the stake have shown that they can train the larger one in
-    /// the time of a round. Needs `round_s`. Default: never.
+    /// enough members (all, if `byzantine_fraction` is a third) have shown that they can train the
+    /// larger one in the time of a round. Needs `round_s`. Default: never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_growths: Option<u8>,
     /// The number of consecutive rounds that must show this. Default: 16.

@@ -74,6 +74,15 @@ impl ByzantineFraction {
     pub fn is_quorum(self, stake: u64, all: u64) -> bool {
         u128::from(stake) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
     }
+
+    /// Whether the model may grow if members with `stake` out of `all` claim that they can train
+    /// it: three quarters of all stake, and at least 2f + 1/3. Claims about memory cannot be
+    /// verified, so a quorum must remain without any coalition below a third (I4).
+    pub fn allows_growth(self, stake: u64, all: u64) -> bool {
+        let (one, third) = (u128::from(Self::ONE), u128::from(Self::THIRD.0));
+        let needed = (2 * u128::from(self.0) + third).max(one * 3 / 4);
+        u128::from(stake) * one >= needed * u128::from(all)
+    }
 }
 
 /// The rules of the ledger. They come from the genesis file, and amendments change some of them.

@@ -1,14 +1,20 @@
 //! The model grows when enough members have shown that they can train a larger one.
 
-use neuroshard::protocol::{GrowthRules, LedgerEvent, ModelSize, RefusalReason, Rules};
+use neuroshard::protocol::{
+    ByzantineFraction, GrowthRules, LedgerEvent, ModelSize, RefusalReason, Rules,
+};
 
 use crate::federation::{ALL, Federation, rules};
 
 /// Four members and three sizes, with one, two and three times the work.
 fn growing(last_batches: u64) -> Federation {
+    Federation::new(&growth_rules(last_batches))
+}
+
+fn growth_rules(last_batches: u64) -> Rules {
     let size = |work: u64| ModelSize { flops_per_token: 100 * work, max_update_bytes: 1000 * work };
     let growth = GrowthRules { sizes: (1..4).map(size).collect(), rounds: 2, last_batches };
-    Federation::new(&Rules { growth, ..rules(4) })
+    Rules { growth, ..rules(4) }
 }
 
 /// The exchanges after which the model grows, as known when `open` opens.
@@ -18,12 +24,30 @@ fn growths(f: &mut Federation, open: u64) -> &[u64] {
 }
 
 #[test]
-fn three_quarters_of_the_stake_must_have_done_as_much_work() {
+fn a_false_claim_of_memory_cannot_leave_the_honest_members_below_quorum() {
+    // If one of the other three lies, two remain: a quorum for f = 1/6, but not for 1/3.
+    for (fraction, grows) in [(ByzantineFraction(500), true), (ByzantineFraction::THIRD, false)] {
+        let rules = Rules { byzantine_fraction: Some(fraction), ..growth_rules(u64::MAX) };
+        let mut f = Federation::new(&rules);
+        f.requested_batches = [2; 12];
+        f.largest_size[0] = 0;
+        assert_eq!(!growths(&mut f, 8).is_empty(), grows);
+    }
+    for fraction in (0..=1000).step_by(50).map(ByzantineFraction) {
+        for all in 1..100 {
+            let ready = (0..=all).find(|stake| fraction.allows_growth(*stake, all)).unwrap();
+            assert!(4 * ready >= 3 * all && fraction.is_quorum(ready - (all - 1) / 3, all));
+        }
+    }
+}
+
+#[test]
+fn the_members_must_have_done_as_much_work() {
     let mut f = growing(u64::MAX);
     f.requested_batches[..2].fill(2);
     assert!(growths(&mut f, 6).is_empty());
     // Two batches of the first size equal one of the second. They are assigned from exchange 8.
-    f.requested_batches[2] = 2;
+    f.requested_batches[2..4].fill(2);
     assert!(growths(&mut f, 9).is_empty());
     assert_eq!(growths(&mut f, 10), [10]);
     assert_eq!([10, 11].map(|exchange| f.ledger.exchanges()[&exchange].plan.size), [0, 1]);

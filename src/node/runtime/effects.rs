@@ -101,8 +101,8 @@ impl Node {
             LedgerEvent::GrowthAgreed { exchange, size } => {
                 let (now, then) = (size.saturating_sub(1) as usize, *size as usize);
                 (self.report)(&format!(
-                    "the model grows after round {exchange}, from {} to {} parameters: members \
-                     with three quarters of the stake can train the larger one",
+                    "the model grows after round {exchange}, from {} to {} parameters: enough \
+                     members can train the larger one",
                     self.format.dims(now).parameters(),
                     self.format.dims(then).parameters()
                 ));

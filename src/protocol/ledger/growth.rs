@@ -62,7 +62,7 @@ impl Ledger {
             return events.push(LedgerEvent::ModelGrown { exchange, size });
         }
         let ready = self.stake_where(|_, member| member.trainer.shown_size >= size);
-        let is_ready = u128::from(ready) * 4 >= u128::from(self.all_stake()) * 3;
+        let is_ready = self.byzantine_fraction().allows_growth(ready, self.all_stake());
         self.growths.ready_rounds = if is_ready { self.growths.ready_rounds + 1 } else { 0 };
         let rules = &self.rules.growth;
         if is_ready
