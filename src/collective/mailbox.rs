@@ -39,7 +39,7 @@ impl Mailbox {
     pub fn receive(&self, tag: u32, len: usize) -> Request {
         let mut state = self.lock();
         if let Some(bytes) = state.arrived.get_mut(&tag).and_then(VecDeque::pop_front) {
-            state.arrived_bytes -= bytes.len();
+            state.arrived_bytes -= bytes.len() + ENTRY_BYTES;
             self.wanted.notify_all();
             return Request::completed(self.peer, self.checked(tag, len, bytes));
         }
@@ -63,7 +63,7 @@ impl Mailbox {
                 completion.finish(self.checked(tag, len, bytes));
             }
             None => {
-                state.arrived_bytes += bytes.len();
+                state.arrived_bytes += bytes.len() + ENTRY_BYTES;
                 state.arrived.entry(tag).or_default().push_back(bytes);
             }
         }
@@ -93,7 +93,7 @@ impl Mailbox {
         }
     }
 
-    /// The size of the messages that no receive has taken yet.
+    /// The memory of the messages that no receive has taken yet.
     pub fn unread_bytes(&self) -> usize {
         self.lock().arrived_bytes
     }
@@ -114,6 +114,8 @@ impl Mailbox {
 
 /// Above this many unread bytes, this rank stops reading from the connection.
 const MAX_UNWANTED_BYTES: usize = 256 << 20;
+/// What even an empty message takes, with a queue for its tag.
+const ENTRY_BYTES: usize = 256;
 
 #[cfg(test)]
 mod tests {
