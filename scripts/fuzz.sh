@@ -37,7 +37,7 @@ export FUZZ_DIR
 trap 'rm -rf "$FUZZ_DIR"' EXIT
 formats=$("$out/$host/debug/file" 2>$out/examples.log)
 for format in $formats; do
-  install -D "$FUZZ_DIR/$format" "$out/corpus/${format/\//-}/example"
-  FUZZ_FORMAT=$format fuzz file "${format/\//-}"
+  install -D "$FUZZ_DIR/$format" "$out/corpus/${format//\//-}/example"
+  FUZZ_FORMAT=$format fuzz file "${format//\//-}"
 done
 exit $failed

@@ -1,8 +1,8 @@
-//! Any bytes as a foreign file. `FUZZ_FORMAT` names the format, and `FUZZ_DIR` a scratch directory.
-//! Without a format, this writes the valid examples there and lists them.
+//! Any bytes as a foreign file or message. `FUZZ_FORMAT` names the format, and `FUZZ_DIR` a scratch
+//! directory. Without a format, this writes the valid examples there and lists them.
 #![no_main]
 
-#[path = "../../tests/data/hostile/formats.rs"]
+#[path = "../../tests/data/hostile/formats/mod.rs"]
 mod formats;
 
 use std::path::PathBuf;

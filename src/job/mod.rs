@@ -34,6 +34,9 @@ pub(crate) use error::Blame;
 pub use error::Error;
 #[cfg(feature = "federation")]
 pub use federation::FederationError;
+#[cfg(feature = "federation")]
+#[doc(hidden)]
+pub use federation::{ChainError, verify_chain};
 pub(crate) use grown_run::GrownRun;
 pub(crate) use model::{
     CheckpointDiff, ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, TensorDiff,

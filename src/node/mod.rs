@@ -37,6 +37,7 @@ pub use local_request::{export_chain, read_decided_ledger, read_ledger, submit_t
 pub use loopback::transfer_on_loopback;
 pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
+pub use request::NodeRequest;
 pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};
 pub use status::audits::{
     AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,

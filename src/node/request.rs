@@ -7,8 +7,9 @@ use crate::crypto::Hash;
 use crate::p2p::MAX_REQUEST_BYTES;
 use crate::protocol::Transaction;
 
+/// A request, and what the response contains.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) enum NodeRequest {
+pub enum NodeRequest {
     /// The ledger, as a [`CertifiedLedger`](crate::protocol::CertifiedLedger). For members.
     Ledger,
     /// Names and addresses, as a list of [`SignedContact`]. For members.
@@ -42,6 +43,7 @@ pub(super) enum NodeRequest {
 }
 
 impl NodeRequest {
+    /// Its bytes.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }

@@ -42,12 +42,12 @@ use tokio::sync::mpsc;
 use crate::crypto::{Hash, PeerId, SigningKey};
 use crate::error_chain::one_line;
 
-pub use blobs::{BlobStore, FetchError, FetchReport, SMALL_BLOB_BYTES};
+pub use blobs::{BlobStore, FetchError, FetchReport, RangeRequest, SMALL_BLOB_BYTES, VerifiedFile};
 pub use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::{Config, CongestionControl};
 pub use members::PeerAddress;
 pub use peer::{PeerInfo, Route};
-pub use relay::RelayPass;
+pub use relay::{RelayPass, Switch};
 pub use requests::{IncomingRequest, MAX_REQUEST_BYTES, RequestError};
 pub use streams::{SecureStream, StreamConnector, StreamListener};
 
@@ -59,7 +59,7 @@ use exposure::Exposure;
 use members::Members;
 use messages::{MessageHandler, Messages};
 use peer::Peer;
-use relay::{LinkTls, RelayDialer, RelayTransport, Switch};
+use relay::{LinkTls, RelayDialer, RelayTransport};
 use requests::RequestHandler;
 use routes::Routes;
 

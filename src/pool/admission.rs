@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use super::leader::{Entry, Shared};
 use super::port::Opened;
-use super::wire::{self, Close, Command, MAX_BYTES, Opening, Report};
+use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening};
 use super::{Candidate, Offer, PoolEvent, StageFailure, file_service, lock};
 use crate::address::NodeAddress;
 use crate::crypto::PeerId;
@@ -140,8 +140,8 @@ impl Shared {
     async fn read_reports(&self, id: PeerId, reports: &mut (impl AsyncRead + Unpin)) -> io::Error {
         loop {
             let (failure, is_leaving) = match wire::receive(reports, MAX_BYTES).await {
-                Ok(Report::Ended { failure, is_leaving }) => (failure, is_leaving),
-                Ok(Report::Measured { .. }) => return wire::invalid(OUT_OF_TURN.into()),
+                Ok(MachineReport::Ended { failure, is_leaving }) => (failure, is_leaving),
+                Ok(MachineReport::Measured { .. }) => return wire::invalid(OUT_OF_TURN.into()),
                 Err(error) => return error,
             };
             let link = self.port.link().filter(|link| failure.is_some() && link.has_stage(id));
@@ -172,7 +172,7 @@ async fn measured(
 ) -> io::Result<Candidate> {
     let report = timeout(MEASURE_TIMEOUT, wire::receive(reports, MAX_BYTES)).await;
     let report = report.map_err(|_| wire::invalid("its link is slower than 1 Mbit/s".into()))?;
-    let Report::Measured { latency_s, bytes_per_s } = report? else {
+    let MachineReport::Measured { latency_s, bytes_per_s } = report? else {
         return Err(wire::invalid(OUT_OF_TURN.into()));
     };
     let candidate = Candidate::new(id, offer, latency_s, bytes_per_s);

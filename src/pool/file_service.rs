@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -16,7 +16,7 @@ use super::link::PIECE_BYTES;
 use super::lock;
 use super::wire::{self, Close, MAX_BYTES};
 use crate::files::{self, RemoteFiles};
-use crate::p2p::{Channel, SecureStream};
+use crate::p2p::Channel;
 
 /// The files that the leader serves.
 #[derive(Clone, Debug, Default)]
@@ -47,10 +47,14 @@ struct FileRequest {
 /// The size of the file.
 type Answer = Result<u64, FileFailure>;
 
+/// Why the leader cannot serve a request.
 #[derive(Debug, Serialize, Deserialize)]
-enum FileFailure {
+pub enum FileFailure {
+    /// There is no such file.
     NotFound,
+    /// The range ends after the file.
     TooShort,
+    /// Any other error.
     Other(String),
 }
 
@@ -113,7 +117,7 @@ pub(super) async fn serve(channel: Channel, access: Arc<Mutex<Arc<FileAccess>>>)
         }
         let (channel, access) = (channel.clone(), lock(&access).clone());
         requests.spawn(async move {
-            let failed = answer(stream, access).await.err();
+            let failed = answer_file_request(stream, access).await.err();
             if let Some(error) = failed.filter(|it| it.kind() == io::ErrorKind::InvalidData) {
                 Close::Refused.close(&channel, &error.to_string());
             }
@@ -121,7 +125,11 @@ pub(super) async fn serve(channel: Channel, access: Arc<Mutex<Arc<FileAccess>>>)
     }
 }
 
-async fn answer(mut stream: SecureStream, access: Arc<FileAccess>) -> io::Result<()> {
+/// Reads one request from `stream`, and answers it.
+pub async fn answer_file_request(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    access: Arc<FileAccess>,
+) -> io::Result<()> {
     let request: FileRequest = wire::receive(&mut stream, MAX_BYTES).await?;
     let length = request.sent.max(request.wanted);
     if length > PIECE_BYTES {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
@@ -169,9 +169,11 @@ impl PoolLink {
             return Close::Released.close(&channel, "");
         };
         _ = slot.channel.set(channel.clone());
+        let budget = self.assignment.stages[self.rank()].profile.budget;
+        let limit = budget.host_bytes.unwrap_or(budget.bytes);
         let ended = tokio::select! {
             ended = write_messages(&channel, &mut queue) => ended,
-            ended = self.read_messages(&channel, &slot.mailbox) => ended,
+            ended = read_messages(|| channel.accept(), &slot.mailbox, limit) => ended,
             _ = is_closed.wait_for(|is_closed| *is_closed) => Ok(()),
         };
         match ended {
@@ -187,31 +189,6 @@ impl PoolLink {
         self.close();
     }
 
-    async fn read_messages(&self, channel: &Channel, mailbox: &Mailbox) -> io::Result<()> {
-        let budget = self.assignment.stages[self.rank()].profile.budget;
-        let limit = budget.host_bytes.unwrap_or(budget.bytes);
-        loop {
-            let mut first = channel.accept().await?;
-            let (tag, length) = (first.read_u32_le().await?, first.read_u64_le().await?);
-            let mut bytes = Vec::new();
-            let unread = length.saturating_add(mailbox.unread_bytes() as u64);
-            if unread > limit || bytes.try_reserve_exact(length as usize).is_err() {
-                let reason = format!("a message of {length} bytes exceeds the receiver's memory");
-                return Err(wire::invalid(reason));
-            }
-            bytes.resize(length as usize, 0);
-            let mut first = Some(first);
-            for piece in bytes.chunks_mut(PIECE_BYTES) {
-                let mut stream = match first.take() {
-                    Some(stream) => stream,
-                    None => channel.accept().await?,
-                };
-                stream.read_exact(piece).await?;
-            }
-            mailbox.deliver(tag, bytes);
-        }
-    }
-
     /// Fails every transfer, now and later.
     pub fn close(&self) {
         self.is_closed.send_replace(true);
@@ -223,6 +200,34 @@ impl PoolLink {
 
     pub fn is_closed(&self) -> bool {
         *self.is_closed.borrow()
+    }
+}
+
+/// Delivers the messages on the streams from `accept`. Fails if more than `limit` bytes are unread.
+pub async fn read_messages<Accepted: Future<Output = io::Result<impl AsyncRead + Unpin>>>(
+    mut accept: impl FnMut() -> Accepted,
+    mailbox: &Mailbox,
+    limit: u64,
+) -> io::Result<()> {
+    loop {
+        let mut first = accept().await?;
+        let (tag, length) = (first.read_u32_le().await?, first.read_u64_le().await?);
+        let mut bytes = Vec::new();
+        let unread = length.saturating_add(mailbox.unread_bytes() as u64);
+        if unread > limit || bytes.try_reserve_exact(length as usize).is_err() {
+            let reason = format!("a message of {length} bytes exceeds the receiver's memory");
+            return Err(wire::invalid(reason));
+        }
+        bytes.resize(length as usize, 0);
+        let mut first = Some(first);
+        for piece in bytes.chunks_mut(PIECE_BYTES) {
+            let mut stream = match first.take() {
+                Some(stream) => stream,
+                None => accept().await?,
+            };
+            stream.read_exact(piece).await?;
+        }
+        mailbox.deliver(tag, bytes);
     }
 }
 

@@ -15,7 +15,7 @@ use super::file_service::FileClient;
 use super::link::PoolLink;
 use super::port::{Opened, Port};
 use super::wire::{
-    self, Assignment, Close, Command, MAX_BYTES, MAX_COMMAND_BYTES, Opening, Report,
+    self, Assignment, Close, Command, MAX_BYTES, MAX_COMMAND_BYTES, MachineReport, Opening,
 };
 use super::{
     Error, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver, StageFailure,
@@ -173,7 +173,7 @@ impl Machine {
     ) -> io::Result<()> {
         let mut report = |report| client.runtime.block_on(wire::send(reports, &report));
         let (latency_s, bytes_per_s) = client.measure()?;
-        report(Report::Measured { latency_s, bytes_per_s })?;
+        report(MachineReport::Measured { latency_s, bytes_per_s })?;
         (self.observer)(PoolEvent::Admitted);
         // Leaving before the release would drop the formation's last messages.
         let mut is_placed = false;
@@ -181,7 +181,7 @@ impl Machine {
             match started.recv_timeout(POLL_PERIOD) {
                 Ok(Some(formation)) => {
                     let failure = work(&formation);
-                    report(Report::Ended { failure, is_leaving: self.stop.is_requested() })?;
+                    report(MachineReport::Ended { failure, is_leaving: self.stop.is_requested() })?;
                     is_placed = true;
                 }
                 Ok(None) => is_placed = false,

@@ -24,16 +24,17 @@ mod machine;
 mod port;
 #[cfg(test)]
 mod tests;
-mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub use error::Error;
-pub use file_service::FileAccess;
+pub use file_service::{FileAccess, FileFailure, answer_file_request};
 pub use invitation::PoolInvitation;
 pub use leader::{Candidate, Leader};
-pub use link::Formation;
+pub use link::{Formation, read_messages};
 pub use machine::{Machine, MachineEnding};
 pub use wire::{FailureOrigin, Offer, StageFailure};
 

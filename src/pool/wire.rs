@@ -51,7 +51,7 @@ pub enum FailureOrigin {
 
 /// The first message of every connection. Its form never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Version {
+pub struct Version {
     pub protocol: u32,
     pub program: String,
     pub arithmetic: u32,
@@ -59,7 +59,7 @@ pub(super) struct Version {
 
 /// The second message.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Opening {
+pub enum Opening {
     /// The control channel of a machine, to the leader.
     Join { token: Hash, offer: Offer, addresses: Vec<NodeAddress> },
     /// The link to a lower rank. The answer is `null`.
@@ -68,7 +68,7 @@ pub(super) enum Opening {
 
 /// From the leader to a machine.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Command {
+pub enum Command {
     /// It is admitted, and should measure its link.
     Welcome,
     Start(Box<Assignment>),
@@ -83,7 +83,7 @@ pub(super) enum Command {
 
 /// A machine's place in a formation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Assignment {
+pub struct Assignment {
     /// Random, so that a connection for an earlier formation is not mistaken.
     pub formation: u64,
     pub rank: usize,
@@ -92,7 +92,7 @@ pub(super) struct Assignment {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Stage {
+pub struct Stage {
     pub peer: PeerId,
     pub addresses: Vec<NodeAddress>,
     pub profile: MachineProfile,
@@ -100,7 +100,7 @@ pub(super) struct Stage {
 
 /// From a machine to the leader.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Report {
+pub enum MachineReport {
     /// The answer to [`Command::Welcome`].
     Measured { latency_s: f64, bytes_per_s: f64 },
     /// Its part in the formation has ended, and whether it wants no other.
@@ -150,7 +150,7 @@ impl Close {
     }
 }
 
-pub(super) async fn send(
+pub async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> io::Result<()> {
@@ -159,7 +159,7 @@ pub(super) async fn send(
 }
 
 /// The next message. One that is malformed or above `max_bytes` is [`io::ErrorKind::InvalidData`].
-pub(super) async fn receive<T: DeserializeOwned>(
+pub async fn receive<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
     max_bytes: usize,
 ) -> io::Result<T> {
@@ -187,6 +187,6 @@ pub(super) fn printable(text: &str, max_chars: usize) -> String {
 /// The version of these messages.
 const PROTOCOL: u32 = 2;
 /// The limit of every message but a [`Command`].
-pub(super) const MAX_BYTES: usize = 16 << 10;
+pub const MAX_BYTES: usize = 16 << 10;
 /// An assignment carries the settings of a run, or a genesis file.
-pub(super) const MAX_COMMAND_BYTES: usize = 4 << 20;
+pub const MAX_COMMAND_BYTES: usize = 4 << 20;

@@ -37,6 +37,7 @@ pub use error::{ApiError, Error};
 pub use fields::read_generation_config;
 pub use model::{ModelIdentity, ServedModel};
 pub use receipt::{ChoiceReceipt, CompletionReceipt};
+pub use request::{ApiEndpoint, CompletionRequest};
 pub use saved_completion::{SavedCompletion, ShownChoice, Usage};
 pub use server::{Server, ServerOptions};
 pub use verify::{CompletionMismatch, verify};

@@ -8,7 +8,8 @@ use crate::serve::{ModelIdentity, ServedModel, read_generation_config};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
-    pub(crate) fn load_served(&self, context: usize) -> Result<ServedModel, ModelError> {
+    #[doc(hidden)]
+    pub fn load_served(&self, context: usize) -> Result<ServedModel, ModelError> {
         let (stop_tokens, codec) = (self.stop_tokens()?, self.read_codec()?);
         let identity = ModelIdentity {
             precision: self.config.numerics.precision(),

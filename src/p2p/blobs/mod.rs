@@ -20,8 +20,10 @@ mod upload_limit;
 mod verified;
 
 pub use fetch::{FetchError, FetchReport};
+pub use request::RangeRequest;
 pub use source::SMALL_BLOB_BYTES;
 pub use store::BlobStore;
+pub use verified::VerifiedFile;
 
 pub(super) use fetch::fetch;
 pub(super) use provide::{BlobHandler, BlobProvider};

@@ -10,11 +10,13 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use super::RANGE_BYTES;
 use crate::crypto::{GROUP_BYTES, Hash};
 
+/// A request for a range of a blob.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) struct RangeRequest {
-    pub(super) hash: Hash,
+pub struct RangeRequest {
+    /// The blob.
+    pub hash: Hash,
     /// Its size, which must match the holder's.
-    pub(super) size_bytes: u64,
+    pub size_bytes: u64,
     /// First byte.
     pub(super) start: u64,
     /// After the last byte.
@@ -32,7 +34,7 @@ impl RangeRequest {
     }
 
     /// The range, if it is valid.
-    pub(super) fn range(&self) -> Option<Range<u64>> {
+    pub fn range(&self) -> Option<Range<u64>> {
         let Self { size_bytes, start, end, .. } = *self;
         let is_range = start < end && end <= size_bytes && end - start <= RANGE_BYTES;
         let is_aligned = start.is_multiple_of(GROUP_BYTES)

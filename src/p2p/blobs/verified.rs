@@ -14,17 +14,20 @@ use crate::crypto::{GROUP_BYTES, Hash};
 
 /// A complete or partial blob, and the inner nodes of its hash tree.
 #[derive(Debug)]
-pub(super) struct VerifiedFile {
-    pub(super) hash: Hash,
-    pub(super) size_bytes: u64,
-    pub(super) data: File,
+pub struct VerifiedFile {
+    /// The root of the tree.
+    pub hash: Hash,
+    /// The size of the whole blob.
+    pub size_bytes: u64,
+    /// The bytes of the blob.
+    pub data: File,
     /// Pairs of hashes, the root's first.
-    pub(super) tree: File,
+    pub tree: File,
 }
 
 /// Why received bytes were not stored.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DecodeFailure {
+pub enum DecodeFailure {
     /// They are not the blob's.
     #[error("corrupt data ({0})")]
     Wrong(String),
@@ -36,7 +39,7 @@ pub(super) enum DecodeFailure {
 impl VerifiedFile {
     /// A range with the hashes that prove it. `None` if the disk does not have the right bytes.
     /// `range` must begin and end at a group of chunks or at the end of the blob.
-    pub(super) fn encode(&self, range: &Range<u64>) -> io::Result<Option<Vec<u8>>> {
+    pub fn encode(&self, range: &Range<u64>) -> io::Result<Option<Vec<u8>>> {
         let mut encoded = Vec::with_capacity(encoded_bytes(self.size_bytes, range));
         match encode_ranges_validated(
             &self.data,
@@ -51,7 +54,7 @@ impl VerifiedFile {
     }
 
     /// Verifies an encoded range and writes it with its hashes.
-    pub(super) fn decode(&self, range: &Range<u64>, encoded: &[u8]) -> Result<(), DecodeFailure> {
+    pub fn decode(&self, range: &Range<u64>, encoded: &[u8]) -> Result<(), DecodeFailure> {
         if encoded.len() != encoded_bytes(self.size_bytes, range) {
             return Err(DecodeFailure::Wrong(format!("{} bytes", encoded.len())));
         }

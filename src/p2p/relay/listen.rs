@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
-use super::{HANDSHAKE_TIMEOUT, LinkTls, RelayPass, Switch, read_frame};
+use super::{HANDSHAKE_TIMEOUT, LinkTls, RelayPass, Switch};
 use crate::crypto::Hash;
 
 /// Opens the port. `[::]` means IPv4 and IPv6, or only IPv4 on a host without IPv6.
@@ -47,8 +47,7 @@ pub(in crate::p2p) async fn serve(
         timeout(HANDSHAKE_TIMEOUT, async move {
             stream.set_nodelay(true)?;
             let (id, mut stream) = tls.accept(stream).await?;
-            let pass: Option<RelayPass> = borsh::from_slice(&read_frame(&mut stream).await?)?;
-            io::Result::Ok((id, pass.filter(|pass| pass.is_valid(federation)), stream))
+            io::Result::Ok((id, RelayPass::read(&mut stream, federation).await?, stream))
         })
     };
     loop {

@@ -27,7 +27,7 @@ use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 
 pub(super) use dial::RelayDialer;
 pub(super) use listen::{bind, serve};
-pub(super) use switch::Switch;
+pub use switch::Switch;
 pub(super) use tls::LinkTls;
 pub(super) use transport::{PreferDirect, RelayPath, RelayTransport};
 
@@ -44,6 +44,15 @@ impl RelayPass {
     pub fn new(key: &SigningKey, federation: Hash, expires: u64) -> Self {
         let signed = Self::signed(federation, expires);
         Self { expires, signature: PeerSignature::new(key, Domain::RelayPass, &signed) }
+    }
+
+    /// Reads the first frame of a link. A pass that is not valid in this federation is none.
+    pub async fn read(
+        stream: &mut (impl AsyncRead + Unpin),
+        federation: Hash,
+    ) -> io::Result<Option<Self>> {
+        let pass: Option<Self> = borsh::from_slice(&read_frame(stream).await?)?;
+        Ok(pass.filter(|pass| pass.is_valid(federation)))
     }
 
     fn is_valid(&self, federation: Hash) -> bool {

@@ -19,7 +19,7 @@ pub(super) type Packet = (RelayPath, Vec<u8>);
 
 /// All links of a node.
 #[derive(Debug)]
-pub(in crate::p2p) struct Switch {
+pub struct Switch {
     pub(in crate::p2p) own_id: PeerId,
     endpoint: mpsc::Sender<Packet>,
     links: Mutex<Links>,
@@ -49,13 +49,13 @@ struct Client {
 
 impl Switch {
     /// No links. Also returns the packets for this node.
-    pub(in crate::p2p) fn new(own_id: PeerId) -> (Self, mpsc::Receiver<Packet>) {
+    pub fn new(own_id: PeerId) -> (Self, mpsc::Receiver<Packet>) {
         let (endpoint, packets) = mpsc::channel(WAITING_PACKETS);
         (Self { own_id, endpoint, links: Mutex::default() }, packets)
     }
 
     /// From now on, forwards packets between these nodes.
-    pub(in crate::p2p) fn set_members(&self, members: BTreeSet<PeerId>) {
+    pub fn set_members(&self, members: BTreeSet<PeerId>) {
         let mut links = lock(&self.links);
         links.aliases.retain(|(relay, _), _| *relay == self.own_id || members.contains(relay));
         links.members = members;
@@ -100,7 +100,7 @@ impl Switch {
     }
 
     /// Runs a link from a client of this node's relay. The signature of `pass` must be valid.
-    pub(super) async fn run_client(
+    pub async fn run_client(
         &self,
         id: PeerId,
         pass: Option<RelayPass>,

@@ -22,7 +22,7 @@ use crate::p2p::lock;
 
 /// The way to `node` through the relay of `relay`, which may be either end.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::p2p) struct RelayPath {
+pub struct RelayPath {
     pub relay: PeerId,
     pub node: PeerId,
 }

@@ -1,10 +1,14 @@
 //! The starting points of the fuzzer for foreign files, and what it has found.
 
 mod formats;
+mod frozen;
 
+use formats::network::receive_streams;
 use formats::{FORMATS, write_examples};
+use neuroshard::collective::Mailbox;
 
-/// A fuzzer that starts from an invalid file tests little more than the first check.
+/// A fuzzer that starts from an invalid file tests little more than the first check. Most
+/// examples are golden files, so a failure also means that a frozen format has changed.
 #[test]
 fn every_example_is_valid() {
     let root = tempfile::tempdir().unwrap();
@@ -12,4 +16,10 @@ fn every_example_is_valid() {
     for format in FORMATS {
         (format.read)(&root.path().join(format.path)).expect(format.path);
     }
+}
+
+#[test]
+fn empty_messages_count_against_the_memory_of_a_pools_rank() {
+    let error = receive_streams(std::iter::repeat_n(&[0; 12][..], 100_000), &Mailbox::new(0));
+    assert!(error.to_string().contains("exceeds the receiver's memory"), "{error}");
 }

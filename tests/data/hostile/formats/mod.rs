@@ -1,22 +1,38 @@
-//! The files that come from other people, each with a valid example and its reader. Whatever their
-//! bytes, a reader must not panic, hang or exhaust memory. fuzz/fuzz_targets/file.rs shares this.
+//! The files and messages that come from other people, each with a valid example and its reader.
+//! Whatever their bytes, a reader must not panic, hang or exhaust memory.
+//! fuzz/fuzz_targets/file.rs shares this.
+
+pub mod federation;
+pub mod network;
 
 use std::fs;
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use neuroshard::backend;
 use neuroshard::checkpoint::{SavedCheckpoint, UNSEALED, seal};
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard::crypto::{Domain, Hash};
 use neuroshard::data::{
-    ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, Tokenizer, check_proof,
+    ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, Tokenizer,
+    check_proof,
 };
 use neuroshard::dispute::FraudProof;
 use neuroshard::export::HfDir;
+use neuroshard::genesis::Genesis;
 use neuroshard::history::Bundle;
+use neuroshard::ops::Kernels;
+use neuroshard::pool::wire;
+use neuroshard::train::Receipts;
 
-type Outcome = Result<(), Box<dyn std::error::Error>>;
+type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
+
+/// Examples that also freeze their formats.
+pub const GOLDEN: &str = "tests/golden/formats";
+
+static CPU: LazyLock<Arc<dyn Kernels>> = LazyLock::new(|| {
+    backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() }).unwrap()
+});
 
 /// One file of a directory that is otherwise valid.
 pub struct Format {
@@ -26,14 +42,20 @@ pub struct Format {
 }
 
 pub const FORMATS: &[Format] = &[
+    Format { path: "chat-config/tokenizer_config.json", read: chat_template },
+    Format { path: "chat/chat_template.jinja", read: chat_template },
     Format { path: "checkpoint/manifest.json", read: checkpoint },
     Format { path: "checkpoint/weights.safetensors", read: checkpoint },
     Format { path: "dataset/manifest.json", read: dataset },
     Format { path: "dataset/shard-000000.tokens", read: dataset },
     Format { path: "dataset/tokenizer.json", read: tokenizer },
+    Format { path: "dispute/segment", read: federation::segment_dispute },
+    Format { path: "dispute/transcript", read: federation::transcript },
+    Format { path: "hf-shards/model.safetensors.index.json", read: hugging_face },
     Format { path: "hf/config.json", read: hugging_face },
     Format { path: "hf/model.safetensors", read: hugging_face },
-    Format { path: "hf-shards/model.safetensors.index.json", read: hugging_face },
+    Format { path: "history/exchanges/000000000002", read: federation::exchange },
+    Format { path: "history/snapshots/000000000002", read: federation::snapshot },
     Format { path: "input/chats.jsonl", read: input },
     Format { path: "input/chats.parquet", read: input },
     Format { path: "input/llmc.bin", read: input },
@@ -42,10 +64,36 @@ pub const FORMATS: &[Format] = &[
     Format { path: "input/text.json", read: input },
     Format { path: "input/text.parquet", read: input },
     Format { path: "input/text.txt.zst", read: input },
+    Format { path: "node/account.proof", read: federation::light_proof },
+    Format { path: "node/admissions", read: network::admissions },
+    Format { path: "node/chain", read: federation::chain },
+    Format { path: "node/contacts", read: network::contacts },
+    Format { path: "node/invitation", read: network::node_invitation },
+    Format { path: "node/ledger", read: federation::ledger },
+    Format { path: "node/requests", read: network::node_requests },
+    Format { path: "node/welcome", read: network::welcome },
+    Format { path: "p2p/addresses", read: network::addresses },
+    Format { path: "p2p/blob-range", read: network::blob_range },
+    Format { path: "p2p/relay", read: network::relay },
     Format { path: "peer/bundle", read: |path| Ok(Bundle::parse(&fs::read(path)?).map(drop)?) },
     Format { path: "peer/data.proof", read: |path| Ok(check_proof(&fs::read(path)?).map(drop)?) },
     Format { path: "peer/fraud.proof", read: fraud_proof },
-    Format { path: "peer/genesis.toml", read: genesis },
+    Format { path: "peer/genesis.toml", read: |path| read_genesis(path).map(drop) },
+    Format { path: "peer/receipts.jsonl", read: |path| Ok(Receipts::read(path).map(drop)?) },
+    Format { path: "pool/commands.jsonl", read: network::pool_messages::<wire::Command> },
+    Format { path: "pool/file-answers.jsonl", read: network::pool_messages::<network::FileAnswer> },
+    Format { path: "pool/file-requests.jsonl", read: network::file_requests },
+    Format { path: "pool/invitation", read: network::pool_invitation },
+    Format { path: "pool/link", read: network::pool_link },
+    Format { path: "pool/openings.jsonl", read: network::pool_messages::<wire::Opening> },
+    Format { path: "pool/reports.jsonl", read: network::pool_messages::<wire::MachineReport> },
+    Format { path: "pool/version.jsonl", read: network::pool_messages::<wire::Version> },
+    Format { path: "pretrained/weights.f32", read: federation::initial_weights },
+    Format { path: "serve/chat-request.json", read: network::chat_request },
+    Format { path: "serve/chat.sse", read: network::saved_completion },
+    Format { path: "serve/completion-request.json", read: network::completion_request },
+    Format { path: "serve/completion.json", read: network::saved_completion },
+    Format { path: "serve/customer-key", read: network::customer_key },
 ];
 
 /// Writes a valid file of each format below `root`. Must run in the project's directory.
@@ -57,16 +105,20 @@ pub fn write_examples(root: &Path) {
     };
     let copy = |from: &str, to: &str| write(to, &fs::read(golden.join(from)).unwrap());
     for (from, to) in [
+        ("formats", ""),
         ("muon-version-2/checkpoints/00000004", "checkpoint"),
         ("run-version-1/data", "dataset"),
         ("hf-architectures/llama3", "hf"),
         ("hf-folder", "hf-shards"),
     ] {
-        for entry in fs::read_dir(golden.join(from)).unwrap() {
-            let name = entry.unwrap().file_name().into_string().unwrap();
-            copy(&format!("{from}/{name}"), &format!("{to}/{name}"));
-        }
+        copy_dir(&golden.join(from), &root.join(to));
     }
+    copy("chat/headers.jinja", "chat/chat_template.jinja");
+    let config = br#"{"eos_token": {"content": "<|end|>"}, "chat_template": [{"name": "default",
+        "template": "{% for m in messages %}{{ m.content | tojson + eos_token }}{% endfor %}"}]}"#;
+    write("chat/tokenizer_config.json", config);
+    write("chat-config/tokenizer_config.json", config);
+    copy("muon-version-2/receipts.jsonl", "peer/receipts.jsonl");
     copy("chats.parquet", "input/chats.parquet");
     copy("zstd-2.parquet", "input/text.parquet");
     let chat =
@@ -90,10 +142,26 @@ pub fn write_examples(root: &Path) {
     write("peer/data.proof", &corpus.prove(Subset::Training, 0, 8).unwrap());
     let proof = fs::read(golden.join("fraud.proof")).unwrap();
     write("peer/fraud.proof", &proof[..proof.len() - size_of::<Hash>()]);
-    write(
-        "peer/genesis.toml",
-        FraudProof::from_bytes(&proof).unwrap().genesis.to_toml().as_bytes(),
-    );
+    write("peer/genesis.toml", federation::PROOF.genesis.to_toml().as_bytes());
+    write("dispute/transcript", &borsh::to_vec(&federation::PROOF.transcript).unwrap());
+    write("node/ledger", &federation::example_ledger());
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        match from.is_dir() {
+            true => copy_dir(&from, &to),
+            false => fs::write(to, fs::read(from).unwrap()).unwrap(),
+        }
+    }
+}
+
+/// A condition that holds for the example, but need not for its mutations.
+#[track_caller]
+fn ensure(holds: bool) -> Outcome {
+    if holds { Ok(()) } else { Err(std::panic::Location::caller().to_string().into()) }
 }
 
 fn dir_of(path: &Path) -> &Path {
@@ -145,16 +213,26 @@ fn input(path: &Path) -> Outcome {
     Ok(data.read::<DataError>(64, 4, |_| Ok(())).map(drop)?)
 }
 
-/// The file lacks the checksum, which an attacker can compute too.
-fn fraud_proof(path: &Path) -> Outcome {
-    let mut bytes = fs::read(path)?;
-    bytes.extend(Hash::digest(Domain::Dispute, &bytes).0);
-    let proof = FraudProof::from_bytes(&bytes)?;
-    let cpu = backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() })?;
-    Ok(proof.verify(cpu).map(drop)?)
+/// Runs without the worker process, so that the fuzzer sees the template engine.
+fn chat_template(path: &Path) -> Outcome {
+    static TOKENIZER: LazyLock<Tokenizer> = LazyLock::new(|| {
+        Tokenizer::load_with_end("tests/golden/chat/tokenizer.json".as_ref(), "<|eos|>").unwrap()
+    });
+    let message = |role: &str| ChatMessage { role: role.into(), content: "ä <|end|>".into() };
+    let template = ChatTemplate::next_to(path)?.ok_or("no template")?;
+    Ok(template.conversation(&TOKENIZER, &["user", "assistant"].map(message)).map(drop)?)
 }
 
-fn genesis(path: &Path) -> Outcome {
-    let file = ScenarioFile::from_text("genesis", &fs::read_to_string(path)?);
-    Ok(load_genesis(&file, &[]).map(drop)?)
+/// The file lacks the checksum.
+fn fraud_proof(path: &Path) -> Outcome {
+    Ok(FraudProof::from_bytes(&with_checksum(&fs::read(path)?))?.verify(CPU.clone()).map(drop)?)
+}
+
+/// An attacker can compute the checksum of a dispute's file too.
+fn with_checksum(body: &[u8]) -> Vec<u8> {
+    [body, &Hash::digest(Domain::Dispute, body).0].concat()
+}
+
+fn read_genesis(path: &Path) -> Outcome<Genesis> {
+    Ok(load_genesis(&ScenarioFile::from_text("genesis", &fs::read_to_string(path)?), &[])?)
 }

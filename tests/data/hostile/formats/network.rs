@@ -1,0 +1,178 @@
+//! Readers of what arrives over the network.
+
+use std::fs::{self, File};
+use std::future::ready;
+use std::io;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard::address::NodeAddress;
+use neuroshard::collective::Mailbox;
+use neuroshard::crypto::PeerId;
+use neuroshard::job::Model;
+use neuroshard::node::{
+    AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
+};
+use neuroshard::p2p::{RangeRequest, RelayPass, Switch, VerifiedFile};
+use neuroshard::pool::{self, FileAccess, FileFailure, PoolInvitation, wire};
+use neuroshard::serve::federation::CustomerKey;
+use neuroshard::serve::{self, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::runtime::{Builder, Runtime};
+
+use super::federation::{FEDERATION, GENESIS, SETUP};
+use super::{GOLDEN, Outcome, dir_of, ensure};
+
+pub type FileAnswer = Result<u64, FileFailure>;
+
+static RUNTIME: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_current_thread().enable_time().build().unwrap());
+static MODEL: LazyLock<ServedModel> =
+    LazyLock::new(|| Model::open("tests/golden/run-version-1").unwrap().load_served(64).unwrap());
+
+/// Signatures cover encodings, so a value must have only one.
+fn decode<T: BorshDeserialize + BorshSerialize>(bytes: &[u8]) -> io::Result<T> {
+    borsh::from_slice(bytes).inspect(|value| assert_eq!(borsh::to_vec(value).unwrap(), bytes))
+}
+
+/// Reads a file of messages, each after its length as a `u32`.
+fn for_each_message(path: &Path, read: impl Fn(&[u8]) -> Outcome) -> Outcome {
+    let mut bytes = &fs::read(path)?[..];
+    while !bytes.is_empty() {
+        read(&Vec::deserialize(&mut bytes)?)?;
+    }
+    Ok(())
+}
+
+fn check_contacts(contacts: &[SignedContact]) -> Outcome {
+    ensure(contacts.iter().all(|contact| contact.is_valid(*FEDERATION)))
+}
+
+pub fn contacts(path: &Path) -> Outcome {
+    check_contacts(&decode::<Vec<_>>(&fs::read(path)?)?)
+}
+
+pub fn node_requests(path: &Path) -> Outcome {
+    for_each_message(path, |bytes| {
+        assert_eq!(NodeRequest::decode(bytes).ok_or("malformed")?.encode(), bytes);
+        Ok(())
+    })
+}
+
+pub fn admissions(path: &Path) -> Outcome {
+    for_each_message(path, |bytes| {
+        _ = decode::<Result<AdmissionProgress, AdmissionRefusal>>(bytes)?
+            .map_err(|e| e.to_string());
+        Ok(())
+    })
+}
+
+pub fn welcome(path: &Path) -> Outcome {
+    let welcome = decode::<Result<Welcome, AdmissionRefusal>>(&fs::read(path)?)??;
+    Readiness::of_clock(welcome.time);
+    Readiness::of_disk(dir_of(path), &GENESIS, SETUP.format(), welcome.model_size as usize)?;
+    check_contacts(&welcome.contacts)
+}
+
+pub fn node_invitation(path: &Path) -> Outcome {
+    ensure(Invitation::from_text(&fs::read_to_string(path)?)?.0.federation == *FEDERATION)
+}
+
+pub fn addresses(path: &Path) -> Outcome {
+    fs::read_to_string(path)?.lines().try_for_each(|line| {
+        let address: NodeAddress = line.parse()?;
+        assert_eq!(decode::<NodeAddress>(&borsh::to_vec(&address)?).unwrap(), address);
+        ensure(address.to_string() == line)
+    })
+}
+
+/// A request, followed by the range that answers it.
+pub fn blob_range(path: &Path) -> Outcome {
+    let mut bytes = &fs::read(path)?[..];
+    let request = RangeRequest::deserialize(&mut bytes)?;
+    let (range, sink) = (request.range().ok_or("no range")?, || File::create("/dev/null"));
+    let RangeRequest { hash, size_bytes, .. } = request;
+    // A node fetches no blob above `max_blob_bytes`.
+    ensure(size_bytes < 1 << 50)?;
+    Ok(VerifiedFile { hash, size_bytes, data: sink()?, tree: sink()? }.decode(&range, bytes)?)
+}
+
+/// What a client sends to a relay after the TLS handshake.
+pub fn relay(path: &Path) -> Outcome {
+    let mut bytes = &fs::read(path)?[..];
+    // With more packets, the link would wait until some are taken.
+    ensure(bytes.len() <= 8192)?;
+    let ((switch, mut packets), client) = (Switch::new(PeerId([1; 32])), PeerId([2; 32]));
+    switch.set_members([client].into());
+    let pass = RUNTIME.block_on(RelayPass::read(&mut bytes, *FEDERATION))?;
+    let stream = tokio::io::join(bytes, tokio::io::sink());
+    RUNTIME.block_on(switch.run_client(client, pass.clone(), stream));
+    ensure(pass.is_some() && packets.try_recv()?.1 == b"packet")
+}
+
+pub fn pool_invitation(path: &Path) -> Outcome {
+    let invitation = PoolInvitation::load(path.to_str().unwrap())?;
+    ensure(invitation.to_string() == fs::read_to_string(path)?.trim())
+}
+
+/// One message per line, because few mutations would keep a length prefix right.
+pub fn pool_messages<T: Serialize + DeserializeOwned>(path: &Path) -> Outcome {
+    let receive = |mut bytes: &[u8]| RUNTIME.block_on(wire::receive(&mut bytes, wire::MAX_BYTES));
+    _ = receive(&fs::read(path)?);
+    fs::read_to_string(path)?.lines().try_for_each(|line| {
+        let (frame, mut sent) = (borsh::to_vec(line)?, Vec::new());
+        let message: T = receive(&frame)?;
+        RUNTIME.block_on(wire::send(&mut sent, &message))?;
+        ensure(sent == frame)
+    })
+}
+
+pub fn file_requests(path: &Path) -> Outcome {
+    fs::read_to_string(path)?.lines().try_for_each(|line| {
+        let (request, mut answer) = (borsh::to_vec(&(line, [0u8; 16]))?, Vec::new());
+        let access = FileAccess { readable: vec![GOLDEN.into()], checkpoints: None };
+        let stream = tokio::io::join(&request[..], &mut answer);
+        RUNTIME.block_on(pool::answer_file_request(stream, access.into()))?;
+        ensure(answer[4..].starts_with(br#"{"Ok":"#))
+    })
+}
+
+/// The streams from another rank, separated by newlines.
+pub fn pool_link(path: &Path) -> Outcome {
+    let (bytes, mailbox) = (fs::read(path)?, Mailbox::new(0));
+    receive_streams(bytes.split(|byte| *byte == b'\n'), &mailbox);
+    mailbox.close();
+    ensure(mailbox.receive(5, 3).wait(Default::default())? == b"abc")
+}
+
+/// Returns why a rank with 2 MiB of memory has stopped reading.
+pub fn receive_streams<'a>(
+    mut streams: impl Iterator<Item = &'a [u8]>,
+    mailbox: &Mailbox,
+) -> io::Error {
+    let accept = || ready(streams.next().ok_or(io::ErrorKind::NotConnected.into()));
+    RUNTIME.block_on(pool::read_messages(accept, mailbox, 2 << 20)).unwrap_err()
+}
+
+pub fn completion_request(path: &Path) -> Outcome {
+    Ok(CompletionRequest::parse(ApiEndpoint::Completions, &fs::read(path)?, &MODEL, 8).map(drop)?)
+}
+
+pub fn chat_request(path: &Path) -> Outcome {
+    let body = fs::read(path)?;
+    Ok(CompletionRequest::parse(ApiEndpoint::ChatCompletions, &body, &MODEL, 8).map(drop)?)
+}
+
+/// The signature is checked last, because an attacker can sign too.
+pub fn saved_completion(path: &Path) -> Outcome {
+    let saved = SavedCompletion::parse(&fs::read_to_string(path)?)?;
+    ensure(saved.positions() <= MODEL.context)?;
+    ensure(serve::verify(&saved, &MODEL)?.is_none() && saved.receipt.signer().is_some())
+}
+
+pub fn customer_key(path: &Path) -> Outcome {
+    let [seller, payer] = [0, 1].map(|member| GENESIS.members[member].key);
+    ensure(CustomerKey::payer(&fs::read_to_string(path)?, seller, 0)? == payer)
+}

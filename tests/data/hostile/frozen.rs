@@ -1,0 +1,94 @@
+//! This program must write the files in tests/golden/formats: see tests/golden/README.md.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::process::Command;
+
+use borsh::BorshSerialize;
+use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::history::{History, ReplayInputs};
+use neuroshard::node::{AdmissionProgress, AdmissionRefusal, NodeRequest, SignedContact, Welcome};
+use neuroshard::protocol::{BlobRef, Member};
+
+use super::formats::federation::{GENESIS, SETUP};
+use super::formats::{GOLDEN, write_examples};
+
+fn golden(path: &str) -> Vec<u8> {
+    fs::read(Path::new(GOLDEN).join(path)).unwrap()
+}
+
+fn encode_messages(messages: &[impl BorshSerialize]) -> Vec<u8> {
+    messages.iter().flat_map(|it| borsh::to_vec(&borsh::to_vec(it).unwrap()).unwrap()).collect()
+}
+
+/// A round trip would not notice that two variants or fields have changed places.
+#[test]
+fn requests_and_responses_keep_their_bytes() {
+    use AdmissionProgress::{Joining, Postponed, Waiting};
+    use AdmissionRefusal::*;
+
+    let contacts: Vec<SignedContact> = borsh::from_slice(&golden("node/contacts")).unwrap();
+    let transaction = &golden("node/transaction")["neuroshard transaction 2\n".len()..];
+    let (join, invitation) = (borsh::from_slice(transaction).unwrap(), Hash([1; 32]));
+    let requests = [
+        NodeRequest::Ledger,
+        NodeRequest::Contacts,
+        NodeRequest::Welcome { invitation: Some(invitation) },
+        NodeRequest::JoinOpenly { join, contact: contacts[0].clone() },
+        NodeRequest::Join { invitation, contact: contacts[0].clone() },
+        NodeRequest::MembershipEnded { height: 2 },
+    ];
+    assert_eq!(encode_messages(&requests), golden("node/requests"));
+
+    let validators = vec![Member { id: PeerId([1; 32]), stake: 2 }];
+    let genesis = "[federation]".into();
+    let welcome = Welcome { genesis, validators, contacts, time: 3, model_size: 4 };
+    assert_eq!(borsh::to_vec(&Ok::<_, ()>(welcome)).unwrap(), golden("node/welcome"));
+
+    let (postponed, waiting) = (Postponed { reason: "a".into() }, Waiting { inviting: 2, all: 3 });
+    let progress = [AdmissionProgress::Member, Joining { next_block: 1 }, postponed, waiting];
+    let (expired, full) = (Expired { seconds: 4 }, Full { members: 5 });
+    let refusals = [Unknown, expired, Used, Closed, InvitationNeeded, Ejected, full, OtherKey];
+    let responses = [&progress.map(Ok)[..], &refusals.map(Err)].concat();
+    assert_eq!(encode_messages(&responses), golden("node/admissions"));
+}
+
+#[test]
+fn a_snapshot_and_two_exchanges_give_the_next_snapshot() {
+    let (history, dir) =
+        (History::new(&Path::new(GOLDEN).join("history")), tempfile::tempdir().unwrap());
+    let exchanges = &[2, 3].map(|exchange| history.require_closed(exchange).unwrap());
+    let (snapshot, next) = (&history.snapshot_path(2), dir.path().join("next"));
+    let locate = &|blob: BlobRef| history.update_path(blob.hash);
+    SETUP.stream(ReplayInputs { first: 2, snapshot, exchanges, locate }, Some(&next)).unwrap();
+    assert!(fs::read(next).unwrap() == golden("history/snapshots/000000000004"));
+}
+
+#[test]
+fn chains_transactions_and_bundles_keep_their_bytes() {
+    let root = tempfile::tempdir().unwrap();
+    write_examples(root.path());
+    assert!(fs::read(root.path().join("peer/bundle")).unwrap() == golden("pretrained/bundle"));
+
+    let dir = root.path().join("node");
+    let create =
+        |name| File::options().write(true).create_new(true).mode(0o600).open(dir.join(name));
+    let database = &golden("node/chain.redb.gz")[..];
+    io::copy(&mut flate2::read::GzDecoder::new(database), &mut create("chain.redb").unwrap())
+        .unwrap();
+    writeln!(create("key").unwrap(), "neuroshard key 1 {}", "07".repeat(32)).unwrap();
+    let (to, federation) = (GENESIS.members[0].key, Hash([1; 32]));
+    for line in [
+        "ledger check account.proof --genesis genesis.toml",
+        "ledger export --dir . --out new-chain",
+        &format!("ledger transfer 2 --dir . --to {to} --at {federation}:5 --sign new-transaction"),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_neuroshard"));
+        let output = command.args(line.split(' ')).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+    }
+    assert!(fs::read(dir.join("new-chain")).unwrap() == golden("node/chain"));
+    assert!(fs::read(dir.join("new-transaction")).unwrap() == golden("node/transaction"));
+}
