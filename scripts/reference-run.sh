@@ -8,9 +8,9 @@
 # of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s, and the books are dealt out among the four.
 # tests/federation/lab/reference_run.rs lists the events. Afterwards one trainer gets all books and as many tokens.
 #
-# MINUTES (75) is how long the federation trains; the rest takes about half as long again. MODEL (tiny) is the initial preset,
+# MINUTES (75) is how long the federation trains; the rest takes about half as long again. MODEL (nano) is the initial preset,
 # and ROUND_S (60) the target round time, in which each member must manage 20 batches of 512 tokens for the model to grow.
-# Only the short form has been run so far, so these defaults are estimates.
+# These defaults are estimates: only the short form has finished so far. On two busy cores, the pool was too slow for ROUND_S=15.
 # Needs root. The new directory DIR keeps everything, including loss.svg and, with Chromium, pictures of the dashboard.
 set -euo pipefail
 project=$(realpath "$(dirname "$0")/..")
@@ -38,7 +38,7 @@ elif [ $# -ge 6 ]; then
   : "${MINUTES:=75}" "${ROUND_S:=60}"
   NEUROSHARD=$dir/release/bin/neuroshard DELAY_MS=10 SCRIPTS=$dir/release/slurm
   vocab=4096 seq_len=128 questions=200 tuning_steps=300
-  SETTINGS+=" model.preset=${MODEL:-tiny} train.batch_sequences=4 optim.kind=muon optim.newton_schulz_steps=2
+  SETTINGS+=" model.preset=${MODEL:-nano} train.batch_sequences=4 optim.kind=muon optim.newton_schulz_steps=2
     outer.inner_steps=10 outer.momentum=0.5 federation.round_s=$ROUND_S federation.growth_rounds=$((1 + 6 * MINUTES / ROUND_S))
     federation.span_steps=50 federation.audit_percent=5 federation.draw_window_s=$ROUND_S"
   # The lab runs as root, and Chromium then starts only without its sandbox.
