@@ -8,8 +8,8 @@
 # of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s, and the books are dealt out among the four.
 # tests/federation/lab/reference_run.rs lists the events. Afterwards one trainer gets all books and as many tokens.
 #
-# MINUTES (75) is how long the federation trains; the rest takes about half as long again. MODEL (nano) is the initial preset,
-# and ROUND_S (60) the target round time, in which each member must manage 20 batches of 512 tokens for the model to grow.
+# MINUTES (60) is how long the federation trains; the rest takes about half as long again. MODEL (nano) is the initial preset,
+# and ROUND_S (40) the target round time, in which each member must manage 20 batches of 512 tokens for the model to grow.
 # These defaults are estimates: only the short form has finished so far. On two busy cores, the pool was too slow for ROUND_S=15.
 # Needs root. The new directory DIR keeps everything, including loss.svg and, with Chromium, pictures of the dashboard.
 set -euo pipefail
@@ -35,11 +35,11 @@ elif [ $# -ge 6 ]; then
   dir=$(realpath "$2") && mkdir "$dir" "$dir/release"
   tar -xf "$1" -C "$dir/release" --strip-components=1
   books=("${@:3}")
-  : "${MINUTES:=75}" "${ROUND_S:=60}"
+  : "${MINUTES:=60}" "${ROUND_S:=40}"
   NEUROSHARD=$dir/release/bin/neuroshard DELAY_MS=10 SCRIPTS=$dir/release/slurm
   vocab=4096 seq_len=128 questions=200 tuning_steps=300
   SETTINGS+=" model.preset=${MODEL:-nano} train.batch_sequences=4 optim.kind=muon optim.newton_schulz_steps=2
-    outer.inner_steps=10 outer.momentum=0.5 federation.round_s=$ROUND_S federation.growth_rounds=$((1 + 6 * MINUTES / ROUND_S))
+    outer.inner_steps=10 outer.momentum=0.5 federation.round_s=$ROUND_S federation.growth_rounds=4
     federation.span_steps=50 federation.audit_percent=5 federation.draw_window_s=$ROUND_S"
   # The lab runs as root, and Chromium then starts only without its sandbox.
   ! command -v chromium >/dev/null || export SCREENSHOT="timeout 60 chromium --headless --no-sandbox --no-proxy-server
