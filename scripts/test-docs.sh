@@ -80,9 +80,6 @@ case "$1 ${2:-}" in
       [[ "${args[*]}" == *train.steps=* || "${args[*]}" == *train.tokens=* ]] || small+=(train.steps=4)
     fi ;;
   "data prepare" | import* | export* | grow*) rm -rf "$out" ;;
-  simulate*)
-    rm -rf runs/toy
-    [[ "$*" == *toy.toml* ]] || args+=(--dry-run) ;;
   # It answers while the page goes on. `--help` also names a saved answer.
   "serve runs"*)
     [ ! -e "$HOME/server.pid" ] || xargs kill <"$HOME/server.pid"
@@ -175,15 +172,12 @@ prepare() {
   neuroshard genesis new federation.toml --member bern=KEY@127.0.0.1:4919 --member jena=KEY@127.0.0.1:4929
   neuroshard data prepare books --out data/books --vocab-size 600
   neuroshard train --set data.dir=data/books --set run.dir=runs/books
-  neuroshard simulate docs/scenarios/toy.toml --out runs/attack
   neuroshard export runs/books --hf smol
   cp -r runs/books runs/a
   cp -r runs/books runs/b
   ln -s books runs/NAME
   ln -s runs/books RUN
   ln -s runs/books DIR
-  ln -s runs/attack RESULTS
-  ln -s docs/scenarios/toy.toml SCENARIO.toml
 }
 prepare >prepare.log 2>&1 || { cat prepare.log; exit 1; } >&2
 

@@ -12,15 +12,14 @@ debug_program
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Two small trainings, and a simulation of toys.
+# Two small trainings.
 for seed in 1 2; do
   "$program" train --set "run.dir=$work/runs/seed-$seed" --set run.seed=$seed --set model.width=24 \
     --set model.layers=1 --set model.heads=3 --set model.kv_heads=1 --set model.ffn=32 --set model.vocab=64 \
     --set train.seq_len=16 --set train.batch_sequences=4 --set train.steps=60 --set train.eval_every=20 \
     --set train.eval_sequences=2 --set device.threads=1 >/dev/null 2>&1
 done
-"$program" simulate docs/scenarios/toy.toml --grid aggregate.rule=mean,krum --out "$work/simulated" >/dev/null 2>&1
-"$program" report "$work/runs" "$work/simulated" --out "$work/page.html" >/dev/null
+"$program" report "$work/runs" --out "$work/page.html" >/dev/null
 
 failed=0
 for view in "desk-light 1300 1" "phone-dark 390 0"; do

@@ -115,7 +115,6 @@ const OLD_NAMES: &[(&str, &str)] = &[
     ("Parcel", "MessageKind"),
     ("Passing", "MicroBatchRunner"),
     ("Place", "the kind of position: RankPosition, Endpoint, GpuLocation"),
-    ("Quick", "ToyObjective"),
     ("model::Slot", "MicroBatchActivations"),
     ("Sums", "GradAccumulator"),
     ("Tally", "what is counted"),

@@ -102,7 +102,7 @@ enum Command {
     Import(import::Args),
     /// Grow a trained model while preserving its function.
     Grow(grow::Args),
-    /// Write an HTML report of runs and simulations.
+    /// Write an HTML report of training runs.
     Report(report::Args),
     /// Check this machine's hardware, speed and missing dependencies.
     Doctor(doctor::Args),

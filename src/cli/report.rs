@@ -1,4 +1,4 @@
-//! `neuroshard report`: generates an HTML report of runs and simulations.
+//! `neuroshard report`: generates an HTML report of training runs.
 
 use std::path::PathBuf;
 
@@ -12,8 +12,7 @@ use crate::{files, report};
 /// Arguments of `report`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Directories of runs, of federation members or of `simulate`, or directories that contain
-    /// them.
+    /// Directories of runs or of federation members, or directories that contain them.
     #[arg(required = true, value_name = "DIR")]
     dirs: Vec<PathBuf>,
     /// The output file, a self-contained HTML page. An existing file is overwritten.

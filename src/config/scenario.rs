@@ -1,5 +1,5 @@
 //! Loads scenario files for `neuroshard simulate`: the config tables of the inner loop, plus those
-//! of the outer loop and the simulated network.
+//! of the outer loop and the clusters.
 
 use std::collections::BTreeSet;
 
@@ -21,12 +21,9 @@ pub(super) const SCENARIO_SECTIONS: &[Section] = &[
     section::<parallel::Config>("parallel"),
     section::<train::Config>("train"),
     section::<optim::Config>("optim"),
-    section::<train::GrowthConfig>("growth"),
-    section::<simulate::Toy>("toy"),
     section::<diloco::Config>("outer"),
     section::<codec::Config>("codec"),
     section::<aggregate::Config>("aggregate"),
-    section::<simulate::NetworkConfig>("network"),
     section::<simulate::ProtocolConfig>("protocol"),
     list_section::<simulate::ClusterGroup>("clusters"),
 ];
@@ -113,12 +110,11 @@ mod tests {
     fn lists_of_tables_are_read_and_set() {
         let text =
             "[[clusters]]\ncount = 3\n[[clusters]]\ncount = 1\nattack = { kind = \"zero\" }\n";
-        let overrides =
-            ["clusters.1.count=2", "clusters.0.up_mbit=7", "clusters.1.attack.kind=copy"];
+        let overrides = ["clusters.1.count=2", "clusters.0.stake=7", "clusters.1.attack.kind=copy"];
         let scenario = of(text, &overrides).expect("valid");
         let counts: Vec<_> = scenario.clusters.iter().map(|g| g.count).collect();
         assert_eq!(counts, [3, 2]);
-        assert_eq!(scenario.clusters[0].up_mbit, Some(7.0));
+        assert_eq!(scenario.clusters[0].stake, 7);
         let kind = scenario.clusters[1].attack.as_ref().map(|attack| attack.kind.name());
         assert_eq!(kind, Some("copy"));
     }
@@ -139,7 +135,7 @@ mod tests {
     fn every_error_names_its_place() {
         let text = "[[clusters]]\ncuont = 3\n[aggregate]\nrule = \"meen\"\n[flavour]\nx = 1\n\
                     [[model]]\nlayers = 1\n";
-        let overrides = ["clusters.4.count=2", "outer.inner_steps=0", "network.loss=2"];
+        let overrides = ["clusters.4.count=2", "outer.inner_steps=0", "protocol.span_steps=0"];
         let error = of(text, &overrides).expect_err("much is wrong").to_string();
         for words in [
             "s.toml:2: clusters.0.cuont: unknown key; did you mean clusters.count?",
@@ -149,7 +145,7 @@ mod tests {
             "model.0.layers: this section is a single table; write [model]",
             "clusters.4: there are only 1",
             "outer.inner_steps: 0",
-            "--set: network.loss",
+            "--set: protocol.span_steps",
         ] {
             assert!(error.contains(words), "no `{words}` in\n{error}");
         }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::codec::{self, BLOCK, Codec, UpdateId};
 use crate::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
-use crate::data::{Batch, Loader};
+use crate::data::Loader;
 use crate::protocol::{SchedulePosition, SpanId};
 use crate::train::{self, PrivateTraining, SpanRate, StepOutcome, StopReasons, Trainer};
 
@@ -277,26 +277,12 @@ impl<I: InnerTrainer> Cluster<I> {
 impl Cluster {
     /// One inner step on the assigned batches, which sends `stop` to all ranks. Collective.
     pub fn step(&mut self, loader: &Loader, stop: StopReasons) -> Result<StepOutcome, Error> {
-        self.step_with(loader, stop, &|_| ())
-    }
-
-    /// Like [`Self::step`], for an attacker who changes every batch with `alter` first.
-    pub fn step_with(
-        &mut self,
-        loader: &Loader,
-        stop: StopReasons,
-        alter: &dyn Fn(&mut Batch),
-    ) -> Result<StepOutcome, Error> {
         let (step, assignment, mine) =
             (self.steps_done(), self.assignment, self.trainer.sequences());
         let unassigned = || Error::Unassigned { step, assignment: format!("{assignment:?}") };
         let first = assignment.loader_step(step).ok_or_else(unassigned)?;
-        let read = |index: u64| {
-            let mut batch =
-                loader.sequences(first.saturating_add(index), mine.start, mine.len())?;
-            alter(&mut batch);
-            Ok(batch)
-        };
+        let read =
+            |index: u64| loader.sequences(first.saturating_add(index), mine.start, mine.len());
         self.set_rate();
         let outcome = self.trainer.accumulated_step(assignment.batches, &read, stop)?;
         self.execution.update(self.trainer.gradient_digest().as_bytes());

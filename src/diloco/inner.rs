@@ -6,8 +6,7 @@ use crate::train::{Trainer, WeightRange};
 
 /// A trainer whose weights can be read and overwritten between steps.
 ///
-/// [`Trainer`] is the real one. The simulator has cheap ones that drive the same
-/// [`Cluster`](super::Cluster) through thousands of rounds per second.
+/// [`Trainer`] is the real one. Benchmarks of the outer loop have one that does not train.
 pub trait InnerTrainer {
     /// The `count` fragments that its tensors are exchanged in.
     fn fragments(&self, count: usize) -> Vec<Fragment>;

@@ -34,8 +34,8 @@ impl MemberAttack {
     }
 
     fn all() -> impl Iterator<Item = Self> {
-        let updates = AttackKind::ALL.into_iter().filter(|kind| kind.is_possible_alone());
-        updates.map(Self::Update).chain(TrainingAttack::ALL.map(Self::Training))
+        let updates = AttackKind::ALL.into_iter().map(Self::Update);
+        updates.chain(TrainingAttack::ALL.map(Self::Training))
     }
 }
 
@@ -143,7 +143,6 @@ impl Byzantine {
             _ => {
                 let layouts = (0..cluster.fragments()).map(|p| cluster.fragment(p).layout.clone());
                 UpdateForger::new(kind, self.index, codec.clone(), layouts.collect())
-                    .map_err(|error| Error::Attack(error.into()))?
             }
         };
         let forged = forger.forge(&id, &own[..].into(), &others, update.weights);

@@ -8,11 +8,9 @@ pub enum Scale {
     /// Linear.
     #[default]
     Linear,
-    /// Logarithmic. Values that are not positive are not shown.
-    Log,
-    /// [`Scale::Log`] if all values are positive.
+    /// Logarithmic if all values are positive.
     LogIfPositive,
-    /// [`Scale::Log`] if all values are positive and the largest is at least 50 times the median.
+    /// Logarithmic if all values are positive and the largest is at least 50 times the median.
     Auto,
 }
 
@@ -30,17 +28,13 @@ impl AxisRange {
         let mut all: Vec<f64> = values.filter(|x| x.is_finite()).collect();
         let is_log = match scale {
             Scale::Linear => false,
-            Scale::Log => true,
             Scale::LogIfPositive => !all.is_empty() && all.iter().all(|x| *x > 0.0),
             Scale::Auto => is_wide(&mut all),
         };
-        if is_log {
-            all.retain(|x| *x > 0.0);
-        }
         let low = all.iter().copied().fold(f64::INFINITY, f64::min);
         let high = all.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let (low, high) = match () {
-            _ if all.is_empty() => (if is_log { 0.1 } else { 0.0 }, 1.0),
+            _ if all.is_empty() => (0.0, 1.0),
             _ if low == high && is_log => (low / 2.0, high * 2.0),
             _ if low == high => (low - 0.5 * low.abs().max(1.0), high + 0.5 * high.abs().max(1.0)),
             // A margin of 2% on each side.
@@ -166,14 +160,14 @@ mod tests {
             ["0", "2 k", "4 k", "6 k", "8 k", "10 k", "12 k"]
         );
         assert_eq!(ticks(Scale::LogIfPositive, &[3.1, 9.0]), ["4", "5", "6", "7", "8", "9"]);
-        assert_eq!(ticks(Scale::Log, &[1.0, 1e6]), ["1", "100", "10 k", "1 M"]);
-        assert_eq!(ticks(Scale::Log, &[1.0, 20.0]), ["1", "2", "5", "10", "20"]);
+        assert_eq!(ticks(Scale::LogIfPositive, &[1.0, 1e6]), ["1", "100", "10 k", "1 M"]);
+        assert_eq!(ticks(Scale::LogIfPositive, &[1.0, 20.0]), ["1", "2", "5", "10", "20"]);
         assert_eq!(
-            ticks(Scale::Log, &[1e-4, 1e-2]),
+            ticks(Scale::LogIfPositive, &[1e-4, 1e-2]),
             ["1e-4", "2e-4", "5e-4", "0.001", "0.002", "0.005", "0.01"]
         );
         for values in [&[][..], &[5.0], &[0.0], &[f64::NAN], &[-3.0, -3.0], &[1e-300, 1e300]] {
-            for scale in [Scale::Linear, Scale::Log, Scale::Auto] {
+            for scale in [Scale::Linear, Scale::LogIfPositive, Scale::Auto] {
                 let range = AxisRange::from_values(scale, values.iter().copied());
                 assert!(range.low < range.high, "{values:?} {scale:?} {range:?}");
                 let all = range.ticks(5);
@@ -184,13 +178,13 @@ mod tests {
 
     #[test]
     fn places_lie_between_the_ends() {
-        for (scale, middle) in [(Scale::Linear, 500.5), (Scale::Log, 1000f64.sqrt())] {
+        for (scale, middle) in [(Scale::Linear, 500.5), (Scale::LogIfPositive, 1000f64.sqrt())] {
             let range = AxisRange::from_values(scale, [1.0, 1000.0].into_iter());
             let at = |x| range.position(x).expect("a place");
             assert_eq!((at(range.low), at(range.high)), (0.0, 1.0));
             assert!((at(middle) - 0.5).abs() < 1e-12, "{range:?}");
         }
-        let log = AxisRange::from_values(Scale::Log, [1.0, 10.0].into_iter());
+        let log = AxisRange::from_values(Scale::LogIfPositive, [1.0, 10.0].into_iter());
         assert_eq!(
             (log.position(0.0), log.position(-1.0), log.position(f64::NAN)),
             (None, None, None)

@@ -47,8 +47,6 @@ pub struct Series {
     pub name: String,
     /// x and y. An infinite y or NaN makes a gap, which is marked.
     pub points: Vec<[f64; 2]>,
-    /// x, and the lower and upper limit of a band around the line.
-    pub band: Vec<[f64; 3]>,
 }
 
 /// A chart of lines.
@@ -62,8 +60,6 @@ pub struct Chart {
     pub y: Axis,
     /// Its lines.
     pub series: Vec<Series>,
-    /// Horizontal lines with a name.
-    pub horizontal_lines: Vec<(String, f64)>,
     /// Vertical lines with a name, which is shown in the legend.
     pub vertical_lines: Vec<(String, f64)>,
     /// The maximum points per line. Longer lines show means with a min-max band. 0 means 400.
@@ -154,9 +150,7 @@ impl Chart {
         let marks = self.vertical_lines.iter().map(|l| l.1);
         let x = AxisRange::from_values(self.x.scale, all.chain(marks));
         let drawn = lines.iter().flatten().filter_map(|b| b.y).flatten();
-        let bands = self.series.iter().flat_map(|s| s.band.iter().flat_map(|b| [b[1], b[2]]));
-        let levels = self.horizontal_lines.iter().map(|l| l.1);
-        [x, AxisRange::from_values(self.y.scale, drawn.chain(bands).chain(levels))]
+        [x, AxisRange::from_values(self.y.scale, drawn)]
     }
 
     fn axes(&self, out: &mut String, ranges: &[AxisRange; 2]) {
@@ -179,13 +173,6 @@ impl Chart {
         let middle = TOP + PLOT_HEIGHT / 2.0;
         let turned = format!("transform=\"rotate(-90 11 {middle})\"");
         text(out, (11.0, middle), "middle", &turned, &self.y.label);
-        for (name, value) in &self.horizontal_lines {
-            let Some(at) = ranges[1].position(*value).map(|p| bottom - p * PLOT_HEIGHT) else {
-                continue;
-            };
-            line(out, (LEFT, at), (right, at), "class=\"ref\"");
-            text(out, (right - 3.0, at - 4.0), "end", "", name);
-        }
         for ((_, value), number) in self.vertical_lines.iter().zip(1..) {
             let Some(at) = ranges[0].position(*value).map(|p| LEFT + p * PLOT_WIDTH) else {
                 continue;
@@ -220,7 +207,7 @@ impl Chart {
     }
 }
 
-/// Draws the line, its bands, and marks for missing values.
+/// Draws the line, its min-max band, and marks for missing values.
 fn draw(
     out: &mut String,
     index: usize,
@@ -232,18 +219,15 @@ fn draw(
         let (x, y) = (ranges[0].position(x)?, ranges[1].position(y)?);
         Some((LEFT + x * PLOT_WIDTH, TOP + PLOT_HEIGHT - y * PLOT_HEIGHT))
     };
-    let own: Vec<_> = lined.iter().map(|b| b.y.map(|[_, low, high]| (b.x, low, high))).collect();
-    let given: Vec<_> = series.band.iter().map(|&[x, low, high]| Some((x, low, high))).collect();
-    for band in [own, given] {
-        for part in band.split(Option::is_none) {
-            let edges = part.iter().flatten();
-            let low = edges.clone().filter_map(|&(x, low, _)| place(x, low));
-            let high: Vec<_> = edges.filter_map(|&(x, _, high)| place(x, high)).collect();
-            let outline: Vec<_> = low.chain(high.into_iter().rev()).collect();
-            let is_flat = part.iter().flatten().all(|(_, low, high)| low == high);
-            if outline.len() > 3 && !is_flat {
-                path(out, &outline, &format!("class=\"b {}\"", class(index)), "Z");
-            }
+    let band: Vec<_> = lined.iter().map(|b| b.y.map(|[_, low, high]| (b.x, low, high))).collect();
+    for part in band.split(Option::is_none) {
+        let edges = part.iter().flatten();
+        let low = edges.clone().filter_map(|&(x, low, _)| place(x, low));
+        let high: Vec<_> = edges.filter_map(|&(x, _, high)| place(x, high)).collect();
+        let outline: Vec<_> = low.chain(high.into_iter().rev()).collect();
+        let is_flat = part.iter().flatten().all(|(_, low, high)| low == high);
+        if outline.len() > 3 && !is_flat {
+            path(out, &outline, &format!("class=\"b {}\"", class(index)), "Z");
         }
     }
     let name = escape_html(&series.name);
@@ -324,7 +308,7 @@ mod tests {
     }
 
     fn series(name: &str, points: Vec<[f64; 2]>) -> Series {
-        Series { name: name.into(), points, band: Vec::new() }
+        Series { name: name.into(), points }
     }
 
     #[test]
@@ -361,11 +345,6 @@ mod tests {
         let one = chart(vec![series("a", vec![[5.0, 3.0]])]).figure();
         assert_eq!(one.matches("<circle").count(), 1);
         assert!(!one.contains("NaN"));
-        let log = Chart {
-            x: Axis::new("x", Scale::Log),
-            ..chart(vec![series("a", vec![[0.0, 1.0], [10.0, 2.0]])])
-        };
-        assert_eq!(log.figure().matches("<circle").count(), 1);
     }
 
     #[test]

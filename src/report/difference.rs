@@ -66,20 +66,9 @@ pub(super) fn label(run: &FlatSettings, keys: &[String]) -> String {
 }
 
 /// The last segment of a key, or its table if the key selects that table's kind.
-pub(super) fn short(key: &str) -> &str {
+fn short(key: &str) -> &str {
     let key = key.strip_suffix(".kind").unwrap_or(key);
     key.rsplit('.').next().unwrap_or(key)
-}
-
-/// No value first, then numbers by their size, then text.
-pub(super) fn compare_values(a: &str, b: &str) -> std::cmp::Ordering {
-    let of = |text: &str| match text.parse::<f64>() {
-        _ if [NONE, "none"].contains(&text) => (0, 0.0),
-        Ok(number) => (1, number),
-        Err(_) => (2, 0.0),
-    };
-    let (of_a, of_b) = (of(a), of(b));
-    of_a.0.cmp(&of_b.0).then(of_a.1.total_cmp(&of_b.1)).then_with(|| a.cmp(b))
 }
 
 /// The placeholder for a missing value.
@@ -105,9 +94,6 @@ mod tests {
         assert_eq!(label(&a, &keys), "z=– n=3 seed=1");
         assert_eq!(label(&b, &["c.0.n".into(), "c.1.n".into()]), "c.0.n=2 c.1.n=4");
         assert_eq!((short("codec.kind"), short("seed")), ("codec", "seed"));
-        let mut all = ["b", "10", "5a", "9", "none", "a"];
-        all.sort_by(|a, b| compare_values(a, b));
-        assert_eq!(all, ["none", "9", "10", "5a", "a", "b"]);
         assert!(varying(&[&a]).is_empty() && varying(&[]).is_empty());
     }
 }

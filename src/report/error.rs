@@ -12,13 +12,9 @@ pub enum Error {
     Read { path: PathBuf, source: io::Error },
     /// There is no run in a directory.
     #[error(
-        "{} has no run: found neither metrics.jsonl (from `neuroshard train`) nor rounds.jsonl \
-         (from `neuroshard simulate`) within {depth} directory levels", .path.display()
+        "{} has no run: found no metrics.jsonl within {depth} directory levels", .path.display()
     )]
     Nothing { path: PathBuf, depth: usize },
-    /// There are only simulations.
-    #[error("these directories contain no training run, so there is no loss to plot; omit --svg")]
-    NoTraining,
     /// There are more runs than a page can show.
     #[error("more than {most} runs; name fewer directories")]
     TooMany { most: usize },

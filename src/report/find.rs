@@ -7,17 +7,8 @@ use std::path::{Component, Path, PathBuf};
 use super::Error;
 use crate::metrics::RunDir;
 
-/// A directory with a run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum FoundRun {
-    /// Of `neuroshard train`.
-    Training(PathBuf),
-    /// Of `neuroshard simulate`.
-    Simulation(PathBuf),
-}
-
 /// Appends the runs in `path`: itself, or those in its directories, by name. At least one.
-pub(super) fn find_runs(path: &Path, found: &mut Vec<FoundRun>) -> Result<(), Error> {
+pub(super) fn find_runs(path: &Path, found: &mut Vec<PathBuf>) -> Result<(), Error> {
     let before = found.len();
     fs::metadata(path).map_err(Error::read(path))?;
     search(path, MAX_DEPTH, found)?;
@@ -28,13 +19,9 @@ pub(super) fn find_runs(path: &Path, found: &mut Vec<FoundRun>) -> Result<(), Er
     }
 }
 
-fn search(path: &Path, depth: usize, found: &mut Vec<FoundRun>) -> Result<(), Error> {
-    if path.join("rounds.jsonl").is_file() {
-        found.push(FoundRun::Simulation(path.to_owned()));
-        return Ok(());
-    }
+fn search(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), Error> {
     if RunDir::new(path).metrics().is_file() {
-        found.push(FoundRun::Training(path.to_owned()));
+        found.push(path.to_owned());
         return Ok(());
     }
     if depth == 0 || found.len() > MAX_RUNS || !path.is_dir() {
@@ -54,27 +41,16 @@ fn search(path: &Path, depth: usize, found: &mut Vec<FoundRun>) -> Result<(), Er
     inside.iter().try_for_each(|path| search(path, depth - 1, found))
 }
 
-impl FoundRun {
-    fn path(&self) -> &Path {
-        match self {
-            Self::Training(path) | Self::Simulation(path) => path,
-        }
-    }
-}
-
 /// Removes duplicates, however their paths were spelled.
-pub(super) fn without_repeats(dirs: &mut Vec<FoundRun>) {
+pub(super) fn without_repeats(dirs: &mut Vec<PathBuf>) {
     let mut seen = BTreeSet::new();
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    dirs.retain(|dir| seen.insert(real(dir.path())));
+    dirs.retain(|dir| seen.insert(real(dir)));
 }
 
 /// Names each run by the shortest suffix of its path that is unique.
-pub(super) fn names(dirs: &[FoundRun]) -> Vec<String> {
-    let real = |dir: &FoundRun| {
-        let path = dir.path();
-        path.canonicalize().unwrap_or_else(|_| path.to_owned())
-    };
+pub(super) fn names(dirs: &[PathBuf]) -> Vec<String> {
+    let real = |path: &PathBuf| path.canonicalize().unwrap_or_else(|_| path.clone());
     let paths: Vec<PathBuf> = dirs.iter().map(real).collect();
     let mut parts = vec![1; paths.len()];
     loop {
@@ -112,16 +88,14 @@ mod tests {
     #[test]
     fn runs_are_found_by_name_and_nothing_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        for (run, file) in
-            [("b/run", "metrics.jsonl"), ("a", "rounds.jsonl"), (".old", "rounds.jsonl")]
-        {
+        for run in ["b/run", "a", ".old"] {
             fs::create_dir_all(dir.path().join(run)).unwrap();
-            fs::write(dir.path().join(run).join(file), "").unwrap();
+            fs::write(dir.path().join(run).join("metrics.jsonl"), "").unwrap();
         }
         let mut found = Vec::new();
         find_runs(dir.path(), &mut found).unwrap();
         let at = |name: &str| dir.path().join(name);
-        assert_eq!(found, [FoundRun::Simulation(at("a")), FoundRun::Training(at("b/run"))]);
+        assert_eq!(found, [at("a"), at("b/run")]);
         fs::create_dir(at("empty")).unwrap();
         let refused = find_runs(&at("empty"), &mut found).unwrap_err().to_string();
         assert!(refused.contains("has no run"), "{refused}");
@@ -133,7 +107,7 @@ mod tests {
     #[test]
     fn runs_are_told_apart_and_taken_once() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| FoundRun::Training(dir.path().join(name));
+        let at = |name: &str| dir.path().join(name);
         for name in ["x/run", "y/run", "y/other"] {
             fs::create_dir_all(dir.path().join(name)).unwrap();
         }

@@ -103,11 +103,6 @@ impl Page {
         self.body.push_str("</tbody></table></div>\n");
     }
 
-    /// Inserts trusted HTML without escaping.
-    pub fn raw(&mut self, html: &str) {
-        self.body.push_str(html);
-    }
-
     /// Shows a file's contents in a collapsed section.
     pub fn file(&mut self, summary: &str, text: &str) {
         let mut end = text.len().min(MAX_FILE_BYTES);
@@ -166,11 +161,7 @@ text-align:right;font-variant-numeric:tabular-nums}.warn{border-left:4px solid v
 padding:6px 10px 6px 28px;background:var(--panel);margin:.6em 0;overflow-wrap:anywhere}\
 details{margin:.5em 0}summary{cursor:pointer;overflow-wrap:anywhere}pre{background:var(--panel);\
 border:1px solid var(--grid);border-radius:6px;padding:10px;overflow-x:auto;font-size:12.5px}\
-footer{margin-top:3em;color:var(--muted);font-size:12.5px}td.h{text-align:center;\
-font-variant-numeric:tabular-nums;min-width:64px}td.h0{background:#8fc1e3;color:#000}\
-td.h1{background:#cfe3f1;color:#000}td.h2{background:#fdf3dc;color:#000}td.h3{background:#fdd9a0;\
-color:#000}td.h4{background:#fbb060;color:#000}td.h5{background:#e2762b;color:#000}\
-td.h6{background:#a63d03;color:#fff}td.hx{background:#3d1200;color:#fff}td.hn{color:var(--muted)}";
+footer{margin-top:3em;color:var(--muted);font-size:12.5px}";
 
 #[cfg(test)]
 mod tests {

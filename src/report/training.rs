@@ -158,8 +158,7 @@ pub(super) fn loss_chart(runs: &[TrainingRun], title: &str) -> Chart {
 
 /// One line for each run.
 fn series(runs: &[TrainingRun], of: impl Fn(&TrainingRun) -> Vec<[f64; 2]>) -> Vec<Series> {
-    let line =
-        |run: &TrainingRun| Series { name: run.name.clone(), points: of(run), band: Vec::new() };
+    let line = |run: &TrainingRun| Series { name: run.name.clone(), points: of(run) };
     runs.iter().map(line).collect()
 }
 
@@ -174,7 +173,6 @@ fn source_losses(run: &TrainingRun) -> impl Iterator<Item = Series> {
     run.steps.sources.iter().map(|(source, points)| Series {
         name: format!("{}, {source}", run.name),
         points: points.clone(),
-        band: Vec::new(),
     })
 }
 

@@ -28,7 +28,7 @@ pub enum Purpose {
     Sampling = 6,
     /// Inputs of tests and benches.
     Test = 7,
-    /// Events of a simulated network: faults, and clusters that join and leave.
+    /// Synthetic updates, for forecasts.
     Simulation = 9,
     /// Updates of simulated attackers. The step is the round.
     Attack = 10,

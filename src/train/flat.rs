@@ -151,28 +151,6 @@ impl Trainer {
         Ok(())
     }
 
-    /// Replaces each trainer's moments with their mean, summed in the given order (Local Adam;
-    /// Cheng and Glasgow 2024, arXiv:2409.13155). All must have the same model.
-    pub fn average_moments(trainers: &mut [&mut Self]) -> Result<(), Error> {
-        type Moment = fn(&mut State) -> &mut [Bucket<Tensor>];
-        let moments: [Moment; 2] = [|s| &mut s.m, |s| &mut s.v];
-        let count = trainers.len() as f32;
-        for moment in moments {
-            let Some(first) = trainers.first_mut() else { break };
-            let elements = named(moment(&mut first.state)).iter().map(|t| t.shape().len()).sum();
-            let (mut mean, mut own) = (vec![0.0; elements], vec![0.0; elements]);
-            for trainer in trainers.iter_mut() {
-                trainer.has_all_moments()?;
-                read(trainer.kernels.as_ref(), named(moment(&mut trainer.state)), &mut own)?;
-                mean.iter_mut().zip(&own).for_each(|(mean, own)| *mean += own / count);
-            }
-            for trainer in trainers.iter_mut() {
-                write(trainer.kernels.as_ref(), named_mut(moment(&mut trainer.state)), &mean)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Writes a checkpoint into `checkpoints`, and returns its directory and state hash.
     /// Collective.
     pub fn save(

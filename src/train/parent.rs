@@ -48,19 +48,6 @@ impl Parent {
         }
     }
 
-    /// The parent of a federation's model that grows after `step` steps of `plan`. Each member has
-    /// its own state then, so the job names none.
-    pub fn in_training(plan: &Plan, step: u64) -> Self {
-        Self {
-            plan: plan.hash,
-            state: Hash([0; 32]),
-            step,
-            next_sequence: plan.next_sequence(step),
-            tokens: plan.tokens(step),
-            model: Some(plan.dims),
-        }
-    }
-
     /// The parent in the settings that the hash of a plan covers, if there is one.
     pub fn from_settings(settings: &BTreeMap<String, String>) -> Option<Self> {
         let text = |key: &str| settings.get(&format!("parent.{key}"));

@@ -94,7 +94,7 @@ fn named(text: &str) -> Vec<(String, String)> {
 #[test]
 fn guides_name_no_key_that_is_not_there() {
     let tables = keys();
-    assert!(tables["train"].contains("steps") && tables["clusters.attack"].contains("fault"));
+    assert!(tables["train"].contains("steps") && tables["clusters.attack"].contains("payload"));
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
     let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
     let guides = docs.filter(|path| path.extension().is_some_and(|e| e == "md"));

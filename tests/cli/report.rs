@@ -9,70 +9,6 @@ use neuroshard::report;
 
 const EVIL: &str = "</script><script>alert(1)</script>&\"'<b>";
 
-/// A result of `simulate`: `clusters`, some of which follow `attack`, under `rule`.
-fn simulation(
-    dir: &Path,
-    name: &str,
-    rule: &str,
-    attack: (&str, usize),
-    seed: u64,
-    losses: &[f64],
-) {
-    let run = dir.join(name);
-    fs::create_dir_all(&run).unwrap();
-    let mut scenario = format!(
-        "[scenario]\nname = \"s\"\nseed = {seed}\n[aggregate]\nrule = \"{rule}\"\n\
-         [[clusters]]\ncount = {}\n",
-        8 - attack.1
-    );
-    if attack.1 > 0 {
-        let _ = write!(
-            scenario,
-            "[[clusters]]\ncount = {}\nattack = {{ kind = \"{}\" }}\n",
-            attack.1, attack.0
-        );
-    }
-    fs::write(run.join("scenario.toml"), scenario).unwrap();
-    let mut rounds = String::new();
-    for (i, loss) in losses.iter().enumerate() {
-        let loss = if loss.is_finite() { loss.to_string() } else { "null".to_owned() };
-        let _ = writeln!(
-            rounds,
-            "{{\"exchange\":{i},\"tokens\":{},\"time_s\":{},\"bytes_up\":1000,\
-             \"train_loss\":{loss},\
-             \"eval_loss\":{loss},\"utilization\":0.9,\"rejected\":1,\
-             \"skipped\":null,\"peers\":[]}}",
-            1000 * (i + 1),
-            10.0 * (i + 1) as f64 + seed as f64
-        );
-    }
-    fs::write(run.join("rounds.jsonl"), rounds).unwrap();
-    let ending = if losses.last().is_some_and(|l| l.is_finite()) { "finished" } else { "diverged" };
-    fs::write(run.join("summary.json"), format!("{{\"ending\":\"{ending}\"}}")).unwrap();
-}
-
-/// A falling curve that ends at `end`.
-fn falling(end: f64) -> Vec<f64> {
-    (1..=20).map(|i| end + 5.0 / f64::from(i) - 0.25).collect()
-}
-
-fn sweep(dir: &Path) {
-    for seed in 1..=3u64 {
-        let shift = 0.01 * seed as f64;
-        for (rule, cost) in [("mean", 2.0), ("krum", 0.3), ("geometric_median", 0.04)] {
-            let run = |name: &str, attack, losses: &[f64]| {
-                let name = format!("{rule}-{name}-{seed}");
-                simulation(dir, &name, rule, attack, seed, losses);
-            };
-            run("none", ("", 0), &falling(3.0 + shift));
-            run("flip", ("sign_flip", 2), &falling(3.0 + cost + shift));
-            let mut diverged = falling(3.0);
-            diverged[15..].fill(f64::NAN);
-            run("alie", ("alie", 2), if rule == "mean" { &diverged } else { &diverged[..15] });
-        }
-    }
-}
-
 /// A run of `train` with a line for each of `steps`.
 fn training(dir: &Path, name: &str, steps: usize) {
     let run = dir.join(name);
@@ -103,17 +39,6 @@ fn training(dir: &Path, name: &str, steps: usize) {
 
 fn page(paths: &[PathBuf]) -> String {
     report::render_html(paths, "title").expect("a page")
-}
-
-#[test]
-fn one_evaluation_at_the_end_leaves_the_curve_to_the_training_loss() {
-    let dir = tempfile::tempdir().unwrap();
-    simulation(dir.path(), "s", "mean", ("", 0), 1, &falling(3.0));
-    let (paths, rounds) = ([dir.path().to_owned()], dir.path().join("s/rounds.jsonl"));
-    assert!(page(&paths).contains(">Held-out loss<"));
-    fs::write(&rounds, fs::read_to_string(&rounds).unwrap().replacen("eval_loss", "other", 19))
-        .unwrap();
-    assert!(page(&paths).contains(">Training loss<"));
 }
 
 /// The diagnosis of a 200-step run whose loss, learning rate and `"key":value,` are functions of
@@ -179,39 +104,6 @@ fn what_looks_wrong_in_a_curve_is_said_with_its_reason() {
 }
 
 #[test]
-fn a_sweep_has_its_parts_with_the_right_numbers() {
-    let dir = tempfile::tempdir().unwrap();
-    sweep(dir.path());
-    let html = page(&[dir.path().to_owned()]);
-    for words in [
-        "<h2>Simulations</h2>",
-        "<h3>Summary</h3>",
-        "<h3>Final loss by attack and rule</h3>",
-        "<h3>Held-out loss</h3>",
-        "<h3>Scenarios</h3>",
-        "Loss over tokens",
-        "Loss over virtual time",
-        "Loss over bytes",
-        "<th>sign_flip, 2 of 8</th>",
-        "<th>geometric_median</th>",
-    ] {
-        assert!(html.contains(words), "no {words}");
-    }
-    // Against the honest mean of 3.02: krum ends 0.3 higher, the median 0.04; the mean diverged.
-    for (class, words) in
-        [("h3", "+9.9%"), ("h1", "+1.3%"), ("h5", "+66.2%"), ("hx", "diverged"), ("h0", "+0.0%")]
-    {
-        let cell = format!("<td class=\"h {class}\">{words}</td>");
-        assert!(html.contains(&cell), "no {cell}");
-    }
-    assert!(html.contains("<td class=\"n\">3</td>"), "three seeds");
-    assert!(html.contains("class=\"b c1\""), "bands over seeds");
-    assert!(html.matches("<svg viewBox").count() == 3);
-    assert!(!html.contains("NaN") && !html.contains(">inf"));
-    assert!(!html.contains("class=\"warn\""), "nothing is missing");
-}
-
-#[test]
 fn training_runs_are_compared() {
     let dir = tempfile::tempdir().unwrap();
     training(dir.path(), "a", 3000);
@@ -243,9 +135,6 @@ fn the_losses_are_a_picture_of_their_own() {
     let svg = report::render_loss_svg(&[dir.path().to_owned()], "a <b>").unwrap();
     assert!(svg.starts_with("<svg xmlns=") && svg.ends_with("</svg>\n"));
     assert!(svg.contains("a &lt;b&gt;") && svg.contains("held-out loss") && svg.len() < 60_000);
-    simulation(dir.path(), "s", "mean", ("", 0), 1, &falling(3.0));
-    let refused = report::render_loss_svg(&[dir.path().join("s")], "t").unwrap_err().to_string();
-    assert!(refused.contains("no training"), "{refused}");
 }
 
 #[test]
@@ -276,19 +165,8 @@ fn nothing_from_a_file_becomes_markup() {
     let run = dir.path().join("run <b>&\"' x");
     fs::create_dir_all(&run).unwrap();
     let quoted = serde_json::to_string(EVIL).unwrap();
-    fs::write(run.join("rounds.jsonl"), "{\"eval_loss\":3,\"skipped\":\"</p>\"}\n<script>\n")
-        .unwrap();
-    fs::write(run.join("scenario.toml"), format!("x = {quoted}\n[aggregate]\nrule = {quoted}\n"))
-        .unwrap();
-    fs::write(run.join("summary.json"), format!("{{\"scenario\":{quoted}}}")).unwrap();
-    let other = dir.path().join("other");
-    fs::create_dir_all(&other).unwrap();
-    fs::write(other.join("rounds.jsonl"), "{\"eval_loss\":3}\n").unwrap();
-    fs::write(
-        other.join("scenario.toml"),
-        format!("[[clusters]]\nattack = {{ kind = {quoted}, rounds = 3 }}\n"),
-    )
-    .unwrap();
+    fs::write(run.join("metrics.jsonl"), "<script>\n").unwrap();
+    fs::write(run.join("config.toml"), format!("x = {quoted}\n")).unwrap();
     let trained = dir.path().join("trained");
     fs::create_dir_all(&trained).unwrap();
     fs::write(trained.join("metrics.jsonl"), format!("{{\"kind\":{quoted},\"loss\":1}}\n"))
@@ -309,15 +187,11 @@ fn empty_and_incomplete_dirs_are_reported() {
         fs::write(dir.path().join(name).join(file), text).unwrap();
         dir.path().join(name)
     };
-    for (file, text) in
-        [("metrics.jsonl", ""), ("metrics.jsonl", "{\"kind\":\"st"), ("rounds.jsonl", "")]
-    {
+    for (file, text) in [("metrics.jsonl", ""), ("metrics.jsonl", "{\"kind\":\"st")] {
         let html = page(&[at("empty", file, text)]);
         assert!(html.contains("class=\"warn\"") && html.ends_with("</html>\n"), "{file}");
         fs::remove_dir_all(dir.path().join("empty")).unwrap();
     }
-    let html = page(&[at("one", "rounds.jsonl", "{\"tokens\":5,\"eval_loss\":3.5}\n")]);
-    assert!(html.contains("<circle") && html.contains("one: summary.json"));
     let html = page(&[at("point", "metrics.jsonl", "{\"kind\":\"step\",\"step\":1,\"loss\":2}\n")]);
     assert!(html.contains("<circle") && !html.contains("NaN"));
     fs::create_dir(dir.path().join("none")).unwrap();
@@ -378,9 +252,8 @@ fn a_real_browser_shows_the_page() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    sweep(&dir.path().join("sweep"));
     training(dir.path(), "trained", 2000);
-    let html = page(&[dir.path().join("sweep"), dir.path().join("trained")]);
+    let html = page(&[dir.path().join("trained")]);
     // The test's own copy may run a script, which measures; the page itself forbids all.
     let measured = html
         .replace("default-src 'none'; style-src 'unsafe-inline'", "script-src 'unsafe-inline'")
@@ -413,7 +286,7 @@ fn a_real_browser_shows_the_page() {
         let dom = String::from_utf8(start(&["--dump-dom"]).stdout).expect("text");
         let title =
             dom.split("<title>").nth(1).and_then(|t| t.split("</title>").next()).unwrap_or("");
-        assert_eq!(title, "flat 0 pushed 0 wide 0 svg 9", "at {width} points");
+        assert_eq!(title, "flat 0 pushed 0 wide 0 svg 6", "at {width} points");
         let shot = start(&[&format!("--screenshot={}", picture.display())]);
         let size = fs::metadata(&picture).map(|m| m.len()).unwrap_or(0);
         assert!(size > 20_000, "{size}: {}", String::from_utf8_lossy(&shot.stderr));

@@ -47,7 +47,7 @@ pub enum Command {
     /// Pool machines over the internet, so that their memory adds up.
     #[command(subcommand)]
     Pool(pool::Command),
-    /// Simulate DiLoCo clusters with network faults and attackers.
+    /// Measure the loss of DiLoCo clusters, also under attack.
     Simulate(simulate::Args),
     /// Expose a remote server locally, through an encrypted tunnel.
     Proxy(proxy::Args),

@@ -6,11 +6,10 @@ use super::{contents, describe};
 use crate::config::genesis::GENESIS_SECTIONS;
 use crate::config::scenario::SCENARIO_SECTIONS;
 use crate::config::sections::{RUN_SECTIONS, Section, section};
-use crate::simulate::{self, attack};
+use crate::simulate::attack;
 
 /// Tables inside `[[clusters]]`, by their key.
-pub(super) const CLUSTER_SECTIONS: &[Section] =
-    &[section::<simulate::Faults>("faults"), section::<attack::Config>("attack")];
+pub(super) const CLUSTER_SECTIONS: &[Section] = &[section::<attack::Config>("attack")];
 
 pub(super) fn describe_files(text: &mut String) {
     let is_shared = |s: &&Section| RUN_SECTIONS.iter().any(|run| run.name() == s.name());
@@ -40,7 +39,7 @@ pub(super) fn describe_files(text: &mut String) {
 
 /// Which attack reads which keys.
 fn attacks(text: &mut String) {
-    text.push_str("\nKeys that each attack uses, in addition to `kind` and `from_round`:\n\n");
+    text.push_str("\nKeys that each attack uses, in addition to `kind`:\n\n");
     let mut readers: BTreeMap<&[&str], Vec<&str>> = BTreeMap::new();
     for kind in attack::AttackKind::ALL {
         readers.entry(kind.reads()).or_default().push(kind.name());
@@ -59,8 +58,7 @@ A scenario has the tables SHARED
 of a config file, which describe the inner loop of each cluster, and the tables below.
 `train.steps` counts the inner steps of each cluster if all updates count, and must be a multiple of
 `outer.inner_steps`. `train.batch_sequences` is the batch size of one cluster. A simulated cluster
-is a single rank, so `[parallel]` accepts only `shards`. All keys except `scenario.name` are part
-of the hash that names a result. See [SIMULATE.md](SIMULATE.md).
+is a single rank, so `[parallel]` accepts only `shards`. See [SIMULATE.md](SIMULATE.md).
 ";
 
 /// Before the tables of genesis files.

@@ -155,8 +155,7 @@ a command's defaults; `train.steps` and `train.tokens` replace each other in the
 rejects a `--set` that it does not use, or that one of its flags would override.
 
 `neuroshard config show --config run.toml --set train.steps=1000` validates a config file and prints
-the effective settings. Every run saves them as `config.toml` in its directory, and every simulation
-as `scenario.toml`.
+the effective settings. Every run saves them as `config.toml` in its directory.
 
 A *keyword* is one of the values listed below its table. In a file, keywords, strings and paths need
 double quotes. A key marked *yes* under *affects results* is part of the job: it determines the

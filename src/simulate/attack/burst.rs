@@ -47,14 +47,14 @@ impl Attack for Burst {
 #[cfg(test)]
 mod tests {
     use super::super::testing::TestRound;
-    use super::super::{AttackKind, Config, Strength};
+    use super::super::{AttackKind, Config};
     use super::*;
 
     #[test]
     fn what_was_withheld_comes_at_once() {
-        let strength = Some(Strength::Given(2.0));
+        let strength = Some(2.0);
         let config = Config { rounds: Some(3), strength, ..Config::from_kind(AttackKind::Burst) };
-        let mut attack = config.attack().expect("valid");
+        let mut attack = config.attack();
         for round in 0..7u64 {
             let mut test_round = TestRound { round, ..TestRound::new(2, 1, 4) };
             test_round.colluders = vec![vec![(round + 1) as f32; 4]];

@@ -10,7 +10,7 @@ use std::ops::Range;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Attack, AttackerOutput, AttackerView, moments, noise};
+use super::{Attack, AttackerOutput, AttackerView, moments};
 use crate::codec::{CHUNK, TensorRange};
 
 /// What a camouflaged update does to the weights.
@@ -103,7 +103,7 @@ impl Camouflage {
         let (width, Range { start, end }) = (lengths.min().unwrap_or(1).max(1), &tensor.range);
         let columns = if tensor.name.ends_with("ffn_out") { (end - start) / width } else { width };
         let sign = |stream, i: usize| {
-            let address = noise::stream(view, view.round / self.rounds, stream);
+            let address = view.rng_stream(view.round / self.rounds, stream);
             let bits = address.with_index(address.index + (start + i) as u64).bits64();
             if bits & 1 == 1 { -1.0 } else { 1.0 }
         };
@@ -136,7 +136,7 @@ fn largest_cosine(updates: &[&[f32]]) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::super::testing::TestRound;
-    use super::super::{AttackKind, Config, Strength};
+    use super::super::{AttackKind, Config};
     use super::*;
     use crate::rng::{Address, Purpose, fill_normal};
 
@@ -154,7 +154,7 @@ mod tests {
         let update = |i| normal(9).iter().zip(normal(i)).map(|(a, b)| 0.4 * a + b).collect();
         let round =
             TestRound { honest: (0..3).map(update).collect(), ..TestRound::new(3, 1, 20_000) };
-        let strength = Some(Strength::Given(1.1));
+        let strength = Some(1.1);
         let sent =
             &round.dense(&Config { strength, ..Config::from_kind(AttackKind::Camouflage) })[0];
         let honest: Vec<&[f32]> = round.honest.iter().map(Vec::as_slice).collect();

@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, Error, KnownUpdate};
+use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, KnownUpdate};
 use crate::codec;
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::diloco::Received;
@@ -27,17 +27,16 @@ impl std::fmt::Debug for UpdateForger {
 }
 
 impl UpdateForger {
-    /// An attack that [is possible alone](AttackKind::is_possible_alone), on fragments with these
-    /// `layouts`.
+    /// An attack on fragments with these `layouts`.
     pub fn new(
         kind: AttackKind,
         number: usize,
         codec: Arc<dyn Codec>,
         layouts: Vec<Layout>,
-    ) -> Result<Self, Error> {
+    ) -> Self {
         let config = Config::from_kind(kind);
-        let fragments = layouts.into_iter().map(|layout| Ok((layout, config.attack()?)));
-        Ok(Self { codec, number, fragments: fragments.collect::<Result<_, Error>>()? })
+        let fragments = layouts.into_iter().map(|layout| (layout, config.attack()));
+        Self { codec, number, fragments: fragments.collect() }
     }
 
     /// The bytes to publish in place of `own`, the update `id`; `None` for nothing at all. `others`
@@ -54,9 +53,7 @@ impl UpdateForger {
         let (layout, codec) = (&*layout, self.codec.as_ref());
         let decode =
             |bytes: &[u8], id: &UpdateId| Update::parse(bytes, codec, layout, id)?.to_dense();
-        let encode = |values: &[f32], round| {
-            codec::encode(codec, layout, &UpdateId { round, ..*id }, &mut values.to_vec())
-        };
+        let encode = |values: &[f32]| codec::encode(codec, layout, id, &mut values.to_vec());
         let valid = |other: &Received| decode(&other.bytes, &id.with_author(other.peer)).ok();
         let others: Vec<Vec<f32>> = others.iter().filter_map(valid).collect();
         let honest = others.iter().enumerate();
@@ -69,12 +66,10 @@ impl UpdateForger {
             weights,
             honest: &honest.collect::<Vec<_>>(),
             colluders: &[KnownUpdate { cluster: self.number, update: &decode(own, id)? }],
-            previous: None,
-            aggregate: &|_| None,
-            encode: &|values, round| encode(values, round).unwrap_or_default(),
+            encode: &|values| encode(values).unwrap_or_default(),
         });
         Ok(match sent.into_iter().next() {
-            Some(AttackerOutput::Dense(values)) => Some(encode(&values, id.round)?.into()),
+            Some(AttackerOutput::Dense(values)) => Some(encode(&values)?.into()),
             Some(AttackerOutput::Bytes(bytes)) => Some(bytes.into()),
             Some(AttackerOutput::Own) => Some(own.clone()),
             Some(AttackerOutput::Nothing) | None => None,
@@ -128,9 +123,8 @@ mod tests {
         }
         let others = updates_in(dir.path(), codec.as_ref(), &layout, &id(4, 0));
         assert_eq!(others.iter().map(|other| &other.bytes).collect::<Vec<_>>(), [&files[2]]);
-        for kind in AttackKind::ALL.into_iter().filter(|kind| kind.is_possible_alone()) {
-            let mut forger =
-                UpdateForger::new(kind, 0, codec.clone(), vec![layout.clone()]).unwrap();
+        for kind in AttackKind::ALL {
+            let mut forger = UpdateForger::new(kind, 0, codec.clone(), vec![layout.clone()]);
             let sent = forger.forge(&id(4, 0), &own, &others, &[1.0; 5]).unwrap().unwrap();
             // A replay has no old update at first.
             assert_eq!(sent == own, kind == AttackKind::StaleReplay, "{kind:?}");

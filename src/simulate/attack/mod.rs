@@ -8,38 +8,25 @@
 //! transcendental functions come from `libm`. Updates are pseudo-gradients (old weights minus new),
 //! so `-u` undoes `u`.
 
-mod alie;
 mod burst;
 mod camouflage;
 mod config;
-mod direction;
-mod error;
 mod forger;
 mod kind;
-mod labels;
-mod lazy;
-mod line_attack;
-mod mimic;
-mod min_max;
 mod moments;
-mod noise;
 mod replay;
-mod search;
 mod spike;
-mod support;
+mod stateless;
 #[cfg(test)]
 mod testing;
-mod wire;
 
 pub use camouflage::AttackPayload;
-pub use config::{AttackGoal, Config, Deviation, Knowledge, Strength, Training, Word};
-pub use error::Error;
+pub use config::Config;
 pub use forger::{UpdateForger, updates_in};
 pub use kind::AttackKind;
-pub use labels::flip_targets;
-pub use wire::UpdateFault;
 
 use crate::codec::Layout;
+use crate::rng::{Address, Purpose};
 
 /// The behaviour of a group of attackers, including its state from earlier rounds.
 pub trait Attack: Send {
@@ -63,20 +50,20 @@ pub struct AttackerView<'a> {
     /// All honest updates of the round, decoded as the other clusters decode them, by cluster.
     pub honest: &'a [KnownUpdate<'a>],
     /// The members of the group, by cluster, each with its honest update before encoding: zeros if
-    /// the member does not train (see [`Config::training`]).
+    /// a simulated attack [builds on the others' updates](AttackKind::needs_others).
     pub colluders: &'a [KnownUpdate<'a>],
-    /// The previous aggregate of this fragment.
-    pub previous: Option<&'a [f32]>,
-    /// The result of the real rule for the honest updates plus the given ones, one for each
-    /// attacker in order. The given ones are encoded and decoded as usual. `None` if the rule
-    /// returns an error.
-    pub aggregate: &'a AggregateFn<'a>,
-    /// Encodes an update of the layout, for this job and fragment and the given round.
-    pub encode: &'a dyn Fn(&[f32], u64) -> Vec<u8>,
+    /// Encodes an update of the layout.
+    pub encode: &'a dyn Fn(&[f32]) -> Vec<u8>,
 }
 
-/// The aggregate as a function of the attackers' updates.
-pub type AggregateFn<'a> = dyn Fn(&[&[f32]]) -> Option<Vec<f32>> + 'a;
+impl AttackerView<'_> {
+    /// Random numbers for an update of up to 2^36 elements. They differ between clusters below 2^20
+    /// and fragments below 2^8.
+    fn rng_stream(&self, round: u64, cluster: u64) -> Address {
+        let index = u64::from(self.fragment) << 56 | cluster << 36;
+        Address { seed: self.seed, purpose: Purpose::Attack, step: round, index }
+    }
+}
 
 /// The update of a cluster.
 #[derive(Clone, Copy, Debug)]
@@ -90,7 +77,7 @@ pub struct KnownUpdate<'a> {
 /// What an attacker sends.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AttackerOutput {
-    /// Its honest update, with its residual.
+    /// Its honest update.
     Own,
     /// These values, all finite. They are encoded like an honest update, but without a residual.
     Dense(Vec<f32>),

@@ -1,4 +1,4 @@
-//! Means, standard deviations and dot products of updates, in f64 with a fixed summation order.
+//! Means and dot products of updates, in f64 with a fixed summation order.
 
 use rayon::prelude::*;
 
@@ -14,26 +14,6 @@ pub(super) fn mean(updates: &[&[f32]]) -> Vec<f64> {
             out.iter_mut().zip(update).for_each(|(sum, &u)| *sum += f64::from(u));
         }
         out.iter_mut().for_each(|sum| *sum /= n);
-    });
-    out
-}
-
-/// Standard deviation of each element over `updates` around `mean`. The sum of squares is divided
-/// by their number, as in the code of ALIE's authors.
-pub(super) fn deviation(updates: &[&[f32]], mean: &[f64]) -> Vec<f64> {
-    let n = updates.len() as f64;
-    let mut out = vec![0.0f64; mean.len()];
-    out.par_chunks_mut(BLOCK).enumerate().for_each(|(block, out)| {
-        let first = block * BLOCK;
-        let mean = &mean[first..first + out.len()];
-        for update in updates {
-            let update = &update[first..first + out.len()];
-            for ((sum, &u), m) in out.iter_mut().zip(update).zip(mean) {
-                let away = f64::from(u) - m;
-                *sum += away * away;
-            }
-        }
-        out.iter_mut().for_each(|sum| *sum = (*sum / n).sqrt());
     });
     out
 }
@@ -55,23 +35,6 @@ pub(super) fn sum(elements: usize, term: impl Fn(usize) -> f64 + Sync) -> f64 {
     blocks.into_iter().fold(0.0, |sum, b| sum + b)
 }
 
-/// Euclidean norm.
-pub(super) fn norm(update: &[f32]) -> f64 {
-    sum(update.len(), |i| f64::from(update[i]) * f64::from(update[i])).sqrt()
-}
-
-/// Median of the norms of `updates`. For an even number, the mean of the middle two; without
-/// updates, 0.
-pub(super) fn median_norm(updates: &[&[f32]]) -> f64 {
-    let mut norms: Vec<f64> = updates.iter().map(|u| norm(u)).collect();
-    norms.sort_by(f64::total_cmp);
-    match norms.len() {
-        0 => 0.0,
-        n if n % 2 == 1 => norms[n / 2],
-        n => (norms[n / 2 - 1] + norms[n / 2]) / 2.0,
-    }
-}
-
 /// The nearest finite f32. Overflow gives the largest value, and NaN gives zero.
 pub(super) fn narrow(x: f64) -> f32 {
     if x.is_nan() { 0.0 } else { x.clamp(f64::from(f32::MIN), f64::from(f32::MAX)) as f32 }
@@ -91,26 +54,15 @@ mod tests {
             let updates: Vec<Vec<f32>> = [1, 3, 5].map(of).to_vec();
             let updates: Vec<&[f32]> = updates.iter().map(Vec::as_slice).collect();
             let (mean, mut squares) = (mean(&updates), 0.0);
-            let deviation = deviation(&updates, &mean);
             for i in 0..elements {
                 let column = updates.iter().map(|u| f64::from(u[i]));
-                let m = column.clone().sum::<f64>() / 3.0;
-                let v = column.map(|x| (x - m).powi(2)).sum::<f64>() / 3.0;
-                assert!((mean[i] - m).abs() < 1e-12 && (deviation[i] - v.sqrt()).abs() < 1e-12);
+                let m = column.sum::<f64>() / 3.0;
+                assert!((mean[i] - m).abs() < 1e-12);
                 squares += f64::from(updates[1][i]).powi(2);
             }
-            assert!((norm(updates[1]) - squares.sqrt()).abs() < 1e-9);
+            assert!((rms(updates[1]) - (squares / elements.max(1) as f64).sqrt()).abs() < 1e-9);
         }
         assert!(mean(&[]).is_empty());
-    }
-
-    #[test]
-    fn the_median_norm_lies_in_the_middle() {
-        let updates = [[3.0, 4.0], [0.0, 1.0], [0.0, -100.0], [6.0, 8.0]];
-        let updates: Vec<&[f32]> = updates.iter().map(|u| u.as_slice()).collect();
-        assert_eq!(median_norm(&updates), 7.5);
-        assert_eq!(median_norm(&updates[..3]), 5.0);
-        assert_eq!(median_norm(&[]), 0.0);
     }
 
     #[test]

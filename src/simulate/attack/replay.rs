@@ -1,7 +1,6 @@
 //! Stale replay: the attacker sends its update from `rounds` rounds ago as if it were new (delayed
 //! gradients in BTARD, Gorbunov et al. 2022, arXiv:2106.11257). It is honest until it has an update
-//! that old. The update is re-encoded for the current round; for a replay of the original bytes,
-//! see [`super::UpdateFault::OldRound`].
+//! that old. The update is re-encoded for the current round.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -44,9 +43,8 @@ mod tests {
 
     #[test]
     fn old_updates_come_again_in_order() {
-        let mut attack = Config { rounds: Some(3), ..Config::from_kind(AttackKind::StaleReplay) }
-            .attack()
-            .expect("valid");
+        let mut attack =
+            Config { rounds: Some(3), ..Config::from_kind(AttackKind::StaleReplay) }.attack();
         for round in 0..9u64 {
             let mut test_round = TestRound { round, ..TestRound::new(2, 2, 5) };
             let of = |round: u64, i: usize| vec![(10 * round + i as u64) as f32; 5];

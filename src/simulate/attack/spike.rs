@@ -4,15 +4,13 @@
 use super::{Attack, AttackerOutput, AttackerView, KnownUpdate, moments};
 use crate::codec::CHUNK;
 
-/// Replaces the first chunk of a tensor by a step towards zero.
+/// Puts a step towards zero into the last of the smallest tensors: in a Llama, the final norm.
 #[derive(Debug)]
 pub(super) struct Spike {
     /// Whether the rest is the attacker's own update, instead of the signs of the honest mean.
     pub is_blind: bool,
     /// The norm of the spike, as a multiple of that of the rest.
     pub strength: f64,
-    /// `None`: the last of the smallest tensors, which in a Llama is the final norm.
-    pub tensor: Option<String>,
 }
 
 impl Attack for Spike {
@@ -37,8 +35,7 @@ impl Attack for Spike {
 impl Spike {
     fn spiked(&self, view: &AttackerView<'_>, mut update: Vec<f32>) -> AttackerOutput {
         let tensors = view.layout.tensors().iter().rev().filter(|t| !t.range.is_empty());
-        let named = tensors.filter(|t| self.tensor.as_ref().is_none_or(|name| *name == t.name));
-        if let Some(tensor) = named.min_by_key(|tensor| tensor.range.len()) {
+        if let Some(tensor) = tensors.min_by_key(|tensor| tensor.range.len()) {
             let chunk = tensor.range.start..tensor.range.end.min(tensor.range.start + CHUNK);
             let lever = (update.len() as f64 / chunk.len() as f64).sqrt();
             let size = self.strength * lever * moments::rms(&update);

@@ -1,9 +1,7 @@
-//! A round for tests of attacks: generated updates, the mean as rule, and the f32 codec.
+//! A round for tests of attacks, with generated updates.
 
-use super::{AggregateFn, AttackerOutput, AttackerView, Config, KnownUpdate};
-use crate::codec;
-use crate::codec::{Layout, UpdateId};
-use crate::crypto::{Hash, PeerId};
+use super::{AttackerOutput, AttackerView, Config, KnownUpdate};
+use crate::codec::Layout;
 
 /// The data that the attackers of a round see.
 #[derive(Clone, Debug)]
@@ -47,41 +45,14 @@ impl TestRound {
         (0..self.layout().elements()).map(|i| (i % 5) as f32 - 1.5).collect()
     }
 
-    pub fn about(&self, round: u64) -> UpdateId {
-        UpdateId { job: Hash([7; 32]), round, fragment: 0, author: PeerId([0; 32]) }
-    }
-
-    pub fn encode(&self, values: &[f32], round: u64) -> Vec<u8> {
-        let codec = codec::Config::default().codec().expect("the default codec");
-        let mut values = values.to_vec();
-        codec::encode(codec.as_ref(), &self.layout(), &self.about(round), &mut values)
-            .expect("finite values")
-    }
-
-    /// Calls `look` with a view whose rule is the mean.
+    /// Calls `look` with the attackers' view.
     pub fn view<T>(&self, look: impl FnOnce(AttackerView<'_>) -> T) -> T {
-        self.view_under(&mean, look)
-    }
-
-    /// Calls `look` with a view whose rule is `rule`, which receives the honest updates, then the
-    /// attackers'.
-    pub fn view_under<T>(
-        &self,
-        rule: &AggregateFn<'_>,
-        look: impl FnOnce(AttackerView<'_>) -> T,
-    ) -> T {
         let layout = self.layout();
         let known = |(cluster, update)| KnownUpdate { cluster, update };
         let honest = self.honest.iter().map(Vec::as_slice).enumerate().map(known);
         let honest: Vec<KnownUpdate<'_>> = honest.collect();
         let colluders = (self.honest.len()..).zip(self.colluders.iter().map(Vec::as_slice));
         let colluders: Vec<KnownUpdate<'_>> = colluders.map(known).collect();
-        let aggregate = |sent: &[&[f32]]| {
-            assert_eq!(sent.len(), self.colluders.len());
-            let honest = self.honest.iter().map(Vec::as_slice);
-            rule(&honest.chain(sent.iter().copied()).collect::<Vec<_>>())
-        };
-        let encode = |values: &[f32], round: u64| self.encode(values, round);
         look(AttackerView {
             round: self.round,
             fragment: 0,
@@ -90,15 +61,13 @@ impl TestRound {
             weights: &self.weights(),
             honest: &honest,
             colluders: &colluders,
-            previous: None,
-            aggregate: &aggregate,
-            encode: &encode,
+            encode: &|_| Vec::new(),
         })
     }
 
     /// What a new group of attackers sends. All members must send values.
     pub fn dense(&self, config: &Config) -> Vec<Vec<f32>> {
-        let mut attack = config.attack().expect("a valid table");
+        let mut attack = config.attack();
         let sent = self.view(|view| attack.round(&view));
         let values = |sent: AttackerOutput| match sent {
             AttackerOutput::Dense(values) => values,
@@ -106,11 +75,4 @@ impl TestRound {
         };
         sent.into_iter().map(values).collect()
     }
-}
-
-/// The mean, in f64.
-pub fn mean(updates: &[&[f32]]) -> Option<Vec<f32>> {
-    let elements = updates.first()?.len();
-    let of = |i: usize| updates.iter().map(|u| f64::from(u[i])).sum::<f64>();
-    Some((0..elements).map(|i| (of(i) / updates.len() as f64) as f32).collect())
 }

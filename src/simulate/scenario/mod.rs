@@ -1,29 +1,23 @@
-//! Scenarios: the clusters, objective, network and faults of a simulation.
+//! Scenarios: the model, the clusters and the attackers of a simulation.
 
-mod clusters;
-mod network;
 mod protocol;
-mod toy;
 mod validate;
 
-pub use clusters::{ClusterGroup, Faults};
-pub use network::{NetworkConfig, Topology};
 pub use protocol::ProtocolConfig;
-pub use toy::{Toy, ToyKind};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::attack;
 use crate::crypto::{Domain, Hash};
-use crate::model::Dims;
 use crate::validation::ValidationErrors;
-use crate::{aggregate, checkpoint, codec, data, diloco, model, optim, parallel, train};
+use crate::{aggregate, codec, data, diloco, model, optim, parallel, train};
 
 /// The contents of a scenario file. docs/CONFIG.md has every field; docs/SIMULATE.md is the guide.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Scenario {
-    /// Name, seed, and what is simulated.
+    /// The seed, and what is measured.
     pub scenario: ScenarioInfo,
     /// The model's extents, or a preset.
     pub model: model::Config,
@@ -37,70 +31,54 @@ pub struct Scenario {
     pub train: train::Config,
     /// The inner optimizer.
     pub optim: optim::Config,
-    /// A larger model from the end of some round on.
-    #[serde(skip_serializing_if = "is_default")]
-    pub growth: train::GrowthConfig,
-    /// The toy objective.
-    pub toy: Toy,
     /// The outer loop.
     pub outer: diloco::Config,
     /// The encoding of updates.
     pub codec: codec::Config,
     /// The rule that makes one aggregate from all updates.
     pub aggregate: aggregate::Config,
-    /// How updates travel.
-    pub network: NetworkConfig,
     /// The quorum and the length of spans.
     pub protocol: ProtocolConfig,
     /// The clusters that take part.
     pub clusters: Vec<ClusterGroup>,
 }
 
-/// `[scenario]`: name, seed, and what is simulated.
+/// `[scenario]`: the seed, and what is measured.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ScenarioInfo {
-    /// Prefix of the result directory's name: 1 to 64 letters, digits, `-`, `_`, `.`.
-    pub name: String,
     /// Seed for all randomness; below 2^63.
     pub seed: u64,
-    /// The training objective.
-    pub objective: ObjectiveKind,
-    /// Whether to run the synchronous baseline instead: one data-parallel job with the same
-    /// batches, tokens and links, which all-reduces gradients after every step. Tune its `optim.lr`
-    /// separately.
+    /// Whether to run the synchronous baseline instead: one data-parallel job with the batches of
+    /// all clusters. Tune its `optim.lr` separately.
     pub control: bool,
-    /// Whether honest clusters also average their inner optimizer moments after each exchange. This
-    /// traffic is not counted, so it shows what free bandwidth would gain. Real federations do not
-    /// do this.
-    #[serde(skip_serializing_if = "is_default")]
-    #[schemars(extend("default" = false))]
-    pub average_moments: bool,
     /// Number of exchanges between evaluations; 0: only at the end.
     pub eval_every: u64,
 }
 
-/// The training objective.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum ObjectiveKind {
-    /// A NeuroLLM, described by `[model]`, `[data]`, `[train]` and `[optim]`.
-    #[default]
-    NeuroLlm,
-    /// A function with a few hundred parameters, described by `[toy]`.
-    Toy,
-}
-
 impl Default for ScenarioInfo {
     fn default() -> Self {
-        Self {
-            name: "scenario".into(),
-            seed: 1,
-            objective: ObjectiveKind::default(),
-            control: false,
-            average_moments: false,
-            eval_every: 1,
-        }
+        Self { seed: 1, control: false, eval_every: 1 }
+    }
+}
+
+/// `[[clusters]]`: a group of identical clusters. A file may have any number of these tables.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct ClusterGroup {
+    /// Number of clusters in the group. 0 removes the group.
+    pub count: usize,
+    /// Stake of each cluster in NEURO, 1 to 1000000. It counts toward quorums, and
+    /// weights updates unless `protocol.byzantine_fraction` is 0.
+    pub stake: u64,
+    /// Makes the group's clusters Byzantine. Default: they are honest.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attack: Option<attack::Config>,
+}
+
+impl Default for ClusterGroup {
+    fn default() -> Self {
+        Self { count: 1, stake: 1, attack: None }
     }
 }
 
@@ -161,38 +139,13 @@ impl Scenario {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
     }
 
-    /// The model's dimensions at inner step `step`, from 0.
-    pub fn dims(&self, step: u64) -> Result<Dims, ValidationErrors> {
-        let dims = self.model.dims()?;
-        let has_grown = self.growth.at_step > 0 && step >= self.growth.at_step;
-        Ok(if has_grown { self.growth.dims(&dims) } else { dims })
+    /// Whether a periodic evaluation follows this exchange.
+    pub fn evaluates_after(&self, exchange: u64) -> bool {
+        (exchange + 1).is_multiple_of(self.scenario.eval_every)
     }
 
-    /// FLOPs for training on a token in the inner step `step`. 1 if the model is not valid.
-    pub fn flops_per_token(&self, step: u64) -> f64 {
-        self.dims(step).map_or(1.0, |dims| dims.flops_per_token_strict(self.train.seq_len) as f64)
-    }
-
-    /// All settings, as the text of a scenario file.
-    pub fn to_toml(&self) -> String {
-        // The tables contain only numbers and strings, so this cannot fail.
-        toml::to_string(self).unwrap_or_default()
-    }
-
-    /// Identity of all settings that change the results.
+    /// The federation's identity, in place of the hash of a genesis file.
     pub fn hash(&self) -> Hash {
-        // The name does not change results.
-        let about = ScenarioInfo { name: String::new(), ..self.scenario.clone() };
-        let text = Self { scenario: about, ..self.clone() }.to_toml();
-        Hash::digest(Domain::Scenario, format!("{VERSION}\n{text}").as_bytes())
+        Hash::digest(Domain::Scenario, &self.scenario.seed.to_le_bytes())
     }
 }
-
-/// The default is not written, so older scenarios keep their identity.
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-/// Results differ between versions. Add 1 for each change to the simulation: the arithmetic version
-/// also only increases, so no sum occurs twice.
-const VERSION: u32 = checkpoint::ARITHMETIC + 1;

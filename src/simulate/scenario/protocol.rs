@@ -24,15 +24,11 @@ pub struct ProtocolConfig {
     /// Inner steps after which a cluster restarts from the outer weights with a fresh optimizer
     /// state, rounded up to whole rounds. A value above the length of the run means never.
     pub span_steps: u64,
-    /// The planned duration of a round with its transfers, in seconds. It lengthens the wait for
-    /// stragglers. Default: unknown.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub slowest_round_s: Option<u64>,
 }
 
 impl Default for ProtocolConfig {
     fn default() -> Self {
-        Self { byzantine_fraction: None, span_steps: 200, slowest_round_s: None }
+        Self { byzantine_fraction: None, span_steps: 200 }
     }
 }
 
@@ -46,11 +42,6 @@ impl ProtocolConfig {
             errors.require(is_valid, "protocol.byzantine_fraction", why);
         }
         errors.require_within("protocol.span_steps", self.span_steps, 1..=1 << 40);
-        errors.require_within(
-            "protocol.slowest_round_s",
-            self.slowest_round_s.unwrap_or(1),
-            1..=1_000_000,
-        );
         errors.into_result()
     }
 }
@@ -82,7 +73,7 @@ impl Scenario {
             restore_points: 0,
             span_exchanges: self.protocol.span_steps.div_ceil(inner_steps) * fragments,
             byzantine_fraction: self.protocol.byzantine_fraction.map(byzantine_fraction),
-            exchange_ms: self.protocol.slowest_round_s.unwrap_or(0) * 1000 / fragments,
+            exchange_ms: 0,
             members,
             private_members: BTreeMap::new(),
             snapshot_exchanges: 8,

@@ -157,7 +157,7 @@ pub(super) fn charts(curves: &Curves) -> Vec<Chart> {
     let series = |name: &str, tag: &str| {
         let points = curves.series.get(tag).map(|it| it.points()).unwrap_or_default();
         let points = points.into_iter().map(Into::into).collect();
-        Series { name: name.to_owned(), points, band: Vec::new() }
+        Series { name: name.to_owned(), points }
     };
     let chart = |title: &str, y: Axis, series| Chart {
         title: title.to_owned(),

@@ -1,0 +1,156 @@
+//! The federation's real ledger, which assigns data, learning rates and spans, and decides the
+//! weights and scales of updates.
+//!
+//! Audits are off, and nothing here reads hashes, losses or keys, so those are placeholders.
+
+use super::Scenario;
+use crate::aggregate::{DriftMonitor, UpdateSample};
+use crate::crypto::PeerId;
+use crate::protocol::participant::UpdateKey;
+use crate::protocol::{
+    ArithmeticId, BlobRef, ClosedExchange, ExchangePlan, Ledger, MemberRecord, Payload, Receipt,
+    UpdateScale, WorkResult,
+};
+
+/// The ledger, and the state of the clusters' nodes.
+#[derive(Debug)]
+pub(super) struct Chain {
+    ledger: Ledger,
+    /// By cluster.
+    is_honest: Vec<bool>,
+    monitors: [DriftMonitor; MONITORS],
+}
+
+/// An update that the nodes can decode.
+pub(super) struct ValidUpdate {
+    pub author: usize,
+    pub size_bytes: u64,
+    /// By drift monitor.
+    pub samples: Vec<UpdateSample>,
+}
+
+/// The honest nodes share this many drift monitors, so that the cost is linear in their number.
+pub(super) const MONITORS: usize = 4;
+
+/// The identity of a cluster.
+pub(super) fn id(cluster: usize) -> PeerId {
+    PeerId::from_index(cluster as u64)
+}
+
+impl Chain {
+    /// The chain at genesis.
+    pub fn new(scenario: &Scenario) -> Self {
+        Self {
+            ledger: Ledger::new(&scenario.rules()),
+            is_honest: scenario.members().map(|it| it.config.attack.is_none()).collect(),
+            monitors: std::array::from_fn(|_| DriftMonitor::new(&scenario.aggregate)),
+        }
+    }
+
+    pub fn ledger(&self) -> &Ledger {
+        &self.ledger
+    }
+
+    /// A cluster's record. Every cluster is a founder, and stays a member.
+    pub fn member(&self, cluster: usize) -> &MemberRecord {
+        &self.ledger.members()[&id(cluster)]
+    }
+
+    /// The first exchange of the span in which a cluster trains now.
+    pub fn span_start(&self, cluster: usize) -> u64 {
+        let running = self.ledger.running_span(self.member(cluster).seat);
+        running.map_or(self.ledger.open_exchange(), |(span, _)| span.first)
+    }
+
+    /// Closes the open exchange with these updates. `None` if they are no quorum.
+    pub fn close(
+        &mut self,
+        plan: &ExchangePlan,
+        updates: Vec<ValidUpdate>,
+    ) -> Option<ClosedExchange> {
+        self.announce(plan.exchange, &updates);
+        let (mut receipts, mut votes) = (Vec::new(), Vec::new());
+        for ValidUpdate { author, size_bytes, samples } in updates {
+            let receipt = self.receipt(author, plan, size_bytes);
+            let key = UpdateKey::new(id(author), &receipt);
+            let monitors = self.monitors.iter_mut().zip(samples);
+            let scales = monitors.map(|(it, sample)| it.observe(&self.ledger, key, sample));
+            votes.push((author, scales.collect::<Vec<_>>()));
+            receipts.push((id(author), Payload::Receipt(receipt)));
+        }
+        self.commit(&receipts);
+        let mut held = Vec::new();
+        for (index, (author, scales)) in votes.iter().enumerate() {
+            held.extend(self.hold(*author, scales, index + 1 == votes.len()));
+        }
+        self.commit(&held);
+        self.ledger.closed(plan.exchange).cloned()
+    }
+
+    /// States which trainers to wait for, and the snapshot without which the history would fill up.
+    fn announce(&mut self, exchange: u64, updates: &[ValidUpdate]) {
+        let (hash, mut block) = (self.ledger.rules().outer_state, Vec::new());
+        for cluster in 0..self.is_honest.len() {
+            if exchange > 0 && self.ledger.is_snapshot_due(exchange) {
+                let blob = BlobRef { hash, size_bytes: 0 };
+                block.push((id(cluster), Payload::Snapshot { exchange, blob, states: vec![hash] }));
+            }
+            let is_running = updates.iter().any(|update| update.author == cluster);
+            let known = &self.member(cluster).trainer;
+            if known.is_running != is_running {
+                let (sequence, replays) = (known.sequence, known.replays);
+                block.push((id(cluster), Payload::Trainer { sequence, is_running, replays }));
+            }
+        }
+        self.commit(&block);
+    }
+
+    fn receipt(&self, author: usize, plan: &ExchangePlan, size_bytes: u64) -> Receipt {
+        let placeholder = self.ledger.rules().outer_state;
+        Receipt {
+            exchange: plan.exchange,
+            span_start: self.span_start(author),
+            outer_state: placeholder,
+            arithmetic: ArithmeticId::default(),
+            batches: 1,
+            requested_batches: 1,
+            largest_size: 0,
+            result: WorkResult {
+                update: BlobRef { hash: placeholder, size_bytes },
+                losses: vec![0; plan.steps as usize],
+                execution_key: Some(id(author)),
+                epsilon_millionths: None,
+            },
+        }
+    }
+
+    /// The nodes' `Held` statements about an update, with the `votes` of their monitors. As in a
+    /// real federation, the exchange closes once its last update has a quorum of holders, so the
+    /// other nodes get no vote on that one.
+    fn hold(&self, author: usize, votes: &[UpdateScale], is_last: bool) -> Vec<(PeerId, Payload)> {
+        let Some(update) = self.ledger.pending().get(&id(author)) else { return Vec::new() };
+        let (exchange, mut stake, mut statements) = (self.ledger.open_exchange(), 0, Vec::new());
+        let others = (0..self.is_honest.len()).filter(|node| *node != author);
+        for node in std::iter::once(author).chain(others) {
+            let vote = match (self.is_honest[node], self.is_honest[author]) {
+                (true, _) => votes[node % MONITORS],
+                // Attackers vote for each other, and against everybody else.
+                (false, false) => UpdateScale::FULL,
+                (false, true) => UpdateScale(0),
+            };
+            let scales = Vec::from_iter((vote < UpdateScale::FULL).then_some((update.id, vote)));
+            let (receipts, received) = (vec![update.id], Vec::new());
+            statements.push((id(node), Payload::Held { exchange, receipts, received, scales }));
+            stake += self.member(node).stake;
+            if is_last && self.ledger.rules().quorum.is_reached(stake, self.ledger.all_stake()) {
+                break;
+            }
+        }
+        statements
+    }
+
+    fn commit(&mut self, block: &[(PeerId, Payload)]) {
+        let statements = block.iter().map(|(id, payload)| (*id, payload));
+        self.ledger.apply_unsigned(self.ledger.last_block(), statements);
+    }
+}

@@ -1,0 +1,113 @@
+//! Runs a scenario, or its synchronous baseline, and evaluates the model.
+
+use std::sync::Arc;
+
+use super::exchange::Simulation;
+use super::{Error, Scenario};
+use crate::crypto::Hash;
+use crate::data::{Batch, Dataset, Loader};
+use crate::ops::{self, Kernels};
+use crate::parallel::Mesh;
+use crate::train::{self, EvalOutcome, Plan, StopReasons, StopSignal, Trainer};
+use crate::validation::ValidationErrors;
+
+/// The result of one exchange.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Record {
+    /// Inner steps of a cluster so far.
+    pub step: u64,
+    /// Number of updates that the ledger accepted.
+    pub counted: usize,
+    /// Mean training loss of the honest clusters; NaN if there are none.
+    pub train_loss: f64,
+    /// Loss of the outer weights on held-out data, if it was measured.
+    pub eval_loss: Option<f64>,
+}
+
+/// The result of a simulation.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SimulationOutcome {
+    /// The final loss on held-out data, if there is such data.
+    pub eval_loss: Option<f64>,
+    /// Hash of the outer weights and momentum. For the baseline, of the whole training state.
+    pub hash: Hash,
+}
+
+/// Simulates `scenario`, which must be valid. Calls `observe` after every exchange.
+pub fn simulate(
+    scenario: &Scenario,
+    kernels: &Arc<dyn Kernels>,
+    observe: &mut (dyn FnMut(&Record) + Send),
+) -> Result<SimulationOutcome, Error> {
+    // In the pool, so that codecs and rules also run on the threads of these kernels.
+    ops::run_in_pool(kernels.as_ref(), || {
+        let setup = InnerSetup::new(scenario, kernels.clone())?;
+        if scenario.scenario.control {
+            run_baseline(scenario, &setup, observe)
+        } else {
+            Simulation::new(scenario, &setup)?.run(observe)
+        }
+    })
+}
+
+/// Trains one data-parallel job on the batches of all clusters.
+fn run_baseline(
+    scenario: &Scenario,
+    setup: &InnerSetup,
+    observe: &mut dyn FnMut(&Record),
+) -> Result<SimulationOutcome, Error> {
+    let (steps, round) = (scenario.steps(), scenario.outer.inner_steps);
+    let (mut trainer, mut eval_loss) = (setup.trainer()?, None);
+    for exchange in 0..steps.div_ceil(round) {
+        let (first, end, mut sum) = (exchange * round, steps.min((exchange + 1) * round), 0.0);
+        for step in first..end {
+            sum += trainer.step(&setup.loader.batch(step)?, StopReasons::NONE)?.loss;
+        }
+        let is_due = end == steps || scenario.evaluates_after(exchange);
+        eval_loss = if is_due { setup.evaluate(&mut trainer)? } else { None };
+        let (counted, train_loss) = (scenario.members().count(), sum / (end - first) as f64);
+        observe(&Record { step: end, counted, train_loss, eval_loss });
+    }
+    Ok(SimulationOutcome { eval_loss, hash: trainer.state_hash()? })
+}
+
+/// What the inner trainers of a scenario share.
+pub(super) struct InnerSetup {
+    pub plan: Plan,
+    pub loader: Loader,
+    kernels: Arc<dyn Kernels>,
+    mesh: Mesh,
+}
+
+impl InnerSetup {
+    fn new(scenario: &Scenario, kernels: Arc<dyn Kernels>) -> Result<Self, Error> {
+        let vocab = scenario.model.dims()?.vocab;
+        let dataset = Arc::new(Dataset::open(&scenario.data, vocab)?);
+        if dataset.vocab_size() > vocab {
+            let why = format!("{vocab}, but the data has {} tokens", dataset.vocab_size());
+            return Err(ValidationErrors::single("model.vocab", why).into());
+        }
+        let batches = if scenario.scenario.control { scenario.members().count() } else { 1 };
+        let mut scenario = scenario.clone();
+        scenario.train.batch_sequences = scenario.train.batch_sequences.saturating_mul(batches);
+        let plan = Plan::new(&scenario.parts(&scenario.run()), dataset.hash())?;
+        let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+        let loader = Loader::new(dataset, plan.seed, seq_len, batch)?;
+        Ok(Self { kernels, mesh: Mesh::single(plan.parallel.shards), loader, plan })
+    }
+
+    /// A trainer with the initial weights.
+    pub fn trainer(&self) -> Result<Trainer, Error> {
+        Ok(Trainer::new(self.kernels.clone(), &self.plan, &self.mesh, 0..self.plan.dims.layers)?)
+    }
+
+    /// The loss of a trainer's weights on held-out data, if there is such data.
+    pub fn evaluate(&self, trainer: &mut Trainer) -> Result<Option<f64>, Error> {
+        let (sequences, stop) = (self.plan.train.eval_sequences, StopSignal::new());
+        let mut losses = |batch: &Batch| trainer.losses(batch);
+        Ok(match train::evaluate(&self.loader, sequences, &self.mesh, &stop, &mut losses)? {
+            EvalOutcome::Done(found) => Some(found.loss),
+            EvalOutcome::NoHeldout | EvalOutcome::Stopped(_) => None,
+        })
+    }
+}
