@@ -45,7 +45,7 @@ pub use status::audits::{
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
-pub use status::page::{ContinueText, PageServer};
+pub use status::page::PageServer;
 pub use status::{
     ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, OwnContribution, OwnWork,
     ProposalStatus, RoundWait, describe_batches, short_id, unix_time,

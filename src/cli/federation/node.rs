@@ -15,9 +15,9 @@ use crate::crypto::PeerId;
 use crate::genesis::{Admission, Genesis};
 use crate::history::OuterSetup;
 use crate::job::federation::{
-    AgreedModel, FederatedJob, continue_prompt, node_history, verifier_kernels, with_local_data,
+    AgreedModel, FederatedJob, node_history, verifier_kernels, with_local_data,
 };
-use crate::node::{ContinueText, MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands};
+use crate::node::{MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands};
 use crate::protocol::replica::Pace;
 use crate::train::StopSignal;
 use crate::{files, node};
@@ -274,7 +274,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
         name.iter().map(|n| format!("{n} ")).collect::<String>()
     ))?;
     out.line(format_args!("federation  {} ({})", genesis.federation.name, genesis.hash()))?;
-    let page = open_page(&network, dir, &genesis);
+    let page = open_page(&network, dir);
     let (pace, archive) = (Pace::default(), is_archive(args, dir)?);
     let report: node::Report = Arc::new(node_status::log_line);
     let (node_dir, commands) = (dir.to_owned(), start_commands(dir));
@@ -328,11 +328,8 @@ fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Fail
 }
 
 /// Binds the dashboard's port. The node also runs without it.
-fn open_page(args: &NetworkOptions, dir: &Path, genesis: &Genesis) -> Option<PageServer> {
-    let (node_dir, genesis) = (dir.to_owned(), genesis.clone());
-    let continue_text: ContinueText =
-        Arc::new(move |prompt| Ok(continue_prompt(&node_dir, &genesis, prompt)?));
-    let bind = |address| PageServer::bind(address, start_commands(dir), continue_text.clone());
+fn open_page(args: &NetworkOptions, dir: &Path) -> Option<PageServer> {
+    let bind = |address| PageServer::bind(address, start_commands(dir));
     let opened = match args.page {
         _ if args.no_page => return None,
         Some(address) => bind(address),

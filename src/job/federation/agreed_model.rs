@@ -24,7 +24,7 @@ pub fn node_history(dir: &Path) -> History {
 }
 
 /// The newest snapshot in a node's history, and the exchanges after it that are there.
-pub(super) fn newest_exchanges(history: &History) -> Result<Range<u64>, Error> {
+fn newest_exchanges(history: &History) -> Result<Range<u64>, Error> {
     let (first, present) = (history.snapshots()?.pop().unwrap_or(0), history.exchanges()?);
     Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
 }

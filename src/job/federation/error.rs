@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use super::ChainError;
 use crate::crypto::Hash;
-use crate::data::DataError;
-use crate::job::{Error, ModelError};
+use crate::job::Error;
 use crate::{diloco, export, history, member, pool, spool};
 
 /// Why a member cannot train, or the agreed model cannot be used.
@@ -96,15 +95,6 @@ pub enum FederationError {
     /// The history cannot be read, or its outer steps cannot be replayed.
     #[error(transparent)]
     History(#[from] history::Error),
-    /// No round has ended yet.
-    #[error("the model is still untrained; try again after the first round")]
-    Untrained,
-    /// The tokenizer is part of a dataset that cannot be opened.
-    #[error("cannot tokenize the prompt without the dataset ({0})")]
-    NoDataset(DataError),
-    /// The prompt cannot be tokenized.
-    #[error("{0}; leave the prompt empty, and the model starts a text with words that it knows")]
-    Prompt(DataError),
     /// A rank does not see the node's files.
     #[error(
         "{} is not the node's directory on this host; every rank reads from it, so put it on a \
@@ -112,23 +102,9 @@ pub enum FederationError {
         .0.display()
     )]
     NotShared(PathBuf),
-    /// A copy of the model would endanger the node.
-    #[error(
-        "a node generates text only with models of up to {limit} parameters, and this one has \
-         {parameters}; use `neuroshard node model`, then `neuroshard generate`"
-    )]
-    TooLargeForNode {
-        /// The size of the model.
-        parameters: u64,
-        /// The largest size.
-        limit: u64,
-    },
     /// The agreed model cannot be written.
     #[error(transparent)]
     Export(#[from] export::Error),
-    /// The agreed model cannot be run.
-    #[error(transparent)]
-    Model(#[from] ModelError),
     /// The spool cannot be used.
     #[error(transparent)]
     Spool(#[from] spool::Error),
@@ -164,9 +140,4 @@ impl From<member::Error> for Error {
             other => Self::Federation(other.into()),
         }
     }
-}
-
-/// Wraps anything that a [`ModelError`] can hold; for `map_err`.
-pub(super) fn model_error(error: impl Into<ModelError>) -> Error {
-    FederationError::Model(error.into()).into()
 }

@@ -10,7 +10,7 @@ use neuroshard::node::{NodeStatus, SPOOL};
 use neuroshard::spool::{NextSize, PoolMachine, PoolStatus, Spool};
 
 use super::Federation;
-use crate::program::{Process, TIMEOUT};
+use crate::program::Process;
 
 /// The width of the browser's window, and its color scheme.
 #[derive(Clone, Copy)]
@@ -41,15 +41,13 @@ fn shows_a_running_node_and_notices_when_it_dies() {
         let dom = visit(&work, address, view);
         let faults = browser(&work, &["judge", view.name, view.width, view.scheme, "2", &origin]);
         assert_eq!(faults.trim(), "", "{}", view.name);
-        // Without its script, the page has a generic title and no prompt box.
-        let ask = r#"<section id="ask">"#;
+        // Without its script, the page has a generic title.
         assert_has(
             &dom,
-            &["node of <b>m0</b>", "<title>federation: m0", ask, r#"role="alert" hidden="""#],
+            &["node of <b>m0</b>", "<title>federation: m0", r#"role="alert" hidden="""#],
         );
         assert_has(&dom, &["&lt;b&gt;laptop", "layers 4 to 5", "another machine with 80.0 MiB"]);
     }
-    assert_ne!(completion(address), "");
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (relay_address, node) = (listener.local_addr().unwrap(), federation.nodes[0].take());
@@ -97,19 +95,6 @@ fn assert_has(dom: &str, fragments: &[&str]) {
     for fragment in fragments {
         assert!(dom.contains(fragment), "no `{fragment}` in {dom}");
     }
-}
-
-/// The text that the model generates for an empty prompt.
-fn completion(address: SocketAddr) -> String {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let request =
-        format!("POST /continue HTTP/1.0\r\nHost: {address}\r\nContent-Length: 0\r\n\r\n");
-    stream.write_all(request.as_bytes()).unwrap();
-    let response = io::read_to_string(stream).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    assert_eq!(head.split(' ').nth(1), Some("200"), "{response}");
-    body.to_owned()
 }
 
 /// Forwards the browser's requests, and kills the node once the page has had its first update.

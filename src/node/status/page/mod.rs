@@ -1,15 +1,13 @@
 //! The dashboard: a small read-only web server for the node's operator.
 //!
 //! It cannot harm the node: it sees only copies of the status, and `http` bounds the requests.
-//! `routes` rejects cross-site requests and DNS rebinding.
+//! `routes` rejects DNS rebinding.
 //!
 //! * `content`: the status as HTML. `metrics`: the status for Prometheus.
-//! * `writer`: generates completions.
 
 mod content;
 mod metrics;
 mod routes;
-mod writer;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -23,26 +21,19 @@ use crate::http;
 use crate::http::Limits;
 use crate::node::{NodeStatus, StartCommands};
 use routes::Site;
-pub use writer::ContinueText;
-use writer::Writer;
 
 /// A node's dashboard server.
 pub struct PageServer {
     listener: TcpListener,
     address: SocketAddr,
     commands: StartCommands,
-    continue_text: ContinueText,
 }
 
 impl PageServer {
     /// Binds the port. Requests are served once the node runs.
-    pub fn bind(
-        address: SocketAddr,
-        commands: StartCommands,
-        continue_text: ContinueText,
-    ) -> io::Result<Self> {
+    pub fn bind(address: SocketAddr, commands: StartCommands) -> io::Result<Self> {
         let (listener, address) = http::listen(address)?;
-        Ok(Self { listener, address, commands, continue_text })
+        Ok(Self { listener, address, commands })
     }
 
     /// The bound address.
@@ -56,11 +47,10 @@ impl PageServer {
         status: watch::Receiver<Option<Arc<NodeStatus>>>,
         curves: watch::Receiver<Curves>,
     ) {
-        let writer = Writer::new(self.continue_text);
-        let site = Arc::new(Site { status, curves, commands: self.commands, writer });
+        let site = Arc::new(Site { status, curves, commands: self.commands });
         let respond = move |request| {
             let site = site.clone();
-            async move { site.respond(request).await }
+            async move { site.respond(&request) }
         };
         let limits = Limits { connections: MAX_CONNECTIONS, duration: MAX_DURATION };
         if let Err(error) = http::serve(self.listener, limits, respond).await {
@@ -71,7 +61,7 @@ impl PageServer {
 
 /// Concurrent requests. More wait.
 const MAX_CONNECTIONS: usize = 32;
-/// Deadline for a request and its response. Generation may take half of it.
+/// Deadline for a request and its response.
 const MAX_DURATION: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -96,8 +86,7 @@ mod tests {
     #[test]
     fn hostile_requests_get_nothing_and_end_nothing() {
         let commands = StartCommands::default();
-        let echo: ContinueText = Arc::new(|prompt| Ok(format!("{prompt}!")));
-        let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands, echo).unwrap();
+        let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands).unwrap();
         let (address, (tell, status)) = (page.address(), watch::channel(None));
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.spawn(page.serve(status, watch::channel(Curves::default()).1));
@@ -124,22 +113,17 @@ mod tests {
             assert!(!ask(address, text.as_bytes()).contains(" 200 "));
         }
 
-        // DNS rebinding, and a cross-site form.
+        // DNS rebinding, and requests to change something.
         let rebound = "GET /status.json HTTP/1.1\r\nHost: evil.example\r\n\r\n";
         assert!(!expect(rebound, "421").contains("david"));
-        let (body, length) = ("Once", "Content-Length: 4\r\n");
-        let foreign = format!("{length}Origin: http://evil.example\r\n");
-        expect(&request("POST /continue", &foreign, body), "403");
-        assert!(expect(&request("POST /continue", length, body), "200").ends_with("Once!"));
-        expect(&request("POST /continue", "Content-Length: 5000\r\n", &"x".repeat(5000)), "413");
-        for line in ["DELETE /", "POST /", "OPTIONS /continue"] {
+        for line in ["DELETE /", "POST /", "OPTIONS /"] {
             expect(&request(line, "", ""), "405");
         }
         expect(&request("GET /../key", "", ""), "404");
         expect(&request("GET /key", "", ""), "404");
 
         // A silent or stalled client holds its slot only for a while.
-        let slow = request("POST /continue", "Content-Length: 4\r\n", "On");
+        let slow = request("POST /", "Content-Length: 4\r\n", "On");
         for said in ["", &slow] {
             let begun = Instant::now();
             let waiting = (0..MAX_CONNECTIONS).map(|_| {

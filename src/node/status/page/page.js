@@ -56,17 +56,4 @@ async function update() {
   setTimeout(update, EVERY_MS);
 }
 
-find('ask').hidden = false;
-find('ask').querySelector('form').addEventListener('submit', async (event) => {
-  event.preventDefault();
-  const [prompt, text] = [find('prompt').value, find('text')];
-  text.textContent = 'Generating …';
-  try {
-    const answer = await fetch('/continue', { method: 'POST', body: prompt });
-    const written = await answer.text();
-    text.textContent = answer.ok ? `${prompt}${written}` : written;
-  } catch {
-    text.textContent = 'The node is not responding.';
-  }
-});
 update();

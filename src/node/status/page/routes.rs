@@ -1,18 +1,15 @@
 //! Request routing for the dashboard.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, HOST, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::sync::watch;
-use tokio::time::timeout;
 
-use super::writer::{Writer, WriterError};
 use super::{content, metrics};
-use crate::http::{is_address, is_same_origin};
+use crate::http::is_address;
 use crate::node::status::curves::Curves;
 use crate::node::status::unix_time;
 use crate::node::{NodeStatus, StartCommands};
@@ -21,34 +18,25 @@ pub(super) struct Site {
     pub status: watch::Receiver<Option<Arc<NodeStatus>>>,
     pub curves: watch::Receiver<Curves>,
     pub commands: StartCommands,
-    pub writer: Writer,
 }
 
 type HttpResponse = Response<Full<Bytes>>;
 
 impl Site {
     /// Routes a request.
-    pub async fn respond(&self, request: Request<Incoming>) -> HttpResponse {
+    pub fn respond(&self, request: &Request<Incoming>) -> HttpResponse {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         // Against DNS rebinding: another site could point its own name here and read everything.
-        let Some(host) = host.filter(|host| is_address(host)).map(str::to_owned) else {
+        if !host.is_some_and(is_address) {
             let text = "Open the dashboard by its address, such as http://127.0.0.1:4920\n";
             return plain(StatusCode::MISDIRECTED_REQUEST, text);
-        };
-        let path = request.uri().path().to_owned();
-        match (request.method(), path.as_str()) {
-            (&Method::POST, "/continue") if is_same_origin(request.headers(), &host) => {
-                self.continue_text(request.into_body()).await
-            }
-            (&Method::POST, "/continue") => {
-                plain(StatusCode::FORBIDDEN, "Cross-origin requests are not allowed.\n")
-            }
-            (&Method::GET | &Method::HEAD, _) => self.show(&path),
+        }
+        match *request.method() {
+            Method::GET | Method::HEAD => self.show(request.uri().path()),
             _ => {
                 let mut response =
                     plain(StatusCode::METHOD_NOT_ALLOWED, "The dashboard is read-only.\n");
-                let allowed = if path == "/continue" { "POST" } else { "GET, HEAD" };
-                response.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
+                response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
                 response
             }
         }
@@ -89,27 +77,6 @@ impl Site {
         };
         respond(StatusCode::OK, kind, text)
     }
-
-    async fn continue_text(&self, body: Incoming) -> HttpResponse {
-        let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_PROMPT_BYTES).collect()).await;
-        let Ok(body) = body else {
-            return plain(StatusCode::REQUEST_TIMEOUT, "The request timed out.\n");
-        };
-        let Ok(body) = body else {
-            return plain(StatusCode::PAYLOAD_TOO_LARGE, "The prompt is too long.\n");
-        };
-        let Ok(prompt) = String::from_utf8(body.to_bytes().to_vec()) else {
-            return plain(StatusCode::BAD_REQUEST, "The prompt is not UTF-8.\n");
-        };
-        match self.writer.write(prompt).await {
-            Ok(text) => plain(StatusCode::OK, text),
-            Err(WriterError::Busy) => plain(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "The model is busy with another request. Try again in a moment.\n",
-            ),
-            Err(WriterError::Failed(why)) => plain(StatusCode::UNPROCESSABLE_ENTITY, why),
-        }
-    }
 }
 
 fn plain(status: StatusCode, text: impl Into<String>) -> HttpResponse {
@@ -140,7 +107,3 @@ const HEADERS: &[(&str, &str)] = &[
 ];
 
 const HTML: &str = "text/html; charset=utf-8";
-/// Deadline for the body, so that slow clients cannot exhaust the connections.
-const BODY_TIMEOUT: Duration = Duration::from_secs(2);
-/// More than the model reads.
-const MAX_PROMPT_BYTES: usize = 4 << 10;
