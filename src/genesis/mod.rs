@@ -2,7 +2,6 @@
 
 mod arithmetic;
 mod datasets;
-mod economics;
 mod forecast;
 mod growth;
 mod private;
@@ -12,7 +11,6 @@ mod update_format;
 mod validate;
 
 pub use arithmetic::{arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
-pub use economics::{Cheat, Economics};
 pub use forecast::{NodeFootprint, TrafficForecast};
 pub use round_times::{MIN_OVERLAP_ROUND, RoundTimes};
 pub use update_format::UpdateFormat;

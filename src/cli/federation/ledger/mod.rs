@@ -1,6 +1,5 @@
 //! `neuroshard ledger`: a federation's balances, stakes and chain.
 
-mod economics;
 mod history;
 mod payment;
 mod proof;
@@ -55,8 +54,6 @@ pub enum Command {
     Prove(proof::AccountProofArgs),
     /// Verify a light-client proof against the genesis file.
     Check(proof::ProofCheckArgs),
-    /// Compare the expected reward of honest work with that of each attack.
-    Economics(economics::Args),
 }
 
 /// Runs the command.
@@ -78,7 +75,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Verify(args) => history::verify(args, out),
         Command::Prove(args) => proof::prove(args, out),
         Command::Check(args) => proof::check(args, out),
-        Command::Economics(args) => economics::run(args, out),
     }
 }
 
