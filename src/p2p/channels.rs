@@ -45,15 +45,14 @@ pub struct ChannelEnd {
 }
 
 impl ChannelNetwork {
-    /// Binds the ports. Of `config`, only the identity, the addresses, the congestion control and
-    /// the peer timeout count.
+    /// Binds the ports. Of `config`, only the identity, the addresses and the peer timeout count.
     pub async fn start(config: &Config, key: &SigningKey) -> Result<Self, StartError> {
         let runtime = Handle::try_current().map_err(|_| StartError::Runtime)?;
         let (switch, packets) = Switch::new(key.public_key());
         let switch = Arc::new(switch);
         let tls = LinkTls::new(key, protocol_name(RELAY_PROTOCOL, config.federation))?;
         let relays = RelayTransport::new(switch.clone(), packets);
-        let quic = transport(config.peer_timeout, config.congestion_control, 8 * STREAMS);
+        let quic = transport(config.peer_timeout, 8 * STREAMS);
         let endpoint = bind_with(config.listen, key, quic, Gate::new(PROTOCOL), relays).await?;
         endpoint.set_alpns(vec![PROTOCOL.to_vec()]);
         let routes = Arc::new(Routes::new(switch, RelayDialer::new(tls.clone(), None), runtime));

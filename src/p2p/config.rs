@@ -23,8 +23,6 @@ pub struct Config {
     pub relay: Option<SocketAddr>,
     /// What a newcomer shows to relays.
     pub relay_pass: Option<RelayPass>,
-    /// The congestion controller.
-    pub congestion_control: CongestionControl,
     /// A peer that is silent for this time is disconnected. With 16 members or more it gets this
     /// time for every 8 members, at most 8 times.
     pub peer_timeout: Duration,
@@ -42,15 +40,6 @@ pub struct Config {
     pub requests: Option<mpsc::Sender<IncomingRequest>>,
 }
 
-/// A congestion control algorithm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CongestionControl {
-    /// BBRv3: based on measured bandwidth and round-trip time, so it tolerates packet loss.
-    Bbr3,
-    /// CUBIC (RFC 9438): based on packet loss.
-    Cubic,
-}
-
 impl Config {
     /// The defaults for a node of `federation` at `listen`.
     pub fn new(federation: Hash, listen: SocketAddr) -> Self {
@@ -60,7 +49,6 @@ impl Config {
             advertised: Vec::new(),
             relay: None,
             relay_pass: None,
-            congestion_control: CongestionControl::Bbr3,
             peer_timeout: Duration::from_secs(2),
             max_message_bytes: 2 << 20,
             queue_bytes: 16 << 20,

@@ -10,13 +10,13 @@ use iroh::endpoint::{
     QuicTransportConfig, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey};
-use noq_proto::congestion::{Bbr3Config, CubicConfig};
+use noq_proto::congestion::Bbr3Config;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{self, sign};
 
 use super::relay::{PreferDirect, RelayTransport};
-use super::{Config, CongestionControl, StartError, lock};
+use super::{Config, StartError, lock};
 use crate::crypto::{Hash, SigningKey};
 
 /// Names of the protocols in [`protocol_name`].
@@ -111,7 +111,7 @@ pub(super) async fn bind(
     relays: RelayTransport,
 ) -> Result<Endpoint, StartError> {
     let timeout = config.peer_timeout * TRANSFER_TIMEOUT_FACTOR;
-    let transport = transport(timeout, config.congestion_control, STREAMS);
+    let transport = transport(timeout, STREAMS);
     bind_with(config.listen, key, transport, gate, relays).await
 }
 
@@ -179,16 +179,12 @@ pub(super) async fn bind_to(builder: Builder, address: SocketAddr) -> Result<End
 }
 
 /// The transport config. A peer may open `streams` streams of each kind per connection.
-pub(super) fn transport(
-    peer_timeout: Duration,
-    congestion_control: CongestionControl,
-    streams: u32,
-) -> QuicTransportConfig {
+pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportConfig {
     // QUIC detects a dead peer only by silence. The idle timer may restart with our own packet, one
     // keep-alive interval after the peer's last, so their sum must stay below the limit.
     let peer_timeout = peer_timeout.max(MIN_PEER_TIMEOUT);
     let idle = peer_timeout.mul_f64(0.65).as_millis().min(u32::MAX.into()) as u32;
-    let transport = QuicTransportConfig::builder()
+    QuicTransportConfig::builder()
         .max_idle_timeout(Some(VarInt::from_u32(idle).into()))
         // Keep-alives dominate an idle node's work, so send no more than needed.
         .keep_alive_interval(peer_timeout.mul_f64(0.3))
@@ -196,16 +192,10 @@ pub(super) fn transport(
         .max_concurrent_bidi_streams(VarInt::from_u32(streams))
         // Bounds a connection's memory. Do not raise the per-stream window: noq 1.4 then closes
         // connections whose first packets overrun a queue.
-        .receive_window(VarInt::from_u32(RECEIVE_WINDOW));
-    match congestion_control {
-        CongestionControl::Bbr3 => {
-            transport.congestion_controller_factory(Arc::new(Bbr3Config::default()))
-        }
-        CongestionControl::Cubic => {
-            transport.congestion_controller_factory(Arc::new(CubicConfig::default()))
-        }
-    }
-    .build()
+        .receive_window(VarInt::from_u32(RECEIVE_WINDOW))
+        // Unlike CUBIC, BBR tolerates packet loss.
+        .congestion_controller_factory(Arc::new(Bbr3Config::default()))
+        .build()
 }
 
 /// Version of messages and blobs on the wire.

@@ -18,11 +18,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+use super::Peer;
 use super::blobs::BlobProvider;
 use super::endpoint::{CloseReason, STREAMS, message_timeout, transport};
 use super::members::Members;
 use super::peer::describe;
-use super::{CongestionControl, Peer};
 use crate::crypto::PeerId;
 use crate::error_chain::one_line;
 
@@ -33,7 +33,6 @@ pub(super) struct Messages {
     pub(super) own_id: PeerId,
     pub(super) protocol: Vec<u8>,
     pub(super) peer_timeout: Duration,
-    pub(super) congestion_control: CongestionControl,
     /// The number of other members.
     pub(super) peers: AtomicUsize,
     pub(super) blobs: Arc<BlobProvider>,
@@ -93,7 +92,7 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
         let address = peer.locate().await;
         let (started, limit) = (Instant::now(), messages.timeout().max(CONNECT_TIMEOUT));
         let dial = async {
-            let transport = transport(messages.timeout(), messages.congestion_control, STREAMS);
+            let transport = transport(messages.timeout(), STREAMS);
             let options = ConnectOptions::new().with_transport_config(transport);
             let endpoint = &messages.endpoint;
             let dial = endpoint.connect_with_opts(address, &messages.protocol, options);

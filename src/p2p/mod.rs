@@ -44,7 +44,7 @@ use crate::error_chain::one_line;
 
 pub use blobs::{BlobStore, FetchError, FetchReport, RangeRequest, SMALL_BLOB_BYTES, VerifiedFile};
 pub use channels::{Channel, ChannelEnd, ChannelNetwork};
-pub use config::{Config, CongestionControl};
+pub use config::Config;
 pub use members::PeerAddress;
 pub use peer::{PeerInfo, Route};
 pub use relay::{RelayPass, Switch};
@@ -170,7 +170,6 @@ impl Network {
             own_id: key.public_key(),
             protocol: name(MESSAGE_PROTOCOL),
             peer_timeout: config.peer_timeout,
-            congestion_control: config.congestion_control,
             peers: 0.into(),
             blobs: blobs.clone(),
             max_message_bytes: config.max_message_bytes,

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::endpoint::{bind_to, builder, transport};
 use super::messages::CONNECT_TIMEOUT;
 use super::names::Resolver;
-use super::{CongestionControl, PeerAddress, RequestError, StartError, peer};
+use super::{PeerAddress, RequestError, StartError, peer};
 use crate::address::NodeAddress;
 use crate::crypto::{PeerId, SigningKey};
 use crate::error_chain::one_line;
@@ -142,7 +142,7 @@ pub(super) fn describe(error: &ConnectError) -> String {
 
 /// A connection has one stream, which bounds its memory.
 fn stream_transport() -> QuicTransportConfig {
-    transport(PEER_TIMEOUT, CongestionControl::Bbr3, 1)
+    transport(PEER_TIMEOUT, 1)
 }
 
 /// Name and version in the TLS handshake.
