@@ -38,16 +38,6 @@ impl Permutation {
         Self { n, radix, seed, epoch }
     }
 
-    /// The number of elements.
-    pub fn len(&self) -> u64 {
-        self.n
-    }
-
-    /// Whether there are no elements.
-    pub fn is_empty(&self) -> bool {
-        self.n == 0
-    }
-
     /// The element at `position`. `None` if `position >= n`.
     pub fn get(&self, position: u64) -> Option<u64> {
         if position >= self.n {

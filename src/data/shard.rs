@@ -107,19 +107,9 @@ impl Shard {
         &self.path
     }
 
-    /// Version of the file format: 1, or 2 with the values of groups.
-    pub fn version(&self) -> u32 {
-        self.header.version
-    }
-
     /// Number of tokens.
     pub fn tokens(&self) -> u64 {
         self.header.tokens
-    }
-
-    /// Bytes of a token: 2 or 4.
-    pub fn token_bytes(&self) -> u32 {
-        self.header.token_bytes
     }
 
     /// The hash in the header.

@@ -112,16 +112,6 @@ impl Growth {
         Self::new(from, to, seed).ok()
     }
 
-    /// The model before.
-    pub fn from(&self) -> &Dims {
-        &self.from
-    }
-
-    /// The model after it.
-    pub fn to(&self) -> &Dims {
-        &self.to
-    }
-
     /// The `norm_eps` that preserves the norms at `width`, where the new zero coordinates lower the
     /// mean square.
     pub fn norm_eps(from: &Dims, width: usize) -> f32 {

@@ -7,7 +7,6 @@ use crate::crypto::{Hash, KeyError, PeerId};
 use crate::p2p::StartError;
 use crate::protocol::consensus::ConsensusError;
 use crate::protocol::{Offence, Refusal, SnapshotError};
-use crate::validation::ValidationErrors;
 use crate::{files, history, spool};
 
 /// The remedy for a lost directory. Voting immediately could contradict forgotten votes.
@@ -17,9 +16,6 @@ const NEW_DIR: &str = "wait until the others have completed a few more rounds, t
 /// A node failure. The node can be restarted: everything it signed is on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The genesis file is not valid.
-    #[error("the genesis file is not valid\n  {0:#}")]
-    Genesis(ValidationErrors),
     /// Another process uses the directory.
     #[error("{} is in use: another node is running in this directory", .path.display())]
     InUse {

@@ -6,11 +6,6 @@ use rayon::prelude::*;
 use super::{Address, estimate, join};
 
 impl Address {
-    /// Uniform in `[0, 1)`: the top 24 bits of the first word.
-    pub fn uniform_f32(self) -> f32 {
-        (self.words()[0] >> 8) as f32 * 2f32.powi(-24)
-    }
-
     /// Uniform in `[0, 1)`: the top 53 bits of [`Address::bits64`].
     pub fn uniform_f64(self) -> f64 {
         unit(self.bits64())
@@ -214,9 +209,7 @@ mod tests {
     #[test]
     fn uniforms_stay_below_one() {
         for i in 0..10_000 {
-            let (single, double) =
-                (STREAM.with_index(i).uniform_f32(), STREAM.with_index(i).uniform_f64());
-            assert!((0.0..1.0).contains(&single) && (0.0..1.0).contains(&double));
+            assert!((0.0..1.0).contains(&STREAM.with_index(i).uniform_f64()));
         }
         assert!(unit(u64::MAX) < 1.0);
     }
