@@ -101,9 +101,7 @@ impl SpanEngine<'_> {
         };
         let recording = Recording::default();
         let mut replay = Replay { program: &program, need: turn.need(), stages: 0, recording };
-        if let ControlFlow::Break(Some(outcome)) =
-            self.replay_stages(order, transcript, &mut replay, proceed)?
-        {
+        if let Some(outcome) = self.replay_stages(order, transcript, &mut replay, proceed)? {
             return Ok(outcome);
         }
         self.decide_on_rank_zero(order, turn, replay, transcript.is_authors_turn(), proceed)
@@ -162,17 +160,17 @@ impl SpanEngine<'_> {
         })
     }
 
-    /// Runs the trainer until the need is met. Breaks with an outcome if it cannot be.
+    /// Runs the trainer until the need is met. Returns an outcome if it cannot be.
     fn replay_stages(
         &mut self,
         order: &AuditOrder,
         transcript: &Transcript,
         replay: &mut Replay<'_>,
         proceed: &mut dyn FnMut() -> bool,
-    ) -> Result<ControlFlow<Option<MoveOutcome>>, Error> {
-        let stop = |outcome| Ok(ControlFlow::Break(Some(outcome)));
+    ) -> Result<Option<MoveOutcome>, Error> {
+        let stop = |outcome| Ok(Some(outcome));
         if replay.need == Need::Nothing {
-            return Ok(ControlFlow::Break(None));
+            return Ok(None);
         }
         for (index, ClaimedExchange { plan, data, receipt }) in
             transcript.exchanges.iter().enumerate()
@@ -194,7 +192,7 @@ impl SpanEngine<'_> {
                 if replay.need == Need::State(0) {
                     replay.recording.state =
                         TraceState::on_rank_zero::<Error>(replay.program, self.world())?;
-                    return Ok(ControlFlow::Break(None));
+                    return Ok(None);
                 }
                 self.begin_span(transcript.id.span, plan.first_step)?;
                 self.record(replay, &[], false)?;
@@ -204,10 +202,10 @@ impl SpanEngine<'_> {
                 receipt.batches,
             );
             if let ControlFlow::Break(outcome) = self.replay_stages_of(run, replay)? {
-                return Ok(ControlFlow::Break(outcome));
+                return Ok(outcome);
             }
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(None)
     }
 
     fn replay_stages_of(
