@@ -25,13 +25,7 @@ use crate::protocol::ByzantineFraction;
 pub enum Command {
     /// Create a genesis file: the members, model and rules of a new federation.
     New(NewArgs),
-    /// Validate a genesis file and report all errors at once.
-    Check {
-        /// The genesis file.
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-    },
-    /// Show everything that the members of a federation agree to, and its identity hash.
+    /// Validate a genesis file, and show what its members agree to and its identity hash.
     Show {
         /// The genesis file.
         #[arg(value_name = "FILE")]
@@ -80,10 +74,6 @@ pub struct NewArgs {
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::New(args) => new(args, out)?,
-        Command::Check { file } => {
-            let genesis = load(file)?;
-            out.line(format_args!("{} is valid; federation {}", file.display(), genesis.hash()))?;
-        }
         Command::Show { file } => show(&load(file)?, out)?,
         Command::Plan(args) => genesis_plan::run(args, out)?,
     }
