@@ -133,7 +133,7 @@ struct AuditArgs {
 
 #[derive(Debug, Subcommand)]
 enum AuditCommand {
-    /// Show or verify a run's receipt log, without replaying any step.
+    /// Verify a run's receipt log, without replaying any step.
     #[command(subcommand)]
     Receipts(receipt::Command),
     /// Replay a completion from `serve` and compare every token.
@@ -333,7 +333,7 @@ mod tests {
             _ => None,
         };
         assert_eq!(parse("neuroshard audit runs/a"), Some((false, true)));
-        assert!(matches!(parse("neuroshard audit receipts show runs/a"), Some((true, _))));
+        assert!(matches!(parse("neuroshard audit receipts verify runs/a"), Some((true, _))));
         assert_eq!(parse("neuroshard audit"), None);
     }
 

@@ -1,4 +1,4 @@
-//! `neuroshard audit receipts show|verify`.
+//! `neuroshard audit receipts verify`.
 
 use std::path::{Path, PathBuf};
 
@@ -14,15 +14,6 @@ use crate::train::{Parent, Receipts};
 /// What to do with receipts.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Print the job and one line per segment.
-    Show {
-        /// Run directory, or its `receipts.jsonl`.
-        #[arg(value_name = "RUN")]
-        run: PathBuf,
-        /// Print the receipt log as one JSON object.
-        #[arg(long)]
-        json: bool,
-    },
     /// Check everything that needs no replay: that the receipt log is hash-linked, and that the
     /// run's checkpoints hold the claimed states. Reads every checkpoint in full.
     Verify {
@@ -38,12 +29,6 @@ pub enum Command {
 /// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
-        Command::Show { run, json: true } => {
-            let Receipts { head, segments } = read_receipts(run, None)?;
-            out.json(&serde_json::json!({ "head": head, "segments": segments }))?;
-            Ok(CommandStatus::Done)
-        }
-        Command::Show { run, .. } => show(&read_receipts(run, None)?, out),
         Command::Verify { run, chain } => verify(run, &read_receipts(run, *chain)?, out),
     }
 }
@@ -59,22 +44,6 @@ pub fn uncovered(receipts: &Receipts) -> Option<String> {
         (None, 0) => None,
         (None, step) => Some(format!("{step} steps that have no receipts")),
     }
-}
-
-fn show(receipts: &Receipts, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let head = &receipts.head;
-    out.line(format_args!("plan     {}", head.plan_hash))?;
-    for (key, value) in &head.plan {
-        out.line(format_args!("         {key} = {value}"))?;
-    }
-    out.line(format_args!("starts   after step {}, state {}", head.step, head.state.root()))?;
-    out.line(format_args!("\n{:>9} {:>14} {:>9}  state", "step", "tokens", "loss"))?;
-    for segment in &receipts.segments {
-        let (step, tokens, loss) = (segment.step, segment.tokens, segment.loss);
-        out.line(format_args!("{step:9} {tokens:14} {loss:9.4}  {}", segment.state.root()))?;
-    }
-    out.line(format_args!("\nchain    {}", receipts.chain()))?;
-    Ok(CommandStatus::Done)
 }
 
 fn verify(run: &Path, receipts: &Receipts, out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -13,8 +13,6 @@ fn a_stranger_checks_a_training() {
     let args: Vec<&str> = args.iter().map(String::as_str).chain(["--receipts"]).collect();
     neuroshard(&args).ok();
     let run = dir.to_str().unwrap();
-    let shown = neuroshard(&["audit", "receipts", "show", run]).ok().stdout;
-    assert!(shown.lines().any(|line| line.trim_start().starts_with("25 ")), "{shown}");
     let verified = neuroshard(&["audit", "receipts", "verify", run]).ok().stdout;
     assert!(verified.contains("intact: 3 segments, steps 1 to 25 of 25"), "{verified}");
     assert_eq!(verified.matches(": the state of the receipts").count(), 3, "{verified}");
