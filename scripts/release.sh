@@ -94,7 +94,6 @@ pack() {
   run completions bash >"$root/share/bash-completion/completions/neuroshard"
   run completions zsh >"$root/share/zsh/site-functions/_neuroshard"
   run completions fish >"$root/share/fish/vendor_completions.d/neuroshard.fish"
-  run man --out "$root/share/man/man1" >/dev/null
   tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mode=u+w,go-w,a+rX \
     --mtime="@${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}" -c "$name" |
     gzip -n >"$dist/$name.tar.gz"

@@ -20,7 +20,7 @@ if command -v systemd-analyze >/dev/null; then
   trap 'rm -rf "$work"' EXIT
   sed "s|/usr/local/bin/neuroshard|$(realpath "$program")|" deploy/neuroshard-node.service >"$work/node.service"
   # An unknown key is only a warning to it.
-  problems=$(systemd-analyze verify --man=no "$work/node.service" 2>&1) && ! grep node.service <<<"$problems" ||
+  problems=$(systemd-analyze verify "$work/node.service" 2>&1) && ! grep node.service <<<"$problems" ||
     { echo "systemd-analyze: $problems"; exit 1; }
 else
   echo "SKIPPED LOUDLY: systemd-analyze is not installed"

@@ -65,7 +65,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Verification", &["audit"]),
     ("Federation", &["localnet", "genesis", "node", "ledger", "simulate"]),
     ("Cluster and hardware", &["doctor", "plan", "launch", "pool", "bench"]),
-    ("Shell", &["completions", "man"]),
+    ("Shell", &["completions"]),
 ];
 
 /// The commands and flags that a build without the feature `federation` lacks.

@@ -117,8 +117,6 @@ enum Command {
     Config(config::Command),
     /// Print a shell completion script.
     Completions(shell::CompletionsArgs),
-    /// Write a man page for every command.
-    Man(shell::ManArgs),
 }
 
 /// `audit RUN`, or one of the subcommands.
@@ -251,7 +249,6 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Bench(command) => bench::run(&command, out),
         Command::Config(command) => config::run(&command, out),
         Command::Completions(args) => shell::completions(&args, out),
-        Command::Man(args) => shell::man(&args, out),
     }
 }
 
