@@ -151,36 +151,10 @@ every_family() {
   fi
 }
 
-# The second door, cargo feature `mpi`, is linked with the MPI whose headers are there.
-linked_door() {
-  local ranks lack=
-  # The compiler's wrapper comes with openmpi-bin, the headers do not; of libclang only the package
-  # for development has the plain names.
-  [ -f "$(mpicc.openmpi --showme:incdirs 2>/dev/null | cut -d' ' -f1)/mpi.h" ] || lack+=" libopenmpi-dev"
-  [ -n "$(find /usr/lib \( -name libclang.so -o -name 'libclang-[0-9]*.so' \) -print -quit)" ] || lack+=" libclang-dev"
-  command -v mpirun.openmpi >/dev/null || lack+=" openmpi-bin"
-  if [ -n "$lack" ]; then
-    printf '\nSKIPPED LOUDLY: the cargo feature mpi (apt install%s)\n' "$lack"
-    return
-  fi
-  printf '\n-- mpirun.openmpi, cargo feature mpi\n'
-  export MPICC=mpicc.openmpi
-  binary=$(test_program collective --features mpi)
-  [ -x "$binary" ] || { cargo test --locked --no-run --test collective --features mpi; exit 1; }
-  for ranks in 1 2 3; do
-    run mpirun.openmpi "$ranks" cases
-    [ "$code" = 0 ] && grep "^all cases ok on $ranks ranks .*linked in" "$output" ||
-      fail "feature mpi, $ranks ranks: cases, code $code"
-  done
-  run mpirun.openmpi 3 panic
-  [ "$code" = 101 ] || fail "feature mpi: a panic of one rank, code $code instead of 101"
-}
-
 install_mpis
 debug_program
 binary=$(test_program collective)
 [ -x "$binary" ] || { cargo test --locked --no-run --test collective; exit 1; }
 every_family
-linked_door
 echo
 echo "MPI: all tests passed"

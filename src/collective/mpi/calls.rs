@@ -1,4 +1,4 @@
-//! The calls of MPI that the owner thread makes, for a loaded and for a linked library.
+//! The calls of MPI that the owner thread makes. Tests replace the library by a fake.
 
 use std::ffi::c_int;
 
@@ -10,7 +10,7 @@ pub trait Calls: Sized {
     /// A transfer that is running.
     type Pending;
 
-    /// Loads the library, or takes the linked one, and initializes it.
+    /// Loads the library and initializes it.
     fn start() -> Result<Self, MpiError>;
     /// Its name, for logs: `Open MPI 4.1.4 (libmpi.so.40)`.
     fn describe(&self) -> String;

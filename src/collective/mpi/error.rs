@@ -22,7 +22,6 @@ pub enum MpiError {
     NoTagBound,
     #[error("more than 2^31 - 1 elements")]
     TooLong,
-    #[cfg(not(feature = "mpi"))]
     #[error(transparent)]
     Load(#[from] super::library::MpiLoadError),
 }

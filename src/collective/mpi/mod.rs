@@ -1,6 +1,5 @@
-//! A [`Link`] over MPI. By default the program loads libmpi at run time: it needs no headers, and
-//! one program works with every known MPI. The cargo feature `mpi` links the `mpi` crate instead,
-//! for an MPI with an unknown binary interface.
+//! A [`Link`] over MPI. The program loads libmpi at run time: it needs no headers, and one program
+//! works with every known MPI.
 //!
 //! Only one thread calls MPI (owner.rs); this handle sends commands to it. Every return code is
 //! checked, and errors contain the library's text. A panic on any thread of the process ends the
@@ -10,16 +9,12 @@
 //! each, and reports success. Only the number of ranks shows this, so it is compared with the
 //! launcher's number.
 
-#[cfg(not(feature = "mpi"))]
 mod abi;
 mod calls;
 mod error;
 #[cfg(test)]
 mod fake;
-#[cfg(not(feature = "mpi"))]
 mod library;
-#[cfg(feature = "mpi")]
-mod linked;
 mod owner;
 mod transfer;
 
@@ -34,16 +29,12 @@ use super::request::LARGEST_TAG;
 use super::{Error, Link, Request};
 use crate::collective::{launcher, panics};
 use calls::Calls;
+use library::Loaded;
 use owner::{Message, MpiCommand, Owner};
-
-#[cfg(not(feature = "mpi"))]
-use library::Loaded as Library;
-#[cfg(feature = "mpi")]
-use linked::Linked as Library;
 
 /// The MPI library that a job would use here: name, version, file and family. Does not start MPI.
 pub fn probe() -> Result<String, Error> {
-    Library::probe().map_err(start_error)
+    Loaded::probe().map_err(start_error)
 }
 
 /// One rank's view of the world of an MPI job. MPI ends when the last handle is dropped. A process
@@ -182,8 +173,8 @@ impl fmt::Debug for Mpi {
 }
 
 /// On the owner thread: starts MPI and checks its world.
-fn bring_up() -> Result<(World, Owner<Library>), Error> {
-    let calls = Library::start().map_err(start_error)?;
+fn bring_up() -> Result<(World, Owner<Loaded>), Error> {
+    let calls = Loaded::start().map_err(start_error)?;
     let rank = calls.rank().map_err(|e| start_error(format!("MPI_Comm_rank: {e}")))?;
     let size = calls.size().map_err(|e| start_error(format!("MPI_Comm_size: {e}")))?;
     let description = calls.describe();
@@ -197,7 +188,7 @@ fn bring_up() -> Result<(World, Owner<Library>), Error> {
     Ok((World { rank, size, description, aborter }, owner))
 }
 
-fn run(owner: Owner<Library>, jobs: &Receiver<MpiCommand>) {
+fn run(owner: Owner<Loaded>, jobs: &Receiver<MpiCommand>) {
     if let Err(error) = owner.run(jobs) {
         // The job is over, and no code waits for the end of this thread.
         tracing::warn!("{error}");
@@ -221,7 +212,7 @@ fn check_size(library: &str, size: usize) -> Result<(), Error> {
     }
 }
 
-fn check_tags(calls: &Library) -> Result<(), Error> {
+fn check_tags(calls: &Loaded) -> Result<(), Error> {
     // Goodbyes use one more tag.
     let largest = calls.largest_tag().map_err(start_error)?;
     if i64::from(largest) <= i64::from(LARGEST_TAG) {
