@@ -73,21 +73,6 @@ impl SavedCheckpoint {
         Ok(hash)
     }
 
-    /// Reads and verifies every tensor whose file is open (see [`Self::open_groups`]). Needs no
-    /// other rank.
-    pub fn verify_open(&self) -> Result<(), Error> {
-        let mut bytes = Vec::new();
-        for (i, row) in self.table().iter().enumerate().filter(|(_, row)| self.has(row.group)) {
-            let Some(offset) = self.manifest().tensors[i].offset else { continue };
-            let (path, file) = self.file(row.group)?;
-            // The file has as many bytes.
-            bytes.resize(self.size_of(i) as usize, 0);
-            file.read_exact_at(&mut bytes, offset).map_err(Error::io("read", &path))?;
-            self.compare(i, digest::hash_bytes(&bytes))?;
-        }
-        if self.has(TensorGroup::SecondMoments) { self.verify_zeros() } else { Ok(()) }
-    }
-
     /// Checks that the tensors which `table` takes for zeros are zeros here, whether they are
     /// stored (version 1) or not. The two tables must have the same rows.
     pub fn check_zeros(&self, table: &[TensorSpec]) -> Result<(), Error> {

@@ -283,7 +283,9 @@ fn zeros_that_are_not_stored_count_like_stored_ones() {
     ] {
         forge(&write().0, &from, &to);
         assert!(
-            SavedCheckpoint::open(&path).and_then(|saved| saved.verify_open()).is_err(),
+            SavedCheckpoint::open(&path)
+                .and_then(|saved| saved.verify(single_rank().as_ref()))
+                .is_err(),
             "{to}"
         );
     }

@@ -11,6 +11,7 @@ use std::sync::{Arc, LazyLock};
 
 use neuroshard::backend;
 use neuroshard::checkpoint::{SavedCheckpoint, UNSEALED, seal};
+use neuroshard::collective::single_rank;
 use neuroshard::config::{ScenarioFile, load_genesis};
 use neuroshard::crypto::{Domain, Hash};
 use neuroshard::data::{
@@ -174,7 +175,8 @@ fn checkpoint(path: &Path) -> Outcome {
     let text = fs::read_to_string(&manifest)?;
     let old = text.split('"').skip_while(|word| *word != "seal").nth(2).ok_or("no seal")?;
     fs::write(&manifest, seal(&text.replacen(old, UNSEALED, 1)))?;
-    Ok(SavedCheckpoint::open(dir_of(path))?.verify_open()?)
+    SavedCheckpoint::open(dir_of(path))?.verify(single_rank().as_ref())?;
+    Ok(())
 }
 
 fn dataset(path: &Path) -> Outcome {
