@@ -128,15 +128,6 @@ pub enum Error {
         /// How many others agree among themselves; 0 if no majority does.
         alike: usize,
     },
-    /// The operation requires every rank to hold the whole model.
-    #[error(
-        "{what} of a model whose weights or moments are partitioned is not supported yet; \
-         use parallel.stages = 1 and parallel.zero = 0"
-    )]
-    UnsupportedSharding {
-        /// The requested operation.
-        what: &'static str,
-    },
     /// The state of a larger model does not fit into this machine.
     #[error(
         "the larger model needs {} MiB of memory, and {} are free; choose a smaller one, or a \

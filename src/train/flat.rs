@@ -4,30 +4,15 @@
 //! [`Params::shapes`]. A tied embedding appears once.
 //!
 //! A rank may hold only part of the weights, so these functions are collective: all ranks must call
-//! them with the same tensors. Snapshots require every rank to hold all weights and moments; other
-//! settings are rejected.
+//! them with the same tensors.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
 
 use super::state::{Rounding, State};
 use super::{Error, LossSpikeDetector, Trainer};
-use crate::checkpoint;
-use crate::checkpoint::Attachment;
-use crate::crypto::Hash;
 use crate::model::{Bucket, Dims, Params, TiedHead};
 use crate::ops::{Kernels, elementwise};
-use crate::parallel::Zero;
 use crate::tensor::{Tensor, View, ViewMut};
-
-/// An in-memory copy of everything that training changes, for rolling back.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Snapshot {
-    done: u64,
-    guard: Vec<u64>,
-    /// Weights, first and second moments, flat.
-    tensors: [Vec<f32>; 3],
-}
 
 impl Trainer {
     /// Overwrites all weights with the flat `values`, and refreshes their rounded copies. All ranks
@@ -100,37 +85,6 @@ impl Trainer {
         buckets.map(|bucket| bucket.into_named().len()).sum()
     }
 
-    /// Copies everything that a step changes.
-    pub fn snapshot(&self) -> Result<Snapshot, Error> {
-        self.has_all_moments()?;
-        let State { weights, m, v, .. } = &self.state;
-        let kernels = self.kernels();
-        let flat = |buckets: &[Bucket<Tensor>]| {
-            let tensors = named(buckets);
-            let mut out = vec![0.0; tensors.iter().map(|t| t.shape().len()).sum()];
-            read(kernels, tensors, &mut out).map(|()| out)
-        };
-        let tensors = [flat(weights)?, flat(m)?, flat(v)?];
-        Ok(Snapshot { done: self.done, guard: self.guard.to_words(), tensors })
-    }
-
-    /// Restores, bitwise, a snapshot of this trainer or of one with the same plan.
-    ///
-    /// # Panics
-    /// If it is of another model (a bug of the caller).
-    pub fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
-        self.has_all_moments()?;
-        let kernels = self.kernels.clone();
-        let State { weights, m, v, .. } = &mut self.state;
-        for (buckets, values) in [weights, m, v].into_iter().zip(&snapshot.tensors) {
-            write(kernels.as_ref(), named_mut(buckets), values)?;
-        }
-        self.state.round(kernels.as_ref(), Rounding::All)?;
-        self.done = snapshot.done;
-        assert!(self.guard.restore(&snapshot.guard), "words of a guard");
-        Ok(())
-    }
-
     /// Skips `steps` steps: the schedule advances, and they count as skipped updates.
     pub fn skip(&mut self, steps: u64) {
         self.done += steps;
@@ -150,34 +104,6 @@ impl Trainer {
         self.skip(steps);
         Ok(())
     }
-
-    /// Writes a checkpoint into `checkpoints`, and returns its directory and state hash.
-    /// Collective.
-    pub fn save(
-        &self,
-        checkpoints: &Path,
-        config: &str,
-        attachments: &[Attachment],
-    ) -> Result<(PathBuf, Hash), Error> {
-        let contents = self.contents(config, attachments);
-        Ok(checkpoint::write(checkpoints, &contents, self.mesh.world().as_ref())?)
-    }
-
-    fn has_all_weights(&self) -> Result<(), Error> {
-        let whole = self.mesh.stages() == 1 && self.state.division.has_whole_weights();
-        if whole {
-            Ok(())
-        } else {
-            Err(Error::UnsupportedSharding { what: "reading or writing the weights" })
-        }
-    }
-
-    fn has_all_moments(&self) -> Result<(), Error> {
-        self.has_all_weights()?;
-        let division = &self.state.division;
-        let whole = division.ranks == 1 || division.zero < Zero::Moments;
-        if whole { Ok(()) } else { Err(Error::UnsupportedSharding { what: "a snapshot" }) }
-    }
 }
 
 /// The ranges of the tensors in a flat vector, which must have `elements` elements.
@@ -193,45 +119,7 @@ fn places(dims: &Dims, elements: usize) -> Vec<Range<usize>> {
 }
 
 /// The tensors of all buckets, in canonical order.
-fn named(buckets: &[Bucket<Tensor>]) -> Vec<&Tensor> {
-    let tensors = buckets.iter().flat_map(|bucket| bucket.as_ref().into_named());
-    tensors.map(|(_, tensor)| tensor).collect()
-}
-
 fn named_mut(buckets: &mut [Bucket<Tensor>]) -> Vec<&mut Tensor> {
     let tensors = buckets.iter_mut().flat_map(|bucket| bucket.as_mut().into_named());
     tensors.map(|(_, tensor)| tensor).collect()
-}
-
-/// Concatenates tensors into `out`.
-fn read<'a>(
-    kernels: &dyn Kernels,
-    tensors: impl IntoIterator<Item = &'a Tensor>,
-    out: &mut [f32],
-) -> Result<(), Error> {
-    let mut rest = out;
-    for tensor in tensors {
-        let (mine, others) = rest.split_at_mut(tensor.shape().len());
-        rest = others;
-        elementwise::copy(kernels, ViewMut::from_slice(mine, &tensor.shape()), tensor.view())?;
-    }
-    assert!(rest.is_empty(), "elements of the tensors");
-    Ok(())
-}
-
-/// Splits `values` into tensors.
-fn write<'a>(
-    kernels: &dyn Kernels,
-    tensors: impl IntoIterator<Item = &'a mut Tensor>,
-    values: &[f32],
-) -> Result<(), Error> {
-    let mut rest = values;
-    for tensor in tensors {
-        let shape = tensor.shape();
-        let (mine, others) = rest.split_at(shape.len());
-        rest = others;
-        elementwise::copy(kernels, tensor.view_mut(), View::from_slice(mine, &shape))?;
-    }
-    assert!(rest.is_empty(), "elements of the tensors");
-    Ok(())
 }

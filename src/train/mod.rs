@@ -68,7 +68,6 @@ pub use attachments::{
 pub use config::{Config, Numerics, Profile, Run};
 pub use error::Error;
 pub use evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};
-pub use flat::Snapshot;
 pub use growth::grow;
 pub use growth_config::GrowthConfig;
 pub use hugging_face::{ExportOptions, export_checkpoint};

@@ -3,7 +3,7 @@
 use neuroshard::collective;
 use neuroshard::diloco::{fragments, weights_layout};
 use neuroshard::parallel::Mesh;
-use neuroshard::train::{Error, StopReasons, Trainer, WeightRange};
+use neuroshard::train::{StopReasons, Trainer, WeightRange};
 
 use crate::diloco::federation::Job;
 
@@ -39,31 +39,6 @@ fn weights_come_back_as_they_were_written() {
             let (now, then) = (&others[section.range.clone()], &weights[section.range.clone()]);
             assert_eq!(now == then, !fragment.tensors.contains(&i), "{}", section.name);
         }
-    }
-}
-
-#[test]
-fn a_snapshot_goes_back_to_the_bit() {
-    for sets in
-        [&["numerics.profile=f32"][..], &["numerics.profile=bf16", "train.guard_deviations=2.0"]]
-    {
-        let job = Job::new(sets);
-        let mut trainer = job.trainer();
-        let train = |trainer: &mut Trainer, steps: std::ops::Range<u64>| {
-            for step in steps {
-                trainer.step(&job.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
-            }
-            trainer.state_hash().unwrap()
-        };
-        let then = train(&mut trainer, 0..4);
-        let snapshot = trainer.snapshot().unwrap();
-        let want = train(&mut trainer, 4..7);
-        trainer.restore(&snapshot).unwrap();
-        assert_eq!(trainer.state_hash().unwrap(), then);
-        assert_eq!(train(&mut trainer, 4..7), want);
-        let mut another = job.trainer();
-        another.restore(&snapshot).unwrap();
-        assert_eq!(train(&mut another, 4..7), want);
     }
 }
 
@@ -108,12 +83,12 @@ fn steps_that_are_skipped_move_the_schedule_only() {
 #[test]
 fn every_rank_reads_and_writes_the_whole_model() {
     let mut first = None;
-    for (sets, snaps) in [
-        (&["parallel.zero=0"][..], true),
-        (&["parallel.zero=1"], false),
-        (&["parallel.zero=3"], false),
-        (&["parallel.stages=2"], false),
-        (&["parallel.stages=2", "model.tied=true"], false),
+    for sets in [
+        &["parallel.zero=0"][..],
+        &["parallel.zero=1"],
+        &["parallel.zero=3"],
+        &["parallel.stages=2"],
+        &["parallel.stages=2", "model.tied=true"],
     ] {
         let job = Job::new(sets);
         let layout = weights_layout(&job.plan.dims);
@@ -146,8 +121,6 @@ fn every_rank_reads_and_writes_the_whole_model() {
             trainer.finish_writes().unwrap();
             doubled[start + 4000..][..200].fill(7.0);
             assert_eq!(read(&trainer), doubled, "{sets:?}");
-            let refused = matches!(trainer.snapshot(), Err(Error::UnsupportedSharding { .. }));
-            assert_eq!(refused, !snaps, "{sets:?}");
             weights
         };
         let ranks = collective::thread_ranks(2);

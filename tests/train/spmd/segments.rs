@@ -25,7 +25,7 @@ fn segments(case: &Case, from: Option<&Path>, to: Option<&Path>, steps: u64) -> 
             (loss.to_bits(), trainer.state_roots().unwrap().root())
         };
         let segments: Vec<_> = (0..steps).map(step).collect();
-        to.map(|to| trainer.save(to, "", &[]).unwrap());
+        to.map(|to| trainer.write_checkpoint(to, "", &[]).unwrap());
         segments
     });
     assert!(ranks.iter().all(|segments| *segments == ranks[0]), "{case:?}");
