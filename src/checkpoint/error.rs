@@ -145,7 +145,7 @@ const DAMAGED: &str =
 fn remedy(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            ": the disk is full (earlier checkpoints are untouched); make room, then --resume"
+            " (earlier checkpoints are untouched, so --resume will work)"
         }
         io::ErrorKind::PermissionDenied => ": no permission",
         _ => "",

@@ -53,11 +53,12 @@ pub fn remedy(message: &str) -> Option<&'static str> {
     REMEDIES.iter().find(|(errno, _)| is_in(*errno)).map(|(_, remedy)| *remedy)
 }
 
-const REMEDIES: [(Errno, &str); 6] = [
+const REMEDIES: [(Errno, &str); 7] = [
     (Errno::AGAIN, THREAD_REMEDY),
     (Errno::MFILE, "the limit on open files is too low; raise `ulimit -Hn` to 1024 or more"),
     (Errno::FBIG, "a file has reached the size limit; raise `ulimit -f`"),
     (Errno::NOMEM, "memory or address space is exhausted; check `ulimit -v` and `free -h`"),
+    (Errno::NOSPC, "the disk is full; make room (`df -h`, `df -i`) or choose another directory"),
     (Errno::DQUOT, "a quota on bytes or files is used up; check `quota -s` or `lfs quota`"),
     (
         Errno::ACCESS,

@@ -205,9 +205,7 @@ fn place(bytes: &Option<Range<u64>>) -> String {
 
 fn write_remedy(source: &io::Error) -> &'static str {
     match source.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            "; free some space or choose another directory (nothing was left behind)"
-        }
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => " (nothing was left behind)",
         _ => "",
     }
 }

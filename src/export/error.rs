@@ -67,9 +67,7 @@ impl From<files::Error> for Error {
 /// The remedy for an OS error.
 fn remedy(source: &io::Error) -> &'static str {
     match source.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-            ": the disk is full; free some space or choose another directory (no partial output)"
-        }
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => " (no partial output)",
         io::ErrorKind::PermissionDenied => ": no permission",
         io::ErrorKind::NotFound => ": no such file",
         _ => "",
