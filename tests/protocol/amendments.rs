@@ -15,7 +15,7 @@ pub fn training(change: impl FnOnce(&mut TrainingChanges)) -> Amendment {
     amendment
 }
 
-fn rollback(exchange: u64) -> Amendment {
+pub fn rollback(exchange: u64) -> Amendment {
     Amendment { rollback: Some(exchange), ..Amendment::default() }
 }
 
@@ -25,7 +25,7 @@ pub fn source(f: &Federation, contributor: usize, weight: u32) -> DataSource {
 }
 
 impl Federation {
-    fn vote(&self, member: usize, amendment: &Amendment) -> Statement {
+    pub fn vote(&self, member: usize, amendment: &Amendment) -> Statement {
         (member, Payload::Propose { amendment: Box::new(amendment.clone()), height: self.height() })
     }
 
@@ -328,4 +328,25 @@ fn a_contributor_is_still_paid_with_a_new_key() {
     f.train_to(2, &[1, 2, 3]);
     f.pass(Window::Draw);
     assert_eq!(f.paid(7), 3 * 200);
+}
+
+#[test]
+fn leaving_does_not_destroy_the_restore_point_of_a_proposal() {
+    let mut f = Federation::new(&rules(4));
+    f.run_to(5);
+    let amendment = Amendment { remove: Some(f.id(3)), ..rollback(4) };
+    f.each(&[0, 1], |f, m| f.vote(m, &amendment));
+    f.run_to(21);
+    f.block([(3, Payload::Leave { height: f.height() })]);
+    f.run_to(25);
+    f.amend(&rollback(4));
+}
+
+#[test]
+fn a_new_key_withdraws_the_votes_of_the_old_one() {
+    let mut f = Federation::new(&rules(4));
+    f.block([f.vote(3, &training(|it| it.total_batches = Some(1)))]);
+    f.block([(3, Payload::Invite { member: f.id(9), height: f.height() })]);
+    f.block([f.replace_key(3, 3, 7)]);
+    assert!(f.ledger.proposals().is_empty() && f.member(7).invites().is_none());
 }

@@ -4,7 +4,9 @@ use neuroshard::protocol::{
     ByzantineFraction, GrowthRules, LedgerEvent, ModelSize, RefusalReason, Rules,
 };
 
-use crate::federation::{ALL, Federation, rules};
+use crate::amendments::rollback;
+use crate::audits::buy;
+use crate::federation::{ALL, Federation, STAKE, rules, rules_with};
 
 /// Four members and three sizes, with one, two and three times the work.
 fn growing(last_batches: u64) -> Federation {
@@ -81,4 +83,36 @@ fn a_larger_model_has_larger_updates_less_data_and_more_pay() {
     f.exchange(&ALL);
     assert!(with_size(&f, 2000).is_ok() && with_size(&f, 2001).is_err());
     assert_eq!([0, 1].map(|size| f.ledger.pay_for(2, size, 2)), [1000, 2000]);
+}
+
+#[test]
+fn a_growth_allows_for_the_default_f_to_rise() {
+    for (byzantine_fraction, grows) in [(Some(ByzantineFraction::ZERO), true), (None, false)] {
+        let (growth, rules) = (growth_rules(u64::MAX).growth, rules_with(&[STAKE, 3 * STAKE]));
+        let mut f = Federation::new(&Rules { byzantine_fraction, growth, ..rules });
+        f.requested_batches = [2; 12];
+        f.largest_size[0] = 0;
+        f.train_to(8, &[0, 1]);
+        assert_eq!(!f.ledger.growths().exchanges.is_empty(), grows);
+    }
+}
+
+#[test]
+fn an_attacker_cannot_time_a_growth_to_prevent_a_rollback() {
+    for is_disputed in [false, true] {
+        let mut f = growing(u64::MAX);
+        f.requested_batches = [2; 12];
+        (f.largest_size[3], f.variants[3]) = (0, 1);
+        f.train_to(6, &ALL);
+        if is_disputed {
+            f.block([buy(0, f.span(3, 4))]);
+            f.challenge(0, f.span(3, 4), 0);
+        } else {
+            f.each(&[0, 1], |f, m| f.vote(m, &rollback(4)));
+        }
+        f.largest_size[3] = 2;
+        assert!(growths(&mut f, 12).is_empty());
+        f.offer(ALL.map(|m| f.vote(m, &rollback(4))));
+        assert_eq!(f.ledger.last_amendment(), Some(&rollback(4)));
+    }
 }

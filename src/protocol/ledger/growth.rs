@@ -4,7 +4,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::pay::share;
 use super::{Ledger, LedgerEvent};
-use crate::protocol::{ClosedExchange, Receipt};
+use crate::protocol::{ByzantineFraction, ClosedExchange, Receipt};
 
 /// How the model has grown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -62,7 +62,11 @@ impl Ledger {
             return events.push(LedgerEvent::ModelGrown { exchange, size });
         }
         let ready = self.stake_where(|_, member| member.trainer.shown_size >= size);
-        let is_ready = self.byzantine_fraction().allows_growth(ready, self.all_stake());
+        // An f that is not fixed can still rise to a third.
+        let fraction = self.rules.byzantine_fraction.unwrap_or(ByzantineFraction::THIRD);
+        // A growth discards all restore points.
+        let may_roll_back = self.disputes().next().is_some() || !self.backed_rollbacks().is_empty();
+        let is_ready = fraction.allows_growth(ready, self.all_stake()) && !may_roll_back;
         self.growths.ready_rounds = if is_ready { self.growths.ready_rounds + 1 } else { 0 };
         let rules = &self.rules.growth;
         if is_ready

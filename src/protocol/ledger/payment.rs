@@ -191,10 +191,12 @@ impl Ledger {
                 }
             }
             Payload::ReplaceKey { member, consent, .. } => {
-                if let Some(record) = self.members.remove(member) {
+                if let Some(mut record) = self.members.remove(member) {
                     // Updates name their author, so the old key's span cannot continue.
                     self.pending.updates.remove(member);
-                    let record = MemberRecord { used_height: block, key_height: block, ..record };
+                    (record.used_height, record.key_height) = (block, block);
+                    // A thief may have cast these votes.
+                    (record.proposes, record.invites, record.upgrade) = (None, None, None);
                     self.members.insert(consent.signer, record);
                 }
             }

@@ -33,9 +33,9 @@ pub(super) struct Governance {
     pub scheduled: TrainingChanges,
     pub last: Option<Amendment>,
     restore_points: BTreeMap<u64, RestorePoint>,
-    /// The snapshot before the oldest span that was recently proved false, and the audit epoch
-    /// until which later convictions do not replace it.
-    before_fraud: Option<(u64, u64)>,
+    /// The oldest snapshot that was recently pinned, and the audit epoch until which newer ones do
+    /// not replace it.
+    pinned: Option<(u64, u64)>,
 }
 
 impl Ledger {
@@ -47,11 +47,22 @@ impl Ledger {
 
     /// Keeps the snapshot before a false span, so that the members can undo its updates.
     pub(super) fn keep_snapshot_before_fraud(&mut self, first: u64) {
-        let (snapshot, epoch) = (self.snapshot_before(first), self.epoch(Window::Audit));
-        let recent = self.governance.before_fraud.filter(|(_, until)| epoch < *until);
+        self.pin_snapshot(self.snapshot_before(first));
+    }
+
+    /// Keeps this snapshot, unless an older one was pinned within the last audit window.
+    pub(super) fn pin_snapshot(&mut self, snapshot: u64) {
+        let epoch = self.epoch(Window::Audit);
+        let recent = self.governance.pinned.filter(|(_, until)| epoch < *until);
         if snapshot > 0 && recent.is_none_or(|(earlier, _)| snapshot < earlier) {
-            self.governance.before_fraud = Some((snapshot, self.deadline(Window::Audit)));
+            self.governance.pinned = Some((snapshot, self.deadline(Window::Audit)));
         }
+    }
+
+    /// The targets of the rollbacks that a third of the stake backs, so at most two.
+    pub(super) fn backed_rollbacks(&self) -> Vec<u64> {
+        let backed = self.proposals().into_iter().filter(|it| self.includes_honest(it.stake));
+        backed.filter_map(|proposal| proposal.amendment.rollback).collect()
     }
 
     /// Adds the newly agreed snapshots, and thins out those that have left the history.
@@ -69,10 +80,9 @@ impl Ledger {
         let slot = |n: u64| (n / interval).trailing_zeros().min(slots.into());
         let newest: BTreeMap<_, _> = regular.map(|n| (slot(*n), *n)).collect();
         let mut kept: BTreeSet<_> = newest.range(1..).map(|(_, n)| *n).collect();
-        kept.extend(self.governance.before_fraud.map(|(snapshot, _)| snapshot));
-        // A vote can take days. A third includes an honest member, so at most two are pinned.
-        let backed = self.proposals().into_iter().filter(|it| self.includes_honest(it.stake));
-        kept.extend(backed.filter_map(|proposal| proposal.amendment.rollback));
+        kept.extend(self.governance.pinned.map(|(snapshot, _)| snapshot));
+        // A vote can take days.
+        kept.extend(self.backed_rollbacks());
         let size = self.growths.size(self.progress.open);
         points.retain(|n, point| {
             point.size == size && (kept.contains(n) || self.exchanges.contains_key(n))
