@@ -40,20 +40,24 @@ impl Readiness {
     ) -> io::Result<Self> {
         let disk = rustix::fs::statvfs(dir)?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        let updates = format.max_update_bytes();
-        // The bounds do not depend on the initial state.
-        let rules = genesis.rules(Hash([0; 32]), &updates);
-        let members = genesis.members.len() as u64 + 1;
-        let (update, snapshot) =
-            (updates.get(size).copied().unwrap_or(0), format.snapshot_bytes(size));
-        let stored = StorageBounds::usual(&rules, members);
-        let footprint = NodeFootprint::new(stored, members, update, snapshot);
-        // The chain and the logs are small.
-        let needed = footprint.disk_bytes.saturating_add(256 << 20);
+        let needed = needed_disk_bytes(genesis, format, size);
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
         let remedy = "free up space, or choose another disk with --dir";
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })
     }
+}
+
+/// The disk space that a node usually needs without datasets, after `size` growths.
+pub fn needed_disk_bytes(genesis: &Genesis, format: &UpdateFormat, size: usize) -> u64 {
+    let updates = format.max_update_bytes();
+    // The bounds do not depend on the initial state.
+    let rules = genesis.rules(Hash([0; 32]), &updates);
+    let members = genesis.members.len() as u64 + 1;
+    let (update, snapshot) = (updates.get(size).copied().unwrap_or(0), format.snapshot_bytes(size));
+    let stored = StorageBounds::usual(&rules, members);
+    let footprint = NodeFootprint::new(stored, members, update, snapshot);
+    // The chain and the logs are small.
+    footprint.disk_bytes.saturating_add(256 << 20)
 }
 
 fn gib(bytes: u64) -> String {

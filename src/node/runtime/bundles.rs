@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
-use super::disk_budget::{DiskBudget, Reservation};
+use super::disk_budget::within_disk;
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use super::{Done, Node, Report};
 use crate::data::{DataError, Manifest};
@@ -31,7 +31,8 @@ use crate::protocol::BlobRef;
 /// The bundles that this node has or wants.
 pub(super) struct Bundles {
     genesis: Arc<Genesis>,
-    disk: Arc<DiskBudget>,
+    /// The disk space that rounds need, which contributed datasets must leave free.
+    margin_bytes: u64,
     known: BTreeMap<BlobRef, (Arc<Transfer>, Phase)>,
     looked: Option<Duration>,
 }
@@ -47,7 +48,7 @@ enum Phase {
 struct Transfer {
     id: BlobRef,
     genesis: Arc<Genesis>,
-    disk: Arc<DiskBudget>,
+    margin_bytes: u64,
     history: History,
     network: Arc<Network>,
     report: Report,
@@ -71,9 +72,9 @@ enum TransferError {
 }
 
 impl Bundles {
-    pub fn new(genesis: &Genesis) -> Self {
+    pub fn new(genesis: &Genesis, margin_bytes: u64) -> Self {
         let genesis = Arc::new(genesis.clone());
-        Self { genesis, disk: Arc::default(), known: BTreeMap::new(), looked: None }
+        Self { genesis, margin_bytes, known: BTreeMap::new(), looked: None }
     }
 
     /// The blobs that must not be collected.
@@ -123,7 +124,7 @@ impl Node {
                 let transfer = Arc::new(Transfer {
                     id,
                     genesis: self.bundles.genesis.clone(),
-                    disk: self.bundles.disk.clone(),
+                    margin_bytes: self.bundles.margin_bytes,
                     history: history.clone(),
                     network: self.network.clone(),
                     report: self.report.clone(),
@@ -185,7 +186,7 @@ impl Transfer {
         if id.size_bytes > Bundle::MAX_INDEX_BYTES {
             return Err(history::Error::InvalidIndex.into());
         }
-        let mut is_intact = self.blocking(Self::store_index).await?;
+        let is_intact = self.blocking(Self::store_index).await?;
         fetch(network, id, None, None, MAX_INDEX_PAUSE).await;
         let index = network.blobs().read(id.hash)?.unwrap_or_default();
         let bundle = Bundle::parse(&index)?;
@@ -197,14 +198,8 @@ impl Transfer {
                 false => missing.push(file.blob),
             }
         }
-        let reservation = self.reserve_disk(&missing)?;
-        for blob in missing {
-            fetch(network, blob, None, None, MAX_SNAPSHOT_PAUSE).await;
-            self.stored_bytes.fetch_add(blob.size_bytes, Relaxed);
-            is_intact = false;
-        }
-        drop(reservation);
-        if is_intact {
+        self.download(&missing).await?;
+        if is_intact && missing.is_empty() {
             return Ok(());
         }
         // A contributed dataset is compared with the tokenizer of the first.
@@ -278,16 +273,26 @@ impl Transfer {
         Ok(is_intact)
     }
 
-    /// A full disk would stop the node.
-    fn reserve_disk(&self, missing: &[BlobRef]) -> Result<Option<Reservation<'_>>, TransferError> {
-        let Ok(disk) = rustix::fs::statvfs(self.history.dir()) else { return Ok(None) };
+    async fn download(&self, missing: &[BlobRef]) -> Result<(), TransferError> {
         let rest = |blob: &BlobRef| {
             let [partial, _] = self.network.blobs().part_paths(blob.hash, blob.size_bytes);
             blob.size_bytes.saturating_sub(fs::metadata(partial).map_or(0, |it| 512 * it.blocks()))
         };
         let needed: u64 = missing.iter().map(rest).sum();
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        self.disk.reserve(needed, free).map(Some).map_err(|spare| {
+        let free = || {
+            let disk = rustix::fs::statvfs(self.history.dir());
+            disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+        };
+        let download = async {
+            for blob in missing {
+                fetch(&self.network, *blob, None, None, MAX_SNAPSHOT_PAUSE).await;
+                self.stored_bytes.fetch_add(blob.size_bytes, Relaxed);
+            }
+        };
+        // Without the bundles that genesis names, there are no rounds to leave space for.
+        let is_contributed = self.is_dataset() && !self.is_genesis_dataset();
+        let margin = if is_contributed { self.margin_bytes } else { MIN_MARGIN_BYTES };
+        within_disk(needed, margin, free, download).await.map_err(|spare| {
             TransferError::DiskFull(format_si(needed as f64, "B"), format_si(spare as f64, "B"))
         })
     }
@@ -351,6 +356,7 @@ fn has_size(path: &Path, blob: BlobRef) -> bool {
     fs::metadata(path).is_ok_and(|file| file.len() == blob.size_bytes)
 }
 
+const MIN_MARGIN_BYTES: u64 = 32 << 20;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INDEX_PAUSE: Duration = Duration::from_secs(2);
 /// After a failure, such as a full disk.

@@ -1,49 +1,52 @@
-//! Keeps the downloads of bundles, taken together, from filling the disk.
+//! Keeps the downloads of bundles from filling the disk, which would stop the node.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
-/// The disk space that is free but not available to a new download, in bytes.
-#[derive(Default)]
-pub(super) struct DiskBudget {
-    /// The full size of all running downloads.
-    reserved: AtomicU64,
-    /// A tenth of the most free space seen, for rounds and hash trees. It never shrinks, or each of
-    /// several downloads could take nine tenths of what the last one left.
-    margin: AtomicU64,
-}
+use tokio::time::sleep;
 
-/// Space for one download, released on drop.
-pub(super) struct Reservation<'a>(&'a DiskBudget, u64);
-
-impl DiskBudget {
-    /// Reserves `bytes` of a disk that has `free` bytes. The error is the number available.
-    pub fn reserve(&self, bytes: u64, free: u64) -> Result<Reservation<'_>, u64> {
-        let margin = self.margin.fetch_max(free / 10, Relaxed).max(free / 10);
-        let available = |reserved| free.saturating_sub(margin).saturating_sub(reserved);
-        let add = |reserved| (bytes <= available(reserved)).then(|| reserved + bytes);
-        self.reserved.fetch_update(Relaxed, Relaxed, add).map_err(available)?;
-        Ok(Reservation(self, bytes))
+/// Runs a `download` of `bytes` as long as more than `margin` bytes are `free`. The error is the
+/// number of bytes to spare.
+///
+/// Nothing is reserved, so a download that its proposer stalls does not block another.
+pub(super) async fn within_disk(
+    bytes: u64,
+    margin: u64,
+    free: impl Fn() -> u64,
+    download: impl Future<Output = ()>,
+) -> Result<(), u64> {
+    let spare = || free().saturating_sub(margin);
+    if bytes > spare() {
+        return Err(spare());
     }
-}
-
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        self.0.reserved.fetch_sub(self.1, Relaxed);
+    let is_full = async {
+        while spare() > 0 {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = download => Ok(()),
+        () = is_full => Err(0),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::future::{pending, ready};
+
     use super::*;
 
-    #[test]
-    fn concurrent_and_successive_downloads_share_one_budget() {
-        let budget = DiskBudget::default();
-        let first = budget.reserve(800, 1000).unwrap();
-        assert_eq!(budget.reserve(800, 1000).err(), Some(100));
-        drop(first);
-        assert_eq!(budget.reserve(180, 200).err(), Some(100));
-        assert!(budget.reserve(100, 200).is_ok());
-        assert!(budget.reserve(0, 0).is_ok(), "a bundle that is here needs no space");
+    #[tokio::test]
+    async fn downloads_stop_at_the_margin_and_a_stalled_one_blocks_no_other() {
+        let free = Cell::new(1000);
+        let download = |bytes| within_disk(bytes, 100, || free.get(), ready(()));
+        let others = async {
+            assert_eq!((download(901).await, download(900).await), (Err(900), Ok(())));
+            free.set(100);
+            assert_eq!(download(0).await, Ok(()), "a bundle that is here needs no space");
+        };
+        let stalled = within_disk(800, 100, || free.get(), pending());
+        assert_eq!(tokio::join!(stalled, others).0, Err(0));
     }
 }
