@@ -3,7 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DoesNotFit, MemoryBudget, Placement, PlacementInput, StageCosts, TrainingJob};
+use super::{
+    DoesNotFit, HostState, MemoryBudget, Placement, PlacementInput, StageCosts, TrainingJob,
+};
 
 /// What a machine offers to a pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -57,12 +59,19 @@ impl Pipeline {
     /// Places `job` with one stage on each machine, of which there must be at most as many as
     /// layers. Where memory is short, fewer micro-batches are in flight than would hide the links.
     pub fn place(&self, job: &TrainingJob) -> Result<PipelinePlacement, DoesNotFit> {
-        let plain = self.timed(job, super::place(&self.input(job, 0.0))?, 0.0);
+        let input = self.input(job, 0.0);
+        // With one batch per step, a federation member could never qualify for a growth.
+        let is_member = matches!(job.host_state, HostState::StageOuterState(_));
+        let (plain, fit): (_, fn(&_) -> _) = match input.fitting_accumulation() {
+            Some(placement) if is_member => (placement, PlacementInput::fitting_accumulation),
+            _ => (super::place(&input)?, PlacementInput::fitting),
+        };
+        let plain = self.timed(job, plain, 0.0);
         let (period, hops) = self.times(job, &plain.placement);
         let wanted = 2.0 * hops.into_iter().fold(0.0, f64::max) / period;
         let wanted = wanted.min(job.micro_batches(1) as f64);
         let slacks = [0.125, 0.25, 0.5, 1.0].map(|share| share * wanted).into_iter();
-        let placed = |slack| Some(self.timed(job, self.input(job, slack).fitting()?, slack));
+        let placed = |slack| Some(self.timed(job, fit(&self.input(job, slack))?, slack));
         // Ties go to more slack, which absorbs jitter.
         let faster = |a: PipelinePlacement, b: PipelinePlacement| match b.step_s <= a.step_s {
             true => b,

@@ -48,10 +48,13 @@ impl Placement {
     /// Whether these ranks have memory for steps on several batches. However many there are, their
     /// sum needs one more copy of the gradients.
     pub fn fits_accumulation(&self) -> bool {
-        self.memory.iter().zip(&self.available).all(|(memory, budget)| {
-            budget.fits(&RankMemory { gradients: memory.gradients.saturating_mul(2), ..*memory })
-        })
+        let mut stages = self.memory.iter().zip(&self.available);
+        stages.all(|(memory, budget)| budget.fits(&with_accumulation(*memory)))
     }
+}
+
+fn with_accumulation(memory: RankMemory) -> RankMemory {
+    RankMemory { gradients: memory.gradients.saturating_mul(2), ..memory }
 }
 
 /// Assigns the layers of `input` to its stages. If they do not fit, the error suggests fixes.
@@ -92,10 +95,20 @@ impl PlacementInput {
 
     /// The fastest division that fits.
     pub(super) fn fitting(&self) -> Option<Placement> {
+        self.fitting_with(|memory| memory)
+    }
+
+    /// The fastest division that also [fits accumulation](Placement::fits_accumulation).
+    pub(super) fn fitting_accumulation(&self) -> Option<Placement> {
+        self.fitting_with(with_accumulation)
+    }
+
+    fn fitting_with(&self, need: fn(RankMemory) -> RankMemory) -> Option<Placement> {
         let available = self.available();
         let most = self.job.dims.layers + 1 - self.stages;
         let fits = |stage: usize, layers: usize| {
-            available[stage].fits(&RankMemory::predict(&self.job, &self.position_of(stage, layers)))
+            let memory = RankMemory::predict(&self.job, &self.position_of(stage, layers));
+            available[stage].fits(&need(memory))
         };
         let caps: Vec<usize> = (0..self.stages)
             .map(|stage| {

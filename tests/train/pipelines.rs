@@ -4,7 +4,7 @@ use neuroshard::model::{ActivationMode, Dims, PRESETS};
 use neuroshard::ops::{Precision, TensorCore};
 use neuroshard::optim::InnerOptimizer;
 use neuroshard::parallel::{
-    MachineProfile, MemoryBudget, Pipeline, RankMemory, RankPosition, TrainingJob,
+    HostState, MachineProfile, MemoryBudget, Pipeline, RankMemory, RankPosition, TrainingJob,
 };
 
 use crate::placement::{dims, job, preset};
@@ -106,4 +106,17 @@ fn the_predictions_for_gaming_gpus_are_those_of_the_planner() {
     };
     let table = [2, 4, 8, 16, 32, 64].map(row).concat();
     assert!(include_str!("../../docs/SCALING.md").contains(&table), "{table}");
+}
+
+#[test]
+fn a_members_pool_keeps_memory_for_accumulation_whatever_its_speeds_and_links() {
+    let host_state = HostState::StageOuterState(8);
+    let job = TrainingJob { host_state, batch_sequences: 128, ..job(dims(12, 64, false)) };
+    let position = RankPosition { stages: 2, stage: 0, layers: 9, dp_size: 1 };
+    let slow = machine(RankMemory::predict(&job, &position).total());
+    for (flops_per_s, latency_s) in [(1e11, 0.0), (1e12, 0.0), (1e11, 0.1), (1e10, 0.1)] {
+        let machines = vec![MachineProfile { flops_per_s, latency_s, ..slow }, slow];
+        let placed = Pipeline::new(machines).place(&job).unwrap();
+        assert!(placed.placement.fits_accumulation(), "{flops_per_s} {latency_s}");
+    }
 }
