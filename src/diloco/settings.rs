@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::{Config, Optimizer};
 use crate::codec::{CHUNK, Codec, Codes, Support};
-use crate::protocol::{ExchangePlan, SchedulePosition};
+use crate::protocol::{ExchangePlan, MAX_EXCHANGE_STEPS, SchedulePosition};
 use crate::train::Plan;
 use crate::validation::ValidationErrors;
 
@@ -105,7 +105,9 @@ impl Settings {
         let batches_before =
             batches_before.saturating_sub(earlier.saturating_mul(batches_per_step));
         let round = SchedulePosition { batches_before, ..exchange.schedule };
-        let steps = (earlier + exchange.steps).min(exchange.round_steps).min(MAX_INNER_STEPS);
+        // The ledger allows no more, but the record may come from a forged archive.
+        let most = MAX_EXCHANGE_STEPS.saturating_mul(self.fragments as u64);
+        let steps = (earlier + exchange.steps).min(exchange.round_steps).min(most);
         let sum: f64 = (0..steps).map(|step| scheduled_lr(plan, &round, step)).sum();
         sum * plan.optim.max_lr_factor()
     }
