@@ -121,10 +121,11 @@ swept() {
 
 chained() {
   local job next
-  job=$(SCRIPTS=$project/slurm LINKS=3 submit "$project/slurm/resume.sbatch") &&
+  job=$(SCRIPTS=$project/slurm LINKS=3 submit --time=17 "$project/slurm/resume.sbatch") &&
     within 40 has_steps "runs/chain-$job" 20 && timeout 5 scancel --batch --signal=USR1 "$job" &&
     within 20 ended "$job" && is "$job" FAILED || return
   next=$(grep -o 'successor: job [0-9]*' "chain-$job.out" | grep -o '[0-9]*')
+  [[ $(timeout 5 scontrol -o show job "$next") == *TimeLimit=00:17:00* ]] || return
   within 60 ended "$next" && is "$next" COMPLETED && same_state "runs/chain-$job" "$STEPS" "$WANT" || return
   # The last link was for a run that had not finished.
   next=$(grep -o 'successor: job [0-9]*' "chain-$next.out" | grep -o '[0-9]*')

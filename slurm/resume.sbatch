@@ -30,10 +30,13 @@
 SCRIPTS=${SCRIPTS:-slurm}
 # Maximum number of jobs, including this one, in case a run never finishes.
 export LINKS=${LINKS:-10}
-# The run directory, shared by all the jobs.
-export RUN_DIR=${RUN_DIR:-runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}
+# The run directory, shared by all the jobs, unless a config file names it.
+[[ -n ${CONFIG:-} || " $*" == *" --config"* ]] ||
+  export RUN_DIR=${RUN_DIR:-runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}
 
 # ---- What runs.
+
+[[ " $* " == *" --resume"* || " $* " == *" --node "* ]] || set -- "$@" --resume-or-start
 
 successor=
 if [ "$LINKS" -gt 1 ]; then
@@ -42,6 +45,9 @@ if [ "$LINKS" -gt 1 ]; then
   successor=$(LINKS=$((LINKS - 1)) sbatch --parsable --dependency="afternotok:$SLURM_JOB_ID" \
     --kill-on-invalid-dep=yes --job-name="$SLURM_JOB_NAME" --partition="$SLURM_JOB_PARTITION" \
     --nodes="$SLURM_JOB_NUM_NODES" --ntasks-per-node="$SLURM_NTASKS_PER_NODE" \
+    --time="$(squeue -h -j "$SLURM_JOB_ID" -o %l)" ${SLURM_JOB_QOS:+"--qos=$SLURM_JOB_QOS"} \
+    ${SLURM_JOB_ACCOUNT:+"--account=$SLURM_JOB_ACCOUNT"} \
+    ${SLURM_GPUS_PER_NODE:+"--gpus-per-node=$SLURM_GPUS_PER_NODE"} \
     --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" "$0" "$@") || exit 1
   echo "successor: job $successor, if this one does not finish"
 fi

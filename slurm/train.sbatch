@@ -99,7 +99,7 @@ fi
 for set in ${sets[@]+"${sets[@]}"}; do command+=(--set "$set"); done
 command+=("$@")
 # A requeued job resumes its run, or starts over if it never wrote a checkpoint. A job whose
-# directory already holds checkpoints resumes too.
+# RUN_DIR already holds checkpoints resumes too. Any other new job needs `--resume`.
 if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
   if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || compgen -G "${RUN_DIR:-none}/checkpoints/*" > /dev/null; then
     command+=(--resume-or-start)
