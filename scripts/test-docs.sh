@@ -164,8 +164,6 @@ dir = "runs/file"
 [data]
 dir = "data/books"
 TOML
-echo '[optim]
-lr = 1e-4' >finetune.toml
 cp -r books public
 cp -r books records
 prepare() {

@@ -373,7 +373,7 @@ fn a_full_disk_is_told_to_all() {
     std::process::Command::new("umount").arg(dir.path()).status().unwrap();
     assert_eq!(left, ["00000001".to_owned()].into());
     let text = refused(outcomes);
-    assert!(text.starts_with("rank 0 on ") && text.contains("disk is full"), "{text}");
+    assert!(text.starts_with("rank 0 on ") && text.contains("--resume will work"), "{text}");
 }
 
 #[test]

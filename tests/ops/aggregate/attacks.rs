@@ -58,6 +58,28 @@ fn attackers_do_not_leave_the_honest_spread() {
     }
 }
 
+/// "A little is enough" (Baruch et al. 2019, arXiv:1902.06156) and inner product manipulation (Xie
+/// et al. 2019, arXiv:1903.03936), with a search over their strength.
+#[test]
+fn omniscient_attackers_do_not_leave_the_honest_spread() {
+    let layout = Layout::new([("a", 60)]);
+    let values = honest(&layout, 11, 400);
+    let centre = mean(&values.iter().collect::<Vec<_>>());
+    let spread = values.iter().map(|v| distance(v, &centre)).fold(0.0, f64::max);
+    let variance = |k: usize| values.iter().map(|v| (v[k] - centre[k]).powi(2)).sum::<f64>() / 11.0;
+    let deviations: Vec<_> = (0..60).map(|k| variance(k).sqrt()).collect();
+    for direction in [&deviations, &centre] {
+        for strength in (-4..10).map(|power| 1.5_f64.powi(power)) {
+            let mut all = values.clone();
+            all.resize(16, centre.iter().zip(direction).map(|(c, d)| c - strength * d).collect());
+            let (out, _) =
+                aggregate(&Case::new(Rule::default(), 5), &layout, &dense(&layout, &all));
+            let found = distance(&wide(&out), &centre);
+            assert!(found <= 3.0 * spread, "strength {strength}: {found} of {spread}");
+        }
+    }
+}
+
 /// Updates with few common elements are far from each other. A short update is near to all of them,
 /// and is mixed into everything, unless distances compare only directions.
 #[test]
