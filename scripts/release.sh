@@ -90,6 +90,8 @@ pack() {
   mkdir -p "$dist" "$root"/{bin,share/{bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}}
   cp "$program" "$root/bin/"
   cp -r LICENSE ./*.md docs slurm deploy "$root/"
+  # The docs link to these.
+  cp --parents fuzz/README.md examples/train.rs tests/golden/README.md "$root/"
   third_party_licenses >"$root/THIRD-PARTY-LICENSES"
   run completions bash >"$root/share/bash-completion/completions/neuroshard"
   run completions zsh >"$root/share/zsh/site-functions/_neuroshard"
