@@ -11,7 +11,7 @@ use std::ops::Range;
 use super::state::{Rounding, State};
 use super::{Error, LossSpikeDetector, Trainer};
 use crate::model::{Bucket, Dims, Params, TiedHead};
-use crate::ops::{Kernels, elementwise};
+use crate::ops::elementwise;
 use crate::tensor::{Tensor, View, ViewMut};
 
 impl Trainer {
