@@ -10,11 +10,11 @@ use iroh::endpoint::{
     QuicTransportConfig, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey};
-use noq_proto::congestion::Bbr3Config;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{self, sign};
 
+use super::congestion::BbrFactory;
 use super::relay::{PreferDirect, RelayTransport};
 use super::{Config, StartError, lock};
 use crate::crypto::{Hash, SigningKey};
@@ -193,8 +193,7 @@ pub(super) fn transport(peer_timeout: Duration, streams: u32) -> QuicTransportCo
         // Bounds a connection's memory. Do not raise the per-stream window: noq 1.4 then closes
         // connections whose first packets overrun a queue.
         .receive_window(VarInt::from_u32(RECEIVE_WINDOW))
-        // Unlike CUBIC, BBR tolerates packet loss.
-        .congestion_controller_factory(Arc::new(Bbr3Config::default()))
+        .congestion_controller_factory(Arc::new(BbrFactory))
         .build()
 }
 

@@ -17,6 +17,7 @@
 mod blobs;
 mod channels;
 mod config;
+mod congestion;
 mod endpoint;
 mod exposure;
 mod members;

@@ -29,8 +29,8 @@ use crate::p2p::endpoint::{crypto_provider, tls_signer};
 /// The TLS settings of both ends of a link.
 #[derive(Clone, Debug)]
 pub(in crate::p2p) struct LinkTls {
-    client: Arc<ClientConfig>,
-    server: Arc<ServerConfig>,
+    pub client: Arc<ClientConfig>,
+    pub server: Arc<ServerConfig>,
 }
 
 impl LinkTls {

@@ -1,0 +1,187 @@
+//! Congestion control: BBRv3, which unlike CUBIC tolerates packet loss, with a workaround.
+//!
+//! noq 1.6 cannot end one application-limited phase and begin the next on the same ACK. It
+//! therefore takes every other heartbeat for a measurement of the link, and paces the next large
+//! transfer at a few kB/s. Remove the wrapper when the control in the test below fails.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use noq_proto::RttEstimator;
+use noq_proto::congestion::{Bbr3Config, Controller, ControllerFactory, ControllerMetrics};
+
+/// Builds the controller of each path.
+pub(super) struct BbrFactory;
+
+impl ControllerFactory for BbrFactory {
+    fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
+        Box::new(Bbr(Arc::new(Bbr3Config::default()).build(now, mtu)))
+    }
+}
+
+#[derive(Debug)]
+struct Bbr(Box<dyn Controller>);
+
+macro_rules! forward {
+    ($($name:ident($($arg:ident: $type:ty),*);)*) => {
+        $(fn $name(&mut self, $($arg: $type),*) { self.0.$name($($arg),*) })*
+    };
+}
+
+impl Controller for Bbr {
+    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, last: Option<u64>) {
+        self.0.on_end_acks(now, in_flight, app_limited, last);
+        if app_limited {
+            self.0.on_end_acks(now, in_flight, app_limited, last);
+        }
+    }
+
+    forward! {
+        on_sent(now: Instant, bytes: u64, pn: u64);
+        on_packet_sent(now: Instant, bytes: u16, pn: u64);
+        on_cwnd_limited();
+        on_ack(now: Instant, sent: Instant, bytes: u64, pn: u64, limited: bool, rtt: &RttEstimator);
+        on_congestion_event(now: Instant, sent: Instant, long: bool, ecn: bool, lost: u64, pn: u64);
+        on_packet_lost(bytes: u16, pn: u64, now: Instant);
+        on_spurious_congestion_event();
+        on_mtu_update(mtu: u16);
+        on_ack_frequency_update(threshold: u64, delay: Duration);
+    }
+
+    fn window(&self) -> u64 {
+        self.0.window()
+    }
+
+    fn metrics(&self) -> ControllerMetrics {
+        self.0.metrics()
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(Self(self.0.clone_box()))
+    }
+
+    fn initial_window(&self) -> u64 {
+        self.0.initial_window()
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self.0.into_any()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+    use std::mem::take;
+    use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+    use std::num::NonZero;
+
+    use noq_proto::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+    use noq_proto::{
+        ClientConfig, Connection, DatagramEvent, Dir, Endpoint, FourTuple, ServerConfig,
+        TransportConfig,
+    };
+
+    use super::*;
+    use crate::crypto::SigningKey;
+    use crate::p2p::relay::LinkTls;
+
+    #[test]
+    fn heartbeats_do_not_slow_down_the_next_transfer() {
+        let seconds = |mut link: Link| {
+            for _ in 0..30 {
+                link.send(30);
+                link.pass(1000);
+            }
+            link.send(2 << 20)
+        };
+        let ours = seconds(Link::new(Arc::new(BbrFactory)));
+        let control = seconds(Link::new(Arc::new(Bbr3Config::default())));
+        println!("2 MiB take {ours:.1} s, and {control:.1} s without the workaround");
+        assert!(ours < 1.0 && control > 2.0);
+    }
+
+    /// Two real QUIC state machines on a virtual clock. The link has 100 Mbit/s.
+    struct Link {
+        now: Instant,
+        ends: [(Endpoint, Option<Connection>); 2],
+        /// By sender: the datagrams on their way, with their arrival times.
+        wires: [VecDeque<(Instant, Vec<u8>)>; 2],
+    }
+
+    const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+    const DELAY: Duration = Duration::from_millis(20);
+
+    impl Link {
+        fn new(factory: Arc<dyn ControllerFactory + Send + Sync>) -> Self {
+            let tls = LinkTls::new(&SigningKey::from_secret(&[1; 32]), vec![1]).unwrap();
+            let mut transport = TransportConfig::default();
+            transport.congestion_controller_factory(factory);
+            let mut client =
+                ClientConfig::new(Arc::new(QuicClientConfig::try_from(tls.client).unwrap()));
+            client.transport_config(Arc::new(transport));
+            let server = Arc::new(QuicServerConfig::try_from(tls.server).unwrap());
+            let server = Arc::new(ServerConfig::with_crypto(server));
+            let mut ends =
+                [None, Some(server)].map(|it| (Endpoint::new(Arc::default(), it, false), None));
+            let now = Instant::now();
+            ends[0].1 = Some(ends[0].0.connect(now, client, PEER, "peer").unwrap().1);
+            let mut link = Self { now, ends, wires: Default::default() };
+            link.pass(500);
+            link
+        }
+
+        fn pass(&mut self, milliseconds: usize) {
+            for side in (0..2 * milliseconds).map(|turn| turn % 2) {
+                self.now += Duration::from_micros(500);
+                let (now, (endpoint, connection), mut buffer) =
+                    (self.now, &mut self.ends[side], vec![]);
+                let due = self.wires[1 - side].partition_point(|(at, _)| *at <= now);
+                for (_, bytes) in self.wires[1 - side].drain(..due) {
+                    let path = FourTuple::new(PEER, None);
+                    match endpoint.handle(now, path, None, bytes[..].into(), &mut buffer) {
+                        Some(DatagramEvent::NewConnection(new)) => {
+                            *connection =
+                                Some(endpoint.accept(new, now, &mut buffer, None).unwrap().1);
+                        }
+                        Some(DatagramEvent::ConnectionEvent(_, event)) => {
+                            connection.as_mut().unwrap().handle_event(event);
+                        }
+                        _ => {}
+                    }
+                }
+                let (Some(connection), wire) = (connection, &mut self.wires[side]) else {
+                    continue;
+                };
+                connection.handle_timeout(now);
+                while connection.poll_transmit(now, NonZero::<usize>::MIN, &mut buffer).is_some() {
+                    let (bytes, free) = (take(&mut buffer), wire.back().map_or(now, |it| it.0));
+                    let duration = Duration::from_micros(8 * bytes.len() as u64 / 100);
+                    wire.push_back((free.max(now + DELAY) + duration, bytes));
+                }
+            }
+        }
+
+        /// The seconds until `bytes` have arrived.
+        fn send(&mut self, bytes: usize) -> f64 {
+            let (begun, data, mut sent, mut received) = (self.now, vec![0; bytes], 0, 0);
+            let id = self.ends[0].1.as_mut().unwrap().streams().open(Dir::Uni).unwrap();
+            while received < bytes {
+                let [from, to] = self.ends.each_mut().map(|end| end.1.as_mut().unwrap());
+                sent += from.send_stream(id).write(&data[sent..]).unwrap_or(0);
+                if sent == bytes {
+                    _ = from.send_stream(id).finish();
+                }
+                if let Ok(mut chunks) = to.recv_stream(id).read(true) {
+                    while let Ok(Some(chunk)) = chunks.next(usize::MAX) {
+                        received += chunk.bytes.len();
+                    }
+                    _ = chunks.finalize();
+                }
+                self.pass(1);
+            }
+            (self.now - begun).as_secs_f64()
+        }
+    }
+}
