@@ -331,15 +331,18 @@ fn a_contributor_is_still_paid_with_a_new_key() {
 }
 
 #[test]
-fn leaving_does_not_destroy_the_restore_point_of_a_proposal() {
-    let mut f = Federation::new(&rules(4));
-    f.run_to(5);
-    let amendment = Amendment { remove: Some(f.id(3)), ..rollback(4) };
-    f.each(&[0, 1], |f, m| f.vote(m, &amendment));
-    f.run_to(21);
-    f.block([(3, Payload::Leave { height: f.height() })]);
-    f.run_to(25);
-    f.amend(&rollback(4));
+fn neither_leaving_nor_withdrawing_destroys_the_restore_point_of_a_proposal() {
+    for (backers, leaves) in [([0, 1], true), ([0, 3], false)] {
+        let mut f = Federation::new(&rules(4));
+        f.run_to(5);
+        let amendment = Amendment { remove: Some(f.id(3)), ..rollback(4) };
+        f.each(&backers, |f, m| f.vote(m, &amendment));
+        f.run_to(21);
+        let leave = (3, Payload::Leave { height: f.height() });
+        f.block([if leaves { leave } else { f.vote(3, &Amendment::default()) }]);
+        f.run_to(25);
+        f.amend(&rollback(4));
+    }
 }
 
 #[test]

@@ -177,18 +177,14 @@ impl Ledger {
 
     /// Drops the proposals that can no longer take effect, and accepts one with two thirds.
     pub(super) fn decide_amendments(&mut self, events: &mut Vec<LedgerEvent>) {
-        let (mut obsolete, mut accepted, mut orphaned) = (Vec::new(), None, Vec::new());
+        let (mut obsolete, mut accepted) = (Vec::new(), None);
         for Proposal { amendment, backers, stake } in self.proposals() {
             if self.examine_amendment(amendment).is_err() {
                 obsolete.extend(backers);
-                orphaned.extend(amendment.rollback.filter(|_| self.includes_honest(stake)));
             } else if self.rules.quorum.is_reached(stake, self.all_stake()) {
                 accepted = Some(amendment.clone());
             }
         }
-        // A member can void a proposal that names it by leaving. The others must be able to retry.
-        orphaned.retain(|exchange| self.restore_points().contains_key(exchange));
-        orphaned.into_iter().for_each(|exchange| self.pin_snapshot(exchange));
         for (id, member) in &mut self.members {
             member.proposes.take_if(|_| accepted.is_some() || obsolete.contains(id));
         }

@@ -51,10 +51,12 @@ impl Ledger {
     }
 
     /// Keeps this snapshot, unless an older one was pinned within the last audit window.
-    pub(super) fn pin_snapshot(&mut self, snapshot: u64) {
-        let epoch = self.epoch(Window::Audit);
-        let recent = self.governance.pinned.filter(|(_, until)| epoch < *until);
-        if snapshot > 0 && recent.is_none_or(|(earlier, _)| snapshot < earlier) {
+    fn pin_snapshot(&mut self, snapshot: u64) {
+        let (epoch, size) = (self.epoch(Window::Audit), self.growths.size(self.progress.open));
+        let is_usable = |snapshot| snapshot > 0 && self.growths.size(snapshot) == size;
+        let recent =
+            self.governance.pinned.filter(|(old, until)| epoch < *until && is_usable(*old));
+        if is_usable(snapshot) && recent.is_none_or(|(earlier, _)| snapshot <= earlier) {
             self.governance.pinned = Some((snapshot, self.deadline(Window::Audit)));
         }
     }
@@ -67,6 +69,8 @@ impl Ledger {
 
     /// Adds the newly agreed snapshots, and thins out those that have left the history.
     pub(super) fn rotate_restore_points(&mut self) {
+        // An attacker can withdraw its own vote, or void a proposal that names it by leaving.
+        self.backed_rollbacks().into_iter().for_each(|target| self.pin_snapshot(target));
         let mut points = std::mem::take(&mut self.governance.restore_points);
         points.extend(self.exchanges.iter().filter_map(|(exchange, record)| {
             let (snapshot, state) = (record.agreed_snapshot()?, record.agreed_state()?);
