@@ -12,18 +12,20 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
-use super::disk_budget::within_disk;
+use super::disk_budget::{free_bytes, within_disk};
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use super::{Done, Node, Report};
 use crate::data::{DataError, Manifest};
 use crate::error_chain::one_line;
 use crate::files;
-use crate::genesis::Genesis;
+use crate::genesis::{Genesis, UpdateFormat};
 use crate::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
 use crate::node::Error;
+use crate::node::join::preflight::needed_disk_bytes;
 use crate::p2p::Network;
 use crate::plot::format_si;
 use crate::protocol::BlobRef;
@@ -31,8 +33,11 @@ use crate::protocol::BlobRef;
 /// The bundles that this node has or wants.
 pub(super) struct Bundles {
     genesis: Arc<Genesis>,
-    /// The disk space that rounds need, which contributed datasets must leave free.
+    /// The disk space that every bundle leaves free.
     margin_bytes: u64,
+    /// What a dataset leaves free in addition until it is accepted, so it gives way to the others.
+    proposal_margin_bytes: u64,
+    copying: Arc<Mutex<()>>,
     known: BTreeMap<BlobRef, (Arc<Transfer>, Phase)>,
     looked: Option<Duration>,
 }
@@ -49,6 +54,7 @@ struct Transfer {
     id: BlobRef,
     genesis: Arc<Genesis>,
     margin_bytes: u64,
+    copying: Arc<Mutex<()>>,
     history: History,
     network: Arc<Network>,
     report: Report,
@@ -59,7 +65,10 @@ struct Transfer {
 
 #[derive(Debug, thiserror::Error)]
 enum TransferError {
-    #[error("it needs {0}, but the disk has only {1} to spare; free up space")]
+    #[error(
+        "it needs {0}, but the disk has only {1} to spare; free up space, or cancel other \
+         downloads with `node vote --withdraw`"
+    )]
     DiskFull(String, String),
     #[error(transparent)]
     Data(#[from] DataError),
@@ -72,9 +81,18 @@ enum TransferError {
 }
 
 impl Bundles {
-    pub fn new(genesis: &Genesis, margin_bytes: u64) -> Self {
-        let genesis = Arc::new(genesis.clone());
-        Self { genesis, margin_bytes, known: BTreeMap::new(), looked: None }
+    pub fn new(genesis: &Genesis, format: &UpdateFormat, history: &History) -> Self {
+        let largest_size = format.max_update_bytes().len().saturating_sub(1);
+        Self {
+            genesis: Arc::new(genesis.clone()),
+            margin_bytes: free_bytes(history.dir()).unwrap_or(0) / 10,
+            // An open audit can double the history.
+            proposal_margin_bytes: needed_disk_bytes(genesis, format, largest_size)
+                .saturating_mul(2),
+            copying: Arc::default(),
+            known: BTreeMap::new(),
+            looked: None,
+        }
     }
 
     /// The blobs that must not be collected.
@@ -121,10 +139,14 @@ impl Node {
         });
         for id in wanted {
             self.bundles.known.entry(id).or_insert_with(|| {
+                let is_proposal =
+                    requested.contains(&id) && !ledger.datasets_in_use().contains(&id);
+                let more = if is_proposal { self.bundles.proposal_margin_bytes } else { 0 };
                 let transfer = Arc::new(Transfer {
                     id,
                     genesis: self.bundles.genesis.clone(),
-                    margin_bytes: self.bundles.margin_bytes,
+                    margin_bytes: self.bundles.margin_bytes.saturating_add(more),
+                    copying: self.bundles.copying.clone(),
                     history: history.clone(),
                     network: self.network.clone(),
                     report: self.report.clone(),
@@ -206,6 +228,9 @@ impl Transfer {
         while self.original().is_some_and(|original| !self.history.has_bundle(original)) {
             sleep(LOOK_INTERVAL).await;
         }
+        // A copy cannot be cancelled, so each must see what the last one has left.
+        let _turn = self.copying.lock().await;
+        self.with_space(self.copied_bytes(bundle), async {}).await?;
         let bundle = bundle.clone();
         self.blocking(move |this| {
             let locate = |file: &BundleFile| this.network.blobs().path_of(file.blob.hash);
@@ -279,20 +304,32 @@ impl Transfer {
             blob.size_bytes.saturating_sub(fs::metadata(partial).map_or(0, |it| 512 * it.blocks()))
         };
         let needed: u64 = missing.iter().map(rest).sum();
-        let free = || {
-            let disk = rustix::fs::statvfs(self.history.dir());
-            disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
-        };
         let download = async {
             for blob in missing {
                 fetch(&self.network, *blob, None, None, MAX_SNAPSHOT_PAUSE).await;
                 self.stored_bytes.fetch_add(blob.size_bytes, Relaxed);
             }
         };
-        // Without the bundles that genesis names, there are no rounds to leave space for.
-        let is_contributed = self.is_dataset() && !self.is_genesis_dataset();
-        let margin = if is_contributed { self.margin_bytes } else { MIN_MARGIN_BYTES };
-        within_disk(needed, margin, free, download).await.map_err(|spare| {
+        self.with_space(needed, download).await
+    }
+
+    /// What [`History::add_bundle`] copies: small files, and those on another file system.
+    fn copied_bytes(&self, bundle: &Bundle) -> u64 {
+        let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+        let is_linked = |file: &BundleFile| {
+            let path = self.network.blobs().path_of(file.blob.hash);
+            file.is_bulk() && device(&path) == device(self.history.dir())
+        };
+        bundle.files().iter().filter(|file| !is_linked(file)).map(|it| it.blob.size_bytes).sum()
+    }
+
+    async fn with_space(
+        &self,
+        needed: u64,
+        work: impl Future<Output = ()>,
+    ) -> Result<(), TransferError> {
+        let free = || free_bytes(self.history.dir()).unwrap_or(u64::MAX);
+        within_disk(needed, self.margin_bytes, free, work).await.map_err(|spare| {
             TransferError::DiskFull(format_si(needed as f64, "B"), format_si(spare as f64, "B"))
         })
     }
@@ -356,7 +393,6 @@ fn has_size(path: &Path, blob: BlobRef) -> bool {
     fs::metadata(path).is_ok_and(|file| file.len() == blob.size_bytes)
 }
 
-const MIN_MARGIN_BYTES: u64 = 32 << 20;
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INDEX_PAUSE: Duration = Duration::from_secs(2);
 /// After a failure, such as a full disk.

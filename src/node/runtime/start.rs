@@ -17,7 +17,6 @@ use crate::files;
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::join::invitation::Invitations;
-use crate::node::join::preflight::needed_disk_bytes;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::{Restored, Store};
 use crate::p2p::{BlobStore, Network};
@@ -36,7 +35,6 @@ impl Node {
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
         let is_on_probation = own_record(&restored.ledger, id)?.is_newcomer();
-        let size = restored.ledger.growths().size(restored.ledger.open_exchange());
         store.kept_blocks = if is_archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = Spool::open(&dir.join(SPOOL))?;
@@ -63,10 +61,7 @@ impl Node {
             begun: Instant::now(),
             tasks: JoinSet::new(),
             downloads: Downloads::new(),
-            bundles: super::Bundles::new(
-                &genesis,
-                needed_disk_bytes(&genesis, &format, size.into()),
-            ),
+            bundles: super::Bundles::new(&genesis, &format, spool.history()),
             proofs: super::Proofs::new(&genesis, cpu),
             collector: Default::default(),
             inventory: Default::default(),
