@@ -263,3 +263,17 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
         assert_eq!(read(&ask("/v1/completions", body)), json!(want));
     }
 }
+
+#[test]
+fn a_models_author_cannot_raise_the_limits_of_its_template() {
+    for (key, bytes) in [("x_token", 100_000), ("junk", 5 << 20)] {
+        let config = json!({ "chat_template": "a", key: "a".repeat(bytes) }).to_string();
+        let read =
+            |name: &str| Ok((name == "tokenizer_config.json").then(|| config.clone().into()));
+        let error = ChatTemplate::from_files::<DataError>(Path::new(""), read).err().unwrap();
+        assert!(error.to_string().contains("tokenizer_config.json"), "{error}");
+    }
+    let marks = "{% for a in range(99) %}\u{fdd0}#0\u{fdd1}x\u{fdd0}#1\u{fdd1}{% endfor %}";
+    let chat = messages(json!([["user", "a"], ["assistant", "b"]]));
+    assert!(template(marks).conversation(codec().tokenizer().unwrap(), &chat).is_err());
+}

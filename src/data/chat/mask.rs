@@ -30,7 +30,8 @@ pub(super) fn assistant_spans(
         }
     }
     let Rendered { text, message_ends, .. } = template.render(&marked, None, false)?;
-    if text != rendered.text {
+    // Each mark can cost a rendering. A template may repeat the system message in every turn.
+    if text != rendered.text || message_ends.len() > 2 * messages.len() {
         let reason = "cannot tell which text is the assistant's; enclose it in \
                       {% generation %} and {% endgeneration %}";
         return Err(template.error(None, reason.into()));

@@ -229,6 +229,12 @@ fn read_variables<E: From<DataError>>(
             let text = text.filter(|_| name.ends_with("_token"));
             variables.extend(text.map(|text| (name.clone(), text.to_owned())));
         }
+        let bytes: usize = variables.iter().map(|(name, text)| name.len() + text.len()).sum();
+        if bytes > MAX_VARIABLE_BYTES {
+            return Err(
+                invalid(sibling, file, format!("its special tokens have {bytes} bytes")).into()
+            );
+        }
     }
     Ok(variables)
 }
@@ -239,7 +245,12 @@ fn read_json<E: From<DataError>>(
     name: &str,
     read: &impl Fn(&str) -> Result<Option<Vec<u8>>, E>,
 ) -> Result<Value, E> {
-    let parsed = read(name)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+    let bytes = read(name)?;
+    // Parsed JSON can take seventy times the memory of its text.
+    if bytes.as_ref().is_some_and(|bytes| bytes.len() as u64 > MAX_FILE_BYTES) {
+        return Err(invalid(sibling, name, format!("it exceeds {MAX_FILE_BYTES} bytes")).into());
+    }
+    let parsed = bytes.map(|bytes| serde_json::from_slice(&bytes)).transpose();
     Ok(parsed.map_err(|error| invalid(sibling, name, error))?.unwrap_or_default())
 }
 
@@ -251,4 +262,6 @@ fn invalid(sibling: &Path, name: &str, why: impl std::fmt::Display) -> DataError
 /// The file with the chat template. It takes precedence over `tokenizer_config.json`.
 pub const CHAT_TEMPLATE: &str = "chat_template.jinja";
 /// The largest known `tokenizer_config.json` has 1.2 MB.
-const MAX_FILE_BYTES: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 4 << 20;
+/// For all named special tokens together, which raise the output that a template is allowed.
+const MAX_VARIABLE_BYTES: usize = 1 << 16;
