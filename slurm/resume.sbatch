@@ -30,13 +30,10 @@
 SCRIPTS=${SCRIPTS:-slurm}
 # Maximum number of jobs, including this one, in case a run never finishes.
 export LINKS=${LINKS:-10}
-# The run directory, shared by all the jobs, unless a config file names it.
-[[ -n ${CONFIG:-} || " $*" == *" --config"* ]] ||
-  export RUN_DIR=${RUN_DIR:-runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}
+# The run directory, shared by all the jobs. It replaces `run.dir` of a config file.
+export RUN_DIR=${RUN_DIR:-runs/$SLURM_JOB_NAME-$SLURM_JOB_ID}
 
 # ---- What runs.
-
-[[ " $* " == *" --resume"* || " $* " == *" --node "* ]] || set -- "$@" --resume-or-start
 
 successor=
 if [ "$LINKS" -gt 1 ]; then
