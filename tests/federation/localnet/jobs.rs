@@ -110,7 +110,8 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     };
     let closed = history.require_closed(4).unwrap();
     let update = history.update_path(closed.updates[0].receipt.result.update.hash);
-    for (file, words) in [(update, "is damaged"), (history.snapshot_path(4), "contradicts")] {
+    let damaged = "0 different, 1 not checked";
+    for (file, words) in [(update, damaged), (history.snapshot_path(4), "contradicts")] {
         flip(&file);
         audit(&["--round=5", "--chain", chain], 2, &[words]);
         flip(&file);

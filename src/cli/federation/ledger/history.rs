@@ -218,7 +218,8 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
     ))?;
     if first > 0 {
         out.line(format_args!(
-            "not checked blocks 1 to {first}, which the node did not have when it was exported"
+            "not checked blocks 1 to {first}, which the file lacks; its validators and balances \
+             could be invented, so compare the ledger's hash with that of a node that you trust"
         ))?;
     }
     out.line(format_args!("ledger      {}", ledger.root()))?;
