@@ -63,7 +63,6 @@ const CFG: &[&str] = &[
     "src/collective/",
     "src/lib.rs",
     // The boundaries of the feature `federation`.
-    "src/cli/audit.rs",
     "src/cli/bench/mod.rs",
     "src/cli/export.rs",
     "src/cli/help.rs",

@@ -36,12 +36,6 @@ pub enum Error {
          should keep all of them: train.keep_checkpoints=0"
     )]
     NoStartState,
-    /// The state that a dispute starts from is not the one in the receipts.
-    #[error("the state after step {} is not the claimed one: {}", .0, super::Mismatch::list(.1))]
-    WrongState(u64, Vec<super::Mismatch>),
-    /// The file of a dispute is damaged, or about something else, for this reason.
-    #[error("cannot use {0}: {1}")]
-    UnusableFile(PathBuf, String),
     /// A file cannot be read or written.
     #[error(transparent)]
     File(#[from] files::Error),

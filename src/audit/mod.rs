@@ -132,7 +132,7 @@ pub fn replay<E: From<train::Error>>(
 }
 
 /// This rank's part of the next batch of `trainer`.
-pub(crate) fn next_batch(trainer: &Trainer, loader: &Loader) -> Result<Batch, train::Error> {
+fn next_batch(trainer: &Trainer, loader: &Loader) -> Result<Batch, train::Error> {
     let mine = trainer.sequences();
     Ok(loader.sequences(trainer.steps_done(), mine.start, mine.len())?)
 }

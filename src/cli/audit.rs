@@ -34,11 +34,6 @@ pub struct Args {
     /// the dataset has moved. Repeatable.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Find out which of two machines miscomputes these steps. They take turns to run the same
-    /// command on this file, which the first one creates. It ends as a proof for `audit verify`.
-    #[cfg(feature = "federation")]
-    #[arg(long, value_name = "FILE", requires = "step", conflicts_with = "json")]
-    dispute: Option<PathBuf>,
     /// The published last hash of the receipt log.
     #[arg(long, value_name = "HASH")]
     chain: Option<Hash>,
@@ -62,12 +57,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             print_choice(args, &audit, out)?;
         }
         let notice = rank.is_rank_zero().then(|| SlowNotice::new("replaying the steps"));
-        #[cfg(feature = "federation")]
-        if let Some(file) = &args.dispute {
-            let outcome = audit.dispute(file)?;
-            drop(notice);
-            return super::federation::dispute::print(outcome, file, out);
-        }
         let report = audit.replay()?;
         drop(notice);
         if args.json {

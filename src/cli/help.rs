@@ -71,7 +71,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 /// The commands and flags that a build without the feature `federation` lacks.
 const NEED_FEDERATION: &str = "\
     localnet genesis node ledger simulate proxy pool --pool --node --encrypted \
-    --price --charge-all --dispute";
+    --price --charge-all";
 
 /// Former top-level commands and their replacements.
 const MOVED: [(&str, &str); 3] = [

@@ -27,29 +27,6 @@ pub struct Disputed {
     pub(super) outputs: Vec<Hash>,
 }
 
-/// The moves of a dispute so far.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Moves<'a> {
-    /// The hash of the state before the first stage.
-    pub before: Hash,
-    /// The author's hash of the state after the last.
-    pub claimed: Hash,
-    pub answers: &'a [Vec<Hash>],
-    pub selections: &'a [u32],
-}
-
-impl<'a> Moves<'a> {
-    /// A span starts from nothing, and ends in its receipt.
-    pub fn from_transcript(program: &TraceProgram, transcript: &'a Transcript) -> Self {
-        Self {
-            before: state_hash(&vec![EMPTY; program.slots()]),
-            claimed: program.final_hash(program.claim()),
-            answers: &transcript.answers,
-            selections: &transcript.selections,
-        }
-    }
-}
-
 /// What an answer lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Level {
@@ -73,7 +50,7 @@ impl Disputed {
     /// that part, if there is one.
     pub(super) fn after<'a>(
         program: &TraceProgram,
-        moves: Moves<'a>,
+        transcript: &'a Transcript,
     ) -> Result<(Self, Option<&'a [Hash]>), Error> {
         let mut disputed = Self {
             level: Level::Stages,
@@ -81,12 +58,13 @@ impl Disputed {
             stage: 0,
             cell: 0,
             operation: 0,
-            before: moves.before,
-            claimed: moves.claimed,
+            // A span starts from nothing, and ends in its receipt.
+            before: state_hash(&vec![EMPTY; program.slots()]),
+            claimed: program.final_hash(program.claim()),
             outputs: Vec::new(),
         };
-        for (turn, answer) in moves.answers.iter().enumerate() {
-            match moves.selections.get(turn).filter(|_| disputed.is_consistent(answer)) {
+        for (turn, answer) in transcript.answers.iter().enumerate() {
+            match transcript.selections.get(turn).filter(|_| disputed.is_consistent(answer)) {
                 Some(index) => disputed = disputed.select(program, answer, *index as usize)?,
                 None => return Ok((disputed, Some(answer))),
             }

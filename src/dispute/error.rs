@@ -20,9 +20,6 @@ pub enum Error {
     /// A party's replay differs from the one behind its earlier moves.
     #[error("the replay contradicts this member's earlier moves; check this machine's memory")]
     Inconsistent,
-    /// A run with differential privacy has no program.
-    #[error("a differentially private run cannot be disputed: a proof would publish its gradients")]
-    Private,
     /// The caller has cancelled the computation.
     #[error("cancelled")]
     Cancelled,
@@ -48,11 +45,7 @@ impl Error {
     pub fn is_verdict(&self) -> bool {
         matches!(
             self,
-            Self::NotAProof
-                | Self::Private
-                | Self::Invalid(_)
-                | Self::Genesis(_)
-                | Self::Op(OpError::Token { .. })
+            Self::NotAProof | Self::Invalid(_) | Self::Genesis(_) | Self::Op(OpError::Token { .. })
         )
     }
 }

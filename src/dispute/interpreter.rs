@@ -43,8 +43,8 @@ pub struct InterpreterSetup<'a> {
     pub kernels: Arc<dyn Kernels>,
     /// The training data.
     pub loader: &'a Loader,
-    /// The closed exchanges from `snapshot` on. A segment has none.
-    pub history: Option<&'a History>,
+    /// The closed exchanges from `snapshot` on.
+    pub history: &'a History,
     /// The snapshot from which the outer weights derive; 0: the initial state.
     pub snapshot: u64,
     /// Sees the output of every operation. It may cancel, or alter it as a faulty machine would.
@@ -122,7 +122,7 @@ impl<'a> Interpreter<'a> {
         stride: usize,
         report: &mut dyn FnMut(&str, usize, Duration),
     ) -> Result<(), Error> {
-        let (program, genesis) = (self.setup.program, Some(genesis));
+        let program = self.setup.program;
         for index in 0..program.cells(stage) {
             let (slots, cell) = (&self.state.roots()?, self.compute_cell(stage, index)?);
             let outputs = &self.output_roots(&cell);
@@ -215,9 +215,8 @@ impl Operands for Interpreter<'_> {
         let (_, reader) = match self.outer.take().filter(|(read, _)| *read == exchange) {
             Some(outer) => self.outer.insert(outer),
             None => {
-                let number = program.span().exchanges[exchange].plan.exchange;
-                let history = history.ok_or(Error::Invalid("the outer weights are missing"))?;
-                let reader = OuterReader::new(&program.span().setup, history, snapshot, number)?;
+                let number = program.span.exchanges[exchange].plan.exchange;
+                let reader = OuterReader::new(&program.span.setup, history, snapshot, number)?;
                 self.outer.insert((exchange, reader))
             }
         };

@@ -7,9 +7,6 @@
 //! hashes. The last move is a [`FraudProof`], with which anybody can recompute one 16 x 16 tile of
 //! one operation's output.
 //!
-//! A [`SegmentDispute`] is the same game about some steps of a plain run. Its moves are unsigned,
-//! and travel in a file instead of the ledger.
-//!
 //! The program must be bitwise identical to the trainer, or honest members could not defend
 //! themselves. `tests/train/disputes` compares the two after every stage.
 
@@ -24,7 +21,6 @@ mod optimizer;
 mod outer;
 mod program;
 mod proof;
-mod segment;
 mod state;
 mod tiles;
 mod trainer_state;
@@ -36,7 +32,6 @@ pub use interpreter::{INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Operat
 pub use optimizer::SpanProgress;
 pub use program::{Slot, TraceProgram};
 pub use proof::{Fraud, FraudProof};
-pub use segment::{SegmentDispute, SegmentFault, SegmentOutcome};
 pub use state::TraceState;
 pub use trainer_state::{ReplayError, TrainerState};
 pub use turn::{Need, NextMove, Replayed, Turn};

@@ -105,12 +105,7 @@ impl StepScalars<'_> {
         let applied: Option<AppliedStep> = self.decision.record(io)?;
         Ok(applied.map(|AppliedStep { updates, grad_scale }| {
             let (updates, scale) = (updates.min(self.step.done), f32::from_bits(grad_scale));
-            let Self { plan, step, .. } = *self;
-            let scheduled = || plan.optim.learning_rate(step.done, plan.train.steps);
-            match step.rate {
-                Some(rate) => WeightSteps::in_span(&plan.optim, updates, rate, scale),
-                None => WeightSteps::new(plan, updates, scheduled(), scale),
-            }
+            WeightSteps::in_span(&self.plan.optim, updates, self.step.rate, scale)
         }))
     }
 

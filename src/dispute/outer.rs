@@ -42,11 +42,10 @@ impl Cell<'_> {
         }
         self.add_record("the initial statistics and execution key", Slot::Progress, move |_| {
             let mut detector = LossSpikeDetector::new(0.0, 0);
-            detector.add_skipped(program.span().exchanges[0].plan.first_step);
+            detector.add_skipped(program.span.exchanges[0].plan.first_step);
             Ok(SpanProgress {
                 spike_detector: detector.to_words(),
-                execution: execution_hasher(program.span().federation, program.span().id)
-                    .to_bytes(),
+                execution: execution_hasher(program.span.federation, program.span.id).to_bytes(),
                 losses: Vec::new(),
                 has_diverged: false,
             })
@@ -57,7 +56,7 @@ impl Cell<'_> {
     pub(super) fn follow(&mut self, exchange: usize, tensor: usize) {
         let (outer, local) =
             (self.outer_weights(exchange, tensor), self.load(Slot::Weight(tensor)));
-        let new = match self.program.span().settings.overlap_steps {
+        let new = match self.program.span.settings.overlap_steps {
             0 => outer,
             _ => self
                 .zip("the mean with the outer weights", [local, outer], |a, b| 0.5 * a + 0.5 * b),
@@ -72,14 +71,14 @@ impl Cell<'_> {
 
     /// Encodes the pseudo-gradient of a tensor, and appends it to the update.
     pub(super) fn encode(&mut self, exchange: usize, tensor: usize) {
-        let (program, codec) = (self.program, &*self.program.span().setup.format().codec);
+        let (program, codec) = (self.program, &*self.program.span.setup.format().codec);
         let (outer, local) =
             (self.outer_weights(exchange, tensor), self.load(Slot::Weight(tensor)));
         let mut delta =
             self.zip("the pseudo-gradient", [outer, local], |outer, local| outer - local);
         if codec.uses_error_feedback() {
             let (decay, residual) =
-                (program.span().settings.residual_decay as f32, Slot::Residual(tensor));
+                (program.span.settings.residual_decay as f32, Slot::Residual(tensor));
             let operands = [self.load(residual), delta];
             delta = self.zip("the error feedback", operands, move |e, delta| decay * e + delta);
             let format = delta.format;
@@ -114,9 +113,9 @@ impl Cell<'_> {
         if program.fragment(exchange).tensors[0] == tensor {
             update = self.add_record("the header of its update", Slot::Update, move |_| {
                 let (format, mut hasher) =
-                    (program.span().setup.format(), ResumableHasher::new(None));
+                    (program.span.setup.format(), ResumableHasher::new(None));
                 let id = format
-                    .id(program.span().exchanges[exchange].plan.exchange, program.span().id.author);
+                    .id(program.span.exchanges[exchange].plan.exchange, program.span.id.author);
                 hasher.update(&codec::header(
                     &*format.codec,
                     &program.fragment(exchange).layout,
@@ -147,7 +146,7 @@ impl Cell<'_> {
     /// Ends an exchange. After the last, the state is nothing but the result for its receipt.
     pub(super) fn finish_exchange(&mut self, exchange: usize) {
         let (program, update) = (self.program, self.take(Slot::Update));
-        if exchange + 1 < program.span().exchanges.len() {
+        if exchange + 1 < program.span.exchanges.len() {
             return;
         }
         let progress = self.load(Slot::Progress);
@@ -160,7 +159,7 @@ impl Cell<'_> {
                 true => ResumableHasher::from_bytes(None, &hasher),
                 false => ResumableHasher::new(None),
             };
-            let steps = program.span().exchanges[exchange].plan.steps as usize;
+            let steps = program.span.exchanges[exchange].plan.steps as usize;
             losses.resize(steps, losses.last().copied().unwrap_or(0));
             let key = SigningKey::from_secret(key_hasher(&execution).finish().as_bytes());
             Ok(WorkResult {

@@ -1,4 +1,4 @@
-//! A span or segment as a program: stages, their cells, and the slots of the state between cells.
+//! A span as a program: stages, their cells, and the slots of the state between cells.
 //!
 //! It follows from the settings and the ledger's assignments alone, so a trace is the same on
 //! any ranks and devices. Cells are built on demand: a step can have billions.
@@ -6,7 +6,6 @@
 use super::Error;
 use super::cell::Cell;
 use super::model::{MicroBatchCell, MicroBatchIndex};
-use super::segment::Segment;
 use super::value::Format;
 use crate::crypto::{Hash, ResumableHasher};
 use crate::diloco::{Fragment, Settings, StepAssignment, scheduled_lr};
@@ -17,26 +16,20 @@ use crate::protocol::{ClaimedExchange, MAX_BATCHES, MAX_SPAN_EXCHANGES, SpanId, 
 use crate::tensor::DType;
 use crate::train::{Plan, SpanRate};
 
-/// The computation that a dispute is about: a span up to the challenged receipt, or a segment.
+/// The computation that a dispute is about: a span up to the challenged receipt.
 ///
-/// A span's *stages* are the start, then for each exchange its inner steps and its encoding. Those
-/// of a segment are its steps. A trainer can stop between any two of them.
+/// A span's *stages* are the start, then for each exchange its inner steps and its encoding. A
+/// trainer can stop between any two of them.
 #[derive(Debug)]
 pub struct TraceProgram {
     pub(super) plan: Plan,
-    pub(super) subject: Subject,
+    pub(super) span: Span,
     /// The names and formats of the weights, in canonical order.
     pub(super) tensors: Vec<(String, Format)>,
     /// The index of each weight in `tensors`.
     pub(super) weights: Params<usize>,
     /// The most losses in a [`SpanProgress`](super::SpanProgress).
     max_losses: usize,
-}
-
-#[derive(Debug)]
-pub(super) enum Subject {
-    Span(Box<Span>),
-    Segment(Segment),
 }
 
 /// A member's span in a federation.
@@ -91,16 +84,15 @@ pub enum Slot {
 pub(super) struct StepSpec {
     /// The inner steps of the run before it.
     pub done: u64,
-    /// Those of its exchange. A segment keeps only the last loss, so it has none.
+    /// Those of its exchange.
     pub within_exchange: usize,
     pub batches: usize,
     /// The loader step of its first batch.
     pub loader_step: u64,
-    /// `None`: the plan's own schedule.
-    pub rate: Option<SpanRate>,
+    pub rate: SpanRate,
 }
 
-/// Exchanges are counted from the span's first. All steps of a segment are in exchange 0.
+/// Exchanges are counted from the span's first.
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Start,
@@ -131,10 +123,6 @@ impl TraceProgram {
             exchanges,
             first_stages,
         };
-        Ok(Self::with_subject(plan, Subject::Span(span.into()), max_losses))
-    }
-
-    pub(super) fn with_subject(plan: Plan, subject: Subject, max_losses: usize) -> Self {
         let mut tensors = Vec::new();
         let weights = Params::shapes(&plan.dims).map(|name, shape| {
             let columns = shape[shape.len() - 1];
@@ -142,21 +130,12 @@ impl TraceProgram {
             tensors.push((name.to_owned(), Format::matrix(DType::F32, rows, columns)));
             tensors.len() - 1
         });
-        Self { plan, subject, tensors, weights, max_losses }
-    }
-
-    /// For the cells and claims that only a span has.
-    pub(super) fn span(&self) -> &Span {
-        let Subject::Span(span) = &self.subject else { unreachable!("a segment has only steps") };
-        span
+        Ok(Self { plan, span, tensors, weights, max_losses })
     }
 
     /// The number of stages.
     pub fn stages(&self) -> usize {
-        match &self.subject {
-            Subject::Span(span) => span.first_stages[span.exchanges.len()],
-            Subject::Segment(segment) => segment.steps as usize,
-        }
+        self.span.first_stages[self.span.exchanges.len()]
     }
 
     /// The number of cells in a stage.
@@ -189,10 +168,7 @@ impl TraceProgram {
 
     pub(super) fn lasting_slots(&self, tensor: usize) -> impl Iterator<Item = Slot> + use<> {
         let has_second = self.plan.has_second_moments(&self.tensors[tensor].0);
-        let has_residual = match &self.subject {
-            Subject::Span(span) => span.setup.format().codec.uses_error_feedback(),
-            Subject::Segment(_) => false,
-        };
+        let has_residual = self.span.setup.format().codec.uses_error_feedback();
         [Slot::Weight(tensor), Slot::FirstMoment(tensor)]
             .into_iter()
             .chain(has_second.then_some(Slot::SecondMoment(tensor)))
@@ -201,10 +177,7 @@ impl TraceProgram {
 
     /// Such as `step 12 (round 1)`.
     pub(super) fn stage_name(&self, stage: usize) -> String {
-        if let Subject::Segment(segment) = &self.subject {
-            return format!("step {}", segment.first_step + stage as u64 + 1);
-        }
-        let round = |exchange: usize| self.span().exchanges[exchange].plan.exchange;
+        let round = |exchange: usize| self.span.exchanges[exchange].plan.exchange;
         match self.stage(stage) {
             Stage::Start => format!("the start of round {}", round(0)),
             Stage::Step { exchange, step } => {
@@ -298,28 +271,20 @@ impl TraceProgram {
     }
 
     fn step_spec(&self, exchange: usize, step: usize) -> StepSpec {
-        let span = match &self.subject {
-            Subject::Span(span) => span,
-            Subject::Segment(segment) => {
-                let (done, rate) = (segment.first_step + step as u64, None);
-                return StepSpec { done, within_exchange: 0, batches: 1, loader_step: done, rate };
-            }
-        };
+        let span = &self.span;
         let ClaimedExchange { plan, data, receipt } = &span.exchanges[exchange];
         let done = plan.first_step + step as u64;
-        let rate = Some(SpanRate {
+        let rate = SpanRate {
             lr: scheduled_lr(&self.plan, &plan.schedule, step as u64),
             adamw_factor: span.settings.ramp(span.exchanges[0].plan.first_step, done),
-        });
+        };
         let loader_step = StepAssignment::new(plan, data, receipt.batches).loader_step(done);
         let (loader_step, batches) = (loader_step.unwrap_or(u64::MAX), receipt.batches.into());
         StepSpec { done, within_exchange: step, batches, loader_step, rate }
     }
 
     fn stage(&self, stage: usize) -> Stage {
-        let Subject::Span(span) = &self.subject else {
-            return Stage::Step { exchange: 0, step: stage };
-        };
+        let span = &self.span;
         let Some(exchange) = span.first_stages.partition_point(|it| *it <= stage).checked_sub(1)
         else {
             return Stage::Start;
@@ -332,7 +297,7 @@ impl TraceProgram {
 
     /// The tensors that follow the previous exchange's outer step before this inner step.
     fn followed(&self, exchange: usize, step: usize) -> &[usize] {
-        let due = || self.span().settings.follow_step(self.span().exchanges[exchange].plan.steps);
+        let due = || self.span.settings.follow_step(self.span.exchanges[exchange].plan.steps);
         if exchange > 0 && step as u64 == due() {
             &self.fragment(exchange - 1).tensors
         } else {
@@ -350,8 +315,8 @@ impl TraceProgram {
     }
 
     pub(super) fn fragment(&self, exchange: usize) -> &Fragment {
-        let plan = &self.span().exchanges[exchange].plan;
-        let fragments = self.span().setup.format().fragments_of(plan.size.into());
+        let plan = &self.span.exchanges[exchange].plan;
+        let fragments = self.span.setup.format().fragments_of(plan.size.into());
         &fragments[(plan.exchange % fragments.len() as u64) as usize]
     }
 

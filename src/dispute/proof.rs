@@ -9,9 +9,8 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-use super::bisection::{Disputed, Moves};
+use super::bisection::Disputed;
 use super::cell::{Operands, Operation, Source, Value};
-use super::program::Subject;
 use super::state::state_hash;
 use super::value::{Window, bytes, decode_record};
 use super::{Error, TraceProgram, tiles};
@@ -84,12 +83,21 @@ impl FraudProof {
     /// The file.
     pub fn to_bytes(&self) -> Vec<u8> {
         let Self { genesis, transcript, witness } = self.clone();
-        seal(TAG, &ProofFile { genesis: genesis.to_toml(), transcript, witness })
+        let mut bytes = TAG.to_vec();
+        _ = ProofFile { genesis: genesis.to_toml(), transcript, witness }.serialize(&mut bytes);
+        bytes.extend(Hash::digest(Domain::Dispute, &bytes).0);
+        bytes
     }
 
     /// Decodes a file.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
-        let ProofFile { genesis: text, transcript, witness } = unseal(TAG, bytes)?;
+        let (body, checksum) = bytes.split_last_chunk().ok_or(Error::NotAProof)?;
+        let contents = body.strip_prefix(TAG).ok_or(Error::NotAProof)?;
+        if Hash::digest(Domain::Dispute, body).0 != *checksum {
+            return Err(Error::Invalid("the file is damaged or incomplete"));
+        }
+        let ProofFile { genesis: text, transcript, witness } =
+            borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))?;
         let parsed = (text.len() <= MAX_GENESIS_BYTES).then(|| toml::from_str::<Genesis>(&text));
         let genesis = parsed.and_then(Result::ok).filter(|genesis| genesis.to_toml() == text);
         let genesis = genesis.ok_or(Error::Invalid("its genesis file is malformed"))?;
@@ -106,61 +114,19 @@ impl FraudProof {
         check_size(&self.genesis.model_sizes()?)?;
         self.genesis.validate()?;
         let program = TraceProgram::new(&self.genesis, &self.transcript)?;
-        let moves = Moves::from_transcript(&program, &self.transcript);
-        let finding = self.witness.judge(&program, Some(&self.genesis), moves, kernels)?;
+        let finding = self.judge(&program, kernels)?;
         Ok(Fraud { signer, name: String::new(), finding }.with_name_from(&self.genesis))
     }
-}
 
-/// Refuses models that nobody trains, because a judge's tables grow with layers and parameters.
-pub(super) fn check_size(sizes: &[Dims]) -> Result<(), Error> {
-    // An upper bound, in a type that cannot overflow.
-    let parameters = sizes.iter().map(|it| {
-        let rows = it.layers as f64 * (2 * it.qkv_width() + 3 * it.ffn) as f64;
-        (rows + 2.0 * it.vocab as f64) * it.width as f64
-    });
-    let parameters: f64 = parameters.sum();
-    match sizes.iter().all(|dims| dims.layers <= MAX_LAYERS) && parameters <= MAX_PARAMETERS {
-        true => Ok(()),
-        false => Err(Error::Invalid("its model is larger than any that can be trained")),
-    }
-}
-
-/// A file: the tag of its format, its contents, and a checksum.
-pub(super) fn seal(tag: &[u8], contents: &impl BorshSerialize) -> Vec<u8> {
-    let mut bytes = tag.to_vec();
-    _ = contents.serialize(&mut bytes);
-    bytes.extend(Hash::digest(Domain::Dispute, &bytes).0);
-    bytes
-}
-
-/// The contents of a file from [`seal`].
-pub(super) fn unseal<T: BorshDeserialize>(tag: &[u8], bytes: &[u8]) -> Result<T, Error> {
-    let (body, checksum) = bytes.split_last_chunk().ok_or(Error::NotAProof)?;
-    let contents = body.strip_prefix(tag).ok_or(Error::NotAProof)?;
-    if Hash::digest(Domain::Dispute, body).0 != *checksum {
-        return Err(Error::Invalid("the file is damaged or incomplete"));
-    }
-    borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))
-}
-
-impl Witness {
-    /// Says what the author has done wrong in `moves`, which end with an answer. A span needs its
-    /// `genesis`.
-    pub fn judge(
-        &self,
-        program: &TraceProgram,
-        genesis: Option<&Genesis>,
-        moves: Moves<'_>,
-        kernels: Arc<dyn Kernels>,
-    ) -> Result<String, Error> {
-        let (disputed, answer) = Disputed::after(program, moves)?;
+    /// Says what the author has done wrong in the transcript, which ends with an answer.
+    fn judge(&self, program: &TraceProgram, kernels: Arc<dyn Kernels>) -> Result<String, Error> {
+        let (disputed, answer) = Disputed::after(program, &self.transcript)?;
         match answer.filter(|answer| disputed.is_consistent(answer)) {
             Some(answer) => {
-                let leaf = disputed.select(program, answer, self.selection as usize)?;
-                self.judge_leaf(program, genesis, &leaf, kernels)
+                let leaf = disputed.select(program, answer, self.witness.selection as usize)?;
+                self.judge_leaf(program, &leaf, kernels)
             }
-            None if *self == Self::default() => Ok(format!(
+            None if self.witness == Witness::default() => Ok(format!(
                 "answered a challenge of {} with hashes that contradict its own claims",
                 program.stage_name(program.stages() - 1)
             )),
@@ -172,7 +138,6 @@ impl Witness {
     fn judge_leaf(
         &self,
         program: &TraceProgram,
-        genesis: Option<&Genesis>,
         leaf: &Disputed,
         kernels: Arc<dyn Kernels>,
     ) -> Result<String, Error> {
@@ -180,7 +145,7 @@ impl Witness {
             return Err(Error::Invalid("the bisection is not finished"));
         }
         let (slots, witness) =
-            self.openings.split_at_checked(32 * program.slots()).ok_or(Error::TRUNCATED)?;
+            self.witness.openings.split_at_checked(32 * program.slots()).ok_or(Error::TRUNCATED)?;
         let slots: Vec<_> = slots.as_chunks().0.iter().copied().map(Hash).collect();
         if state_hash(&slots) != leaf.before {
             return Err(Error::Invalid("the state does not have the hash that the author gave"));
@@ -188,10 +153,10 @@ impl Witness {
         let cell = program.cell(leaf.stage, leaf.cell);
         let (hash, what, tile) = match cell.operations.get(leaf.operation) {
             Some(operation) => {
-                let (slots, outputs) = (&slots[..], &leaf.outputs[..]);
+                let (genesis, slots, outputs) = (&self.genesis, &slots[..], &leaf.outputs[..]);
                 let judge = Judge { genesis, program, kernels, slots, outputs, witness };
                 let window = operation.format.tile_window(leaf.range.start);
-                let is_receipt = genesis.is_some() && program.is_last_cell(leaf.stage, leaf.cell);
+                let is_receipt = program.is_last_cell(leaf.stage, leaf.cell);
                 let field = is_receipt.then(|| judge.clone().false_field(operation)).flatten();
                 (
                     judge.tile_hash(operation, &window)?,
@@ -205,10 +170,24 @@ impl Witness {
             None => return Err(Error::TRAILING),
         };
         if hash == leaf.claimed {
-            return Err(Error::Invalid(IS_CORRECT));
+            return Err(Error::Invalid("the disputed result is correct"));
         }
         let cell = if cell.name.is_empty() { String::new() } else { format!("{}, ", cell.name) };
         Ok(format!("miscomputed {what} ({cell}{}{tile})", program.stage_name(leaf.stage)))
+    }
+}
+
+/// Refuses models that nobody trains, because a judge's tables grow with layers and parameters.
+fn check_size(sizes: &[Dims]) -> Result<(), Error> {
+    // An upper bound, in a type that cannot overflow.
+    let parameters = sizes.iter().map(|it| {
+        let rows = it.layers as f64 * (2 * it.qkv_width() + 3 * it.ffn) as f64;
+        (rows + 2.0 * it.vocab as f64) * it.width as f64
+    });
+    let parameters: f64 = parameters.sum();
+    match sizes.iter().all(|dims| dims.layers <= MAX_LAYERS) && parameters <= MAX_PARAMETERS {
+        true => Ok(()),
+        false => Err(Error::Invalid("its model is larger than any that can be trained")),
     }
 }
 
@@ -232,8 +211,7 @@ impl fmt::Display for Fraud {
 /// Recomputes a tile from the openings of a witness, and checks each of them.
 #[derive(Clone)]
 pub(super) struct Judge<'a> {
-    /// `None` for a segment.
-    pub genesis: Option<&'a Genesis>,
+    pub genesis: &'a Genesis,
     pub program: &'a TraceProgram,
     pub kernels: Arc<dyn Kernels>,
     /// The hashes of the slots before the cell.
@@ -282,8 +260,8 @@ impl Operands for Judge<'_> {
         elements: Range<usize>,
     ) -> Result<Vec<f32>, Error> {
         let opening = OuterOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
-        let ClaimedExchange { plan, receipt, .. } = &self.program.span().exchanges[exchange];
-        let setup = &self.program.span().setup;
+        let ClaimedExchange { plan, receipt, .. } = &self.program.span.exchanges[exchange];
+        let setup = &self.program.span.setup;
         let weights =
             opening.verify(setup, plan.exchange, plan.size, receipt.outer_state, tensor, elements);
         weights.ok_or(Error::Invalid("its outer weights are not those that the receipt names"))
@@ -292,21 +270,12 @@ impl Operands for Judge<'_> {
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {
         let opening =
             SequenceOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
-        let batch = match &self.program.subject {
-            Subject::Span(span) => self.genesis.and_then(|genesis| {
-                opening.verify(genesis, &span.exchanges[0].plan.sources, step, index)
-            }),
-            Subject::Segment(it) => {
-                let (plan, seed) = (&self.program.plan, it.synthetic_seed);
-                opening.verify_in_run(plan, it.dataset, &it.weights, seed, step, index)
-            }
-        };
+        let sources = &self.program.span.exchanges[0].plan.sources;
+        let batch = opening.verify(self.genesis, sources, step, index);
         batch.ok_or(Error::Invalid("its tokens are not those of the dataset"))
     }
 }
 
-/// Why a proof fails that is in order, but against an author who is right.
-pub(super) const IS_CORRECT: &str = "the disputed result is correct";
 /// The format and its version.
 const TAG: &[u8] = b"neuroshard fraud proof 1\n";
 const MAX_LAYERS: usize = 4096;

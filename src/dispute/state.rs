@@ -155,7 +155,7 @@ impl TraceProgram {
 
     /// The result that the author of a span claims.
     pub fn claim(&self) -> &WorkResult {
-        let exchanges = &self.span().exchanges;
+        let exchanges = &self.span.exchanges;
         &exchanges[exchanges.len() - 1].receipt.result
     }
 

@@ -1,6 +1,6 @@
 //! A party's move, from the transcript and from its own replay.
 
-use super::bisection::{Disputed, Moves};
+use super::bisection::Disputed;
 use super::cell::Operands;
 use super::proof::Witness;
 use super::{Error, FraudProof, Interpreter, TraceProgram};
@@ -12,12 +12,6 @@ use crate::protocol::Transcript;
 #[derive(Debug)]
 pub struct Turn<'a> {
     transcript: &'a Transcript,
-    position: Position<'a>,
-}
-
-/// Where a dispute about a span or a segment stands.
-#[derive(Debug)]
-pub(super) struct Position<'a> {
     program: &'a TraceProgram,
     disputed: Disputed,
     /// The author's answer, if the challenger is to move.
@@ -57,58 +51,17 @@ pub enum NextMove {
     Prove(Box<FraudProof>),
 }
 
-/// A move whose proof, if any, has not been checked.
-pub(super) enum Choice {
-    Answer(Vec<Hash>),
-    Select(u32),
-    Prove(Witness),
-}
-
 impl<'a> Turn<'a> {
     /// The turn after `transcript`.
     pub fn new(program: &'a TraceProgram, transcript: &'a Transcript) -> Result<Self, Error> {
-        let position = Position::new(program, Moves::from_transcript(program, transcript))?;
-        Ok(Self { transcript, position })
+        let (disputed, answer) = Disputed::after(program, transcript)?;
+        if answer.is_some() == (transcript.answers.len() == transcript.selections.len()) {
+            return Err(Error::Inconsistent);
+        }
+        Ok(Self { transcript, program, disputed, answer })
     }
 
     /// What to replay.
-    pub fn need(&self) -> Need {
-        self.position.need()
-    }
-
-    /// The move.
-    ///
-    /// # Errors
-    /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves.
-    pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<NextMove, Error> {
-        let kernels = if let Replayed::State(it) = &replayed { Some(it.kernels()) } else { None };
-        Ok(match self.position.choose(replayed)? {
-            Choice::Answer(hashes) => NextMove::Answer(hashes),
-            Choice::Select(index) => NextMove::Select(index),
-            Choice::Prove(witness) => {
-                let proof = FraudProof::new(genesis, self.transcript, witness);
-                // A proof that does not hold would cost the bond.
-                if let Some(kernels) = kernels {
-                    proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
-                }
-                if proof.to_bytes().len() as u64 > FraudProof::max_bytes(genesis) {
-                    return Err(Error::Invalid("it is too large for the nodes to accept"));
-                }
-                NextMove::Prove(Box::new(proof))
-            }
-        })
-    }
-}
-
-impl<'a> Position<'a> {
-    pub fn new(program: &'a TraceProgram, moves: Moves<'a>) -> Result<Self, Error> {
-        let (disputed, answer) = Disputed::after(program, moves)?;
-        if answer.is_some() == (moves.answers.len() == moves.selections.len()) {
-            return Err(Error::Inconsistent);
-        }
-        Ok(Self { program, disputed, answer })
-    }
-
     pub fn need(&self) -> Need {
         let is_malformed = self.answer.is_some_and(|answer| !self.disputed.is_consistent(answer));
         match self.disputed.stage() {
@@ -118,8 +71,24 @@ impl<'a> Position<'a> {
         }
     }
 
-    pub fn choose(self, replayed: Replayed<'_>) -> Result<Choice, Error> {
-        let Self { program, disputed, answer } = self;
+    /// The move.
+    ///
+    /// # Errors
+    /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves.
+    pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<NextMove, Error> {
+        let kernels = if let Replayed::State(it) = &replayed { Some(it.kernels()) } else { None };
+        let Self { transcript, program, disputed, answer } = self;
+        let prove = |witness| {
+            let proof = FraudProof::new(genesis, transcript, witness);
+            // A proof that does not hold would cost the bond.
+            if let Some(kernels) = kernels {
+                proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
+            }
+            if proof.to_bytes().len() as u64 > FraudProof::max_bytes(genesis) {
+                return Err(Error::Invalid("it is too large for the nodes to accept"));
+            }
+            Ok(NextMove::Prove(Box::new(proof)))
+        };
         let (own, interpreter) = match (replayed, answer) {
             (Replayed::Hashes(hashes), _) => (hashes, None),
             (Replayed::State(mut it), _) => (it.answer(&disputed)?, Some(it)),
@@ -128,20 +97,20 @@ impl<'a> Position<'a> {
             (Replayed::Nothing, Some(answer)) if disputed.is_consistent(answer) => {
                 return Err(Error::Inconsistent);
             }
-            (Replayed::Nothing, Some(_)) => return Ok(Choice::Prove(Witness::default())),
+            (Replayed::Nothing, Some(_)) => return prove(Witness::default()),
         };
         let Some(answer) = answer else {
             return disputed
                 .is_consistent(&own)
-                .then_some(Choice::Answer(own))
+                .then_some(NextMove::Answer(own))
                 .ok_or(Error::Inconsistent);
         };
         let first = own.iter().zip(answer).position(|(own, other)| own != other);
         let selection = first.ok_or(Error::Inconsistent)?;
         let (next, selection) = (disputed.select(program, answer, selection)?, selection as u32);
-        Ok(match interpreter.filter(|_| next.is_leaf()) {
-            Some(it) => Choice::Prove(Witness { selection, openings: it.witness(&next)? }),
-            None => Choice::Select(selection),
-        })
+        match interpreter.filter(|_| next.is_leaf()) {
+            Some(it) => prove(Witness { selection, openings: it.witness(&next)? }),
+            None => Ok(NextMove::Select(selection)),
+        }
     }
 }

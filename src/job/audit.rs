@@ -25,11 +25,11 @@ pub struct Audit {
     pub(crate) receipts: Receipts,
     pub(crate) chosen: ChosenSegments,
     pub(crate) kernels: Arc<dyn Kernels>,
-    pub(super) options: AuditOptions,
+    options: AuditOptions,
     config: RunConfig,
     checkpoints: PathBuf,
-    pub(super) plan: Plan,
-    pub(super) loader: Loader,
+    plan: Plan,
+    loader: Loader,
     mesh: Mesh,
     layers: std::ops::Range<usize>,
 }
@@ -158,7 +158,7 @@ impl Audit {
     }
 
     /// A trainer with the state that the replay starts from.
-    pub(super) fn trainer(&self) -> Result<Trainer, train::Error> {
+    fn trainer(&self) -> Result<Trainer, train::Error> {
         let kernels = self.kernels.clone();
         let (plan, mesh, layers) = (&self.plan, &self.mesh, self.layers.clone());
         match &self.chosen.start.checkpoint {

@@ -102,10 +102,6 @@ pub enum Error {
     #[cfg(feature = "federation")]
     #[error(transparent)]
     Federation(#[from] super::FederationError),
-    /// A move in a dispute cannot be computed.
-    #[cfg(feature = "federation")]
-    #[error(transparent)]
-    Dispute(#[from] super::DisputeError),
     /// With several ranks: this rank's own failure, which the other ranks know of.
     #[error(transparent)]
     Shared(#[from] Arc<Error>),

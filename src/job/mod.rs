@@ -61,8 +61,6 @@ pub use crate::backend::{Config as DeviceConfig, DeviceKind};
 pub use crate::config::{Error as ConfigError, RunConfig};
 pub use crate::crypto::Hash;
 pub use crate::data::{MaxBadRecords, NamedSplit};
-#[cfg(feature = "federation")]
-pub use crate::dispute::Error as DisputeError;
 pub use crate::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 pub use crate::model::{DecodingRequest, Dims, Sampling};
 pub use crate::train::{

@@ -139,7 +139,7 @@ impl SpanEngine<'_> {
         let decision = from_rank_zero(self.world(), || {
             let replayed = match (inputs.as_ref().zip(state), &replay.need) {
                 (Some(((kernels, loader), state)), _) => {
-                    let (history, snapshot) = (Some(&self.setup.history), order.snapshot);
+                    let (history, snapshot) = (&self.setup.history, order.snapshot);
                     let (kernels, inspect) = (kernels.clone(), &mut inspect);
                     let setup =
                         InterpreterSetup { program, kernels, loader, history, snapshot, inspect };

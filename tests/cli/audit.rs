@@ -28,13 +28,6 @@ fn a_stranger_checks_a_training() {
     neuroshard(&["audit", run, "--chain", &"0".repeat(64)])
         .refused(2, &["not the published receipts"]);
 
-    // Two machines that agree have no dispute. `tests/train/disputes` has those that do not.
-    let file = temp.path().join("dispute");
-    let step = ["audit", run, "--step", "12", "--dispute", file.to_str().unwrap()];
-    assert!(neuroshard(&step).ok().stdout.contains("the second machine's turn"));
-    let other = ["--set", "device.level=portable", "--set", "model.recompute=true"];
-    assert!(neuroshard(&[&step[..], &other].concat()).ok().stdout.contains("equal "));
-
     // Another job, another step and missing receipts are each reported.
     for (args, words) in [
         (&["audit", run, "--set", "optim.lr=0.5"][..], "another job: optim.lr was"),

@@ -4,7 +4,6 @@ pub mod audit;
 pub mod bench;
 mod datasets;
 mod directory;
-pub mod dispute;
 mod genesis;
 mod genesis_inputs;
 mod genesis_plan;

@@ -8,7 +8,7 @@ use super::genesis;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
 use crate::error_chain::one_line;
-use crate::job::federation::{Verified, verify_proof_file};
+use crate::job::federation::verify_proof_file;
 
 /// Arguments of `audit verify`.
 #[derive(Debug, clap::Args)]
@@ -18,7 +18,7 @@ network and no GPU. The keys and the federation's hash are proven, but the names
 those in the proof unless you pass --genesis.
 Exit codes: 0 the proof holds, 1 it is invalid, 2 it cannot be checked.")]
 pub struct Args {
-    /// The fraud proof, or the file of a finished `audit RUN --dispute`.
+    /// The fraud proof.
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Reject the proof unless it is about the federation with this genesis file.
@@ -33,18 +33,7 @@ pub struct Args {
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let required = args.genesis.as_deref().map(genesis::load).transpose()?;
     let (proof, fraud) = match verify_proof_file(&args.file, required.as_ref()) {
-        Ok(Verified::Span(proof, fraud)) => (proof, fraud),
-        Ok(Verified::Segment(fault)) => {
-            let (text, job) = (fault.to_string(), fault.job);
-            if args.json {
-                out.json(&json!({ "valid": true, "fault": text, "signed": false, "job": job }))?;
-            } else {
-                out.line(format_args!("fault       {text}"))?;
-                out.line("unsigned    the file does not prove who wrote these answers")?;
-                out.line(format_args!("job         {job}"))?;
-            }
-            return Ok(CommandStatus::Done);
-        }
+        Ok(verified) => verified,
         Err(error) if error.is_verdict() => {
             let reason = one_line(&error);
             match args.json {

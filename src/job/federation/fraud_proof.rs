@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::crypto::Hash;
-use crate::dispute::{self, Fraud, FraudProof, SegmentDispute, SegmentFault};
+use crate::dispute::{self, Fraud, FraudProof};
 use crate::genesis::Genesis;
 use crate::ops::Kernels;
 use crate::{backend, files};
@@ -47,15 +47,6 @@ impl FraudProofError {
     }
 }
 
-/// A proof that holds.
-#[derive(Debug)]
-pub enum Verified {
-    /// It is about a span of a federation.
-    Span(Box<FraudProof>, Fraud),
-    /// It is about a segment of a plain run.
-    Segment(SegmentFault),
-}
-
 /// The kernels that check fraud proofs: one core of the CPU.
 pub fn verifier_kernels() -> Result<Arc<dyn Kernels>, backend::Unavailable> {
     backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() })
@@ -65,21 +56,13 @@ pub fn verifier_kernels() -> Result<Arc<dyn Kernels>, backend::Unavailable> {
 pub fn verify_proof_file(
     path: &Path,
     required: Option<&Genesis>,
-) -> Result<Verified, FraudProofError> {
+) -> Result<(FraudProof, Fraud), FraudProofError> {
     let bytes = read_proof(path, required.map_or(MAX_PROOF_BYTES, FraudProof::max_bytes))?;
-    match SegmentDispute::from_bytes(&bytes) {
-        Err(dispute::Error::NotAProof) => {
-            verify_proof(&bytes, required).map(|(it, fraud)| Verified::Span(it.into(), fraud))
-        }
-        Ok(_) if required.is_some() => {
-            Err(dispute::Error::Invalid("it is about a plain run, not a federation").into())
-        }
-        dispute => Ok(Verified::Segment(dispute?.verify(verifier_kernels()?)?)),
-    }
+    verify_proof(&bytes, required)
 }
 
 /// Reads a file of up to `limit` bytes.
-pub(super) fn read_proof(path: &Path, limit: u64) -> Result<Vec<u8>, FraudProofError> {
+fn read_proof(path: &Path, limit: u64) -> Result<Vec<u8>, FraudProofError> {
     let file = File::open(path).map_err(files::Error::new("read", path))?;
     let mut bytes = Vec::new();
     // A pipe has no size, so the read is bounded too.
@@ -93,7 +76,7 @@ pub(super) fn read_proof(path: &Path, limit: u64) -> Result<Vec<u8>, FraudProofE
     Ok(bytes)
 }
 
-/// As [`verify_proof_file`], for the bytes of a proof about a span.
+/// As [`verify_proof_file`], for the bytes of a proof.
 pub fn verify_proof(
     bytes: &[u8],
     required: Option<&Genesis>,
@@ -109,4 +92,4 @@ pub fn verify_proof(
 }
 
 /// The limit while the federation is unknown.
-pub(super) const MAX_PROOF_BYTES: u64 = 1 << 30;
+const MAX_PROOF_BYTES: u64 = 1 << 30;

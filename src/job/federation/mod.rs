@@ -14,7 +14,6 @@ mod member_run;
 mod overhead;
 mod pool;
 mod private_text;
-mod segment_dispute;
 
 pub use agreed_model::{AgreedModel, node_history};
 pub use archive::{Archive, ArchivedSpan};
@@ -22,7 +21,7 @@ pub use archive_audit::{ArchiveAudit, SpanVerdict};
 pub use chain::{ChainError, verify_chain};
 pub use datasets::{add_dataset, with_local_data};
 pub use error::FederationError;
-pub use fraud_proof::{Verified, verifier_kernels, verify_proof, verify_proof_file};
+pub use fraud_proof::{verifier_kernels, verify_proof, verify_proof_file};
 pub use initial_model::InitialModel;
 pub use job::{FederatedJob, federation_settings};
 pub use member_run::{MemberEvent, MemberRun, default_idle};

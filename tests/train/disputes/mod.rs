@@ -3,7 +3,6 @@
 mod games;
 mod program;
 mod proofs;
-mod segments;
 
 use std::fs;
 use std::sync::Arc;
@@ -292,7 +291,7 @@ impl Span {
             inspect(id, output);
             Ok(())
         };
-        let (loader, history) = (&self.loader, Some(&self.history));
+        let (loader, history) = (&self.loader, &self.history);
         let setup =
             InterpreterSetup { program, kernels: cpu(), loader, history, snapshot: 0, inspect };
         let state = TraceState::new(program, Some(self._temp.path().join("scratch")))?;

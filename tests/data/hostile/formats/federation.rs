@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use neuroshard::crypto::{Hash, SigningKey};
-use neuroshard::dispute::{FraudProof, SegmentDispute, TraceProgram, Turn};
+use neuroshard::dispute::{FraudProof, TraceProgram, Turn};
 use neuroshard::genesis::Genesis;
 use neuroshard::history::{History, OuterSetup, ReplayInputs};
 use neuroshard::job::{ChainError, verify_chain};
@@ -14,7 +14,7 @@ use neuroshard::protocol::{
     Action, Block, CertifiedLedger, Ledger, LightProof, Move, Payload, Rules, Transaction,
 };
 
-use super::{CPU, GOLDEN, Outcome, dir_of, ensure, read_genesis, with_checksum};
+use super::{CPU, GOLDEN, Outcome, dir_of, read_genesis};
 
 pub static GENESIS: LazyLock<Genesis> = LazyLock::new(|| golden_genesis("node"));
 pub static FEDERATION: LazyLock<Hash> = LazyLock::new(|| GENESIS.hash());
@@ -104,13 +104,4 @@ pub fn transcript(path: &Path) -> Outcome {
     transcript.answers.push(answer);
     transcript.signature = Some(signed.signature);
     Ok(proof.verify(CPU.clone()).map(drop)?)
-}
-
-pub fn segment_dispute(path: &Path) -> Outcome {
-    let bytes = fs::read(path)?;
-    let (body, _) = bytes.split_last_chunk::<32>().ok_or("no checksum")?;
-    let dispute = SegmentDispute::from_bytes(&with_checksum(body))?;
-    dispute.need(&dispute.program()?)?;
-    _ = dispute.verify(CPU.clone());
-    ensure(dispute.to_bytes() == bytes)
 }

@@ -50,7 +50,6 @@ pub const FORMATS: &[Format] = &[
     Format { path: "dataset/manifest.json", read: dataset },
     Format { path: "dataset/shard-000000.tokens", read: dataset },
     Format { path: "dataset/tokenizer.json", read: tokenizer },
-    Format { path: "dispute/segment", read: federation::segment_dispute },
     Format { path: "dispute/transcript", read: federation::transcript },
     Format { path: "hf-shards/model.safetensors.index.json", read: hugging_face },
     Format { path: "hf/config.json", read: hugging_face },
