@@ -1,4 +1,4 @@
-//! `neuroshard checkpoint show|hash|verify|diff|logits`.
+//! `neuroshard checkpoint show|hash|verify|logits`.
 
 use std::path::{Path, PathBuf};
 
@@ -6,7 +6,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::output::{Stdout, print_to_stderr};
-use super::{CommandStatus, Failure, difference, logits};
+use super::{CommandStatus, Failure, logits};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup};
 use crate::job::{checkpoints_of, find_checkpoint};
 use crate::train::{Parent, PrivacyStatement};
@@ -37,8 +37,6 @@ pub enum Command {
         /// A checkpoint or a run directory.
         dir: PathBuf,
     },
-    /// Compare the settings and tensors of two checkpoints.
-    Diff(difference::Args),
     /// Print logits as JSON, for comparison with other implementations.
     Logits(logits::Args),
 }
@@ -55,7 +53,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
             out.line(find_checkpoint(dir)?.verify(collective::single_rank().as_ref())?)?
         }
         Command::Verify { dir } => verify(dir, out)?,
-        Command::Diff(args) => return difference::run(args, out),
         Command::Logits(args) => return logits::run(args, out),
     }
     Ok(CommandStatus::Done)

@@ -10,7 +10,6 @@ mod completion;
 mod config;
 mod data;
 mod device;
-mod difference;
 mod doctor;
 mod eval;
 mod export;
@@ -85,7 +84,7 @@ enum Command {
     /// Compute differential privacy budgets for DP-SGD.
     #[command(subcommand)]
     Privacy(privacy::Command),
-    /// Inspect, hash, verify or compare checkpoints; print logits.
+    /// Inspect, hash or verify checkpoints; print logits.
     #[command(subcommand)]
     Checkpoint(checkpoint::Command),
     /// Verify a run, federation or completion by bitwise deterministic replay.

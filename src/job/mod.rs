@@ -38,13 +38,13 @@ pub use federation::FederationError;
 #[doc(hidden)]
 pub use federation::{ChainError, verify_chain};
 pub(crate) use grown_run::GrownRun;
-pub(crate) use model::{
-    CheckpointDiff, ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, TensorDiff,
-    check_directory, checkpoints_of, find_checkpoint, free_bytes, generate_tokens,
-};
 pub use model::{
     Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
     GenerationEvent, Model, ModelError, ModelOptions, Score,
+};
+pub(crate) use model::{
+    ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory, checkpoints_of,
+    find_checkpoint, free_bytes, generate_tokens,
 };
 pub use ranks::Rank;
 pub(crate) use ranks::{PeakMemory, RankMesh};

@@ -71,7 +71,7 @@ pub use evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};
 pub use growth::grow;
 pub use growth_config::GrowthConfig;
 pub use hugging_face::{ExportOptions, export_checkpoint};
-pub use identity::{NOT_PART_OF_THE_JOB, differing_settings, is_part_of_job};
+pub use identity::{NOT_PART_OF_THE_JOB, is_part_of_job};
 pub use loss_spike::{LossSpikeDetector, SpikeDecision};
 pub use loss_trend::LossTrend;
 pub use memory::{peak_resident_bytes, resident_bytes};

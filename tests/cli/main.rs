@@ -12,7 +12,6 @@ mod chats;
 mod commands;
 mod config;
 mod dataset;
-mod difference;
 mod eval;
 mod federation;
 mod fine_tuning;

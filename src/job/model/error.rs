@@ -52,9 +52,6 @@ pub enum Error {
     /// The run has no checkpoint of the requested step.
     #[error("{0} has no checkpoint of step {1}")]
     NoSuchStep(PathBuf, u64),
-    /// The bytes of a tensor (second field) in a file (first) do not match their hash.
-    #[error("{0}: the bytes of {1} are damaged")]
-    DamagedTensor(PathBuf, String),
     /// The checkpoint was imported without its tokenizer.
     #[error(
         "{0}: imported without its tokenizer, so it cannot read or write text; \

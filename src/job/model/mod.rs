@@ -4,7 +4,6 @@
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
 //! * `import`, `export`: the Hugging Face format. `diff`: compares two checkpoints.
 
-mod diff;
 mod error;
 mod evaluate;
 mod export;
@@ -27,7 +26,6 @@ use crate::ops::Kernels;
 use crate::train::{context_length, expected_weights, saved_dims};
 use crate::{backend, checkpoint, collective};
 
-pub(crate) use diff::{CheckpointDiff, TensorDiff};
 pub use error::Error as ModelError;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
 pub(crate) use export::ExportedTokenizer;
