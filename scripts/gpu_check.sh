@@ -201,7 +201,7 @@ two_ranks() {
 # Every operation beside the ceilings, with launch parameters that were measured first.
 kernels() {
   "$bin" bench kernels "${device[@]}" --sweep --table "$out/tuning.toml" --model $MODELS "${QUICK[@]}" \
-    --json "$out/kernels.jsonl" --svg "$out/roofline.svg"
+    --json "$out/kernels.jsonl"
 }
 
 # Whole steps. `mfu` is strict (6 N + 6 L H D T a token: causal attention counted once), of the peak that the

@@ -23,7 +23,6 @@ mod matmul;
 mod measure;
 mod norm;
 mod rmsnorm;
-mod roofline;
 mod rope;
 mod row;
 mod selection;
@@ -33,6 +32,5 @@ pub mod tensor_core;
 
 pub use case::{Bound, Case, CaseTensor, Fill, Prepared, Traffic};
 pub use measure::{CeilingKind, Ceilings, Effort, Measured, measure};
-pub use roofline::roofline_svg;
 pub use row::{BenchRow, Failed, MeasuredOn};
 pub use selection::{OPERATIONS, Selection, SelectionError};

@@ -18,4 +18,3 @@ pub use downsample::DownsampledSeries;
 pub use number::{format_bytes, format_duration, format_number, format_si};
 pub use style::STYLE;
 pub use svg::escape_html;
-pub(crate) use svg::{line, text};

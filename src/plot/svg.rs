@@ -21,7 +21,7 @@ pub fn escape_html(words: &str) -> String {
 }
 
 /// A straight line. `more` contains further attributes.
-pub(crate) fn line(out: &mut String, a: (f64, f64), b: (f64, f64), more: &str) {
+pub(super) fn line(out: &mut String, a: (f64, f64), b: (f64, f64), more: &str) {
     let _ = writeln!(
         out,
         "<line x1=\"{:.1}\" y1=\"{:.1}\" x2=\"{:.1}\" y2=\"{:.1}\" {more}/>",
@@ -30,7 +30,7 @@ pub(crate) fn line(out: &mut String, a: (f64, f64), b: (f64, f64), more: &str) {
 }
 
 /// Text at a position, escaped. `more` contains further attributes.
-pub(crate) fn text(out: &mut String, at: (f64, f64), anchor: &str, more: &str, words: &str) {
+pub(super) fn text(out: &mut String, at: (f64, f64), anchor: &str, more: &str, words: &str) {
     let words = escape_html(words);
     let (x, y) = at;
     let _ = writeln!(

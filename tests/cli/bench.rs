@@ -5,12 +5,12 @@ use std::fs;
 use crate::process::neuroshard;
 
 #[test]
-fn kernels_are_measured_into_a_table_lines_of_json_and_a_picture() {
+fn kernels_are_measured_into_a_table_and_lines_of_json() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();
-    let (json, svg) = (file("rows.jsonl"), file("roof.svg"));
+    let json = file("rows.jsonl");
     let mut args = vec!["bench", "kernels", "--quick", "--op", "swiglu,matmul"];
-    args.extend(["--shape", "7x40,5x6x7", "--dtype", "f32,bf16", "--json", &json, "--svg", &svg]);
+    args.extend(["--shape", "7x40,5x6x7", "--dtype", "f32,bf16", "--json", &json]);
     let ran = neuroshard(&args).ok();
     assert!(ran.stdout.contains("2.5 times that backward"), "{}", ran.stdout);
     let text = fs::read_to_string(json).unwrap();
@@ -26,7 +26,6 @@ fn kernels_are_measured_into_a_table_lines_of_json_and_a_picture() {
         assert_eq!(row["version"], env!("CARGO_PKG_VERSION"));
         assert!(row["device"].as_str().unwrap().starts_with("cpu"), "{row}");
     }
-    assert_eq!(fs::read_to_string(svg).unwrap().matches("<title>").count(), rows.len());
 }
 
 #[test]

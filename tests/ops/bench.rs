@@ -8,8 +8,8 @@ use neuroshard::bench::equal::{BitComparison, check};
 use neuroshard::bench::sweep::{SweepError, sweep};
 use neuroshard::bench::tensor_core::{CLASSES, compare};
 use neuroshard::bench::{
-    BenchRow, Case, CaseTensor, CeilingKind, Ceilings, Effort, Fill, Measured, MeasuredOn,
-    OPERATIONS, Selection, Traffic, measure, roofline_svg,
+    BenchRow, Case, CaseTensor, Ceilings, Effort, Fill, Measured, MeasuredOn, OPERATIONS,
+    Selection, Traffic, measure,
 };
 use neuroshard::model::Config;
 use neuroshard::ops::{Kernels, Precision, TensorCore, elementwise};
@@ -128,26 +128,6 @@ fn quantiles_are_nearest_ranks() {
     assert_eq!([0.2, 0.5, 0.8].map(|share| measured.quantile(share)), [1.0, 3.0, 4.0]);
     let measured = Measured { seconds: vec![7.0], ceiling: 1.0 };
     assert_eq!(measured.quantile(0.2), 7.0);
-}
-
-#[test]
-fn the_roofline_has_axes_roofs_and_points() {
-    let case = one("matmul", "forward", &[64, 64, 64]);
-    let measured = Measured { seconds: vec![1e-5], ceiling: 1e12 };
-    let row = BenchRow::new(&case, &measured, &MeasuredOn::new("a <device> & \"more\"".into()));
-    let ceilings = [(CeilingKind::Copy, 50e9), (CeilingKind::Matmul("f32"), 1e12)];
-    let picture = roofline_svg(std::slice::from_ref(&row), &ceilings, &row.origin.device);
-    for part in ["FLOP per byte", "attained FLOP/s", "copy 50 GB/s", "f32 1 TFLOP/s", "&lt;device"]
-    {
-        assert!(picture.contains(part), "no `{part}` in {picture}");
-    }
-    assert_eq!(picture.matches("<circle").count(), 2, "a point and its legend");
-    for tag in ["svg", "text", "title"] {
-        let (open, close) = (format!("<{tag}"), format!("</{tag}>"));
-        assert_eq!(picture.matches(&open).count(), picture.matches(&close).count(), "{tag}");
-    }
-    // An empty chart is still valid.
-    assert!(roofline_svg(&[], &[], "empty").ends_with("</svg>\n"));
 }
 
 /// Uses the thread count as a stand-in launch parameter.

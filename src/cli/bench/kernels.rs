@@ -11,7 +11,6 @@ use super::{Common, models, shapes, sweep};
 use crate::backend::DeviceKind;
 use crate::bench::{
     BenchRow, Case, CeilingKind, Ceilings, Effort, Failed, MeasuredOn, Selection, measure,
-    roofline_svg,
 };
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
@@ -39,9 +38,6 @@ pub struct Args {
     /// Write one line of JSON per case to this file.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Write a roofline plot (throughput against arithmetic intensity) to this file.
-    #[arg(long, value_name = "FILE")]
-    svg: Option<PathBuf>,
     /// Smoke test: call each case only twice. The timings are meaningless.
     #[arg(long)]
     quick: bool,
@@ -81,20 +77,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let kernels = device::open(&device)?;
     let origin = MeasuredOn::new(kernels.describe());
-    let report = all(kernels.as_ref(), &cases, &effort, &origin, &mut json, out)?;
-    if let Some(path) = &args.svg {
-        let title = format!("Roofline: {}", origin.device);
-        write(path, &roofline_svg(&report.rows, &report.ceilings, &title))?;
-        out.line(format_args!("roofline    {}", path.display()))?;
-    }
-    Ok(if report.failed == 0 { CommandStatus::Done } else { CommandStatus::Failed })
-}
-
-/// The results of all cases.
-struct Report {
-    rows: Vec<BenchRow>,
-    ceilings: Vec<(CeilingKind, f64)>,
-    failed: usize,
+    all(kernels.as_ref(), &cases, &effort, &origin, &mut json, out)
 }
 
 fn all(
@@ -104,7 +87,7 @@ fn all(
     origin: &MeasuredOn,
     json: &mut Option<BufWriter<File>>,
     out: &mut Stdout,
-) -> Result<Report, Failure> {
+) -> Result<CommandStatus, Failure> {
     let mut ceilings = Ceilings::new(kernels, effort)?;
     out.line(format_args!("device      {}", origin.device))?;
     let commit = origin.commit.as_deref().unwrap_or("unknown");
@@ -114,14 +97,13 @@ fn all(
     }
     out.line(CONVENTIONS)?;
     out.line(HEAD)?;
-    let (mut rows, mut failed) = (Vec::new(), 0);
+    let mut failed = 0;
     for case in cases {
         match measure(kernels, case, &mut ceilings, effort) {
             Ok(measured) => {
                 let row = BenchRow::new(case, &measured, origin);
                 out.line(table_row(&row))?;
                 append(json, &row)?;
-                rows.push(row);
             }
             Err(why) => {
                 failed += 1;
@@ -131,8 +113,7 @@ fn all(
         }
     }
     out.line("")?;
-    let ceilings = ceilings.medians();
-    for (roof, rate) in &ceilings {
+    for (roof, rate) in ceilings.medians() {
         match roof {
             CeilingKind::Copy => {
                 out.line(format_args!("ceiling     copy {:.1} GB/s", rate / 1e9))?
@@ -142,8 +123,8 @@ fn all(
             }
         }
     }
-    out.line(format_args!("measured    {} cases, {failed} failed", rows.len()))?;
-    Ok(Report { rows, ceilings, failed })
+    out.line(format_args!("measured    {} cases, {failed} failed", cases.len() - failed))?;
+    Ok(if failed == 0 { CommandStatus::Done } else { CommandStatus::Failed })
 }
 
 fn table_row(row: &BenchRow) -> String {
@@ -177,10 +158,6 @@ fn append(json: &mut Option<BufWriter<File>>, row: &impl Serialize) -> Result<()
 fn create(path: &Path) -> Result<BufWriter<File>, Failure> {
     let file = File::create(path).map_err(|e| format!("{}: {e}", path.display()))?;
     Ok(BufWriter::new(file))
-}
-
-fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    Ok(std::fs::write(path, text).map_err(|e| format!("{}: {e}", path.display()))?)
 }
 
 const CONVENTIONS: &str = "\
