@@ -1,5 +1,5 @@
 //! Collectives on 100 MB of f32. Ranks are threads, or processes that share memory. Under mpirun it
-//! also measures `MPI_Allreduce` of the MPI library.
+//! also measures them over MPI messages.
 //!
 //! `cargo bench --bench suite -- collective`, or `mpirun -np 4 target/release/deps/suite-…
 //! collective --bench`. As a test (`cargo test --benches`) a small shape runs once, on two ranks.
@@ -61,17 +61,12 @@ pub fn main() {
     }
 }
 
-/// First `MPI_Allreduce`, then our collectives: with shared memory, and with MPI messages only.
+/// With shared memory, and with MPI messages only.
 fn under_mpi(amount: Amount) {
     let mpi = Mpi::start().unwrap();
-    let (rank, size) = (mpi.rank(), mpi.size());
+    let size = mpi.size();
     let apart = (0..size as u64).collect();
-    let mut data = Some(vec![rank as f32; amount.bytes / 4]);
     let comm = new_group(mpi.clone(), vec![0; size]).unwrap();
-    let times = time(&comm, amount.rounds, || {
-        data = data.take().map(|data| mpi.mpi_all_reduce(data).unwrap());
-    });
-    report(&comm, "MPI_Allreduce of the library", 2 * size * amount.bytes, &times);
     measure(&comm, amount, "ranks of mpirun");
     measure(&new_group(mpi, apart).unwrap(), amount, "ranks by MPI only");
 }

@@ -191,14 +191,6 @@ impl Communicator for Group {
         self.make(call, |call| self.transport.all_gather(call, data, &ranges))
     }
 
-    fn all_reduce(&self, data: &mut [f32]) -> Result<(), Error> {
-        let parts = Partition::even(data.len(), self.members.len(), LINE);
-        let ranges = self.ranges(&parts, data.len(), size_of::<f32>())?;
-        let call = Call::new(Operation::AllReduce, data.len());
-        let bytes = bytemuck::cast_slice_mut(data);
-        self.make(call, |call| self.transport.all_reduce(call, bytes, &ranges))
-    }
-
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request {
         match self.address(to, tag) {
             Ok((rank, tag)) => self.world.link.send(rank, tag, bytes),
@@ -253,6 +245,3 @@ const COLLECTIVES: u32 = MAX_TAG;
 
 /// Sequence number of the first call after the group was formed.
 const FIRST_CALL: u64 = 2;
-
-/// Number of f32 in a cache line: two ranks never sum in the same line.
-const LINE: usize = 16;

@@ -176,20 +176,6 @@ impl GroupTransport {
         }
     }
 
-    /// Every f32 becomes its sum, on all ranks.
-    pub fn all_reduce(
-        &self,
-        call: &Call,
-        data: &mut [u8],
-        ranges: &[Range<usize>],
-    ) -> Result<(), Error> {
-        if let Route::SharedMemory(host) = &self.route {
-            return host.all_reduce(call, data, &[ranges.to_vec()]);
-        }
-        self.reduce_scatter(call, data, ranges)?;
-        self.all_gather(call, data, ranges)
-    }
-
     /// Number of ranks per host.
     fn local(&self, across: &GroupLink) -> usize {
         self.group_link.size() / across.size()

@@ -208,7 +208,7 @@ mod tests {
         fn send(&self, to: usize, tag: u32, mut bytes: Vec<u8>) -> Request {
             if bytes.len() == FRAME {
                 let mut frame: Frame = bytemuck::pod_read_unaligned(&bytes);
-                let sum = frame.call.operation == Operation::AllReduce as u32;
+                let sum = frame.call.operation == Operation::ReduceScatter as u32;
                 frame.contributors += u64::from(sum);
                 bytes.copy_from_slice(bytemuck::bytes_of(&frame));
             }

@@ -63,7 +63,6 @@ fn cases(link: &Arc<Mpi>) {
             ok(name, how);
         }
     }
-    library_sum_is_there_to_compare_with(link);
     if link.rank() == 0 {
         println!("all cases ok on {} ranks over {}", link.size(), link.describe());
     }
@@ -124,13 +123,6 @@ fn start() {
     if job.world.rank() == 0 {
         println!("started {} ranks over {}", job.world.size(), job.transport);
     }
-}
-
-fn library_sum_is_there_to_compare_with(link: &Mpi) {
-    let mine: Vec<f32> = (0..1000).map(|i| (i * (link.rank() + 1)) as f32).collect();
-    let sum = link.mpi_all_reduce(mine).unwrap();
-    let ranks: usize = (1..=link.size()).sum();
-    assert!(sum.iter().enumerate().all(|(i, x)| *x == (i * ranks) as f32));
 }
 
 /// The others wait for a message of the last rank, which panics on another thread.

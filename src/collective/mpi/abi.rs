@@ -7,14 +7,14 @@
 //! zero. Arrays of handles have different layouts and are never passed.
 
 use std::ffi::{c_int, c_void};
-use std::{fmt, ptr};
+use std::fmt;
 
 use libloading::os::unix::Library;
 
 use super::library::Api;
 use crate::backend::dynamic_library::MissingSymbol;
 
-/// A handle of MPI: a communicator, a type, an operation, a request.
+/// A handle of MPI: a communicator, a type, a request.
 pub type Handle = usize;
 
 /// One of the three binary interfaces in use.
@@ -35,14 +35,8 @@ pub struct Constants {
     pub world: Handle,
     /// `MPI_BYTE`.
     pub byte: Handle,
-    /// `MPI_FLOAT`.
-    pub float: Handle,
-    /// `MPI_SUM`.
-    pub sum: Handle,
     /// `MPI_ERRORS_RETURN`.
     pub errors_return: Handle,
-    /// `MPI_IN_PLACE`.
-    pub in_place: *const c_void,
     /// `MPI_TAG_UB`.
     pub tag_bound_key: c_int,
     /// `MPI_THREAD_FUNNELED`.
@@ -70,30 +64,21 @@ impl Abi {
             Self::OpenMpi => Constants {
                 world: address("ompi_mpi_comm_world")?,
                 byte: address("ompi_mpi_byte")?,
-                float: address("ompi_mpi_float")?,
-                sum: address("ompi_mpi_op_sum")?,
                 errors_return: address("ompi_mpi_errors_return")?,
-                in_place: ptr::without_provenance(1),
                 tag_bound_key: 0,
                 funneled: 1,
             },
             Self::Mpich => Constants {
                 world: 0x4400_0000,
                 byte: 0x4c00_010d,
-                float: 0x4c00_040a,
-                sum: 0x5800_0003,
                 errors_return: 0x5400_0001,
-                in_place: ptr::without_provenance(usize::MAX),
                 tag_bound_key: 0x6440_0001,
                 funneled: 1,
             },
             Self::Standard => Constants {
                 world: 0x101,
                 byte: 0x247,
-                float: 0x210,
-                sum: 0x21,
                 errors_return: 0x143,
-                in_place: ptr::without_provenance(1),
                 tag_bound_key: 501,
                 funneled: 1024,
             },

@@ -45,8 +45,6 @@ pub trait Calls: Sized {
     /// Lets the library make progress. Returns the number of received bytes when the transfer has
     /// ended (any number for a send). Must not be called again after that.
     fn test(&self, pending: &mut Self::Pending) -> Result<Option<usize>, MpiError>;
-    /// In-place all-reduce in the library's own order. At most 2^31 - 1 elements.
-    fn all_reduce(&self, data: &mut [f32]) -> Result<(), MpiError>;
     /// Ends MPI in this process. All ranks must call it.
     fn finalize(&self) -> Result<(), MpiError>;
     /// A function that aborts the job. Other threads may call it if the owner thread hangs.

@@ -20,8 +20,6 @@ pub enum MpiError {
     Negative(c_int),
     #[error("the library does not report its largest tag")]
     NoTagBound,
-    #[error("more than 2^31 - 1 elements")]
-    TooLong,
     #[error(transparent)]
     Load(#[from] super::library::MpiLoadError),
 }

@@ -107,10 +107,6 @@ impl Calls for Fake {
         Ok(Some(len))
     }
 
-    fn all_reduce(&self, _: &mut [f32]) -> Result<(), MpiError> {
-        Err(MpiError::Code(1, "there is no sum".into()))
-    }
-
     fn finalize(&self) -> Result<(), MpiError> {
         self.world.lock().unwrap().finalized.push(self.rank);
         Ok(())

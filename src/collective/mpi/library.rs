@@ -31,8 +31,6 @@ library_calls! {
     irecv = "MPI_Irecv": fn(*mut c_void, c_int, Handle, c_int, c_int, Handle, *mut Handle) -> c_int;
     test = "MPI_Test": fn(*mut Handle, *mut c_int, *mut Status) -> c_int;
     get_count = "MPI_Get_count": fn(*const Status, Handle, *mut c_int) -> c_int;
-    all_reduce = "MPI_Allreduce":
-        fn(*const c_void, *mut c_void, c_int, Handle, Handle, Handle) -> c_int;
 }
 
 impl Api {
@@ -231,14 +229,6 @@ impl Calls for Loaded {
         let rc = unsafe { (self.api.get_count)(&status, self.constants.byte, &mut count) };
         self.check(rc)?;
         Ok(Some(usize::try_from(count).unwrap_or(0)))
-    }
-
-    fn all_reduce(&self, data: &mut [f32]) -> Result<(), MpiError> {
-        let len = c_int::try_from(data.len()).map_err(|_| MpiError::TooLong)?;
-        let Constants { in_place, float, sum, world, .. } = self.constants;
-        let at = data.as_mut_ptr().cast();
-        // SAFETY: `len` floats lie there, borrowed for the time of this blocking call.
-        self.check(unsafe { (self.api.all_reduce)(in_place, at, len, float, sum, world) })
     }
 
     fn finalize(&self) -> Result<(), MpiError> {

@@ -86,14 +86,6 @@ impl Mpi {
         Ok(mpi)
     }
 
-    /// In place: the library's own `MPI_Allreduce`, in its own order. Only for benchmarks. Training
-    /// never uses it, because its sums depend on the number of ranks.
-    pub fn mpi_all_reduce(&self, data: Vec<f32>) -> Result<Vec<f32>, Error> {
-        let (end, result) = sync_channel(1);
-        self.submit(MpiCommand::AllReduce(data, end));
-        result.recv().unwrap_or(Err(Error::Lost { rank: self.rank }))
-    }
-
     /// Sends a command to the owner thread. If that thread has ended, the completion is dropped,
     /// and the waiting code gets an error.
     fn submit(&self, job: MpiCommand) {

@@ -22,8 +22,6 @@ pub enum MpiCommand {
     Send(Message, Vec<u8>),
     /// Receives this many bytes.
     Receive(Message, usize),
-    /// The library's own sum over all ranks, for comparison.
-    AllReduce(Vec<f32>, std::sync::mpsc::SyncSender<Result<Vec<f32>, Error>>),
     /// Ends all ranks.
     Abort(i32),
 }
@@ -105,11 +103,6 @@ impl<C: Calls> Owner<C> {
             }
             MpiCommand::Receive(Message { peer, tag, completion }, len) => {
                 Transfer::receive(calls, peer, tag + 1, len, piece, Some(completion))
-            }
-            MpiCommand::AllReduce(mut data, end) => {
-                let result = calls.all_reduce(&mut data).map_err(|e| e.during("MPI_Allreduce"));
-                let _ = end.send(result.map(|()| data));
-                return;
             }
             MpiCommand::Abort(code) => return (calls.aborter())(code),
         };

@@ -1,13 +1,9 @@
 //! Collectives among the ranks of one host.
 //!
-//! The buffer is processed in cache-sized steps of one chunk per part. In each step a rank copies
-//! its terms of the others' chunks into shared memory, sums its own chunk of the previous step in
-//! tree order, and copies out the others' sums of the step before that. Buffers are
-//! double-buffered, so one barrier per step suffices.
-//!
-//! For a buffer of M bytes, an all-reduce reads and writes M bytes of each rank's memory once,
-//! which is the minimum. The rest is traffic between caches: M (1 - 1/n) copied in, as much read
-//! for the sums, M/n written, M (1 - 1/n) copied out.
+//! The buffer is processed in cache-sized steps of one chunk per part. In each step of a
+//! reduce-scatter, a rank copies its terms of the others' chunks into shared memory, and sums its
+//! own chunk of the previous step in tree order. Buffers are double-buffered, so one barrier per
+//! step suffices.
 
 mod barrier;
 mod region;
@@ -94,30 +90,9 @@ impl SharedMemoryGroup {
                 active.put_terms(data, step);
             }
             if i > 0 {
-                active.sum(data, &steps[i - 1], Keep::Here);
+                active.sum(data, &steps[i - 1]);
             }
             if i < steps.len() {
-                active.wait()?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Every f32 becomes its sum over all ranks.
-    pub fn all_reduce(&self, call: &Call, data: &mut [u8], blocks: &Blocks) -> Result<(), Error> {
-        let mut active = self.begin_call(call, 0)?;
-        let steps = self.steps(blocks);
-        for i in 0..steps.len() + 2 {
-            if let Some(step) = steps.get(i) {
-                active.put_terms(data, step);
-            }
-            if let Some(step) = i.checked_sub(1).and_then(|i| steps.get(i)) {
-                active.sum(data, step, Keep::ForAll);
-            }
-            if i >= 2 {
-                active.take_sums(data, &steps[i - 2]);
-            }
-            if i < steps.len() + 1 {
                 active.wait()?;
             }
         }
@@ -233,13 +208,6 @@ impl Step {
     }
 }
 
-/// Where the sum is needed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Keep {
-    Here,
-    ForAll,
-}
-
 /// A call that is running.
 struct ActiveCall<'a> {
     host: &'a SharedMemoryGroup,
@@ -250,13 +218,12 @@ struct ActiveCall<'a> {
 }
 
 // Why the buffers may be read and written, for all `unsafe` blocks below. A rank writes only its
-// own buffers, `terms(self, step)` and `sums(self, step - 1)`, and reads others' `terms(_, step -
-// 1)` and `sums(_, step - 2)`. Between two steps all ranks meet at a barrier, and no rank writes
-// before the barrier that follows the last read: what is written in step s under one parity is read
-// until the end of step s + 1 (terms) or s + 1 after the sum's own step (sums), and written again
-// in s + 2 or later. All ranks take the same steps, because the first barrier of a call has
-// compared the calls. A rank that leaves a call early, by an error or a panic, makes no further
-// call, so its buffers stay as they are.
+// own buffer, `terms(self, step)`, and reads others' `terms(_, step - 1)`. Between two steps all
+// ranks meet at a barrier, and no rank writes before the barrier that follows the last read: what
+// is written in step s under one parity is read until the end of step s + 1, and written again in
+// s + 2 or later. All ranks take the same steps, because the first barrier of a call has compared
+// the calls. A rank that leaves a call early, by an error or a panic, makes no further call, so its
+// buffers stay as they are.
 impl ActiveCall<'_> {
     /// Copies this rank's terms for the others' sums into shared memory.
     fn put_terms(&self, data: &[u8], step: &Step) {
@@ -288,9 +255,8 @@ impl ActiveCall<'_> {
         unsafe { terms.copy_to_nonoverlapping(bytes.as_mut_ptr(), bytes.len()) };
     }
 
-    /// Sums this rank's chunk of the previous step in place, and also for the others if they need
-    /// it.
-    fn sum(&self, data: &mut [u8], step: &Step, keep: Keep) {
+    /// Sums this rank's chunk of the previous step in place.
+    fn sum(&self, data: &mut [u8], step: &Step) {
         let SharedMemoryGroup { rank: me, size, ref region, .. } = *self.host;
         let chunk = region.layout().chunk;
         let own: &mut [f32] = bytemuck::cast_slice_mut(&mut data[step.of(me)]);
@@ -317,25 +283,6 @@ impl ActiveCall<'_> {
                 sum::tree(block, &(0..size).map(of).collect::<Vec<_>>());
             }
             own.copy_from_slice(block);
-            if keep == Keep::ForAll {
-                let sums = region.sums(me, before).cast::<f32>();
-                // SAFETY: `end` is within the chunk; nobody reads it now (see the comment at the
-                // top).
-                unsafe { sums.add(start).copy_from_nonoverlapping(block.as_ptr(), block.len()) };
-            }
-        }
-    }
-
-    /// Copies out the others' sums from two steps ago.
-    fn take_sums(&self, data: &mut [u8], step: &Step) {
-        let SharedMemoryGroup { rank: me, size, ref region, .. } = *self.host;
-        for rank in (0..size).filter(|rank| *rank != me) {
-            let bytes = &mut data[step.of(rank)];
-            assert!(bytes.len() <= region.layout().chunk, "the buffer is too small");
-            let sums = region.sums(rank, self.clock.step.wrapping_sub(2));
-            // SAFETY: within the buffer by the assertion above; nobody writes it now (see the
-            // comment at the top).
-            unsafe { sums.copy_to_nonoverlapping(bytes.as_mut_ptr(), bytes.len()) };
         }
     }
 
@@ -376,7 +323,7 @@ mod tests {
         let world = Arc::new(World::new(link, vec![0; 2]));
         let (first, address, _held) = SharedMemoryGroup::create(world.clone(), vec![0, 1]).unwrap();
         let second = SharedMemoryGroup::join(world, vec![0, 1], 1, address).unwrap();
-        let call = Call::new(Operation::AllReduce, 0);
+        let call = Call::new(Operation::ReduceScatter, 0);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut active = second.begin_call(&call, 0).unwrap();
@@ -384,7 +331,7 @@ mod tests {
                 counts.iter().for_each(|count| count.store(0, Ordering::Relaxed));
                 assert!(matches!(active.wait(), Err(Error::Contributors { want: 2, got: 1 })));
             });
-            let refused = first.all_reduce(&call, &mut [], &[vec![0..0; 2]]);
+            let refused = first.reduce_scatter(&call, &mut [], &[vec![0..0; 2]]);
             assert!(matches!(refused, Err(Error::Contributors { want: 2, got: 1 })), "{refused:?}");
         });
         assert!(first.barrier(&call, 0).is_err(), "a call succeeds after a failure");

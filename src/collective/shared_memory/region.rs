@@ -144,12 +144,6 @@ impl Region {
         self.buffer((rank * 2 + (step % 2) as usize) * ranks * chunk, ranks * chunk)
     }
 
-    /// Start of the buffer for the sums of rank `rank` in steps of this parity: one chunk.
-    pub fn sums(&self, rank: usize, step: u64) -> *mut u8 {
-        let Layout { ranks, chunk } = self.layout;
-        self.buffer(2 * ranks * ranks * chunk + (rank * 2 + (step % 2) as usize) * chunk, chunk)
-    }
-
     fn buffer(&self, at: usize, len: usize) -> *mut u8 {
         let at = self.layout.control() + at;
         assert!(at + len <= self.layout.bytes(), "outside the region");
@@ -170,6 +164,6 @@ impl Layout {
 
     fn bytes(self) -> usize {
         let Self { ranks, chunk } = self;
-        self.control() + 2 * ranks * ranks * chunk + 2 * ranks * chunk
+        self.control() + 2 * ranks * ranks * chunk
     }
 }
