@@ -1,12 +1,13 @@
-//! The audits that the node orders: claiming one, replaying its span, and testifying.
+//! The audits and dispute turns that the node orders: claiming one, having the engine compute it
+//! (`replay.rs`, `disputes.rs`), and handing the testimony or move to the node.
 
 use std::time::Duration;
 
 use super::trainer::{Exit, Report};
-use super::{Error, MemberTrainer, ReplayOutcome, TrainingEvent, from_rank_zero};
+use super::{Error, MemberTrainer, MoveOutcome, ReplayOutcome, TrainingEvent, from_rank_zero};
 use crate::error_chain;
 use crate::protocol::participant::AuditOrder;
-use crate::protocol::{AuditFinding, Testimony};
+use crate::protocol::{AuditFinding, Move, Testimony, Transcript};
 use crate::spool::Spool;
 
 impl MemberTrainer<'_> {
@@ -46,7 +47,7 @@ impl MemberTrainer<'_> {
         })
     }
 
-    pub(super) fn can_audit(&self, order: &AuditOrder) -> bool {
+    fn can_audit(&self, order: &AuditOrder) -> bool {
         self.setup.replays.contains(order.arithmetic)
             && !self
                 .postponed
@@ -55,7 +56,7 @@ impl MemberTrainer<'_> {
     }
 
     /// Notes that an order is done, or that it has failed and when to `retry` it.
-    pub(super) fn conclude(&mut self, order: &AuditOrder, retry: Option<Duration>) {
+    fn conclude(&mut self, order: &AuditOrder, retry: Option<Duration>) {
         self.postponed.retain(|(_, until)| *until > self.now);
         match retry {
             Some(after) => self.postponed.push((order.clone(), self.now + after)),
@@ -115,10 +116,63 @@ impl MemberTrainer<'_> {
             outcome => Some(outcome),
         })
     }
+
+    /// Whether the member is a party to an open dispute that these ranks can play. Collective.
+    pub(super) fn has_disputes(&self) -> Result<bool, Error> {
+        let disputed = || Ok(self.setup.spool.disputed_arithmetics()?);
+        Ok(from_rank_zero(self.engine.world(), disputed)?.0 & self.setup.replays.0 != 0)
+    }
+
+    /// Whether the member is to move in a dispute on which no other process works. Collective.
+    pub(super) fn has_turn(&self) -> Result<bool, Error> {
+        let is_turn = |order: &AuditOrder| order.dispute.is_some() && self.can_audit(order);
+        from_rank_zero(self.engine.world(), || Ok(self.setup.spool.claim_audit(is_turn)?.is_some()))
+    }
+
+    /// One turn. A computation that fails for a local reason gives no move.
+    fn take_turn(
+        &mut self,
+        order: &AuditOrder,
+        transcript: &Transcript,
+        report: Report<'_>,
+    ) -> Result<(), Exit> {
+        let (dispute, begun, spool) = (transcript.id, self.now, self.setup.spool);
+        let (mut played, mut retry) = (None, LONG_RETRY);
+        let genesis = self.engine.setup.genesis;
+        let warn = |why: &str| {
+            let (author, first) = (genesis.member_name(&order.span.author), order.span.first);
+            tracing::warn!("cannot move in the dispute about {author} from round {first}: {why}");
+        };
+        let mut is_wanted = || is_pending(spool, order);
+        let outcome = match self.setup.behavior.move_without_replay(transcript) {
+            Some(outcome) => Ok(outcome),
+            None => self.engine.play(order, transcript, &mut is_wanted),
+        };
+        match outcome {
+            Ok(MoveOutcome::Played(action, proof)) => {
+                let own = Move { dispute, after: transcript.hash(), action };
+                from_rank_zero(self.engine.world(), || Ok(spool.write_move(&own, &proof)?))?;
+                played = Some(own.action);
+            }
+            // The dispute has ended, or the turn stays pending for the next trainer.
+            Ok(MoveOutcome::Interrupted(_)) => return self.observe(report),
+            Ok(MoveOutcome::Withheld(why)) => {
+                self.engine.outer.forget();
+                warn(&why);
+            }
+            Err(error) => retry = retry_after(error, warn)?,
+        }
+        let observed = self.observe(report);
+        // The member's clock is running, so there must be time for several attempts.
+        let soon = Duration::from_secs(genesis.federation.audit_window_s) / MIN_ATTEMPTS;
+        self.conclude(order, played.is_none().then_some(retry.min(soon)));
+        report(&TrainingEvent::Moved { dispute, action: played, time: self.now - begun });
+        observed
+    }
 }
 
 /// Whether the node still waits for the result of an order, as far as the spool can be read.
-pub(super) fn is_pending(spool: &Spool, order: &AuditOrder) -> bool {
+fn is_pending(spool: &Spool, order: &AuditOrder) -> bool {
     spool.pending_audits().map_or(true, |all| all.iter().any(|it| is_same_task(it, order)))
 }
 
@@ -128,7 +182,7 @@ fn is_same_task(one: &AuditOrder, other: &AuditOrder) -> bool {
 }
 
 /// When to try a failed replay again, after a warning. Fails if the trainer cannot continue.
-pub(super) fn retry_after(error: Error, warn: impl Fn(&str)) -> Result<Duration, Error> {
+fn retry_after(error: Error, warn: impl Fn(&str)) -> Result<Duration, Error> {
     match error {
         Error::History { is_missing: true, cause, .. } => {
             warn(&cause);
@@ -145,4 +199,6 @@ pub(super) fn retry_after(error: Error, warn: impl Fn(&str)) -> Result<Duration,
 /// When to try an audit again whose history was incomplete.
 const SHORT_RETRY: Duration = Duration::from_secs(30);
 /// The same after any other failure.
-pub(super) const LONG_RETRY: Duration = Duration::from_secs(3600);
+const LONG_RETRY: Duration = Duration::from_secs(3600);
+/// How often a failed move can be tried within the audit window.
+const MIN_ATTEMPTS: u32 = 16;

@@ -21,7 +21,6 @@ mod error;
 mod events;
 mod heldout;
 mod job;
-mod moves;
 mod outer_state;
 mod rank_zero;
 mod replay;
