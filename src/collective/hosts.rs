@@ -48,11 +48,6 @@ impl Hosts {
         &self.names[rank]
     }
 
-    /// Number of hosts.
-    pub fn count(&self) -> usize {
-        self.first.iter().enumerate().filter(|(rank, first)| *rank as u64 == **first).count()
-    }
-
     /// The ranks of every host, ascending. Hosts are ordered by their first ranks.
     pub fn by_host(&self) -> Vec<Vec<usize>> {
         let ranks = 0..self.first.len();
@@ -154,7 +149,7 @@ mod tests {
         for (rank, thread) in threads.into_iter().enumerate() {
             let hosts = thread.join().unwrap().unwrap();
             assert_eq!(hosts.host_ids(), [0, 0, 0]);
-            assert_eq!((hosts.count(), hosts.local_rank()), (1, rank));
+            assert_eq!(hosts.local_rank(), rank);
             assert_eq!(hosts.local_ranks(), [0, 1, 2]);
             assert_eq!(hosts.name(2), host_name());
         }
@@ -164,7 +159,7 @@ mod tests {
     fn ranks_are_local_to_their_host_only() {
         let names = ["a", "b", "a", "b"].map(String::from).to_vec();
         let hosts = Hosts { first: vec![0, 1, 0, 1], names, rank: 3 };
-        assert_eq!((hosts.count(), hosts.local_rank()), (2, 1));
+        assert_eq!(hosts.local_rank(), 1);
         assert_eq!(hosts.local_ranks(), [1, 3]);
         assert_eq!(hosts.by_host(), [[0, 2], [1, 3]]);
     }
