@@ -37,19 +37,6 @@ pub fn grow(
                    with the other one from the result";
         return Err(mismatch(why).into());
     }
-    write_grown(saved, plan, config, attachments, checkpoints)
-}
-
-/// Writes the state of `saved`, grown to the model of `plan`, as the first checkpoint of `plan`.
-fn write_grown(
-    saved: &SavedCheckpoint,
-    plan: &Plan,
-    config: &str,
-    attachments: Vec<Attachment>,
-    checkpoints: &Path,
-) -> Result<(PathBuf, Hash), Error> {
-    let mismatch =
-        |what: &str| checkpoint::Error::Mismatch { path: saved.path().into(), what: what.into() };
     let (Some(growth), Some(parent)) = (plan.growth, plan.parent) else {
         return Err(mismatch("the run does not grow its model").into());
     };
