@@ -48,7 +48,7 @@ pub use input::{DEFAULT_FIELD, NamedSplit, is_prepared};
 pub use left_out::{LeftOut, MaxBadRecords, list_names};
 pub use loader::{Config, Dataset, Loader};
 pub use manifest::{Manifest, ShardEntry};
-pub use mixture::{MixtureSource, WeightedDir, mixture_hash};
+pub use mixture::{MixtureSource, WeightedDir};
 pub use opening::verify_tokens;
 pub use permutation::Permutation;
 pub use prepare::{Options, PrepareProgress, PrepareStage, ProgressFn, prepare};

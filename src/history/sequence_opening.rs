@@ -6,13 +6,12 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Bundle;
 use super::bundle::INDEX_FILE;
-use crate::crypto::{ByteSlice, Hash};
+use crate::crypto::ByteSlice;
 use crate::data::{self, Batch, Corpus, DataError, Dataset, Loader, Manifest};
 use crate::genesis::Genesis;
 use crate::protocol::{BlobRef, DataSource};
-use crate::train::Plan;
 
-/// Proves which tokens a public member or a plain run reads at a place of a step's batch.
+/// Proves which tokens a public member reads at a place of a step's batch.
 ///
 /// It has whole manifests, because the order of the sequences depends on a flat hash of all shards.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
@@ -69,49 +68,14 @@ impl SequenceOpening {
         };
         let first = step.checked_mul(train.batch_sequences as u64)?;
         let position = first.checked_add(index as u64).filter(|_| index < train.batch_sequences)?;
-        self.tokens_at(&manifests, federation.seed, train.seq_len, position)
-    }
-
-    /// Like [`Self::verify`], in a plain run on the dataset with the hash `dataset`. `weights` are
-    /// those of its mixture, if it is one.
-    pub fn verify_in_run(
-        &self,
-        plan: &Plan,
-        dataset: Hash,
-        weights: &[u32],
-        synthetic_seed: u64,
-        step: u64,
-        index: usize,
-    ) -> Option<Batch> {
-        let manifests =
-            self.datasets.iter().map(DatasetFiles::parse).collect::<Option<Vec<_>>>()?;
-        let manifests =
-            Vec::from_iter(manifests.into_iter().zip(weights.iter().copied().chain([1])));
-        let found = match &manifests[..] {
-            [] => {
-                let config = data::Config { synthetic_seed, ..Default::default() };
-                let synthetic = Dataset::open(&config, plan.dims.vocab).ok()?;
-                (synthetic.hash() == dataset).then_some(())?;
-                return plan.loader(synthetic.into()).ok()?.sequences(step, index, 1).ok();
-            }
-            [(only, _)] => only.dataset_hash(),
-            all => data::mixture_hash(all.iter().map(|(it, weight)| (it.dataset_hash(), *weight))),
-        };
-        let position = plan.next_sequence(step).checked_add(index as u64)?;
-        (found == dataset && index < plan.train.batch_sequences).then_some(())?;
-        self.tokens_at(&manifests, plan.seed, plan.train.seq_len, position)
-    }
-
-    /// The sequence at `position` in the order of these authenticated datasets.
-    fn tokens_at(
-        &self,
-        manifests: &[(Manifest, u32)],
-        seed: u64,
-        seq_len: usize,
-        position: u64,
-    ) -> Option<Batch> {
-        let (mut batch, seq_len) = (Batch::default(), seq_len.try_into().ok()?);
-        batch.push(&data::verify_tokens(manifests, seed, seq_len, position, &self.tokens)?);
+        let (mut batch, seq_len) = (Batch::default(), train.seq_len.try_into().ok()?);
+        batch.push(&data::verify_tokens(
+            &manifests,
+            federation.seed,
+            seq_len,
+            position,
+            &self.tokens,
+        )?);
         Some(batch)
     }
 }

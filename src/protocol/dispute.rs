@@ -129,7 +129,7 @@ impl Action {
 }
 
 /// Decodes at most [`MAX_ANSWERS`] answers. An empty one takes six times its bytes in memory.
-pub fn read_answers(reader: &mut impl io::Read) -> io::Result<Vec<Vec<Hash>>> {
+fn read_answers(reader: &mut impl io::Read) -> io::Result<Vec<Vec<Hash>>> {
     match u32::deserialize_reader(reader)? as usize {
         count @ ..=MAX_ANSWERS => (0..count).map(|_| Vec::deserialize_reader(reader)).collect(),
         _ => Err(io::ErrorKind::InvalidData.into()),
