@@ -28,6 +28,11 @@ impl Aggregator {
         Self { config: *config }
     }
 
+    /// Its settings.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
     /// Overwrites `out` (flat, of `layout`) with the aggregate of `inputs`, one per peer, in any
     /// order.
     ///

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Error, OuterSetup};
-use crate::aggregate::{self, AggregationStats, Input, RoundLimits, UpdateStats};
+use crate::aggregate::{self, AggregationStats, Input, RoundLimits, Rule, UpdateStats};
 use crate::codec::{Slab, UpdateFile};
 use crate::crypto::PeerId;
 use crate::diloco::RankPlace;
@@ -89,7 +89,8 @@ impl OpenExchange {
 
     /// What the slabs so far have shown.
     pub fn outcome(&self) -> OuterStep {
-        OuterStep { outvoted: outvoted(&self.stats.peers), skipped: self.skipped.clone() }
+        let outvoted = outvoted(self.setup.aggregator.config().rule, &self.stats.peers);
+        OuterStep { outvoted, skipped: self.skipped.clone() }
     }
 
     fn blame(&self, peer: PeerId, source: codec::Error) -> Error {
@@ -110,9 +111,9 @@ pub fn verify_blob(path: &Path, blob: BlobRef) -> Result<(), Error> {
     Ok(())
 }
 
-/// The members whose updates got almost no weight as outliers. Rules also drop an update that is
-/// only slightly farther than the rest, which is not worth reporting.
-fn outvoted(updates: &[UpdateStats]) -> Vec<PeerId> {
+/// The members whose updates got almost no weight as outliers. Rules other than the filtered mean
+/// also drop an update that is only slightly farther than the rest, which is not worth reporting.
+fn outvoted(rule: Rule, updates: &[UpdateStats]) -> Vec<PeerId> {
     let median = |number: fn(&UpdateStats) -> f64| {
         let mut all: Vec<f64> = updates.iter().map(number).collect();
         all.sort_by(f64::total_cmp);
@@ -121,7 +122,8 @@ fn outvoted(updates: &[UpdateStats]) -> Vec<PeerId> {
     let (distance, norm) = (median(|update| update.distance), median(|update| update.norm));
     let is_other = |update: &&UpdateStats| {
         let is_far = update.distance > FAR * distance || update.norm * 10.0 < norm;
-        is_far && update.weight.is_some_and(|weight| weight < LITTLE_WEIGHT * update.share)
+        (is_far || rule == Rule::FilteredMean)
+            && update.weight.is_some_and(|weight| weight < LITTLE_WEIGHT * update.share)
     };
     updates.iter().filter(is_other).map(|update| update.peer).collect()
 }
@@ -130,3 +132,20 @@ fn outvoted(updates: &[UpdateStats]) -> Vec<PeerId> {
 const LITTLE_WEIGHT: f64 = 0.25;
 /// ... and if it is this many times as far from the aggregate as usual.
 const FAR: f64 = 2.0;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The distances are those of updates with cosines of 0.08, as in the reference run.
+    #[test]
+    fn a_sign_flip_among_nearly_orthogonal_updates_is_reported() {
+        let updates = [0, 1, 2, 3].map(|index| {
+            let (weight, distance) = if index < 3 { (Some(0.33), 0.78) } else { (Some(0.0), 1.24) };
+            let (peer, capped_chunks) = (PeerId::from_index(index), 0);
+            UpdateStats { peer, share: 0.25, norm: 1.0, clip: 1.0, weight, distance, capped_chunks }
+        });
+        assert_eq!(outvoted(Rule::FilteredMean, &updates), [updates[3].peer]);
+        assert_eq!(outvoted(Rule::MultiKrum, &updates), []);
+    }
+}

@@ -125,6 +125,11 @@ impl<'a> SpanEngine<'a> {
         public.map_or_else(|| self.setup.jobs.public_data(), |worker| &worker.loader).clone()
     }
 
+    /// The mixture of the current span.
+    pub(super) fn sources(&self) -> &[DataSource] {
+        self.worker.as_ref().map_or(&[], |worker| &worker.sources)
+    }
+
     pub(super) fn cluster_mut(&mut self) -> &mut Cluster {
         let Some(worker) = &mut self.worker else { unreachable!("a span has begun") };
         &mut worker.cluster

@@ -76,7 +76,14 @@ impl SpanEngine<'_> {
         let outcome = evaluate_sources(&loader, train.eval_sequences, &mesh, stop, &mut |batch| {
             trainer.losses(batch)
         });
-        let (EvalOutcome::Done(found), sources) = outcome? else { return Ok(None) };
+        let (EvalOutcome::Done(found), mut sources) = outcome? else { return Ok(None) };
+        // A dataset's directory is named by a hash, which tells a reader nothing.
+        for (index, source) in self.sources().iter().enumerate() {
+            let prefix = format!("{index}-");
+            if let Some(record) = sources.iter_mut().find(|it| it.source.starts_with(&prefix)) {
+                record.source = prefix + &self.setup.genesis.member_name(&source.contributor);
+            }
+        }
         let record = EvalRecord {
             step: exchange,
             loss: found.loss,

@@ -173,12 +173,20 @@ impl Chart {
         let middle = TOP + PLOT_HEIGHT / 2.0;
         let turned = format!("transform=\"rotate(-90 11 {middle})\"");
         text(out, (11.0, middle), "middle", &turned, &self.y.label);
-        for ((_, value), number) in self.vertical_lines.iter().zip(1..) {
+        for ((_, value), number) in self.vertical_lines.iter().zip(1_usize..) {
             let Some(at) = ranges[0].position(*value).map(|p| LEFT + p * PLOT_WIDTH) else {
                 continue;
             };
             line(out, (at, TOP), (at, bottom), "class=\"ref\"");
-            text(out, (at + 3.0, TOP + 11.0), "start", "", &number.to_string());
+            let above =
+                self.vertical_lines[..number - 1].iter().filter(|it| it.1 == *value).count();
+            text(
+                out,
+                (at + 3.0, TOP + 11.0 * (above + 1) as f64),
+                "start",
+                "",
+                &number.to_string(),
+            );
         }
     }
 
