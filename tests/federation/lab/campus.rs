@@ -96,8 +96,8 @@ fn forwarded_port(lab: &Lab) {
     succeed(Command::new("bash").args(["-c", gateway]).arg(sites));
     let options = ["--join", &BERN.invite(), "--listen", "5000", "--advertise", "n4:14919"];
     lab.start(GRAZ, Node, &[RESTART, &options].concat());
-    // It has a link to the relay too.
-    wait_for_route(lab, GRAZ, BERN, "10.77.0.1:4919");
+    // It has a link to the relay too. If both dial at once, the gateway changes Bern's port.
+    wait_for_route(lab, GRAZ, BERN, "10.77.0.1:");
 
     // A restart needs no option, and nobody else is there to show the way.
     lab.stop(GRAZ, Node, Signal::TERM);
