@@ -6,11 +6,11 @@
 #
 # Bern and Jena each have a login node behind a firewall, and a real Slurm with two compute nodes. A club trains with a pool
 # of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s, and the books are dealt out among the four.
-# tests/federation/lab/reference_run.rs lists the events. Afterwards one trainer gets all books and as many tokens.
+# tests/federation/lab/reference_run.rs lists the events, and docs/REFERENCE-RUN.md has a result.
+# Afterwards one trainer gets all books and as many tokens.
 #
 # MINUTES (60) is how long the federation trains; the rest takes about half as long again. MODEL (nano) is the initial preset,
 # and ROUND_S (40) the target round time, in which each member must manage 20 batches of 512 tokens for the model to grow.
-# These defaults are estimates: only the short form has finished so far. On two busy cores, the pool was too slow for ROUND_S=15.
 # Needs root. The new directory DIR keeps everything, including loss.svg and, with Chromium, pictures of the dashboard.
 set -euo pipefail
 project=$(realpath "$(dirname "$0")/..")
