@@ -216,6 +216,9 @@ impl Scenario {
         self.start_serving(BERN, Server, &serve);
         self.start_serving(CLUB, Proxy, &["proxy", &format!("{key}@10.77.0.1:8000")]);
         assert_eq!(request_completion(), "402");
+        // After a short run, all of its pay can still be collateral.
+        let deposit = Ledger::show(CLUB).unwrap().member(CLUB.key()).unwrap().deposit;
+        CLUB.neuroshard(&["ledger", "unstake", "--dir", "member", &deposit.to_string()]);
         CLUB.neuroshard(&["ledger", "transfer", "--dir", "member", "--to", "bern", "0.001"]);
         self.lab.wait(10, "the payment arrives", || request_completion() == "200");
         let verified = CLUB.neuroshard(&["audit", "completion", COMPLETION, "--model", "sold"]);
