@@ -27,7 +27,7 @@ if [[ ${1:-} = short && $# -le 2 ]]; then
     trap 'rm -rf "$dir"' EXIT
   fi
   books=("$project"/docs/{ARITHMETIC,DATA,DECISIONS,SCALING}.md)
-  MINUTES=0 DELAY_MS=1 SCRIPTS=$project/slurm vocab=320 seq_len=16 questions=4 tuning_steps=150
+  MINUTES=0 DELAY_MS=1 SCRIPTS=$project/slurm vocab=320 seq_len=16 questions=4 tuning_steps=150 tuning_lr=0.005
   SETTINGS+=" model.width=32 model.layers=4 model.heads=2 model.kv_heads=1 model.ffn=64 train.batch_sequences=2
     train.eval_sequences=2 optim.kind=adamw outer.inner_steps=2 outer.restart_ramp_steps=0 federation.round_s=1
     federation.growth_rounds=2 federation.span_steps=6 federation.audit_percent=25 federation.draw_window_s=2"
@@ -37,7 +37,7 @@ elif [ $# -ge 6 ]; then
   books=("${@:3}")
   : "${MINUTES:=60}" "${ROUND_S:=40}"
   NEUROSHARD=$dir/release/bin/neuroshard DELAY_MS=10 SCRIPTS=$dir/release/slurm
-  vocab=4096 seq_len=128 questions=200 tuning_steps=300
+  vocab=4096 seq_len=128 questions=200 tuning_steps=300 tuning_lr=0.001
   SETTINGS+=" model.preset=${MODEL:-nano} train.batch_sequences=4 optim.kind=muon optim.newton_schulz_steps=2
     outer.inner_steps=10 outer.momentum=0.5 federation.round_s=$ROUND_S federation.growth_rounds=4
     federation.span_steps=50 federation.audit_percent=5 federation.draw_window_s=$ROUND_S"
@@ -102,14 +102,15 @@ neuroshard generate federated --prompt "It was" --tokens $((seq_len / 3)) --samp
 echo "== instruction tuning"
 logged prepare neuroshard data prepare chats --out data/chats --tokenizer data/bern/tokenizer.json --chat-template chatml
 logged chat neuroshard train chat --from federated --set data.dir=data/chats \
-  --set=train.{steps=$tuning_steps,batch_sequences=4} --set optim.lr=0.001
+  --set=train.{steps=$tuning_steps,batch_sequences=4} --set optim.lr=$tuning_lr
 answer=$(neuroshard generate chat --chat --prompt "$(<question.txt)" --greedy --tokens 16 2>/dev/null)
 printf '%s\n%s\n' "$(<question.txt)" "$answer"
 [[ $answer = "It is from "* ]] || fail "the model has not learned the format"
 if command -v llama-completion >/dev/null; then
   logged export neuroshard export chat --gguf chat.gguf --dtype f32
   llama-completion --model chat.gguf --jinja --single-turn --temp 0 --predict 16 --threads 1 \
-    --prompt "$(<question.txt)" </dev/null 2>llama.log | grep "It is from " || fail "llama.cpp does not answer; see llama.log"
+    --prompt "$(<question.txt)" </dev/null >llama.txt 2>llama.log && grep "It is from " llama.txt ||
+    fail "llama.cpp does not answer: $(tail llama.txt llama.log)"
 fi
 if command -v lm_eval >/dev/null; then
   "$NEUROSHARD" serve chat --with-parent --address 127.0.0.1:0 >serve.log 2>&1 &
