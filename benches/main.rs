@@ -11,6 +11,7 @@ mod data;
 mod gemm;
 mod ledger;
 mod ops;
+mod round;
 mod train_step;
 
 use std::env;
@@ -26,6 +27,7 @@ const BENCHMARKS: &[(&str, fn())] = &[
     ("gemm", gemm::main),
     ("ledger", ledger::main),
     ("ops", ops::main),
+    ("round", round::main),
     ("train_step", train_step::main),
 ];
 

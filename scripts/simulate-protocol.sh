@@ -49,7 +49,7 @@ copy_sources() {
         tests/protocol/{bisection,network/random}.rs tests/support/sweep.rs; do
         case $file in
         # The sequencer replaces consensus, which would take most of the time to build.
-        src/protocol/mod.rs) grep -vE '^(pub )?(mod|use) (replica|certified_ledger|light_proof)' ;;
+        src/protocol/mod.rs) grep -vE '^(pub )?(mod|use) (replica|certified_ledger)' ;;
         src/protocol/consensus/mod.rs)
             echo 'mod evidence; mod vote; pub use {evidence::*, vote::*};'
             sed -n '/^pub fn pace_factor/,/^}/p' ;;

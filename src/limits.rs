@@ -1,10 +1,11 @@
-//! How many threads this process may start. Login nodes often have hundreds of cores, but allow a
-//! user only a few hundred threads in all.
+//! Resource limits: how many threads this process may start, and remedies for the other limits.
+//! Login nodes often have hundreds of cores, but allow a user only a few hundred threads in all.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::{env, fs, thread};
+use std::{env, fs, io, thread};
 
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit, getuid};
 
 /// What to do if a thread cannot be started.
@@ -66,6 +67,25 @@ fn spare_in_cgroups() -> Option<u64> {
     dirs.filter_map(|dir| Path::new(&dir).ancestors().filter_map(spare).min()).min()
 }
 
+/// The remedy for an error of the operating system in `message`. Errors cross ranks and libraries
+/// as text, so their types are no guide.
+pub fn remedy(message: &str) -> Option<&'static str> {
+    let is_in = |errno: Errno| message.contains(&io::Error::from(errno).to_string());
+    REMEDIES.iter().find(|(errno, _)| is_in(*errno)).map(|(_, remedy)| *remedy)
+}
+
+const REMEDIES: [(Errno, &str); 7] = [
+    (Errno::AGAIN, THREAD_REMEDY),
+    (Errno::MFILE, "the limit on open files is too low; raise `ulimit -Hn` to 1024 or more"),
+    (Errno::FBIG, "a file has reached the size limit; raise `ulimit -f`"),
+    (Errno::NOMEM, "memory or address space is exhausted; check `ulimit -v` and `free -h`"),
+    (Errno::NOSPC, "the disk is full; make room (`df -h`, `df -i`) or choose another directory"),
+    (Errno::DQUOT, "a quota on bytes or files is used up; check `quota -s` or `lfs quota`"),
+    (
+        Errno::ACCESS,
+        "this user lacks a permission; `namei -l PATH` shows the owner of each part of a path",
+    ),
+];
 /// The kernels, hashing, and a share for this user's other processes.
 const POOLS: usize = 3;
 /// For checkpoints, communication and signals.

@@ -57,7 +57,7 @@ pub fn print_usage_error(error: &clap::Error) {
 }
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Training", &["train", "data", "config", "report", "grow", "privacy"]),
+    ("Training", &["train", "data", "config", "report", "privacy"]),
     (
         "Models and inference",
         &["generate", "eval", "serve", "proxy", "import", "export", "checkpoint", "model"],
@@ -74,7 +74,8 @@ const NEED_FEDERATION: &str = "\
     --price --charge-all";
 
 /// Former top-level commands and their replacements.
-const MOVED: [(&str, &str); 3] = [
+const MOVED: [(&str, &str); 4] = [
+    ("grow", "train NEW --from RUN --set model.layers=N"),
     ("receipt", "audit receipts"),
     ("answer", "audit completion"),
     ("logits", "checkpoint logits"),

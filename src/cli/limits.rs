@@ -1,9 +1,8 @@
-//! Adapts the process to its resource limits, and explains the errors that they cause.
+//! Adapts the process to its resource limits.
 
 use std::sync::Arc;
-use std::{io, panic, process};
+use std::{panic, process};
 
-use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::SIGXFSZ;
 
@@ -46,25 +45,6 @@ fn report_failed_spawns() {
     }));
 }
 
-/// The remedy for an error of the operating system in `message`. Errors cross ranks and libraries
-/// as text, so their types are no guide.
-pub fn remedy(message: &str) -> Option<&'static str> {
-    let is_in = |errno: Errno| message.contains(&io::Error::from(errno).to_string());
-    REMEDIES.iter().find(|(errno, _)| is_in(*errno)).map(|(_, remedy)| *remedy)
-}
-
-const REMEDIES: [(Errno, &str); 7] = [
-    (Errno::AGAIN, THREAD_REMEDY),
-    (Errno::MFILE, "the limit on open files is too low; raise `ulimit -Hn` to 1024 or more"),
-    (Errno::FBIG, "a file has reached the size limit; raise `ulimit -f`"),
-    (Errno::NOMEM, "memory or address space is exhausted; check `ulimit -v` and `free -h`"),
-    (Errno::NOSPC, "the disk is full; make room (`df -h`, `df -i`) or choose another directory"),
-    (Errno::DQUOT, "a quota on bytes or files is used up; check `quota -s` or `lfs quota`"),
-    (
-        Errno::ACCESS,
-        "this user lacks a permission; `namei -l PATH` shows the owner of each part of a path",
-    ),
-];
 const ABORTED: &str = "error: aborted, probably because `ulimit -v` limits this process's memory; \
     raise the limit, or use a compute node\n";
 const SPAWN_PANICS: [&str; 5] = [

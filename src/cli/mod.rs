@@ -16,7 +16,6 @@ mod export;
 #[cfg(feature = "federation")]
 mod federation;
 mod generate;
-mod grow;
 mod help;
 mod import;
 mod launch;
@@ -37,7 +36,6 @@ mod report;
 mod serve;
 mod settings;
 mod shell;
-mod speed;
 mod summary;
 mod train;
 mod troubleshooting;
@@ -99,8 +97,6 @@ enum Command {
     Export(export::Args),
     /// Import a Hugging Face model for inference or further training.
     Import(import::Args),
-    /// Grow a trained model while preserving its function.
-    Grow(grow::Args),
     /// Write an HTML report of training runs.
     Report(report::Args),
     /// Check this machine's hardware, speed and missing dependencies.
@@ -241,7 +237,6 @@ fn dispatch(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Serve(args) => serve::run(&args, out),
         Command::Export(args) => export::run(&args, out),
         Command::Import(args) => import::run(&args, out),
-        Command::Grow(args) => grow::run(&args, out),
         Command::Report(args) => report::run(&args, out),
         Command::Doctor(args) => doctor::run(&args, out),
         Command::Launch(command) => launch::run(&command, out),
@@ -281,7 +276,8 @@ fn error_text(error: &(dyn Error + 'static)) -> String {
 /// An error as it is printed: with the remedy, if the operating system has refused something.
 fn error_lines(error: &(dyn Error + 'static)) -> String {
     let text = error_text(error);
-    let remedy = limits::remedy(&text).map_or(String::new(), |remedy| format!("  {remedy}\n"));
+    let remedy =
+        crate::limits::remedy(&text).map_or(String::new(), |remedy| format!("  {remedy}\n"));
     format!("error: {text}\n{remedy}")
 }
 

@@ -4,19 +4,51 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use super::Failure;
+use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use crate::backend;
+use crate::config::RunConfig;
 use crate::data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, TextCodec};
 use crate::job::{
     GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name,
     generate_tokens,
 };
 use crate::metrics::{RunDir, SourceEvalRecord};
-use crate::model::PackedModel;
+use crate::model::{Dims, PackedModel};
 use crate::ops::{Precision, TensorCore};
-use crate::parallel::Placement;
+use crate::parallel::{Placement, RankMemory, RankPosition, TrainingJob};
 use crate::train::{Plan, PrivacyConfig, Trainer};
+
+/// Prints the sizes of a model before and after it grows.
+pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result<(), Failure> {
+    let job = job_from_config(config)?;
+    let now = &job.dims;
+    let memory = |dims: &Dims| {
+        let job = TrainingJob { dims: *dims, ..job };
+        RankMemory::predict(&job, &RankPosition::single_rank(dims)).total() >> 20
+    };
+    let flops = |dims: &Dims| dims.flops_per_token_strict(job.seq_len) as f64;
+    let rows = [
+        ("layers", then.layers as u64, now.layers as u64),
+        ("width", then.width as u64, now.width as u64),
+        ("heads", then.heads as u64, now.heads as u64),
+        ("kv_heads", then.kv_heads as u64, now.kv_heads as u64),
+        ("ffn", then.ffn as u64, now.ffn as u64),
+        ("vocab", then.vocab as u64, now.vocab as u64),
+        ("parameters", then.parameters(), now.parameters()),
+        ("memory MiB", memory(then), memory(now)),
+    ];
+    for (name, then, now) in rows {
+        if then != now {
+            out.line(format_args!("{name:<12}{then} -> {now}"))?;
+        }
+    }
+    let times = flops(now) / flops(then);
+    out.line(format_args!(
+        "speed       {times:.2} times the FLOPs per token, so 1/{times:.2} of the throughput"
+    ))
+}
 
 /// Prints what a job is about to train, and on what.
 pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {

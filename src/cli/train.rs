@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
-use super::{CommandStatus, Failure, grow, ranks, summary};
+use super::{CommandStatus, Failure, ranks, summary};
 use crate::collective;
 use crate::job::{Job, JobConfig, JobEvent, JobOptions, ResumeMode, StopSignal};
 use crate::train::Observer;
@@ -188,7 +188,7 @@ impl Printer<'_> {
                     self.out.line(format_args!("\nthe training loss is flat ({setting})"))?;
                 }
                 self.out.line(format_args!("\nthe model grows after step {step}"))?;
-                grow::print_changes(before, config, self.out)?;
+                summary::print_growth(before, config, self.out)?;
                 self.out.line("")
             }
             JobEvent::NeverGrew => {

@@ -1,4 +1,4 @@
-//! An authenticated map (a Merkle radix tree) with inclusion and exclusion proofs.
+//! A map with an incrementally updated hash: a Merkle radix tree.
 //!
 //! The tree is binary over the key bits (Morrison 1968, "PATRICIA"): a branch stores the first bit
 //! in which its keys differ, so the shape is independent of insertion order. Clones share memory,
@@ -32,16 +32,6 @@ enum Node<V> {
         children: [Arc<Node<V>>; 2],
         hash: Hash,
     },
-}
-
-/// An inclusion or exclusion proof: the leaf that a search for the key reaches, and its path to the
-/// root.
-#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct MapProof<V> {
-    /// The leaf's key and value. In an exclusion proof, the key differs from the requested one.
-    leaf: ([u8; 32], V),
-    /// The bit and sibling hash of each branch, from the leaf up to the root.
-    path: Vec<(u8, Hash)>,
 }
 
 impl<V> Default for MerkleMap<V> {
@@ -106,47 +96,6 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
                 }
             }
         })
-    }
-
-    /// Proves the value of a key, or that the map does not have it. `None` if the map is empty.
-    pub fn prove(&self, key: &[u8; 32]) -> Option<MapProof<V>> {
-        let (mut node, mut path) = (self.root.as_ref()?, Vec::new());
-        loop {
-            match &**node {
-                Node::Leaf { key, value, .. } => {
-                    path.reverse();
-                    return Some(MapProof { leaf: (*key, value.clone()), path });
-                }
-                Node::Branch { bit, children: [zero, one], .. } => {
-                    let (next, other) = if is_set(key, *bit) { (one, zero) } else { (zero, one) };
-                    path.push((*bit, other.hash()));
-                    node = next;
-                }
-            }
-        }
-    }
-}
-
-impl<V: BorshSerialize + Clone> MapProof<V> {
-    /// The proven value of `key` under `root`: `Some(None)` if it is absent, `None` if the proof is
-    /// invalid.
-    pub fn verify(&self, root: Hash, key: &[u8; 32]) -> Option<Option<&V>> {
-        let (found, value) = &self.leaf;
-        let mut hash = hash_leaf(found, value);
-        let mut below = None;
-        for &(bit, other) in &self.path {
-            // Both keys must follow the same path, and bit indices must increase downward.
-            if is_set(key, bit) != is_set(found, bit) || below.is_some_and(|below| below <= bit) {
-                return None;
-            }
-            below = Some(bit);
-            hash = if is_set(found, bit) {
-                hash_branch(bit, &other, &hash)
-            } else {
-                hash_branch(bit, &hash, &other)
-            };
-        }
-        (hash == root).then_some((found == key).then_some(value))
     }
 }
 
@@ -288,7 +237,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn it_is_a_map_and_proves_every_key(
+        fn it_is_a_map_whose_root_depends_only_on_its_entries(
             changes in proptest::collection::vec((0..1024u16, 0..3u8), 0..80)
         ) {
             let (mut map, mut plain) = (MerkleMap::default(), BTreeMap::new());
@@ -312,37 +261,16 @@ mod tests {
             prop_assert_eq!(again.root(), map.root());
             let bytes = borsh::to_vec(&map).unwrap();
             prop_assert_eq!(&borsh::from_slice::<MerkleMap<u8>>(&bytes).unwrap(), &map);
-            let Some(root) = map.root() else { return Ok(()) };
-            for number in 0..64 {
-                let (key, other) = (key(number * 16), key(number * 16 + 1));
-                let proof = map.prove(&key).unwrap();
-                prop_assert_eq!(proof.verify(root, &key), Some(plain.get(&key)));
+            for key in (0..1024).map(key) {
                 prop_assert_eq!(map.get(&key), plain.get(&key));
-                // A proof is never valid for a false claim about another key.
-                if let Some(found) = proof.verify(root, &other) {
-                    prop_assert_eq!(found, plain.get(&other));
-                }
-                let mut wrong = proof.clone();
-                wrong.leaf.1 ^= 1;
-                prop_assert_eq!(wrong.verify(root, &key), None);
             }
         }
     }
 
     #[test]
-    fn wrong_bytes_and_paths_are_refused() {
+    fn wrong_bytes_are_refused() {
         let mut map = MerkleMap::default();
         (0..9u16).for_each(|number| map.insert(key(number), number));
-        let (root, proof) = (map.root().unwrap(), map.prove(&key(3)).unwrap());
-        assert_eq!(proof.verify(root, &key(3)), Some(Some(&3)));
-        for step in 0..proof.path.len() {
-            let mut wrong = proof.clone();
-            wrong.path[step].0 ^= 1;
-            assert_eq!(wrong.verify(root, &key(3)), None);
-            wrong = proof.clone();
-            wrong.path.remove(step);
-            assert_eq!(wrong.verify(root, &key(3)), None);
-        }
         let mut bytes = borsh::to_vec(&map).unwrap();
         bytes.copy_within(8..42, 42);
         assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a key is there twice");

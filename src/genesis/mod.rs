@@ -2,6 +2,7 @@
 
 mod arithmetic;
 mod datasets;
+mod fit_rounds;
 mod forecast;
 mod growth;
 mod private;
@@ -11,6 +12,7 @@ mod update_format;
 mod validate;
 
 pub use arithmetic::{arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
+pub use fit_rounds::fit_rounds;
 pub use forecast::{NodeFootprint, TrafficForecast};
 pub use round_times::{MIN_OVERLAP_ROUND, RoundTimes};
 pub use update_format::UpdateFormat;

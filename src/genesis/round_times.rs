@@ -111,7 +111,7 @@ const SPAN_END_SHARE: f64 = 0.01;
 /// The training throughput of an H100, in FLOP/s.
 const GPU_FLOPS: f64 = 500e12;
 /// Seconds per billion parameters for the work that ranks divide: 5.3 measured for encoding and
-/// merging (`neuroshard bench federation`), and five copies of the weights at an assumed 5 GB/s.
+/// merging (`benches/round`), and five copies of the weights at an assumed 5 GB/s.
 const SLICED_HOST_S: f64 = 9.3;
 /// The same for collecting, hashing and writing the update on rank 0, ...
 const PUBLISH_S: f64 = 0.25;

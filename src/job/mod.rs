@@ -13,7 +13,6 @@ mod device;
 mod error;
 #[cfg(feature = "federation")]
 pub(crate) mod federation;
-mod grown_run;
 mod growth;
 mod inherit;
 mod model;
@@ -21,6 +20,7 @@ mod ranks;
 mod resolve;
 mod self_test;
 mod setup;
+mod speed;
 mod start;
 mod train;
 
@@ -37,7 +37,6 @@ pub use federation::FederationError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
 pub use federation::{ChainError, verify_chain};
-pub(crate) use grown_run::GrownRun;
 pub use model::{
     Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
     GenerationEvent, Model, ModelError, ModelOptions, Score,
@@ -53,6 +52,7 @@ pub(crate) use self_test::SelfTest;
 pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,
 };
+pub(crate) use speed::{measure_rank_speed, ranks_on_a_device};
 pub(crate) use start::{free_name, newest_checkpoint};
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 

@@ -114,7 +114,7 @@ impl JobConfig {
         }
         if growth.is_planned() && train.receipt_every > 0 {
             let reason = "receipts are about one model; end the run there with train.stop_after, \
-                          and continue with `neuroshard grow`";
+                          and continue with `train NEW --from RUN`";
             return Err(Error::invalid("growth.at_step", reason));
         }
         Ok(start)

@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use crate::crypto::{Hash, KeyError, PeerId};
+use crate::limits::THREAD_REMEDY;
 use crate::p2p::StartError;
 use crate::protocol::consensus::ConsensusError;
 use crate::protocol::{Offence, Refusal, SnapshotError};
@@ -21,6 +22,33 @@ pub enum Error {
     InUse {
         /// The file.
         path: PathBuf,
+    },
+    /// Another node holds the directory's lock.
+    #[error("{path} is in use: another node is running in this directory, as {owner}")]
+    Locked {
+        /// The directory.
+        path: PathBuf,
+        /// Its process and host.
+        owner: String,
+    },
+    /// A trainer may not write to the spool.
+    #[error(
+        "{path} belongs to user {user}, who has not shared it with this account; start the \
+         trainer as that user, or see docs/INSTALL.md#share-a-member-with-colleagues"
+    )]
+    NotShared {
+        /// The node's directory.
+        path: PathBuf,
+        /// Its owner's user ID.
+        user: u32,
+    },
+    /// A resource limit leaves too few threads.
+    #[error("a node needs {needed} threads, but {spare} are left; {THREAD_REMEDY}")]
+    TooFewThreads {
+        /// The minimum.
+        needed: usize,
+        /// How many can still be started.
+        spare: usize,
     },
     /// The key cannot be read or written.
     #[error(transparent)]
@@ -78,9 +106,6 @@ pub enum Error {
          member submit it"
     )]
     NotRunning,
-    /// No block was committed since the node started.
-    #[error("the node has seen no new block since it started; try again after the next one")]
-    NoBlock,
     /// A transaction was rejected.
     #[error("rejected, and nothing has changed: {reason}")]
     Refused {

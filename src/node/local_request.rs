@@ -16,14 +16,12 @@ use super::runtime::database;
 use super::store::Store;
 use crate::crypto::{Hash, random_bytes};
 use crate::files::{self, DirLock};
-use crate::protocol::{Block, CertifiedLedger, Ledger, Refusal, RefusalReason, Transaction};
+use crate::protocol::{Ledger, Refusal, RefusalReason, Transaction};
 
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum LocalRequest {
     /// The current ledger: its root and snapshot.
     Ledger,
-    /// The ledger before the last block with that block, as a [`CertifiedLedger`].
-    DecidedLedger,
     /// All blocks, as a [`ChainFile`](super::ChainFile).
     Chain,
     /// Submits a transaction. The response is a [`SubmitResponse`].
@@ -64,17 +62,9 @@ pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
     }
 }
 
-/// The last block of the running node in `dir`, with the preceding ledger and its certificate.
-pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error> {
-    if open_store(dir)?.is_some() {
-        return Err(Error::NotRunning);
-    }
-    let response = ask(dir, &LocalRequest::DecidedLedger)?;
-    let bytes = files::read(response.path())?.unwrap_or_default();
-    let decided: Option<CertifiedLedger> =
-        borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
-    let CertifiedLedger { snapshot, block, certificate } = decided.ok_or(Error::NoBlock)?;
-    Ok((Ledger::from_snapshot(&snapshot, block.ledger)?, block, certificate))
+/// Checks that the node in `dir` is running.
+pub fn require_running(dir: &Path) -> Result<(), Error> {
+    open_store(dir)?.map_or(Ok(()), |_| Err(Error::NotRunning))
 }
 
 /// Exports the blocks of the node in `dir` to `out`. `genesis` is the text of its genesis file.
@@ -96,9 +86,7 @@ pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> 
 /// Submits a transaction to the node in `dir` and waits for its block. Returns the height, or
 /// `None` if another transaction of the same key took that block.
 pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Option<u64>, Error> {
-    if open_store(dir)?.is_some() {
-        return Err(Error::NotRunning);
-    }
+    require_running(dir)?;
     let response = ask(dir, &LocalRequest::Submit(Box::new(transaction.clone())))?;
     let bytes = files::read(response.path())?.unwrap_or_default();
     let response: SubmitResponse =

@@ -9,6 +9,7 @@
 //! * `store`: the chain on disk. [`ChainFile`]: its export.
 //! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
 
+pub(crate) mod access;
 mod address_book;
 mod chain_file;
 mod database_file;
@@ -16,7 +17,6 @@ mod directory;
 mod error;
 mod join;
 mod local_request;
-mod loopback;
 mod member_list;
 mod network_options;
 mod request;
@@ -33,8 +33,7 @@ pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 pub use join::invitation::{Invitation, InvitationError};
 pub use join::preflight::Readiness;
 pub use join::{Entrance, JoinError, Newcomer};
-pub use local_request::{export_chain, read_decided_ledger, read_ledger, submit_transaction};
-pub use loopback::transfer_on_loopback;
+pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
 pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;

@@ -26,7 +26,6 @@ mod dispute;
 mod economy;
 mod game;
 mod ledger;
-mod light_proof;
 pub mod participant;
 mod quorum;
 mod receipt;
@@ -47,13 +46,12 @@ pub use economy::{
 };
 pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
 pub use ledger::{
-    Account, AccountProof, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, LedgerHead,
-    LedgerProof, MAX_CHALLENGES, MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds,
-    MemberRecord, MemberStanding, MissingPart, ModelGrowths, NewcomerLimit, PayReason,
-    PendingUpdate, Proposal, RULES_VERSION, Refusal, RefusalReason, RestorePoint, RulesUpgrade,
-    SHARED_DISPUTES, SnapshotError, SpanPhase, SpanRecord, Supply, UPGRADE_NOTICE, Window,
+    Account, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, MAX_CHALLENGES,
+    MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding,
+    MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal, RULES_VERSION,
+    Refusal, RefusalReason, RestorePoint, RulesUpgrade, SHARED_DISPUTES, SnapshotError, SpanPhase,
+    SpanRecord, Supply, UPGRADE_NOTICE, Window,
 };
-pub use light_proof::{LightProof, LightProofError, ProvedRecord};
 pub use quorum::Quorum;
 pub use receipt::{
     AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, ClosedExchange, DataShare, ExchangePlan,

@@ -62,9 +62,7 @@ mod weight_gatherer;
 mod weight_ranges;
 
 pub use agree::{all_reduce_or, check_equal};
-pub use attachments::{
-    context_length, inherit as inherit_attachments, keep_context, merge as merge_attachments,
-};
+pub use attachments::{context_length, keep_context, merge as merge_attachments};
 pub use config::{Config, Numerics, Profile, Run};
 pub use error::Error;
 pub use evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};

@@ -257,20 +257,3 @@ fn plan_bounds_the_storage_of_a_node() {
     assert_eq!(disk, files + number("/federations/0/usual/ledger_bytes"));
     assert!(number("/federations/0/worst/disk_bytes") > disk);
 }
-
-#[test]
-fn the_overhead_of_a_round_is_measured_by_phase_and_leaves_no_files() {
-    let temp = tempfile::tempdir().unwrap();
-    let args = ["bench", "federation", "--json", "--ranks=2", "--set=codec.kind=sign"];
-    let sets = ["--set=model.vocab=256", "--set=federation.snapshot_rounds=2"];
-    let json = run_in(temp.path(), &[&args[..], &sets].concat()).ok().stdout;
-    let json: serde_json::Value = serde_json::from_str(&json).unwrap();
-    let written = |process: &str| {
-        let phases = json[process]["phases"].as_array().unwrap().iter();
-        let bytes = phases.map(|phase| phase["written_bytes"].as_f64().unwrap()).sum::<f64>();
-        bytes / json["parameters"].as_f64().unwrap()
-    };
-    // Four updates of one bit per weight, and half a snapshot of eight bytes.
-    assert!((written("node") - 4.5).abs() < 0.01 && written("trainer") < 0.13, "{json}");
-    assert_eq!(fs::read_dir(temp.path()).unwrap().count(), 0);
-}

@@ -46,16 +46,9 @@ fn an_import_passes_on_only_the_settings_that_were_chosen() {
     let kept = settings(dir, "kept", "train kept --from set", &job).optim;
     assert_eq!((kept.lr, kept.warmup_steps), (0.0123, 4));
 
-    // Growing it derives nothing for good either.
+    // A model that grows is not fine-tuned.
     let deeper = [&job[..], &["model.layers=2"]].concat();
     let direct = settings(dir, "deep", "train deep --from base", &deeper).optim;
-    settings(
-        dir,
-        "grown",
-        "grow --checkpoint base --out grown",
-        &["model.layers=2", "data.dir=text"],
-    );
-    assert_eq!(settings(dir, "again", "train again --from grown", &job).optim, direct);
     assert_eq!(direct.finetune_from, None);
 }
 
@@ -156,7 +149,7 @@ fn fine_tuning_on_short_chats_keeps_the_context_length() {
     ok("train chat --from=r --set=data.dir=chats --set=train.steps=4 --set=train.stop_after=3");
     ok("train chat --resume --set=train.stop_after=4");
     ok("train later --from=chat --set=train.steps=5");
-    ok("grow --checkpoint=r --out=grown --set=model.layers=2 --set=train.seq_len=32 \
+    ok("train grown --from=r --set=model.layers=2 --set=train.seq_len=32 \
         --set=train.steps=9");
     ok("genesis new g.toml --dir=node --from=r --data=chats");
     ok("node model --dir=node --out=agreed");

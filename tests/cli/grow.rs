@@ -21,23 +21,14 @@ fn a_grown_run_keeps_its_outputs_and_continues_learning() {
     run_in(dir, &train_args(&["same"], &[&constant[..], &same].concat()))
         .refused(1, &["has these sizes already"]);
     let larger = ["model.layers=3", "model.ffn=48", "model.kv_heads=3", "train.steps=12"];
-    let grow = ["grow", "--checkpoint", "r", "--out", "larger"];
-    let shown = with_sets(dir, &[&grow[..], &["--dry-run"]].concat(), &larger).ok().stdout;
-    assert!(shown.contains("layers      1 -> 3") && shown.contains("bitwise identical"), "{shown}");
-    assert!(!dir.join("larger").exists());
-    with_sets(dir, &grow, &larger).ok();
-    let loss = |run: &str| {
-        let out = run_in(dir, &["eval", run]).ok().stdout;
-        out.lines().find(|line| line.contains("loss")).unwrap().to_owned()
-    };
-    assert_eq!(loss("larger"), loss("r"));
+    with_sets(dir, &["train", "larger", "--from", "r"], &larger).ok();
+    // The first loss is computed before any step of the larger model.
+    with_sets(dir, &["train", "longer", "--from", "r"], &["train.steps=12"]).ok();
+    assert_eq!(losses(&dir.join("larger"))[0], losses(&dir.join("longer"))[0]);
 
-    // On any number of ranks, and also in one command.
-    run_in(dir, &["train", "larger", "--resume", "--ranks", "2"]).ok();
-    let from = ["train", "at-once", "--from", "r", "--ranks", "2"];
-    with_sets(dir, &from, &larger).ok();
+    with_sets(dir, &["train", "two-ranks", "--from", "r", "--ranks", "2"], &larger).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
-    assert_eq!(end("larger"), end("at-once"));
+    assert_eq!(end("larger"), end("two-ranks"));
     assert!(losses(&dir.join("larger")).last().unwrap().1 < losses(&dir.join("r"))[0].1);
     let shown = run_in(dir, &["checkpoint", "show", "larger"]).ok().stdout;
     let state = state_hash(&dir.join("r/checkpoints/00000006"));
@@ -158,7 +149,7 @@ fn a_growth_that_cannot_be_is_refused_before_anything_is_written() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["r"], &["model.layers=2"])).ok();
-    let grow = ["grow", "--checkpoint", "r", "--out", "larger"];
+    let grow = ["train", "larger", "--from", "r"];
     let refused = |sets: &[&str], words: &[&str]| {
         with_sets(dir, &grow, sets).refused(1, words);
         assert!(!dir.join("larger").exists());
@@ -168,11 +159,6 @@ fn a_growth_that_cannot_be_is_refused_before_anything_is_written() {
     let cosine = "optim.schedule=cosine";
     refused(&[more, cosine, "model.layers=4"], &[cosine, "--set optim.schedule=wsd"]);
     let constant = "optim.schedule=constant";
-    refused(&[more, constant, "model.layers=2"], &["stay as it is", "model.layers=4"]);
     refused(&[more, constant, "model.head_dim=4"], &["model.head_dim: it has to"]);
     refused(&[constant, "model.layers=4"], &["train.steps: 6", "has done 6"]);
-    // Without a size, it is the next one.
-    let next = with_sets(dir, &[&grow[..], &["--dry-run"]].concat(), &[more, constant]);
-    assert!(next.ok().stdout.contains("layers      2 -> 4"));
-    run_in(dir, &["grow", "--checkpoint", "none", "--out", "x"]).refused(1, &["none"]);
 }

@@ -138,22 +138,6 @@ fn only_the_owner_withdraws_and_only_once_its_spans_are_final() {
 }
 
 #[test]
-fn a_balance_is_proved_with_a_short_path() {
-    let mut f = rich();
-    f.block([transfer(&f, 0, f.id(8), 1000)]);
-    let root = f.ledger.root();
-    for member in [0, 8, 9] {
-        let proof = f.ledger.prove_account(&f.id(member));
-        assert_eq!(proof.balance(root, &f.id(member)), Some(f.balance(member)));
-        assert_eq!(proof.balance(hash(1), &f.id(member)), None);
-        assert!(borsh::to_vec(&proof).unwrap().len() < 800);
-    }
-    assert_eq!(f.ledger.prove_account(&f.id(0)).balance(root, &f.id(8)), None);
-    let empty = Ledger::new(&rules(4));
-    assert_eq!(empty.prove_account(&f.id(0)).balance(empty.root(), &f.id(0)), Some(0));
-}
-
-#[test]
 fn serving_updates_earns_a_part_of_the_receivers_pay() {
     let mut rules = Rules { span_exchanges: 1, ..rules(4) };
     // An update of 100 bytes costs an atom.

@@ -12,7 +12,7 @@ use neuroshard::protocol::replica::{
 };
 use neuroshard::protocol::{
     Action, Amount, ArithmeticSet, AuditFinding, Block, CertifiedLedger, DisputeId, LearningRate,
-    LightProof, Member, Move, Payload, RulesUpgrade, Testimony, Window,
+    Member, Move, Payload, RulesUpgrade, Testimony, Window,
 };
 
 use crate::amendments::{source, training};
@@ -127,8 +127,6 @@ fn written() -> String {
     messages.dedup();
     messages.into_iter().for_each(|message| add("message", message));
     add("block", borsh::to_vec(&block).unwrap());
-    let proof = LightProof::new(&f.ledger, block.clone(), certificate.clone(), f.id(1));
-    add("proof", borsh::to_vec(&proof).unwrap());
     let snapshot = f.ledger.to_snapshot();
     add("ledger", borsh::to_vec(&CertifiedLedger { snapshot, block, certificate }).unwrap());
     text

@@ -330,20 +330,11 @@ fn wrong_blocks_change_nothing_and_are_named() {
 }
 
 #[test]
-fn proofs_and_snapshots_fit_only_their_root() {
+fn snapshots_fit_only_their_root() {
     let mut f = Federation::new(&rules(4));
     f.train_to(2, &ALL);
     f.block([f.receipt(0), (0, Payload::Draw { span: f.span(1, 0), proof: None })]);
     let root = f.ledger.root();
-    for (id, record) in f.ledger.members() {
-        let proof = f.ledger.prove_member(id).unwrap();
-        assert_eq!(proof.member(root), Some((*id, record.clone())));
-        assert!(proof.member(hash(1)).is_none() && proof.exchange(root).is_none());
-    }
-    for (&number, record) in f.ledger.exchanges() {
-        let proof = f.ledger.prove_exchange(number).unwrap();
-        assert_eq!(proof.exchange(root), Some((number, record.clone())));
-    }
     let snapshot = f.ledger.to_snapshot();
     assert_eq!(Ledger::from_snapshot(&snapshot, root), Ok(f.ledger.clone()));
     assert!(Ledger::from_snapshot(&snapshot, hash(1)).is_err());

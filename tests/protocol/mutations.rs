@@ -3,7 +3,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::crypto::SigningKey;
 use neuroshard::protocol::consensus::vote_of;
-use neuroshard::protocol::{Block, CertifiedLedger, LightProof, Payload, Transaction, Window};
+use neuroshard::protocol::{Block, CertifiedLedger, Payload, Transaction, Window};
 use neuroshard::rng::{Address, Purpose};
 
 use crate::audits::buy;
@@ -121,7 +121,6 @@ fn what_can_be_read_has_one_encoding() {
     let is_read = |(name, bytes): &(&str, Vec<u8>)| match name.split('.').next().unwrap() {
         "transaction" => check::<Transaction>(bytes),
         "block" => check::<Block>(bytes),
-        "proof" => check::<LightProof>(bytes),
         "ledger" => check::<CertifiedLedger>(bytes),
         // Behind the kind of the message, its height and its length.
         _ => bytes.get(13..).and_then(vote_of).is_some(),

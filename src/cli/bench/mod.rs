@@ -25,9 +25,6 @@ pub enum Command {
     Equal(equal::Args),
     /// Check random tensor-core matmuls bitwise against the model in docs/ARITHMETIC.md.
     TensorCore(tensor_core::Args),
-    /// Measure what a round of a federation costs a member's node and trainer, apart from training.
-    #[cfg(feature = "federation")]
-    Federation(super::federation::bench::BenchArgs),
 }
 
 /// Runs the command.
@@ -36,8 +33,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Kernels(args) => kernels::run(args, out),
         Command::Equal(args) => equal::run(args, out),
         Command::TensorCore(args) => tensor_core::run(args, out),
-        #[cfg(feature = "federation")]
-        Command::Federation(args) => super::federation::bench::run(args, out),
     }
 }
 

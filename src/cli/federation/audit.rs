@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::json;
 
@@ -12,16 +12,13 @@ use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
-use crate::crypto::{Domain, Hash, random_bytes};
-use crate::files::{self, ScratchDir};
 use crate::genesis::{Genesis, arithmetic_name};
 use crate::history::History;
+use crate::job;
 use crate::job::federation::{
     Archive, ArchiveAudit, ArchivedSpan, PrivateText, SpanVerdict, federation_settings,
     node_history,
 };
-use crate::job::{self, Rank};
-use crate::node::{self, NodeStatus};
 
 /// Arguments of `audit federation`.
 #[derive(Debug, clap::Args)]
@@ -97,7 +94,11 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
             return report.finish(out);
         }
         let audit = ArchiveAudit::open(&genesis, &history, &config, &args.private_text, rank)?;
-        let (count, spans) = (spans.len(), args.choose(spans, &audit, rank)?);
+        let count = spans.len();
+        let spans = match args.sample.or((!args.all && args.round.is_none()).then_some(1)) {
+            Some(size) => audit.sample(spans, size)?,
+            None => spans,
+        };
         report.line(
             format!("replaying   {} of {count} spans on {}", spans.len(), audit.device()),
             out,
@@ -141,30 +142,7 @@ impl ArchiveArgs {
         if chain.is_some() || History::is_in(&self.archive) {
             return Archive::read(history, genesis, chain.as_deref());
         }
-        let scratch = ScratchDir::create()?;
-        let chain = scratch.path().join(CHAIN_FILE);
-        node::export_chain(&self.archive, &genesis.to_toml(), &chain).map_err(|error| {
-            let reason = format!("the node's own chain cannot be read ({error}); name a file");
-            job::Error::invalid("--chain", reason)
-        })?;
-        self.await_last_round(history);
-        Archive::read(history, genesis, Some(&chain))
-    }
-
-    /// A running node archives a round shortly after its block. Until then the round would look
-    /// withheld, as it does if this wait times out.
-    fn await_last_round(&self, history: &History) {
-        let is_running =
-            || NodeStatus::read(&self.archive).is_some_and(|it| it.is_alive(node::unix_time()));
-        let Ok(ledger) = node::read_ledger(&self.archive) else { return };
-        let last = ledger.exchanges().keys().rfind(|n| ledger.closed(**n).is_some());
-        let deadline = Instant::now() + ARCHIVING_TIMEOUT;
-        while last.is_some_and(|n| !history.exchange_path(*n).exists())
-            && is_running()
-            && Instant::now() < deadline
-        {
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        Archive::read_from_node(&self.archive, genesis)
     }
 
     /// The spans that `--member` and `--round` select.
@@ -194,29 +172,6 @@ impl ArchiveArgs {
             return Err(job::Error::invalid("ARCHIVE", "it has no closed round yet"));
         }
         Ok(spans)
-    }
-
-    /// All of `spans`, or a uniform sample of those that can be replayed here. Collective.
-    fn choose(
-        &self,
-        mut spans: Vec<ArchivedSpan>,
-        audit: &ArchiveAudit<'_>,
-        rank: &Rank,
-    ) -> Result<Vec<ArchivedSpan>, job::Error> {
-        let Some(count) = self.sample.or((!self.all && self.round.is_none()).then_some(1)) else {
-            return Ok(spans);
-        };
-        let unreadable = files::Error::new("read", "/dev/urandom".as_ref());
-        let seed = rank.on_rank_zero(|| Ok(random_bytes().map_err(unreadable)?))?;
-        // If none can be replayed, one is left to say why.
-        let first = spans[0];
-        spans.retain(|span| audit.obstacle(span).is_none());
-        spans.sort_by_cached_key(|ArchivedSpan { id, .. }| {
-            Hash::digest(Domain::Plan, &[&seed[..], &id.author.0, &id.first.to_le_bytes()].concat())
-        });
-        spans.truncate(count as usize);
-        spans.sort_by_key(|span| span.id);
-        Ok(if spans.is_empty() { vec![first] } else { spans })
     }
 }
 
@@ -327,4 +282,3 @@ impl Report<'_> {
 
 /// The name of the chain in an archive.
 const CHAIN_FILE: &str = "chain";
-const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,7 +12,7 @@ use crate::crypto::PeerId;
 use crate::data::{Manifest, Options};
 use crate::files;
 use crate::history::BundleState;
-use crate::job::federation::{add_dataset, node_history};
+use crate::job::federation::{add_dataset, check_mixture, node_history};
 use crate::node::{NodeStatus, unix_time};
 use crate::protocol::{BlobRef, DataSource};
 
@@ -86,7 +86,7 @@ pub fn with_text(
         (Some(index), 0) => _ = sources.remove(index),
         (Some(index), _) => sources[index].weight = weight,
     }
-    check_mixture(dir, &sources)?;
+    check_mixture(&history, &sources)?;
     Ok(sources)
 }
 
@@ -101,27 +101,7 @@ pub fn fetch_all(dir: &Path, sources: &[DataSource], out: &mut Stdout) -> Result
         }
         fetch(dir, bundle, out)?;
     }
-    check_mixture(dir, sources)
-}
-
-/// Checks what depends on all datasets of a mixture together.
-fn check_mixture(dir: &Path, sources: &[DataSource]) -> Result<(), Failure> {
-    let history = node_history(dir);
-    let (dirs, mut shards) = (sources.iter().map(|it| history.bundle_dir(it.bundle)), 0);
-    let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
-    for dir in dirs {
-        shards += Manifest::load(&dir)?.shards.len();
-        bytes += dir.join(Manifest::FILE).metadata().map_or(0, |file| file.len());
-    }
-    if bytes > MAX_MIXTURE_MANIFEST_BYTES {
-        let why = "too many for a fraud proof; prepare datasets from fewer files";
-        return Err(format!("the mixture's manifests have {bytes} bytes, {why}").into());
-    }
-    if shards > MAX_MIXTURE_SHARDS {
-        let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
-        return Err(format!("the mixture has {shards} shards, but {most}").into());
-    }
-    Ok(())
+    Ok(check_mixture(&node_history(dir), sources)?)
 }
 
 fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
@@ -154,9 +134,4 @@ fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
 
 const NO_TOKENIZER: &str = "this federation has no dataset that nodes share, and so no tokenizer \
     for other text; found one with `genesis new --data`";
-/// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
-const MAX_MIXTURE_SHARDS: usize = 50_000;
-/// A fraud proof about tokens has them once per sequence. If that proof could not be published, a
-/// cheater would steer every dispute to it.
-const MAX_MIXTURE_MANIFEST_BYTES: u64 = 32 << 20;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -6,11 +6,9 @@ use super::datasets::PreparedText;
 use super::node;
 use crate::cli::Failure;
 use crate::config::{RunConfig, ScenarioFile};
-use crate::data::{Dataset, Manifest, Options};
+use crate::data::{Manifest, Options};
 use crate::genesis::{Genesis, is_plain_name};
-use crate::history::Bundle;
-use crate::job::check_vocab;
-use crate::job::federation::{InitialModel, add_dataset, node_history};
+use crate::job::federation::{InitialModel, node_history, set_dataset};
 use crate::model::Dims;
 use crate::node::{SPOOL, load_or_create_key};
 use crate::spool::Spool;
@@ -127,35 +125,12 @@ impl FounderArgs {
             warn_of_epochs(&genesis, chats.tokens);
         }
         genesis.data.dir = dir;
-        self.add_data(&mut genesis, model)?;
+        set_dataset(&mut genesis, model, self.dir.as_deref())?;
         genesis.validate()?;
         if let Some((model, dir)) = model.zip(self.dir.as_deref()) {
             model.add_to(&mut genesis, &node_history(dir))?;
         }
         Ok(genesis)
-    }
-
-    fn add_data(&self, genesis: &mut Genesis, model: Option<&InitialModel>) -> Result<(), Failure> {
-        if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
-            genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
-        }
-        let vocab = genesis.model.dims()?.vocab;
-        let dataset = Dataset::open(&genesis.data, vocab)?;
-        model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
-        check_vocab(vocab, &dataset)?;
-        genesis.federation.dataset = Some(dataset.hash());
-        genesis.federation.data_bundle = match (dataset.corpus(), &self.dir) {
-            (None, _) => None,
-            (Some(corpus), Some(node)) => {
-                genesis.data.dir = None;
-                Some(add_dataset(genesis, &node_history(node), corpus.dir(), None)?)
-            }
-            (Some(corpus), None) => {
-                dataset.num_train_sequences(genesis.train.seq_len)?;
-                Some(Bundle::from_dataset(corpus.dir(), corpus.manifest())?.id())
-            }
-        };
-        Ok(())
     }
 }
 

@@ -1,8 +1,8 @@
-//! Fits the codec, rounds, spans and snapshots of a new federation to its slowest member.
+//! The flags of `genesis new` that describe the slowest member.
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::genesis::{Genesis, MIN_OVERLAP_ROUND, RoundTimes, TrafficForecast};
+use crate::genesis::{Genesis, RoundTimes, fit_rounds};
 use crate::plot::format_duration;
 
 /// The bandwidth and throughput of the slowest member.
@@ -19,8 +19,7 @@ pub struct SlowestMember {
 }
 
 impl SlowestMember {
-    /// The resulting settings, as `key=value`. `load` returns the genesis file with some defaults
-    /// (TOML) below the user's settings, and such settings above them.
+    /// The settings of [`fit_rounds`], if the flags are given.
     pub fn settings(
         &self,
         load: impl Fn(&'static str, &[String]) -> Result<Genesis, Failure>,
@@ -33,25 +32,7 @@ impl SlowestMember {
                 return Err(format!("{name} {value}: use a number above 0").into());
             }
         }
-        let bits_per_s = mbit * 1e6;
-        let with_codec = |default| {
-            let mut genesis = load(default, &[])?;
-            let times = RoundTimes::new(&genesis, bits_per_s, tokens_per_s)?;
-            let steps = times.inner_steps();
-            let codec = toml::Value::try_from(genesis.codec.kind)?;
-            let settings =
-                vec![format!("codec.kind={codec}"), format!("outer.inner_steps={steps}")];
-            // An error, such as a train.steps that is no multiple, matters only for the winner.
-            genesis.outer.inner_steps = steps;
-            let genesis = load("", &settings).unwrap_or(genesis);
-            Ok::<_, Failure>((times.loss_penalty(&genesis), settings))
-        };
-        let (sign, sparse) =
-            (with_codec("codec.kind = 'sign'")?, with_codec("codec.kind = 'top_k'")?);
-        let mut settings = if sparse.0 < sign.0 { sparse.1 } else { sign.1 };
-        let genesis = load("", &settings)?;
-        settings.extend(timing(&genesis, bits_per_s, tokens_per_s)?);
-        Ok(settings)
+        fit_rounds(mbit * 1e6, tokens_per_s, load)
     }
 
     /// Prints how much of its time this member is predicted to compute.
@@ -68,33 +49,3 @@ impl SlowestMember {
         ))
     }
 }
-
-/// The settings that follow from the length of a round.
-fn timing(genesis: &Genesis, bits_per_s: f64, tokens_per_s: f64) -> Result<Vec<String>, Failure> {
-    let (traffic, federation) = (TrafficForecast::new(genesis)?, &genesis.federation);
-    let times = RoundTimes::new(genesis, bits_per_s, tokens_per_s)?;
-    let (compute_s, exchange_s) = (times.compute_s(genesis), times.exchange_s);
-    let rounds = traffic.snapshot_rounds(bits_per_s, compute_s).max(federation.snapshot_rounds);
-    let round_s = (compute_s + exchange_s + times.host_s).ceil().min(MAX_ROUND_S);
-    if exchange_s > compute_s {
-        tracing::warn!(
-            "a round computes for {compute_s:.0} s, but its exchange takes {exchange_s:.0} s, so \
-             trainers will wait much of the time; use a larger train.batch_sequences"
-        );
-    }
-    let mut settings = vec![
-        format!("federation.snapshot_rounds={rounds}"),
-        format!("federation.slowest_round_s={round_s}"),
-    ];
-    if genesis.max_growths() == 0 && genesis.outer.inner_steps >= MIN_OVERLAP_ROUND {
-        let span_steps = times.span_steps(genesis).max(federation.span_steps);
-        settings.extend([
-            format!("outer.overlap_steps={}", times.overlap_steps(genesis)),
-            format!("federation.span_steps={span_steps}"),
-        ]);
-    }
-    Ok(settings)
-}
-
-/// Keeps absurd flags within the range of a TOML integer.
-const MAX_ROUND_S: f64 = 1e9;

@@ -1,9 +1,7 @@
 //! The commands and flags of the cargo feature `federation`.
 
 pub mod audit;
-pub mod bench;
 mod datasets;
-mod directory;
 mod genesis;
 mod genesis_inputs;
 mod genesis_plan;

@@ -1,13 +1,14 @@
 //! `neuroshard node`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Subcommand;
 
 use super::network::{NetworkArgs, print_ports};
-use super::{directory, genesis, join, node_status, steer};
+use super::{genesis, join, node_status, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -135,10 +136,10 @@ const ARCHIVE_MARKER: &str = "archive";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    directory::deny_writes_by_others();
+    node::access::deny_writes_by_others();
     match (&args.command, &args.dir) {
         (Some(Command::Key { dir }), _) => {
-            directory::create(dir)?;
+            node::access::create(dir)?;
             out.line(node::load_or_create_key(dir)?.public_key())?;
             Ok(CommandStatus::Done)
         }
@@ -247,7 +248,13 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
         // A mistyped path must not become a directory.
         genesis_of(dir)?;
     }
-    let _lock = directory::claim(dir, out)?;
+    let _lock = node::access::claim(dir)?;
+    if files::is_group_shared(dir) {
+        let (group, dir) = (dir.metadata()?.gid(), dir.display());
+        out.line(format_args!(
+            "shared      group {group} may run trainers; to end that: chmod -R go=,g-s {dir}"
+        ))?;
+    }
     let network = args.network.options(dir)?;
     let Some(genesis) = find_genesis(args, dir, &network, &stop, out)? else {
         return Ok(CommandStatus::Stopped);

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::directory::{self, AUDITOR, STATE};
 use super::node::{genesis_of, has_genesis};
 use super::train_report::MemberPrinter;
 use crate::cli::output::Stdout;
@@ -16,6 +15,7 @@ use crate::genesis::Genesis;
 use crate::job::federation::{MemberRun, PrivateText, default_idle, federation_settings};
 use crate::member::{MemberAttack, MemberEnding, TrainerRole};
 use crate::node::KEY_FILE;
+use crate::node::access::{self, AUDITOR, STATE};
 use crate::train::{StopSignal, all_reduce_or};
 use crate::{collective, job};
 
@@ -81,7 +81,7 @@ impl MemberArgs {
         started: Instant,
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
-        directory::share_trainer_files(dir);
+        access::share_trainer_files(dir);
         let is_idle = !self.audits_only && wait_for_first_start(dir, stop, self.idle(None), out)?;
         // A rank with an error must still meet the others.
         let member = self.open(dir, args, stop, started).map_err(Arc::new);
@@ -162,7 +162,7 @@ impl MemberArgs {
         started: Instant,
     ) -> Result<MemberRun, job::Error> {
         let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
-        directory::check_trainer_access(dir).map_err(unusable)?;
+        access::check_trainer_access(dir).map_err(unusable)?;
         let genesis = genesis_of(dir).map_err(unusable)?;
         let mut config = load_config(&genesis, dir, args.config.as_deref(), &args.overrides)?;
         if self.threads > 0 {
@@ -188,7 +188,7 @@ pub fn member_config(
     file: Option<&Path>,
     overrides: &[String],
 ) -> Result<RunConfig, Failure> {
-    directory::check_trainer_access(dir)?;
+    access::check_trainer_access(dir)?;
     Ok(load_config(&genesis_of(dir)?, dir, file, overrides)?)
 }
 

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::{FederationError, verify_chain};
+use super::{FederationError, node_history, verify_chain};
 use crate::crypto::Hash;
-use crate::files;
+use crate::files::{self, ScratchDir};
 use crate::genesis::Genesis;
 use crate::history::{self, History, WEIGHTS_FILE};
 use crate::job::Error;
-use crate::node::ChainFile;
+use crate::node::{self, ChainFile, NodeStatus};
 use crate::protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, SpanId};
 
 /// What a history directory holds.
@@ -63,10 +64,40 @@ pub struct ChainCoverage {
     pub closed: u64,
 }
 
+const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Snapshots by exchange, with their agreed file if that is known.
 type Snapshots = BTreeMap<u64, Option<BlobRef>>;
 
 impl Archive {
+    /// Reads the history of the node in `dir`, and compares it with that node's chain.
+    pub fn read_from_node(dir: &Path, genesis: &Genesis) -> Result<Self, Error> {
+        let history = &node_history(dir);
+        let scratch = ScratchDir::create()?;
+        let chain = scratch.path().join("chain");
+        node::export_chain(dir, &genesis.to_toml(), &chain).map_err(|error| {
+            let reason = format!("the node's own chain cannot be read ({error}); name a file");
+            Error::invalid("--chain", reason)
+        })?;
+        Self::await_last_round(dir, history);
+        Self::read(history, genesis, Some(&chain))
+    }
+
+    /// A running node archives a round shortly after its block. Until then the round would look
+    /// withheld, as it does if this wait times out.
+    fn await_last_round(dir: &Path, history: &History) {
+        let is_running = || NodeStatus::read(dir).is_some_and(|it| it.is_alive(node::unix_time()));
+        let Ok(ledger) = node::read_ledger(dir) else { return };
+        let last = ledger.exchanges().keys().rfind(|n| ledger.closed(**n).is_some());
+        let deadline = Instant::now() + ARCHIVING_TIMEOUT;
+        while last.is_some_and(|n| !history.exchange_path(*n).exists())
+            && is_running()
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
     /// Reads the records of the exchanges, and compares them with `chain`. This reads no update.
     pub fn read(history: &History, genesis: &Genesis, chain: Option<&Path>) -> Result<Self, Error> {
         let exchanges = &history.exchanges()?;

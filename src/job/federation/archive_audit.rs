@@ -8,6 +8,8 @@ use serde::de::DeserializeOwned;
 use super::catalog::JobCatalog;
 use super::{ArchivedSpan, PrivateText};
 use crate::config::RunConfig;
+use crate::crypto::{Domain, Hash, random_bytes};
+use crate::files;
 use crate::genesis::Genesis;
 use crate::history::History;
 use crate::job::{Error, Rank};
@@ -64,6 +66,25 @@ impl<'a> ArchiveAudit<'a> {
         let private_member = span.is_private.then_some(span.id.author);
         let spec = JobSpec { size: 0, arithmetic: span.arithmetic, private_member };
         self.catalog.place(spec).err().map(|error| error.to_string())
+    }
+
+    /// A uniform sample of those `spans` that can be replayed here. Collective.
+    pub fn sample(
+        &self,
+        mut spans: Vec<ArchivedSpan>,
+        count: u32,
+    ) -> Result<Vec<ArchivedSpan>, Error> {
+        let unreadable = files::Error::new("read", "/dev/urandom".as_ref());
+        let seed = self.rank.on_rank_zero(|| Ok(random_bytes().map_err(unreadable)?))?;
+        // If none can be replayed, one is left to say why.
+        let first = spans.first().copied();
+        spans.retain(|span| self.obstacle(span).is_none());
+        spans.sort_by_cached_key(|ArchivedSpan { id, .. }| {
+            Hash::digest(Domain::Plan, &[&seed[..], &id.author.0, &id.first.to_le_bytes()].concat())
+        });
+        spans.truncate(count as usize);
+        spans.sort_by_key(|span| span.id);
+        Ok(if spans.is_empty() { Vec::from_iter(first) } else { spans })
     }
 
     /// Replays the spans in order, and reports each verdict. Collective.

@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use crate::data::{self, Manifest};
+use super::{InitialModel, node_history};
+use crate::data::{self, Dataset, Manifest};
 use crate::genesis::Genesis;
 use crate::history::{Bundle, History};
-use crate::job::Error;
-use crate::protocol::BlobRef;
+use crate::job::{Error, check_vocab};
+use crate::protocol::{BlobRef, DataSource};
 
 /// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
 pub(super) fn missing_dataset(
@@ -46,3 +47,60 @@ pub fn add_dataset(
     }
     history.add_bundle(&bundle, |file| dir.join(&file.name), |_| Ok(()))
 }
+
+/// Commits a new `genesis` to the dataset of its `[data]`, which must suit the initial `model`.
+/// The founder's `node`, if given, gets a copy to serve.
+pub fn set_dataset(
+    genesis: &mut Genesis,
+    model: Option<&InitialModel>,
+    node: Option<&Path>,
+) -> Result<(), Error> {
+    if let (None, Some(dir)) = (genesis.model.vocab, &genesis.data.dir) {
+        genesis.model.vocab = Some(Manifest::load(dir)?.vocab_size);
+    }
+    let vocab = genesis.model.dims()?.vocab;
+    let dataset = Dataset::open(&genesis.data, vocab)?;
+    model.map_or(Ok(()), |model| model.check_dataset(&dataset))?;
+    check_vocab(vocab, &dataset)?;
+    genesis.federation.dataset = Some(dataset.hash());
+    genesis.federation.data_bundle = match (dataset.corpus(), node) {
+        (None, _) => None,
+        (Some(corpus), Some(node)) => {
+            genesis.data.dir = None;
+            Some(add_dataset(genesis, &node_history(node), corpus.dir(), None)?)
+        }
+        (Some(corpus), None) => {
+            dataset.num_train_sequences(genesis.train.seq_len)?;
+            Some(Bundle::from_dataset(corpus.dir(), corpus.manifest())?.id())
+        }
+    };
+    Ok(())
+}
+
+/// Checks what depends on all datasets of a mixture together.
+pub fn check_mixture(history: &History, sources: &[DataSource]) -> Result<(), Error> {
+    let (dirs, mut shards) = (sources.iter().map(|it| history.bundle_dir(it.bundle)), 0);
+    let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
+    for dir in dirs {
+        shards += Manifest::load(&dir)?.shards.len();
+        bytes += dir.join(Manifest::FILE).metadata().map_or(0, |file| file.len());
+    }
+    if bytes > MAX_MIXTURE_MANIFEST_BYTES {
+        let why = "too many for a fraud proof; prepare datasets from fewer files";
+        return Err(Error::invalid(
+            "data",
+            format!("the mixture's manifests have {bytes} bytes, {why}"),
+        ));
+    }
+    if shards > MAX_MIXTURE_SHARDS {
+        let most = format!("at most {MAX_MIXTURE_SHARDS} are possible; prepare larger ones");
+        return Err(Error::invalid("data", format!("the mixture has {shards} shards, but {most}")));
+    }
+    Ok(())
+}
+
+/// A trainer maps every shard of a mixture, and Linux allows a process 65,530 mappings.
+const MAX_MIXTURE_SHARDS: usize = 50_000;
+/// A fraud proof about tokens has them once per sequence. If that proof could not be published, a
+/// cheater would steer every dispute to it.
+const MAX_MIXTURE_MANIFEST_BYTES: u64 = 32 << 20;

@@ -51,7 +51,6 @@ impl Node {
                 let ledger = self.replica.ledger();
                 respond(path, &encode(&(ledger.root(), ledger.to_snapshot())))
             }
-            Ok(LocalRequest::DecidedLedger) => respond(path, &encode(&self.certified_ledger()?)),
             Ok(LocalRequest::Chain) => {
                 let genesis = self.membership.genesis.clone();
                 self.respond_later(path, move |chain, path| write_chain(&chain, &genesis, path))

@@ -58,8 +58,6 @@ pub use pay::PayReason;
 pub use probation::NewcomerLimit;
 pub use refusal::{Refusal, RefusalReason};
 pub use rollback::RestorePoint;
-pub use root::{AccountProof, LedgerHead, LedgerProof};
-pub(super) use root::{root_of_convictions, root_of_members};
 pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
 pub use span::{DrawRecord, MAX_OPEN_DRAWS, SpanPhase, SpanRecord};
 pub use upgrade::{RULES_VERSION, RulesUpgrade, UPGRADE_NOTICE};

@@ -81,7 +81,6 @@ fn chains_transactions_and_bundles_keep_their_bytes() {
     writeln!(create("key").unwrap(), "neuroshard key 1 {}", "07".repeat(32)).unwrap();
     let (to, federation) = (GENESIS.members[0].key, Hash([1; 32]));
     for line in [
-        "ledger check account.proof --genesis genesis.toml",
         "ledger export --dir . --out new-chain",
         &format!("ledger transfer 2 --dir . --to {to} --at {federation}:5 --sign new-transaction"),
     ] {

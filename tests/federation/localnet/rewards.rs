@@ -61,11 +61,8 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     ok(&[&["ledger", "transfer"][..], &sign].concat());
     refused("submit", &[&file("typo")], "add --new");
 
-    // Everybody can check what a key has, and the whole chain.
-    let (proof, chain, genesis) = (file("proof"), file("chain"), federation.genesis());
-    ledger("prove", &["--out", &proof, key]);
-    let proved = ok(&["ledger", "check", &proof, "--genesis", &genesis]);
-    assert!(proved.contains(key) && proved.contains("NEURO"), "{proved}");
+    // Anyone can check the whole chain.
+    let (chain, genesis) = (file("chain"), federation.genesis());
     ledger("export", &["--out", &chain]);
     let verified = ok(&["ledger", "verify", &chain, "--genesis", &genesis]);
     assert!(

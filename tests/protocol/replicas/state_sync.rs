@@ -7,7 +7,7 @@ use neuroshard::crypto::{Hash, PeerId, SigningKey};
 use neuroshard::protocol;
 use neuroshard::protocol::consensus::Tendermint;
 use neuroshard::protocol::replica::{Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message};
-use neuroshard::protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger, LightProof};
+use neuroshard::protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger};
 
 use super::{HONEST, SECOND, federation, run_to};
 use crate::federation::GENESIS;
@@ -56,38 +56,6 @@ fn only_a_ledger_that_known_members_have_signed_is_believed() {
     let mostly = [trusted[0], stranger(1), stranger(2)];
     let unknown = good.verify(ledgers[0].rules(), &mostly).unwrap_err();
     assert!(matches!(unknown, CertifiedLedgerError::Unknown { .. }), "{unknown}");
-}
-
-#[test]
-fn a_reader_with_the_genesis_file_alone_believes_a_proof_that_known_members_have_signed() {
-    let (chain, ledgers) = history();
-    let (trusted, quorum) = (ledgers[0].validators(), ledgers[0].rules().quorum);
-    let last = chain.len() - 1;
-    let prove = |ledger: usize, block: usize, key| {
-        let (block, certificate) = chain[block].clone();
-        LightProof::new(&ledgers[ledger], block, certificate, key)
-    };
-    let key = trusted[0].id;
-    let proved = prove(last, last, key).verify(GENESIS, quorum, &trusted).unwrap();
-    assert_eq!(proved.member.as_ref(), ledgers[last].members().get(&key));
-    assert_eq!((proved.height, proved.balance), (last as u64, 0));
-    let refused = |proof: LightProof, trusted: &[protocol::Member]| {
-        proof.verify(GENESIS, quorum, trusted).unwrap_err().to_string()
-    };
-    assert!(refused(prove(last - 1, last, key), &trusted).contains("are inconsistent"));
-    let stranger =
-        |index| protocol::Member { id: PeerId::from_index(index), stake: trusted[0].stake };
-    assert!(refused(prove(last, last, key), &[stranger(1)]).contains("only 0 of"));
-    // Every changed byte is noticed, or changes nothing.
-    let bytes = borsh::to_vec(&prove(last, last, key)).unwrap();
-    for place in (0..bytes.len()).step_by(5) {
-        let mut changed = bytes.clone();
-        changed[place] ^= 0x11;
-        let Ok(proof) = borsh::from_slice::<LightProof>(&changed) else { continue };
-        if let Ok(other) = proof.verify(GENESIS, quorum, &trusted) {
-            assert!(other == proved || other.key != key, "byte {place}");
-        }
-    }
 }
 
 pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {

@@ -7,15 +7,15 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::Names;
-use super::slashings::Slashings;
 use crate::cli::federation::genesis;
 use crate::cli::federation::node::genesis_of;
-use crate::cli::output::Stdout;
+use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::PeerId;
+use crate::files::ScratchDir;
 use crate::genesis::Genesis;
-use crate::job::federation::{ChainError, verify_chain};
+use crate::job::federation::{ChainError, Slashings, verify_chain};
 use crate::node;
 use crate::node::ChainFile;
 use crate::protocol::{Amount, Block, LedgerEvent, Payload};
@@ -72,13 +72,15 @@ struct Entry {
 
 /// Runs `ledger history`.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let mut exported = None;
+    let mut scratch = None;
     let (path, names) = match (&args.chain, &args.dir) {
         (Some(file), _) => (file.clone(), Names(Vec::new())),
         (None, Some(dir)) => {
-            let file = tempfile_beside(dir);
-            node::export_chain(dir, &genesis_of(dir)?.to_toml(), &file.0)?;
-            (exported.insert(file).0.clone(), Names::read(dir))
+            let genesis = genesis_of(dir)?.to_toml();
+            // Next to the node's chain, where there is room for it.
+            let file = scratch.insert(ScratchDir::create_in(dir)?).path().join("chain");
+            node::export_chain(dir, &genesis, &file)?;
+            (file, Names::read(dir))
         }
         (None, None) => return Err("--dir: name the directory of a node".into()),
     };
@@ -227,25 +229,13 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
         "NEURO       {} minted, all accounted for",
         Amount(ledger.supply().minted)
     ))?;
-    slashings.verify(&mut chain, &genesis, out)?;
+    for finding in slashings.verify(&mut chain, &genesis)? {
+        out.line(format_args!("slashed     {}", printable(&finding)))?;
+    }
     Ok(CommandStatus::Done)
 }
 
 fn genesis_in(chain: &ChainFile, path: &Path) -> Result<Genesis, Failure> {
     let file = ScenarioFile::from_text(&path.display().to_string(), &chain.genesis);
     Ok(load_genesis(&file, &[])?)
-}
-
-/// A file that is removed on drop.
-struct TemporaryFile(PathBuf);
-
-impl Drop for TemporaryFile {
-    fn drop(&mut self) {
-        _ = std::fs::remove_file(&self.0);
-    }
-}
-
-/// Next to the node's chain, where there is room for it.
-fn tempfile_beside(dir: &Path) -> TemporaryFile {
-    TemporaryFile(dir.join(format!(".history-{}", std::process::id())))
 }

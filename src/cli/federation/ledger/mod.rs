@@ -2,9 +2,7 @@
 
 mod history;
 mod payment;
-mod proof;
 mod show;
-mod slashings;
 mod spans;
 
 use std::path::{Path, PathBuf};
@@ -50,10 +48,6 @@ pub enum Command {
     Export(history::ExportArgs),
     /// Verify an exported chain offline: every signature, rule, amount and fraud proof.
     Verify(history::ChainCheckArgs),
-    /// Write a light-client proof of a key's balance, stake and convictions.
-    Prove(proof::AccountProofArgs),
-    /// Verify a light-client proof against the genesis file.
-    Check(proof::ProofCheckArgs),
 }
 
 /// Runs the command.
@@ -73,8 +67,6 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::History(args) => history::run(args, out),
         Command::Export(args) => history::export(args, out),
         Command::Verify(args) => history::verify(args, out),
-        Command::Prove(args) => proof::prove(args, out),
-        Command::Check(args) => proof::check(args, out),
     }
 }
 

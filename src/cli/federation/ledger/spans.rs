@@ -59,8 +59,9 @@ pub fn draw(args: &DrawArgs, out: &mut Stdout) -> Result<CommandStatus, Failure>
     let pause = Window::Draw.tick(ledger.rules()) / 8;
     while is_running(&ledger) {
         std::thread::sleep(pause);
-        // Fails if the node has stopped, whose ledger would never change.
-        ledger = node::read_decided_ledger(&args.dir).and_then(|_| node::read_ledger(&args.dir))?;
+        // The ledger of a stopped node would never change.
+        node::require_running(&args.dir)?;
+        ledger = node::read_ledger(&args.dir)?;
     }
     sign_and_submit(&args.dir, &key, |_| Payload::Draw { span, proof: None }, out)
 }

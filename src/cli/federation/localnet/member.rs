@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::federation::directory::STATE;
 use crate::cli::output::Stdout;
 use crate::cli::{Failure, STOPPED};
 use crate::crypto::PeerId;
 use crate::genesis::GenesisMember;
 use crate::node::NodeStatus;
+use crate::node::access::STATE;
 
 /// A member of the federation. Dropping it ends its processes.
 pub struct Member {

@@ -11,7 +11,7 @@ use neuroshard::history::{History, OuterSetup, ReplayInputs};
 use neuroshard::job::{ChainError, verify_chain};
 use neuroshard::node::ChainFile;
 use neuroshard::protocol::{
-    Action, Block, CertifiedLedger, Ledger, LightProof, Move, Payload, Rules, Transaction,
+    Action, Block, CertifiedLedger, Ledger, Move, Payload, Rules, Transaction,
 };
 
 use super::{CPU, GOLDEN, Outcome, dir_of, read_genesis};
@@ -48,7 +48,7 @@ pub fn example_ledger() -> Vec<u8> {
     loop {
         let (block, certificate) = chain.next_block().unwrap().unwrap();
         let next = ledger.apply(&block).unwrap().0;
-        if next.head().open_exchange == 4 {
+        if next.open_exchange() == 4 {
             return borsh::to_vec(&(ledger, block, certificate)).unwrap();
         }
         ledger = next;
@@ -62,13 +62,6 @@ pub fn ledger(path: &Path) -> Outcome {
     _ = ledger.apply(&block);
     let offered = CertifiedLedger { snapshot: ledger.to_snapshot(), block, certificate };
     Ok(offered.verify(&RULES, &RULES.members).map(drop)?)
-}
-
-pub fn light_proof(path: &Path) -> Outcome {
-    let bytes = fs::read(path)?;
-    let body = bytes.strip_prefix(b"neuroshard proof 2\n").ok_or("no proof")?;
-    let proof: LightProof = borsh::from_slice(body)?;
-    Ok(proof.verify(*FEDERATION, RULES.quorum, &RULES.members).map(drop)?)
 }
 
 pub fn snapshot(path: &Path) -> Outcome {

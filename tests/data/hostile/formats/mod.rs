@@ -64,7 +64,6 @@ pub const FORMATS: &[Format] = &[
     Format { path: "input/text.json", read: input },
     Format { path: "input/text.parquet", read: input },
     Format { path: "input/text.txt.zst", read: input },
-    Format { path: "node/account.proof", read: federation::light_proof },
     Format { path: "node/admissions", read: network::admissions },
     Format { path: "node/chain", read: federation::chain },
     Format { path: "node/contacts", read: network::contacts },

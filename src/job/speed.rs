@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::Failure;
+use super::Error;
 use crate::backend::cuda::driver;
 use crate::bench::{Bound, Ceilings, Effort};
 use crate::crypto::{Domain, Hasher};
@@ -28,9 +28,10 @@ pub fn measure_rank_speed(
     kernels: &Arc<dyn Kernels>,
     numerics: &Numerics,
     ranks: usize,
-) -> Result<RankSpeed, Failure> {
-    let mut ceilings = Ceilings::new(kernels.as_ref(), &Effort::BRIEF)?;
-    let copy = ceilings.rate(kernels.as_ref(), Bound::Copy)?;
+) -> Result<RankSpeed, Error> {
+    let copy = Ceilings::new(kernels.as_ref(), &Effort::BRIEF)
+        .and_then(|mut ceilings| ceilings.rate(kernels.as_ref(), Bound::Copy))
+        .map_err(train::Error::from)?;
     let share = ranks_on_a_device(kernels.as_ref(), ranks) as f64;
     Ok(RankSpeed {
         flops_per_s: measure_steps(kernels, numerics)? / share,
@@ -48,10 +49,13 @@ pub fn ranks_on_a_device(kernels: &dyn Kernels, ranks: usize) -> usize {
 }
 
 /// FLOP/s of training steps. The FLOPs are counted as in the forecast.
-fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64, Failure> {
+fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64, Error> {
     // Most GPUs have no known peak.
     let peak = Some(kernels.peak_flops(numerics.precision())).filter(|peak| peak.is_finite());
-    let most = STEP_S * peak.map_or_else(|| kernels.measure_flops(numerics.precision()), Ok)?;
+    let most = STEP_S
+        * peak
+            .map_or_else(|| kernels.measure_flops(numerics.precision()), Ok)
+            .map_err(train::Error::from)?;
     let mut chosen = None;
     for (preset, batch_sequences) in SHAPES {
         let plan = plan(preset, batch_sequences, numerics)?;
@@ -61,7 +65,7 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
             chosen = Some((plan, flops));
         }
     }
-    let (plan, flops) = chosen.ok_or("no model to measure")?;
+    let Some((plan, flops)) = chosen else { unreachable!("the first shape is always taken") };
     let mesh = Mesh::new(collective::single_rank(), 1, 1)?;
     let mut trainer = Trainer::new(kernels.clone(), &plan, &mesh, 0..plan.dims.layers)?;
     let vocab = plan.dims.vocab;
@@ -73,14 +77,14 @@ fn measure_steps(kernels: &Arc<dyn Kernels>, numerics: &Numerics) -> Result<f64,
     for _ in 0..3 {
         let start = Instant::now();
         trainer.step(&batch, StopReasons::NONE)?;
-        kernels.synchronize()?;
+        kernels.synchronize().map_err(train::Error::from)?;
         fastest = fastest.min(start.elapsed().as_secs_f64());
     }
     Ok(flops / fastest)
 }
 
 /// A run with one micro-batch in each step.
-fn plan(preset: &str, batch_sequences: usize, numerics: &Numerics) -> Result<Plan, Failure> {
+fn plan(preset: &str, batch_sequences: usize, numerics: &Numerics) -> Result<Plan, Error> {
     let sections = PlanSections {
         run: &train::Run::default(),
         model: &model::Config { preset: Some(preset.to_owned()), ..Default::default() },

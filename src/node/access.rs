@@ -11,11 +11,9 @@ use std::time::Duration;
 use rustix::fs::{Access, Mode, access};
 use rustix::process::umask;
 
-use crate::cli::Failure;
-use crate::cli::output::Stdout;
+use super::{Error, SPOOL};
 use crate::files::{self, DirLock};
 use crate::limits;
-use crate::node::SPOOL;
 use crate::spool::Spool;
 
 /// Keeps a umask of 002 from letting the group approve newcomers or modify the chain.
@@ -24,7 +22,7 @@ pub fn deny_writes_by_others() {
 }
 
 /// Creates a node's directory if it is missing. Returns whether it is group-shared.
-pub fn create(dir: &Path) -> Result<bool, Failure> {
+pub fn create(dir: &Path) -> Result<bool, Error> {
     files::create_dir(dir, 0o755)?;
     let is_shared = files::is_group_shared(dir);
     if is_shared {
@@ -35,28 +33,19 @@ pub fn create(dir: &Path) -> Result<bool, Failure> {
 }
 
 /// Locks and prepares the directory of a node that is about to start, before anything is written.
-pub fn claim(dir: &Path, out: &mut Stdout) -> Result<DirLock, Failure> {
+pub fn claim(dir: &Path) -> Result<DirLock, Error> {
     // With fewer, the async runtime would start, but wait forever for its blocking tasks.
     if let Some(spare) = limits::spare_threads().filter(|spare| *spare < MIN_THREADS) {
-        let remedy = limits::THREAD_REMEDY;
-        return Err(
-            format!("a node needs {MIN_THREADS} threads, but {spare} are left; {remedy}").into()
-        );
+        return Err(Error::TooFewThreads { needed: MIN_THREADS, spare });
     }
     let is_shared = create(dir)?;
-    let lock = DirLock::take_within(dir, LOCK_TIMEOUT, |_| ())?.map_err(|held| {
-        let (dir, owner) = (dir.display(), held.owner);
-        format!("{dir} is in use: another node is running in this directory, as {owner}")
-    })?;
+    let lock = DirLock::take_within(dir, LOCK_TIMEOUT, |_| ())?
+        .map_err(|held| Error::Locked { path: dir.to_owned(), owner: held.owner.to_string() })?;
     if is_shared {
         Spool::open(&dir.join(SPOOL))?.share_with_group()?;
         for own in [STATE, AUDITOR].map(|name| dir.join(name)) {
             files::create_dir(&own, 0o700).and_then(|()| files::grant(&own, 0o070))?;
         }
-        let (group, dir) = (dir.metadata()?.gid(), dir.display());
-        out.line(format_args!(
-            "shared      group {group} may run trainers; to end that: chmod -R go=,g-s {dir}"
-        ))?;
     }
     Ok(lock)
 }
@@ -69,17 +58,11 @@ pub fn share_trainer_files(dir: &Path) {
 }
 
 /// Checks that this user can train for the node in `dir`, if there is one.
-pub fn check_trainer_access(dir: &Path) -> Result<(), Failure> {
+pub fn check_trainer_access(dir: &Path) -> Result<(), Error> {
     let denied = access(dir.join(SPOOL), Access::WRITE_OK | Access::EXEC_OK)
         .is_err_and(|errno| errno.kind() == ErrorKind::PermissionDenied);
     match dir.metadata() {
-        Ok(found) if denied => Err(format!(
-            "{} belongs to user {}, who has not shared it with this account; start the trainer \
-             as that user, or see docs/INSTALL.md#share-a-member-with-colleagues",
-            dir.display(),
-            found.uid()
-        )
-        .into()),
+        Ok(found) if denied => Err(Error::NotShared { path: dir.to_owned(), user: found.uid() }),
         _ => Ok(()),
     }
 }

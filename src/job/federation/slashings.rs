@@ -1,16 +1,29 @@
-//! The part of `ledger verify` that checks each slashing against its fraud proof.
+//! Checks each slashing in a chain against its fraud proof.
 
 use std::collections::BTreeMap;
 
-use crate::cli::Failure;
-use crate::cli::output::{Stdout, printable};
+use super::fraud_proof::{FraudProofError, verify_proof};
 use crate::crypto::Hash;
 use crate::dispute::FraudProof;
-use crate::error_chain::one_line;
 use crate::genesis::Genesis;
-use crate::job::federation::verify_proof;
-use crate::node::ChainFile;
+use crate::node::{ChainFile, ChainFileError};
 use crate::protocol::{Conviction, DisputeId, Ledger, LedgerEvent};
+
+/// Why a slashing is not confirmed. The first field names the member and the round.
+#[derive(Debug, thiserror::Error)]
+pub enum SlashingError {
+    #[error(transparent)]
+    File(#[from] ChainFileError),
+    #[error("the fraud proof against {0} is not confirmed")]
+    InvalidProof(String, #[source] Box<FraudProofError>),
+    #[error("the fraud proof against {0} is about another dispute")]
+    OtherDispute(String),
+    #[error(
+        "cannot check the slashing of {0}: {1}.proof is missing; export again once the node has \
+         fetched it"
+    )]
+    MissingProof(String, Hash),
+}
 
 /// The slashings of a chain that rest on fraud proofs.
 #[derive(Default)]
@@ -49,36 +62,35 @@ impl Slashings {
     }
 
     /// Checks the proofs that follow the last block of `chain`, of which none may be missing.
+    /// Returns who did what, for each.
     pub fn verify(
         mut self,
         chain: &mut ChainFile,
         genesis: &Genesis,
-        out: &mut Stdout,
-    ) -> Result<(), Failure> {
+    ) -> Result<Vec<String>, SlashingError> {
+        let mut findings = Vec::new();
         let describe = |it: &Conviction| {
-            printable(&format!("{} for round {}", genesis.member_name(&it.member), it.exchange))
+            format!("{} for round {}", genesis.member_name(&it.member), it.exchange)
         };
         while let Some((hash, bytes)) = chain.next_proof(FraudProof::max_bytes(genesis))? {
             // A running node may have added one since it wrote the last block.
             let Some(conviction) = self.convictions.remove(&hash) else { continue };
             let who = describe(&conviction);
-            let (proof, fraud) = verify_proof(&bytes, Some(genesis)).map_err(|error| {
-                format!("the fraud proof against {who} is not confirmed: {}", one_line(&error))
-            })?;
+            let (proof, fraud) = verify_proof(&bytes, Some(genesis))
+                .map_err(|error| SlashingError::InvalidProof(who.clone(), Box::new(error)))?;
             let (id, transcript) = (proof.transcript.id, proof.transcript.hash());
             // Of a dispute before the first block, only the conviction is known.
             let is_named = [fraud.signer, id.span.author].contains(&conviction.member);
             if self.disputes.get(&hash).map_or(!is_named, |decided| *decided != id)
                 || self.transcripts.get(&id).is_some_and(|played| *played != transcript)
             {
-                return Err(
-                    format!("the fraud proof against {who} is about another dispute").into()
-                );
+                return Err(SlashingError::OtherDispute(who));
             }
-            out.line(format_args!("slashed     {who}: it {}", printable(&fraud.finding)))?;
+            findings.push(format!("{who}: it {}", fraud.finding));
         }
-        let Some((hash, conviction)) = self.convictions.first_key_value() else { return Ok(()) };
-        let (who, remedy) = (describe(conviction), "export again once the node has fetched it");
-        Err(format!("cannot check the slashing of {who}: {hash}.proof is missing; {remedy}").into())
+        match self.convictions.first_key_value() {
+            Some((hash, it)) => Err(SlashingError::MissingProof(describe(it), *hash)),
+            None => Ok(findings),
+        }
     }
 }

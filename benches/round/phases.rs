@@ -10,28 +10,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
-use serde::Serialize;
 
-use crate::aggregate::DriftSampler;
-use crate::codec::{self, SLAB};
-use crate::crypto::{Hash, PeerId};
-use crate::diloco::{self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, RankPlace};
-use crate::genesis::{Genesis, NodeFootprint};
-use crate::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
-use crate::member::JobFailure;
-use crate::model::Dims;
-use crate::node::transfer_on_loopback;
-use crate::p2p::BlobStore;
-use crate::protocol::{
+use super::loopback::transfer_on_loopback;
+use neuroshard::aggregate::DriftSampler;
+use neuroshard::codec::{self, SLAB};
+use neuroshard::crypto::{Hash, PeerId};
+use neuroshard::diloco::{
+    self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, RankPlace,
+};
+use neuroshard::genesis::{Genesis, NodeFootprint};
+use neuroshard::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
+use neuroshard::member::JobFailure;
+use neuroshard::model::Dims;
+use neuroshard::p2p::BlobStore;
+use neuroshard::protocol::{
     AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
     SpanId, UpdateScale, WorkResult,
 };
-use crate::rng::{Address, Purpose, fill_normal};
-use crate::spool::{Spool, UpdateWork};
-use crate::train::{self, WeightRange, peak_resident_bytes};
+use neuroshard::rng::{Address, Purpose, fill_normal};
+use neuroshard::spool::{Spool, UpdateWork};
+use neuroshard::train::{self, WeightRange, peak_resident_bytes};
 
 /// The cost of one phase, per round.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct PhaseCost {
     /// What it does.
     pub phase: &'static str,
@@ -44,7 +45,7 @@ pub struct PhaseCost {
 }
 
 /// The costs of one process.
-#[derive(Clone, Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default)]
 pub struct ProcessCosts {
     /// Its phases, in order.
     pub phases: Vec<PhaseCost>,

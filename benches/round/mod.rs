@@ -1,0 +1,70 @@
+//! What a round of a federation costs a member's node and trainer, apart from training:
+//! `cargo bench --bench suite -- round --set model.preset=125m --set codec.kind=sign`.
+//!
+//! It needs room in `target/tmp` for two snapshots and the updates between them.
+
+mod loopback;
+mod phases;
+
+use clap::Parser;
+use neuroshard::config::{ScenarioFile, load_new_genesis};
+use neuroshard::crypto::PeerId;
+use phases::{OverheadBench, PhaseCost, ProcessCosts};
+
+#[derive(Parser)]
+struct Args {
+    /// Number of members, each of which sends a synthetic update in every round.
+    #[arg(long, default_value_t = 4)]
+    members: u64,
+    /// Number of the trainer's ranks. Only the slice of the first is computed.
+    #[arg(long, default_value_t = 1)]
+    ranks: usize,
+    /// A setting of the genesis file. Can be repeated.
+    #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
+    overrides: Vec<String>,
+    /// Set by `cargo bench`. Without it, this is a test with a small model.
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+pub fn main() {
+    let Args { members, ranks, mut overrides, bench: is_measured } = Args::parse();
+    if !is_measured {
+        let small = ["codec.kind=sign", "model.vocab=256", "federation.snapshot_rounds=2"];
+        overrides = small.map(String::from).into();
+    }
+    let member = |i| format!("[[members]]\nname = 'm{i}'\nkey = '{}'\n", PeerId::from_index(i));
+    let text = String::from_iter((1..=members).map(member)) + "[federation]\nmax_members = 256\n";
+    let genesis =
+        load_new_genesis(&ScenarioFile::from_text("defaults", &text), &overrides).unwrap();
+    assert_eq!(genesis.outer.fragments, 1, "fragments do not change a round's cost");
+    let parameters = genesis.model.dims().unwrap().parameters() as f64;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let bench = OverheadBench::new(&genesis, dir.path()).unwrap();
+
+    let rounds = genesis.federation.snapshot_rounds;
+    println!("{parameters} parameters, {members} members, a snapshot every {rounds} rounds");
+    let node = report("node", &bench.node().unwrap(), parameters);
+    let trainer = report("trainer, rank 0", &bench.trainer(ranks).unwrap(), parameters);
+    // Four updates of one bit per weight, and half a snapshot of eight bytes.
+    assert!(is_measured || (node - 4.5).abs() < 0.01 && trainer < 0.13);
+}
+
+/// Prints the costs per round. Returns the bytes written per weight.
+fn report(name: &str, costs: &ProcessCosts, parameters: f64) -> f64 {
+    let columns = ["wall s", "core-s", "core-s/1B", "B/weight"].map(|it| format!("{it:>11}"));
+    println!("\n{name:52}{} written", columns.concat());
+    let mut total = PhaseCost { phase: "total", wall_s: 0.0, cpu_s: 0.0, written_bytes: 0 };
+    for cost in &costs.phases {
+        total.wall_s += cost.wall_s;
+        total.cpu_s += cost.cpu_s;
+        total.written_bytes += cost.written_bytes;
+    }
+    for &PhaseCost { phase, wall_s, cpu_s, written_bytes } in costs.phases.iter().chain([&total]) {
+        let values = [wall_s, cpu_s, cpu_s * 1e9 / parameters, written_bytes as f64 / parameters];
+        println!("  {phase:50}{}", values.map(|it| format!("{it:>11.2}")).concat());
+    }
+    let memory = costs.memory_bytes as f64;
+    println!("  memory: {:.0} MB ({:.2} B/weight)", memory / 1e6, memory / parameters);
+    total.written_bytes as f64 / parameters
+}
