@@ -128,6 +128,12 @@ pub fn publish_file(file: &File, draft: &Path, path: &Path) -> Result<(), Error>
     file.sync_all().and_then(|()| fs::rename(draft, path)).map_err(Error::new("write", path))
 }
 
+/// The bytes that this user can still write to the disk of `dir`.
+pub fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(dir)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
 /// The temporary name under which `path` is written.
 pub fn draft_path(path: &Path) -> PathBuf {
     let mut name = OsString::from(".");

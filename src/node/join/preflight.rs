@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use crate::crypto::Hash;
+use crate::files::free_bytes;
 use crate::genesis::{Genesis, NodeFootprint, UpdateFormat};
 use crate::node::unix_time;
 use crate::protocol::StorageBounds;
@@ -38,9 +39,7 @@ impl Readiness {
         format: &UpdateFormat,
         size: usize,
     ) -> io::Result<Self> {
-        let disk = rustix::fs::statvfs(dir)?;
-        let free = disk.f_bavail.saturating_mul(disk.f_frsize);
-        let needed = needed_disk_bytes(genesis, format, size);
+        let (free, needed) = (free_bytes(dir)?, needed_disk_bytes(genesis, format, size));
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
         let remedy = "free up space, or choose another disk with --dir";
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })

@@ -16,12 +16,12 @@ use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
-use super::disk_budget::{free_bytes, within_disk};
+use super::disk_budget::within_disk;
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use super::{Done, Node, Report};
 use crate::data::{DataError, Manifest};
 use crate::error_chain::one_line;
-use crate::files;
+use crate::files::{self, free_bytes};
 use crate::genesis::{Genesis, UpdateFormat};
 use crate::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
 use crate::node::Error;

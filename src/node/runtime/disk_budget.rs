@@ -1,14 +1,8 @@
 //! Keeps the downloads of bundles from filling the disk, which would stop the node.
 
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::sleep;
-
-/// The free bytes on the disk of `dir`, if it tells.
-pub(super) fn free_bytes(dir: &Path) -> Option<u64> {
-    rustix::fs::statvfs(dir).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
-}
 
 /// Runs a `download` of `bytes` as long as more than `margin` bytes are `free`. The error is the
 /// number of bytes to spare.
