@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -230,10 +230,12 @@ impl Transfer {
         }
         // A copy cannot be cancelled, so each must see what the last one has left.
         let _turn = self.copying.lock().await;
-        self.with_space(self.copied_bytes(bundle), async {}).await?;
+        let blobs = network.blobs().clone();
+        let locate = move |file: &BundleFile| blobs.path_of(file.blob.hash);
+        self.with_space(copied_bytes(bundle.files(), &locate, self.history.dir()), async {})
+            .await?;
         let bundle = bundle.clone();
         self.blocking(move |this| {
-            let locate = |file: &BundleFile| this.network.blobs().path_of(file.blob.hash);
             this.history.add_bundle(&bundle, locate, |dir| this.check(dir)).map(drop)
         })
         .await
@@ -313,16 +315,6 @@ impl Transfer {
         self.with_space(needed, download).await
     }
 
-    /// What [`History::add_bundle`] copies: small files, and those on another file system.
-    fn copied_bytes(&self, bundle: &Bundle) -> u64 {
-        let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
-        let is_linked = |file: &BundleFile| {
-            let path = self.network.blobs().path_of(file.blob.hash);
-            file.is_bulk() && device(&path) == device(self.history.dir())
-        };
-        bundle.files().iter().filter(|file| !is_linked(file)).map(|it| it.blob.size_bytes).sum()
-    }
-
     async fn with_space(
         &self,
         needed: u64,
@@ -389,6 +381,13 @@ impl Transfer {
     }
 }
 
+/// What [`History::add_bundle`] copies to `dir`: small files, and those on another file system.
+fn copied_bytes(files: &[BundleFile], locate: impl Fn(&BundleFile) -> PathBuf, dir: &Path) -> u64 {
+    let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+    let is_linked = |file: &BundleFile| file.is_bulk() && device(&locate(file)) == device(dir);
+    files.iter().filter(|file| !is_linked(file)).map(|file| file.blob.size_bytes).sum()
+}
+
 fn has_size(path: &Path, blob: BlobRef) -> bool {
     fs::metadata(path).is_ok_and(|file| file.len() == blob.size_bytes)
 }
@@ -397,3 +396,23 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_INDEX_PAUSE: Duration = Duration::from_secs(2);
 /// After a failure, such as a full disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(600);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crypto::Hash;
+
+    #[test]
+    fn only_bulk_files_on_the_same_file_system_need_no_space() {
+        let (dir, hash) = (tempfile::tempdir().unwrap(), Hash([0; 32]));
+        let files = [("a.json", 1), ("b.tokens", 20), (history::WEIGHTS_FILE, 300)].map(
+            |(name, size_bytes)| BundleFile {
+                name: name.into(),
+                blob: BlobRef { hash, size_bytes },
+            },
+        );
+        let copied_from = |path: &Path| copied_bytes(&files, |_| path.to_owned(), dir.path());
+        assert_eq!(copied_from(tempfile::NamedTempFile::new_in(&dir).unwrap().path()), 1);
+        assert_eq!(copied_from(Path::new("/dev/null")), 321);
+    }
+}
