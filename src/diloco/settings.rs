@@ -184,6 +184,8 @@ const MAX_INNER_STEPS: u64 = 1 << 32;
 mod tests {
     use super::*;
     use crate::codec;
+    use crate::crypto::Hash;
+    use crate::train::PlanSections;
 
     fn settings(
         change: impl FnOnce(&mut Config),
@@ -215,6 +217,29 @@ mod tests {
         let s = settings(|c| (c.inner_steps, c.fragments) = (10, 3), 4).expect("valid");
         assert_eq!([0, 1, 2, 3, 14].map(|x| s.first_step(x)), [0, 3, 6, 10, 46]);
         assert_eq!(s.first_step(u64::MAX), u64::MAX);
+    }
+
+    #[test]
+    fn a_forged_record_sums_no_more_rates_than_the_longest_round_has() {
+        let (run, model, data, numerics, parallel, train, optim, privacy) = &Default::default();
+        let sections = PlanSections { run, model, data, numerics, parallel, train, optim, privacy };
+        let plan = Plan::new(&sections, Hash([0; 32])).expect("valid");
+        let s = settings(|c| c.fragments = 2, 4).expect("valid");
+        // Every step has the rate of the middle of the run.
+        let schedule =
+            SchedulePosition { batches_before: 1, batches_per_step: 0, total_batches: 2, lr: None };
+        let sum = |first_step, steps, round_steps| {
+            let (exchange, size, sources) = Default::default();
+            let record =
+                ExchangePlan { exchange, first_step, steps, size, schedule, round_steps, sources };
+            s.lr_sum(&plan, &record)
+        };
+        let most = 2 * MAX_EXCHANGE_STEPS;
+        assert!(sum(most, 1, most - 1) < sum(most, 1, most));
+        // The small excess comes first, so that a missing cap fails instead of hanging.
+        for forged in [most + 1, u64::MAX] {
+            assert_eq!([sum(forged, 1, forged), sum(0, forged, forged)], [sum(most, 1, most); 2]);
+        }
     }
 
     #[test]
