@@ -1,27 +1,19 @@
 //! A member's part in audits: replays, moves in disputes, and verdicts on fraud proofs.
 
 use super::storage::Storage;
-use super::{AuditOrder, Inventory, Orders, ProofOrder};
-use crate::crypto::PeerId;
-use crate::protocol::{Ledger, MemberRecord, Payload, SpanId, Transcript};
+use super::{Orders, ProofOrder};
+use crate::protocol::Payload;
 
 /// Orders a move in each dispute that waits for this member, the oldest first, because only
 /// its clock runs. Returns the moves that its trainer has computed.
-pub(super) fn order_moves(
-    ledger: &Ledger,
-    own: &MemberRecord,
-    inventory: &Inventory,
-    storage: &Storage,
-    orders: &mut Orders,
-) -> Vec<Payload> {
+pub(super) fn order_moves(seat: u32, storage: &Storage, orders: &mut Orders) -> Vec<Payload> {
+    let Storage { ledger, inventory, .. } = storage;
     let mut moves = Vec::new();
-    for dispute in ledger.awaited_moves(own.seat) {
+    for dispute in ledger.awaited_moves(seat) {
         let computed = inventory.moves.get(&dispute.id);
         match computed.filter(|it| dispute.examine_move(dispute.mover(), it).is_ok()) {
             Some(next) => moves.push(Payload::Move(next.clone())),
-            None => {
-                order(ledger, &dispute.id.span, ledger.transcript(&dispute.id), storage, orders)
-            }
+            None => storage.order_audit(dispute.id.span, ledger.transcript(&dispute.id), orders),
         }
     }
     moves
@@ -29,14 +21,10 @@ pub(super) fn order_moves(
 
 /// Orders the checks of the fraud proofs on which this validator has not stated a verdict. Returns
 /// the verdicts that its node has reached.
-pub(super) fn order_verdicts(
-    ledger: &Ledger,
-    own: &MemberRecord,
-    inventory: &Inventory,
-    orders: &mut Orders,
-) -> Vec<Payload> {
+pub(super) fn order_verdicts(seat: u32, storage: &Storage, orders: &mut Orders) -> Vec<Payload> {
+    let Storage { ledger, inventory, .. } = storage;
     let mut verdicts = Vec::new();
-    for record in ledger.disputes().filter(|it| !it.verdicts.contains_key(&own.seat)) {
+    for record in ledger.disputes().filter(|it| !it.verdicts.contains_key(&seat)) {
         let (dispute, Some(proof)) = (record.id, record.proof) else { continue };
         if let Some(&is_fraud) = inventory.verdicts.get(&(dispute, proof)) {
             verdicts.push(Payload::Verdict { dispute, proof, is_fraud });
@@ -49,35 +37,14 @@ pub(super) fn order_verdicts(
 
 /// Orders the replay of the spans that this member has drawn, after those of private members on
 /// which it is to vote.
-pub(super) fn order_replays(
-    id: &PeerId,
-    ledger: &Ledger,
-    inventory: &Inventory,
-    storage: &Storage,
-    orders: &mut Orders,
-) {
-    let Some(own) = ledger.members().get(id) else { return };
+pub(super) fn order_replays(seat: u32, storage: &Storage, orders: &mut Orders) {
+    let Storage { id, ledger, inventory, .. } = storage;
     let mut due = Vec::from_iter(ledger.spans().iter().filter(|(span, record)| {
-        (record.draws.contains_key(&own.seat) || record.awaits_vote())
-            && !record.findings.contains_key(&own.seat)
+        (record.draws.contains_key(&seat) || record.awaits_vote())
+            && !record.findings.contains_key(&seat)
             && !inventory.testimonies.contains_key(span)
             && ledger.may_audit(id, span)
     }));
     due.sort_by_key(|(_, record)| !record.awaits_vote());
-    due.into_iter().for_each(|(span, _)| order(ledger, span, None, storage, orders));
-}
-
-/// Orders work on a span if its history is here, and else the download of that.
-fn order(
-    ledger: &Ledger,
-    span: &SpanId,
-    dispute: Option<Transcript>,
-    storage: &Storage,
-    orders: &mut Orders,
-) {
-    let Some(record) = ledger.spans().get(span) else { return };
-    match storage.audit_order(span, record) {
-        Some(order) => orders.audits.push(AuditOrder { dispute, ..order }),
-        None => storage.fetch(ledger.replay_range(span.first, record.end), orders),
-    }
+    due.into_iter().for_each(|(span, _)| storage.order_audit(*span, None, orders));
 }

@@ -80,14 +80,14 @@ impl Participant {
         }
         if own.is_validator() {
             wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
-            wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged()));
+            wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged));
             wanted.extend(self.draws(ledger, own));
-            wanted.extend(audits::order_verdicts(ledger, own, inventory, &mut orders));
+            wanted.extend(audits::order_verdicts(own.seat, &storage, &mut orders));
         }
-        wanted.extend(audits::order_moves(ledger, own, inventory, &storage, &mut orders));
+        wanted.extend(audits::order_moves(own.seat, &storage, &mut orders));
         if own.is_validator() || own.is_leaving() {
             wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
-            audits::order_replays(&self.id, ledger, inventory, &storage, &mut orders);
+            audits::order_replays(own.seat, &storage, &mut orders);
         }
         for payload in wanted {
             let is_new = self.in_flight.iter().all(|(sent, _)| *sent != payload);
@@ -155,21 +155,6 @@ impl Participant {
         (!receipts.is_empty()).then_some(Payload::Held { exchange, receipts, received, scales })
     }
 
-    /// The `Held` statement and when it is due. While further updates are on their way, a large
-    /// federation batches them: n statements of n members, each sent to all, would be n³ messages.
-    fn batch_held(
-        &mut self,
-        now: Duration,
-        ledger: &Ledger,
-        held: Option<Payload>,
-        is_fetching: bool,
-    ) -> Option<(Duration, Payload)> {
-        let since = self.held_since.take().unwrap_or(now);
-        let delay = HELD_DELAY * (ledger.pace_factor() - 1) * u32::from(is_fetching);
-        self.held_since = (held.is_some() && now < since + delay).then_some(since);
-        Some((since + delay, held?))
-    }
-
     /// The `Held`, `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
     fn timed_statements(
         &mut self,
@@ -181,7 +166,12 @@ impl Participant {
     ) -> Vec<Payload> {
         let (exchange, held) = (ledger.open_exchange(), self.held(ledger, own, inventory));
         let is_fetching = orders.fetch_updates.iter().any(|key| key.exchange == exchange);
-        let mut timed = Vec::from_iter(self.batch_held(now, ledger, held, is_fetching));
+        // While further updates are on their way, a large federation batches its `Held` statements:
+        // n statements of n members, each sent to all, would be n³ messages.
+        let since = self.held_since.unwrap_or(now);
+        let held_at = since + HELD_DELAY * (ledger.pace_factor() - 1) * u32::from(is_fetching);
+        self.held_since = (held.is_some() && now < held_at).then_some(since);
+        let mut timed = Vec::from_iter(held.map(|held| (held_at, held)));
         let is_malformed = |id: &PeerId| {
             let key = ledger.pending().get(id).map(|it| UpdateKey::new(*id, &it.receipt));
             key.and_then(|key| inventory.updates.get(&key)) == Some(&StoredUpdate::Invalid)

@@ -4,17 +4,17 @@ use std::ops::Range;
 
 use super::{AuditOrder, Inventory, Orders, OuterOrder, StoredUpdate, UpdateKey};
 use crate::crypto::PeerId;
-use crate::protocol::{Ledger, SpanId, SpanRecord};
+use crate::protocol::{Ledger, SpanId, SpanRecord, Transcript};
 
 /// A node's files, seen against the ledger.
 pub(super) struct Storage<'a> {
-    id: PeerId,
-    ledger: &'a Ledger,
-    inventory: &'a Inventory,
+    pub id: PeerId,
+    pub ledger: &'a Ledger,
+    pub inventory: &'a Inventory,
     /// [`Ledger::history_start`].
     start: u64,
     /// Whether one of the node's outer states is not the agreed one.
-    has_diverged: bool,
+    pub has_diverged: bool,
     /// The closed exchanges whose updates are all here, ascending.
     complete: Vec<u64>,
 }
@@ -31,10 +31,6 @@ impl<'a> Storage<'a> {
         let is_complete = |n: &u64| storage.missing(*n).next().is_none();
         storage.complete = closed.filter(is_complete).collect();
         storage
-    }
-
-    pub fn has_diverged(&self) -> bool {
-        self.has_diverged
     }
 
     /// The newest snapshot here from which the recent history continues.
@@ -77,22 +73,22 @@ impl<'a> Storage<'a> {
         orders.history.clone_from(&self.complete);
     }
 
-    /// The order to replay a span, if its history is here.
-    pub fn audit_order(&self, id: &SpanId, span: &SpanRecord) -> Option<AuditOrder> {
-        let agreed = self.ledger.snapshot_before(id.first);
-        let oldest = if agreed >= self.start { self.start } else { agreed };
-        let snapshot = self.snapshot_within(oldest, id.first)?;
-        (snapshot..span.end).all(|n| self.is_complete(n)).then_some(AuditOrder {
-            span: *id,
-            end: span.end,
-            snapshot,
-            arithmetic: span.arithmetic,
-            dispute: None,
-        })
+    /// Orders work on a span if its history is here, and else the download of that.
+    pub fn order_audit(&self, span: SpanId, dispute: Option<Transcript>, orders: &mut Orders) {
+        let Some(&SpanRecord { end, arithmetic, .. }) = self.ledger.spans().get(&span) else {
+            return;
+        };
+        let agreed = self.ledger.snapshot_before(span.first);
+        match self.snapshot_within(agreed.min(self.start), span.first) {
+            Some(snapshot) if (snapshot..end).all(|n| self.is_complete(n)) => {
+                orders.audits.push(AuditOrder { span, end, snapshot, arithmetic, dispute });
+            }
+            _ => self.fetch(self.ledger.replay_range(span.first, end), orders),
+        }
     }
 
     /// Orders the download of whatever is missing of these exchanges, and of the snapshot before.
-    pub fn fetch(&self, exchanges: Range<u64>, orders: &mut Orders) {
+    fn fetch(&self, exchanges: Range<u64>, orders: &mut Orders) {
         let record = self.ledger.exchanges().get(&exchanges.start);
         if let Some(blob) = record.and_then(|record| record.agreed_snapshot())
             && !self.inventory.snapshots.contains_key(&exchanges.start)
