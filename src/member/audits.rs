@@ -155,7 +155,7 @@ impl MemberTrainer<'_> {
                 played = Some(own.action);
             }
             // The dispute has ended, or the turn stays pending for the next trainer.
-            Ok(MoveOutcome::Interrupted(_)) => return self.observe(report),
+            Ok(MoveOutcome::Interrupted) => return self.observe(report),
             Ok(MoveOutcome::Withheld(why)) => {
                 self.engine.outer.forget();
                 warn(&why);

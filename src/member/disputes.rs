@@ -3,7 +3,7 @@
 //! All ranks replay the span with the trainer, up to the disputed stage. Rank 0 then interprets
 //! that stage alone, which takes as long as one step on one device.
 
-use std::ops::ControlFlow;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -21,24 +21,14 @@ use crate::protocol::{Action, ClaimedExchange, Transcript, WorkResult};
 use crate::train::StopReasons;
 
 /// How the computation of a move has ended.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveOutcome {
     /// With this action. Rank 0 also has the bytes of a fraud proof, if the action names one.
     Played(Action, Vec<u8>),
     /// No move is safe, for this reason.
     Withheld(String),
-    /// For these stop requests or, if there is none, because the caller has cancelled it.
-    Interrupted(StopReasons),
-}
-
-/// What the ranks have replayed.
-#[derive(Default)]
-struct Recording {
-    hashes: Vec<Hash>,
-    /// On rank 0.
-    state: Option<TraceState>,
-    /// The result of the last exchange, if the replay got that far.
-    result: Option<WorkResult>,
+    /// A rank was asked to stop, or the caller has cancelled it.
+    Interrupted,
 }
 
 /// A dispute that is being replayed.
@@ -47,15 +37,11 @@ struct Replay<'a> {
     need: Need,
     /// The stages that are done.
     stages: usize,
-    recording: Recording,
-}
-
-/// How rank 0 has fared.
-#[derive(Serialize, Deserialize)]
-enum Decision {
-    Played(Action),
-    Withheld(String),
-    Cancelled,
+    hashes: Vec<Hash>,
+    /// On rank 0.
+    state: Option<TraceState>,
+    /// The result of the last exchange, if the replay got that far.
+    result: Option<WorkResult>,
 }
 
 impl SpanEngine<'_> {
@@ -99,8 +85,9 @@ impl SpanEngine<'_> {
             Ok(turn) => turn,
             Err(error) => return Ok(withheld(&error)),
         };
-        let recording = Recording::default();
-        let mut replay = Replay { program: &program, need: turn.need(), stages: 0, recording };
+        let (stages, hashes, state, result) = Default::default();
+        let mut replay =
+            Replay { program: &program, need: turn.need(), stages, hashes, state, result };
         if let Some(outcome) = self.replay_stages(order, transcript, &mut replay, proceed)? {
             return Ok(outcome);
         }
@@ -116,13 +103,13 @@ impl SpanEngine<'_> {
         is_author: bool,
         proceed: &mut dyn FnMut() -> bool,
     ) -> Result<MoveOutcome, Error> {
-        let (Recording { mut hashes, state, result }, program) = (replay.recording, replay.program);
+        let Replay { program, need, mut hashes, state, result, .. } = replay;
         let is_bluffing = is_author && result.is_some_and(|it| it != *program.claim());
         if let (Some(last), true) = (hashes.last_mut(), is_bluffing) {
             *last = program.final_hash(program.claim());
         }
         // The interpreter needs the trainer's memory.
-        let inputs = matches!(replay.need, Need::State(_)).then(|| self.release_trainer());
+        let inputs = matches!(need, Need::State(_)).then(|| self.release_trainer());
         let (genesis, mut proof, mut asked) = (self.setup.genesis, Vec::new(), Instant::now());
         let mut inspect = |id: dispute::OperationId, output: &mut _| {
             if is_bluffing {
@@ -137,7 +124,7 @@ impl SpanEngine<'_> {
         };
         self.world().set_timeout(INTERPRETER_TIMEOUT);
         let decision = from_rank_zero(self.world(), || {
-            let replayed = match (inputs.as_ref().zip(state), &replay.need) {
+            let replayed = match (inputs.as_ref().zip(state), need) {
                 (Some(((kernels, loader), state)), _) => {
                     let (history, snapshot) = (&self.setup.history, order.snapshot);
                     let (kernels, inspect) = (kernels.clone(), &mut inspect);
@@ -152,11 +139,8 @@ impl SpanEngine<'_> {
         });
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
         Ok(match decision? {
-            Decision::Played(action) => MoveOutcome::Played(action, proof),
-            Decision::Withheld(why) => MoveOutcome::Withheld(why),
-            Decision::Cancelled => {
-                MoveOutcome::Interrupted(self.stop_request().gather(self.world())?)
-            }
+            MoveOutcome::Played(action, _) => MoveOutcome::Played(action, proof),
+            outcome => outcome,
         })
     }
 
@@ -176,32 +160,25 @@ impl SpanEngine<'_> {
             transcript.exchanges.iter().enumerate()
         {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
-                return stop(MoveOutcome::Interrupted(StopReasons::NONE));
+                return stop(MoveOutcome::Interrupted);
             }
             self.prepare(None, receipt.arithmetic, plan)?;
             match self.reach(plan.exchange, order.snapshot)? {
                 Some(state) if state == receipt.outer_state => {}
                 Some(_) => return stop(MoveOutcome::Withheld("its outer state differs".into())),
-                None => {
-                    return stop(MoveOutcome::Interrupted(
-                        self.stop_request().gather(self.world())?,
-                    ));
-                }
+                None => return stop(MoveOutcome::Interrupted),
             }
             if index == 0 {
                 if replay.need == Need::State(0) {
-                    replay.recording.state =
-                        TraceState::on_rank_zero::<Error>(replay.program, self.world())?;
+                    replay.state = TraceState::on_rank_zero::<Error>(replay.program, self.world())?;
                     return Ok(None);
                 }
                 self.begin_span(transcript.id.span, plan.first_step)?;
                 self.record(replay, &[], false)?;
             }
-            let run = self.begin_exchange(
-                WorkAssignment { plan: plan.clone(), data: *data },
-                receipt.batches,
-            );
-            if let ControlFlow::Break(outcome) = self.replay_stages_of(run, replay)? {
+            let work = WorkAssignment { plan: plan.clone(), data: *data };
+            let run = self.begin_exchange(work, receipt.batches);
+            if let Break(outcome) = self.replay_stages_of(run, replay)? {
                 return Ok(outcome);
             }
         }
@@ -218,9 +195,7 @@ impl SpanEngine<'_> {
         while !replay.is_done() {
             match self.advance(&mut run, &Honest)? {
                 Advance::Stepped(StopReasons::NONE) => self.record(replay, &run.losses, false)?,
-                Advance::Stepped(stop) => {
-                    return Ok(ControlFlow::Break(Some(MoveOutcome::Interrupted(stop))));
-                }
+                Advance::Stepped(_) => return Ok(Break(Some(MoveOutcome::Interrupted))),
                 Advance::NeedsOuterStep => unreachable!("a replay reaches the exchange first"),
                 Advance::Done(result, _) | Advance::Diverged(result, _) if is_last_exchange => {
                     // After a step that is not finite, the state stays as it is.
@@ -228,22 +203,18 @@ impl SpanEngine<'_> {
                         self.record(replay, &run.losses, true)?;
                     }
                     if matches!(&replay.need, Need::Hashes(all) if all.ends_with(&[last])) {
-                        replay.recording.hashes.push(replay.program.final_hash(&result));
-                        replay.recording.result = Some(result);
+                        replay.hashes.push(replay.program.final_hash(&result));
+                        replay.result = Some(result);
                     } else if replay.need == Need::State(last - 1) {
-                        replay.recording.result = Some(result);
+                        replay.result = Some(result);
                     }
                     break;
                 }
-                Advance::Done(..) => {
-                    return self.record(replay, &run.losses, false).map(ControlFlow::Continue);
-                }
-                Advance::Diverged(_, error) => {
-                    return Ok(ControlFlow::Break(Some(withheld(&error))));
-                }
+                Advance::Done(..) => return self.record(replay, &run.losses, false).map(Continue),
+                Advance::Diverged(_, error) => return Ok(Break(Some(withheld(&error)))),
             }
         }
-        Ok(ControlFlow::Break(None))
+        Ok(Break(None))
     }
 
     /// Counts a stage, and keeps the state after it, or its hash, if that is needed. Collective.
@@ -264,10 +235,10 @@ impl SpanEngine<'_> {
         };
         match &replay.need {
             Need::Hashes(all) if all.binary_search(&replay.stages).is_ok() => {
-                replay.recording.hashes.push(state.hash(program)?);
+                replay.hashes.push(state.hash(program)?);
             }
             Need::State(stages) if *stages == replay.stages => {
-                replay.recording.state = state.gather(program)?;
+                replay.state = state.gather(program)?;
             }
             _ => {}
         }
@@ -280,24 +251,25 @@ impl Replay<'_> {
     fn is_done(&self) -> bool {
         match &self.need {
             Need::Nothing => true,
-            Need::Hashes(all) => self.recording.hashes.len() == all.len(),
+            Need::Hashes(all) => self.hashes.len() == all.len(),
             Need::State(stages) => self.stages >= *stages && stages + 1 < self.program.stages(),
         }
     }
 }
 
-/// Turns rank 0's reply into an action, and moves the bytes of a proof to `proof`.
-fn decide(reply: Result<NextMove, dispute::Error>, proof: &mut Vec<u8>) -> Decision {
-    match reply {
-        Ok(NextMove::Answer(hashes)) => Decision::Played(Action::Answer(hashes)),
-        Ok(NextMove::Select(index)) => Decision::Played(Action::Select(index)),
+/// Turns rank 0's reply into an outcome for all ranks, and moves the bytes of a proof to `proof`.
+fn decide(reply: Result<NextMove, dispute::Error>, proof: &mut Vec<u8>) -> MoveOutcome {
+    let action = match reply {
+        Ok(NextMove::Answer(hashes)) => Action::Answer(hashes),
+        Ok(NextMove::Select(index)) => Action::Select(index),
         Ok(NextMove::Prove(made)) => {
             *proof = made.to_bytes();
-            Decision::Played(Action::Prove(blob_ref(proof)))
+            Action::Prove(blob_ref(proof))
         }
-        Err(dispute::Error::Cancelled) => Decision::Cancelled,
-        Err(error) => Decision::Withheld(error_chain::one_line(&error)),
-    }
+        Err(dispute::Error::Cancelled) => return MoveOutcome::Interrupted,
+        Err(error) => return withheld(&error),
+    };
+    MoveOutcome::Played(action, Vec::new())
 }
 
 fn withheld(error: &dyn std::error::Error) -> MoveOutcome {
