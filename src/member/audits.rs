@@ -103,7 +103,7 @@ impl MemberTrainer<'_> {
             return Ok(Some(outcome));
         }
         let spool = self.setup.spool;
-        let mut is_wanted = |_| is_pending(spool, order);
+        let mut is_wanted = || is_pending(spool, order);
         let finding = match self.engine.replay(order, &mut is_wanted)? {
             ReplayOutcome::Finished { finding: finding @ AuditFinding::Differs { .. }, .. } => {
                 finding

@@ -11,16 +11,9 @@ use crate::metrics::{EvalRecord, MetricsRecord, SourceEvalRecord};
 use crate::train::{EvalOutcome, evaluate_sources};
 
 impl MemberTrainer<'_> {
-    /// Evaluates at the start of a span, unless that has taken too much time so far. Collective.
-    pub(super) fn evaluate_if_due(
-        &mut self,
-        exchange: u64,
-        report: Report<'_>,
-    ) -> Result<(), Exit> {
-        match is_within_budget(self.evaluating, self.now) {
-            true => self.evaluate(exchange, report),
-            false => Ok(()),
-        }
+    /// Whether evaluations have taken at most 2% of the time, so that a span may start with one.
+    pub(super) fn is_evaluation_due(&self) -> bool {
+        self.evaluating <= self.now / 50
     }
 
     /// Evaluates the final weights, if this process has trained. Returns `false` while the node
@@ -45,7 +38,8 @@ impl MemberTrainer<'_> {
     }
 
     /// Evaluates the trainer's weights, which must be the outer ones before `exchange`.
-    fn evaluate(&mut self, exchange: u64, report: Report<'_>) -> Result<(), Exit> {
+    /// Collective.
+    pub(super) fn evaluate(&mut self, exchange: u64, report: Report<'_>) -> Result<(), Exit> {
         if let Some((record, sources)) = self.engine.evaluate(exchange)? {
             let sources = sources.into_iter().map(|it| SourceEvalRecord { step: exchange, ..it });
             let sources = sources.map(MetricsRecord::SourceEval);
@@ -94,9 +88,4 @@ impl SpanEngine<'_> {
         };
         Ok(Some((record, sources)))
     }
-}
-
-/// Whether evaluations have taken at most 2% of a trainer's time.
-fn is_within_budget(evaluating: Duration, total: Duration) -> bool {
-    evaluating <= total / 50
 }

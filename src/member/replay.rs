@@ -1,6 +1,6 @@
 //! Audit replay: recomputes a span from the public history, and compares it with its receipts.
 
-use super::engine::{Advance, ExchangeRun};
+use super::engine::Advance;
 use super::{Error, Honest, SpanEngine, from_rank_zero};
 use crate::crypto::SigningKey;
 use crate::protocol::participant::{AuditOrder, WorkAssignment};
@@ -37,15 +37,15 @@ impl SpanEngine<'_> {
     pub fn replay(
         &mut self,
         order: &AuditOrder,
-        proceed: &mut dyn FnMut(u64) -> bool,
+        proceed: &mut dyn FnMut() -> bool,
     ) -> Result<ReplayOutcome, Error> {
         let span = order.span;
         if order.end <= span.first || order.snapshot > span.first {
             return Err(Error::NoSuchSpan { span, exchange: span.first });
         }
-        let (mut previous, mut is_private) = (None, false);
+        let (mut previous, mut is_private, mut finding) = (None, false, AuditFinding::Correct);
         for exchange in span.first..order.end {
-            if !from_rank_zero(self.world(), || Ok(proceed(exchange)))? {
+            if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
             let (work, receipt) = self.claim(span, exchange)?;
@@ -67,12 +67,23 @@ impl SpanEngine<'_> {
             if exchange == span.first {
                 self.begin_span(span, work.plan.first_step)?;
             }
-            let run = self.begin_exchange(work, receipt.batches);
-            if let Some(outcome) = self.replay_exchange(run, &receipt)? {
-                return Ok(outcome);
+            let mut run = self.begin_exchange(work, receipt.batches);
+            let differing = loop {
+                match self.advance(&mut run, &Honest)? {
+                    Advance::Stepped(StopReasons::NONE) => {}
+                    Advance::Stepped(stop) => return Ok(ReplayOutcome::Interrupted(stop)),
+                    Advance::NeedsOuterStep => unreachable!("a replay reaches the exchange first"),
+                    Advance::Done(result, _) if result == receipt.result => break None,
+                    Advance::Done(result, _) | Advance::Diverged(result, _) => break Some(result),
+                }
+            };
+            if let Some(result) = differing {
+                finding = AuditFinding::Differs { exchange: receipt.exchange, result };
+                break;
             }
         }
-        Ok(self.finish(AuditFinding::Correct, is_private))
+        let key = (!is_private).then(|| self.cluster().execution_key());
+        Ok(ReplayOutcome::Finished { finding, key })
     }
 
     /// What a span's author was assigned in an exchange, and what it has claimed. Collective.
@@ -91,29 +102,5 @@ impl SpanEngine<'_> {
             receipt.span_start == span.first && work.plan.is_plausible()
         };
         claim.filter(belongs).ok_or(Error::NoSuchSpan { span, exchange })
-    }
-
-    /// The outcome, unless the exchange matches its receipt.
-    fn replay_exchange(
-        &mut self,
-        mut run: ExchangeRun,
-        receipt: &Receipt,
-    ) -> Result<Option<ReplayOutcome>, Error> {
-        let result = loop {
-            match self.advance(&mut run, &Honest)? {
-                Advance::Stepped(StopReasons::NONE) => {}
-                Advance::Stepped(stop) => return Ok(Some(ReplayOutcome::Interrupted(stop))),
-                Advance::NeedsOuterStep => unreachable!("a replay reaches the exchange first"),
-                Advance::Done(result, _) if result == receipt.result => return Ok(None),
-                Advance::Done(result, _) | Advance::Diverged(result, _) => break result,
-            }
-        };
-        let finding = AuditFinding::Differs { exchange: receipt.exchange, result };
-        Ok(Some(self.finish(finding, receipt.result.execution_key.is_none())))
-    }
-
-    fn finish(&self, finding: AuditFinding, is_private: bool) -> ReplayOutcome {
-        let key = (!is_private).then(|| self.cluster().execution_key());
-        ReplayOutcome::Finished { finding, key }
     }
 }

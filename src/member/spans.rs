@@ -96,7 +96,9 @@ impl MemberTrainer<'_> {
         self.busy_at = self.now;
         let (step, loading) = (work.plan.first_step, self.now - begun);
         report(&TrainingEvent::SpanStarted { exchange: order.open, step, loading });
-        self.evaluate_if_due(order.open, report)?;
+        if self.is_evaluation_due() {
+            self.evaluate(order.open, report)?;
+        }
         Ok(Some(work))
     }
 
@@ -219,7 +221,7 @@ impl MemberTrainer<'_> {
             if self.now - self.busy_at >= limit && self.has_audits()? {
                 return Ok(false);
             }
-            self.pause(report)?;
+            self.pause(self.setup.idle, report)?;
             self.observe(report)?;
         }
         Ok(false)

@@ -186,7 +186,7 @@ impl<'a> MemberTrainer<'a> {
                 return Ok(());
             }
             self.observe(report)?;
-            self.pause_up_to(Some(AUDITOR_IDLE), report)?;
+            self.pause(Some(AUDITOR_IDLE), report)?;
         }
     }
 
@@ -210,7 +210,7 @@ impl<'a> MemberTrainer<'a> {
                     || self.now >= since + self.patience();
                 let may_end = is_evaluated && self.now >= since + LAST_DRAWS.min(draw_window);
                 if self.has_disputes()? {
-                    self.pause(report)?;
+                    self.pause(self.setup.idle, report)?;
                 } else if may_end && !self.has_audits()? {
                     return Ok(());
                 } else {
@@ -219,7 +219,7 @@ impl<'a> MemberTrainer<'a> {
             } else if self.wants_replacement {
                 return Err(Exit::Ended(MemberEnding::Stopped(StopReasons::REPLACEMENT)));
             } else if !self.train_span(report)? {
-                self.pause(report)?;
+                self.pause(self.setup.idle, report)?;
             }
         }
     }
@@ -296,12 +296,12 @@ impl<'a> MemberTrainer<'a> {
         (computed * PATIENCE_EXCHANGES).max(MIN_PATIENCE)
     }
 
-    /// Sleeps briefly, or unwinds if the trainer has been idle for too long.
-    pub(super) fn pause(&mut self, report: Report<'_>) -> Result<(), Exit> {
-        self.pause_up_to(self.setup.idle, report)
-    }
-
-    fn pause_up_to(&mut self, limit: Option<Duration>, report: Report<'_>) -> Result<(), Exit> {
+    /// Sleeps briefly, or unwinds if the trainer has been idle for the `limit`.
+    pub(super) fn pause(
+        &mut self,
+        limit: Option<Duration>,
+        report: Report<'_>,
+    ) -> Result<(), Exit> {
         let idle = self.now.saturating_sub(self.busy_at);
         if limit.is_some_and(|limit| idle >= limit) {
             return Err(Exit::Ended(MemberEnding::Idle));

@@ -93,7 +93,7 @@ impl<'a> ArchiveAudit<'a> {
         rank.on_rank_zero(|| span.check_snapshot(self.genesis, self.history))?;
         let snapshot = span.snapshot.unwrap_or(0);
         let order = AuditOrder { span: id, end, snapshot, arithmetic, dispute: None };
-        let outcome = match engine.replay(&order, &mut |_| true) {
+        let outcome = match engine.replay(&order, &mut || true) {
             // Withholding one file must not hide the verdicts on other spans.
             Err(crate::member::Error::History { cause, .. }) => {
                 return Ok(SpanVerdict::NotChecked(cause));
