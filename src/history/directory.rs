@@ -5,6 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use super::replay::Replay;
 use super::{Error, OuterModel, OuterSetup, ReplayInputs};
 use crate::crypto::Hash;
 use crate::diloco::RankPlace;
@@ -108,12 +109,22 @@ impl History {
             *slot = model.map(|model| model.apply(&closed, &locate)).transpose()?;
         }
         *slot = None;
-        let records = exchanges.map(|exchange| self.require_closed(exchange));
-        let exchanges = &records.collect::<Result<Vec<_>, _>>()?;
-        let (first, snapshot) = (snapshot, &self.base_path(setup, snapshot));
-        let inputs = ReplayInputs { first, snapshot, exchanges, locate: &locate };
-        *slot = OuterModel::load(setup, inputs, place, proceed)?;
+        *slot = OuterModel::load(self.replay(setup, exchanges, place)?, place, proceed)?;
         Ok(slot.is_some())
+    }
+
+    /// Opens `exchanges` and the snapshot before them.
+    pub(super) fn replay(
+        &self,
+        setup: &OuterSetup,
+        exchanges: Range<u64>,
+        place: RankPlace,
+    ) -> Result<Replay, Error> {
+        let (first, snapshot) = (exchanges.start, &self.base_path(setup, exchanges.start));
+        let exchanges =
+            &exchanges.map(|n| self.require_closed(n)).collect::<Result<Vec<_>, _>>()?;
+        let locate = &|blob: BlobRef| self.update_path(blob.hash);
+        Replay::new(setup, ReplayInputs { first, snapshot, exchanges, locate }, place)
     }
 
     /// The whole state after `exchanges`, from the snapshot before them.

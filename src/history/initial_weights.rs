@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::Error;
+use super::snapshot::checksum;
 use crate::files::{self, Storage, StoredFile};
 use crate::model::Dims;
 use crate::train::expected_weights;
@@ -29,10 +30,10 @@ pub fn write_initial_weights<E: From<files::Error>>(
     for (name, shape) in expected_weights(dims) {
         let mut values = vec![0.0; shape.len()];
         fill(&name, &mut values)?;
-        for chunk in values.chunks(CHUNK).map(bytemuck::cast_slice::<f32, u8>) {
-            write(chunk)?;
-            write(&checksum(position, chunk))?;
-            position += chunk.len() as u64 + 4;
+        for chunk in values.chunks(CHUNK) {
+            write(bytemuck::cast_slice(chunk))?;
+            write(&checksum(position, &[chunk]))?;
+            position += 4 * chunk.len() as u64 + 4;
         }
     }
     Ok(files::publish_file(&file, &files::draft_path(path), path)?)
@@ -70,7 +71,7 @@ impl InitialWeights {
             stored.resize(elements + 1, 0.0);
             let bytes: &mut [u8] = bytemuck::cast_slice_mut(&mut stored);
             self.file.read_exact_at(bytes, position).map_err(|e| Error::from_io(&self.path, e))?;
-            if bytes[4 * elements..] != checksum(position, &bytes[..4 * elements]) {
+            if bytemuck::bytes_of(&stored[elements]) != checksum(position, &[&stored[..elements]]) {
                 let what = "its contents do not match their checksum";
                 return Err(Error::Damaged { path: self.path.clone(), what });
             }
@@ -114,14 +115,6 @@ fn file_layout(dims: &Dims) -> (BTreeMap<String, (u64, usize)>, u64) {
         end += 4 * (shape.len() + shape.len().div_ceil(CHUNK)) as u64;
     }
     (tensors, end)
-}
-
-/// It covers the position, so that misplaced data does not pass.
-fn checksum(position: u64, bytes: &[u8]) -> [u8; 4] {
-    let mut crc = crc32fast::Hasher::new();
-    crc.update(&position.to_le_bytes());
-    crc.update(bytes);
-    crc.finalize().to_le_bytes()
 }
 
 const FORMAT: [u8; 4] = *b"NSW1";

@@ -6,13 +6,12 @@ use std::ops::Range;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::initial_weights::StoredRange;
-use super::replay::{CachedReplay, Replay};
+use super::replay::CachedReplay;
 use super::setup::{combine_hashes, slab_hash};
-use super::{Bundle, Error, History, OuterSetup, ReplayInputs, WEIGHTS_FILE};
+use super::{Bundle, Error, History, OuterSetup, WEIGHTS_FILE};
 use crate::crypto::{ByteSlice, ByteTree, Domain, Hash};
 use crate::diloco::{Fragment, RankPlace};
 use crate::model::fill_initial_weight;
-use crate::protocol::BlobRef;
 
 /// The outer weights before an exchange. It derives slabs on demand, and keeps only the last.
 pub struct OuterReader {
@@ -51,14 +50,8 @@ impl OuterReader {
         if exchange < snapshot {
             return Err(Error::OutOfOrder { exchange, next: snapshot });
         }
-        let records = (snapshot..exchange).map(|exchange| history.require_closed(exchange));
-        let inputs = ReplayInputs {
-            first: snapshot,
-            snapshot: &history.base_path(setup, snapshot),
-            exchanges: &records.collect::<Result<Vec<_>, _>>()?,
-            locate: &|blob: BlobRef| history.update_path(blob.hash),
-        };
-        let slabs = CachedReplay::new(Replay::new(setup, inputs, RankPlace::SINGLE)?);
+        let slabs =
+            CachedReplay::new(history.replay(setup, snapshot..exchange, RankPlace::SINGLE)?);
         Ok(Self { setup: setup.clone(), history: history.clone(), exchange, slabs, hashes: None })
     }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::exchange::{Locate, OpenExchange};
 use super::replay::Replay;
 use super::setup::{combine_hashes, slab_hash};
-use super::{Error, OuterSetup, ReplayInputs};
+use super::{Error, OuterSetup};
 use crate::crypto::Hash;
 use crate::diloco::{Fragment, OuterState, RankPlace};
 use crate::model::Dims;
@@ -29,17 +29,16 @@ pub struct OuterModel {
 pub struct SlabHashes(Vec<Vec<Hash>>);
 
 impl OuterModel {
-    /// This rank's slice of the state that follows from `inputs`. `None` if `proceed` returns
+    /// This rank's slice of the state that follows from `replay`. `None` if `proceed` returns
     /// `false` before it is complete.
-    pub fn load(
-        setup: &OuterSetup,
-        inputs: ReplayInputs<'_>,
+    pub(super) fn load(
+        mut replay: Replay,
         place: RankPlace,
         proceed: &dyn Fn() -> bool,
     ) -> Result<Option<Self>, Error> {
-        let mut replay = Replay::new(setup, inputs, place)?;
+        let (setup, next) = (replay.setup.clone(), replay.next());
         let (size, mut slab) = (replay.size, OuterState::default());
-        check_memory(setup, size, place)?;
+        check_memory(&setup, size, place)?;
         let (mut parts, mut hashes) = (Vec::new(), Vec::new());
         for fragment in setup.format.fragments_of(size) {
             let weights = vec![0.0; fragment.owned_elements(place).len()];
@@ -58,7 +57,6 @@ impl OuterModel {
             parts.push(part);
             hashes.push(own);
         }
-        let (setup, next) = (setup.clone(), inputs.first + inputs.exchanges.len() as u64);
         Ok(Some(Self { setup, place, next, size, parts, hashes: SlabHashes(hashes) }))
     }
 

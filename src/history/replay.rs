@@ -1,9 +1,9 @@
 //! Computes any slab of an outer state from a snapshot and the exchanges since, in bounded memory.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use super::exchange::OpenExchange;
+use super::exchange::{Locate, OpenExchange};
 use super::initial_weights::InitialWeights;
 use super::setup::slab_hash;
 use super::snapshot::SnapshotFile;
@@ -11,7 +11,7 @@ use super::{Error, OuterSetup, OuterStep, SnapshotWriter};
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::{OuterState, RankPlace};
 use crate::model::{GrownState, Growth, fill_initial_weight};
-use crate::protocol::{BlobRef, ClosedExchange};
+use crate::protocol::ClosedExchange;
 use crate::validation::ValidationErrors;
 
 /// The files from which an outer state follows.
@@ -24,7 +24,7 @@ pub struct ReplayInputs<'a> {
     /// The exchanges from `first` on.
     pub exchanges: &'a [ClosedExchange],
     /// Finds the file of an update.
-    pub locate: &'a (dyn Fn(BlobRef) -> PathBuf + Sync),
+    pub locate: Locate<'a>,
 }
 
 /// What [`OuterSetup::stream`] has computed.
@@ -38,7 +38,7 @@ pub struct StreamedStates {
 
 /// A state, and the exchanges after it that have the same model size.
 pub(super) struct Replay {
-    setup: OuterSetup,
+    pub setup: OuterSetup,
     base: Base,
     pub size: usize,
     /// The exchange after `base`.
@@ -72,8 +72,7 @@ impl OuterSetup {
     ) -> Result<StreamedStates, Error> {
         let (mut replay, mut states) =
             (Replay::new(self, inputs, RankPlace::SINGLE)?, <_>::default());
-        let next = inputs.first + inputs.exchanges.len() as u64;
-        let writer = out.map(|path| SnapshotWriter::create(self, path, next, replay.size));
+        let writer = out.map(|path| SnapshotWriter::create(self, path, replay.next(), replay.size));
         let mut writer = writer.transpose()?;
         replay.stream(writer.as_mut(), inputs.exchanges.is_empty(), &mut states)?;
         writer.map(SnapshotWriter::finish).transpose()?;
@@ -88,19 +87,18 @@ impl Replay {
         inputs: ReplayInputs<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
-        let mut replay = Self::from_base(setup, Base::Initial, 0, 0);
-        if inputs.first > 0 {
-            let file = SnapshotFile::open(setup, inputs.snapshot, inputs.first)?;
-            let size = file.size;
-            replay = Self::from_base(setup, Base::Snapshot(file), size, inputs.first);
+        let ReplayInputs { first, snapshot, .. } = inputs;
+        let (size, base) = if first > 0 {
+            let file = SnapshotFile::open(setup, snapshot, first)?;
+            (file.size, Base::Snapshot(file))
         } else if setup.initial_weights.is_some() {
-            replay.base = Base::Trained(InitialWeights::open(
-                &setup.storage,
-                inputs.snapshot,
-                setup.format.dims(0),
-            )?);
-        }
-        for (closed, next) in inputs.exchanges.iter().zip(inputs.first..) {
+            let file = InitialWeights::open(&setup.storage, snapshot, setup.format.dims(0))?;
+            (0, Base::Trained(file))
+        } else {
+            (0, Base::Initial)
+        };
+        let mut replay = Self::from_base(setup, base, size, first);
+        for (closed, next) in inputs.exchanges.iter().zip(first..) {
             let (plan, size) = (&closed.plan, replay.size);
             if (plan.exchange, usize::from(plan.size)) != (next, size) {
                 return Err(Error::OutOfOrder { exchange: plan.exchange, next });
@@ -120,14 +118,12 @@ impl Replay {
     }
 
     fn from_base(setup: &OuterSetup, base: Base, size: usize, first: u64) -> Self {
-        Self {
-            setup: setup.clone(),
-            base,
-            size,
-            first,
-            exchanges: Vec::new(),
-            aggregate: Vec::new(),
-        }
+        Self { setup: setup.clone(), base, size, first, exchanges: vec![], aggregate: vec![] }
+    }
+
+    /// The exchange after the last.
+    pub fn next(&self) -> u64 {
+        self.first + self.exchanges.len() as u64
     }
 
     /// Overwrites `out` with a slab after all exchanges. `visit` sees its weights at the start

@@ -57,7 +57,7 @@ impl SnapshotWriter {
 
     /// Appends the next slab.
     pub fn add(&mut self, slab: &OuterState) -> Result<(), Error> {
-        let checksum = checksum(self.position, slab);
+        let checksum = checksum(self.position, &[&slab.weights, &slab.momentum]);
         self.write(bytemuck::cast_slice(&slab.weights))?;
         self.write(bytemuck::cast_slice(&slab.momentum))?;
         self.write(&checksum)
@@ -125,7 +125,7 @@ impl SnapshotFile {
             self.file.read_exact_at(part, position).map_err(|e| Error::from_io(&self.path, e))?;
             position += part.len() as u64;
         }
-        if stored != checksum(start, out) {
+        if stored != checksum(start, &[&out.weights, &out.momentum]) {
             let what = "its contents do not match their checksum";
             return Err(Error::Damaged { path: self.path.clone(), what });
         }
@@ -150,11 +150,10 @@ impl UpdateFormat {
 }
 
 /// It covers the position, so that misplaced data does not pass.
-fn checksum(position: u64, slab: &OuterState) -> [u8; 4] {
+pub(super) fn checksum(position: u64, parts: &[&[f32]]) -> [u8; 4] {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&position.to_le_bytes());
-    crc.update(bytemuck::cast_slice(&slab.weights));
-    crc.update(bytemuck::cast_slice(&slab.momentum));
+    parts.iter().for_each(|part| crc.update(bytemuck::cast_slice(part)));
     crc.finalize().to_le_bytes()
 }
 
