@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
+use super::request::encode;
 use super::status::short_id;
 use crate::address::NodeAddress;
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
@@ -39,7 +40,7 @@ pub struct SignedContact {
 impl SignedContact {
     /// Signs the contact of the node with this key.
     pub fn new(key: &SigningKey, federation: Hash, contact: Contact) -> Self {
-        let signature = PeerSignature::new(key, Domain::Contact, &signed(federation, &contact));
+        let signature = PeerSignature::new(key, Domain::Contact, &encode(&(federation, &contact)));
         Self { contact, signature }
     }
 
@@ -53,13 +54,8 @@ impl SignedContact {
         let Contact { name, addresses, .. } = &self.contact;
         is_plain_name(name)
             && NodeAddress::are_bounded(addresses)
-            && self.signature.verify(Domain::Contact, &signed(federation, &self.contact))
+            && self.signature.verify(Domain::Contact, &encode(&(federation, &self.contact)))
     }
-}
-
-fn signed(federation: Hash, contact: &Contact) -> Vec<u8> {
-    // Writing to memory cannot fail for these types.
-    borsh::to_vec(&(federation, contact)).unwrap_or_default()
 }
 
 /// The contacts of all members, persisted in the node's directory.
@@ -104,8 +100,7 @@ impl AddressBook {
             }
         }
         if is_changed {
-            let bytes = borsh::to_vec(&self.all()).unwrap_or_default();
-            files::replace(&self.path, &bytes)?;
+            files::replace(&self.path, &encode(&self.all()))?;
         }
         Ok(is_changed)
     }

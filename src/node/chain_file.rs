@@ -47,26 +47,17 @@ pub enum ChainFileError {
 /// Writes all blocks that a node has.
 pub(super) fn write_chain(chain: &StoredChain, genesis: &str, path: &Path) -> Result<(), Error> {
     let base = chain.base()?;
-    let draft = files::draft_path(path);
-    let failed = files::Error::new("write", path);
+    let failed = |error| files::Error::new("write", path)(error);
     let mut file = BufWriter::new(files::create_draft(path)?);
-    let write = || -> Result<File, WriteError> {
-        file.write_all(MAGIC)?;
-        write_part(&mut file, genesis)?;
-        write_part(&mut file, &(base.root(), base.to_snapshot()))?;
-        let mut height = base.height() + 1;
-        while let Some(entry) = chain.block(height).map_err(WriteError::Chain)? {
-            write_part(&mut file, &entry)?;
-            height += 1;
-        }
-        write_part(&mut file, &END)?;
-        file.into_inner().map_err(|error| WriteError::File(error.into_error()))
-    };
-    match write() {
-        Ok(file) => Ok(files::publish_file(&file, &draft, path)?),
-        Err(WriteError::Chain(error)) => Err(error),
-        Err(WriteError::File(error)) => Err(failed(error).into()),
+    file.write_all(MAGIC).map_err(failed)?;
+    write_part(&mut file, genesis).map_err(failed)?;
+    write_part(&mut file, &(base.root(), base.to_snapshot())).map_err(failed)?;
+    for height in base.height() + 1.. {
+        let Some(entry) = chain.block(height)? else { break };
+        write_part(&mut file, &entry).map_err(failed)?;
     }
+    write_part(&mut file, &END).and_then(|()| file.flush()).map_err(failed)?;
+    Ok(files::publish_file(file.get_ref(), &files::draft_path(path), path)?)
 }
 
 /// Appends the fraud proofs that the node in `dir` keeps to an exported chain. Returns how many.
@@ -87,17 +78,6 @@ pub fn append_proofs(dir: &Path, path: &Path) -> Result<usize, Error> {
     }
     file.sync_all().map_err(files::Error::new("write", path))?;
     Ok(count)
-}
-
-enum WriteError {
-    File(io::Error),
-    Chain(Error),
-}
-
-impl From<io::Error> for WriteError {
-    fn from(error: io::Error) -> Self {
-        Self::File(error)
-    }
 }
 
 fn write_part(file: &mut impl Write, value: &(impl BorshSerialize + ?Sized)) -> io::Result<()> {

@@ -12,8 +12,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::Error;
 use super::chain_file::write_chain;
+use super::request::encode;
 use super::runtime::database;
-use super::store::Store;
+use super::store::{Store, decode};
 use crate::crypto::{Hash, random_bytes};
 use crate::files::{self, DirLock};
 use crate::protocol::{Block, CertifiedLedger, Ledger, Refusal, RefusalReason, Transaction};
@@ -55,10 +56,7 @@ pub fn read_ledger(dir: &Path) -> Result<Ledger, Error> {
     match &open_store(dir)? {
         Some((store, _lock)) => Ok(store.restore()?.ledger),
         None => {
-            let response = ask(dir, &LocalRequest::Ledger)?;
-            let bytes = files::read(response.path())?.unwrap_or_default();
-            let (root, snapshot): (Hash, Vec<u8>) =
-                borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
+            let (root, snapshot): (Hash, Vec<u8>) = ask(dir, &LocalRequest::Ledger)?.decode()?;
             Ok(Ledger::from_snapshot(&snapshot, root)?)
         }
     }
@@ -69,10 +67,7 @@ pub fn read_decided_ledger(dir: &Path) -> Result<(Ledger, Block, Vec<u8>), Error
     if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
     }
-    let response = ask(dir, &LocalRequest::DecidedLedger)?;
-    let bytes = files::read(response.path())?.unwrap_or_default();
-    let decided: Option<CertifiedLedger> =
-        borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
+    let decided: Option<CertifiedLedger> = ask(dir, &LocalRequest::DecidedLedger)?.decode()?;
     let CertifiedLedger { snapshot, block, certificate } = decided.ok_or(Error::NoBlock)?;
     Ok((Ledger::from_snapshot(&snapshot, block.ledger)?, block, certificate))
 }
@@ -85,7 +80,7 @@ pub fn export_chain(dir: &Path, genesis: &str, out: &Path) -> Result<(), Error> 
             let response = ask(dir, &LocalRequest::Chain)?;
             // `out` may be on another file system.
             let mut draft = files::create_draft(out)?;
-            let copied = fs::File::open(response.path())
+            let copied = fs::File::open(&response.0)
                 .and_then(|mut chain| std::io::copy(&mut chain, &mut draft));
             copied.map_err(files::Error::new("write", out))?;
             Ok(files::publish_file(&draft, &files::draft_path(out), out)?)
@@ -99,11 +94,7 @@ pub fn submit_transaction(dir: &Path, transaction: &Transaction) -> Result<Optio
     if open_store(dir)?.is_some() {
         return Err(Error::NotRunning);
     }
-    let response = ask(dir, &LocalRequest::Submit(Box::new(transaction.clone())))?;
-    let bytes = files::read(response.path())?.unwrap_or_default();
-    let response: SubmitResponse =
-        borsh::from_slice(&bytes).map_err(|source| Error::Damaged { source })?;
-    match response {
+    match ask(dir, &LocalRequest::Submit(Box::new(transaction.clone())))?.decode()? {
         SubmitResponse::Done(height) => Ok(Some(height)),
         SubmitResponse::Busy => Ok(None),
         SubmitResponse::Refused(reason) => Err(Error::Refused { reason }),
@@ -135,8 +126,8 @@ pub(super) fn response_path(request: &Path) -> PathBuf {
 struct ResponseFile(PathBuf);
 
 impl ResponseFile {
-    fn path(&self) -> &Path {
-        &self.0
+    fn decode<T: BorshDeserialize>(self) -> Result<T, Error> {
+        decode(&files::read(&self.0)?.unwrap_or_default())
     }
 }
 
@@ -151,10 +142,9 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
     files::create_dir(&dir, 0o700)?;
     let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
     let path = dir.join(Hash(random).to_string());
-    let bytes = borsh::to_vec(request).unwrap_or_default();
-    files::replace_private(&path, &bytes)?;
+    files::replace_private(&path, &encode(request))?;
     let (response, begun) = (ResponseFile(response_path(&path)), Instant::now());
-    while !response.path().exists() {
+    while !response.0.exists() {
         if begun.elapsed() > LONGEST_WAIT {
             _ = fs::remove_file(&path);
             return Err(Error::NoResponse { seconds: LONGEST_WAIT.as_secs() });

@@ -279,7 +279,8 @@ fn save_block(
     Ok(transaction.open_table(LOG)?.retain(|_, _| false)?)
 }
 
-fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
+/// Decodes what this node has written.
+pub(super) fn decode<T: BorshDeserialize>(bytes: &[u8]) -> Result<T, Error> {
     borsh::from_slice(bytes).map_err(|source| Error::Damaged { source })
 }
 

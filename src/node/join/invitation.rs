@@ -13,6 +13,7 @@ use crate::address::NodeAddress;
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, random_bytes};
 use crate::files;
 use crate::node::Error;
+use crate::node::request::encode;
 use crate::p2p::{PeerAddress, RelayPass};
 use crate::protocol::Member;
 
@@ -160,11 +161,6 @@ impl Invitations {
     fn path(&self, id: Hash) -> PathBuf {
         self.dir.join(id.to_string())
     }
-}
-
-fn encode(value: &impl BorshSerialize) -> Vec<u8> {
-    // Writing to memory cannot fail for these types.
-    borsh::to_vec(value).unwrap_or_default()
 }
 
 /// The prefix of every invitation, with the format version.

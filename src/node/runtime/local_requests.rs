@@ -11,7 +11,6 @@ use crate::node::Error;
 use crate::node::chain_file::write_chain;
 use crate::node::local_request::{LocalRequest, SubmitResponse, request_dir, response_path};
 use crate::node::request::encode;
-use crate::node::store::StoredChain;
 use crate::protocol::{Block, RefusalReason, Transaction};
 
 #[derive(Debug, Default)]
@@ -53,8 +52,16 @@ impl Node {
             }
             Ok(LocalRequest::DecidedLedger) => respond(path, &encode(&self.certified_ledger()?)),
             Ok(LocalRequest::Chain) => {
-                let genesis = self.membership.genesis.clone();
-                self.respond_later(path, move |chain, path| write_chain(&chain, &genesis, path))
+                _ = fs::remove_file(path);
+                let (chain, genesis) = (self.store.chain()?, self.membership.genesis.clone());
+                let path = response_path(path);
+                // It needs many blocks, so it is written in the background.
+                tokio::task::spawn_blocking(move || {
+                    if let Err(error) = write_chain(&chain, &genesis, &path) {
+                        tracing::warn!("cannot answer a command: {error}");
+                    }
+                });
+                Ok(())
             }
             Ok(LocalRequest::Submit(transaction)) => {
                 if let Some(refused) = self.refuse(&transaction) {
@@ -92,27 +99,8 @@ impl Node {
         }
     }
 
-    /// Writes a response that needs many blocks, in the background.
-    fn respond_later(
-        &self,
-        request: &Path,
-        write: impl FnOnce(StoredChain, &Path) -> Result<(), Error> + Send + 'static,
-    ) -> Result<(), Error> {
-        _ = fs::remove_file(request);
-        let (chain, path) = (self.store.chain()?, response_path(request));
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = write(chain, &path) {
-                tracing::warn!("cannot answer a command: {error}");
-            }
-        });
-        Ok(())
-    }
-
     /// Responds to the commands whose transactions were committed.
     pub(super) fn confirm_submitted(&mut self, block: &Block) -> Result<(), Error> {
-        if self.local.submitted.is_empty() {
-            return Ok(());
-        }
         for (transaction, path) in std::mem::take(&mut self.local.submitted) {
             let is_done = block.transactions.contains(&transaction);
             let outcome = match self.replica.ledger().check_content(&transaction) {
