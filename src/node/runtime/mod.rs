@@ -35,13 +35,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::status::reporter::{NodeEnd, NodeView, Reporter};
+use super::status::reporter::{NodeView, Reporter};
 use super::store::Store;
 use super::timers::Timers;
 use super::{Error, NetworkOptions, PageServer, StartCommands};
 use crate::aggregate::{DriftMonitor, DriftSampler};
 use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::error_chain::one_line;
 use crate::genesis::{Genesis, GenesisMember, UpdateFormat};
 use crate::history::OuterSetup;
 use crate::ops::Kernels;
@@ -128,16 +127,10 @@ async fn run_node(
     let mut node = Node::start(setup).await?;
     started();
     if let Some(page) = page {
-        node.reporter.set_page(page.address());
-        // A dashboard failure does not stop the node.
-        tokio::spawn(page.serve(node.reporter.latest(), node.reporter.curves()));
+        node.reporter.serve(page);
     }
     let outcome = node.work(&stop).await;
-    let end = match &outcome {
-        Ok(()) => NodeEnd::Stopped,
-        Err(error) => NodeEnd::Failed(one_line(error)),
-    };
-    let written = node.write_status(Some(end));
+    let written = node.write_status(Some(&outcome));
     node.tasks.abort_all();
     // Peers also detect an unannounced disconnect.
     _ = node.network.shutdown().await;
@@ -261,14 +254,11 @@ impl Node {
     }
 
     /// Writes the status if it is due, or if the node has come to this `end`.
-    fn write_status(&mut self, end: Option<NodeEnd>) -> Result<(), Error> {
+    fn write_status(&mut self, end: Option<&Result<(), Error>>) -> Result<(), Error> {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
         let (proofs, has_trainer, pool) = (&self.proofs.kept, self.has_trainer, self.pool.as_ref());
         let view = NodeView { replica, network, inventory, orders, proofs, has_trainer, pool };
-        match end {
-            Some(end) => reporter.write(&view, end),
-            None => reporter.write_if_due(&view),
-        }
+        reporter.write(&view, end)
     }
 }
 

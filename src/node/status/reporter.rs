@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::watch;
 
-use super::curves::{CurveLog, Curves};
+use super::curves::CurveLog;
 use super::from_ledger::{missing, refused_arithmetic};
 use super::health::NodeProcess;
 use super::log::StatusLog;
@@ -17,13 +17,14 @@ use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
 use crate::crypto::{Hash, PeerId};
 use crate::diloco::scheduled_lr;
+use crate::error_chain::one_line;
 use crate::genesis::Genesis;
 use crate::history::OuterStep;
 use crate::metrics::{MetricsRecord, StepRecord};
 use crate::model::Dims;
 use crate::node::{
     AuditsStatus, ConvictionStatus, Error, ExchangeStatus, FundsStatus, KeptProof, MemberStatus,
-    NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, Report, RoundWait,
+    NodePhase, NodeStatus, OwnContribution, OwnWork, PageServer, ProposalStatus, Report, RoundWait,
     StartCommands,
 };
 use crate::p2p::Network;
@@ -88,15 +89,6 @@ pub(crate) struct NodeView<'a> {
     pub pool: Option<&'a PoolStatus>,
 }
 
-/// Whether a status is the node's last.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum NodeEnd {
-    Running,
-    Stopped,
-    /// For this reason.
-    Failed(String),
-}
-
 impl Reporter {
     /// Resumes from the saved status.
     pub fn new(
@@ -148,18 +140,10 @@ impl Reporter {
         }
     }
 
-    pub fn set_page(&mut self, address: SocketAddr) {
-        self.page = Some(address);
-    }
-
-    /// Subscribes to the latest status.
-    pub fn latest(&self) -> watch::Receiver<Option<Arc<NodeStatus>>> {
-        self.latest.subscribe()
-    }
-
-    /// Subscribes to the curves.
-    pub fn curves(&self) -> watch::Receiver<Curves> {
-        self.curves.curves.subscribe()
+    /// Serves the latest status and the curves. A dashboard failure does not stop the node.
+    pub fn serve(&mut self, page: PageServer) {
+        self.page = Some(page.address());
+        tokio::spawn(page.serve(self.latest.subscribe(), self.curves.curves.subscribe()));
     }
 
     /// Logs the records of the trainer's last evaluation, unless they are logged already.
@@ -328,16 +312,13 @@ impl Reporter {
         self.names.extend(names);
     }
 
-    pub fn write_if_due(&mut self, view: &NodeView) -> Result<(), Error> {
+    /// Writes the status if it is due or the node has come to this `end`, and logs the changes.
+    pub fn write(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> Result<(), Error> {
         // Its size grows with the members.
-        match self.written_at.elapsed() >= WRITE_INTERVAL * view.replica.ledger().pace_factor() {
-            true => self.write(view, NodeEnd::Running),
-            false => Ok(()),
+        let interval = WRITE_INTERVAL * view.replica.ledger().pace_factor();
+        if end.is_none() && self.written_at.elapsed() < interval {
+            return Ok(());
         }
-    }
-
-    /// Writes the status, and logs what has changed.
-    pub fn write(&mut self, view: &NodeView, end: NodeEnd) -> Result<(), Error> {
         self.written_at = Instant::now();
         let status = self.status(view, end);
         self.log.lines(&status, &self.commands).iter().for_each(|line| (self.report)(line));
@@ -346,15 +327,11 @@ impl Reporter {
         written
     }
 
-    fn status(&mut self, view: &NodeView, end: NodeEnd) -> NodeStatus {
+    fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
         let ledger = view.replica.ledger();
         self.members = self.members(view);
         self.audits.follow(ledger, view.orders);
-        let (phase, failure) = match end {
-            NodeEnd::Running => (self.phase(view), None),
-            NodeEnd::Stopped => (NodePhase::Stopped, None),
-            NodeEnd::Failed(why) => (NodePhase::Stopped, Some(why)),
-        };
+        let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view) };
         let (rules, state) = (ledger.rules(), view.inventory.states.keys().next_back().copied());
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_exchange = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
@@ -376,7 +353,7 @@ impl Reporter {
             pool: view.pool.cloned(),
             refused_arithmetic: (view.inventory.receipt.as_ref())
                 .and_then(|receipt| refused_arithmetic(ledger, self.member, receipt)),
-            failure,
+            failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),
             exchange: ledger.open_exchange(),
             wait: RoundWait::new(ledger),
