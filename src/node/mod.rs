@@ -23,7 +23,6 @@ mod request;
 mod runtime;
 mod status;
 mod store;
-mod timers;
 
 pub use address_book::SignedContact;
 pub use chain_file::{ChainFile, ChainFileError, append_proofs};

@@ -88,15 +88,12 @@ impl Node {
         let admitted = &mut self.membership.admitted;
         admitted.extend(ledger.members().keys().map(|id| (*id, now)));
         let expired = admitted.extract_if(.., |_, seen| *seen + FORMER_MEMBER_TIME < now).count();
-        let mut list = MemberList::new(ledger, &self.membership.book);
-        let height = list.height;
-        if let Some(published) = &self.membership.published {
-            list.height = published.height;
-        }
-        let is_old =
-            self.membership.published.as_ref().is_none_or(|p| p.height + OLD_LIST < height);
-        if is_old || expired > 0 || self.membership.published.as_ref() != Some(&list) {
-            list.height = height;
+        let list = MemberList::new(ledger, &self.membership.book);
+        let is_current = self.membership.published.as_ref().is_some_and(|old| {
+            list.height <= old.height + OLD_LIST
+                && (&old.members, &old.invited) == (&list.members, &list.invited)
+        });
+        if !is_current || expired > 0 {
             let address = |id: &PeerId| self.membership.book.address(*id);
             self.network
                 .set_members(&self.membership.admitted.keys().map(address).collect::<Vec<_>>());
@@ -296,19 +293,18 @@ impl Node {
             return Ok(Ok(AdmissionProgress::Member));
         }
         let is_own = join.member() == from && matches!(join.payload, Payload::Join { .. });
-        let refusal = match ledger.check(&join) {
+        let reason = match ledger.check(&join) {
             _ if !is_own => return Ok(Err(AdmissionRefusal::Unknown)),
-            Ok(()) if self.replica.has_room(&join) => {
-                let effects = self.replica.submit(self.now(), join)?;
-                self.perform(effects)?;
+            Ok(()) => {
+                // Without room, it can retry.
+                if self.replica.has_room(&join) {
+                    let effects = self.replica.submit(self.now(), join)?;
+                    self.perform(effects)?;
+                }
                 return Ok(Ok(AdmissionProgress::Joining { next_block }));
             }
-            // It can retry.
-            Ok(()) => return Ok(Ok(AdmissionProgress::Joining { next_block })),
-            Err(refusal) => refusal,
-        };
-        let Refusal::Transaction { reason, .. } = refusal else {
-            return Ok(Err(AdmissionRefusal::Closed));
+            Err(Refusal::Transaction { reason, .. }) => reason,
+            Err(_) => return Ok(Err(AdmissionRefusal::Closed)),
         };
         Ok(match reason {
             RefusalReason::TooLate { .. } | RefusalReason::TooEarly { .. } => {

@@ -2,7 +2,7 @@
 
 use super::Node;
 use crate::node::Error;
-use crate::protocol::replica::{ReplicaEffect, decided_message, separated_message};
+use crate::protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message, separated_message};
 use crate::protocol::{Conviction, LedgerEvent, MemberStanding, Offence, RulesUpgrade};
 
 impl Node {
@@ -26,9 +26,11 @@ impl Node {
                         false => self.network.send(from, separated_message(to)),
                     };
                 }
-                ReplicaEffect::SetTimer(timer, after) => self.timers.set(timer, now + after),
-                ReplicaEffect::CancelTimer(timer) => self.timers.cancel(timer),
-                ReplicaEffect::CancelConsensusTimers => self.timers.cancel_consensus(),
+                ReplicaEffect::SetTimer(timer, after) => _ = self.timers.insert(timer, now + after),
+                ReplicaEffect::CancelTimer(timer) => _ = self.timers.remove(&timer),
+                ReplicaEffect::CancelConsensusTimers => {
+                    self.timers.retain(|timer, _| !matches!(timer, ReplicaTimer::Consensus(_)));
+                }
                 ReplicaEffect::AppendLog(entry) => self.store.append_log(entry),
                 ReplicaEffect::Sync => self.store.sync()?,
                 ReplicaEffect::Store { block, certificate } => {

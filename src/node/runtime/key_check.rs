@@ -13,13 +13,15 @@ use crate::p2p::Network;
 use crate::protocol::Ledger;
 
 /// Checks that no other node with this key is connected to the members. Unresponsive members are
-/// ignored, and a few attackers cannot block the start.
-pub(super) async fn check_key_is_free(
-    network: &Arc<Network>,
+/// ignored, and a few attackers cannot block the start. Shuts the network down again on failure.
+pub(super) async fn claim_key(
+    network: Network,
     ledger: &Ledger,
     book: &AddressBook,
     own: PeerId,
-) -> Result<(), Error> {
+) -> Result<Arc<Network>, Error> {
+    let network = Arc::new(network);
+    ledger.members().keys().for_each(|member| network.add_addresses(&book.address(*member)));
     let is_connected = |address| {
         let network = network.clone();
         async move {
@@ -28,15 +30,15 @@ pub(super) async fn check_key_is_free(
         }
     };
     let begun = Instant::now();
-    loop {
-        if !is_confirmed(ledger, book, own, is_connected).await {
-            return Ok(());
-        }
+    while is_confirmed(ledger, book, own, is_connected).await {
         if begun.elapsed() > LONGEST_GOODBYE {
+            // Peers also detect an unannounced disconnect.
+            _ = network.shutdown().await;
             return Err(Error::KeyElsewhere);
         }
         sleep(PAUSE).await;
     }
+    Ok(network)
 }
 
 /// A member that cannot be reached delays the start by this time.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::poll::is_confirmed;
 use super::{Done, Node};
-use crate::node::Error;
 use crate::node::request::NodeRequest;
 
 impl Node {
@@ -27,12 +26,6 @@ impl Node {
         self.tasks.spawn(async move {
             Ok(if has_ended.await { Done::MembershipEnded } else { Done::Nothing })
         });
-    }
-
-    /// Stops the trainer and returns the node's exit error. Nothing is removed, so a restart asks
-    /// again.
-    pub(super) fn end_as_former_member(&self) -> Error {
-        self.spool.end_membership().map_or_else(Error::from, |()| Error::MembershipEnded)
     }
 }
 

@@ -27,6 +27,7 @@ mod spool_writer;
 mod start;
 mod state_sync;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,7 +38,6 @@ use tokio::time::sleep;
 
 use super::status::reporter::{NodeView, Reporter};
 use super::store::Store;
-use super::timers::Timers;
 use super::{Error, NetworkOptions, PageServer, StartCommands};
 use crate::aggregate::{DriftMonitor, DriftSampler};
 use crate::crypto::{Hash, PeerId, SigningKey};
@@ -47,7 +47,7 @@ use crate::ops::Kernels;
 use crate::p2p::{self, IncomingRequest, Network};
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders, Participant};
-use crate::protocol::replica::{Pace, Replica};
+use crate::protocol::replica::{Pace, Replica, ReplicaTimer};
 use crate::spool::{PoolStatus, Spool};
 use admission::Membership;
 pub use admission::{accept_newcomer, invite};
@@ -149,7 +149,8 @@ struct Node {
     inbox: mpsc::Receiver<(PeerId, Vec<u8>)>,
     requests: mpsc::Receiver<IncomingRequest>,
     spool: Spool,
-    timers: Timers,
+    /// When each of the replica's timers elapses.
+    timers: BTreeMap<ReplicaTimer, Duration>,
     format: Arc<UpdateFormat>,
     participant: Participant,
     sampler: DriftSampler,
@@ -201,7 +202,7 @@ impl Node {
         let mut polled = Duration::ZERO;
         while !stop() && !self.has_left {
             let poll_at = polled + POLL_INTERVAL * self.replica.ledger().pace_factor();
-            let next = self.timers.next().unwrap_or(Duration::MAX).min(poll_at);
+            let next = self.timers.values().copied().fold(poll_at, Duration::min);
             let pause = next.saturating_sub(self.now());
             tokio::select! {
                 Some((from, message)) = self.inbox.recv() => {
@@ -216,7 +217,10 @@ impl Node {
                 () = sleep(pause) => {}
             }
             self.replica.ledger().check_version().map_err(Error::OldProgram)?;
-            while let Some(timer) = self.timers.take_elapsed(self.now()) {
+            while let Some((&timer, &at)) = self.timers.iter().min_by_key(|(_, at)| **at)
+                && at <= self.now()
+            {
+                self.timers.remove(&timer);
                 let effects = self.replica.timer(self.now(), timer)?;
                 self.perform(effects)?;
             }

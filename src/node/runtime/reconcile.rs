@@ -47,16 +47,12 @@ pub(super) enum Done {
 }
 
 impl Node {
-    /// Whether the ledger is recent enough for the participant's decisions.
-    pub(super) fn is_participating(&self) -> bool {
-        self.replica.is_current() && self.is_member()
-    }
-
     /// Carries out new orders, if the ledger or the inventory has changed or the time has come.
     pub(super) fn reconcile(&mut self) -> Result<(), Error> {
         let now = self.now();
         let is_due = self.has_changed || self.orders.wake_at.is_some_and(|at| at <= now);
-        if !is_due || !self.is_participating() {
+        // The participant's decisions need a recent ledger.
+        if !is_due || !self.replica.is_current() || !self.is_member() {
             return Ok(());
         }
         self.has_changed = false;
@@ -105,7 +101,11 @@ impl Node {
             }
             Done::Ledger(synced) => return self.adopt_ledger(synced),
             Done::Contacts(contacts) => return self.take_contacts(contacts),
-            Done::MembershipEnded => return Err(self.end_as_former_member()),
+            Done::MembershipEnded => {
+                // Nothing is removed, so a restart asks again.
+                self.spool.end_membership()?;
+                return Err(Error::MembershipEnded);
+            }
             Done::Nothing => return Ok(()),
         }
         self.has_changed = true;

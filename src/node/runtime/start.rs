@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::key_check::check_key_is_free;
+use super::key_check::claim_key;
 use super::{
     BLOBS, CONTACTS, Downloads, Membership, Node, NodeSetup, OuterWorker, Report, SPOOL,
     SpoolReader, SpoolWriter, database,
@@ -111,23 +111,6 @@ fn own_record(ledger: &Ledger, id: PeerId) -> Result<&MemberRecord, Error> {
         }
         (None, None) => Err(Error::NotMember { id }),
     }
-}
-
-/// Shuts the network down again if another node uses this key.
-async fn claim_key(
-    network: Network,
-    ledger: &Ledger,
-    book: &AddressBook,
-    id: PeerId,
-) -> Result<Arc<Network>, Error> {
-    let network = Arc::new(network);
-    ledger.members().keys().for_each(|member| network.add_addresses(&book.address(*member)));
-    if let Err(error) = check_key_is_free(&network, ledger, book, id).await {
-        // Peers also detect an unannounced disconnect.
-        _ = network.shutdown().await;
-        return Err(error);
-    }
-    Ok(network)
 }
 
 /// The replica as it was stored, and its consensus log.
