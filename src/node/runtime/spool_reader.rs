@@ -29,7 +29,6 @@ pub(super) struct SpoolReader {
     format: Arc<UpdateFormat>,
     blobs: Arc<BlobStore>,
     monitor: TrainerMonitor,
-    pool: Option<PoolStatus>,
     /// When the testimonies and moves are read next.
     testimonies_at: Instant,
     /// A damaged update is not read again before this.
@@ -40,9 +39,15 @@ pub(super) struct SpoolReader {
 pub(super) struct SpoolNews {
     trainer: Option<TrainerOffer>,
     update: Option<OwnUpdate>,
-    testimonies: Option<BTreeMap<SpanId, Testimony>>,
-    moves: Option<BTreeMap<DisputeId, Move>>,
+    results: Option<TrainerResults>,
+}
+
+/// What only some polls read.
+struct TrainerResults {
+    testimonies: BTreeMap<SpanId, Testimony>,
+    moves: BTreeMap<DisputeId, Move>,
     evaluation: Vec<MetricsRecord>,
+    pool: Option<PoolStatus>,
 }
 
 /// A new update, which is in the blob store now.
@@ -70,31 +75,21 @@ impl SpoolReader {
         blobs: Arc<BlobStore>,
     ) -> Self {
         let (monitor, now) = (TrainerMonitor::default(), Instant::now());
-        Self {
-            spool,
-            member,
-            format,
-            blobs,
-            monitor,
-            pool: None,
-            testimonies_at: now,
-            update_at: now,
-        }
+        Self { spool, member, format, blobs, monitor, testimonies_at: now, update_at: now }
     }
 
     fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
-        let (now, mut testimonies, mut evaluation) = (Instant::now(), None, Vec::new());
-        let mut moves = None;
+        let (now, mut results) = (Instant::now(), None);
         if now >= self.testimonies_at {
             self.testimonies_at = now + TESTIMONY_INTERVAL;
-            let all = self.spool.testimonies()?.into_iter();
-            testimonies = Some(all.map(|testimony| (testimony.span, testimony)).collect());
-            moves = Some(self.read_moves()?);
-            evaluation = self.spool.evaluation()?;
-            self.pool = self.spool.pool_status()?;
+            let testimonies =
+                self.spool.testimonies()?.into_iter().map(|it| (it.span, it)).collect();
+            let (moves, evaluation) = (self.read_moves()?, self.spool.evaluation()?);
+            let pool = self.spool.pool_status()?;
+            results = Some(TrainerResults { testimonies, moves, evaluation, pool });
         }
         let trainer = self.monitor.poll(&self.spool, now)?;
-        Ok(SpoolNews { trainer, testimonies, moves, evaluation, update: self.read_update(wanted)? })
+        Ok(SpoolNews { trainer, results, update: self.read_update(wanted)? })
     }
 
     /// The trainer's moves. The proofs that they name are in the blob store afterwards.
@@ -131,10 +126,10 @@ impl SpoolReader {
     fn read_update(&mut self, wanted: &WantedUpdate) -> Result<Option<OwnUpdate>, Error> {
         let is_new =
             |it: &Receipt| it.exchange == wanted.exchange && wanted.known.as_ref() != Some(it);
-        if Instant::now() < self.update_at || !self.spool.receipt()?.is_some_and(|it| is_new(&it)) {
-            return Ok(None);
-        }
-        let Some(SpooledUpdate { receipt, work, bytes }) = self.spool.open_update()? else {
+        let update =
+            if Instant::now() < self.update_at { None } else { self.spool.open_update()? };
+        let Some(SpooledUpdate { receipt, work, bytes }) = update.filter(|it| is_new(&it.receipt))
+        else {
             return Ok(None);
         };
         let key = UpdateKey::new(self.member, &receipt);
@@ -170,19 +165,15 @@ impl Node {
 
     pub(super) fn take_spool_news(&mut self, reader: SpoolReader, news: SpoolNews) {
         self.has_trainer = reader.monitor.is_alive();
-        self.pool.clone_from(&reader.pool);
         self.spool_reader = Some(reader);
         self.has_changed |= self.inventory.trainer != news.trainer;
         self.inventory.trainer = news.trainer;
-        if let Some(testimonies) = news.testimonies {
-            self.has_changed |= self.inventory.testimonies != testimonies;
-            self.inventory.testimonies = testimonies;
+        if let Some(TrainerResults { testimonies, moves, evaluation, pool }) = news.results {
+            let inventory = &mut self.inventory;
+            self.has_changed |= inventory.testimonies != testimonies || inventory.moves != moves;
+            (inventory.testimonies, inventory.moves, self.pool) = (testimonies, moves, pool);
+            self.reporter.add_evaluation(self.replica.ledger(), &evaluation);
         }
-        if let Some(moves) = news.moves {
-            self.has_changed |= self.inventory.moves != moves;
-            self.inventory.moves = moves;
-        }
-        self.reporter.add_evaluation(self.replica.ledger(), &news.evaluation);
         if let Some(OwnUpdate { receipt, work, checked }) = news.update {
             self.reporter.add_work(self.replica.ledger(), &receipt, &work);
             let key = UpdateKey::new(self.replica.id(), &receipt);
