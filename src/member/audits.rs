@@ -103,7 +103,7 @@ impl MemberTrainer<'_> {
             return Ok(Some(outcome));
         }
         let spool = self.setup.spool;
-        let mut is_wanted = |_| is_pending(spool, order);
+        let mut is_wanted = || is_pending(spool, order);
         let finding = match self.engine.replay(order, &mut is_wanted)? {
             ReplayOutcome::Finished { finding: finding @ AuditFinding::Differs { .. }, .. } => {
                 finding
@@ -155,7 +155,7 @@ impl MemberTrainer<'_> {
                 played = Some(own.action);
             }
             // The dispute has ended, or the turn stays pending for the next trainer.
-            Ok(MoveOutcome::Interrupted(_)) => return self.observe(report),
+            Ok(MoveOutcome::Interrupted) => return self.observe(report),
             Ok(MoveOutcome::Withheld(why)) => {
                 self.engine.outer.forget();
                 warn(&why);

@@ -27,6 +27,7 @@ mod spool_writer;
 mod start;
 mod state_sync;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,20 +36,18 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::status::reporter::{NodeEnd, NodeView, Reporter};
+use super::status::reporter::{NodeView, Reporter};
 use super::store::Store;
-use super::timers::Timers;
 use super::{Error, NetworkOptions, PageServer, StartCommands};
 use crate::aggregate::{DriftMonitor, DriftSampler};
 use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::error_chain::one_line;
 use crate::genesis::{Genesis, GenesisMember, UpdateFormat};
 use crate::history::OuterSetup;
 use crate::ops::Kernels;
 use crate::p2p::{self, IncomingRequest, Network};
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders, Participant};
-use crate::protocol::replica::{Pace, Replica};
+use crate::protocol::replica::{Pace, Replica, ReplicaTimer};
 use crate::spool::{PoolStatus, Spool};
 use admission::Membership;
 pub use admission::{accept_newcomer, invite};
@@ -128,16 +127,10 @@ async fn run_node(
     let mut node = Node::start(setup).await?;
     started();
     if let Some(page) = page {
-        node.reporter.set_page(page.address());
-        // A dashboard failure does not stop the node.
-        tokio::spawn(page.serve(node.reporter.latest(), node.reporter.curves()));
+        node.reporter.serve(page);
     }
     let outcome = node.work(&stop).await;
-    let end = match &outcome {
-        Ok(()) => NodeEnd::Stopped,
-        Err(error) => NodeEnd::Failed(one_line(error)),
-    };
-    let written = node.write_status(Some(end));
+    let written = node.write_status(Some(&outcome));
     node.tasks.abort_all();
     // Peers also detect an unannounced disconnect.
     _ = node.network.shutdown().await;
@@ -156,7 +149,8 @@ struct Node {
     inbox: mpsc::Receiver<(PeerId, Vec<u8>)>,
     requests: mpsc::Receiver<IncomingRequest>,
     spool: Spool,
-    timers: Timers,
+    /// When each of the replica's timers elapses.
+    timers: BTreeMap<ReplicaTimer, Duration>,
     format: Arc<UpdateFormat>,
     participant: Participant,
     sampler: DriftSampler,
@@ -208,7 +202,7 @@ impl Node {
         let mut polled = Duration::ZERO;
         while !stop() && !self.has_left {
             let poll_at = polled + POLL_INTERVAL * self.replica.ledger().pace_factor();
-            let next = self.timers.next().unwrap_or(Duration::MAX).min(poll_at);
+            let next = self.timers.values().copied().fold(poll_at, Duration::min);
             let pause = next.saturating_sub(self.now());
             tokio::select! {
                 Some((from, message)) = self.inbox.recv() => {
@@ -223,7 +217,10 @@ impl Node {
                 () = sleep(pause) => {}
             }
             self.replica.ledger().check_version().map_err(Error::OldProgram)?;
-            while let Some(timer) = self.timers.take_elapsed(self.now()) {
+            while let Some((&timer, &at)) = self.timers.iter().min_by_key(|(_, at)| **at)
+                && at <= self.now()
+            {
+                self.timers.remove(&timer);
                 let effects = self.replica.timer(self.now(), timer)?;
                 self.perform(effects)?;
             }
@@ -261,14 +258,11 @@ impl Node {
     }
 
     /// Writes the status if it is due, or if the node has come to this `end`.
-    fn write_status(&mut self, end: Option<NodeEnd>) -> Result<(), Error> {
+    fn write_status(&mut self, end: Option<&Result<(), Error>>) -> Result<(), Error> {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
         let (proofs, has_trainer, pool) = (&self.proofs.kept, self.has_trainer, self.pool.as_ref());
         let view = NodeView { replica, network, inventory, orders, proofs, has_trainer, pool };
-        match end {
-            Some(end) => reporter.write(&view, end),
-            None => reporter.write_if_due(&view),
-        }
+        reporter.write(&view, end)
     }
 }
 
