@@ -118,6 +118,8 @@ impl LibrarySpec {
 }
 
 /// Defines a struct with pointers to the functions that we use from a loaded library.
+#[doc(hidden)]
+#[macro_export]
 macro_rules! library_calls {
     (
         $visibility:vis struct $calls:ident in $library:ty;

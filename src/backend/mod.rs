@@ -4,7 +4,7 @@
 
 pub mod cpu;
 pub mod cuda;
-pub(crate) mod dynamic_library;
+pub mod dynamic_library;
 pub(crate) mod malloc;
 pub mod tuning;
 

@@ -39,6 +39,7 @@ mod shell;
 mod summary;
 mod train;
 mod troubleshooting;
+mod values;
 mod warnings;
 
 use std::error::Error;

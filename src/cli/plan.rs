@@ -1,6 +1,7 @@
 //! `neuroshard plan`: assigns layers to pipeline stages and forecasts memory per rank and step
 //! time, without training.
 
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use serde_json::json;
@@ -8,6 +9,7 @@ use serde_json::json;
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
+use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
 use crate::backend::DeviceKind;
 use crate::config::RunConfig;
@@ -45,24 +47,24 @@ pub struct Args {
     #[arg(long, value_name = "SEQUENCES")]
     micro_batch: Option<usize>,
     /// Bandwidth between ranks on different hosts, in GB/s.
-    #[arg(long, value_name = "GB/S", default_value_t = 45.0)]
+    #[arg(long, value_name = "GB/S", default_value_t = 45.0, value_parser = positive)]
     bandwidth: f64,
     /// Bandwidth between ranks on the same host, in GB/s. Default: that of this machine's memory,
     /// or 360 with --memory.
-    #[arg(long, value_name = "GB/S")]
+    #[arg(long, value_name = "GB/S", value_parser = positive)]
     host_bandwidth: Option<f64>,
     /// Number of ranks on a host. Default: all, or 8 with --memory.
     #[arg(long, value_name = "RANKS")]
-    host_ranks: Option<usize>,
+    host_ranks: Option<NonZeroUsize>,
     /// Message latency, in microseconds.
-    #[arg(long, value_name = "US", default_value_t = 10.0)]
+    #[arg(long, value_name = "US", default_value_t = 10.0, value_parser = positive)]
     latency: f64,
     /// End-to-end training throughput per rank, in TFLOP/s. Default: measured, or with --memory
     /// 500 in the tc profile and a sixtieth of that in the others (estimates for an H100).
-    #[arg(long, value_name = "TFLOP/S")]
+    #[arg(long, value_name = "TFLOP/S", value_parser = positive)]
     flops: Option<f64>,
     /// Memory bandwidth per rank, in GB/s. Default: measured, or 4000 with --memory.
-    #[arg(long, value_name = "GB/S")]
+    #[arg(long, value_name = "GB/S", value_parser = positive)]
     memory_bandwidth: Option<f64>,
     /// Print JSON.
     #[arg(long)]
@@ -90,7 +92,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     config.take_vocab_of_data()?;
     args.fit_to_ranks(&mut config);
     let job = job_from_config(&config)?;
-    args.check_speeds()?;
     let stages = args.stages(&config.parallel, job.dims.layers)?;
     let zeros = args.zeros(&config.parallel)?;
     let memory_bytes = args.memory_bytes(&config.parallel, &stages, kernels.as_deref())?;
@@ -151,28 +152,6 @@ impl Args {
         config.parallel.stages = own;
     }
 
-    fn check_speeds(&self) -> Result<(), Failure> {
-        let speeds = [
-            ("--bandwidth", Some(self.bandwidth)),
-            ("--host-bandwidth", self.host_bandwidth),
-            ("--flops", self.flops),
-            ("--memory-bandwidth", self.memory_bandwidth),
-        ];
-        for (flag, value) in speeds {
-            let Some(value) = value else { continue };
-            if !(value.is_finite() && value > 0.0) {
-                return Err(format!("{flag} {value}: use a number above 0").into());
-            }
-        }
-        if !(self.latency.is_finite() && self.latency >= 0.0) {
-            return Err(format!("--latency {}: use a number from 0 up", self.latency).into());
-        }
-        if self.host_ranks == Some(0) {
-            return Err("--host-ranks 0: a host has at least one rank".into());
-        }
-        Ok(())
-    }
-
     /// Per-rank speeds: from the flags, else measured on `kernels`, else those of a GPU cluster.
     fn machine(
         &self,
@@ -201,7 +180,7 @@ impl Args {
             network_bytes_per_s: self.bandwidth * 1e9,
             host_bytes_per_s: flag_or(self.host_bandwidth, 1e9, machine.host_bytes_per_s),
             latency_s: self.latency * 1e-6,
-            host_ranks: self.host_ranks.unwrap_or(machine.host_ranks),
+            host_ranks: self.host_ranks.map_or(machine.host_ranks, usize::from),
             ..machine
         })
     }
@@ -318,15 +297,6 @@ impl Args {
             .into()),
         }
     }
-}
-
-/// A size such as `24GiB`, `141GB` or `512MiB`, in bytes.
-fn parse_size(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let (number, unit) = text.split_at(text.find(|c: char| !(c.is_ascii_digit() || c == '.'))?);
-    let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit.trim())?;
-    let bytes = number.parse::<f64>().ok()? * scale;
-    (bytes >= 1.0 && bytes < u64::MAX as f64).then_some(bytes as u64)
 }
 
 fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
@@ -456,31 +426,3 @@ fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Va
 
 /// Anything larger is a typo.
 const MOST_RANKS: usize = 1 << 20;
-
-const UNITS: [(&str, f64); 9] = [
-    ("B", 1.0),
-    ("kB", 1e3),
-    ("MB", 1e6),
-    ("GB", 1e9),
-    ("TB", 1e12),
-    ("KiB", 1024.0),
-    ("MiB", 1_048_576.0),
-    ("GiB", 1_073_741_824.0),
-    ("TiB", 1_099_511_627_776.0),
-];
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn sizes_have_units() {
-        assert_eq!(parse_size("24GiB"), Some(24 << 30));
-        assert_eq!(parse_size(" 1.5 MiB "), Some(3 << 19));
-        assert_eq!(parse_size("141GB"), Some(141_000_000_000));
-        for text in ["", "24", "GiB", "24gb", "-1GiB", "1e99GiB", "0GiB", "1.2.3GB", "99999999TiB"]
-        {
-            assert_eq!(parse_size(text), None, "{text}");
-        }
-    }
-}

@@ -36,7 +36,7 @@ pub use error::Error;
 pub use federation::FederationError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
-pub use federation::{ChainError, verify_chain};
+pub use federation::{ChainError, Task as PoolTask, verify_chain};
 pub use model::{
     Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
     GenerationEvent, Model, ModelError, ModelOptions, Score,
@@ -53,7 +53,7 @@ pub(crate) use setup::{
     attachments, check_vocab, deadline, memory_of_ranks, place_in_memory, place_layers, plan_for,
 };
 pub(crate) use speed::{measure_rank_speed, ranks_on_a_device};
-pub(crate) use start::{free_name, newest_checkpoint};
+pub(crate) use start::free_name;
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
 pub use crate::audit::{Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments};

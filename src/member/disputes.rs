@@ -63,6 +63,8 @@ impl SpanEngine<'_> {
         if !matches!(first, MoveOutcome::Played(Action::Answer(_), _)) {
             return Ok(first);
         }
+        // A flipped bit in the cached outer weights would give the same false answer again.
+        self.outer.forget();
         Ok(match self.play_once(order, transcript, proceed)? {
             second @ MoveOutcome::Played(..) if second != first => {
                 withheld(&dispute::Error::Inconsistent)

@@ -48,7 +48,7 @@ pub use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
 pub use members::PeerAddress;
 pub use peer::{PeerInfo, Route};
-pub use relay::{RelayPass, Switch};
+pub use relay::{RelayPass, Switch, read_proxy_response};
 pub use requests::{IncomingRequest, MAX_REQUEST_BYTES, RequestError};
 pub use streams::{SecureStream, StreamConnector, StreamListener};
 

@@ -114,16 +114,14 @@ fn requests_that_cannot_be_are_refused_exactly() {
         (&["--ranks", "4", "--memory", "1GiB", "--stages", "few"], &["--stages few", "auto"]),
         (&["--ranks", "4", "--memory", "1GiB", "--zero", "4"], &["--zero 4", "0, 1, 2, 3"]),
         (&["--ranks", "0", "--memory", "1GiB"], &["--ranks 0"]),
-        (&["--ranks", "4", "--memory", "1GiB", "--bandwidth", "0"], &["--bandwidth 0"]),
-        (&["--ranks", "4", "--memory", "1GiB", "--host-ranks", "0"], &["--host-ranks 0"]),
         (&["--ranks", "4", "--set", "parallel.memory_gib=[1,2,3]"], &["parallel.memory_gib"]),
         (&["--ranks", "4", "--set", "parallel.memory_gib=[-1.0]"], &["parallel.memory_gib", "-1"]),
         (&["--ranks", "4", "--preset", "9b"], &["model.preset", "7b"]),
     ] {
         neuroshard(&[&["plan"], args].concat()).refused(1, words);
     }
-    for args in [&["plan", "--ranks", "many"], &["plan", "--ranks", "-1"]] {
-        assert_eq!(neuroshard(args).code, Some(2), "{args:?}");
+    for flag in ["--ranks=many", "--ranks=-1", "--bandwidth=0", "--flops=inf", "--host-ranks=0"] {
+        assert_eq!(neuroshard(&["plan", flag]).code, Some(2), "{flag}");
     }
 }
 

@@ -7,6 +7,7 @@
 mod attention;
 mod case;
 mod elementwise;
+mod emulator;
 #[path = "../support/golden_sums.rs"]
 mod golden_sums;
 mod matmul;
@@ -19,10 +20,10 @@ mod warp_groups;
 use std::env;
 use std::sync::{Arc, OnceLock};
 
+use emulator::{Emulator, ThreadOrder};
 use neuroshard::backend::cuda::Cuda;
 use neuroshard::backend::cuda::device::CudaDevice;
 use neuroshard::backend::cuda::driver::Gpu;
-use neuroshard::backend::cuda::emulator::{Emulator, ThreadOrder};
 use neuroshard::backend::cuda::graphs::GraphDevice;
 use neuroshard::ops::TensorCore;
 

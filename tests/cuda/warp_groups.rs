@@ -2,12 +2,12 @@
 
 use std::sync::{Arc, Mutex};
 
+use crate::emulator::{Emulator, ThreadOrder};
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::backend::cuda::Cuda;
 use neuroshard::backend::cuda::device::{
     CudaDevice, CudaError, DeviceAddress, Launch, Matrix, Memory,
 };
-use neuroshard::backend::cuda::emulator::{Emulator, ThreadOrder};
 use neuroshard::ops::attention::Extents;
 use neuroshard::ops::{Kernels, OpError, Precision, TensorCore, attention, matmul};
 use neuroshard::tensor::DType;

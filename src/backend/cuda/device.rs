@@ -354,12 +354,4 @@ pub enum CudaError {
         /// The driver's error text.
         cause: String,
     },
-    /// The emulator is not available, or a call failed.
-    #[error("the emulator {path}: {cause}")]
-    Emulator {
-        /// Path of its library.
-        path: String,
-        /// The error text.
-        cause: String,
-    },
 }

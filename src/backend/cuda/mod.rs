@@ -25,7 +25,6 @@ pub mod driver;
 mod elementwise;
 pub mod embedded;
 mod embedding;
-pub mod emulator;
 pub mod graphs;
 mod launch;
 mod matmul;

@@ -9,6 +9,7 @@ use super::genesis::with_members;
 use crate::aggregate::MAX_PEERS;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::values::positive;
 use crate::config::{ScenarioFile, load_new_genesis};
 use crate::crypto::{Hash, PeerId};
 use crate::genesis::{Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat};
@@ -24,14 +25,11 @@ docs/SCALING.md explains the columns, and has such tables.")]
 pub struct Args {
     /// Numbers of members.
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "4,16,64,256")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=MAX_PEERS as u64))]
     members: Vec<u64>,
     /// Bandwidths of a member's connection, in Mbit/s.
-    #[arg(
-        long,
-        value_name = "MBIT/S,...",
-        value_delimiter = ',',
-        default_value = "100,1000,10000"
-    )]
+    #[arg(long, value_name = "MBIT/S,...", default_value = "100,1000,10000")]
+    #[arg(value_delimiter = ',', value_parser = positive)]
     mbit: Vec<f64>,
     /// A config file in the format of a genesis file; members are optional.
     #[arg(long, value_name = "FILE")]
@@ -53,13 +51,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     // Validation needs a member, but its identity does not matter here.
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
     let genesis = load_new_genesis(&with_members(file, vec![member])?, &args.overrides)?;
-    if let Some(wrong) = args.members.iter().find(|members| !(1..=MOST_MEMBERS).contains(*members))
-    {
-        return Err(format!("--members {wrong}: use 1 to {MOST_MEMBERS}").into());
-    }
-    if let Some(wrong) = args.mbit.iter().find(|mbit| !(mbit.is_finite() && **mbit > 0.0)) {
-        return Err(format!("--mbit {wrong}: use a number above 0").into());
-    }
     let (parameters, traffic) =
         (genesis.model.dims()?.parameters(), TrafficForecast::new(&genesis)?);
     let rules = genesis.rules(Hash([0; 32]), &[]);
@@ -165,6 +156,3 @@ fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
 fn row(columns: impl Iterator<Item = String>) -> String {
     columns.map(|column| format!("{column:>12}")).collect::<String>().split_off(4)
 }
-
-/// The maximum number of updates that the aggregation rule can combine.
-const MOST_MEMBERS: u64 = MAX_PEERS as u64;

@@ -2,6 +2,7 @@
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
+use crate::cli::values::positive;
 use crate::genesis::{Genesis, RoundTimes, fit_rounds};
 use crate::plot::format_duration;
 
@@ -11,10 +12,10 @@ pub struct SlowestMember {
     /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the codec, the
     /// length of a round and of its overlap, and federation.span_steps, snapshot_rounds and
     /// slowest_round_s.
-    #[arg(long, value_name = "MBIT/S", requires = "tokens_per_s")]
+    #[arg(long, value_name = "MBIT/S", value_parser = positive, requires = "tokens_per_s")]
     mbit: Option<f64>,
     /// Throughput of the slowest member. `neuroshard plan` on its machine estimates it.
-    #[arg(long, value_name = "TOKENS/S", requires = "mbit")]
+    #[arg(long, value_name = "TOKENS/S", value_parser = positive, requires = "mbit")]
     tokens_per_s: Option<f64>,
 }
 
@@ -27,11 +28,6 @@ impl SlowestMember {
         let (Some(mbit), Some(tokens_per_s)) = (self.mbit, self.tokens_per_s) else {
             return Ok(Vec::new());
         };
-        for (name, value) in [("--mbit", mbit), ("--tokens-per-s", tokens_per_s)] {
-            if !(value.is_finite() && value > 0.0) {
-                return Err(format!("{name} {value}: use a number above 0").into());
-            }
-        }
         fit_rounds(mbit * 1e6, tokens_per_s, load)
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::address::NodeAddress;
 use crate::cli::output::{Stdout, print_to_stderr};
+use crate::cli::values::parse_size;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
 use crate::crypto::Hash;
@@ -46,7 +47,7 @@ pub struct JoinArgs {
 struct MachineArgs {
     /// The most memory that this machine uses for a pool, such as 6GiB or 900MB; with a GPU, of the
     /// GPU's. Default: all that is free.
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<u64>,
     /// This machine's name in the pool's logs. Default: its host name.
     #[arg(long)]
@@ -170,23 +171,12 @@ fn print_event(event: PoolEvent) {
     print_to_stderr(format_args!("{clear}pool      {text}\n"));
 }
 
-fn parse_size(text: &str) -> Result<u64, Failure> {
-    const UNITS: [(&str, f64); 6] = [
-        ("MiB", 1048576.0),
-        ("GiB", 1073741824.0),
-        ("MB", 1e6),
-        ("GB", 1e9),
-        ("M", 1048576.0),
-        ("G", 1073741824.0),
-    ];
-    let parse = |(unit, size): &(&str, f64)| {
-        Some(text.strip_suffix(unit)?.trim().parse::<f64>().ok()? * size)
-    };
-    let bytes = UNITS.iter().find_map(parse).filter(|bytes| (MIN_BYTES..1e15).contains(bytes));
-    Ok(bytes.ok_or("expected a size of at least 48MiB, with MiB, GiB, MB or GB")? as u64)
+fn parse_memory(text: &str) -> Result<u64, Failure> {
+    let bytes = parse_size(text).filter(|bytes| (MIN_BYTES..1 << 50).contains(bytes));
+    Ok(bytes.ok_or("expected a size of at least 48MiB, with MiB, GiB, MB or GB")?)
 }
 
 /// The network's buffers and the program itself.
-const MIN_BYTES: f64 = (48 << 20) as f64;
+const MIN_BYTES: u64 = 48 << 20;
 /// After those of a node and its dashboard.
 const DEFAULT_PORT: &str = "4921";

@@ -162,7 +162,7 @@ impl MemberArgs {
         started: Instant,
     ) -> Result<MemberRun, job::Error> {
         let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
-        access::check_trainer_access(dir).map_err(unusable)?;
+        access::check_trainer_access(dir).map_err(|error| unusable(error.into()))?;
         let genesis = genesis_of(dir).map_err(unusable)?;
         let mut config = load_config(&genesis, dir, args.config.as_deref(), &args.overrides)?;
         if self.threads > 0 {

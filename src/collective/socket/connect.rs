@@ -262,8 +262,20 @@ fn send_hello(
     joining.hello(own.to_owned()).send(&mut stream)?;
     // Rank 0's timeout started a little earlier or later than ours. It knows which ranks are
     // missing.
-    let reply = Reply::receive(&mut stream, left + timeout.min(SLACK))?;
+    let reply = within(left + timeout.min(SLACK), &mut stream, Reply::receive)?;
     Ok((stream, reply))
+}
+
+/// Receives a message. `timeout` limits the wait between its bytes.
+fn within<T>(
+    timeout: Duration,
+    stream: &mut TcpStream,
+    receive: fn(&mut TcpStream) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+    let message = receive(stream)?;
+    stream.set_read_timeout(None)?;
+    Ok(message)
 }
 
 /// What the file contains now: token, addresses, and rank 0's host.
@@ -290,7 +302,7 @@ fn accept(
         let hellos = hellos.clone();
         let greet = move || {
             let _ = stream.set_nonblocking(false);
-            match Hello::receive(&mut stream, GREETING) {
+            match within(GREETING, &mut stream, Hello::receive) {
                 // The receiver is gone if all ranks have connected.
                 Ok(hello) => _ = hellos.send((hello, stream, from.ip().to_canonical())),
                 Err(failure @ (Failure::Version(_) | Failure::Garbage)) => {

@@ -6,8 +6,6 @@
 //! it.
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::time::Duration;
 
 /// A value that all ranks of one job know, and no other job.
 pub type Token = [u8; 16];
@@ -51,7 +49,7 @@ pub enum Failure {
 
 impl Hello {
     /// Sends the hello.
-    pub fn send(&self, stream: &mut TcpStream) -> Result<(), Failure> {
+    pub fn send(&self, stream: &mut impl Write) -> Result<(), Failure> {
         let mut bytes = start();
         bytes.extend(self.token);
         bytes.extend((self.rank as u32).to_le_bytes());
@@ -60,22 +58,20 @@ impl Hello {
         Ok(stream.write_all(&bytes)?)
     }
 
-    /// Receives a hello. `timeout` limits the wait between bytes.
-    pub fn receive(stream: &mut TcpStream, timeout: Duration) -> Result<Self, Failure> {
-        stream.set_read_timeout(Some(timeout))?;
+    /// Receives a hello.
+    pub fn receive(stream: &mut impl Read) -> Result<Self, Failure> {
         check_start(stream)?;
         let mut token = [0; 16];
         stream.read_exact(&mut token)?;
         let (rank, ranks) = (number(stream)? as usize, number(stream)? as usize);
         let addresses = text(stream, MAX_ADDRESSES)?;
-        stream.set_read_timeout(None)?;
         Ok(Self { token, rank, ranks, addresses })
     }
 }
 
 impl Reply {
     /// Sends the reply.
-    pub fn send(&self, stream: &mut TcpStream) -> Result<(), Failure> {
+    pub fn send(&self, stream: &mut impl Write) -> Result<(), Failure> {
         let (status, text) = match self {
             Self::Welcome(text) => (0_u32, text),
             Self::Refused(why) => (1, why),
@@ -86,13 +82,11 @@ impl Reply {
         Ok(stream.write_all(&bytes)?)
     }
 
-    /// Receives a reply. `timeout` limits the wait between bytes.
-    pub fn receive(stream: &mut TcpStream, timeout: Duration) -> Result<Self, Failure> {
-        stream.set_read_timeout(Some(timeout.max(Duration::from_millis(1))))?;
+    /// Receives a reply.
+    pub fn receive(stream: &mut impl Read) -> Result<Self, Failure> {
         check_start(stream)?;
         let status = number(stream)?;
         let text = text(stream, MAX_TABLE)?;
-        stream.set_read_timeout(None)?;
         match status {
             0 => Ok(Self::Welcome(text)),
             1 => Ok(Self::Refused(text)),
@@ -107,7 +101,7 @@ fn start() -> Vec<u8> {
     bytes
 }
 
-fn check_start(stream: &mut TcpStream) -> Result<(), Failure> {
+fn check_start(stream: &mut impl Read) -> Result<(), Failure> {
     let mut magic = [0; 4];
     stream.read_exact(&mut magic)?;
     if magic != *MAGIC {
@@ -119,7 +113,7 @@ fn check_start(stream: &mut TcpStream) -> Result<(), Failure> {
     }
 }
 
-fn number(stream: &mut TcpStream) -> Result<u32, Failure> {
+fn number(stream: &mut impl Read) -> Result<u32, Failure> {
     let mut bytes = [0; 4];
     stream.read_exact(&mut bytes)?;
     Ok(u32::from_le_bytes(bytes))
@@ -130,7 +124,7 @@ fn put_text(bytes: &mut Vec<u8>, text: &str) {
     bytes.extend(text.as_bytes());
 }
 
-fn text(stream: &mut TcpStream, most: usize) -> Result<String, Failure> {
+fn text(stream: &mut impl Read, most: usize) -> Result<String, Failure> {
     let len = number(stream)? as usize;
     if len > most {
         return Err(Failure::Garbage);
@@ -149,29 +143,7 @@ const MAX_TABLE: usize = 16 << 20;
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
-
     use super::*;
-
-    fn pair() -> (TcpStream, TcpStream) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let caller = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        (caller, listener.accept().unwrap().0)
-    }
-
-    const TIMEOUT: Duration = Duration::from_secs(20);
-
-    #[test]
-    fn hellos_and_replies_arrive_as_sent() {
-        let (mut here, mut there) = pair();
-        let hello = Hello { token: [7; 16], rank: 3, ranks: 4, addresses: "10.0.0.1:5".into() };
-        hello.send(&mut here).unwrap();
-        assert_eq!(Hello::receive(&mut there, TIMEOUT).unwrap(), hello);
-        for reply in [Reply::Welcome(String::new()), Reply::Refused("no".into())] {
-            reply.send(&mut there).unwrap();
-            assert_eq!(Reply::receive(&mut here, TIMEOUT).unwrap(), reply);
-        }
-    }
 
     #[test]
     fn garbage_is_rejected_without_allocating_what_it_says() {
@@ -183,10 +155,7 @@ mod tests {
             bytes.extend(4_u32.to_le_bytes());
             put_text(&mut bytes, "");
             change(&mut bytes);
-            let (mut here, mut there) = pair();
-            here.write_all(&bytes).unwrap();
-            drop(here);
-            Hello::receive(&mut there, TIMEOUT)
+            Hello::receive(&mut &bytes[..])
         };
         assert_eq!(bytes_of(|_| {}).unwrap(), hello);
         assert!(matches!(bytes_of(|b| b[0] = b'G'), Err(Failure::Garbage)));

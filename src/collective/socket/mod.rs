@@ -8,7 +8,7 @@
 
 mod addresses;
 mod connect;
-mod handshake;
+pub mod handshake;
 mod peer;
 mod rendezvous;
 

@@ -25,6 +25,6 @@ pub use fraud_proof::{verifier_kernels, verify_proof_file};
 pub use initial_model::InitialModel;
 pub use job::{FederatedJob, federation_settings};
 pub use member_run::{MemberEvent, MemberRun, default_idle};
-pub use pool::{LocalMachine, MachineOptions, PoolLeader};
+pub use pool::{LocalMachine, MachineOptions, PoolLeader, Task};
 pub use private_text::{PrivateText, check_texts};
 pub use slashings::Slashings;

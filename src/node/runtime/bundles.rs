@@ -229,13 +229,14 @@ impl Transfer {
             sleep(LOOK_INTERVAL).await;
         }
         // A copy cannot be cancelled, so each must see what the last one has left.
-        let _turn = self.copying.lock().await;
+        let turn = self.copying.clone().lock_owned().await;
         let blobs = network.blobs().clone();
         let locate = move |file: &BundleFile| blobs.path_of(file.blob.hash);
         self.with_space(copied_bytes(bundle.files(), &locate, self.history.dir()), async {})
             .await?;
         let bundle = bundle.clone();
         self.blocking(move |this| {
+            let _turn = turn;
             this.history.add_bundle(&bundle, locate, |dir| this.check(dir)).map(drop)
         })
         .await

@@ -125,6 +125,12 @@ async fn open(
         request += &format!("Proxy-Authorization: {credentials}\r\n");
     }
     stream.write_all((request + "\r\n").as_bytes()).await?;
+    read_proxy_response(&mut stream).await?;
+    Ok(stream)
+}
+
+/// Reads an HTTP proxy's response to `CONNECT`, and fails unless it has opened the tunnel.
+pub async fn read_proxy_response(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     let mut head = Vec::new();
     // Byte by byte, because the tunnel follows.
     while !head.ends_with(b"\r\n\r\n") && head.len() < MAX_HEAD_BYTES {
@@ -132,7 +138,7 @@ async fn open(
     }
     let status = String::from_utf8_lossy(&head).split_whitespace().nth(1).map(str::parse::<u16>);
     let refusal = match status {
-        Some(Ok(200..300)) => return Ok(stream),
+        Some(Ok(200..300)) => return Ok(()),
         Some(Ok(407)) => "the proxy wants a valid user and password in that URL (407)".to_owned(),
         Some(Ok(403)) => "the proxy forbids this host or port (403)".to_owned(),
         Some(Ok(status)) => format!("the proxy answers {status}"),

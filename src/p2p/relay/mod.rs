@@ -26,6 +26,7 @@ use super::message_queue::MessageQueue;
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 
 pub(super) use dial::RelayDialer;
+pub use dial::read_proxy_response;
 pub(super) use listen::{bind, serve};
 pub use switch::Switch;
 pub(super) use tls::LinkTls;

@@ -1,16 +1,18 @@
 //! This program must write the files in tests/golden/formats: see tests/golden/README.md.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::Command;
+use std::time::Instant;
 
 use borsh::BorshSerialize;
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::history::{History, ReplayInputs};
 use neuroshard::node::{AdmissionProgress, AdmissionRefusal, NodeRequest, SignedContact, Welcome};
 use neuroshard::protocol::{BlobRef, Member};
+use neuroshard::spool::{Spool, TrainerMonitor};
 
 use super::formats::federation::{GENESIS, SETUP};
 use super::formats::{GOLDEN, write_examples};
@@ -90,4 +92,25 @@ fn chains_transactions_and_bundles_keep_their_bytes() {
     }
     assert!(fs::read(dir.join("new-chain")).unwrap() == golden("node/chain"));
     assert!(fs::read(dir.join("new-transaction")).unwrap() == golden("node/transaction"));
+}
+
+/// A queued trainer may be of an older release than its node.
+#[test]
+fn a_spool_keeps_its_bytes() {
+    let root = tempfile::tempdir().unwrap();
+    write_examples(root.path());
+    let [old, new] = ["spool", "new"].map(|name| Spool::open(&root.path().join(name)).unwrap());
+    new.write_member(old.member().unwrap()).unwrap();
+    new.write_training_order(old.training_order().unwrap().as_ref()).unwrap();
+    new.write_evaluation(&old.evaluation().unwrap()).unwrap();
+    new.write_pool_status(old.pool_status().unwrap().as_ref()).unwrap();
+    let (mut update, mut bytes) = (old.open_update().unwrap().unwrap(), Vec::new());
+    update.bytes.read_to_end(&mut bytes).unwrap();
+    new.write_update(&update.receipt, update.work, &bytes).unwrap();
+    for name in ["member", "training.json", "evaluation.json", "pool.json", "update"] {
+        let written = fs::read(root.path().join("new").join(name)).unwrap();
+        assert!(written == golden(&format!("spool/{name}")), "{name}");
+    }
+    assert_eq!(old.moves().unwrap().len(), 1);
+    assert!(TrainerMonitor::default().poll(&old, Instant::now()).unwrap().is_some());
 }

@@ -9,6 +9,7 @@ use crate::cli::Failure;
 use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
+use crate::cli::values::positive;
 use crate::codec::SLAB;
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
 use crate::crypto::PeerId;
@@ -47,7 +48,7 @@ pub struct Args {
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
     pub lie: MemberAttack,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
-    #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES)]
+    #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES, value_parser = positive)]
     pub minutes: f64,
     /// Directory for the members: a new or empty one, or that of an earlier `localnet` to resume.
     /// Default: a new one in runs/.

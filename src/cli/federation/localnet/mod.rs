@@ -30,9 +30,6 @@ use progress::RoundPrinter;
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
-    if !(args.minutes > 0.0 && args.minutes.is_finite()) {
-        return Err(format!("--minutes {}: use a number above 0", args.minutes).into());
-    }
     let stop = StopSignal::with_signal_handlers()?;
     let dir =
         args.dir.clone().unwrap_or_else(|| PathBuf::from(format!("runs/localnet-{}", unix_time())));

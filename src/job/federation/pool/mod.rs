@@ -23,7 +23,7 @@ use crate::job::start::StateSource;
 
 /// What the ranks of a formation compute. Its paths are the leader's.
 #[derive(Serialize, Deserialize)]
-struct Task {
+pub struct Task {
     /// With nothing left to derive.
     config: RunConfig,
     /// [`RunConfig::given`].

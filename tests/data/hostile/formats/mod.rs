@@ -47,6 +47,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "chat/chat_template.jinja", read: chat_template },
     Format { path: "checkpoint/manifest.json", read: checkpoint },
     Format { path: "checkpoint/weights.safetensors", read: checkpoint },
+    Format { path: "cluster/handshake", read: network::cluster_handshake },
     Format { path: "dataset/manifest.json", read: dataset },
     Format { path: "dataset/shard-000000.tokens", read: dataset },
     Format { path: "dataset/tokenizer.json", read: tokenizer },
@@ -73,6 +74,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "node/welcome", read: network::welcome },
     Format { path: "p2p/addresses", read: network::addresses },
     Format { path: "p2p/blob-range", read: network::blob_range },
+    Format { path: "p2p/proxy-response", read: network::proxy_response },
     Format { path: "p2p/relay", read: network::relay },
     Format { path: "peer/bundle", read: |path| Ok(Bundle::parse(&fs::read(path)?).map(drop)?) },
     Format { path: "peer/data.proof", read: |path| Ok(check_proof(&fs::read(path)?).map(drop)?) },
@@ -86,6 +88,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "pool/link", read: network::pool_link },
     Format { path: "pool/openings.jsonl", read: network::pool_messages::<wire::Opening> },
     Format { path: "pool/reports.jsonl", read: network::pool_messages::<wire::MachineReport> },
+    Format { path: "pool/task.json", read: network::pool_task },
     Format { path: "pool/version.jsonl", read: network::pool_messages::<wire::Version> },
     Format { path: "pretrained/weights.f32", read: federation::initial_weights },
     Format { path: "serve/chat-request.json", read: network::chat_request },
@@ -93,6 +96,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "serve/completion-request.json", read: network::completion_request },
     Format { path: "serve/completion.json", read: network::saved_completion },
     Format { path: "serve/customer-key", read: network::customer_key },
+    Format { path: "serve/model.json", read: network::server_description },
 ];
 
 /// Writes a valid file of each format below `root`. Must run in the project's directory.

@@ -9,14 +9,15 @@ use std::sync::LazyLock;
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard::address::NodeAddress;
 use neuroshard::collective::Mailbox;
+use neuroshard::collective::socket::handshake::{Hello, Reply};
 use neuroshard::crypto::PeerId;
-use neuroshard::job::Model;
+use neuroshard::job::{Model, PoolTask};
 use neuroshard::node::{
     AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
 };
-use neuroshard::p2p::{RangeRequest, RelayPass, Switch, VerifiedFile};
+use neuroshard::p2p::{RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response};
 use neuroshard::pool::{self, FileAccess, FileFailure, PoolInvitation, wire};
-use neuroshard::serve::federation::CustomerKey;
+use neuroshard::serve::federation::{CustomerKey, ServerDescription};
 use neuroshard::serve::{self, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -110,6 +111,31 @@ pub fn relay(path: &Path) -> Outcome {
     let stream = tokio::io::join(bytes, tokio::io::sink());
     RUNTIME.block_on(switch.run_client(client, pass.clone(), stream));
     ensure(pass.is_some() && packets.try_recv()?.1 == b"packet")
+}
+
+pub fn proxy_response(path: &Path) -> Outcome {
+    let mut bytes = &fs::read(path)?[..];
+    RUNTIME.block_on(read_proxy_response(&mut bytes))?;
+    ensure(bytes == b"tunnel")
+}
+
+/// A rank's hello, followed by a welcome and a refusal.
+pub fn cluster_handshake(path: &Path) -> Outcome {
+    let (bytes, mut sent) = (fs::read(path)?, Vec::new());
+    let stream = &mut &bytes[..];
+    Hello::receive(stream)?.send(&mut sent)?;
+    (0..2).try_for_each(|_| Reply::receive(stream)?.send(&mut sent))?;
+    assert!(bytes.starts_with(&sent));
+    Ok(())
+}
+
+pub fn pool_task(path: &Path) -> Outcome {
+    Ok(serde_json::from_slice::<PoolTask>(&fs::read(path)?).map(drop)?)
+}
+
+pub fn server_description(path: &Path) -> Outcome {
+    let model: ServerDescription = serde_json::from_slice(&fs::read(path)?)?;
+    ensure(model.neuro_per_1000_tokens.is_some_and(|price| price.to_string() == "0.25"))
 }
 
 pub fn pool_invitation(path: &Path) -> Outcome {

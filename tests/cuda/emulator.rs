@@ -7,15 +7,18 @@
 //! Shared memory starts as NaN, and a copy arrives only when the kernel waits for it, so a missing
 //! barrier or wait changes the result. docs/KERNELS.md lists what the emulator cannot show.
 
+#![allow(unsafe_code, reason = "calls a C++ library")]
+
 use std::env;
 use std::ffi::{CString, c_char};
 use std::path::{Path, PathBuf};
 
 use libloading::Library;
-
-use super::device::{Arg, CudaDevice, CudaError, DeviceAddress, Launch, Memory};
-use crate::backend::dynamic_library::library_calls;
-use crate::ops::TensorCore;
+use neuroshard::backend::cuda::device::{
+    Arg, CudaDevice, CudaError, DeviceAddress, Launch, Memory,
+};
+use neuroshard::library_calls;
+use neuroshard::ops::TensorCore;
 
 /// The emulated device.
 #[derive(Debug)]
@@ -48,7 +51,7 @@ impl Emulator {
     /// Opens the library at `path`. If NEUROSHARD_EMULATOR_TRACE names a file, every launch is
     /// recorded there, for `replay` of `emulator/`.
     pub fn open(path: &Path, core: TensorCore, order: ThreadOrder) -> Result<Self, CudaError> {
-        let refused = |cause| CudaError::Emulator { path: path.display().to_string(), cause };
+        let refused = |cause| failure(path, cause);
         if core == TensorCore::Amx {
             return Err(refused("no GPU has the tensor core of `amx`".into()));
         }
@@ -89,7 +92,7 @@ impl Emulator {
     }
 
     fn error(&self, cause: String) -> CudaError {
-        CudaError::Emulator { path: self.path.display().to_string(), cause }
+        failure(&self.path, cause)
     }
 
     fn outcome(&self, failed: i32, words: MessageBuffer) -> Result<(), CudaError> {
@@ -107,6 +110,10 @@ impl Emulator {
         };
         self.outcome(failed, words)
     }
+}
+
+fn failure(path: &Path, cause: String) -> CudaError {
+    CudaError::Driver { call: "the emulator", cause: format!("{}: {cause}", path.display()) }
 }
 
 impl CudaDevice for Emulator {
