@@ -57,7 +57,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.json {
         out.json(&json!({
             "equal": mismatch.is_none(), "model": model.hash, "difference": mismatch,
-            "usage": usage, "seconds": seconds, "signed_by": signer,
+            "usage": usage, "seconds": seconds, "signed_by": signer, "receipt": saved.receipt,
         }))?;
         return Ok(status);
     }

@@ -30,6 +30,10 @@ pub(super) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataE
 /// The end-of-document token. If none is known, the error names the remedy.
 pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u32, Unusable> {
     for (name, bytes) in settings {
+        // Those of a checkpoint have not passed `read_settings`.
+        if bytes.len() as u64 > MAX_FILE_BYTES {
+            return Err(Unusable::LargeSettings(name));
+        }
         let value: Value =
             serde_json::from_slice(bytes).map_err(|e| Unusable::Settings(name, e))?;
         if let Some(token) = named_in(tokenizer, &value) {
@@ -93,7 +97,7 @@ pub const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
 const NAMES: &[&str] = &[super::END_OF_TEXT, "<|end_of_text|>", "<|eot_id|>", "</s>"];
 /// The letters in the names of others, such as `<｜end▁of▁sentence｜>`, `[EOS]` and `<EOT>`.
 const LETTERS: &[&str] = &["endoftext", "endofsentence", "endofdocument", "eos", "eod", "eot"];
-/// The largest known file of this kind has 1.2 MB.
-const MAX_FILE_BYTES: u64 = 64 << 20;
+/// The largest known file of this kind has 1.2 MB. Parsing can take 75 times the size.
+const MAX_FILE_BYTES: u64 = 4 << 20;
 /// The most special tokens in an error.
 const MAX_SHOWN: usize = 12;

@@ -364,6 +364,8 @@ pub(super) enum Unusable {
     Lossy,
     #[error("has no token {0:?} (--end-token)")]
     NoSuchToken(String),
+    #[error("its {0} is larger than any real one")]
+    LargeSettings(&'static str),
     #[error(
         "has no known end-of-document token; name one with data prepare --end-token TEXT, or as \
          eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"

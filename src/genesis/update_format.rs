@@ -16,8 +16,10 @@ use crate::validation::ValidationErrors;
 /// The format of updates. A model's *size* is the number of times it has grown.
 #[derive(Clone, Debug)]
 pub struct UpdateFormat {
-    pub(crate) job: Hash,
-    pub(crate) codec: Arc<dyn Codec>,
+    /// The federation's identity.
+    pub job: Hash,
+    /// Encodes and decodes its updates.
+    pub codec: Arc<dyn Codec>,
     /// Bytes of the outer state per weight.
     pub(crate) state_bytes: u64,
     /// By size.
@@ -70,7 +72,8 @@ impl UpdateFormat {
         &self.of(size).0
     }
 
-    pub(crate) fn fragments_of(&self, size: usize) -> &[Fragment] {
+    /// The fragments of the model that has grown `size` times.
+    pub fn fragments_of(&self, size: usize) -> &[Fragment] {
         &self.of(size).1
     }
 

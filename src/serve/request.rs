@@ -29,8 +29,6 @@ pub struct CompletionRequest {
     pub receipt: CompletionReceipt,
     /// The stop strings of the receipt, ready for matching.
     pub stop: StopStrings,
-    /// Completions per prompt.
-    choices_per_prompt: usize,
     /// The fields that have no effect.
     pub ignored: BTreeSet<String>,
     /// Whether to respond with server-sent events.
@@ -91,7 +89,6 @@ impl CompletionRequest {
             endpoint,
             stop: StopStrings::new(&receipt.stop),
             receipt,
-            choices_per_prompt: count as usize,
             stream: fields.flag("stream")?.unwrap_or(false),
             include_usage: fields.stream_options()?,
             ignored: fields.finish()?,
@@ -100,8 +97,7 @@ impl CompletionRequest {
 
     /// The tokens of all prompts. A prompt with several completions counts once.
     pub fn prompt_tokens(&self) -> u64 {
-        let choices = self.receipt.choices.iter().step_by(self.choices_per_prompt);
-        choices.map(|choice| choice.prompt_tokens.len() as u64).sum()
+        super::Usage::from_choices(&self.receipt.choices).prompt_tokens as u64
     }
 
     /// An upper bound on the prompt and completion tokens of the whole request.

@@ -125,7 +125,9 @@ impl CompletionResponse {
     /// Applies an event and returns it as server-sent events.
     fn advance(&mut self, new: CompletionEvent) -> Result<String, ApiError> {
         let (choice, text, finish) = (new.choice, new.text.clone(), new.finish);
-        let is_empty = text.is_empty() && new.logprobs.is_empty();
+        // An echoed prompt of one token has no score, but an entry in `logprobs`.
+        let is_only_echo = self.request.receipt.echo && self.request.receipt.max_tokens == 0;
+        let is_empty = text.is_empty() && new.logprobs.is_empty() && !is_only_echo;
         self.add(new);
         let mut parts = Vec::new();
         let is_chat = self.request.endpoint == ApiEndpoint::ChatCompletions;
@@ -287,6 +289,16 @@ impl EventStream {
             }
         }
         Poll::Ready(text)
+    }
+}
+
+/// Bills the tokens that were generated but never read.
+impl Drop for EventStream {
+    fn drop(&mut self) {
+        self.events.close();
+        while let Ok(Ok(event)) = self.events.try_recv() {
+            self.response.add(event);
+        }
     }
 }
 

@@ -5,6 +5,7 @@ mod audit;
 mod bad_config;
 mod bad_files;
 mod bench;
+mod billing;
 #[path = "../support/chats.rs"]
 mod chat_data;
 mod chat_templates;

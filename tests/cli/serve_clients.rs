@@ -148,7 +148,10 @@ fn logprobs_are_those_of_the_forward_pass_and_are_audited() {
         "messages": [{ "role": "user", "content": "page" }], "max_tokens": 5, "seed": 2,
         "logprobs": true, "top_logprobs": 2, "logit_bias": { "0": -100 },
     });
-    for (path, body, name) in [(TEXT, &text, "text_offset"), (CHAT, &chat, "content")] {
+    let lone = with(&body, json!({ "prompt": [5] }));
+    for (path, body, name) in
+        [(TEXT, &text, "text_offset"), (TEXT, &lone, "tokens"), (CHAT, &chat, "content")]
+    {
         let (_, stream) = server.post(path, &with(body, json!({ "stream": true })));
         assert_eq!(streamed(&stream, name), server.ask(path, body)["choices"][0]["logprobs"][name]);
         fixture.audit(&stream).ok();

@@ -35,10 +35,8 @@ pub enum ThreadOrder {
     /// The first one runs first.
     #[default]
     Ascending,
-    /// The last one runs first.
-    Descending,
     /// A random order.
-    Random,
+    Random = 2,
 }
 
 impl Emulator {

@@ -2,7 +2,7 @@
 
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::{
-    ATOMS_PER_NEURO, Amount, Economy, Ledger, MAX_SUPPLY, Payload, RefusalReason, Rules, Window,
+    ATOMS_PER_NEURO, Amount, Economy, MAX_SUPPLY, Payload, RefusalReason, Rules, Window,
 };
 
 use crate::federation::{ALL, Federation, STAKE, Statement, hash, rules, snapshot};

@@ -205,10 +205,9 @@ impl Report<'_> {
         let (first, last, confirmed) = (chain.base + 1, chain.height, chain.confirmed);
         let text = format!("blocks {first} to {last} confirm {confirmed} of {exchanges} rounds");
         self.line(format!("chain       {text}; ledger {}", chain.root), out)?;
-        if chain.base > 0 {
-            let text = "the members at its beginning are taken on trust, since earlier blocks are \
-                        missing";
-            self.line(format!("            {text}"), out)?;
+        if chain.beyond > 0 {
+            let text = "later rounds in the archive; name a longer chain with --chain";
+            self.line(format!("NOT CHECKED {} {text}", chain.beyond), out)?;
         }
         Ok(())
     }
@@ -244,9 +243,10 @@ impl Report<'_> {
         let different = verdicts().filter(|it| matches!(it, SpanVerdict::Different { .. })).count();
         let unchecked = verdicts().count() - equal - different;
         // Whoever keeps an archive could leave out exactly the false rounds.
-        let has_gaps = self.args.all && self.args.round.is_none() && !self.archive.gaps.is_empty();
+        let Archive { gaps, chain, .. } = self.archive;
+        let is_whole = gaps.is_empty() && chain.is_none_or(|chain| chain.beyond == 0);
+        let has_gaps = self.args.all && self.args.round.is_none() && !is_whole;
         if self.args.json {
-            let Archive { gaps, chain, .. } = self.archive;
             let spans: Vec<_> =
                 self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())).collect();
             let federation = self.genesis.hash();

@@ -50,7 +50,7 @@ pub struct ArchivedSpan {
 /// What a verified chain covers.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ChainCoverage {
-    /// The height of its first ledger, which is taken on trust unless it is 0.
+    /// The height of its first ledger.
     pub base: u64,
     /// The height of its last block.
     pub height: u64,
@@ -62,6 +62,8 @@ pub struct ChainCoverage {
     pub first: u64,
     /// The exchange after the last one that has.
     pub closed: u64,
+    /// The archive's records after that, which a shortened chain would hide.
+    pub beyond: u64,
 }
 
 const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,6 +75,8 @@ impl Archive {
     /// Reads the history of the node in `dir`, and compares it with that node's chain.
     pub fn read_from_node(dir: &Path, genesis: &Genesis) -> Result<Self, Error> {
         let history = &node_history(dir);
+        // A running node closes further exchanges after the export, which hide nothing.
+        let earlier = history.exchanges()?;
         let scratch = ScratchDir::create()?;
         let chain = scratch.path().join("chain");
         node::export_chain(dir, &genesis.to_toml(), &chain).map_err(|error| {
@@ -80,7 +84,11 @@ impl Archive {
             Error::invalid("--chain", reason)
         })?;
         Self::await_last_round(dir, history);
-        Self::read(history, genesis, Some(&chain))
+        let mut archive = Self::read(history, genesis, Some(&chain))?;
+        if let Some(chain) = &mut archive.chain {
+            chain.beyond = earlier.iter().filter(|n| **n >= chain.closed).count() as u64;
+        }
+        Ok(archive)
     }
 
     /// A running node archives a round shortly after its block. Until then the round would look
@@ -215,7 +223,8 @@ fn compare(
     };
     let ledger = verify_chain(&mut chain, genesis, visit)?;
     let (height, root, closed) = (ledger.height(), ledger.root(), ledger.open_exchange());
-    Ok(ChainCoverage { base, height, root, confirmed, first, closed })
+    let beyond = exchanges.iter().filter(|exchange| **exchange >= closed).count() as u64;
+    Ok(ChainCoverage { base, height, root, confirmed, first, closed, beyond })
 }
 
 /// The exchanges that are absent, below `end` or below one that is present.

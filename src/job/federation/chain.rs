@@ -4,7 +4,7 @@ use crate::crypto::Hash;
 use crate::genesis::Genesis;
 use crate::node::{ChainFile, ChainFileError};
 use crate::protocol::consensus::verify_certificate;
-use crate::protocol::{Block, Ledger, LedgerEvent, Refusal};
+use crate::protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Refusal};
 
 /// Why a chain is not that of a federation.
 #[derive(Debug, thiserror::Error)]
@@ -18,6 +18,12 @@ pub enum ChainError {
     /// Its first ledger is not the initial one.
     #[error("the chain does not begin as its genesis file says")]
     OtherStart,
+    /// It begins after genesis, with a ledger that too few founding members have signed.
+    #[error(
+        "the chain begins after block {0}, with a ledger that no third of the founding stake has \
+         signed; get the whole chain from a node that runs with --archive"
+    )]
+    UnknownStart(u64),
     /// A block lacks a valid commit certificate.
     #[error("block {height} was not committed: {why}")]
     NotCommitted {
@@ -35,7 +41,8 @@ pub enum ChainError {
 }
 
 /// Checks every certificate and applies every block. `visit` gets each block with its events and
-/// the ledger after it. Returns the last ledger. A first ledger above height 0 is taken on trust.
+/// the ledger after it. Returns the last ledger. A first ledger above height 0 is verified as in
+/// state sync, against the founding members.
 pub fn verify_chain<E: From<ChainError>>(
     chain: &mut ChainFile,
     genesis: &Genesis,
@@ -52,10 +59,18 @@ pub fn verify_chain<E: From<ChainError>>(
     if ledger.height() == 0 && ledger != Ledger::new(&founding) {
         return Err(ChainError::OtherStart.into());
     }
-    while let Some((block, certificate)) = chain.next_block().map_err(ChainError::from)? {
+    let mut entry = chain.next_block().map_err(ChainError::from)?;
+    let is_signed = |(block, certificate)| {
+        let first = CertifiedLedger { snapshot: ledger.to_snapshot(), block, certificate };
+        first.verify(&founding, &founding.members).is_ok()
+    };
+    if ledger.height() > 0 && !entry.clone().is_some_and(is_signed) {
+        return Err(ChainError::UnknownStart(ledger.height()).into());
+    }
+    while let Some((block, certificate)) = entry {
         let (next, events) = apply(&ledger, &block, &certificate)?;
         visit(&block, &events, &next)?;
-        ledger = next;
+        (ledger, entry) = (next, chain.next_block().map_err(ChainError::from)?);
     }
     Ok(ledger)
 }

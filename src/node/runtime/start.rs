@@ -133,9 +133,8 @@ fn restore_replica(
 }
 
 const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node \
-    abstains until the others have committed a few blocks, or have all confirmed that it has not \
-    voted on the next one. If it had, they may need --vote-at-once to continue, but a conflicting \
-    vote is slashed";
+    abstains until the others have committed a few blocks. If they cannot without its vote, \
+    restart it with --vote-at-once; it is slashed if it then contradicts a forgotten vote";
 
 /// The capacity of the queue of incoming requests.
 const WAITING_REQUESTS: usize = 16;

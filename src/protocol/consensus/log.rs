@@ -21,16 +21,6 @@ pub(super) enum LogEntry {
     Timer(Timer),
 }
 
-/// Whether a recovered log has a vote or proposal by this validator for this height.
-pub(in crate::protocol) fn has_logged_vote(
-    log: &[Vec<u8>],
-    height: u64,
-    validator: PeerId,
-) -> bool {
-    let mut entries = log.iter().filter_map(|bytes| LogEntry::decode(bytes));
-    entries.any(|entry| entry.height() == height && entry.is_signed_by(validator))
-}
-
 impl LogEntry {
     /// `None` if the input is not one that the engine logs.
     pub fn new(height: u64, input: Input<Context>) -> Option<Self> {

@@ -29,7 +29,6 @@ use crate::crypto::PeerId;
 pub(super) use certificate::signers;
 pub use certificate::{CertificateError, verify_certificate};
 pub use evidence::convict;
-pub(super) use log::has_logged_vote;
 pub use message::{MAX_MESSAGE_BYTES, vote_of};
 pub use tendermint::Tendermint;
 pub use vote::{SignedVote, Vote, VoteStep};

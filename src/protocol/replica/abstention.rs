@@ -6,14 +6,11 @@
 //! their heights, more than a third are such members. So a member that is level with them has S -
 //! 3, and starts at S - 2 or later. It abstains at that height and the next three.
 //!
-//! Where no block can be decided without it, as in a federation of three, those blocks would never
-//! come. It then votes as soon as every other validator confirms that it has neither a later block
-//! nor a vote by this member for one.
-
-use std::collections::BTreeMap;
+//! Where no block can be decided without it, as in a federation of three, those blocks never
+//! come. Its operator must then accept the risk. Asking the others whether it has voted is not
+//! safe, because the only witness may be Byzantine.
 
 use crate::crypto::PeerId;
-use crate::protocol::Ledger;
 use crate::protocol::consensus::{ConsensusError, signers};
 
 /// The height from which a member votes.
@@ -21,36 +18,11 @@ use crate::protocol::consensus::{ConsensusError, signers};
 pub(super) struct Abstention {
     /// `None` until the member has caught up.
     votes_from: Option<u64>,
-    /// For each validator that has responded to this start's challenge: the greatest height at
-    /// which it has a block, or a vote by this member.
-    confirmed: BTreeMap<PeerId, u64>,
 }
 
 impl Abstention {
     pub fn new(votes_from: Option<u64>) -> Self {
-        Self { votes_from, confirmed: BTreeMap::new() }
-    }
-
-    /// Notes a validator's confirmation that this member has left no trace above `height`.
-    pub fn confirm(&mut self, validator: PeerId, height: u64) {
-        let known = self.confirmed.entry(validator).or_default();
-        *known = height.max(*known);
-    }
-
-    /// Whether the member abstains from the next block, which cannot be decided without it.
-    pub fn blocks(&self, ledger: &Ledger, own: PeerId) -> bool {
-        !self.votes(ledger.height().saturating_add(1)) && !ledger.is_decided(|id, _| *id != own)
-    }
-
-    /// Ends an abstention that blocks the chain, if that is safe. Returns the first voting height.
-    pub fn release(&mut self, ledger: &Ledger, own: PeerId) -> Option<u64> {
-        let is_clear = |id| self.confirmed.get(&id).is_some_and(|seen| *seen <= ledger.height());
-        let others = ledger.validators().into_iter().filter(|member| member.id != own);
-        if !self.blocks(ledger, own) || !others.map(|member| member.id).all(is_clear) {
-            return None;
-        }
-        self.votes_from = Some(ledger.height().saturating_add(1));
-        self.votes_from
+        Self { votes_from }
     }
 
     /// Starts `height`. Returns the first voting height, if that is determined now. `is_level`:

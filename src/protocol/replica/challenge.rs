@@ -1,4 +1,4 @@
-//! Learns the other members' heights, and this member's last vote, by challenge and response.
+//! Learns the other members' heights by challenge and response.
 //!
 //! A starting member needs the heights of more than two thirds of the stake, and must not accept
 //! replayed messages. It sends a fresh random challenge, which the others sign with their height,
@@ -7,7 +7,7 @@
 use super::message::Message;
 use super::{Replica, ReplicaEffect};
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature};
-use crate::protocol::consensus::{Consensus, vote_of};
+use crate::protocol::consensus::Consensus;
 use crate::protocol::transaction::encode;
 
 impl<O: Consensus> Replica<O> {
@@ -32,43 +32,24 @@ impl<O: Consensus> Replica<O> {
         challenge: Hash,
     ) -> Vec<ReplicaEffect> {
         let height = self.ledger().height();
-        let last_vote = self.last_votes.get(&from).copied().unwrap_or(0);
-        let signed = self.signed_bytes(challenge, height, last_vote);
+        let signed = self.signed_bytes(challenge, height);
         let signature = PeerSignature::new(&self.key, Domain::Height, &signed);
-        let message = Message::SignedHeight { height, last_vote, signature }.encode();
+        let message = Message::SignedHeight { height, signature }.encode();
         let forwarded = |message| Message::Forward { to: from, message }.encode();
         let message = if forwarder == from { message } else { forwarded(message) };
         vec![ReplicaEffect::Send(forwarder, message)]
     }
 
     /// Handles a response to this replica's challenge.
-    pub(super) fn receive_signed_height(
-        &mut self,
-        height: u64,
-        last_vote: u64,
-        signature: &PeerSignature,
-    ) {
+    pub(super) fn receive_signed_height(&mut self, height: u64, signature: &PeerSignature) {
         let Some(challenge) = self.challenge else { return };
-        let signed = self.signed_bytes(challenge, height, last_vote);
+        let signed = self.signed_bytes(challenge, height);
         if self.is_member(&signature.signer) && signature.verify(Domain::Height, &signed) {
             self.hear_height(signature.signer, height);
-            self.abstention.confirm(signature.signer, height.max(last_vote));
         }
     }
 
-    /// Remembers the greatest height at which each validator has voted, in case it forgets.
-    pub(super) fn note_vote(&mut self, message: &[u8]) {
-        let Some(signed) = vote_of(message) else { return };
-        let (signer, height) = (signed.signature.signer, signed.vote.height);
-        if self.last_votes.get(&signer).is_none_or(|last| *last < height)
-            && self.is_member(&signer)
-            && signed.verify(self.ledger().rules().federation)
-        {
-            self.last_votes.insert(signer, height);
-        }
-    }
-
-    fn signed_bytes(&self, challenge: Hash, height: u64, last_vote: u64) -> Vec<u8> {
-        encode(&(self.ledger().rules().federation, challenge, height, last_vote))
+    fn signed_bytes(&self, challenge: Hash, height: u64) -> Vec<u8> {
+        encode(&(self.ledger().rules().federation, challenge, height))
     }
 }

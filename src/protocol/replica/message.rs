@@ -53,9 +53,7 @@ pub(super) enum Message {
     SignedHeight {
         /// The signer has all blocks up to this height.
         height: u64,
-        /// The greatest height for which the signer has seen a vote by the asker, or 0.
-        last_vote: u64,
-        /// Covers the federation, the challenge and both heights.
+        /// Covers the federation, the challenge and the height.
         signature: PeerSignature,
     },
     /// The sender could not relay a message, because it is not connected to this member.

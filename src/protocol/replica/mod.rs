@@ -21,7 +21,6 @@ mod forwarding;
 mod mempool;
 mod message;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -136,8 +135,6 @@ pub struct Replica<O> {
     catch_up: CatchUp,
     forwarding: Forwarding,
     challenge: Option<Hash>,
-    /// The greatest height at which each member was seen to vote.
-    last_votes: BTreeMap<PeerId, u64>,
 }
 
 type Outcome = Result<Vec<ReplicaEffect>, ConsensusError>;
@@ -157,7 +154,6 @@ impl<O: Consensus> Replica<O> {
             catch_up: CatchUp::default(),
             forwarding: Forwarding::default(),
             challenge: None,
-            last_votes: BTreeMap::new(),
             abstention: Abstention::new(votes_from),
             withheld: Vec::new(),
             chain: Chain::new(ledger),
@@ -178,10 +174,6 @@ impl<O: Consensus> Replica<O> {
         // A member that is a quorum by itself needs no one else's height.
         self.check_current();
         if !log.is_empty() {
-            let next = self.chain.ledger.height().saturating_add(1);
-            let voters = self.chain.ledger.validators().into_iter().map(|member| member.id);
-            let voters = voters.filter(|id| consensus::has_logged_vote(log, next, *id));
-            self.last_votes.extend(voters.map(|id| (id, next)));
             effects.extend(self.start_height(now, log)?);
         }
         effects.extend(self.continue_chain(now)?);
@@ -211,8 +203,8 @@ impl<O: Consensus> Replica<O> {
             Message::Challenge { from: asker, challenge } => {
                 Ok(self.serve_challenge(from, asker, challenge))
             }
-            Message::SignedHeight { height, last_vote, signature } => {
-                self.receive_signed_height(height, last_vote, &signature);
+            Message::SignedHeight { height, signature } => {
+                self.receive_signed_height(height, &signature);
                 self.continue_chain(now)
             }
             Message::Separated { from: other } => {
@@ -296,13 +288,7 @@ impl<O: Consensus> Replica<O> {
 
     /// Starts the next height if there is something to decide and it is due.
     fn continue_chain(&mut self, now: Duration) -> Outcome {
-        if !self.is_deciding
-            && let Some(height) = self.abstention.release(&self.chain.ledger, self.id())
-        {
-            let next = self.continue_chain(now)?;
-            return Ok([ReplicaEffect::VoteFrom(height)].into_iter().chain(next).collect());
-        }
-        if !self.may_start_height() || !self.chain.wants_block() {
+        if self.is_deciding || !self.chain.wants_block() {
             return Ok(Vec::new());
         }
         let due = self.decided_at + self.block_interval();
@@ -314,12 +300,6 @@ impl<O: Consensus> Replica<O> {
 
     fn block_interval(&self) -> Duration {
         self.pace.block_interval * self.ledger().pace_factor()
-    }
-
-    /// The engine cannot begin to vote in the middle of a height, so a member that the next block
-    /// needs does not start it while abstaining.
-    fn may_start_height(&self) -> bool {
-        !self.is_deciding && !self.abstention.blocks(&self.chain.ledger, self.id())
     }
 
     fn start_height(&mut self, now: Duration, log: &[Vec<u8>]) -> Outcome {
@@ -347,11 +327,10 @@ impl<O: Consensus> Replica<O> {
         height: u64,
         message: &[u8],
     ) -> Outcome {
-        self.note_vote(message);
         let effects = self.consensus.receive(from, message, &mut self.chain)?;
         let mut effects = self.follow(now, effects)?;
         let next = self.chain.ledger.height().saturating_add(1);
-        if height == next && self.may_start_height() && self.chain.is_validator(&from) {
+        if height == next && !self.is_deciding && self.chain.is_validator(&from) {
             // Others have transactions that have not arrived here. The engine has buffered the
             // message.
             effects.extend(self.start_height(now, &[])?);

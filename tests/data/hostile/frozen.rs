@@ -10,7 +10,10 @@ use std::time::Instant;
 use borsh::BorshSerialize;
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::history::{History, ReplayInputs};
-use neuroshard::node::{AdmissionProgress, AdmissionRefusal, NodeRequest, SignedContact, Welcome};
+use neuroshard::job::{ChainError, verify_chain};
+use neuroshard::node::{
+    AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, Welcome,
+};
 use neuroshard::protocol::{BlobRef, Member};
 use neuroshard::spool::{Spool, TrainerMonitor};
 
@@ -113,4 +116,18 @@ fn a_spool_keeps_its_bytes() {
     }
     assert_eq!(old.moves().unwrap().len(), 1);
     assert!(TrainerMonitor::default().poll(&old, Instant::now()).unwrap().is_some());
+}
+
+#[test]
+fn a_chain_that_begins_after_genesis_needs_a_signed_block() {
+    let verify_after = |blocks: usize| {
+        let mut chain = ChainFile::open(&Path::new(GOLDEN).join("node/chain")).unwrap();
+        for _ in 0..blocks {
+            let (block, _) = chain.next_block().unwrap().unwrap();
+            chain.base = chain.base.apply(&block).unwrap().0;
+        }
+        verify_chain(&mut chain, &GENESIS, |_, _, _| Ok::<_, ChainError>(()))
+    };
+    let height = verify_after(3).unwrap().height();
+    assert!(matches!(verify_after(height as usize), Err(ChainError::UnknownStart(_))));
 }

@@ -121,7 +121,7 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
     let mut appended = closed.clone();
     appended.plan.exchange = 14;
     history.add_exchange(&appended, |hash| Some(history.update_path(hash))).unwrap();
-    audit(&["--all", "--chain", chain], 0, &["3 equal, 0 different, 0 not checked"]);
+    audit(&["--all", "--chain", chain], 2, &["3 equal, 0 different", "NOT CHECKED 1 later"]);
     fs::remove_file(history.exchange_path(14)).unwrap();
 
     // Only the chain tells a forged receipt from a false one.

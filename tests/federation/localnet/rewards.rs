@@ -73,6 +73,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let damage = |bytes: &[u8], words: &str| {
         fs::write(&chain, bytes).unwrap();
         super::refused(&["ledger", "verify", &chain], words);
+        super::refused(&["ledger", "history", "--chain", &chain], words);
     };
     damage(&whole[..whole.len() / 2], "it is truncated");
     let mut changed = whole.clone();

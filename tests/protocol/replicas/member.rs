@@ -60,7 +60,7 @@ pub struct Disk {
     /// The log entries that no crash can take away.
     synced: usize,
     pub chain: Vec<(Block, Vec<u8>)>,
-    votes_from: Option<u64>,
+    pub votes_from: Option<u64>,
     pub inventory: Inventory,
 }
 

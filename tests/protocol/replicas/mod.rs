@@ -223,22 +223,19 @@ fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed()
     assert!((0..200).any(|seed| lose_a_disk(seed, Some(0))));
 }
 
-/// No block can be decided without it, so it cannot sit out four of them. It must resume if it
-/// crashed between blocks, and must never vote twice if it crashed within one.
+/// No block can be decided without it, so it cannot sit out four of them. Nor can it take the
+/// others' word that it has not voted.
 #[test]
-fn a_federation_of_three_survives_a_lost_directory() {
-    let survives = |seed: u64| {
-        let mut network = federation(seed, &[HONEST; 3]);
-        assert!(run_to(&mut network, 2, 60 * SECOND));
-        network.machines[0].loses_disk = Some(None);
-        network.set_crash(0, Some(seed * 7));
-        let resumed = run_to(&mut network, 5, 30 * SECOND);
-        check(&network);
-        resumed
-    };
-    let resumed: Vec<_> = (0..10).map(survives).collect();
-    assert!(resumed[0] && resumed.contains(&false), "both cases must occur: {resumed:?}");
-    println!("resumed: {resumed:?}");
+fn a_member_of_three_that_lost_its_directory_votes_only_when_its_operator_says_so() {
+    let mut network = federation(0, &[HONEST; 3]);
+    assert!(run_to(&mut network, 2, 60 * SECOND));
+    network.machines[0].loses_disk = Some(None);
+    network.set_crash(0, Some(0));
+    assert!(!run_to(&mut network, 5, 30 * SECOND));
+    network.machines[0].disk.votes_from = Some(0);
+    network.set_crash(0, Some(0));
+    assert!(run_to(&mut network, 5, 60 * SECOND), "{}", describe(&network));
+    check(&network);
 }
 
 /// The others could decide blocks without it, but have nothing to decide until it trains again.

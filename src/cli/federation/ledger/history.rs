@@ -85,7 +85,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         (None, None) => return Err("--dir: name the directory of a node".into()),
     };
     let mut chain = ChainFile::open(&path)?;
-    let names = names.with_genesis(&genesis_in(&chain, &path)?);
+    let genesis = genesis_in(&chain, &path)?;
+    if args.chain.is_some() {
+        verify_chain(&mut ChainFile::open(&path)?, &genesis, |_, _, _| Ok::<_, ChainError>(()))?;
+    }
+    let names = names.with_genesis(&genesis);
     let only = args.of.as_ref().map(|text| names.find(text)).transpose()?;
     let (mut ledger, mut is_empty) = (chain.base.clone(), true);
     if ledger.height() > 0 && !args.json {
@@ -220,8 +224,7 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
     ))?;
     if first > 0 {
         out.line(format_args!(
-            "not checked blocks 1 to {first}, which the file lacks; its validators and balances \
-             could be invented, so compare the ledger's hash with that of a node that you trust"
+            "not checked blocks 1 to {first}; a third of the founding stake has signed their result"
         ))?;
     }
     out.line(format_args!("ledger      {}", ledger.root()))?;
