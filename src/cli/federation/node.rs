@@ -242,19 +242,25 @@ fn find_genesis(
     }
 }
 
-fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let stop = StopSignal::with_signal_handlers()?;
+/// Locks the node's directory, and says if a group may use it.
+fn claim(args: &Args, dir: &Path, out: &mut Stdout) -> Result<files::DirLock, Failure> {
     if args.genesis.is_none() && args.join.is_none() {
         // A mistyped path must not become a directory.
         genesis_of(dir)?;
     }
-    let _lock = node::access::claim(dir)?;
+    let lock = node::access::claim(dir)?;
     if files::is_group_shared(dir) {
         let (group, dir) = (dir.metadata()?.gid(), dir.display());
         out.line(format_args!(
             "shared      group {group} may run trainers; to end that: chmod -R go=,g-s {dir}"
         ))?;
     }
+    Ok(lock)
+}
+
+fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let stop = StopSignal::with_signal_handlers()?;
+    let _lock = claim(args, dir, out)?;
     let network = args.network.options(dir)?;
     let Some(genesis) = find_genesis(args, dir, &network, &stop, out)? else {
         return Ok(CommandStatus::Stopped);
