@@ -40,6 +40,7 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
         key: None,
     };
     let address = listener.local_addr().unwrap();
+    listener.set_nonblocking(true).unwrap();
     thread::spawn(|| Server::start(model, options).unwrap().run(listener, || false));
     let post = |body: &Value| {
         let (mut stream, body) = (TcpStream::connect(address).unwrap(), body.to_string());
