@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
-use neuroshard::crypto::VrfProof;
+use neuroshard::crypto::{Domain, PeerId, PeerSignature, VrfProof};
 use neuroshard::protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard::protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
@@ -140,4 +140,18 @@ fn messages_have_the_bytes_of_version_2() {
         panic!("the protocol has changed: diff tests/golden/protocol.txt {path}");
     }
     assert!(golden().any(|(_, bytes)| hostile::ledger(&bytes)));
+}
+
+/// The messages of a starting replica, which a decision does not need.
+#[test]
+fn a_challenge_and_its_forwarded_response_keep_their_bytes() {
+    let (f, nonce) = (Federation::new(&rules(4)), [9u8; 32]);
+    let challenge = borsh::to_vec(&(6u8, f.id(1), nonce)).unwrap();
+    let effects = hostile::replica(0).receive(Default::default(), f.id(2), &challenge).unwrap();
+    let [ReplicaEffect::Send(_, sent)] = &effects[..] else { panic!("{effects:?}") };
+    let (forward, to, inner): (u8, PeerId, Vec<u8>) = borsh::from_slice(sent).unwrap();
+    let (kind, height, signature): (u8, u64, PeerSignature) = borsh::from_slice(&inner).unwrap();
+    assert_eq!((forward, to, kind, signature.signer), (5, f.id(1), 7, f.id(0)));
+    let signed = borsh::to_vec(&(f.ledger.rules().federation, nonce, height)).unwrap();
+    assert!(signature.verify(Domain::Height, &signed));
 }

@@ -273,6 +273,7 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     node::check_directory(dir, args.genesis.is_none().then(|| genesis.hash()))?;
     let key = Arc::new(node::load_or_create_key(dir)?);
     if args.vote_at_once {
+        node::NodeStatus::read(dir).ok_or(SYNC_FIRST)?;
         node::vote_at_once(dir)?;
     }
     let id = key.public_key();
@@ -394,3 +395,5 @@ fn accept(dir: &Path, key: Option<PeerId>, out: &mut Stdout) -> Result<CommandSt
 
 /// The dashboard's default address.
 const PAGE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);
+const SYNC_FIRST: &str = "--vote-at-once would vote again on old blocks; first run without it, \
+    until `node status` shows the same block as the other members";

@@ -134,7 +134,7 @@ fn restore_replica(
 
 const FILES_LOST: &str = "this directory has a key, but no record of what it signed: the node \
     abstains until the others have committed a few blocks. If they cannot without its vote, \
-    restart it with --vote-at-once; it is slashed if it then contradicts a forgotten vote";
+    let it catch up, and restart it with --vote-at-once; contradicting a lost vote is slashed";
 
 /// The capacity of the queue of incoming requests.
 const WAITING_REQUESTS: usize = 16;

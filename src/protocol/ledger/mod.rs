@@ -11,7 +11,7 @@
 //! * `account`: balances and supply. `payment`: transfers and deposits. `pay`: rewards, slashing.
 //! * `amendment`: votes and their effects. `rollback`: restore points and rollbacks.
 //! * `probation`: open admission. `upgrade`: rules upgrades. `growth`: model growth.
-//! * `traffic`: bandwidth payments. `root`: the state root and Merkle proofs.
+//! * `traffic`: bandwidth payments. `root`: the state root.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]

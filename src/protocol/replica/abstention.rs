@@ -2,15 +2,19 @@
 //!
 //! A new vote could conflict with one that it has forgotten. Let S be the last height at which it
 //! may have voted. It then knew that S - 1 was decided, by more than two thirds of the stake, whose
-//! members knew S - 2. Among any other members with more than two thirds of the stake that report
-//! their heights, more than a third are such members. So a member that is level with them has S -
-//! 3, and starts at S - 2 or later. It abstains at that height and the next three.
+//! members knew S - 2. Among any other members with more than two thirds of the stake, more than a
+//! third are such members, and one of those is honest. So a member that is at most one block behind
+//! all of them has S - 3, and starts at S - 2 or later. It abstains at that height and the next
+//! three. Only responses to its challenge count, because an announcement may predate its vote.
 //!
 //! Where no block can be decided without it, as in a federation of three, those blocks never
 //! come. Its operator must then accept the risk. Asking the others whether it has voted is not
 //! safe, because the only witness may be Byzantine.
 
+use std::collections::BTreeMap;
+
 use crate::crypto::PeerId;
+use crate::protocol::Ledger;
 use crate::protocol::consensus::{ConsensusError, signers};
 
 /// The height from which a member votes.
@@ -18,15 +22,27 @@ use crate::protocol::consensus::{ConsensusError, signers};
 pub(super) struct Abstention {
     /// `None` until the member has caught up.
     votes_from: Option<u64>,
+    /// The first height that each other member has signed for this start's challenge.
+    heights: BTreeMap<PeerId, u64>,
 }
 
 impl Abstention {
     pub fn new(votes_from: Option<u64>) -> Self {
-        Self { votes_from }
+        Self { votes_from, heights: BTreeMap::new() }
     }
 
-    /// Starts `height`. Returns the first voting height, if that is determined now. `is_level`:
-    /// whether the member has caught up with more than two thirds of the stake.
+    /// Notes another member's response to the challenge.
+    pub fn hear_height(&mut self, member: PeerId, height: u64) {
+        self.heights.entry(member).or_insert(height);
+    }
+
+    /// Whether others with more than two thirds of the stake were at most one block past `ledger`.
+    pub fn is_level(&self, ledger: &Ledger) -> bool {
+        let next = ledger.height().saturating_add(1);
+        ledger.is_decided(|id, _| self.heights.get(id).is_some_and(|height| *height <= next))
+    }
+
+    /// Starts `height`. Returns the first voting height, if that is determined now.
     pub fn begin(&mut self, height: u64, is_level: bool) -> Option<u64> {
         if self.votes_from.is_some() || !is_level {
             return None;

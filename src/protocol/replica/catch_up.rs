@@ -90,20 +90,16 @@ impl<O: Consensus> Replica<O> {
         self.check_current();
     }
 
-    /// Notes whether this replica has caught up.
+    /// Notes whether this replica has caught up. More than two thirds of the stake, including its
+    /// own, must have announced a height, and a few attackers cannot hold it back.
     pub(super) fn check_current(&mut self) {
-        self.catch_up.is_current |= self.is_level(Some(self.id()));
-    }
-
-    /// Whether this replica has caught up. More than two thirds of the stake, including `own`, must
-    /// have announced a height, and a few attackers cannot hold it back.
-    pub(super) fn is_level(&self, own: Option<PeerId>) -> bool {
         let (ledger, heights) = (self.ledger(), &self.catch_up.heights);
         let is_ahead = |id: &PeerId| heights.get(id).is_some_and(|h| *h > ledger.height() + 1);
         let (ahead, all) =
             (ledger.stake_where(|id, _| is_ahead(id)), ledger.stake_where(|_, _| true));
-        ledger.is_decided(|id, _| Some(*id) == own || heights.contains_key(id))
-            && !ledger.rules().quorum.includes_honest(ahead, all)
+        let is_level = ledger.is_decided(|id, _| *id == self.id() || heights.contains_key(id))
+            && !ledger.rules().quorum.includes_honest(ahead, all);
+        self.catch_up.is_current |= is_level;
     }
 
     /// Asks a member that has blocks up to `height` for those that are missing here.

@@ -12,7 +12,7 @@ use crate::protocol::transaction::encode;
 
 impl<O: Consensus> Replica<O> {
     /// Sets this start's challenge, which must be unpredictable. Without one, the replica learns
-    /// only the heights of directly connected members.
+    /// only the heights of directly connected members, and an abstention never ends.
     pub fn set_challenge(&mut self, challenge: Hash) {
         self.challenge = Some(challenge);
     }
@@ -44,8 +44,11 @@ impl<O: Consensus> Replica<O> {
     pub(super) fn receive_signed_height(&mut self, height: u64, signature: &PeerSignature) {
         let Some(challenge) = self.challenge else { return };
         let signed = self.signed_bytes(challenge, height);
-        if self.is_member(&signature.signer) && signature.verify(Domain::Height, &signed) {
+        // An attacker can have this replica answer its own challenge.
+        let is_other = signature.signer != self.id() && self.is_member(&signature.signer);
+        if is_other && signature.verify(Domain::Height, &signed) {
             self.hear_height(signature.signer, height);
+            self.abstention.hear_height(signature.signer, height);
         }
     }
 

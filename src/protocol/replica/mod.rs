@@ -311,7 +311,7 @@ impl<O: Consensus> Replica<O> {
         let ledger = &self.chain.ledger;
         let (height, validators) = (ledger.height().saturating_add(1), ledger.validators());
         self.ordered_height = height;
-        let begins = self.abstention.begin(height, self.is_level(None));
+        let begins = self.abstention.begin(height, self.abstention.is_level(ledger));
         self.consensus.set_voting(self.abstention.votes(height));
         let effects = self.consensus.start_height(height, &validators, log, &mut self.chain)?;
         let mut all: Vec<_> = begins.map(ReplicaEffect::VoteFrom).into_iter().collect();

@@ -98,3 +98,26 @@ fn a_replica_goes_on_from_a_later_ledger() {
     }
     assert_eq!(behind.ledger(), &ledgers[last]);
 }
+
+/// One of four members is ahead, one lags and one lies, also by reflecting the challenge.
+#[test]
+fn a_liar_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blocks() {
+    let (chain, ledgers) = history();
+    let (key, nonce) = (Arc::new(SigningKey::from_secret(&[1; 32])), Hash([9; 32]));
+    let consensus = Tendermint::new(key.clone(), GENESIS, ledgers[0].rules().quorum);
+    let mut wiped = Replica::new(key, consensus, ledgers[0].clone(), None, Pace::default());
+    wiped.set_challenge(nonce);
+    let (challenge, last) = (borsh::to_vec(&(6u8, wiped.id(), nonce)).unwrap(), chain.len());
+    for (index, height) in [(0, 0), (1, last), (2, 0), (3, 0)] {
+        let mut other = replica(index, ledgers[height].clone());
+        let effects = other.receive(SECOND, wiped.id(), &challenge).unwrap();
+        let [ReplicaEffect::Send(_, response)] = &effects[..] else { panic!("{effects:?}") };
+        wiped.receive(SECOND, other.id(), response).unwrap();
+    }
+    for ledger in &ledgers[1..] {
+        let effects = wiped.adopt(SECOND, ledger.clone()).unwrap();
+        let is_settled = effects.iter().any(|it| matches!(it, ReplicaEffect::VoteFrom(_)));
+        assert_eq!(is_settled, ledger.height() + 1 == last as u64);
+        assert!(!wiped.is_voting());
+    }
+}
