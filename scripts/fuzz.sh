@@ -13,6 +13,9 @@ counters=(level=3 inline-8bit-counters pc-table trace-compares)
 RUSTC_WORKSPACE_WRAPPER='' RUSTFLAGS="-Cpasses=sancov-module ${counters[*]/#/-Cllvm-args=-sanitizer-coverage-}" \
   cargo build --manifest-path fuzz/Cargo.toml --target "$host" --target-dir $out
 
+# Older golden messages have a quorum's signatures on a block that is invalid now, which rightly stops a replica.
+cmp -s tests/golden/protocol.txt $out/protocol.txt || rm -rf $out/corpus/message
+cp tests/golden/protocol.txt $out/
 mkdir -p $out/corpus/{block,update,message}
 while read -r name digits; do
   basenc --base16 --decode <<<"${digits^^}" >"$out/corpus/message/$name-$(md5sum <<<"$digits" | head -c 8)"

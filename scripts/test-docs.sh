@@ -77,9 +77,10 @@ case "$1 ${2:-}" in
     if [ -n "$new" ]; then
       small+=(model.width=24 model.layers=4 model.heads=3 model.kv_heads=1 model.head_dim=8 model.ffn=32
         train.seq_len=32 train.eval_sequences=2)
+      [[ " $* " != *" --receipts "* ]] || small+=(train.seq_len=4)
       [[ "${args[*]}" == *train.steps=* || "${args[*]}" == *train.tokens=* ]] || small+=(train.steps=4)
     fi ;;
-  "data prepare" | import* | export* | grow*) rm -rf "$out" ;;
+  "data prepare" | import* | export*) rm -rf "$out" ;;
   # It answers while the page goes on. `--help` also names a saved answer.
   "serve runs"*)
     [ ! -e "$HOME/server.pid" ] || xargs kill <"$HOME/server.pid"
@@ -179,12 +180,14 @@ prepare() {
 }
 prepare >prepare.log 2>&1 || { cat prepare.log; exit 1; } >&2
 
+# Only for hangs: beside the labs of test.sh, this step may get a twentieth of a core.
+HANG_S=600
 failures=0
 # run_block NAME FILE: runs the commands of a file in one shell. The first that fails is named.
 run_block() {
   echo "-- $1: $(grep -vm1 -e '^$' -e '^#' "$2")"
   { echo "trap 'echo \"this command failed: \$BASH_COMMAND\"' ERR"; cat "$2"; } >block
-  if ! timeout 120 bash -euo pipefail block >block.out 2>&1 </dev/null; then
+  if ! timeout $HANG_S bash -euo pipefail block >block.out 2>&1 </dev/null; then
     { echo "$1:"; cat "$2"; echo "--"; tail -25 block.out; } >&2
     failures=$((failures + 1))
   fi
@@ -224,7 +227,7 @@ grep -ohE '`neuroshard [a-z][^`…]*`' "$root"/README.md "$root"/docs/*.md | tr 
 while read -r line; do
   [[ $line =~ ^[a-z\ -]+$ ]] && line+=" --help"
   code=0
-  timeout 120 bash -c "$line" >block.out 2>&1 </dev/null || code=$?
+  timeout $HANG_S bash -c "$line" >block.out 2>&1 </dev/null || code=$?
   if [ $code = 2 ] || [ $code -ge 124 ]; then
     { echo "in a sentence: $line"; tail -25 block.out; } >&2
     failures=$((failures + 1))

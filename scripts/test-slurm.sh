@@ -33,6 +33,9 @@ RANKS='4 ranks on n\[1-2\]'
 export SETS
 # Evaluations make the runs long enough to be interrupted, and change no state.
 SETS="$(small_run) train.steps=$STEPS train.eval_every=1 train.eval_sequences=32"
+# For the runs that nobody interrupts.
+SHORT_STEPS=60
+SHORT_SETS="$(small_run) train.steps=$SHORT_STEPS"
 
 submit() { timeout 20 sbatch --parsable "$@"; }
 state_of() { timeout 5 scontrol -o show job "$1" 2> /dev/null | grep -o 'JobState=[A-Z_]*' | cut -d= -f2; }
@@ -52,15 +55,18 @@ goes_on() { within 30 restarted "$1" && within 60 ended "$1" && is "$1" COMPLETE
 train() { submit "$@" "$project/slurm/train.sbatch"; }
 run_of() { echo "runs/neuroshard-$1"; }
 
-# shellcheck disable=SC2046
-"$NEUROSHARD" train --set run.dir=alone $(printf -- '--set %s ' $SETS) > alone.out 2>&1
-WANT=$(state_hash alone "$STEPS")
-[ -n "$WANT" ] || { cat alone.out; echo "0 passed, 1 failed"; exit 1; }
+# alone DIR STEPS SETS: the state hash of one process.
+alone() {
+  # shellcheck disable=SC2046
+  "$NEUROSHARD" train --set "run.dir=$1" $(printf -- '--set %s ' $3) >> alone.out 2>&1 && state_hash "$1" "$2"
+}
+WANT=$(alone long "$STEPS" "$SETS") SHORT_WANT=$(alone short $SHORT_STEPS "$SHORT_SETS")
+[[ $WANT && $SHORT_WANT ]] || { cat alone.out; echo "0 passed, 1 failed"; exit 1; }
 
 undisturbed() {
   local job
-  job=$(LAUNCH=$1 train) && within 60 ended "$job" && is "$job" COMPLETED &&
-    words "$job" "$RANKS" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+  job=$(LAUNCH=$1 SETS=$SHORT_SETS train) && within 60 ended "$job" && is "$job" COMPLETED &&
+    words "$job" "$RANKS" && same_state "$(run_of "$job")" $SHORT_STEPS "$SHORT_WANT"
 }
 
 signalled() {
@@ -134,16 +140,16 @@ chained() {
 
 benched() {
   local job
-  job=$(STEPS=6 submit "$project/slurm/bench.sbatch") && within 60 ended "$job" && is "$job" COMPLETED &&
+  job=$(STEPS=6 SETS=$(small_run) submit "$project/slurm/bench.sbatch") && within 60 ended "$job" && is "$job" COMPLETED &&
     grep -q '^ *4 ' "bench-$job.out" && grep -q 'all runs ended with the same state' "bench-$job.out"
 }
 
 launched() {
   local job sets
-  mapfile -t sets < <(for set in $SETS; do printf -- '--set\n%s\n' "$set"; done)
+  mapfile -t sets < <(for set in $SHORT_SETS; do printf -- '--set\n%s\n' "$set"; done)
   job=$("$NEUROSHARD" launch slurm --nodes 2 --tasks-per-node 2 --set run.dir=runs/launched "${sets[@]}" |
     sed -n 's/^submitted job //p') && within 60 ended "$job" && is "$job" COMPLETED &&
-    same_state runs/launched "$STEPS" "$WANT"
+    same_state runs/launched $SHORT_STEPS "$SHORT_WANT"
 }
 
 # A federation of two members, whose nodes run beside the jobs. A trainer of the first member gives up

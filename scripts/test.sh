@@ -5,8 +5,9 @@
 #
 # Without arguments it runs every check, and a sample of the long sweeps (kills at random times, planted bugs in
 # kernels, mutated messages). Each run draws a new sample; --seed N repeats the sample of an earlier run. `quick` runs
-# format, clippy, unit tests, operations and one small training. --full runs the whole sweeps, and Arm
-# under qemu. Needs a Rust toolchain and a C compiler, and says what is missing and how to get it. The logs
+# format, clippy, unit tests, operations and one small training. --full runs the whole sweeps, fuzzing, a dispute
+# on slow links, a dry run of gpu_check.sh, and Arm under qemu.
+# Needs a Rust toolchain and a C compiler, and says what is missing and how to get it. The logs
 # are in target/steps.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -183,7 +184,8 @@ begin_in labs "two hosts and a network that is cut" scripts/test-net.sh
 begin_in labs "a federation on hosts of their own" scripts/test-federation.sh
 begin_in labs "a federation in campus networks" scripts/test-campus.sh
 begin_in labs "the reference run, in short" scripts/reference-run.sh short
-begin_in labs "a federation on slow links" scripts/test-slow-links.sh
+# The reference run has a dispute too.
+begin_in labs "a federation on slow links" env DISPUTE="${NEUROSHARD_TEST_FULL:-0}" scripts/test-slow-links.sh
 begin_in labs "a pool behind NATs" scripts/test-pool.sh
 
 # The long steps start first. Test executables come late too: with a thread for each core, they fill the gaps at the end.
@@ -192,7 +194,7 @@ begun[cuda]="by scripts/test-emulator.sh"
 begin_tests federation
 begin 1 "every documented command" scripts/test-docs.sh
 begin_tests cli
-begin 1 "the check of GPU machines, dry, on the CPU" \
+[ $kind != full ] || begin 1 "the check of GPU machines, dry, on the CPU" \
   scripts/gpu_check.sh --dry-run --out "$target/gpu-check" --minutes 10
 begin 1 "documentation and doctests, warnings denied" documentation
 begin 1 "the library without default features" without_features

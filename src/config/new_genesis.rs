@@ -111,7 +111,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     }
     if is_open("min_lr") {
         // Clusters that average their weights need some learning rate until the end
-        // (docs/results/2026-12-24-muon.md).
+        // (docs/results/2026-11-29-outer-loop.md).
         optim.min_lr = optim.lr / if optim.schedule == Schedule::Wsd { 4.0 } else { 10.0 };
     }
     genesis.optim = optim;

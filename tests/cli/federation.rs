@@ -29,6 +29,8 @@ fn a_wrong_member_is_told_with_its_remedy() {
     // Names are not resolved here, and stay names.
     assert!(fs::read_to_string(dir.join("f.toml")).unwrap().contains("\"node.invalid:4919\""));
     new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
+    run_in(dir, &["node", "--dir=bern", "--genesis=f.toml", "--vote-at-once"])
+        .refused(1, &["first run without it"]);
 }
 
 /// A function that runs `genesis new` for two members, and returns the text of its file.

@@ -37,7 +37,9 @@ fn every_round_counts_and_audits_finish() {
         count_rounds(lab, rounds, span_s);
     });
     lab.step("an audit needs only the updates", || audit(lab, span_s));
-    lab.step("the member that cheats is convicted", || convict(lab, span_s));
+    if option("DISPUTE") > 0 {
+        lab.step("the member that cheats is convicted", || convict(lab, span_s));
+    }
 }
 
 fn option(name: &str) -> u64 {

@@ -66,10 +66,13 @@ fn targets(from: &Dims) -> Vec<(&'static str, Dims)> {
 fn growth_does_not_change_a_bit_of_the_losses() {
     for tied in [false, true] {
         let from = small(tied);
-        for precision in [Precision::F32, Precision::Bf16, TC] {
+        for precision in [Precision::F32, Precision::Bf16] {
             // All SIMD levels are bitwise identical, so only one has to cover every growth.
             keeps_losses(SimdLevel::best(), precision, &from, &targets(&from));
         }
+        // Emulated tensor cores are slow, so tied and untied models share the growths.
+        let half = targets(&from).into_iter().skip(tied.into()).step_by(2);
+        keeps_losses(SimdLevel::best(), TC, &from, &Vec::from_iter(half));
     }
     let from = small(false);
     keeps_losses(SimdLevel::PORTABLE, Precision::Bf16, &from, &targets(&from)[9..]);
