@@ -1,9 +1,8 @@
-# Sourced by test.sh. Runs steps in parallel. At the end it prints how long each step
+# Sourced by test.sh. Runs steps in parallel, as many as there are cores. At the end it prints how long each step
 # took, what failed, and what was skipped.
 
 STEPS=${CARGO_TARGET_DIR:-target}/steps
-# One more than there are, because many steps spend half their time waiting for timers.
-CORES=$(($(nproc) + 1))
+CORES=$(nproc)
 count=0
 rm -rf "$STEPS" && mkdir -p "$STEPS"
 # Each step has its own process group, so the trap can end all its processes.
