@@ -364,7 +364,7 @@ pub(super) enum Unusable {
     Lossy,
     #[error("has no token {0:?} (--end-token)")]
     NoSuchToken(String),
-    #[error("its {0} is larger than any real one")]
+    #[error("its {0} exceeds 4 MiB; remove the entries that it does not need")]
     LargeSettings(&'static str),
     #[error(
         "has no known end-of-document token; name one with data prepare --end-token TEXT, or as \

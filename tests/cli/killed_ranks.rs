@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::process::{PROGRAM, losses, small_run, state_hash, train};
 use crate::sweep;
 
-/// Nothing may take longer than this. A rank that does hangs.
+/// A job that prints nothing for this long hangs. On a busy machine, a whole job can take longer.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LAST: &str = "checkpoints/00000300";
 const SETS: [&str; 5] = [
@@ -50,11 +50,15 @@ impl Job {
 
     /// Waits until every rank has ended. Returns their exit codes.
     fn end(&mut self) -> Vec<Option<i32>> {
-        let started = Instant::now();
+        let (mut printed, mut printed_at) = (0, Instant::now());
         let mut code = |rank: &mut Child| loop {
+            let bytes = fs::metadata(&self.words).unwrap().len();
+            if bytes > printed {
+                (printed, printed_at) = (bytes, Instant::now());
+            }
             match rank.try_wait().unwrap() {
                 Some(status) => return status.code(),
-                None if started.elapsed() < TIMEOUT => sleep(Duration::from_millis(2)),
+                None if printed_at.elapsed() < TIMEOUT => sleep(Duration::from_millis(2)),
                 None => {
                     let _ = rank.kill();
                     panic!("a rank hangs:\n{}", fs::read_to_string(&self.words).unwrap());

@@ -205,9 +205,9 @@ impl Report<'_> {
         let (first, last, confirmed) = (chain.base + 1, chain.height, chain.confirmed);
         let text = format!("blocks {first} to {last} confirm {confirmed} of {exchanges} rounds");
         self.line(format!("chain       {text}; ledger {}", chain.root), out)?;
-        if chain.beyond > 0 {
+        if chain.later_records > 0 {
             let text = "later rounds in the archive; name a longer chain with --chain";
-            self.line(format!("NOT CHECKED {} {text}", chain.beyond), out)?;
+            self.line(format!("NOT CHECKED {} {text}", chain.later_records), out)?;
         }
         Ok(())
     }
@@ -244,7 +244,7 @@ impl Report<'_> {
         let unchecked = verdicts().count() - equal - different;
         // Whoever keeps an archive could leave out exactly the false rounds.
         let Archive { gaps, chain, .. } = self.archive;
-        let is_whole = gaps.is_empty() && chain.is_none_or(|chain| chain.beyond == 0);
+        let is_whole = gaps.is_empty() && chain.is_none_or(|chain| chain.later_records == 0);
         let has_gaps = self.args.all && self.args.round.is_none() && !is_whole;
         if self.args.json {
             let spans: Vec<_> =

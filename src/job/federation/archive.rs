@@ -63,7 +63,7 @@ pub struct ChainCoverage {
     /// The exchange after the last one that has.
     pub closed: u64,
     /// The archive's records after that, which a shortened chain would hide.
-    pub beyond: u64,
+    pub later_records: u64,
 }
 
 const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,7 +86,7 @@ impl Archive {
         Self::await_last_round(dir, history);
         let mut archive = Self::read(history, genesis, Some(&chain))?;
         if let Some(chain) = &mut archive.chain {
-            chain.beyond = earlier.iter().filter(|n| **n >= chain.closed).count() as u64;
+            chain.later_records = earlier.iter().filter(|n| **n >= chain.closed).count() as u64;
         }
         Ok(archive)
     }
@@ -223,8 +223,8 @@ fn compare(
     };
     let ledger = verify_chain(&mut chain, genesis, visit)?;
     let (height, root, closed) = (ledger.height(), ledger.root(), ledger.open_exchange());
-    let beyond = exchanges.iter().filter(|exchange| **exchange >= closed).count() as u64;
-    Ok(ChainCoverage { base, height, root, confirmed, first, closed, beyond })
+    let later_records = exchanges.iter().filter(|exchange| **exchange >= closed).count() as u64;
+    Ok(ChainCoverage { base, height, root, confirmed, first, closed, later_records })
 }
 
 /// The exchanges that are absent, below `end` or below one that is present.

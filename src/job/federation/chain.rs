@@ -20,8 +20,8 @@ pub enum ChainError {
     OtherStart,
     /// It begins after genesis, with a ledger that too few founding members have signed.
     #[error(
-        "the chain begins after block {0}, with a ledger that no third of the founding stake has \
-         signed; get the whole chain from a node that runs with --archive"
+        "the chain begins after block {0}, and too little of the founding stake has signed its \
+         first ledger; get the whole chain from a node that runs with --archive"
     )]
     UnknownStart(u64),
     /// A block lacks a valid commit certificate.
