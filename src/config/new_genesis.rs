@@ -74,7 +74,7 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
         outer.overlap_steps = outer.inner_steps / outer.fragments.max(1) as u64 / 10;
     }
     if !given.contains("outer.restart_ramp_steps") {
-        // The default is a fifth of the default span (docs/results/2026-12-26-spans.md).
+        // The default is a fifth of the default span (docs/results/diloco.md).
         outer.restart_ramp_steps = outer.restart_ramp_steps.min(span_steps.div_ceil(5));
     }
     if rounds < MOMENTUM_ROUNDS && has_momentum && outer.momentum.is_none() && outer.lr.is_none() {
@@ -95,7 +95,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     if optim.kind == InnerOptimizer::Muon && averages_often(genesis) {
         // They learn almost like one trainer on all their tokens. But their steps partly cancel in
         // the mean, so the outer step is longer. Their weight decay does not cancel
-        // (docs/results/2026-12-25-clusters.md).
+        // (docs/results/diloco.md).
         let members = genesis.members.len().clamp(1, MEASURED_MEMBERS);
         extent.batch_tokens = extent.batch_tokens.saturating_mul(members as u64);
         // Each member has its own moments.
@@ -111,7 +111,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     }
     if is_open("min_lr") {
         // Clusters that average their weights need some learning rate until the end
-        // (docs/results/2026-11-29-outer-loop.md).
+        // (docs/results/diloco.md).
         optim.min_lr = optim.lr / if optim.schedule == Schedule::Wsd { 4.0 } else { 10.0 };
     }
     genesis.optim = optim;
@@ -127,13 +127,13 @@ fn averages_often(genesis: &Genesis) -> bool {
 const SHORT_ROUND_STEPS: u64 = 30;
 /// Larger federations use the settings for this size, the largest one measured.
 const MEASURED_MEMBERS: usize = 8;
-/// For two members and more: the fourth root of their number (docs/results/2026-12-25-recipe.md).
+/// For two members and more: the fourth root of their number (docs/results/diloco.md).
 const OUTER_LR: [f64; MEASURED_MEMBERS - 1] = [1.2, 1.3, 1.4, 1.5, 1.6, 1.6, 1.7];
 /// The number of rounds if the length of the run is not set.
 const DEFAULT_ROUNDS: u64 = 1000;
 /// Sparse updates cost 3% of the loss in 400 rounds, and less than 1% in 1,600; those of one bit a
-/// weight cost 1% (docs/results/2026-11-29-codec-loss.md).
+/// weight cost 1% (docs/results/diloco.md).
 const SPARSE_ROUNDS: u64 = 800;
 /// An outer momentum of 0.9 costs 6% of the loss in 20 rounds, and 1% in 80
-/// (docs/results/2026-11-29-outer-loop.md).
+/// (docs/results/diloco.md).
 const MOMENTUM_ROUNDS: u64 = 100;

@@ -13,7 +13,7 @@ use crate::validation::ValidationErrors;
 /// The latency of an exchange's blocks, measured with four members on one machine (protocol 1).
 const BLOCKS_S: f64 = 0.7;
 
-/// A node's memory apart from its peers and the ledger (docs/results/2026-12-26-real-sizes.md).
+/// A node's memory apart from its peers and the ledger (docs/results/federation-costs.md).
 const BASE_BYTES: u64 = 300_000_000;
 /// A connection's buffers, and a decoded block.
 const BYTES_PER_MEMBER: u64 = 2_000_000;

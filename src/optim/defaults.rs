@@ -104,7 +104,7 @@ impl TrainingExtent {
     }
 
     /// Half the factor of the original Transformer (Vaswani et al. 2017, section 3.4), capped at
-    /// the largest value tested (docs/results/2026-12-25-recipe.md). A tied table would scale the
+    /// the largest value tested (docs/results/hyperparameters.md). A tied table would scale the
     /// logits too.
     fn embedding_scale(&self) -> Option<f64> {
         (!self.is_tied).then(|| ((self.width as f64).sqrt() / 2.0).round().clamp(1.0, 10.0))
@@ -115,7 +115,7 @@ impl TrainingExtent {
     ///
     /// With a short horizon, the LM head forgets a rare token's gradient magnitude and pushes it
     /// down at full step size until it recurs. This hurts federation members most, since each sees
-    /// only part of the text (docs/results/2026-12-25-rare-tokens.md).
+    /// only part of the text (docs/results/hyperparameters.md).
     fn beta2(&self, kind: InnerOptimizer) -> f64 {
         let most_steps = match kind {
             InnerOptimizer::Muon => 1000,
@@ -135,7 +135,7 @@ pub fn best_batch_tokens(tokens: f64) -> f64 {
 
 /// Whether a model from `nano` to `tiny` trains on fewer `tokens` than its blocks have weights.
 /// Such runs reach a loss sooner with smaller batches and a higher learning rate
-/// (docs/results/2026-12-28-time-to-loss.md).
+/// (docs/results/time-to-loss.md).
 pub fn is_short_run(block_parameters: u64, tokens: f64) -> bool {
     (1_000_000..=MAX_TUNED_PARAMETERS).contains(&block_parameters)
         && tokens <= block_parameters as f64
@@ -152,7 +152,7 @@ pub fn suits_query_key_lr_factor(block_parameters: u64) -> bool {
 ///
 /// Nearly independent of the step count. From 76 million weights up, the values follow the runs
 /// published by Li et al. (AdamW; Muon's updates have the same size). Below that, they are ours
-/// (docs/results/2026-12-24-learning-rate.md).
+/// (docs/results/hyperparameters.md).
 fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 {
     let parameters = block_parameters.max(1.0);
     let of_large = 17.4 * libm::pow(parameters, -0.665);

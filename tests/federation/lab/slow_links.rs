@@ -1,5 +1,5 @@
 //! Four members on slow links, with the rounds that `genesis new --mbit` chooses for those links.
-//! scripts/test-slow-links.sh describes the options, and docs/results/2026-12-26-slow-links.md has
+//! scripts/test-slow-links.sh describes the options, and docs/results/federation-costs.md has
 //! measurements.
 
 use std::collections::BTreeMap;
