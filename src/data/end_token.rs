@@ -30,10 +30,6 @@ pub(super) fn read_settings(tokenizer: &Path) -> Result<Vec<SettingsFile>, DataE
 /// The end-of-document token. If none is known, the error names the remedy.
 pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u32, Unusable> {
     for (name, bytes) in settings {
-        // Those of a checkpoint have not passed `read_settings`.
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(Unusable::LargeSettings(name));
-        }
         let value: Value =
             serde_json::from_slice(bytes).map_err(|e| Unusable::Settings(name, e))?;
         if let Some(token) = named_in(tokenizer, &value) {

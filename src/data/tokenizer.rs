@@ -364,8 +364,6 @@ pub(super) enum Unusable {
     Lossy,
     #[error("has no token {0:?} (--end-token)")]
     NoSuchToken(String),
-    #[error("its {0} exceeds 4 MiB; remove the entries that it does not need")]
-    LargeSettings(&'static str),
     #[error(
         "has no known end-of-document token; name one with data prepare --end-token TEXT, or as \
          eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"

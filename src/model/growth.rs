@@ -113,16 +113,9 @@ impl Growth {
     }
 
     /// The `norm_eps` that preserves the norms at `width`, where the new zero coordinates lower the
-    /// mean square.
+    /// mean square. The logits stay bitwise identical only if the width grows by a power of 4.
     pub fn norm_eps(from: &Dims, width: usize) -> f32 {
         (f64::from(from.norm_eps) * from.width as f64 / width as f64) as f32
-    }
-
-    /// Whether the logits of all old tokens stay bitwise identical. Unless the width grows by a
-    /// power of 4, the norms round differently and the last bits change.
-    pub fn keeps_bits(&self) -> bool {
-        let (factor, rest) = (self.to.width / self.from.width, self.to.width % self.from.width);
-        rest == 0 && factor.is_power_of_two() && factor.trailing_zeros().is_multiple_of(2)
     }
 
     /// The source layer in the smaller model, and whether this layer is a copy of it.

@@ -1,14 +1,18 @@
 //! The outbound message queue of a peer.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::Notify;
 
 use super::lock;
+use crate::crypto::PeerId;
 
-/// A byte-bounded queue that drops its oldest messages. Consensus retransmits what still matters,
-/// and old votes are useless to a returning peer.
+/// A byte-bounded queue with one flow per origin, so that a peer whose messages this node forwards
+/// cannot crowd out the others. Flows share the link by self-clocked fair queuing (Golestani 1994).
+///
+/// When it is full, the longest flow loses its oldest message. Consensus retransmits what still
+/// matters, and old votes are useless to a returning peer.
 #[derive(Debug)]
 pub(super) struct MessageQueue {
     max_bytes: usize,
@@ -18,9 +22,20 @@ pub(super) struct MessageQueue {
 
 #[derive(Debug, Default)]
 struct State {
-    messages: VecDeque<Arc<Vec<u8>>>,
+    /// None is empty.
+    flows: BTreeMap<PeerId, Flow>,
+    /// In bytes: the finish time of the last message that was sent.
+    virtual_time: u64,
     bytes: usize,
     dropped: u64,
+}
+
+#[derive(Debug, Default)]
+struct Flow {
+    messages: VecDeque<Arc<Vec<u8>>>,
+    bytes: usize,
+    /// The virtual start time of its first message.
+    start: u64,
 }
 
 impl MessageQueue {
@@ -29,15 +44,19 @@ impl MessageQueue {
         Self { max_bytes, state: Mutex::default(), added: Notify::new() }
     }
 
-    pub(super) fn push(&self, message: Arc<Vec<u8>>) {
+    /// `origin` is this node, or the authenticated peer on whose behalf it sends.
+    pub(super) fn push(&self, origin: PeerId, message: Arc<Vec<u8>>) {
         let mut state = lock(&self.state);
-        state.bytes += cost(&message);
-        state.messages.push_back(message);
-        while state.bytes > self.max_bytes && state.messages.len() > 1 {
-            if let Some(oldest) = state.messages.pop_front() {
-                state.bytes -= cost(&oldest);
-                state.dropped += 1;
-            }
+        let (start, bytes) = (state.virtual_time, cost(&message));
+        let flow = state.flows.entry(origin).or_insert_with(|| Flow { start, ..Flow::default() });
+        flow.messages.push_back(message);
+        flow.bytes += bytes;
+        state.bytes += bytes;
+        while state.bytes > self.max_bytes.max(bytes)
+            && let Some((&longest, _)) = state.flows.iter().max_by_key(|(_, flow)| flow.bytes)
+        {
+            state.take_oldest(longest);
+            state.dropped += 1;
         }
         drop(state);
         self.added.notify_one();
@@ -61,8 +80,23 @@ impl MessageQueue {
     /// The next message, if one is waiting.
     pub(super) fn pop(&self) -> Option<Arc<Vec<u8>>> {
         let mut state = lock(&self.state);
-        let message = state.messages.pop_front()?;
-        state.bytes -= cost(&message);
+        let finish = |flow: &Flow| flow.start + cost(&flow.messages[0]) as u64;
+        let (&origin, flow) = state.flows.iter_mut().min_by_key(|(_, flow)| finish(flow))?;
+        flow.start = finish(flow);
+        state.virtual_time = flow.start.max(state.virtual_time);
+        state.take_oldest(origin)
+    }
+}
+
+impl State {
+    fn take_oldest(&mut self, origin: PeerId) -> Option<Arc<Vec<u8>>> {
+        let flow = self.flows.get_mut(&origin)?;
+        let message = flow.messages.pop_front()?;
+        flow.bytes -= cost(&message);
+        self.bytes -= cost(&message);
+        if flow.messages.is_empty() {
+            self.flows.remove(&origin);
+        }
         Some(message)
     }
 }
@@ -76,17 +110,35 @@ fn cost(message: &[u8]) -> usize {
 mod tests {
     use super::*;
 
+    const HONEST: PeerId = PeerId([2; 32]);
+    const ATTACKER: PeerId = PeerId([1; 32]);
+
     #[test]
     fn the_oldest_messages_are_dropped() {
         let queue = MessageQueue::new(300);
         for i in 0..5 {
-            queue.push(Arc::new(vec![i; 36]));
+            queue.push(HONEST, Arc::new(vec![i; 36]));
         }
         assert_eq!(queue.dropped(), 2);
         assert_eq!(queue.pop().unwrap()[0], 2);
-        queue.push(Arc::new(vec![9; 1000]));
+        queue.push(HONEST, Arc::new(vec![9; 1000]));
         assert_eq!(queue.pop().unwrap().len(), 1000);
         assert!(queue.pop().is_none());
         assert_eq!(lock(&queue.state).bytes, 0);
+    }
+
+    #[test]
+    fn a_flood_evicts_nothing_of_others_and_gets_at_most_half_of_the_link() {
+        for (size, burst) in [(1, 1), (1, 500), (900, 1), (900, 50), (5000, 9)] {
+            let queue = MessageQueue::new(20_000);
+            (0..10).for_each(|_| queue.push(HONEST, Arc::new(vec![0; 436])));
+            let mut sent = [0; 2];
+            while sent[0] < 5000 {
+                (0..burst).for_each(|_| queue.push(ATTACKER, Arc::new(vec![1; size])));
+                let message = queue.pop().unwrap();
+                sent[usize::from(message[0])] += cost(&message);
+                assert!(sent[1] <= sent[0] + 500, "bursts of {burst} x {size} bytes: {sent:?}");
+            }
+        }
     }
 }

@@ -167,6 +167,8 @@ fn documents_end_with_the_token_that_the_files_name() {
     prepare("option", "<fin>", None, &["--end-token", "<fin>"]).ok();
     let settings = json!({"eos_token": {"content": "<fin>"}});
     prepare("settings", "<fin>", Some(settings), &[]).ok();
+    let huge = json!({"eos_token": "<fin>", "padding": " ".repeat(4 << 20)});
+    prepare("huge", "<fin>", Some(huge), &[]).refused(1, &["tokenizer_config.json", "bytes"]);
     // The data, the run and the export know it too.
     let data = format!("data.dir={}", model.at("option-data"));
     let (run, out) = (model.at("fin"), model.at("fin-hf"));

@@ -460,6 +460,15 @@ async fn large_messages_are_refused_and_unread_ones_dropped() {
         received += 1;
     }
     assert!(received < 99);
+
+    // A flood that b forwards for another member evicts none of b's own messages.
+    for i in 0..100 {
+        b.network.send(a.id, vec![i]).unwrap();
+        b.network.forward(members[2].peer, a.id, vec![0; 100_000]).unwrap();
+    }
+    for _ in 0..100 {
+        while a.next_message().await.1.len() > 1 {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

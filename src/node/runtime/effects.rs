@@ -22,7 +22,7 @@ impl Node {
                 ReplicaEffect::Send(to, message) => _ = self.network.send(to, message),
                 ReplicaEffect::Forward { from, to, message } => {
                     _ = match self.network.connected().contains(&to) {
-                        true => self.network.send(to, message),
+                        true => self.network.forward(from, to, message),
                         false => self.network.send(from, separated_message(to)),
                     };
                 }

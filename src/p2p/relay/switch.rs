@@ -79,7 +79,7 @@ impl Switch {
         if relay == self.own_id {
             links.deliver(relay, node, packet);
         } else if let Some(queue) = links.uplinks.get(&relay).and_then(|queue| queue.upgrade()) {
-            queue.push(frame(node, packet));
+            queue.push(self.own_id, frame(node, packet));
         }
     }
 
@@ -181,7 +181,7 @@ impl Links {
     /// Over all links of the receiver: a restarted node is back before its old link times out.
     fn deliver(&self, from: PeerId, to: PeerId, packet: &[u8]) {
         for client in self.clients.iter().filter(|client| client.id == to) {
-            client.queue.push(frame(from, packet));
+            client.queue.push(from, frame(from, packet));
         }
     }
 }

@@ -99,7 +99,6 @@ fn keeps_losses(
     let want = step(&cpu, &model(&cpu, from, precision), 2, ActivationMode::Stored).0;
     for (what, to) in targets {
         let growth = Growth::new(*from, *to, 5).unwrap();
-        assert!(growth.keeps_bits());
         let params = grown(&growth, GrownState::Weights, to, &weights(&cpu, from));
         let new = NeuroLlm::new(&cpu, *to, precision, params, 64).unwrap();
         let got = step(&cpu, &new, 2, ActivationMode::Stored).0;
@@ -116,7 +115,6 @@ fn other_widths_and_new_tokens_change_little() {
         let want = step(&cpu, &old, SEQUENCES, ActivationMode::Stored).0;
         let to = Dims { width: 48, norm_eps: Growth::norm_eps(&from, 48), ..from };
         let wider = Growth::new(from, to, 5).unwrap();
-        assert!(!wider.keeps_bits());
         let params = grown(&wider, GrownState::Weights, &to, &weights(&cpu, &from));
         let new = NeuroLlm::new(&cpu, to, Precision::F32, params, 64).unwrap();
         let got = step(&cpu, &new, SEQUENCES, ActivationMode::Stored).0;
