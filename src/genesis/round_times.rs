@@ -6,7 +6,7 @@ use crate::codec::CodecKind;
 use crate::validation::ValidationErrors;
 
 /// In shorter rounds, which have no outer momentum, overlap costs too much loss
-/// (docs/results/federation-costs.md).
+/// (docs/results/diloco.md).
 pub const MIN_OVERLAP_ROUND: u64 = 30;
 
 /// The parts of a member's round, in seconds.
