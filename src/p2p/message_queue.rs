@@ -12,7 +12,7 @@ use crate::crypto::PeerId;
 /// cannot crowd out the others. Flows share the link by self-clocked fair queuing (Golestani 1994).
 ///
 /// When it is full, the longest flow loses its oldest message. Consensus retransmits what still
-/// matters, and old votes are useless to a returning peer.
+/// matters, and old votes are useless to a returning peer. Half is reserved for [`Origin::Own`].
 #[derive(Debug)]
 pub(super) struct MessageQueue {
     max_bytes: usize,
@@ -20,10 +20,19 @@ pub(super) struct MessageQueue {
     added: Notify,
 }
 
+/// Who is charged for a message. A reply is charged to whoever asked for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Origin {
+    Own,
+    Member(PeerId),
+    /// All non-members together, because anyone can make keys.
+    Guests,
+}
+
 #[derive(Debug, Default)]
 struct State {
     /// None is empty.
-    flows: BTreeMap<PeerId, Flow>,
+    flows: BTreeMap<Origin, Flow>,
     /// In bytes: the finish time of the last message that was sent.
     virtual_time: u64,
     bytes: usize,
@@ -44,16 +53,19 @@ impl MessageQueue {
         Self { max_bytes, state: Mutex::default(), added: Notify::new() }
     }
 
-    /// `origin` is this node, or the authenticated peer on whose behalf it sends.
-    pub(super) fn push(&self, origin: PeerId, message: Arc<Vec<u8>>) {
+    pub(super) fn push(&self, origin: Origin, message: Arc<Vec<u8>>) {
         let mut state = lock(&self.state);
         let (start, bytes) = (state.virtual_time, cost(&message));
         let flow = state.flows.entry(origin).or_insert_with(|| Flow { start, ..Flow::default() });
         flow.messages.push_back(message);
         flow.bytes += bytes;
         state.bytes += bytes;
+        let length = |(origin, flow): &(&Origin, &Flow)| match origin {
+            Origin::Own if flow.bytes <= self.max_bytes / 2 => 0,
+            _ => flow.bytes,
+        };
         while state.bytes > self.max_bytes.max(bytes)
-            && let Some((&longest, _)) = state.flows.iter().max_by_key(|(_, flow)| flow.bytes)
+            && let Some((&longest, _)) = state.flows.iter().max_by_key(length)
         {
             state.take_oldest(longest);
             state.dropped += 1;
@@ -89,7 +101,7 @@ impl MessageQueue {
 }
 
 impl State {
-    fn take_oldest(&mut self, origin: PeerId) -> Option<Arc<Vec<u8>>> {
+    fn take_oldest(&mut self, origin: Origin) -> Option<Arc<Vec<u8>>> {
         let flow = self.flows.get_mut(&origin)?;
         let message = flow.messages.pop_front()?;
         flow.bytes -= cost(&message);
@@ -110,8 +122,17 @@ fn cost(message: &[u8]) -> usize {
 mod tests {
     use super::*;
 
-    const HONEST: PeerId = PeerId([2; 32]);
-    const ATTACKER: PeerId = PeerId([1; 32]);
+    const HONEST: Origin = Origin::Member(PeerId([2; 32]));
+    const ATTACKER: Origin = Origin::Member(PeerId([1; 32]));
+
+    #[test]
+    fn many_short_flows_do_not_evict_a_large_proposal() {
+        let queue = MessageQueue::new(16_000);
+        queue.push(Origin::Own, Arc::new(vec![0; 1000]));
+        (0..21).for_each(|i| queue.push(Origin::Member(PeerId([i; 32])), Arc::new(vec![1; 900])));
+        assert!(queue.dropped() > 0);
+        assert!(std::iter::from_fn(|| queue.pop()).any(|message| message[0] == 0));
+    }
 
     #[test]
     fn the_oldest_messages_are_dropped() {

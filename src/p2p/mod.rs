@@ -58,6 +58,7 @@ use endpoint::{
 };
 use exposure::Exposure;
 use members::Members;
+use message_queue::Origin;
 use messages::{MessageHandler, Messages};
 use peer::Peer;
 use relay::{LinkTls, RelayDialer, RelayTransport};
@@ -240,14 +241,18 @@ impl Network {
     /// Queues a message for a member. It is lost if the connection breaks during the send, or if
     /// [`Config::queue_bytes`] of newer ones are queued. Messages may be reordered.
     pub fn send(&self, to: PeerId, message: Vec<u8>) -> Result<(), SendError> {
-        self.forward(self.messages.own_id, to, message)
+        self.enqueue(Origin::Own, to, message)
     }
 
     /// As [`Self::send`], on behalf of `from`, which gets a fair share of the queue and the link.
     pub fn forward(&self, from: PeerId, to: PeerId, message: Vec<u8>) -> Result<(), SendError> {
+        self.enqueue(Origin::Member(from), to, message)
+    }
+
+    fn enqueue(&self, origin: Origin, to: PeerId, message: Vec<u8>) -> Result<(), SendError> {
         self.check_size(&message)?;
         let peer = self.members.find(to).ok_or(SendError::NotAMember(to))?;
-        peer.queue.push(from, Arc::new(message));
+        peer.queue.push(origin, Arc::new(message));
         Ok(())
     }
 
@@ -256,7 +261,7 @@ impl Network {
         self.check_size(&message)?;
         let message = Arc::new(message);
         for peer in self.members.all() {
-            peer.queue.push(self.messages.own_id, message.clone());
+            peer.queue.push(Origin::Own, message.clone());
         }
         Ok(())
     }

@@ -148,7 +148,9 @@ fn a_challenge_and_its_forwarded_response_keep_their_bytes() {
     let (f, nonce) = (Federation::new(&rules(4)), [9u8; 32]);
     let challenge = borsh::to_vec(&(6u8, f.id(1), nonce)).unwrap();
     let effects = hostile::replica(0).receive(Default::default(), f.id(2), &challenge).unwrap();
-    let [ReplicaEffect::Send(_, sent)] = &effects[..] else { panic!("{effects:?}") };
+    let [ReplicaEffect::Forward { message: sent, .. }] = &effects[..] else {
+        panic!("{effects:?}")
+    };
     let (forward, to, inner): (u8, PeerId, Vec<u8>) = borsh::from_slice(sent).unwrap();
     let (kind, height, signature): (u8, u64, PeerSignature) = borsh::from_slice(&inner).unwrap();
     assert_eq!((forward, to, kind, signature.signer), (5, f.id(1), 7, f.id(0)));

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::{QUEUE_BYTES, RelayPass, RelayPath, frame, run_link};
 use crate::crypto::PeerId;
 use crate::p2p::lock;
-use crate::p2p::message_queue::MessageQueue;
+use crate::p2p::message_queue::{MessageQueue, Origin};
 
 /// A packet for this node's endpoint, with the path back to its sender.
 pub(super) type Packet = (RelayPath, Vec<u8>);
@@ -77,9 +77,10 @@ impl Switch {
         let links = lock(&self.links);
         let node = links.aliases.get(&(relay, node)).copied().unwrap_or(node);
         if relay == self.own_id {
-            links.deliver(relay, node, packet);
+            links.deliver(Origin::Own, relay, node, packet);
         } else if let Some(queue) = links.uplinks.get(&relay).and_then(|queue| queue.upgrade()) {
-            queue.push(self.own_id, frame(node, packet));
+            // By destination, so that replies to one node cannot evict packets for another.
+            queue.push(links.origin(node), frame(node, packet));
         }
     }
 
@@ -116,7 +117,7 @@ impl Switch {
             }
             let links = lock(&self.links);
             if links.may_forward(id, to) {
-                links.deliver(id, to, &packet);
+                links.deliver(links.origin(id), id, to, &packet);
             }
         };
         tokio::select! {
@@ -178,10 +179,14 @@ impl Links {
         }
     }
 
+    fn origin(&self, node: PeerId) -> Origin {
+        if self.members.contains(&node) { Origin::Member(node) } else { Origin::Guests }
+    }
+
     /// Over all links of the receiver: a restarted node is back before its old link times out.
-    fn deliver(&self, from: PeerId, to: PeerId, packet: &[u8]) {
+    fn deliver(&self, origin: Origin, from: PeerId, to: PeerId, packet: &[u8]) {
         for client in self.clients.iter().filter(|client| client.id == to) {
-            client.queue.push(from, frame(from, packet));
+            client.queue.push(origin, frame(from, packet));
         }
     }
 }
@@ -231,6 +236,19 @@ mod tests {
         let ids: Vec<_> = links.clients.iter().map(|client| client.id).collect();
         let newest = (100 - MAX_GUESTS as u64..100).map(PeerId::from_index);
         assert_eq!(ids, [member, member, invitee].into_iter().chain(newest).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn replies_to_a_member_and_to_many_guests_evict_no_packets_for_others() {
+        let [own, relay, honest, attacker] = [1, 2, 3, 4].map(|it| key(it).public_key());
+        let (switch, queue) = (Switch::new(own).0, Arc::new(MessageQueue::new(10_000)));
+        switch.set_members([own, relay, honest, attacker].into());
+        lock(&switch.links).uplinks.insert(relay, Arc::downgrade(&queue));
+        switch.send(RelayPath { relay, node: honest }, &[0; 1000]);
+        for node in (0..100).flat_map(|guest| [attacker, PeerId::from_index(guest)]) {
+            switch.send(RelayPath { relay, node }, &[1; 500]);
+        }
+        assert!(std::iter::from_fn(|| queue.pop()).any(|it| it == frame(honest, &[0; 1000])));
     }
 
     #[test]

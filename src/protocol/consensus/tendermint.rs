@@ -270,7 +270,8 @@ impl Consensus for Tendermint {
             cmp::Ordering::Less => {}
             cmp::Ordering::Equal => self.accept(from, decoded, application)?,
             cmp::Ordering::Greater => {
-                self.early.keep(from, self.host.height, decoded.height(), message);
+                let is_forwarded = decoded.signer().is_some_and(|signer| signer != from);
+                self.early.keep(from, is_forwarded, self.host.height, decoded.height(), message);
             }
         }
         Ok(self.take_effects())

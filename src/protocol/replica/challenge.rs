@@ -31,13 +31,19 @@ impl<O: Consensus> Replica<O> {
         from: PeerId,
         challenge: Hash,
     ) -> Vec<ReplicaEffect> {
+        if forwarder != from && !self.is_member(&from) {
+            return Vec::new();
+        }
         let height = self.ledger().height();
         let signed = self.signed_bytes(challenge, height);
         let signature = PeerSignature::new(&self.key, Domain::Height, &signed);
         let message = Message::SignedHeight { height, signature }.encode();
-        let forwarded = |message| Message::Forward { to: from, message }.encode();
-        let message = if forwarder == from { message } else { forwarded(message) };
-        vec![ReplicaEffect::Send(forwarder, message)]
+        if forwarder == from {
+            return vec![ReplicaEffect::Send(from, message)];
+        }
+        // Charged to `from`, so that a flood of challenges cannot evict this member's votes.
+        let message = Message::Forward { to: from, message }.encode();
+        vec![ReplicaEffect::Forward { from, to: forwarder, message }]
     }
 
     /// Handles a response to this replica's challenge.

@@ -65,7 +65,7 @@ pub enum ReplicaEffect {
     /// Relay a message to `to` if it is connected; otherwise send a [`separated_message`] to
     /// `from`.
     Forward {
-        /// Whose message it is.
+        /// Whose message it is, or who asked for it.
         from: PeerId,
         /// The receiver.
         to: PeerId,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use neuroshard::crypto::SigningKey;
+use neuroshard::crypto::{PeerId, SigningKey};
 use neuroshard::protocol::replica::ReplicaEffect;
 use neuroshard::protocol::{Payload, Transaction};
 
@@ -96,4 +96,20 @@ fn a_member_passes_on_only_what_the_sender_has_signed() {
         }
     }
     assert!(passed > refused && refused > 0, "{passed} {refused}");
+}
+
+#[test]
+fn the_response_to_a_forwarded_challenge_is_charged_to_the_member_that_asked() {
+    let mut network = federation(6, &[HONEST; 4]);
+    assert!(run_to(&mut network, 1, 60 * SECOND));
+    let [forwarder, asker] = [2, 3].map(|index| network.machines[index].id());
+    let mut victim = replica(1, network.machines[0].ledger().unwrap().clone());
+    let mut challenge = |asker: PeerId| {
+        let message = borsh::to_vec(&(6u8, asker, GENESIS)).unwrap();
+        victim.receive(SECOND, forwarder, &message).unwrap()
+    };
+    let sent = challenge(asker);
+    let [ReplicaEffect::Forward { from, to, .. }] = sent[..] else { panic!("{sent:?}") };
+    assert_eq!((from, to), (asker, forwarder));
+    assert!(challenge(PeerId([9; 32])).is_empty());
 }
