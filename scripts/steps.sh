@@ -26,7 +26,7 @@ stop_all() {
 begin() {
   local cores=$1 name=$2
   shift 2
-  while [ "$(busy)" -gt 0 ] && [ $(($(busy) + cores)) -gt "$CORES" ]; do sleep 0.2; done
+  until has_room "$cores"; do sleep 0.2; done
   count=$((count + 1))
   local step
   step=$STEPS/$(printf %03d $count)
@@ -44,8 +44,14 @@ begin_in() {
   begin 0 "${@:2}"
 }
 
-# The number of cores that the running steps use.
-busy() { cat "$STEPS"/*.cores 2>/dev/null | awk '{ sum += $1 } END { print sum + 0 }'; }
+# Whether a step can have this many cores. It is polled, so it starts no process.
+has_room() {
+  local busy=0 file cores
+  for file in "$STEPS"/*.cores; do
+    if read -r cores 2>/dev/null <"$file"; then busy=$((busy + cores)); fi
+  done
+  [ $busy = 0 ] || [ $((busy + $1)) -le "$CORES" ]
+}
 
 one() {
   local step=$1 cores=$2 name=$3 code=0 wall user system

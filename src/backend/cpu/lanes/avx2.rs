@@ -20,7 +20,8 @@ impl Lanes for Avx2 {
     }
     #[inline(always)]
     unsafe fn load(src: *const f32) -> Self {
-        Self(unsafe { _mm256_loadu_ps(src) })
+        // With debug assertions, `_mm256_loadu_ps` would copy through the stack.
+        Self(unsafe { std::mem::transmute::<[u8; 32], __m256>(*src.cast()) })
     }
     #[inline(always)]
     unsafe fn load_first(src: *const f32, count: usize) -> Self {
@@ -137,8 +138,9 @@ impl Lanes for Avx2 {
     #[inline(always)]
     unsafe fn load_pairs(src: *const u32, odd_mask: Self) -> [Self; 2] {
         unsafe {
-            let odd = _mm256_and_ps(_mm256_loadu_ps(src.cast()), odd_mask.0);
-            let even = _mm256_slli_epi32::<16>(_mm256_loadu_si256(src.cast()));
+            let pairs = Self::load(src.cast()).0;
+            let odd = _mm256_and_ps(pairs, odd_mask.0);
+            let even = _mm256_slli_epi32::<16>(_mm256_castps_si256(pairs));
             [Self(_mm256_castsi256_ps(even)), Self(odd)]
         }
     }

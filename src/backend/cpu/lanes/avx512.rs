@@ -20,7 +20,8 @@ impl Lanes for Avx512 {
     }
     #[inline(always)]
     unsafe fn load(src: *const f32) -> Self {
-        Self(unsafe { _mm512_loadu_ps(src) })
+        // With debug assertions, `_mm512_loadu_ps` would copy through the stack.
+        Self(unsafe { std::mem::transmute::<[u8; 64], __m512>(*src.cast()) })
     }
     #[inline(always)]
     unsafe fn load_first(src: *const f32, count: usize) -> Self {

@@ -70,7 +70,8 @@ pub(in crate::backend::cpu) unsafe fn tile<C: Chain, const MR: usize>(
         if const { C::IS_SPECULATIVE } && C::V::take_underflow(acc.as_flattened()) {
             return repeat::<C::Exact>(start, out);
         }
-        for (i, acc) in acc.iter().enumerate() {
+        // A copy, so that the accumulators stay in registers even if this loop is not unrolled.
+        for (i, acc) in { acc }.iter().enumerate() {
             if i < out.rows {
                 let row = out.at.add(i * out.stride);
                 if full {

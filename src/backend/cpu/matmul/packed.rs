@@ -261,6 +261,7 @@ unsafe fn tile<C: Chain, const MR: usize, const N: usize>(
     unsafe {
         let mask = C::V::odd_mask();
         let mut acc = [[C::V::splat(0.0); N]; MR];
+        // No `zip` in here: it is not inlined without LTO, which the tests are built without.
         for q in 0..rows.k / per_word {
             let line = panel.as_ptr().add(q * WIDTH);
             for i in (0..N * C::V::LEN).step_by(LINE_WORDS) {
@@ -271,29 +272,30 @@ unsafe fn tile<C: Chain, const MR: usize, const N: usize>(
                 let x = elements::<C::V, MR>(at, 2 * q + 1);
                 for i in 0..N {
                     let [_, odd] = C::V::load_pairs(line.add(i * C::V::LEN), mask);
-                    for (acc, x) in acc.iter_mut().zip(&x) {
-                        acc[i] = C::step(*x, odd, acc[i]);
+                    for (r, acc) in acc.iter_mut().enumerate() {
+                        acc[i] = C::step(x[r], odd, acc[i]);
                     }
                 }
                 let x = elements::<C::V, MR>(at, 2 * q);
                 for i in 0..N {
                     let [even, _] = C::V::load_pairs(line.add(i * C::V::LEN), mask);
-                    for (acc, x) in acc.iter_mut().zip(&x) {
-                        acc[i] = C::step(*x, even, acc[i]);
+                    for (r, acc) in acc.iter_mut().enumerate() {
+                        acc[i] = C::step(x[r], even, acc[i]);
                     }
                 }
             } else {
                 let x = elements::<C::V, MR>(at, q);
                 for i in 0..N {
                     let weight = C::V::load(line.add(i * C::V::LEN).cast());
-                    for (acc, x) in acc.iter_mut().zip(&x) {
-                        acc[i] = C::step(*x, weight, acc[i]);
+                    for (r, acc) in acc.iter_mut().enumerate() {
+                        acc[i] = C::step(x[r], weight, acc[i]);
                     }
                 }
             }
         }
         let columns = (N * C::V::LEN).min(rows.out.width().saturating_sub(first));
-        for (r, acc) in acc.iter().enumerate().take(last + 1 - row) {
+        // A copy, as in `kernel::tile`.
+        for (r, acc) in { acc }.iter().enumerate().take(last + 1 - row) {
             let out = rows.out.row(row + r, first.min(rows.out.width()), columns);
             for (acc, out) in acc.iter().zip(out.chunks_mut(C::V::LEN)) {
                 acc.store_first(out.as_mut_ptr(), out.len());
@@ -312,8 +314,8 @@ unsafe fn elements<V: Lanes, const MR: usize>(rows: [*const f32; MR], k: usize) 
     // SAFETY: by this function's contract.
     unsafe {
         let mut all = [V::splat(0.0); MR];
-        for (x, row) in all.iter_mut().zip(&rows) {
-            *x = V::load_factor(row.add(k));
+        for (r, x) in all.iter_mut().enumerate() {
+            *x = V::load_factor(rows[r].add(k));
         }
         all
     }

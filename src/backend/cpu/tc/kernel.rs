@@ -296,49 +296,47 @@ unsafe fn redo_in_integers<V: TensorCoreLanes>(
         after.store(sums.as_mut_ptr());
         let a = std::slice::from_raw_parts(a, core.group());
         let b = std::slice::from_raw_parts(b, (core.group() - 1) * 2 * V::LEN + V::LEN);
-        sum_in_integers(
-            core,
-            &c,
-            &mut sums,
-            lanes & ((1u64 << V::LEN) - 1) as u32,
-            a,
-            b,
-            2 * V::LEN,
-        );
+        sum_in_integers::<V>(core, &c, &mut sums, lanes, a, b);
         V::load(sums.as_ptr())
     }
 }
 
-/// The sums of `lanes`: `c` plus products of `a` with columns of `b`, whose rows are `stride`
-/// apart.
+/// The sums of `lanes`: `c` plus products of `a` with columns of `b`, whose rows are two
+/// vectors apart.
 #[cold]
 #[inline(never)]
-fn sum_in_integers(
+fn sum_in_integers<V: TensorCoreLanes>(
     core: TensorCore,
     c: &[f32; 16],
     sums: &mut [f32; 16],
     lanes: u32,
     a: &[f32],
     b: &[f32],
-    stride: usize,
 ) {
-    // The common case: all products and the accumulator are zero, which gives +0. In f64 no product
-    // underflows, and zero times infinity is NaN.
-    let mut nonzero = [false; 16];
+    let stride = 2 * V::LEN;
+    // The common case, from padding and masks: all products and the accumulator are zero, which
+    // gives +0. Zero times infinity is NaN. Magnitudes are compared as integers, which vectorizes.
+    let magnitude = |x: f32| x.abs().to_bits() as i32;
+    let mut nonzero = [0; 16];
     for (k, &a) in a.iter().enumerate() {
-        for (nonzero, &b) in nonzero.iter_mut().zip(&b[k * stride..]) {
-            *nonzero |= f64::from(a) * f64::from(b) != 0.0;
+        let largest_with_zero_product = match magnitude(a) {
+            0 => magnitude(f32::MAX),
+            _ if a.is_finite() => 0,
+            _ => -1,
+        };
+        for (lane, &b) in b[k * stride..][..V::LEN].iter().enumerate() {
+            nonzero[lane] |= i32::from(magnitude(b) > largest_with_zero_product);
         }
     }
     let narrow = |x: f32| bf16::from_bits((x.to_bits() >> 16) as u16);
-    let (mut factors, mut column) = ([bf16::ZERO; 16], [bf16::ZERO; 16]);
-    factors.iter_mut().zip(a).for_each(|(to, &a)| *to = narrow(a));
-    for lane in (0..16).filter(|lane| lanes >> lane & 1 == 1) {
-        sums[lane] = if !nonzero[lane] && c[lane] == 0.0 {
+    for lane in (0..V::LEN).filter(|lane| lanes >> lane & 1 == 1) {
+        sums[lane] = if nonzero[lane] == 0 && c[lane] == 0.0 {
             0.0
         } else {
-            let numbers = b[lane..].iter().step_by(stride);
-            column.iter_mut().zip(numbers).for_each(|(to, &b)| *to = narrow(b));
+            let (mut factors, mut column) = ([bf16::ZERO; 16], [bf16::ZERO; 16]);
+            for (k, &a) in a.iter().enumerate() {
+                (factors[k], column[k]) = (narrow(a), narrow(b[k * stride + lane]));
+            }
             sum::sum(core, c[lane], &factors[..a.len()], &column[..a.len()])
         };
     }
