@@ -67,8 +67,9 @@ impl Tokenizer {
         check_json(&whole).map_err(fail)?;
         let bos = leading_tokens(&whole["post_processor"]);
         drop(whole);
-        let mut inner =
-            tokenizers::Tokenizer::from_bytes(&json).map_err(|e| fail(Unusable::Parse(e)))?;
+        // Not `from_bytes`, which is generic and would compile the library's parser a second time.
+        let parsed = str::from_utf8(&json).map_err(Into::into).and_then(str::parse);
+        let mut inner: tokenizers::Tokenizer = parsed.map_err(|e| fail(Unusable::Parse(e)))?;
         check_model(inner.get_model()).map_err(fail)?;
         inner.with_truncation(None).map_err(|e| fail(Unusable::Parse(e)))?;
         inner.with_padding(None::<PaddingParams>);

@@ -1,5 +1,7 @@
 //! Splits row-independent operations into tasks. This does not affect results.
 
+use std::sync::Mutex;
+
 use rayon::prelude::*;
 
 use super::Cpu;
@@ -29,10 +31,23 @@ impl Cpu {
         if elements <= SMALL_ELEMENTS {
             items.for_each(task);
         } else {
-            let items: Vec<T> = items.collect();
-            self.run(|| items.into_par_iter().with_max_len(1).for_each(task));
+            let items: Vec<_> = items.map(|item| Mutex::new(Some(item))).collect();
+            let take = |i: usize| items[i].lock().ok().and_then(|mut item| item.take());
+            let task = |i| task(take(i).expect("each index runs once"));
+            self.parallel_for(items.len(), &task);
         }
     }
+
+    /// [`parallel_for`] on this backend's pool.
+    pub(super) fn parallel_for(&self, count: usize, task: &(dyn Fn(usize) + Sync)) {
+        self.run(|| parallel_for(count, task));
+    }
+}
+
+/// Runs `task` for each index below `count`, as separate jobs on the current rayon pool. It is not
+/// generic, so that rayon's scheduler is compiled once instead of for each kernel and type.
+pub(super) fn parallel_for(count: usize, task: &(dyn Fn(usize) + Sync)) {
+    (0..count).into_par_iter().with_max_len(1).for_each(task);
 }
 
 /// Whether to use non-temporal stores for `out`, with rows of `row` elements. They need aligned

@@ -44,12 +44,10 @@ impl Kernel for super::Cpu {
         };
         let value_offset = e.kv_heads * e.head_dim;
         let outputs = forward::Outputs::new(out, lse, e);
-        self.run(|| {
-            each_group(e).for_each(|(sequence, kv_head)| {
-                let qkv = &qkv[sequence * e.seq_len * row..][..e.seq_len * row];
-                let keys = &qkv[keys..];
-                params.group(qkv, keys, &keys[value_offset..], sequence, kv_head, &outputs);
-            });
+        for_each_group(self, e, |sequence, kv_head| {
+            let qkv = &qkv[sequence * e.seq_len * row..][..e.seq_len * row];
+            let keys = &qkv[keys..];
+            params.group(qkv, keys, &keys[value_offset..], sequence, kv_head, &outputs);
         });
         Ok(())
     }
@@ -70,9 +68,7 @@ impl Kernel for super::Cpu {
             lse: host_slice("attention::backward lse", args.lse)?,
         };
         let dqkv = SharedMatrix::new(dqkv, e.qkv_width());
-        self.run(|| {
-            each_group(e).for_each(|(sequence, kv_head)| params.group(sequence, kv_head, &dqkv));
-        });
+        for_each_group(self, e, |sequence, kv_head| params.group(sequence, kv_head, &dqkv));
         Ok(())
     }
 
@@ -102,14 +98,12 @@ impl Kernel for super::Cpu {
         };
         let mut lse = vec![0.0; e.heads * e.seq_len];
         let outputs = forward::Outputs::new(out, &mut lse, e);
-        self.run(|| {
-            each_group(e).for_each(|(sequence, kv_head)| {
-                let values = &cache[(e.kv_heads * e.head_dim).min(cache.len())..];
-                match e.seq_len {
-                    1 => params.single_query(qkv, cache, values, kv_head, &outputs),
-                    _ => params.group(qkv, cache, values, sequence, kv_head, &outputs),
-                }
-            });
+        for_each_group(self, e, |sequence, kv_head| {
+            let values = &cache[(e.kv_heads * e.head_dim).min(cache.len())..];
+            match e.seq_len {
+                1 => params.single_query(qkv, cache, values, kv_head, &outputs),
+                _ => params.group(qkv, cache, values, sequence, kv_head, &outputs),
+            }
         });
         Ok(())
     }
@@ -138,10 +132,10 @@ fn divide(args: DecodeAll<'_>) -> Result<Vec<Decode<'_>>, OpError> {
     Ok(tasks)
 }
 
-/// Every (sequence, key/value head), in parallel.
-pub(super) fn each_group(e: Extents) -> impl ParallelIterator<Item = (usize, usize)> {
+/// Runs `task` for every (sequence, key/value head), in parallel.
+pub(super) fn for_each_group(cpu: &super::Cpu, e: Extents, task: impl Fn(usize, usize) + Sync) {
     let groups = if e.seq_len == 0 { 0 } else { e.sequences * e.kv_heads };
-    (0..groups).into_par_iter().with_max_len(1).map(move |i| (i / e.kv_heads, i % e.kv_heads))
+    cpu.parallel_for(groups, &|i| task(i / e.kv_heads, i % e.kv_heads));
 }
 
 /// Copies the ends of rows of `row` elements to rows of `width`.

@@ -6,8 +6,6 @@
 
 use std::ops::Range;
 
-use rayon::prelude::*;
-
 use super::chain::{Chain, ChainKind, with_chain};
 use super::grid::{Extents, Grid, part};
 use super::kernel::{Factors, Outputs, tile};
@@ -19,6 +17,7 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::backend::cpu::scratch::{LINE, ScratchArrays};
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::split::parallel_for;
 use crate::ops::Precision;
 use crate::ops::matmul::AccumulatorInit;
 
@@ -55,7 +54,7 @@ impl Gemm<'_> {
         let extents = Extents { outputs, tile, is_triangle };
         let grid = Grid::new(extents, max_columns, rayon::current_num_threads());
         let shared = SharedMatrix::new(out, n);
-        (0..grid.tasks()).into_par_iter().with_max_len(1).for_each(|task| {
+        parallel_for(grid.tasks(), &|task| {
             let (rows, columns) = grid.task(task);
             let blocks = columns.len().div_ceil(max_columns);
             for block in (0..blocks).filter(|_| !rows.is_empty()) {

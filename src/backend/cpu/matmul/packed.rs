@@ -16,6 +16,7 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::split::parallel_for;
 use crate::ops::Precision;
 
 /// A packed weight, `(panels, depth, 32)` words. A line is the 32 words of a depth.
@@ -109,8 +110,8 @@ impl Panels<'_> {
     pub fn for_each_task(self, task: impl Fn(&[u32], usize) + Sync) {
         let panels = self.words.len() / (self.depth * WIDTH);
         let some = panels.div_ceil(TASKS_PER_THREAD * rayon::current_num_threads());
-        let tasks = self.words.par_chunks(some * self.depth * WIDTH).enumerate();
-        tasks.with_max_len(1).for_each(|(i, words)| task(words, i * some * WIDTH));
+        let parts: Vec<_> = self.words.chunks(some * self.depth * WIDTH).collect();
+        parallel_for(parts.len(), &|i| task(parts[i], i * some * WIDTH));
     }
 
     /// Copies some elements of some columns to panels of `2·LEN` columns. `columns` begins with
@@ -238,7 +239,7 @@ unsafe fn multiply<C: Chain>(rows: &Rows<'_>, words: &[u32], first: usize) {
 }
 
 /// Multiplies at most `MR` rows from `row` on by `N` vectors of a panel. Each output is a chain
-/// over k. Returns `MR`.
+/// over k. Returns `MR`. The loop over k avoids `zip`, which only LTO would inline.
 ///
 /// # Safety
 /// As [`multiply`]; the lines of `panel` have `N` vectors.
@@ -261,7 +262,6 @@ unsafe fn tile<C: Chain, const MR: usize, const N: usize>(
     unsafe {
         let mask = C::V::odd_mask();
         let mut acc = [[C::V::splat(0.0); N]; MR];
-        // No `zip` in here: it is not inlined without LTO, which the tests are built without.
         for q in 0..rows.k / per_word {
             let line = panel.as_ptr().add(q * WIDTH);
             for i in (0..N * C::V::LEN).step_by(LINE_WORDS) {

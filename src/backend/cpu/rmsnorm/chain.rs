@@ -9,8 +9,6 @@ use std::iter::Enumerate;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use rayon::prelude::*;
-
 use super::NormElement;
 use super::backward::{Rows, input_gradients};
 use crate::backend::cpu::Cpu;
@@ -27,9 +25,7 @@ pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, f32>) {
     if 4 * n * c <= SMALL_ELEMENTS {
         chain.work(level);
     } else {
-        let workers = threads.min(n.div_ceil(block));
-        let workers = (0..workers).into_par_iter().with_max_len(1);
-        cpu.run(|| workers.for_each(|_| chain.work(level)));
+        cpu.parallel_for(threads.min(n.div_ceil(block)), &|_| chain.work(level));
     }
 }
 

@@ -13,6 +13,7 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::split::parallel_for;
 use crate::ops::TensorCore;
 
 /// One operand, as rows (of outputs) by k.
@@ -124,7 +125,7 @@ impl Gemm<'_> {
                 1 => 1,
                 threads => (2 * threads).div_ceil(tasks).min(count.div_ceil(MIN_ROWS)),
             };
-            (0..tasks * cuts).into_par_iter().with_max_len(1).for_each(|task| {
+            parallel_for(tasks * cuts, &|task| {
                 let part = |i: usize, of: usize, all: usize| i * all / of..(i + 1) * all / of;
                 let panels = part(task / cuts, tasks, panels);
                 let range = part(task % cuts, cuts, count);

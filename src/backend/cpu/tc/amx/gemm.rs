@@ -3,8 +3,6 @@
 //! A task keeps some strips of the left operand in L2 and streams the right operand through L1, one
 //! piece at a time. The sums of one block are written out while the tiles compute the next.
 
-use rayon::prelude::*;
-
 use super::pack::{Packed, STRIP_LINES, STRIP_WORDS, Side, Source, blocks};
 use super::tiles::Tiles;
 use crate::backend::cpu::activation::Activation;
@@ -14,6 +12,7 @@ use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::backend::cpu::split::fence;
+use crate::backend::cpu::split::parallel_for;
 use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::gemm::{Gemm, Output, words};
 
@@ -78,7 +77,7 @@ impl Factors<'_> {
         let column_ranges = column_ranges.min(right.strips);
         // With few columns, rows are divided further.
         let row_ranges = row_ranges.max(tasks.div_ceil(column_ranges)).min(left.strips);
-        (0..row_ranges * column_ranges).into_par_iter().with_max_len(1).for_each(|i| {
+        parallel_for(row_ranges * column_ranges, &|i| {
             let task = &Task {
                 rows: part(i / column_ranges, row_ranges, left.strips),
                 columns: part(i % column_ranges, column_ranges, right.strips),

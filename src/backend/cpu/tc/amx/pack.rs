@@ -7,7 +7,6 @@
 use std::ops::Range;
 
 use half::bf16;
-use rayon::prelude::*;
 
 use super::gemm::part;
 use super::registers::TilePair;
@@ -16,6 +15,7 @@ use crate::backend::cpu::lanes::Lanes;
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
+use crate::backend::cpu::split::parallel_for;
 use crate::backend::cpu::tc::gemm::Operand;
 
 /// Which operand a matrix is.
@@ -55,7 +55,7 @@ impl<'a> Packed<'a> {
         let (stored, to) =
             (&StoredFactor::new(source, strips), &SharedMatrix::new(words, STRIP_WORDS));
         let tasks = stored.pieces().min(TASKS_PER_THREAD * rayon::current_num_threads());
-        (0..tasks).into_par_iter().with_max_len(1).for_each(|task| {
+        parallel_for(tasks, &|task| {
             let pieces = part(task, tasks, stored.pieces());
             at_level!(level, pack(
                 level: SimdLevel,

@@ -8,12 +8,10 @@ mod backward;
 mod forward;
 mod output;
 
-use rayon::prelude::*;
-
 use super::encoding::Encoding;
 use super::pack::Head;
 use crate::backend::cpu::Cpu;
-use crate::backend::cpu::attention::each_group;
+use crate::backend::cpu::attention::for_each_group;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
 use crate::ops::attention::{Backward, Decode, Forward};
 use crate::ops::{OpError, TensorCore, host_slice, host_slice_mut};
@@ -29,20 +27,18 @@ pub fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpE
         forward::AttentionParams { core, extents: e, first_position: 0, level: cpu.level() };
     let out = SharedMatrix::new(out, e.heads * e.head_dim);
     let lse = SharedMatrix::new(lse, e.heads * e.seq_len);
-    cpu.run(|| {
-        each_group(e).for_each(|(sequence, kv_head)| {
-            let qkv = &qkv[sequence * e.seq_len * row..][..e.seq_len * row];
-            let head = |first: usize| Head {
-                data: &qkv[first * e.head_dim..],
-                stride: row,
-                rows: e.seq_len,
-                width: e.head_dim,
-                encoding: Encoding::new(core, cpu.level()),
-            };
-            let keys = head(e.heads + kv_head);
-            let values = head(e.heads + e.kv_heads + kv_head);
-            params.group(qkv, keys, values, (sequence, kv_head), &out, &lse);
-        });
+    for_each_group(cpu, e, |sequence, kv_head| {
+        let qkv = &qkv[sequence * e.seq_len * row..][..e.seq_len * row];
+        let head = |first: usize| Head {
+            data: &qkv[first * e.head_dim..],
+            stride: row,
+            rows: e.seq_len,
+            width: e.head_dim,
+            encoding: Encoding::new(core, cpu.level()),
+        };
+        let keys = head(e.heads + kv_head);
+        let values = head(e.heads + e.kv_heads + kv_head);
+        params.group(qkv, keys, values, (sequence, kv_head), &out, &lse);
     });
     Ok(())
 }
@@ -61,9 +57,7 @@ pub fn backward(cpu: &Cpu, core: TensorCore, args: Backward<'_>) -> Result<(), O
         lse: host_slice("attention::backward lse", args.lse)?,
     };
     let dqkv = SharedMatrix::new(dqkv, e.qkv_width());
-    cpu.run(|| {
-        each_group(e).for_each(|(sequence, kv_head)| params.group(sequence, kv_head, &dqkv))
-    });
+    for_each_group(cpu, e, |sequence, kv_head| params.group(sequence, kv_head, &dqkv));
     Ok(())
 }
 
@@ -78,18 +72,16 @@ pub fn decode(cpu: &Cpu, core: TensorCore, args: Decode<'_>) -> Result<(), OpErr
     let mut lse = vec![0.0; e.heads * e.seq_len];
     let out = SharedMatrix::new(out, e.heads * e.head_dim);
     let lse = SharedMatrix::new(&mut lse, e.heads * e.seq_len);
-    cpu.run(|| {
-        each_group(e).for_each(|(sequence, kv_head)| {
-            let head = |first: usize| Head {
-                data: &cache[first * e.head_dim..],
-                stride: 2 * e.kv_heads * e.head_dim,
-                rows: first_position + e.seq_len,
-                width: e.head_dim,
-                encoding: Encoding::new(core, cpu.level()),
-            };
-            let (keys, values) = (head(kv_head), head(e.kv_heads + kv_head));
-            params.group(qkv, keys, values, (sequence, kv_head), &out, &lse);
-        });
+    for_each_group(cpu, e, |sequence, kv_head| {
+        let head = |first: usize| Head {
+            data: &cache[first * e.head_dim..],
+            stride: 2 * e.kv_heads * e.head_dim,
+            rows: first_position + e.seq_len,
+            width: e.head_dim,
+            encoding: Encoding::new(core, cpu.level()),
+        };
+        let (keys, values) = (head(kv_head), head(e.kv_heads + kv_head));
+        params.group(qkv, keys, values, (sequence, kv_head), &out, &lse);
     });
     Ok(())
 }
