@@ -25,6 +25,7 @@ for argument in "$@"; do
   fi
 done
 
-cargo build --release --locked
+# A lighter build than --release, which trains faster but takes nearly twice as long to compile.
+cargo build --profile quickstart --locked
 echo "Ctrl-C stops all members; ./scripts/quickstart.sh --resume continues"
-exec target/release/neuroshard localnet --dir "$dir" "${arguments[@]}"
+exec "${CARGO_TARGET_DIR:-target}"/quickstart/neuroshard localnet --dir "$dir" "${arguments[@]}"
