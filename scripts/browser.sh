@@ -3,19 +3,7 @@
 
 . scripts/requirements.sh
 
-find_browser() {
-  for browser in chromium chromium-browser google-chrome chrome; do
-    if command -v "$browser" >/dev/null; then return; fi
-  done
-  return 1
-}
-if ! find_browser; then
-  echo "installing a browser for the pages"
-  install_packages chromium >/dev/null 2>&1 || true
-  if ! find_browser; then
-    echo "SKIPPED LOUDLY: $(basename "$0") found no Chromium, and apt could not install it"; exit 0
-  fi
-fi
+require_browser || exit 0
 if ! command -v python3 >/dev/null; then
   echo "SKIPPED LOUDLY: $(basename "$0") found no python3 to look at screenshots with"; exit 0
 fi

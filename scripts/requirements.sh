@@ -144,6 +144,20 @@ require_firewalls() {
   return 1
 }
 
+find_browser() {
+  for browser in chromium chromium-browser google-chrome chrome; do
+    if command -v "$browser" >/dev/null; then return; fi
+  done
+  return 1
+}
+
+# Sets `browser` to a Chromium. Says loudly if there is none, and fails.
+require_browser() {
+  find_browser || { install_packages chromium >/dev/null 2>&1 && find_browser; } && return
+  echo "SKIPPED LOUDLY: $(basename "$0") found no Chromium, and apt could not install it"
+  return 1
+}
+
 # Starts a program with another time of day. Says loudly if it is missing, and fails.
 require_faketime() {
   command -v faketime >/dev/null || install_packages faketime >/dev/null && return

@@ -144,7 +144,7 @@ without_features() {
 }
 
 # Installs what the labs need while cargo builds. Their scripts report what is missing.
-lab_packages() { { require_lab && require_network && require_firewalls && require_faketime; } >/dev/null || true; }
+lab_packages() { { require_browser; require_lab && require_network && require_firewalls && require_faketime; } >/dev/null || true; }
 clients() { { require_llama_cpp && require_lm_eval; } >/dev/null || true; }
 
 export NEUROSHARD_BIN=$target/debug/neuroshard NEUROSHARD=$target/debug/neuroshard
