@@ -86,8 +86,8 @@ pub struct DriftMonitor {
     is_enabled: bool,
     /// The first exchange that the sums do not include yet.
     next: u64,
-    /// The samples of the updates for that exchange.
-    pending: BTreeMap<UpdateKey, UpdateSample>,
+    /// The samples of the updates for that exchange, with their authors' seats.
+    pending: BTreeMap<UpdateKey, (u32, UpdateSample)>,
     fragments: BTreeMap<u64, FragmentSums>,
 }
 
@@ -138,21 +138,21 @@ impl DriftMonitor {
         key: UpdateKey,
         sample: UpdateSample,
     ) -> UpdateScale {
-        if !self.is_enabled {
+        // The author may replace its key as soon as the exchange has closed.
+        let Some(seat) = ledger.seat_of(&key.author).filter(|_| self.is_enabled) else {
             return UpdateScale::FULL;
-        }
+        };
         self.follow(ledger);
         if key.exchange != self.next {
-            self.add(ledger, &key, &sample);
+            self.add(ledger, &key, seat, &sample);
             return UpdateScale::FULL;
         }
         let fragment = key.exchange % ledger.rules().fragments;
         if self.fragments.get(&fragment).is_none_or(|sums| sums.layout != sample.layout) {
             self.fragments.insert(fragment, FragmentSums::new(sample.layout, key.exchange));
         }
-        let seat = ledger.members().get(&key.author).map(|author| author.seat);
-        let scale = seat.map_or(1.0, |seat| self.fragments[&fragment].scale(seat, &sample));
-        self.pending.insert(key, sample);
+        let scale = self.fragments[&fragment].scale(seat, &sample);
+        self.pending.insert(key, (seat, sample));
         UpdateScale((scale * f64::from(UpdateScale::FULL.0)).round() as u8)
     }
 
@@ -171,17 +171,23 @@ impl DriftMonitor {
                 sums.close(ledger, ledger.closed(exchange));
             }
         }
-        for (key, sample) in std::mem::take(&mut self.pending) {
-            self.add(ledger, &key, &sample);
+        for (key, (seat, sample)) in std::mem::take(&mut self.pending) {
+            self.add(ledger, &key, seat, &sample);
         }
     }
 
     /// Adds an update of a closed exchange with its agreed scale, if it has counted.
-    fn add(&mut self, ledger: &Ledger, key: &UpdateKey, sample: &UpdateSample) -> Option<()> {
+    fn add(
+        &mut self,
+        ledger: &Ledger,
+        key: &UpdateKey,
+        seat: u32,
+        sample: &UpdateSample,
+    ) -> Option<()> {
         let (exchange, fragments) = (key.exchange, ledger.rules().fragments);
         let accepted = ledger.closed(exchange)?.update_from(&key.author)?;
         let sums = self.fragments.get_mut(&(exchange % fragments))?;
-        let sum = sums.members.entry(ledger.members().get(&key.author)?.seat).or_default();
+        let sum = sums.members.entry(seat).or_default();
         let is_new = (sums.since.max(sum.next)..self.next).contains(&exchange);
         if is_new && sums.layout == sample.layout && UpdateKey::from_accepted(accepted) == *key {
             let age = (self.next - 1 - exchange) / fragments;
@@ -199,8 +205,7 @@ impl FragmentSums {
 
     fn close(&mut self, ledger: &Ledger, closed: Option<&ClosedExchange>) {
         let counted = closed.into_iter().flat_map(ClosedExchange::counted);
-        let seats =
-            counted.filter_map(|it| Some((ledger.members().get(&it.member)?.seat, it.weight)));
+        let seats = counted.filter_map(|it| Some((ledger.seat_of(&it.member)?, it.weight)));
         self.weights = seats.collect();
         self.rounds = DECAY * self.rounds + 1.0;
         for sum in self.members.values_mut() {

@@ -105,6 +105,14 @@ impl AddressBook {
         Ok(is_changed)
     }
 
+    /// Forgets all contacts but those of wanted nodes.
+    pub fn retain(&mut self, is_wanted: impl Fn(&PeerId) -> bool) -> Result<(), Error> {
+        if self.contacts.extract_if(.., |id, _| !is_wanted(id)).count() > 0 {
+            files::replace(&self.path, &encode(&self.all()))?;
+        }
+        Ok(())
+    }
+
     /// Adopts the contacts of the ledger's invitees, and forgets those of earlier ones.
     pub fn merge_invitees(&mut self, contacts: &[SignedContact], ledger: &Ledger) {
         let is_invited = |id: PeerId| ledger.members().values().any(|it| it.invites() == Some(id));
@@ -190,8 +198,10 @@ mod tests {
         assert!(!book.merge(vec![contact(2, "new", 1)], |_| false).unwrap());
         assert!(book.merge(vec![contact(2, "new", 1)], |_| true).unwrap());
         assert!(!book.merge(vec![contact(1, "old", 1)], |_| true).unwrap());
-        let book = AddressBook::open(path, &genesis).unwrap();
+        let mut book = AddressBook::open(path.clone(), &genesis).unwrap();
         assert_eq!(book.name(&key.public_key()), "new");
         assert_eq!(book.address(key.public_key()).addresses.len(), 1);
+        book.retain(|_| false).unwrap();
+        assert!(AddressBook::open(path, &genesis).unwrap().all().is_empty());
     }
 }

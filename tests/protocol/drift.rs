@@ -9,7 +9,7 @@ use neuroshard::protocol::participant::UpdateKey;
 use neuroshard::protocol::{Payload, RefusalReason, UpdateScale, Window};
 use neuroshard::rng::{Address, Purpose, fill_normal};
 
-use crate::federation::{ALL, Federation, GENESIS, Statement, hash, rules};
+use crate::federation::{ALL, Federation, GENESIS, Statement, hash, key, rules};
 
 /// A member's `Held` with the same vote for the updates of all `authors`.
 fn vote(f: &Federation, member: usize, authors: &[usize], scale: u8) -> Statement {
@@ -55,12 +55,14 @@ struct Watched {
     drift: f32,
     /// Whether member 3's updates reach the monitor only after their exchange has closed.
     is_late: bool,
+    /// Whether member 3 replaces its key after each close.
+    replaces_key: bool,
 }
 
 impl Watched {
     fn new(kind: CodecKind, drift: f32) -> Self {
         let (f, monitor) = (Federation::new(&rules(4)), DriftMonitor::new(&Config::default()));
-        Self { f, monitor, kind, drift, is_late: false }
+        Self { f, monitor, kind, drift, is_late: false, replaces_key: false }
     }
 
     /// All members push the first tensor the same way, as they do a final norm.
@@ -80,6 +82,7 @@ impl Watched {
 
     /// Runs `count` exchanges with these `members`, and returns their last scales.
     fn run(&mut self, count: usize, members: &[usize]) -> Vec<u8> {
+        let mut last = Vec::new();
         for _ in 0..count {
             self.f.each(members, Federation::receipt);
             let (mut scales, mut late) = (Vec::new(), None);
@@ -104,13 +107,20 @@ impl Watched {
             self.f.offer(ALL.map(|m| self.f.snapshot(m, open + 1)));
             self.f.pass(Window::Draw);
             assert_eq!(self.f.open(), open + 1);
+            let mut honest = members.iter().filter(|m| **m != 3 || self.drift == 0.0);
+            assert!(honest.all(|m| agreed(&self.f, *m) == 255), "exchange {open}");
+            last = members.iter().map(|m| agreed(&self.f, *m)).collect();
+            if self.replaces_key {
+                // The first key stays the owner.
+                (self.f.keys[6], self.f.keys[7]) = (key(3), key(100 + open as usize));
+                self.f.block([self.f.replace_key(6, 3, 7)]);
+                self.f.keys.swap(3, 7);
+            }
             if let Some(key) = late {
                 self.observe(key, 3);
             }
-            let mut honest = members.iter().filter(|m| **m != 3 || self.drift == 0.0);
-            assert!(honest.all(|m| agreed(&self.f, *m) == 255), "exchange {open}");
         }
-        members.iter().map(|m| agreed(&self.f, *m)).collect()
+        last
     }
 }
 
@@ -132,6 +142,17 @@ fn an_update_that_arrives_after_the_vote_still_counts() {
     watched.run(10, &ALL);
     watched.is_late = false;
     assert_eq!(watched.run(1, &ALL)[3], 0);
+}
+
+#[test]
+fn a_new_key_in_every_round_does_not_evade_the_limit() {
+    for is_late in [false, true] {
+        let mut watched =
+            Watched { is_late, replaces_key: true, ..Watched::new(CodecKind::Sign, 2.0) };
+        watched.run(12, &ALL);
+        watched.is_late = false;
+        assert!(watched.run(1, &ALL)[3] < 100);
+    }
 }
 
 #[test]

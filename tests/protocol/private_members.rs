@@ -67,3 +67,15 @@ fn the_key_of_a_former_private_member_exempts_no_other_seat_from_audits() {
     Window::ALL.into_iter().for_each(|window| f.pass(window));
     assert_eq!(f.examine(&f.replace_key(1, 1, 2)), Err(RefusalReason::FixedKey(f.id(2))));
 }
+
+/// If the other seat then became private, the span could no longer be audited.
+#[test]
+fn the_author_key_of_an_unpaid_span_cannot_move_to_another_seat() {
+    let mut f = Federation::new(&rules(4));
+    f.block([f.replace_key(3, 3, 6)]);
+    f.train_to(2, &[0, 1, 6]);
+    f.block([f.replace_key(3, 6, 7)]);
+    let taken = Err(RefusalReason::AlreadyMember(f.id(6)));
+    assert_eq!(f.examine(&f.replace_key(2, 2, 6)), taken);
+    assert_eq!(f.examine(&(2, Payload::Invite { member: f.id(6), height: f.height() })), taken);
+}

@@ -60,7 +60,7 @@ pub enum AdmissionRefusal {
     /// Another node has used the invitation.
     #[error(
         "another node has used this invitation; each needs its own, so ask for a new one. If that \
-         node was yours, use its folder"
+         node was yours, use its directory"
     )]
     Used,
     /// The genesis file admits nobody.

@@ -185,6 +185,11 @@ impl Node {
         }
         let mut wanted: BTreeSet<PeerId> =
             self.membership.invitations.users(unix_time(), has_joined)?.into_iter().collect();
+        // A member can have a new key in every block. A node that is behind needs later members.
+        if self.replica.is_current() {
+            let Membership { book, admitted, .. } = &mut self.membership;
+            book.retain(|id| admitted.contains_key(id) || wanted.contains(id))?;
+        }
         let mut inviting: BTreeMap<PeerId, u64> = BTreeMap::new();
         for member in ledger.members().values().filter(|member| member.is_validator()) {
             if let Some(newcomer) = member.invites() {

@@ -32,7 +32,9 @@ use crate::plot::format_si;
 use crate::protocol::consensus::Tendermint;
 use crate::protocol::participant::{Inventory, Orders};
 use crate::protocol::replica::Replica;
-use crate::protocol::{BlobRef, Conviction, Ledger, LedgerEvent, Offence, PayReason, Receipt};
+use crate::protocol::{
+    BlobRef, Conviction, Ledger, LedgerEvent, MAX_MEMBERS, Offence, PayReason, Receipt,
+};
 use crate::spool::{PoolStatus, UpdateWork};
 use crate::train::Plan;
 
@@ -309,6 +311,10 @@ impl Reporter {
     }
 
     pub fn set_names(&mut self, names: impl Iterator<Item = (PeerId, String)>) {
+        // Former keys keep their names, unless a member has made very many.
+        if self.names.len() > 4 * MAX_MEMBERS as usize {
+            self.names.clear();
+        }
         self.names.extend(names);
     }
 

@@ -304,6 +304,12 @@ impl Ledger {
         })
     }
 
+    /// The seat of a member's key, or of a replaced key that is the author of an unpaid span.
+    pub fn seat_of(&self, key: &PeerId) -> Option<u32> {
+        let of_span = || self.spans.iter().find(|(id, _)| id.author == *key).map(|(_, it)| it.seat);
+        self.members.get(key).map(|member| member.seat).or_else(of_span)
+    }
+
     /// The member on a seat, with its current key.
     pub fn seated(&self, seat: u32) -> Option<(PeerId, &MemberRecord)> {
         self.members.iter().find(|(_, m)| m.seat == seat).map(|(id, member)| (*id, member))

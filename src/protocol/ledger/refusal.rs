@@ -302,8 +302,8 @@ pub enum RefusalReason {
         /// The first possible block.
         least: u64,
     },
-    /// The invited node is a member.
-    #[error("{0} is a member already")]
+    /// The key is in use: by a member, as its first key, or as the author of an unpaid span.
+    #[error("{0} is a member already, or was a member's key")]
     AlreadyMember(PeerId),
     /// An amendment would make the rules invalid.
     #[error("{0}")]

@@ -202,7 +202,8 @@ impl Ledger {
         if self.convictions.iter().any(is_ejected) {
             return Err(RefusalReason::Ejected(*key));
         }
-        match self.members.contains_key(key) || self.current_key(key).is_ok() {
+        // Spans name their author by key, so another seat would change how they are judged.
+        match self.seat_of(key).is_some() || self.current_key(key).is_ok() {
             true => Err(RefusalReason::AlreadyMember(*key)),
             false => Ok(()),
         }

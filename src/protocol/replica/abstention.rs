@@ -23,7 +23,7 @@ pub(super) struct Abstention {
     /// `None` until the member has caught up.
     votes_from: Option<u64>,
     /// The first height that each other member has signed for this start's challenge.
-    heights: BTreeMap<PeerId, u64>,
+    pub heights: BTreeMap<PeerId, u64>,
 }
 
 impl Abstention {

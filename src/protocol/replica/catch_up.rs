@@ -84,6 +84,15 @@ impl<O: Consensus> Replica<O> {
         self.catch_up.is_current
     }
 
+    /// Drops what is kept about former keys, of which a member can have one per block.
+    pub(super) fn forget_former_members(&mut self) {
+        let members = self.chain.ledger.members();
+        self.catch_up.requests.retain(|id, _| members.contains_key(id));
+        self.catch_up.heights.retain(|id, _| members.contains_key(id));
+        self.catch_up.responded.retain(|id, _| members.contains_key(id));
+        self.abstention.heights.retain(|id, _| members.contains_key(id));
+    }
+
     /// Handles a height announcement.
     pub(super) fn hear_height(&mut self, from: PeerId, height: u64) {
         self.catch_up.heights.insert(from, height);
@@ -109,6 +118,9 @@ impl<O: Consensus> Replica<O> {
         from: PeerId,
         height: u64,
     ) -> Vec<ReplicaEffect> {
+        if !self.is_member(&from) {
+            return Vec::new();
+        }
         let next = self.ledger().height().saturating_add(1);
         let members = u32::try_from(self.ledger().members().len()).unwrap_or(u32::MAX);
         let CatchUp { requests, moved, .. } = &mut self.catch_up;

@@ -253,6 +253,7 @@ impl<O: Consensus> Replica<O> {
         }
         self.chain.adopt(ledger);
         self.decided_at = now;
+        self.forget_former_members();
         self.check_current();
         let mut effects = vec![ReplicaEffect::CancelConsensusTimers];
         // Immediately, so that the consensus engine does not decide a past height.
@@ -380,6 +381,7 @@ impl<O: Consensus> Replica<O> {
         let events = self.chain.apply(&block).map_err(refused)?;
         self.is_deciding = false;
         self.decided_at = now;
+        self.forget_former_members();
         self.check_current();
         let mut effects = vec![ReplicaEffect::Store { block, certificate }];
         effects.extend(events.into_iter().map(ReplicaEffect::Happened));

@@ -87,6 +87,16 @@ fn an_attacker_cannot_stall_block_sync() {
     assert!(silent.max(wrong) < 3 * SECOND && slow < 8 * SECOND);
 }
 
+/// Each request reserves a buffer for unverified blocks, and a member can have many former keys.
+#[test]
+fn only_current_members_are_asked_for_blocks() {
+    let (_, ledgers) = history();
+    let mut behind = replica(3, ledgers[1].clone());
+    let former = SigningKey::from_secret(&[99; 32]).public_key();
+    assert!(behind.receive(SECOND, former, &height(100)).unwrap().is_empty());
+    assert_eq!(behind.receive(SECOND, replica_id(0, &ledgers[1]), &height(100)).unwrap().len(), 1);
+}
+
 /// A member that is 2000 blocks behind starts state sync. One attacker must not trigger that.
 #[test]
 fn one_member_alone_is_not_believed_to_be_far_ahead() {
