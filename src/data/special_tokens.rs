@@ -1,8 +1,9 @@
 //! Special tokens: finds them in a text, finds those that begin every text, and adds new ones.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
-use aho_corasick::{AhoCorasick, BuildError, MatchKind};
+use aho_corasick::{AhoCorasick, Anchored, BuildError, Input, MatchKind, StartKind};
 use serde_json::Value;
 use tokenizers::AddedToken;
 
@@ -19,14 +20,19 @@ pub(super) struct SpecialTokens {
     /// Matches all added tokens, because an ordinary one may contain a special one.
     matcher: AhoCorasick,
     added: Vec<(u32, AddedToken)>,
+    /// The punctuation with which added tokens begin, such as `<`.
+    openers: BTreeSet<char>,
 }
 
 impl SpecialTokens {
     pub fn new(tokenizer: &tokenizers::Tokenizer) -> Result<Self, BuildError> {
         let added: Vec<_> = tokenizer.get_added_tokens_decoder().into_iter().collect();
         let texts = added.iter().map(|(_, token)| &token.content);
-        let matcher = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts)?;
-        Ok(Self { matcher, added })
+        let firsts = texts.clone().filter_map(|text| text.chars().next());
+        let openers = firsts.filter(|c| !c.is_alphanumeric() && !c.is_whitespace()).collect();
+        let mut builder = AhoCorasick::builder();
+        builder.match_kind(MatchKind::LeftmostLongest).start_kind(StartKind::Both);
+        Ok(Self { matcher: builder.build(texts)?, added, openers })
     }
 
     /// Whether `token` is one of them.
@@ -34,10 +40,15 @@ impl SpecialTokens {
         self.added.iter().any(|(id, added)| *id == token && added.special)
     }
 
-    /// The offset of the first added token at or after `from`, and that token.
-    pub fn next_added(&self, text: &str, from: usize) -> Option<(usize, &AddedToken)> {
-        let found = self.matcher.find(&text[from..])?;
-        Some((from + found.start(), &self.added[found.pattern()].1))
+    /// The longest added token with which `text` begins.
+    pub fn at_start(&self, text: &str) -> Option<&AddedToken> {
+        let found = self.matcher.find(Input::new(text).anchored(Anchored::Yes))?;
+        Some(&self.added[found.pattern()].1)
+    }
+
+    /// Whether `c` is punctuation that can begin an added token.
+    pub fn is_opener(&self, c: char) -> bool {
+        self.openers.contains(&c)
     }
 
     /// The special tokens in `text`, with the white space that they absorb. A token that contains

@@ -2,9 +2,10 @@
 //!
 //! The first character of each special token in a message is replaced by a mark. The template
 //! cannot tell the difference, short of looking for that token, and afterwards the character is
-//! restored and known to be plain text. Messages without special tokens are not changed. Role
-//! markers count as special tokens; see [`super::ChatTemplate::is_role_marker`].
+//! restored and known to be plain text. Role markers count as special tokens; see
+//! [`super::ChatTemplate::is_role_marker`].
 
+use std::collections::BTreeSet;
 use std::iter;
 use std::ops::Range;
 
@@ -62,8 +63,8 @@ impl Rendered {
     ) -> Result<Vec<TokenSpan>, DataError> {
         let mut tokens = self.special_tokens(tokenizer, also);
         for &at in &self.plain {
-            let next = tokenizer.special_tokens().next_added(&self.text, at);
-            if next.is_some_and(|(start, it)| start == at && !it.special && also(&it.content)) {
+            let added = tokenizer.special_tokens().at_start(&self.text[at..]);
+            if added.is_some_and(|it| !it.special && also(&it.content)) {
                 let end = at + self.text[at..].chars().next().map_or(0, char::len_utf8);
                 let spans = iter::once(at..end).chain(iter::repeat(end..end));
                 tokens.extend(tokenizer.encode(&self.text[at..end])?.into_iter().zip(spans));
@@ -75,21 +76,41 @@ impl Rendered {
 }
 
 /// Escapes the special tokens in untrusted text, and anything that would pass for a mark.
-pub(super) fn escape(tokenizer: &Tokenizer, also: AlsoSpecial<'_>, text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    let mut next = tokenizer.special_tokens().next_added(text, 0);
+///
+/// A template that edits or joins texts can assemble a special token from pieces. So with `tags`,
+/// every character that could open one is escaped too, unless it begins one of these [`tags_in`]
+/// the template, which may look for them.
+pub(super) fn escape(
+    tokenizer: &Tokenizer,
+    also: AlsoSpecial<'_>,
+    tags: Option<&BTreeSet<&str>>,
+    text: &str,
+) -> String {
+    let (special, mut escaped) = (tokenizer.special_tokens(), String::with_capacity(text.len()));
     for (at, c) in text.char_indices() {
-        let added = next.filter(|&(start, _)| start == at);
-        if c == OPEN || added.is_some_and(|(_, token)| token.special || also(&token.content)) {
+        let is_unknown = |tags: &BTreeSet<_>| tag(&text[at..]).is_none_or(|it| !tags.contains(it));
+        if c == OPEN
+            || special.at_start(&text[at..]).is_some_and(|it| it.special || also(&it.content))
+            || special.is_opener(c) && tags.is_some_and(is_unknown)
+        {
             escaped += &format!("{OPEN}{}{CLOSE}", u32::from(c));
         } else {
             escaped.push(c);
         }
-        if added.is_some() {
-            next = tokenizer.special_tokens().next_added(text, at + c.len_utf8());
-        }
     }
     escaped
+}
+
+/// The tags in a template's source, such as `</think>`.
+pub(super) fn tags_in(source: &str) -> BTreeSet<&str> {
+    source.char_indices().filter_map(|(at, _)| tag(&source[at..])).collect()
+}
+
+/// The short tag in angle or square brackets with which `text` begins.
+fn tag(text: &str) -> Option<&str> {
+    let length =
+        text.strip_prefix(['<', '['])?.bytes().take(64).position(|b| b">]".contains(&b))?;
+    Some(&text[..length + 2])
 }
 
 /// Applies `escape` to every key and string.

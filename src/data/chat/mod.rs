@@ -140,9 +140,10 @@ impl ChatTemplate {
             self.error(None, "the model has no tokenizer.json; import it with one".into())
         })?;
         let is_marker = &|text: &str| self.is_role_marker(text);
-        let escape = |text: &str| marks::escape(tokenizer, is_marker, text);
+        // Templates print tools in many ways, of which some would spell out the marks.
+        let escape = |text: &str| marks::escape(tokenizer, is_marker, None, text);
         let tools = tools.map(|tools| marks::escape_json(&escape, tools));
-        let rendered = self.render(&escape_messages(escape, messages), tools, true)?;
+        let rendered = self.render(&self.escape(tokenizer, messages), tools, true)?;
         tokenizer.encode_around(&rendered.text, &rendered.fixed_tokens(tokenizer, is_marker)?)
     }
 
@@ -154,7 +155,7 @@ impl ChatTemplate {
         messages: &[ChatMessage],
     ) -> Result<(Vec<u32>, Vec<bool>), DataError> {
         let is_marker = &|text: &str| self.is_role_marker(text);
-        let messages = escape_messages(|text| marks::escape(tokenizer, is_marker, text), messages);
+        let messages = self.escape(tokenizer, messages);
         let rendered = self.render(&messages, None, false)?;
         let special = rendered.special_tokens(tokenizer, is_marker);
         let turns = mask::assistant_spans(self, &messages, &rendered, &special)?;
@@ -165,6 +166,15 @@ impl ChatTemplate {
             next.is_some_and(|turn| turn.start < span.end)
         };
         Ok(tokens.iter().map(|(token, span)| (*token, is_assistant(span))).unzip())
+    }
+
+    fn escape(&self, tokenizer: &Tokenizer, messages: &[ChatMessage]) -> Vec<ChatMessage> {
+        let mut tags = marks::tags_in(self.source());
+        tags.extend(self.tool_use.iter().flat_map(|it| marks::tags_in(it.source())));
+        let is_marker = &|text: &str| self.is_role_marker(text);
+        let escape = |text| marks::escape(tokenizer, is_marker, Some(&tags), text);
+        let escaped = messages.iter().map(|it| (escape(&it.role), escape(&it.content)));
+        escaped.map(|(role, content)| ChatMessage { role, content }).collect()
     }
 
     /// Whether the template delimits turns with this added token. Some tokenizers, such as
@@ -209,12 +219,6 @@ impl ChatTemplate {
 /// A chat with one message for each word of `roles`.
 fn sample_chat(roles: &str) -> Vec<ChatMessage> {
     roles.split(' ').map(|role| ChatMessage { role: role.into(), content: "a".into() }).collect()
-}
-
-fn escape_messages(escape: impl Fn(&str) -> String, messages: &[ChatMessage]) -> Vec<ChatMessage> {
-    let escaped =
-        |m: &ChatMessage| ChatMessage { role: escape(&m.role), content: escape(&m.content) };
-    messages.iter().map(escaped).collect()
 }
 
 /// The special tokens that the config files name, such as `bos_token`.
