@@ -65,8 +65,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         print_mismatch(mismatch, out)?;
     } else {
         out.line(format_args!("equal      {usage}, replayed in {seconds:.2} s"))?;
-        let prompt = model.codec.decode(&saved.receipt.choices[0].prompt_tokens)?;
-        out.line(format_args!("prompt     {:?}", shortened(&prompt)))?;
+        for same in saved.receipt.choices.chunk_by(|a, b| a.prompt_tokens == b.prompt_tokens) {
+            let prompt = model.codec.decode(&same[0].prompt_tokens)?;
+            out.line(format_args!("prompt     {:?}", shortened(&prompt)))?;
+        }
         out.line(format_args!("sampling   {}", json!(saved.receipt.sampling)))?;
         let limits = saved.receipt.choices.iter().filter_map(|choice| choice.max_tokens);
         let limit = limits.fold(saved.receipt.max_tokens, usize::min);

@@ -209,6 +209,11 @@ fn the_server_learns_who_pays_and_nothing_else() {
     // A key created with `ledger customer-key`.
     let own = format!("Bearer {key}");
     assert_eq!(ask(&free, &format!("Authorization: {own}\r\n")), Some(own));
+    // This seller could spend another's prepaid balance.
+    let other = CustomerKey::new(&seller, PeerId::from_index(1), u64::MAX).to_text();
+    let head = format!("Authorization: Bearer {other}\r\n");
+    let (code, reply) = free.send(&free.request("POST /v1/completions", &head, b"12345"));
+    assert!(code == "401" && reply.contains("another seller"), "{reply}");
 
     // A server must not be able to show pages that belong to this machine.
     let mut stream = TcpStream::connect(&free.address).unwrap();

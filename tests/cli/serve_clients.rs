@@ -115,7 +115,8 @@ fn logprobs_are_those_of_the_forward_pass_and_are_audited() {
             assert!((0..3).all(|rank| (top[rank] - want[rank]).abs() < 1e-12), "{i}, {at}");
         }
     }
-    fixture.audit(&reply).ok();
+    // A server could answer another prompt in a later choice, so each one is shown.
+    assert_eq!(fixture.audit(&reply).ok().stdout.matches("\nprompt ").count(), 3);
     for (place, value, field) in [
         ("/choices/0/logprobs/token_logprobs/66", json!(-0.5), "token_logprobs[66]"),
         ("/choices/3/logprobs", Value::Null, "choices[3].logprobs"),

@@ -120,7 +120,7 @@ impl RemoteServer {
         let mut passed = Request::new(Full::new(read_body(body).await?));
         *passed.method_mut() = head.method;
         *passed.uri_mut() = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        if let Some(key) = self.api_key(head.headers.get(AUTHORIZATION)) {
+        if let Some(key) = self.api_key(head.headers.get(AUTHORIZATION))? {
             passed.headers_mut().insert(AUTHORIZATION, key);
         }
         let (head, body) = self.send(passed).await?.into_parts();
@@ -137,18 +137,17 @@ impl RemoteServer {
         Ok(response)
     }
 
-    /// The customer key to send. Other services' API keys are never forwarded.
-    fn api_key(&self, sent: Option<&HeaderValue>) -> Option<HeaderValue> {
+    /// The customer key to send. Keys for other services or sellers are never forwarded.
+    fn api_key(&self, sent: Option<&HeaderValue>) -> Result<Option<HeaderValue>, ApiError> {
         let Some(payer) = &self.payer else {
-            let is_ours = |key: &&HeaderValue| {
-                key.to_str()
-                    .is_ok_and(|key| key.strip_prefix("Bearer ").is_some_and(CustomerKey::is_one))
-            };
-            return sent.filter(is_ours).cloned();
+            let key = sent.and_then(|header| header.to_str().ok()?.strip_prefix("Bearer "));
+            let Some(key) = key.filter(|key| CustomerKey::is_one(key)) else { return Ok(None) };
+            // The seller's clock decides whether it has expired.
+            return CustomerKey::payer(key, self.id, 0).map(|_| sent.cloned());
         };
         let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
         let key = CustomerKey::new(payer, self.id, now.saturating_add(KEY_SECONDS)).to_text();
-        HeaderValue::try_from(format!("Bearer {key}")).ok()
+        Ok(HeaderValue::try_from(format!("Bearer {key}")).ok())
     }
 
     async fn send(
