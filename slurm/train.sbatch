@@ -80,6 +80,8 @@ export OMPI_MCA_odls_base_sigkill_timeout=60 PRTE_MCA_odls_base_sigkill_timeout=
 
 # The command that every rank runs.
 command=("$NEUROSHARD" train)
+# A first argument that is not a flag is the run directory.
+[[ ${1:--} = -* ]] || { RUN_DIR=$1; shift; }
 given=" $* "
 [ -z "$CONFIG" ] || command+=(--config "$CONFIG")
 command+=(--set "device.threads=${SLURM_CPUS_PER_TASK:-1}")
@@ -99,9 +101,9 @@ fi
 for set in ${sets[@]+"${sets[@]}"}; do command+=(--set "$set"); done
 command+=("$@")
 # A requeued job resumes its run, or starts over if it never wrote a checkpoint. A job whose
-# RUN_DIR already holds checkpoints resumes too. Any other new job needs `--resume`.
+# RUN_DIR already holds a run resumes too. Any other new job needs `--resume`.
 if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
-  if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || compgen -G "${RUN_DIR:-none}/checkpoints/*" > /dev/null; then
+  if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || [ -e "${RUN_DIR:-none}/config.toml" ] || [ -d "${RUN_DIR:-none}/checkpoints" ]; then
     command+=(--resume-or-start)
   fi
 fi

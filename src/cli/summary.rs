@@ -101,7 +101,7 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     for source in dataset.sources() {
         let count = source.dataset.num_train_sequences(train.seq_len)?;
         let (name, share) = (&source.name, f64::from(source.weight) / total);
-        let epochs = share * train.stop_after as f64 * train.batch_sequences as f64 / count as f64;
+        let epochs = share * plan.own_steps() as f64 * train.batch_sequences as f64 / count as f64;
         out.line(format_args!(
             "data      {name}: {:.1}% of the mixture, {count} sequences, {epochs:.2} epochs",
             100.0 * share
@@ -130,7 +130,7 @@ fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
     let train = &plan.train;
     out.line(format_args!(
         "training  {} steps of {} tokens ({} micro-batches of {} x {})",
-        train.stop_after,
+        plan.own_steps(),
         plan.tokens_per_step,
         plan.grad_accum_steps,
         train.micro_batch_sequences,
@@ -160,7 +160,7 @@ fn print_plan(plan: &Plan, out: &mut Stdout) -> Result<(), Failure> {
 
 /// The number of epochs, if it is at least two: the model can then memorize the data.
 fn repetitions(plan: &Plan, loader: &Loader) -> String {
-    let read = plan.train.stop_after.saturating_mul(plan.train.batch_sequences as u64);
+    let read = plan.own_steps().saturating_mul(plan.train.batch_sequences as u64);
     match read / loader.num_train().max(1) {
         0 | 1 => String::new(),
         times => format!("; reads them {times} times"),

@@ -53,7 +53,7 @@ pub enum Error {
     )]
     FirstStateLost(PathBuf, String),
     /// A resumed run has other values for settings that affect results.
-    #[error("{dir} is another job: {}; undo the change{remedy}", .differences.join("; "))]
+    #[error("{dir} has different settings: {}; undo the change{remedy}", .differences.join("; "))]
     SettingsChanged {
         /// The run directory.
         dir: PathBuf,

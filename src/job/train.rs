@@ -18,6 +18,7 @@ use crate::crypto::Hash;
 use crate::data::{
     Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
 };
+use crate::files::Storage;
 use crate::metrics::{RunDir, SourceEvalRecord};
 use crate::model::Dims;
 use crate::ops::Kernels;
@@ -292,7 +293,10 @@ pub(super) fn open_dataset(
     }
     let vocab = config.model.dims()?.vocab;
     let dataset = Dataset::open(&config.data, vocab)?;
-    if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), config.data.first_dir()) {
+    // A pool's leader, which has the checkpoint, checks it for the other machines.
+    if let (Some(checkpoint), Some(dir)) = (start.parent_checkpoint(), config.data.first_dir())
+        && !matches!(config.data.storage, Storage::Remote(_))
+    {
         check_tokenizer_of(checkpoint, &dataset, dir)?;
     }
     check_vocab(vocab, &dataset)?;

@@ -100,8 +100,8 @@ pub enum MeshError {
     /// The data-parallel ranks cannot split the batch shards.
     #[error(
         "{dp_size} ranks{} do not divide the {shards} shards of the batch (parallel.shards); \
-         start {fitting} rank{}, or begin a new run with {dp_size} shards and a multiple of \
-         {dp_size} as train.batch_sequences",
+         start {fitting} rank{}, raise parallel.stages, or begin a new run with {dp_size} shards \
+         and a multiple of {dp_size} as train.batch_sequences",
         if *.stages > 1 { " in each stage" } else { "" },
         if *.fitting == 1 { "" } else { "s" }
     )]

@@ -10,8 +10,8 @@ use crate::{collective, files, p2p};
 pub enum Error {
     /// The text is not an invitation.
     #[error(
-        "not an invitation to a pool, nor a file with one; copy the whole word after `pool join` \
-         from the output of the pool's leader"
+        "not an invitation to a pool, nor a file with one; copy the file that the pool's leader \
+         names at its start"
     )]
     InvalidInvitation,
     /// The file with this name cannot be read.

@@ -139,6 +139,11 @@ impl Plan {
         })
     }
 
+    /// The steps of this run until `train.stop_after`, without those of its parents.
+    pub fn own_steps(&self) -> u64 {
+        self.train.stop_after.saturating_sub(self.parent.map_or(0, |parent| parent.step))
+    }
+
     /// Position of the first sequence that is read after `steps` steps, in the keyed order of all
     /// epochs.
     pub fn next_sequence(&self, steps: u64) -> u64 {

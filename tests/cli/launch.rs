@@ -38,7 +38,7 @@ fn ranks_arguments(dir: &Path) -> Vec<String> {
     let log = fs::read_to_string(dir.join("job-7.ranks.log")).unwrap();
     let lines: Vec<_> = log.lines().map(str::to_owned).collect();
     let train = lines.iter().rposition(|line| line == "train").unwrap();
-    assert_eq!(lines[train - 1], PROGRAM);
+    assert_eq!(fs::canonicalize(&lines[train - 1]).unwrap(), fs::canonicalize(PROGRAM).unwrap());
     lines[train..].to_vec()
 }
 
@@ -129,6 +129,22 @@ fn a_members_jobs_need_nothing_but_its_directory() {
         assert_eq!(ranks_arguments(temp.path()), want);
     }
     launch(&["--nodes", "3"]).refused(1, &["--nodes 3", "shards"]);
+    launch(&["--set", "parallel.shards=4"]).refused(1, &["the federation decides", "shards"]);
+}
+
+#[test]
+fn train_sbatch_takes_a_run_directory_and_resumes_a_run_without_checkpoints() {
+    let temp = tempfile::tempdir().unwrap();
+    let script = format!("set -- run --set a=b\n{}", include_str!("../../slurm/train.sbatch"));
+    let arguments = || {
+        let (code, words) = run_script(&script, temp.path(), &[("NEUROSHARD", PROGRAM)], 0);
+        assert_eq!(code, 0, "{words}");
+        ranks_arguments(temp.path())[3..].join(" ")
+    };
+    assert_eq!(arguments(), "--set run.dir=run --set a=b");
+    fs::create_dir_all(temp.path().join("run")).unwrap();
+    fs::write(temp.path().join("run/config.toml"), "").unwrap();
+    assert_eq!(arguments(), "--set run.dir=run --set a=b --resume-or-start");
 }
 
 #[test]

@@ -188,6 +188,19 @@ fn a_run_survives_the_loss_of_the_leaders_disk() {
 }
 
 #[test]
+fn a_pool_continues_from_a_model_that_only_the_leader_has() {
+    let pool = Pool::new();
+    pool.run("train base --config run.toml --set train.stop_after=2");
+    let from = "--from base --set train.steps=4";
+    let leader = pool.lead(&format!("--config run.toml {from}"));
+    let _machines = ["a", "b"].map(|it| pool.join(it));
+    assert_eq!(pool.exit_code(leader), 0, "{}", pool.log("leader"));
+    pool.assert_same_as_alone(&pool.path("leader", "run"), from);
+    // The summary counts only this run's steps.
+    assert!(pool.log("leader").contains("training  2 steps"), "{}", pool.log("leader"));
+}
+
+#[test]
 fn a_model_that_grows_waits_for_the_memory_that_it_needs() {
     let growth = "--set growth.at_step=4 --set growth.to_layers=8 --set optim.schedule=wsd";
     let pool = Pool::new();

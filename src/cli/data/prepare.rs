@@ -70,6 +70,7 @@ pub struct Args {
     max_bad_records: Option<MaxBadRecords>,
     /// Record this licence for all inputs in the manifest, such as CC0-1.0.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    #[arg(alias = "license")]
     licence: String,
     /// Record this source for all inputs in the manifest, such as a URL.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]

@@ -66,7 +66,7 @@ pub struct Args {
     /// node's vote and no other node uses its key: conflicting votes are slashed.
     #[arg(long)]
     vote_at_once: bool,
-    /// Keep every update, snapshot and block, so that `neuroshard audit DIR` can check any span
+    /// Keep every update, snapshot and block, so that `audit federation DIR` can check any span
     /// offline. The directory then grows with every round. Later starts remember it.
     #[arg(long)]
     archive: bool,

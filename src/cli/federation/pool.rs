@@ -25,7 +25,7 @@ pub enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = JOIN_HELP)]
 pub struct JoinArgs {
-    /// The invitation that `neuroshard train --pool` prints, or a file with it.
+    /// The invitation file that `neuroshard train --pool` writes, or its text.
     invitation: String,
     #[command(flatten)]
     machine: MachineArgs,
@@ -45,8 +45,8 @@ pub struct JoinArgs {
 
 #[derive(Debug, clap::Args)]
 struct MachineArgs {
-    /// The most memory that this machine uses for a pool, such as 6GiB or 900MB; with a GPU, of the
-    /// GPU's. Default: all that is free.
+    /// The memory budget by which layers are placed on this machine, such as 6GiB or 900MB; with a
+    /// GPU, of its memory. Default: all that is free.
     #[arg(long, value_name = "SIZE", value_parser = parse_memory)]
     memory: Option<u64>,
     /// This machine's name in the pool's logs. Default: its host name.
@@ -57,7 +57,7 @@ struct MachineArgs {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Pool (docs/POOLS.md)")]
 pub struct LeaderArgs {
-    /// Lead a pool: print an invitation, and spread the layers over the machines that join with
+    /// Lead a pool: write an invitation, and spread the layers over the machines that join with
     /// `neuroshard pool join`. They must reach this one; they need not reach each other. A new run
     /// defaults to model.cut_every=1.
     #[arg(long, conflicts_with = "ranks")]
@@ -89,7 +89,7 @@ impl LeaderArgs {
         Ok(self.pool)
     }
 
-    /// Opens the device and the ports, and prints the invitation. `dir` keeps the pool's key.
+    /// Opens the device and the ports, and says how to join. `dir` keeps the pool's key.
     pub fn start(
         &self,
         dir: &Path,
@@ -107,16 +107,13 @@ impl LeaderArgs {
         };
         let (local, network) = (self.machine.open(device)?, options.config(Hash([0; 32]), &[]));
         let leader = PoolLeader::start(local, dir, network, stop, Arc::new(print_event))?;
-        let invitation = leader.invitation();
-        let addresses = NodeAddress::list(&invitation.leader.addresses);
-        out.line(format_args!("pool      at {addresses}; on each other machine, run"))?;
-        let command = command_line(["pool", "join", &invitation.to_string()]);
-        out.line(format_args!("\n  {command}\n"))?;
-        let file = dir.join("invitation");
+        let addresses = NodeAddress::list(&leader.invitation().leader.addresses);
+        let file = dir.join("invitation").display().to_string();
         out.line(format_args!(
-            "          keep the invitation secret; it is also in {}",
-            file.display()
+            "pool      at {addresses}; copy {file} to each other machine, and run"
         ))?;
+        out.line(format_args!("\n  {}\n", command_line(["pool", "join", "invitation"])))?;
+        out.line("          keep the invitation secret: it admits anyone who has it")?;
         Ok(leader)
     }
 }

@@ -189,7 +189,11 @@ pub fn member_config(
     overrides: &[String],
 ) -> Result<RunConfig, Failure> {
     access::check_trainer_access(dir)?;
-    Ok(load_config(&genesis_of(dir)?, dir, file, overrides)?)
+    let genesis = genesis_of(dir)?;
+    let config = load_config(&genesis, dir, file, overrides)?;
+    // The node may not have the dataset yet, and any hash will do.
+    job::federation::FederatedJob::check_settings(&genesis, &config, genesis.hash())?;
+    Ok(config)
 }
 
 fn load_config(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::FederationError;
 use crate::config::RunConfig;
+use crate::crypto::Hash;
 use crate::data::{Dataset, Loader, Manifest, WeightedDir};
 use crate::genesis::Genesis;
 use crate::history::History;
@@ -38,14 +39,19 @@ impl FederatedJob {
             return Err(FederationError::OtherDataset { found: dataset.hash(), expected }.into());
         }
         check_vocab(dims.vocab, &dataset)?;
-        let agreed = genesis.plan_in(&config.numerics, dataset.hash())?;
-        let plan = plan_for(config, &dataset)?;
-        let differences = plan.differences(&agreed.hashed_settings, agreed.hash);
-        if !differences.is_empty() {
-            return Err(FederationError::OtherSettings(differences).into());
-        }
+        let plan = Self::check_settings(genesis, config, dataset.hash())?;
         let loader = plan.loader(dataset.clone())?;
         Ok(Self { config: config.clone(), plan, dataset, loader, private: None })
+    }
+
+    /// A member's plan for a dataset. Fails if its settings change the federation's results.
+    pub fn check_settings(genesis: &Genesis, own: &RunConfig, data: Hash) -> Result<Plan, Error> {
+        let (agreed, plan) =
+            (genesis.plan_in(&own.numerics, data)?, Plan::new(&own.parts(), data)?);
+        match plan.differences(&agreed.hashed_settings, agreed.hash) {
+            differences if differences.is_empty() => Ok(plan),
+            differences => Err(FederationError::OtherSettings(differences).into()),
+        }
     }
 
     /// The same job on the private dataset in `dir`, in the federation's default arithmetic. The

@@ -74,7 +74,7 @@ pub struct Args {
     /// one after another, and the model grows.
     #[arg(long, conflicts_with_all = ["grow", "private_text"])]
     pub pool: bool,
-    /// Let the first member keep every round, for `neuroshard audit DIR/anna`.
+    /// Let the first member keep every round, for `neuroshard audit federation DIR/anna`.
     #[arg(long)]
     pub archive: bool,
     /// Print the result as JSON on the last line.

@@ -12,8 +12,7 @@ use crate::cli::{CommandStatus, Failure, summary};
 use crate::crypto::Hash;
 use crate::files;
 use crate::job::federation::AgreedModel;
-use crate::node::{ConvictionStatus, KeptProof, NodeStatus, RoundWait, round_amount};
-use crate::protocol::Amount;
+use crate::node::{ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, round_amount};
 use crate::train::{Evaluation, StopSignal};
 
 /// The result of a run.
@@ -30,10 +29,7 @@ pub struct Outcome {
     convictions: Vec<ConvictionStatus>,
     /// How often the updates of a member were rejected.
     refused: BTreeMap<String, u64>,
-    /// What each member has been paid.
-    earned: Vec<(String, Amount)>,
-    /// What audits can still void.
-    escrowed: Vec<(String, Amount)>,
+    members: Vec<MemberStatus>,
     model: AgreedModel,
     evaluation: Option<Evaluation>,
     pools: Option<Pools>,
@@ -52,10 +48,7 @@ impl Outcome {
         let is_finished = first.is_some_and(|first| first.wait == RoundWait::Nothing);
         let convictions = first.map_or_else(Vec::new, |first| first.convictions.clone());
         let attestations = first.map_or(0, |first| first.audits.attestations);
-        let members = first.iter().flat_map(|first| &first.members);
-        let (earned, escrowed) = members
-            .map(|it| ((it.name.clone(), it.earned), (it.name.clone(), it.escrowed)))
-            .unzip();
+        let members = first.map_or_else(Vec::new, |first| first.members.clone());
         // A node may have stopped during a round that the others completed.
         let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
         let rounds = done.min().unwrap_or(0);
@@ -80,8 +73,7 @@ impl Outcome {
             attestations,
             convictions,
             refused,
-            earned,
-            escrowed,
+            members,
             model,
             evaluation,
             pools,
@@ -153,9 +145,11 @@ impl Outcome {
         if self.attestations > 0 {
             out.line(format_args!("audits         {} reproduced their span", self.attestations))?;
         }
+        let (earned, escrowed): (Vec<_>, Vec<_>) =
+            self.members.iter().map(|it| ((&it.name, it.earned), (&it.name, it.escrowed))).unzip();
         for (what, amounts, remark) in [
-            ("NEURO paid", &self.earned, "; also for rejected updates, until an audit convicts"),
-            ("in escrow", &self.escrowed, "; lost if an audit convicts the member"),
+            ("NEURO paid", earned, "; also for rejected updates, until an audit convicts"),
+            ("in escrow", escrowed, "; lost if an audit convicts the member"),
         ] {
             if amounts.iter().any(|(_, amount)| amount.0 > 0) {
                 let all = amounts.iter().map(|(name, it)| format!("{name} {}", round_amount(*it)));
@@ -186,8 +180,8 @@ impl Outcome {
                 "fraud_proof": conviction.proof.as_ref().map(|proof| &proof.path),
             })).collect::<Vec<_>>(),
             "attestations": self.attestations,
-            "earned": self.earned.iter().cloned().collect::<BTreeMap<_, _>>(),
-            "escrowed": self.escrowed.iter().cloned().collect::<BTreeMap<_, _>>(),
+            "earned": BTreeMap::from_iter(self.members.iter().map(|m| (&m.name, m.earned))),
+            "escrowed": BTreeMap::from_iter(self.members.iter().map(|m| (&m.name, m.escrowed))),
             "refused": self.refused.values().sum::<u64>(),
             "refused_members": self.refused,
         });

@@ -1,6 +1,6 @@
 //! Prints the rounds, audits and convictions of a running `localnet`, each once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
@@ -8,11 +8,14 @@ use crate::crypto::Hash;
 use crate::node::NodeStatus;
 
 /// Remembers what has been printed. The statuses may come from different nodes.
+#[derive(Default)]
 pub struct RoundPrinter {
     /// Unix time at which the members started.
     started: u64,
     has_printed_page: bool,
     next_exchange: u64,
+    /// The first exchange whose rejected updates have not been printed.
+    next_rejections: u64,
     convictions: usize,
     /// The fraud proofs that were printed.
     proofs: BTreeSet<Hash>,
@@ -24,8 +27,7 @@ impl RoundPrinter {
     /// Begins after the rounds in the status of an `earlier` run.
     pub fn new(earlier: Option<NodeStatus>, started: u64) -> Self {
         let next_exchange = earlier.map_or(0, |status| status.next_exchange);
-        let (proofs, events) = Default::default();
-        Self { started, has_printed_page: false, next_exchange, convictions: 0, proofs, events }
+        Self { started, next_exchange, next_rejections: next_exchange, ..Self::default() }
     }
 
     /// Prints what is new in `status`.
@@ -34,12 +36,21 @@ impl RoundPrinter {
             out.line(format_args!("dashboard   http://{page}\n"))?;
             self.has_printed_page = true;
         }
-        // Only the outer step shows which updates were outvoted.
         let new = self.next_exchange..status.next_exchange;
         for exchange in status.exchanges.iter().filter(|done| new.contains(&done.exchange)) {
             out.line(exchange.line(|id| status.name(id)))?;
         }
         self.next_exchange = new.start.max(new.end);
+        // A node finds outliers only when it writes a snapshot, some rounds later.
+        let (mut rejected, first) = (BTreeMap::<_, Vec<_>>::new(), self.next_rejections);
+        let stepped = status.exchanges.iter().filter(|done| done.outer_state.is_some());
+        for done in stepped.filter(|done| done.exchange >= first) {
+            self.next_rejections = done.exchange + 1;
+            done.refused.iter().for_each(|it| rejected.entry(it).or_default().push(done.exchange));
+        }
+        for ((id, why), rounds) in rejected {
+            out.line(format_args!("rejected    {} in rounds {rounds:?}: {why}", status.name(id)))?;
+        }
         for event in status.audits.log.iter().filter(|event| event.time >= self.started) {
             if !self.events.contains(&event.text) {
                 out.line(format_args!("{:11} {}", event.kind, event.text))?;

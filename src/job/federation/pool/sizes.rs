@@ -86,7 +86,7 @@ pub(super) fn describe(status: &PoolStatus) -> String {
     let model = |parameters: u64| format!("{} parameters", format_si(parameters as f64, ""));
     let missing = |next: &NextSize| match next.missing_bytes {
         Some(bytes) => format!("another machine with {} MiB", bytes.div_ceil(1 << 20)),
-        None => "more memory on these machines, first of all on the leader".to_owned(),
+        None => "more memory on these machines, especially on the leader".to_owned(),
     };
     if let (None, Some(next)) = (status.largest_parameters, &status.next) {
         let (count, model) = (status.machines.len(), model(status.parameters));
