@@ -103,7 +103,7 @@ command+=("$@")
 # A requeued job resumes its run, or starts over if it never wrote a checkpoint. A job whose
 # RUN_DIR already holds a run resumes too. Any other new job needs `--resume`.
 if [[ $given != *" --resume"* && $given != *" --node "* ]]; then
-  if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || [ -e "${RUN_DIR:-none}/config.toml" ] || [ -d "${RUN_DIR:-none}/checkpoints" ]; then
+  if [ "${SLURM_RESTART_COUNT:-0}" -gt 0 ] || [ -e "${RUN_DIR:-none}/metrics.jsonl" ] || [ -d "${RUN_DIR:-none}/checkpoints" ]; then
     command+=(--resume-or-start)
   fi
 fi

@@ -123,7 +123,7 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             trend.resume(&setup.dir.metrics(), done, world.as_ref())?;
         }
         let receipts = ReceiptWriter::open(&setup, &trainer, observer)?;
-        let logged = metrics::last_eval_step(&setup.dir.metrics());
+        let logged = log.as_ref().and_then(|_| metrics::last_eval_step(&setup.dir.metrics()));
         let mut run = Self {
             setup,
             world,

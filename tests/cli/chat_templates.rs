@@ -128,6 +128,15 @@ fn a_template_that_edits_or_joins_messages_assembles_no_special_token() {
     let prompt = template.prompt(&codec, &chat, None).unwrap();
     assert_eq!(prompt.iter().filter(|&&token| token < 5).collect::<Vec<_>>(), [&2]);
     assert_eq!(codec.decode(&prompt).unwrap(), "<|start|><|end|><|start|>");
+
+    let template = self::template(
+        "{% for key in tools %}<{{ key }}>{% endfor %}\
+         {{ messages[0].content | tojson(ensure_ascii=true) }}",
+    );
+    let (chat, tools) = (messages(json!([["user", "é < 2"]])), json!({ "|end|": 1 }));
+    let prompt = template.prompt(&codec, &chat, Some(&tools)).unwrap();
+    assert!(prompt.iter().all(|&token| token >= 5));
+    assert_eq!(codec.decode(&prompt).unwrap(), r#"<|end|>"\u00e9 < 2""#);
 }
 
 /// A search from each mark to the next token would take minutes.

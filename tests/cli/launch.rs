@@ -143,7 +143,7 @@ fn train_sbatch_takes_a_run_directory_and_resumes_a_run_without_checkpoints() {
     };
     assert_eq!(arguments(), "--set run.dir=run --set a=b");
     fs::create_dir_all(temp.path().join("run")).unwrap();
-    fs::write(temp.path().join("run/config.toml"), "").unwrap();
+    fs::write(temp.path().join("run/metrics.jsonl"), "").unwrap();
     assert_eq!(arguments(), "--set run.dir=run --set a=b --resume-or-start");
 }
 

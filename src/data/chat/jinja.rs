@@ -107,8 +107,8 @@ fn to_json(state: &State, value: &Value, options: Kwargs) -> Result<String, Erro
     if !ensure_ascii {
         return Ok(json);
     }
-    let escape = |unit: u16| match u8::try_from(unit) {
-        Ok(byte @ ..0x7f) => char::from(byte).to_string(),
+    let escape = |unit: u16| match char::from_u32(unit.into()) {
+        Some(c @ ('\0'..'\x7f' | marks::OPEN | marks::CLOSE)) => c.to_string(),
         _ => format!("\\u{unit:04x}"),
     };
     Ok(json.encode_utf16().map(escape).collect())

@@ -116,10 +116,12 @@ fn tag(text: &str) -> Option<&str> {
 /// Applies `escape` to every key and string.
 pub(super) fn escape_json(escape: &impl Fn(&str) -> String, value: &Value) -> Value {
     let inner = |value| escape_json(escape, value);
+    // Some templates write a key as a tag, which would make `<|im_end|>` of `|im_end|`.
+    let key = |key| escape(key).replace('|', &format!("{OPEN}{}{CLOSE}", u32::from('|')));
     match value {
         Value::String(string) => escape(string).into(),
         Value::Array(items) => items.iter().map(inner).collect(),
-        Value::Object(fields) => fields.iter().map(|(key, v)| (escape(key), inner(v))).collect(),
+        Value::Object(fields) => fields.iter().map(|(k, v)| (key(k), inner(v))).collect(),
         other => other.clone(),
     }
 }
@@ -135,5 +137,5 @@ pub(super) fn message_end(index: usize, content: &str) -> String {
     format!("{text}{OPEN}#{index}{CLOSE}{space}")
 }
 
-const OPEN: char = '\u{fdd0}';
-const CLOSE: char = '\u{fdd1}';
+pub(super) const OPEN: char = '\u{fdd0}';
+pub(super) const CLOSE: char = '\u{fdd1}';

@@ -213,7 +213,7 @@ impl Ledger {
                 _ => member.stake,
             };
             let (data, receipt) = (self.data_share(open, member)?, update.receipt.clone());
-            let scale = self.agreed_scale(update);
+            let scale = self.agreed_scale(id, update);
             Some(AcceptedUpdate { member: *id, weight, scale, data, receipt })
         });
         Some(ClosedExchange {

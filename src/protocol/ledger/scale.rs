@@ -29,9 +29,17 @@ impl Ledger {
 
     /// The scale of a ready update. Its honest holders have more than a third of the stake and the
     /// others have less, so the result lies between two honest votes.
-    pub(super) fn agreed_scale(&self, update: &PendingUpdate) -> UpdateScale {
-        if update.votes.is_empty() || self.byzantine_fraction() == ByzantineFraction::ZERO {
+    pub(super) fn agreed_scale(&self, author: &PeerId, update: &PendingUpdate) -> UpdateScale {
+        if self.byzantine_fraction() == ByzantineFraction::ZERO {
             return UpdateScale::FULL;
+        }
+        // Votes name only the receipt, which another seat may have published with this key.
+        if self
+            .members
+            .get(author)
+            .is_some_and(|it| it.first_key != *author && self.has_new_key(it))
+        {
+            return UpdateScale(0);
         }
         let vote = |_: &PeerId, member: &MemberRecord| {
             let vote = update.votes.get(&member.seat).copied().unwrap_or(UpdateScale::FULL);

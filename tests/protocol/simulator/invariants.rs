@@ -534,7 +534,10 @@ fn check_weights(world: &World, closed: &ClosedExchange) {
         let stake = ledger.members()[&update.member].stake;
         let weight = if fraction > 0 { stake } else { update.receipt.batches.into() };
         assert_eq!(update.weight, weight, "I3: an update has a wrong weight");
-        assert_eq!(update.scale, UpdateScale::FULL, "I3: a scale is below every honest vote");
+        // Only the coalition replaces keys, which zeroes its own scale.
+        let is_zeroed = update.scale == UpdateScale(0) && !world.is_honest(&update.member);
+        let is_full = update.scale == UpdateScale::FULL;
+        assert!(is_full || is_zeroed, "I3: a scale is below every honest vote");
         all += weight;
         coalition += if world.is_honest(&update.member) { 0 } else { weight };
     }
