@@ -105,7 +105,6 @@ impl Watched {
             });
             self.f.offer(ALL.map(|m| (m, Payload::Late { exchange: open })));
             self.f.offer(ALL.map(|m| self.f.snapshot(m, open + 1)));
-            self.f.pass(Window::Draw);
             assert_eq!(self.f.open(), open + 1);
             let mut honest = members.iter().filter(|m| **m != 3 || self.drift == 0.0);
             assert!(honest.all(|m| agreed(&self.f, *m) == 255), "exchange {open}");
@@ -119,6 +118,7 @@ impl Watched {
             if let Some(key) = late {
                 self.observe(key, 3);
             }
+            self.f.pass(Window::Draw);
         }
         last
     }

@@ -534,8 +534,11 @@ fn check_weights(world: &World, closed: &ClosedExchange) {
         let stake = ledger.members()[&update.member].stake;
         let weight = if fraction > 0 { stake } else { update.receipt.batches.into() };
         assert_eq!(update.weight, weight, "I3: an update has a wrong weight");
-        // Only the coalition replaces keys, which zeroes its own scale.
-        let is_zeroed = update.scale == UpdateScale(0) && !world.is_honest(&update.member);
+        // Only its owner can give a member a new key, whose first update may have scale 0.
+        let before = closed.plan.exchange.checked_sub(1).and_then(|it| ledger.closed(it));
+        let is_zeroed = update.scale == UpdateScale(0)
+            && ledger.members()[&update.member].first_key != update.member
+            && before.is_none_or(|it| it.update_from(&update.member).is_none());
         let is_full = update.scale == UpdateScale::FULL;
         assert!(is_full || is_zeroed, "I3: a scale is below every honest vote");
         all += weight;
