@@ -25,7 +25,7 @@ for argument in "$@"; do
   fi
 done
 
-# A lighter build than --release, which trains faster but takes nearly twice as long to compile.
+# A lighter build than --release, which trains faster but takes longer to compile.
 cargo build --profile quickstart --locked
 echo "Ctrl-C stops all members; ./scripts/quickstart.sh --resume continues"
 exec "${CARGO_TARGET_DIR:-target}"/quickstart/neuroshard localnet --dir "$dir" "${arguments[@]}"
