@@ -40,10 +40,10 @@ pub enum CodecKind {
     /// Dense, quantized to zero or one of seven signed powers of two: 4 bits per element.
     E3m0,
     /// Signs only: 1 bit per element.
+    #[default]
     Sign,
     /// Top-k sparsification per 4,096 elements, with 2-bit values: under 0.15 bits per element for
     /// `k` = 64.
-    #[default]
     TopK,
 }
 
@@ -94,8 +94,9 @@ mod tests {
             assert_eq!(codec.spec()[0], number);
             assert!(codec.spec().len() <= 32);
         }
-        assert_eq!(codec("").expect("the default").spec(), [5, 64, 0]);
-        assert_eq!(codec("k = 4096").expect("all").spec(), [5, 0, 16]);
+        assert_eq!(codec("").expect("the default").spec(), [4]);
+        assert_eq!(codec("kind = 'top_k'").expect("the default k").spec(), [5, 64, 0]);
+        assert_eq!(codec("kind = 'top_k'\nk = 4096").expect("all").spec(), [5, 0, 16]);
         for k in [0, 4097] {
             let error = codec(&format!("k = {k}")).expect_err("beyond the bounds").to_string();
             assert!(
