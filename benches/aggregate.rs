@@ -82,8 +82,7 @@ fn updates(case: &Case, codec: &dyn Codec, layout: &Layout) -> Vec<Vec<u8>> {
     (0..case.peers).map(one).collect()
 }
 
-const UPDATE_ID: UpdateId =
-    UpdateId { job: Hash([1; 32]), round: 0, fragment: 0, author: PeerId([9; 32]) };
+const UPDATE_ID: UpdateId = UpdateId { job: Hash([1; 32]), round: 0, author: PeerId([9; 32]) };
 
 fn bench(criterion: &mut Criterion, case: &Case) {
     let is_test = !std::env::args().any(|arg| arg == "--bench");

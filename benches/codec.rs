@@ -24,8 +24,7 @@ const KINDS: [(&str, CodecKind, usize); 8] = [
     ("top_k/256", CodecKind::TopK, 256),
 ];
 
-const UPDATE_ID: UpdateId =
-    UpdateId { job: Hash([7; 32]), round: 1, fragment: 0, author: PeerId([9; 32]) };
+const UPDATE_ID: UpdateId = UpdateId { job: Hash([7; 32]), round: 1, author: PeerId([9; 32]) };
 
 fn values() -> Vec<f32> {
     let mut values = vec![0.0; BLOCKS * BLOCK];

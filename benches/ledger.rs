@@ -18,20 +18,19 @@ fn rules(keys: &[SigningKey]) -> Rules {
         private_members: Default::default(),
         outer_state: Hash([0; 32]),
         inner_steps: 1,
-        fragments: 1,
         batch_tokens: 1,
         total_batches: 1,
         lr: None,
         data: None,
         sources: Vec::new(),
-        max_exchanges: None,
+        max_rounds: None,
         restore_points: 0,
-        span_exchanges: 1,
-        snapshot_exchanges: 1,
+        span_rounds: 1,
+        snapshot_rounds: 1,
         byzantine_fraction: Some(ByzantineFraction::ZERO),
         max_batches: 1,
         replay_factor: 1,
-        exchange_ms: 0,
+        round_ms: 0,
         max_update_bytes: 100,
         growth: GrowthRules::default(),
         invited_stake: None,
@@ -52,7 +51,7 @@ fn rich(keys: &[SigningKey]) -> Ledger {
     let (author, blob) = (keys[0].public_key(), BlobRef { hash: Hash([1; 32]), size_bytes: 10 });
     let execution_key = Some(author);
     let receipt = Receipt {
-        exchange: 0,
+        round: 0,
         span_start: 0,
         outer_state: Hash([0; 32]),
         arithmetic: ArithmeticId(0),
@@ -69,9 +68,9 @@ fn rich(keys: &[SigningKey]) -> Ledger {
     let mut ledger = say(Ledger::new(&rules(keys)), &keys[..1], &Payload::Receipt(receipt));
     let receipts = vec![ledger.pending()[&author].id];
     for payload in [
-        Payload::Held { exchange: 0, receipts, received: Vec::new(), scales: Vec::new() },
-        Payload::Late { exchange: 0 },
-        Payload::Snapshot { exchange: 1, blob, states: vec![Hash([2; 32])] },
+        Payload::Held { round: 0, receipts, received: Vec::new(), scales: Vec::new() },
+        Payload::Late { round: 0 },
+        Payload::Snapshot { round: 1, blob, states: vec![Hash([2; 32])] },
     ] {
         ledger = say(ledger, keys, &payload);
     }

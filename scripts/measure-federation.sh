@@ -76,7 +76,7 @@ begin() { for member in "${members[@]}"; do start_node "$member"; start_trainer 
 
 status() { sed -nE "s/^  \"$2\": ([0-9]+),?\$/\1/p" "$1/status.json" 2>/dev/null | grep . || echo 0; }
 # until_round MEMBER ROUND: waits until a node has done this many.
-until_round() { until [ "$(status "$1" next_exchange)" -ge "$2" ]; do sleep 0.05; done; }
+until_round() { until [ "$(status "$1" next_round)" -ge "$2" ]; do sleep 0.05; done; }
 now_ms() { date +%s%3N; }
 nodes() { pgrep -f "^$NEUROSHARD node --dir ${1:-n}"; }
 # Processor time of all nodes in hundredths of a second, and resident memory in MB: least and most.
@@ -137,7 +137,7 @@ case $what in
     # A node computes its states with its next snapshot.
     until_round n1 $((rounds + 18))
     for member in "${members[@]}"; do
-      awk -v round=$((rounds - 1)) '/"exchange":/ { now = $2 + 0 } /"outer_state":/ && now == round { print $2 }' \
+      awk -v round=$((rounds - 1)) '/"round":/ { now = $2 + 0 } /"outer_state":/ && now == round { print $2 }' \
         "$member/status.json"
     done | sort | uniq -c | awk '{ print "have the same weights after round '$((rounds - 1))': " $1 }'
     ;;
@@ -169,7 +169,7 @@ case $what in
           "$NEUROSHARD" train --node "$member" --audits-only >>"$member.log" 2>&1 &
       done
     done
-    echo "$(status n1 next_exchange) rounds in $SECONDS s; the directory of n1 had at most $((most / 1000000)) MB"
+    echo "$(status n1 next_round) rounds in $SECONDS s; the directory of n1 had at most $((most / 1000000)) MB"
     echo "node of n1: $(usage "$(nodes "n1 ")")"
     echo "trainer of n1: $(cat trainer.usage)"
     grep -H 'audit' n?.log || true
@@ -185,7 +185,7 @@ case $what in
     key=$("$NEUROSHARD" node key --dir n2)
     until_round n1 4
     for _ in 1 2 3; do
-      round=$(status n1 next_exchange) before=$(losses n1 "$key") killed=$(now_ms)
+      round=$(status n1 next_round) before=$(losses n1 "$key") killed=$(now_ms)
       kill -9 "$(nodes "n2 ")"
       until [ "$(losses n1 "$key")" -gt "$before" ]; do sleep 0.02; done
       noticed=$(now_ms)

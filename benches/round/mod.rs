@@ -1,5 +1,5 @@
 //! What a round of a federation costs a member's node and trainer, apart from training:
-//! `cargo bench --bench suite -- round --set model.preset=125m --set codec.kind=sign`.
+//! `cargo bench --bench suite -- round --set model.preset=125m`.
 //!
 //! It needs room in `target/tmp` for two snapshots and the updates between them.
 
@@ -30,14 +30,13 @@ struct Args {
 pub fn main() {
     let Args { members, ranks, mut overrides, bench: is_measured } = Args::parse();
     if !is_measured {
-        let small = ["codec.kind=sign", "model.vocab=256", "federation.snapshot_rounds=2"];
+        let small = ["model.vocab=256", "federation.snapshot_rounds=2"];
         overrides = small.map(String::from).into();
     }
     let member = |i| format!("[[members]]\nname = 'm{i}'\nkey = '{}'\n", PeerId::from_index(i));
     let text = String::from_iter((1..=members).map(member)) + "[federation]\nmax_members = 256\n";
     let genesis =
         load_new_genesis(&ScenarioFile::from_text("defaults", &text), &overrides).unwrap();
-    assert_eq!(genesis.outer.fragments, 1, "fragments do not change a round's cost");
     let parameters = genesis.model.dims().unwrap().parameters() as f64;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let bench = OverheadBench::new(&genesis, dir.path()).unwrap();

@@ -15,17 +15,15 @@ use super::loopback::transfer_on_loopback;
 use neuroshard::aggregate::DriftSampler;
 use neuroshard::codec::{self, SLAB};
 use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::diloco::{
-    self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, RankPlace,
-};
+use neuroshard::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterState, RankPlace};
 use neuroshard::genesis::{Genesis, NodeFootprint};
 use neuroshard::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
 use neuroshard::member::JobFailure;
 use neuroshard::model::Dims;
 use neuroshard::p2p::BlobStore;
 use neuroshard::protocol::{
-    AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
-    SpanId, UpdateScale, WorkResult,
+    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, SpanId,
+    UpdateScale, WorkResult,
 };
 use neuroshard::rng::{Address, Purpose, fill_normal};
 use neuroshard::spool::{Spool, UpdateWork};
@@ -63,13 +61,12 @@ pub struct OverheadBench<'a> {
     /// Normal numbers, from which all weights and updates are cut.
     noise: Vec<f32>,
     /// One snapshot interval, after the snapshot in `history`.
-    exchanges: Vec<ClosedExchange>,
+    rounds: Vec<ClosedRound>,
     history: History,
 }
 
 impl<'a> OverheadBench<'a> {
-    /// Writes a snapshot and the updates of one snapshot interval into `dir`. `genesis` must have a
-    /// single fragment.
+    /// Writes a snapshot and the updates of one snapshot interval into `dir`.
     pub fn new(genesis: &'a Genesis, dir: &'a Path) -> Result<Self, JobFailure> {
         let setup = OuterSetup::new(genesis, &genesis.plan(Hash([0; 32]))?)?;
         let mut noise = vec![0.0; SLAB + genesis.members.len()];
@@ -77,9 +74,9 @@ impl<'a> OverheadBench<'a> {
         fill_normal(address, 1e-4, &mut noise);
         let peers = Arc::new(BlobStore::open(&dir.join("peers"))?);
         let history = History::create(&dir.join("history"))?;
-        let mut bench = Self { genesis, setup, dir, peers, noise, exchanges: Vec::new(), history };
+        let mut bench = Self { genesis, setup, dir, peers, noise, rounds: Vec::new(), history };
         bench.write_snapshot()?;
-        bench.write_exchanges(1..1 + genesis.federation.snapshot_rounds)?;
+        bench.write_rounds(1..1 + genesis.federation.snapshot_rounds)?;
         Ok(bench)
     }
 
@@ -87,7 +84,7 @@ impl<'a> OverheadBench<'a> {
     pub fn node(&self) -> Result<ProcessCosts, JobFailure> {
         let (format, mut costs) = (self.setup.format(), ProcessCosts::default());
         let own = Arc::new(BlobStore::open(&self.dir.join("blobs"))?);
-        let updates = &self.exchanges[0].updates;
+        let updates = &self.rounds[0].updates;
         let blobs: Vec<_> = updates.iter().map(|it| it.receipt.result.update).collect();
         costs.measure("store its update; download and upload the others'", 1, || {
             own.add_stream(File::open(self.peers.path_of(blobs[0].hash))?)?;
@@ -102,12 +99,13 @@ impl<'a> OverheadBench<'a> {
             }
             Ok(0)
         })?;
-        let (draft, rounds) = (self.dir.join("blobs/snapshot"), self.exchanges.len() as u64);
+        let draft = self.dir.join("blobs/snapshot");
+        let rounds = self.rounds.len() as u64;
         let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(blobs.len()));
         let (pool, snapshot) = (pool.build()?, &self.history.snapshot_path(1));
         costs.measure("aggregate, step and hash into the next snapshot", rounds, || {
-            let (exchanges, locate) = (&self.exchanges, &|it: BlobRef| self.peers.path_of(it.hash));
-            let inputs = ReplayInputs { first: 1, snapshot, exchanges, locate };
+            let locate = &|it: BlobRef| self.peers.path_of(it.hash);
+            let inputs = ReplayInputs { first: 1, snapshot, rounds: &self.rounds, locate };
             pool.install(|| self.setup.stream(inputs, Some(&draft)))?;
             Ok(format.snapshot_bytes(0))
         })?;
@@ -129,13 +127,13 @@ impl<'a> OverheadBench<'a> {
             (self.genesis.outer_settings()?, format.codec.clone(), format.job);
         let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
         self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
-        let outer = model.as_ref().map_or(&[][..], |model| model.parts());
+        let outer = model.as_ref().ok_or("no outer state")?.slice();
         cluster.restart(SpanId { first: 1, author: PeerId::from_index(0) }, 1, outer)?;
         costs.measure("read the weights and encode the update", 1, || {
             bytes = cluster.contribute(1, outer)?;
             Ok(0)
         })?;
-        let (spool, own) = (Spool::open(&self.dir.join("spool"))?, &self.exchanges[0].updates[0]);
+        let (spool, own) = (Spool::open(&self.dir.join("spool"))?, &self.rounds[0].updates[0]);
         bytes.resize(own.receipt.result.update.size_bytes as usize, 1);
         costs.measure("hash and publish the update", 1, || {
             std::hint::black_box(blake3::Hasher::new().update_rayon(&bytes).finalize());
@@ -147,7 +145,7 @@ impl<'a> OverheadBench<'a> {
             Ok(0)
         })?;
         costs.measure("merge the outer step into the weights", 1, || {
-            cluster.follow(0, model.as_ref().map_or(&[], |model| model.parts()))?;
+            cluster.follow(model.as_ref().ok_or("no outer state")?.slice())?;
             Ok(0)
         })?;
         costs.memory_bytes = train::resident_bytes().unwrap_or(0).saturating_sub(before);
@@ -157,31 +155,30 @@ impl<'a> OverheadBench<'a> {
     fn write_snapshot(&self) -> Result<(), JobFailure> {
         let settings = self.genesis.outer_settings()?;
         let mut writer = SnapshotWriter::create(&self.setup, &self.history.snapshot_path(1), 1, 0)?;
-        for slab in self.setup.format().fragments_of(0)[0].layout.slabs() {
+        for slab in self.setup.format().layout(0).slabs() {
             writer.add(&OuterState::new(&settings, self.noise[..slab.range.len()].to_vec()))?;
         }
         Ok(writer.finish()?)
     }
 
-    /// A member sends the same values in every exchange.
-    fn write_exchanges(&mut self, numbers: Range<u64>) -> Result<(), JobFailure> {
+    /// A member sends the same values in every round.
+    fn write_rounds(&mut self, numbers: Range<u64>) -> Result<(), JobFailure> {
         let (format, steps) = (self.setup.format(), self.genesis.outer.inner_steps);
         let members = self.genesis.members.len() as u64;
         let byzantine_weight = self.genesis.byzantine_fraction().times(members);
         let schedule =
             SchedulePosition { batches_before: 0, batches_per_step: 1, total_batches: 1, lr: None };
-        let plan = |exchange| ExchangePlan {
-            exchange,
+        let plan = |round| RoundPlan {
+            round,
             first_step: 0,
             steps,
             size: 0,
             schedule,
-            round_steps: steps,
             sources: Vec::new(),
         };
-        let empty = |plan| ClosedExchange { plan, grows: false, byzantine_weight, updates: vec![] };
-        self.exchanges = numbers.map(plan).map(empty).collect();
-        let (codec, layout) = (format.codec.as_ref(), &format.fragments_of(0)[0].layout);
+        let empty = |plan| ClosedRound { plan, grows: false, byzantine_weight, updates: vec![] };
+        self.rounds = numbers.map(plan).map(empty).collect();
+        let (codec, layout) = (format.codec.as_ref(), format.layout(0));
         let body = self.dir.join("body");
         for index in 0..members {
             let (member, mut file) = (PeerId::from_index(index), File::create(&body)?);
@@ -191,22 +188,22 @@ impl<'a> OverheadBench<'a> {
                 codec::encode_slab(codec, &mut values.to_vec(), &mut bytes);
                 std::io::Write::write_all(&mut file, &bytes)?;
             }
-            for closed in &mut self.exchanges {
-                let exchange = closed.plan.exchange;
-                let header = codec::header(codec, layout, &format.id(exchange, member));
+            for closed in &mut self.rounds {
+                let round = closed.plan.round;
+                let header = codec::header(codec, layout, &format.id(round, member));
                 let hash = self.peers.add_stream(header.chain(File::open(&body)?))?;
                 let update = BlobRef { hash, size_bytes: self.peers.size_bytes(hash).unwrap_or(0) };
-                closed.updates.push(accepted(member, exchange, update));
+                closed.updates.push(accepted(member, round, update));
             }
         }
-        Ok(self.history.add_exchange(&self.exchanges[0], |hash| self.peers.path(hash))?)
+        Ok(self.history.add_round(&self.rounds[0], |hash| self.peers.path(hash))?)
     }
 }
 
-fn accepted(member: PeerId, exchange: u64, update: BlobRef) -> AcceptedUpdate {
+fn accepted(member: PeerId, round: u64, update: BlobRef) -> AcceptedUpdate {
     let receipt = Receipt {
-        exchange,
-        span_start: exchange,
+        round,
+        span_start: round,
         outer_state: Hash([0; 32]),
         arithmetic: Default::default(),
         batches: 1,
@@ -249,8 +246,8 @@ struct NoTraining {
 }
 
 impl InnerTrainer for NoTraining {
-    fn fragments(&self, count: usize) -> Vec<Fragment> {
-        diloco::fragments(&self.dims, count)
+    fn dims(&self) -> &Dims {
+        &self.dims
     }
 
     fn place(&self) -> RankPlace {

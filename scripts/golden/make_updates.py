@@ -4,7 +4,7 @@
 Plain Python, nothing but the standard library. Lines:
   block CODEC K INPUT BYTES       a block of one tensor
   update CODEC K TENSORS INPUT BYTES   a whole update; TENSORS is name:elements,...; the job's identity is 32 bytes
-                                  of 7, the round 258, the fragment 3, the author 32 bytes of 9
+                                  of 7, the round 258, the author 32 bytes of 9
 INPUT is f32 numbers in hexadecimal, or made by a generator: see `generate`.
 """
 
@@ -299,8 +299,8 @@ def encode_block(codec, k, block):
 def encode_update(codec, k, tensors, values):
     spec = bytes([NUMBERS[codec]]) + (struct.pack("<H", k) if codec == "top_k" else b"")
     layout = b"".join(struct.pack("<Q", len(n)) + n.encode() + struct.pack("<Q", e) for n, e in tensors)
-    out = b"NSU2" + bytes([len(spec)]) + spec
-    out += blake3("neuroshard 2025 v1 update layout", layout) + bytes([7] * 32) + struct.pack("<QI", 258, 3)
+    out = b"NSU3" + bytes([len(spec)]) + spec
+    out += blake3("neuroshard 2025 v1 update layout", layout) + bytes([7] * 32) + struct.pack("<Q", 258)
     out += bytes([9] * 32)
     first = 0
     for _, elements in tensors:

@@ -13,7 +13,7 @@ use super::{Clip, Config};
 use crate::codec::{self, Layout, UpdateReader};
 use crate::crypto::Hash;
 use crate::protocol::participant::UpdateKey;
-use crate::protocol::{ClosedExchange, Ledger, UpdateScale};
+use crate::protocol::{ClosedRound, Ledger, UpdateScale};
 
 /// Chooses the coordinates that one node watches. An attacker that knew them would avoid them.
 #[derive(Clone, Copy, Debug)]
@@ -84,18 +84,19 @@ impl DriftSampler {
 #[derive(Debug)]
 pub struct DriftMonitor {
     is_enabled: bool,
-    /// The first exchange that the sums do not include yet.
+    /// The first round that the sums do not include yet.
     next: u64,
-    /// The samples of the updates for that exchange, with their authors' seats.
+    /// The samples of the updates for that round, with their authors' seats.
     pending: BTreeMap<UpdateKey, (u32, UpdateSample)>,
-    fragments: BTreeMap<u64, FragmentSums>,
+    /// `None` before the first update.
+    sums: Option<MemberSums>,
 }
 
-/// The moving sums of one fragment.
+/// The moving sums of all members, for one size of the model.
 #[derive(Debug)]
-struct FragmentSums {
+struct MemberSums {
     layout: Hash,
-    /// The first exchange that counts.
+    /// The first round that counts.
     since: u64,
     /// The `presence` of a member that has counted fully in every round since.
     rounds: f64,
@@ -108,7 +109,7 @@ struct FragmentSums {
 /// The moving sum of one member's scaled samples.
 #[derive(Debug, Default)]
 struct MovingSum {
-    /// The exchange after the last one that it includes.
+    /// The round after the last one that it includes.
     next: u64,
     /// The moving sum of its scales.
     presence: f64,
@@ -127,10 +128,10 @@ impl DriftMonitor {
     /// A monitor without history. Like the chunk cap, it is off with `clip = "none"`.
     pub fn new(config: &Config) -> Self {
         let is_enabled = config.clip != Clip::None;
-        Self { is_enabled, next: 0, pending: BTreeMap::new(), fragments: BTreeMap::new() }
+        Self { is_enabled, next: 0, pending: BTreeMap::new(), sums: None }
     }
 
-    /// Records a valid update, and returns this node's vote if its exchange is open. An update
+    /// Records a valid update, and returns this node's vote if its round is open. An update
     /// that arrives later still counts, so its author gains nothing by delaying it.
     pub fn observe(
         &mut self,
@@ -138,37 +139,36 @@ impl DriftMonitor {
         key: UpdateKey,
         sample: UpdateSample,
     ) -> UpdateScale {
-        // The author may replace its key as soon as the exchange has closed.
+        // The author may replace its key as soon as the round has closed.
         let Some(seat) = ledger.seat_of(&key.author).filter(|_| self.is_enabled) else {
             return UpdateScale::FULL;
         };
         self.follow(ledger);
-        if key.exchange != self.next {
+        if key.round != self.next {
             self.add(ledger, &key, seat, &sample);
             return UpdateScale::FULL;
         }
-        let fragment = key.exchange % ledger.rules().fragments;
-        if self.fragments.get(&fragment).is_none_or(|sums| sums.layout != sample.layout) {
-            self.fragments.insert(fragment, FragmentSums::new(sample.layout, key.exchange));
-        }
-        let scale = self.fragments[&fragment].scale(seat, &sample);
+        self.sums.take_if(|sums| sums.layout != sample.layout);
+        let sums = self.sums.get_or_insert_with(|| MemberSums::new(sample.layout, key.round));
+        let scale = sums.scale(seat, &sample);
         self.pending.insert(key, (seat, sample));
         UpdateScale((scale * f64::from(UpdateScale::FULL.0)).round() as u8)
     }
 
-    /// Accounts for the exchanges that have closed since the last call.
+    /// Accounts for the rounds that have closed since the last call.
     fn follow(&mut self, ledger: &Ledger) {
-        let (open, fragments) = (ledger.open_exchange(), ledger.rules().fragments);
+        let open = ledger.open_round();
         if self.next >= open {
             return;
         }
         // Otherwise the node has skipped history, and the sums are stale.
         if ledger.closed(self.next).is_none() {
-            (self.fragments, self.next) = (BTreeMap::new(), open);
+            self.sums = None;
+            self.next = open;
         }
-        for exchange in std::mem::replace(&mut self.next, open)..open {
-            if let Some(sums) = self.fragments.get_mut(&(exchange % fragments)) {
-                sums.close(ledger, ledger.closed(exchange));
+        for round in std::mem::replace(&mut self.next, open)..open {
+            if let Some(sums) = &mut self.sums {
+                sums.close(ledger, ledger.closed(round));
             }
         }
         for (key, (seat, sample)) in std::mem::take(&mut self.pending) {
@@ -176,7 +176,7 @@ impl DriftMonitor {
         }
     }
 
-    /// Adds an update of a closed exchange with its agreed scale, if it has counted.
+    /// Adds an update of a closed round with its agreed scale, if it has counted.
     fn add(
         &mut self,
         ledger: &Ledger,
@@ -184,27 +184,27 @@ impl DriftMonitor {
         seat: u32,
         sample: &UpdateSample,
     ) -> Option<()> {
-        let (exchange, fragments) = (key.exchange, ledger.rules().fragments);
-        let accepted = ledger.closed(exchange)?.update_from(&key.author)?;
-        let sums = self.fragments.get_mut(&(exchange % fragments))?;
+        let round = key.round;
+        let accepted = ledger.closed(round)?.update_from(&key.author)?;
+        let sums = self.sums.as_mut()?;
         let sum = sums.members.entry(seat).or_default();
-        let is_new = (sums.since.max(sum.next)..self.next).contains(&exchange);
+        let is_new = (sums.since.max(sum.next)..self.next).contains(&round);
         if is_new && sums.layout == sample.layout && UpdateKey::from_accepted(accepted) == *key {
-            let age = (self.next - 1 - exchange) / fragments;
+            let age = self.next - 1 - round;
             sum.add(sample, factor(accepted.scale) * libm::pow(DECAY, age as f64));
-            sum.next = exchange + 1;
+            sum.next = round + 1;
         }
         Some(())
     }
 }
 
-impl FragmentSums {
+impl MemberSums {
     fn new(layout: Hash, since: u64) -> Self {
         Self { layout, since, rounds: 0.0, weights: Vec::new(), members: BTreeMap::new() }
     }
 
-    fn close(&mut self, ledger: &Ledger, closed: Option<&ClosedExchange>) {
-        let counted = closed.into_iter().flat_map(ClosedExchange::counted);
+    fn close(&mut self, ledger: &Ledger, closed: Option<&ClosedRound>) {
+        let counted = closed.into_iter().flat_map(ClosedRound::counted);
         let seats = counted.filter_map(|it| Some((ledger.seat_of(&it.member)?, it.weight)));
         self.weights = seats.collect();
         self.rounds = DECAY * self.rounds + 1.0;
@@ -303,7 +303,7 @@ mod tests {
     fn a_decoy_slab_does_not_hide_the_others() {
         let (layout, job) = (Layout::new([("a", SLAB + SLAB / 7)]), Hash([1; 32]));
         let codec = codec::Config { kind: CodecKind::Sign, k: 1 }.codec().unwrap();
-        let id = UpdateId { job, round: 0, fragment: 0, author: PeerId([2; 32]) };
+        let id = UpdateId { job, round: 0, author: PeerId([2; 32]) };
         let mut values = vec![1e-3; layout.elements()];
         values[SLAB..].fill(1e9);
         let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap();

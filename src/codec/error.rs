@@ -23,7 +23,7 @@ pub enum Error {
          version of this program", .found.escape_ascii(), .expected.escape_ascii()
     )]
     Format { found: [u8; 4], expected: [u8; 4] },
-    /// The update belongs to another job, round, fragment or author, or has another codec.
+    /// The update belongs to another job, round or author, or has another codec.
     #[error("the update is for {field} {found}, not {expected}")]
     Mismatch { field: &'static str, found: String, expected: String },
     /// The update has other tensors.

@@ -15,14 +15,12 @@ pub struct UpdateId {
     pub job: Hash,
     /// The outer round, from 0.
     pub round: u64,
-    /// The fragment of the model, from 0.
-    pub fragment: u32,
     /// The member that computed it, so that nobody can present another's bytes as its own.
     pub author: PeerId,
 }
 
 impl UpdateId {
-    /// The identity of `author`'s update for the same round and fragment.
+    /// The identity of `author`'s update for the same round.
     #[must_use]
     pub fn with_author(&self, author: PeerId) -> Self {
         Self { author, ..*self }
@@ -193,7 +191,7 @@ pub(super) fn check_length(
     }
 }
 
-/// The header: format and version, codec, layout, job, round, fragment, author.
+/// The header: format and version, codec, layout, job, round, author.
 pub fn header(codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<u8> {
     let spec = codec.spec();
     let mut bytes = FORMAT.to_vec();
@@ -202,7 +200,6 @@ pub fn header(codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<u8> {
     bytes.extend(layout.hash().as_bytes());
     bytes.extend(id.job.as_bytes());
     bytes.extend(id.round.to_le_bytes());
-    bytes.extend(id.fragment.to_le_bytes());
     bytes.extend(id.author.0);
     bytes
 }
@@ -244,13 +241,9 @@ pub(super) fn check_header(
     if found != id.job {
         return Err(differs("job", found.to_string(), id.job.to_string()));
     }
-    let number = |bytes: &[u8]| bytes.iter().rev().fold(0, |n, byte| n << 8 | u64::from(*byte));
-    for (field, size, expected) in [("round", 8, id.round), ("fragment", 4, u64::from(id.fragment))]
-    {
-        let found = number(take(size)?);
-        if found != expected {
-            return Err(differs(field, found.to_string(), expected.to_string()));
-        }
+    let found = take(8)?.try_into().map_or(0, u64::from_le_bytes);
+    if found != id.round {
+        return Err(differs("round", found.to_string(), id.round.to_string()));
     }
     let found = PeerId::from(hash(take(32)?));
     if found != id.author {
@@ -263,4 +256,4 @@ pub(super) fn check_header(
 pub const MAX_HEADER_BYTES: usize = 256;
 
 /// `NSU` and the version.
-const FORMAT: [u8; 4] = *b"NSU2";
+const FORMAT: [u8; 4] = *b"NSU3";

@@ -63,15 +63,16 @@ fn fit_length(genesis: &mut Genesis, given: &BTreeSet<String>, mut rounds: u64) 
 /// The published settings are for many rounds.
 fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
     let rounds = genesis.train.steps / genesis.outer.inner_steps.max(1);
-    if rounds < SPARSE_ROUNDS && !given.contains("codec.kind") && !given.contains("codec.k") {
-        genesis.codec.kind = CodecKind::Sign;
+    // Only `top_k` reads `codec.k`.
+    if given.contains("codec.k") && !given.contains("codec.kind") {
+        genesis.codec.kind = CodecKind::TopK;
     }
     let has_momentum = genesis.outer_settings().is_ok_and(|published| published.momentum > 0.0);
     let span_steps = genesis.span_rounds().saturating_mul(genesis.outer.inner_steps);
     let (may_grow, outer) = (genesis.max_growths() > 0, &mut genesis.outer);
     if !given.contains("outer.overlap_steps") && !may_grow && outer.inner_steps >= MIN_OVERLAP_ROUND
     {
-        outer.overlap_steps = outer.inner_steps / outer.fragments.max(1) as u64 / 10;
+        outer.overlap_steps = outer.inner_steps / 10;
     }
     if !given.contains("outer.restart_ramp_steps") {
         // The default is a fifth of the default span (docs/results/diloco.md).
@@ -103,9 +104,9 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         if is_open("weight_decay") {
             optim.weight_decay /= members as f64;
         }
-        let is_whole = genesis.outer.fragments == 1 && genesis.outer.overlap_steps == 0;
+        let has_overlap = genesis.outer.overlap_steps > 0;
         let is_new = !optim::Config::is_resolved(is_open);
-        if genesis.outer.lr.is_none() && is_new && is_whole && members > 1 {
+        if genesis.outer.lr.is_none() && is_new && !has_overlap && members > 1 {
             genesis.outer.lr = Some(OUTER_LR[members - 2]);
         }
     }
@@ -131,9 +132,6 @@ const MEASURED_MEMBERS: usize = 8;
 const OUTER_LR: [f64; MEASURED_MEMBERS - 1] = [1.2, 1.3, 1.4, 1.5, 1.6, 1.6, 1.7];
 /// The number of rounds if the length of the run is not set.
 const DEFAULT_ROUNDS: u64 = 1000;
-/// Sparse updates cost 3% of the loss in 400 rounds, and less than 1% in 1,600; those of one bit a
-/// weight cost 1% (docs/results/diloco.md).
-const SPARSE_ROUNDS: u64 = 800;
 /// An outer momentum of 0.9 costs 6% of the loss in 20 rounds, and 1% in 80
 /// (docs/results/diloco.md).
 const MOMENTUM_ROUNDS: u64 = 100;

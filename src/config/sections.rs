@@ -194,7 +194,15 @@ const REMOVED_KEYS: [(&[&str], &str); 5] = [
     ),
 ];
 
+/// Every genesis file before network version 19 has `outer.fragments`.
+const FRAGMENTS_REMOVED: &str = "removed: every round now sends the whole model. Delete this key. \
+    That changes the hash of a genesis file, so an existing federation needs the program that \
+    founded it; or export its model with that program, and found a new federation from it";
+
 fn unknown_key(sections: &[Section], section: &Section, key: &str) -> String {
+    if (section.name, key) == ("outer", "fragments") {
+        return FRAGMENTS_REMOVED.into();
+    }
     let is_named =
         |(keys, _): &&(&[&str], &str)| keys.contains(&&*format!("{}.{key}", section.name));
     if let Some((_, remedy)) = REMOVED_KEYS.iter().find(is_named) {

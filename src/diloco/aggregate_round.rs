@@ -44,7 +44,7 @@ pub enum Rejection {
     Several,
 }
 
-/// Aggregates the updates `received` for a fragment's round, in any order. Each must have the
+/// Aggregates the updates `received` for a round, in any order. Each must have the
 /// identity `about`, with its sender as the author. Invalid updates are rejected, identically on
 /// all clusters; the others must weigh more than twice `limits.byzantine_weight`.
 pub fn aggregate_round(

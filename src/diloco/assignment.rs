@@ -1,6 +1,6 @@
 //! Which part of the data a cluster trains on.
 
-use crate::protocol::{DataShare, ExchangePlan};
+use crate::protocol::{DataShare, RoundPlan};
 
 /// Slot `peer` of the `peers` slots over which clusters divide the data loader's steps.
 ///
@@ -22,8 +22,8 @@ pub struct StepAssignment {
 }
 
 impl StepAssignment {
-    /// The assignment of a member that reads `batches` of its share of an exchange's data.
-    pub fn new(plan: &ExchangePlan, data: &DataShare, batches: u16) -> Self {
+    /// The assignment of a member that reads `batches` of its share of a round's data.
+    pub fn new(plan: &RoundPlan, data: &DataShare, batches: u16) -> Self {
         let (peer, peers, since) = (data.slot, data.slots, plan.first_step);
         Self { peer, peers, since, first: data.first, batches: batches.into() }
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use rayon::prelude::*;
 
-use super::fragment::SlabGroup;
+use super::partition::SlabGroup;
 use super::{
-    Error, Fragment, InnerTrainer, OuterState, RankPlace, Settings, StepAssignment, scheduled_lr,
+    Error, InnerTrainer, OuterState, Partition, RankPlace, Settings, StepAssignment, scheduled_lr,
 };
 use crate::codec::{self, BLOCK, Codec, UpdateId};
 use crate::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
@@ -17,18 +17,20 @@ use crate::train::{self, PrivateTraining, SpanRate, StepOutcome, StopReasons, Tr
 
 /// A DiLoCo worker, without network or clock.
 ///
-/// A span is [`Self::restart`], and for each exchange [`Self::assign`], its inner steps and
-/// [`Self::contribute`]. [`Self::follow`] takes in an exchange's outer step, `overlap_steps` into
+/// A span is [`Self::restart`], and for each round [`Self::assign`], its inner steps and
+/// [`Self::contribute`]. [`Self::follow`] takes in a round's outer step, `overlap_steps` into
 /// the next one.
 ///
-/// The caller owns the outer state, and passes this rank's slice of every fragment as `outer`.
+/// The caller owns the outer state, and passes this rank's slice of it as `outer`.
 #[derive(Debug)]
 pub struct Cluster<I = Trainer> {
     trainer: I,
     settings: Settings,
     codec: Arc<dyn Codec>,
     job: Hash,
-    parts: Vec<FragmentState>,
+    partition: Partition,
+    /// This rank's slice of what has not been sent yet; empty without error feedback.
+    residual: Vec<f32>,
     span: SpanId,
     /// The inner steps before the span.
     first_step: u64,
@@ -51,20 +53,13 @@ pub struct ClusterSetup<I = Trainer> {
     pub job: Hash,
 }
 
-#[derive(Debug)]
-struct FragmentState {
-    fragment: Fragment,
-    /// This rank's slice of what has not been sent yet; empty without error feedback.
-    residual: Vec<f32>,
-}
-
 impl<I: InnerTrainer> Cluster<I> {
     /// A cluster that is ready for [`Self::restart`].
     pub fn new(setup: ClusterSetup<I>) -> Self {
         let ClusterSetup { trainer, settings, codec, job } = setup;
-        let part = |fragment| FragmentState { fragment, residual: Vec::new() };
         Self {
-            parts: trainer.fragments(settings.fragments).into_iter().map(part).collect(),
+            partition: Partition::new(trainer.dims()),
+            residual: Vec::new(),
             span: SpanId { first: 0, author: PeerId([0; 32]) },
             first_step: 0,
             assignment: StepAssignment::default(),
@@ -77,40 +72,37 @@ impl<I: InnerTrainer> Cluster<I> {
         }
     }
 
-    /// Divides the slabs among the ranks as in these copies of its fragments.
-    pub fn with_fragments(self, fragments: &[Fragment]) -> Self {
-        let part = |it: &Fragment| FragmentState { fragment: it.clone(), residual: Vec::new() };
-        Self { parts: fragments.iter().map(part).collect(), ..self }
+    /// Divides the slabs among the ranks by `partition`, which must be for the trainer's model.
+    pub fn with_partition(self, partition: Partition) -> Self {
+        Self { partition, ..self }
     }
 
     /// Begins `span` after `first_step` inner steps, from the outer weights before its first
-    /// exchange, with zero optimizer state and zero residuals. Nothing that the cluster did before
+    /// round, with zero optimizer state and zero residual. Nothing that the cluster did before
     /// affects it. Collective.
     pub fn restart(
         &mut self,
         span: SpanId,
         first_step: u64,
-        outer: &[OuterState],
+        outer: &OuterState,
     ) -> Result<(), Error> {
         (self.span, self.first_step) = (span, first_step);
         self.trainer.restart(first_step)?;
-        for (part, OuterState { weights, .. }) in self.parts.iter_mut().zip(outer) {
-            part.fragment.write(&mut self.trainer, weights)?;
-            part.residual
-                .resize(if self.codec.uses_error_feedback() { weights.len() } else { 0 }, 0.0);
+        self.load_weights(outer)?;
+        if self.codec.uses_error_feedback() {
+            self.residual.resize(outer.weights.len(), 0.0);
         }
-        self.forget_residuals();
+        self.forget_residual();
         self.execution = execution_hasher(self.job, span);
         Ok(())
     }
 
     /// Overwrites the local weights with the outer ones, outside of a span. Collective.
-    pub fn load_weights(&mut self, outer: &[OuterState]) -> Result<(), Error> {
-        let mut parts = self.parts.iter().zip(outer);
-        Ok(parts.try_for_each(|(part, it)| part.fragment.write(&mut self.trainer, &it.weights))?)
+    pub fn load_weights(&mut self, outer: &OuterState) -> Result<(), Error> {
+        Ok(self.partition.write(&mut self.trainer, &outer.weights)?)
     }
 
-    /// Sets the data and the learning rates of the exchange that begins at `assignment.since`.
+    /// Sets the data and the learning rates of the round that begins at `assignment.since`.
     pub fn assign(&mut self, assignment: StepAssignment, schedule: SchedulePosition) {
         (self.assignment, self.schedule) = (assignment, schedule);
     }
@@ -120,82 +112,74 @@ impl<I: InnerTrainer> Cluster<I> {
         self.settings.ramp(self.first_step, self.steps_done())
     }
 
-    /// Encodes this rank's part of the update of `exchange`, one slab at a time. The parts of all
+    /// Encodes this rank's part of the update of `round`, one slab at a time. The parts of all
     /// ranks, in order, are the update. Collective, but [`Error::NonFinite`] is this rank's alone.
-    pub fn contribute(&mut self, exchange: u64, outer: &[OuterState]) -> Result<Vec<u8>, Error> {
-        let id = self.update_id(exchange);
+    pub fn contribute(&mut self, round: u64, outer: &OuterState) -> Result<Vec<u8>, Error> {
+        let id = self.update_id(round);
         let (mut encoder, mut residual) = self.encoder(&id);
-        self.for_each_delta(id.fragment as usize, outer, |own, delta| {
+        self.for_each_delta(outer, |own, delta| {
             encoder.add(delta, residual.get_mut(own));
         })?;
-        self.parts[id.fragment as usize].residual = residual;
-        encoder.bytes.ok_or(Error::NonFinite { round: id.round })
+        self.residual = residual;
+        encoder.bytes.ok_or(Error::NonFinite { round })
     }
 
-    /// This rank's slice of the pseudo-gradient of a fragment: outer minus local weights. With
+    /// This rank's slice of the pseudo-gradient: outer minus local weights. With
     /// [`Self::contribute_delta`] it replaces [`Self::contribute`], for callers that change it.
     /// Collective.
-    pub fn pseudo_gradient(
-        &self,
-        fragment: usize,
-        outer: &[OuterState],
-    ) -> Result<Vec<f32>, Error> {
-        let mut slice = Vec::with_capacity(outer[fragment].weights.len());
-        self.for_each_delta(fragment, outer, |_, delta| slice.extend_from_slice(delta))?;
+    pub fn pseudo_gradient(&self, outer: &OuterState) -> Result<Vec<f32>, Error> {
+        let mut slice = Vec::with_capacity(outer.weights.len());
+        self.for_each_delta(outer, |_, delta| slice.extend_from_slice(delta))?;
         Ok(slice)
     }
 
     /// Like [`Self::contribute`], from this rank's slice of a pseudo-gradient.
-    pub fn contribute_delta(&mut self, exchange: u64, delta: &mut [f32]) -> Result<Vec<u8>, Error> {
-        let id = self.update_id(exchange);
+    pub fn contribute_delta(&mut self, round: u64, delta: &mut [f32]) -> Result<Vec<u8>, Error> {
+        let id = self.update_id(round);
         let (mut encoder, mut residual) = self.encoder(&id);
-        let part = &mut self.parts[id.fragment as usize];
-        for (_, own) in part.fragment.owned_slabs(self.trainer.place()) {
+        for (_, own) in self.partition.owned_slabs(self.trainer.place()) {
             encoder.add(&mut delta[own.clone()], residual.get_mut(own));
         }
-        part.residual = residual;
-        encoder.bytes.ok_or(Error::NonFinite { round: id.round })
+        self.residual = residual;
+        encoder.bytes.ok_or(Error::NonFinite { round })
     }
 
     /// An encoder, and the residual that it needs, which the caller must put back.
     fn encoder(&mut self, id: &UpdateId) -> (Encoder, Vec<f32>) {
-        let (part, codec) = (&mut self.parts[id.fragment as usize], self.codec.clone());
-        let header = || codec::header(codec.as_ref(), &part.fragment.layout, id);
+        let codec = self.codec.clone();
+        let header = || codec::header(codec.as_ref(), &self.partition.layout, id);
         let bytes = Some(if self.trainer.place().rank == 0 { header() } else { Vec::new() });
         let decay = self.settings.residual_decay as f32;
-        (Encoder { codec, decay, bytes }, std::mem::take(&mut part.residual))
+        (Encoder { codec, decay, bytes }, std::mem::take(&mut self.residual))
     }
 
     /// Calls `visit` with the range and the pseudo-gradient of each of this rank's slabs.
     fn for_each_delta(
         &self,
-        fragment: usize,
-        outer: &[OuterState],
+        outer: &OuterState,
         mut visit: impl FnMut(Range<usize>, &mut [f32]),
     ) -> Result<(), Error> {
-        let (outer, mut slab) = (&outer[fragment].weights, Vec::new());
-        for SlabGroup { ranges, own } in self.parts[fragment].fragment.groups(self.trainer.place())
-        {
+        let mut slab = Vec::new();
+        for SlabGroup { ranges, own } in self.partition.groups(self.trainer.place()) {
             slab.resize(own.len(), 0.0);
             self.trainer.read_ranges(&ranges, &mut slab)?;
-            combine(&mut slab, &outer[own.clone()], |local, outer| outer - local);
+            combine(&mut slab, &outer.weights[own.clone()], |local, outer| outer - local);
             visit(own, &mut slab);
         }
         Ok(())
     }
 
-    /// Follows the outer step that a fragment has just taken. Its local weights become the outer
-    /// ones, or with overlap the mean of both (arXiv:2501.18512, with alpha = 1/2). Collective.
-    pub fn follow(&mut self, fragment: usize, outer: &[OuterState]) -> Result<(), Error> {
-        let (outer, fragment) = (&outer[fragment].weights, &self.parts[fragment].fragment);
+    /// Follows the outer step that has just been taken. The local weights become the outer ones, or
+    /// with overlap the mean of both (arXiv:2501.18512, with alpha = 1/2). Collective.
+    pub fn follow(&mut self, outer: &OuterState) -> Result<(), Error> {
         if self.settings.overlap_steps == 0 {
-            return Ok(fragment.write(&mut self.trainer, outer)?);
+            return self.load_weights(outer);
         }
         let mut slab = Vec::new();
-        for SlabGroup { ranges, own } in fragment.groups(self.trainer.place()) {
+        for SlabGroup { ranges, own } in self.partition.groups(self.trainer.place()) {
             slab.resize(own.len(), 0.0);
             self.trainer.read_ranges(&ranges, &mut slab)?;
-            combine(&mut slab, &outer[own], |local, outer| 0.5 * local + 0.5 * outer);
+            combine(&mut slab, &outer.weights[own], |local, outer| 0.5 * local + 0.5 * outer);
             self.trainer.write_ranges(&ranges, &slab)?;
         }
         Ok(self.trainer.finish_writes()?)
@@ -206,16 +190,14 @@ impl<I: InnerTrainer> Cluster<I> {
         self.trainer.skip(steps);
     }
 
-    /// Zeroes the residuals. Within a span, that is an attack.
-    pub fn forget_residuals(&mut self) {
-        self.parts.iter_mut().for_each(|part| part.residual.fill(0.0));
+    /// Zeroes the residual. Within a span, that is an attack.
+    pub fn forget_residual(&mut self) {
+        self.residual.fill(0.0);
     }
 
-    /// The identity of this cluster's update for `exchange`.
-    pub fn update_id(&self, exchange: u64) -> UpdateId {
-        let (job, fragments) = (self.job, self.parts.len() as u64);
-        let (round, fragment) = (exchange / fragments, (exchange % fragments) as u32);
-        UpdateId { job, round, fragment, author: self.span.author }
+    /// The identity of this cluster's update for `round`.
+    pub fn update_id(&self, round: u64) -> UpdateId {
+        UpdateId { job: self.job, round, author: self.span.author }
     }
 
     /// Inner steps of the run before the next one.
@@ -223,19 +205,14 @@ impl<I: InnerTrainer> Cluster<I> {
         self.trainer.steps_done()
     }
 
-    /// Number of fragments.
-    pub fn fragments(&self) -> usize {
-        self.parts.len()
+    /// The layout of the weights, and the slice of each rank.
+    pub fn partition(&self) -> &Partition {
+        &self.partition
     }
 
-    /// The tensors and layout of a fragment.
-    pub fn fragment(&self, fragment: usize) -> &Fragment {
-        &self.parts[fragment].fragment
-    }
-
-    /// This rank's slice of a fragment's error-feedback residual; empty if the codec has none.
-    pub fn residual(&self, fragment: usize) -> &[f32] {
-        &self.parts[fragment].residual
+    /// This rank's slice of the error-feedback residual; empty if the codec has none.
+    pub fn residual(&self) -> &[f32] {
+        &self.residual
     }
 
     /// The settings.
@@ -316,10 +293,10 @@ impl Cluster {
     pub fn read_residual(&self, tensor: usize, owner: usize) -> Result<Option<Vec<f32>>, Error> {
         let (world, mut whole) = (self.trainer.mesh().world(), Vec::<f32>::new());
         let (me, ranks) = (world.rank(), world.size());
-        let holders = self.parts.iter().flat_map(|part| (0..ranks).map(move |rank| (part, rank)));
-        for (FragmentState { fragment, residual }, rank) in holders {
-            let slabs = fragment.owned_slabs(RankPlace { rank, ranks });
-            let tensor_of = |slab: usize| fragment.tensors[fragment.layout.slabs()[slab].tensor];
+        let Self { partition, residual, .. } = self;
+        for rank in 0..ranks {
+            let slabs = partition.owned_slabs(RankPlace { rank, ranks });
+            let tensor_of = |slab: usize| partition.layout.slabs()[slab].tensor;
             for (_, own) in slabs.filter(|(slab, _)| tensor_of(*slab) == tensor) {
                 let first = whole.len();
                 whole.resize(if me == owner { first + own.len() } else { 0 }, 0.0);

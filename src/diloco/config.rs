@@ -25,13 +25,10 @@ pub struct Config {
     pub momentum: Option<f64>,
     /// Decay of the error-feedback residual before it is added to the next update; 0 to 1.
     pub residual_decay: f64,
-    /// Number of fragments (P), which are exchanged at different times (Streaming DiLoCo); 1 to the
-    /// number of layers.
-    pub fragments: usize,
-    /// Inner steps (tau) between a fragment's update and its outer step, which overlap the exchange
-    /// with training. The local weights then move halfway to the outer ones. Below `inner_steps /
-    /// fragments`. For rounds of 30 steps or more, `genesis new` writes a tenth of that, or with
-    /// `--mbit` enough for the transfers, unless the model may grow.
+    /// Inner steps (tau) between an update and its outer step, so that transfers overlap with
+    /// training. The local weights then move halfway to the outer ones. Below `inner_steps`. For
+    /// rounds of 30 steps or more, `genesis new` writes a tenth of that, or with `--mbit` enough
+    /// for the transfers, unless the model may grow.
     pub overlap_steps: u64,
     /// Inner steps over which AdamW's learning rate rises linearly at the start of a span, when its
     /// moments have been reset. `genesis new` limits the default to a fifth of a span. 0: no ramp.
@@ -58,7 +55,6 @@ impl Default for Config {
             lr: None,
             momentum: None,
             residual_decay: 0.95,
-            fragments: 1,
             overlap_steps: 0,
             restart_ramp_steps: 40,
         }

@@ -1,6 +1,6 @@
 //! The trainer interface of the outer loop.
 
-use super::{Fragment, fragments};
+use crate::model::Dims;
 use crate::train;
 use crate::train::{Trainer, WeightRange};
 
@@ -8,8 +8,8 @@ use crate::train::{Trainer, WeightRange};
 ///
 /// [`Trainer`] is the real one. Benchmarks of the outer loop have one that does not train.
 pub trait InnerTrainer {
-    /// The `count` fragments that its tensors are exchanged in.
-    fn fragments(&self, count: usize) -> Vec<Fragment>;
+    /// The dimensions of its model.
+    fn dims(&self) -> &Dims;
 
     /// This rank's place among the trainer's ranks.
     fn place(&self) -> RankPlace {
@@ -37,8 +37,7 @@ pub trait InnerTrainer {
     fn restart(&mut self, steps: u64) -> Result<(), train::Error>;
 }
 
-/// One of several ranks, each of which owns a [slice](crate::codec::Layout::slice) of every
-/// fragment.
+/// One of several ranks, each of which owns a [slice](crate::codec::Layout::slice) of the weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankPlace {
     /// This rank, from 0.
@@ -53,8 +52,8 @@ impl RankPlace {
 }
 
 impl InnerTrainer for Trainer {
-    fn fragments(&self, count: usize) -> Vec<Fragment> {
-        fragments(&self.plan().dims, count)
+    fn dims(&self) -> &Dims {
+        &self.plan().dims
     }
 
     fn place(&self) -> RankPlace {

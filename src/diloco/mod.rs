@@ -1,5 +1,5 @@
-//! The outer loop between clusters: DiLoCo (Douillard et al. 2023, arXiv:2311.08105), optionally in
-//! fragments and overlapped with training (Streaming DiLoCo, arXiv:2501.18512).
+//! The outer loop between clusters: DiLoCo (Douillard et al. 2023, arXiv:2311.08105), optionally
+//! overlapped with training (as in Streaming DiLoCo, arXiv:2501.18512).
 //!
 //! A [`Cluster`] takes `inner_steps` steps from the outer weights and sends the pseudo-gradient
 //! (old minus new). [`aggregate_round`] combines the updates, and the [`OuterState`] moves by the
@@ -16,9 +16,9 @@ mod assignment;
 mod cluster;
 mod config;
 mod error;
-mod fragment;
 mod inner;
 mod outer;
+mod partition;
 mod settings;
 
 pub use aggregate_round::{AggregatedRound, Received, Rejection, aggregate_round};
@@ -26,7 +26,7 @@ pub use assignment::StepAssignment;
 pub use cluster::{Cluster, ClusterSetup, execution_hasher};
 pub use config::{Config, Optimizer};
 pub use error::Error;
-pub use fragment::{Fragment, fragments, weights_layout};
 pub use inner::{InnerTrainer, RankPlace};
 pub use outer::OuterState;
-pub use settings::{Settings, scheduled_lr};
+pub use partition::{Partition, weights_layout};
+pub use settings::{Settings, lr_sum, scheduled_lr};

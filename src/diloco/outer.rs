@@ -5,7 +5,7 @@ use rayon::prelude::*;
 use super::{Optimizer, Settings};
 use crate::codec::BLOCK;
 
-/// Consecutive elements of a fragment's outer state, which all clusters share: one rank's slice, a
+/// Consecutive elements of the outer state, which all clusters share: one rank's slice, a
 /// single slab, or all of it.
 ///
 /// A pseudo-gradient is old minus new, `outer - local`: a gradient, in that subtracting it moves

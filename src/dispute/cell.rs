@@ -60,10 +60,10 @@ pub(super) trait Operands {
     fn kernels(&self) -> Arc<dyn Kernels>;
     /// A window, as a matrix in host memory.
     fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error>;
-    /// Flat elements of a tensor of the outer weights before an exchange of the span.
+    /// Flat elements of a tensor of the outer weights before a round of the span.
     fn outer_weights(
         &mut self,
-        exchange: usize,
+        round: usize,
         tensor: usize,
         elements: Range<usize>,
     ) -> Result<Vec<f32>, Error>;

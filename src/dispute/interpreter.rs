@@ -43,7 +43,7 @@ pub struct InterpreterSetup<'a> {
     pub kernels: Arc<dyn Kernels>,
     /// The training data.
     pub loader: &'a Loader,
-    /// The closed exchanges from `snapshot` on.
+    /// The closed rounds from `snapshot` on.
     pub history: &'a History,
     /// The snapshot from which the outer weights derive; 0: the initial state.
     pub snapshot: u64,
@@ -57,7 +57,7 @@ pub struct Interpreter<'a> {
     state: TraceState,
     /// The outputs of the current cell, and the slots that it has read.
     values: BTreeMap<Source, Arc<Tensor>>,
-    /// The outer weights that were read last, with their exchange.
+    /// The outer weights that were read last, with their round.
     outer: Option<(usize, OuterReader)>,
     /// The openings of everything that is read, while a proof is made.
     witness: Option<Vec<u8>>,
@@ -207,17 +207,17 @@ impl Operands for Interpreter<'_> {
 
     fn outer_weights(
         &mut self,
-        exchange: usize,
+        round: usize,
         tensor: usize,
         elements: Range<usize>,
     ) -> Result<Vec<f32>, Error> {
         let InterpreterSetup { program, history, snapshot, .. } = self.setup;
-        let (_, reader) = match self.outer.take().filter(|(read, _)| *read == exchange) {
+        let (_, reader) = match self.outer.take().filter(|(read, _)| *read == round) {
             Some(outer) => self.outer.insert(outer),
             None => {
-                let number = program.span.exchanges[exchange].plan.exchange;
+                let number = program.span.rounds[round].plan.round;
                 let reader = OuterReader::new(&program.span.setup, history, snapshot, number)?;
-                self.outer.insert((exchange, reader))
+                self.outer.insert((round, reader))
             }
         };
         if let Some(witness) = &mut self.witness {

@@ -24,7 +24,7 @@ pub struct SpanProgress {
     pub spike_detector: Vec<u64>,
     /// The state of the hash behind the execution key.
     pub execution: Vec<u8>,
-    /// The bits of the losses in the current exchange.
+    /// The bits of the losses in the current round.
     pub losses: Vec<u32>,
     /// Whether a step was not finite. No later step changes anything.
     pub has_diverged: bool,
@@ -57,7 +57,7 @@ impl SpanProgress {
         losses: &LossSums,
         squares: &GradientSquares,
     ) -> Result<Option<AppliedStep>, Error> {
-        self.losses.truncate(step.within_exchange);
+        self.losses.truncate(step.within_round);
         let divisor = losses.targets.max(1) as f64;
         let rescale = (step.batches as u64 * plan.tokens_per_step) as f64 / divisor;
         let loss = tree_sum(&Vec::from_iter(losses.shards.iter().map(|it| f64::from_bits(*it))));

@@ -42,7 +42,7 @@ impl Cell<'_> {
         }
         self.add_record("the initial statistics and execution key", Slot::Progress, move |_| {
             let mut detector = LossSpikeDetector::new(0.0, 0);
-            detector.add_skipped(program.span.exchanges[0].plan.first_step);
+            detector.add_skipped(program.span.rounds[0].plan.first_step);
             Ok(SpanProgress {
                 spike_detector: detector.to_words(),
                 execution: execution_hasher(program.span.federation, program.span.id).to_bytes(),
@@ -52,10 +52,9 @@ impl Cell<'_> {
         });
     }
 
-    /// Takes in the outer step before an exchange.
-    pub(super) fn follow(&mut self, exchange: usize, tensor: usize) {
-        let (outer, local) =
-            (self.outer_weights(exchange, tensor), self.load(Slot::Weight(tensor)));
+    /// Takes in the outer step before a round.
+    pub(super) fn follow(&mut self, round: usize, tensor: usize) {
+        let (outer, local) = (self.outer_weights(round, tensor), self.load(Slot::Weight(tensor)));
         let new = match self.program.span.settings.overlap_steps {
             0 => outer,
             _ => self
@@ -70,10 +69,9 @@ impl Cell<'_> {
     }
 
     /// Encodes the pseudo-gradient of a tensor, and appends it to the update.
-    pub(super) fn encode(&mut self, exchange: usize, tensor: usize) {
+    pub(super) fn encode(&mut self, round: usize, tensor: usize) {
         let (program, codec) = (self.program, &*self.program.span.setup.format().codec);
-        let (outer, local) =
-            (self.outer_weights(exchange, tensor), self.load(Slot::Weight(tensor)));
+        let (outer, local) = (self.outer_weights(round, tensor), self.load(Slot::Weight(tensor)));
         let mut delta =
             self.zip("the pseudo-gradient", [outer, local], |outer, local| outer - local);
         if codec.uses_error_feedback() {
@@ -103,24 +101,20 @@ impl Cell<'_> {
             }
             Ok(crop(&out, &held, window))
         });
-        self.append_blocks(exchange, tensor, blocks);
+        self.append_blocks(round, tensor, blocks);
     }
 
     /// Hashes some blocks at a time, which bounds the size of a proof.
-    fn append_blocks(&mut self, exchange: usize, tensor: usize, blocks: Value) {
+    fn append_blocks(&mut self, round: usize, tensor: usize, blocks: Value) {
         let (program, Format { rows: count, columns, .. }) = (self.program, blocks.format);
         let mut update = self.load(Slot::Update);
-        if program.fragment(exchange).tensors[0] == tensor {
+        if tensor == 0 {
             update = self.add_record("the header of its update", Slot::Update, move |_| {
                 let (format, mut hasher) =
                     (program.span.setup.format(), ResumableHasher::new(None));
-                let id = format
-                    .id(program.span.exchanges[exchange].plan.exchange, program.span.id.author);
-                hasher.update(&codec::header(
-                    &*format.codec,
-                    &program.fragment(exchange).layout,
-                    &id,
-                ));
+                let plan = &program.span.rounds[round].plan;
+                let id = format.id(plan.round, program.span.id.author);
+                hasher.update(&codec::header(&*format.codec, format.layout(plan.size.into()), &id));
                 Ok(UpdateHash { hasher: hasher.to_bytes(), is_finite: true })
             });
         }
@@ -143,10 +137,10 @@ impl Cell<'_> {
         }
     }
 
-    /// Ends an exchange. After the last, the state is nothing but the result for its receipt.
-    pub(super) fn finish_exchange(&mut self, exchange: usize) {
+    /// Ends a round. After the last, the state is nothing but the result for its receipt.
+    pub(super) fn finish_round(&mut self, round: usize) {
         let (program, update) = (self.program, self.take(Slot::Update));
-        if exchange + 1 < program.span.exchanges.len() {
+        if round + 1 < program.span.rounds.len() {
             return;
         }
         let progress = self.load(Slot::Progress);
@@ -159,7 +153,7 @@ impl Cell<'_> {
                 true => ResumableHasher::from_bytes(None, &hasher),
                 false => ResumableHasher::new(None),
             };
-            let steps = program.span.exchanges[exchange].plan.steps as usize;
+            let steps = program.span.rounds[round].plan.steps as usize;
             losses.resize(steps, losses.last().copied().unwrap_or(0));
             let key = SigningKey::from_secret(key_hasher(&execution).finish().as_bytes());
             Ok(WorkResult {
@@ -171,11 +165,11 @@ impl Cell<'_> {
         });
     }
 
-    fn outer_weights(&mut self, exchange: usize, tensor: usize) -> Value {
+    fn outer_weights(&mut self, round: usize, tensor: usize) -> Value {
         let format = self.program.format(Slot::Weight(tensor));
         self.add("its copy of the outer weights", format, move |io, window| {
             let held = Window::new(window.rows.clone(), 0..format.columns);
-            let rows = io.outer_weights(exchange, tensor, format.elements_in(&window.rows))?;
+            let rows = io.outer_weights(round, tensor, format.elements_in(&window.rows))?;
             Ok(crop(&Tensor::from_slice(&rows, &held.shape()), &held, window))
         })
     }

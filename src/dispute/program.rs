@@ -8,17 +8,17 @@ use super::cell::Cell;
 use super::model::{MicroBatchCell, MicroBatchIndex};
 use super::value::Format;
 use crate::crypto::{Hash, ResumableHasher};
-use crate::diloco::{Fragment, Settings, StepAssignment, scheduled_lr};
+use crate::diloco::{Settings, StepAssignment, scheduled_lr};
 use crate::genesis::Genesis;
 use crate::history::OuterSetup;
 use crate::model::Params;
-use crate::protocol::{ClaimedExchange, MAX_BATCHES, MAX_SPAN_EXCHANGES, SpanId, Transcript};
+use crate::protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
 use crate::tensor::DType;
 use crate::train::{Plan, SpanRate};
 
 /// The computation that a dispute is about: a span up to the challenged receipt.
 ///
-/// A span's *stages* are the start, then for each exchange its inner steps and its encoding. A
+/// A span's *stages* are the start, then for each round its inner steps and its encoding. A
 /// trainer can stop between any two of them.
 #[derive(Debug)]
 pub struct TraceProgram {
@@ -39,8 +39,8 @@ pub(super) struct Span {
     pub settings: Settings,
     pub federation: Hash,
     pub id: SpanId,
-    pub exchanges: Vec<ClaimedExchange>,
-    /// The first stage of each exchange, and then the number of stages.
+    pub rounds: Vec<ClaimedRound>,
+    /// The first stage of each round, and then the number of stages.
     first_stages: Vec<usize>,
 }
 
@@ -84,33 +84,33 @@ pub enum Slot {
 pub(super) struct StepSpec {
     /// The inner steps of the run before it.
     pub done: u64,
-    /// Those of its exchange.
-    pub within_exchange: usize,
+    /// Those of its round.
+    pub within_round: usize,
     pub batches: usize,
     /// The loader step of its first batch.
     pub loader_step: u64,
     pub rate: SpanRate,
 }
 
-/// Exchanges are counted from the span's first.
+/// Rounds are counted from the span's first.
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Start,
-    Step { exchange: usize, step: usize },
-    Encode { exchange: usize },
+    Step { round: usize, step: usize },
+    Encode { round: usize },
 }
 
 impl TraceProgram {
     /// The program of a dispute in a federation.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the ledger could not have accepted these exchanges as a public span.
+    /// [`Error::Invalid`] if the ledger could not have accepted these rounds as a public span.
     pub fn new(genesis: &Genesis, transcript: &Transcript) -> Result<Self, Error> {
-        let (span, exchanges) = (transcript.id.span, transcript.exchanges.clone());
-        let first = exchanges.first().filter(|_| is_span(span, &exchanges));
-        let first = first.ok_or(Error::Invalid("its exchanges are not a span"))?;
+        let (span, rounds) = (transcript.id.span, transcript.rounds.clone());
+        let first = rounds.first().filter(|_| is_span(span, &rounds));
+        let first = first.ok_or(Error::Invalid("its rounds are not a span"))?;
         let plan = genesis.member_plan(first.receipt.arithmetic, first.plan.size)?;
-        let steps = || exchanges.iter().map(|exchange| exchange.plan.steps as usize);
+        let steps = || rounds.iter().map(|round| round.plan.steps as usize);
         let mut first_stages = vec![1];
         steps()
             .for_each(|steps| first_stages.push(first_stages[first_stages.len() - 1] + steps + 1));
@@ -120,7 +120,7 @@ impl TraceProgram {
             settings: genesis.outer_settings()?,
             federation: genesis.hash(),
             id: span,
-            exchanges,
+            rounds,
             first_stages,
         };
         let mut tensors = Vec::new();
@@ -135,20 +135,20 @@ impl TraceProgram {
 
     /// The number of stages.
     pub fn stages(&self) -> usize {
-        self.span.first_stages[self.span.exchanges.len()]
+        self.span.first_stages[self.span.rounds.len()]
     }
 
     /// The number of cells in a stage.
     pub fn cells(&self, stage: usize) -> usize {
         match self.stage(stage) {
             Stage::Start => self.tensors.len(),
-            Stage::Step { exchange, step } => {
-                self.followed(exchange, step).len()
-                    + self.pass_cells(&self.step_spec(exchange, step))
+            Stage::Step { round, step } => {
+                self.follow_cells(round, step)
+                    + self.pass_cells(&self.step_spec(round, step))
                     + 2 * self.tensors.len()
                     + 1
             }
-            Stage::Encode { exchange } => self.fragment(exchange).tensors.len() + 1,
+            Stage::Encode { .. } => self.tensors.len() + 1,
         }
     }
 
@@ -177,13 +177,13 @@ impl TraceProgram {
 
     /// Such as `step 12 (round 1)`.
     pub(super) fn stage_name(&self, stage: usize) -> String {
-        let round = |exchange: usize| self.span.exchanges[exchange].plan.exchange;
+        let number = |round: usize| self.span.rounds[round].plan.round;
         match self.stage(stage) {
-            Stage::Start => format!("the start of round {}", round(0)),
-            Stage::Step { exchange, step } => {
-                format!("step {} of round {}", step + 1, round(exchange))
+            Stage::Start => format!("the start of round {}", number(0)),
+            Stage::Step { round, step } => {
+                format!("step {} of round {}", step + 1, number(round))
             }
-            Stage::Encode { exchange } => format!("the end of round {}", round(exchange)),
+            Stage::Encode { round } => format!("the end of round {}", number(round)),
         }
     }
 
@@ -195,33 +195,31 @@ impl TraceProgram {
                 cell = for_tensor(index);
                 cell.start(index);
             }
-            Stage::Step { exchange, step } => return self.step_cell(exchange, step, index),
-            Stage::Encode { exchange } => match self.fragment(exchange).tensors.get(index) {
-                Some(&tensor) => {
-                    cell = for_tensor(tensor);
-                    cell.encode(exchange, tensor);
-                }
-                None => {
-                    cell = Cell::new(self, String::new());
-                    cell.finish_exchange(exchange);
-                }
-            },
+            Stage::Step { round, step } => return self.step_cell(round, step, index),
+            Stage::Encode { round } if index < self.tensors.len() => {
+                cell = for_tensor(index);
+                cell.encode(round, index);
+            }
+            Stage::Encode { round } => {
+                cell = Cell::new(self, String::new());
+                cell.finish_round(round);
+            }
         }
         cell
     }
 
     /// A step follows the outer step if that is due, runs its micro-batches, measures each
     /// gradient, decides, and updates each weight.
-    fn step_cell(&self, exchange: usize, step: usize, index: usize) -> Cell<'_> {
-        let (followed, count) = (self.followed(exchange, step), self.tensors.len());
+    fn step_cell(&self, round: usize, step: usize, index: usize) -> Cell<'_> {
+        let count = self.tensors.len();
         let for_tensor = |tensor: usize| Cell::new(self, self.tensors[tensor].0.clone());
         let mut cell;
-        let Some(index) = index.checked_sub(followed.len()) else {
-            cell = for_tensor(followed[index]);
-            cell.follow(exchange, followed[index]);
+        let Some(index) = index.checked_sub(self.follow_cells(round, step)) else {
+            cell = for_tensor(index);
+            cell.follow(round, index);
             return cell;
         };
-        let spec = self.step_spec(exchange, step);
+        let spec = self.step_spec(round, step);
         let Some(index) = index.checked_sub(self.pass_cells(&spec)) else {
             return self.pass_cell(&spec, index);
         };
@@ -270,39 +268,36 @@ impl TraceProgram {
         Cell { name: format!("{name} of micro-batch {number}"), ..builder.cell }
     }
 
-    fn step_spec(&self, exchange: usize, step: usize) -> StepSpec {
+    fn step_spec(&self, round: usize, step: usize) -> StepSpec {
         let span = &self.span;
-        let ClaimedExchange { plan, data, receipt } = &span.exchanges[exchange];
+        let ClaimedRound { plan, data, receipt } = &span.rounds[round];
         let done = plan.first_step + step as u64;
         let rate = SpanRate {
             lr: scheduled_lr(&self.plan, &plan.schedule, step as u64),
-            adamw_factor: span.settings.ramp(span.exchanges[0].plan.first_step, done),
+            adamw_factor: span.settings.ramp(span.rounds[0].plan.first_step, done),
         };
         let loader_step = StepAssignment::new(plan, data, receipt.batches).loader_step(done);
         let (loader_step, batches) = (loader_step.unwrap_or(u64::MAX), receipt.batches.into());
-        StepSpec { done, within_exchange: step, batches, loader_step, rate }
+        StepSpec { done, within_round: step, batches, loader_step, rate }
     }
 
     fn stage(&self, stage: usize) -> Stage {
         let span = &self.span;
-        let Some(exchange) = span.first_stages.partition_point(|it| *it <= stage).checked_sub(1)
+        let Some(round) = span.first_stages.partition_point(|it| *it <= stage).checked_sub(1)
         else {
             return Stage::Start;
         };
-        match stage + 1 == span.first_stages[exchange + 1] {
-            true => Stage::Encode { exchange },
-            false => Stage::Step { exchange, step: stage - span.first_stages[exchange] },
+        match stage + 1 == span.first_stages[round + 1] {
+            true => Stage::Encode { round },
+            false => Stage::Step { round, step: stage - span.first_stages[round] },
         }
     }
 
-    /// The tensors that follow the previous exchange's outer step before this inner step.
-    fn followed(&self, exchange: usize, step: usize) -> &[usize] {
-        let due = || self.span.settings.follow_step(self.span.exchanges[exchange].plan.steps);
-        if exchange > 0 && step as u64 == due() {
-            &self.fragment(exchange - 1).tensors
-        } else {
-            &[]
-        }
+    /// The cells that follow the previous round's outer step before this inner step: one for
+    /// each tensor, or none.
+    fn follow_cells(&self, round: usize, step: usize) -> usize {
+        let due = self.span.settings.follow_step(self.span.rounds[round].plan.steps);
+        if round > 0 && step as u64 == due { self.tensors.len() } else { 0 }
     }
 
     /// The cells of all micro-batches of a step.
@@ -312,12 +307,6 @@ impl TraceProgram {
 
     pub(super) fn micro_batches_per_shard(&self) -> usize {
         self.plan.grad_accum_steps / self.plan.parallel.shards
-    }
-
-    pub(super) fn fragment(&self, exchange: usize) -> &Fragment {
-        let plan = &self.span.exchanges[exchange].plan;
-        let fragments = self.span.setup.format().fragments_of(plan.size.into());
-        &fragments[(plan.exchange % fragments.len() as u64) as usize]
     }
 
     /// The tensor index of the LM head's gradient. A tied head has one after all weights.
@@ -377,20 +366,20 @@ impl TraceProgram {
     }
 }
 
-/// Whether the ledger could have accepted these exchanges as a public member's span.
-fn is_span(span: SpanId, exchanges: &[ClaimedExchange]) -> bool {
-    let is_valid = |(index, ClaimedExchange { plan, receipt, .. }): (usize, &ClaimedExchange)| {
-        span.first.checked_add(index as u64) == Some(plan.exchange)
+/// Whether the ledger could have accepted these rounds as a public member's span.
+fn is_span(span: SpanId, rounds: &[ClaimedRound]) -> bool {
+    let is_valid = |(index, ClaimedRound { plan, receipt, .. }): (usize, &ClaimedRound)| {
+        span.first.checked_add(index as u64) == Some(plan.round)
             && plan.is_plausible()
-            && (receipt.exchange, receipt.span_start) == (plan.exchange, span.first)
-            && receipt.arithmetic == exchanges[0].receipt.arithmetic
+            && (receipt.round, receipt.span_start) == (plan.round, span.first)
+            && receipt.arithmetic == rounds[0].receipt.arithmetic
             && (1..=MAX_BATCHES).contains(&receipt.batches)
             && receipt.result.losses.len() as u64 == plan.steps
             && receipt.result.execution_key.is_some()
     };
-    exchanges.len() as u64 <= MAX_SPAN_EXCHANGES
-        && exchanges.iter().enumerate().all(is_valid)
-        && exchanges.windows(2).all(|pair| pair[1].plan.continues(&pair[0].plan))
+    rounds.len() as u64 <= MAX_SPAN_ROUNDS
+        && rounds.iter().enumerate().all(is_valid)
+        && rounds.windows(2).all(|pair| pair[1].plan.continues(&pair[0].plan))
 }
 
 /// More than the fixed part of any record.

@@ -20,7 +20,7 @@ use crate::genesis::Genesis;
 use crate::history::{OuterOpening, SequenceOpening};
 use crate::model::Dims;
 use crate::ops::Kernels;
-use crate::protocol::{ClaimedExchange, Transcript, WorkResult};
+use crate::protocol::{ClaimedRound, Transcript, WorkResult};
 use crate::tensor::Tensor;
 
 /// A self-contained proof that the author of a span signed a false claim.
@@ -255,29 +255,29 @@ impl Operands for Judge<'_> {
 
     fn outer_weights(
         &mut self,
-        exchange: usize,
+        round: usize,
         tensor: usize,
         elements: Range<usize>,
     ) -> Result<Vec<f32>, Error> {
         let opening = OuterOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
-        let ClaimedExchange { plan, receipt, .. } = &self.program.span.exchanges[exchange];
+        let ClaimedRound { plan, receipt, .. } = &self.program.span.rounds[round];
         let setup = &self.program.span.setup;
         let weights =
-            opening.verify(setup, plan.exchange, plan.size, receipt.outer_state, tensor, elements);
+            opening.verify(setup, plan.round, plan.size, receipt.outer_state, tensor, elements);
         weights.ok_or(Error::Invalid("its outer weights are not those that the receipt names"))
     }
 
     fn sequence(&mut self, step: u64, index: usize) -> Result<Batch, Error> {
         let opening =
             SequenceOpening::deserialize(&mut self.witness).map_err(|_| Error::TRUNCATED)?;
-        let sources = &self.program.span.exchanges[0].plan.sources;
+        let sources = &self.program.span.rounds[0].plan.sources;
         let batch = opening.verify(self.genesis, sources, step, index);
         batch.ok_or(Error::Invalid("its tokens are not those of the dataset"))
     }
 }
 
 /// The format and its version.
-const TAG: &[u8] = b"neuroshard fraud proof 1\n";
+const TAG: &[u8] = b"neuroshard fraud proof 2\n";
 const MAX_LAYERS: usize = 4096;
 /// Of all sizes through which a model can grow, together.
 const MAX_PARAMETERS: f64 = 4e12;

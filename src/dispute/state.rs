@@ -155,8 +155,8 @@ impl TraceProgram {
 
     /// The result that the author of a span claims.
     pub fn claim(&self) -> &WorkResult {
-        let exchanges = &self.span.exchanges;
-        &exchanges[exchanges.len() - 1].receipt.result
+        let rounds = &self.span.rounds;
+        &rounds[rounds.len() - 1].receipt.result
     }
 
     /// The most memory that a [`TraceState`] needs, apart from one micro-batch's activations.

@@ -1,29 +1,18 @@
-//! Fits the codec, rounds, spans and snapshots of a new federation to its slowest member.
+//! Fits the rounds, spans and snapshots of a new federation to its slowest member.
 
 use super::{Genesis, MIN_OVERLAP_ROUND, RoundTimes, TrafficForecast};
 use crate::validation::ValidationErrors;
 
 /// The settings for a member with this bandwidth and throughput, as `key=value`. `load` returns the
-/// genesis file with some defaults (TOML) below the user's settings, and such settings above them.
-pub fn fit_rounds<E: From<ValidationErrors> + From<toml::ser::Error>>(
+/// genesis file with such settings above the user's.
+pub fn fit_rounds<E: From<ValidationErrors>>(
     bits_per_s: f64,
     tokens_per_s: f64,
-    load: impl Fn(&'static str, &[String]) -> Result<Genesis, E>,
+    load: impl Fn(&[String]) -> Result<Genesis, E>,
 ) -> Result<Vec<String>, E> {
-    let with_codec = |default| {
-        let mut genesis = load(default, &[])?;
-        let times = RoundTimes::new(&genesis, bits_per_s, tokens_per_s)?;
-        let steps = times.inner_steps();
-        let codec = toml::Value::try_from(genesis.codec.kind)?;
-        let settings = vec![format!("codec.kind={codec}"), format!("outer.inner_steps={steps}")];
-        // An error, such as a train.steps that is no multiple, matters only for the winner.
-        genesis.outer.inner_steps = steps;
-        let genesis = load("", &settings).unwrap_or(genesis);
-        Ok::<_, E>((times.loss_penalty(&genesis), settings))
-    };
-    let (sign, sparse) = (with_codec("codec.kind = 'sign'")?, with_codec("codec.kind = 'top_k'")?);
-    let mut settings = if sparse.0 < sign.0 { sparse.1 } else { sign.1 };
-    let genesis = load("", &settings)?;
+    let steps = RoundTimes::new(&load(&[])?, bits_per_s, tokens_per_s)?.inner_steps();
+    let mut settings = vec![format!("outer.inner_steps={steps}")];
+    let genesis = load(&settings)?;
     settings.extend(timing(&genesis, bits_per_s, tokens_per_s)?);
     Ok(settings)
 }
@@ -36,13 +25,15 @@ fn timing(
 ) -> Result<Vec<String>, ValidationErrors> {
     let (traffic, federation) = (TrafficForecast::new(genesis)?, &genesis.federation);
     let times = RoundTimes::new(genesis, bits_per_s, tokens_per_s)?;
-    let (compute_s, exchange_s) = (times.compute_s(genesis), times.exchange_s);
+    let compute_s = times.compute_s(genesis);
+    let sync_s = times.sync_s;
     let rounds = traffic.snapshot_rounds(bits_per_s, compute_s).max(federation.snapshot_rounds);
-    let round_s = (compute_s + exchange_s + times.host_s).ceil().min(MAX_ROUND_S);
-    if exchange_s > compute_s {
+    let round_s = (compute_s + sync_s + times.host_s).ceil().min(MAX_ROUND_S);
+    if sync_s > compute_s {
         tracing::warn!(
-            "a round computes for {compute_s:.0} s, but its exchange takes {exchange_s:.0} s, so \
-             trainers will wait much of the time; use a larger train.batch_sequences"
+            "a round computes for {compute_s:.0} s, but synchronizes for {sync_s:.0} s, so \
+             trainers will wait much of the time; use a larger train.batch_sequences, or a codec \
+             with smaller updates (docs/SCALING.md)"
         );
     }
     let mut settings = vec![

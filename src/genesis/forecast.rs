@@ -6,11 +6,11 @@ use super::Genesis;
 use crate::codec::{BLOCK, Codec, Codes};
 use crate::crypto::Hash;
 use crate::parallel::{HostState, TrainingJob};
-use crate::protocol::{MAX_SPAN_EXCHANGES, StorageBounds};
+use crate::protocol::{MAX_SPAN_ROUNDS, StorageBounds};
 use crate::rng::{Address, Purpose, fill_normal};
 use crate::validation::ValidationErrors;
 
-/// The latency of an exchange's blocks, measured with four members on one machine (protocol 1).
+/// The latency of a round's blocks, measured with four members on one machine (protocol 1).
 const BLOCKS_S: f64 = 0.7;
 
 /// A node's memory apart from its peers and the ledger (docs/results/federation-costs.md).
@@ -23,9 +23,7 @@ const BYTES_PER_MEMBER: u64 = 2_000_000;
 pub struct TrafficForecast {
     /// Number of members.
     pub members: u64,
-    /// Exchanges in a round.
-    pub fragments: u64,
-    /// One member's updates for all fragments.
+    /// One member's update.
     pub update_bytes: u64,
     /// A snapshot of the outer state: the weights, and the outer momentum if there is one.
     pub snapshot_bytes: u64,
@@ -37,7 +35,6 @@ impl TrafficForecast {
         let (outer, parameters) = (genesis.outer_settings()?, genesis.model.dims()?.parameters());
         Ok(Self {
             members: genesis.members.len() as u64,
-            fragments: outer.fragments as u64,
             update_bytes: usual_update_bytes(genesis.codec.codec()?.as_ref(), parameters),
             snapshot_bytes: parameters.saturating_mul(if outer.momentum > 0.0 { 8 } else { 4 }),
         })
@@ -48,10 +45,10 @@ impl TrafficForecast {
         self.members.saturating_sub(1).saturating_mul(self.update_bytes)
     }
 
-    /// The seconds that the exchanges of a round take, given a member's bandwidth in bits per
+    /// The seconds that the transfers of a round take, given a member's bandwidth in bits per
     /// second in each direction.
     pub fn transfer_s(&self, bits_per_s: f64) -> f64 {
-        8.0 * self.round_bytes() as f64 / bits_per_s + BLOCKS_S * self.fragments as f64
+        8.0 * self.round_bytes() as f64 / bits_per_s + BLOCKS_S
     }
 
     /// The rounds, of `compute_s` seconds plus transfers, that a joiner needs to download a
@@ -60,7 +57,7 @@ impl TrafficForecast {
     pub fn snapshot_rounds(&self, bits_per_s: f64, compute_s: f64) -> u64 {
         let download_s = 8.0 * self.snapshot_bytes as f64 / bits_per_s;
         let rounds = (1.5 * download_s / compute_s).ceil() as u64;
-        rounds.min(MAX_SPAN_EXCHANGES / self.fragments.max(1))
+        rounds.min(MAX_SPAN_ROUNDS)
     }
 }
 
@@ -148,8 +145,8 @@ mod tests {
     #[test]
     fn snapshot_intervals_outlast_a_download() {
         let (update_bytes, snapshot_bytes) = (125_000_000, 8_000_000_000);
-        let traffic = TrafficForecast { members: 4, fragments: 1, update_bytes, snapshot_bytes };
+        let traffic = TrafficForecast { members: 4, update_bytes, snapshot_bytes };
         assert_eq!(traffic.snapshot_rounds(1e9, 12.0), 8);
-        assert_eq!(traffic.snapshot_rounds(1e3, 12.0), MAX_SPAN_EXCHANGES);
+        assert_eq!(traffic.snapshot_rounds(1e3, 12.0), MAX_SPAN_ROUNDS);
     }
 }

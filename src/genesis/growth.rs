@@ -30,9 +30,9 @@ impl Genesis {
         Ok(model::Config { recompute: self.model.recompute, ..model::Config::of_dims(&dims) })
     }
 
-    /// How many inner steps a member has done after an exchange. For models with one fragment.
-    pub fn steps_after(&self, exchange: u64) -> u64 {
-        exchange.saturating_add(1).saturating_mul(self.outer.inner_steps)
+    /// How many inner steps a member has done after a round.
+    pub fn steps_after(&self, round: u64) -> u64 {
+        round.saturating_add(1).saturating_mul(self.outer.inner_steps)
     }
 
     /// The ledger's growth rules. `max_update_bytes` has the largest update for each size.
@@ -88,9 +88,9 @@ impl Genesis {
              step; set federation.round_s, the target round time",
         );
         check(
-            self.outer.fragments == 1 && self.outer.overlap_steps == 0,
-            "only a model that is exchanged as a whole at the end of a round can grow; leave out \
-             outer.fragments and outer.overlap_steps",
+            self.outer.overlap_steps == 0,
+            "a model can grow only if its outer step comes at the end of a round; leave out \
+             outer.overlap_steps",
         );
         check(
             self.rounds_before_decay() > 0,

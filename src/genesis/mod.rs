@@ -303,9 +303,8 @@ impl Genesis {
     /// The validated settings of the outer loop.
     pub fn outer_settings(&self) -> Result<diloco::Settings, ValidationErrors> {
         let codec = self.codec.codec()?;
-        let layers = self.model.dims().map_or(usize::MAX, |dims| dims.layers);
         let members = self.members.len() as u64;
-        diloco::Settings::new(&self.outer, members, codec.as_ref(), layers)
+        diloco::Settings::new(&self.outer, members, codec.as_ref())
     }
 }
 

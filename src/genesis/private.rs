@@ -47,11 +47,6 @@ impl Genesis {
             one), or leave out [privacy]";
         let is_useless = private.is_empty() && self.federation.admission == Admission::Closed;
         errors.require(!(self.privacy.is_on() && is_useless), "privacy.epsilon", reason);
-        // The accountant for update noise counts one update per round.
-        let is_whole = self.outer.fragments == 1 || self.privacy.update_noise.is_none();
-        let reason = "privacy.update_noise applies only to updates of the whole model; leave out \
-            outer.fragments";
-        errors.require(is_whole, "members.private", reason);
         errors.into_result()
     }
 }
@@ -101,9 +96,6 @@ mod tests {
             }),
             ("m2 cannot audit itself", |g| g.members[1].auditors.push("m2".into())),
             ("everybody audits m2", |g| g.members[1].private = false),
-            ("leave out outer.fragments", |g| {
-                (g.outer.fragments, g.privacy.update_noise) = (2, Some(1.0));
-            }),
         ];
         for (words, change) in changes {
             let mut wrong = private();

@@ -2,7 +2,6 @@
 //! (docs/SCALING.md, section 5).
 
 use super::{Genesis, TrafficForecast};
-use crate::codec::CodecKind;
 use crate::validation::ValidationErrors;
 
 /// In shorter rounds, which have no outer momentum, overlap costs too much loss
@@ -14,8 +13,8 @@ pub const MIN_OVERLAP_ROUND: u64 = 30;
 pub struct RoundTimes {
     /// One inner step.
     pub step_s: f64,
-    /// Transfers, consensus and aggregation, which can overlap with inner steps.
-    pub exchange_s: f64,
+    /// Synchronization: transfers, consensus and aggregation, which can overlap with inner steps.
+    pub sync_s: f64,
     /// Encoding the update and merging the outer step, which cannot.
     pub host_s: f64,
 }
@@ -34,33 +33,33 @@ impl RoundTimes {
         let aggregate_s = billions * AGGREGATE_S * traffic.members as f64 / ranks;
         Ok(Self {
             step_s: genesis.tokens_per_batch() as f64 / tokens_per_s,
-            exchange_s: traffic.transfer_s(bits_per_s) + aggregate_s,
+            sync_s: traffic.transfer_s(bits_per_s) + aggregate_s,
             host_s: billions * (SLICED_HOST_S / ranks + PUBLISH_S),
         })
     }
 
     /// The best round length, 10 to 500 steps. Long rounds cost loss, so this is the shortest that
-    /// computes for 97% of the time: by waiting for its exchange, or by overlapping with it.
+    /// computes for 97% of the time: by waiting for synchronization, or by overlapping with it.
     pub fn inner_steps(&self) -> u64 {
-        let waiting = (self.exchange_s + self.host_s) / (HOST_SHARE + SPAN_END_SHARE);
-        let overlapping = (3.0 * self.exchange_s).max(self.host_s / HOST_SHARE);
+        let waiting = (self.sync_s + self.host_s) / (HOST_SHARE + SPAN_END_SHARE);
+        let overlapping = (3.0 * self.sync_s).max(self.host_s / HOST_SHARE);
         let steps = (overlapping / self.step_s).max(MIN_OVERLAP_ROUND as f64);
         // Shorter rounds were not measured, and differences below ten steps do not matter.
         let tens = (steps.min(waiting / self.step_s) / 10.0).ceil();
         10 * tens.clamp(1.0, LONGEST_ROUND as f64 / 10.0) as u64
     }
 
-    /// The overlapping steps for the rounds of `genesis`: half as many again as an exchange needs,
-    /// and at least a third of the steps between two exchanges, which absorbs stragglers.
+    /// The overlapping steps for the rounds of `genesis`: 1.5 times what synchronization needs, and
+    /// at least a third of a round, which absorbs stragglers.
     pub fn overlap_steps(&self, genesis: &Genesis) -> u64 {
-        let apart = genesis.outer.inner_steps / fragments(genesis);
-        ((1.5 * self.exchange_steps(genesis)).ceil() as u64).clamp(apart / 3, apart / 2)
+        let steps = genesis.outer.inner_steps;
+        ((1.5 * self.sync_steps(genesis)).ceil() as u64).clamp(steps / 3, steps / 2)
     }
 
-    /// The steps of a span whose last exchange, which cannot overlap, takes 1% of its time.
+    /// The steps of a span whose last synchronization, which cannot overlap, takes 1% of its time.
     pub fn span_steps(&self, genesis: &Genesis) -> u64 {
-        let steps = (self.exchange_steps(genesis) / SPAN_END_SHARE) as u64;
-        steps.min(MAX_SPAN_ROUNDS * genesis.outer.inner_steps)
+        let steps = (self.sync_steps(genesis) / SPAN_END_SHARE) as u64;
+        steps.min(LONGEST_SPAN_ROUNDS * genesis.outer.inner_steps)
     }
 
     /// The seconds of inner steps in a round of `genesis`.
@@ -72,39 +71,23 @@ impl RoundTimes {
     /// The share of its time that the member spends in inner steps, without audits and stragglers.
     pub fn utilization(&self, genesis: &Genesis) -> f64 {
         let (compute_s, outer) = (self.compute_s(genesis), &genesis.outer);
-        let steps = (outer.overlap_steps as f64).min(self.exchange_steps(genesis));
-        let overlapping = fragments(genesis) as f64 - 1.0 / genesis.span_rounds().max(1) as f64;
+        let steps = (outer.overlap_steps as f64).min(self.sync_steps(genesis));
+        let overlapping = 1.0 - 1.0 / genesis.span_rounds().max(1) as f64;
         let hidden_s = overlapping * steps * compute_s / outer.inner_steps as f64;
-        compute_s / (compute_s + self.host_s + self.exchange_s - hidden_s)
+        compute_s / (compute_s + self.host_s + self.sync_s - hidden_s)
     }
 
-    /// The estimated relative cost in loss of the round length, the codec and the waiting of
-    /// `genesis`. Only differences are meaningful.
-    pub fn loss_penalty(&self, genesis: &Genesis) -> f64 {
-        let codec = match genesis.codec.kind {
-            CodecKind::TopK => 12.0 / genesis.rounds().max(1) as f64,
-            _ => 0.01,
-        };
-        // At most half of a round overlaps with its exchange.
-        let waiting = (self.exchange_s / self.compute_s(genesis) - 0.5).max(0.0);
-        codec + 0.03 * (genesis.outer.inner_steps as f64).ln() + 0.12 * waiting.ln_1p()
-    }
-
-    /// The inner steps during the exchange of one fragment.
-    fn exchange_steps(&self, genesis: &Genesis) -> f64 {
-        let rounds = self.exchange_s / fragments(genesis) as f64 / self.compute_s(genesis);
+    /// The inner steps during synchronization.
+    fn sync_steps(&self, genesis: &Genesis) -> f64 {
+        let rounds = self.sync_s / self.compute_s(genesis);
         rounds * genesis.outer.inner_steps as f64
     }
-}
-
-fn fragments(genesis: &Genesis) -> u64 {
-    genesis.outer.fragments.max(1) as u64
 }
 
 /// The maximum of inner steps per round. Beyond it, clusters hardly learn from each other.
 const LONGEST_ROUND: u64 = 500;
 /// Longer spans would make audits and the nodes' history too long.
-const MAX_SPAN_ROUNDS: u64 = 20;
+const LONGEST_SPAN_ROUNDS: u64 = 20;
 /// The shares of a trainer's time that are planned for host work, and for the ends of spans.
 const HOST_SHARE: f64 = 0.02;
 const SPAN_END_SHARE: f64 = 0.01;
@@ -123,8 +106,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_outlast_their_exchange_and_their_host_work() {
-        let steps = |step_s, host_s| RoundTimes { step_s, exchange_s: 3.7, host_s }.inner_steps();
+    fn rounds_outlast_their_synchronization_and_their_host_work() {
+        let steps = |step_s, host_s| RoundTimes { step_s, sync_s: 3.7, host_s }.inner_steps();
         let without_host = [0.1, 1.0, 7.0, 100.0, 1e-6].map(|step_s| steps(step_s, 0.0));
         assert_eq!(without_host, [120, 30, 20, 10, LONGEST_ROUND]);
         assert_eq!([0.1, 1.0, 7.0, 100.0].map(|step_s| steps(step_s, 0.9)), [450, 50, 30, 10]);

@@ -10,7 +10,7 @@ impl Genesis {
     /// The ledger's rules. `outer_state` is the hash of the initial outer state, and
     /// `max_update_bytes` the largest update for each model size.
     pub fn rules(&self, outer_state: Hash, max_update_bytes: &[u64]) -> Rules {
-        let (federation, fragments) = (&self.federation, self.outer.fragments as u64);
+        let federation = &self.federation;
         let atoms = |stake: u64| stake.saturating_mul(ATOMS_PER_NEURO);
         let member = |member: &GenesisMember| Member { id: member.key, stake: atoms(member.stake) };
         let round_s = federation.slowest_round_s.max(federation.round_s).unwrap_or(0);
@@ -20,20 +20,19 @@ impl Genesis {
             private_members: self.private_members(),
             outer_state,
             inner_steps: self.outer.inner_steps,
-            fragments,
             batch_tokens: self.tokens_per_batch(),
             total_batches: self.total_batches(),
             lr: None,
             data: self.data_source(),
             sources: Vec::new(),
-            max_exchanges: self.max_exchanges(),
-            span_exchanges: self.span_exchanges(),
-            snapshot_exchanges: federation.snapshot_rounds.saturating_mul(fragments),
+            max_rounds: self.max_rounds(),
+            span_rounds: self.span_rounds(),
+            snapshot_rounds: federation.snapshot_rounds,
             restore_points: federation.restore_points,
             byzantine_fraction: self.fixed_byzantine_fraction(),
             max_batches: self.max_batches(),
             replay_factor: self.replay_factor(),
-            exchange_ms: round_s.saturating_mul(1000) / fragments.max(1),
+            round_ms: round_s.saturating_mul(1000),
             max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),
             growth: self.growth_rules(max_update_bytes),
             invited_stake: (federation.admission != Admission::Closed)
@@ -60,16 +59,15 @@ impl Genesis {
 
     /// With differential privacy, private members stop after `train.steps` inner steps. If the
     /// others are no quorum, so must the run, or a missed round would leave it waiting forever.
-    fn max_exchanges(&self) -> Option<u64> {
+    fn max_rounds(&self) -> Option<u64> {
         let stake = |members: &mut dyn Iterator<Item = &GenesisMember>| {
             members.map(|member| member.stake).fold(0, u64::saturating_add)
         };
         let all = stake(&mut self.members.iter());
         let public = stake(&mut self.members.iter().filter(|member| !member.private));
-        let steps = self.train.steps.saturating_mul(self.outer.fragments as u64);
-        let exchanges = steps.div_ceil(self.outer.inner_steps.max(1));
+        let rounds = self.train.steps.div_ceil(self.outer.inner_steps.max(1));
         (self.privacy.is_on() && !self.byzantine_fraction().is_quorum(public, all))
-            .then_some(exchanges)
+            .then_some(rounds)
     }
 
     /// The rounds of the run if every founder reads one batch in every step. Absent members make it
@@ -82,11 +80,6 @@ impl Genesis {
     /// The maximum length of a span, in rounds.
     pub fn span_rounds(&self) -> u64 {
         self.federation.span_steps.div_ceil(self.outer.inner_steps.max(1))
-    }
-
-    /// The maximum length of a span, in exchanges.
-    pub fn span_exchanges(&self) -> u64 {
-        self.span_rounds().saturating_mul(self.outer.fragments as u64)
     }
 
     /// The maximum number of batches that a member may read in an inner step.
@@ -139,25 +132,26 @@ mod tests {
     use crate::genesis::tests::genesis;
 
     #[test]
-    fn settings_in_rounds_and_tokens_become_exchanges_and_batches() {
+    fn settings_in_steps_and_tokens_become_rounds_and_batches() {
         let mut genesis = genesis();
-        (genesis.outer.inner_steps, genesis.outer.fragments, genesis.train.steps) = (30, 2, 300);
+        genesis.outer.inner_steps = 30;
+        genesis.train.steps = 300;
         let rules = |genesis: &Genesis| genesis.rules(Hash([0; 32]), &[0]);
         let first = rules(&genesis);
-        assert_eq!((first.span_exchanges, first.snapshot_exchanges), (14, 12));
+        assert_eq!((first.span_rounds, first.snapshot_rounds), (7, 6));
         assert_eq!((first.total_batches, genesis.rounds()), (900, 10));
-        assert_eq!((first.max_batches, first.exchange_ms, first.max_exchanges), (1, 0, None));
+        assert_eq!((first.max_batches, first.round_ms, first.max_rounds), (1, 0, None));
         let mut private = genesis.clone();
         private.members.iter_mut().for_each(|member| member.private = true);
-        assert_eq!(rules(&private).max_exchanges, None);
+        assert_eq!(rules(&private).max_rounds, None);
         private.privacy.epsilon = Some(8.0);
-        assert_eq!(rules(&private).max_exchanges, Some(20));
+        assert_eq!(rules(&private).max_rounds, Some(10));
 
         genesis.federation.tokens = Some(genesis.tokens_per_batch() as f64 * 90.5);
         (genesis.federation.round_s, genesis.federation.slowest_round_s) = (Some(60), Some(90));
         let paced = rules(&genesis);
         assert_eq!((paced.total_batches, genesis.rounds()), (91, 2));
-        assert_eq!((paced.exchange_ms, paced.replay_factor), (45_000, MAX_REPLAY_FACTOR));
+        assert_eq!((paced.round_ms, paced.replay_factor), (90_000, MAX_REPLAY_FACTOR));
         // A quarter of three days, in spans of 7 minutes.
         genesis.federation.byzantine_fraction = Some(0.0);
         assert_eq!(rules(&genesis).replay_factor, 154);

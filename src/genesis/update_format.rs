@@ -9,7 +9,7 @@ use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
 use crate::codec::{Codec, Layout, UpdateId, UpdateReader};
 use crate::crypto::{Domain, Hash, Hasher, PeerId};
-use crate::diloco::{Fragment, fragments};
+use crate::diloco::Partition;
 use crate::model::{Dims, Initialization, fill_initial_weight};
 use crate::validation::ValidationErrors;
 
@@ -23,7 +23,7 @@ pub struct UpdateFormat {
     /// Bytes of the outer state per weight.
     pub(crate) state_bytes: u64,
     /// By size.
-    sizes: Vec<(Dims, Vec<Fragment>)>,
+    sizes: Vec<(Dims, Partition)>,
 }
 
 impl UpdateFormat {
@@ -31,13 +31,13 @@ impl UpdateFormat {
     pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
         let settings = genesis.outer_settings()?;
         let codec = genesis.codec.codec()?;
-        let with_fragments = |dims: Dims| (dims, fragments(&dims, settings.fragments));
-        let sizes = genesis.model_sizes()?.into_iter().map(with_fragments).collect();
+        let with_partition = |dims: Dims| (dims, Partition::new(&dims));
+        let sizes = genesis.model_sizes()?.into_iter().map(with_partition).collect();
         let state_bytes = if settings.has_momentum() { 8 } else { 4 };
         Ok(Self { job: genesis.hash(), codec: codec.into(), state_bytes, sizes })
     }
 
-    /// The hash by which receipts name the state before the first exchange. It covers the genesis
+    /// The hash by which receipts name the state before the first round. It covers the genesis
     /// file and only some of the initial weights, so that a node can start without computing them
     /// all, but a program that initializes differently is refused before it can be slashed.
     pub fn initial_state(&self) -> Hash {
@@ -55,16 +55,9 @@ impl UpdateFormat {
         self.sizes.len()
     }
 
-    /// The identity that `author`'s update for an exchange must carry.
-    pub fn id(&self, exchange: u64, author: PeerId) -> UpdateId {
-        let fragments = self.fragments();
-        let (round, fragment) = (exchange / fragments, (exchange % fragments) as u32);
-        UpdateId { job: self.job, round, fragment, author }
-    }
-
-    /// Number of fragments.
-    pub fn fragments(&self) -> u64 {
-        self.of(0).1.len() as u64
+    /// The identity that `author`'s update for a round must carry.
+    pub fn id(&self, round: u64, author: PeerId) -> UpdateId {
+        UpdateId { job: self.job, round, author }
     }
 
     /// The model's dimensions.
@@ -72,15 +65,20 @@ impl UpdateFormat {
         &self.of(size).0
     }
 
-    /// The fragments of the model that has grown `size` times.
-    pub fn fragments_of(&self, size: usize) -> &[Fragment] {
+    /// The tensors of the model that has grown `size` times.
+    pub fn layout(&self, size: usize) -> &Layout {
+        &self.partition(size).layout
+    }
+
+    /// How the ranks divide that model.
+    pub fn partition(&self, size: usize) -> &Partition {
         &self.of(size).1
     }
 
-    /// See [`Fragment::align_with_stages`].
+    /// See [`Partition::align_with_stages`].
     pub(crate) fn align_with_stages(&mut self, size: usize, stages: &[Range<usize>]) {
-        let (dims, fragments) = &mut self.sizes[size];
-        fragments.iter_mut().for_each(|fragment| fragment.align_with_stages(dims, stages));
+        let (dims, partition) = &mut self.sizes[size];
+        partition.align_with_stages(dims, stages);
     }
 
     /// The largest update for each size, in bytes.
@@ -89,29 +87,25 @@ impl UpdateFormat {
             let blocks = layout.blocks().iter();
             blocks.map(|block| 4 + self.codec.max_bytes(block.len()) as u64).sum::<u64>()
         };
-        let largest = |(_, parts): &(Dims, Vec<Fragment>)| {
-            HEADER_BYTES + parts.iter().map(|part| bytes(&part.layout)).max().unwrap_or(0)
-        };
-        self.sizes.iter().map(largest).collect()
+        self.sizes.iter().map(|(_, partition)| HEADER_BYTES + bytes(&partition.layout)).collect()
     }
 
-    /// Checks that `bytes` are `author`'s update for this exchange and model `size`, one block at a
+    /// Checks that `bytes` are `author`'s update for this round and model `size`, one block at a
     /// time. Returns its sample for the drift limit.
     pub fn check(
         &self,
-        exchange: u64,
+        round: u64,
         size: usize,
         author: PeerId,
         bytes: impl Read,
         sampler: DriftSampler,
     ) -> Result<UpdateSample, codec::Error> {
-        let (parts, id) = (self.fragments_of(size), self.id(exchange, author));
-        let layout = &parts[id.fragment as usize].layout;
-        sampler.read(UpdateReader::open(bytes, self.codec.as_ref(), layout, &id)?)
+        let id = self.id(round, author);
+        sampler.read(UpdateReader::open(bytes, self.codec.as_ref(), self.layout(size), &id)?)
     }
 
     /// Clamps to the largest size.
-    fn of(&self, size: usize) -> &(Dims, Vec<Fragment>) {
+    fn of(&self, size: usize) -> &(Dims, Partition) {
         &self.sizes[size.min(self.sizes.len() - 1)]
     }
 }

@@ -8,7 +8,7 @@ use crate::aggregate::{Clip, MAX_PEERS};
 use crate::crypto::Hash;
 use crate::genesis::is_plain_name;
 use crate::protocol::{
-    ATOMS_PER_NEURO, Amount, ByzantineFraction, Economy, MAX_SPAN_EXCHANGES, MAX_STAKE,
+    ATOMS_PER_NEURO, Amount, ByzantineFraction, Economy, MAX_SPAN_ROUNDS, MAX_STAKE,
 };
 use crate::validation::ValidationErrors;
 
@@ -60,12 +60,10 @@ impl Genesis {
     /// Checks the budget, spans, snapshots and windows.
     fn validate_rounds(&self) -> Result<(), ValidationErrors> {
         let (federation, mut errors) = (&self.federation, ValidationErrors::new());
-        let (inner, fragments) =
-            (self.outer.inner_steps.max(1), self.outer.fragments.max(1) as u64);
-        let most_rounds = MAX_SPAN_EXCHANGES / fragments;
+        let inner = self.outer.inner_steps.max(1);
         for (key, value, most) in [
-            ("span_steps", federation.span_steps, most_rounds.saturating_mul(inner)),
-            ("snapshot_rounds", federation.snapshot_rounds, most_rounds),
+            ("span_steps", federation.span_steps, MAX_SPAN_ROUNDS.saturating_mul(inner)),
+            ("snapshot_rounds", federation.snapshot_rounds, MAX_SPAN_ROUNDS),
             ("audit_percent", federation.audit_percent.into(), 100),
             ("draw_window_s", federation.draw_window_s, federation.audit_window_s),
         ] {
@@ -80,13 +78,6 @@ impl Genesis {
             let reason = format!("{f} must be from 0 to 0.3333; consensus tolerates no more");
             errors.push("federation.byzantine_fraction", reason);
         }
-        // Only one exchange is open at a time.
-        let (overlap, apart) = (self.outer.overlap_steps, inner / fragments);
-        let reason = format!(
-            "{overlap} must be below {apart}, the inner steps between two exchanges \
-             (outer.inner_steps / outer.fragments)"
-        );
-        errors.require(overlap == 0 || overlap < apart, "outer.overlap_steps", reason);
         errors.into_result()
     }
 
@@ -210,9 +201,7 @@ mod tests {
             ("byzantine_fraction: -1", |g| g.federation.byzantine_fraction = Some(-1.0)),
             ("aggregate.clip", |g| g.aggregate.clip = Clip::None),
             ("members.stake: m4 has 50% of the stake", |g| g.members[3].stake = 3),
-            ("outer.overlap_steps: 5 must be below 5", |g| {
-                (g.outer.inner_steps, g.outer.fragments, g.outer.overlap_steps) = (10, 2, 5);
-            }),
+            ("outer.overlap_steps: 50 must be below", |g| g.outer.overlap_steps = 50),
         ];
         let mut four = genesis();
         let key = PeerId::from_index(4);

@@ -1,4 +1,4 @@
-//! The directory with a federation's closed exchanges, their updates, and snapshots.
+//! The directory with a federation's closed rounds, their updates, and snapshots.
 
 use std::fs::{self, File};
 use std::io;
@@ -10,10 +10,10 @@ use super::{Error, OuterModel, OuterSetup, ReplayInputs};
 use crate::crypto::Hash;
 use crate::diloco::RankPlace;
 use crate::files::{self, Storage};
-use crate::protocol::{BlobRef, ClosedExchange};
+use crate::protocol::{BlobRef, ClosedRound};
 
-/// A directory with `exchanges/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
-/// number of processes read it. An exchange's record exists only while all its updates do.
+/// A directory with `rounds/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
+/// number of processes read it. A round's record exists only while all its updates do.
 #[derive(Clone, Debug)]
 pub struct History {
     dir: PathBuf,
@@ -41,7 +41,7 @@ impl History {
 
     /// Whether `dir` has the layout of a history.
     pub fn is_in(dir: &Path) -> bool {
-        dir.join(EXCHANGES).is_dir()
+        dir.join(ROUNDS).is_dir()
     }
 
     /// Its directory.
@@ -51,37 +51,37 @@ impl History {
 
     /// Its subdirectories.
     pub fn parts(&self) -> [PathBuf; 3] {
-        [EXCHANGES, UPDATES, SNAPSHOTS].map(|part| self.dir.join(part))
+        [ROUNDS, UPDATES, SNAPSHOTS].map(|part| self.dir.join(part))
     }
 
-    /// The exchanges that are here, ascending.
-    pub fn exchanges(&self) -> Result<Vec<u64>, Error> {
-        self.numbers(EXCHANGES)
+    /// The rounds that are here, ascending.
+    pub fn rounds(&self) -> Result<Vec<u64>, Error> {
+        self.numbers(ROUNDS)
     }
 
-    /// The exchanges before which there is a snapshot, ascending.
+    /// The rounds before which there is a snapshot, ascending.
     pub fn snapshots(&self) -> Result<Vec<u64>, Error> {
         self.numbers(SNAPSHOTS)
     }
 
-    /// The record of a closed exchange, if it is here.
-    pub fn closed(&self, exchange: u64) -> Result<Option<ClosedExchange>, Error> {
-        let path = self.exchange_path(exchange);
+    /// The record of a closed round, if it is here.
+    pub fn closed(&self, round: u64) -> Result<Option<ClosedRound>, Error> {
+        let path = self.round_path(round);
         let Some(file) = read_in(&self.storage, &path, MAX_RECORD_BYTES)? else { return Ok(None) };
         let record = file.strip_prefix(&FORMAT).and_then(<[u8]>::split_last_chunk::<32>);
         let record = record.filter(|(record, hash)| blake3::hash(record) == **hash);
-        match record.and_then(|(record, _)| borsh::from_slice::<ClosedExchange>(record).ok()) {
-            Some(closed) if closed.plan.exchange == exchange => Ok(Some(closed)),
-            _ => Err(Error::Damaged { path, what: "it is not the record of this exchange" }),
+        match record.and_then(|(record, _)| borsh::from_slice::<ClosedRound>(record).ok()) {
+            Some(closed) if closed.plan.round == round => Ok(Some(closed)),
+            _ => Err(Error::Damaged { path, what: "it is not the record of this round" }),
         }
     }
 
     /// Like [`Self::closed`], but an absent record is [`Error::Missing`].
-    pub fn require_closed(&self, exchange: u64) -> Result<ClosedExchange, Error> {
-        self.closed(exchange)?.ok_or_else(|| Error::Missing { path: self.exchange_path(exchange) })
+    pub fn require_closed(&self, round: u64) -> Result<ClosedRound, Error> {
+        self.closed(round)?.ok_or_else(|| Error::Missing { path: self.round_path(round) })
     }
 
-    /// Brings a rank's slice of the outer state in `slot` to the state after `exchanges`. It
+    /// Brings a rank's slice of the outer state in `slot` to the state after `rounds`. It
     /// starts from the snapshot before them if the slot is empty or too old, or if the model grows.
     /// Returns `false` if `proceed` does. After an error the slot may be empty.
     pub fn catch_up(
@@ -89,56 +89,53 @@ impl History {
         setup: &OuterSetup,
         slot: &mut Option<OuterModel>,
         place: RankPlace,
-        exchanges: Range<u64>,
+        rounds: Range<u64>,
         proceed: &dyn Fn() -> bool,
     ) -> Result<bool, Error> {
-        let (snapshot, exchange) = (exchanges.start, exchanges.end);
+        let (snapshot, round) = (rounds.start, rounds.end);
         let locate = |blob: BlobRef| self.update_path(blob.hash);
-        // Only the last exchanges before a snapshot are cheaper to replay than it is to load.
-        let is_near = |next: u64| {
-            next + 2 >= snapshot && self.storage.open(&self.exchange_path(next)).is_ok()
-        };
-        let is_usable =
-            |next| next == exchange || next < exchange && (next >= snapshot || is_near(next));
+        // Only the last rounds before a snapshot are cheaper to replay than it is to load.
+        let is_near =
+            |next: u64| next + 2 >= snapshot && self.storage.open(&self.round_path(next)).is_ok();
+        let is_usable = |next| next == round || next < round && (next >= snapshot || is_near(next));
         while let Some(next) = slot.as_ref().map(OuterModel::next).filter(|next| is_usable(*next)) {
-            if next == exchange || !proceed() {
-                return Ok(next == exchange);
+            if next == round || !proceed() {
+                return Ok(next == round);
             }
             let closed = self.require_closed(next)?;
             let model = slot.take().filter(|_| !closed.grows);
             *slot = model.map(|model| model.apply(&closed, &locate)).transpose()?;
         }
         *slot = None;
-        *slot = OuterModel::load(self.replay(setup, exchanges, place)?, place, proceed)?;
+        *slot = OuterModel::load(self.replay(setup, rounds, place)?, place, proceed)?;
         Ok(slot.is_some())
     }
 
-    /// Opens `exchanges` and the snapshot before them.
+    /// Opens `rounds` and the snapshot before them.
     pub(super) fn replay(
         &self,
         setup: &OuterSetup,
-        exchanges: Range<u64>,
+        rounds: Range<u64>,
         place: RankPlace,
     ) -> Result<Replay, Error> {
-        let (first, snapshot) = (exchanges.start, &self.base_path(setup, exchanges.start));
-        let exchanges =
-            &exchanges.map(|n| self.require_closed(n)).collect::<Result<Vec<_>, _>>()?;
+        let (first, snapshot) = (rounds.start, &self.base_path(setup, rounds.start));
+        let rounds = &rounds.map(|n| self.require_closed(n)).collect::<Result<Vec<_>, _>>()?;
         let locate = &|blob: BlobRef| self.update_path(blob.hash);
-        Replay::new(setup, ReplayInputs { first, snapshot, exchanges, locate }, place)
+        Replay::new(setup, ReplayInputs { first, snapshot, rounds, locate }, place)
     }
 
-    /// The whole state after `exchanges`, from the snapshot before them.
-    pub fn load(&self, setup: &OuterSetup, exchanges: Range<u64>) -> Result<OuterModel, Error> {
-        let (mut slot, path) = (None, self.snapshot_path(exchanges.start));
-        self.catch_up(setup, &mut slot, RankPlace::SINGLE, exchanges, &|| true)?;
+    /// The whole state after `rounds`, from the snapshot before them.
+    pub fn load(&self, setup: &OuterSetup, rounds: Range<u64>) -> Result<OuterModel, Error> {
+        let (mut slot, path) = (None, self.snapshot_path(rounds.start));
+        self.catch_up(setup, &mut slot, RankPlace::SINGLE, rounds, &|| true)?;
         slot.ok_or(Error::Missing { path })
     }
 
-    /// Adds or repairs an exchange. `locate` gives the file of each counted update, which is
+    /// Adds or repairs a round. `locate` gives the file of each counted update, which is
     /// hard-linked if possible and else copied.
-    pub fn add_exchange(
+    pub fn add_round(
         &self,
-        closed: &ClosedExchange,
+        closed: &ClosedRound,
         locate: impl Fn(Hash) -> Option<PathBuf>,
     ) -> Result<(), Error> {
         for hash in closed.counted().map(|update| update.receipt.result.update.hash) {
@@ -149,37 +146,37 @@ impl History {
         // Writing to memory cannot fail for these types.
         let record = borsh::to_vec(closed).unwrap_or_default();
         let file = [&FORMAT[..], &record, blake3::hash(&record).as_bytes()].concat();
-        Ok(files::replace(&self.exchange_path(closed.plan.exchange), &file)?)
+        Ok(files::replace(&self.round_path(closed.plan.round), &file)?)
     }
 
-    /// Removes an exchange with its updates, if it is here.
-    pub fn remove_exchange(&self, exchange: u64) -> Result<(), Error> {
-        let closed = self.closed(exchange).ok().flatten();
-        remove(&self.exchange_path(exchange))?;
-        let mut updates = closed.iter().flat_map(ClosedExchange::counted);
+    /// Removes a round with its updates, if it is here.
+    pub fn remove_round(&self, round: u64) -> Result<(), Error> {
+        let closed = self.closed(round).ok().flatten();
+        remove(&self.round_path(round))?;
+        let mut updates = closed.iter().flat_map(ClosedRound::counted);
         updates.try_for_each(|update| remove(&self.update_path(update.receipt.result.update.hash)))
     }
 
-    /// Adds the snapshot before an exchange as a hard link to `file`, or else as a copy.
-    pub fn add_snapshot(&self, exchange: u64, file: &Path) -> Result<(), Error> {
-        link(file, &self.snapshot_path(exchange))
+    /// Adds the snapshot before a round as a hard link to `file`, or else as a copy.
+    pub fn add_snapshot(&self, round: u64, file: &Path) -> Result<(), Error> {
+        link(file, &self.snapshot_path(round))
     }
 
     /// Removes a snapshot, if it is here.
-    pub fn remove_snapshot(&self, exchange: u64) -> Result<(), Error> {
-        remove(&self.snapshot_path(exchange))
+    pub fn remove_snapshot(&self, round: u64) -> Result<(), Error> {
+        remove(&self.snapshot_path(round))
     }
 
-    /// Where the snapshot before an exchange belongs.
-    pub fn snapshot_path(&self, exchange: u64) -> PathBuf {
-        self.dir.join(SNAPSHOTS).join(format!("{exchange:012}"))
+    /// Where the snapshot before a round belongs.
+    pub fn snapshot_path(&self, round: u64) -> PathBuf {
+        self.dir.join(SNAPSHOTS).join(format!("{round:012}"))
     }
 
-    /// The file from which a replay starts at an exchange: a snapshot, or the initial weights.
-    pub fn base_path(&self, setup: &OuterSetup, exchange: u64) -> PathBuf {
-        match setup.initial_weights.filter(|_| exchange == 0) {
+    /// The file from which a replay starts at a round: a snapshot, or the initial weights.
+    pub fn base_path(&self, setup: &OuterSetup, round: u64) -> PathBuf {
+        match setup.initial_weights.filter(|_| round == 0) {
             Some(bundle) => self.bundle_dir(bundle).join(super::WEIGHTS_FILE),
-            None => self.snapshot_path(exchange),
+            None => self.snapshot_path(round),
         }
     }
 
@@ -188,9 +185,9 @@ impl History {
         self.dir.join(UPDATES).join(hash.to_string())
     }
 
-    /// Where the record of an exchange belongs.
-    pub fn exchange_path(&self, exchange: u64) -> PathBuf {
-        self.dir.join(EXCHANGES).join(format!("{exchange:012}"))
+    /// Where the record of a round belongs.
+    pub fn round_path(&self, round: u64) -> PathBuf {
+        self.dir.join(ROUNDS).join(format!("{round:012}"))
     }
 
     fn numbers(&self, part: &str) -> Result<Vec<u64>, Error> {
@@ -234,9 +231,9 @@ pub(super) fn remove(path: &Path) -> Result<(), Error> {
     }
 }
 
-const EXCHANGES: &str = "exchanges";
+const ROUNDS: &str = "rounds";
 const UPDATES: &str = "updates";
 const SNAPSHOTS: &str = "snapshots";
-const FORMAT: [u8; 4] = *b"NSX1";
-/// Above the losses of the longest exchange in the largest federation (32 MiB).
+const FORMAT: [u8; 4] = *b"NSX2";
+/// Above the losses of the longest round in the largest federation (32 MiB).
 const MAX_RECORD_BYTES: u64 = 1 << 26;

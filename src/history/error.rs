@@ -47,11 +47,11 @@ pub enum Error {
         /// The file.
         path: PathBuf,
     },
-    /// An exchange does not continue the outer state.
-    #[error("exchange {exchange} does not follow from the outer state before exchange {next}")]
+    /// A round does not continue the outer state.
+    #[error("round {round} does not follow from the outer state before round {next}")]
     OutOfOrder {
-        /// The exchange that was given.
-        exchange: u64,
+        /// The round that was given.
+        round: u64,
         /// The one that the state needs.
         next: u64,
     },

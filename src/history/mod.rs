@@ -1,8 +1,8 @@
 //! The public history of a federation, and the outer state that follows from it.
 //!
-//! The outer state is a pure function of the genesis file and the closed exchanges, and each slab
+//! The outer state is a pure function of the genesis file and the closed rounds, and each slab
 //! of it (up to 4M weights) depends only on the same slab of the updates. `replay` computes any
-//! slab from a snapshot and the exchanges since. A node streams all slabs through it into its next
+//! slab from a snapshot and the rounds since. A node streams all slabs through it into its next
 //! snapshot ([`OuterSetup::stream`]), and so never holds a model. Each rank of a trainer or an
 //! auditor keeps its own slice in an [`OuterModel`].
 //!
@@ -12,11 +12,11 @@
 mod bundle;
 mod directory;
 mod error;
-mod exchange;
 mod initial_weights;
 mod opening;
 mod outer_model;
 mod replay;
+mod round;
 mod sequence_opening;
 mod setup;
 mod snapshot;
@@ -24,11 +24,11 @@ mod snapshot;
 pub use bundle::{Bundle, BundleFile, BundleState};
 pub use directory::History;
 pub use error::Error;
-pub use exchange::{OuterStep, verify_blob};
 pub use initial_weights::{WEIGHTS_FILE, write_initial_weights};
 pub use opening::{OuterOpening, OuterReader};
 pub use outer_model::{OuterModel, SlabHashes};
 pub use replay::{ReplayInputs, StreamedStates};
+pub use round::{OuterStep, verify_blob};
 pub use sequence_opening::SequenceOpening;
 pub use setup::OuterSetup;
 pub use snapshot::SnapshotWriter;

@@ -9,18 +9,19 @@ use super::initial_weights::StoredRange;
 use super::replay::CachedReplay;
 use super::setup::{combine_hashes, slab_hash};
 use super::{Bundle, Error, History, OuterSetup, WEIGHTS_FILE};
+use crate::codec::Layout;
 use crate::crypto::{ByteSlice, ByteTree, Domain, Hash};
-use crate::diloco::{Fragment, RankPlace};
+use crate::diloco::RankPlace;
 use crate::model::fill_initial_weight;
 
-/// The outer weights before an exchange. It derives slabs on demand, and keeps only the last.
+/// The outer weights before a round. It derives slabs on demand, and keeps only the last.
 pub struct OuterReader {
     setup: OuterSetup,
     history: History,
-    exchange: u64,
+    round: u64,
     slabs: CachedReplay,
-    /// The hashes of all slabs by fragment, from the first opening on.
-    hashes: Option<Vec<Vec<Hash>>>,
+    /// The hashes of all slabs, from the first opening on.
+    hashes: Option<Vec<Hash>>,
 }
 
 /// Proves the values of a range of outer weights.
@@ -33,26 +34,24 @@ enum Evidence {
     None,
     /// The index of the bundle with the initial weights, and a slice of their file.
     Initial { index: Vec<u8>, slice: ByteSlice },
-    /// The hashes of all fragments, those of the slabs of the tensor's fragment, and a slice of
-    /// each slab that the range touches.
-    State { fragments: Vec<Hash>, slabs: Vec<Hash>, slices: Vec<ByteSlice> },
+    /// The hashes of all slabs, and a slice of each slab that the range touches.
+    State { slabs: Vec<Hash>, slices: Vec<ByteSlice> },
 }
 
 impl OuterReader {
-    /// The weights before `exchange`, from the snapshot before exchange `snapshot`; 0 is the
+    /// The weights before `round`, from the snapshot before round `snapshot`; 0 is the
     /// initial state. Verifies the updates in between.
     pub fn new(
         setup: &OuterSetup,
         history: &History,
         snapshot: u64,
-        exchange: u64,
+        round: u64,
     ) -> Result<Self, Error> {
-        if exchange < snapshot {
-            return Err(Error::OutOfOrder { exchange, next: snapshot });
+        if round < snapshot {
+            return Err(Error::OutOfOrder { round, next: snapshot });
         }
-        let slabs =
-            CachedReplay::new(history.replay(setup, snapshot..exchange, RankPlace::SINGLE)?);
-        Ok(Self { setup: setup.clone(), history: history.clone(), exchange, slabs, hashes: None })
+        let slabs = CachedReplay::new(history.replay(setup, snapshot..round, RankPlace::SINGLE)?);
+        Ok(Self { setup: setup.clone(), history: history.clone(), round, slabs, hashes: None })
     }
 
     /// The elements `range` of the weight with the canonical index `tensor`.
@@ -60,20 +59,20 @@ impl OuterReader {
         let place = Place::find(&self.setup, self.slabs.replay.size, tensor, range)?;
         let mut values = Vec::with_capacity(place.range.len());
         for (slab, part) in place.slabs() {
-            values.extend(&self.slabs.slab(place.fragment.index, slab)?.weights[part]);
+            values.extend(&self.slabs.slab(slab)?.weights[part]);
         }
         Ok(values)
     }
 
     /// Opens what [`Self::read`] returns. The first opening derives all slabs for their hashes.
-    /// Before exchange 0, each one reads the whole file of the initial weights, if there is one.
+    /// Before round 0, each one reads the whole file of the initial weights, if there is one.
     pub fn open(&mut self, tensor: usize, range: Range<usize>) -> Result<OuterOpening, Error> {
-        let Self { setup, history, exchange, slabs, hashes } = self;
+        let Self { setup, history, round, slabs, hashes } = self;
         let place = Place::find(setup, slabs.replay.size, tensor, range)?;
-        if place.range.is_empty() || *exchange == 0 && setup.initial_weights.is_none() {
+        if place.range.is_empty() || *round == 0 && setup.initial_weights.is_none() {
             return Ok(OuterOpening(Evidence::None));
         }
-        if let (0, Some(bundle)) = (*exchange, setup.initial_weights) {
+        if let (0, Some(bundle)) = (*round, setup.initial_weights) {
             let (index, path) = (history.open_bundle(bundle)?, history.base_path(setup, 0));
             let stored = StoredRange::new(setup.format.dims(0), place.name(), place.range.clone());
             let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
@@ -82,7 +81,7 @@ impl OuterReader {
         }
         let (tree, mut slices) = (ByteTree::new(Domain::OuterState), Vec::new());
         for (slab, part) in place.slabs() {
-            let bytes = bytemuck::cast_slice(&slabs.slab(place.fragment.index, slab)?.weights);
+            let bytes = bytemuck::cast_slice(&slabs.slab(slab)?.weights);
             let slice = ByteSlice::read(&tree, bytes, bytes.len() as u64, &byte_range(part));
             slices.push(slice.map_err(|error| Error::from_io(history.dir(), error))?);
         }
@@ -90,19 +89,17 @@ impl OuterReader {
             Some(hashes) => hashes,
             None => hashes.insert(hash_slabs(setup, slabs)?),
         };
-        let fragments = hashes.iter().map(|slabs| combine_hashes(slabs)).collect();
-        let slabs = hashes[place.fragment.index].clone();
-        Ok(OuterOpening(Evidence::State { fragments, slabs, slices }))
+        Ok(OuterOpening(Evidence::State { slabs: hashes.clone(), slices }))
     }
 }
 
 impl OuterOpening {
-    /// The elements `range` of the weight `tensor` before `exchange`, if this is their opening. The
+    /// The elements `range` of the weight `tensor` before `round`, if this is their opening. The
     /// model has then grown `size` times, and its outer state has the hash `state`.
     pub fn verify(
         &self,
         setup: &OuterSetup,
-        exchange: u64,
+        round: u64,
         size: u8,
         state: Hash,
         tensor: usize,
@@ -110,10 +107,10 @@ impl OuterOpening {
     ) -> Option<Vec<f32>> {
         let (format, size) = (&setup.format, usize::from(size));
         let place = Place::find(setup, size, tensor, range).ok()?;
-        if exchange == 0 && (size, state) != (0, format.initial_state()) {
+        if round == 0 && (size, state) != (0, format.initial_state()) {
             return None;
         }
-        match (&self.0, exchange, setup.initial_weights) {
+        match (&self.0, round, setup.initial_weights) {
             _ if place.range.is_empty() => Some(Vec::new()),
             (Evidence::None, 0, None) => {
                 let (init, mut values) =
@@ -129,14 +126,12 @@ impl OuterOpening {
                     slice.verify(&ByteTree::PLAIN, file.hash, file.size_bytes, &stored.bytes);
                 Some(stored.without_checksums(floats(bytes?)).collect())
             }
-            (Evidence::State { fragments, slabs, slices }, 1.., _) => {
-                let Fragment { index, layout, .. } = place.fragment;
+            (Evidence::State { slabs, slices }, 1.., _) => {
+                let layout = place.layout;
                 // The layout, not the opening, says what each hash is a hash of.
-                let is_valid = fragments.len() == format.fragments_of(size).len()
-                    && slabs.len() == layout.slabs().len()
+                let is_valid = slabs.len() == layout.slabs().len()
                     && slices.len() == place.slabs().count()
-                    && combine_hashes(fragments) == state
-                    && combine_hashes(slabs) == fragments[*index];
+                    && combine_hashes(slabs) == state;
                 is_valid.then_some(())?;
                 let (tree, mut values) = (ByteTree::new(Domain::OuterState), Vec::new());
                 for ((slab, part), slice) in place.slabs().zip(slices) {
@@ -155,10 +150,9 @@ impl OuterOpening {
     }
 }
 
-/// A valid range of a tensor, and the fragment that has it.
+/// A valid range of a tensor.
 struct Place<'a> {
-    fragment: &'a Fragment,
-    /// The tensor's number in the fragment's layout.
+    layout: &'a Layout,
     tensor: usize,
     range: Range<usize>,
 }
@@ -170,26 +164,22 @@ impl<'a> Place<'a> {
         tensor: usize,
         range: Range<usize>,
     ) -> Result<Self, Error> {
-        let mut fragments = setup.format.fragments_of(size).iter();
-        match fragments.find_map(|it| Some((it, it.tensors.binary_search(&tensor).ok()?))) {
-            Some((fragment, tensor))
-                if size < setup.format.sizes()
-                    && (range.start..=fragment.layout.tensors()[tensor].range.len())
-                        .contains(&range.end) =>
-            {
-                Ok(Self { fragment, tensor, range })
-            }
-            _ => Err(Error::NoSuchWeights { tensor, range }),
+        let layout = setup.format.layout(size);
+        let length = layout.tensors().get(tensor).map(|it| it.range.len());
+        let is_within = length.is_some_and(|length| (range.start..=length).contains(&range.end));
+        if size >= setup.format.sizes() || !is_within {
+            return Err(Error::NoSuchWeights { tensor, range });
         }
+        Ok(Self { layout, tensor, range })
     }
 
     fn name(&self) -> &str {
-        &self.fragment.layout.tensors()[self.tensor].name
+        &self.layout.tensors()[self.tensor].name
     }
 
     /// The slabs that the range touches, and its elements within each.
     fn slabs(&self) -> impl Iterator<Item = (usize, Range<usize>)> {
-        let layout = &self.fragment.layout;
+        let layout = self.layout;
         let slabs = layout.slabs().iter().enumerate();
         slabs.filter(|(_, slab)| slab.tensor == self.tensor).filter_map(|(index, slab)| {
             let Range { start, end } = layout.within_tensor(slab);
@@ -200,13 +190,9 @@ impl<'a> Place<'a> {
     }
 }
 
-fn hash_slabs(setup: &OuterSetup, slabs: &mut CachedReplay) -> Result<Vec<Vec<Hash>>, Error> {
-    let fragments = setup.format.fragments_of(slabs.replay.size);
-    let hash_fragment = |Fragment { index, layout, .. }: &Fragment| {
-        let hash = |slab| Ok(slab_hash(&slabs.slab(*index, slab)?.weights));
-        (0..layout.slabs().len()).map(hash).collect()
-    };
-    fragments.iter().map(hash_fragment).collect()
+fn hash_slabs(setup: &OuterSetup, slabs: &mut CachedReplay) -> Result<Vec<Hash>, Error> {
+    let count = setup.format.layout(slabs.replay.size).slabs().len();
+    (0..count).map(|slab| Ok(slab_hash(&slabs.slab(slab)?.weights))).collect()
 }
 
 fn byte_range(elements: Range<usize>) -> Range<u64> {

@@ -1,28 +1,28 @@
-//! Computes any slab of an outer state from a snapshot and the exchanges since, in bounded memory.
+//! Computes any slab of an outer state from a snapshot and the rounds since, in bounded memory.
 
 use std::ops::Range;
 use std::path::Path;
 
-use super::exchange::{Locate, OpenExchange};
 use super::initial_weights::InitialWeights;
+use super::round::{Locate, OpenRound};
 use super::setup::slab_hash;
 use super::snapshot::SnapshotFile;
 use super::{Error, OuterSetup, OuterStep, SnapshotWriter};
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::{OuterState, RankPlace};
 use crate::model::{GrownState, Growth, fill_initial_weight};
-use crate::protocol::ClosedExchange;
+use crate::protocol::ClosedRound;
 use crate::validation::ValidationErrors;
 
 /// The files from which an outer state follows.
 #[derive(Clone, Copy)]
 pub struct ReplayInputs<'a> {
-    /// The exchange before which the snapshot was taken. 0: the initial state.
+    /// The round before which the snapshot was taken. 0: the initial state.
     pub first: u64,
     /// The snapshot, or the initial weights unless they are random.
     pub snapshot: &'a Path,
-    /// The exchanges from `first` on.
-    pub exchanges: &'a [ClosedExchange],
+    /// The rounds from `first` on.
+    pub rounds: &'a [ClosedRound],
     /// Finds the file of an update.
     pub locate: Locate<'a>,
 }
@@ -30,20 +30,20 @@ pub struct ReplayInputs<'a> {
 /// What [`OuterSetup::stream`] has computed.
 #[derive(Clone, Debug, Default)]
 pub struct StreamedStates {
-    /// The hash of the state after each exchange, or of the snapshot if there is none.
+    /// The hash of the state after each round, or of the snapshot if there is none.
     pub hashes: Vec<Hash>,
-    /// What each exchange did.
+    /// What each round did.
     pub steps: Vec<OuterStep>,
 }
 
-/// A state, and the exchanges after it that have the same model size.
+/// A state, and the rounds after it that have the same model size.
 pub(super) struct Replay {
     pub setup: OuterSetup,
     base: Base,
     pub size: usize,
-    /// The exchange after `base`.
+    /// The round after `base`.
     first: u64,
-    exchanges: Vec<OpenExchange>,
+    rounds: Vec<OpenRound>,
     aggregate: Vec<f32>,
 }
 
@@ -57,13 +57,13 @@ enum Base {
 /// A state whose slabs are computed on demand, such as the one before a growth.
 pub(super) struct CachedReplay {
     pub replay: Replay,
-    /// The fragment and number of the slab in `state`.
-    cached: Option<(usize, usize)>,
+    /// The number of the slab in `state`.
+    cached: Option<usize>,
     state: OuterState,
 }
 
 impl OuterSetup {
-    /// Computes the state after the exchanges of `inputs` in one pass, and writes it to `out`. The
+    /// Computes the state after the rounds of `inputs` in one pass, and writes it to `out`. The
     /// memory for this does not depend on the size of the model.
     pub fn stream(
         &self,
@@ -74,14 +74,14 @@ impl OuterSetup {
             (Replay::new(self, inputs, RankPlace::SINGLE)?, <_>::default());
         let writer = out.map(|path| SnapshotWriter::create(self, path, replay.next(), replay.size));
         let mut writer = writer.transpose()?;
-        replay.stream(writer.as_mut(), inputs.exchanges.is_empty(), &mut states)?;
+        replay.stream(writer.as_mut(), inputs.rounds.is_empty(), &mut states)?;
         writer.map(SnapshotWriter::finish).transpose()?;
         Ok(states)
     }
 }
 
 impl Replay {
-    /// Opens the files. See [`OpenExchange::new`] for `place`.
+    /// Opens the files. See [`OpenRound::new`] for `place`.
     pub fn new(
         setup: &OuterSetup,
         inputs: ReplayInputs<'_>,
@@ -98,12 +98,12 @@ impl Replay {
             (0, Base::Initial)
         };
         let mut replay = Self::from_base(setup, base, size, first);
-        for (closed, next) in inputs.exchanges.iter().zip(first..) {
+        for (closed, next) in inputs.rounds.iter().zip(first..) {
             let (plan, size) = (&closed.plan, replay.size);
-            if (plan.exchange, usize::from(plan.size)) != (next, size) {
-                return Err(Error::OutOfOrder { exchange: plan.exchange, next });
+            if (plan.round, usize::from(plan.size)) != (next, size) {
+                return Err(Error::OutOfOrder { round: plan.round, next });
             }
-            replay.exchanges.push(OpenExchange::new(setup, closed, inputs.locate, place)?);
+            replay.rounds.push(OpenRound::new(setup, closed, inputs.locate, place)?);
             if closed.grows {
                 let step = plan.first_step.saturating_add(plan.steps);
                 let (from, to) = (*setup.format.dims(size), *setup.format.dims(size + 1));
@@ -118,25 +118,24 @@ impl Replay {
     }
 
     fn from_base(setup: &OuterSetup, base: Base, size: usize, first: u64) -> Self {
-        Self { setup: setup.clone(), base, size, first, exchanges: vec![], aggregate: vec![] }
+        Self { setup: setup.clone(), base, size, first, rounds: vec![], aggregate: vec![] }
     }
 
-    /// The exchange after the last.
+    /// The round after the last.
     pub fn next(&self) -> u64 {
-        self.first + self.exchanges.len() as u64
+        self.first + self.rounds.len() as u64
     }
 
-    /// Overwrites `out` with a slab after all exchanges. `visit` sees its weights at the start
-    /// (with `None`), and after each exchange of its fragment (with the index of that).
+    /// Overwrites `out` with a slab after all rounds. `visit` sees its weights at the start
+    /// (with `None`), and after each round (with the index of that).
     pub fn slab(
         &mut self,
-        fragment: usize,
         index: usize,
         out: &mut OuterState,
         mut visit: impl FnMut(Option<usize>, &[f32]),
     ) -> Result<(), Error> {
         let OuterSetup { settings, format, plan, .. } = &self.setup;
-        let layout = &format.fragments_of(self.size)[fragment].layout;
+        let layout = format.layout(self.size);
         let slab = &layout.slabs()[index];
         let (name, first) = (&layout.tensors()[slab.tensor].name, layout.within_tensor(slab).start);
         out.weights.resize(slab.range.len(), 0.0);
@@ -151,13 +150,12 @@ impl Replay {
                 file.read(name, first, &mut out.weights)?;
                 out.momentum.fill(0.0);
             }
-            Base::Snapshot(file) => file.read(format, fragment, index, out)?,
+            Base::Snapshot(file) => file.read(format, index, out)?,
             Base::Grown(grown) => grown.1.grow(&grown.0, name, first, out)?,
         }
         visit(None, &out.weights);
-        let exchanges = self.exchanges.iter_mut().enumerate();
-        for (number, exchange) in exchanges.filter(|(_, it)| it.fragment == fragment) {
-            if exchange.aggregate(slab, &mut self.aggregate)? {
+        for (number, round) in self.rounds.iter_mut().enumerate() {
+            if round.aggregate(slab, &mut self.aggregate)? {
                 out.step(settings, 0, &self.aggregate);
             }
             visit(Some(number), &out.weights);
@@ -165,7 +163,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Computes all slabs, and adds the state after each exchange to `states`, and with `has_base`
+    /// Computes all slabs, and adds the state after each round to `states`, and with `has_base`
     /// the one before them.
     fn stream(
         &mut self,
@@ -174,35 +172,30 @@ impl Replay {
         states: &mut StreamedStates,
     ) -> Result<(), Error> {
         if let Base::Grown(grown) = &mut self.base {
-            // The state after the exchange that grows is that of the larger model.
+            // The state after the round that grows is that of the larger model.
             grown.1.replay.stream(None, false, states)?;
             states.hashes.pop();
             has_base = true;
         }
         let (setup, mut slab) = (self.setup.clone(), OuterState::default());
-        let fragments = setup.format.fragments_of(self.size);
-        let hashers = |count| Vec::from_iter((0..count).map(|_| Hasher::new(Domain::OuterState)));
-        let (mut before, mut after) = (hashers(fragments.len()), hashers(self.exchanges.len()));
-        let needs_base = has_base || fragments.len() > 1;
-        for fragment in fragments {
-            for index in 0..fragment.layout.slabs().len() {
-                self.slab(fragment.index, index, &mut slab, |exchange, weights| {
-                    let hasher = match exchange {
-                        Some(number) => &mut after[number],
-                        None if needs_base => &mut before[fragment.index],
-                        None => return,
-                    };
-                    hasher.update(slab_hash(weights).as_bytes());
-                })?;
-                writer.as_mut().map(|writer| writer.add(&slab)).transpose()?;
-            }
+        let mut before = Hasher::new(Domain::OuterState);
+        let mut after: Vec<_> =
+            self.rounds.iter().map(|_| Hasher::new(Domain::OuterState)).collect();
+        for index in 0..setup.format.layout(self.size).slabs().len() {
+            self.slab(index, &mut slab, |round, weights| {
+                let hasher = match round {
+                    Some(number) => &mut after[number],
+                    None if has_base => &mut before,
+                    None => return,
+                };
+                hasher.update(slab_hash(weights).as_bytes());
+            })?;
+            writer.as_mut().map(|writer| writer.add(&slab)).transpose()?;
         }
-        let mut hashes: Vec<Hash> = before.iter().map(Hasher::finish).collect();
-        states.hashes.extend(has_base.then(|| setup.state_hash(self.first, &hashes)));
-        for ((exchange, hasher), next) in self.exchanges.iter().zip(after).zip(self.first + 1..) {
-            hashes[exchange.fragment] = hasher.finish();
-            states.hashes.push(setup.state_hash(next, &hashes));
-            states.steps.push(exchange.outcome());
+        states.hashes.extend(has_base.then(|| setup.state_hash(self.first, before.finish())));
+        for (round, hasher) in self.rounds.iter().zip(after) {
+            states.hashes.push(hasher.finish());
+            states.steps.push(round.outcome());
         }
         Ok(())
     }
@@ -213,13 +206,13 @@ impl CachedReplay {
         Self { replay, cached: None, state: OuterState::default() }
     }
 
-    /// A slab after all exchanges.
-    pub fn slab(&mut self, fragment: usize, index: usize) -> Result<&OuterState, Error> {
+    /// A slab after all rounds.
+    pub fn slab(&mut self, index: usize) -> Result<&OuterState, Error> {
         // After an error, `state` is no slab at all.
-        if self.cached.take() != Some((fragment, index)) {
-            self.replay.slab(fragment, index, &mut self.state, |_, _| ())?;
+        if self.cached.take() != Some(index) {
+            self.replay.slab(index, &mut self.state, |_, _| ())?;
         }
-        self.cached = Some((fragment, index));
+        self.cached = Some(index);
         Ok(&self.state)
     }
 
@@ -240,7 +233,7 @@ impl CachedReplay {
         })
     }
 
-    /// Reads elements of a tensor. A model that grows has a single fragment.
+    /// Reads elements of a tensor.
     fn read(
         &mut self,
         part: GrownState,
@@ -249,12 +242,12 @@ impl CachedReplay {
         mut out: &mut [f32],
     ) -> Result<(), Error> {
         let format = self.replay.setup.format.clone();
-        let layout = &format.fragments_of(self.replay.size)[0].layout;
+        let layout = format.layout(self.replay.size);
         let tensor = layout.tensors().iter().find(|tensor| tensor.name == name);
         let mut next = tensor.map_or(0, |tensor| tensor.range.start) + range.start;
         while !out.is_empty() {
             let index = layout.slabs().partition_point(|slab| slab.range.end <= next);
-            let OuterState { weights, momentum } = self.slab(0, index)?;
+            let OuterState { weights, momentum } = self.slab(index)?;
             let values = if part == GrownState::Weights { weights } else { momentum };
             let values = &values[next - layout.slabs()[index].range.start..];
             let (own, rest) = out.split_at_mut(out.len().min(values.len()));

@@ -43,7 +43,7 @@ impl SequenceOpening {
     }
 
     /// Sequence `index` of the loader's `step`, if this is its opening. `sources` are those of the
-    /// exchange's plan.
+    /// round's plan.
     pub fn verify(
         &self,
         genesis: &Genesis,

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use super::Error;
 use crate::aggregate::{Aggregator, RoundLimits};
 use crate::crypto::{Domain, Hash, Hasher};
-use crate::diloco::Settings;
+use crate::diloco::{Settings, lr_sum};
 use crate::files::Storage;
 use crate::genesis::{Genesis, UpdateFormat};
-use crate::protocol::{BlobRef, ClosedExchange};
+use crate::protocol::{BlobRef, ClosedRound};
 use crate::train::Plan;
 
 /// What defines a federation's outer states, without any weights. Clones are cheap.
@@ -47,17 +47,17 @@ impl OuterSetup {
         &self.format
     }
 
-    /// The bounds for aggregating an exchange. The step cap always applies, so no update can make a
+    /// The bounds for aggregating a round. The step cap always applies, so no update can make a
     /// weight overflow.
-    pub(super) fn limits(&self, closed: &ClosedExchange) -> RoundLimits {
-        let lr_sum = self.settings.lr_sum(&self.plan, &closed.plan).max(f64::MIN_POSITIVE);
+    pub(super) fn limits(&self, closed: &ClosedRound) -> RoundLimits {
+        let lr_sum = lr_sum(&self.plan, &closed.plan).max(f64::MIN_POSITIVE);
         RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum }
     }
 
-    /// The hash that receipts name for the state before exchange `next`, from those of its
-    /// fragments. It covers the weights; a wrong momentum shows in them one round later.
-    pub(super) fn state_hash(&self, next: u64, fragments: &[Hash]) -> Hash {
-        if next == 0 { self.format.initial_state() } else { combine_hashes(fragments) }
+    /// The hash that receipts name for the state before round `next`, given the combined hash of
+    /// its slabs. It covers the weights; a wrong momentum shows in them one round later.
+    pub(super) fn state_hash(&self, next: u64, of_slabs: Hash) -> Hash {
+        if next == 0 { self.format.initial_state() } else { of_slabs }
     }
 }
 
@@ -66,9 +66,9 @@ pub(super) fn slab_hash(weights: &[f32]) -> Hash {
     Hasher::new(Domain::OuterState).update_rayon(bytemuck::cast_slice(weights)).finish()
 }
 
-/// The hash of a fragment from those of its slabs, or of a state from those of its fragments.
-pub(super) fn combine_hashes(parts: &[Hash]) -> Hash {
+/// The hash of a state from those of its slabs.
+pub(super) fn combine_hashes(slabs: &[Hash]) -> Hash {
     let mut hasher = Hasher::new(Domain::OuterState);
-    parts.iter().for_each(|hash| _ = hasher.update(hash.as_bytes()));
+    slabs.iter().for_each(|hash| _ = hasher.update(hash.as_bytes()));
     hasher.finish()
 }

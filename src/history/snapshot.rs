@@ -1,9 +1,9 @@
 //! Snapshot files of the outer state. Nodes agree on their hash, so their bytes are a pure function
 //! of the state.
 //!
-//! Layout (little-endian): a header; then, for each slab of each fragment, its weights, its
-//! momentum if the optimizer has one, and a CRC-32 of both. A rank can thus check its own slice for
-//! damage without reading the others'.
+//! Layout (little-endian): a header; then, for each slab, its weights, its momentum if the
+//! optimizer has one, and a CRC-32 of both. A rank can thus check its own slice for damage without
+//! reading the others'.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::{Error, OuterSetup};
-use crate::codec::Layout;
 use crate::crypto::Hash;
 use crate::diloco::OuterState;
 use crate::files::{self, StoredFile};
@@ -44,7 +43,7 @@ pub(super) struct SnapshotFile {
 }
 
 impl SnapshotWriter {
-    /// Begins the snapshot before exchange `next`, of a model that has grown `size` times.
+    /// Begins the snapshot before round `next`, of a model that has grown `size` times.
     pub fn create(setup: &OuterSetup, path: &Path, next: u64, size: usize) -> Result<Self, Error> {
         let file = files::create_draft(path)?;
         let mut writer = Self { path: path.to_owned(), file, position: 0 };
@@ -82,7 +81,7 @@ impl Drop for SnapshotWriter {
 }
 
 impl SnapshotFile {
-    /// Opens the snapshot before exchange `next`. The genesis file, not the snapshot, bounds what
+    /// Opens the snapshot before round `next`. The genesis file, not the snapshot, bounds what
     /// is read.
     pub fn open(setup: &OuterSetup, path: &Path, next: u64) -> Result<Self, Error> {
         let damaged = |what| Err(Error::Damaged { path: path.to_owned(), what });
@@ -98,7 +97,7 @@ impl SnapshotFile {
             Err(Error::OtherFederation { path: path.to_owned() })
         } else if header.next > next {
             // After a rollback, an older file is the snapshot.
-            damaged("it belongs to another exchange")
+            damaged("it belongs to another round")
         } else if size >= setup.format.sizes() || length != setup.format.snapshot_bytes(size) {
             damaged("its length is wrong")
         } else {
@@ -110,14 +109,11 @@ impl SnapshotFile {
     pub fn read(
         &self,
         format: &UpdateFormat,
-        fragment: usize,
         slab: usize,
         out: &mut OuterState,
     ) -> Result<(), Error> {
-        let fragments = format.fragments_of(self.size);
-        let before = fragments[..fragment].iter().map(|it| format.fragment_bytes(&it.layout));
-        let within = format.bytes_before(&fragments[fragment].layout, slab);
-        let (start, mut stored) = (HEADER_BYTES + before.sum::<u64>() + within, [0; 4]);
+        let start = format.slab_offset(self.size, slab);
+        let mut stored = [0; 4];
         let (weights, momentum) = (&mut out.weights[..], &mut out.momentum[..]);
         let mut position = start;
         let [weights, momentum] = [weights, momentum].map(bytemuck::cast_slice_mut::<f32, u8>);
@@ -136,16 +132,13 @@ impl SnapshotFile {
 impl UpdateFormat {
     /// The length of a snapshot of a model that has grown `size` times, in bytes.
     pub fn snapshot_bytes(&self, size: usize) -> u64 {
-        let fragments = self.fragments_of(size).iter();
-        HEADER_BYTES + fragments.map(|it| self.fragment_bytes(&it.layout)).sum::<u64>()
+        self.slab_offset(size, self.layout(size).slabs().len())
     }
 
-    fn fragment_bytes(&self, layout: &Layout) -> u64 {
-        self.bytes_before(layout, layout.slabs().len())
-    }
-
-    fn bytes_before(&self, layout: &Layout, slab: usize) -> u64 {
-        layout.elements_in(&(0..slab)).len() as u64 * self.state_bytes + 4 * slab as u64
+    /// The position of a slab in such a snapshot, in bytes.
+    fn slab_offset(&self, size: usize, slab: usize) -> u64 {
+        let elements = self.layout(size).elements_in(&(0..slab)).len() as u64;
+        HEADER_BYTES + elements * self.state_bytes + 4 * slab as u64
     }
 }
 

@@ -82,9 +82,9 @@ impl MemberTrainer<'_> {
             }
             // It was withdrawn, or it stays pending for the next trainer.
             Ok(Some(ReplayOutcome::Interrupted(_))) => return self.observe(report),
-            Ok(Some(ReplayOutcome::WrongState { exchange })) => {
+            Ok(Some(ReplayOutcome::WrongState { round })) => {
                 self.engine.outer.forget();
-                warn(&format!("its receipt for exchange {exchange} names another outer state"));
+                warn(&format!("its receipt for round {round} names another outer state"));
             }
             Ok(None) => warn("two replays differ; check this machine's memory"),
             Err(error) => retry = retry_after(error, warn)?,

@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Chooses from the measured times of the last exchanges.
+/// Chooses from the measured times of the last rounds.
 #[derive(Debug)]
 pub(super) struct BatchChoice {
     /// The target time of an inner step, in seconds.
     step_s: f64,
     max_batches: u16,
-    /// Compute time per batch in seconds, for each recent exchange.
+    /// Compute time per batch in seconds, for each recent round.
     times: VecDeque<f64>,
     chosen: u16,
 }
@@ -31,7 +31,7 @@ impl BatchChoice {
     }
 
     /// The batches per step to request, and the most to train on. A trainer that has moved to a
-    /// slower machine would otherwise miss every exchange, and never get to request fewer.
+    /// slower machine would otherwise miss every round, and never get to request fewer.
     pub fn chosen(&self) -> u16 {
         self.chosen
     }
@@ -49,7 +49,7 @@ impl BatchChoice {
         self.times.push_back(time.as_secs_f64() / (steps as f64 * f64::from(batches)));
         let mut sorted: Vec<f64> = self.times.iter().copied().collect();
         sorted.sort_by(f64::total_cmp);
-        // The median ignores one slow exchange, such as a trainer's first.
+        // The median ignores one slow round, such as a trainer's first.
         let chosen = choose(self.step_s / sorted[sorted.len() / 2], self.chosen.into());
         // If rounds lengthened abruptly, members would time each other out.
         let most = self.max_batches.min(batches.saturating_mul(2)).max(1);
@@ -74,9 +74,9 @@ const SLACK: f64 = 0.05;
 mod tests {
     use super::*;
 
-    /// The choice of a trainer that needs `batch_ms` for a batch, after some exchanges.
-    fn after(choice: &mut BatchChoice, exchanges: u64, batch_ms: u64) -> u16 {
-        for _ in 0..exchanges {
+    /// The choice of a trainer that needs `batch_ms` for a batch, after some rounds.
+    fn after(choice: &mut BatchChoice, rounds: u64, batch_ms: u64) -> u16 {
+        for _ in 0..rounds {
             let batches = if choice.times.is_empty() { 1 } else { choice.chosen() };
             choice.add(Duration::from_millis(10 * u64::from(batches) * batch_ms), 10, batches);
         }

@@ -1,12 +1,12 @@
-//! Ensures that a private member releases at most one update for each exchange.
+//! Ensures that a private member releases at most one update for each round.
 //!
 //! The privacy budget counts each inner step once, but a trainer may take a step several times:
-//! after a crash, an abandoned exchange or a reload. Attempts that stay in its memory reveal
+//! after a crash, an abandoned round or a reload. Attempts that stay in its memory reveal
 //! nothing, because every span starts with zero optimizer state. The ledger accepts only one
-//! receipt per exchange, but a node may have broadcast others.
+//! receipt per round, but a node may have broadcast others.
 //!
 //! The trainer therefore records each update before it hands it to the node. The same one may be
-//! released again. For any other, or if the record is lost, it waits for the next exchange.
+//! released again. For any other, or if the record is lost, it waits for the next round.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ use super::Error;
 use crate::crypto::Hash;
 use crate::files;
 
-/// The exchanges for which a private member has released an update. Only the last one matters.
+/// The rounds for which a private member has released an update. Only the last one matters.
 #[derive(Clone, Debug)]
 pub struct BegunRounds {
     path: PathBuf,
@@ -28,7 +28,7 @@ pub struct BegunRounds {
 struct BegunRound {
     /// Identity of the private run, which covers dataset and secret.
     training: Hash,
-    exchange: u64,
+    round: u64,
     /// Identifies the update, or `None` if that is unknown.
     update: Option<Hash>,
 }
@@ -56,13 +56,13 @@ impl BegunRounds {
         !self.path.exists()
     }
 
-    /// Whether `update` may be released for `exchange`. Records it durably before saying yes.
-    pub fn release(&self, exchange: u64, update: Hash) -> Result<bool, Error> {
+    /// Whether `update` may be released for `round`. Records it durably before saying yes.
+    pub fn release(&self, round: u64, update: Hash) -> Result<bool, Error> {
         let last = self.last()?;
-        let is_known = exchange == 0 || last.is_some();
+        let is_known = round == 0 || last.is_some();
         let update = is_known.then_some(update);
-        let new = BegunRound { training: self.training, exchange, update };
-        if last.is_none_or(|last| last.exchange < exchange) {
+        let new = BegunRound { training: self.training, round, update };
+        if last.is_none_or(|last| last.round < round) {
             let text = serde_json::to_vec(&new).unwrap_or_default();
             files::replace(&self.path, &text)?;
             return Ok(is_known);
@@ -87,13 +87,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exchange_has_only_one_update() {
+    fn a_round_has_only_one_update() {
         let dir = tempfile::tempdir().unwrap();
         let [training, one, other] = [1, 2, 3].map(|byte| Hash([byte; 32]));
         let open = || BegunRounds::open(dir.path(), training);
-        let release = |exchange, update| open().unwrap().release(exchange, update).unwrap();
+        let release = |round, update| open().unwrap().release(round, update).unwrap();
         assert!(open().unwrap().is_empty());
-        // The first exchange is certainly new. A trainer that lost its record may have released an
+        // The first round is certainly new. A trainer that lost its record may have released an
         // update for any other.
         assert!(release(0, one) && release(0, one) && !release(0, other));
         fs::remove_file(dir.path().join(FILE)).unwrap();

@@ -2,14 +2,14 @@
 
 use super::{Error, MoveOutcome, ReplayOutcome};
 use crate::diloco::Cluster;
-use crate::protocol::{ExchangePlan, Receipt, Transcript};
+use crate::protocol::{Receipt, RoundPlan, Transcript};
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do
 /// nothing, and audit replay never calls them.
 #[allow(unused_variables, reason = "the defaults ignore their arguments")]
 pub trait Behavior {
-    /// Called on all ranks before every inner step of an exchange.
-    fn before_step(&self, cluster: &mut Cluster, plan: &ExchangePlan) -> Result<(), Error> {
+    /// Called on all ranks before every inner step of a round.
+    fn before_step(&self, cluster: &mut Cluster, plan: &RoundPlan) -> Result<(), Error> {
         Ok(())
     }
 
@@ -34,7 +34,7 @@ pub trait Behavior {
 pub struct OutgoingUpdate<'a> {
     /// The cluster that has computed it.
     pub cluster: &'a Cluster,
-    /// Rank 0's slice of its fragment's outer weights.
+    /// Rank 0's slice of the outer weights.
     pub weights: &'a [f32],
     /// Its receipt.
     pub receipt: Receipt,

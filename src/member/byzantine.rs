@@ -12,7 +12,7 @@ use super::{Behavior, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
 use crate::crypto::{PeerId, SigningKey};
 use crate::diloco::{Cluster, StepAssignment};
 use crate::genesis::Genesis;
-use crate::protocol::{Action, AuditFinding, ExchangePlan, Receipt, Transcript};
+use crate::protocol::{Action, AuditFinding, Receipt, RoundPlan, Transcript};
 use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
 
 /// An attack by a member, as `--lie` names it.
@@ -63,7 +63,7 @@ pub enum TrainingAttack {
     FalseStep,
     /// It claims half of its loss.
     ForgedLoss,
-    /// It resets its optimizer moments in every exchange.
+    /// It resets its optimizer moments in every round.
     ForgedMoments,
     /// It drops its residual, which changes nothing if the codec has no error feedback.
     ForgedResidual,
@@ -127,8 +127,8 @@ impl Byzantine {
 
     fn forge(&self, kind: AttackKind, update: &mut OutgoingUpdate<'_>) -> Result<(), Error> {
         let (cluster, Some(own)) = (update.cluster, &update.bytes) else { return Ok(()) };
-        let (id, codec) = (cluster.update_id(update.receipt.exchange), cluster.codec());
-        let layout = &cluster.fragment(id.fragment as usize).layout;
+        let (id, codec) = (cluster.update_id(update.receipt.round), cluster.codec());
+        let layout = &cluster.partition().layout;
         if update.weights.len() < layout.elements() {
             return Err(Error::Attack("it forges whole updates, so it needs a single rank".into()));
         }
@@ -140,10 +140,7 @@ impl Byzantine {
         let parameters = cluster.inner().plan().dims.parameters();
         let mut forger = match self.forger.take() {
             Some((made_for, forger)) if made_for == parameters => forger,
-            _ => {
-                let layouts = (0..cluster.fragments()).map(|p| cluster.fragment(p).layout.clone());
-                UpdateForger::new(kind, self.index, codec.clone(), layouts.collect())
-            }
+            _ => UpdateForger::new(kind, self.index, codec.clone(), layout.clone()),
         };
         let forged = forger.forge(&id, &own[..].into(), &others, update.weights);
         update.bytes = forged.map_err(|error| Error::Attack(error.into()))?.map(|it| it.to_vec());
@@ -154,7 +151,7 @@ impl Byzantine {
 }
 
 impl Behavior for Byzantine {
-    fn before_step(&self, cluster: &mut Cluster, plan: &ExchangePlan) -> Result<(), Error> {
+    fn before_step(&self, cluster: &mut Cluster, plan: &RoundPlan) -> Result<(), Error> {
         let done = cluster.steps_done();
         let step = done - plan.first_step;
         match self.training_attack() {
@@ -165,13 +162,13 @@ impl Behavior for Byzantine {
             Some(TrainingAttack::ForgedMoments) if step == 0 => {
                 cluster.inner_mut().restart(done)?
             }
-            Some(TrainingAttack::ForgedResidual) if step == 0 => cluster.forget_residuals(),
+            Some(TrainingAttack::ForgedResidual) if step == 0 => cluster.forget_residual(),
             Some(TrainingAttack::FewerSteps) if step == 0 => cluster.skip(plan.steps / 2),
             Some(TrainingAttack::FalseStep) if step == plan.steps / 2 => {
-                let fragment = cluster.fragment(0).clone();
-                let mut weights = fragment.read(cluster.inner())?;
+                let partition = cluster.partition().clone();
+                let mut weights = partition.read(cluster.inner())?;
                 weights.iter_mut().for_each(|weight| *weight *= 1.0001);
-                fragment.write(cluster.inner_mut(), &weights)?;
+                partition.write(cluster.inner_mut(), &weights)?;
             }
             _ => {}
         }
@@ -201,7 +198,7 @@ impl Behavior for Byzantine {
                 let mut result = first.result.clone();
                 result.update.hash.0[0] ^= 1;
                 result.execution_key = key.as_ref().map(SigningKey::public_key);
-                AuditFinding::Differs { exchange: first.exchange, result }
+                AuditFinding::Differs { round: first.round, result }
             }
             _ => return None,
         };

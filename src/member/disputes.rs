@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::engine::{Advance, ExchangeRun, blob_ref};
+use super::engine::{Advance, RoundRun, blob_ref};
 use super::{Error, Honest, SpanEngine, from_rank_zero};
 use crate::crypto::Hash;
 use crate::dispute::{
@@ -17,7 +17,7 @@ use crate::dispute::{
 };
 use crate::error_chain;
 use crate::protocol::participant::{AuditOrder, WorkAssignment};
-use crate::protocol::{Action, ClaimedExchange, Transcript, WorkResult};
+use crate::protocol::{Action, ClaimedRound, Transcript, WorkResult};
 use crate::train::StopReasons;
 
 /// How the computation of a move has ended.
@@ -40,7 +40,7 @@ struct Replay<'a> {
     hashes: Vec<Hash>,
     /// On rank 0.
     state: Option<TraceState>,
-    /// The result of the last exchange, if the replay got that far.
+    /// The result of the last round, if the replay got that far.
     result: Option<WorkResult>,
 }
 
@@ -158,14 +158,12 @@ impl SpanEngine<'_> {
         if replay.need == Need::Nothing {
             return Ok(None);
         }
-        for (index, ClaimedExchange { plan, data, receipt }) in
-            transcript.exchanges.iter().enumerate()
-        {
+        for (index, ClaimedRound { plan, data, receipt }) in transcript.rounds.iter().enumerate() {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return stop(MoveOutcome::Interrupted);
             }
             self.prepare(None, receipt.arithmetic, plan)?;
-            match self.reach(plan.exchange, order.snapshot)? {
+            match self.reach(plan.round, order.snapshot)? {
                 Some(state) if state == receipt.outer_state => {}
                 Some(_) => return stop(MoveOutcome::Withheld("its outer state differs".into())),
                 None => return stop(MoveOutcome::Interrupted),
@@ -179,7 +177,7 @@ impl SpanEngine<'_> {
                 self.record(replay, &[], false)?;
             }
             let work = WorkAssignment { plan: plan.clone(), data: *data };
-            let run = self.begin_exchange(work, receipt.batches);
+            let run = self.begin_round(work, receipt.batches);
             if let Break(outcome) = self.replay_stages_of(run, replay)? {
                 return Ok(outcome);
             }
@@ -189,17 +187,17 @@ impl SpanEngine<'_> {
 
     fn replay_stages_of(
         &mut self,
-        mut run: ExchangeRun,
+        mut run: RoundRun,
         replay: &mut Replay<'_>,
     ) -> Result<ControlFlow<Option<MoveOutcome>>, Error> {
         let last = replay.program.stages();
-        let is_last_exchange = replay.stages + run.work.plan.steps as usize + 1 == last;
+        let is_last_round = replay.stages + run.work.plan.steps as usize + 1 == last;
         while !replay.is_done() {
             match self.advance(&mut run, &Honest)? {
                 Advance::Stepped(StopReasons::NONE) => self.record(replay, &run.losses, false)?,
                 Advance::Stepped(_) => return Ok(Break(Some(MoveOutcome::Interrupted))),
-                Advance::NeedsOuterStep => unreachable!("a replay reaches the exchange first"),
-                Advance::Done(result, _) | Advance::Diverged(result, _) if is_last_exchange => {
+                Advance::NeedsOuterStep => unreachable!("a replay reaches the round first"),
+                Advance::Done(result, _) | Advance::Diverged(result, _) if is_last_round => {
                     // After a step that is not finite, the state stays as it is.
                     while replay.stages + 1 < last {
                         self.record(replay, &run.losses, true)?;

@@ -22,7 +22,7 @@ use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
 use crate::ops::Kernels;
 use crate::protocol::participant::WorkAssignment;
-use crate::protocol::{ArithmeticId, BlobRef, DataSource, ExchangePlan, SpanId, WorkResult};
+use crate::protocol::{ArithmeticId, BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
 use crate::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
 use crate::{diloco, history, train};
 
@@ -32,7 +32,7 @@ pub struct EngineSetup<'a> {
     pub genesis: &'a Genesis,
     /// What defines its outer states.
     pub outer: OuterSetup,
-    /// Its closed exchanges and snapshots.
+    /// Its closed rounds and snapshots.
     pub history: History,
     /// Builds the trainers.
     pub jobs: &'a dyn JobSource,
@@ -63,12 +63,12 @@ struct Worker<'a> {
     seeded: Option<PrivateTraining>,
 }
 
-/// An exchange that is being computed.
+/// A round that is being computed.
 #[derive(Debug)]
-pub(super) struct ExchangeRun {
+pub(super) struct RoundRun {
     pub work: WorkAssignment,
     pub batches: u16,
-    /// Whether the previous exchange's outer step is in the local weights.
+    /// Whether the previous round's outer step is in the local weights.
     has_followed: bool,
     /// The bits of each step's loss so far.
     pub losses: Vec<u32>,
@@ -80,7 +80,7 @@ pub(super) struct ExchangeRun {
 pub(super) enum Advance {
     /// An inner step, which has gathered these stop requests.
     Stepped(StopReasons),
-    /// Nothing: it must first [`SpanEngine::reach`] the exchange.
+    /// Nothing: it must first [`SpanEngine::reach`] the round.
     NeedsOuterStep,
     /// It has encoded the update, whose bytes only rank 0 has.
     Done(WorkResult, Vec<u8>),
@@ -144,23 +144,23 @@ impl<'a> SpanEngine<'a> {
     /// Ends the span, and gives the prepared trainer the weights that were reached. Collective.
     pub(super) fn load_outer_weights(&mut self) -> Result<(), Error> {
         let Some(worker) = &mut self.worker else { unreachable!("a trainer is prepared") };
-        Ok(worker.cluster.load_weights(self.outer.parts())?)
+        Ok(worker.cluster.load_weights(self.outer.slice())?)
     }
 
-    /// Reads from the history on rank 0, on the way to `exchange`. Collective.
+    /// Reads from the history on rank 0, on the way to `round`. Collective.
     pub(super) fn read_history<T: Serialize + DeserializeOwned>(
         &self,
-        exchange: u64,
+        round: u64,
         read: impl FnOnce(&History) -> Result<T, history::Error>,
     ) -> Result<T, Error> {
         let read = || Ok(read(&self.setup.history).map_err(HistoryFailure::new));
-        from_rank_zero(self.world(), read)?.map_err(|failure| failure.into_error(exchange))
+        from_rank_zero(self.world(), read)?.map_err(|failure| failure.into_error(round))
     }
 
-    /// Brings the outer state to the one before `exchange`, from `snapshot` if necessary, and
+    /// Brings the outer state to the one before `round`, from `snapshot` if necessary, and
     /// returns its hash. `None` if a rank was asked to stop. Collective.
-    pub(super) fn reach(&mut self, exchange: u64, snapshot: u64) -> Result<Option<Hash>, Error> {
-        self.outer.reach(snapshot..exchange, self.setup.stop)
+    pub(super) fn reach(&mut self, round: u64, snapshot: u64) -> Result<Option<Hash>, Error> {
+        self.outer.reach(snapshot..round, self.setup.stop)
     }
 
     /// Sets up the trainer for a span, unless the previous one's will do. Collective.
@@ -168,7 +168,7 @@ impl<'a> SpanEngine<'a> {
         &mut self,
         private_member: Option<PeerId>,
         arithmetic: ArithmeticId,
-        plan: &ExchangePlan,
+        plan: &RoundPlan,
     ) -> Result<(), Error> {
         let spec = JobSpec { size: plan.size, arithmetic, private_member };
         if self.worker.as_ref().is_some_and(|it| it.spec == spec && it.sources == plan.sources) {
@@ -176,9 +176,7 @@ impl<'a> SpanEngine<'a> {
         }
         if private_member.is_none() {
             let mut bundles = plan.sources.iter().map(|source| source.bundle);
-            self.read_history(plan.exchange, |it| {
-                bundles.try_for_each(|id| it.require_bundle(id))
-            })?;
+            self.read_history(plan.round, |it| bundles.try_for_each(|id| it.require_bundle(id)))?;
         }
         self.worker = None;
         // Steps of another job say nothing about this one's.
@@ -190,7 +188,7 @@ impl<'a> SpanEngine<'a> {
         let job = self.setup.genesis.hash();
         let cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
         let cluster =
-            cluster.with_fragments(self.setup.outer.format().fragments_of(plan.size.into()));
+            cluster.with_partition(self.setup.outer.format().partition(plan.size.into()).clone());
         let sources = plan.sources.clone();
         self.worker = Some(Worker { spec, sources, cluster, loader, private, seeded: None });
         Ok(())
@@ -199,7 +197,7 @@ impl<'a> SpanEngine<'a> {
     /// Begins a span that has been prepared, from the outer state that has been reached.
     /// Collective.
     pub(super) fn begin_span(&mut self, span: SpanId, first_step: u64) -> Result<(), Error> {
-        let (outer, state) = (self.outer.parts(), self.outer.hash_before(span.first));
+        let (outer, state) = (self.outer.slice(), self.outer.hash_before(span.first));
         let (Some(worker), Some(state)) = (&mut self.worker, state) else {
             unreachable!("the span has its trainer and its outer state")
         };
@@ -211,25 +209,26 @@ impl<'a> SpanEngine<'a> {
         Ok(())
     }
 
-    /// Begins the span's next exchange, with `batches` batches in each step.
-    pub(super) fn begin_exchange(&mut self, work: WorkAssignment, batches: u16) -> ExchangeRun {
+    /// Begins the span's next round, with `batches` batches in each step.
+    pub(super) fn begin_round(&mut self, work: WorkAssignment, batches: u16) -> RoundRun {
         let Some(Worker { cluster, .. }) = &mut self.worker else { unreachable!("in a span") };
         let WorkAssignment { plan, data } = &work;
         cluster.assign(StepAssignment::new(plan, data, batches), plan.schedule);
         self.setup.timeouts.set_batches_per_step(batches.into());
-        let has_followed = plan.exchange == cluster.span().first;
-        ExchangeRun { work, batches, has_followed, losses: Vec::new(), step_time: Duration::ZERO }
+        let has_followed = plan.round == cluster.span().first;
+        RoundRun { work, batches, has_followed, losses: Vec::new(), step_time: Duration::ZERO }
     }
 
-    /// Takes the next inner step of an exchange, or after the last encodes its update. Collective.
+    /// Takes the next inner step of a round, or after the last encodes its update. Collective.
     pub(super) fn advance(
         &mut self,
-        run: &mut ExchangeRun,
+        run: &mut RoundRun,
         behavior: &dyn Behavior,
     ) -> Result<Advance, Error> {
-        let (plan, outer, stop) = (&run.work.plan, self.outer.parts(), self.stop_request());
-        let has_state = self.outer.hash_before(plan.exchange).is_some();
-        let Self { setup, settings, worker: Some(worker), .. } = self else {
+        let plan = &run.work.plan;
+        let stop = self.stop_request();
+        let has_state = self.outer.hash_before(plan.round).is_some();
+        let Self { setup, settings, outer, worker: Some(worker), .. } = self else {
             unreachable!("in a span")
         };
         let done = worker.cluster.steps_done() - plan.first_step;
@@ -237,12 +236,11 @@ impl<'a> SpanEngine<'a> {
             if !has_state {
                 return Ok(Advance::NeedsOuterStep);
             }
-            let previous = worker.cluster.update_id(plan.exchange - 1).fragment;
-            worker.cluster.follow(previous as usize, outer)?;
+            worker.cluster.follow(outer.slice())?;
             run.has_followed = true;
         }
         if done >= plan.steps {
-            return worker.encode(run, outer, setup.world.as_ref());
+            return worker.encode(run, outer.slice(), setup.world.as_ref());
         }
         behavior.before_step(&mut worker.cluster, plan)?;
         let begun = Instant::now();
@@ -282,21 +280,21 @@ impl Worker<'_> {
 
     fn encode(
         &mut self,
-        run: &ExchangeRun,
-        outer: &[OuterState],
+        run: &RoundRun,
+        outer: &OuterState,
         world: &dyn Communicator,
     ) -> Result<Advance, Error> {
-        let exchange = run.work.plan.exchange;
+        let round = run.work.plan.round;
         let part = match self.seeded.as_ref().is_some_and(PrivateTraining::has_update_noise) {
-            true => self.contribute_with_noise(exchange, outer, world),
-            false => self.cluster.contribute(exchange, outer),
+            true => self.contribute_with_noise(round, outer, world),
+            false => self.cluster.contribute(round, outer),
         };
         let part = match part {
             Err(diloco::Error::NonFinite { .. }) => None,
             part => Some(part?),
         };
         let Some(bytes) = concatenate(world, part)? else {
-            let error = diloco::Error::NonFinite { round: self.cluster.update_id(exchange).round };
+            let error = diloco::Error::NonFinite { round };
             return Ok(Advance::Diverged(self.result(run, blob_ref(&[])), error));
         };
         let update = from_rank_zero(world, || Ok(blob_ref(&bytes)))?;
@@ -306,15 +304,15 @@ impl Worker<'_> {
     /// The noise depends on the whole pseudo-gradient, so every rank needs memory for all of it.
     fn contribute_with_noise(
         &mut self,
-        exchange: u64,
-        outer: &[OuterState],
+        round: u64,
+        outer: &OuterState,
         world: &dyn Communicator,
     ) -> Result<Vec<u8>, diloco::Error> {
-        let index = self.cluster.update_id(exchange).fragment as usize;
-        let own = self.cluster.pseudo_gradient(index, outer)?;
-        let (fragment, ranks) = (self.cluster.fragment(index), world.size());
-        let slice = |rank| fragment.owned_elements(RankPlace { rank, ranks });
-        let (mut delta, mine) = (vec![0.0; fragment.layout.elements()], slice(world.rank()));
+        let own = self.cluster.pseudo_gradient(outer)?;
+        let partition = self.cluster.partition();
+        let ranks = world.size();
+        let slice = |rank| partition.owned_elements(RankPlace { rank, ranks });
+        let (mut delta, mine) = (vec![0.0; partition.layout.elements()], slice(world.rank()));
         delta[mine.clone()].copy_from_slice(&own);
         for rank in 0..ranks {
             let bytes = bytemuck::cast_slice_mut(&mut delta[slice(rank)]);
@@ -323,11 +321,11 @@ impl Worker<'_> {
         if let Some(private) = &self.seeded {
             private.add_update_noise(self.cluster.steps_done(), &mut delta);
         }
-        self.cluster.contribute_delta(exchange, &mut delta[mine])
+        self.cluster.contribute_delta(round, &mut delta[mine])
     }
 
     /// What the receipt says. Steps that were not taken repeat the last loss.
-    fn result(&self, run: &ExchangeRun, update: BlobRef) -> WorkResult {
+    fn result(&self, run: &RoundRun, update: BlobRef) -> WorkResult {
         let plan = &run.work.plan;
         if self.spec.private_member.is_some() {
             // An upper bound, as if the member had taken every step of the run so far.

@@ -42,22 +42,22 @@ pub enum Error {
     #[error(transparent)]
     Genesis(#[from] ValidationErrors),
     /// The node's history lacks something, or is damaged. All ranks fail alike.
-    #[error("cannot compute the outer state before exchange {exchange}: {cause}")]
+    #[error("cannot compute the outer state before round {round}: {cause}")]
     History {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
         /// Whether a file is absent, which may change.
         is_missing: bool,
         /// The error of the first rank that failed.
         cause: String,
     },
     /// The history has no such span.
-    #[error("exchange {exchange} is no part of the span of {} from {}", .span.author, .span.first)]
+    #[error("round {round} is no part of the span of {} from {}", .span.author, .span.first)]
     NoSuchSpan {
         /// The span.
         span: SpanId,
-        /// The exchange that should belong to it.
-        exchange: u64,
+        /// The round that should belong to it.
+        round: u64,
     },
     /// The trainer for a span cannot be set up. All ranks fail alike.
     #[error(transparent)]

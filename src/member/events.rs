@@ -24,20 +24,20 @@ pub enum MemberEnding {
 pub enum TrainingEvent {
     /// A span begins.
     SpanStarted {
-        /// Its first exchange.
-        exchange: u64,
+        /// Its first round.
+        round: u64,
         /// The inner steps of the run before it.
         step: u64,
         /// How long it took to reach its outer state and to set up the trainer.
         loading: Duration,
     },
-    /// An exchange for which this trainer has published an update is closed.
+    /// A round for which this trainer has published an update is closed.
     Round(RoundReport),
-    /// The steps taken for this exchange were in vain, usually because it closed without them.
+    /// The steps taken for this round were in vain, usually because it closed without them.
     Abandoned(u64),
-    /// The trainer's outer state before this exchange is not the agreed one, so it reloads.
+    /// The trainer's outer state before this round is not the agreed one, so it reloads.
     Reloading(u64),
-    /// A private member withholds its update for this exchange, because it may have released
+    /// A private member withholds its update for this round, because it may have released
     /// another one before.
     LeftOut(u64),
     /// A private member has used up its privacy budget, and only audits from now on.
@@ -47,7 +47,7 @@ pub enum TrainingEvent {
         /// Its new number of parameters.
         parameters: u64,
     },
-    /// The held-out loss of the outer weights. The record's step is the exchange that follows them.
+    /// The held-out loss of the outer weights. The record's step is the round that follows them.
     Evaluated(EvalRecord),
     /// The trainer has had nothing to do for this long. Repeated with backoff.
     Waiting(Duration),
@@ -55,7 +55,7 @@ pub enum TrainingEvent {
     Audited {
         /// The span.
         span: SpanId,
-        /// The exchange after its last.
+        /// The round after its last.
         end: u64,
         /// The result, or `None` if the span could not be replayed.
         finding: Option<AuditFinding>,
@@ -73,18 +73,18 @@ pub enum TrainingEvent {
     },
     /// The last event, unless the trainer fails.
     Ended {
-        /// The time for all its own steps and updates, including those of unfinished exchanges.
+        /// The time for all its own steps and updates, including those of unfinished rounds.
         training: Duration,
-        /// The exchange that is still open with an update from this process.
+        /// The round that is still open with an update from this process.
         published: Option<u64>,
     },
 }
 
-/// A member's part in an exchange.
+/// A member's part in a round.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RoundReport {
-    /// The exchange.
-    pub exchange: u64,
+    /// The round.
+    pub round: u64,
     /// The inner steps of the run up to its update.
     pub step: u64,
     /// The mean loss of its steps in nats; `None` for a private member.

@@ -37,11 +37,11 @@ impl MemberTrainer<'_> {
         Ok(true)
     }
 
-    /// Evaluates the trainer's weights, which must be the outer ones before `exchange`.
+    /// Evaluates the trainer's weights, which must be the outer ones before `round`.
     /// Collective.
-    pub(super) fn evaluate(&mut self, exchange: u64, report: Report<'_>) -> Result<(), Exit> {
-        if let Some((record, sources)) = self.engine.evaluate(exchange)? {
-            let sources = sources.into_iter().map(|it| SourceEvalRecord { step: exchange, ..it });
+    pub(super) fn evaluate(&mut self, round: u64, report: Report<'_>) -> Result<(), Exit> {
+        if let Some((record, sources)) = self.engine.evaluate(round)? {
+            let sources = sources.into_iter().map(|it| SourceEvalRecord { step: round, ..it });
             let sources = sources.map(MetricsRecord::SourceEval);
             let records: Vec<_> = sources.chain([MetricsRecord::Eval(record)]).collect();
             self.evaluating += from_rank_zero(self.engine.world(), || {
@@ -59,7 +59,7 @@ impl SpanEngine<'_> {
     /// on each dataset of a mixture. `None` if there is none, or after a stop request. Collective.
     fn evaluate(
         &mut self,
-        exchange: u64,
+        round: u64,
     ) -> Result<Option<(EvalRecord, Vec<SourceEvalRecord>)>, Error> {
         let (begun, stop, timeout) =
             (Instant::now(), self.setup.stop, self.setup.timeouts.disk_timeout());
@@ -79,7 +79,7 @@ impl SpanEngine<'_> {
             }
         }
         let record = EvalRecord {
-            step: exchange,
+            step: round,
             loss: found.loss,
             perplexity: found.perplexity(),
             eval_tokens: found.tokens,

@@ -24,7 +24,7 @@ pub(super) struct ShardedOuterState {
     model: Option<OuterModel>,
     /// The thread that has `model` while it takes an outer step.
     background: Option<JoinHandle<CaughtUp>>,
-    /// The next exchange and the hash, the same on all ranks.
+    /// The next round and the hash, the same on all ranks.
     state: Option<(u64, Hash)>,
 }
 
@@ -43,14 +43,15 @@ impl ShardedOuterState {
         Self { setup, history, world, model: None, background: None, state: None }
     }
 
-    /// The hash of the outer state, if that is the one before `exchange`.
-    pub fn hash_before(&self, exchange: u64) -> Option<Hash> {
-        self.state.filter(|(next, _)| *next == exchange).map(|(_, hash)| hash)
+    /// The hash of the outer state, if that is the one before `round`.
+    pub fn hash_before(&self, round: u64) -> Option<Hash> {
+        self.state.filter(|(next, _)| *next == round).map(|(_, hash)| hash)
     }
 
-    /// This rank's slice of each fragment; none during an outer step.
-    pub fn parts(&self) -> &[OuterState] {
-        self.model.as_ref().map_or(&[], OuterModel::parts)
+    /// This rank's slice. The state must have been reached, with no outer step under way.
+    pub fn slice(&self) -> &OuterState {
+        let Some(model) = &self.model else { unreachable!("the outer state has been reached") };
+        model.slice()
     }
 
     /// How often the model has grown; `None` during an outer step.
@@ -64,49 +65,43 @@ impl ShardedOuterState {
         (self.model, self.state) = (None, None);
     }
 
-    /// Starts on the outer step before `exchange`, so that [`Self::reach`] finds it done. All ranks
+    /// Starts on the outer step before `round`, so that [`Self::reach`] finds it done. All ranks
     /// must call this alike.
-    pub fn prefetch(&mut self, exchange: u64, snapshot: u64) {
-        if self.state.take_if(|(next, _)| *next + 1 == exchange).is_none() {
+    pub fn prefetch(&mut self, round: u64, snapshot: u64) {
+        if self.state.take_if(|(next, _)| *next + 1 == round).is_none() {
             return;
         }
         let (setup, history, place) = (self.setup.clone(), self.history.clone(), self.place());
         let mut model = self.model.take();
         self.background = Some(thread::spawn(move || {
-            let outcome = history.catch_up(&setup, &mut model, place, snapshot..exchange, &|| true);
+            let outcome = history.catch_up(&setup, &mut model, place, snapshot..round, &|| true);
             (model, outcome)
         }));
     }
 
-    /// Brings the state to the one after `exchanges`, from the snapshot before them if necessary,
+    /// Brings the state to the one after `rounds`, from the snapshot before them if necessary,
     /// and returns its hash. `None` if a rank was asked to stop. Collective.
-    pub fn reach(
-        &mut self,
-        exchanges: Range<u64>,
-        stop: &StopSignal,
-    ) -> Result<Option<Hash>, Error> {
-        let exchange = exchanges.end;
-        if let Some(hash) = self.hash_before(exchange) {
+    pub fn reach(&mut self, rounds: Range<u64>, stop: &StopSignal) -> Result<Option<Hash>, Error> {
+        let round = rounds.end;
+        if let Some(hash) = self.hash_before(round) {
             return Ok(Some(hash));
         }
         let (place, proceed) = (self.place(), || !stop.is_requested());
         self.state = None;
         let reached = self.join().and_then(|()| {
-            self.history.catch_up(&self.setup, &mut self.model, place, exchanges, &proceed)
+            self.history.catch_up(&self.setup, &mut self.model, place, rounds, &proceed)
         });
         let hashes = |is_done| Some(self.model.as_ref().filter(|_| is_done)?.hashes().clone());
         let mine = reached.map(hashes).map_err(HistoryFailure::new);
         match from_all_ranks(self.world.as_ref(), mine, merge)? {
-            Ok(hashes) => {
-                self.state = hashes.map(|all| (exchange, all.state(&self.setup, exchange)))
-            }
+            Ok(hashes) => self.state = hashes.map(|all| (round, all.state(&self.setup, round))),
             Err(failure) => {
                 // The other ranks may have used an update that this one has found damaged.
                 self.model.take_if(|_| !failure.is_missing);
-                return Err(failure.into_error(exchange));
+                return Err(failure.into_error(round));
             }
         }
-        Ok(self.hash_before(exchange))
+        Ok(self.hash_before(round))
     }
 
     /// Takes the slice back from the background thread. A missing file may have arrived since.
@@ -139,7 +134,7 @@ impl HistoryFailure {
         Self { is_missing: error.is_missing(), cause: error_chain::one_line(&error) }
     }
 
-    pub fn into_error(self, exchange: u64) -> Error {
-        Error::History { exchange, is_missing: self.is_missing, cause: self.cause }
+    pub fn into_error(self, round: u64) -> Error {
+        Error::History { round, is_missing: self.is_missing, cause: self.cause }
     }
 }

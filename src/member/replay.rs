@@ -21,16 +21,16 @@ pub enum ReplayOutcome {
     /// A receipt names an outer state other than the one that follows from the history. The ledger
     /// voids such a span, and takes no testimony.
     WrongState {
-        /// The receipt's exchange.
-        exchange: u64,
+        /// The receipt's round.
+        round: u64,
     },
     /// For these stop requests or, if there is none, because the caller has cancelled it.
     Interrupted(StopReasons),
 }
 
 impl SpanEngine<'_> {
-    /// Replays a span up to the first exchange that differs from its receipt. `proceed` runs on
-    /// rank 0 before each exchange, and cancels the replay by returning `false`. Collective.
+    /// Replays a span up to the first round that differs from its receipt. `proceed` runs on
+    /// rank 0 before each round, and cancels the replay by returning `false`. Collective.
     ///
     /// # Errors
     /// If the replay fails for a local reason, which says nothing about the span.
@@ -41,14 +41,14 @@ impl SpanEngine<'_> {
     ) -> Result<ReplayOutcome, Error> {
         let span = order.span;
         if order.end <= span.first || order.snapshot > span.first {
-            return Err(Error::NoSuchSpan { span, exchange: span.first });
+            return Err(Error::NoSuchSpan { span, round: span.first });
         }
         let (mut previous, mut is_private, mut finding) = (None, false, AuditFinding::Correct);
-        for exchange in span.first..order.end {
+        for round in span.first..order.end {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
-            let (work, receipt) = self.claim(span, exchange)?;
+            let (work, receipt) = self.claim(span, round)?;
             // The ledger has checked this against what the member was at the time.
             is_private = receipt.result.execution_key.is_none();
             match previous.replace(work.plan.clone()) {
@@ -56,29 +56,29 @@ impl SpanEngine<'_> {
                     self.prepare(is_private.then_some(span.author), receipt.arithmetic, &work.plan)?
                 }
                 Some(previous) if work.plan.continues(&previous) => {}
-                Some(_) => return Err(Error::NoSuchSpan { span, exchange }),
+                Some(_) => return Err(Error::NoSuchSpan { span, round }),
             }
-            let Some(state) = self.reach(exchange, order.snapshot)? else {
+            let Some(state) = self.reach(round, order.snapshot)? else {
                 return Ok(ReplayOutcome::Interrupted(self.stop_request().gather(self.world())?));
             };
             if state != receipt.outer_state {
-                return Ok(ReplayOutcome::WrongState { exchange });
+                return Ok(ReplayOutcome::WrongState { round });
             }
-            if exchange == span.first {
+            if round == span.first {
                 self.begin_span(span, work.plan.first_step)?;
             }
-            let mut run = self.begin_exchange(work, receipt.batches);
+            let mut run = self.begin_round(work, receipt.batches);
             let differing = loop {
                 match self.advance(&mut run, &Honest)? {
                     Advance::Stepped(StopReasons::NONE) => {}
                     Advance::Stepped(stop) => return Ok(ReplayOutcome::Interrupted(stop)),
-                    Advance::NeedsOuterStep => unreachable!("a replay reaches the exchange first"),
+                    Advance::NeedsOuterStep => unreachable!("a replay reaches the round first"),
                     Advance::Done(result, _) if result == receipt.result => break None,
                     Advance::Done(result, _) | Advance::Diverged(result, _) => break Some(result),
                 }
             };
             if let Some(result) = differing {
-                finding = AuditFinding::Differs { exchange: receipt.exchange, result };
+                finding = AuditFinding::Differs { round: receipt.round, result };
                 break;
             }
         }
@@ -86,14 +86,14 @@ impl SpanEngine<'_> {
         Ok(ReplayOutcome::Finished { finding, key })
     }
 
-    /// What a span's author was assigned in an exchange, and what it has claimed. Collective.
+    /// What a span's author was assigned in a round, and what it has claimed. Collective.
     pub(super) fn claim(
         &self,
         span: SpanId,
-        exchange: u64,
+        round: u64,
     ) -> Result<(WorkAssignment, Receipt), Error> {
-        let claim = self.read_history(exchange, |history| {
-            let closed = history.require_closed(exchange)?;
+        let claim = self.read_history(round, |history| {
+            let closed = history.require_closed(round)?;
             let update = closed.update_from(&span.author);
             let work = |data| WorkAssignment { plan: closed.plan.clone(), data };
             Ok(update.map(|update| (work(update.data), update.receipt.clone())))
@@ -101,6 +101,6 @@ impl SpanEngine<'_> {
         let belongs = |(work, receipt): &(WorkAssignment, Receipt)| {
             receipt.span_start == span.first && work.plan.is_plausible()
         };
-        claim.filter(belongs).ok_or(Error::NoSuchSpan { span, exchange })
+        claim.filter(belongs).ok_or(Error::NoSuchSpan { span, round })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::engine::{Advance, ExchangeRun};
+use super::engine::{Advance, RoundRun};
 use super::trainer::{Exit, Outstanding, Report};
 use super::{Error, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero};
 use crate::crypto::{Domain, Hash, Hasher};
@@ -12,16 +12,16 @@ use crate::protocol::{Receipt, SpanId, WorkResult};
 use crate::spool::UpdateWork;
 
 impl MemberTrainer<'_> {
-    /// Trains a span from the open exchange. Returns `false` if none can begin now. Collective.
+    /// Trains a span from the open round. Returns `false` if none can begin now. Collective.
     pub(super) fn train_span(&mut self, report: Report<'_>) -> Result<bool, Exit> {
         let Some(mut work) = self.begin_span(report)? else { return Ok(false) };
-        let end = work.plan.exchange + self.engine.setup.genesis.span_exchanges();
-        while self.train_exchange(&work, report)? {
+        let end = work.plan.round + self.engine.setup.genesis.span_rounds();
+        while self.train_round(&work, report)? {
             // A dispute has many turns and pins the history, so none waits for a whole span.
             if self.has_turn()? {
                 break;
             }
-            let next = work.plan.exchange + 1;
+            let next = work.plan.round + 1;
             match self.assignment(next).filter(|it| next < end && it.plan.continues(&work.plan)) {
                 Some(following) if self.has_budget(following) => work = following.clone(),
                 _ => break,
@@ -30,10 +30,10 @@ impl MemberTrainer<'_> {
         Ok(true)
     }
 
-    /// The member's work in an exchange, according to the newest order.
-    fn assignment(&self, exchange: u64) -> Option<&WorkAssignment> {
-        let work = self.order.as_ref()?.assignments.get(&exchange)?;
-        (work.plan.exchange == exchange && work.plan.is_plausible()).then_some(work)
+    /// The member's work in a round, according to the newest order.
+    fn assignment(&self, round: u64) -> Option<&WorkAssignment> {
+        let work = self.order.as_ref()?.assignments.get(&round)?;
+        (work.plan.round == round && work.plan.is_plausible()).then_some(work)
     }
 
     fn has_differential_privacy(&self) -> bool {
@@ -47,10 +47,10 @@ impl MemberTrainer<'_> {
         let rounds = genesis.train.steps / genesis.outer.inner_steps;
         !self.has_differential_privacy()
             || (plan.first_step + plan.steps <= genesis.train.steps
-                && (genesis.privacy.update_noise.is_none() || plan.exchange < rounds))
+                && (genesis.privacy.update_noise.is_none() || plan.round < rounds))
     }
 
-    /// Restarts from the outer state before the open exchange, if there is work in that.
+    /// Restarts from the outer state before the open round, if there is work in that.
     fn begin_span(&mut self, report: Report<'_>) -> Result<Option<WorkAssignment>, Exit> {
         let Some(order) = self.order.clone().filter(|_| self.is_order_current) else {
             return Ok(None);
@@ -95,7 +95,7 @@ impl MemberTrainer<'_> {
         self.announce(true);
         self.busy_at = self.now;
         let (step, loading) = (work.plan.first_step, self.now - begun);
-        report(&TrainingEvent::SpanStarted { exchange: order.open, step, loading });
+        report(&TrainingEvent::SpanStarted { round: order.open, step, loading });
         if self.is_evaluation_due() {
             self.evaluate(order.open, report)?;
         }
@@ -111,7 +111,7 @@ impl MemberTrainer<'_> {
         }
     }
 
-    /// Whether the engine has the outer state before the open exchange, and nothing contradicts it.
+    /// Whether the engine has the outer state before the open round, and nothing contradicts it.
     fn reach_agreed_state(
         &mut self,
         order: &TrainingOrder,
@@ -132,29 +132,24 @@ impl MemberTrainer<'_> {
         Ok(false)
     }
 
-    /// The hash of the state before `exchange`, or `None` while the node lacks a file for it.
-    pub(super) fn try_reach(
-        &mut self,
-        exchange: u64,
-        snapshot: u64,
-    ) -> Result<Option<Hash>, Error> {
-        match self.engine.reach(exchange, snapshot) {
+    /// The hash of the state before `round`, or `None` while the node lacks a file for it.
+    pub(super) fn try_reach(&mut self, round: u64, snapshot: u64) -> Result<Option<Hash>, Error> {
+        match self.engine.reach(round, snapshot) {
             Err(Error::History { is_missing: true, .. }) => Ok(None),
             reached => reached,
         }
     }
 
-    /// Trains an exchange and publishes its update. Returns `false` if that ends the span.
-    fn train_exchange(&mut self, work: &WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
-        let (exchange, batches) = (work.plan.exchange, work.data.batches.min(self.choice.chosen()));
-        let (mut run, mut busy) =
-            (self.engine.begin_exchange(work.clone(), batches), Duration::ZERO);
+    /// Trains a round and publishes its update. Returns `false` if that ends the span.
+    fn train_round(&mut self, work: &WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
+        let (round, batches) = (work.plan.round, work.data.batches.min(self.choice.chosen()));
+        let (mut run, mut busy) = (self.engine.begin_round(work.clone(), batches), Duration::ZERO);
         let update = loop {
             if self.is_in_vain(work) {
                 break None;
             }
             if let Some(order) = self.order.as_ref().filter(|_| self.outstanding.is_none()) {
-                self.engine.outer.prefetch(exchange, order.snapshot);
+                self.engine.outer.prefetch(round, order.snapshot);
             }
             let begun = self.now;
             let advance = self.engine.advance(&mut run, self.setup.behavior)?;
@@ -178,7 +173,7 @@ impl MemberTrainer<'_> {
             Some((result, bytes)) => Ok(self.publish(&run, result, bytes, busy, report)?),
             None => {
                 if !run.losses.is_empty() {
-                    report(&TrainingEvent::Abandoned(exchange));
+                    report(&TrainingEvent::Abandoned(round));
                 }
                 Ok(false)
             }
@@ -187,19 +182,17 @@ impl MemberTrainer<'_> {
 
     /// Whether the ledger can no longer accept the update for `work` in the current span.
     fn is_in_vain(&self, work: &WorkAssignment) -> bool {
-        let (exchange, Some(order)) = (work.plan.exchange, &self.order) else { return true };
-        let is_linked = exchange == self.engine.cluster().span().first
+        let (round, Some(order)) = (work.plan.round, &self.order) else { return true };
+        let is_linked = round == self.engine.cluster().span().first
             || self.outstanding.is_some()
-            || self.accepted == Some(exchange - 1);
-        let states = order.agreed_state.zip(self.engine.outer.hash_before(exchange));
+            || self.accepted == Some(round - 1);
+        let states = order.agreed_state.zip(self.engine.outer.hash_before(round));
         let is_taken = order.published.is_some() || states.is_some_and(|(all, own)| all != own);
-        // The order has no assignment for an exchange that is closed.
-        !is_linked
-            || self.assignment(exchange) != Some(work)
-            || (order.open == exchange && is_taken)
+        // The order has no assignment for a round that is closed.
+        !is_linked || self.assignment(round) != Some(work) || (order.open == round && is_taken)
     }
 
-    /// Waits for the exchange before `work` to close, and takes its outer step. Returns `false` if
+    /// Waits for the round before `work` to close, and takes its outer step. Returns `false` if
     /// the span ends instead.
     fn await_outer_step(
         &mut self,
@@ -210,7 +203,7 @@ impl MemberTrainer<'_> {
             if self.outstanding.is_none() {
                 let snapshot = self.order.as_ref().map_or(0, |order| order.snapshot);
                 let begun = self.now;
-                if self.try_reach(work.plan.exchange, snapshot)?.is_some() {
+                if self.try_reach(work.plan.round, snapshot)?.is_some() {
                     self.observe(report)?;
                     self.waited += self.now - begun;
                     return Ok(true);
@@ -230,19 +223,19 @@ impl MemberTrainer<'_> {
     /// Hands the node an update and its receipt. Returns `false` if it was withheld.
     fn publish(
         &mut self,
-        run: &ExchangeRun,
+        run: &RoundRun,
         result: WorkResult,
         bytes: Vec<u8>,
         busy: Duration,
         report: Report<'_>,
     ) -> Result<bool, Error> {
         let (plan, batches) = (&run.work.plan, run.batches);
-        let exchange = plan.exchange;
-        let Some(outer_state) = self.engine.outer.hash_before(exchange) else {
+        let round = plan.round;
+        let Some(outer_state) = self.engine.outer.hash_before(round) else {
             unreachable!("an update follows the previous outer step")
         };
         let receipt = Receipt {
-            exchange,
+            round,
             span_start: self.engine.cluster().span().first,
             outer_state,
             arithmetic: self.setup.arithmetic,
@@ -260,15 +253,15 @@ impl MemberTrainer<'_> {
         };
         self.warn_if_refused(&receipt);
         let receipt = from_rank_zero(self.engine.world(), || self.release(receipt, work, bytes))?;
-        self.not_before = exchange + 1;
+        self.not_before = round + 1;
         let Some(receipt) = receipt else {
             self.announce(false);
-            report(&TrainingEvent::LeftOut(exchange));
+            report(&TrainingEvent::LeftOut(round));
             return Ok(false);
         };
         let (step, loss) = (plan.first_step + plan.steps, receipt.result.mean_loss());
         let report =
-            RoundReport { exchange, step, loss, batches, computed, waited, is_accepted: false };
+            RoundReport { round, step, loss, batches, computed, waited, is_accepted: false };
         self.outstanding = Some(Outstanding { receipt, report, published_at: self.now });
         Ok(true)
     }
@@ -277,14 +270,14 @@ impl MemberTrainer<'_> {
     fn warn_if_refused(&self, receipt: &Receipt) {
         let refused = self.order.as_ref().map(|order| order.refused_arithmetics);
         if self.engine.world().rank() == 0
-            && receipt.span_start == receipt.exchange
+            && receipt.span_start == receipt.round
             && refused.is_some_and(|all| all.contains(receipt.arithmetic))
         {
             tracing::warn!(
                 "the update for round {} does not count yet: no other member can replay {}. One \
                  needs a trainer or auditor job on such GPUs or on CPUs; or pass --set \
                  numerics.profile=bf16, which is far slower on GPUs",
-                receipt.exchange,
+                receipt.round,
                 arithmetic_name(receipt.arithmetic)
             );
         }
@@ -297,8 +290,8 @@ impl MemberTrainer<'_> {
         work: UpdateWork,
         bytes: Vec<u8>,
     ) -> Result<Option<Receipt>, Error> {
-        let (cluster, outer) = (self.engine.cluster(), self.engine.outer.parts());
-        let weights = &outer[cluster.update_id(receipt.exchange).fragment as usize].weights;
+        let cluster = self.engine.cluster();
+        let weights = &self.engine.outer.slice().weights;
         let mut update = OutgoingUpdate { cluster, weights, receipt, bytes: Some(bytes) };
         self.setup.behavior.before_publish(&mut update)?;
         let OutgoingUpdate { receipt, bytes: Some(sent), .. } = update else { return Ok(None) };
@@ -308,7 +301,7 @@ impl MemberTrainer<'_> {
             name.update(&receipt.span_start.to_le_bytes());
             name.update(receipt.result.update.hash.as_bytes());
             let Some(record) = self.setup.begun_rounds else { return Ok(None) };
-            if !record.release(receipt.exchange, name.finish())? {
+            if !record.release(receipt.round, name.finish())? {
                 return Ok(None);
             }
         }

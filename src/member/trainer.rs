@@ -12,7 +12,7 @@ use super::{
 };
 use crate::crypto::PeerId;
 use crate::protocol::participant::{AuditOrder, TrainerOffer, TrainingOrder};
-use crate::protocol::{ArithmeticId, ArithmeticSet, ExchangePlan, Receipt};
+use crate::protocol::{ArithmeticId, ArithmeticSet, Receipt, RoundPlan};
 use crate::spool::{Heartbeat, Spool};
 use crate::train::StopReasons;
 
@@ -57,7 +57,7 @@ pub enum TrainerRole {
 }
 
 /// Trains spans, publishes their updates, and audits other members. It saves nothing, so killing it
-/// loses only the exchange that it is working on.
+/// loses only the round that it is working on.
 ///
 /// All ranks go through the same states, because every input comes from rank 0, even the time.
 pub struct MemberTrainer<'a> {
@@ -75,11 +75,11 @@ pub struct MemberTrainer<'a> {
     /// The node's newest order, and whether that still stands.
     pub(super) order: Option<TrainingOrder>,
     pub(super) is_order_current: bool,
-    /// The published update whose exchange has not been seen to close.
+    /// The published update whose round has not been seen to close.
     pub(super) outstanding: Option<Outstanding>,
-    /// The last exchange that has accepted this process's update.
+    /// The last round that has accepted this process's update.
     pub(super) accepted: Option<u64>,
-    /// The first exchange for which it may still publish.
+    /// The first round for which it may still publish.
     pub(super) not_before: u64,
     /// The time spent waiting since the last update.
     pub(super) waited: Duration,
@@ -91,8 +91,8 @@ pub struct MemberTrainer<'a> {
     reported_at: Duration,
     pub(super) choice: BatchChoice,
     /// The plan with which the last span began.
-    pub(super) last_plan: Option<ExchangePlan>,
-    /// The exchange and the snapshot of the last reload, which is not worth repeating.
+    pub(super) last_plan: Option<RoundPlan>,
+    /// The round and the snapshot of the last reload, which is not worth repeating.
     pub(super) reloaded: Option<(u64, u64)>,
     /// When it may say again that it waits for a dataset.
     pub(super) next_notice: Duration,
@@ -121,7 +121,7 @@ struct Observation {
     has_membership_ended: bool,
     wants_replacement: bool,
     order: Option<TrainingOrder>,
-    /// Whether the outstanding update was accepted, once its exchange has closed.
+    /// Whether the outstanding update was accepted, once its round has closed.
     is_accepted: Option<bool>,
 }
 
@@ -172,7 +172,7 @@ impl<'a> MemberTrainer<'a> {
             Err(Exit::Ended(ending)) => ending,
             Err(Exit::Failed(error)) => return Err(error),
         };
-        let published = self.outstanding.map(|own| own.receipt.exchange);
+        let published = self.outstanding.map(|own| own.receipt.round);
         report(&TrainingEvent::Ended { training: self.training, published });
         Ok(ending)
     }
@@ -241,18 +241,18 @@ impl<'a> MemberTrainer<'a> {
         self.wants_replacement = seen.wants_replacement;
         self.order = seen.order.or(self.order.take());
         if let Some(is_accepted) = seen.is_accepted
-            && let Some(Outstanding { report: round, .. }) = self.outstanding.take()
+            && let Some(Outstanding { report: published, .. }) = self.outstanding.take()
         {
-            self.accepted = is_accepted.then_some(round.exchange);
+            self.accepted = is_accepted.then_some(published.round);
             report(&TrainingEvent::Round(RoundReport {
                 waited: self.waited,
                 is_accepted,
-                ..round
+                ..published
             }));
         } else if self.is_refused()
             && let Some(Outstanding { receipt, .. }) = self.outstanding.take()
         {
-            self.not_before = receipt.exchange;
+            self.not_before = receipt.round;
         }
         if seen.has_membership_ended {
             return Err(Exit::Ended(MemberEnding::NoMember));
@@ -265,12 +265,12 @@ impl<'a> MemberTrainer<'a> {
         let order = spool.training_order()?;
         let is_accepted = self.outstanding.as_ref().zip(order.as_ref()).and_then(|(own, order)| {
             let Outstanding { receipt, .. } = own;
-            if order.open <= receipt.exchange {
+            if order.open <= receipt.round {
                 return None;
             }
             // A damaged record fails the outer step, which reports it.
-            let Ok(Some(closed)) = spool.history().closed(receipt.exchange) else {
-                return (order.snapshot > receipt.exchange).then_some(false);
+            let Ok(Some(closed)) = spool.history().closed(receipt.round) else {
+                return (order.snapshot > receipt.round).then_some(false);
             };
             Some(closed.update_from(&self.setup.peer).is_some_and(|it| it.receipt == *receipt))
         });
@@ -286,14 +286,14 @@ impl<'a> MemberTrainer<'a> {
         let Outstanding { receipt, published_at, .. } = own;
         let is_wrong = order.agreed_state.is_some_and(|agreed| agreed != receipt.outer_state);
         let is_overdue =
-            receipt.span_start != receipt.exchange && self.now > *published_at + self.patience();
-        order.open == receipt.exchange && order.published.is_none() && (is_wrong || is_overdue)
+            receipt.span_start != receipt.round && self.now > *published_at + self.patience();
+        order.open == receipt.round && order.published.is_none() && (is_wrong || is_overdue)
     }
 
-    /// How long a span is worth keeping while its exchange does not close.
+    /// How long a span is worth keeping while its round does not close.
     pub(super) fn patience(&self) -> Duration {
         let computed = self.outstanding.as_ref().map_or(Duration::ZERO, |own| own.report.computed);
-        (computed * PATIENCE_EXCHANGES).max(MIN_PATIENCE)
+        (computed * PATIENCE_ROUNDS).max(MIN_PATIENCE)
     }
 
     /// Sleeps briefly, or unwinds if the trainer has been idle for the `limit`.
@@ -325,6 +325,6 @@ const MAX_POLL_PERIOD: Duration = Duration::from_millis(500);
 const LAST_DRAWS: Duration = Duration::from_secs(5);
 /// How long an auditor job waits for the other party of a dispute. Its scheduler then requeues it.
 const AUDITOR_IDLE: Duration = Duration::from_secs(900);
-/// A wait of this many of the trainer's own exchanges means that the federation has stalled.
-const PATIENCE_EXCHANGES: u32 = 4;
+/// A wait of this many of the trainer's own rounds means that the federation has stalled.
+const PATIENCE_ROUNDS: u32 = 4;
 const MIN_PATIENCE: Duration = Duration::from_secs(20);

@@ -93,12 +93,12 @@ pub enum Error {
     #[error("{0}")]
     OldProgram(Refusal),
     /// This member was convicted of fraud.
-    #[error("this member was slashed and ejected: {offence}, in round {exchange}")]
+    #[error("this member was slashed and ejected: {offence}, in round {round}")]
     Ejected {
         /// The offence.
         offence: Offence,
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
     },
     /// The command needs a running node.
     #[error(
@@ -170,13 +170,13 @@ pub enum Error {
     Task(#[from] tokio::task::JoinError),
     /// This node's outer state differs from the agreed one.
     #[error(
-        "this node has twice computed the outer state {own} before exchange {exchange}, but the \
+        "this node has twice computed the outer state {own} before round {round}, but the \
          members agreed on {agreed}; check that it runs the same release as they do, and test \
          its memory"
     )]
     Diverged {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
         /// Hash of what this node computed.
         own: Hash,
         /// The agreed hash.

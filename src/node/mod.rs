@@ -45,6 +45,6 @@ pub use status::health::{NodeHealth, NodeProcess};
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::PageServer;
 pub use status::{
-    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, OwnContribution, OwnWork,
-    ProposalStatus, RoundWait, describe_batches, short_id, unix_time,
+    FundsStatus, MemberStatus, NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus,
+    RoundStatus, RoundWait, describe_batches, short_id, unix_time,
 };

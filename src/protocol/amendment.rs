@@ -70,14 +70,14 @@ pub struct Amendment {
     pub reinstate: Option<PeerId>,
     /// A validator that trains on private text from now on, and its auditors.
     pub private_member: Option<(PeerId, BTreeSet<PeerId>)>,
-    /// What changes for the exchanges that have no plan yet.
+    /// What changes for the rounds that have no plan yet.
     pub training: TrainingChanges,
-    /// Cancels the open exchange, and continues from the snapshot before this earlier one.
+    /// Cancels the open round, and continues from the snapshot before this earlier one.
     /// `training` then applies at once.
     pub rollback: Option<u64>,
 }
 
-/// The part of an amendment that waits for the open exchange to close.
+/// The part of an amendment that waits for the open round to close.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct TrainingChanges {
     /// The peak learning rate. The whole schedule scales with it.
@@ -171,8 +171,7 @@ impl Rules {
             self.total_batches = total;
         }
         if let Some(steps) = changes.inner_steps {
-            self.exchange_ms =
-                scale(self.exchange_ms, steps, self.inner_steps).min(MAX_EXCHANGE_MS);
+            self.round_ms = scale(self.round_ms, steps, self.inner_steps).min(MAX_ROUND_MS);
             // Spans get longer, so fewer of them fit the audit window.
             let factor = scale(self.replay_factor.into(), self.inner_steps, steps);
             self.replay_factor = factor.clamp(1, self.replay_factor.max(1).into()) as u16;
@@ -203,7 +202,7 @@ impl Rules {
             sources: Vec::new(),
             byzantine_fraction: None,
             replay_factor: 0,
-            exchange_ms: 0,
+            round_ms: 0,
             growth: GrowthRules { last_batches: 0, ..rules.growth.clone() },
             audit_percent: 0,
             economy: Economy::default(),
@@ -214,4 +213,4 @@ impl Rules {
 }
 
 /// A year, which no timer overflows with.
-const MAX_EXCHANGE_MS: u64 = 365 * 86_400_000;
+const MAX_ROUND_MS: u64 = 365 * 86_400_000;

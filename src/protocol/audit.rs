@@ -9,7 +9,7 @@ use super::WorkResult;
 use super::transaction::encode;
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 
-/// Identifies a span: consecutive accepted exchanges of one member, which start from the outer
+/// Identifies a span: consecutive accepted rounds of one member, which start from the outer
 /// weights with zero optimizer state.
 #[derive(
     Clone,
@@ -25,7 +25,7 @@ use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
     Deserialize,
 )]
 pub struct SpanId {
-    /// Its first exchange.
+    /// Its first round.
     pub first: u64,
     /// Its author's key at that time.
     pub author: PeerId,
@@ -49,8 +49,8 @@ pub enum AuditFinding {
     Correct,
     /// The replay differs from a receipt.
     Differs {
-        /// The first exchange that differs.
-        exchange: u64,
+        /// The first round that differs.
+        round: u64,
         /// What the replay computed for it.
         result: WorkResult,
     },

@@ -20,13 +20,13 @@ pub struct StorageBounds {
 
 impl StorageBounds {
     /// The peak, just before a snapshot is complete, while no audit is open and snapshots keep up
-    /// with the exchanges. The history reaches back two snapshots, or to the one before the oldest
-    /// span that can be drawn. Without a planned round time, a draw window counts as one exchange.
+    /// with the rounds. The history reaches back two snapshots, or to the one before the oldest
+    /// span that can be drawn. Without a planned round time, a draw window counts as one round.
     pub fn usual(rules: &Rules, members: u64) -> Self {
-        let window = (2_000 * rules.draw_window_s).checked_div(rules.exchange_ms).unwrap_or(0);
-        let drawable = (rules.span_exchanges + window.max(1)).min(rules.max_history());
-        let intervals = drawable.div_ceil(rules.snapshot_exchanges).max(2);
-        let bounds = Self::new(rules, members, intervals * rules.snapshot_exchanges, 1);
+        let window = (2_000 * rules.draw_window_s).checked_div(rules.round_ms).unwrap_or(0);
+        let drawable = (rules.span_rounds + window.max(1)).min(rules.max_history());
+        let intervals = drawable.div_ceil(rules.snapshot_rounds).max(2);
+        let bounds = Self::new(rules, members, intervals * rules.snapshot_rounds, 1);
         Self { snapshots: intervals + 1 + u64::from(rules.restore_points), ..bounds }
     }
 
@@ -45,23 +45,23 @@ impl StorageBounds {
         most.min(MAX_DISPUTES as u64)
     }
 
-    /// For `ranges` stretches of history, each of `length` closed exchanges.
+    /// For `ranges` stretches of history, each of `length` closed rounds.
     fn new(rules: &Rules, members: u64, length: u64, ranges: u64) -> Self {
-        // The open exchange and the next have records too.
-        let exchanges = ranges * length + 2;
-        let receipt_bytes = RECORD_BYTES + 4 * rules.inner_steps.div_ceil(rules.fragments);
+        // The open round and the next have records too.
+        let rounds = ranges * length + 2;
+        let receipt_bytes = RECORD_BYTES + 4 * rules.inner_steps;
         // Every update may be a span of its own, which every other member has attested.
         let update_bytes = receipt_bytes + RECORD_BYTES + ATTESTATION_BYTES * members;
         let challenge_bytes = (ranges - 1) * members * receipt_bytes;
         let disputes = (ranges - 1).min(Self::disputes(members));
         let answer_bytes = (MAX_ANSWERS * MAX_ANSWER_HASHES * size_of::<Hash>()) as u64;
         let dispute_bytes = answer_bytes + 2 * RECORD_BYTES + ATTESTATION_BYTES * members;
-        // An exchange has its plan twice.
+        // A round has its plan twice.
         let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * rules.sources.len() as u64;
         Self {
-            updates: exchanges * members,
-            snapshots: ranges * (length / rules.snapshot_exchanges + 2),
-            ledger_bytes: exchanges * (plan_bytes + members * update_bytes)
+            updates: rounds * members,
+            snapshots: ranges * (length / rules.snapshot_rounds + 2),
+            ledger_bytes: rounds * (plan_bytes + members * update_bytes)
                 + challenge_bytes
                 + disputes * dispute_bytes
                 + (members + 8 + u64::from(rules.restore_points)) * 2 * RECORD_BYTES,
@@ -69,7 +69,7 @@ impl StorageBounds {
     }
 }
 
-/// More than the fixed part of an exchange, a receipt or a span, and than half a member's record.
+/// More than the fixed part of a round, a receipt or a span, and than half a member's record.
 const RECORD_BYTES: u64 = 256;
 const ATTESTATION_BYTES: u64 = 16;
 const SOURCE_BYTES: u64 = 76;

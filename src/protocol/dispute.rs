@@ -12,7 +12,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
-use super::{BlobRef, DataShare, ExchangePlan, Payload, Receipt, SpanId, Transaction};
+use super::{BlobRef, DataShare, Payload, Receipt, RoundPlan, SpanId, Transaction};
 use crate::crypto::{Domain, Hash, PeerId, PeerSignature};
 
 /// The most hashes in an answer. A power of two.
@@ -41,11 +41,11 @@ pub struct DisputeId {
     pub challenger: PeerId,
 }
 
-/// An exchange of a disputed span: what its author was assigned, and what it claims.
+/// A round of a disputed span: what its author was assigned, and what it claims.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
-pub struct ClaimedExchange {
+pub struct ClaimedRound {
     /// Steps, model size, learning rates and data mixture.
-    pub plan: ExchangePlan,
+    pub plan: RoundPlan,
     /// The author's data.
     pub data: DataShare,
     /// The author's receipt.
@@ -57,8 +57,8 @@ pub struct ClaimedExchange {
 pub struct Transcript {
     /// The dispute.
     pub id: DisputeId,
-    /// The span, from its first exchange to the one whose receipt is challenged.
-    pub exchanges: Vec<ClaimedExchange>,
+    /// The span, from its first round to the one whose receipt is challenged.
+    pub rounds: Vec<ClaimedRound>,
     /// The author's answers. It moves first.
     #[borsh(deserialize_with = "read_answers")]
     pub answers: Vec<Vec<Hash>>,
@@ -113,7 +113,7 @@ impl Transcript {
     }
 
     fn hash_after(&self, moves: usize) -> Hash {
-        let claim = Hash::digest(Domain::Dispute, &encode(&(self.id, &self.exchanges)));
+        let claim = Hash::digest(Domain::Dispute, &encode(&(self.id, &self.rounds)));
         let selections = self.selections.iter().map(|index| Some(Action::Select(*index)));
         let turns = self.answers.iter().zip(selections.chain([None]));
         let actions = turns.flat_map(|(answer, next)| [Some(Action::Answer(answer.clone())), next]);

@@ -7,7 +7,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
 use super::{
-    Action, BlobRef, ClaimedExchange, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
+    Action, BlobRef, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
 };
 use crate::crypto::{Hash, PeerSignature};
 
@@ -57,8 +57,8 @@ pub struct DisputeRecord {
     pub id: DisputeId,
     /// Orders the open disputes by the time of their challenges.
     pub sequence: u64,
-    /// The exchange whose receipt is challenged.
-    pub exchange: u64,
+    /// The round whose receipt is challenged.
+    pub round: u64,
     /// [`Transcript::hash`], which the next move must name.
     pub hash: Hash,
     /// The challenger's fraud proof, which ends the moves.
@@ -74,15 +74,15 @@ pub struct DisputeRecord {
 }
 
 impl DisputeRecord {
-    /// A dispute about the last of a span's `exchanges`, in which the author is to move.
-    pub fn new(id: DisputeId, sequence: u64, exchanges: Vec<ClaimedExchange>) -> Self {
-        let exchange = exchanges.last().map_or(id.span.first, |last| last.plan.exchange);
+    /// A dispute about the last of a span's `rounds`, in which the author is to move.
+    pub fn new(id: DisputeId, sequence: u64, rounds: Vec<ClaimedRound>) -> Self {
+        let round = rounds.last().map_or(id.span.first, |last| last.plan.round);
         let (answers, selections) = (Vec::new(), Vec::new());
         Self {
             id,
             sequence,
-            exchange,
-            hash: Transcript { id, exchanges, answers, selections, signature: None }.hash(),
+            round,
+            hash: Transcript { id, rounds, answers, selections, signature: None }.hash(),
             proof: None,
             verdicts: BTreeMap::new(),
             answers: Vec::new(),
@@ -109,16 +109,10 @@ impl DisputeRecord {
         if party == self.mover() { self.ticks_left } else { MOVE_TICKS }
     }
 
-    /// The game so far, given the `exchanges` with which it began.
-    pub fn transcript(&self, exchanges: Vec<ClaimedExchange>) -> Transcript {
+    /// The game so far, given the `rounds` with which it began.
+    pub fn transcript(&self, rounds: Vec<ClaimedRound>) -> Transcript {
         let (answers, selections) = (self.answers.clone(), self.selections.clone());
-        Transcript {
-            id: self.id,
-            exchanges,
-            answers,
-            selections,
-            signature: self.signature.clone(),
-        }
+        Transcript { id: self.id, rounds, answers, selections, signature: self.signature.clone() }
     }
 
     /// Whether `party` may make this move.

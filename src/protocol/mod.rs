@@ -13,8 +13,8 @@
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
 //! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
 //!
-//! An *exchange* is one round of one fragment of the model. Exchanges are numbered from 0 in the
-//! order in which their updates are due: number = round · fragments + fragment.
+//! A *round* is a DiLoCo round, numbered from 0. Only within [`consensus`] does the word mean one
+//! attempt to decide a block; elsewhere that is a *consensus round*.
 
 mod amendment;
 mod audit;
@@ -39,26 +39,26 @@ pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
 pub use bounds::StorageBounds;
 pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
 pub use dispute::{
-    Action, ClaimedExchange, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
+    Action, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
 };
 pub use economy::{
     ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
 };
 pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
 pub use ledger::{
-    Account, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, MAX_CHALLENGES,
-    MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding,
-    MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal, RULES_VERSION,
-    Refusal, RefusalReason, RestorePoint, RulesUpgrade, SHARED_DISPUTES, SnapshotError, SpanPhase,
-    SpanRecord, Supply, UPGRADE_NOTICE, Window,
+    Account, Conviction, DrawRecord, Ledger, LedgerEvent, MAX_CHALLENGES, MAX_DISPUTES,
+    MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding, MissingPart,
+    ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal, RULES_VERSION, Refusal,
+    RefusalReason, RestorePoint, RoundRecord, RulesUpgrade, SHARED_DISPUTES, SnapshotError,
+    SpanPhase, SpanRecord, Supply, UPGRADE_NOTICE, Window,
 };
 pub use quorum::Quorum;
 pub use receipt::{
-    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, ClosedExchange, DataShare, ExchangePlan,
-    Receipt, SchedulePosition, UpdateScale, WorkResult,
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, ClosedRound, DataShare, Receipt,
+    RoundPlan, SchedulePosition, UpdateScale, WorkResult,
 };
 pub use rules::{
-    ByzantineFraction, GrowthRules, MAX_BATCHES, MAX_EXCHANGE_STEPS, MAX_MEMBERS, MAX_MODEL_SIZES,
-    MAX_REPLAY_FACTOR, MAX_SPAN_EXCHANGES, MAX_STAKE, Member, ModelSize, Rules, RulesError,
+    ByzantineFraction, GrowthRules, MAX_BATCHES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_REPLAY_FACTOR,
+    MAX_ROUND_STEPS, MAX_SPAN_ROUNDS, MAX_STAKE, Member, ModelSize, Rules, RulesError,
 };
 pub use transaction::{Payload, Transaction};

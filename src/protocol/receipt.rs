@@ -1,10 +1,10 @@
-//! What a member is assigned in an exchange, what it claims to have computed, and the public record
+//! What a member is assigned in a round, what it claims to have computed, and the public record
 //! of the outcome. Together with the dataset, this is all that a replay needs.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use serde::{Deserialize, Serialize};
 
-use super::{DataSource, LearningRate, MAX_EXCHANGE_STEPS};
+use super::{DataSource, LearningRate, MAX_ROUND_STEPS};
 use crate::crypto::{Hash, PeerId};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
@@ -80,7 +80,7 @@ impl FromIterator<ArithmeticId> for ArithmeticSet {
     }
 }
 
-/// Where an exchange lies in the learning-rate schedule, which follows counted work.
+/// Where a round lies in the learning-rate schedule, which follows counted work.
 #[derive(
     Clone,
     Copy,
@@ -94,7 +94,7 @@ impl FromIterator<ArithmeticId> for ArithmeticSet {
     Deserialize,
 )]
 pub struct SchedulePosition {
-    /// Batches that all members have trained on before the exchange. The previous exchange is
+    /// Batches that all members have trained on before the round. The previous round is
     /// still open when this is fixed, so its share is an estimate.
     pub batches_before: u64,
     /// The expected batches of all members in each inner step.
@@ -107,7 +107,7 @@ pub struct SchedulePosition {
 
 impl SchedulePosition {
     /// The step (from 0) of a schedule of `schedule_steps` whose learning rate applies to inner
-    /// step `step` (from 0) of this exchange.
+    /// step `step` (from 0) of this round.
     pub fn schedule_step(&self, step: u64, schedule_steps: u64) -> u64 {
         let done = self.batches_before.saturating_add(step.saturating_mul(self.batches_per_step));
         let total = u128::from(self.total_batches.max(1));
@@ -116,17 +116,15 @@ impl SchedulePosition {
     }
 }
 
-/// The parameters of an exchange that are the same for all members. Fixed two closes earlier.
+/// The parameters of a round that are the same for all members. Fixed two closes earlier.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
-pub struct ExchangePlan {
-    /// The exchange.
-    pub exchange: u64,
+pub struct RoundPlan {
+    /// The round.
+    pub round: u64,
     /// Inner steps before it.
     pub first_step: u64,
-    /// Its inner steps: from the previous exchange's update to its own.
+    /// Its inner steps (H).
     pub steps: u64,
-    /// The inner steps of a whole round (H).
-    pub round_steps: u64,
     /// How often the model has grown before it.
     pub size: u8,
     /// Its learning rates.
@@ -135,20 +133,20 @@ pub struct ExchangePlan {
     pub sources: Vec<DataSource>,
 }
 
-impl ExchangePlan {
+impl RoundPlan {
     /// Whether a plan that was read from a file could be the ledger's.
     pub fn is_plausible(&self) -> bool {
-        (1..=MAX_EXCHANGE_STEPS).contains(&self.steps) && self.first_step < u64::MAX / 2
+        (1..=MAX_ROUND_STEPS).contains(&self.steps) && self.first_step < u64::MAX / 2
     }
 
-    /// Whether a span can run on from `previous` into this exchange: with the same model and data.
+    /// Whether a span can run on from `previous` into this round: with the same model and data.
     pub fn continues(&self, previous: &Self) -> bool {
         (self.size, &self.sources) == (previous.size, &previous.sources)
             && previous.first_step.checked_add(previous.steps) == Some(self.first_step)
     }
 }
 
-/// A member's data in an exchange: in inner step `t` (from 0) it reads loader steps from
+/// A member's data in a round: in inner step `t` (from 0) it reads loader steps from
 /// `first + t·slots + slot` on, one per batch.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
@@ -160,11 +158,11 @@ pub struct DataShare {
     pub batches: u16,
     /// The slots of all members.
     pub slots: u64,
-    /// The loader steps that earlier exchanges have used.
+    /// The loader steps that earlier rounds have used.
     pub first: u64,
 }
 
-/// The outcome of a member's inner steps in an exchange: everything that a replay must reproduce.
+/// The outcome of a member's inner steps in a round: everything that a replay must reproduce.
 #[derive(
     Clone,
     Debug,
@@ -192,17 +190,17 @@ pub struct WorkResult {
 /// An update receipt: a member's claim that its update results from the assigned training.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The exchange.
-    pub exchange: u64,
-    /// The exchange at which the member last restarted from the outer weights.
+    /// The round.
+    pub round: u64,
+    /// The round at which the member last restarted from the outer weights.
     pub span_start: u64,
-    /// Hash of the outer state before `exchange`, as the trainer has computed it.
+    /// Hash of the outer state before `round`, as the trainer has computed it.
     pub outer_state: Hash,
     /// The arithmetic, which is constant within a span.
     pub arithmetic: ArithmeticId,
     /// Batches per inner step: at least 1 and at most the assigned number.
     pub batches: u16,
-    /// The batches per inner step that the member asks for in later exchanges.
+    /// The batches per inner step that the member asks for in later rounds.
     pub requested_batches: u16,
     /// The largest model size for which its trainer has memory; the initial one is 0.
     pub largest_size: u8,
@@ -210,11 +208,11 @@ pub struct Receipt {
     pub result: WorkResult,
 }
 
-/// The public record of a closed exchange.
+/// The public record of a closed round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
-pub struct ClosedExchange {
+pub struct ClosedRound {
     /// Its parameters.
-    pub plan: ExchangePlan,
+    pub plan: RoundPlan,
     /// Whether the model grows right after its outer step.
     pub grows: bool,
     /// The weight that aggregation must tolerate as Byzantine: f times all stake.
@@ -223,7 +221,7 @@ pub struct ClosedExchange {
     pub updates: Vec<AcceptedUpdate>,
 }
 
-/// An update of a closed exchange.
+/// An update of a closed round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct AcceptedUpdate {
     /// Its author.
@@ -260,7 +258,7 @@ impl UpdateScale {
     pub const FULL: Self = Self(u8::MAX);
 }
 
-impl ClosedExchange {
+impl ClosedRound {
     /// The updates that make up the outer step.
     pub fn counted(&self) -> impl Iterator<Item = &AcceptedUpdate> {
         self.updates.iter().filter(|update| update.weight > 0)

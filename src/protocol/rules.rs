@@ -12,10 +12,10 @@ use crate::crypto::{Hash, PeerId};
 pub const MAX_MEMBERS: u32 = 1024;
 /// The stake of all members together is less than this.
 pub const MAX_STAKE: u64 = 1 << 62;
-/// The maximum number of inner steps in an exchange. A receipt has the loss of each.
-pub const MAX_EXCHANGE_STEPS: u64 = 8192;
-/// The maximum number of exchanges in a span, and between two snapshots.
-pub const MAX_SPAN_EXCHANGES: u64 = 2048;
+/// The maximum number of inner steps in a round. A receipt has the loss of each.
+pub const MAX_ROUND_STEPS: u64 = 8192;
+/// The maximum number of rounds in a span, and between two snapshots.
+pub const MAX_SPAN_ROUNDS: u64 = 2048;
 /// The maximum number of sizes that the model of a federation can have.
 pub const MAX_MODEL_SIZES: u64 = 64;
 /// The maximum number of batches that any member may read in an inner step.
@@ -58,7 +58,7 @@ pub struct ModelSize {
 pub struct ByzantineFraction(pub u16);
 
 impl ByzantineFraction {
-    /// Every update is trusted, and any one of them closes an exchange.
+    /// Every update is trusted, and any one of them closes a round.
     pub const ZERO: Self = Self(0);
     /// The maximum, which consensus itself always tolerates.
     pub const THIRD: Self = Self(1000);
@@ -70,7 +70,7 @@ impl ByzantineFraction {
         (u128::from(all) * u128::from(self.0) / u128::from(Self::ONE)) as u64
     }
 
-    /// Whether updates with `stake` out of `all` close an exchange: more than 2f of all stake.
+    /// Whether updates with `stake` out of `all` close a round: more than 2f of all stake.
     pub fn is_quorum(self, stake: u64, all: u64) -> bool {
         u128::from(stake) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
     }
@@ -94,12 +94,10 @@ pub struct Rules {
     pub members: Vec<Member>,
     /// The private members, and the auditors of each.
     pub private_members: BTreeMap<PeerId, BTreeSet<PeerId>>,
-    /// Hash of the outer state before the first exchange.
+    /// Hash of the outer state before the first round.
     pub outer_state: Hash,
     /// Inner steps of a round (H).
     pub inner_steps: u64,
-    /// Exchanges of a round (P): one for each fragment of the model.
-    pub fragments: u64,
     /// Tokens in a batch.
     pub batch_tokens: u64,
     /// The run ends when this many batches have counted.
@@ -110,13 +108,13 @@ pub struct Rules {
     pub data: Option<DataSource>,
     /// The data mixture, if it has been amended.
     pub sources: Vec<DataSource>,
-    /// The run also ends after this many exchanges, if its quorum needs private members, whose
+    /// The run also ends after this many rounds, if its quorum needs private members, whose
     /// privacy budgets then run out.
-    pub max_exchanges: Option<u64>,
-    /// The maximum length of a span (K), in exchanges.
-    pub span_exchanges: u64,
-    /// Exchanges between two snapshots of the outer state (C).
-    pub snapshot_exchanges: u64,
+    pub max_rounds: Option<u64>,
+    /// The maximum length of a span (K), in rounds.
+    pub span_rounds: u64,
+    /// Rounds between two snapshots of the outer state (C).
+    pub snapshot_rounds: u64,
     /// How many older snapshots nodes keep for a rollback.
     pub restore_points: u8,
     /// f. `None`: a third once there have been four validators, and 0 until then.
@@ -125,9 +123,9 @@ pub struct Rules {
     pub max_batches: u16,
     /// How many times its own work in a span a member can replay within the audit window.
     pub replay_factor: u16,
-    /// The planned duration of an exchange with its transfers, in milliseconds; 0 if unknown. Only
+    /// The planned duration of a round with its transfers, in milliseconds; 0 if unknown. Only
     /// a hint for how long nodes wait for stragglers.
-    pub exchange_ms: u64,
+    pub round_ms: u64,
     /// The largest update, in bytes, unless the model grows.
     pub max_update_bytes: u64,
     /// How the model may grow.
@@ -181,19 +179,16 @@ impl Rules {
         // Newcomers are paid for audited work only.
         let open = u64::from(self.is_open);
         let fraction = self.byzantine_fraction.map_or(0, |fraction| fraction.0.into());
-        let steps = self.inner_steps.div_ceil(self.fragments.max(1));
         let stake = self.members.iter().fold(0, |sum: u64, m| sum.saturating_add(m.stake));
         for (name, value, min, max) in [
             ("max_members", u64::from(self.max_members), 1, u64::from(MAX_MEMBERS)),
             ("the number of members", members, 1, u64::from(self.max_members)),
             ("the stake of all members", stake, 1, MAX_STAKE - 1),
-            ("fragments", self.fragments, 1, u64::MAX),
-            ("inner_steps", self.inner_steps, self.fragments, u64::MAX),
-            ("the inner steps of an exchange", steps, 1, MAX_EXCHANGE_STEPS),
+            ("inner_steps", self.inner_steps, 1, MAX_ROUND_STEPS),
             ("total_batches", self.total_batches, 1, u64::MAX),
-            ("max_exchanges", self.max_exchanges.unwrap_or(1), 1, u64::MAX),
-            ("span_exchanges", self.span_exchanges, 1, MAX_SPAN_EXCHANGES),
-            ("snapshot_exchanges", self.snapshot_exchanges, 1, MAX_SPAN_EXCHANGES),
+            ("max_rounds", self.max_rounds.unwrap_or(1), 1, u64::MAX),
+            ("span_rounds", self.span_rounds, 1, MAX_SPAN_ROUNDS),
+            ("snapshot_rounds", self.snapshot_rounds, 1, MAX_SPAN_ROUNDS),
             ("restore_points", u64::from(self.restore_points), 0, 32),
             ("byzantine_fraction in 3000ths", fraction, 0, ByzantineFraction::THIRD.0.into()),
             ("max_batches", u64::from(self.max_batches), 1, u64::from(MAX_BATCHES)),
@@ -209,7 +204,7 @@ impl Rules {
                 return Err(RulesError::OutOfRange { name, value, min, max });
             }
         }
-        self.growth.check(self.fragments)?;
+        self.growth.check()?;
         let mut seen = BTreeSet::new();
         match self.members.iter().find(|member| !seen.insert(member.id)) {
             Some(member) => Err(RulesError::MemberTwice(member.id)),
@@ -217,26 +212,25 @@ impl Rules {
         }
     }
 
-    /// The inner steps before an exchange, if H had always been what it is now.
-    pub fn first_step(&self, exchange: u64) -> u64 {
-        let steps = u128::from(exchange) * u128::from(self.inner_steps);
-        u64::try_from(steps / u128::from(self.fragments.max(1))).unwrap_or(u64::MAX)
+    /// The inner steps of the longest span.
+    pub fn span_steps(&self) -> u64 {
+        self.span_rounds.saturating_mul(self.inner_steps)
     }
 
-    /// The maximum number of recent exchanges that nodes keep. No exchange closes beyond it, until
+    /// The maximum number of recent rounds that nodes keep. No round closes beyond it, until
     /// a snapshot is agreed or a draw window ends.
     pub fn max_history(&self) -> u64 {
-        3 * self.snapshot_exchanges + self.span_exchanges + DRAW_WINDOW_EXCHANGES
+        3 * self.snapshot_rounds + self.span_rounds + DRAW_WINDOW_ROUNDS
     }
 }
 
-/// How many exchanges may close during one draw window.
-const DRAW_WINDOW_EXCHANGES: u64 = 256;
+/// How many rounds may close during one draw window.
+const DRAW_WINDOW_ROUNDS: u64 = 256;
 /// A year.
 const MAX_WINDOW_S: u64 = 365 * 86_400;
 
 impl GrowthRules {
-    fn check(&self, fragments: u64) -> Result<(), RulesError> {
+    fn check(&self) -> Result<(), RulesError> {
         if self.sizes.is_empty() {
             return Ok(());
         }
@@ -248,7 +242,6 @@ impl GrowthRules {
         let all = [
             ("the number of sizes", self.sizes.len() as u64, 2, MAX_MODEL_SIZES),
             ("growth.rounds", self.rounds, 1, u64::MAX),
-            ("fragments", fragments, 1, 1),
         ];
         for (name, value, min, max) in all.into_iter().chain(sizes) {
             if !(min..=max).contains(&value) {

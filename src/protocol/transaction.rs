@@ -21,12 +21,12 @@ pub enum Payload {
         /// The arithmetics that it can replay.
         replays: ArithmeticSet,
     },
-    /// Publishes the member's update for the open exchange.
+    /// Publishes the member's update for the open round.
     Receipt(Receipt),
     /// The member has the bytes of these updates, and they are well-formed.
     Held {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
         /// IDs of the transactions with their receipts, ascending.
         receipts: Vec<Hash>,
         /// How many of these bytes came from each member, ordered by key.
@@ -36,16 +36,16 @@ pub enum Payload {
     },
     /// The member sees no straggler that is worth waiting for.
     Late {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
     },
     /// The member's node has written a snapshot of the outer state.
     Snapshot {
-        /// The exchange before which it was taken.
-        exchange: u64,
+        /// The round before which it was taken.
+        round: u64,
         /// The snapshot's file.
         blob: BlobRef,
-        /// Hashes of the outer states before consecutive exchanges, ending with `exchange`.
+        /// Hashes of the outer states before consecutive rounds, ending with `round`.
         states: Vec<Hash>,
     },
     /// A full tick of a window's clock has passed since the member saw it reach `epoch`.

@@ -8,7 +8,7 @@ use crate::aggregate::{DriftMonitor, UpdateSample};
 use crate::crypto::PeerId;
 use crate::protocol::participant::UpdateKey;
 use crate::protocol::{
-    ArithmeticId, BlobRef, ClosedExchange, ExchangePlan, Ledger, MemberRecord, Payload, Receipt,
+    ArithmeticId, BlobRef, ClosedRound, Ledger, MemberRecord, Payload, Receipt, RoundPlan,
     UpdateScale, WorkResult,
 };
 
@@ -56,19 +56,15 @@ impl Chain {
         &self.ledger.members()[&id(cluster)]
     }
 
-    /// The first exchange of the span in which a cluster trains now.
+    /// The first round of the span in which a cluster trains now.
     pub fn span_start(&self, cluster: usize) -> u64 {
         let running = self.ledger.running_span(self.member(cluster).seat);
-        running.map_or(self.ledger.open_exchange(), |(span, _)| span.first)
+        running.map_or(self.ledger.open_round(), |(span, _)| span.first)
     }
 
-    /// Closes the open exchange with these updates. `None` if they are no quorum.
-    pub fn close(
-        &mut self,
-        plan: &ExchangePlan,
-        updates: Vec<ValidUpdate>,
-    ) -> Option<ClosedExchange> {
-        self.announce(plan.exchange, &updates);
+    /// Closes the open round with these updates. `None` if they are no quorum.
+    pub fn close(&mut self, plan: &RoundPlan, updates: Vec<ValidUpdate>) -> Option<ClosedRound> {
+        self.announce(plan.round, &updates);
         let (mut receipts, mut votes) = (Vec::new(), Vec::new());
         for ValidUpdate { author, size_bytes, samples } in updates {
             let receipt = self.receipt(author, plan, size_bytes);
@@ -84,16 +80,16 @@ impl Chain {
             held.extend(self.hold(*author, scales, index + 1 == votes.len()));
         }
         self.commit(&held);
-        self.ledger.closed(plan.exchange).cloned()
+        self.ledger.closed(plan.round).cloned()
     }
 
     /// States which trainers to wait for, and the snapshot without which the history would fill up.
-    fn announce(&mut self, exchange: u64, updates: &[ValidUpdate]) {
+    fn announce(&mut self, round: u64, updates: &[ValidUpdate]) {
         let (hash, mut block) = (self.ledger.rules().outer_state, Vec::new());
         for cluster in 0..self.is_honest.len() {
-            if exchange > 0 && self.ledger.is_snapshot_due(exchange) {
+            if round > 0 && self.ledger.is_snapshot_due(round) {
                 let blob = BlobRef { hash, size_bytes: 0 };
-                block.push((id(cluster), Payload::Snapshot { exchange, blob, states: vec![hash] }));
+                block.push((id(cluster), Payload::Snapshot { round, blob, states: vec![hash] }));
             }
             let is_running = updates.iter().any(|update| update.author == cluster);
             let known = &self.member(cluster).trainer;
@@ -105,10 +101,10 @@ impl Chain {
         self.commit(&block);
     }
 
-    fn receipt(&self, author: usize, plan: &ExchangePlan, size_bytes: u64) -> Receipt {
+    fn receipt(&self, author: usize, plan: &RoundPlan, size_bytes: u64) -> Receipt {
         let placeholder = self.ledger.rules().outer_state;
         Receipt {
-            exchange: plan.exchange,
+            round: plan.round,
             span_start: self.span_start(author),
             outer_state: placeholder,
             arithmetic: ArithmeticId::default(),
@@ -125,11 +121,11 @@ impl Chain {
     }
 
     /// The nodes' `Held` statements about an update, with the `votes` of their monitors. As in a
-    /// real federation, the exchange closes once its last update has a quorum of holders, so the
+    /// real federation, the round closes once its last update has a quorum of holders, so the
     /// other nodes get no vote on that one.
     fn hold(&self, author: usize, votes: &[UpdateScale], is_last: bool) -> Vec<(PeerId, Payload)> {
         let Some(update) = self.ledger.pending().get(&id(author)) else { return Vec::new() };
-        let (exchange, mut stake, mut statements) = (self.ledger.open_exchange(), 0, Vec::new());
+        let (round, mut stake, mut statements) = (self.ledger.open_round(), 0, Vec::new());
         let others = (0..self.is_honest.len()).filter(|node| *node != author);
         for node in std::iter::once(author).chain(others) {
             let vote = match (self.is_honest[node], self.is_honest[author]) {
@@ -140,7 +136,7 @@ impl Chain {
             };
             let scales = Vec::from_iter((vote < UpdateScale::FULL).then_some((update.id, vote)));
             let (receipts, received) = (vec![update.id], Vec::new());
-            statements.push((id(node), Payload::Held { exchange, receipts, received, scales }));
+            statements.push((id(node), Payload::Held { round, receipts, received, scales }));
             stake += self.member(node).stake;
             if is_last && self.ledger.rules().quorum.is_reached(stake, self.ledger.all_stake()) {
                 break;

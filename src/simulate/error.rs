@@ -19,9 +19,9 @@ pub enum Error {
     /// The data failed.
     #[error("cannot read the dataset")]
     Data(#[from] DataError),
-    /// A real federation would wait forever in this exchange.
+    /// A real federation would wait forever in this round.
     #[error(
-        "exchange {0} has valid updates from too little stake; add honest clusters or lower \
+        "round {0} has valid updates from too little stake; add honest clusters or lower \
          protocol.byzantine_fraction"
     )]
     NoQuorum(u64),

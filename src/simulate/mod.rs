@@ -8,8 +8,8 @@
 pub mod attack;
 mod chain;
 mod error;
-mod exchange;
 mod grid;
+mod round;
 mod run;
 mod scenario;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::exchange::Simulation;
+use super::round::Simulation;
 use super::{Error, Scenario};
 use crate::crypto::Hash;
 use crate::data::{Batch, Dataset, Loader};
@@ -11,7 +11,7 @@ use crate::parallel::Mesh;
 use crate::train::{self, EvalOutcome, Plan, StopReasons, StopSignal, Trainer};
 use crate::validation::ValidationErrors;
 
-/// The result of one exchange.
+/// The result of one round.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Record {
     /// Inner steps of a cluster so far.
@@ -33,7 +33,7 @@ pub struct SimulationOutcome {
     pub hash: Hash,
 }
 
-/// Simulates `scenario`, which must be valid. Calls `observe` after every exchange.
+/// Simulates `scenario`, which must be valid. Calls `observe` after every round.
 pub fn simulate(
     scenario: &Scenario,
     kernels: &Arc<dyn Kernels>,
@@ -56,14 +56,17 @@ fn run_baseline(
     setup: &InnerSetup,
     observe: &mut dyn FnMut(&Record),
 ) -> Result<SimulationOutcome, Error> {
-    let (steps, round) = (scenario.steps(), scenario.outer.inner_steps);
+    let steps = scenario.steps();
+    let inner_steps = scenario.outer.inner_steps;
     let (mut trainer, mut eval_loss) = (setup.trainer()?, None);
-    for exchange in 0..steps.div_ceil(round) {
-        let (first, end, mut sum) = (exchange * round, steps.min((exchange + 1) * round), 0.0);
+    for round in 0..steps.div_ceil(inner_steps) {
+        let first = round * inner_steps;
+        let end = steps.min(first + inner_steps);
+        let mut sum = 0.0;
         for step in first..end {
             sum += trainer.step(&setup.loader.batch(step)?, StopReasons::NONE)?.loss;
         }
-        let is_due = end == steps || scenario.evaluates_after(exchange);
+        let is_due = end == steps || scenario.evaluates_after(round);
         eval_loss = if is_due { setup.evaluate(&mut trainer)? } else { None };
         let (counted, train_loss) = (scenario.members().count(), sum / (end - first) as f64);
         observe(&Record { step: end, counted, train_loss, eval_loss });

@@ -100,8 +100,8 @@ mod tests {
 
     fn turn(challenger: u8, answers: Vec<Vec<Hash>>) -> AuditOrder {
         let id = DisputeId { span: SPAN, challenger: PeerId([challenger; 32]) };
-        let (exchanges, selections, signature) = Default::default();
-        let dispute = Some(Transcript { id, exchanges, answers, selections, signature });
+        let (rounds, selections, signature) = Default::default();
+        let dispute = Some(Transcript { id, rounds, answers, selections, signature });
         AuditOrder { span: SPAN, end: 5, snapshot: 0, arithmetic: ArithmeticId(0), dispute }
     }
 

@@ -115,7 +115,7 @@ impl Spool {
         fs::read_to_string(self.dir.join(MEMBER)).ok()?.parse().ok()
     }
 
-    /// The closed exchanges and snapshots that the node has. Reading the orders refreshes it.
+    /// The closed rounds and snapshots that the node has. Reading the orders refreshes it.
     pub fn history(&self) -> &History {
         &self.history
     }
@@ -130,7 +130,7 @@ impl Spool {
         Ok(self.read_orders(TRAINING_ORDER)?.flatten())
     }
 
-    /// Hands the node the newest held-out losses. Their step is the exchange after the weights.
+    /// Hands the node the newest held-out losses. Their step is the round after the weights.
     pub fn write_evaluation(&self, records: &[MetricsRecord]) -> Result<(), Error> {
         write_json(&self.dir.join(EVALUATION), &records)
     }
@@ -204,7 +204,7 @@ const OWNER_ONLY: u32 = 0o700;
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a trainer waits for a previous one to exit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Far above the losses of the longest exchange, and the audits of the largest federation.
+/// Far above the losses of the longest round, and the audits of the largest federation.
 const MAX_JSON_BYTES: u64 = 1 << 24;
 
 #[cfg(test)]

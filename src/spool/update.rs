@@ -1,5 +1,5 @@
 //! The trainer's newest update. One file suffices, because an update is published only after the
-//! previous exchange has closed.
+//! previous round has closed.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
@@ -15,7 +15,7 @@ use crate::protocol::Receipt;
 pub struct UpdateWork {
     /// In inner steps, in milliseconds.
     pub computed_ms: u64,
-    /// Waiting for exchanges to close, encoding and merging, in milliseconds.
+    /// Waiting for rounds to close, encoding and merging, in milliseconds.
     pub waited_ms: u64,
 }
 
@@ -69,5 +69,5 @@ impl Spool {
 
 const UPDATE: &str = "update";
 const FORMAT: [u8; 4] = *b"NSS8";
-/// Above a receipt with the losses of the longest exchange (32 KiB).
+/// Above a receipt with the losses of the longest round (32 KiB).
 const MAX_HEADER_BYTES: u64 = 1 << 16;

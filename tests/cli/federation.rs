@@ -53,16 +53,14 @@ fn pair_in(dir: &Path) -> impl Fn(&[&str]) -> (Ran, String) {
 fn rounds_are_as_long_as_the_slowest_member_needs() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, new) = (temp.path(), pair_in(temp.path()));
-    fs::write(dir.join("sign.toml"), "[codec]\nkind = \"sign\"").unwrap();
-    fs::write(dir.join("nine.toml"), "outer.inner_steps = 9\ncodec.kind = \"sign\"").unwrap();
+    fs::write(dir.join("nine.toml"), "outer.inner_steps = 9").unwrap();
     for (args, steps) in [
         (&[][..], 50),
         (&["--mbit=1000", "--tokens-per-s=1000"], 10),
-        (&["--mbit=1", "--tokens-per-s=10000", "--set=codec.kind=sign"], 40),
+        (&["--mbit=1", "--tokens-per-s=10000"], 40),
         (&["--mbit=1", "--tokens-per-s=1e6", "--set=codec.kind=int8"], 500),
         (&["--set=outer.inner_steps=7"], 7),
         (&["--config=nine.toml"], 9),
-        (&["--mbit=1", "--tokens-per-s=10000", "--config=sign.toml"], 40),
         (&["--mbit=1", "--tokens-per-s=10000", "--config=nine.toml"], 40),
     ] {
         let (ran, genesis) = new(args);
@@ -75,7 +73,7 @@ fn rounds_are_as_long_as_the_slowest_member_needs() {
 fn snapshots_and_stakes_follow_from_links_and_compute() {
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
-    // An exchange takes 2.7 s, or 8 steps. A snapshot of 31 MB takes 126 s, or 13 rounds.
+    // Synchronization takes 2.7 s, or 8 steps. A snapshot of 31 MB takes 126 s, or 13 rounds.
     let slow = new(&["--mbit=2", "--tokens-per-s=100000", "--set=train.batch_sequences=128"]).1;
     let planned =
         "span_steps = 600\nsnapshot_rounds = 20\nrestore_points = 4\nslowest_round_s = 13\n";
@@ -86,11 +84,9 @@ fn snapshots_and_stakes_follow_from_links_and_compute() {
     let large = ["--mbit=1e4", "--tokens-per-s=84000", "--set=train.batch_sequences=128"];
     let (ran, file) = new(&[&large[..], &["--set=model.preset=7b"]].concat());
     assert!(ran.stdout.contains("member computes 97.") && file.contains("inner_steps = 170\n"));
-    // With enough rounds, sparse updates cost less loss than the longer rounds that signs need.
-    assert!(new(&["--mbit=1", "--tokens-per-s=10000"]).1.contains("kind = \"top_k\""));
-    // Both codecs need the longest rounds here, but signs would also make the trainers wait.
+    // A slow link changes the rounds, but never the codec.
     let starved = new(&["--mbit=0.01", "--tokens-per-s=1e5", "--set=train.steps=500000"]);
-    assert!(starved.1.contains("kind = \"top_k\"") && starved.0.stderr.contains("will wait"));
+    assert!(starved.1.contains("kind = \"sign\"") && starved.0.stderr.contains("will wait"));
     assert!(new(&[]).1.contains("overlap_steps = 5\n"));
     let staked = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
     assert!(staked.contains("stake = 3\n") && staked.contains("stake = 1\n"), "{staked}");
@@ -104,7 +100,7 @@ fn defaults_adapt_to_explicit_settings() {
     for (set, kept) in [
         ("optim.min_lr=1e-3", "min_lr = 0.001\n"),
         ("optim.lr=1e-5", "min_lr = 0.000001"),
-        ("train.steps=500", "kind = \"sign\"\n"),
+        ("codec.k=9", "kind = \"top_k\"\n"),
         ("train.steps=500", "momentum = 0.5\n"),
         // Each of the two reads 128 x 256 tokens in a step.
         ("train.tokens=1e9", "steps = 15300\n"),
@@ -113,8 +109,7 @@ fn defaults_adapt_to_explicit_settings() {
         ran.ok();
         assert!(genesis.contains(kept) && genesis.contains("kind = \"muon\""), "{set}: {genesis}");
     }
-    let (long, short) =
-        (new(&[]).1, new(&["--set=outer.inner_steps=10", "--set=codec.kind=sign"]).1);
+    let (long, short) = (new(&[]).1, new(&["--set=outer.inner_steps=10"]).1);
     assert!(long.contains("weight_decay = 0.1\n") && long.contains("\nlr = 0.0048\n"), "{long}");
     assert!(
         short.contains("weight_decay = 0.05\n") && short.contains("\nlr = 0.0059\n"),
@@ -122,8 +117,7 @@ fn defaults_adapt_to_explicit_settings() {
     );
     assert!(short.contains("\nlr = 1.2\n") && !long.contains("\nlr = 1.2\n"), "{short}");
     // The batch of one member decides, not that of both.
-    let large =
-        ["--set=outer.inner_steps=10", "--set=codec.kind=sign", "--set=train.batch_sequences=256"];
+    let large = ["--set=outer.inner_steps=10", "--set=train.batch_sequences=256"];
     assert!(short.contains("0.999") && new(&large).1.contains("0.9938"), "{short}");
     new(&["--mbit=0", "--tokens-per-s=1"]).0.refused(2, &["--mbit", "use a number above 0"]);
     new(&["--set=train.tokens=0"]).0.refused(1, &["train.tokens"]);
@@ -249,7 +243,7 @@ fn check_exported_proof(dir: &Path, proof: &str, finding: &str) {
 fn plan_bounds_the_storage_of_a_node() {
     let args = ["genesis", "plan", "--set=model.preset=7b", "--members=4", "--mbit=100"];
     let printed = neuroshard(&args).ok().stdout;
-    // Two snapshot intervals and two open exchanges; two snapshots, the next and four older ones.
+    // Two snapshot intervals and two open rounds; two snapshots, the next and four older ones.
     assert!(printed.contains("14 n updates + 7 snapshots"), "{printed}");
     let json = neuroshard(&[&args[..], &["--json"]].concat()).ok().stdout;
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();

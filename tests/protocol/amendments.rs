@@ -1,8 +1,8 @@
 //! Votes, what each amendment changes and when, restore points, and rollbacks.
 
 use neuroshard::protocol::{
-    Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, ExchangePlan, LearningRate,
-    LedgerEvent, Member, PayReason, Payload, RefusalReason, Rules, SpanPhase, TrainingChanges,
+    Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, LearningRate, LedgerEvent,
+    Member, PayReason, Payload, RefusalReason, RoundPlan, Rules, SpanPhase, TrainingChanges,
     Window,
 };
 
@@ -15,8 +15,8 @@ pub fn training(change: impl FnOnce(&mut TrainingChanges)) -> Amendment {
     amendment
 }
 
-pub fn rollback(exchange: u64) -> Amendment {
-    Amendment { rollback: Some(exchange), ..Amendment::default() }
+pub fn rollback(round: u64) -> Amendment {
+    Amendment { rollback: Some(round), ..Amendment::default() }
 }
 
 pub fn source(f: &Federation, contributor: usize, weight: u32) -> DataSource {
@@ -43,14 +43,14 @@ impl Federation {
         self.examine(&self.vote(0, amendment)).unwrap_err().to_string()
     }
 
-    fn plan(&self, exchange: u64) -> ExchangePlan {
-        self.ledger.exchanges()[&exchange].plan.clone()
+    fn plan(&self, round: u64) -> RoundPlan {
+        self.ledger.rounds()[&round].plan.clone()
     }
 
     /// Trains, and lets the draw windows pass so that the history is pruned.
     fn run_to(&mut self, open: u64) {
         while self.open() < open {
-            self.exchange(&self.validators());
+            self.round(&self.validators());
             self.pass(Window::Draw);
         }
     }
@@ -84,7 +84,7 @@ fn an_amendment_needs_more_than_two_thirds_of_all_stake() {
 
 #[test]
 fn impossible_amendments_are_refused_with_their_reason() {
-    let mut f = Federation::new(&Rules { fragments: 2, total_batches: 8, ..rules(4) });
+    let mut f = Federation::new(&Rules { total_batches: 16, ..rules(4) });
     let stakes = |all: &[(usize, u64)]| Amendment {
         stakes: all.iter().map(|&(m, stake)| Member { id: f.id(m), stake }).collect(),
         ..Amendment::default()
@@ -94,8 +94,8 @@ fn impossible_amendments_are_refused_with_their_reason() {
     for (amendment, words) in [
         (training(|it| it.lr = Some(LearningRate::new(f64::NAN))), "optim.lr"),
         (training(|it| it.lr = Some(LearningRate::new(-1e-3))), "optim.lr"),
-        (training(|it| it.inner_steps = Some(1)), "inner_steps is 1"),
-        (training(|it| it.inner_steps = Some(u64::MAX)), "steps of an exchange"),
+        (training(|it| it.inner_steps = Some(0)), "inner_steps is 0"),
+        (training(|it| it.inner_steps = Some(u64::MAX)), "from 1 to 8192"),
         (training(|it| it.total_batches = Some(0)), "total_batches is 0"),
         (training(|it| it.audit_percent = Some(101)), "audit_percent is 101"),
         (training(|it| it.sources = Some(vec![])), "a mixture"),
@@ -143,12 +143,12 @@ fn training_changes_leave_the_two_fixed_plans_alone() {
 }
 
 #[test]
-fn a_run_that_is_cut_short_ends_with_the_open_exchange() {
+fn a_run_that_is_cut_short_ends_with_the_open_round() {
     let mut f = Federation::new(&rules(4));
     f.train_to(2, &ALL);
     f.amend(&training(|it| it.total_batches = Some(1)));
     assert!(!f.ledger.is_finished());
-    assert!(f.exchange(&ALL).contains(&LedgerEvent::Finished));
+    assert!(f.round(&ALL).contains(&LedgerEvent::Finished));
     assert!(f.ledger.spans().values().all(|span| span.phase != SpanPhase::Running));
 }
 
@@ -163,7 +163,7 @@ fn a_span_keeps_the_audit_rate_that_bounded_its_pay() {
 }
 
 #[test]
-fn stakes_f_and_removals_apply_to_the_open_exchange() {
+fn stakes_f_and_removals_apply_to_the_open_round() {
     let stalled = || {
         let mut f = Federation::new(&rules(4));
         f.each(&[0, 1], Federation::receipt);
@@ -206,7 +206,7 @@ fn a_removed_member_still_answers_for_its_spans() {
 fn a_new_mixture_ends_all_spans_and_pays_its_contributors_by_weight() {
     let mut f = Federation::new(&rules(4));
     let genesis = source(&f, 0, 1);
-    f = Federation::new(&Rules { data: Some(genesis), span_exchanges: 8, ..rules(4) });
+    f = Federation::new(&Rules { data: Some(genesis), span_rounds: 8, ..rules(4) });
     let sources = vec![genesis, source(&f, 1, 3)];
     f.amend(&training(|it| it.sources = Some(sources.clone())));
     assert_eq!((f.ledger.sources(), f.ledger.datasets_in_use().len()), (&sources[..], 2));
@@ -274,7 +274,7 @@ fn a_rollback_needs_no_trainer_and_repeats_neither_round_nor_data() {
         f.ledger.pending().is_empty() && f.ledger.closed(7).is_none() && f.examine(&stale).is_err()
     );
     assert_eq!((f.open(), f.ledger.counted_batches()), (8, 4 * 8));
-    assert_eq!(f.ledger.exchanges()[&8].agreed_snapshot(), Some(snapshot(4)));
+    assert_eq!(f.ledger.rounds()[&8].agreed_snapshot(), Some(snapshot(4)));
     let schedules = [8, 9].map(|n| (f.plan(n).schedule.batches_before, f.plan(n).schedule.lr));
     assert_eq!(schedules, [(32, lr), (40, lr)]);
     assert!(f.ledger.data_share(8, f.member(0)).unwrap().first > data.first);

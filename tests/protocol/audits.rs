@@ -92,7 +92,7 @@ fn a_draw_needs_its_own_winning_ticket_within_the_window() {
     }
     assert_eq!(f.examine(&buy(auditor, span)), Err(RefusalReason::Repeated));
     assert_eq!(f.examine(&buy(3, span)), Err(RefusalReason::NotAuditor));
-    f.exchange(&ALL);
+    f.round(&ALL);
     assert_eq!(f.examine(&buy(loser, f.span(3, 2))), Err(RefusalReason::DrawWindow));
     f.tick(Window::Draw, 1);
     assert_eq!(f.examine(&buy(loser, span)), Ok(()));
@@ -151,8 +151,7 @@ fn testimony_needs_a_draw_and_the_execution_key() {
     let (mut f, span) = with_span(0);
     assert_eq!(f.examine(&f.testimony(0, span, 0)), Err(RefusalReason::NotDrawn));
     f.block([buy(0, span), buy(1, span)]);
-    let truth =
-        |exchange| compute(f.ledger.rules(), span.author, &f.ledger.exchanges()[&exchange].plan, 0);
+    let truth = |round| compute(f.ledger.rules(), span.author, &f.ledger.rounds()[&round].plan, 0);
     let testify = |finding, key: Option<_>| {
         let testimony = Testimony::new(GENESIS, f.id(0), span, finding, key.as_ref());
         f.examine(&(0, Payload::Audited(testimony)))
@@ -160,10 +159,10 @@ fn testimony_needs_a_draw_and_the_execution_key() {
     for key in [None, Some(key(0)), truth(0).1] {
         assert_eq!(testify(AuditFinding::Correct, key), Err(RefusalReason::ExecutionKey));
     }
-    // The claim itself, and an exchange outside the span.
-    for exchange in [1, 2] {
-        let (result, key) = truth(exchange);
-        let finding = AuditFinding::Differs { exchange, result };
+    // The claim itself, and a round outside the span.
+    for round in [1, 2] {
+        let (result, key) = truth(round);
+        let finding = AuditFinding::Differs { round, result };
         assert_eq!(testify(finding, key), Err(RefusalReason::NoDifference));
     }
     let (_, attestation) = f.testimony(0, span, 0);
@@ -174,18 +173,18 @@ fn testimony_needs_a_draw_and_the_execution_key() {
 #[test]
 fn an_arithmetic_is_audited_if_one_other_member_can_replay_it() {
     for allows_unaudited in [false, true] {
-        let mut f = Federation::new(&Rules { allows_unaudited, span_exchanges: 1, ..rules(6) });
+        let mut f = Federation::new(&Rules { allows_unaudited, span_rounds: 1, ..rules(6) });
         let special = |f: &Federation| f.receipt_with(0, |r| r.arithmetic = ArithmeticId(1));
         f.block([replays(&f, 0, 3)]);
         let expected = if allows_unaudited { Ok(()) } else { Err(RefusalReason::Arithmetic) };
         assert_eq!(f.examine(&special(&f)), expected);
         f.offer([special(&f)]);
-        f.exchange(&[1, 2, 3, 4, 5]);
+        f.round(&[1, 2, 3, 4, 5]);
         assert!(!f.ledger.spans().contains_key(&f.span(0, 0)));
         f.block([replays(&f, 4, 3)]);
         f.variants[0] = 1;
         f.block([special(&f)]);
-        f.exchange(&[1, 2, 3, 4, 5]);
+        f.round(&[1, 2, 3, 4, 5]);
         let span = f.span(0, 1);
         assert!((chance(&f, 4, span) - 0.2).abs() < 1e-6);
         assert_eq!(f.examine(&buy(5, span)), Err(RefusalReason::NotAuditor));
@@ -199,12 +198,12 @@ fn an_arithmetic_is_audited_if_one_other_member_can_replay_it() {
 fn pay_in_an_arithmetic_is_limited_by_the_honest_stake_that_must_replay_it() {
     // The usual limit is a tenth of the collateral.
     for (replayers, percent) in [(2, 0), (3, 66), (4, 100), (6, 100)] {
-        let mut rules = Rules { span_exchanges: 1, ..rules(6) };
+        let mut rules = Rules { span_rounds: 1, ..rules(6) };
         rules.economy.round_pay.0 = STAKE;
         let mut f = Federation::new(&rules);
         f.each(&SIX[..replayers], |f, m| replays(f, m, 3));
         f.block([f.receipt_with(0, |receipt| receipt.arithmetic = ArithmeticId(1))]);
-        f.exchange(&SIX[1..]);
+        f.round(&SIX[1..]);
         f.pass(Window::Draw);
         assert_eq!(f.paid(0), STAKE / 10 * percent / 100, "{replayers}");
     }
@@ -223,14 +222,14 @@ fn an_accomplice_cannot_vouch_for_an_arithmetic_that_does_not_exist() {
 fn fast_members_that_cannot_replay_a_span_do_not_raise_its_pay() {
     // Members 1 to 3 are slow. The author and 4 to 6 are four times as fast.
     for (replayers, pay) in [(5, STAKE / 40), (7, STAKE / 10)] {
-        let (mut rules, all) = (Rules { span_exchanges: 1, ..rules(7) }, [0, 1, 2, 3, 4, 5, 6]);
+        let (mut rules, all) = (Rules { span_rounds: 1, ..rules(7) }, [0, 1, 2, 3, 4, 5, 6]);
         rules.economy.round_pay.0 = STAKE;
         let mut f = Federation::new(&rules);
         f.requested_batches[..7].copy_from_slice(&[4, 1, 1, 1, 4, 4, 4]);
         f.each(&all[..replayers], |f, m| replays(f, m, 3));
         f.train_to(8, &all);
         f.block([f.receipt_with(0, |receipt| receipt.arithmetic = ArithmeticId(1))]);
-        f.exchange(&all[1..]);
+        f.round(&all[1..]);
         assert_eq!(f.ledger.spans()[&f.span(0, 8)].pay, pay, "{replayers}");
     }
 }

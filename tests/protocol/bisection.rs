@@ -18,7 +18,7 @@ fn digest(value: &impl BorshSerialize) -> Hash {
 
 /// A value of the true trace, or of the one that ends in the claim.
 fn value(transcript: &Transcript, position: u32, is_false: bool, is_claimed: bool) -> Hash {
-    let claim = digest(&transcript.exchanges);
+    let claim = digest(&transcript.rounds);
     let is_forged = is_false && position >= u32::from(claim.0[0]) % LENGTH;
     digest(&(claim, position, is_forged && !is_claimed))
 }

@@ -21,7 +21,7 @@ const TIMEOUT: usize = MOVE_TICKS as usize + 1;
 
 /// Whether a true replay differs from the claim of a dispute.
 pub fn is_false(ledger: &Ledger, id: &DisputeId) -> bool {
-    let claimed = ledger.transcript(id).unwrap().exchanges;
+    let claimed = ledger.transcript(id).unwrap().rounds;
     claimed
         .iter()
         .any(|it| it.receipt.result != compute(ledger.rules(), id.span.author, &it.plan, 0).0)
@@ -271,7 +271,7 @@ fn a_challenger_that_stalls_or_withholds_its_proof_has_its_bond_locked() {
         f.time_out(&id, Challenger);
         assert_eq!((f.convictions(), f.paid(5), f.paid(4)), (vec![], 10_000, 10_000));
         assert_eq!((f.member(4).withdrawable(), f.balance(4)), (0, 9));
-        f.exchange(&SIX);
+        f.round(&SIX);
         f.reinstate(4);
         assert_eq!(f.member(4).withdrawable(), 9991);
     }
@@ -351,7 +351,7 @@ fn a_wrong_state_later_in_the_span_is_no_way_out_of_a_dispute() {
     let byzantine_fraction = Some(ByzantineFraction::ZERO);
     let mut f = Federation::new(&Rules { byzantine_fraction, ..rules(4) });
     f.variants[3] = 1;
-    f.exchange(&[3]);
+    f.round(&[3]);
     f.block([f.receipt_with(3, |receipt| receipt.outer_state = hash(1))]);
     f.close();
     let span = f.span(3, 0);
@@ -502,7 +502,7 @@ fn a_challenge_may_name_an_empty_update() {
     let plan = &f.ledger.closed(8).unwrap().plan;
     let (mut result, key) = compute(f.ledger.rules(), span.author, plan, 0);
     result.update.size_bytes = 0;
-    let finding = AuditFinding::Differs { exchange: 8, result };
+    let finding = AuditFinding::Differs { round: 8, result };
     f.block([(0, Payload::Audited(Testimony::new(GENESIS, f.id(0), span, finding, key.as_ref())))]);
     assert_eq!(f.ledger.disputes().count(), 1);
 }
@@ -510,12 +510,12 @@ fn a_challenge_may_name_an_empty_update() {
 #[test]
 fn true_training_with_another_update_is_named_as_such() {
     let mut f = Federation::new(&rules(4));
-    f.exchange(&ALL);
+    f.round(&ALL);
     f.block([f.receipt_with(3, |receipt| receipt.result.update.hash = hash(1))]);
-    f.exchange(&[0, 1, 2]);
+    f.round(&[0, 1, 2]);
     f.block([buy(0, f.span(3, 0))]);
     f.prove_fraud(0, f.span(3, 0));
     assert_eq!(f.convictions(), [(3, Offence::FalseUpdate)]);
-    assert_eq!(f.ledger.convictions()[0].exchange, 1);
+    assert_eq!(f.ledger.convictions()[0].round, 1);
     assert_eq!(f.ledger.supply().burnt, STAKE + 1000, "a winner gets at most half");
 }

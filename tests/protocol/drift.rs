@@ -53,7 +53,7 @@ struct Watched {
     kind: CodecKind,
     /// What member 3 adds to every element of the second tensor, in standard deviations.
     drift: f32,
-    /// Whether member 3's updates reach the monitor only after their exchange has closed.
+    /// Whether member 3's updates reach the monitor only after their round has closed.
     is_late: bool,
     /// Whether member 3 replaces its key after every other close.
     replaces_key: bool,
@@ -68,19 +68,19 @@ impl Watched {
     /// All members push the first tensor the same way, as they do a final norm.
     fn observe(&mut self, key: UpdateKey, member: usize) -> u8 {
         let layout = Layout::new([("norm", 64), ("matrix", 4096)]);
-        let (mut values, seed, step) = (vec![0.0; layout.elements()], member as u64, key.exchange);
+        let (mut values, seed, step) = (vec![0.0; layout.elements()], member as u64, key.round);
         fill_normal(Address { seed, purpose: Purpose::Test, step, index: 0 }, 1.0, &mut values);
         values[..64].iter_mut().for_each(|x| *x += 2.0);
         values[64..].iter_mut().filter(|_| member == 3).for_each(|x| *x += self.drift);
         let codec = codec::Config { kind: self.kind, k: 64 }.codec().unwrap();
-        let id = UpdateId { job: GENESIS, round: step, fragment: 0, author: key.author };
+        let id = UpdateId { job: GENESIS, round: step, author: key.author };
         let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap();
         let reader = UpdateReader::open(bytes.as_slice(), codec.as_ref(), &layout, &id).unwrap();
         let sample = DriftSampler::new(hash(7)).read(reader).unwrap();
         self.monitor.observe(&self.f.ledger, key, sample).0
     }
 
-    /// Runs `count` exchanges with these `members`, and returns their last scales.
+    /// Runs `count` rounds with these `members`, and returns their last scales.
     fn run(&mut self, count: usize, members: &[usize]) -> Vec<u8> {
         let mut last = Vec::new();
         for _ in 0..count {
@@ -103,11 +103,11 @@ impl Watched {
                 votes.clone_from(&scales);
                 held
             });
-            self.f.offer(ALL.map(|m| (m, Payload::Late { exchange: open })));
+            self.f.offer(ALL.map(|m| (m, Payload::Late { round: open })));
             self.f.offer(ALL.map(|m| self.f.snapshot(m, open + 1)));
             assert_eq!(self.f.open(), open + 1);
             let mut honest = members.iter().filter(|m| **m != 3 || self.drift == 0.0);
-            assert!(honest.all(|m| agreed(&self.f, *m) == 255), "exchange {open}");
+            assert!(honest.all(|m| agreed(&self.f, *m) == 255), "round {open}");
             last = members.iter().map(|m| agreed(&self.f, *m)).collect();
             if self.replaces_key && open.is_multiple_of(2) {
                 // The first key stays the owner.
@@ -160,14 +160,14 @@ fn an_update_counts_toward_the_limit_after_its_author_has_replaced_its_key() {
 fn a_receipt_that_moves_to_another_seat_with_its_key_has_no_effect() {
     let mut f = Federation::new(&rules(4));
     f.block([f.replace_key(2, 2, 6)]);
-    f.exchange(&[0, 1, 3]);
+    f.round(&[0, 1, 3]);
     // Its trainer has published nothing yet, so it has no span.
     let receipt = f.receipt(6);
     f.block([receipt.clone()]);
     f.block([f.replace_key(2, 6, 7)]);
     f.block([f.replace_key(3, 3, 6)]);
     f.block([receipt]);
-    f.exchange(&[0, 1]);
+    f.round(&[0, 1]);
     assert_eq!((agreed(&f, 6), agreed(&f, 0)), (0, 255));
 }
 
@@ -185,7 +185,7 @@ fn members_that_come_and_go_do_not_limit_one_that_stays() {
 fn the_aggregate_of_equal_updates_is_proportional_to_their_scale() {
     let layout = Layout::new([("matrix", 100)]);
     let codec = codec::Config { kind: CodecKind::Sign, k: 64 }.codec().unwrap();
-    let id = UpdateId { job: GENESIS, round: 0, fragment: 0, author: PeerId::from_index(0) };
+    let id = UpdateId { job: GENESIS, round: 0, author: PeerId::from_index(0) };
     let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut [1.0; 100]).unwrap();
     let update = &Update::parse(&bytes, codec.as_ref(), &layout, &id).unwrap();
     let (scale, limits) = (UpdateScale(51), RoundLimits { byzantine_weight: 1, lr_sum: 0.0 });

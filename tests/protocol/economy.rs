@@ -39,8 +39,8 @@ fn pay_follows_the_batches_of_the_receipt_and_not_the_absence_of_others() {
     f.pass(Window::Draw);
     let before = f.paid(0);
     f.block([f.receipt_with(0, |receipt| receipt.batches = 1)]);
-    f.exchange(&[1, 2]);
-    f.exchange(&[0, 1, 2]);
+    f.round(&[1, 2]);
+    f.round(&[0, 1, 2]);
     f.pass(Window::Draw);
     assert_eq!(ALL.map(|m| f.paid(m)), [before + 3000, before + 4000, before + 4000, 0]);
 }
@@ -69,10 +69,7 @@ fn confirming_the_agreed_snapshot_is_paid_once() {
     f.each(&ALL, Federation::receipt);
     f.close();
     let blob = snapshot(9);
-    f.block([
-        f.snapshot(0, 4),
-        (3, Payload::Snapshot { exchange: 4, blob, states: vec![hash(1)] }),
-    ]);
+    f.block([f.snapshot(0, 4), (3, Payload::Snapshot { round: 4, blob, states: vec![hash(1)] })]);
     assert_eq!(f.paid(0), 0);
     f.block([f.snapshot(1, 4)]);
     f.block([f.snapshot(2, 4)]);
@@ -125,7 +122,7 @@ fn only_the_owner_withdraws_and_only_once_its_spans_are_final() {
     assert_eq!(f.examine(&unstake(&f, 0, 1)), Err(RefusalReason::NotOwner(member)));
     let too_much = RefusalReason::StakeTooSmall { free: 20_000, wanted: 20_001 };
     assert_eq!(f.examine(&unstake(&f, 9, 20_001)), Err(too_much));
-    f.exchange(&ALL);
+    f.round(&ALL);
     f.block([unstake(&f, 9, 1500)]);
     f.train_to(30, &ALL);
     f.tick(Window::Draw, 1);
@@ -139,14 +136,14 @@ fn only_the_owner_withdraws_and_only_once_its_spans_are_final() {
 
 #[test]
 fn serving_updates_earns_a_part_of_the_receivers_pay() {
-    let mut rules = Rules { span_exchanges: 1, ..rules(4) };
+    let mut rules = Rules { span_rounds: 1, ..rules(4) };
     // An update of 100 bytes costs an atom.
     rules.economy.data_price = Amount((1 << 30) / 100 + 1);
     let mut f = Federation::new(&rules);
     f.each(&ALL, Federation::receipt);
     let held = |member, received| {
-        let Payload::Held { exchange, receipts, .. } = f.held(member).1 else { unreachable!() };
-        (member, Payload::Held { exchange, receipts, received, scales: Vec::new() })
+        let Payload::Held { round, receipts, .. } = f.held(member).1 else { unreachable!() };
+        (member, Payload::Held { round, receipts, received, scales: Vec::new() })
     };
     let many = |senders| (0..senders).map(|i| (PeerId::from_index(i), 0)).collect();
     for wrong in [vec![(f.id(0), 301)], vec![(f.id(1), 1)], vec![(f.id(0), 1); 2], many(25)] {
@@ -164,7 +161,7 @@ fn serving_updates_earns_a_part_of_the_receivers_pay() {
 fn the_owner_replaces_a_stolen_key_and_loses_nothing() {
     let mut f = rich();
     let member = f.id(0);
-    f.exchange(&ALL);
+    f.round(&ALL);
     f.block([(0, Payload::SetOwner { member, owner: f.id(9), height: f.height() })]);
     let replace = |f: &Federation, signer, key| f.replace_key(signer, 0, key);
     assert_eq!(f.examine(&replace(&f, 0, 7)), Err(RefusalReason::NotOwner(member)));

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use neuroshard::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
 use neuroshard::protocol::{
-    Amount, ArithmeticId, AuditFinding, BlobRef, Economy, ExchangePlan, GrowthRules, Ledger,
-    LedgerEvent, Member, MemberRecord, Offence, Payload, Quorum, Receipt, RefusalReason, Rules,
-    SpanId, Supply, Testimony, Transaction, Window, WorkResult,
+    Amount, ArithmeticId, AuditFinding, BlobRef, Economy, GrowthRules, Ledger, LedgerEvent, Member,
+    MemberRecord, Offence, Payload, Quorum, Receipt, RefusalReason, RoundPlan, Rules, SpanId,
+    Supply, Testimony, Transaction, Window, WorkResult,
 };
 
 pub const GENESIS: Hash = Hash([7; 32]);
@@ -30,20 +30,19 @@ pub fn rules_with(stakes: &[u64]) -> Rules {
         private_members: BTreeMap::new(),
         outer_state: state(0),
         inner_steps: 2,
-        fragments: 1,
         batch_tokens: 100,
         total_batches: 1 << 40,
         lr: None,
         data: None,
         sources: Vec::new(),
-        max_exchanges: None,
+        max_rounds: None,
         restore_points: 0,
-        span_exchanges: 2,
-        snapshot_exchanges: 4,
+        span_rounds: 2,
+        snapshot_rounds: 4,
         byzantine_fraction: None,
         max_batches: 16,
         replay_factor: 16,
-        exchange_ms: 0,
+        round_ms: 0,
         max_update_bytes: 1000,
         growth: GrowthRules::default(),
         invited_stake: Some(STAKE),
@@ -75,24 +74,24 @@ pub fn hash(number: u64) -> Hash {
     Hash::from(PeerId::from_index(number))
 }
 
-/// The true outer state before an exchange.
-pub fn state(exchange: u64) -> Hash {
-    hash(1000 + exchange)
+/// The true outer state before a round.
+pub fn state(round: u64) -> Hash {
+    hash(1000 + round)
 }
 
-/// The true snapshot before an exchange.
-pub fn snapshot(exchange: u64) -> BlobRef {
-    BlobRef { hash: hash(2000 + exchange), size_bytes: 5000 }
+/// The true snapshot before a round.
+pub fn snapshot(round: u64) -> BlobRef {
+    BlobRef { hash: hash(2000 + round), size_bytes: 5000 }
 }
 
 /// What training yields: the result and its execution key. Only `variant` 0 is the truth.
 pub fn compute(
     rules: &Rules,
     author: PeerId,
-    plan: &ExchangePlan,
+    plan: &RoundPlan,
     variant: u8,
 ) -> (WorkResult, Option<SigningKey>) {
-    let inputs = borsh::to_vec(&(author, plan.exchange, variant)).unwrap();
+    let inputs = borsh::to_vec(&(author, plan.round, variant)).unwrap();
     let secret = Hash::digest(Domain::ExecutionKey, &inputs);
     let is_public = !rules.private_members.contains_key(&author);
     let key = is_public.then(|| SigningKey::from_secret(&secret.0));
@@ -105,32 +104,32 @@ pub fn compute(
     (result, key)
 }
 
-/// An honest receipt for the open exchange, with all assigned batches.
+/// An honest receipt for the open round, with all assigned batches.
 pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
-    let (exchange, member) = (ledger.open_exchange(), ledger.members().get(&author));
+    let (round, member) = (ledger.open_round(), ledger.members().get(&author));
     let running = member.and_then(|member| ledger.running_span(member.seat));
     let running = running.filter(|(span, _)| span.author == author);
-    let data = member.and_then(|member| ledger.data_share(exchange, member));
+    let data = member.and_then(|member| ledger.data_share(round, member));
     Receipt {
-        exchange,
-        span_start: running.map_or(exchange, |(span, _)| span.first),
-        outer_state: state(exchange),
+        round,
+        span_start: running.map_or(round, |(span, _)| span.first),
+        outer_state: state(round),
         arithmetic: running.map_or(ledger.rules().arithmetic, |(_, span)| span.arithmetic),
         batches: data.map_or(1, |data| data.batches),
         requested_batches: 1,
         largest_size: u8::MAX,
-        result: compute(ledger.rules(), author, &ledger.exchanges()[&exchange].plan, variant).0,
+        result: compute(ledger.rules(), author, &ledger.rounds()[&round].plan, variant).0,
     }
 }
 
 /// The testimony of an auditor whose replay computes `variant`, if the ledger knows the span.
 pub fn replay(ledger: &Ledger, auditor: PeerId, span: SpanId, variant: u8) -> Option<Testimony> {
     let mut outcome = None;
-    for exchange in span.first..ledger.spans().get(&span)?.end {
-        let closed = ledger.closed(exchange).expect("an unpaid span keeps its history");
+    for round in span.first..ledger.spans().get(&span)?.end {
+        let closed = ledger.closed(round).expect("an unpaid span keeps its history");
         let (result, key) = compute(ledger.rules(), span.author, &closed.plan, variant);
         if result != closed.update_from(&span.author)?.receipt.result {
-            outcome = Some((AuditFinding::Differs { exchange, result }, key));
+            outcome = Some((AuditFinding::Differs { round, result }, key));
             break;
         }
         outcome = Some((AuditFinding::Correct, key));
@@ -193,7 +192,7 @@ impl Federation {
     }
 
     pub fn open(&self) -> u64 {
-        self.ledger.open_exchange()
+        self.ledger.open_round()
     }
 
     /// The height that protects a statement for the next block against replay.
@@ -238,14 +237,14 @@ impl Federation {
         (member, Payload::Receipt(receipt))
     }
 
-    /// States that the member has all updates of the open exchange.
+    /// States that the member has all updates of the open round.
     pub fn held(&self, member: usize) -> Statement {
         let mut receipts: Vec<_> = self.ledger.pending().values().map(|it| it.id).collect();
         receipts.sort();
         (
             member,
             Payload::Held {
-                exchange: self.open(),
+                round: self.open(),
                 receipts,
                 received: Vec::new(),
                 scales: Vec::new(),
@@ -259,14 +258,14 @@ impl Federation {
     }
 
     pub fn late(&self, member: usize) -> Statement {
-        (member, Payload::Late { exchange: self.open() })
+        (member, Payload::Late { round: self.open() })
     }
 
-    /// The true statement about the snapshot before an exchange.
-    pub fn snapshot(&self, member: usize, exchange: u64) -> Statement {
-        let first = exchange.saturating_sub(self.ledger.rules().snapshot_exchanges) + 1;
-        let states = (first..=exchange).map(state).collect();
-        (member, Payload::Snapshot { exchange, blob: snapshot(exchange), states })
+    /// The true statement about the snapshot before a round.
+    pub fn snapshot(&self, member: usize, round: u64) -> Statement {
+        let first = round.saturating_sub(self.ledger.rules().snapshot_rounds) + 1;
+        let states = (first..=round).map(state).collect();
+        (member, Payload::Snapshot { round, blob: snapshot(round), states })
     }
 
     /// The member's draw, if the lottery has chosen it.
@@ -322,24 +321,24 @@ impl Federation {
         self.offer(statements.collect::<Vec<_>>())
     }
 
-    /// A whole exchange in which these members train, and the snapshot after it if one is due.
+    /// A whole round in which these members train, and the snapshot after it if one is due.
     #[track_caller]
-    pub fn exchange(&mut self, members: &[usize]) -> Vec<LedgerEvent> {
+    pub fn round(&mut self, members: &[usize]) -> Vec<LedgerEvent> {
         let next = self.open() + 1;
         self.each(members, Self::receipt);
         let events = self.close();
-        assert_eq!(self.open(), next, "the exchange has not closed");
+        assert_eq!(self.open(), next, "the round has not closed");
         if self.ledger.is_snapshot_due(next) {
             self.each(&self.validators(), |f, m| f.snapshot(m, next));
         }
         events
     }
 
-    /// Runs exchanges until `open` is the open one.
+    /// Runs rounds until `open` is the open one.
     #[track_caller]
     pub fn train_to(&mut self, open: u64, members: &[usize]) {
         while self.open() < open {
-            self.exchange(members);
+            self.round(members);
         }
     }
 

@@ -29,13 +29,12 @@ pub fn golden() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
 
 /// One payload of each kind, for the next block of a federation.
 pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
-    let (exchange, height) = (f.open(), f.height());
+    let (round, height) = (f.open(), f.height());
     let (member, other, amount) = (f.id(1), f.id(4), Amount(300));
     let upgrade = RulesUpgrade { version: 2, block: 5000 };
     let span = f.ledger.spans().keys().next().copied().unwrap_or(f.span(2, 0));
-    let (result, key) =
-        compute(f.ledger.rules(), span.author, &f.ledger.exchanges()[&exchange].plan, 1);
-    let finding = AuditFinding::Differs { exchange: span.first, result };
+    let (result, key) = compute(f.ledger.rules(), span.author, &f.ledger.rounds()[&round].plan, 1);
+    let finding = AuditFinding::Differs { round: span.first, result };
     let proof = Some(VrfProof::new(&f.keys[1], b"lot").0);
     let vote = |block| {
         let vote = Vote { height, round: 0, step: VoteStep::Prevote, block };
@@ -56,8 +55,8 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
         ("trainer", Payload::Trainer { sequence: 0, is_running: false, replays: ArithmeticSet(5) }),
         ("receipt", f.receipt(3).1),
         ("held", f.held(1).1),
-        ("late", Payload::Late { exchange }),
-        ("snapshot", f.snapshot(1, exchange.max(4) / 4 * 4).1),
+        ("late", Payload::Late { round }),
+        ("snapshot", f.snapshot(1, round.max(4) / 4 * 4).1),
         ("tick", Payload::Tick { window: Window::Draw, epoch: f.ledger.epoch(Window::Draw) }),
         ("draw", Payload::Draw { span, proof }),
         ("audited", Payload::Audited(Testimony::new(GENESIS, member, span, finding, key.as_ref()))),

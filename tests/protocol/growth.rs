@@ -19,10 +19,10 @@ fn growth_rules(last_batches: u64) -> Rules {
     Rules { growth, ..rules(4) }
 }
 
-/// The exchanges after which the model grows, as known when `open` opens.
+/// The rounds after which the model grows, as known when `open` opens.
 fn growths(f: &mut Federation, open: u64) -> &[u64] {
     f.train_to(open, &ALL);
-    &f.ledger.growths().exchanges
+    &f.ledger.growths().rounds
 }
 
 #[test]
@@ -48,12 +48,12 @@ fn the_members_must_have_done_as_much_work() {
     let mut f = growing(u64::MAX);
     f.requested_batches[..2].fill(2);
     assert!(growths(&mut f, 6).is_empty());
-    // Two batches of the first size equal one of the second. They are assigned from exchange 8.
+    // Two batches of the first size equal one of the second. They are assigned from round 8.
     f.requested_batches[2..4].fill(2);
     assert!(growths(&mut f, 9).is_empty());
     assert_eq!(growths(&mut f, 10), [10]);
-    assert_eq!([10, 11].map(|exchange| f.ledger.exchanges()[&exchange].plan.size), [0, 1]);
-    assert!(f.exchange(&ALL).contains(&LedgerEvent::ModelGrown { exchange: 10, size: 1 }));
+    assert_eq!([10, 11].map(|round| f.ledger.rounds()[&round].plan.size), [0, 1]);
+    assert!(f.round(&ALL).contains(&LedgerEvent::ModelGrown { round: 10, size: 1 }));
     assert!(f.ledger.closed(10).unwrap().grows);
     assert_eq!(f.ledger.running_span(0), None, "a growth ends all spans");
     // Two batches of the second size suffice for the third, and there is no fourth.
@@ -80,7 +80,7 @@ fn a_larger_model_has_larger_updates_less_data_and_more_pay() {
     };
     assert_eq!(with_size(&f, 1001), Err(RefusalReason::UpdateSize { bytes: 1001, max: 1000 }));
     assert_eq!([5, 6].map(|n| f.ledger.data_share(n, f.member(0)).unwrap().batches), [2, 1]);
-    f.exchange(&ALL);
+    f.round(&ALL);
     assert!(with_size(&f, 2000).is_ok() && with_size(&f, 2001).is_err());
     assert_eq!([0, 1].map(|size| f.ledger.pay_for(2, size, 2)), [1000, 2000]);
 }
@@ -93,7 +93,7 @@ fn a_growth_allows_for_the_default_f_to_rise() {
         f.requested_batches = [2; 12];
         f.largest_size[0] = 0;
         f.train_to(8, &[0, 1]);
-        assert_eq!(!f.ledger.growths().exchanges.is_empty(), grows);
+        assert_eq!(!f.ledger.growths().rounds.is_empty(), grows);
     }
 }
 

@@ -26,11 +26,11 @@ fn statement(f: &Federation, (member, what, number): Action) -> Option<Statement
     let mut drawn = spans.iter().filter(|(_, span)| !span.draws.is_empty());
     let payload = match what {
         0 => f.receipt_with(member, |receipt| receipt.outer_state = hash(number as u64 % 2)).1,
-        1 => f.receipt_with(member, |receipt| receipt.span_start = receipt.exchange).1,
+        1 => f.receipt_with(member, |receipt| receipt.span_start = receipt.round).1,
         2 => f.receipt_with(member, |receipt| receipt.requested_batches = number as u16).1,
         3 | 4 => f.held(member).1,
         5 => f.late(member).1,
-        6 => Payload::Snapshot { exchange: f.open(), blob: snapshot(1), states: vec![hash(1)] },
+        6 => Payload::Snapshot { round: f.open(), blob: snapshot(1), states: vec![hash(1)] },
         7 => Payload::Tick { window, epoch: f.ledger.epoch(window) },
         8 => {
             let sequence = f.ledger.members().get(&own)?.trainer.sequence;
@@ -91,8 +91,8 @@ fn honest(f: &Federation, members: &[usize]) -> Vec<Statement> {
 fn check_invariants(before: &Ledger, after: &Ledger) {
     check_supply(after);
     assert!(after.members().len() <= after.rules().max_members as usize && after.all_stake() > 0);
-    for (number, record) in after.exchanges() {
-        assert_eq!(record.closed.is_some(), *number < after.open_exchange());
+    for (number, record) in after.rounds() {
+        assert_eq!(record.closed.is_some(), *number < after.open_round());
         assert!(before.closed(*number).is_none_or(|old| Some(old) == record.closed.as_ref()));
     }
     for dispute in after.disputes() {
@@ -110,7 +110,7 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
                 .is_some())
         );
         assert!(after.seated(span.seat).is_some());
-        assert!(span.phase != SpanPhase::Running || span.end == after.open_exchange());
+        assert!(span.phase != SpanPhase::Running || span.end == after.open_round());
     }
 }
 

@@ -16,7 +16,7 @@ fn invite(f: &mut Federation, member: usize) {
 }
 
 #[test]
-fn members_that_join_during_an_exchange_can_complete_its_quorum() {
+fn members_that_join_during_a_round_can_complete_its_quorum() {
     let mut f = Federation::new(&rules(4));
     for member in [4, 5] {
         invite(&mut f, member);
@@ -26,17 +26,17 @@ fn members_that_join_during_an_exchange_can_complete_its_quorum() {
 }
 
 #[test]
-fn a_new_key_can_complete_the_quorum_but_not_continue_a_span_or_flood_the_exchange() {
+fn a_new_key_can_complete_the_quorum_but_not_continue_a_span_or_flood_the_round() {
     let mut f = Federation::new(&rules(4));
-    f.exchange(&ALL);
+    f.round(&ALL);
     f.block([f.receipt(0)]);
     f.block([f.replace_key(0, 0, 7)]);
-    // No replay could cover the old key's exchanges under the new name.
+    // No replay could cover the old key's rounds under the new name.
     let continued = f.receipt_with(7, |receipt| receipt.span_start = 0);
     assert_eq!(f.examine(&continued), Err(RefusalReason::SpanStart { start: 0 }));
     f.block([f.receipt(7)]);
     assert_eq!(f.examine(&f.replace_key(0, 7, 8)), Err(RefusalReason::NewKey));
-    f.exchange(&[1, 2]);
+    f.round(&[1, 2]);
     assert_eq!(f.examine(&f.replace_key(0, 7, 8)), Ok(()));
 }
 
@@ -99,8 +99,8 @@ fn withdrawing_an_announcement_neither_evades_audits_nor_stops_a_span() {
     f.each(&[0, 1, 3], |f, m| replays(f, m, 3));
     f.each(&[0, 3], |f, m| f.receipt_with(m, |receipt| receipt.arithmetic = ArithmeticId(1)));
     f.block([replays(&f, 3, 1)]);
-    f.exchange(&[1, 2]);
-    f.exchange(&ALL);
+    f.round(&[1, 2]);
+    f.round(&ALL);
     assert_eq!(f.examine(&buy(1, f.span(3, 0))), Ok(()));
     f.pass(Window::Draw);
     assert_eq!(f.paid(0), 2000);
@@ -133,9 +133,9 @@ fn unstaking_does_not_save_a_bond() {
 fn an_author_cannot_outwait_its_auditor_by_delaying_the_snapshot() {
     let byzantine_fraction = Some(ByzantineFraction::ZERO);
     let mut f = Federation::new(&Rules { byzantine_fraction, ..rules(4) });
-    f.exchange(&[3]);
+    f.round(&[3]);
     f.variants[3] = 1;
-    f.exchange(&[3]);
+    f.round(&[3]);
     let span = f.span(3, 0);
     f.block([buy(0, span)]);
     assert_eq!(f.examine(&f.testimony(0, span, 0)), Err(RefusalReason::StateNotAgreed));
@@ -151,7 +151,7 @@ fn an_author_cannot_outwait_its_auditor_by_delaying_the_snapshot() {
 #[test]
 fn a_member_with_an_unaudited_span_leaves_without_a_further_block() {
     let mut f = Federation::new(&Rules { audit_percent: 0, ..rules(4) });
-    f.exchange(&ALL);
+    f.round(&ALL);
     f.block([(3, Payload::Leave { height: f.height() })]);
     assert!(!f.is_member(3));
 }
@@ -178,7 +178,7 @@ fn a_newcomer_cannot_occupy_both_of_an_auditors_draws() {
 fn a_cheating_newcomer_cannot_make_room_for_its_next_key_by_leaving() {
     let mut f = with_newcomer();
     f.variants[NEWCOMER] = 1;
-    f.exchange(&[0, 1, 2, 3, NEWCOMER]);
+    f.round(&[0, 1, 2, 3, NEWCOMER]);
     f.block([(NEWCOMER, Payload::Leave { height: f.height() })]);
     assert_eq!(f.examine(&join(&f, 5)), Err(RefusalReason::NoPlace { places: 1 }));
     let span = f.span(NEWCOMER, 0);

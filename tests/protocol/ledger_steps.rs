@@ -1,4 +1,4 @@
-//! The ledger's rules for blocks, exchanges, history and membership, each at its boundary.
+//! The ledger's rules for blocks, rounds, history and membership, each at its boundary.
 
 use neuroshard::protocol::{
     ArithmeticSet, Block, ByzantineFraction, Ledger, LedgerEvent, MemberStanding, MissingPart,
@@ -18,12 +18,12 @@ fn announce(f: &Federation, member: usize) -> Statement {
     (member, Payload::Trainer { sequence, is_running: true, replays: ArithmeticSet(1) })
 }
 
-fn weights(f: &Federation, exchange: u64) -> Vec<u64> {
-    f.ledger.closed(exchange).unwrap().updates.iter().map(|update| update.weight).collect()
+fn weights(f: &Federation, round: u64) -> Vec<u64> {
+    f.ledger.closed(round).unwrap().updates.iter().map(|update| update.weight).collect()
 }
 
 #[test]
-fn an_exchange_closes_when_more_than_two_thirds_hold_every_expected_update() {
+fn a_round_closes_when_more_than_two_thirds_hold_every_expected_update() {
     let mut f = Federation::new(&rules(4));
     f.each(&ALL, Federation::receipt);
     assert_eq!(f.examine(&f.receipt(0)), Err(RefusalReason::Repeated));
@@ -34,7 +34,7 @@ fn an_exchange_closes_when_more_than_two_thirds_hold_every_expected_update() {
     );
     assert_eq!(f.examine(&f.held(0)), Err(RefusalReason::Repeated));
     let late = f.late(3);
-    assert_eq!(f.block([f.held(2)]), [LedgerEvent::ExchangeClosed { exchange: 0 }]);
+    assert_eq!(f.block([f.held(2)]), [LedgerEvent::RoundClosed { round: 0 }]);
     assert_eq!(weights(&f, 0), [STAKE; 4]);
     assert_eq!(f.ledger.closed(0).unwrap().byzantine_weight, 4 * STAKE / 3);
     assert!(matches!(f.examine(&late), Err(RefusalReason::TooLate { .. })));
@@ -42,7 +42,7 @@ fn an_exchange_closes_when_more_than_two_thirds_hold_every_expected_update() {
 
 #[test]
 fn a_quorum_is_more_than_twice_f_of_all_stake() {
-    // f in 3000ths, and the fewest of six equal members that close an exchange.
+    // f in 3000ths, and the fewest of six equal members that close a round.
     for (fraction, least) in [(0, 1), (249, 1), (250, 2), (500, 3), (999, 4), (1000, 5)] {
         let mut f = with_f(fraction, rules(6));
         for member in 0..least {
@@ -59,11 +59,11 @@ fn waiting_consumes_nothing() {
     let mut f = Federation::new(&rules(4));
     f.each(&[0, 1], Federation::receipt);
     f.close();
-    let before = (f.ledger.exchanges().clone(), f.ledger.pending().clone());
+    let before = (f.ledger.rounds().clone(), f.ledger.pending().clone());
     (0..50).for_each(|_| Window::ALL.into_iter().for_each(|window| f.tick(window, 1)));
-    assert_eq!((f.ledger.exchanges(), f.ledger.pending()), (&before.0, &before.1));
+    assert_eq!((f.ledger.rounds(), f.ledger.pending()), (&before.0, &before.1));
     assert_eq!((f.ledger.counted_batches(), f.validators().len()), (0, 4));
-    f.exchange(&[2]);
+    f.round(&[2]);
     assert_eq!(weights(&f, 0).len(), 3);
 }
 
@@ -81,11 +81,11 @@ fn a_straggler_costs_one_wait_and_then_exponentially_fewer() {
     while f.open() < 200 {
         f.offer([announce(&f, 3)]);
         awaited.extend((f.ledger.missing().len() == 4).then_some(f.open()));
-        f.exchange(&[0, 1, 2]);
+        f.round(&[0, 1, 2]);
         f.tick(Window::Draw, 1);
     }
     assert_eq!(awaited, [1, 3, 7, 15, 31, 63, 127, 191]);
-    f.exchange(&ALL);
+    f.round(&ALL);
     assert_eq!(f.ledger.missing().len(), 4);
 }
 
@@ -96,7 +96,7 @@ fn malformed_receipts_are_refused() {
     type Change = fn(&mut Receipt);
     let cases: [(Change, _); 11] = [
         (|r| r.result.update.size_bytes = 0, RefusalReason::EmptyUpdate),
-        (|r| r.exchange = 1, TooEarly { what: "exchange", number: 1, now: 0 }),
+        (|r| r.round = 1, TooEarly { what: "round", number: 1, now: 0 }),
         (|r| r.batches = 0, Batches { batches: 0, max: 1 }),
         (|r| r.batches = 2, Batches { batches: 2, max: 1 }),
         (|r| r.requested_batches = 17, Batches { batches: 17, max: 16 }),
@@ -121,11 +121,11 @@ fn the_schedule_credits_at_most_twice_the_honest_work_per_stake() {
         f.requested_batches[3] = 8;
         f.train_to(14, &ALL);
         let before = f.ledger.counted_batches();
-        f.exchange(&ALL);
+        f.round(&ALL);
         assert_eq!(f.ledger.closed(14).unwrap().update_from(&f.id(3)).unwrap().weight, weight);
         assert_eq!(f.ledger.counted_batches() - before, 2 * credited);
-        // The plan after next estimates the open exchange.
-        let schedule = f.ledger.exchanges()[&16].plan.schedule;
+        // The plan after next estimates the open round.
+        let schedule = f.ledger.rounds()[&16].plan.schedule;
         assert_eq!(
             (schedule.batches_before, schedule.batches_per_step),
             (before + 4 * credited, credited)
@@ -138,7 +138,7 @@ fn the_run_ends_with_its_budget_and_a_last_snapshot() {
     let mut f = Federation::new(&Rules { total_batches: 17, ..rules(4) });
     f.train_to(2, &ALL);
     assert!(!f.ledger.is_finished());
-    assert!(f.exchange(&ALL).contains(&LedgerEvent::Finished));
+    assert!(f.round(&ALL).contains(&LedgerEvent::Finished));
     assert_eq!(f.examine(&f.receipt(0)), Err(RefusalReason::Finished));
     assert_eq!(f.ledger.snapshot_before(3), 3);
     f.pass(Window::Draw);
@@ -147,24 +147,24 @@ fn the_run_ends_with_its_budget_and_a_last_snapshot() {
 
 #[test]
 fn a_run_that_needs_private_members_ends_with_their_budget() {
-    let mut f = Federation::new(&Rules { max_exchanges: Some(2), ..rules(4) });
-    assert!(!f.exchange(&ALL).contains(&LedgerEvent::Finished));
-    assert!(f.exchange(&ALL).contains(&LedgerEvent::Finished));
+    let mut f = Federation::new(&Rules { max_rounds: Some(2), ..rules(4) });
+    assert!(!f.round(&ALL).contains(&LedgerEvent::Finished));
+    assert!(f.round(&ALL).contains(&LedgerEvent::Finished));
 }
 
 #[test]
 fn a_span_ends_when_it_is_full_or_not_extended() {
-    let mut f = Federation::new(&Rules { span_exchanges: 3, ..rules(4) });
+    let mut f = Federation::new(&Rules { span_rounds: 3, ..rules(4) });
     let is_running =
         |f: &Federation, m, first| f.ledger.spans()[&f.span(m, first)].phase == SpanPhase::Running;
     let from = |f: &Federation, m, start| f.examine(&f.receipt_with(m, |r| r.span_start = start));
-    f.exchange(&ALL);
-    // Member 2 restarts, and member 3 misses the exchange.
+    f.round(&ALL);
+    // Member 2 restarts, and member 3 misses the round.
     f.block([f.receipt_with(2, |receipt| receipt.span_start = 1)]);
-    f.exchange(&[0, 1]);
+    f.round(&[0, 1]);
     assert_eq!(ALL.map(|m| is_running(&f, m, 0)), [true, true, false, false]);
     assert_eq!(ALL.map(|m| from(&f, m, 0).is_ok()), [true, true, false, false]);
-    f.exchange(&ALL);
+    f.round(&ALL);
     assert_eq!((is_running(&f, 0, 0), is_running(&f, 2, 1)), (false, true));
     assert_eq!(from(&f, 0, 0), Err(RefusalReason::SpanStart { start: 0 }));
 }
@@ -172,13 +172,13 @@ fn a_span_ends_when_it_is_full_or_not_extended() {
 #[test]
 fn a_state_is_agreed_by_more_than_a_third_and_other_receipts_can_be_replaced() {
     let mut f = Federation::new(&rules(6));
-    f.exchange(&[0, 1, 2, 3, 4, 5]);
+    f.round(&[0, 1, 2, 3, 4, 5]);
     f.block([f.receipt_with(5, |r| r.outer_state = hash(1)), f.receipt(0), f.receipt(1)]);
     assert_eq!((f.ledger.agreed_state(1), f.ledger.pending().len()), (None, 3));
     let events = f.block([f.receipt(2)]);
-    assert!(events.contains(&LedgerEvent::OuterStateDiffers { exchange: 1, member: f.id(5) }));
+    assert!(events.contains(&LedgerEvent::OuterStateDiffers { round: 1, member: f.id(5) }));
     assert_eq!(f.ledger.agreed_state(1), Some(state(1)));
-    f.exchange(&[3, 4, 5]);
+    f.round(&[3, 4, 5]);
     assert_eq!((weights(&f, 1).len(), f.convictions()), (6, vec![]));
 }
 
@@ -193,15 +193,15 @@ fn a_wrong_state_that_comes_out_later_voids_the_span_and_then_suspends() {
         // Neither span is paid before the snapshot has settled the states.
         f.pass(Window::Draw);
         assert!(f.ledger.spans().contains_key(&f.span(3, round + 1)));
-        f.exchange(&[0]);
+        f.round(&[0]);
         assert!(!f.ledger.spans().contains_key(&f.span(3, round + 1)));
         assert_eq!((f.paid(3), f.member(3).counts_from), (0, counts_from));
     }
     assert_eq!(f.convictions(), [(3, Offence::WrongState); 2]);
     f.train_to(19, &[0]);
     assert_eq!(f.examine(&f.receipt(3)), Err(RefusalReason::Suspended { until: 20 }));
-    f.exchange(&[0]);
-    f.exchange(&[3]);
+    f.round(&[0]);
+    f.round(&[3]);
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn a_snapshot_is_agreed_by_more_than_a_third() {
     assert_eq!(f.examine(&f.snapshot(0, 3)), Err(RefusalReason::Snapshot));
     f.each(&all, Federation::receipt);
     f.close();
-    let other = |states| (5, Payload::Snapshot { exchange: 4, blob: snapshot(9), states });
+    let other = |states| (5, Payload::Snapshot { round: 4, blob: snapshot(9), states });
     for states in [0, 5] {
         assert_eq!(f.examine(&other(vec![hash(1); states])), Err(RefusalReason::Snapshot));
     }
@@ -220,13 +220,13 @@ fn a_snapshot_is_agreed_by_more_than_a_third() {
     assert_eq!(f.examine(&f.snapshot(5, 4)), Err(RefusalReason::Repeated));
     assert_eq!(f.ledger.snapshot_before(4), 0);
     f.block([f.snapshot(2, 4)]);
-    assert_eq!(f.ledger.exchanges()[&4].agreed_snapshot(), Some(snapshot(4)));
+    assert_eq!(f.ledger.rounds()[&4].agreed_snapshot(), Some(snapshot(4)));
 }
 
 #[test]
 fn history_reaches_back_two_snapshots_and_to_what_audits_pin() {
     let mut f = Federation::new(&rules(4));
-    let known = |f: &Federation| f.ledger.exchanges().keys().copied().collect::<Vec<_>>();
+    let known = |f: &Federation| f.ledger.rounds().keys().copied().collect::<Vec<_>>();
     f.train_to(6, &ALL);
     let span = f.span(1, 4);
     f.block([(0, Payload::Draw { span, proof: None })]);
@@ -277,7 +277,7 @@ fn members_join_by_more_than_a_third_and_leave() {
     assert_eq!((f.member(5).standing, f.ledger.all_stake()), (MemberStanding::Invited, 3 * STAKE));
     assert_eq!(f.ledger.byzantine_fraction(), ByzantineFraction::ZERO);
     f.block([(5, Payload::Present { height: f.height() })]);
-    f.exchange(&[0, 1, 2, 5]);
+    f.round(&[0, 1, 2, 5]);
     let leave = (5, Payload::Leave { height: f.height() });
     f.block([leave.clone()]);
     assert_eq!((f.validators().len(), f.examine(&f.late(5))), (3, Err(RefusalReason::Leaving)));
@@ -299,7 +299,7 @@ fn members_join_by_more_than_a_third_and_leave() {
 #[test]
 fn weights_follow_stake() {
     let mut f = Federation::new(&rules_with(&[1, 2, 3, 4]));
-    f.exchange(&[0, 1, 3]);
+    f.round(&[0, 1, 3]);
     let closed = f.ledger.closed(0).unwrap();
     assert_eq!(
         ALL.map(|m| closed.update_from(&f.id(m)).map(|it| it.weight)),

@@ -28,7 +28,7 @@ impl Node {
         (now..now + 1000).find(|&second| self.step(f, second).statements.contains(payload))
     }
 
-    /// Watches `members` deliver in the open exchange, from `start` to `end`.
+    /// Watches `members` deliver in the open round, from `start` to `end`.
     fn watch(&mut self, f: &mut Federation, members: &[usize], start: u64, end: u64) {
         self.step(f, start);
         f.each(members, Federation::receipt);
@@ -50,7 +50,7 @@ fn a_straggler_gets_twice_its_own_time_and_receipts_without_bytes_start_no_clock
 }
 
 #[test]
-fn an_unknown_member_stretches_an_exchange_by_a_bounded_factor_and_a_newcomer_hardly() {
+fn an_unknown_member_stretches_a_round_by_a_bounded_factor_and_a_newcomer_hardly() {
     for (straggler, wait) in [(3, 4 * 100), (NEWCOMER, 100 / 2)] {
         let (mut f, mut node) = (with_newcomer(), Node::new());
         f.block([replays(&f, straggler, 3)]);
@@ -91,7 +91,7 @@ fn a_draw_does_not_wait_for_the_history() {
     f.train_to(12, &[0, 1]);
     f.pass(Window::Draw);
     let orders = node.step(&f, 1);
-    assert!(orders.audits.is_empty() && orders.fetch_updates.iter().any(|key| key.exchange == 0));
+    assert!(orders.audits.is_empty() && orders.fetch_updates.iter().any(|key| key.round == 0));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_party_gets_the_history_then_moves_once_and_every_validator_checks_the_proof
 fn an_own_update_is_kept_after_a_restarted_trainer_has_replaced_it() {
     let (f, mut node) = (Federation::new(&rules(4)), Node::new());
     let blob = BlobRef { hash: Hash([1; 32]), size_bytes: 1 };
-    let [own, other] = [0, 1].map(|i| UpdateKey { exchange: 0, author: key(i).public_key(), blob });
+    let [own, other] = [0, 1].map(|i| UpdateKey { round: 0, author: key(i).public_key(), blob });
     let updates = [own, other].map(|key| (key, StoredUpdate::Valid([].into()))).into();
     let orders =
         node.0.step(Duration::ZERO, &f.ledger, &Inventory { updates, ..Inventory::default() });

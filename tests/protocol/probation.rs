@@ -47,7 +47,7 @@ fn a_stranger_earns_its_stake_with_audited_work() {
     }
     assert!(audited == 10 && (22..60).contains(&f.open()), "{audited} by {}", f.open());
     assert_eq!((f.member(NEWCOMER).stake, f.member(NEWCOMER).granted), (20_000, 0));
-    f.exchange(&EVERYBODY);
+    f.round(&EVERYBODY);
     assert_eq!(f.ledger.closed(f.open() - 1).unwrap().counted().count(), 5);
 }
 
@@ -144,13 +144,10 @@ fn a_fraudulent_newcomer_is_slashed_and_joins_are_paused() {
     f.prove_fraud(0, span);
     assert_eq!(f.paid(NEWCOMER), 0);
     assert_eq!(f.examine(&join(&f, NEWCOMER)), Err(RefusalReason::Ejected(f.id(NEWCOMER))));
-    let exchange = f.open() + 20;
-    f.train_to(exchange - 1, &ALL);
-    assert_eq!(
-        f.examine(&join(&f, 5)),
-        Err(RefusalReason::ClosedUntil { exchange, now: f.open() })
-    );
-    f.exchange(&ALL);
+    let round = f.open() + 20;
+    f.train_to(round - 1, &ALL);
+    assert_eq!(f.examine(&join(&f, 5)), Err(RefusalReason::ClosedUntil { round, now: f.open() }));
+    f.round(&ALL);
     f.block([join(&f, 5)]);
 }
 

@@ -25,10 +25,10 @@ fn loss(sets: &[&str]) -> f64 {
 }
 
 #[test]
-fn streaming_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
-    let sets = ["outer.fragments=2", "outer.overlap_steps=1", "codec.kind=top_k"];
+fn overlapped_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
+    let sets = ["outer.overlap_steps=1", "codec.kind=top_k"];
     let (outcome, records) = run(&sets, 1);
-    assert!(records.len() == 40 && outcome.eval_loss.unwrap() < 2.5, "{outcome:?}");
+    assert!(records.len() == 20 && outcome.eval_loss.unwrap() < 2.5, "{outcome:?}");
     assert_ne!(run(&[&sets[..], &["scenario.seed=2"]].concat(), 1).0.hash, outcome.hash);
     assert_eq!(run(&sets, 3), (outcome, records));
 }

@@ -189,10 +189,10 @@ impl Report<'_> {
     }
 
     fn print_archive(&self, history: &History, out: &mut Stdout) -> Result<(), Failure> {
-        let (Archive { exchanges, spans, gaps, chain }, genesis) = (self.archive, self.genesis);
+        let (Archive { rounds, spans, gaps, chain }, genesis) = (self.archive, self.genesis);
         self.line(format!("federation  {} ({})", genesis.hash(), genesis.federation.name), out)?;
         let (dir, spans) = (history.dir().display(), spans.len());
-        self.line(format!("archive     {dir}: {exchanges} rounds, {spans} spans"), out)?;
+        self.line(format!("archive     {dir}: {rounds} rounds, {spans} spans"), out)?;
         for gap in gaps {
             let (first, last) = (gap.start, gap.end - 1);
             self.line(format!("missing     rounds {first} to {last}; see `node --archive`"), out)?;
@@ -203,7 +203,7 @@ impl Report<'_> {
             return self.line(text.into(), out);
         };
         let (first, last, confirmed) = (chain.base + 1, chain.height, chain.confirmed);
-        let text = format!("blocks {first} to {last} confirm {confirmed} of {exchanges} rounds");
+        let text = format!("blocks {first} to {last} confirm {confirmed} of {rounds} rounds");
         self.line(format!("chain       {text}; ledger {}", chain.root), out)?;
         if chain.later_records > 0 {
             let text = "later rounds in the archive; name a longer chain with --chain";
@@ -228,8 +228,8 @@ impl Report<'_> {
             None if span.snapshot.is_some() => format!("span        {about}"),
             None => format!("span        {about}: its history is incomplete"),
             Some((SpanVerdict::Equal, seconds)) => format!("equal       {about}; {seconds:.1} s"),
-            Some((SpanVerdict::Different { exchange, what }, _)) => {
-                format!("DIFFERENT   {about}: in round {exchange}, {what}")
+            Some((SpanVerdict::Different { round, what }, _)) => {
+                format!("DIFFERENT   {about}: in round {round}, {what}")
             }
             Some((SpanVerdict::NotChecked(why), _)) => format!("NOT CHECKED {about}: {why}"),
         };

@@ -62,8 +62,7 @@ pub struct NewArgs {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Set a value, such as outer.inner_steps=50. Can be repeated. Without train.steps or
-    /// train.tokens the run has 1000 rounds. Runs of fewer than 800 rounds default to
-    /// codec.kind=sign.
+    /// train.tokens the run has 1000 rounds.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     #[command(flatten)]
@@ -97,11 +96,11 @@ fn new(args: &NewArgs, out: &mut Stdout) -> Result<(), Failure> {
     let model = args.founder.open_model()?;
     let settings = |chats: Option<&Manifest>| {
         let file = given.with_defaults(file.clone(), model.as_ref(), chats)?;
-        let load = |defaults: &'static str, derived: &[String]| {
-            let file = with_members(file.clone().with_defaults(defaults), members.clone())?;
+        let load = |derived: &[String]| {
+            let file = with_members(file.clone(), members.clone())?;
             Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
         };
-        load("", &args.slowest.settings(load)?)
+        load(&args.slowest.settings(load)?)
     };
     let genesis = args.founder.complete(model.as_ref(), settings)?;
     files::write_new(&args.file, &[genesis.to_toml().as_bytes()])?;

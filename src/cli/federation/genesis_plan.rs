@@ -20,7 +20,7 @@ use crate::protocol::{Rules, StorageBounds};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
-  neuroshard genesis plan --set model.preset=7b --set codec.kind=sign
+  neuroshard genesis plan --set model.preset=7b --set codec.kind=int8
 docs/SCALING.md explains the columns, and has such tables.")]
 pub struct Args {
     /// Numbers of members.
@@ -34,7 +34,7 @@ pub struct Args {
     /// A config file in the format of a genesis file; members are optional.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Set a value, such as model.preset=7b or codec.kind=sign. Can be repeated.
+    /// Set a value, such as model.preset=7b or codec.kind=int8. Can be repeated.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     /// Print JSON.
@@ -58,7 +58,6 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     if args.json {
         return out.json(&json!({
             "parameters": parameters,
-            "fragments": traffic.fragments,
             "update_bytes": traffic.update_bytes,
             "snapshot_bytes": traffic.snapshot_bytes,
             "mbit": args.mbit,
@@ -87,9 +86,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
         out.line(row(columns.chain(seconds.into_iter().map(format_duration))))?;
     }
     print_formulas(&rules, out)?;
-    out.line(
-        "\nThe codec and the rounds are those of --config and --set; --mbit does not choose them.",
-    )
+    out.line("\nThe rounds are those of --config and --set; --mbit does not choose them.")
 }
 
 /// The costs of one node in a federation of some size.
@@ -116,7 +113,6 @@ impl Args {
         let (format, largest) = (UpdateFormat::new(genesis)?, genesis.max_growths());
         let max_update = format.max_update_bytes().last().copied().unwrap_or(0);
         let max_snapshot = format.snapshot_bytes(largest);
-        let (update, snapshot) = (traffic.update_bytes / traffic.fragments, traffic.snapshot_bytes);
         let row = |&members: &u64| {
             let traffic = TrafficForecast { members, ..traffic };
             let (usual, worst) =
@@ -124,7 +120,12 @@ impl Args {
             PlanRow {
                 members,
                 round_bytes: traffic.round_bytes(),
-                usual: NodeFootprint::new(usual, members, update, snapshot),
+                usual: NodeFootprint::new(
+                    usual,
+                    members,
+                    traffic.update_bytes,
+                    traffic.snapshot_bytes,
+                ),
                 worst: NodeFootprint::new(worst, members, max_update, max_snapshot),
                 seconds: self.mbit.iter().map(|mbit| traffic.transfer_s(mbit * 1e6)).collect(),
             }
@@ -138,7 +139,7 @@ fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
     let usual = StorageBounds::usual(rules, 1);
     // The worst case is linear in the number of members, apart from the factor n for updates.
     let [none, one, two] = [0, 1, 2].map(|members| StorageBounds::worst(rules, members));
-    let exchanges = two.updates / 2 - one.updates;
+    let rounds = two.updates / 2 - one.updates;
     out.line("\nfor n members, per node:")?;
     out.line("memory      300 MB + 2 n MB + 3 ledgers, for any model")?;
     out.line(format_args!(
@@ -146,8 +147,8 @@ fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
         usual.updates, usual.snapshots
     ))?;
     out.line(format_args!(
-        "worst disk  ({} + {exchanges} n) n updates + ({} + {} n) snapshots + ledger",
-        one.updates - exchanges,
+        "worst disk  ({} + {rounds} n) n updates + ({} + {} n) snapshots + ledger",
+        one.updates - rounds,
         none.snapshots,
         one.snapshots - none.snapshots
     ))

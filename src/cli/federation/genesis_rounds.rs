@@ -9,9 +9,8 @@ use crate::plot::format_duration;
 /// The bandwidth and throughput of the slowest member.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct SlowestMember {
-    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the codec, the
-    /// length of a round and of its overlap, and federation.span_steps, snapshot_rounds and
-    /// slowest_round_s.
+    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the length of a
+    /// round and of its overlap, and federation.span_steps, snapshot_rounds and slowest_round_s.
     #[arg(long, value_name = "MBIT/S", value_parser = positive, requires = "tokens_per_s")]
     mbit: Option<f64>,
     /// Throughput of the slowest member. `neuroshard plan` on its machine estimates it.
@@ -23,7 +22,7 @@ impl SlowestMember {
     /// The settings of [`fit_rounds`], if the flags are given.
     pub fn settings(
         &self,
-        load: impl Fn(&'static str, &[String]) -> Result<Genesis, Failure>,
+        load: impl Fn(&[String]) -> Result<Genesis, Failure>,
     ) -> Result<Vec<String>, Failure> {
         let (Some(mbit), Some(tokens_per_s)) = (self.mbit, self.tokens_per_s) else {
             return Ok(Vec::new());

@@ -330,7 +330,7 @@ pub fn write_model(dir: &Path, run: &Path) -> Result<u64, Failure> {
     let mut model = AgreedModel::new(&genesis)?;
     model.read(dir)?;
     model.write_run(run)?;
-    Ok(model.exchanges())
+    Ok(model.rounds())
 }
 
 fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -71,8 +71,8 @@ fn print(status: &NodeStatus, dir: &Path, now: u64, out: &mut Stdout) -> Result<
         }
     }
     out.line("\nRecent rounds")?;
-    let recent = &status.exchanges[status.exchanges.len().saturating_sub(SHOWN_ROUNDS)..];
-    recent.iter().try_for_each(|exchange| out.line(exchange.line(|id| status.name(id))))
+    let recent = &status.rounds[status.rounds.len().saturating_sub(SHOWN_ROUNDS)..];
+    recent.iter().try_for_each(|round| out.line(round.line(|id| status.name(id))))
 }
 
 const SHOWN_ROUNDS: usize = 10;

@@ -298,7 +298,7 @@ impl<'a> Voter<'a> {
         };
         let byzantine_fraction = Some(ledger.byzantine_fraction());
         let current = Amendment { byzantine_fraction, training, ..Amendment::default() };
-        out.line(format_args!("settings in round {}", ledger.open_exchange()))?;
+        out.line(format_args!("settings in round {}", ledger.open_round()))?;
         for line in current.describe(ledger, &|id| self.names.name(id)) {
             out.line(format_args!("  {line}"))?;
         }

@@ -69,12 +69,12 @@ impl<'a> MemberPrinter<'a> {
 
     fn training_line(&mut self, event: &TrainingEvent) -> Option<String> {
         Some(match event {
-            TrainingEvent::SpanStarted { exchange, step, loading } => {
+            TrainingEvent::SpanStarted { round, step, loading } => {
                 self.loading += *loading;
                 let dir = self.dir.display();
-                format!("training for {dir} from step {step}: a span begins at round {exchange}")
+                format!("training for {dir} from step {step}: a span begins at round {round}")
             }
-            TrainingEvent::Round(round) => round_line(round),
+            TrainingEvent::Round(report) => round_line(report),
             TrainingEvent::Ended { training, published } => {
                 self.training = *training;
                 format!("round {:>4}  published; it has not closed yet", (*published)?)
@@ -105,8 +105,8 @@ impl<'a> MemberPrinter<'a> {
                 *(if finding.is_some() { &mut self.audits } else { &mut self.failed_audits }) += 1;
                 let found = match finding {
                     Some(AuditFinding::Correct) => "correct".to_owned(),
-                    Some(AuditFinding::Differs { exchange, .. }) => {
-                        format!("round {exchange} DIFFERS")
+                    Some(AuditFinding::Differs { round, .. }) => {
+                        format!("round {round} DIFFERS")
                     }
                     None => "it could not be replayed".to_owned(),
                 };
@@ -172,14 +172,14 @@ impl<'a> MemberPrinter<'a> {
     }
 }
 
-fn round_line(round: &RoundReport) -> String {
-    let RoundReport { exchange, step, .. } = round;
-    let loss = round.loss.map_or("private".to_owned(), |loss| format!("loss {loss:.4}"));
-    let (computed, waited) = (round.computed.as_secs_f64(), round.waited.as_secs_f64());
-    let batches = describe_batches(round.batches.into());
-    let fate = if round.is_accepted { "" } else { "; its update did not count" };
+fn round_line(report: &RoundReport) -> String {
+    let RoundReport { round, step, .. } = report;
+    let loss = report.loss.map_or("private".to_owned(), |loss| format!("loss {loss:.4}"));
+    let (computed, waited) = (report.computed.as_secs_f64(), report.waited.as_secs_f64());
+    let batches = describe_batches(report.batches.into());
+    let fate = if report.is_accepted { "" } else { "; its update did not count" };
     format!(
-        "round {exchange:>4}  step {step:>6}  {loss}  computed {computed:.1} s, waited {waited:.1} \
+        "round {round:>4}  step {step:>6}  {loss}  computed {computed:.1} s, waited {waited:.1} \
          s{batches}{fate}"
     )
 }

@@ -23,9 +23,9 @@ pub fn node_history(dir: &Path) -> History {
     History::new(&dir.join(SPOOL).join(Spool::HISTORY))
 }
 
-/// The newest snapshot in a node's history, and the exchanges after it that are there.
-fn newest_exchanges(history: &History) -> Result<Range<u64>, Error> {
-    let (first, present) = (history.snapshots()?.pop().unwrap_or(0), history.exchanges()?);
+/// The newest snapshot in a node's history, and the rounds after it that are there.
+fn newest_rounds(history: &History) -> Result<Range<u64>, Error> {
+    let (first, present) = (history.snapshots()?.pop().unwrap_or(0), history.rounds()?);
     Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
 }
 
@@ -37,29 +37,29 @@ pub struct AgreedModel {
     /// `genesis` with the current model.
     grown: Genesis,
     trainer: Trainer,
-    exchanges: u64,
+    rounds: u64,
     hash: Option<Hash>,
     /// The files that came with the initial model.
     kept: Vec<Attachment>,
 }
 
 impl AgreedModel {
-    /// The weights before the first exchange.
+    /// The weights before the first round.
     pub fn new(genesis: &Genesis) -> Result<Self, Error> {
         let job = FederatedJob::open(genesis)?;
         let trainer = job.trainer(&backend::Config::cpu())?;
         let (genesis, grown) = (genesis.clone(), genesis.clone());
-        Ok(Self { job, genesis, grown, trainer, exchanges: 0, hash: None, kept: Vec::new() })
+        Ok(Self { job, genesis, grown, trainer, rounds: 0, hash: None, kept: Vec::new() })
     }
 
-    /// Loads the weights after the last exchange that the node in `dir` has. It may be running.
+    /// Loads the weights after the last round that the node in `dir` has. It may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
         let (setup, history) =
             (OuterSetup::new(&self.genesis, self.job.plan())?, node_history(dir));
-        let outer = history.load(&setup, newest_exchanges(&history)?)?;
+        let outer = history.load(&setup, newest_rounds(&history)?)?;
         self.kept = model_files(&self.genesis, &history)?;
         let dims = *outer.dims();
-        let last = history.exchanges()?.pop().map(|last| history.closed(last)).transpose()?;
+        let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;
         let sources = last.flatten().map_or_else(Vec::new, |closed| closed.plan.sources);
         // The weights are of use even while the node still fetches a dataset.
         let is_mixed =
@@ -72,20 +72,18 @@ impl AgreedModel {
             }
             self.trainer = self.job.trainer(&backend::Config::cpu())?;
         }
-        for (fragment, part) in outer.fragments().iter().zip(outer.parts()) {
-            fragment.write(&mut self.trainer, &part.weights)?;
-        }
-        (self.exchanges, self.hash) = (outer.next(), Some(outer.hash()));
+        outer.partition().write(&mut self.trainer, &outer.slice().weights)?;
+        (self.rounds, self.hash) = (outer.next(), Some(outer.hash()));
         Ok(())
     }
 
-    /// The hash of the outer state before `exchange` that follows from the history of the node in
+    /// The hash of the outer state before `round` that follows from the history of the node in
     /// `dir`, if that reaches it.
-    pub fn hash_in(&self, dir: &Path, exchange: u64) -> Option<Hash> {
+    pub fn hash_in(&self, dir: &Path, round: u64) -> Option<Hash> {
         let (setup, history) =
             (OuterSetup::new(&self.genesis, self.job.plan()).ok()?, node_history(dir));
-        let first = history.snapshots().ok()?.into_iter().rfind(|n| *n <= exchange).unwrap_or(0);
-        Some(history.load(&setup, first..exchange).ok()?.hash())
+        let first = history.snapshots().ok()?.into_iter().rfind(|n| *n <= round).unwrap_or(0);
+        Some(history.load(&setup, first..round).ok()?.hash())
     }
 
     /// The hash of the outer state, once it has been read.
@@ -93,9 +91,9 @@ impl AgreedModel {
         self.hash
     }
 
-    /// The number of exchanges that the weights include.
-    pub fn exchanges(&self) -> u64 {
-        self.exchanges
+    /// The number of rounds that the weights include.
+    pub fn rounds(&self) -> u64 {
+        self.rounds
     }
 
     /// A trainer that holds the weights.

@@ -19,9 +19,9 @@ use crate::protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, SpanId};
 /// What a history directory holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Archive {
-    /// The number of exchanges that have a record here.
-    pub exchanges: u64,
-    /// The exchanges that have closed, but have no record here.
+    /// The number of rounds that have a record here.
+    pub rounds: u64,
+    /// The rounds that have closed, but have no record here.
     pub gaps: Vec<Range<u64>>,
     /// Their spans, oldest first. A span that is still running ends at the last record.
     pub spans: Vec<ArchivedSpan>,
@@ -33,7 +33,7 @@ pub struct Archive {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ArchivedSpan {
     pub id: SpanId,
-    /// The exchange after its last.
+    /// The round after its last.
     pub end: u64,
     pub arithmetic: ArithmeticId,
     /// Whether its author trained on private text.
@@ -56,11 +56,11 @@ pub struct ChainCoverage {
     pub height: u64,
     /// The root of its last ledger.
     pub root: Hash,
-    /// The archive's exchange records that equal the chain's. The others are outside of it.
+    /// The archive's round records that equal the chain's. The others are outside of it.
     pub confirmed: u64,
-    /// The first exchange that has closed in it.
+    /// The first round that has closed in it.
     pub first: u64,
-    /// The exchange after the last one that has.
+    /// The round after the last one that has.
     pub closed: u64,
     /// The archive's records after that, which a shortened chain would hide.
     pub later_records: u64,
@@ -68,15 +68,15 @@ pub struct ChainCoverage {
 
 const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Snapshots by exchange, with their agreed file if that is known.
+/// Snapshots by round, with their agreed file if that is known.
 type Snapshots = BTreeMap<u64, Option<BlobRef>>;
 
 impl Archive {
     /// Reads the history of the node in `dir`, and compares it with that node's chain.
     pub fn read_from_node(dir: &Path, genesis: &Genesis) -> Result<Self, Error> {
         let history = &node_history(dir);
-        // A running node closes further exchanges after the export, which hide nothing.
-        let earlier = history.exchanges()?;
+        // A running node closes further rounds after the export, which hide nothing.
+        let earlier = history.rounds()?;
         let scratch = ScratchDir::create()?;
         let chain = scratch.path().join("chain");
         node::export_chain(dir, &genesis.to_toml(), &chain).map_err(|error| {
@@ -96,9 +96,9 @@ impl Archive {
     fn await_last_round(dir: &Path, history: &History) {
         let is_running = || NodeStatus::read(dir).is_some_and(|it| it.is_alive(node::unix_time()));
         let Ok(ledger) = node::read_ledger(dir) else { return };
-        let last = ledger.exchanges().keys().rfind(|n| ledger.closed(**n).is_some());
+        let last = ledger.rounds().keys().rfind(|n| ledger.closed(**n).is_some());
         let deadline = Instant::now() + ARCHIVING_TIMEOUT;
-        while last.is_some_and(|n| !history.exchange_path(*n).exists())
+        while last.is_some_and(|n| !history.round_path(*n).exists())
             && is_running()
             && Instant::now() < deadline
         {
@@ -106,14 +106,14 @@ impl Archive {
         }
     }
 
-    /// Reads the records of the exchanges, and compares them with `chain`. This reads no update.
+    /// Reads the records of the rounds, and compares them with `chain`. This reads no update.
     pub fn read(history: &History, genesis: &Genesis, chain: Option<&Path>) -> Result<Self, Error> {
-        let exchanges = &history.exchanges()?;
+        let rounds = &history.rounds()?;
         let mut snapshots: Snapshots =
             history.snapshots()?.into_iter().map(|n| (n, None)).collect();
         let mut cancelled = BTreeSet::new();
         let compare =
-            |path| compare(history, exchanges, &mut snapshots, &mut cancelled, genesis, path);
+            |path| compare(history, rounds, &mut snapshots, &mut cancelled, genesis, path);
         let chain = chain.map(compare).transpose()?;
         if chain.is_some_and(|chain| chain.base == 0) {
             // A forged snapshot could cover for a member that names the same forged state.
@@ -124,10 +124,10 @@ impl Archive {
         // Nobody has signed a record outside of the chain. A forged one could frame a member, or
         // extend a false span so that it cannot be replayed.
         let is_signed = |n: &&u64| chain.is_none_or(|it| (it.first..it.closed).contains(*n));
-        for &exchange in exchanges.iter().filter(is_signed) {
+        for &round in rounds.iter().filter(is_signed) {
             // A running node may have pruned it since.
-            let Some(closed) = history.closed(exchange)? else { continue };
-            present.insert(exchange);
+            let Some(closed) = history.closed(round)? else { continue };
+            present.insert(round);
             for update in &closed.updates {
                 let id = SpanId { first: update.receipt.span_start, author: update.member };
                 let span = spans.entry(id).or_insert(ArchivedSpan {
@@ -140,7 +140,7 @@ impl Archive {
                     snapshot_blob: None,
                 });
                 let batches = closed.plan.steps.saturating_mul(update.receipt.batches.into());
-                span.end = exchange.saturating_add(1);
+                span.end = round.saturating_add(1);
                 span.batches = span.batches.saturating_add(batches);
             }
         }
@@ -153,10 +153,10 @@ impl Archive {
                 (span.snapshot, span.snapshot_blob) = (Some(snapshot), blob);
             }
         }
-        // No replay crosses a cancelled exchange, but nothing is missing there.
+        // No replay crosses a cancelled round, but nothing is missing there.
         let gaps = self::gaps(&(&present | &cancelled), chain.map_or(0, |chain| chain.closed));
-        let (exchanges, spans) = (present.len() as u64, spans.into_values().collect());
-        Ok(Self { exchanges, gaps, spans, chain })
+        let (rounds, spans) = (present.len() as u64, spans.into_values().collect());
+        Ok(Self { rounds, gaps, spans, chain })
     }
 
     /// Whether the chain shows that the span's author has signed all its receipts.
@@ -189,45 +189,44 @@ impl ArchivedSpan {
 }
 
 /// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots and
-/// the exchanges that rollbacks have cancelled.
+/// the rounds that rollbacks have cancelled.
 fn compare(
     history: &History,
-    exchanges: &[u64],
+    rounds: &[u64],
     snapshots: &mut Snapshots,
     cancelled: &mut BTreeSet<u64>,
     genesis: &Genesis,
     path: &Path,
 ) -> Result<ChainCoverage, FederationError> {
     let mut chain = ChainFile::open(path).map_err(super::ChainError::from)?;
-    let (base, first, mut confirmed) = (chain.base.height(), chain.base.open_exchange(), 0);
+    let (base, first, mut confirmed) = (chain.base.height(), chain.base.open_round(), 0);
     let visit = |_: &_, events: &[LedgerEvent], ledger: &Ledger| {
         for event in events {
-            let LedgerEvent::ExchangeClosed { exchange } = *event else { continue };
-            let record = exchanges.binary_search(&exchange).ok().map(|_| history.closed(exchange));
-            match record.transpose()?.flatten().zip(ledger.closed(exchange)) {
+            let LedgerEvent::RoundClosed { round } = *event else { continue };
+            let record = rounds.binary_search(&round).ok().map(|_| history.closed(round));
+            match record.transpose()?.flatten().zip(ledger.closed(round)) {
                 Some((record, committed)) if record == *committed => confirmed += 1,
                 Some(_) => {
-                    return Err(FederationError::ForgedArchive(history.exchange_path(exchange)));
+                    return Err(FederationError::ForgedArchive(history.round_path(round)));
                 }
                 None => {}
             }
         }
-        for (exchange, record) in ledger.exchanges() {
-            cancelled.extend(record.is_cancelled.then_some(*exchange));
-            if let Some((agreed, slot)) = record.agreed_snapshot().zip(snapshots.get_mut(exchange))
-            {
+        for (round, record) in ledger.rounds() {
+            cancelled.extend(record.is_cancelled.then_some(*round));
+            if let Some((agreed, slot)) = record.agreed_snapshot().zip(snapshots.get_mut(round)) {
                 *slot = Some(agreed);
             }
         }
         Ok(())
     };
     let ledger = verify_chain(&mut chain, genesis, visit)?;
-    let (height, root, closed) = (ledger.height(), ledger.root(), ledger.open_exchange());
-    let later_records = exchanges.iter().filter(|exchange| **exchange >= closed).count() as u64;
+    let (height, root, closed) = (ledger.height(), ledger.root(), ledger.open_round());
+    let later_records = rounds.iter().filter(|round| **round >= closed).count() as u64;
     Ok(ChainCoverage { base, height, root, confirmed, first, closed, later_records })
 }
 
-/// The exchanges that are absent, below `end` or below one that is present.
+/// The rounds that are absent, below `end` or below one that is present.
 fn gaps(present: &BTreeSet<u64>, end: u64) -> Vec<Range<u64>> {
     let starts = std::iter::once(0).chain(present.iter().map(|n| n.saturating_add(1)));
     let ends = present.iter().copied().chain([end]);

@@ -32,8 +32,8 @@ pub struct ArchiveAudit<'a> {
 pub enum SpanVerdict {
     /// Every loss, execution key and update is bitwise identical.
     Equal,
-    /// The receipt of this exchange is false, in this respect.
-    Different { exchange: u64, what: String },
+    /// The receipt of this round is false, in this respect.
+    Different { round: u64, what: String },
     /// There is no verdict, for this reason.
     NotChecked(String),
 }
@@ -124,17 +124,17 @@ impl<'a> ArchiveAudit<'a> {
         Ok(match outcome {
             ReplayOutcome::Finished { finding: AuditFinding::Correct, .. } => SpanVerdict::Equal,
             ReplayOutcome::Finished {
-                finding: AuditFinding::Differs { exchange, result }, ..
+                finding: AuditFinding::Differs { round, result }, ..
             } => {
                 let what = rank.on_rank_zero(|| {
-                    let closed = self.history.require_closed(exchange)?;
+                    let closed = self.history.require_closed(round)?;
                     let claim = closed.update_from(&id.author).map(|it| &it.receipt.result);
                     Ok(difference(claim.unwrap_or(&result), &result, closed.plan.first_step))
                 })?;
-                SpanVerdict::Different { exchange, what }
+                SpanVerdict::Different { round, what }
             }
-            ReplayOutcome::WrongState { exchange } => SpanVerdict::NotChecked(format!(
-                "in round {exchange} its author started from another outer state than the \
+            ReplayOutcome::WrongState { round } => SpanVerdict::NotChecked(format!(
+                "in round {round} its author started from another outer state than the \
                  archive's; the ledger does not pay such a span"
             )),
             ReplayOutcome::Interrupted(by) => SpanVerdict::NotChecked(format!("stopped by {by}")),

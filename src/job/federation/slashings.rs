@@ -69,9 +69,8 @@ impl Slashings {
         genesis: &Genesis,
     ) -> Result<Vec<String>, SlashingError> {
         let mut findings = Vec::new();
-        let describe = |it: &Conviction| {
-            format!("{} for round {}", genesis.member_name(&it.member), it.exchange)
-        };
+        let describe =
+            |it: &Conviction| format!("{} for round {}", genesis.member_name(&it.member), it.round);
         while let Some((hash, bytes)) = chain.next_proof(FraudProof::max_bytes(genesis))? {
             // A running node may have added one since it wrote the last block.
             let Some(conviction) = self.convictions.remove(&hash) else { continue };

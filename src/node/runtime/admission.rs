@@ -248,7 +248,7 @@ impl Node {
             validators,
             contacts: self.membership.book.all(),
             time: unix_time(),
-            model_size: self.replica.ledger().growths().exchanges.len() as u32,
+            model_size: self.replica.ledger().growths().rounds.len() as u32,
         }))
     }
 

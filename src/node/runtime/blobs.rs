@@ -25,7 +25,7 @@ pub(super) struct BlobCollector {
 }
 
 impl Node {
-    /// Rebuilds the inventory from disk, once. Updates of the open exchange are left out: their
+    /// Rebuilds the inventory from disk, once. Updates of the open round are left out: their
     /// download ends at once, and validates them again.
     pub(super) fn recover_inventory(&mut self) -> Result<(), Error> {
         if replace(&mut self.collector.is_recovered, true) {
@@ -33,7 +33,7 @@ impl Node {
         }
         let (ledger, blobs) = (self.replica.ledger(), self.network.blobs());
         let is_here = |blob: &BlobRef| blobs.size_bytes(blob.hash) == Some(blob.size_bytes);
-        let closed = ledger.exchanges().values().filter_map(|record| record.closed.as_ref());
+        let closed = ledger.rounds().values().filter_map(|record| record.closed.as_ref());
         let counted = closed.flat_map(|closed| closed.counted().map(UpdateKey::from_accepted));
         let stored = counted.filter(|key| is_here(&key.blob));
         self.inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid([].into()))));
@@ -96,7 +96,7 @@ pub(super) fn check_update(
         verified => verified?,
     }
     let checked =
-        files::open(&path)?.map(|file| format.check(key.exchange, size, key.author, file, sampler));
+        files::open(&path)?.map(|file| format.check(key.round, size, key.author, file, sampler));
     // A failure of this disk says nothing about the update.
     Ok(checked.filter(|checked| !matches!(checked, Err(codec::Error::Io { .. }))))
 }

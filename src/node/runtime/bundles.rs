@@ -104,7 +104,7 @@ impl Bundles {
         })
     }
 
-    /// Whether the state before the first exchange can be computed.
+    /// Whether the state before the first round can be computed.
     pub fn has_initial_state(&self) -> bool {
         let is_ready = |id| matches!(self.known.get(&id), Some((_, Phase::Ready)));
         self.genesis.federation.initial_weights.is_none_or(is_ready)

@@ -1,7 +1,7 @@
 //! Downloads the ordered updates, snapshots and fraud proofs.
 //!
 //! Each blob has a task that retries until it succeeds or is no longer ordered. There is no total
-//! timeout, and every attempt resumes the last. The updates of the open exchange never queue. Older
+//! timeout, and every attempt resumes the last. The updates of the open round never queue. Older
 //! ones take turns, so blobs that nobody serves cannot block the others.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use crate::protocol::{BlobRef, DisputeId, UpdateScale};
 #[derive(Debug)]
 pub(super) struct Downloads {
     running: BTreeMap<Download, AbortHandle>,
-    /// Turns for the updates of closed exchanges.
+    /// Turns for the updates of closed rounds.
     backlog: Arc<Semaphore>,
     /// Turns for validation, which takes a core.
     checks: Arc<Semaphore>,
@@ -72,7 +72,7 @@ impl Node {
     pub(super) fn update_downloads(&mut self) {
         let updates = self.orders.fetch_updates.iter().map(|key| Download::Update(*key));
         let snapshots = self.orders.fetch_snapshots.iter();
-        let snapshots = snapshots.map(|(exchange, blob)| Download::Snapshot(*exchange, *blob));
+        let snapshots = snapshots.map(|(round, blob)| Download::Snapshot(*round, *blob));
         let ordered: Vec<_> = updates.chain(snapshots).chain(self.wanted_proofs()).collect();
         let is_ordered = BTreeSet::from_iter(&ordered);
         let cancelled = self.downloads.running.extract_if(.., |it, _| !is_ordered.contains(it));
@@ -81,7 +81,7 @@ impl Node {
             if !self.downloads.running.contains_key(&download) {
                 let task = match download {
                     Download::Update(key) => self.download_update(key),
-                    Download::Snapshot(exchange, blob) => self.download_snapshot(exchange, blob),
+                    Download::Snapshot(round, blob) => self.download_snapshot(round, blob),
                     Download::Proof(dispute, proof) => self.check_proof(dispute, proof),
                     Download::ConvictingProof(proof) => self.keep_proof(proof),
                 };
@@ -93,8 +93,8 @@ impl Node {
     fn download_update(&mut self, key: UpdateKey) -> AbortHandle {
         let (network, format, ledger) =
             (self.network.clone(), self.format.clone(), self.replica.ledger());
-        let size = ledger.growths().size(key.exchange).into();
-        let (is_closed, sampler) = (key.exchange < ledger.open_exchange(), self.sampler);
+        let size = ledger.growths().size(key.round).into();
+        let (is_closed, sampler) = (key.round < ledger.open_round(), self.sampler);
         let (backlog, checks) = (self.downloads.backlog.clone(), self.downloads.checks.clone());
         self.tasks.spawn(async move {
             let turns = is_closed.then_some(&*backlog);
@@ -112,10 +112,10 @@ impl Node {
         })
     }
 
-    fn download_snapshot(&mut self, exchange: u64, blob: BlobRef) -> AbortHandle {
+    fn download_snapshot(&mut self, round: u64, blob: BlobRef) -> AbortHandle {
         let (network, report) = (self.network.clone(), self.report.clone());
         let total = mib(blob.size_bytes);
-        report(&format!("fetching the weights before round {exchange}: {total:.1} MiB"));
+        report(&format!("fetching the weights before round {round}: {total:.1} MiB"));
         self.tasks.spawn(async move {
             let report_progress = async {
                 for minutes in 1_u64.. {
@@ -129,8 +129,8 @@ impl Node {
                 _ = fetch(&network, blob, None, None, MAX_SNAPSHOT_PAUSE) => {}
                 () = report_progress => {}
             }
-            report(&format!("synced the weights before round {exchange}"));
-            Ok(Done::Snapshot(exchange, blob))
+            report(&format!("synced the weights before round {round}"));
+            Ok(Done::Snapshot(round, blob))
         })
     }
 
@@ -146,12 +146,12 @@ impl Node {
             Ok(sample) => {
                 let (ledger, scales) = (self.replica.ledger(), &mut self.inventory.scales);
                 let scale = self.drift.observe(ledger, key, sample);
-                scales.retain(|key, _| key.exchange >= ledger.open_exchange());
+                scales.retain(|key, _| key.round >= ledger.open_round());
                 scales.extend((scale < UpdateScale::FULL).then_some((key, scale)));
                 StoredUpdate::Valid(senders)
             }
             Err(why) => {
-                self.reporter.refuse(key.exchange, key.author, one_line(&why));
+                self.reporter.refuse(key.round, key.author, one_line(&why));
                 StoredUpdate::Invalid
             }
         };
@@ -159,9 +159,9 @@ impl Node {
     }
 
     /// Adds a downloaded or computed snapshot to the inventory.
-    pub(super) fn take_snapshot(&mut self, exchange: u64, blob: BlobRef) -> Result<(), Error> {
-        self.downloads.finish(Download::Snapshot(exchange, blob));
-        self.inventory.snapshots.insert(exchange, blob);
+    pub(super) fn take_snapshot(&mut self, round: u64, blob: BlobRef) -> Result<(), Error> {
+        self.downloads.finish(Download::Snapshot(round, blob));
+        self.inventory.snapshots.insert(round, blob);
         self.save_snapshot_index()
     }
 
@@ -229,7 +229,7 @@ fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Concurrent downloads for closed exchanges.
+/// Concurrent downloads for closed rounds.
 const MAX_BACKLOG: usize = 4;
 const MAX_CHECKS: usize = 2;
 /// Without a connection to the author, another member usually has an update this much later.

@@ -73,11 +73,11 @@ impl Node {
     fn notice(&mut self, event: &LedgerEvent) {
         self.reporter.note_event(&self.replica, event);
         match event {
-            LedgerEvent::OuterStateDiffers { exchange, member } => {
+            LedgerEvent::OuterStateDiffers { round, member } => {
                 let name = self.membership.book.name(member);
-                tracing::warn!("{name} has trained from a wrong outer state in round {exchange}");
+                tracing::warn!("{name} has trained from a wrong outer state in round {round}");
             }
-            LedgerEvent::Convicted(Conviction { member, exchange, offence, .. }) => {
+            LedgerEvent::Convicted(Conviction { member, round, offence, .. }) => {
                 let name = match *member == self.replica.id() {
                     true => "THIS MEMBER".to_owned(),
                     false => self.membership.book.name(member),
@@ -87,7 +87,7 @@ impl Node {
                     _ if offence.is_slashable() => "is slashed and ejected",
                     _ => "loses its bond",
                 };
-                (self.report)(&format!("{name} {what}: {offence}, round {exchange}"));
+                (self.report)(&format!("{name} {what}: {offence}, round {round}"));
             }
             LedgerEvent::MemberLeft { member } if *member == self.replica.id() => {
                 (self.report)(if self.is_on_probation { LOST_PLACE } else { HAS_LEFT });
@@ -100,10 +100,10 @@ impl Node {
                 self.is_on_probation = false;
             }
             LedgerEvent::UpgradeAgreed(_) => self.warn_of_upgrade(),
-            LedgerEvent::GrowthAgreed { exchange, size } => {
+            LedgerEvent::GrowthAgreed { round, size } => {
                 let (now, then) = (size.saturating_sub(1) as usize, *size as usize);
                 (self.report)(&format!(
-                    "the model grows after round {exchange}, from {} to {} parameters: enough \
+                    "the model grows after round {round}, from {} to {} parameters: enough \
                      members can train the larger one",
                     self.format.dims(now).parameters(),
                     self.format.dims(then).parameters()

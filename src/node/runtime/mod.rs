@@ -84,7 +84,7 @@ pub struct NodeSetup {
     pub page: Option<PageServer>,
     /// The display name. Founding members use the one in the genesis file.
     pub name: Option<String>,
-    /// Whether to keep all blocks, exchanges, updates and snapshots.
+    /// Whether to keep all blocks, rounds, updates and snapshots.
     pub archive: bool,
     /// Receives log lines for the operator.
     pub report: Report,

@@ -11,14 +11,14 @@ use crate::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_blob
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::OuterOrder;
-use crate::protocol::{BlobRef, ClosedExchange};
+use crate::protocol::{BlobRef, ClosedRound};
 
 /// The work on the outer state, one job at a time.
 #[derive(Debug)]
 pub(super) struct OuterWorker {
     setup: OuterSetup,
     is_busy: bool,
-    /// The states of the last divergence, by exchange.
+    /// The states of the last divergence, by round.
     wrong_states: BTreeSet<(u64, Hash)>,
     /// The last blob that could not be read.
     unreadable: Option<BlobRef>,
@@ -26,22 +26,22 @@ pub(super) struct OuterWorker {
 
 /// What a job did.
 pub(super) enum OuterProgress {
-    /// The snapshot before this exchange is intact, and has this state.
+    /// The snapshot before this round is intact, and has this state.
     Loaded(u64, Hash),
-    /// These exchanges have given these states, and this snapshot of the last.
+    /// These rounds have given these states, and this snapshot of the last.
     Applied(Range<u64>, StreamedStates, BlobRef),
     /// A file is missing or damaged.
     Lost(BlobRef, history::Error),
 }
 
-/// A snapshot and the exchanges after it.
+/// A snapshot and the rounds after it.
 struct OuterJob {
     setup: OuterSetup,
     first: u64,
     snapshot: Option<BlobRef>,
     /// The initial weights, for a job without a snapshot.
     initial: PathBuf,
-    exchanges: Vec<ClosedExchange>,
+    rounds: Vec<ClosedRound>,
     /// The blobs to verify first.
     stored: Vec<BlobRef>,
 }
@@ -67,7 +67,7 @@ impl Node {
             OuterOrder::Apply(Range { start: 0, .. }) if !self.bundles.has_initial_state() => {
                 return Ok(());
             }
-            OuterOrder::Apply(exchanges) => (exchanges, Some(self.dir.join(SNAPSHOT_DRAFT))),
+            OuterOrder::Apply(rounds) => (rounds, Some(self.dir.join(SNAPSHOT_DRAFT))),
         };
         // Audits need the older files too, and nothing else would notice their damage.
         let updates = self.inventory.updates.keys().map(|key| key.blob);
@@ -78,9 +78,7 @@ impl Node {
             first,
             snapshot: self.inventory.snapshots.get(&first).copied(),
             initial: self.spool.history().base_path(&self.outer.setup, 0),
-            exchanges: (first..end)
-                .map_while(|n| self.replica.ledger().closed(n).cloned())
-                .collect(),
+            rounds: (first..end).map_while(|n| self.replica.ledger().closed(n).cloned()).collect(),
         };
         let blobs = self.network.blobs().clone();
         self.outer.is_busy = true;
@@ -92,18 +90,18 @@ impl Node {
     fn check_divergence(&mut self) -> Result<(), Error> {
         let ledger = self.replica.ledger();
         let mut wrong = BTreeSet::new();
-        for (&exchange, &own) in &self.inventory.states {
-            let Some(agreed) = ledger.agreed_state(exchange).filter(|it| *it != own) else {
+        for (&round, &own) in &self.inventory.states {
+            let Some(agreed) = ledger.agreed_state(round).filter(|it| *it != own) else {
                 continue;
             };
-            if self.outer.wrong_states.contains(&(exchange, own)) {
-                return Err(Error::Diverged { exchange, own, agreed });
+            if self.outer.wrong_states.contains(&(round, own)) {
+                return Err(Error::Diverged { round, own, agreed });
             }
-            wrong.insert((exchange, own));
+            wrong.insert((round, own));
         }
-        if let Some((exchange, _)) = wrong.first() {
+        if let Some((round, _)) = wrong.first() {
             (self.report)(&format!(
-                "this node's outer state before round {exchange} is not the agreed one; reloading"
+                "this node's outer state before round {round} is not the agreed one; reloading"
             ));
             self.outer.wrong_states = wrong;
         }
@@ -113,17 +111,15 @@ impl Node {
     pub(super) fn take_outer_progress(&mut self, progress: OuterProgress) -> Result<(), Error> {
         self.outer.is_busy = false;
         match progress {
-            OuterProgress::Loaded(exchange, state) => {
-                self.inventory.states = [(exchange, state)].into()
-            }
-            OuterProgress::Applied(exchanges, StreamedStates { hashes, steps }, blob) => {
-                for ((exchange, state), step) in exchanges.clone().zip(hashes).zip(steps) {
-                    self.reporter.note_outer_step(exchange, &step, state);
-                    self.inventory.states.insert(exchange + 1, state);
+            OuterProgress::Loaded(round, state) => self.inventory.states = [(round, state)].into(),
+            OuterProgress::Applied(rounds, StreamedStates { hashes, steps }, blob) => {
+                for ((round, state), step) in rounds.clone().zip(hashes).zip(steps) {
+                    self.reporter.note_outer_step(round, &step, state);
+                    self.inventory.states.insert(round + 1, state);
                 }
-                let start = self.replica.ledger().history_start().min(exchanges.end - 1);
+                let start = self.replica.ledger().history_start().min(rounds.end - 1);
                 self.inventory.states.retain(|n, _| *n >= start);
-                self.take_snapshot(exchanges.end, blob)?;
+                self.take_snapshot(rounds.end, blob)?;
                 self.outer.unreadable = None;
             }
             OuterProgress::Lost(blob, why) => {
@@ -143,7 +139,7 @@ impl Node {
 
 impl OuterJob {
     fn run(&self, blobs: &BlobStore, draft: Option<PathBuf>) -> Result<OuterProgress, Error> {
-        let members = self.exchanges.iter().map(|closed| closed.updates.len()).max().unwrap_or(1);
+        let members = self.rounds.iter().map(|closed| closed.updates.len()).max().unwrap_or(1);
         let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(members));
         let pool = pool.build().map_err(|error| Error::Runtime(std::io::Error::other(error)))?;
         let why = match pool.install(|| self.stream(blobs, draft.as_deref())) {
@@ -165,7 +161,7 @@ impl OuterJob {
     ) -> Result<OuterProgress, history::Error> {
         let (first, locate) = (self.first, &|blob: BlobRef| blobs.path_of(blob.hash));
         let snapshot = &self.snapshot.map_or_else(|| self.initial.clone(), locate);
-        let inputs = ReplayInputs { first, snapshot, exchanges: &self.exchanges, locate };
+        let inputs = ReplayInputs { first, snapshot, rounds: &self.rounds, locate };
         let Some(draft) = draft else {
             self.stored.iter().try_for_each(|blob| verify_blob(&locate(*blob), *blob))?;
             let state = match first {
@@ -177,11 +173,11 @@ impl OuterJob {
         let states = self.setup.stream(inputs, Some(draft))?;
         let hash = blobs.move_file(draft).inspect_err(|_| _ = std::fs::remove_file(draft))?;
         let blob = BlobRef { hash, size_bytes: blobs.size_bytes(hash).unwrap_or(0) };
-        Ok(OuterProgress::Applied(first..first + self.exchanges.len() as u64, states, blob))
+        Ok(OuterProgress::Applied(first..first + self.rounds.len() as u64, states, blob))
     }
 
     fn updates(&self) -> impl Iterator<Item = BlobRef> {
-        self.exchanges.iter().flat_map(ClosedExchange::counted).map(|it| it.receipt.result.update)
+        self.rounds.iter().flat_map(ClosedRound::counted).map(|it| it.receipt.result.update)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::protocol::{BlobRef, DisputeId};
 pub(super) enum Done {
     /// An update was downloaded and validated.
     Update(UpdateKey, Senders, Result<UpdateSample, codec::Error>),
-    /// The snapshot before this exchange was downloaded.
+    /// The snapshot before this round was downloaded.
     Snapshot(u64, BlobRef),
     /// The transfer of a bundle has ended, and whether it has succeeded.
     Bundle(BlobRef, bool),
@@ -85,7 +85,7 @@ impl Node {
     pub(super) fn take_done(&mut self, done: Done) -> Result<(), Error> {
         match done {
             Done::Update(key, senders, checked) => self.take_update(key, senders, checked),
-            Done::Snapshot(exchange, blob) => self.take_snapshot(exchange, blob)?,
+            Done::Snapshot(round, blob) => self.take_snapshot(round, blob)?,
             Done::Bundle(id, is_ready) => self.take_bundle(id, is_ready),
             Done::LostUpdate(key) => self.take_lost_update(key)?,
             Done::Verdict(dispute, proof, verdict) => self.take_verdict(dispute, proof, verdict),

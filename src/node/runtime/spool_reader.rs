@@ -59,7 +59,7 @@ struct OwnUpdate {
 
 /// The update that a poll looks for.
 struct WantedUpdate {
-    exchange: u64,
+    round: u64,
     size: usize,
     max_bytes: u64,
     sampler: DriftSampler,
@@ -124,8 +124,7 @@ impl SpoolReader {
     }
 
     fn read_update(&mut self, wanted: &WantedUpdate) -> Result<Option<OwnUpdate>, Error> {
-        let is_new =
-            |it: &Receipt| it.exchange == wanted.exchange && wanted.known.as_ref() != Some(it);
+        let is_new = |it: &Receipt| it.round == wanted.round && wanted.known.as_ref() != Some(it);
         let update =
             if Instant::now() < self.update_at { None } else { self.spool.open_update()? };
         let Some(SpooledUpdate { receipt, work, bytes }) = update.filter(|it| is_new(&it.receipt))
@@ -138,7 +137,7 @@ impl SpoolReader {
         let checked = is_stored
             .then(|| check_update(&self.blobs, &self.format, key, wanted.size, wanted.sampler));
         let Some(checked) = checked.transpose()?.flatten() else {
-            tracing::warn!("the trainer's update for round {} is damaged", wanted.exchange);
+            tracing::warn!("the trainer's update for round {} is damaged", wanted.round);
             self.update_at = Instant::now() + RETRY_INTERVAL;
             return Ok(None);
         };
@@ -151,12 +150,12 @@ impl Node {
     pub(super) fn read_spool(&mut self) {
         let Some(mut reader) = self.spool_reader.take() else { return };
         let (ledger, id) = (self.replica.ledger(), self.replica.id());
-        let (exchange, inventory) = (ledger.open_exchange(), &self.inventory);
-        let size = ledger.growths().size(exchange);
+        let (round, inventory) = (ledger.open_round(), &self.inventory);
+        let size = ledger.growths().size(round);
         let is_stored = |it: &Receipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
         let known = inventory.receipt.clone().filter(is_stored);
         let (max_bytes, sampler) = (ledger.max_update_bytes(size), self.sampler);
-        let wanted = WantedUpdate { exchange, size: size.into(), max_bytes, sampler, known };
+        let wanted = WantedUpdate { round, size: size.into(), max_bytes, sampler, known };
         self.tasks.spawn_blocking(move || {
             let news = reader.poll(&wanted)?;
             Ok(Done::SpoolRead(Box::new((reader, news))))

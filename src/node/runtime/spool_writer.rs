@@ -8,7 +8,7 @@ use super::{Done, Node};
 use crate::node::Error;
 use crate::p2p::BlobStore;
 use crate::protocol::participant::{AuditOrder, TrainingOrder};
-use crate::protocol::{ArithmeticId, BlobRef, ClosedExchange, DisputeId, SpanId};
+use crate::protocol::{ArithmeticId, BlobRef, ClosedRound, DisputeId, SpanId};
 use crate::spool::Spool;
 
 /// Knows what it has written. After a restart it writes everything again, which repairs damage.
@@ -28,8 +28,8 @@ struct SpoolContents {
     spans: BTreeSet<SpanId>,
     /// The open disputes in which this member is a party, with the arithmetic of each.
     disputes: BTreeMap<DisputeId, ArithmeticId>,
-    exchanges: BTreeSet<u64>,
-    /// The exchanges that rollbacks have cancelled, which have no record.
+    rounds: BTreeSet<u64>,
+    /// The rounds that rollbacks have cancelled, which have no record.
     cancelled: BTreeSet<u64>,
     snapshots: BTreeMap<u64, BlobRef>,
     /// [`Ledger::history_start`](crate::protocol::Ledger::history_start).
@@ -43,33 +43,33 @@ impl SpoolWriter {
         Self { spool, blobs, is_archive, written: None }
     }
 
-    /// Returns the exchanges of `wanted` that the next write must add: all, if a blob was lost.
+    /// Returns the rounds of `wanted` that the next write must add: all, if a blob was lost.
     fn begin_write(&mut self, wanted: &SpoolContents) -> Vec<u64> {
         // A blob may be dropped and replaced between two writes. Its name is then the same, but the
         // spool still links to the damaged file.
         self.written.take_if(|written| written.lost_blobs != wanted.lost_blobs);
-        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !it.exchanges.contains(n));
-        wanted.exchanges.iter().copied().filter(is_new).collect()
+        let is_new = |n: &u64| self.written.as_ref().is_none_or(|it| !it.rounds.contains(n));
+        wanted.rounds.iter().copied().filter(is_new).collect()
     }
 
-    /// Writes `wanted`, of whose exchanges `added` are new. Returns a blob that it lacks for this.
+    /// Writes `wanted`, of whose rounds `added` are new. Returns a blob that it lacks for this.
     fn write(
         &mut self,
         wanted: SpoolContents,
-        added: &[ClosedExchange],
+        added: &[ClosedRound],
     ) -> Result<Option<BlobRef>, Error> {
         let (history, blobs) = (self.spool.history(), &self.blobs);
         let is_lost = |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| path.exists());
-        for (exchange, blob) in &wanted.snapshots {
-            if self.written.as_ref().is_none_or(|it| it.snapshots.get(exchange) != Some(blob)) {
-                match history.add_snapshot(*exchange, &blobs.path(blob.hash).unwrap_or_default()) {
+        for (round, blob) in &wanted.snapshots {
+            if self.written.as_ref().is_none_or(|it| it.snapshots.get(round) != Some(blob)) {
+                match history.add_snapshot(*round, &blobs.path(blob.hash).unwrap_or_default()) {
                     Err(_) if is_lost(blob) => return Ok(Some(*blob)),
                     added => added?,
                 }
             }
         }
         for closed in added {
-            if let Err(error) = history.add_exchange(closed, |hash| blobs.path(hash)) {
+            if let Err(error) = history.add_round(closed, |hash| blobs.path(hash)) {
                 let lost = closed.counted().map(|it| it.receipt.result.update).find(is_lost);
                 return lost.map(Some).ok_or(error.into());
             }
@@ -84,24 +84,23 @@ impl SpoolWriter {
         Ok(None)
     }
 
-    fn prune(&self, wanted: &SpoolContents, added: &[ClosedExchange]) -> Result<(), Error> {
+    fn prune(&self, wanted: &SpoolContents, added: &[ClosedRound]) -> Result<(), Error> {
         let history = self.spool.history();
-        for exchange in history.snapshots()? {
+        for round in history.snapshots()? {
             // A recent snapshot is dropped only if it is wrong, so an archive drops it too.
-            let is_archived = self.is_archive && exchange < wanted.start;
-            if !is_archived && !wanted.snapshots.contains_key(&exchange) {
-                history.remove_snapshot(exchange)?;
+            let is_archived = self.is_archive && round < wanted.start;
+            if !is_archived && !wanted.snapshots.contains_key(&round) {
+                history.remove_snapshot(round)?;
             }
         }
         if !self.is_archive {
-            let mut old =
-                history.exchanges()?.into_iter().filter(|n| !wanted.exchanges.contains(n));
-            return Ok(old.try_for_each(|exchange| history.remove_exchange(exchange))?);
+            let mut old = history.rounds()?.into_iter().filter(|n| !wanted.rounds.contains(n));
+            return Ok(old.try_for_each(|round| history.remove_round(round))?);
         }
-        for before in added.iter().filter_map(|closed| closed.plan.exchange.checked_sub(1)) {
+        for before in added.iter().filter_map(|closed| closed.plan.round.checked_sub(1)) {
             let is_coming = wanted.training.as_ref().is_some_and(|it| it.snapshot <= before);
             let is_due = !is_coming && !wanted.cancelled.contains(&before);
-            if is_due && !history.exchange_path(before).exists() {
+            if is_due && !history.round_path(before).exists() {
                 tracing::warn!("the archive lacks round {before}, which this node has missed");
             }
         }
@@ -118,9 +117,9 @@ impl Node {
             audits: orders.audits.clone(),
             spans: ledger.spans().keys().copied().collect(),
             disputes: self.own_disputes(),
-            exchanges: orders.history.iter().copied().collect(),
+            rounds: orders.history.iter().copied().collect(),
             cancelled: ledger
-                .exchanges()
+                .rounds()
                 .keys()
                 .copied()
                 .filter(|n| ledger.is_cancelled(*n))
@@ -153,8 +152,8 @@ mod tests {
         let blob = BlobRef { hash: blobs.add_bytes(b"state").unwrap(), size_bytes: 5 };
         let mut writer = SpoolWriter::new(spool, blobs.clone(), false);
         let mut write = |lost_blobs| {
-            let (snapshots, exchanges) = ([(4, blob)].into(), [4].into());
-            let wanted = SpoolContents { snapshots, exchanges, lost_blobs, ..Default::default() };
+            let (snapshots, rounds) = ([(4, blob)].into(), [4].into());
+            let wanted = SpoolContents { snapshots, rounds, lost_blobs, ..Default::default() };
             let added = writer.begin_write(&wanted);
             assert_eq!(writer.write(wanted, &[]).unwrap(), None);
             added

@@ -106,9 +106,7 @@ fn own_record(ledger: &Ledger, id: PeerId) -> Result<&MemberRecord, Error> {
     let conviction = ledger.convictions().iter().find(is_ejection);
     match (ledger.members().get(&id), conviction) {
         (Some(member), _) => Ok(member),
-        (None, Some(&Conviction { offence, exchange, .. })) => {
-            Err(Error::Ejected { offence, exchange })
-        }
+        (None, Some(&Conviction { offence, round, .. })) => Err(Error::Ejected { offence, round }),
         (None, None) => Err(Error::NotMember { id }),
     }
 }

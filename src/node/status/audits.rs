@@ -38,7 +38,7 @@ pub struct AuditsStatus {
 pub struct OpenAudit {
     /// The span.
     pub span: SpanId,
-    /// The exchange after its last.
+    /// The round after its last.
     pub end: u64,
     /// The members that have drawn it and not testified yet.
     pub replaying: Vec<PeerId>,
@@ -82,8 +82,8 @@ pub struct ConvictionStatus {
     pub id: PeerId,
     /// Its name.
     pub name: String,
-    /// The exchange that it is about.
-    pub exchange: u64,
+    /// The round that it is about.
+    pub round: u64,
     /// The offence.
     pub offence: Offence,
     /// What it has lost, if this node has seen it.
@@ -104,23 +104,23 @@ pub struct KeptProof {
 }
 
 impl ConvictionStatus {
-    /// `fines` has what convictions have cost, by member and exchange.
+    /// `fines` has what convictions have cost, by member and round.
     pub(super) fn new(
         conviction: &Conviction,
         name: String,
         fines: &BTreeMap<(PeerId, u64), u64>,
         proofs: &BTreeMap<BlobRef, KeptProof>,
     ) -> Self {
-        let Conviction { member: id, exchange, offence, proof } = *conviction;
-        let lost = Amount(fines.get(&(id, exchange)).copied().unwrap_or(0));
+        let Conviction { member: id, round, offence, proof } = *conviction;
+        let lost = Amount(fines.get(&(id, round)).copied().unwrap_or(0));
         let proof_hash = proof.map(|proof| proof.hash);
         let proof = proof.and_then(|proof| proofs.get(&proof).cloned());
-        Self { id, name, exchange, offence, lost, proof_hash, proof }
+        Self { id, name, round, offence, lost, proof_hash, proof }
     }
 
     /// The conviction and its consequences, in words.
     pub fn line(&self) -> String {
-        let Self { exchange, offence, lost, .. } = self;
+        let Self { round, offence, lost, .. } = self;
         let lost = match lost.0 {
             0 => String::new(),
             _ => format!("; slashed {} NEURO", round_amount(*lost)),
@@ -130,7 +130,7 @@ impl ConvictionStatus {
             Offence::WrongState => "suspended",
             _ => "lost its bond",
         };
-        format!("{what}: {offence}, in round {exchange}{lost}")
+        format!("{what}: {offence}, in round {round}{lost}")
     }
 }
 
@@ -225,9 +225,9 @@ impl AuditsStatus {
                 self.attestations += 1;
                 ("attested", format!("{} reproduced {} bit for bit", name(auditor), of(span)))
             }
-            LedgerEvent::SpanChallenged { span, auditor, exchange } => {
+            LedgerEvent::SpanChallenged { span, auditor, round } => {
                 let (auditor, span) = (name(auditor), of(span));
-                ("challenged", format!("{auditor} replayed {span}: round {exchange} differs"))
+                ("challenged", format!("{auditor} replayed {span}: round {round} differs"))
             }
             LedgerEvent::SpanAcquitted { span } => {
                 ("acquitted", format!("its auditors found {} correct", of(span)))

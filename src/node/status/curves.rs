@@ -1,5 +1,5 @@
 //! The curves of the whole run. The node logs them in its directory like a run's metrics, with one
-//! step per exchange, so that `report` and TensorBoard can read them.
+//! step per round, so that `report` and TensorBoard can read them.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,15 +31,15 @@ pub(crate) struct Curves {
     pub heldout: Option<HeldoutLoss>,
     /// The losses of the sources, which precede their evaluation.
     sources: BTreeMap<String, f64>,
-    /// The step of the last exchange: its number plus one.
+    /// The step of the last round: its number plus one.
     pub last_step: u64,
 }
 
 /// The loss of the outer weights on held-out data, as measured by this member's trainer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HeldoutLoss {
-    /// The number of exchanges behind these weights.
-    pub exchanges: u64,
+    /// The number of rounds behind these weights.
+    pub rounds: u64,
     /// In nats per token; `None` if it is not finite.
     pub loss: Option<f64>,
     /// The same for each dataset of a mixture.
@@ -133,7 +133,7 @@ impl Curves {
             MetricsRecord::Eval(eval) => {
                 let loss = Some(eval.loss).filter(|loss| loss.is_finite());
                 let sources = std::mem::take(&mut self.sources);
-                self.heldout = Some(HeldoutLoss { exchanges: step, loss, sources });
+                self.heldout = Some(HeldoutLoss { rounds: step, loss, sources });
             }
             _ => {}
         }

@@ -24,7 +24,7 @@ pub(super) fn example() -> NodeStatus {
         stalled_seconds: None,
         failure: None,
         height: 12,
-        exchange: 3,
+        round: 3,
         missing: vec![(id(4), "computing".into())],
         members: vec![
             member(1, "an\"na\n", None),
@@ -39,7 +39,7 @@ pub(super) fn example() -> NodeStatus {
         max_update_bytes: 1 << 20,
         missing_snapshot_bytes: 0,
         audits: AuditsStatus::default(),
-        next_exchange: 3,
+        next_round: 3,
         proposals: Vec::new(),
         convictions: Vec::new(),
         contribution: OwnContribution {
@@ -50,11 +50,11 @@ pub(super) fn example() -> NodeStatus {
         },
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
         heldout: Some(HeldoutLoss {
-            exchanges: 2,
+            rounds: 2,
             loss: Some(1.5),
             sources: [("books".into(), 1.25)].into(),
         }),
-        exchanges: (0..3).map(example_exchange).collect(),
+        rounds: (0..3).map(example_round).collect(),
     }
 }
 
@@ -74,15 +74,15 @@ fn example_pool() -> PoolStatus {
     }
 }
 
-fn example_exchange(exchange: u64) -> ExchangeStatus {
+fn example_round(round: u64) -> RoundStatus {
     let id = PeerId::from_index;
-    ExchangeStatus {
-        exchange,
-        time: 1_000_000 + exchange,
+    RoundStatus {
+        round,
+        time: 1_000_000 + round,
         seconds: 2.0,
         is_timed: true,
         lr: 0.001,
-        loss: Some(3.0 - exchange as f64),
+        loss: Some(3.0 - round as f64),
         tokens: 9000,
         own: Some(OwnWork {
             tokens: 3000,
@@ -95,7 +95,7 @@ fn example_exchange(exchange: u64) -> ExchangeStatus {
         counted: vec![id(1), id(2)],
         refused: vec![(id(3), "it is <b>far</b>".into())],
         skipped: None,
-        outer_state: Some(Hash([exchange as u8; 32])),
+        outer_state: Some(Hash([round as u8; 32])),
         grown_to: None,
     }
 }

@@ -1,16 +1,16 @@
 //! The parts of a status that follow from the ledger alone.
 
 use super::overview::round_amount;
-use super::{ExchangeStatus, FundsStatus, MemberStatus, ProposalStatus, RoundWait};
+use super::{FundsStatus, MemberStatus, ProposalStatus, RoundStatus, RoundWait};
 use crate::crypto::PeerId;
 use crate::genesis::arithmetic_name;
 use crate::protocol::{
-    Amount, ByzantineFraction, ClosedExchange, Ledger, MemberRecord, MemberStanding, MissingPart,
+    Amount, ByzantineFraction, ClosedRound, Ledger, MemberRecord, MemberStanding, MissingPart,
     Receipt,
 };
 
 impl RoundWait {
-    /// What the ledger's open exchange waits for.
+    /// What the ledger's open round waits for.
     pub fn new(ledger: &Ledger) -> Self {
         if ledger.is_finished() {
             Self::Nothing
@@ -60,13 +60,13 @@ impl FundsStatus {
     }
 }
 
-impl ExchangeStatus {
-    /// An exchange that has closed at Unix time `time`, without what only this node knows.
-    pub(super) fn new(ledger: &Ledger, closed: &ClosedExchange, time: u64) -> Self {
+impl RoundStatus {
+    /// A round that has closed at Unix time `time`, without what only this node knows.
+    pub(super) fn new(ledger: &Ledger, closed: &ClosedRound, time: u64) -> Self {
         let batches: u64 = closed.counted().map(|update| u64::from(update.receipt.batches)).sum();
         let per_batch = closed.plan.steps.saturating_mul(ledger.rules().batch_tokens);
         Self {
-            exchange: closed.plan.exchange,
+            round: closed.plan.round,
             time,
             seconds: 0.0,
             is_timed: false,
@@ -84,7 +84,7 @@ impl ExchangeStatus {
 }
 
 /// The weighted median of the claimed losses. One Byzantine member could set a mean to anything.
-fn median_loss(closed: &ClosedExchange) -> Option<f64> {
+fn median_loss(closed: &ClosedRound) -> Option<f64> {
     let claims =
         closed.counted().filter_map(|it| Some((it.receipt.result.mean_loss()?, it.weight)));
     // JSON has no NaN.
@@ -120,7 +120,7 @@ impl MemberStatus {
                 .map(|receipt| arithmetic_name(receipt.arithmetic).to_owned())
                 .or_else(|| before?.arithmetic.clone()),
             is_unaudited: is_unaudited.or(before.map(|it| it.is_unaudited)).unwrap_or(false),
-            last_update: receipt.map(|receipt| receipt.exchange).or_else(|| before?.last_update),
+            last_update: receipt.map(|receipt| receipt.round).or_else(|| before?.last_update),
             epsilon: epsilon.map(|millionths| millionths as f64 / 1e6).or_else(|| before?.epsilon),
             route: None,
             round_trip: None,
@@ -132,14 +132,14 @@ impl MemberStatus {
     }
 }
 
-/// Whether a member's trainer runs. The first exchange also waits for founders whose trainers have
+/// Whether a member's trainer runs. The first round also waits for founders whose trainers have
 /// never announced themselves, and may be queued for a day.
 fn is_training(ledger: &Ledger, id: &PeerId, member: &MemberRecord) -> bool {
     let has_appeared = member.trainer.sequence > 0 || ledger.pending().contains_key(id);
-    member.trainer.is_running && (has_appeared || ledger.open_exchange() > 0)
+    member.trainer.is_running && (has_appeared || ledger.open_round() > 0)
 }
 
-/// The members that the open exchange waits for, and what it lacks from each.
+/// The members that the open round waits for, and what it lacks from each.
 pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
     let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
     let is_absent =
@@ -163,7 +163,7 @@ pub(super) fn refused_arithmetic(ledger: &Ledger, id: PeerId, receipt: &Receipt)
 
 /// A member's newest receipt that the ledger still has.
 fn last_receipt<'a>(ledger: &'a Ledger, id: &PeerId) -> Option<&'a Receipt> {
-    let mut closed = ledger.exchanges().values().rev().filter_map(|it| it.closed.as_ref());
+    let mut closed = ledger.rounds().values().rev().filter_map(|it| it.closed.as_ref());
     let pending = ledger.pending().get(id).map(|update| &update.receipt);
     pending.or_else(|| closed.find_map(|closed| Some(&closed.update_from(id)?.receipt)))
 }
@@ -180,7 +180,7 @@ fn standing(ledger: &Ledger, member: &MemberRecord) -> String {
         MemberStanding::Validator if member.is_suspended() => {
             "suspended until an amendment: it ran out of time in a dispute".into()
         }
-        MemberStanding::Validator if member.counts_from > ledger.open_exchange() => {
+        MemberStanding::Validator if member.counts_from > ledger.open_round() => {
             format!("suspended: its updates count again from round {}", member.counts_from)
         }
         MemberStanding::Validator => "votes".into(),
@@ -192,15 +192,14 @@ mod tests {
     use super::*;
     use crate::crypto::Hash;
     use crate::protocol::{
-        AcceptedUpdate, ArithmeticId, BlobRef, DataShare, ExchangePlan, SchedulePosition,
-        WorkResult,
+        AcceptedUpdate, ArithmeticId, BlobRef, DataShare, RoundPlan, SchedulePosition, WorkResult,
     };
 
     fn update(loss: f32, weight: u64) -> AcceptedUpdate {
         let (update, losses) =
             (BlobRef { hash: Hash([0; 32]), size_bytes: 1 }, vec![loss.to_bits()]);
         let receipt = Receipt {
-            exchange: 0,
+            round: 0,
             span_start: 0,
             outer_state: Hash([0; 32]),
             arithmetic: ArithmeticId(0),
@@ -228,17 +227,16 @@ mod tests {
                 total_batches: 1,
                 lr: None,
             };
-            let plan = ExchangePlan {
-                exchange: 0,
+            let plan = RoundPlan {
+                round: 0,
                 first_step: 0,
                 steps: 1,
                 size: 0,
                 schedule,
-                round_steps: 1,
                 sources: Vec::new(),
             };
             let updates = claims.iter().map(|&(loss, weight)| update(loss, weight)).collect();
-            median_loss(&ClosedExchange { plan, grows: false, byzantine_weight: 0, updates })
+            median_loss(&ClosedRound { plan, grows: false, byzantine_weight: 0, updates })
         };
         assert_eq!(shown(&[(3.0, 1), (1e30, 1), (2.0, 1)]), Some(3.0));
         // Identities do not count, only their stake.

@@ -69,7 +69,7 @@ impl NodeStatus {
         let state = |value, severity| Fact::new("phase", value).with_severity(severity);
         let critical = |value| state(value, Severity::Critical);
         let is_member = self.members.iter().any(|member| member.id == self.member);
-        let open = self.exchange;
+        let open = self.round;
         match self.phase {
             NodePhase::Stopped if !is_member => critical("stopped").detail("no longer a member"),
             NodePhase::Stopped => match &self.failure {
@@ -150,7 +150,7 @@ impl NodeStatus {
             }
             _ => list(missing),
         };
-        format!("round {} waits for {what}", self.exchange)
+        format!("round {} waits for {what}", self.round)
     }
 
     /// This member's trainer.
@@ -196,8 +196,8 @@ impl NodeStatus {
     /// A member's name and state.
     pub fn member_state(&self, member: &MemberStatus) -> Fact {
         // Outliers are found only with the outer step, which waits for the next snapshot.
-        let stepped = self.exchanges.iter().rev().find(|done| done.outer_state.is_some());
-        let mut all = self.exchanges.last().into_iter().chain(stepped).flat_map(|it| &it.refused);
+        let stepped = self.rounds.iter().rev().find(|done| done.outer_state.is_some());
+        let mut all = self.rounds.last().into_iter().chain(stepped).flat_map(|it| &it.refused);
         let refused = all.find(|(id, _)| *id == member.id).map(|(_, why)| why.clone());
         let (link, error) = match &member.route {
             _ if member.id == self.member => ("this member", None),

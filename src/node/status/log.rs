@@ -10,7 +10,7 @@ use crate::plot::format_duration;
 #[derive(Debug, Default)]
 pub(super) struct StatusLog {
     subjects: BTreeMap<Subject, Logged>,
-    /// The time and the open exchange of the last progress line.
+    /// The time and the open round of the last progress line.
     progress: Option<(u64, u64)>,
 }
 
@@ -63,9 +63,9 @@ impl StatusLog {
         let mut lines: Vec<_> =
             gone.map(|(_, it)| format!("{}: no longer in the federation", it.fact.name)).collect();
         lines.extend(facts.into_iter().filter_map(|(subject, it)| self.update(subject, it, now)));
-        let (at, exchange) = *self.progress.get_or_insert((now, status.exchange));
-        if now >= at + PROGRESS_SECONDS && status.exchange > exchange {
-            self.progress = Some((now, status.exchange));
+        let (at, round) = *self.progress.get_or_insert((now, status.round));
+        if now >= at + PROGRESS_SECONDS && status.round > round {
+            self.progress = Some((now, status.round));
             let summary =
                 status.summary().into_iter().map(|it| format!("{} {}", it.name, it.value));
             lines.push(summary.collect::<Vec<_>>().join(", "));

@@ -67,8 +67,8 @@ pub struct NodeStatus {
     pub failure: Option<String>,
     /// Height of the last block.
     pub height: u64,
-    /// The exchange whose updates the members wait for.
-    pub exchange: u64,
+    /// The round whose updates the members wait for.
+    pub round: u64,
     /// Why it has not closed yet.
     pub wait: RoundWait,
     /// For how long it should have been closing, once that is far longer than usual.
@@ -81,15 +81,15 @@ pub struct NodeStatus {
     pub counted_tokens: u64,
     /// The run ends at this many.
     pub total_tokens: u64,
-    /// Hash of the outer state before `next_exchange`, if this node has a snapshot of it.
+    /// Hash of the outer state before `next_round`, if this node has a snapshot of it.
     pub outer_state: Option<Hash>,
     /// The largest update in bytes.
     #[serde(default)]
     pub max_update_bytes: u64,
     /// Bytes of snapshots that it has yet to download.
     pub missing_snapshot_bytes: u64,
-    /// The first exchange whose outcome is not here yet, with all its updates.
-    pub next_exchange: u64,
+    /// The first round whose outcome is not here yet, with all its updates.
+    pub next_round: u64,
     /// The amendments that are open for votes.
     pub proposals: Vec<ProposalStatus>,
     /// Spans, draws and disputes.
@@ -102,11 +102,11 @@ pub struct NodeStatus {
     pub funds: FundsStatus,
     /// The last held-out loss.
     pub heldout: Option<HeldoutLoss>,
-    /// The last exchanges, the newest last.
-    pub exchanges: Vec<ExchangeStatus>,
+    /// The last rounds, the newest last.
+    pub rounds: Vec<RoundStatus>,
 }
 
-/// What the open exchange waits for.
+/// What the open round waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RoundWait {
@@ -121,7 +121,7 @@ pub enum RoundWait {
     },
     /// It has a quorum, and waits a bounded time for the remaining trainers.
     Stragglers,
-    /// Nodes keep as many exchanges as they may, until a snapshot is agreed or a draw window ends.
+    /// Nodes keep as many rounds as they may, until a snapshot is agreed or a draw window ends.
     History,
     /// The run is over.
     Nothing,
@@ -159,7 +159,7 @@ pub struct FundsStatus {
 pub enum NodePhase {
     /// Too few members are online and voting for consensus.
     TooFewMembers,
-    /// It is catching up on past exchanges.
+    /// It is catching up on past rounds.
     CatchingUp,
     /// The files of this member are lost, so it does not vote yet.
     Abstaining,
@@ -196,7 +196,7 @@ pub struct MemberStatus {
     pub arithmetic: Option<String>,
     /// Whether no other member can replay its last update, which therefore earns nothing.
     pub is_unaudited: bool,
-    /// The exchange of its last update.
+    /// The round of its last update.
     pub last_update: Option<u64>,
     /// For a private member: the epsilon in the latest receipt seen since this node started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -215,7 +215,7 @@ pub struct MemberStatus {
     pub last_error: Option<String>,
 }
 
-/// A member's contribution over all exchanges.
+/// A member's contribution over all rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct OwnContribution {
     /// Updates that counted.
@@ -228,14 +228,14 @@ pub struct OwnContribution {
     pub waited_seconds: f64,
 }
 
-/// A closed exchange.
+/// A closed round.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct ExchangeStatus {
+pub struct RoundStatus {
     /// Its number.
-    pub exchange: u64,
+    pub round: u64,
     /// When this node saw it close.
     pub time: u64,
-    /// Seconds since the previous exchange.
+    /// Seconds since the previous round.
     pub seconds: f64,
     /// Whether that is its duration: the node was running and current all the time.
     pub is_timed: bool,
@@ -260,7 +260,7 @@ pub struct ExchangeStatus {
     pub grown_to: Option<u64>,
 }
 
-/// What a trainer did for an exchange.
+/// What a trainer did for a round.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OwnWork {
     /// Training tokens.
@@ -274,7 +274,7 @@ pub struct OwnWork {
     pub epsilon: Option<f64>,
     /// Seconds in which it computed.
     pub computed_seconds: f64,
-    /// Seconds in which it then waited for this exchange to close.
+    /// Seconds in which it then waited for this round to close.
     pub waited_seconds: f64,
 }
 
@@ -307,12 +307,12 @@ impl NodeStatus {
     }
 }
 
-impl ExchangeStatus {
+impl RoundStatus {
     /// Its line in `metrics.jsonl`. `tokens` have counted so far.
     fn record(&self, tokens: u64) -> StepRecord {
         let seconds = if self.is_timed { self.seconds } else { f64::NAN };
         StepRecord {
-            step: self.exchange + 1,
+            step: self.round + 1,
             loss: self.loss.unwrap_or(f64::NAN),
             lr: self.lr,
             tokens,
@@ -322,7 +322,7 @@ impl ExchangeStatus {
         }
     }
 
-    /// The exchange in one line. `name` gives the names of members.
+    /// The round in one line. `name` gives the names of members.
     pub fn line(&self, name: impl Fn(&PeerId) -> String) -> String {
         let loss = self.loss.map_or("     -".to_owned(), |loss| format!("{loss:.4}"));
         let mut counted: Vec<_> = self.counted.iter().map(&name).collect();
@@ -339,7 +339,7 @@ impl ExchangeStatus {
             self.grown_to.map(|weights| format!("\nthe model grows to {weights} parameters"));
         format!(
             "round {:>4}  loss {loss}  {:>5.1} s{own}  counted {}{}{}{}",
-            self.exchange,
+            self.round,
             self.seconds,
             counted.join(" "),
             refused.collect::<String>(),

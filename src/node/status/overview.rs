@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use crate::node::{ExchangeStatus, FundsStatus, NodePhase, NodeStatus, ProposalStatus, RoundWait};
+use crate::node::{FundsStatus, NodePhase, NodeStatus, ProposalStatus, RoundStatus, RoundWait};
 use crate::p2p::SMALL_BLOB_BYTES;
 use crate::plot::{format_duration, format_number, format_si};
 use crate::protocol::{ATOMS_PER_NEURO, Amount};
@@ -116,16 +116,16 @@ impl NodeStatus {
         let [counted, total] =
             [self.counted_tokens, self.total_tokens].map(|tokens| format_si(tokens as f64, ""));
         let progress = Fact::new("progress", format!("{:.1}%", 100.0 * self.progress()));
-        let (pace, rounds) = (self.pace(), self.exchange);
+        let (pace, rounds) = (self.pace(), self.round);
         let rounds = match self.rounds_left() {
             Some(0) | None => format!("{rounds} rounds done"),
             Some(left) => format!("round {rounds} of about {}", rounds.saturating_add(left)),
         };
-        let trained = self.exchanges.iter().rev().find_map(|it| Some((it.exchange, it.loss?)));
+        let trained = self.rounds.iter().rev().find_map(|it| Some((it.round, it.loss?)));
         let median = trained.map(|(round, _)| format!("median of round {round}"));
         let heldout = self.heldout.as_ref().map(|it| {
             let sources = it.sources.iter().map(|(name, loss)| format!("; {name} {loss:.4}"));
-            format!("after {} rounds{}", it.exchanges, sources.collect::<String>())
+            format!("after {} rounds{}", it.rounds, sources.collect::<String>())
         });
         let loss = |loss: Option<f64>| loss.map(|loss| format!("{loss:.4}"));
         let round_time = pace.map(|it| format!("{} per round", format_duration(it.seconds)));
@@ -135,7 +135,7 @@ impl NodeStatus {
             fact("training loss", loss(trained.map(|it| it.1))).detail(median.unwrap_or_default()),
             fact("held-out loss", loss(self.heldout.as_ref().and_then(|it| it.loss)))
                 .detail(heldout.as_deref().unwrap_or("measured by this member's trainer")),
-            fact("learning rate", self.exchanges.last().map(|done| format!("{:.2e}", done.lr))),
+            fact("learning rate", self.rounds.last().map(|done| format!("{:.2e}", done.lr))),
             fact("throughput", self.throughput().map(|it| format_si(it, "") + " tokens/s"))
                 .detail(round_time.unwrap_or_default()),
         ]
@@ -156,7 +156,7 @@ impl NodeStatus {
     }
 
     fn pace(&self) -> Option<MeanRound> {
-        MeanRound::new(&self.exchanges)
+        MeanRound::new(&self.rounds)
     }
 
     /// Recent tokens per second of all members, while they train.
@@ -197,7 +197,7 @@ impl NodeStatus {
         let given = &self.contribution;
         let tokens = format!("{} tokens", format_si(given.tokens as f64, ""));
         let mut facts = vec![Fact::new("updates counted", given.updates).detail(tokens)];
-        if let Some(own) = self.exchanges.iter().rev().find_map(|done| done.own) {
+        if let Some(own) = self.rounds.iter().rev().find_map(|done| done.own) {
             let (computed, waited) = (own.computed_seconds, own.waited_seconds);
             let share = format!("{:.0}%", 100.0 * computed / (computed + waited).max(1e-3));
             let [computed, waited] = [computed, waited].map(format_duration);
@@ -205,9 +205,9 @@ impl NodeStatus {
             facts.push(Fact::new("utilization", share).detail(detail));
         }
         // Outliers are found only with the next snapshot.
-        let rejected = self.exchanges.iter().rev().take(RECENT_ROUNDS).find_map(|done| {
+        let rejected = self.rounds.iter().rev().take(RECENT_ROUNDS).find_map(|done| {
             let (_, why) = done.refused.iter().find(|(id, _)| *id == self.member)?;
-            Some(Fact::new("rejected", format!("in round {}", done.exchange)).detail(why))
+            Some(Fact::new("rejected", format!("in round {}", done.round)).detail(why))
         });
         facts.extend(rejected.map(|fact| fact.with_severity(Severity::Warning)));
         facts.extend([self.reachability(), Fact::new("block", self.height)]);
@@ -250,13 +250,13 @@ pub(super) struct MeanRound {
 
 impl MeanRound {
     /// Leaves out pauses, such as a day in a batch queue, which say nothing about the next rounds.
-    pub fn new(exchanges: &[ExchangeStatus]) -> Option<Self> {
-        let timed = exchanges.iter().rev().filter(|done| done.is_timed).take(RECENT_ROUNDS);
+    pub fn new(rounds: &[RoundStatus]) -> Option<Self> {
+        let timed = rounds.iter().rev().filter(|done| done.is_timed).take(RECENT_ROUNDS);
         let mut timed: Vec<_> = timed.collect();
         timed.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
         let median = timed.get(timed.len().checked_sub(1)? / 2)?.seconds;
         timed.retain(|done| done.seconds <= PAUSE_FACTOR * median);
-        let mean = |value: fn(&ExchangeStatus) -> f64| {
+        let mean = |value: fn(&RoundStatus) -> f64| {
             timed.iter().map(|done| value(done)).sum::<f64>() / timed.len() as f64
         };
         Some(Self { seconds: mean(|it| it.seconds).max(1e-3), tokens: mean(|it| it.tokens as f64) })

@@ -23,9 +23,9 @@ use crate::history::OuterStep;
 use crate::metrics::{MetricsRecord, StepRecord};
 use crate::model::Dims;
 use crate::node::{
-    AuditsStatus, ConvictionStatus, Error, ExchangeStatus, FundsStatus, KeptProof, MemberStatus,
-    NodePhase, NodeStatus, OwnContribution, OwnWork, PageServer, ProposalStatus, Report, RoundWait,
-    StartCommands,
+    AuditsStatus, ConvictionStatus, Error, FundsStatus, KeptProof, MemberStatus, NodePhase,
+    NodeStatus, OwnContribution, OwnWork, PageServer, ProposalStatus, Report, RoundStatus,
+    RoundWait, StartCommands,
 };
 use crate::p2p::Network;
 use crate::plot::format_si;
@@ -58,21 +58,21 @@ pub(crate) struct Reporter {
     started: u64,
     page: Option<SocketAddr>,
     contribution: OwnContribution,
-    /// The last exchanges, the newest last.
-    exchanges: VecDeque<ExchangeStatus>,
-    /// Updates that this node rejects, by exchange.
+    /// The last rounds, the newest last.
+    rounds: VecDeque<RoundStatus>,
+    /// Updates that this node rejects, by round.
     refused: BTreeMap<u64, Vec<(PeerId, String)>>,
-    /// The trainer's work for pending exchanges, and when it was handed in.
+    /// The trainer's work for pending rounds, and when it was handed in.
     trained: BTreeMap<u64, (OwnWork, Instant)>,
     audits: AuditsStatus,
-    /// What convictions have cost, by member and exchange.
+    /// What convictions have cost, by member and round.
     fines: BTreeMap<(PeerId, u64), u64>,
     /// The conviction whose rewards and burn are the next events.
     sentenced: Option<Conviction>,
     /// The members in the last status.
     members: Vec<MemberStatus>,
     done_at: Instant,
-    /// Whether the node was current when the last exchange closed.
+    /// Whether the node was current when the last round closed.
     was_current: bool,
     written_at: Instant,
     /// The last status, for the page.
@@ -103,11 +103,11 @@ impl Reporter {
         let federation = genesis.hash();
         let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
         let convictions = earlier.iter().flat_map(|status| &status.convictions);
-        let fines = convictions.clone().map(|it| ((it.id, it.exchange), it.lost.0)).collect();
+        let fines = convictions.clone().map(|it| ((it.id, it.round), it.lost.0)).collect();
         // The member list no longer has those who were ejected.
         let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
-        let (exchanges, contribution, audits, members) = earlier
-            .map(|it| (it.exchanges.into(), it.contribution, it.audits, it.members))
+        let (rounds, contribution, audits, members) = earlier
+            .map(|it| (it.rounds.into(), it.contribution, it.audits, it.members))
             .unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Self {
@@ -128,7 +128,7 @@ impl Reporter {
             started: unix_time(),
             page: None,
             contribution,
-            exchanges,
+            rounds,
             refused: BTreeMap::new(),
             trained: BTreeMap::new(),
             audits,
@@ -152,10 +152,10 @@ impl Reporter {
     pub fn add_evaluation(&mut self, ledger: &Ledger, records: &[MetricsRecord]) {
         let Some(step) = records.last().map(MetricsRecord::step) else { return };
         let curves = self.curves.curves.borrow();
-        let is_old = curves.heldout.as_ref().is_some_and(|last| last.exchanges >= step);
+        let is_old = curves.heldout.as_ref().is_some_and(|last| last.rounds >= step);
         let is_after_gap = step > curves.last_step;
         drop(curves);
-        if is_old || step > ledger.open_exchange() {
+        if is_old || step > ledger.open_round() {
             return;
         }
         if is_after_gap {
@@ -171,17 +171,17 @@ impl Reporter {
     }
 
     /// An update that this node does not hold, and why.
-    pub fn refuse(&mut self, exchange: u64, member: PeerId, why: String) {
-        let refused = self.refused.entry(exchange).or_default();
+    pub fn refuse(&mut self, round: u64, member: PeerId, why: String) {
+        let refused = self.refused.entry(round).or_default();
         if !refused.iter().any(|(id, _)| *id == member) {
             refused.push((member, why));
         }
     }
 
-    /// The trainer of this member has worked for an exchange.
+    /// The trainer of this member has worked for a round.
     pub fn add_work(&mut self, ledger: &Ledger, receipt: &Receipt, work: &UpdateWork) {
-        let (exchange, batches) = (receipt.exchange, u64::from(receipt.batches));
-        let steps = ledger.exchanges().get(&exchange).map_or(0, |record| record.plan.steps);
+        let (round, batches) = (receipt.round, u64::from(receipt.batches));
+        let steps = ledger.rounds().get(&round).map_or(0, |record| record.plan.steps);
         let own = OwnWork {
             tokens: (batches * steps).saturating_mul(ledger.rules().batch_tokens),
             batches_per_step: batches,
@@ -190,16 +190,16 @@ impl Reporter {
             computed_seconds: work.computed_ms as f64 / 1e3,
             waited_seconds: 0.0,
         };
-        // What the trainer has waited before this update belongs to the previous exchange.
-        let before = self.exchanges.iter_mut().find(|done| done.exchange + 1 == exchange);
+        // What the trainer has waited before this update belongs to the previous round.
+        let before = self.rounds.iter_mut().find(|done| done.round + 1 == round);
         if let Some(before) = before.and_then(|done| done.own.as_mut()) {
             let measured = work.waited_ms as f64 / 1e3;
             self.contribution.waited_seconds += measured - before.waited_seconds;
             before.waited_seconds = measured;
         }
-        // The exchange may have ended without it, and a restart finds old updates in the spool.
-        let Some(done) = self.exchanges.iter_mut().find(|done| done.exchange == exchange) else {
-            self.trained.insert(exchange, (own, Instant::now()));
+        // The round may have ended without it, and a restart finds old updates in the spool.
+        let Some(done) = self.rounds.iter_mut().find(|done| done.round == round) else {
+            self.trained.insert(round, (own, Instant::now()));
             return;
         };
         if done.own.is_none() {
@@ -211,17 +211,15 @@ impl Reporter {
     /// Records an event. The replica has applied its block.
     pub fn note_event(&mut self, replica: &Replica<Tendermint>, event: &LedgerEvent) {
         let (ledger, names) = (replica.ledger(), &self.names);
-        // A node that catches up sees exchanges close faster than they did.
+        // A node that catches up sees rounds close faster than they did.
         let is_current = replica.is_current() && replica.blocks_behind() <= 1;
         if let Some(entry) = self.audits.note(event, unix_time(), |id| name_in(names, id)) {
             (self.report)(&format!("audit: {}", entry.text));
         }
         match *event {
-            LedgerEvent::ExchangeClosed { exchange } => {
-                self.add_exchange(ledger, exchange, is_current)
-            }
-            LedgerEvent::OuterStateDiffers { exchange, member } => {
-                self.refuse(exchange, member, "it started from a wrong outer state".into());
+            LedgerEvent::RoundClosed { round } => self.add_round(ledger, round, is_current),
+            LedgerEvent::OuterStateDiffers { round, member } => {
+                self.refuse(round, member, "it started from a wrong outer state".into());
             }
             LedgerEvent::Convicted(conviction) => {
                 self.sentenced = Some(conviction).filter(|it| it.offence != Offence::WrongState);
@@ -251,37 +249,37 @@ impl Reporter {
 
     fn add_fine(&mut self, member: PeerId, amount: u64) {
         if let Some(conviction) = self.sentenced.filter(|it| it.member == member) {
-            *self.fines.entry((member, conviction.exchange)).or_default() += amount;
+            *self.fines.entry((member, conviction.round)).or_default() += amount;
         }
     }
 
-    fn add_exchange(&mut self, ledger: &Ledger, exchange: u64, is_current: bool) {
-        let is_new = self.exchanges.back().is_none_or(|last| last.exchange < exchange);
-        let Some(closed) = ledger.closed(exchange).filter(|_| is_new) else { return };
-        let mut done = ExchangeStatus::new(ledger, closed, unix_time());
+    fn add_round(&mut self, ledger: &Ledger, round: u64, is_current: bool) {
+        let is_new = self.rounds.back().is_none_or(|last| last.round < round);
+        let Some(closed) = ledger.closed(round).filter(|_| is_new) else { return };
+        let mut done = RoundStatus::new(ledger, closed, unix_time());
         done.seconds = std::mem::replace(&mut self.done_at, Instant::now()).elapsed().as_secs_f64();
-        let is_next = self.exchanges.back().is_some_and(|last| last.exchange + 1 == exchange);
+        let is_next = self.rounds.back().is_some_and(|last| last.round + 1 == round);
         done.is_timed =
             std::mem::replace(&mut self.was_current, is_current) && is_current && is_next;
         let lr = |plan| scheduled_lr(plan, &closed.plan.schedule, 0);
         done.lr = self.plan.as_ref().map_or(0.0, lr);
-        if exchange >= self.curves.curves.borrow().last_step {
+        if round >= self.curves.curves.borrow().last_step {
             self.curves.add(&MetricsRecord::Step(done.record(counted_tokens(ledger))));
         }
-        // The part of its steps that a trainer takes before the previous exchange has closed.
+        // The part of its steps that a trainer takes before the previous round has closed.
         let overlap = self.genesis.outer.overlap_steps as f64 / closed.plan.steps.max(1) as f64;
-        done.refused = self.refused.remove(&exchange).unwrap_or_default();
+        done.refused = self.refused.remove(&round).unwrap_or_default();
         // Its author may have replaced it, or only this node's copy was damaged.
         done.refused.retain(|(id, _)| !done.counted.contains(id));
         // An estimate, until the trainer's next update brings its own measurement.
-        done.own = self.trained.remove(&exchange).map(|(own, since)| {
+        done.own = self.trained.remove(&round).map(|(own, since)| {
             let idle = since.elapsed().as_secs_f64() - overlap * own.computed_seconds;
             OwnWork { waited_seconds: idle.max(0.0), ..own }
         });
         let next_size = usize::from(closed.plan.size) + 1;
         done.grown_to = self.sizes.get(next_size).map(Dims::parameters).filter(|_| closed.grows);
-        self.refused.retain(|&number, _| number > exchange);
-        self.trained.retain(|&number, _| number > exchange);
+        self.refused.retain(|&number, _| number > round);
+        self.trained.retain(|&number, _| number > round);
         if let Some(own) = &done.own {
             self.contribution.add_seconds(own);
         }
@@ -291,14 +289,14 @@ impl Reporter {
             self.contribution.updates += 1;
             self.contribution.tokens = self.contribution.tokens.saturating_add(tokens);
         }
-        self.exchanges.push_back(done);
-        self.exchanges.drain(..self.exchanges.len().saturating_sub(SHOWN_EXCHANGES));
+        self.rounds.push_back(done);
+        self.rounds.drain(..self.rounds.len().saturating_sub(SHOWN_ROUNDS));
     }
 
-    /// Records the outer step that this node has taken for an exchange.
-    pub fn note_outer_step(&mut self, exchange: u64, step: &OuterStep, state_after: Hash) {
-        let mut newest = self.exchanges.iter_mut().rev();
-        let Some(done) = newest.find(|done| done.exchange == exchange) else { return };
+    /// Records the outer step that this node has taken for a round.
+    pub fn note_outer_step(&mut self, round: u64, step: &OuterStep, state_after: Hash) {
+        let mut newest = self.rounds.iter_mut().rev();
+        let Some(done) = newest.find(|done| done.round == round) else { return };
         done.outer_state = Some(state_after);
         done.skipped.clone_from(&step.skipped);
         done.refused.extend(step.outvoted.iter().map(|member| (*member, OUTVOTED.to_owned())));
@@ -340,7 +338,7 @@ impl Reporter {
         let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view) };
         let (rules, state) = (ledger.rules(), view.inventory.states.keys().next_back().copied());
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
-        let next_exchange = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
+        let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
         let missing_bytes = |blob: &BlobRef| {
             view.network.blobs().missing_bytes(blob.hash).unwrap_or(blob.size_bytes)
         };
@@ -361,17 +359,17 @@ impl Reporter {
                 .and_then(|receipt| refused_arithmetic(ledger, self.member, receipt)),
             failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),
-            exchange: ledger.open_exchange(),
+            round: ledger.open_round(),
             wait: RoundWait::new(ledger),
             stalled_seconds: self.stalled_seconds(ledger, phase),
             missing: missing(ledger),
             members: self.members.clone(),
             counted_tokens: counted_tokens(ledger),
             total_tokens: rules.total_batches.saturating_mul(rules.batch_tokens),
-            outer_state: view.inventory.states.get(&next_exchange).copied(),
+            outer_state: view.inventory.states.get(&next_round).copied(),
             max_update_bytes: rules.max_update_bytes,
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
-            next_exchange,
+            next_round,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
             audits: self.audits.clone(),
             convictions: (ledger.convictions().iter())
@@ -382,7 +380,7 @@ impl Reporter {
             contribution: self.contribution,
             funds: FundsStatus::new(ledger, &self.member),
             heldout: self.curves.curves.borrow().heldout.clone(),
-            exchanges: self.exchanges.iter().cloned().collect(),
+            rounds: self.rounds.iter().cloned().collect(),
         }
     }
 
@@ -416,7 +414,7 @@ impl Reporter {
         let deciding = replica.is_deciding().then(|| ledger.height());
         let is_halted =
             self.watchdog.is_halted(deciding, ledger.pace_factor(), self.begun.elapsed());
-        let has_last_state = view.inventory.states.contains_key(&ledger.open_exchange());
+        let has_last_state = view.inventory.states.contains_key(&ledger.open_round());
         if !ledger.members().contains_key(&self.member) {
             NodePhase::Ejected
         } else if ledger.is_finished() && ledger.spans().is_empty() && has_last_state {
@@ -440,16 +438,16 @@ impl Reporter {
             RoundWait::Quorum { lacks_trainers, .. } => !lacks_trainers,
             wait => wait == RoundWait::History,
         };
-        let exchange = (is_due && phase == NodePhase::Training).then(|| ledger.open_exchange());
-        let measured = MeanRound::new(self.exchanges.make_contiguous());
+        let round = (is_due && phase == NodePhase::Training).then(|| ledger.open_round());
+        let measured = MeanRound::new(self.rounds.make_contiguous());
         let measured = measured.and_then(|mean| Duration::try_from_secs_f64(mean.seconds).ok());
-        let planned = Some(ledger.rules().exchange_ms).filter(|ms| *ms > 0);
+        let planned = Some(ledger.rules().round_ms).filter(|ms| *ms > 0);
         let usual = measured.max(planned.map(Duration::from_millis));
-        Some(self.watchdog.stall(exchange, usual, self.begun.elapsed())?.as_secs())
+        Some(self.watchdog.stall(round, usual, self.begun.elapsed())?.as_secs())
     }
 
     fn describe_model(&self, ledger: &Ledger) -> String {
-        let size = usize::from(ledger.growths().size(ledger.open_exchange()));
+        let size = usize::from(ledger.growths().size(ledger.open_round()));
         self.sizes.get(size).map_or_else(String::new, |dims| {
             let (parameters, context) = (dims.parameters() as f64, self.genesis.train.seq_len);
             let (parameters, Dims { layers, width, .. }) = (format_si(parameters, ""), dims);
@@ -479,4 +477,4 @@ fn seconds_since_1970(time: SystemTime) -> u64 {
 
 const OUTVOTED: &str = "an outlier among the members' updates";
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
-const SHOWN_EXCHANGES: usize = 256;
+const SHOWN_ROUNDS: usize = 256;

@@ -46,9 +46,9 @@ fn only_faults_are_unhealthy() {
 #[test]
 fn the_forecast_ignores_pauses_and_rounds_that_were_not_timed() {
     let mut status = example();
-    let last = status.exchanges[2].clone();
-    let pause = ExchangeStatus { seconds: 86_400.0, ..last.clone() };
-    status.exchanges.extend([pause, ExchangeStatus { seconds: 0.0, is_timed: false, ..last }]);
+    let last = status.rounds[2].clone();
+    let pause = RoundStatus { seconds: 86_400.0, ..last.clone() };
+    status.rounds.extend([pause, RoundStatus { seconds: 0.0, is_timed: false, ..last }]);
     assert_eq!(fact(&status, "progress").text(), "30.0% (27 k of 90 k tokens)");
     assert_eq!(fact(&status, "throughput").text(), "4.5 k tokens/s (2 s per round)");
     assert_eq!(fact(&status, "time left").text(), "14 s (round 3 of about 10)");

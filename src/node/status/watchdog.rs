@@ -10,7 +10,7 @@ use crate::crypto::PeerId;
 pub(super) struct Watchdog {
     /// The height after which a block is being decided, and since when.
     block: Option<(u64, Duration)>,
-    /// The exchange that should close, and since when.
+    /// The round that should close, and since when.
     round: Option<(u64, Duration)>,
     connected: BTreeSet<PeerId>,
     /// The height when a connection was last lost.
@@ -33,15 +33,15 @@ impl Watchdog {
         !self.connected.is_empty() && self.lost_at.is_none_or(|lost_at| height > lost_at + 1)
     }
 
-    /// For how long `exchange` has been expected to close, if that is far longer than `usual`.
+    /// For how long `round` has been expected to close, if that is far longer than `usual`.
     pub fn stall(
         &mut self,
-        exchange: Option<u64>,
+        round: Option<u64>,
         usual: Option<Duration>,
         now: Duration,
     ) -> Option<Duration> {
         let limit = usual.map_or(UNKNOWN_ROUND_TIMEOUT, |usual| usual.saturating_mul(STALL_ROUNDS));
-        Some(age(&mut self.round, exchange, now)).filter(|age| *age > limit.max(MIN_ROUND_TIMEOUT))
+        Some(age(&mut self.round, round, now)).filter(|age| *age > limit.max(MIN_ROUND_TIMEOUT))
     }
 }
 
@@ -64,10 +64,10 @@ mod tests {
     #[test]
     fn only_time_in_which_progress_is_due_counts() {
         let (mut watchdog, seconds) = (Watchdog::default(), Duration::from_secs);
-        let mut stall = |exchange, now| watchdog.stall(exchange, Some(seconds(100)), seconds(now));
+        let mut stall = |round, now| watchdog.stall(round, Some(seconds(100)), seconds(now));
         // The trainers are queued for a day in the middle of round 3.
         let found = [(Some(3), 0), (None, 10), (Some(3), 86_400), (Some(3), 86_900)];
-        assert!(found.into_iter().all(|(exchange, now)| stall(exchange, now).is_none()));
+        assert!(found.into_iter().all(|(round, now)| stall(round, now).is_none()));
         assert_eq!((stall(Some(3), 86_901), stall(Some(4), 86_902)), (Some(seconds(501)), None));
 
         let mut is_halted = |height, now| watchdog.is_halted(height, 1, seconds(now));

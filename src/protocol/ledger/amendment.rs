@@ -47,7 +47,7 @@ impl Ledger {
         self.governance.last.as_ref()
     }
 
-    /// The rules after the open exchange: with the accepted changes that wait for its close.
+    /// The rules after the open round: with the accepted changes that wait for its close.
     pub fn next_rules(&self) -> Rules {
         let mut rules = self.rules.clone();
         rules.amend(self.governance.scheduled.clone());
@@ -59,9 +59,9 @@ impl Ledger {
         self.mixture(self.governance.scheduled.sources.as_ref().unwrap_or(&self.rules.sources))
     }
 
-    /// The bundles of the genesis dataset, of [`Self::sources`], and of all known exchanges.
+    /// The bundles of the genesis dataset, of [`Self::sources`], and of all known rounds.
     pub fn datasets_in_use(&self) -> BTreeSet<BlobRef> {
-        let planned = self.exchanges.values().flat_map(|record| &record.plan.sources);
+        let planned = self.rounds.values().flat_map(|record| &record.plan.sources);
         planned.chain(self.sources()).chain(&self.rules.data).map(|source| source.bundle).collect()
     }
 
@@ -96,8 +96,8 @@ impl Ledger {
             rules.byzantine_fraction = byzantine_fraction.or(rules.byzantine_fraction);
             rules.check().map_err(RefusalReason::Rules)?;
         }
-        if let Some(exchange) = rollback.filter(|it| !self.restore_points().contains_key(it)) {
-            return Err(RefusalReason::NoRestorePoint { exchange });
+        if let Some(round) = rollback.filter(|it| !self.restore_points().contains_key(it)) {
+            return Err(RefusalReason::NoRestorePoint { round });
         }
         if let Some(id) = remove {
             let id = &self.current_key(id)?;
@@ -218,8 +218,8 @@ impl Ledger {
         }
         let earlier = std::mem::take(&mut self.governance.scheduled);
         self.governance.scheduled = amendment.training.clone().or(earlier);
-        if let Some(exchange) = amendment.rollback {
-            self.roll_back(exchange, events);
+        if let Some(round) = amendment.rollback {
+            self.roll_back(round, events);
         }
         self.governance.last = Some(amendment);
     }

@@ -15,8 +15,8 @@ use crate::protocol::{
 pub struct Conviction {
     /// The convicted member.
     pub member: PeerId,
-    /// The exchange that it concerns, or for a double vote the one that was open.
-    pub exchange: u64,
+    /// The round that it concerns, or for a double vote the one that was open.
+    pub round: u64,
     /// The offence.
     pub offence: Offence,
     /// The fraud proof that has convicted it, if one has.
@@ -24,8 +24,8 @@ pub struct Conviction {
 }
 
 impl Conviction {
-    pub(super) fn new(member: PeerId, exchange: u64, offence: Offence) -> Self {
-        Self { member, exchange, offence, proof: None }
+    pub(super) fn new(member: PeerId, round: u64, offence: Offence) -> Self {
+        Self { member, round, offence, proof: None }
     }
 }
 
@@ -38,9 +38,9 @@ impl Ledger {
         &self.convictions
     }
 
-    /// What a span's author has claimed for one of its exchanges.
-    fn claim(&self, span: &SpanId, exchange: u64) -> Option<&WorkResult> {
-        Some(&self.closed(exchange)?.update_from(&span.author)?.receipt.result)
+    /// What a span's author has claimed for one of its rounds.
+    fn claim(&self, span: &SpanId, round: u64) -> Option<&WorkResult> {
+        Some(&self.closed(round)?.update_from(&span.author)?.receipt.result)
     }
 
     pub(super) fn examine_testimony(
@@ -62,10 +62,10 @@ impl Ledger {
         }
         let result = match finding {
             AuditFinding::Correct => self.claim(span, record.end.saturating_sub(1)),
-            AuditFinding::Differs { exchange, result } => {
+            AuditFinding::Differs { round, result } => {
                 let id = DisputeId { span: *span, challenger: *id };
-                self.examine_challenge(member, &id, *exchange, result)?;
-                (span.first..record.end).contains(exchange).then_some(result)
+                self.examine_challenge(member, &id, *round, result)?;
+                (span.first..record.end).contains(round).then_some(result)
             }
         };
         let key = result.ok_or(RefusalReason::NoDifference)?.execution_key;
@@ -79,7 +79,7 @@ impl Ledger {
         &self,
         member: &MemberRecord,
         id: &DisputeId,
-        exchange: u64,
+        round: u64,
         result: &WorkResult,
     ) -> Result<(), RefusalReason> {
         let span = &id.span;
@@ -93,13 +93,13 @@ impl Ledger {
         if result.execution_key.is_some() && !self.has_room_for_dispute(member.seat) {
             return Err(RefusalReason::TooManyDisputes);
         }
-        let closed = self.closed(exchange).ok_or(RefusalReason::NoDifference)?;
+        let closed = self.closed(round).ok_or(RefusalReason::NoDifference)?;
         self.examine_result(&span.author, &closed.plan, result)?;
-        if self.claim(span, exchange).is_none_or(|claim| claim == result) {
+        if self.claim(span, round).is_none_or(|claim| claim == result) {
             return Err(RefusalReason::NoDifference);
         }
         // Until then the difference may be due to a wrong outer state, which is not slashed.
-        match self.has_agreed_states(span.first, exchange.saturating_add(1)) {
+        match self.has_agreed_states(span.first, round.saturating_add(1)) {
             true => Ok(()),
             false => Err(RefusalReason::StateNotAgreed),
         }
@@ -115,15 +115,15 @@ impl Ledger {
         let (span, lapses_at) = (testimony.span, self.deadline(Window::Audit));
         let Some(record) = self.spans.get_mut(&span) else { return };
         record.findings.insert(seat, testimony.finding.clone());
-        if let AuditFinding::Differs { exchange, .. } = testimony.finding {
+        if let AuditFinding::Differs { round, .. } = testimony.finding {
             if record.awaits_vote() {
                 // The other auditors get a full window to decide. Then the draws expire: the
                 // coalition may be most of them, and would tie up the others' draws forever.
                 record.draws.entry(seat).and_modify(|draw| draw.until = lapses_at);
             } else {
-                self.open_dispute(DisputeId { span, challenger: auditor }, seat, exchange);
+                self.open_dispute(DisputeId { span, challenger: auditor }, seat, round);
             }
-            return events.push(LedgerEvent::SpanChallenged { span, auditor, exchange });
+            return events.push(LedgerEvent::SpanChallenged { span, auditor, round });
         }
         events.push(LedgerEvent::SpanAttested { span, auditor });
         if record.draws.remove(&seat).is_some_and(|draw| !draw.is_bought) {
@@ -143,14 +143,13 @@ impl Ledger {
         // All are decided before any is applied, so their order cannot matter.
         for (id, (verdict, seats)) in verdicts.collect::<Vec<_>>() {
             let Some(span) = self.spans.get(&id).cloned() else { continue };
-            let AuditFinding::Differs { exchange, result } = verdict else {
+            let AuditFinding::Differs { round, result } = verdict else {
                 self.spans.remove(&id);
                 events.push(LedgerEvent::SpanAcquitted { span: id });
                 self.pay_span(&id, &span, events);
                 continue;
             };
-            let conviction =
-                Conviction::new(id.author, exchange, self.offence(&id, exchange, &result));
+            let conviction = Conviction::new(id.author, round, self.offence(&id, round, &result));
             self.keep_snapshot_before_fraud(id.first);
             self.slash(conviction, &Winners { seats, cost: 0 }, events);
         }
@@ -170,10 +169,10 @@ impl Ledger {
         })
     }
 
-    /// The author's offence, if a challenger's `result` for an exchange is the true one.
-    pub(super) fn offence(&self, span: &SpanId, exchange: u64, result: &WorkResult) -> Offence {
+    /// The author's offence, if a challenger's `result` for a round is the true one.
+    pub(super) fn offence(&self, span: &SpanId, round: u64, result: &WorkResult) -> Offence {
         let is_trained = self
-            .claim(span, exchange)
+            .claim(span, round)
             .is_some_and(|claim| *claim == WorkResult { update: claim.update, ..result.clone() });
         if is_trained { Offence::FalseUpdate } else { Offence::FalseTraining }
     }

@@ -9,7 +9,7 @@ use super::pay::Winners;
 use super::{Conviction, Ledger, LedgerEvent, RefusalReason, SpanRecord};
 use crate::crypto::PeerSignature;
 use crate::protocol::{
-    Action, AuditFinding, BlobRef, ClaimedExchange, DisputeId, DisputeRecord, Move, MoveError,
+    Action, AuditFinding, BlobRef, ClaimedRound, DisputeId, DisputeRecord, Move, MoveError,
     Offence, Party, SpanId, Transcript,
 };
 
@@ -42,15 +42,15 @@ impl Ledger {
     /// The claim and the moves of an open dispute.
     pub fn transcript(&self, id: &DisputeId) -> Option<Transcript> {
         let dispute = self.dispute(id)?;
-        Some(dispute.transcript(self.claimed_exchanges(&id.span, dispute.exchange)?))
+        Some(dispute.transcript(self.claimed_rounds(&id.span, dispute.round)?))
     }
 
-    fn claimed_exchanges(&self, span: &SpanId, last: u64) -> Option<Vec<ClaimedExchange>> {
-        let claimed = |exchange| {
-            let closed = self.closed(exchange)?;
+    fn claimed_rounds(&self, span: &SpanId, last: u64) -> Option<Vec<ClaimedRound>> {
+        let claimed = |round| {
+            let closed = self.closed(round)?;
             let update = closed.update_from(&span.author)?;
             let (plan, receipt) = (closed.plan.clone(), update.receipt.clone());
-            Some(ClaimedExchange { plan, data: update.data, receipt })
+            Some(ClaimedRound { plan, data: update.data, receipt })
         };
         (span.first..=last).map(claimed).collect()
     }
@@ -92,11 +92,11 @@ impl Ledger {
         own < MAX_CHALLENGES && self.disputes().count() < most
     }
 
-    pub(super) fn open_dispute(&mut self, id: DisputeId, seat: u32, exchange: u64) {
-        let exchanges = self.claimed_exchanges(&id.span, exchange);
+    pub(super) fn open_dispute(&mut self, id: DisputeId, seat: u32, round: u64) {
+        let rounds = self.claimed_rounds(&id.span, round);
         let sequence = self.disputes().map(|it| it.sequence.saturating_add(1)).max().unwrap_or(0);
-        if let Some((span, exchanges)) = self.spans.get_mut(&id.span).zip(exchanges) {
-            span.disputes.insert(seat, DisputeRecord::new(id, sequence, exchanges));
+        if let Some((span, rounds)) = self.spans.get_mut(&id.span).zip(rounds) {
+            span.disputes.insert(seat, DisputeRecord::new(id, sequence, rounds));
         }
     }
 
@@ -155,10 +155,9 @@ impl Ledger {
     ) -> Option<()> {
         let span = self.spans.get(&id.span)?;
         let finding = span.findings.get(&self.party_seat(&id, Party::Challenger)?)?;
-        let AuditFinding::Differs { exchange, result } = finding else { return None };
-        let (member, offence) =
-            (self.seated(span.seat)?.0, self.offence(&id.span, *exchange, result));
-        let conviction = Conviction { member, exchange: *exchange, offence, proof: Some(proof) };
+        let AuditFinding::Differs { round, result } = finding else { return None };
+        let (member, offence) = (self.seated(span.seat)?.0, self.offence(&id.span, *round, result));
+        let conviction = Conviction { member, round: *round, offence, proof: Some(proof) };
         // All challengers share, or the author would let an accomplice finish first.
         let winners = Winners { seats: span.disputes.keys().copied().collect(), cost: span.worth };
         // The last validator cannot be slashed, so its span may outlive the conviction.

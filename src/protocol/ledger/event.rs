@@ -9,22 +9,22 @@ use crate::protocol::{BlobRef, DisputeId, Party, SpanId};
 pub enum LedgerEvent {
     /// A member has published an update.
     ReceiptAdded {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
         /// The update's author.
         member: PeerId,
     },
-    /// The updates of an exchange are fixed, and with them the next outer state.
-    ExchangeClosed {
-        /// The exchange.
-        exchange: u64,
+    /// The updates of a round are fixed, and with them the next outer state.
+    RoundClosed {
+        /// The round.
+        round: u64,
     },
     /// The run has used its token budget.
     Finished,
     /// A member has trained from an outer state other than the agreed one.
     OuterStateDiffers {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
         /// The member.
         member: PeerId,
     },
@@ -48,8 +48,8 @@ pub enum LedgerEvent {
         span: SpanId,
         /// The auditor.
         auditor: PeerId,
-        /// The first exchange that differs.
-        exchange: u64,
+        /// The first round that differs.
+        round: u64,
     },
     /// A party has answered or selected.
     DisputeMoved {
@@ -124,17 +124,17 @@ pub enum LedgerEvent {
         /// Their version.
         version: u32,
     },
-    /// Enough members can train a larger model. It will grow after this exchange.
+    /// Enough members can train a larger model. It will grow after this round.
     GrowthAgreed {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
         /// The number of the size.
         size: u8,
     },
-    /// The model has grown after this exchange.
+    /// The model has grown after this round.
     ModelGrown {
-        /// The exchange.
-        exchange: u64,
+        /// The round.
+        round: u64,
         /// Its new size index.
         size: u8,
     },
@@ -149,14 +149,14 @@ pub enum LedgerEvent {
     Amended {
         /// Its ID.
         id: Hash,
-        /// The first exchange whose plan follows it.
+        /// The first round whose plan follows it.
         from: u64,
     },
-    /// The open exchange was cancelled, and the next one starts from an earlier outer state.
+    /// The open round was cancelled, and the next one starts from an earlier outer state.
     RolledBack {
-        /// The cancelled exchange.
+        /// The cancelled round.
         cancelled: u64,
-        /// The exchange before which the federation had that state.
+        /// The round before which the federation had that state.
         to: u64,
     },
     /// A member's reward was paid to its owner.

@@ -19,7 +19,7 @@ impl Ledger {
                 break;
             }
         }
-        self.close_exchange(events);
+        self.close_round(events);
         self.release_funds(events);
         self.pause_queued_disputes();
         self.prune_history();
@@ -78,7 +78,7 @@ impl Ledger {
     }
 
     /// Removes a member with its statements and spans. Returns its record, and its funds in escrow
-    /// or unbonding. Its updates in closed exchanges stay.
+    /// or unbonding. Its updates in closed rounds stay.
     pub(super) fn remove_member(&mut self, id: &PeerId) -> Option<(MemberRecord, u64)> {
         let member = self.members.remove(id)?;
         let seat = member.seat;
@@ -89,7 +89,7 @@ impl Ledger {
         }
         self.pending.late.remove(&seat);
         self.pending.traffic.remove(&seat);
-        self.exchanges.values_mut().for_each(|exchange| exchange.forget(seat));
+        self.rounds.values_mut().for_each(|round| round.forget(seat));
         Window::ALL.into_iter().for_each(|window| _ = self.clock_mut(window).ticked.remove(&seat));
         let unlocking = member.unlocking.map_or(0, |unlocking| unlocking.amount);
         let own = self.spans.extract_if(.., |_, span| span.seat == seat);

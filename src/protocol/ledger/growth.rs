@@ -4,21 +4,21 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::pay::share;
 use super::{Ledger, LedgerEvent};
-use crate::protocol::{ByzantineFraction, ClosedExchange, Receipt};
+use crate::protocol::{ByzantineFraction, ClosedRound, Receipt};
 
 /// How the model has grown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct ModelGrowths {
-    /// The exchanges after which the model grows, ascending. The last may still be open.
-    pub exchanges: Vec<u64>,
+    /// The rounds after which the model grows, ascending. The last may still be open.
+    pub rounds: Vec<u64>,
     /// Consecutive rounds that have shown that enough members can train the next size.
     pub ready_rounds: u64,
 }
 
 impl ModelGrowths {
-    /// The model's size in an exchange: the number of earlier growths.
-    pub fn size(&self, exchange: u64) -> u8 {
-        let earlier = self.exchanges.iter().filter(|growth| **growth < exchange);
+    /// The model's size in a round: the number of earlier growths.
+    pub fn size(&self, round: u64) -> u8 {
+        let earlier = self.rounds.iter().filter(|growth| **growth < round);
         u8::try_from(earlier.count()).unwrap_or(u8::MAX)
     }
 }
@@ -50,16 +50,12 @@ impl Ledger {
         possible.find(|&to| self.scale_work(receipt.batches.into(), size, to) > 0).unwrap_or(0)
     }
 
-    /// Decides after a close whether the model grows after the exchange that is now open.
-    pub(super) fn consider_growth(
-        &mut self,
-        closed: &ClosedExchange,
-        events: &mut Vec<LedgerEvent>,
-    ) {
-        let (exchange, size) = (closed.plan.exchange, closed.plan.size.saturating_add(1));
+    /// Decides after a close whether the model grows after the round that is now open.
+    pub(super) fn consider_growth(&mut self, closed: &ClosedRound, events: &mut Vec<LedgerEvent>) {
+        let (round, size) = (closed.plan.round, closed.plan.size.saturating_add(1));
         if closed.grows {
             // The evidence starts over with each size.
-            return events.push(LedgerEvent::ModelGrown { exchange, size });
+            return events.push(LedgerEvent::ModelGrown { round, size });
         }
         let ready = self.stake_where(|_, member| member.trainer.shown_size >= size);
         // An f that is not fixed can still rise to a third.
@@ -73,10 +69,10 @@ impl Ledger {
             && self.growths.ready_rounds >= rules.rounds
             && self.progress.batches < rules.last_batches
         {
-            let exchange = self.progress.open;
-            self.growths.exchanges.push(exchange);
+            let round = self.progress.open;
+            self.growths.rounds.push(round);
             self.growths.ready_rounds = 0;
-            events.push(LedgerEvent::GrowthAgreed { exchange, size });
+            events.push(LedgerEvent::GrowthAgreed { round, size });
         }
     }
 }

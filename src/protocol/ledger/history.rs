@@ -1,4 +1,4 @@
-//! The exchanges that the ledger knows: their plans and data assignments, the agreed outer states
+//! The rounds that the ledger knows: their plans and data assignments, the agreed outer states
 //! and snapshots, and how long each is kept.
 
 use std::collections::BTreeMap;
@@ -9,22 +9,20 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use super::member::ValueVotes;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, RestorePoint, SpanPhase};
 use crate::crypto::{Hash, PeerId};
-use crate::protocol::{
-    BlobRef, ClosedExchange, DataShare, ExchangePlan, SchedulePosition, WorkResult,
-};
+use crate::protocol::{BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, WorkResult};
 
-/// A closed exchange, the open one, or the one after it.
+/// A closed round, the open one, or the one after it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct ExchangeRecord {
+pub struct RoundRecord {
     /// Its parameters.
-    pub plan: ExchangePlan,
+    pub plan: RoundPlan,
     /// Its outcome, once it has closed.
-    pub closed: Option<ClosedExchange>,
+    pub closed: Option<ClosedRound>,
     /// Whether a rollback has cancelled it. It then never closes.
     pub is_cancelled: bool,
     /// The batches that had counted when it opened.
     pub(super) counted_before: u64,
-    /// The loader steps that earlier exchanges have used.
+    /// The loader steps that earlier rounds have used.
     first_batch: u64,
     /// The assigned batches per step, by seat, until it closes.
     batches: BTreeMap<u32, u16>,
@@ -38,8 +36,8 @@ pub struct ExchangeRecord {
     height: u64,
 }
 
-impl ExchangeRecord {
-    /// The hash of the outer state before the exchange, if it is agreed.
+impl RoundRecord {
+    /// The hash of the outer state before the round, if it is agreed.
     pub fn agreed_state(&self) -> Option<Hash> {
         self.state.agreed
     }
@@ -55,7 +53,7 @@ impl ExchangeRecord {
         }
     }
 
-    pub(super) fn close(&mut self, closed: ClosedExchange) {
+    pub(super) fn close(&mut self, closed: ClosedRound) {
         (self.closed, self.batches) = (Some(closed), BTreeMap::new());
     }
 
@@ -74,27 +72,27 @@ impl ExchangeRecord {
 }
 
 impl Ledger {
-    /// The known exchanges: recent ones, those that audits pin, the open one and the next.
-    pub fn exchanges(&self) -> &BTreeMap<u64, ExchangeRecord> {
-        &self.exchanges
+    /// The known rounds: recent ones, those that audits pin, the open one and the next.
+    pub fn rounds(&self) -> &BTreeMap<u64, RoundRecord> {
+        &self.rounds
     }
 
-    /// The record of a closed exchange, while the ledger knows it.
-    pub fn closed(&self, exchange: u64) -> Option<&ClosedExchange> {
-        self.exchanges.get(&exchange)?.closed.as_ref()
+    /// The record of a closed round, while the ledger knows it.
+    pub fn closed(&self, round: u64) -> Option<&ClosedRound> {
+        self.rounds.get(&round)?.closed.as_ref()
     }
 
-    /// The hash of the outer state before an exchange, if it is known and agreed.
-    pub fn agreed_state(&self, exchange: u64) -> Option<Hash> {
-        self.exchanges.get(&exchange)?.agreed_state()
+    /// The hash of the outer state before a round, if it is known and agreed.
+    pub fn agreed_state(&self, round: u64) -> Option<Hash> {
+        self.rounds.get(&round)?.agreed_state()
     }
 
-    /// A member's data in the open or the next exchange, unless it is leaving.
+    /// A member's data in the open or the next round, unless it is leaving.
     ///
     /// One that has joined since the plan was fixed shares one slot with another member. Its stake
-    /// already raises the quorum, so without data the exchange might never close.
-    pub fn data_share(&self, exchange: u64, member: &MemberRecord) -> Option<DataShare> {
-        let record = self.exchanges.get(&exchange).filter(|it| it.closed.is_none())?;
+    /// already raises the quorum, so without data the round might never close.
+    pub fn data_share(&self, round: u64, member: &MemberRecord) -> Option<DataShare> {
+        let record = self.rounds.get(&round).filter(|it| it.closed.is_none())?;
         let own = record.batches.get(&member.seat).filter(|_| record.height >= member.key_height);
         let slots = record.slots.max(1);
         let slot = match own {
@@ -110,42 +108,42 @@ impl Ledger {
         })
     }
 
-    /// Whether a member has got its key since the open exchange opened.
+    /// Whether a member has got its key since the open round opened.
     pub(super) fn has_new_key(&self, member: &MemberRecord) -> bool {
-        let next = self.exchanges.get(&self.progress.open.saturating_add(1));
+        let next = self.rounds.get(&self.progress.open.saturating_add(1));
         next.is_some_and(|next| next.height < member.key_height)
     }
 
-    /// Whether a rollback has cancelled this exchange, as far as the ledger still knows.
-    pub fn is_cancelled(&self, exchange: u64) -> bool {
-        self.exchanges.get(&exchange).is_some_and(|record| record.is_cancelled)
+    /// Whether a rollback has cancelled this round, as far as the ledger still knows.
+    pub fn is_cancelled(&self, round: u64) -> bool {
+        self.rounds.get(&round).is_some_and(|record| record.is_cancelled)
     }
 
-    /// Whether nodes write a snapshot of the outer state before this exchange.
-    pub fn is_snapshot_due(&self, exchange: u64) -> bool {
-        let is_last = self.is_finished() && exchange == self.progress.open;
+    /// Whether nodes write a snapshot of the outer state before this round.
+    pub fn is_snapshot_due(&self, round: u64) -> bool {
+        let is_last = self.is_finished() && round == self.progress.open;
         // It names the last states before the rollback, which their audits need.
-        let is_last = is_last || self.is_cancelled(exchange);
-        exchange > 0 && (is_last || exchange.is_multiple_of(self.rules.snapshot_exchanges))
+        let is_last = is_last || self.is_cancelled(round);
+        round > 0 && (is_last || round.is_multiple_of(self.rules.snapshot_rounds))
     }
 
-    /// The newest agreed snapshot at or before an exchange. 0 stands for the initial state, which
+    /// The newest agreed snapshot at or before a round. 0 stands for the initial state, which
     /// everyone derives from the genesis file.
-    pub fn snapshot_before(&self, exchange: u64) -> u64 {
-        let mut earlier = self.exchanges.range(..=exchange).rev();
+    pub fn snapshot_before(&self, round: u64) -> u64 {
+        let mut earlier = self.rounds.range(..=round).rev();
         earlier.find(|(_, record)| record.snapshot.agreed.is_some()).map_or(0, |(n, _)| *n)
     }
 
     /// The newest snapshot on which more than two thirds of all stake have voted, or 0.
     pub(super) fn confirmed_snapshot(&self) -> u64 {
-        let is_confirmed = |record: &ExchangeRecord| {
+        let is_confirmed = |record: &RoundRecord| {
             record.snapshot.agreed.is_some()
                 && self.is_decided(|_, member| record.snapshot.has_voted(member.seat))
         };
-        self.exchanges.iter().rfind(|(_, record)| is_confirmed(record)).map_or(0, |(n, _)| *n)
+        self.rounds.iter().rfind(|(_, record)| is_confirmed(record)).map_or(0, |(n, _)| *n)
     }
 
-    /// The oldest exchange that every node keeps: two snapshots back, so that a download of the
+    /// The oldest round that every node keeps: two snapshots back, so that a download of the
     /// older one can finish, and far enough to replay every span that can still be drawn.
     pub fn history_start(&self) -> u64 {
         let newest = self.snapshot_before(self.progress.open);
@@ -154,36 +152,35 @@ impl Ledger {
         self.snapshot_before(oldest.min(newest.saturating_sub(1)))
     }
 
-    /// The exchanges that a replay of the exchanges `first..end` needs.
+    /// The rounds that a replay of the rounds `first..end` needs.
     pub fn replay_range(&self, first: u64, end: u64) -> Range<u64> {
         self.snapshot_before(first)..end
     }
 
-    /// Whether closing another exchange would exceed the bound on every node's history.
+    /// Whether closing another round would exceed the bound on every node's history.
     pub fn is_history_full(&self) -> bool {
         self.progress.open.saturating_sub(self.history_start()) >= self.rules.max_history()
     }
 
-    /// Fixes the parameters of an exchange, expecting `batches_per_step` in it and the one before.
-    pub(super) fn plan_exchange(&mut self, number: u64, batches_per_step: u64) {
-        let before = number.checked_sub(1).and_then(|before| self.exchanges.get(&before));
+    /// Fixes the parameters of a round, expecting `batches_per_step` in it and the one before.
+    pub(super) fn plan_round(&mut self, number: u64, batches_per_step: u64) {
+        let before = number.checked_sub(1).and_then(|before| self.rounds.get(&before));
         let first_batch = before.map_or(0, |before| {
             before.first_batch.saturating_add(before.slots.saturating_mul(before.plan.steps))
         });
         let batches_before = match before.filter(|before| !before.is_cancelled) {
-            Some(ExchangeRecord { plan, .. }) => {
+            Some(RoundRecord { plan, .. }) => {
                 let estimate = batches_per_step.saturating_mul(plan.steps);
                 self.progress.batches.saturating_add(estimate).max(plan.schedule.batches_before)
             }
             None => self.progress.batches,
         };
-        let (rules, next) = (&self.rules, number.saturating_add(1));
+        let rules = &self.rules;
         let (total_batches, lr) = (rules.total_batches, rules.lr);
-        let plan = ExchangePlan {
-            exchange: number,
+        let plan = RoundPlan {
+            round: number,
             first_step: before.map_or(0, |it| it.plan.first_step.saturating_add(it.plan.steps)),
-            steps: rules.first_step(next).saturating_sub(rules.first_step(number)),
-            round_steps: rules.inner_steps,
+            steps: rules.inner_steps,
             size: self.growths.size(number),
             schedule: SchedulePosition { batches_before, batches_per_step, total_batches, lr },
             sources: rules.sources.clone(),
@@ -191,7 +188,7 @@ impl Ledger {
         let members = self.members.iter().filter(|(_, member)| !member.is_leaving());
         let batches: BTreeMap<_, _> =
             members.map(|(id, m)| (m.seat, self.assign_batches(id, m, plan.size))).collect();
-        let record = ExchangeRecord {
+        let record = RoundRecord {
             plan,
             closed: None,
             is_cancelled: false,
@@ -203,7 +200,7 @@ impl Ledger {
             snapshot: ValueVotes::new(None),
             height: self.height,
         };
-        self.exchanges.insert(number, record);
+        self.rounds.insert(number, record);
     }
 
     /// What a member has asked for, up to what it has shown and what others could replay in time.
@@ -225,11 +222,11 @@ impl Ledger {
         self.honest_level(others).unwrap_or(self.rules.max_batches)
     }
 
-    /// Checks the form of what a receipt or a challenge claims for a member's exchange.
+    /// Checks the form of what a receipt or a challenge claims for a member's round.
     pub(super) fn examine_result(
         &self,
         author: &PeerId,
-        plan: &ExchangePlan,
+        plan: &RoundPlan,
         result: &WorkResult,
     ) -> Result<(), RefusalReason> {
         let (bytes, max) = (result.update.size_bytes, self.max_update_bytes(plan.size));
@@ -246,14 +243,14 @@ impl Ledger {
     pub(super) fn examine_snapshot(
         &self,
         seat: u32,
-        exchange: u64,
+        round: u64,
         states: &[Hash],
     ) -> Result<(), RefusalReason> {
         let (open, start) = (self.progress.open, self.history_start());
-        RefusalReason::unless_current("exchange", exchange, exchange.clamp(start, open))?;
-        let is_possible = self.is_snapshot_due(exchange)
-            && (1..=self.rules.snapshot_exchanges.min(exchange)).contains(&(states.len() as u64));
-        match self.exchanges.get(&exchange).filter(|_| is_possible) {
+        RefusalReason::unless_current("round", round, round.clamp(start, open))?;
+        let is_possible = self.is_snapshot_due(round)
+            && (1..=self.rules.snapshot_rounds.min(round)).contains(&(states.len() as u64));
+        match self.rounds.get(&round).filter(|_| is_possible) {
             Some(record) if record.snapshot.has_voted(seat) => Err(RefusalReason::Repeated),
             Some(_) => Ok(()),
             None => Err(RefusalReason::Snapshot),
@@ -263,29 +260,29 @@ impl Ledger {
     pub(super) fn record_snapshot(
         &mut self,
         seat: u32,
-        exchange: u64,
+        round: u64,
         blob: BlobRef,
         states: &[Hash],
         events: &mut Vec<LedgerEvent>,
     ) {
-        for (number, hash) in (0..=exchange).rev().zip(states.iter().rev()) {
-            self.exchanges.entry(number).and_modify(|record| record.name_state(seat, *hash));
+        for (number, hash) in (0..=round).rev().zip(states.iter().rev()) {
+            self.rounds.entry(number).and_modify(|record| record.name_state(seat, *hash));
         }
-        let Some(record) = self.exchanges.get_mut(&exchange) else { return };
+        let Some(record) = self.rounds.get_mut(&round) else { return };
         record.snapshot.vote(seat, blob);
         if record.snapshot.agreed == Some(blob) {
-            self.pay_for_snapshot(seat, exchange, events);
+            self.pay_for_snapshot(seat, round, events);
         }
     }
 
     /// Marks the states and snapshots that more than a third of all stake have now named.
     pub(super) fn agree_on_states(&mut self, events: &mut Vec<LedgerEvent>) {
-        let winners = self.exchanges.iter().filter_map(|(number, record)| {
+        let winners = self.rounds.iter().filter_map(|(number, record)| {
             let won = (record.state.winner(self), record.snapshot.winner(self));
             (won != (None, None)).then_some((*number, won))
         });
         for (number, (state, snapshot)) in winners.collect::<Vec<_>>() {
-            let Some(record) = self.exchanges.get_mut(&number) else { continue };
+            let Some(record) = self.rounds.get_mut(&number) else { continue };
             record.snapshot.agreed = record.snapshot.agreed.or(snapshot);
             let voters = snapshot.and_then(|blob| record.snapshot.votes.get(&blob)).cloned();
             if let Some(hash) = state {
@@ -299,28 +296,28 @@ impl Ledger {
     }
 
     /// Drops pending receipts that started from another state, so that their authors can replace
-    /// them. If the exchange has closed already, their spans are void.
-    fn exclude_wrong_states(&mut self, exchange: u64, agreed: Hash, events: &mut Vec<LedgerEvent>) {
+    /// them. If the round has closed already, their spans are void.
+    fn exclude_wrong_states(&mut self, round: u64, agreed: Hash, events: &mut Vec<LedgerEvent>) {
         let mut wrong = Vec::new();
-        if exchange == self.progress.open {
+        if round == self.progress.open {
             let updates = &mut self.pending.updates;
             let dropped = updates.extract_if(.., |_, update| update.receipt.outer_state != agreed);
             wrong.extend(dropped.map(|(member, _)| member));
-        } else if let Some(closed) = self.closed(exchange) {
+        } else if let Some(closed) = self.closed(round) {
             let updates = closed.updates.iter().filter(|it| it.receipt.outer_state != agreed);
             wrong.extend(updates.map(|update| update.member));
-            wrong.iter().for_each(|author| self.void_span(author, exchange, events));
+            wrong.iter().for_each(|author| self.void_span(author, round, events));
         }
-        let differs = |member| LedgerEvent::OuterStateDiffers { exchange, member };
+        let differs = |member| LedgerEvent::OuterStateDiffers { round, member };
         events.extend(wrong.into_iter().map(differs));
     }
 
-    /// Forgets the exchanges that are neither recent nor pinned by an audit.
+    /// Forgets the rounds that are neither recent nor pinned by an audit.
     pub(super) fn prune_history(&mut self) {
         let start = self.history_start();
         let drawn = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Drawn);
         let pinned: Vec<_> =
             drawn.map(|(id, span)| self.replay_range(id.first, span.end)).collect();
-        self.exchanges.retain(|n, _| *n >= start || pinned.iter().any(|range| range.contains(n)));
+        self.rounds.retain(|n, _| *n >= start || pinned.iter().any(|range| range.contains(n)));
     }
 }

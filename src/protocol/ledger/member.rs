@@ -53,7 +53,7 @@ pub struct MemberRecord {
     pub seat: u32,
     /// Its trainer.
     pub trainer: TrainerRecord,
-    /// Its updates are refused before this exchange, because it is suspended.
+    /// Its updates are refused before this round, because it is suspended.
     pub counts_from: u64,
     /// The amendment that it backs.
     pub proposes: Option<Box<Amendment>>,
@@ -78,7 +78,7 @@ pub struct MemberRecord {
 /// What the ledger knows of a member's trainer.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct TrainerRecord {
-    /// Whether it has announced itself, and has not missed an exchange since.
+    /// Whether it has announced itself, and has not missed a round since.
     pub is_running: bool,
     /// The sequence number of its next announcement.
     pub sequence: u64,
@@ -92,9 +92,9 @@ pub struct TrainerRecord {
     pub allowed_batches: u16,
     /// The largest model size that it can train, judging by its last accepted update.
     pub shown_size: u8,
-    /// Exchanges that waited for it in vain, less those that it has delivered since.
+    /// Rounds that waited for it in vain, less those that it has delivered since.
     pub(super) misses: u32,
-    /// No exchange before this one waits for it.
+    /// No round before this one waits for it.
     pub(super) awaited_from: u64,
 }
 
@@ -103,7 +103,7 @@ pub struct TrainerRecord {
 pub struct Unlocking {
     /// In atoms.
     pub amount: u64,
-    /// They wait for the spans that began up to this exchange.
+    /// They wait for the spans that began up to this round.
     pub after: u64,
 }
 

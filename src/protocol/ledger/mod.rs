@@ -1,11 +1,11 @@
-//! The replicated state machine: the members, their funds, and the outcome of every exchange.
+//! The replicated state machine: the members, their funds, and the outcome of every round.
 //!
 //! [`Ledger::apply`] returns the state after a block, or the reason for rejecting it. It is
 //! deterministic and only tallies what members state. `docs/protocol/LEDGER.md` is its
 //! specification.
 //!
 //! * `statement`: transaction validation and effects. `finish`: the end of a block, and membership.
-//! * `exchange`: the open exchange. `history`: plans, agreed states, snapshots and pruning.
+//! * `round`: the open round. `history`: plans, agreed states, snapshots and pruning.
 //! * `span`: spans and draws. `clock`: their windows. `audit`: attestations and challenges.
 //! * `dispute`: bisection games, verdicts on their fraud proofs, and defaults.
 //! * `account`: balances and supply. `payment`: transfers and deposits. `pay`: rewards, slashing.
@@ -22,7 +22,6 @@ mod audit;
 mod clock;
 mod dispute;
 mod event;
-mod exchange;
 mod finish;
 mod growth;
 mod history;
@@ -33,6 +32,7 @@ mod probation;
 mod refusal;
 mod rollback;
 mod root;
+mod round;
 mod scale;
 mod snapshot;
 mod span;
@@ -50,14 +50,14 @@ pub use audit::Conviction;
 pub use clock::Window;
 pub use dispute::{MAX_CHALLENGES, MAX_DISPUTES, SHARED_DISPUTES};
 pub use event::LedgerEvent;
-pub use exchange::{MissingPart, PendingUpdate};
 pub use growth::ModelGrowths;
-pub use history::ExchangeRecord;
+pub use history::RoundRecord;
 pub use member::{MemberRecord, MemberStanding};
 pub use pay::PayReason;
 pub use probation::NewcomerLimit;
 pub use refusal::{Refusal, RefusalReason};
 pub use rollback::RestorePoint;
+pub use round::{MissingPart, PendingUpdate};
 pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
 pub use span::{DrawRecord, MAX_OPEN_DRAWS, SpanPhase, SpanRecord};
 pub use upgrade::{RULES_VERSION, RulesUpgrade, UPGRADE_NOTICE};
@@ -70,9 +70,9 @@ use super::{
 };
 use crate::crypto::{Hash, MerkleMap, PeerId};
 use clock::Clock;
-use exchange::OpenExchange;
 use payment::PaymentTotal;
 use rollback::Governance;
+use round::OpenRound;
 
 /// The state that all members share, after a block.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -83,8 +83,8 @@ pub struct Ledger {
     last_block: Hash,
     progress: Progress,
     members: BTreeMap<PeerId, MemberRecord>,
-    exchanges: BTreeMap<u64, ExchangeRecord>,
-    pending: OpenExchange,
+    rounds: BTreeMap<u64, RoundRecord>,
+    pending: OpenRound,
     spans: BTreeMap<SpanId, SpanRecord>,
     /// Of the draw window and of the audit window.
     clocks: (Clock, Clock),
@@ -119,7 +119,7 @@ impl Ledger {
     pub fn new(rules: &Rules) -> Self {
         let members = rules.members.iter().zip(0..).map(|(member, seat)| {
             let mut record = MemberRecord::new(rules, *member, seat, 0);
-            // The first exchange waits for all founders.
+            // The first round waits for all founders.
             (record.standing, record.trainer.is_running) = (MemberStanding::Validator, true);
             (member.id, record)
         });
@@ -129,8 +129,8 @@ impl Ledger {
             last_block: rules.federation,
             progress: Progress { open: 0, batches: 0, byzantine_fraction },
             members: members.collect(),
-            exchanges: BTreeMap::new(),
-            pending: OpenExchange::default(),
+            rounds: BTreeMap::new(),
+            pending: OpenRound::default(),
             spans: BTreeMap::new(),
             clocks: Default::default(),
             double_votes: BTreeMap::new(),
@@ -149,7 +149,7 @@ impl Ledger {
         };
         ledger.raise_byzantine_fraction();
         let founders = ledger.validators().len() as u64;
-        (0..2).for_each(|number| ledger.plan_exchange(number, founders));
+        (0..2).for_each(|number| ledger.plan_round(number, founders));
         ledger
     }
 
@@ -257,8 +257,8 @@ impl Ledger {
         self.last_block
     }
 
-    /// The exchange that accepts updates: the number of closed exchanges.
-    pub fn open_exchange(&self) -> u64 {
+    /// The round that accepts updates: the number of closed rounds.
+    pub fn open_round(&self) -> u64 {
         self.progress.open
     }
 
@@ -267,10 +267,10 @@ impl Ledger {
         self.progress.batches
     }
 
-    /// Whether the run has used its budget of batches or exchanges. Audits and payments continue.
+    /// Whether the run has used its budget of batches or rounds. Audits and payments continue.
     pub fn is_finished(&self) -> bool {
         self.progress.batches >= self.rules.total_batches
-            || self.rules.max_exchanges.is_some_and(|most| self.progress.open >= most)
+            || self.rules.max_rounds.is_some_and(|most| self.progress.open >= most)
     }
 
     /// All members, in the order of their keys.
@@ -315,7 +315,7 @@ impl Ledger {
 }
 
 /// Statements come before those that may refer to them, and payments last. Moves are large and
-/// have days, so they must not displace what an exchange waits for.
+/// have days, so they must not displace what a round waits for.
 fn order_in_block(payload: &Payload) -> u8 {
     match payload {
         Payload::Trainer { .. } => 0,

@@ -8,27 +8,27 @@ use super::member::Seats;
 use super::traffic::{UpdateTraffic, bandwidth_cost, bandwidth_shares};
 use super::{Conviction, Ledger, LedgerEvent, MemberRecord, SpanRecord};
 use crate::crypto::PeerId;
-use crate::protocol::{ATOMS_PER_NEURO, ClosedExchange, Economy, MAX_REWARD_PERCENT, SpanId};
+use crate::protocol::{ATOMS_PER_NEURO, ClosedRound, Economy, MAX_REWARD_PERCENT, SpanId};
 
 /// The reason for a reward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum PayReason {
     /// A span of its own.
     Training {
-        /// Its first exchange.
+        /// Its first round.
         first: u64,
-        /// The exchange after its last.
+        /// The round after its last.
         end: u64,
     },
     /// Confirming a snapshot of the outer state.
     Vote {
-        /// The exchange before which it was taken.
-        exchange: u64,
+        /// The round before which it was taken.
+        round: u64,
     },
     /// Serving updates to others.
     Data {
-        /// Their exchange.
-        exchange: u64,
+        /// Their round.
+        round: u64,
     },
     /// Contributing a dataset on which a span has trained.
     Dataset {
@@ -54,8 +54,8 @@ impl PayReason {
             Self::Training { first, end } => {
                 format!("training in rounds {first} to {}", end.saturating_sub(1))
             }
-            Self::Vote { exchange } => format!("confirming the weights before round {exchange}"),
-            Self::Data { exchange } => format!("sending updates of round {exchange}"),
+            Self::Vote { round } => format!("confirming the weights before round {round}"),
+            Self::Data { round } => format!("sending updates of round {round}"),
             Self::Dataset { span } => format!("its data in a span from round {}", span.first),
             Self::Audit { span } => format!("an audit of the span from round {}", span.first),
             Self::Reward { offender } => format!("convicting {offender:.8}"),
@@ -73,15 +73,15 @@ pub(super) struct Winners {
 
 impl Ledger {
     /// The reward for `batches` in all, on the model of this size and with this H, in atoms.
-    pub fn pay_for(&self, batches: u64, size: u8, round_steps: u64) -> u64 {
-        share(self.rules.economy.round_pay.0, self.scale_work(batches, size, 0), round_steps)
+    pub fn pay_for(&self, batches: u64, size: u8, inner_steps: u64) -> u64 {
+        share(self.rules.economy.round_pay.0, self.scale_work(batches, size, 0), inner_steps)
     }
 
     /// The collateral at which cheating in a span of one batch per step stops paying. Rewards go
     /// into the deposit until a member owns this much, and a newcomer must earn it.
     pub fn first_stake(&self) -> u64 {
         let rules = &self.rules;
-        let pay = self.pay_for(rules.first_step(rules.span_exchanges), 0, rules.inner_steps);
+        let pay = self.pay_for(rules.span_steps(), 0, rules.inner_steps);
         Economy::least_stake(pay, self.rules.audit_percent).unwrap_or(0).max(1)
     }
 
@@ -111,11 +111,11 @@ impl Ledger {
         level.unwrap_or(self.rules.max_batches)
     }
 
-    /// Puts the rewards of an exchange into the escrow of their spans, less the price of the
+    /// Puts the rewards of a round into the escrow of their spans, less the price of the
     /// updates that each author has fetched, which goes to those who served them.
     pub(super) fn earn(
         &mut self,
-        closed: &ClosedExchange,
+        closed: &ClosedRound,
         traffic: &BTreeMap<u32, UpdateTraffic>,
         events: &mut Vec<LedgerEvent>,
     ) {
@@ -127,7 +127,7 @@ impl Ledger {
             let batches = u64::from(update.receipt.batches).saturating_mul(closed.plan.steps);
             let room = self.max_span_pay(&id.author, member, span).saturating_sub(span.worth);
             let fetched = traffic.get(&member.seat).filter(|_| !member.is_newcomer());
-            let pay = self.pay_for(batches, closed.plan.size, closed.plan.round_steps);
+            let pay = self.pay_for(batches, closed.plan.size, closed.plan.steps);
             let pay = self.mint(pay.min(room));
             let cost = fetched.map_or(0, |it| bandwidth_cost(it, &self.rules.economy)).min(pay);
             costs = costs.saturating_add(cost);
@@ -139,7 +139,7 @@ impl Ledger {
         let mut rest = costs;
         for (seat, amount) in bandwidth_shares(traffic, costs) {
             rest -= amount;
-            self.pay(seat, PayReason::Data { exchange: closed.plan.exchange }, amount, events);
+            self.pay(seat, PayReason::Data { round: closed.plan.round }, amount, events);
         }
         self.burn(rest);
     }
@@ -164,7 +164,7 @@ impl Ledger {
 
     /// Divides `dataset_percent` of a span's reward by the weights of its datasets.
     fn pay_contributors(&mut self, span: &SpanId, reward: u64, events: &mut Vec<LedgerEvent>) {
-        let Some(record) = self.exchanges.get(&span.first) else { return };
+        let Some(record) = self.rounds.get(&span.first) else { return };
         let sources = self.mixture(&record.plan.sources).to_vec();
         let all = sources.iter().map(|source| u64::from(source.weight)).sum();
         let total = share(reward, self.rules.economy.dataset_percent.into(), 100);
@@ -182,10 +182,10 @@ impl Ledger {
         let Some((_, member)) = self.seated(seat).filter(|_| self.rules.audit_percent > 0) else {
             return;
         };
-        let exchanges = at.saturating_sub(1) % self.rules.snapshot_exchanges + 1;
+        let rounds = at.saturating_sub(1) % self.rules.snapshot_rounds + 1;
         let per_round = share(self.rules.economy.vote_pay.0, member.stake, ATOMS_PER_NEURO);
-        let amount = self.mint(share(per_round, exchanges, self.rules.fragments));
-        self.pay(seat, PayReason::Vote { exchange: at }, amount, events);
+        let amount = self.mint(per_round.saturating_mul(rounds));
+        self.pay(seat, PayReason::Vote { round: at }, amount, events);
     }
 
     /// Pays minted NEURO: into the deposit while that is too small, then to the owner. With open

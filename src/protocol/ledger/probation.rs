@@ -12,8 +12,8 @@ use crate::protocol::{MAX_STAKE, Member};
 pub struct NewcomerLimit {
     /// The block in which the last one joined. An older `Join` is invalid.
     pub last_height: u64,
-    /// No newcomer joins before this exchange opens.
-    pub from_exchange: u64,
+    /// No newcomer joins before this round opens.
+    pub from_round: u64,
     /// The stake that newcomers have received in the current audit window, in atoms.
     pub promoted: u64,
 }
@@ -46,9 +46,9 @@ impl Ledger {
         if newcomers >= places {
             return Err(RefusalReason::NoPlace { places });
         }
-        let (from, now) = (self.newcomer_limit.from_exchange, self.progress.open);
+        let (from, now) = (self.newcomer_limit.from_round, self.progress.open);
         if now < from {
-            return Err(RefusalReason::ClosedUntil { exchange: from, now });
+            return Err(RefusalReason::ClosedUntil { round: from, now });
         }
         self.examine_height(self.newcomer_limit.last_height, height)
     }
@@ -102,9 +102,9 @@ impl Ledger {
     /// Pauses joins after a newcomer has wasted an audit: keys are free, so it could rejoin.
     /// The pause keeps such work within the members' audit budget.
     pub(super) fn close_to_newcomers(&mut self) {
-        let from = self.newcomer_limit.from_exchange.max(self.progress.open);
+        let from = self.newcomer_limit.from_round.max(self.progress.open);
         let spans = 200 / u64::from(self.rules.audit_percent.max(1));
-        self.newcomer_limit.from_exchange = from.saturating_add(spans * self.rules.span_exchanges);
+        self.newcomer_limit.from_round = from.saturating_add(spans * self.rules.span_rounds);
     }
 }
 

@@ -112,7 +112,7 @@ pub enum RefusalReason {
     /// It refers to the future.
     #[error("too early: it refers to {what} {number}, and the ledger is at {now}")]
     TooEarly {
-        /// An exchange or a block.
+        /// A round or a block.
         what: &'static str,
         /// Its number.
         number: u64,
@@ -122,7 +122,7 @@ pub enum RefusalReason {
     /// It refers to something that is over.
     #[error("too late: it refers to {what} {number}, and the ledger is at {now}")]
     TooLate {
-        /// An exchange or a block.
+        /// A round or a block.
         what: &'static str,
         /// Its number.
         number: u64,
@@ -136,9 +136,9 @@ pub enum RefusalReason {
     #[error("the run has finished")]
     Finished,
     /// The member is suspended.
-    #[error("the member is suspended until exchange {until}")]
+    #[error("the member is suspended until round {until}")]
     Suspended {
-        /// The first exchange in which it may take part again.
+        /// The first round in which it may take part again.
         until: u64,
     },
     /// Each new key could publish an update, which all nodes would have to fetch.
@@ -166,7 +166,7 @@ pub enum RefusalReason {
         /// The largest allowed number.
         max: u16,
     },
-    /// Losses, execution key and epsilon do not fit the exchange and its author.
+    /// Losses, execution key and epsilon do not fit the round and its author.
     #[error(
         "a result has one loss per step and an execution key; that of a private member has at \
          most its epsilon"
@@ -182,19 +182,19 @@ pub enum RefusalReason {
     )]
     Arithmetic,
     /// The receipt continues a span that has ended.
-    #[error("the member has no running span from exchange {start} with this arithmetic")]
+    #[error("the member has no running span from round {start} with this arithmetic")]
     SpanStart {
         /// The start that the receipt names.
         start: u64,
     },
-    /// No snapshot is due before this exchange, or the list of states is empty or too long.
-    #[error("no snapshot with this many states is due before this exchange")]
+    /// No snapshot is due before this round, or the list of states is empty or too long.
+    #[error("no snapshot with this many states is due before this round")]
     Snapshot,
     /// The receipts of a `Held` are not in ascending order.
     #[error("the list of receipts is not ascending")]
     ReceiptList,
-    /// The open exchange has no such receipt.
-    #[error("the open exchange has no such receipt")]
+    /// The open round has no such receipt.
+    #[error("the open round has no such receipt")]
     UnknownReceipt,
     /// The claimed senders of the updates are impossible.
     #[error(
@@ -273,13 +273,13 @@ pub enum RefusalReason {
     },
     /// Joins are paused, because newcomers have wasted the members' work.
     #[error(
-        "a newcomer was convicted of fraud, so the next one can join from round {exchange} on; the \
+        "a newcomer was convicted of fraud, so the next one can join from round {round} on; the \
          current round is {now}. Wait, or ask a member for an invitation"
     )]
     ClosedUntil {
-        /// The exchange from which on newcomers may join.
-        exchange: u64,
-        /// The first open exchange.
+        /// The round from which on newcomers may join.
+        round: u64,
+        /// The first open round.
         now: u64,
     },
     /// It has no stake yet.
@@ -312,10 +312,10 @@ pub enum RefusalReason {
     #[error("{0}")]
     Amendment(&'static str),
     /// Nodes keep no such snapshot.
-    #[error("there is no restore point at round {exchange}; `neuroshard node vote` lists them")]
+    #[error("there is no restore point at round {round}; `neuroshard node vote` lists them")]
     NoRestorePoint {
-        /// The exchange before which it would have been taken.
-        exchange: u64,
+        /// The round before which it would have been taken.
+        round: u64,
     },
     /// The member has left.
     #[error("the member has left")]

@@ -1,9 +1,9 @@
 //! Restore points, and the rollback to one of them.
 //!
 //! A rollback cannot wait for a close: after a divergence, no trainer delivers an update. So it
-//! cancels the open exchange, and declares the old file the agreed snapshot before the next one.
+//! cancels the open round, and declares the old file the agreed snapshot before the next one.
 //! Trainers, auditors and new nodes start from that as from any snapshot, and no replay ever
-//! crosses a cancelled exchange.
+//! crosses a cancelled round.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub struct RestorePoint {
 /// What the ledger keeps for amendments.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) struct Governance {
-    /// The accepted changes that wait for the open exchange to close.
+    /// The accepted changes that wait for the open round to close.
     pub scheduled: TrainingChanges,
     pub last: Option<Amendment>,
     restore_points: BTreeMap<u64, RestorePoint>,
@@ -39,7 +39,7 @@ pub(super) struct Governance {
 }
 
 impl Ledger {
-    /// The snapshots to which the federation can roll back, by the exchange before which they
+    /// The snapshots to which the federation can roll back, by the round before which they
     /// were taken.
     pub fn restore_points(&self) -> &BTreeMap<u64, RestorePoint> {
         &self.governance.restore_points
@@ -72,12 +72,12 @@ impl Ledger {
         // An attacker can withdraw its own vote, or void a proposal that names it by leaving.
         self.backed_rollbacks().into_iter().for_each(|target| self.pin_snapshot(target));
         let mut points = std::mem::take(&mut self.governance.restore_points);
-        points.extend(self.exchanges.iter().filter_map(|(exchange, record)| {
+        points.extend(self.rounds.iter().filter_map(|(round, record)| {
             let (snapshot, state) = (record.agreed_snapshot()?, record.agreed_state()?);
             let (batches, size) = (record.counted_before, record.plan.size);
-            Some((*exchange, RestorePoint { snapshot, state, batches, size }))
+            Some((*round, RestorePoint { snapshot, state, batches, size }))
         }));
-        let (interval, slots) = (self.rules.snapshot_exchanges, self.rules.restore_points);
+        let (interval, slots) = (self.rules.snapshot_rounds, self.rules.restore_points);
         let regular = points.keys().filter(|n| slots > 0 && n.is_multiple_of(interval));
         // The Tower of Hanoi backup rotation: slot k has the newest snapshot whose index has k + 1
         // trailing zeros. The history itself has the two newest.
@@ -89,29 +89,29 @@ impl Ledger {
         kept.extend(self.backed_rollbacks());
         let size = self.growths.size(self.progress.open);
         points.retain(|n, point| {
-            point.size == size && (kept.contains(n) || self.exchanges.contains_key(n))
+            point.size == size && (kept.contains(n) || self.rounds.contains_key(n))
         });
         self.governance.restore_points = points;
     }
 
-    /// Cancels the open exchange, and plans the next two from the snapshot before exchange `to`.
+    /// Cancels the open round, and plans the next two from the snapshot before round `to`.
     /// The schedule goes back too. The data does not, so batches that caused a spike are skipped.
     pub(super) fn roll_back(&mut self, to: u64, events: &mut Vec<LedgerEvent>) {
         let Some(point) = self.governance.restore_points.get(&to).copied() else { return };
         let cancelled = self.progress.open;
-        let Some(record) = self.exchanges.get_mut(&cancelled) else { return };
+        let Some(record) = self.rounds.get_mut(&cancelled) else { return };
         record.is_cancelled = true;
         let batches_per_step = record.plan.schedule.batches_per_step;
         self.pending = Default::default();
         self.end_all_spans();
-        self.growths.exchanges.retain(|growth| *growth < cancelled);
+        self.growths.rounds.retain(|growth| *growth < cancelled);
         self.growths.ready_rounds = 0;
         self.apply_scheduled();
         let open = cancelled.saturating_add(1);
         (self.progress.open, self.progress.batches) = (open, point.batches);
-        self.plan_exchange(open, batches_per_step);
-        self.plan_exchange(open.saturating_add(1), batches_per_step);
-        self.exchanges.entry(open).and_modify(|record| record.restore(point));
+        self.plan_round(open, batches_per_step);
+        self.plan_round(open.saturating_add(1), batches_per_step);
+        self.rounds.entry(open).and_modify(|record| record.restore(point));
         events.push(LedgerEvent::RolledBack { cancelled, to });
         events.extend(self.is_finished().then_some(LedgerEvent::Finished));
     }

@@ -15,7 +15,7 @@ impl Ledger {
         let work = (&self.progress, &self.pending, &self.spans, &self.clocks, &self.double_votes);
         digest(&(
             (digest(&self.rules), self.height, self.last_block, self.progress.open, digest(&work)),
-            (merkle_root(&self.members), merkle_root(&self.exchanges)),
+            (merkle_root(&self.members), merkle_root(&self.rounds)),
             (digest(&self.convictions), digest(&self.governance)),
             (self.newcomer_limit, &self.growths, self.version, self.upgrade),
             (self.supply(), self.accounts.root(), self.payments.root()),

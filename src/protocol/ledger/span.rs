@@ -10,7 +10,7 @@ use super::{Conviction, Ledger, LedgerEvent, MemberRecord, RefusalReason, Window
 use crate::crypto::{Hash, PeerId, VrfProof};
 use crate::protocol::transaction::encode;
 use crate::protocol::{
-    ArithmeticId, AuditFinding, AuditLot, ClosedExchange, DisputeRecord, Offence, Quorum, SpanId,
+    ArithmeticId, AuditFinding, AuditLot, ClosedRound, DisputeRecord, Offence, Quorum, SpanId,
 };
 
 /// The most draws that an auditor may have open, apart from those in a dispute.
@@ -39,7 +39,7 @@ pub enum SpanPhase {
 pub struct SpanRecord {
     /// Its author's seat.
     pub seat: u32,
-    /// The exchange after its last.
+    /// The round after its last.
     pub end: u64,
     /// Its arithmetic.
     pub arithmetic: ArithmeticId,
@@ -61,7 +61,7 @@ pub struct SpanRecord {
     pub assurance_percent: u8,
     /// The auditors that the lottery chose and that have attested. They are paid with the span.
     pub(super) attested: Vec<u32>,
-    /// The fewest and the most batches per step in its exchanges.
+    /// The fewest and the most batches per step in its rounds.
     pub(super) batches: (u16, u16),
     /// The audit rate when it began, which bounds its pay and sets its chance of a draw.
     pub(super) audit_percent: u8,
@@ -105,7 +105,7 @@ impl Ledger {
         &self.spans
     }
 
-    /// The span that the member on a seat can extend in the open exchange.
+    /// The span that the member on a seat can extend in the open round.
     pub fn running_span(&self, seat: u32) -> Option<(&SpanId, &SpanRecord)> {
         let mut newest = self.spans.iter().rev();
         newest.find(|(_, span)| span.seat == seat && span.phase == SpanPhase::Running)
@@ -209,7 +209,7 @@ impl Ledger {
     }
 
     /// Begins or extends a span for every accepted update.
-    pub(super) fn extend_spans(&mut self, closed: &ClosedExchange) {
+    pub(super) fn extend_spans(&mut self, closed: &ClosedRound) {
         for update in &closed.updates {
             let Some(member) = self.members.get(&update.member) else { continue };
             let (arithmetic, batches) = (update.receipt.arithmetic, update.receipt.batches);
@@ -247,14 +247,14 @@ impl Ledger {
 
     /// Ends the spans that this close has completed or not extended, and all of them at a growth,
     /// a change of the data mixture, or the end of the run.
-    pub(super) fn end_spans(&mut self, closed: &ClosedExchange) {
+    pub(super) fn end_spans(&mut self, closed: &ClosedRound) {
         let open = self.progress.open;
-        let continues = self.exchanges.get(&open).is_some_and(|it| it.plan.continues(&closed.plan));
+        let continues = self.rounds.get(&open).is_some_and(|it| it.plan.continues(&closed.plan));
         let ends_all = !continues || self.is_finished();
         let running = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Running);
         let mut ending = Vec::new();
         for (id, span) in running {
-            let is_full = span.end.saturating_sub(id.first) >= self.rules.span_exchanges;
+            let is_full = span.end.saturating_sub(id.first) >= self.rules.span_rounds;
             if is_full || ends_all || span.end < open {
                 ending.push((*id, span.seat, if is_full { span.batches.0 } else { 0 }));
             }
@@ -293,7 +293,7 @@ impl Ledger {
         }
     }
 
-    /// Drops the span that has an exchange which started from a wrong outer state. Faulty hardware
+    /// Drops the span that has a round which started from a wrong outer state. Faulty hardware
     /// can cause that, so it only forfeits the pay. Repeating it suspends the member, for twice as
     /// long each time, or a cheater could evade every audit.
     pub(super) fn void_span(&mut self, author: &PeerId, at: u64, events: &mut Vec<LedgerEvent>) {
@@ -304,14 +304,14 @@ impl Ledger {
         self.pending.updates.retain(|by, it| by != author || it.receipt.span_start != id.first);
         self.burn_from(*author, std::mem::take(&mut span.pay), events);
         // A wrong state later in the span is no way out of a dispute.
-        span.disputes.retain(|_, dispute| dispute.exchange < at);
+        span.disputes.retain(|_, dispute| dispute.round < at);
         span.draws.retain(|seat, _| span.disputes.contains_key(seat));
         let seat = span.seat;
         if !span.disputes.is_empty() {
             (span.end, span.phase, span.is_forfeited) = (at, SpanPhase::Drawn, true);
             self.spans.insert(id, span);
         }
-        let (open, length) = (self.progress.open, self.rules.span_exchanges);
+        let (open, length) = (self.progress.open, self.rules.span_rounds);
         let Some((key, member)) = self.seated_mut(seat) else { return };
         member.wrong_states = member.wrong_states.saturating_add(1);
         if let Some(repeats) = member.wrong_states.checked_sub(TOLERATED_WRONG_STATES + 1) {
@@ -370,13 +370,13 @@ impl Ledger {
         }
     }
 
-    /// Whether the outer states before these exchanges are agreed, or never will be because more
+    /// Whether the outer states before these rounds are agreed, or never will be because more
     /// than two thirds of the stake have moved on by two snapshots. A third would not do: the
     /// coalition and one fast node could then hide a wrong state from the rest.
     pub(super) fn has_agreed_states(&self, first: u64, end: u64) -> bool {
-        let unagreed = (first..end).rfind(|exchange| self.agreed_state(*exchange).is_none());
-        unagreed.is_none_or(|exchange| {
-            exchange < self.snapshot_before(self.confirmed_snapshot().saturating_sub(1))
+        let unagreed = (first..end).rfind(|round| self.agreed_state(*round).is_none());
+        unagreed.is_none_or(|round| {
+            round < self.snapshot_before(self.confirmed_snapshot().saturating_sub(1))
         })
     }
 }

@@ -51,16 +51,16 @@ impl Ledger {
                 once((known.is_running, known.replays) == (*is_running, *replays))
             }
             Payload::Receipt(receipt) => self.examine_receipt(id, member, receipt),
-            Payload::Held { exchange, receipts, received, scales } => {
-                self.examine_open(*exchange)?;
+            Payload::Held { round, receipts, received, scales } => {
+                self.examine_open(*round)?;
                 examine_votes(receipts, scales)?;
                 self.examine_held(id, member, receipts, received)
             }
-            Payload::Late { exchange } => {
-                self.examine_open(*exchange).and(once(self.pending.late.contains(&member.seat)))
+            Payload::Late { round } => {
+                self.examine_open(*round).and(once(self.pending.late.contains(&member.seat)))
             }
-            Payload::Snapshot { exchange, states, .. } => {
-                self.examine_snapshot(member.seat, *exchange, states)
+            Payload::Snapshot { round, states, .. } => {
+                self.examine_snapshot(member.seat, *round, states)
             }
             Payload::Tick { window, epoch } => self.examine_tick(member.seat, *window, *epoch),
             Payload::Draw { span, proof } => self.examine_draw(id, member, span, proof.as_ref()),
@@ -115,15 +115,15 @@ impl Ledger {
         match payload {
             Payload::Receipt(receipt) => {
                 self.record_receipt(id, transaction_id(&id, payload), receipt);
-                events.push(LedgerEvent::ReceiptAdded { exchange: receipt.exchange, member: id });
+                events.push(LedgerEvent::ReceiptAdded { round: receipt.round, member: id });
             }
             Payload::Held { receipts, received, scales, .. } => {
                 self.record_votes(seat, scales);
                 self.record_held(&id, seat, receipts, received);
             }
             Payload::Late { .. } => _ = self.pending.late.insert(seat),
-            Payload::Snapshot { exchange, blob, states } => {
-                self.record_snapshot(seat, *exchange, *blob, states, events);
+            Payload::Snapshot { round, blob, states } => {
+                self.record_snapshot(seat, *round, *blob, states, events);
             }
             Payload::Tick { window, .. } => _ = self.clock_mut(*window).ticked.insert(seat),
             Payload::Draw { span, proof } => {

@@ -79,7 +79,7 @@ fn is_named(receipts: &[Hash], update: &PendingUpdate) -> bool {
     receipts.binary_search(&update.id).is_ok()
 }
 
-/// What a member owes for the updates that it has fetched. It comes out of the exchange's reward,
+/// What a member owes for the updates that it has fetched. It comes out of the round's reward,
 /// so colluding members gain nothing, and nobody pays without having earned.
 pub(super) fn bandwidth_cost(traffic: &UpdateTraffic, economy: &Economy) -> u64 {
     share(economy.data_price.0, traffic.received, 1 << 30)

@@ -102,12 +102,12 @@ impl Participant {
     }
 
     fn training_order(&self, ledger: &Ledger, own: &MemberRecord, snapshot: u64) -> TrainingOrder {
-        let open = ledger.open_exchange();
+        let open = ledger.open_round();
         let may_train = !ledger.is_finished() && (own.is_validator() || own.is_newcomer());
-        let planned = ledger.exchanges().range(open.max(own.counts_from)..).filter(|_| may_train);
-        let assignments = planned.filter_map(|(&exchange, record)| {
-            let data = ledger.data_share(exchange, own)?;
-            Some((exchange, WorkAssignment { plan: record.plan.clone(), data }))
+        let planned = ledger.rounds().range(open.max(own.counts_from)..).filter(|_| may_train);
+        let assignments = planned.filter_map(|(&round, record)| {
+            let data = ledger.data_share(round, own)?;
+            Some((round, WorkAssignment { plan: record.plan.clone(), data }))
         });
         let announced = (0..32).map(ArithmeticId).filter(|it| own.trainer.replays.contains(*it));
         let refused = announced.filter(|it| ledger.refuses_arithmetic(&self.id, *it));
@@ -151,8 +151,8 @@ impl Participant {
         }
         receipts.sort_unstable();
         scales.sort_unstable();
-        let (exchange, received) = (ledger.open_exchange(), received.into_iter().collect());
-        (!receipts.is_empty()).then_some(Payload::Held { exchange, receipts, received, scales })
+        let (round, received) = (ledger.open_round(), received.into_iter().collect());
+        (!receipts.is_empty()).then_some(Payload::Held { round, receipts, received, scales })
     }
 
     /// The `Held`, `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
@@ -164,8 +164,8 @@ impl Participant {
         inventory: &Inventory,
         orders: &mut Orders,
     ) -> Vec<Payload> {
-        let (exchange, held) = (ledger.open_exchange(), self.held(ledger, own, inventory));
-        let is_fetching = orders.fetch_updates.iter().any(|key| key.exchange == exchange);
+        let (round, held) = (ledger.open_round(), self.held(ledger, own, inventory));
+        let is_fetching = orders.fetch_updates.iter().any(|key| key.round == round);
         // While further updates are on their way, a large federation batches its `Held` statements:
         // n statements of n members, each sent to all, would be n³ messages.
         let since = self.held_since.unwrap_or(now);
@@ -177,7 +177,7 @@ impl Participant {
             key.and_then(|key| inventory.updates.get(&key)) == Some(&StoredUpdate::Invalid)
         };
         let late_at = self.stragglers.deadline(now, ledger, is_malformed);
-        timed.extend(late_at.map(|at| (at, Payload::Late { exchange })));
+        timed.extend(late_at.map(|at| (at, Payload::Late { round })));
         for window in Window::ALL {
             let epoch = ledger.epoch(window);
             let seen = self.epochs.entry(window).or_insert((epoch, now));
@@ -213,8 +213,8 @@ impl Participant {
 fn announcement(ledger: &Ledger, own: &MemberRecord, inventory: &Inventory) -> Option<Payload> {
     let (sequence, replays) = (own.trainer.sequence, own.trainer.replays);
     let offer = inventory.trainer.unwrap_or(TrainerOffer { is_training: false, replays });
-    // The first exchange waits a little for founders whose trainers are still starting.
-    let is_running = offer.is_training || (ledger.open_exchange() == 0 && own.trainer.is_running);
+    // The first round waits a little for founders whose trainers are still starting.
+    let is_running = offer.is_training || (ledger.open_round() == 0 && own.trainer.is_running);
     (!ledger.is_finished() || offer.replays != replays).then_some(Payload::Trainer {
         sequence,
         is_running,
@@ -227,12 +227,12 @@ fn snapshots<'a>(
     ledger: &'a Ledger,
     inventory: &'a Inventory,
 ) -> impl Iterator<Item = Payload> + 'a {
-    let most = usize::try_from(ledger.rules().snapshot_exchanges).unwrap_or(usize::MAX);
-    inventory.snapshots.iter().map(move |(&exchange, &blob)| {
-        let known = (1..=exchange).rev().map_while(|n| inventory.states.get(&n).copied());
+    let most = usize::try_from(ledger.rules().snapshot_rounds).unwrap_or(usize::MAX);
+    inventory.snapshots.iter().map(move |(&round, &blob)| {
+        let known = (1..=round).rev().map_while(|n| inventory.states.get(&n).copied());
         let mut states: Vec<_> = known.take(most).collect();
         states.reverse();
-        Payload::Snapshot { exchange, blob, states }
+        Payload::Snapshot { round, blob, states }
     })
 }
 

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
-    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, DisputeId, ExchangePlan, Move,
-    Payload, Receipt, SpanId, Testimony, Transcript, UpdateScale,
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, DisputeId, Move, Payload,
+    Receipt, RoundPlan, SpanId, Testimony, Transcript, UpdateScale,
 };
 
 /// What a node has. The node keeps this up to date as its background work finishes.
@@ -21,11 +21,11 @@ pub struct Inventory {
     pub receipt: Option<Receipt>,
     /// The updates that have been downloaded completely, or read from the spool.
     pub updates: BTreeMap<UpdateKey, StoredUpdate>,
-    /// The node's votes for the updates of the open exchange that should not count in full.
+    /// The node's votes for the updates of the open round that should not count in full.
     pub scales: BTreeMap<UpdateKey, UpdateScale>,
-    /// The snapshots on disk, by the exchange before which they were taken.
+    /// The snapshots on disk, by the round before which they were taken.
     pub snapshots: BTreeMap<u64, BlobRef>,
-    /// Hashes of the node's own outer states, by the exchange before which it had them. The last
+    /// Hashes of the node's own outer states, by the round before which it had them. The last
     /// is its current state. Loading a snapshot starts the list anew. The node keeps the entries
     /// from `Ledger::history_start` on, because the ledger may still need them. Empty if the node
     /// has no state yet.
@@ -47,11 +47,11 @@ pub struct TrainerOffer {
     pub replays: ArithmeticSet,
 }
 
-/// Identifies an update. The same bytes are valid for only one exchange and author.
+/// Identifies an update. The same bytes are valid for only one round and author.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UpdateKey {
-    /// The exchange.
-    pub exchange: u64,
+    /// The round.
+    pub round: u64,
     /// The author of the receipt.
     pub author: PeerId,
     /// The bytes that the receipt names.
@@ -61,10 +61,10 @@ pub struct UpdateKey {
 impl UpdateKey {
     /// The update that a member's receipt names.
     pub fn new(author: PeerId, receipt: &Receipt) -> Self {
-        Self { exchange: receipt.exchange, author, blob: receipt.result.update }
+        Self { round: receipt.round, author, blob: receipt.result.update }
     }
 
-    /// The key of an update in a closed exchange.
+    /// The key of an update in a closed round.
     pub fn from_accepted(update: &AcceptedUpdate) -> Self {
         Self::new(update.member, &update.receipt)
     }
@@ -75,7 +75,7 @@ impl UpdateKey {
 pub enum StoredUpdate {
     /// It is well-formed. This many bytes came from each member.
     Valid(BTreeMap<PeerId, u64>),
-    /// It is malformed, or its header names another exchange or author.
+    /// It is malformed, or its header names another round or author.
     Invalid,
 }
 
@@ -87,13 +87,13 @@ pub struct Orders {
     pub statements: Vec<Payload>,
     /// Updates to download from any member, most urgent first.
     pub fetch_updates: Vec<UpdateKey>,
-    /// Snapshots to download, by exchange.
+    /// Snapshots to download, by round.
     pub fetch_snapshots: BTreeMap<u64, BlobRef>,
     /// Updates to delete.
     pub drop_updates: Vec<UpdateKey>,
     /// Snapshots to delete.
     pub drop_snapshots: Vec<u64>,
-    /// The closed exchanges whose updates are all here, ascending: what the trainer may read.
+    /// The closed rounds whose updates are all here, ascending: what the trainer may read.
     pub history: Vec<u64>,
     /// How to advance the node's own outer state.
     pub outer: Option<OuterOrder>,
@@ -108,7 +108,7 @@ pub struct Orders {
 }
 
 impl Orders {
-    /// The first exchange from `first` on whose updates are not all here.
+    /// The first round from `first` on whose updates are not all here.
     pub fn first_incomplete(&self, first: u64) -> u64 {
         (first..).find(|n| self.history.binary_search(n).is_err()).unwrap_or(first)
     }
@@ -117,16 +117,16 @@ impl Orders {
 /// Background work on the node's outer state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OuterOrder {
-    /// Start anew from the snapshot before this exchange, or for 0 from the initial state.
+    /// Start anew from the snapshot before this round, or for 0 from the initial state.
     Load(u64),
-    /// From the snapshot before these exchanges, take their outer steps and write the next one.
+    /// From the snapshot before these rounds, take their outer steps and write the next one.
     Apply(Range<u64>),
 }
 
-/// What a trainer needs to take part in the open exchange.
+/// What a trainer needs to take part in the open round.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrainingOrder {
-    /// The open exchange.
+    /// The open round.
     pub open: u64,
     /// Whether the run is over, so that only audits remain.
     pub is_finished: bool,
@@ -140,25 +140,25 @@ pub struct TrainingOrder {
     pub refused_arithmetics: ArithmeticSet,
     /// The private members, and the auditors of each.
     pub private_members: BTreeMap<PeerId, BTreeSet<PeerId>>,
-    /// The member's work in `open` and in the next exchange, unless it has none there.
+    /// The member's work in `open` and in the next round, unless it has none there.
     pub assignments: BTreeMap<u64, WorkAssignment>,
 }
 
-/// A member's work in an exchange.
+/// A member's work in a round.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkAssignment {
     /// Steps, model size and learning rates.
-    pub plan: ExchangePlan,
+    pub plan: RoundPlan,
     /// Its data.
     pub data: DataShare,
 }
 
-/// A span to replay. The closed exchanges `snapshot..end` have everything else.
+/// A span to replay. The closed rounds `snapshot..end` have everything else.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditOrder {
     /// The span.
     pub span: SpanId,
-    /// The exchange after its last.
+    /// The round after its last.
     pub end: u64,
     /// The snapshot from which to reach its start; 0: the initial state.
     pub snapshot: u64,

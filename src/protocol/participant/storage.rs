@@ -15,19 +15,19 @@ pub(super) struct Storage<'a> {
     start: u64,
     /// Whether one of the node's outer states is not the agreed one.
     pub has_diverged: bool,
-    /// The closed exchanges whose updates are all here, ascending.
+    /// The closed rounds whose updates are all here, ascending.
     complete: Vec<u64>,
 }
 
 impl<'a> Storage<'a> {
     pub fn new(id: PeerId, ledger: &'a Ledger, inventory: &'a Inventory) -> Self {
         let start = ledger.history_start();
-        let differs = |(exchange, hash): (&u64, _)| {
-            ledger.agreed_state(*exchange).is_some_and(|agreed| &agreed != hash)
+        let differs = |(round, hash): (&u64, _)| {
+            ledger.agreed_state(*round).is_some_and(|agreed| &agreed != hash)
         };
         let has_diverged = inventory.states.iter().any(differs);
         let mut storage = Self { id, ledger, inventory, start, has_diverged, complete: Vec::new() };
-        let closed = ledger.exchanges().keys().copied().filter(|n| ledger.closed(*n).is_some());
+        let closed = ledger.rounds().keys().copied().filter(|n| ledger.closed(*n).is_some());
         let is_complete = |n: &u64| storage.missing(*n).next().is_none();
         storage.complete = closed.filter(is_complete).collect();
         storage
@@ -41,7 +41,7 @@ impl<'a> Storage<'a> {
     /// Orders the downloads, deletions and outer steps. `target` is the snapshot that is being
     /// downloaded, which is not given up for a newer one while others still serve it.
     pub fn plan(&self, target: &mut Option<u64>, orders: &mut Orders) {
-        let (ledger, open) = (self.ledger, self.ledger.open_exchange());
+        let (ledger, open) = (self.ledger, self.ledger.open_round());
         let pending = ledger.pending().iter().filter(|(author, _)| {
             ledger.members().get(author).is_some_and(|author| author.is_validator())
         });
@@ -58,7 +58,7 @@ impl<'a> Storage<'a> {
         };
         let first = base.or(*target).unwrap_or(0);
         self.fetch(first..open, orders);
-        // No outer step leads past a cancelled exchange. The snapshot after it is usually on disk.
+        // No outer step leads past a cancelled round. The snapshot after it is usually on disk.
         for cancelled in (first..open).filter(|n| ledger.is_cancelled(*n)) {
             self.fetch(cancelled + 1..cancelled + 1, orders);
         }
@@ -87,25 +87,25 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Orders the download of whatever is missing of these exchanges, and of the snapshot before.
-    fn fetch(&self, exchanges: Range<u64>, orders: &mut Orders) {
-        let record = self.ledger.exchanges().get(&exchanges.start);
+    /// Orders the download of whatever is missing of these rounds, and of the snapshot before.
+    fn fetch(&self, rounds: Range<u64>, orders: &mut Orders) {
+        let record = self.ledger.rounds().get(&rounds.start);
         if let Some(blob) = record.and_then(|record| record.agreed_snapshot())
-            && !self.inventory.snapshots.contains_key(&exchanges.start)
+            && !self.inventory.snapshots.contains_key(&rounds.start)
         {
-            orders.fetch_snapshots.insert(exchanges.start, blob);
+            orders.fetch_snapshots.insert(rounds.start, blob);
         }
-        for key in exchanges.filter(|n| !self.is_complete(*n)).flat_map(|n| self.missing(n)) {
+        for key in rounds.filter(|n| !self.is_complete(*n)).flat_map(|n| self.missing(n)) {
             if !orders.fetch_updates.contains(&key) {
                 orders.fetch_updates.push(key);
             }
         }
     }
 
-    /// The exchange beyond which no snapshot may take this node. It must not skip a state that is
+    /// The round beyond which no snapshot may take this node. It must not skip a state that is
     /// not agreed yet, because the ledger needs its hash of it to tell whether a span is void.
     fn first_unagreed(&self) -> u64 {
-        let open = self.ledger.open_exchange();
+        let open = self.ledger.open_round();
         (self.start..open).find(|n| self.ledger.agreed_state(*n).is_none()).unwrap_or(open)
     }
 
@@ -126,43 +126,42 @@ impl<'a> Storage<'a> {
     }
 
     /// Whether a stored snapshot is the agreed one, or at least not known to be wrong.
-    fn is_usable(&self, exchange: u64) -> bool {
-        let record = self.ledger.exchanges().get(&exchange);
-        let point = self.ledger.restore_points().get(&exchange).map(|point| point.snapshot);
+    fn is_usable(&self, round: u64) -> bool {
+        let record = self.ledger.rounds().get(&round);
+        let point = self.ledger.restore_points().get(&round).map(|point| point.snapshot);
         match record.and_then(|record| record.agreed_snapshot()).or(point) {
-            Some(agreed) => self.inventory.snapshots.get(&exchange) == Some(&agreed),
+            Some(agreed) => self.inventory.snapshots.get(&round) == Some(&agreed),
             None => !self.has_diverged,
         }
     }
 
     /// Every node keeps all that the ledger does. The parties to an audit would not be enough: an
     /// author whose node lags may never have had the agreed snapshot before its span.
-    fn keeps(&self, exchange: u64) -> bool {
-        self.ledger.exchanges().contains_key(&exchange)
-            || self.ledger.restore_points().contains_key(&exchange)
+    fn keeps(&self, round: u64) -> bool {
+        self.ledger.rounds().contains_key(&round)
+            || self.ledger.restore_points().contains_key(&round)
     }
 
-    fn is_complete(&self, exchange: u64) -> bool {
-        self.complete.binary_search(&exchange).is_ok()
+    fn is_complete(&self, round: u64) -> bool {
+        self.complete.binary_search(&round).is_ok()
     }
 
-    fn missing(&self, exchange: u64) -> impl Iterator<Item = UpdateKey> {
-        let counted = self.ledger.closed(exchange).into_iter().flat_map(|closed| closed.counted());
+    fn missing(&self, round: u64) -> impl Iterator<Item = UpdateKey> {
+        let counted = self.ledger.closed(round).into_iter().flat_map(|closed| closed.counted());
         let is_valid =
             |key: &_| matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)));
         counted.map(UpdateKey::from_accepted).filter(move |key| !is_valid(key))
     }
 
     fn needs(&self, key: &UpdateKey, stored: &StoredUpdate) -> bool {
-        if key.exchange < self.ledger.open_exchange() {
+        if key.round < self.ledger.open_round() {
             // A counted update that seems invalid was damaged here, and is fetched again.
-            let counted =
-                self.ledger.closed(key.exchange).and_then(|it| it.update_from(&key.author));
+            let counted = self.ledger.closed(key.round).and_then(|it| it.update_from(&key.author));
             return *stored != StoredUpdate::Invalid
                 && counted.is_some_and(|it| it.weight > 0 && UpdateKey::from_accepted(it) == *key);
         }
         // A restarted trainer may replace a receipt that is already on its way to the ledger. If
-        // that one's bytes were gone, an exchange that needs this member could never close.
+        // that one's bytes were gone, a round that needs this member could never close.
         let published = self.ledger.pending().get(&key.author);
         key.author == self.id
             || published.is_some_and(|it| UpdateKey::new(key.author, &it.receipt) == *key)

@@ -1,4 +1,4 @@
-//! How long to wait for stragglers once an exchange has its quorum. This affects only liveness.
+//! How long to wait for stragglers once a round has its quorum. This affects only liveness.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use crate::protocol::Ledger;
 /// enough nodes hold its update: compute plus transfer, but no time in a batch queue.
 #[derive(Debug, Default)]
 pub struct StragglerTimer {
-    exchange: u64,
-    /// Since when each member has been awaited in that exchange.
+    round: u64,
+    /// Since when each member has been awaited in that round.
     awaited: BTreeMap<PeerId, Duration>,
     quorum_at: Option<Duration>,
-    /// The usual duration before the measurements of that exchange; zero while it is unknown.
+    /// The usual duration before the measurements of that round; zero while it is unknown.
     baseline: Duration,
     recent: BTreeMap<PeerId, Measurement>,
     /// The H to which `recent` refers.
-    round_steps: Option<u32>,
+    inner_steps: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ struct Measurement {
 }
 
 impl StragglerTimer {
-    /// Observes the ledger. Returns when this node considers the open exchange late, if that has a
+    /// Observes the ledger. Returns when this node considers the open round late, if that has a
     /// quorum and waits for someone. It does not wait for a member whose published update
     /// `is_malformed`: no honest node will hold it, and its receipt cannot be replaced.
     pub fn deadline(
@@ -37,8 +37,8 @@ impl StragglerTimer {
         ledger: &Ledger,
         is_malformed: impl Fn(&PeerId) -> bool,
     ) -> Option<Duration> {
-        if ledger.open_exchange() != self.exchange {
-            self.finish_exchange(now, ledger);
+        if ledger.open_round() != self.round {
+            self.finish_round(now, ledger);
         }
         for (id, update) in ledger.pending() {
             if self.awaited.contains_key(id) && ledger.is_ready(id) {
@@ -52,7 +52,7 @@ impl StragglerTimer {
             self.quorum_at = None;
             return None;
         }
-        // Nobody can stretch an exchange beyond this, by slowing down or by announcing itself late.
+        // Nobody can stretch a round beyond this, by slowing down or by announcing itself late.
         let (slack, usual) = (slack(ledger), self.usual(ledger));
         let start = *self.quorum_at.get_or_insert(now) + 2 * slack;
         let deadlines = self.awaited.iter().map(|(id, since)| {
@@ -68,8 +68,8 @@ impl StragglerTimer {
         deadlines.max()
     }
 
-    fn finish_exchange(&mut self, now: Duration, ledger: &Ledger) {
-        let closed = ledger.closed(self.exchange);
+    fn finish_round(&mut self, now: Duration, ledger: &Ledger) {
+        let closed = ledger.closed(self.round);
         for id in self.awaited.keys().copied().collect::<Vec<_>>() {
             match closed.and_then(|closed| closed.update_from(&id)) {
                 Some(update) => self.measure(now, &id, update.receipt.batches, ledger),
@@ -78,20 +78,20 @@ impl StragglerTimer {
             }
         }
         // An amendment may have changed H, and with it everybody's time.
-        let steps = ledger.exchanges().get(&ledger.open_exchange()).map(|it| it.plan.round_steps);
+        let steps = ledger.rounds().get(&ledger.open_round()).map(|it| it.plan.steps);
         let steps = steps.and_then(|steps| u32::try_from(steps).ok());
-        if let Some((old, new)) = std::mem::replace(&mut self.round_steps, steps).zip(steps) {
+        if let Some((old, new)) = std::mem::replace(&mut self.inner_steps, steps).zip(steps) {
             self.recent.values_mut().for_each(|it| it.time = it.time.saturating_mul(new) / old);
         }
         self.recent.retain(|id, _| ledger.members().contains_key(id));
-        (self.exchange, self.quorum_at) = (ledger.open_exchange(), None);
+        (self.round, self.quorum_at) = (ledger.open_round(), None);
         self.baseline = Duration::ZERO;
         self.awaited.clear();
     }
 
     fn measure(&mut self, now: Duration, id: &PeerId, batches: u16, ledger: &Ledger) {
         let Some(since) = self.awaited.remove(id) else { return };
-        // One sample must not set the estimate. A node that catches up sees exchanges in quick
+        // One sample must not set the estimate. A node that catches up sees rounds in quick
         // succession, and a network outage would be waited for again several times over.
         let before = self.recent.get(id).map_or(Duration::ZERO, |before| before.time);
         // Nor may one member's first sample raise the cap on the next member's, which compounds.
@@ -107,25 +107,25 @@ impl StragglerTimer {
     /// A member's recent time, scaled up if it now has more batches.
     fn expected(&self, id: &PeerId, ledger: &Ledger) -> Option<Duration> {
         let Measurement { time, batches } = *self.recent.get(id)?;
-        let assigned = ledger.data_share(self.exchange, ledger.members().get(id)?)?.batches;
+        let assigned = ledger.data_share(self.round, ledger.members().get(id)?)?.batches;
         Some(time * u32::from(assigned.max(batches)) / u32::from(batches.max(1)))
     }
 
-    /// The duration of an exchange, which a coalition cannot inflate.
+    /// The duration of a round, which a coalition cannot inflate.
     fn usual(&self, ledger: &Ledger) -> Duration {
         let honest = ledger.honest_level(|id, _| Some(self.recent.get(id)?.time));
         let fastest = || self.recent.values().map(|recent| recent.time).min();
-        let planned = Duration::from_millis(ledger.rules().exchange_ms);
+        let planned = Duration::from_millis(ledger.rules().round_ms);
         honest.or_else(fastest).unwrap_or_default().max(planned)
     }
 }
 
-/// Covers blocks, polling and scheduling noise, which dominate very short exchanges.
+/// Covers blocks, polling and scheduling noise, which dominate very short rounds.
 fn slack(ledger: &Ledger) -> Duration {
     Duration::from_secs(3) + Duration::from_secs(2) * ledger.pace_factor()
 }
 
 /// A member is a straggler after this many times its own recent time.
 const OWN_DELAY: u32 = 2;
-/// An exchange with a quorum waits for at most this many usual exchanges.
+/// A round with a quorum waits for at most this many usual rounds.
 const MAX_DELAY: u32 = 4;

@@ -78,7 +78,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     /// Whether this replica has caught up since it started. Until then its member must make no
-    /// statement about exchanges, which would rest on a stale ledger. An abstaining member does:
+    /// statement about rounds, which would rest on a stale ledger. An abstaining member does:
     /// the blocks that end its abstention may come only from its statements.
     pub fn is_current(&self) -> bool {
         self.catch_up.is_current

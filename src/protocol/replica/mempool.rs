@@ -7,7 +7,7 @@ use crate::crypto::{Hash, PeerId};
 use crate::protocol::transaction::encode;
 use crate::protocol::{Ledger, MAX_BLOCK_BYTES, Payload, Transaction};
 
-/// The maximum transactions per member, and per message. An honest member has a few per exchange in
+/// The maximum transactions per member, and per message. An honest member has a few per round in
 /// flight.
 pub(super) const MAX_OF_MEMBER: usize = 128;
 /// The maximum transaction size, enough for a statement about the updates of all members.
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn a_waiting_transaction_does_not_vouch_for_another_signature() {
         let key = SigningKey::from_secret(&[1; 32]);
-        let signed = Transaction::new(&key, Hash([1; 32]), Payload::Late { exchange: 0 });
+        let signed = Transaction::new(&key, Hash([1; 32]), Payload::Late { round: 0 });
         let mut mempool = Mempool::default();
         assert!(!mempool.has_verified(&signed));
         mempool.insert(signed.id(), signed.clone(), Duration::ZERO);
@@ -157,6 +157,6 @@ mod tests {
             mempool.insert(payment.id(), payment, Duration::ZERO);
         }
         assert_eq!(mempool.transactions().count(), MAX_OF_ACCOUNT);
-        assert!(mempool.has_room(&sign(Payload::Late { exchange: 0 })));
+        assert!(mempool.has_room(&sign(Payload::Late { round: 0 })));
     }
 }

@@ -15,8 +15,8 @@ use super::{Attack, AttackerOutput, AttackerView, moments};
 pub(super) struct Burst {
     rounds: u64,
     strength: f64,
-    /// By cluster and fragment: number of rounds added up, and their sum.
-    withheld: BTreeMap<(usize, u32), (u64, Vec<f64>)>,
+    /// By cluster: number of rounds added up, and their sum.
+    withheld: BTreeMap<usize, (u64, Vec<f64>)>,
 }
 
 impl Burst {
@@ -30,7 +30,7 @@ impl Attack for Burst {
     fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput> {
         let mut of = |cluster: usize, own: &[f32]| {
             let empty = || (0, vec![0.0; own.len()]);
-            let hoard = self.withheld.entry((cluster, view.fragment)).or_insert_with(empty);
+            let hoard = self.withheld.entry(cluster).or_insert_with(empty);
             hoard.0 += 1;
             hoard.1.iter_mut().zip(own).for_each(|(sum, &u)| *sum += f64::from(u));
             if hoard.0 < self.rounds {

@@ -16,8 +16,8 @@ pub struct UpdateForger {
     codec: Arc<dyn Codec>,
     /// The attacker's index, which seeds its noise.
     number: usize,
-    /// One attack, with its own state, per fragment.
-    fragments: Vec<(Layout, Box<dyn Attack>)>,
+    layout: Layout,
+    attack: Box<dyn Attack>,
 }
 
 impl std::fmt::Debug for UpdateForger {
@@ -27,21 +27,14 @@ impl std::fmt::Debug for UpdateForger {
 }
 
 impl UpdateForger {
-    /// An attack on fragments with these `layouts`.
-    pub fn new(
-        kind: AttackKind,
-        number: usize,
-        codec: Arc<dyn Codec>,
-        layouts: Vec<Layout>,
-    ) -> Self {
-        let config = Config::from_kind(kind);
-        let fragments = layouts.into_iter().map(|layout| (layout, config.attack()));
-        Self { codec, number, fragments: fragments.collect() }
+    /// An attack on updates with this `layout`.
+    pub fn new(kind: AttackKind, number: usize, codec: Arc<dyn Codec>, layout: Layout) -> Self {
+        Self { codec, number, layout, attack: Config::from_kind(kind).attack() }
     }
 
     /// The bytes to publish in place of `own`, the update `id`; `None` for nothing at all. `others`
-    /// are the updates of this round that the attacker has seen, and `weights` the fragment's outer
-    /// weights. It fails only if `own` is invalid.
+    /// are the updates of this round that the attacker has seen, and `weights` the outer weights.
+    /// It fails only if `own` is invalid.
     pub fn forge(
         &mut self,
         id: &UpdateId,
@@ -49,8 +42,8 @@ impl UpdateForger {
         others: &[Received],
         weights: &[f32],
     ) -> Result<Option<Arc<[u8]>>, codec::Error> {
-        let (layout, attack) = &mut self.fragments[id.fragment as usize];
-        let (layout, codec) = (&*layout, self.codec.as_ref());
+        let layout = &self.layout;
+        let codec = self.codec.as_ref();
         let decode =
             |bytes: &[u8], id: &UpdateId| Update::parse(bytes, codec, layout, id)?.to_dense();
         let encode = |values: &[f32]| codec::encode(codec, layout, id, &mut values.to_vec());
@@ -58,9 +51,8 @@ impl UpdateForger {
         let others: Vec<Vec<f32>> = others.iter().filter_map(valid).collect();
         let honest = others.iter().enumerate();
         let honest = honest.map(|(cluster, update)| KnownUpdate { cluster, update });
-        let sent = attack.round(&AttackerView {
+        let sent = self.attack.round(&AttackerView {
             round: id.round,
-            fragment: id.fragment,
             seed: 0,
             layout,
             weights,
@@ -77,7 +69,7 @@ impl UpdateForger {
     }
 }
 
-/// The other members' updates for the round and fragment of `id` among the files in `dir`, where a
+/// The other members' updates for the round of `id` among the files in `dir`, where a
 /// node keeps what it has fetched. Files that cannot be read are skipped: they may vanish any time.
 pub fn updates_in(dir: &Path, codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<Received> {
     let read = |path: &Path| {
@@ -108,7 +100,6 @@ mod tests {
         let id = |round, author| UpdateId {
             job: Hash([1; 32]),
             round,
-            fragment: 0,
             author: PeerId::from_index(author),
         };
         let encode = |id: UpdateId, mut values: [f32; 5]| -> Arc<[u8]> {
@@ -124,7 +115,7 @@ mod tests {
         let others = updates_in(dir.path(), codec.as_ref(), &layout, &id(4, 0));
         assert_eq!(others.iter().map(|other| &other.bytes).collect::<Vec<_>>(), [&files[2]]);
         for kind in AttackKind::ALL {
-            let mut forger = UpdateForger::new(kind, 0, codec.clone(), vec![layout.clone()]);
+            let mut forger = UpdateForger::new(kind, 0, codec.clone(), layout.clone());
             let sent = forger.forge(&id(4, 0), &own, &others, &[1.0; 5]).unwrap().unwrap();
             // A replay has no old update at first.
             assert_eq!(sent == own, kind == AttackKind::StaleReplay, "{kind:?}");

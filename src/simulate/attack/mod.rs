@@ -39,13 +39,11 @@ pub trait Attack: Send {
 pub struct AttackerView<'a> {
     /// The outer round, from 0.
     pub round: u64,
-    /// The fragment of the model that this round exchanges, from 0.
-    pub fragment: u32,
     /// The scenario's seed.
     pub seed: u64,
     /// The tensors of an update.
     pub layout: &'a Layout,
-    /// The outer weights of the fragment, which are public.
+    /// The outer weights, which are public.
     pub weights: &'a [f32],
     /// All honest updates of the round, decoded as the other clusters decode them, by cluster.
     pub honest: &'a [KnownUpdate<'a>],
@@ -57,10 +55,9 @@ pub struct AttackerView<'a> {
 }
 
 impl AttackerView<'_> {
-    /// Random numbers for an update of up to 2^36 elements. They differ between clusters below 2^20
-    /// and fragments below 2^8.
+    /// Random numbers for an update of up to 2^36 elements. They differ between clusters below 2^28.
     fn rng_stream(&self, round: u64, cluster: u64) -> Address {
-        let index = u64::from(self.fragment) << 56 | cluster << 36;
+        let index = cluster << 36;
         Address { seed: self.seed, purpose: Purpose::Attack, step: round, index }
     }
 }

@@ -9,8 +9,8 @@ use super::{Attack, AttackerOutput, AttackerView};
 #[derive(Debug)]
 pub(super) struct Replay {
     rounds: usize,
-    /// Its own last updates by cluster and fragment, at most `rounds`, the oldest first.
-    past: BTreeMap<(usize, u32), VecDeque<Vec<f32>>>,
+    /// Its own last updates by cluster, at most `rounds`, the oldest first.
+    past: BTreeMap<usize, VecDeque<Vec<f32>>>,
 }
 
 impl Replay {
@@ -23,7 +23,7 @@ impl Replay {
 impl Attack for Replay {
     fn round(&mut self, view: &AttackerView<'_>) -> Vec<AttackerOutput> {
         let mut replay = |cluster: usize, own: &[f32]| {
-            let past = self.past.entry((cluster, view.fragment)).or_default();
+            let past = self.past.entry(cluster).or_default();
             past.push_back(own.to_vec());
             if past.len() > self.rounds {
                 past.pop_front().map_or(AttackerOutput::Own, AttackerOutput::Dense)

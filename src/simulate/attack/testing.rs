@@ -55,7 +55,6 @@ impl TestRound {
         let colluders: Vec<KnownUpdate<'_>> = colluders.map(known).collect();
         look(AttackerView {
             round: self.round,
-            fragment: 0,
             seed: 11,
             layout: &layout,
             weights: &self.weights(),

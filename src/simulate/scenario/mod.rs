@@ -52,7 +52,7 @@ pub struct ScenarioInfo {
     /// Whether to run the synchronous baseline instead: one data-parallel job with the batches of
     /// all clusters. Tune its `optim.lr` separately.
     pub control: bool,
-    /// Number of exchanges between evaluations; 0: only at the end.
+    /// Number of rounds between evaluations; 0: only at the end.
     pub eval_every: u64,
 }
 
@@ -139,9 +139,9 @@ impl Scenario {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
     }
 
-    /// Whether a periodic evaluation follows this exchange.
-    pub fn evaluates_after(&self, exchange: u64) -> bool {
-        (exchange + 1).is_multiple_of(self.scenario.eval_every)
+    /// Whether a periodic evaluation follows this round.
+    pub fn evaluates_after(&self, round: u64) -> bool {
+        (round + 1).is_multiple_of(self.scenario.eval_every)
     }
 
     /// The federation's identity, in place of the hash of a genesis file.

@@ -17,7 +17,7 @@ use crate::validation::ValidationErrors;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ProtocolConfig {
-    /// The share of all stake whose updates may be adversarial (f), 0 to 1/3. An exchange needs
+    /// The share of all stake whose updates may be adversarial (f), 0 to 1/3. A round needs
     /// updates from more than 2f of all stake. Default: 1/3 with four clusters or more, else 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub byzantine_fraction: Option<f64>,
@@ -53,7 +53,7 @@ fn byzantine_fraction(f: f64) -> ByzantineFraction {
 impl Scenario {
     /// The ledger rules of a valid scenario: its clusters are the founders, and audits are off.
     pub(crate) fn rules(&self) -> Rules {
-        let (inner_steps, fragments) = (self.outer.inner_steps, self.outer.fragments as u64);
+        let inner_steps = self.outer.inner_steps;
         let founders = self.members().map(|member| Member {
             id: PeerId::from_index(member.cluster as u64),
             stake: member.config.stake * ATOMS_PER_NEURO,
@@ -63,20 +63,19 @@ impl Scenario {
             federation,
             outer_state: federation,
             inner_steps,
-            fragments,
             batch_tokens: self.tokens_per_step(),
             total_batches: self.train.steps.saturating_mul(members.len() as u64),
             lr: None,
             data: None,
             sources: Vec::new(),
-            max_exchanges: None,
+            max_rounds: None,
             restore_points: 0,
-            span_exchanges: self.protocol.span_steps.div_ceil(inner_steps) * fragments,
+            span_rounds: self.protocol.span_steps.div_ceil(inner_steps),
             byzantine_fraction: self.protocol.byzantine_fraction.map(byzantine_fraction),
-            exchange_ms: 0,
+            round_ms: 0,
             members,
             private_members: BTreeMap::new(),
-            snapshot_exchanges: 8,
+            snapshot_rounds: 8,
             max_batches: 1,
             replay_factor: 1,
             max_update_bytes: u64::MAX,

@@ -4,7 +4,7 @@ use super::Scenario;
 use crate::aggregate::MAX_PEERS;
 use crate::diloco::Settings;
 use crate::parallel;
-use crate::protocol::MAX_EXCHANGE_STEPS;
+use crate::protocol::MAX_ROUND_STEPS;
 use crate::validation::ValidationErrors;
 
 /// All errors.
@@ -28,11 +28,10 @@ pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {
 
 fn outer(scenario: &Scenario) -> Result<(), ValidationErrors> {
     let codec = scenario.codec.codec()?;
-    let layers = scenario.model.dims().map_or(usize::MAX, |dims| dims.layers);
     let peers = scenario.members().take(MAX_PEERS).count() as u64;
-    let settings = Settings::new(&scenario.outer, peers, codec.as_ref(), layers);
+    let settings = Settings::new(&scenario.outer, peers, codec.as_ref());
     let mut errors = settings.err().unwrap_or_default();
-    let (steps, parts) = (scenario.outer.inner_steps, scenario.outer.fragments as u64);
+    let steps = scenario.outer.inner_steps;
     let all = scenario.steps();
     if !scenario.scenario.control && steps > 0 && !all.is_multiple_of(steps) {
         errors.push(
@@ -43,8 +42,8 @@ fn outer(scenario: &Scenario) -> Result<(), ValidationErrors> {
             ),
         );
     }
-    let why = format!("an exchange has at most {MAX_EXCHANGE_STEPS} steps; use shorter rounds");
-    errors.require(steps.div_ceil(parts.max(1)) <= MAX_EXCHANGE_STEPS, "outer.inner_steps", why);
+    let why = format!("a round has at most {MAX_ROUND_STEPS} steps");
+    errors.require(steps <= MAX_ROUND_STEPS, "outer.inner_steps", why);
     errors.into_result()
 }
 

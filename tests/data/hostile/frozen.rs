@@ -61,13 +61,13 @@ fn requests_and_responses_keep_their_bytes() {
 }
 
 #[test]
-fn a_snapshot_and_two_exchanges_give_the_next_snapshot() {
+fn a_snapshot_and_two_rounds_give_the_next_snapshot() {
     let (history, dir) =
         (History::new(&Path::new(GOLDEN).join("history")), tempfile::tempdir().unwrap());
-    let exchanges = &[2, 3].map(|exchange| history.require_closed(exchange).unwrap());
+    let rounds = &[2, 3].map(|round| history.require_closed(round).unwrap());
     let (snapshot, next) = (&history.snapshot_path(2), dir.path().join("next"));
     let locate = &|blob: BlobRef| history.update_path(blob.hash);
-    SETUP.stream(ReplayInputs { first: 2, snapshot, exchanges, locate }, Some(&next)).unwrap();
+    SETUP.stream(ReplayInputs { first: 2, snapshot, rounds, locate }, Some(&next)).unwrap();
     assert!(fs::read(next).unwrap() == golden("history/snapshots/000000000004"));
 }
 

@@ -26,7 +26,7 @@ const ALL: &[Site] = &[BERN, JENA, BASEL, GRAZ];
 
 const START_NODE: &[&str] = &["node", "--dir", "member", "--genesis", GENESIS];
 const START_TRAINER: &[&str] = &["train", "--node", "member"];
-const HISTORY_DIRS: [&str; 3] = ["history/snapshots", "history/updates", "history/exchanges"];
+const HISTORY_DIRS: [&str; 3] = ["history/snapshots", "history/updates", "history/rounds"];
 /// The exit code of a trainer that was interrupted and can resume.
 const INTERRUPTED: Option<i32> = Some(85);
 
@@ -62,7 +62,7 @@ fn survive_failures() {
 impl Lab {
     /// The first round that none of these sites has completed.
     fn next_round(&self, sites: &[Site]) -> u64 {
-        sites.iter().filter_map(|site| site.status()).map(|s| s.next_exchange).max().unwrap()
+        sites.iter().filter_map(|site| site.status()).map(|s| s.next_round).max().unwrap()
     }
 
     /// Waits until there is a round, `since` or later, that all these sites have completed.
@@ -70,9 +70,9 @@ impl Lab {
     fn wait_for_common_round(&self, seconds: u64, sites: &[Site], since: u64) {
         self.wait(seconds, &format!("{sites:?} complete round {since} or a later one"), || {
             let rounds = |site: &Site| -> Vec<u64> {
-                let done = site.status().into_iter().flat_map(|status| status.exchanges);
+                let done = site.status().into_iter().flat_map(|status| status.rounds);
                 let done = done.filter(|done| done.outer_state.is_some());
-                done.map(|done| done.exchange).filter(|round| *round >= since).collect()
+                done.map(|done| done.round).filter(|round| *round >= since).collect()
             };
             let all: Vec<_> = sites.iter().map(rounds).collect();
             all[0].iter().any(|round| all.iter().all(|rounds| rounds.contains(round)))

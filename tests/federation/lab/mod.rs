@@ -86,8 +86,8 @@ impl Site {
 
     /// Whether its node has counted an update of `member` in round `since` or later.
     fn has_counted(self, member: PeerId, since: u64) -> bool {
-        let mut done = self.status().into_iter().flat_map(|status| status.exchanges);
-        done.any(|done| done.exchange >= since && done.counted.contains(&member))
+        let mut done = self.status().into_iter().flat_map(|status| status.rounds);
+        done.any(|done| done.round >= since && done.counted.contains(&member))
     }
 }
 
@@ -188,10 +188,10 @@ impl Lab {
     fn check_agreement(&self) {
         let mut states = self.states.borrow_mut();
         for site in &self.sites {
-            for done in site.status().into_iter().flat_map(|status| status.exchanges) {
+            for done in site.status().into_iter().flat_map(|status| status.rounds) {
                 let Some(state) = done.outer_state else { continue };
-                let first = *states.entry(done.exchange).or_insert(state);
-                assert_eq!(state, first, "{} after round {}", site.name, done.exchange);
+                let first = *states.entry(done.round).or_insert(state);
+                assert_eq!(state, first, "{} after round {}", site.name, done.round);
             }
         }
     }

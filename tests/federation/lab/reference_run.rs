@@ -58,7 +58,7 @@ fn from_genesis_to_archive() {
     let (scenario, begun) = (Scenario { lab, total }, Instant::now());
     for (percent, what, event) in EVENTS {
         scenario.wait("the next event is due", || begun.elapsed() >= total * *percent / 100);
-        let round = BERN.status().map_or(0, |status| status.exchange);
+        let round = BERN.status().map_or(0, |status| status.round);
         scenario.lab.step(&format!("round {round}: {what}"), || event(&scenario));
     }
 }
@@ -158,13 +158,13 @@ impl Scenario {
         self.lab.stop(MALLORY, Trainer, Signal::TERM);
         self.start_trainer(MALLORY, &["--lie=sign_flip"]);
         // Bern buys an audit when her updates stand out, unless the lottery is faster.
-        let since = self.lab.status(BERN).exchange + 1;
+        let since = self.lab.status(BERN).round + 1;
         let draw = ["neuroshard", "ledger", "draw", "--dir", "member", "mallory"];
         self.wait("Mallory is audited", || {
-            let NodeStatus { exchanges, convictions, .. } = self.lab.status(BERN);
-            let is_suspect = exchanges.iter().any(|done| {
-                done.exchange >= since && done.refused.iter().any(|(id, _)| *id == key)
-            });
+            let NodeStatus { rounds, convictions, .. } = self.lab.status(BERN);
+            let is_suspect = rounds
+                .iter()
+                .any(|done| done.round >= since && done.refused.iter().any(|(id, _)| *id == key));
             !convictions.is_empty() || (is_suspect && BERN.output(&draw).status.success())
         });
         let after = self.wait_for_ledger("Mallory is ejected", |it| it.member(key).is_none());
@@ -181,7 +181,7 @@ impl Scenario {
         let lr = 0.7 * genesis().optim.lr;
         self.amend(JENA, &format!("--set=optim.lr={lr}"));
         self.wait("a round has the new rate", || {
-            self.lab.status(BERN).exchanges.last().is_some_and(|it| (it.lr / lr - 1.0).abs() < 1e-3)
+            self.lab.status(BERN).rounds.last().is_some_and(|it| (it.lr / lr - 1.0).abs() < 1e-3)
         });
         self.screenshot(BERN, "dashboard");
     }
@@ -193,13 +193,13 @@ impl Scenario {
         self.wait("all finish with the same weights", || {
             let ends = HONEST.map(|site| self.lab.status(site));
             ends.iter().all(|it| {
-                (it.phase, it.next_exchange, it.outer_state)
-                    == (NodePhase::Finished, it.exchange, ends[0].outer_state)
+                (it.phase, it.next_round, it.outer_state)
+                    == (NodePhase::Finished, it.round, ends[0].outer_state)
             })
         });
         assert!(!self.lab.states.borrow().is_empty(), "no rounds were compared");
-        let NodeStatus { exchange, height, outer_state, convictions, .. } = self.lab.status(BERN);
-        println!("{exchange} rounds, {height} blocks, weights {}", outer_state.unwrap());
+        let NodeStatus { round, height, outer_state, convictions, .. } = self.lab.status(BERN);
+        println!("{round} rounds, {height} blocks, weights {}", outer_state.unwrap());
         assert!(convictions.iter().all(|it| it.name == MALLORY.name), "{convictions:?}");
         assert!(self.lab.wait_for_exit(20, CLUB, Trainer).success());
         assert!(self.lab.wait_for_exit(20, LAPTOP, PoolMachine).success());
@@ -288,7 +288,7 @@ impl Scenario {
     /// Waits until `witness` counts an update of `site` in a round that has not begun yet.
     #[track_caller]
     fn wait_until_counted(&self, site: Site, witness: Site) {
-        let (key, since) = (self.lab.status(site).member, self.lab.status(witness).exchange + 2);
+        let (key, since) = (self.lab.status(site).member, self.lab.status(witness).round + 2);
         let what = format!("{} counts an update of {}", witness.name, site.name);
         self.wait(&what, || witness.has_counted(key, since));
     }

@@ -63,9 +63,9 @@ fn start(lab: &Lab, mbit: u64, rounds: u64) {
 }
 
 fn count_rounds(lab: &Lab, rounds: u64, span_s: u64) {
-    let is_over = |status: &NodeStatus| status.exchange >= rounds;
+    let is_over = |status: &NodeStatus| status.round >= rounds;
     let status = lab.wait_for(span_s, "the rounds close", || ANNA.status().filter(is_over));
-    for done in &status.exchanges[..rounds as usize] {
+    for done in &status.rounds[..rounds as usize] {
         println!("{}", done.line(|id| status.name(id)));
         assert_eq!((done.counted.len(), &done.skipped), (ALL.len(), &None), "{done:?}");
     }
@@ -77,22 +77,22 @@ fn audit(lab: &Lab, span_s: u64) {
     let status = lab.wait_for(4 * span_s, "a span is attested", || {
         let status = ANNA.status()?;
         // Right after a close, few bytes of the next round have been sent.
-        let has_closed = std::mem::replace(&mut seen, status.exchange) < status.exchange;
+        let has_closed = std::mem::replace(&mut seen, status.round) < status.round;
         (has_closed && status.audits.attestations > 0).then_some(status)
     });
-    println!("{} attestations after {} rounds", status.audits.attestations, status.exchange);
+    println!("{} attestations after {} rounds", status.audits.attestations, status.round);
     check_traffic(&status);
 }
 
 /// Compares what each host has received since the start with the other members' counted updates.
 fn check_traffic(status: &NodeStatus) {
     let (received, history) = (received_bytes(), History::new(&ANNA.path("member/spool/history")));
-    let closed = history.require_closed(history.exchanges().unwrap()[0]).unwrap();
+    let closed = history.require_closed(history.rounds().unwrap()[0]).unwrap();
     let update_bytes = closed.updates[0].receipt.result.update.size_bytes;
     for site in ALL {
         let own = site.status().unwrap();
         let payload: u64 = own.members.iter().map(|member| member.received_bytes).sum();
-        let counted = status.exchanges.iter().flat_map(|done| &done.counted);
+        let counted = status.rounds.iter().flat_map(|done| &done.counted);
         let updates = counted.filter(|author| **author != own.member).count() as u64;
         let [payload, frames] = [payload, received[site.host]]
             .map(|bytes| bytes as f64 / (updates * update_bytes) as f64);
@@ -111,7 +111,7 @@ fn convict(lab: &Lab, span_s: u64) {
     let status = lab.wait_for(16 * span_s, "David is ejected", || {
         ANNA.status().filter(|status| status.is_ejected(david))
     });
-    println!("ejected in round {}", status.exchange);
+    println!("ejected in round {}", status.round);
     let convicted: Vec<_> = status.convictions.iter().map(|it| (it.id, it.offence)).collect();
     assert_eq!(convicted, [(david, Offence::FalseTraining)]);
 }

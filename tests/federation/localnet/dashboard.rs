@@ -91,9 +91,9 @@ fn visit(work: &Path, address: SocketAddr, view: View) -> String {
 }
 
 #[track_caller]
-fn assert_has(dom: &str, fragments: &[&str]) {
-    for fragment in fragments {
-        assert!(dom.contains(fragment), "no `{fragment}` in {dom}");
+fn assert_has(dom: &str, snippets: &[&str]) {
+    for snippet in snippets {
+        assert!(dom.contains(snippet), "no `{snippet}` in {dom}");
     }
 }
 

@@ -92,7 +92,7 @@ fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
     // An outsider replays the first span, and one on the mixture.
     let history = federation.history(0);
     let is_mixed = |n: &u64| history.require_closed(*n).unwrap().plan.sources.len() == 2;
-    for round in [0, history.exchanges().unwrap().into_iter().find(is_mixed).unwrap()] {
+    for round in [0, history.rounds().unwrap().into_iter().find(is_mixed).unwrap()] {
         let round = format!("--round={round}");
         let audit = ok(&["audit", "federation", &founder, &round, "--set=device.threads=1"]);
         assert!(audit.contains("equal, 0 different, 0 not checked"), "{audit}");
@@ -110,7 +110,7 @@ fn contribute_text(federation: &Federation) {
     let before = bundles(0);
     let proposed = ok(&[&propose[..], &[&text, "--weight=3"]].concat());
     assert!(proposed.contains("3/4 of the data"), "{proposed}");
-    federation.wait_for_exchanges(0, 4);
+    federation.wait_for_rounds(0, 4);
     assert_eq!(bundles(0), before, "it was fetched without a vote");
     let id = proposed.split_whitespace().last().unwrap();
     assert!(ok(&["node", "vote", "--dir", &founder, id]).contains("accepted"));
@@ -119,7 +119,7 @@ fn contribute_text(federation: &Federation) {
     let history = federation.history(0);
     let first_mixed = || {
         let is_mixed = |n: &u64| history.require_closed(*n).unwrap().plan.sources.len() == 2;
-        history.exchanges().unwrap().into_iter().find(is_mixed)
+        history.rounds().unwrap().into_iter().find(is_mixed)
     };
     federation.wait("a round on the mixture", |_| first_mixed().is_some());
     let first = first_mixed().unwrap();
@@ -151,7 +151,7 @@ fn export_and_continue(federation: &Federation) {
     };
     let end = eval(&[&run]);
     let history = federation.history(0);
-    let last = history.require_closed(history.exchanges().unwrap().pop().unwrap()).unwrap();
+    let last = history.require_closed(history.rounds().unwrap().pop().unwrap()).unwrap();
     let second = history.bundle_dir(last.plan.sources[1].bundle).display().to_string();
     let start = eval(&[&federation.file("start"), "--data", &second, "--split=validation"]);
     assert!(end["sources"][1]["loss"].as_f64().unwrap() < start["loss"].as_f64().unwrap(), "{end}");

@@ -59,9 +59,9 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
         "federation.audit_percent=0",
         "federation.tokens=1152",
         "federation.span_steps=4",
-        "federation.snapshot_rounds=2",
+        "federation.snapshot_rounds=4",
         "model.layers=2",
-        "outer.fragments=2",
+        "outer.inner_steps=1",
     ];
     let mut federation = Federation::with(21, 3, &sets);
     federation.start_node_with(0, &["--archive"]);
@@ -119,19 +119,19 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
 
     // A record past the chain's end can neither frame a member nor extend its span.
     let mut appended = closed.clone();
-    appended.plan.exchange = 14;
-    history.add_exchange(&appended, |hash| Some(history.update_path(hash))).unwrap();
+    appended.plan.round = 14;
+    history.add_round(&appended, |hash| Some(history.update_path(hash))).unwrap();
     audit(&["--all", "--chain", chain], 2, &["3 equal, 0 different", "NOT CHECKED 1 later"]);
-    fs::remove_file(history.exchange_path(14)).unwrap();
+    fs::remove_file(history.round_path(14)).unwrap();
 
     // Only the chain tells a forged receipt from a false one.
     let mut forged = closed.clone();
     forged.updates.iter_mut().for_each(|update| update.receipt.result.losses[0] ^= 1);
-    history.add_exchange(&forged, |hash| Some(history.update_path(hash))).unwrap();
+    history.add_round(&forged, |hash| Some(history.update_path(hash))).unwrap();
     audit(&["--round=5"], 1, &["NOT VERIFIED", "in round 4, step 5 has the loss"]);
-    audit(&["--round=5", "--chain", chain], 2, &["exchanges/000000000004 contradicts the chain"]);
+    audit(&["--round=5", "--chain", chain], 2, &["rounds/000000000004 contradicts the chain"]);
 
-    history.remove_exchange(4).unwrap();
+    history.remove_round(4).unwrap();
     let words = ["missing     rounds 4 to 4", "0 different", "NOT CHECKED m0, rounds 4 to 7"];
     audit(&["--all", "--chain", chain], 2, &words);
 }

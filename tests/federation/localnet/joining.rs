@@ -20,10 +20,10 @@ impl Federation {
         index
     }
 
-    /// Waits until the first node has deleted an exchange, so that others need a snapshot.
-    fn wait_until_pruned(&self, exchange: u64) {
+    /// Waits until the first node has deleted a round, so that others need a snapshot.
+    fn wait_until_pruned(&self, round: u64) {
         self.wait("old rounds are deleted", |this| {
-            this.history(0).exchanges().unwrap().first().is_some_and(|first| *first > exchange)
+            this.history(0).rounds().unwrap().first().is_some_and(|first| *first > round)
         });
     }
 
@@ -86,7 +86,7 @@ fn later_members_join_with_an_invitation_and_count() {
     };
     federation.wait("all names", |this| (0..5).all(|index| knows_all(this, index)));
     federation.nodes[fourth] = None;
-    federation.wait_for_exchanges(0, 1);
+    federation.wait_for_rounds(0, 1);
     federation.start_newcomer(fourth, &first);
     federation.wait_until_counted(fourth);
 
@@ -96,7 +96,7 @@ fn later_members_join_with_an_invitation_and_count() {
     assert_eq!(leaving.0.wait().unwrap().code(), Some(0));
     // Its trainer too, and its invitation does not bring it back.
     assert_eq!(federation.trainers[fifth].take().unwrap().0.wait().unwrap().code(), Some(0));
-    federation.wait_for_exchanges(0, 6);
+    federation.wait_for_rounds(0, 6);
     assert_eq!(MemberList::read(&federation.path(0)).unwrap().members.len(), 4);
 
     // What a stranger cannot do.
@@ -127,7 +127,7 @@ fn later_members_join_with_an_invitation_and_count() {
 fn a_node_that_was_away_for_long_comes_back_by_itself() {
     let mut federation = Federation::with(4, 4, AUTOMATIC);
     federation.start_all();
-    federation.wait_for_exchanges(3, 1);
+    federation.wait_for_rounds(3, 1);
     (federation.nodes[3], federation.trainers[3]) = (None, None);
     federation.wait_until_pruned(federation.next(3) + 1);
     federation.start_node(3);
@@ -139,14 +139,14 @@ fn a_node_that_was_away_for_long_comes_back_by_itself() {
     let history = federation.history(3);
     let snapshots = history.snapshots().unwrap();
     assert!(!snapshots.is_empty());
-    for path in snapshots.into_iter().map(|exchange| history.snapshot_path(exchange)) {
+    for path in snapshots.into_iter().map(|round| history.snapshot_path(round)) {
         let mut bytes = fs::read(&path).unwrap();
         let middle = bytes.len() / 5;
         bytes[middle] ^= 1;
         fs::write(&path, bytes).unwrap();
     }
     federation.start_node(3);
-    federation.wait_for_exchanges(3, 2);
+    federation.wait_for_rounds(3, 2);
     assert!(federation.logs().contains("is damaged"), "{}", federation.logs());
     federation.start_trainer(3);
     federation.wait_until_counted(3);
@@ -157,7 +157,7 @@ fn a_node_that_was_away_for_long_comes_back_by_itself() {
 fn a_node_that_misses_the_end_of_its_membership_stops() {
     let mut federation = Federation::with(9, 4, AUTOMATIC);
     federation.start_all();
-    federation.wait_for_exchanges(3, 1);
+    federation.wait_for_rounds(3, 1);
     ok(&["ledger", "leave", "--dir", &federation.dir(3)]);
     federation.nodes[3] = None;
     let is_gone =
@@ -168,7 +168,7 @@ fn a_node_that_misses_the_end_of_its_membership_stops() {
         federation.nodes[index] = None;
         federation.start_node(index);
     }
-    (0..3).for_each(|index| federation.wait_for_exchanges(index, 1));
+    (0..3).for_each(|index| federation.wait_for_rounds(index, 1));
     federation.start_node(3);
     federation.wait("it hears of it", |this| this.logs().contains("while its node was offline"));
     assert_eq!(federation.nodes[3].take().unwrap().0.wait().unwrap().code(), Some(1));
@@ -179,13 +179,13 @@ fn a_node_that_misses_the_end_of_its_membership_stops() {
 fn a_third_member_with_a_key_from_a_backup_does_not_stop_the_others() {
     let mut federation = Federation::with(10, 2, AUTOMATIC);
     federation.start_all();
-    federation.wait_for_exchanges(0, 1);
+    federation.wait_for_rounds(0, 1);
     let (invitation, third) = (federation.invite(0), federation.add_dir());
     fs::remove_file(federation.path(third).join("chain.redb")).unwrap();
     federation.start_newcomer(third, &invitation);
     federation.start_trainer(third);
     federation.wait_until_counted(third);
-    federation.wait_for_exchanges(0, 2);
+    federation.wait_for_rounds(0, 2);
     federation.check_agreement();
 }
 
@@ -194,7 +194,7 @@ fn operators_accept_a_newcomer() {
     let sets = ["federation.admission=confirmed"];
     let mut federation = Federation::with(5, 3, &sets);
     federation.start_all();
-    federation.wait_for_exchanges(0, 1);
+    federation.wait_for_rounds(0, 1);
     let invitation = federation.invite(0);
     let newcomer = federation.add_dir();
     federation.start_joining(newcomer, &invitation);
@@ -226,7 +226,7 @@ fn a_stranger_with_the_genesis_file_joins_and_earns_its_stake() {
     let sets = ["federation.admission=open", "federation.audit_percent=100"];
     let mut federation = Federation::with(8, 3, &sets);
     federation.start_all();
-    federation.wait_for_exchanges(0, 3);
+    federation.wait_for_rounds(0, 3);
     let stranger = federation.add_dir();
     federation.start_node(stranger);
     federation.start_trainer(stranger);

@@ -161,9 +161,9 @@ impl Federation {
         NodeStatus::read(&self.path(index)).is_some_and(is_so)
     }
 
-    /// The first exchange that is not done by a node.
+    /// The first round that is not done by a node.
     fn next(&self, index: usize) -> u64 {
-        NodeStatus::read(&self.path(index)).map_or(0, |status| status.next_exchange)
+        NodeStatus::read(&self.path(index)).map_or(0, |status| status.next_round)
     }
 
     /// Waits for a condition.
@@ -176,11 +176,11 @@ impl Federation {
         }
     }
 
-    /// Waits until a node has done `more` further exchanges.
+    /// Waits until a node has done `more` further rounds.
     #[track_caller]
-    fn wait_for_exchanges(&self, index: usize, more: u64) {
+    fn wait_for_rounds(&self, index: usize, more: u64) {
         let end = self.next(index) + more;
-        self.wait("further exchanges", |this| this.next(index) >= end);
+        self.wait("further rounds", |this| this.next(index) >= end);
     }
 
     /// Waits until the updates of a member count again, as it sees itself.
@@ -190,9 +190,9 @@ impl Federation {
         let (begin, key) = (others.max().unwrap_or(0), self.keys[index]);
         self.wait("the member counts", |this| {
             let status = NodeStatus::read(&this.path(index));
-            let done = status.into_iter().flat_map(|status| status.exchanges);
+            let done = status.into_iter().flat_map(|status| status.rounds);
             // Outliers are rejected, but did publish an update.
-            done.filter(|done| done.exchange >= begin).any(|done| {
+            done.filter(|done| done.round >= begin).any(|done| {
                 done.counted.contains(&key) || done.refused.iter().any(|(id, _)| *id == key)
             })
         });
@@ -204,10 +204,10 @@ impl Federation {
     fn check_agreement(&self) -> BTreeMap<u64, String> {
         let mut states = BTreeMap::new();
         for index in 0..self.keys.len() {
-            for done in NodeStatus::read(&self.path(index)).unwrap().exchanges {
+            for done in NodeStatus::read(&self.path(index)).unwrap().rounds {
                 let Some(state) = done.outer_state.map(|hash| hash.to_string()) else { continue };
-                let first = states.entry(done.exchange).or_insert_with(|| state.clone());
-                assert_eq!(*first, state, "m{index} after exchange {}", done.exchange);
+                let first = states.entry(done.round).or_insert_with(|| state.clone());
+                assert_eq!(*first, state, "m{index} after round {}", done.round);
             }
         }
         assert!(!states.is_empty());
@@ -247,11 +247,11 @@ fn killed_frozen_and_stopped_members_go_on() {
     let sets = ["federation.audit_percent=100", "optim.kind=muon", "codec.kind=sign"];
     let mut federation = Federation::with(0, 4, &sets);
     federation.start_all();
-    (0..4).for_each(|index| federation.wait_for_exchanges(index, 1));
+    (0..4).for_each(|index| federation.wait_for_rounds(index, 1));
 
     // The others continue without a node that was killed, and it catches up.
     federation.nodes[0] = None;
-    federation.wait_for_exchanges(1, 2);
+    federation.wait_for_rounds(1, 2);
     federation.start_node(0);
     federation.wait_until_counted(0);
 
@@ -272,7 +272,7 @@ fn killed_frozen_and_stopped_members_go_on() {
     // All nodes lose power at once.
     federation.nodes.iter_mut().for_each(|node| *node = None);
     (0..4).for_each(|index| federation.start_node(index));
-    (0..4).for_each(|index| federation.wait_for_exchanges(index, 3));
+    (0..4).for_each(|index| federation.wait_for_rounds(index, 3));
 
     // After a stop of everything, all continue from the same state.
     federation.stop_all();
@@ -280,7 +280,7 @@ fn killed_frozen_and_stopped_members_go_on() {
     federation.start_all();
     (0..4).for_each(|index| federation.wait_until_counted(index));
     let after = federation.check_agreement();
-    assert!(before.iter().all(|(exchange, state)| after.get(exchange) == Some(state)));
+    assert!(before.iter().all(|(round, state)| after.get(round) == Some(state)));
     let status = NodeStatus::read(&federation.path(0)).unwrap();
     assert!(status.convictions.is_empty(), "{:?}\n{}", status.convictions, federation.logs());
     assert!(status.audits.attestations > 0, "{}", federation.logs());
@@ -314,7 +314,7 @@ fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
         let is_kept = |proof: &KeptProof| Path::new(&proof.path).exists();
         (0..3).all(|index| this.shows(index, |it| it.convictions[0].proof.iter().any(is_kept)))
     });
-    (0..3).for_each(|index| federation.wait_for_exchanges(index, 2));
+    (0..3).for_each(|index| federation.wait_for_rounds(index, 2));
     federation.check_agreement();
     // Its own node reports this too, and does not restart.
     federation.wait("the liar knows", |this| {
@@ -343,7 +343,7 @@ fn a_false_accuser_loses_its_bond() {
 fn without_half_of_the_members_nothing_is_decided() {
     let mut federation = Federation::new(1, 4);
     federation.start_all();
-    federation.wait_for_exchanges(0, 1);
+    federation.wait_for_rounds(0, 1);
     (federation.nodes[2], federation.nodes[3]) = (None, None);
     let (begin, height) = (federation.next(0), |this: &Federation| {
         let status = NodeStatus::read(&this.path(0)).unwrap();
@@ -356,7 +356,7 @@ fn without_half_of_the_members_nothing_is_decided() {
 
     federation.start_node(2);
     federation.start_node(3);
-    (0..4).for_each(|index| federation.wait_for_exchanges(index, 3));
+    (0..4).for_each(|index| federation.wait_for_rounds(index, 3));
     federation.wait_until_counted(0);
     federation.check_agreement();
 }
@@ -374,7 +374,7 @@ fn a_node_refuses_what_is_not_its_own() {
     federation.start_node(0);
     federation.wait("the node runs", |this| this.path(0).join("status.json").exists());
     federation.start_trainer(0);
-    federation.wait_for_exchanges(0, 2);
+    federation.wait_for_rounds(0, 2);
     let listen = ["--listen", "127.0.0.1:0"];
     refused(
         &["node", "--dir", &dir, listen[0], listen[1]],
@@ -395,9 +395,9 @@ fn a_wait_is_shown_for_the_round_that_caused_it() {
     federation.wait("the round waits", |this| this.shows(0, |it| it.wait == RoundWait::Stragglers));
     sleep(Duration::from_secs(2));
     federation.start_trainer(1);
-    federation.wait_for_exchanges(0, 3);
+    federation.wait_for_rounds(0, 3);
     let status = NodeStatus::read(&federation.path(0)).unwrap();
-    let waited = |round: usize| status.exchanges[round].own.unwrap().waited_seconds;
+    let waited = |round: usize| status.rounds[round].own.unwrap().waited_seconds;
     assert!(waited(0) >= 2.0, "{} s, then {} s", waited(0), waited(1));
 }
 

@@ -100,7 +100,7 @@ fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
     federation.start_all();
     federation.wait("the final loss", |this| {
         this.shows(0, |it| {
-            it.phase == NodePhase::Finished && it.heldout.is_some_and(|it| it.exchanges == 12)
+            it.phase == NodePhase::Finished && it.heldout.is_some_and(|it| it.rounds == 12)
         })
     });
     let (evals, steps): (Vec<_>, Vec<_>) = federation.records().into_iter().partition(is_eval);
@@ -151,10 +151,10 @@ fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
     federation.wait_for_status(0, "waiting for trainers");
     let queued = federation.get("/metrics");
     (0..2).for_each(|index| federation.start_trainer(index));
-    federation.wait_for_exchanges(0, 4);
+    federation.wait_for_rounds(0, 4);
     let mut healthy = String::new();
     while !healthy.contains("\nneuroshard_remaining_seconds ") {
-        federation.wait_for_exchanges(0, 1);
+        federation.wait_for_rounds(0, 1);
         healthy = federation.get("/metrics");
     }
     federation.stop_all();

@@ -31,8 +31,8 @@ impl Federation {
         ok(&["checkpoint", "hash", &out])
     }
 
-    fn open_exchange(&self) -> u64 {
-        read_ledger(&self.path(1)).unwrap().open_exchange()
+    fn open_round(&self) -> u64 {
+        read_ledger(&self.path(1)).unwrap().open_round()
     }
 }
 
@@ -42,7 +42,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     let mut federation = Federation::with(60, 2, &sets);
     (0..2).for_each(|index| federation.start_node_with(index, &["--archive"]));
     (0..2).for_each(|index| federation.start_trainer(index));
-    federation.wait_for_exchanges(0, 5);
+    federation.wait_for_rounds(0, 5);
     let propose = ["node", "propose", "--dir", &federation.dir(0)];
     for (change, words) in [
         ("--set=model.width=8", "only these can be amended: optim.lr"),
@@ -57,25 +57,25 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
 
     // Rounds become shorter than the overlap, and then everything runs on through a rollback.
     federation.amend(&["--set=optim.lr=0.0005", "--set=outer.inner_steps=2"]);
-    federation.wait_for_exchanges(0, 5);
+    federation.wait_for_rounds(0, 5);
     federation.amend(&["--rollback=1000000"]);
     (0..2).for_each(|index| federation.wait_until_counted(index));
 
     // After a divergence there are no trainers. A tiny rate then shows that both changes apply.
-    federation.wait_for_exchanges(0, 6);
+    federation.wait_for_rounds(0, 6);
     federation.trainers = vec![None, None];
     let before = federation.model_hash(0, "before");
     // One more snapshot may be agreed meanwhile. That rotates out every other restore point.
-    let round = (federation.open_exchange() - 4) / 8 * 8;
+    let round = (federation.open_round() - 4) / 8 * 8;
     federation.amend(&[&format!("--rollback={round}"), "--set=optim.lr=1e-12"]);
-    let point = format!("m1/spool/history/snapshots/{:012}", federation.open_exchange());
+    let point = format!("m1/spool/history/snapshots/{:012}", federation.open_round());
     federation.wait("the snapshot is restored", |this| this.temp.path().join(&point).exists());
     let restored = federation.model_hash(1, "restored");
     assert_ne!(restored, before);
     let listed = ok(&["node", "vote", "--dir", &federation.dir(1)]);
     assert!(listed.contains("optim.lr = 1e-12\n  "), "{listed}");
     (0..2).for_each(|index| federation.start_trainer(index));
-    federation.wait_for_exchanges(0, 6);
+    federation.wait_for_rounds(0, 6);
     // A round that closes while the archive is read is not missing.
     for _ in 0..4 {
         let listed = ok(&["audit", "federation", &federation.dir(1), "--list"]);
@@ -101,7 +101,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     for words in ["<b>1</b> optim.lr = 0.0005", "<b>3</b> roll back to round"] {
         assert!(page.contains(words), "{words}");
     }
-    assert!(federation.shows(0, |it| it.exchanges.last().unwrap().lr <= 1.1e-12));
+    assert!(federation.shows(0, |it| it.rounds.last().unwrap().lr <= 1.1e-12));
 
     // Every span on either side of the rollbacks replays from the archive and the chain.
     ok(&["audit", "federation", &federation.dir(1), "--all"]);

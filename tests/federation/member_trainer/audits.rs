@@ -1,4 +1,4 @@
-//! Replay finds every lie at the right exchange, and never accuses for a reason of its own.
+//! Replay finds every lie at the right round, and never accuses for a reason of its own.
 
 use std::fs;
 
@@ -6,36 +6,35 @@ use neuroshard::codec::encode;
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::protocol::participant::AuditOrder;
 use neuroshard::protocol::{
-    Action, ArithmeticSet, AuditFinding, BlobRef, ClaimedExchange, DisputeId, Testimony,
-    Transcript, WorkResult,
+    Action, ArithmeticSet, AuditFinding, BlobRef, ClaimedRound, DisputeId, Testimony, Transcript,
+    WorkResult,
 };
 
 use crate::member_trainer::{ADAMW, Member};
 
-/// The twin of `member` after `exchanges` of a trainer with these arguments.
-fn trained(member: &Member, args: &[&str], exchanges: u64) -> Member {
+/// The twin of `member` after `rounds` of a trainer with these arguments.
+fn trained(member: &Member, args: &[&str], rounds: u64) -> Member {
     let mut member = member.twin();
     let mut command = member.command(&[]);
     command.args(args);
     let _trainer = member.start(command);
-    member.exchange(exchanges);
+    member.round(rounds);
     member
 }
 
-/// The exchange and the true result in a challenge, which its execution key must have signed.
+/// The round and the true result in a challenge, which its execution key must have signed.
 #[track_caller]
 fn challenge(testimony: Option<Testimony>, lie: &str) -> (u64, WorkResult) {
-    let Some(Testimony { finding: AuditFinding::Differs { exchange, result }, proof, .. }) =
-        testimony
+    let Some(Testimony { finding: AuditFinding::Differs { round, result }, proof, .. }) = testimony
     else {
         panic!("{lie}: {testimony:?}")
     };
     assert_eq!(proof.map(|proof| proof.signer), result.execution_key, "{lie}");
-    (exchange, result)
+    (round, result)
 }
 
 #[test]
-fn every_lie_is_found_at_its_first_exchange() {
+fn every_lie_is_found_at_its_first_round() {
     let federation = Member::new(&[ADAMW, "codec.kind=top_k", "outer.overlap_steps=1"]);
     let honest = trained(&federation, &[], 2);
     // The lie, where it first shows, and whether the liar has still taken the right steps there.
@@ -50,8 +49,8 @@ fn every_lie_is_found_at_its_first_exchange() {
         ("blind_spike", 0, true),
     ] {
         let liar = trained(&federation, &["--lie", lie], 2);
-        let (exchange, result) = challenge(liar.audit(&[]).remove(0), lie);
-        assert_eq!((exchange, &result), (first, &honest.receipts[first as usize].result), "{lie}");
+        let (round, result) = challenge(liar.audit(&[]).remove(0), lie);
+        assert_eq!((round, &result), (first, &honest.receipts[first as usize].result), "{lie}");
         let claimed = &liar.receipts[first as usize].result;
         assert_eq!(claimed.execution_key == result.execution_key, has_trained, "{lie}");
     }
@@ -73,11 +72,11 @@ fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open
     let member = trained(&Member::new(&[]), &[], 1);
     let (audit, work) = (member.order_audits().remove(0), member.work(0));
     let receipt = member.receipts[0].clone();
-    let exchanges = vec![ClaimedExchange { plan: work.plan, data: work.data, receipt }];
+    let rounds = vec![ClaimedRound { plan: work.plan, data: work.data, receipt }];
     let turns = [1, 2].map(|index| {
         let id = DisputeId { span: audit.span, challenger: PeerId::from_index(index) };
         let (answers, selections, signature) = Default::default();
-        Transcript { id, exchanges: exchanges.clone(), answers, selections, signature }
+        Transcript { id, rounds: rounds.clone(), answers, selections, signature }
     });
     let orders = turns.clone().map(|turn| AuditOrder { dispute: Some(turn), ..audit.clone() });
     member.spool.write_audit_orders(&orders).unwrap();
@@ -116,7 +115,7 @@ fn a_span_is_replayed_in_the_arithmetic_of_its_receipts() {
     let mut member = Member::new(&["numerics.profile=f32", "model.head_dim=32", ADAMW]);
     for profile in ["bf16", "f32", "tc"] {
         let trainer = member.start_ranks(1, &[&format!("numerics.profile={profile}")]);
-        member.exchange(1);
+        member.round(1);
         let last = member.update();
         drop(trainer);
         member.close(Some(last));
@@ -133,7 +132,7 @@ fn a_wrong_state_or_a_damaged_history_gives_no_testimony() {
     let has_testimony = || member.audit(&[]).iter().map(Option::is_some).collect::<Vec<_>>();
     let mut closed = history.require_closed(5).unwrap();
     closed.updates[0].receipt.outer_state.0[0] ^= 1;
-    history.add_exchange(&closed, |hash| Some(history.update_path(hash))).unwrap();
+    history.add_round(&closed, |hash| Some(history.update_path(hash))).unwrap();
     assert_eq!(has_testimony(), [true, false]);
     member.wait_for_words("names another outer state");
     fs::write(history.update_path(member.receipts[1].result.update.hash), "damaged").unwrap();
@@ -150,14 +149,13 @@ fn training_that_truly_diverges_is_a_difference() {
     let other = Member::new(&[]);
     let mut update = (other.start_ranks(1, &[]), other.update()).1;
     update.receipt.outer_state = member.model.hash();
-    let fragment = &member.model.fragments()[0];
+    let layout = &member.model.partition().layout;
     let (codec, id) =
         (member.genesis.codec.codec().unwrap(), member.setup.format().id(0, member.key));
-    update.bytes =
-        encode(&*codec, &fragment.layout, &id, &mut vec![1.0; fragment.layout.elements()]).unwrap();
+    update.bytes = encode(&*codec, layout, &id, &mut vec![1.0; layout.elements()]).unwrap();
     let hash = Hash(blake3::hash(&update.bytes).into());
     update.receipt.result.update = BlobRef { hash, size_bytes: update.bytes.len() as u64 };
     member.close(Some(update));
-    let (exchange, result) = challenge(member.audit(&["--ranks", "2"]).remove(0), "divergence");
-    assert_eq!((exchange, result.update.size_bytes, result.losses.len()), (0, 0, 3));
+    let (round, result) = challenge(member.audit(&["--ranks", "2"]).remove(0), "divergence");
+    assert_eq!((round, result.update.size_bytes, result.losses.len()), (0, 0, 3));
 }

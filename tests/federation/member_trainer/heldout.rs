@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use neuroshard::metrics::{EvalRecord, MetricsRecord};
 
-use crate::member_trainer::{Member, STREAMING};
+use crate::member_trainer::{Member, OVERLAP};
 
 impl Member {
     fn evaluation(&self) -> Option<EvalRecord> {
@@ -17,13 +17,13 @@ impl Member {
 
 #[test]
 fn the_heldout_loss_is_that_of_the_outer_weights_on_any_ranks_and_changes_no_bit() {
-    let first = Member::new(&[STREAMING, &["train.eval_sequences=3"]].concat());
+    let first = Member::new(&[OVERLAP, &["train.eval_sequences=3"]].concat());
     let layouts: [(_, &[&str]); 3] =
         [(1, &[]), (2, &["parallel.zero=3"]), (2, &["parallel.stages=2"])];
     let losses = layouts.map(|(ranks, sets)| {
         let mut member = first.twin();
         let trainer = member.start_ranks(ranks, sets);
-        member.exchange(2);
+        member.round(2);
         // By now its own weights are ahead of the outer ones, and differ between the runs.
         member.order(|order| (order.is_finished, order.assignments) = (true, [].into()));
         let last = member.wait("the final loss", || member.evaluation().filter(|it| it.step == 2));
@@ -41,7 +41,7 @@ fn evaluations_take_a_fiftieth_of_the_time_at_most() {
     let (begun, _trainer) = (Instant::now(), member.start_ranks(1, &[]));
     member.update();
     let first = member.evaluation().unwrap();
-    member.exchange(2);
+    member.round(2);
     let is_repeated = member.evaluation().unwrap().step > 0;
     assert_eq!((first.step, member.span_starts()), (0, vec![0, 1]));
     assert!(!is_repeated || begun.elapsed().as_secs_f64() >= 50.0 * first.seconds(), "{first:?}");

@@ -13,8 +13,8 @@ fn a_span_on_masked_data_is_the_same_on_any_ranks_and_passes_its_audit() {
     let mut many = one.twin();
     for (member, ranks) in [(&mut one, 1), (&mut many, 2)] {
         let _trainer = member.start_ranks(ranks, &["parallel.zero=3"]);
-        // The second exchange accumulates two batches in each step.
-        member.exchange(2);
+        // The second round accumulates two batches in each step.
+        member.round(2);
     }
     assert_eq!(one.receipts, many.receipts);
     many.assert_correct(&[]);

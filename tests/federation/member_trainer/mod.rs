@@ -27,8 +27,8 @@ use neuroshard::genesis::Genesis;
 use neuroshard::history::{OuterModel, OuterSetup, SnapshotWriter};
 use neuroshard::protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
 use neuroshard::protocol::{
-    AcceptedUpdate, AuditFinding, ClosedExchange, DataShare, ExchangePlan, Receipt,
-    SchedulePosition, SpanId, Testimony, UpdateScale,
+    AcceptedUpdate, AuditFinding, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition,
+    SpanId, Testimony, UpdateScale,
 };
 use neuroshard::spool::{self, Spool};
 use rustix::process::Signal;
@@ -52,8 +52,8 @@ const SMALL: &[&str] = &[
     "federation.span_steps=12",
 ];
 
-/// Two fragments, exchanged while training continues.
-const STREAMING: &[&str] = &["outer.inner_steps=6", "outer.fragments=2", "outer.overlap_steps=2"];
+/// Training continues while an update travels.
+const OVERLAP: &[&str] = &["outer.overlap_steps=2"];
 
 /// Blocks have Muon. Embedding and norms have AdamW.
 const MUON: &str = "optim.kind=muon";
@@ -80,7 +80,7 @@ struct Member {
     spool: Spool,
     /// The snapshot that orders name.
     snapshot: u64,
-    /// The model grows after this exchange.
+    /// The model grows after this round.
     grows_with: Option<u64>,
     /// The member's accepted receipts.
     receipts: Vec<Receipt>,
@@ -194,12 +194,12 @@ impl Member {
         self.wait(words, || fs::read_to_string(self.log()).unwrap().contains(words).then_some(()));
     }
 
-    /// The member's work in an exchange: 1 to 3 of 5 slots.
-    fn work(&self, exchange: u64) -> WorkAssignment {
-        let rounds = self.genesis.outer_settings().unwrap();
-        let first_step = rounds.first_step(exchange);
-        let (steps, first) = (rounds.first_step(exchange + 1) - first_step, 5 * first_step);
-        let size = self.grows_with.is_some_and(|last| exchange > last).into();
+    /// The member's work in a round: 1 to 3 of 5 slots.
+    fn work(&self, round: u64) -> WorkAssignment {
+        let steps = self.genesis.outer.inner_steps;
+        let first_step = round * steps;
+        let first = 5 * first_step;
+        let size = self.grows_with.is_some_and(|last| round > last).into();
         let total_batches = 5 * self.genesis.train.steps;
         let schedule = SchedulePosition {
             batches_before: first,
@@ -207,22 +207,14 @@ impl Member {
             total_batches,
             lr: None,
         };
-        let batches = (1 + exchange as u16 % 3).min(self.genesis.max_batches());
+        let batches = (1 + round as u16 % 3).min(self.genesis.max_batches());
         WorkAssignment {
-            plan: ExchangePlan {
-                exchange,
-                first_step,
-                steps,
-                size,
-                schedule,
-                round_steps: rounds.inner_steps,
-                sources: Vec::new(),
-            },
+            plan: RoundPlan { round, first_step, steps, size, schedule, sources: Vec::new() },
             data: DataShare { slot: 1, batches, slots: 5, first },
         }
     }
 
-    /// Writes the order for the open exchange, after a `change`.
+    /// Writes the order for the open round, after a `change`.
     fn order(&self, change: impl FnOnce(&mut TrainingOrder)) {
         let open = self.model.next();
         let mut order = TrainingOrder {
@@ -233,19 +225,19 @@ impl Member {
             published: None,
             refused_arithmetics: Default::default(),
             private_members: self.genesis.private_members(),
-            assignments: [open, open + 1].map(|exchange| (exchange, self.work(exchange))).into(),
+            assignments: [open, open + 1].map(|round| (round, self.work(round))).into(),
         };
         change(&mut order);
         self.spool.write_training_order(Some(&order)).unwrap();
     }
 
-    /// The trainer's update for the open exchange, if it is there.
+    /// The trainer's update for the open round, if it is there.
     fn spooled(&self) -> Option<SpooledUpdate> {
         let spool::SpooledUpdate { receipt, work, bytes: mut file } =
             self.spool.open_update().unwrap()?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).unwrap();
-        (receipt.exchange == self.model.next()).then_some(SpooledUpdate { receipt, work, bytes })
+        (receipt.round == self.model.next()).then_some(SpooledUpdate { receipt, work, bytes })
     }
 
     /// Waits for it.
@@ -254,7 +246,7 @@ impl Member {
         self.wait("an update", || self.spooled())
     }
 
-    /// Closes the open exchange, with the member's update or without any.
+    /// Closes the open round, with the member's update or without any.
     fn close(&mut self, update: Option<SpooledUpdate>) {
         self.close_quietly(update);
         self.order(|_| ());
@@ -262,35 +254,34 @@ impl Member {
 
     /// The same without a new order.
     fn close_quietly(&mut self, update: Option<SpooledUpdate>) {
-        let (exchange, file) = (self.model.next(), self.temp.path().join("update"));
-        let WorkAssignment { plan, data } = self.work(exchange);
+        let (round, file) = (self.model.next(), self.temp.path().join("update"));
+        let WorkAssignment { plan, data } = self.work(round);
         let accept = |SpooledUpdate { receipt, bytes, .. }| {
             assert_eq!(receipt.outer_state, self.model.hash());
             fs::write(&file, bytes).unwrap();
             self.receipts.push(receipt.clone());
             AcceptedUpdate { member: self.key, weight: 1, scale: UpdateScale::FULL, data, receipt }
         };
-        let (updates, grows) =
-            (Vec::from_iter(update.map(accept)), self.grows_with == Some(exchange));
-        let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
-        self.spool.history().add_exchange(&closed, |_| Some(file.clone())).unwrap();
+        let (updates, grows) = (Vec::from_iter(update.map(accept)), self.grows_with == Some(round));
+        let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates };
+        self.spool.history().add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
-        let (mut slot, exchanges) = (Some(self.model.clone()), self.snapshot..exchange + 1);
+        let (mut slot, rounds) = (Some(self.model.clone()), self.snapshot..round + 1);
         let history = self.spool.history();
-        history.catch_up(&self.setup, &mut slot, RankPlace::SINGLE, exchanges, &|| true).unwrap();
+        history.catch_up(&self.setup, &mut slot, RankPlace::SINGLE, rounds, &|| true).unwrap();
         self.model = slot.unwrap();
     }
 
-    /// Accepts the member's updates for this many exchanges.
+    /// Accepts the member's updates for this many rounds.
     #[track_caller]
-    fn exchange(&mut self, exchanges: u64) {
-        for _ in 0..exchanges {
+    fn round(&mut self, rounds: u64) {
+        for _ in 0..rounds {
             let update = self.update();
             self.close(Some(update));
         }
     }
 
-    /// Takes a snapshot before the open exchange, which later orders name.
+    /// Takes a snapshot before the open round, which later orders name.
     fn take_snapshot(&mut self) {
         self.snapshot = self.model.next();
         self.write_snapshot(&self.model);
@@ -300,18 +291,15 @@ impl Member {
         let (next, size) = (model.next(), self.work(model.next()).plan.size.into());
         let path = self.spool.history().snapshot_path(next);
         let mut writer = SnapshotWriter::create(&self.setup, &path, next, size).unwrap();
-        for (fragment, part) in model.fragments().iter().zip(model.parts()) {
-            for (_, range) in fragment.owned_slabs(RankPlace::SINGLE) {
-                let momentum = part.momentum.get(range.clone()).unwrap_or_default().to_vec();
-                writer
-                    .add(&OuterState { weights: part.weights[range].to_vec(), momentum })
-                    .unwrap();
-            }
+        let state = model.slice();
+        for (_, range) in model.partition().owned_slabs(RankPlace::SINGLE) {
+            let momentum = state.momentum.get(range.clone()).unwrap_or_default().to_vec();
+            writer.add(&OuterState { weights: state.weights[range].to_vec(), momentum }).unwrap();
         }
         writer.finish().unwrap();
     }
 
-    /// The first exchange of the span of each accepted receipt.
+    /// The first round of the span of each accepted receipt.
     fn span_starts(&self) -> Vec<u64> {
         self.receipts.iter().map(|receipt| receipt.span_start).collect()
     }
@@ -320,7 +308,7 @@ impl Member {
     fn order_audits(&self) -> Vec<AuditOrder> {
         let order = |span: &[Receipt]| AuditOrder {
             span: SpanId { first: span[0].span_start, author: self.key },
-            end: span[span.len() - 1].exchange + 1,
+            end: span[span.len() - 1].round + 1,
             snapshot: Some(self.snapshot).filter(|at| *at <= span[0].span_start).unwrap_or(0),
             arithmetic: span[0].arithmetic,
             dispute: None,
@@ -354,7 +342,7 @@ impl Member {
             let Some(Testimony { finding, proof, .. }) = testimony else {
                 panic!("no testimony:\n{}", fs::read_to_string(self.log()).unwrap())
             };
-            assert_eq!(finding, AuditFinding::Correct, "from {}", span[0].exchange);
+            assert_eq!(finding, AuditFinding::Correct, "from {}", span[0].round);
             assert_eq!(proof.map(|proof| proof.signer), span[span.len() - 1].result.execution_key);
         }
     }
@@ -387,14 +375,14 @@ fn a_gpu_member_trains_restarts_grows_and_audits_with_the_bits_of_a_cpu() {
     stop(trainer, Signal::KILL);
     gpu.close(Some(first));
     let trainer = gpu.start_processes(2, &["parallel.zero=3", "parallel.device_link=nccl"]);
-    gpu.exchange(3);
+    gpu.round(3);
     drop(trainer);
     gpu.wait_for_words("trains in ampere, replays bf16, f32, ampere\n");
     assert_eq!(gpu.span_starts(), [0, 1, 2, 2]);
     gpu.assert_correct(&["--set", "device.kind=cpu"]);
     let ampere = ["device.kind=cpu", "numerics.profile=tc", "numerics.tensor_core=ampere"];
     let trainer = cpu.start_ranks(1, &ampere);
-    cpu.exchange(1);
+    cpu.round(1);
     drop(trainer);
     assert_eq!(cpu.receipts[0].result, gpu.receipts[0].result);
     cpu.assert_correct(&[]);

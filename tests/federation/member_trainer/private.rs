@@ -68,10 +68,9 @@ fn copy_secret(member: &Member, to: &Path) {
 #[test]
 fn a_private_member_stops_at_its_budget_and_only_its_auditors_can_replay_it() {
     let texts = Texts::new();
-    let mut member =
-        texts.member(&["outer.inner_steps=6", "outer.fragments=2", "outer.overlap_steps=1"]);
+    let mut member = texts.member(&["outer.inner_steps=3", "outer.overlap_steps=1"]);
     let trainer = texts.start(&member, &["--ranks", "2", "--set", "parallel.zero=1"]);
-    member.exchange(6);
+    member.round(6);
     member.wait_for_words("the privacy budget is spent");
     assert!(member.spooled().is_none());
     stop(trainer, Signal::KILL);
@@ -102,11 +101,11 @@ fn auditors_compute_the_steps_the_update_noise_and_the_epsilon_of_a_private_memb
 }
 
 #[test]
-fn a_private_member_never_releases_two_updates_for_one_exchange() {
+fn a_private_member_never_releases_two_updates_for_one_round() {
     let texts = Texts::new();
     let mut member = texts.member(&[]);
     let trainer = texts.start(&member, &[]);
-    member.exchange(2);
+    member.round(2);
     member.update();
     stop(trainer, Signal::KILL);
     // The node may have broadcast that update, but the ledger does not have it.
@@ -156,7 +155,7 @@ fn an_amendment_makes_a_member_private_without_differential_privacy() {
     let data = format!("data.dir={}", texts.dir("public").display());
     let mut member = Member::new(&["model.vocab=270", &data]);
     let trainer = vec![member.start(member.command(&[]))];
-    member.exchange(1);
+    member.round(1);
     stop(trainer, Signal::KILL);
     _ = fs::remove_file(member.dir().join("spool/update"));
     let key = member.key;

@@ -5,7 +5,7 @@ use std::fs;
 use neuroshard::node::NodeStatus;
 use rustix::process::Signal;
 
-use crate::member_trainer::{Member, STREAMING, slowdown, stop};
+use crate::member_trainer::{Member, OVERLAP, slowdown, stop};
 use crate::program::{Process, program};
 
 /// Starts the node and then a trainer, which sees only the node's orders.
@@ -17,12 +17,12 @@ fn start(member: &Member, ranks: usize) -> (Process, Vec<Process>) {
 }
 
 #[test]
-fn fragments_overlap_with_training_through_a_real_node() {
+fn rounds_overlap_with_training_through_a_real_node() {
     let round = format!("federation.round_s={}", 4 * slowdown());
-    let member = Member::new(&[STREAMING, &[&round]].concat());
+    let member = Member::new(&[OVERLAP, &[&round]].concat());
     let _running = start(&member, 2);
-    member.wait("six exchanges, and several batches a step", || {
-        let done = NodeStatus::read(&member.dir())?.exchanges;
+    member.wait("six rounds, and several batches a step", || {
+        let done = NodeStatus::read(&member.dir())?.rounds;
         let counted = done.iter().filter(|done| done.counted == [member.key]);
         // A round takes far less, even on a busy machine, so the trainer requests ever more
         // batches.
@@ -41,11 +41,11 @@ fn the_model_of_a_real_node_grows_and_both_go_on_after_a_restart() {
     ];
     let member = Member::new(&[&sets[..], &["federation.max_growths=2"]].concat());
     let grown = |times: usize| {
-        let done = NodeStatus::read(&member.dir())?.exchanges;
+        let done = NodeStatus::read(&member.dir())?.rounds;
         let growths: Vec<_> = done.iter().filter(|done| done.grown_to.is_some()).collect();
-        let last = growths.get(times - 1)?.exchange;
+        let last = growths.get(times - 1)?.round;
         // The trainer has an update of the larger model.
-        done.iter().any(|done| done.exchange > last && !done.counted.is_empty()).then_some(last)
+        done.iter().any(|done| done.round > last && !done.counted.is_empty()).then_some(last)
     };
     let (node, trainer) = start(&member, 1);
     let first = member.wait("the first growth", || grown(1));

@@ -9,20 +9,20 @@ use neuroshard::protocol::{AuditFinding, Receipt};
 use neuroshard::spool::TrainerMonitor;
 use rustix::process::Signal;
 
-use crate::member_trainer::{ADAMW, BY_SPEED, GROWING, MUON, Member, STREAMING, refused, stop};
+use crate::member_trainer::{ADAMW, BY_SPEED, GROWING, MUON, Member, OVERLAP, refused, stop};
 
 #[test]
 fn spans_have_the_same_bits_on_any_ranks_and_replay_reproduces_them() {
-    let streaming =
-        [STREAMING, &[MUON, BY_SPEED, "codec.kind=top_k", "parallel.shards=4"]].concat();
+    let overlapping =
+        [OVERLAP, &[MUON, BY_SPEED, "codec.kind=top_k", "parallel.shards=4"]].concat();
     let growing = [GROWING, ADAMW, BY_SPEED, "parallel.shards=4"];
     for (sets, grows_with, starts) in [
-        (&streaming[..], None, [0, 0, 0, 0, 4, 4, 4, 4]),
+        (&overlapping[..], None, [0, 0, 0, 0, 4, 4, 4, 4]),
         (&growing, Some(5), [0, 0, 0, 0, 4, 4, 6, 6]),
     ] {
         let mut alone = Member { grows_with, ..Member::new(sets) };
         let trainer = alone.start_ranks(1, &[]);
-        alone.exchange(8);
+        alone.round(8);
         drop(trainer);
         assert_eq!(alone.span_starts(), starts);
         let batches: Vec<_> = alone.receipts.iter().map(|receipt| receipt.batches).collect();
@@ -31,14 +31,14 @@ fn spans_have_the_same_bits_on_any_ranks_and_replay_reproduces_them() {
 
         let mut many = alone.twin();
         let trainer = many.start_processes(2, &["parallel.stages=2"]);
-        many.exchange(3);
+        many.round(3);
         let last = many.update();
         assert_eq!(stop(trainer, Signal::TERM), [Some(85); 2]);
         many.close_quietly(Some(last));
         many.take_snapshot();
         many.order(|_| ());
         let trainer = many.start_ranks(4, &["parallel.zero=3"]);
-        many.exchange(4);
+        many.round(4);
         assert_eq!(stop(trainer, Signal::USR1), [Some(85)]);
         let results = |member: &Member| {
             member.receipts.iter().map(|receipt| receipt.result.clone()).collect::<Vec<_>>()
@@ -49,11 +49,11 @@ fn spans_have_the_same_bits_on_any_ranks_and_replay_reproduces_them() {
 }
 
 #[test]
-fn a_kill_at_any_moment_loses_only_the_open_exchange() {
-    let mut member = Member::new(&[STREAMING, &[BY_SPEED]].concat());
+fn a_kill_at_any_moment_loses_only_the_open_round() {
+    let mut member = Member::new(&[OVERLAP, &[BY_SPEED]].concat());
     for delay_ms in [0, 1, 3, 6, 12, 25] {
         let trainer = member.start_ranks(1, &[]);
-        member.exchange(1);
+        member.round(1);
         sleep(Duration::from_millis(delay_ms));
         stop(trainer, Signal::KILL);
         if let Some(update) = member.spooled() {
@@ -65,23 +65,23 @@ fn a_kill_at_any_moment_loses_only_the_open_exchange() {
 }
 
 #[test]
-fn an_exchange_that_closes_without_the_trainer_ends_its_span() {
+fn a_round_that_closes_without_the_trainer_ends_its_span() {
     let mut member = Member::new(&["outer.overlap_steps=2", "federation.span_steps=300"]);
     let trainer = member.start_ranks(2, &[]);
-    member.exchange(2);
-    // By now it has begun the next exchange on top of this one.
+    member.round(2);
+    // By now it has begun the next round on top of this one.
     member.update();
     member.close(None);
-    member.exchange(2);
+    member.round(2);
     member.wait_for_words("its update did not count");
-    // It falls far behind, and the node prunes the exchanges that it has missed.
+    // It falls far behind, and the node prunes the rounds that it has missed.
     member.update();
     (0..6).for_each(|_| member.close_quietly(None));
     member.take_snapshot();
     let history = member.spool.history().clone();
-    (5..11).for_each(|exchange| history.remove_exchange(exchange).unwrap());
+    (5..11).for_each(|round| history.remove_round(round).unwrap());
     member.order(|_| ());
-    member.exchange(2);
+    member.round(2);
     drop(trainer);
     assert_eq!(member.span_starts(), [0, 0, 3, 3, 11, 11]);
     member.assert_correct(&[]);
@@ -91,7 +91,7 @@ fn an_exchange_that_closes_without_the_trainer_ends_its_span() {
 fn a_successor_leaves_a_published_receipt_alone() {
     let mut member = Member::new(&[]);
     let trainer = member.start_ranks(1, &[]);
-    member.exchange(1);
+    member.round(1);
     let update = member.update();
     stop(trainer, Signal::KILL);
     member.order(|order| order.published = Some(update.receipt.clone()));
@@ -102,7 +102,7 @@ fn a_successor_leaves_a_published_receipt_alone() {
     assert_eq!(member.spooled().as_ref(), Some(&update));
     let _trainer = member.start_ranks(1, &[]);
     member.close(Some(update));
-    member.exchange(2);
+    member.round(2);
     assert_eq!(member.span_starts(), [0, 0, 2, 2]);
 }
 
@@ -125,7 +125,7 @@ fn a_trainer_with_a_wrong_outer_state_reloads_and_replaces_its_receipt() {
     let is_right = |receipt: &Receipt| receipt.outer_state == member.model.hash();
     member.wait("a new receipt", || member.spool.receipt().unwrap().filter(is_right));
     member.wait_for_words("reloading");
-    member.exchange(2);
+    member.round(2);
     assert_eq!(member.span_starts(), [0, 1, 1]);
 }
 
@@ -136,7 +136,7 @@ fn a_trainer_audits_between_spans_and_after_the_end_of_the_run() {
     let testimony = |member: &Member, index: usize, orders: &[AuditOrder]| {
         member.spool.testimony(&orders[index].span).unwrap().map(|testimony| testimony.finding)
     };
-    member.exchange(5);
+    member.round(5);
     member.update();
     let mut monitor = TrainerMonitor::default();
     let mut is_training =
@@ -144,15 +144,15 @@ fn a_trainer_audits_between_spans_and_after_the_end_of_the_run() {
     member.wait("the announcement", || is_training(&member).then_some(()));
     let orders = member.order_audits();
     member.spool.write_audit_orders(&orders[..1]).unwrap();
-    member.exchange(1);
+    member.round(1);
     member.update();
     assert_eq!(testimony(&member, 0, &orders), None, "an audit has interrupted the span");
-    member.exchange(1);
+    member.round(1);
     let last = member.update();
     assert_eq!(member.wait("an audit", || testimony(&member, 0, &orders)), AuditFinding::Correct);
     member.wait("the announcement", || (!is_training(&member)).then_some(()));
     member.close(Some(last));
-    member.exchange(1);
+    member.round(1);
     assert_eq!(member.span_starts()[4..], [4, 4, 4, 4, 8]);
     let orders = member.order_audits();
     member.order(|order| (order.is_finished, order.assignments) = (true, [].into()));

@@ -63,7 +63,7 @@ impl Contribution for Unpacked<'_> {
 fn packed_signs_give_the_same_bits_as_their_codes() {
     let (layout, sign) = (layout(), codec::Config { kind: CodecKind::Sign, ..Default::default() });
     let (sign, author) = (sign.codec().unwrap(), PeerId::from_index(0));
-    let id = UpdateId { job: Hash([0; 32]), round: 0, fragment: 0, author };
+    let id = UpdateId { job: Hash([0; 32]), round: 0, author };
     // Correlated values, with chunks of zeros and chunks above the cap.
     let encode = |member: usize| {
         let value = |i: usize| {

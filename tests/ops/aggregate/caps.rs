@@ -10,8 +10,7 @@ use neuroshard::protocol::UpdateScale;
 
 use super::updates::{Case, Vector, aggregate, all_cases, dense, honest, inputs, noise, wide};
 
-const ID: UpdateId =
-    UpdateId { job: Hash([1; 32]), round: 0, fragment: 0, author: PeerId([0; 32]) };
+const ID: UpdateId = UpdateId { job: Hash([1; 32]), round: 0, author: PeerId([0; 32]) };
 
 /// Encoded updates of one tensor whose rows are chunks.
 struct Round {

@@ -65,7 +65,7 @@ fn check_update(codec_name: &str, k: usize, tensors: &str, values: &[f32], expec
         (name, elements.parse().unwrap())
     });
     let layout = Layout::new(tensors);
-    let about = UpdateId { job: Hash([7; 32]), round: 258, fragment: 3, author: PeerId([9; 32]) };
+    let about = UpdateId { job: Hash([7; 32]), round: 258, author: PeerId([9; 32]) };
     let codec = codec(kind(codec_name), k);
     let out = encode(codec.as_ref(), &layout, &about, &mut values.to_vec()).unwrap();
     assert_eq!(hex(&out), expected, "{codec_name}");

@@ -77,7 +77,7 @@ pub fn layout() -> Layout {
 
 /// The identity of the update for [`update`].
 pub const UPDATE_ID: UpdateId =
-    UpdateId { job: Hash([7; 32]), round: 258, fragment: 3, author: PeerId([9; 32]) };
+    UpdateId { job: Hash([7; 32]), round: 258, author: PeerId([9; 32]) };
 
 /// Reads `bytes` as a whole update, at once and as a stream. Both must agree. If the update is
 /// accepted, encoding it again must give the same bytes. Returns whether it was accepted.

@@ -6,8 +6,7 @@ use neuroshard::rng::{Address, Purpose};
 
 use super::codec;
 
-const UPDATE_ID: UpdateId =
-    UpdateId { job: Hash([7; 32]), round: 1, fragment: 0, author: PeerId([9; 32]) };
+const UPDATE_ID: UpdateId = UpdateId { job: Hash([7; 32]), round: 1, author: PeerId([9; 32]) };
 
 /// The tensors of a small model.
 fn layout() -> Layout {

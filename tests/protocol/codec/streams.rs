@@ -136,11 +136,11 @@ fn every_field_of_a_header_has_its_own_error() {
     let parse = |bytes: &[u8], layout: &Layout, about: &UpdateId| {
         Update::parse(bytes, codec_64.as_ref(), layout, about).map(drop).unwrap_err()
     };
-    let mut newer = bytes.clone();
-    newer[3] = b'3';
+    let mut older = bytes.clone();
+    older[3] = b'2';
     assert_eq!(
-        parse(&newer, &layout, &UPDATE_ID),
-        Error::Format { found: *b"NSU3", expected: *b"NSU2" }
+        parse(&older, &layout, &UPDATE_ID),
+        Error::Format { found: *b"NSU2", expected: *b"NSU3" }
     );
     let other = Layout::new([("b", 100)]);
     assert!(matches!(parse(&bytes, &other, &UPDATE_ID), Error::LayoutMismatch { .. }));
@@ -150,7 +150,6 @@ fn every_field_of_a_header_has_its_own_error() {
     };
     assert_eq!(field(&UpdateId { job: Hash([8; 32]), ..UPDATE_ID }), "job");
     assert_eq!(field(&UpdateId { round: 259, ..UPDATE_ID }), "round");
-    assert_eq!(field(&UpdateId { fragment: 4, ..UPDATE_ID }), "fragment");
     assert_eq!(field(&UPDATE_ID.with_author(PeerId([8; 32]))), "author");
     for (kind, k) in [(CodecKind::TopK, 65), (CodecKind::F32, 64), (CodecKind::Sign, 64)] {
         let codec = codec(kind, k);

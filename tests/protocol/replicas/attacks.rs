@@ -116,16 +116,16 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
     let mut replica = replica(0, ledger.clone());
     let attacker = replica_id(1, ledger);
     // The attacker fills its room, also with some that are as long as a block.
-    let far = |exchange, bytes: usize| {
+    let far = |round, bytes: usize| {
         let receipts = vec![Hash([0xff; 32]); bytes / 32];
-        sign(1, Payload::Held { exchange, receipts, received: Vec::new(), scales: Vec::new() })
+        sign(1, Payload::Held { round, receipts, received: Vec::new(), scales: Vec::new() })
     };
-    for exchange in 0..130 {
-        let bytes = if exchange < 4 { 1 << 20 } else { 16 << 10 };
-        let message = transactions(&[far(u64::MAX - exchange, bytes)]);
+    for round in 0..130 {
+        let bytes = if round < 4 { 1 << 20 } else { 16 << 10 };
+        let message = transactions(&[far(u64::MAX - round, bytes)]);
         replica.receive(SECOND, attacker, &message).unwrap();
     }
-    let honest = transactions(&[sign(2, Payload::Late { exchange: ledger.open_exchange() })]);
+    let honest = transactions(&[sign(2, Payload::Late { round: ledger.open_round() })]);
     replica.receive(SECOND, replica_id(2, ledger), &honest).unwrap();
     let effects = replica.timer(9 * SECOND, ReplicaTimer::Announce).unwrap();
     let repeated = effects.iter().find_map(|effect| match effect {
@@ -190,7 +190,7 @@ fn no_bytes_of_a_member_stop_the_others() {
             network.run_for(Duration::from_millis(20));
         }
     }
-    let next = network.machines[0].ledger().unwrap().open_exchange() + 3;
+    let next = network.machines[0].ledger().unwrap().open_round() + 3;
     assert!(run_to(&mut network, next, 60 * SECOND), "they stand still");
     check(&network);
 }

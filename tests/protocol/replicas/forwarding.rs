@@ -21,7 +21,7 @@ fn separate(network: &mut Network<Member>, a: usize, b: usize) {
     network.machines[b].separated.insert(ids[0]);
 }
 
-/// Time for ten exchanges of members 1 to 3, after member 0 has died.
+/// Time for ten rounds of members 1 to 3, after member 0 has died.
 fn time_without_one(has_all_links: bool) -> Duration {
     let mut network = federation(4, &[HONEST; 4]);
     if !has_all_links {
@@ -30,7 +30,7 @@ fn time_without_one(has_all_links: bool) -> Duration {
     assert!(run_to(&mut network, 3, 60 * SECOND));
     (1..4).for_each(|other| separate(&mut network, 0, other));
     let died = network.now;
-    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_exchange() >= 13);
+    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_round() >= 13);
     // Without relays, they stall.
     assert!(network.run(300 * SECOND, |network| network.machines[1..].iter().all(passed)));
     check(&network);
@@ -40,7 +40,7 @@ fn time_without_one(has_all_links: bool) -> Duration {
 #[test]
 fn members_without_a_connection_hear_each_other() {
     let (all_links, one_missing) = (time_without_one(true), time_without_one(false));
-    println!("ten exchanges: {all_links:?}, without a link {one_missing:?}");
+    println!("ten rounds: {all_links:?}, without a link {one_missing:?}");
     assert!(one_missing < all_links * 3 / 2);
 }
 
@@ -49,7 +49,7 @@ fn one_member_that_all_others_reach_is_enough() {
     let mut network = federation(5, &[HONEST; 7]);
     (1..7).for_each(|a| (1..a).for_each(|b| separate(&mut network, a, b)));
     assert!(run_to(&mut network, 10, 60 * SECOND), "at {:?}", network.now);
-    println!("ten exchanges in {:?}", network.now);
+    println!("ten rounds in {:?}", network.now);
     check(&network);
 }
 

@@ -22,7 +22,7 @@ use crate::network::{Machine, Random, Request};
 /// What a member's trainer does.
 #[derive(Clone, Copy, Debug)]
 pub struct Habits {
-    /// Time for the inner steps of an exchange. `None`: it has no trainer.
+    /// Time for the inner steps of a round. `None`: it has no trainer.
     pub training: Option<Duration>,
     /// Whether it computes a wrong outer state.
     pub has_wrong_state: bool,
@@ -153,7 +153,7 @@ impl Member {
             self.habits.training.map(|_| TrainerOffer { is_training: true, replays });
         let orders = self.participant.step(now, replica.ledger(), inventory);
         inventory.updates.retain(|key, _| !orders.drop_updates.contains(key));
-        inventory.snapshots.retain(|exchange, _| !orders.drop_snapshots.contains(exchange));
+        inventory.snapshots.retain(|round, _| !orders.drop_snapshots.contains(round));
         let said = replica.state(now, orders.statements.clone()).unwrap();
         effects.extend(said.into_iter().map(MemberEffect::Replica));
         let wake = orders.wake_at.map(|at| Request::SetTimer(MemberTimer::Wake, at - now));
@@ -169,7 +169,7 @@ impl Member {
         tasks.extend(orders.fetch_snapshots.keys().copied().map(Task::FetchSnapshot));
         tasks.extend(orders.outer.as_ref().map(|_| Task::Outer));
         if let (Some(order), Some(_)) = (&orders.training, self.habits.training) {
-            let trained = self.disk.inventory.receipt.as_ref().map(|receipt| receipt.exchange);
+            let trained = self.disk.inventory.receipt.as_ref().map(|receipt| receipt.round);
             if order.assignments.contains_key(&order.open) && trained != Some(order.open) {
                 tasks.push(Task::Train(order.open));
             }
@@ -199,18 +199,18 @@ impl Member {
             Task::FetchSnapshot(at) => _ = inventory.snapshots.insert(at, snapshot(at)),
             Task::Outer => match self.orders.take().and_then(|(orders, _)| orders.outer) {
                 Some(OuterOrder::Load(at)) => inventory.states = [(at, state(at))].into(),
-                Some(OuterOrder::Apply(exchanges)) => {
-                    let after = exchanges.map(|exchange| exchange + 1);
+                Some(OuterOrder::Apply(rounds)) => {
+                    let after = rounds.map(|round| round + 1);
                     inventory.states.extend(after.clone().map(|at| (at, state(at))));
                     let due = after.filter(|at| ledger.is_snapshot_due(*at));
                     inventory.snapshots.extend(due.map(|at| (at, snapshot(at))));
                 }
                 None => {}
             },
-            Task::Train(exchange) if exchange == ledger.open_exchange() => {
+            Task::Train(round) if round == ledger.open_round() => {
                 let mut receipt = receipt(ledger, id, variant);
-                receipt.requested_batches = 1 + (exchange % 16) as u16;
-                if self.habits.has_wrong_state && exchange > 0 {
+                receipt.requested_batches = 1 + (round % 16) as u16;
+                if self.habits.has_wrong_state && round > 0 {
                     receipt.outer_state = hash(1);
                 }
                 inventory.updates.insert(UpdateKey::new(id, &receipt), valid);

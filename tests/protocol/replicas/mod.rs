@@ -50,15 +50,15 @@ fn ledger(network: &Network<Member>, member: usize) -> &Ledger {
     network.machines[member].ledger().unwrap()
 }
 
-/// Runs until every member has closed this many exchanges.
-fn run_to(network: &mut Network<Member>, exchange: u64, limit: Duration) -> bool {
-    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_exchange() >= exchange);
+/// Runs until every member has closed this many rounds.
+fn run_to(network: &mut Network<Member>, round: u64, limit: Duration) -> bool {
+    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_round() >= round);
     network.run(limit, |network| network.machines.iter().all(passed))
 }
 
-/// The authors of the updates that counted in the last closed exchange.
+/// The authors of the updates that counted in the last closed round.
 fn last_counted(ledger: &Ledger) -> Vec<PeerId> {
-    let closed = ledger.open_exchange().checked_sub(1).and_then(|last| ledger.closed(last));
+    let closed = ledger.open_round().checked_sub(1).and_then(|last| ledger.closed(last));
     closed.iter().flat_map(|closed| closed.counted()).map(|update| update.member).collect()
 }
 
@@ -93,17 +93,17 @@ fn four_members_train_one_model() {
     check(&network);
     for member in &network.machines {
         let (ledger, inventory) = (member.ledger().unwrap(), &member.disk.inventory);
-        let mut closed = ledger.exchanges().values().filter_map(|it| it.closed.as_ref());
+        let mut closed = ledger.rounds().values().filter_map(|it| it.closed.as_ref());
         assert!(closed.all(|closed| closed.counted().count() == 4));
         // History is pruned, and work is paid.
-        assert!(inventory.updates.keys().all(|key| key.exchange >= 8));
+        assert!(inventory.updates.keys().all(|key| key.round >= 8));
         assert!((2..=3).contains(&inventory.snapshots.len()), "{:?}", inventory.snapshots);
         assert!(ledger.members()[&member.id()].deposit > 0);
     }
     // Two seconds of training, and not much more.
     assert!(network.now < 70 * SECOND, "{:?}", network.now);
     let blocks = network.machines[0].disk.chain.len();
-    assert!(blocks < 200, "{blocks} blocks for 20 exchanges");
+    assert!(blocks < 200, "{blocks} blocks for 20 rounds");
 }
 
 /// With timers that suit four members, every block would outlast them and cause a flood of
@@ -129,7 +129,7 @@ fn a_finished_run_pays_everything_and_falls_silent() {
     network.run_for(60 * SECOND);
     let (last, supply) = (height(&network), ledger(&network, 0).supply());
     assert!(ledger(&network, 0).is_finished() && supply.escrowed == 0, "{supply:?}");
-    let open = ledger(&network, 0).open_exchange();
+    let open = ledger(&network, 0).open_round();
     assert_eq!(ledger(&network, 0).snapshot_before(open), open);
     network.run_for(120 * SECOND);
     assert_eq!(height(&network), last);
@@ -149,9 +149,7 @@ fn a_stranger_joins_and_earns_its_stake() {
     );
     check(&network);
     let ledger = ledger(&network, 0);
-    assert!(
-        ledger.members()[&stranger].stake >= ledger.first_stake() && ledger.open_exchange() > 22
-    );
+    assert!(ledger.members()[&stranger].stake >= ledger.first_stake() && ledger.open_round() > 22);
 }
 
 #[test]
@@ -161,8 +159,8 @@ fn a_lazy_member_is_drawn_challenged_and_slashed() {
     let is_caught =
         |network: &Network<Member>| convicted(network, Offence::FalseTraining) == [lazy];
     assert!(run_to(&mut network, 1, 60 * SECOND) && network.run(300 * SECOND, is_caught));
-    let next = ledger(&network, 0).open_exchange() + 3;
-    assert!(network.run(60 * SECOND, |network| ledger(network, 0).open_exchange() >= next));
+    let next = ledger(&network, 0).open_round() + 3;
+    assert!(network.run(60 * SECOND, |network| ledger(network, 0).open_round() >= next));
     check(&network);
 }
 
@@ -184,8 +182,8 @@ fn a_wrong_state_and_a_partitioned_member_change_nothing() {
     assert!(run_to(&mut network, 3, 60 * SECOND));
     (1..7).for_each(|other| network.set_link(0, other, false));
     network.run_for(90 * SECOND);
-    let ahead = ledger(&network, 1).open_exchange();
-    assert!(ahead > ledger(&network, 0).open_exchange() + 5);
+    let ahead = ledger(&network, 1).open_round();
+    assert!(ahead > ledger(&network, 0).open_round() + 5);
     (1..7).for_each(|other| network.set_link(0, other, true));
     assert!(run_to(&mut network, ahead + 6, 120 * SECOND), "it does not come back");
     check(&network);
@@ -205,8 +203,8 @@ fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> bool {
     network.set_crash(0, Some(20 + seed % 40));
     network.run_for(30 * SECOND);
     (0..3).for_each(|other| network.set_link(3, other, true));
-    let next = ledger(&network, 1).open_exchange() + 3;
-    let goes_on = |network: &Network<Member>| ledger(network, 1).open_exchange() >= next;
+    let next = ledger(&network, 1).open_round() + 3;
+    let goes_on = |network: &Network<Member>| ledger(network, 1).open_round() >= next;
     assert!(
         network.run(300 * SECOND, goes_on),
         "seed {seed}, {votes_from:?}:\n{}",
@@ -240,7 +238,7 @@ fn a_member_of_three_that_lost_its_directory_votes_only_when_its_operator_says_s
 
 /// The others could decide blocks without it, but have nothing to decide until it trains again.
 #[test]
-fn an_abstaining_member_completes_the_quorum_of_an_exchange() {
+fn an_abstaining_member_completes_the_quorum_of_a_round() {
     let mut network = federation(1, &[HONEST, HONEST, HONEST, Habits { training: None, ..HONEST }]);
     assert!(run_to(&mut network, 2, 60 * SECOND));
     network.machines[0].habits.training = Some(20 * SECOND);
@@ -256,7 +254,7 @@ struct FaultRun {
     crashes: u64,
     /// Time from the end of the faults to the next block.
     next_block: Duration,
-    /// Time until an exchange had the updates of all members again.
+    /// Time until a round had the updates of all members again.
     all_count: Duration,
 }
 
@@ -314,14 +312,14 @@ fn inject_faults(seed: u64) -> FaultRun {
         network.run_for(10 * SECOND);
         invite(&mut network, newcomer);
     }
-    let first = network.machines.iter().filter_map(Member::ledger).map(Ledger::open_exchange).max();
+    let first = network.machines.iter().filter_map(Member::ledger).map(Ledger::open_round).max();
     // All trainers are repaired.
     network.machines.iter_mut().for_each(|member| member.habits = HONEST);
     network.machines.iter_mut().for_each(|member| member.disk.inventory.receipt = None);
     let all_count = |member: &Member| {
         member
             .ledger()
-            .is_some_and(|it| Some(it.open_exchange()) > first && last_counted(it).len() == 5)
+            .is_some_and(|it| Some(it.open_round()) > first && last_counted(it).len() == 5)
     };
     let done = |network: &Network<Member>| network.machines.iter().all(all_count);
     assert!(network.run(600 * SECOND, done), "not all count again:\n{}", describe(&network));
@@ -335,9 +333,9 @@ fn describe(network: &Network<Member>) -> String {
         let Some(ledger) = member.ledger() else { return format!("{}: away\n", member.id()) };
         let describe = |m: &MemberRecord| (m.standing, m.trainer.is_running);
         let members: Vec<_> = ledger.members().values().map(describe).collect();
-        let (height, open, missing) = (ledger.height(), ledger.open_exchange(), ledger.missing());
+        let (height, open, missing) = (ledger.height(), ledger.open_round(), ledger.missing());
         let (id, mood) = (member.id(), member.describe());
-        format!("{id:.8} ({mood}) at block {height}, exchange {open}: {members:?} {missing:?}\n")
+        format!("{id:.8} ({mood}) at block {height}, round {open}: {members:?} {missing:?}\n")
     };
     network.machines.iter().map(line).collect()
 }

@@ -14,7 +14,7 @@ use crate::federation::GENESIS;
 
 pub type Chain = Vec<(Block, Vec<u8>)>;
 
-/// The blocks of four members that have done some exchanges, and the ledger after each block.
+/// The blocks of four members that have done some rounds, and the ledger after each block.
 pub fn history() -> (Chain, Vec<Ledger>) {
     let mut network = federation(1, &[HONEST; 4]);
     assert!(run_to(&mut network, 3, 60 * SECOND));

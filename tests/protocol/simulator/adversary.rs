@@ -19,7 +19,7 @@ use crate::network::Random;
 
 #[derive(Clone, Debug, Default)]
 pub struct Strategy {
-    /// How its trainers cheat, and in what share of the exchanges.
+    /// How its trainers cheat, and in what share of the rounds.
     pub lies: Vec<Lie>,
     pub lie_rate: f64,
     /// Whether its trainers ask for as many batches as the rules allow, and take no time for them.
@@ -67,7 +67,7 @@ pub enum Serving {
     Trickle,
     /// Only to the nodes whose bit is set.
     Only(u16),
-    /// Only the updates of the open exchange.
+    /// Only the updates of the open round.
     NoHistory,
 }
 
@@ -224,7 +224,7 @@ impl Serving {
             Self::Never => false,
             Self::Trickle => return 0.001,
             Self::Only(nodes) => nodes >> to & 1 == 1,
-            Self::NoHistory => matches!(item, Item::Update(key) if key.exchange == open),
+            Self::NoHistory => matches!(item, Item::Update(key) if key.round == open),
         };
         f64::from(serves)
     }
@@ -276,7 +276,7 @@ struct Identity<'a, 'b> {
 impl Identity<'_, '_> {
     fn payload(&mut self, kind: Move) -> Option<Payload> {
         let (ledger, member, random) = (self.ledger, self.node.id, &mut *self.context.random);
-        let (exchange, height) = (ledger.open_exchange(), ledger.height() + 1);
+        let (round, height) = (ledger.open_round(), ledger.height() + 1);
         let balance = ledger.account(&self.member.owner).map_or(0, |account| account.balance);
         let stranger = self.node.next_id;
         Some(match kind {
@@ -287,7 +287,7 @@ impl Identity<'_, '_> {
             },
             Move::Receipt => Payload::Receipt(self.receipt()?),
             Move::Held => self.held()?,
-            Move::Late => Payload::Late { exchange },
+            Move::Late => Payload::Late { round },
             Move::Snapshot => self.snapshot()?,
             Move::Tick => {
                 let window = pick(random, &Window::ALL);
@@ -340,18 +340,18 @@ impl Identity<'_, '_> {
     /// A forged update whose receipt has arbitrary fields.
     fn receipt(&mut self) -> Option<Receipt> {
         let (ledger, id, random) = (self.ledger, self.node.id, &mut *self.context.random);
-        let exchange = ledger.open_exchange();
+        let round = ledger.open_round();
         if ledger.pending().contains_key(&id) {
             return None;
         }
-        let data = ledger.data_share(exchange, self.member)?;
-        let work = WorkAssignment { plan: ledger.exchanges()[&exchange].plan.clone(), data };
-        let running = ledger.running_span(self.member.seat).map_or(exchange, |it| it.0.first);
-        let (any_start, any_state) = (random.below(exchange + 1), digest(&exchange));
-        let state = self.context.truth.states[exchange as usize];
+        let data = ledger.data_share(round, self.member)?;
+        let work = WorkAssignment { plan: ledger.rounds()[&round].plan.clone(), data };
+        let running = ledger.running_span(self.member.seat).map_or(round, |it| it.0.first);
+        let (any_start, any_state) = (random.below(round + 1), digest(&round));
+        let state = self.context.truth.states[round as usize];
         let receipt = Receipt {
-            exchange,
-            span_start: pick(random, &[exchange, running, running, any_start]),
+            round,
+            span_start: pick(random, &[round, running, running, any_start]),
             outer_state: pick(random, &[state, state, state, any_state]),
             arithmetic: ArithmeticId(pick(random, &[0, 0, 0, 1, 200])),
             batches: pick(random, &[1, data.batches, data.batches, data.batches + 1, 4096]),
@@ -375,21 +375,20 @@ impl Identity<'_, '_> {
         let bytes = self.context.random.below(2) * self.ledger.rules().max_update_bytes;
         let received = Vec::from_iter((bytes > 0).then_some((sender, bytes)));
         let scales = receipts.iter().map(|id| (*id, UpdateScale(id.0[0] & 0x8f))).collect();
-        Some(Payload::Held { exchange: self.ledger.open_exchange(), receipts, received, scales })
+        Some(Payload::Held { round: self.ledger.open_round(), receipts, received, scales })
     }
 
     /// Names a snapshot without having it: a wrong one, or the true one with wrong or few states.
     fn snapshot(&mut self) -> Option<Payload> {
         let Context { scenario, truth, random, .. } = &mut *self.context;
-        let exchange =
-            (0..=self.ledger.open_exchange()).rfind(|n| self.ledger.is_snapshot_due(*n))?;
-        let blob = truth.snapshot(scenario, exchange);
-        let blob = pick(random, &[blob, blob, BlobRef { hash: digest(&exchange), ..blob }]);
-        let count = 1 + random.below(scenario.rules.snapshot_exchanges.min(exchange));
-        let states = truth.states[(exchange + 1 - count) as usize..=exchange as usize].iter();
+        let round = (0..=self.ledger.open_round()).rfind(|n| self.ledger.is_snapshot_due(*n))?;
+        let blob = truth.snapshot(scenario, round);
+        let blob = pick(random, &[blob, blob, BlobRef { hash: digest(&round), ..blob }]);
+        let count = 1 + random.below(scenario.rules.snapshot_rounds.min(round));
+        let states = truth.states[(round + 1 - count) as usize..=round as usize].iter();
         let is_wrong = random.chance(0.5);
         let states = states.map(|state| if is_wrong { digest(state) } else { *state }).collect();
-        Some(Payload::Snapshot { exchange, blob, states })
+        Some(Payload::Snapshot { round, blob, states })
     }
 
     /// Attests a span without checking it, or challenges it with an invented result.
@@ -410,14 +409,14 @@ impl Identity<'_, '_> {
         }
         // All identities invent the same result, so that their stakes add up.
         let state = InnerState(digest(&("challenge", span)));
-        let exchange = span.first + u64::from(state.0.0[0]) % (end - span.first);
-        let closed = &truth.closed[exchange as usize];
+        let round = span.first + u64::from(state.0.0[0]) % (end - span.first);
+        let closed = &truth.closed[round as usize];
         let work = WorkAssignment {
             plan: closed.plan.clone(),
             data: closed.update_from(&span.author)?.data,
         };
         let finding =
-            AuditFinding::Differs { exchange, result: truth.result(span.author, &work, state) };
+            AuditFinding::Differs { round, result: truth.result(span.author, &work, state) };
         Some(Payload::Audited(truth.testimony(id, span, finding, Some(state))))
     }
 

@@ -34,13 +34,13 @@ impl World {
         self.ledger.members().get(&self.nodes[node].id).map_or(0, |member| member.stake)
     }
 
-    /// The exchanges in which a node's update has counted.
+    /// The rounds in which a node's update has counted.
     fn counted(&self, node: usize) -> usize {
         let updates = self.truth.closed.iter().flat_map(|closed| closed.counted());
         updates.filter(|update| self.node_of[&update.member] == node).count()
     }
 
-    /// The exchanges for which a node has been paid.
+    /// The rounds for which a node has been paid.
     fn paid(&self, node: usize) -> usize {
         let spans = self.events.iter().filter_map(|(_, event)| match event {
             LedgerEvent::Paid { member, reason: PayReason::Training { first, end }, .. } => {
@@ -73,7 +73,7 @@ fn a_quarter_of_the_stake_cannot_move_the_model_while_two_trainers_are_queued() 
     let mut scenario = attack(Strategy { habits: vec![Move::Late], ..always(&[Lie::Update]) });
     (1..3).for_each(|node| scenario.members[node].first_wait = Some(DAY));
     let world = World::run(scenario);
-    assert!(world.time_of(LedgerEvent::ExchangeClosed { exchange: 0 }) > DAY);
+    assert!(world.time_of(LedgerEvent::RoundClosed { round: 0 }) > DAY);
     assert!(world.counted(ATTACKER) > 0);
     let mut with_attacker =
         world.truth.closed.iter().filter(|it| it.update_from(&world.nodes[ATTACKER].id).is_some());
@@ -145,7 +145,7 @@ fn every_update_counts_on_slow_links() {
     // A member that audits sits out some rounds.
     scenario.rules.audit_percent = 0;
     // Three updates of 125 MB take 25 minutes, and a round is planned to compute three times that.
-    (scenario.compute_time, scenario.rules.exchange_ms) = (75 * MINUTE, 100 * MINUTE);
+    (scenario.compute_time, scenario.rules.round_ms) = (75 * MINUTE, 100 * MINUTE);
     let world = World::run(scenario);
     assert_eq!([0, 1, 2, 3].map(|node| world.counted(node)), [24; 4]);
 }
@@ -225,7 +225,7 @@ fn queued_jobs_use_up_no_rounds() {
     scenario.rules.audit_percent = 2;
     let world = World::run(scenario);
     assert_eq!(world.truth.closed[0].plan.schedule.batches_before, 0);
-    assert!(world.time_of(LedgerEvent::ExchangeClosed { exchange: 0 }) > 3 * DAY);
+    assert!(world.time_of(LedgerEvent::RoundClosed { round: 0 }) > 3 * DAY);
     assert_eq!((0..4).map(|node| world.counted(node)).sum::<usize>(), 4 * 24);
 }
 
@@ -238,7 +238,7 @@ fn a_private_members_auditors_can_neither_slash_nor_tie_up_an_honest_one() {
 
         scenario.strategy.habits = vec![Move::LateChallenge];
         scenario.strategy.silences = vec![Move::Attest];
-        (scenario.rules.span_exchanges, scenario.rules.audit_window_s) = (1, 3600);
+        (scenario.rules.span_rounds, scenario.rules.audit_window_s) = (1, 3600);
         scenario.rules.private_members.insert(first_id(4), [first_id(2), first_id(3)].into());
         let world = World::run(scenario);
         assert!(world.paid(4) < world.counted(4));
@@ -247,11 +247,11 @@ fn a_private_members_auditors_can_neither_slash_nor_tie_up_an_honest_one() {
 }
 
 #[test]
-fn exchanges_wait_when_the_history_is_at_its_bound() {
+fn rounds_wait_when_the_history_is_at_its_bound() {
     let mut scenario = Scenario::new(&[1]);
     // The first span keeps all history until its draw window has ended.
     let rules = &mut scenario.rules;
-    (rules.draw_window_s, rules.span_exchanges, rules.snapshot_exchanges) = (3 * 86_400, 16, 4);
+    (rules.draw_window_s, rules.span_rounds, rules.snapshot_rounds) = (3 * 86_400, 16, 4);
     rules.total_batches = 4 * (rules.max_history() + 10);
     assert!(World::run(scenario).coverage["history full"] > 0);
 }
@@ -270,7 +270,7 @@ fn members_in_batch_queues_finish_the_budget() {
                 let mut scenario = Scenario { seed, queue: Some(queue), ..Scenario::new(&[1; 4]) };
                 let rules = &mut scenario.rules;
                 (rules.byzantine_fraction, rules.audit_percent) = (Some(fraction), 2);
-                (rules.total_batches, rules.snapshot_exchanges) = (4 * 4 * rounds, 16);
+                (rules.total_batches, rules.snapshot_rounds) = (4 * 4 * rounds, 16);
                 let world = World::run(scenario);
                 let updates: usize = (0..4).map(|node| world.counted(node)).sum();
                 assert!(updates as u64 >= 4 * rounds);

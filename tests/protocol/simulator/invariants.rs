@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use neuroshard::crypto::PeerId;
 use neuroshard::protocol::participant::UpdateKey;
 use neuroshard::protocol::{
-    ArithmeticId, AuditFinding, ClosedExchange, DisputeId, Economy, Ledger, LedgerEvent,
+    ArithmeticId, AuditFinding, ClosedRound, DisputeId, Economy, Ledger, LedgerEvent,
     MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_CHALLENGES, MAX_OPEN_DRAWS, MOVE_TICKS, MemberStanding,
     Party, PayReason, SpanId, SpanPhase, StorageBounds, UpdateScale,
 };
@@ -30,9 +30,9 @@ pub struct Checker {
     /// When each dispute last changed.
     disputes: BTreeMap<DisputeId, Millis>,
     members: Vec<Record>,
-    /// The loader steps that closed exchanges have used.
+    /// The loader steps that closed rounds have used.
     used_data: u64,
-    /// The exchange that was open when each key was admitted, except for the founders'.
+    /// The round that was open when each key was admitted, except for the founders'.
     admitted_in: BTreeMap<PeerId, u64>,
     last_progress: Millis,
     futile_events: u64,
@@ -43,7 +43,7 @@ pub struct Checker {
 struct OpenSpan {
     node: usize,
     end: u64,
-    /// The fewest batches per step in its exchanges.
+    /// The fewest batches per step in its rounds.
     batches: u16,
     /// What it must pay if it is honest, and what it may pay at most.
     least_pay: i64,
@@ -82,13 +82,13 @@ impl Checker {
     }
 
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
-        let closed = events.iter().any(|it| matches!(it, LedgerEvent::ExchangeClosed { .. }));
+        let closed = events.iter().any(|it| matches!(it, LedgerEvent::RoundClosed { .. }));
         let closed = world.truth.closed.last().filter(|_| closed);
         // A key that has been replaced can join again in the same block, on another seat.
         let seat = |ledger: &Ledger, id| ledger.members().get(id).map(|member| member.seat);
         let members = world.ledger.members().keys();
         let admitted = members.filter(|id| seat(before, id) != seat(&world.ledger, id));
-        self.admitted_in.extend(admitted.map(|id| (*id, before.open_exchange())));
+        self.admitted_in.extend(admitted.map(|id| (*id, before.open_round())));
         if let Some(closed) = closed {
             check_weights(world, closed);
             self.check_assignments(world, closed);
@@ -107,7 +107,7 @@ impl Checker {
         self.check_lottery(world);
         check_supply(&world.ledger);
         check_ledger_size(world);
-        let has_advanced = world.ledger.open_exchange() > before.open_exchange();
+        let has_advanced = world.ledger.open_round() > before.open_round();
         // Nodes with slow disks may need many snapshots to reach the final state.
         let is_snapshot =
             |it: &_| matches!(it, LedgerEvent::Paid { reason: PayReason::Vote { .. }, .. });
@@ -168,9 +168,9 @@ impl Checker {
                     self.disputes.insert(DisputeId { span, challenger }, world.now);
                     continue;
                 }
-                LedgerEvent::OuterStateDiffers { exchange, member } => {
+                LedgerEvent::OuterStateDiffers { round, member } => {
                     for (id, span) in self.spans.iter_mut().filter(|(id, _)| id.author == member) {
-                        span.is_forfeited |= (id.first..span.end).contains(&exchange);
+                        span.is_forfeited |= (id.first..span.end).contains(&round);
                     }
                     continue;
                 }
@@ -215,12 +215,12 @@ impl Checker {
         }
     }
 
-    /// **I4 (waiting).** A block that closes no exchange consumes no schedule and no data. One that
+    /// **I4 (waiting).** A block that closes no round consumes no schedule and no data. One that
     /// does consumes at most the batches that it accepts, and plans are fixed two closes ahead.
-    fn check_waiting(&self, world: &World, before: &Ledger, closed: Option<&ClosedExchange>) {
-        let (ledger, open) = (&world.ledger, before.open_exchange());
+    fn check_waiting(&self, world: &World, before: &Ledger, closed: Option<&ClosedRound>) {
+        let (ledger, open) = (&world.ledger, before.open_round());
         if ledger.is_cancelled(open) {
-            assert!(closed.is_none() && ledger.open_exchange() == open + 1, "I4: a round passed");
+            assert!(closed.is_none() && ledger.open_round() == open + 1, "I4: a round passed");
             let to = ledger.last_amendment().and_then(|it| it.rollback).unwrap();
             let state = world.truth.states[to as usize];
             return assert_eq!(ledger.agreed_state(open + 1), Some(state), "I3: a false rollback");
@@ -230,19 +230,15 @@ impl Checker {
         });
         let counted = ledger.counted_batches() - before.counted_batches();
         assert!(counted <= batches, "I4: {counted} batches counted, but {batches} were trained");
-        assert_eq!(counted > 0, closed.is_some(), "I4: an exchange closed without work");
-        assert_eq!(
-            ledger.open_exchange(),
-            open + u64::from(closed.is_some()),
-            "I4: a round passed"
-        );
-        for (number, record) in before.exchanges().range(open..) {
-            assert_eq!(ledger.exchanges()[number].plan, record.plan, "I4: a plan changed");
+        assert_eq!(counted > 0, closed.is_some(), "I4: a round closed without work");
+        assert_eq!(ledger.open_round(), open + u64::from(closed.is_some()), "I4: a round passed");
+        for (number, record) in before.rounds().range(open..) {
+            assert_eq!(ledger.rounds()[number].plan, record.plan, "I4: a plan changed");
         }
     }
 
     /// **I4 (progress).** While honest trainers with more than 2f of all stake run, and honest
-    /// nodes are online, exchanges close, whatever the coalition does. After the last one, every
+    /// nodes are online, rounds close, whatever the coalition does. After the last one, every
     /// span that involves an honest member is settled, and
     /// every honest validator reaches the final outer state.
     pub fn check_progress(&mut self, world: &World, next_event: Option<Millis>) {
@@ -264,9 +260,9 @@ impl Checker {
             )
         });
         panic!(
-            "I4: no progress in exchange {} (finished: {}, next event: {next_event:?}, futile \
+            "I4: no progress in round {} (finished: {}, next event: {next_event:?}, futile \
              events: {}); spans with their author, draws and findings: {:?}",
-            ledger.open_exchange(),
+            ledger.open_round(),
             ledger.is_finished(),
             self.futile_events,
             spans.collect::<Vec<_>>()
@@ -274,25 +270,24 @@ impl Checker {
     }
 
     /// **I5 (assigned work).** An update has at most the batches that were assigned to it, on data
-    /// that nobody else was assigned (but in its first two exchanges, a new key shares a slot). An
+    /// that nobody else was assigned (but in its first two rounds, a new key shares a slot). An
     /// assignment is one batch per step, or at most twice what the member
     /// has sustained for a full span.
-    fn check_assignments(&mut self, world: &World, closed: &ClosedExchange) {
+    fn check_assignments(&mut self, world: &World, closed: &ClosedRound) {
         let (plan, rules, mut slots) = (&closed.plan, &world.scenario.rules, BTreeSet::new());
         for update in &closed.updates {
             let (node, data, receipt) =
                 (world.node_of[&update.member], update.data, &update.receipt);
             let allowed = data.batches.min((2 * self.members[node].shown_batches).max(1));
             assert!(receipt.batches <= allowed, "I5: {} batches, of {allowed}", receipt.batches);
-            let is_new =
-                self.admitted_in.get(&update.member).is_some_and(|it| it + 2 > plan.exchange);
+            let is_new = self.admitted_in.get(&update.member).is_some_and(|it| it + 2 > plan.round);
             let is_own = is_new
                 || (data.slot..data.slot + u64::from(data.batches)).all(|it| slots.insert(it));
             assert!(is_own && data.first >= self.used_data, "I5: data was assigned twice");
             let id = SpanId { first: receipt.span_start, author: update.member };
             let span = self.spans.entry(id).or_insert(OpenSpan {
                 node,
-                end: plan.exchange,
+                end: plan.round,
                 batches: receipt.batches,
                 least_pay: 0,
                 most_pay: 0,
@@ -302,13 +297,10 @@ impl Checker {
                 is_forfeited: false,
                 arithmetic: receipt.arithmetic,
             });
-            let is_running = span.ended.is_none() && span.end == plan.exchange;
-            assert!(
-                is_running && span.end - id.first < rules.span_exchanges,
-                "I2: {id:?} had ended"
-            );
-            (span.end, span.batches) = (plan.exchange + 1, span.batches.min(receipt.batches));
-            if span.end - id.first == rules.span_exchanges {
+            let is_running = span.ended.is_none() && span.end == plan.round;
+            assert!(is_running && span.end - id.first < rules.span_rounds, "I2: {id:?} had ended");
+            (span.end, span.batches) = (plan.round + 1, span.batches.min(receipt.batches));
+            if span.end - id.first == rules.span_rounds {
                 self.members[node].shown_batches =
                     self.members[node].shown_batches.max(span.batches);
             }
@@ -373,7 +365,7 @@ impl Checker {
     /// [`StorageBounds::usual`], however long the run was.
     pub fn check_end(&self, world: &World) {
         let ledger = &world.ledger;
-        let is_current = ledger.snapshot_before(ledger.open_exchange()) == ledger.open_exchange();
+        let is_current = ledger.snapshot_before(ledger.open_round()) == ledger.open_round();
         if ledger.spans().is_empty() && is_current {
             let bounds =
                 StorageBounds::usual(&world.scenario.widest_rules(), world.nodes.len() as u64);
@@ -387,11 +379,11 @@ impl Checker {
 
 impl OpenSpan {
     /// Adds the bounds on the pay for an update, from the documented formula.
-    fn earn(&mut self, world: &World, closed: &ClosedExchange, author: &PeerId) {
+    fn earn(&mut self, world: &World, closed: &ClosedRound, author: &PeerId) {
         let (rules, plan) = (&world.scenario.rules, &closed.plan);
         let receipt = &closed.update_from(author).unwrap().receipt;
         let work = u64::from(receipt.batches) * plan.steps * world.scenario.scale(plan.size);
-        let pay = work * rules.economy.round_pay.0 / plan.round_steps;
+        let pay = work * rules.economy.round_pay.0 / plan.steps;
         self.most_pay += pay;
         // The cap is lowest if the others can replay only one batch per step of the most allowed.
         let stake = world.ledger.members()[author].stake;
@@ -400,13 +392,13 @@ impl OpenSpan {
         let cap = Economy::most_pay(stake, percent) / u64::from(rules.max_batches.min(128));
         // A member can publish again after replacing its key, and after a wrong outer state.
         let published = world.events.iter().filter(|(_, event)| match event {
-            LedgerEvent::ReceiptAdded { exchange, .. } => *exchange == plan.exchange,
+            LedgerEvent::ReceiptAdded { round, .. } => *round == plan.round,
             _ => false,
         });
         let updates = published.count().clamp(world.nodes.len(), 3 * world.nodes.len());
         let bytes = updates as u64 * world.ledger.max_update_bytes(plan.size);
         let bandwidth = (bytes >> 20) * rules.economy.data_price.0 / 1024 + 20;
-        self.least_pay += pay.min(cap / rules.span_exchanges).saturating_sub(bandwidth) as i64;
+        self.least_pay += pay.min(cap / rules.span_rounds).saturating_sub(bandwidth) as i64;
     }
 }
 
@@ -523,7 +515,7 @@ fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEv
 /// weight. If the coalition also has at most f of all stake, its weight is at most that Byzantine
 /// weight. The aggregation rule's bound on every chunk, which tests/ops/aggregate checks, needs
 /// exactly this. Honest nodes vote for the full scale here, and the coalition cannot lower it.
-fn check_weights(world: &World, closed: &ClosedExchange) {
+fn check_weights(world: &World, closed: &ClosedRound) {
     let (ledger, mut all, mut coalition) = (&world.ledger, 0, 0);
     let fraction = u128::from(ledger.byzantine_fraction().0);
     for update in closed.counted() {
@@ -535,7 +527,7 @@ fn check_weights(world: &World, closed: &ClosedExchange) {
         let weight = if fraction > 0 { stake } else { update.receipt.batches.into() };
         assert_eq!(update.weight, weight, "I3: an update has a wrong weight");
         // Only its owner can give a member a new key, whose first update may have scale 0.
-        let before = closed.plan.exchange.checked_sub(1).and_then(|it| ledger.closed(it));
+        let before = closed.plan.round.checked_sub(1).and_then(|it| ledger.closed(it));
         let is_zeroed = update.scale == UpdateScale(0)
             && ledger.members()[&update.member].first_key != update.member
             && before.is_none_or(|it| it.update_from(&update.member).is_none());
@@ -564,11 +556,11 @@ fn check_supply(ledger: &Ledger) {
 }
 
 /// **I6 (ledger).** The ledger is within [`StorageBounds::worst`]: recent history is at most
-/// `Rules::max_history` exchanges, and each member pins a stretch with each draw and dispute.
+/// `Rules::max_history` rounds, and each member pins a stretch with each draw and dispute.
 fn check_ledger_size(world: &World) {
     let (ledger, rules) = (&world.ledger, &world.scenario.widest_rules());
-    let recent = ledger.open_exchange() - ledger.history_start();
-    assert!(recent <= rules.max_history(), "I6: the recent history has {recent} exchanges");
+    let recent = ledger.open_round() - ledger.history_start();
+    assert!(recent <= rules.max_history(), "I6: the recent history has {recent} rounds");
     let pins =
         ledger.spans().values().filter(|span| span.phase == SpanPhase::Drawn && span.is_audited);
     let disputes = StorageBounds::disputes(world.nodes.len() as u64) as usize;
@@ -583,14 +575,14 @@ fn check_ledger_size(world: &World) {
         let is_bounded = games <= MAX_CHALLENGES && draws.count() - games <= MAX_OPEN_DRAWS;
         assert!(is_bounded, "I6: a member pins too much history");
     }
-    // Encoding is slow, and the bound for the exchanges that the ledger has is the tighter one.
+    // Encoding is slow, and the bound for the rounds that the ledger has is the tighter one.
     if ledger.height().is_multiple_of(16) {
         let worst = StorageBounds::worst(rules, world.nodes.len() as u64);
         let most = worst.updates / world.nodes.len() as u64;
         // Answers have a bound of their own, which would dwarf everything else.
         let answers = disputes * MAX_ANSWERS * MAX_ANSWER_HASHES * 32;
         let worst = StorageBounds { ledger_bytes: worst.ledger_bytes - answers as u64, ..worst };
-        let share = worst.ledger_bytes * (ledger.exchanges().len() as u64 + 8) / most;
+        let share = worst.ledger_bytes * (ledger.rounds().len() as u64 + 8) / most;
         assert!(ledger_bytes(ledger) <= share.min(worst.ledger_bytes), "I6: the ledger is large");
     }
 }
@@ -616,12 +608,12 @@ fn check_storage(node: &Node, bounds: StorageBounds) {
 /// A time within which the slowest honest member can catch up, finish its audits and train.
 fn patience(world: &World) -> Millis {
     let (scenario, rules) = (&world.scenario, &world.scenario.widest_rules());
-    let (nodes, size) = (world.nodes.len() as u64, world.truth.size(world.ledger.open_exchange()));
-    let history = world.ledger.exchanges().len() as u64;
+    let (nodes, size) = (world.nodes.len() as u64, world.truth.size(world.ledger.open_round()));
+    let history = world.ledger.rounds().len() as u64;
     let bytes =
         3 * scenario.snapshot_bytes(size) + history * nodes * world.ledger.max_update_bytes(size);
     let batches = world.ledger.members().values().map(|it| it.trainer.allowed_batches).max();
-    let span = u64::from(batches.unwrap_or(1)) * rules.first_step(rules.span_exchanges + 1);
+    let span = u64::from(batches.unwrap_or(1)) * (rules.span_steps() + rules.inner_steps);
     let slowest = (0..world.nodes.len()).map(|node| {
         let transfer = (nodes * bytes) as f64 / 125.0 / scenario.members[node].mbit;
         transfer as Millis
@@ -633,7 +625,7 @@ fn patience(world: &World) -> Millis {
         false => rules.draw_window_s,
     };
     let queue = scenario.queue.map_or(0, |queue| 100 * (queue.mean_wait + queue.mean_allocation));
-    // Without a planned duration, nodes cannot tell an outage in their first exchange from work.
-    let outage = if rules.exchange_ms == 0 { 8 * world.calm_from } else { 0 };
+    // Without a planned duration, nodes cannot tell an outage in their first round from work.
+    let outage = if rules.round_ms == 0 { 8 * world.calm_from } else { 0 };
     outage + 4 * (slowest.max().unwrap() + windows * SECOND) + 100 * scenario.max_delay + queue
 }

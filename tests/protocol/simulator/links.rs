@@ -82,8 +82,8 @@ impl Links {
                         inventory.updates.insert(key, stored);
                     }
                     Item::Proof(blob) => _ = nodes[index].proofs.insert(blob),
-                    Item::Snapshot(exchange, blob) => {
-                        inventory.snapshots.insert(exchange, blob);
+                    Item::Snapshot(round, blob) => {
+                        inventory.snapshots.insert(round, blob);
 
                         self.transferred_snapshots += 1;
                     }

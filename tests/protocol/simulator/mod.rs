@@ -75,20 +75,20 @@ fn a_wrong_state_is_found_out_after_a_halt() {
     search(18_626..18_627);
 }
 
-/// An outage in the first exchange inflates every member's first measured time at once.
+/// An outage in the first round inflates every member's first measured time at once.
 #[test]
 fn an_early_outage_does_not_compound_the_wait_for_stragglers() {
     search(23_181..23_182);
     search(24_820..24_821);
 }
 
-/// Members that replace their keys publish twice in an exchange, and both updates are fetched.
+/// Members that replace their keys publish twice in a round, and both updates are fetched.
 #[test]
 fn pay_is_reduced_only_by_the_updates_that_were_published() {
     search(34_509..34_510);
 }
 
-/// An author is suspended and reinstated within one exchange, whose quorum needs its update.
+/// An author is suspended and reinstated within one round, whose quorum needs its update.
 #[test]
 fn a_reinstated_author_continues_its_span() {
     search(86_413_229..86_413_230);

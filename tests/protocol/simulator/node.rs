@@ -128,7 +128,7 @@ impl Node {
             Item::Update(key) => {
                 matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)))
             }
-            Item::Snapshot(exchange, blob) => self.inventory.snapshots.get(exchange) == Some(blob),
+            Item::Snapshot(round, blob) => self.inventory.snapshots.get(round) == Some(blob),
             Item::Proof(blob) => self.proofs.contains(blob),
         }
     }
@@ -137,7 +137,7 @@ impl Node {
         self.is_up && self.has_bytes(item)
     }
 
-    /// After a rollback, one file is the snapshot before two exchanges.
+    /// After a rollback, one file is the snapshot before two rounds.
     pub fn has_bytes(&self, item: &Item) -> bool {
         match item {
             Item::Update(_) | Item::Proof(_) => self.has(item),
@@ -204,9 +204,9 @@ impl Node {
         let now = Duration::from_millis(context.now);
         self.inventory.testimonies.retain(|span, _| self.ledger.spans().contains_key(span));
         self.orders = self.participant.step(now, &self.ledger, &self.inventory);
-        for (exchange, blob) in self.orders.fetch_snapshots.clone() {
-            if self.has_bytes(&Item::Snapshot(exchange, blob)) {
-                self.change_inventory().snapshots.insert(exchange, blob);
+        for (round, blob) in self.orders.fetch_snapshots.clone() {
+            if self.has_bytes(&Item::Snapshot(round, blob)) {
+                self.change_inventory().snapshots.insert(round, blob);
             }
         }
         for ProofOrder { transcript, proof } in self.orders.proofs.clone() {
@@ -219,8 +219,8 @@ impl Node {
         for key in &self.orders.drop_updates {
             self.inventory.updates.remove(key);
         }
-        for exchange in &self.orders.drop_snapshots {
-            self.inventory.snapshots.remove(exchange);
+        for round in &self.orders.drop_snapshots {
+            self.inventory.snapshots.remove(round);
         }
         Download::follow_orders(self);
         if self.outer.is_none() {
@@ -231,27 +231,27 @@ impl Node {
 
     fn start_outer(&self, order: OuterOrder, context: &Context) -> (Millis, OuterOrder) {
         let (first, end) = match order {
-            OuterOrder::Load(exchange) => (exchange, exchange),
+            OuterOrder::Load(round) => (round, round),
             OuterOrder::Apply(ref all) => (all.start, all.end),
         };
         assert!(self.has_history(first, end, context), "I4: {order:?} is not here");
         let passes = (end - first).max(1);
         let pass = context.scenario.disk_time(self.index, context.truth.size(first));
-        (context.now + passes * pass / context.scenario.rules.fragments + 1, order)
+        (context.now + passes * pass + 1, order)
     }
 
     fn finish_outer(&mut self, order: OuterOrder, context: &Context) {
-        let state = |exchange: u64| (exchange, context.truth.states[exchange as usize]);
+        let state = |round: u64| (round, context.truth.states[round as usize]);
         match order {
-            OuterOrder::Load(exchange) => self.change_inventory().states = [state(exchange)].into(),
-            OuterOrder::Apply(exchanges) => {
-                let end = exchanges.end;
+            OuterOrder::Load(round) => self.change_inventory().states = [state(round)].into(),
+            OuterOrder::Apply(rounds) => {
+                let end = rounds.end;
                 let snapshot = context.truth.snapshot(context.scenario, end);
                 self.inventory.snapshots.insert(end, snapshot);
                 let start = self.ledger.history_start().min(end);
                 let states = &mut self.change_inventory().states;
-                states.extend(exchanges.map(|exchange| state(exchange + 1)));
-                states.retain(|exchange, _| *exchange >= start);
+                states.extend(rounds.map(|round| state(round + 1)));
+                states.retain(|round, _| *round >= start);
             }
         }
     }

@@ -29,9 +29,9 @@ pub struct Scenario {
     pub rules: Rules,
     pub members: Vec<MemberSetup>,
     pub parameters: u64,
-    /// How long a member of speed 1 computes for an exchange with one batch per step.
+    /// How long a member of speed 1 computes for a round with one batch per step.
     pub compute_time: Millis,
-    /// The share of an exchange's steps that a trainer takes before the previous one has closed.
+    /// The share of a round's steps that a trainer takes before the previous one has closed.
     pub overlap: f64,
     /// The most by which the sequencer delays a statement, and by which a node sees a block late.
     pub max_delay: Millis,
@@ -113,20 +113,19 @@ impl Scenario {
             private_members: BTreeMap::new(),
             outer_state: Hash([0; 32]),
             inner_steps: 4,
-            fragments: 1,
             batch_tokens: 1 << 19,
             total_batches: 24 * 4 * stakes.len() as u64,
             lr: None,
             data: None,
             sources: Vec::new(),
-            max_exchanges: None,
+            max_rounds: None,
             restore_points: 0,
-            span_exchanges: 4,
-            snapshot_exchanges: 4,
+            span_rounds: 4,
+            snapshot_rounds: 4,
             byzantine_fraction: None,
             max_batches: 1,
             replay_factor: 16,
-            exchange_ms: 10 * MINUTE,
+            round_ms: 10 * MINUTE,
             max_update_bytes: 125_000_000,
             growth: GrowthRules::default(),
             invited_stake: None,
@@ -180,7 +179,7 @@ impl Scenario {
             // Few receipts name each outer state, and most nodes lag behind the snapshots.
             0 => {
                 self.rules.byzantine_fraction = Some(ByzantineFraction::ZERO);
-                self.rules.snapshot_exchanges = 2;
+                self.rules.snapshot_rounds = 2;
                 strategy.lies = vec![Lie::OuterState];
                 strategy.habits.push(Move::Snapshot);
                 strategy.silences = vec![Move::Snapshot];
@@ -224,7 +223,7 @@ impl Scenario {
 
     /// How long a member takes for `batches` in all, on a model of this size.
     pub fn work_time(&self, member: usize, batches: u64, size: u8) -> Millis {
-        let steps = self.rules.inner_steps as f64 / self.rules.fragments as f64;
+        let steps = self.rules.inner_steps as f64;
         let work = (batches * self.scale(size)) as f64 / steps;
         (work * self.compute_time as f64 / self.members[member].speed) as Millis + 1
     }
@@ -277,22 +276,21 @@ impl Scenario {
                 }
             }
         }
-        // From a third of the time that an exchange's transfers take, to thirty times as much.
+        // From a third of the time that a round's transfers take, to thirty times as much.
         let bits = 8.0 * (self.rules.max_update_bytes * self.members.len() as u64) as f64;
         let transfer_time = bits / mbit / 1000.0;
         self.compute_time = (transfer_time * log_uniform(random, 0.3, 30.0)).max(5e3) as Millis;
         self.overlap = pick(random, &[0.0, 0.0, 0.5]);
         let planned = self.compute_time + transfer_time as Millis;
-        self.rules.exchange_ms = pick(random, &[0, planned, planned]);
+        self.rules.round_ms = pick(random, &[0, planned, planned]);
     }
 
     fn draw_rules(&mut self, random: &mut Random) {
         let rules = &mut self.rules;
 
-        rules.fragments = pick(random, &[1, 1, 1, 2, 3]);
-        rules.inner_steps = rules.fragments + random.below(5);
-        rules.span_exchanges = rules.fragments * (1 + random.below(4 / rules.fragments + 1));
-        rules.snapshot_exchanges = 1 + random.below(5);
+        rules.inner_steps = 1 + random.below(5);
+        rules.span_rounds = 1 + random.below(5);
+        rules.snapshot_rounds = 1 + random.below(5);
         let fractions = [ByzantineFraction::ZERO, ByzantineFraction(500), ByzantineFraction::THIRD];
         rules.byzantine_fraction = fractions.get(random.below(4) as usize).copied();
         rules.max_batches = pick(random, &[1, 4, 4096]);
@@ -301,10 +299,10 @@ impl Scenario {
         rules.allows_unaudited = random.chance(0.2);
         rules.draw_window_s = pick(random, &[60, 60, 600, 6000]);
         rules.audit_window_s = pick(random, &[6000, 3 * DAY / SECOND]);
-        let exchanges = if random.chance(0.005) { 50 } else { 4 + random.below(7) };
-        let steps = rules.first_step(exchanges);
+        let rounds = if random.chance(0.005) { 50 } else { 4 + random.below(7) };
+        let steps = rounds * rules.inner_steps;
         rules.total_batches = steps * self.members.len() as u64;
-        if rules.fragments == 1 && random.chance(0.2) {
+        if random.chance(0.12) {
             let bytes = rules.max_update_bytes;
             let size =
                 |scale| ModelSize { flops_per_token: scale, max_update_bytes: scale * bytes };

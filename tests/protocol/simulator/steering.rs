@@ -56,11 +56,11 @@ impl World {
 
     fn draw_amendment(&mut self) -> Amendment {
         // An operator proposes only a snapshot that its node can serve.
-        let points = self.ledger.restore_points().iter().filter(|(exchange, point)| {
+        let points = self.ledger.restore_points().iter().filter(|(round, point)| {
             let mut nodes = self.honest_validators();
-            nodes.any(|node| node.inventory.snapshots.get(exchange) == Some(&point.snapshot))
+            nodes.any(|node| node.inventory.snapshots.get(round) == Some(&point.snapshot))
         });
-        let points: Vec<_> = points.map(|(exchange, _)| *exchange).collect();
+        let points: Vec<_> = points.map(|(round, _)| *round).collect();
         let coalition = self.ledger.members().iter().find(|(id, _)| !self.is_honest(id));
         let coalition = coalition.map(|(_, member)| member.first_key);
         let (random, rules, mut amendment) =
@@ -72,10 +72,7 @@ impl World {
         match random.below(8) {
             0 => training.lr = Some(LearningRate::new(1e-4)),
             1 => training.total_batches = Some(1 + random.below(2 * rules.total_batches)),
-            2 | 3 => {
-                let steps = 1 + random.below(MAX_STRETCH * rules.inner_steps);
-                training.inner_steps = Some(steps.max(rules.fragments));
-            }
+            2 | 3 => training.inner_steps = Some(1 + random.below(MAX_STRETCH * rules.inner_steps)),
             4 => training.audit_percent = Some(pick(random, &[LEAST_AUDIT_PERCENT, 100])),
             5 => {
                 let (contributor, weight) =

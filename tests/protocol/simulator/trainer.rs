@@ -36,7 +36,7 @@ struct Job {
     /// Until when [`Usage::allocated`] covers it.
     counted_until: Millis,
     ends_at: Option<Millis>,
-    /// The exchange before which it has the outer state.
+    /// The round before which it has the outer state.
     loaded: Option<u64>,
     /// Its newest receipt, and the state in which that left it.
     last: Option<(Receipt, InnerState)>,
@@ -126,7 +126,7 @@ impl Job {
         let now = context.now;
         let open = node.orders.training.as_ref().map(|order| order.open);
         let is_cancelled = match &self.task {
-            Task::Train(receipt, _) => open.is_some_and(|open| open != receipt.exchange),
+            Task::Train(receipt, _) => open.is_some_and(|open| open != receipt.round),
             Task::Audit(order) => node
                 .orders
                 .audits
@@ -160,7 +160,7 @@ impl Job {
     fn finish(&mut self, task: Task, node: &mut Node, context: &mut Context) {
         match task {
             Task::Wait => {}
-            Task::Load(exchange) => self.loaded = Some(exchange),
+            Task::Load(round) => self.loaded = Some(round),
             Task::Train(receipt, state) => {
                 let key = UpdateKey::new(node.id, &receipt);
                 let inventory = node.change_inventory();
@@ -224,26 +224,25 @@ impl Job {
     }
 
     fn has_published(&self, order: &TrainingOrder) -> bool {
-        order.published.is_some()
-            || self.last.as_ref().is_some_and(|it| it.0.exchange == order.open)
+        order.published.is_some() || self.last.as_ref().is_some_and(|it| it.0.round == order.open)
     }
 
-    /// The start and the state of the span that continues in the open exchange.
+    /// The start and the state of the span that continues in the open round.
     fn running_span(&self, node: &Node, open: u64, context: &Context) -> Option<(u64, InnerState)> {
-        let (receipt, state) = self.last.as_ref().filter(|it| it.0.exchange + 1 == open)?;
-        let closed = &context.truth.closed[receipt.exchange as usize];
+        let (receipt, state) = self.last.as_ref().filter(|it| it.0.round + 1 == open)?;
+        let closed = &context.truth.closed[receipt.round as usize];
         let is_void = !node.ledger.spans().contains_key(&span_of(node, receipt.span_start));
         let continues = closed.update_from(&node.id).is_some_and(|it| it.receipt == *receipt)
             && node.orders.training.as_ref()?.assignments[&open].plan.continues(&closed.plan)
-            && open - receipt.span_start < context.scenario.rules.span_exchanges
+            && open - receipt.span_start < context.scenario.rules.span_rounds
             && (node.is_honest || !is_void);
         continues.then_some((receipt.span_start, *state))
     }
 
     fn train(&self, node: &Node, work: &WorkAssignment, context: &mut Context) -> (Task, Millis) {
         let (scenario, plan) = (context.scenario, &work.plan);
-        let running = self.running_span(node, plan.exchange, context);
-        let start = (plan.exchange, InnerState::start(span_of(node, plan.exchange)));
+        let running = self.running_span(node, plan.round, context);
+        let start = (plan.round, InnerState::start(span_of(node, plan.round)));
         let (span_start, before) = running.unwrap_or(start);
         let setup = &scenario.members[node.index];
         let affordable = (setup.speed as u64 / scenario.scale(plan.size)).max(1) as u16;
@@ -251,9 +250,9 @@ impl Job {
         let wanted = scenario.rules.max_batches.min(if claims_all { u16::MAX } else { affordable });
         let update = BlobRef { hash: digest(&0), size_bytes: 0 };
         let mut receipt = Receipt {
-            exchange: plan.exchange,
+            round: plan.round,
             span_start,
-            outer_state: context.truth.states[plan.exchange as usize],
+            outer_state: context.truth.states[plan.round as usize],
             arithmetic: setup.arithmetic,
             batches: wanted.min(work.data.batches),
             requested_batches: wanted,

@@ -6,7 +6,7 @@ use borsh::BorshSerialize;
 use neuroshard::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard::protocol::participant::{UpdateKey, WorkAssignment};
 use neuroshard::protocol::{
-    AcceptedUpdate, AuditFinding, BlobRef, ClosedExchange, ExchangePlan, Receipt, Rules, SpanId,
+    AcceptedUpdate, AuditFinding, BlobRef, ClosedRound, Receipt, RoundPlan, Rules, SpanId,
     Testimony, Transcript, WorkResult,
 };
 
@@ -58,11 +58,11 @@ impl Replay {
 /// Everything that has really happened. Unlike the ledger, it forgets nothing.
 pub struct Truth {
     rules: Rules,
-    pub closed: Vec<ClosedExchange>,
-    /// The outer state before each exchange.
+    pub closed: Vec<ClosedRound>,
+    /// The outer state before each round.
     pub states: Vec<Hash>,
     pub replays: BTreeMap<SpanId, Replay>,
-    /// The exchange and author in the header of every well-formed update.
+    /// The round and author in the header of every well-formed update.
     headers: BTreeMap<BlobRef, (u64, PeerId)>,
     /// The private half of every execution key that anybody has computed.
     secrets: BTreeMap<PeerId, InnerState>,
@@ -92,9 +92,9 @@ impl Truth {
         let size = self.rules.growth.sizes.get(usize::from(work.plan.size));
         let size_bytes = size.map_or(self.rules.max_update_bytes, |size| size.max_update_bytes);
         let update = BlobRef { hash: digest(&("update", state.0)), size_bytes };
-        self.headers.insert(update, (work.plan.exchange, author));
+        self.headers.insert(update, (work.plan.round, author));
         if self.rules.private_members.contains_key(&author) {
-            let epsilon_millionths = Some(work.plan.exchange);
+            let epsilon_millionths = Some(work.plan.round);
             return WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths };
         }
         let derive = || state.execution_key().public_key();
@@ -105,7 +105,7 @@ impl Truth {
     }
 
     pub fn is_well_formed(&self, key: &UpdateKey) -> bool {
-        self.headers.get(&key.blob) == Some(&(key.exchange, key.author))
+        self.headers.get(&key.blob) == Some(&(key.round, key.author))
     }
 
     /// The state behind an execution key. Only the coalition asks: it may replay any honest span,
@@ -128,24 +128,24 @@ impl Truth {
 
     /// Whether the claim of a dispute is false.
     pub fn is_false(&self, transcript: &Transcript) -> bool {
-        let last = transcript.exchanges.last().unwrap().plan.exchange;
+        let last = transcript.rounds.last().unwrap().plan.round;
         let finding = &self.replays[&transcript.id.span].finding;
-        matches!(finding, AuditFinding::Differs { exchange, .. } if *exchange <= last)
+        matches!(finding, AuditFinding::Differs { round, .. } if *round <= last)
     }
 
-    /// The model's size before an exchange.
-    pub fn size(&self, exchange: u64) -> u8 {
-        let last = exchange.checked_sub(1).map(|last| &self.closed[last as usize]);
+    /// The model's size before a round.
+    pub fn size(&self, round: u64) -> u8 {
+        let last = round.checked_sub(1).map(|last| &self.closed[last as usize]);
         last.map_or(0, |last| last.plan.size + u8::from(last.grows))
     }
 
-    pub fn snapshot(&self, scenario: &Scenario, exchange: u64) -> BlobRef {
-        let hash = digest(&("snapshot", self.states[exchange as usize]));
-        BlobRef { hash, size_bytes: scenario.snapshot_bytes(self.size(exchange)) }
+    pub fn snapshot(&self, scenario: &Scenario, round: u64) -> BlobRef {
+        let hash = digest(&("snapshot", self.states[round as usize]));
+        BlobRef { hash, size_bytes: scenario.snapshot_bytes(self.size(round)) }
     }
 
-    /// Takes the outer step of an exchange, and replays its updates.
-    pub fn close(&mut self, closed: &ClosedExchange) {
+    /// Takes the outer step of a round, and replays its updates.
+    pub fn close(&mut self, closed: &ClosedRound) {
         let before = self.states[self.closed.len()];
         closed.updates.iter().for_each(|update| self.replay(closed, update, before));
         let counted: Vec<_> =
@@ -154,15 +154,15 @@ impl Truth {
         self.closed.push(closed.clone());
     }
 
-    /// Records a cancelled exchange as one without updates, which leads to an earlier state.
-    pub fn roll_back(&mut self, plan: &ExchangePlan, to: u64) {
+    /// Records a cancelled round as one without updates, which leads to an earlier state.
+    pub fn roll_back(&mut self, plan: &RoundPlan, to: u64) {
         assert_eq!(plan.size, self.size(to), "I4: a rollback has changed the model's size");
         self.states.push(self.states[to as usize]);
         let (plan, updates) = (plan.clone(), Vec::new());
-        self.closed.push(ClosedExchange { plan, grows: false, byzantine_weight: 0, updates });
+        self.closed.push(ClosedRound { plan, grows: false, byzantine_weight: 0, updates });
     }
 
-    fn replay(&mut self, closed: &ClosedExchange, update: &AcceptedUpdate, outer_state: Hash) {
+    fn replay(&mut self, closed: &ClosedRound, update: &AcceptedUpdate, outer_state: Hash) {
         let (plan, receipt) = (&closed.plan, &update.receipt);
         let span = SpanId { first: receipt.span_start, author: update.member };
         let mut replay = self.replays.remove(&span).unwrap_or(Replay {
@@ -179,7 +179,7 @@ impl Truth {
             replay.batches += u64::from(receipt.batches) * plan.steps;
             let result = self.result(update.member, &work, replay.state);
             if result != receipt.result {
-                replay.finding = AuditFinding::Differs { exchange: plan.exchange, result };
+                replay.finding = AuditFinding::Differs { round: plan.round, result };
             }
         }
         self.replays.insert(span, replay);

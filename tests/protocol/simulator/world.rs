@@ -37,7 +37,7 @@ pub struct World {
     pub coverage: Coverage,
     /// Every event of the ledger, with its time.
     pub events: Vec<(Millis, LedgerEvent)>,
-    /// What the trainers had used when the last exchange closed.
+    /// What the trainers had used when the last round closed.
     pub usage: Vec<Usage>,
     pub random: Random,
     mempool: Vec<Submission>,
@@ -157,7 +157,7 @@ impl World {
                 || members.any(|(id, member)| self.is_honest(id) && span.involves(member.seat))
         };
         let is_at_rest = |node: &Node| {
-            node.inbox.is_empty() && node.inventory.states.contains_key(&ledger.open_exchange())
+            node.inbox.is_empty() && node.inventory.states.contains_key(&ledger.open_round())
         };
         ledger.is_finished()
             && !ledger.spans().iter().any(concerns_honest)
@@ -179,7 +179,7 @@ impl World {
                 mempool.push(Submission { due: now + delay, signer: node.id, payload });
             }
         }
-        self.links.schedule(nodes, scenario, self.ledger.open_exchange());
+        self.links.schedule(nodes, scenario, self.ledger.open_round());
         let is_live = self.ledger.is_decided(|id, _| {
             let node = &self.nodes[self.node_of[id]];
             node.is_up && (node.is_honest || !self.scenario.strategy.abstains)
@@ -236,11 +236,11 @@ impl World {
         }
         for event in &events {
             match *event {
-                LedgerEvent::ExchangeClosed { exchange } => {
-                    self.truth.close(self.ledger.closed(exchange).unwrap());
+                LedgerEvent::RoundClosed { round } => {
+                    self.truth.close(self.ledger.closed(round).unwrap());
                 }
                 LedgerEvent::RolledBack { cancelled, to } => {
-                    self.truth.roll_back(&before.exchanges()[&cancelled].plan, to);
+                    self.truth.roll_back(&before.rounds()[&cancelled].plan, to);
                 }
                 _ => {}
             }
@@ -329,7 +329,7 @@ impl World {
         let what = match *event {
             LedgerEvent::Convicted(it) => format!("convicted: {:?}", it.offence),
             LedgerEvent::StandingChanged { standing, .. } => format!("standing: {standing:?}"),
-            LedgerEvent::ExchangeClosed { .. } => "exchanges".to_owned(),
+            LedgerEvent::RoundClosed { .. } => "rounds".to_owned(),
             LedgerEvent::SpanAttested { .. } => "attestations".to_owned(),
             LedgerEvent::SpanAcquitted { .. } => "acquittals".to_owned(),
             LedgerEvent::Defaulted { party, .. } => format!("{party:?} defaults"),

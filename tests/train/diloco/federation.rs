@@ -8,8 +8,8 @@ use neuroshard::config::RunConfig;
 use neuroshard::crypto::{Hash, PeerId};
 use neuroshard::data::{Dataset, Loader};
 use neuroshard::diloco::{
-    Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, Received, Settings, StepAssignment,
-    aggregate_round, fragments,
+    Cluster, ClusterSetup, InnerTrainer, OuterState, Received, Settings, StepAssignment,
+    aggregate_round,
 };
 use neuroshard::ops::Kernels;
 use neuroshard::parallel::Mesh;
@@ -80,7 +80,7 @@ impl Job {
     }
 
     pub fn settings(&self, outer: &diloco::Config, peers: u64) -> Settings {
-        Settings::new(outer, peers, self.codec.as_ref(), self.plan.dims.layers).unwrap()
+        Settings::new(outer, peers, self.codec.as_ref()).unwrap()
     }
 
     /// The plain mean.
@@ -99,7 +99,7 @@ pub fn averaging(inner_steps: u64) -> diloco::Config {
     diloco::Config { inner_steps, lr, momentum, ..diloco::Config::default() }
 }
 
-/// What a cluster has computed in an exchange.
+/// What a cluster has computed in a round.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Work {
     pub losses: Vec<f64>,
@@ -108,15 +108,15 @@ pub struct Work {
     pub update: Received,
 }
 
-/// One rank of every cluster, which all train in every exchange.
+/// One rank of every cluster, which all train in every round.
 pub struct Federation<'a> {
     pub job: &'a Job,
     pub clusters: Vec<Cluster>,
-    /// This rank's slices.
-    pub outer: Vec<OuterState>,
-    /// By exchange and cluster.
+    /// This rank's slice.
+    pub outer: OuterState,
+    /// By round and cluster.
     pub work: Vec<Vec<Work>>,
-    /// All clusters restart after this many exchanges.
+    /// All clusters restart after this many rounds.
     pub span: u64,
     /// Batches per inner step.
     pub batches: u64,
@@ -135,40 +135,38 @@ impl<'a> Federation<'a> {
             Cluster::new(ClusterSetup { trainer, settings, codec: job.codec.clone(), job: job.id })
         };
         let clusters: Vec<Cluster> = (0..peers).map(cluster).collect();
-        let initial =
-            |it: &Fragment| OuterState::new(&settings, it.read(clusters[0].inner()).unwrap());
-        let states = fragments(&job.plan.dims, outer.fragments).iter().map(initial).collect();
-        Self { job, clusters, outer: states, work: Vec::new(), span: u64::MAX, batches: 1 }
+        let weights = clusters[0].partition().read(clusters[0].inner()).unwrap();
+        let outer = OuterState::new(&settings, weights);
+        Self { job, clusters, outer, work: Vec::new(), span: u64::MAX, batches: 1 }
     }
 
-    /// Trains and applies this many more exchanges.
-    pub fn run(&mut self, exchanges: u64) {
-        for _ in 0..exchanges {
-            let exchange = self.work.len() as u64;
-            let work: Vec<_> = (0..self.clusters.len()).map(|i| self.train(i, exchange)).collect();
+    /// Trains and applies this many more rounds.
+    pub fn run(&mut self, rounds: u64) {
+        for _ in 0..rounds {
+            let round = self.work.len() as u64;
+            let work: Vec<_> = (0..self.clusters.len()).map(|i| self.train(i, round)).collect();
             let received: Vec<_> = work.iter().map(|work| work.update.clone()).collect();
             self.work.push(work);
             let (cluster, rule) = (&self.clusters[0], self.job.aggregator());
-            let id = cluster.update_id(exchange);
-            let (codec, fragment) =
-                (self.job.codec.as_ref(), cluster.fragment(id.fragment as usize));
-            let (layout, own) =
-                (&fragment.layout, fragment.owned_elements(cluster.inner().place()));
-            let round =
+            let id = cluster.update_id(round);
+            let codec = self.job.codec.as_ref();
+            let layout = &cluster.partition().layout;
+            let own = cluster.partition().owned_elements(cluster.inner().place());
+            let aggregated =
                 aggregate_round(&rule, RoundLimits::default(), &id, codec, layout, &received);
-            self.outer[fragment.index].step(cluster.settings(), 0, &round.unwrap().aggregate[own]);
+            self.outer.step(cluster.settings(), 0, &aggregated.unwrap().aggregate[own]);
         }
     }
 
-    /// Cluster `i`'s part of an exchange.
-    pub fn train(&mut self, i: usize, exchange: u64) -> Work {
+    /// Cluster `i`'s part of a round.
+    pub fn train(&mut self, i: usize, round: u64) -> Work {
         let (peers, batches) = (self.clusters.len() as u64 * self.batches, self.batches);
         let (cluster, peer) = (&mut self.clusters[i], PeerId::from_index(i as u64));
-        let schedule = cluster.settings();
-        let (since, end) = (schedule.first_step(exchange), schedule.first_step(exchange + 1));
-        let restarts = exchange.is_multiple_of(self.span);
+        let steps = cluster.settings().inner_steps;
+        let since = round * steps;
+        let restarts = round.is_multiple_of(self.span);
         if restarts {
-            cluster.restart(SpanId { first: exchange, author: peer }, since, &self.outer).unwrap();
+            cluster.restart(SpanId { first: round, author: peer }, since, &self.outer).unwrap();
         }
         let first = since * peers;
         let total_batches = self.job.plan.train.steps * peers;
@@ -182,14 +180,13 @@ impl<'a> Federation<'a> {
             },
         );
         let mut losses = Vec::new();
-        for step in 0..end - since {
+        for step in 0..steps {
             if !restarts && step == cluster.settings().overlap_steps {
-                let previous = cluster.update_id(exchange - 1).fragment as usize;
-                cluster.follow(previous, &self.outer).unwrap();
+                cluster.follow(&self.outer).unwrap();
             }
             losses.push(cluster.step(&self.job.loader, StopReasons::NONE).unwrap().loss);
         }
-        let (part, mut bytes) = (cluster.contribute(exchange, &self.outer).unwrap(), Vec::new());
+        let (part, mut bytes) = (cluster.contribute(round, &self.outer).unwrap(), Vec::new());
         let world = cluster.inner().mesh().world();
         for rank in 0..world.size() {
             let (mut length, mut theirs) = (part.len().to_le_bytes(), part.clone());

@@ -28,7 +28,7 @@ fn outer_steps_have_their_golden_bits() {
         let momentum = Some(if optimizer == Optimizer::Sgd { 0.0 } else { 0.9 });
         let config =
             Config { optimizer: Some(optimizer), lr: Some(0.7), momentum, ..Config::default() };
-        let settings = Settings::new(&config, 4, dense().as_ref(), 3).unwrap();
+        let settings = Settings::new(&config, 4, dense().as_ref()).unwrap();
         let mut outer = OuterState::new(&settings, WEIGHTS.to_vec());
         for aggregate in AGGREGATES {
             outer.step(&settings, 2, &aggregate[2..]);

@@ -9,9 +9,9 @@ use neuroshard::{codec, collective, diloco};
 
 use crate::diloco::federation::{Federation, Job, Work, averaging};
 
-/// The work of two spans with fragments, overlap and a changing number of batches, by rank.
+/// The work of two spans with overlap and a changing number of batches, by rank.
 fn on_ranks(job: &Job, ranks: usize) -> Vec<Vec<Vec<Work>>> {
-    let outer = diloco::Config { fragments: 2, overlap_steps: 1, ..averaging(4) };
+    let outer = diloco::Config { overlap_steps: 1, ..averaging(2) };
     let rank = |world| {
         let mesh = Mesh::new(world, job.plan.parallel.stages, job.plan.parallel.shards).unwrap();
         let mut federation = Federation { span: 3, ..Federation::on(job, &outer, 1, &mesh) };
@@ -63,7 +63,7 @@ fn any_rank_reads_whole_weights_moments_and_residuals() {
         job.codec = codec.codec().unwrap().into();
         let rank = |world| {
             let mesh = Mesh::new(world, job.plan.parallel.stages, 2).unwrap();
-            let outer = diloco::Config { fragments: 2, ..averaging(2) };
+            let outer = averaging(1);
             let mut federation = Federation::on(&job, &outer, 1, &mesh);
             federation.run(2);
             let (cluster, mut owned) = (&federation.clusters[0], Vec::new());
@@ -81,8 +81,8 @@ fn any_rank_reads_whole_weights_moments_and_residuals() {
                 let mut weights = vec![0.0; job.plan.dims.parameters() as usize];
                 cluster.inner().read_weights(&mut weights).unwrap();
                 assert!(owned.iter().filter(|it| it.0 == 0).flat_map(|it| &it.2).eq(&weights));
-                let first = cluster.fragment(0).tensors.iter().flat_map(|it| &owned[4 * it + 3].2);
-                assert!(first.eq(cluster.residual(0)));
+                let residual = owned.iter().filter(|it| it.0 == 3).flat_map(|it| &it.2);
+                assert!(residual.eq(cluster.residual()));
             }
             owned
         };

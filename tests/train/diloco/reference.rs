@@ -1,8 +1,8 @@
-//! DiLoCo and Streaming DiLoCo as plain loops over flat vectors, for bitwise comparison.
+//! DiLoCo with overlap as plain loops over flat vectors, for bitwise comparison.
 
 use neuroshard::aggregate::{Input, RoundLimits};
 use neuroshard::codec;
-use neuroshard::codec::{Codes, Layout, Update, UpdateId};
+use neuroshard::codec::{Codes, Update, UpdateId};
 use neuroshard::crypto::PeerId;
 use neuroshard::diloco::{Optimizer, Settings, weights_layout};
 use neuroshard::protocol::UpdateScale;
@@ -10,19 +10,11 @@ use neuroshard::train::{SpanRate, StopReasons, Trainer};
 
 use crate::diloco::federation::Job;
 
-/// A fragment: which elements of the flat vector, and how an update names them.
-struct Piece {
-    elements: Vec<usize>,
-    layout: Layout,
-    due: u64,
-}
-
 /// Outer weights of the whole model after `steps` inner steps of `peers` clusters, which are
 /// replaced by new trainers every `span` steps.
 pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64) -> Vec<f32> {
     let mut outer = flat(&job.trainer());
     let mut momentum = vec![0.0; outer.len()];
-    let pieces = pieces(&weights_layout(&job.plan.dims), settings);
     for first in (0..steps).step_by(span as usize) {
         let mut trainers: Vec<Trainer> = (0..peers).map(|_| job.trainer()).collect();
         trainers.iter_mut().for_each(|trainer| trainer.write_weights(&outer).unwrap());
@@ -37,18 +29,16 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64
                 trainer.set_rate(SpanRate { lr, adamw_factor });
                 trainer.step(&job.loader.batch(place).unwrap(), StopReasons::NONE).unwrap();
             }
-            let (round, due) =
-                ((step - 1) / settings.inner_steps, (step - 1) % settings.inner_steps + 1);
-            if let Some(p) = pieces.iter().position(|piece| piece.due == due) {
-                let author = PeerId::from_index(0);
-                let id = UpdateId { job: job.id, round, fragment: p as u32, author };
+            if step.is_multiple_of(settings.inner_steps) {
+                let round = step / settings.inner_steps - 1;
+                let id = UpdateId { job: job.id, round, author: PeerId::from_index(0) };
                 let locals: Vec<_> = trainers.iter().map(flat).collect();
-                let mean = exchange(job, settings, &pieces[p], id, &outer, &locals, &mut residuals);
-                sent = Some((step + settings.overlap_steps, &pieces[p], mean));
+                let mean = aggregate(job, settings, id, &outer, &locals, &mut residuals);
+                sent = Some((step + settings.overlap_steps, mean));
             }
-            if let Some((_, piece, mean)) = sent.take_if(|(at, ..)| *at == step || step == last) {
-                outer_step(settings, piece, &mean, &mut outer, &mut momentum);
-                trainers.iter_mut().for_each(|trainer| follow(settings, piece, trainer, &outer));
+            if let Some((_, mean)) = sent.take_if(|(at, _)| *at == step || step == last) {
+                outer_step(settings, &mean, &mut outer, &mut momentum);
+                trainers.iter_mut().for_each(|trainer| follow(settings, trainer, &outer));
             }
         }
     }
@@ -61,44 +51,27 @@ fn flat(trainer: &Trainer) -> Vec<f32> {
     weights
 }
 
-fn pieces(whole: &Layout, settings: &Settings) -> Vec<Piece> {
-    let count = settings.fragments;
-    let owner = |name: &str| match name.split('.').collect::<Vec<_>>()[..] {
-        ["blocks", layer, _] => layer.parse::<usize>().unwrap() % count,
-        ["embedding"] => 0,
-        _ => count - 1,
-    };
-    let piece = |p: usize| {
-        let mine: Vec<_> = whole.tensors().iter().filter(|s| owner(&s.name) == p).collect();
-        Piece {
-            elements: mine.iter().flat_map(|s| s.range.clone()).collect(),
-            layout: Layout::new(mine.iter().map(|s| (s.name.clone(), s.range.len()))),
-            due: (p as u64 + 1) * settings.inner_steps / count as u64,
-        }
-    };
-    (0..count).map(piece).collect()
-}
-
 /// Every cluster's update, written and read again, and their aggregate.
-fn exchange(
+fn aggregate(
     job: &Job,
     settings: &Settings,
-    piece: &Piece,
+
     about: UpdateId,
     outer: &[f32],
     locals: &[Vec<f32>],
     residuals: &mut [Vec<f32>],
 ) -> Vec<f32> {
     let codec = job.codec.as_ref();
+    let layout = weights_layout(&job.plan.dims);
     let mut blobs = Vec::new();
     for (local, residual) in locals.iter().zip(residuals) {
         let decay = settings.residual_decay as f32;
-        let next = |&i: &usize| decay * residual[i] + (outer[i] - local[i]);
-        let mut u: Vec<f32> = piece.elements.iter().map(next).collect();
-        blobs.push(codec::encode(codec, &piece.layout, &about, &mut u).unwrap());
-        piece.elements.iter().zip(u).for_each(|(&i, left)| residual[i] = left);
+        let next = |i: usize| decay * residual[i] + (outer[i] - local[i]);
+        let mut u: Vec<f32> = (0..outer.len()).map(next).collect();
+        blobs.push(codec::encode(codec, &layout, &about, &mut u).unwrap());
+        *residual = u;
     }
-    let parse = |blob| Update::parse(blob, codec, &piece.layout, &about).unwrap();
+    let parse = |blob| Update::parse(blob, codec, &layout, &about).unwrap();
     let updates: Vec<_> = blobs.iter().map(|blob| parse(blob)).collect();
     let input = |(i, update)| Input {
         peer: PeerId::from_index(i as u64),
@@ -111,20 +84,14 @@ fn exchange(
         update.block(0, &mut Codes::default()).unwrap();
         inputs.push(input((i, update)));
     }
-    let mut mean = vec![f32::NAN; piece.elements.len()];
-    job.aggregator().aggregate(RoundLimits::default(), &piece.layout, &inputs, &mut mean).unwrap();
+    let mut mean = vec![f32::NAN; outer.len()];
+    job.aggregator().aggregate(RoundLimits::default(), &layout, &inputs, &mut mean).unwrap();
     mean
 }
 
-fn outer_step(
-    settings: &Settings,
-    piece: &Piece,
-    mean: &[f32],
-    outer: &mut [f32],
-    momentum: &mut [f32],
-) {
+fn outer_step(settings: &Settings, mean: &[f32], outer: &mut [f32], momentum: &mut [f32]) {
     let (mu, eta) = (settings.momentum as f32, settings.lr as f32);
-    for (&i, &a) in piece.elements.iter().zip(mean) {
+    for (i, &a) in mean.iter().enumerate() {
         momentum[i] = mu * momentum[i] + a;
         outer[i] -= match settings.optimizer {
             Optimizer::Nesterov => eta * (a + mu * momentum[i]),
@@ -134,9 +101,9 @@ fn outer_step(
     }
 }
 
-fn follow(settings: &Settings, piece: &Piece, trainer: &mut Trainer, outer: &[f32]) {
+fn follow(settings: &Settings, trainer: &mut Trainer, outer: &[f32]) {
     let mut local = flat(trainer);
-    for &i in &piece.elements {
+    for i in 0..local.len() {
         local[i] =
             if settings.overlap_steps == 0 { outer[i] } else { 0.5 * local[i] + 0.5 * outer[i] };
     }

@@ -10,38 +10,26 @@ use neuroshard::{codec, diloco};
 use crate::diloco::federation::{Federation, Job, averaging};
 use crate::diloco::reference;
 
-/// Outer weights of all fragments, in the model's order.
-fn outer_weights(federation: &Federation<'_>) -> Vec<f32> {
-    let mut trainer = federation.job.trainer();
-    for (index, outer) in federation.outer.iter().enumerate() {
-        federation.clusters[0].fragment(index).write(&mut trainer, &outer.weights).unwrap();
-    }
-    let mut weights = vec![f32::NAN; federation.job.plan.dims.parameters() as usize];
-    trainer.read_weights(&mut weights).unwrap();
-    weights
-}
-
 #[test]
-fn plain_and_streaming_spans_are_the_reference_to_the_bit() {
+fn plain_and_overlapped_spans_are_the_reference_to_the_bit() {
     let (lr, momentum) = (Some(0.7), Some(0.9));
     let plain = diloco::Config { lr, momentum, restart_ramp_steps: 4, ..averaging(6) };
     let heavy = diloco::Config { optimizer: Some(Optimizer::HeavyBall), ..plain.clone() };
-    let streaming = diloco::Config { fragments: 3, overlap_steps: 1, ..plain.clone() };
+    let overlap = diloco::Config { overlap_steps: 1, ..plain.clone() };
     let late = diloco::Config { overlap_steps: 5, ..averaging(6) };
-    let uneven = diloco::Config { fragments: 2, overlap_steps: 1, ..averaging(5) };
     let guarded = ["numerics.profile=bf16", "train.guard_deviations=1.0", "train.guard_after=3"];
     for (name, sets, outer) in [
         ("plain", &["numerics.profile=f32", "optim.kind=adamw"][..], &plain),
         ("heavy ball, spike guard", &guarded, &heavy),
-        ("streaming, Muon", &["numerics.profile=f32", "optim.kind=muon"], &streaming),
+        ("overlap, Muon", &["numerics.profile=f32", "optim.kind=muon"], &overlap),
         ("long overlap, tied", &["numerics.profile=bf16", "model.tied=true"], &late),
-        ("uneven fragments", &["numerics.profile=f32"], &uneven),
     ] {
-        let (job, fragments, steps) = (Job::new(sets), outer.fragments as u64, outer.inner_steps);
-        let mut federation = Federation { span: 2 * fragments, ..Federation::new(&job, outer, 2) };
-        federation.run(4 * fragments);
+        let job = Job::new(sets);
+        let steps = outer.inner_steps;
+        let mut federation = Federation { span: 2, ..Federation::new(&job, outer, 2) };
+        federation.run(4);
         let expected = reference::train(&job, &job.settings(outer, 2), 2, 2 * steps, 4 * steps);
-        let found = outer_weights(&federation);
+        let found = &federation.outer.weights;
         let off = found.iter().zip(&expected).position(|(a, b)| a.to_bits() != b.to_bits());
         assert_eq!(off, None, "{name}");
     }
@@ -54,7 +42,7 @@ fn a_span_depends_on_nothing_that_its_cluster_did_before() {
     job.codec = sparse.codec().unwrap().into();
     let mut used = Federation { span: 2, batches: 2, ..Federation::new(&job, &averaging(3), 2) };
     used.run(2);
-    assert!(used.clusters[1].residual(0).iter().any(|value| *value != 0.0));
+    assert!(used.clusters[1].residual().iter().any(|value| *value != 0.0));
     let mut new = Federation { span: 2, batches: 2, ..Federation::new(&job, &averaging(3), 2) };
     new.outer = used.outer.clone();
     used.run(1);
@@ -66,7 +54,7 @@ fn a_span_depends_on_nothing_that_its_cluster_did_before() {
 #[test]
 fn the_execution_key_depends_on_every_step_of_the_span() {
     let job = Job::new(&["optim.lr=1e-30", "optim.min_lr=0"]);
-    // The weights do not move, so only the first exchange's gradients differ.
+    // The weights do not move, so only the first round's gradients differ.
     let [one, other] = [1, 2].map(|batches| {
         let mut federation = Federation { batches, ..Federation::new(&job, &averaging(2), 1) };
         federation.run(1);
@@ -91,7 +79,7 @@ fn clusters_learn_across_restarts_with_every_codec() {
         assert!(mean(&last.losses) < mean(&first.losses[..4]) - gain, "{kind:?} {:?}", last.losses);
         let per_weight = 8.0 * last.update.bytes.len() as f64 / job.plan.dims.parameters() as f64;
         assert!(per_weight < bits, "{kind:?} {per_weight}");
-        assert_eq!(federation.clusters[0].residual(0).is_empty(), kind == Sign);
+        assert_eq!(federation.clusters[0].residual().is_empty(), kind == Sign);
     }
 }
 
@@ -106,7 +94,7 @@ fn alone_with_averaging_it_is_plain_training_to_rounding() {
         for step in 5 * round..5 * round + 5 {
             plain.step(&job.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
         }
-        let got = outer_weights(&alone);
+        let got = &alone.outer.weights;
         let mut want = vec![f32::NAN; got.len()];
         plain.read_weights(&mut want).unwrap();
         let far = got.iter().zip(&want).map(|(g, w)| f64::from((g - w).abs())).fold(0.0, f64::max);
@@ -120,7 +108,7 @@ fn aggregation_ignores_order_and_names_the_updates_that_do_not_count() {
     let mut federation = Federation::new(&job, &averaging(2), 3);
     let [a, b, c] = [0, 1, 2].map(|i| federation.train(i, 0).update);
     let (id, layout) =
-        (federation.clusters[0].update_id(0), &federation.clusters[0].fragment(0).layout);
+        (federation.clusters[0].update_id(0), &federation.clusters[0].partition().layout);
     let aggregate = |all: &[&Received]| {
         let all: Vec<_> = all.iter().copied().cloned().collect();
         let limits = RoundLimits::default();

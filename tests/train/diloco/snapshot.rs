@@ -7,9 +7,7 @@ use std::path::PathBuf;
 use neuroshard::aggregate::{Aggregator, RoundLimits};
 use neuroshard::codec::{self, CodecKind, SLAB};
 use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::diloco::{
-    Fragment, OuterState, RankPlace, Received, aggregate_round, fragments, weights_layout,
-};
+use neuroshard::diloco::{OuterState, RankPlace, Received, aggregate_round, weights_layout};
 use neuroshard::genesis::{Genesis, GenesisMember};
 use neuroshard::history::{
     Bundle, Error, History, OuterOpening, OuterReader, OuterSetup, ReplayInputs, StreamedStates,
@@ -17,7 +15,7 @@ use neuroshard::history::{
 };
 use neuroshard::model::{self, GrownState, Growth};
 use neuroshard::protocol::{
-    AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
+    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition,
     UpdateScale, WorkResult,
 };
 use neuroshard::rng::{Address, Purpose, fill_normal};
@@ -30,8 +28,8 @@ struct Run {
     genesis: Genesis,
     setup: OuterSetup,
     history: History,
-    exchanges: Vec<ClosedExchange>,
-    expected: Vec<OuterState>,
+    rounds: Vec<ClosedRound>,
+    expected: OuterState,
     size: usize,
 }
 
@@ -41,29 +39,24 @@ impl Run {
         let dims = genesis.model.dims().unwrap();
         // Rows of this width straddle the end of a slab.
         let dims = model::Dims { layers: 2, width: 96, ffn: 64, vocab, tied: true, ..dims };
-        (genesis.model, genesis.codec.kind) = (model::Config::of_dims(&dims), CodecKind::Sign);
+        genesis.model = model::Config::of_dims(&dims);
         change(&mut genesis);
         let setup = OuterSetup::new(&genesis, &genesis.plan(Hash([1; 32])).unwrap()).unwrap();
         let temp = tempfile::tempdir().unwrap();
         let history = History::create(temp.path()).unwrap();
-        let expected = history.load(&setup, 0..0).unwrap().parts().to_vec();
-        Self { temp, genesis, setup, history, exchanges: Vec::new(), expected, size: 0 }
+        let expected = history.load(&setup, 0..0).unwrap().slice().clone();
+        Self { temp, genesis, setup, history, rounds: Vec::new(), expected, size: 0 }
     }
 
-    fn fragments(&self) -> Vec<Fragment> {
-        fragments(self.setup.format().dims(self.size), self.genesis.outer.fragments)
-    }
-
-    /// Closes an exchange with two updates.
+    /// Closes a round with two updates.
     fn close(&mut self, grows: bool) {
-        let (exchange, format) = (self.exchanges.len() as u64, self.setup.format().clone());
-        let (codec, id) =
-            (self.genesis.codec.codec().unwrap(), format.id(exchange, PeerId([0; 32])));
-        let layout = &self.fragments()[id.fragment as usize].layout;
+        let (round, format) = (self.rounds.len() as u64, self.setup.format().clone());
+        let (codec, id) = (self.genesis.codec.codec().unwrap(), format.id(round, PeerId([0; 32])));
+        let layout = format.layout(self.size);
         let mut noise = vec![0.0; 10_007];
         let update = |index: u64| {
             fill_normal(
-                Address { seed: index, purpose: Purpose::Test, step: exchange, index },
+                Address { seed: index, purpose: Purpose::Test, step: round, index },
                 1e-6,
                 &mut noise,
             );
@@ -89,36 +82,36 @@ impl Run {
             total_batches: 99,
             lr: None,
         };
-        let plan = ExchangePlan {
-            exchange,
+        let plan = RoundPlan {
+            round,
             first_step: 0,
             steps: 9,
             size: self.size as u8,
             schedule,
-            round_steps: 9,
             sources: Vec::new(),
         };
-        let updates = received.iter().map(|it| self.store(exchange, it)).collect();
-        let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
+        let updates = received.iter().map(|it| self.store(round, it)).collect();
+        let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates };
         self.history
-            .add_exchange(&closed, |hash| Some(self.temp.path().join(hash.to_string())))
+            .add_round(&closed, |hash| Some(self.temp.path().join(hash.to_string())))
             .unwrap();
-        self.exchanges.push(closed);
+        self.rounds.push(closed);
         let (rule, limits) = (Aggregator::new(&self.genesis.aggregate), RoundLimits::default());
-        let round = aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
+        let aggregated =
+            aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
         let settings = self.genesis.outer_settings().unwrap();
-        self.expected[id.fragment as usize].step(&settings, 0, &round.aggregate);
+        self.expected.step(&settings, 0, &aggregated.aggregate);
         if grows {
             self.grow();
         }
     }
 
-    fn store(&self, exchange: u64, received: &Received) -> AcceptedUpdate {
+    fn store(&self, round: u64, received: &Received) -> AcceptedUpdate {
         let hash = Hash(blake3::hash(&received.bytes).into());
         fs::write(self.temp.path().join(hash.to_string()), &received.bytes).unwrap();
         let update = BlobRef { hash, size_bytes: received.bytes.len() as u64 };
         let receipt = Receipt {
-            exchange,
+            round,
             span_start: 0,
             outer_state: hash,
             arithmetic: Default::default(),
@@ -143,13 +136,14 @@ impl Run {
     }
 
     fn grow(&mut self) {
-        let (format, old) = (self.setup.format(), self.fragments().remove(0).layout);
+        let format = self.setup.format();
+        let old = format.layout(self.size);
         let (from, to) = (*format.dims(self.size), *format.dims(self.size + 1));
         let seed = self.genesis.plan(Hash([1; 32])).unwrap().seed;
         let growth = Growth::at_step(from, to, seed, 9).unwrap();
         self.size += 1;
-        let new = self.fragments().remove(0).layout;
-        let OuterState { weights, momentum } = &mut self.expected[0];
+        let new = format.layout(self.size);
+        let OuterState { weights, momentum } = &mut self.expected;
         for (state, values) in [(GrownState::Weights, weights), (GrownState::Moments, momentum)] {
             let mut grown = vec![f32::NAN; new.elements()];
             for tensor in new.tensors() {
@@ -164,24 +158,24 @@ impl Run {
     /// Streams the snapshot before `end` from the one before `first`.
     fn stream(&self, first: u64, end: u64) -> Result<StreamedStates, Error> {
         let locate = &|blob: BlobRef| self.history.update_path(blob.hash);
-        let exchanges = &self.exchanges[first as usize..end as usize];
-        let inputs = ReplayInputs { first, snapshot: &self.snapshot(first), exchanges, locate };
+        let rounds = &self.rounds[first as usize..end as usize];
+        let inputs = ReplayInputs { first, snapshot: &self.snapshot(first), rounds, locate };
         self.setup.stream(inputs, Some(&self.snapshot(end)))
     }
 
-    fn snapshot(&self, exchange: u64) -> PathBuf {
-        self.history.snapshot_path(exchange)
+    fn snapshot(&self, round: u64) -> PathBuf {
+        self.history.snapshot_path(round)
     }
 
-    /// Checks a node, and three ranks that follow the exchanges one by one.
+    /// Checks a node, and three ranks that follow the rounds one by one.
     fn check(&self) {
-        let end = self.exchanges.len() as u64;
+        let end = self.rounds.len() as u64;
         let hashes =
             [self.stream(0, 1).unwrap().hashes, self.stream(1, end).unwrap().hashes].concat();
         let size = fs::metadata(self.snapshot(end)).unwrap().len();
         assert_eq!(size, self.setup.format().snapshot_bytes(self.size));
         let loaded = self.history.load(&self.setup, end..end).unwrap();
-        assert!(loaded.parts() == self.expected && hashes.last() == Some(&loaded.hash()));
+        assert!(*loaded.slice() == self.expected && hashes.last() == Some(&loaded.hash()));
         let mut slots = [None, None, None];
         for (next, expected) in (1..).zip(hashes) {
             let catch_up = |(rank, slot): (usize, &mut Option<_>)| {
@@ -199,7 +193,7 @@ impl Run {
 
 #[test]
 fn a_node_and_any_ranks_reach_the_state_of_plain_loops() {
-    let mut run = Run::new(64, |it| (it.outer.fragments, it.codec.kind) = (2, CodecKind::TopK));
+    let mut run = Run::new(64, |it| it.codec.kind = CodecKind::TopK);
     (0..5).for_each(|_| run.close(false));
     run.check();
 }
@@ -245,7 +239,7 @@ fn damage_names_its_file_and_leaves_no_snapshot() {
     let mut run = Run::new(64, |_| ());
     (0..2).for_each(|_| run.close(false));
     run.stream(0, 1).unwrap();
-    let update = run.history.update_path(run.exchanges[1].updates[1].receipt.result.update.hash);
+    let update = run.history.update_path(run.rounds[1].updates[1].receipt.result.update.hash);
     for path in [run.snapshot(1), update] {
         let bytes = fs::read(&path).unwrap();
         let is_refused = |bytes: &[u8]| {
@@ -254,10 +248,10 @@ fn damage_names_its_file_and_leaves_no_snapshot() {
             assert_eq!(fs::read_dir(run.snapshot(1).parent().unwrap()).unwrap().count(), 1);
             errors.iter().all(|it| it.as_ref().and_then(Error::lost_file) == Some(&path))
         };
-        // In a snapshot: format, federation, exchange, size, first value, and last checksum.
+        // In a snapshot: format, federation, round, size, first value, and last checksum.
         for at in [0, 4, 36, 44, 48, bytes.len() / 2, bytes.len() - 1] {
             let mut changed = bytes.clone();
-            // Makes the exchange a later one: after a rollback, an earlier one is valid.
+            // Makes the round a later one: after a rollback, an earlier one is valid.
             changed[at] ^= 2;
             assert!(is_refused(&changed) && is_refused(&bytes[..at]), "byte {at} of {path:?}");
         }
@@ -272,20 +266,19 @@ fn damage_names_its_file_and_leaves_no_snapshot() {
 fn check_openings(
     setup: &OuterSetup,
     history: &History,
-    exchanges: Range<u64>,
+    rounds: Range<u64>,
     ranges: &[(usize, Range<usize>)],
 ) {
-    let (model, exchange) = (history.load(setup, exchanges.clone()).unwrap(), exchanges.end);
-    let mut reader = OuterReader::new(setup, history, exchanges.start, exchange).unwrap();
+    let (model, round) = (history.load(setup, rounds.clone()).unwrap(), rounds.end);
+    let mut reader = OuterReader::new(setup, history, rounds.start, round).unwrap();
     let (size, state) = (model.size() as u8, model.hash());
     for (number, (tensor, range)) in ranges.iter().cloned().enumerate() {
-        let fragment = model.fragments().iter().find(|it| it.tensors.contains(&tensor)).unwrap();
-        let whole = &fragment.layout.tensors()[fragment.tensors.binary_search(&tensor).unwrap()];
-        let expected = &model.parts()[fragment.index].weights[whole.range.clone()][range.clone()];
+        let whole = &model.partition().layout.tensors()[tensor];
+        let expected = &model.slice().weights[whole.range.clone()][range.clone()];
         assert_eq!(reader.read(tensor, range.clone()).unwrap(), expected);
         let opening = reader.open(tensor, range.clone()).unwrap();
         let verify =
-            |it: &OuterOpening| it.verify(setup, exchange, size, state, tensor, range.clone());
+            |it: &OuterOpening| it.verify(setup, round, size, state, tensor, range.clone());
         assert_eq!(verify(&opening).as_deref(), Some(expected));
         if number == 0 {
             assert!(assert_binding(&opening, verify) < 5000);
@@ -299,21 +292,21 @@ fn check_openings(
             (size, state, tensor, beyond),
             (size, state, tensor, Range { start: 2, end: 1 }),
         ] {
-            assert_eq!(opening.verify(setup, exchange, size, state, tensor, range), None);
+            assert_eq!(opening.verify(setup, round, size, state, tensor, range), None);
         }
     }
 }
 
 #[test]
 fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
-    let mut run = Run::new(67, |it| (it.outer.fragments, it.codec.kind) = (2, CodecKind::TopK));
+    let mut run = Run::new(67, |it| it.codec.kind = CodecKind::TopK);
     (0..3).for_each(|_| run.close(false));
     run.stream(0, 1).unwrap();
     // A rollback names an old file as a later snapshot.
     run.history.add_snapshot(7, &run.snapshot(1)).unwrap();
     let ranges = [(8, 255..258), (0, 0..67 * 96), (1, 95..96), (2, 1001..3000), (8, 7..7)];
-    for exchanges in [0..0, 0..3, 1..3, 7..7] {
-        check_openings(&run.setup, &run.history, exchanges, &ranges);
+    for rounds in [0..0, 0..3, 1..3, 7..7] {
+        check_openings(&run.setup, &run.history, rounds, &ranges);
     }
     assert!(OuterReader::new(&run.setup, &run.history, 1, 0).is_err());
 }

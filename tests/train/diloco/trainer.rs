@@ -1,7 +1,7 @@
 //! A trainer's state as flat vectors.
 
 use neuroshard::collective;
-use neuroshard::diloco::{fragments, weights_layout};
+use neuroshard::diloco::{Partition, weights_layout};
 use neuroshard::parallel::Mesh;
 use neuroshard::train::{StopReasons, Trainer, WeightRange};
 
@@ -28,17 +28,13 @@ fn weights_come_back_as_they_were_written() {
         assert_eq!(a.losses(&batch).unwrap(), b.losses(&batch).unwrap(), "{sets:?}");
         assert_eq!(a.replica_hash().unwrap(), b.replica_hash().unwrap());
         assert_ne!(a.state_hash().unwrap(), b.state_hash().unwrap(), "moments are others");
-        // One fragment alone.
-        let fragment = &fragments(&job.plan.dims, 3)[1];
-        let values = Vec::from_iter((0..fragment.layout.elements()).map(|at| at as f32 * 1e-6));
-        fragment.write(&mut b, &values).unwrap();
-        assert_eq!(fragment.read(&b).unwrap(), values);
-        let mut others = vec![f32::NAN; layout.elements()];
-        b.read_weights(&mut others).unwrap();
-        for (i, section) in layout.tensors().iter().enumerate() {
-            let (now, then) = (&others[section.range.clone()], &weights[section.range.clone()]);
-            assert_eq!(now == then, !fragment.tensors.contains(&i), "{}", section.name);
-        }
+        // The same flat vector, slab by slab.
+        let partition = Partition::new(&job.plan.dims);
+        let values = Vec::from_iter((0..layout.elements()).map(|at| at as f32 * 1e-6));
+        partition.write(&mut b, &values).unwrap();
+        assert_eq!(partition.read(&b).unwrap(), values);
+        b.read_weights(&mut weights).unwrap();
+        assert_eq!(weights, values);
     }
 }
 

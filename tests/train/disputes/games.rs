@@ -48,7 +48,7 @@ impl PlantedFault {
             result.losses[0] ^= 1;
         }
         let mut transcript = span.transcript.clone();
-        transcript.exchanges.last_mut().unwrap().receipt.result = result;
+        transcript.rounds.last_mut().unwrap().receipt.result = result;
         TraceProgram::new(&span.genesis, &transcript).is_ok().then_some(transcript)
     }
 
@@ -191,7 +191,7 @@ fn no_strategy_saves_a_false_author() {
 #[test]
 fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
     let span = Span::small(VARIANTS[0], ArithmeticId(0), 1);
-    type Change = fn(&mut ClaimedExchange);
+    type Change = fn(&mut ClaimedRound);
     let changes: [(Change, &str); 3] = [
         (|it| it.data.slot = 0, "the tokens of its batch (the embedding of micro-batch 0, step 1"),
         (|it| it.plan.schedule.lr = Some(LearningRate::new(0.1)), "AdamW's update (embedding"),
@@ -199,10 +199,10 @@ fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
     ];
     for (change, finding) in changes {
         let mut other = span.transcript.clone();
-        other.exchanges.iter_mut().for_each(change);
+        other.rounds.iter_mut().for_each(change);
         let mut claim = span.transcript.clone();
-        claim.exchanges[1].receipt.result.update.size_bytes += 1;
-        other.exchanges[1].receipt.result = claim.exchanges[1].receipt.result.clone();
+        claim.rounds[1].receipt.result.update.size_bytes += 1;
+        other.rounds[1].receipt.result = claim.rounds[1].receipt.result.clone();
         let (_, sentence) = convict(&span, claim, LAYOUTS[1], &mut |transcript| {
             let (answers, selections) = (transcript.answers.clone(), transcript.selections.clone());
             answered(span.play(&Transcript { answers, selections, ..other.clone() }, LAYOUTS[0]))

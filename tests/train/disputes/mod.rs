@@ -26,9 +26,9 @@ use neuroshard::ops::Kernels;
 use neuroshard::parallel::{Mesh, Zero};
 use neuroshard::protocol::participant::AuditOrder;
 use neuroshard::protocol::{
-    AcceptedUpdate, Action, ArithmeticId, BlobRef, ClaimedExchange, ClosedExchange, DataShare,
-    DisputeId, ExchangePlan, LearningRate, Move, Payload, Receipt, SchedulePosition, SpanId,
-    Transaction, Transcript, UpdateScale, WorkResult,
+    AcceptedUpdate, Action, ArithmeticId, BlobRef, ClaimedRound, ClosedRound, DataShare, DisputeId,
+    LearningRate, Move, Payload, Receipt, RoundPlan, SchedulePosition, SpanId, Transaction,
+    Transcript, UpdateScale, WorkResult,
 };
 use neuroshard::tensor::Tensor;
 use neuroshard::train::{StopReasons, StopSignal, Timeouts, Trainer};
@@ -70,8 +70,7 @@ const VARIANTS: [&[&str]; 4] = [
     &["optim.kind=muon", "model.tied=true", "model.qk_norm=true", "codec.kind=sign"],
     &["optim.kind=adamw", "model.tied=false", "model.qkv_bias=true", "codec.kind=top_k"],
     &[
-        "outer.inner_steps=4",
-        "outer.fragments=2",
+        "outer.inner_steps=2",
         "outer.overlap_steps=1",
         "codec.kind=int8",
         "optim.kind=muon",
@@ -103,7 +102,7 @@ const LAYOUTS: [Ranks; 5] = [
     Ranks { count: 4, stages: 2, zero: Zero::Weights },
 ];
 
-/// A federation in which one member has honestly trained some exchanges.
+/// A federation in which one member has honestly trained some rounds.
 struct Span {
     _temp: tempfile::TempDir,
     genesis: Genesis,
@@ -142,7 +141,7 @@ impl JobSource for Jobs<'_> {
 }
 
 impl Span {
-    /// A span of `length` exchanges from exchange `first` on. Exchange 1 has two batches per step.
+    /// A span of `length` rounds from round `first` on. Round 1 has two batches per step.
     fn new(sets: &[&str], arithmetic: ArithmeticId, first: u64, length: u64) -> Self {
         let (temp, key) = (tempfile::tempdir().unwrap(), SigningKey::from_secret(&[5; 32]));
         let text = format!("[[members]]\nname = 'anna'\nkey = '{}'\n", key.public_key());
@@ -157,7 +156,7 @@ impl Span {
             loader: plan.loader(dataset).unwrap(),
             transcript: Transcript {
                 id: DisputeId { span, challenger: PeerId::from_index(2) },
-                exchanges: Vec::new(),
+                rounds: Vec::new(),
                 answers: Vec::new(),
                 selections: Vec::new(),
                 signature: None,
@@ -167,7 +166,7 @@ impl Span {
             key,
         };
         this.train(0..first, arithmetic);
-        this.transcript.exchanges = this.train(first..first + length, arithmetic);
+        this.transcript.rounds = this.train(first..first + length, arithmetic);
         this
     }
 
@@ -175,12 +174,8 @@ impl Span {
         Self::new(&[RAGGED, variant, FEW_HEADS].concat(), arithmetic, first, 2)
     }
 
-    /// Trains a span with a [`Cluster`], and closes its exchanges.
-    fn train(
-        &self,
-        exchanges: std::ops::Range<u64>,
-        arithmetic: ArithmeticId,
-    ) -> Vec<ClaimedExchange> {
+    /// Trains a span with a [`Cluster`], and closes its rounds.
+    fn train(&self, rounds: std::ops::Range<u64>, arithmetic: ArithmeticId) -> Vec<ClaimedRound> {
         let (plan, settings) = (
             self.genesis.member_plan(arithmetic, 0).unwrap(),
             self.genesis.outer_settings().unwrap(),
@@ -191,33 +186,29 @@ impl Span {
         let (codec, job) = (self.genesis.codec.codec().unwrap().into(), self.genesis.hash());
         let mut cluster =
             Cluster::new(ClusterSetup { trainer, settings: settings.clone(), codec, job });
-        let span = SpanId { first: exchanges.start, author: self.key.public_key() };
-        let train = |exchange| {
-            let (outer, plan) = (
-                self.history.load(&self.setup, 0..exchange).unwrap(),
-                plan_of(&settings, exchange),
-            );
-            let batches = if exchange == 1 { 2 } else { 1 };
+        let span = SpanId { first: rounds.start, author: self.key.public_key() };
+        let train = |round| {
+            let (outer, plan) =
+                (self.history.load(&self.setup, 0..round).unwrap(), plan_of(&settings, round));
+            let batches = if round == 1 { 2 } else { 1 };
             let data = DataShare { slot: 1, batches, slots: 3, first: 3 * plan.first_step };
-            if exchange == span.first {
-                cluster.restart(span, plan.first_step, outer.parts()).unwrap();
+            if round == span.first {
+                cluster.restart(span, plan.first_step, outer.slice()).unwrap();
             }
             cluster.assign(StepAssignment::new(&plan, &data, batches), plan.schedule);
             let step = |step| {
-                if exchange > span.first && step == settings.overlap_steps {
-                    cluster
-                        .follow((exchange as usize - 1) % settings.fragments, outer.parts())
-                        .unwrap();
+                if round > span.first && step == settings.overlap_steps {
+                    cluster.follow(outer.slice()).unwrap();
                 }
                 (cluster.step(&self.loader, StopReasons::NONE).unwrap().loss as f32).to_bits()
             };
             let losses = (0..plan.steps).map(step).collect();
-            let bytes = cluster.contribute(exchange, outer.parts()).unwrap();
+            let bytes = cluster.contribute(round, outer.slice()).unwrap();
             let update =
                 BlobRef { hash: Hash(blake3::hash(&bytes).into()), size_bytes: bytes.len() as u64 };
             let execution_key = Some(cluster.execution_key().public_key());
             let receipt = Receipt {
-                exchange,
+                round,
                 span_start: span.first,
                 outer_state: outer.hash(),
                 arithmetic,
@@ -226,20 +217,20 @@ impl Span {
                 largest_size: 0,
                 result: WorkResult { update, losses, execution_key, epsilon_millionths: None },
             };
-            let claimed = ClaimedExchange { plan, data, receipt };
+            let claimed = ClaimedRound { plan, data, receipt };
             self.close(claimed.clone(), &bytes);
             claimed
         };
-        exchanges.map(train).collect()
+        rounds.map(train).collect()
     }
 
-    fn close(&self, ClaimedExchange { plan, data, receipt }: ClaimedExchange, bytes: &[u8]) {
+    fn close(&self, ClaimedRound { plan, data, receipt }: ClaimedRound, bytes: &[u8]) {
         let (file, member) = (self._temp.path().join("update"), self.key.public_key());
         fs::write(&file, bytes).unwrap();
         let updates =
             vec![AcceptedUpdate { member, weight: 1, scale: UpdateScale::FULL, data, receipt }];
-        let closed = ClosedExchange { plan, grows: false, byzantine_weight: 0, updates };
-        self.history.add_exchange(&closed, |_| Some(file.clone())).unwrap();
+        let closed = ClosedRound { plan, grows: false, byzantine_weight: 0, updates };
+        self.history.add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
     }
 
@@ -258,8 +249,8 @@ impl Span {
         ranks: Ranks,
         kernels: &(dyn Fn() -> Arc<dyn Kernels> + Sync),
     ) -> MoveOutcome {
-        let last = &transcript.exchanges.last().unwrap().receipt;
-        let (span, end, arithmetic) = (transcript.id.span, last.exchange + 1, last.arithmetic);
+        let last = &transcript.rounds.last().unwrap().receipt;
+        let (span, end, arithmetic) = (transcript.id.span, last.round + 1, last.arithmetic);
         let order = AuditOrder { span, end, snapshot: 0, arithmetic, dispute: None };
         let shards = self.genesis.member_plan(arithmetic, 0).unwrap().parallel.shards;
         let rank = |world: Arc<dyn collective::Communicator>| {
@@ -336,14 +327,13 @@ impl Span {
     }
 }
 
-fn plan_of(settings: &diloco::Settings, exchange: u64) -> ExchangePlan {
-    let first_step = settings.first_step(exchange);
+fn plan_of(settings: &diloco::Settings, round: u64) -> RoundPlan {
+    let first_step = round * settings.inner_steps;
     let (batches_before, total_batches) = (3 * first_step, 1800);
-    ExchangePlan {
-        exchange,
+    RoundPlan {
+        round,
         first_step,
-        steps: settings.first_step(exchange + 1) - first_step,
-        round_steps: settings.inner_steps,
+        steps: settings.inner_steps,
         size: 0,
         schedule: SchedulePosition { batches_before, batches_per_step: 3, total_batches, lr: None },
         sources: Vec::new(),

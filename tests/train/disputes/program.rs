@@ -95,7 +95,7 @@ fn loss_masks_equal_the_trainer_and_have_a_judge() {
 #[test]
 fn a_span_that_diverges_equals_the_trainer() {
     let mut span = Span::new(&[RAGGED, &["outer.inner_steps=5"]].concat(), ArithmeticId(1), 0, 1);
-    span.transcript.exchanges[0].plan.schedule.lr = Some(LearningRate::new(1e30));
+    span.transcript.rounds[0].plan.schedule.lr = Some(LearningRate::new(1e30));
     let program = span.program();
     let hashes =
         span.interpret(&program, program.stages(), &mut |_, _| (), |_, it| Ok(it)).unwrap();
@@ -125,8 +125,8 @@ fn every_tile_of_every_operation_of_a_round_has_a_judge() {
                 ["outer.inner_steps=2", "train.batch_sequences=4", "outer.overlap_steps=0"];
             let span = Span::new(&[RAGGED, variant, &one_step].concat(), *arithmetic, 0, 2);
             let program = span.program();
-            // The stages of the second exchange have every kind of cell but those of the start.
-            let second = span.transcript.exchanges[0].plan.steps as usize + 2;
+            // The stages of the second round have every kind of cell but those of the start.
+            let second = span.transcript.rounds[0].plan.steps as usize + 2;
             for stage in [0, second, program.stages() - 1] {
                 let mut tiles = 0;
                 let judged =

@@ -52,7 +52,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         start_member(args, &genesis, index, &dirs[index], attack, limit_bytes)
     };
     let mut members = present.into_iter().map(start).collect::<Result<Vec<_>, _>>()?;
-    let before = match model.exchanges() {
+    let before = match model.rounds() {
         0 => "sample before training",
         _ => "sample",
     };
@@ -160,10 +160,10 @@ fn watch(
             && remaining.all(|member| member.status(times.started).is_some_and(is_finished));
         if Instant::now() >= times.end {
             // Training goes on, so only the spans that have ended by now are waited for.
-            let last_round = *last_round.get_or_insert(status.exchange);
+            let last_round = *last_round.get_or_insert(status.round);
             is_over |= status.phase != NodePhase::Auditing
                 && status.audits.open.iter().all(|audit| audit.end > last_round);
-        } else if !is_middle_over && Instant::now() >= times.middle && status.next_exchange > 0 {
+        } else if !is_middle_over && Instant::now() >= times.middle && status.next_round > 0 {
             is_middle_over = true;
             model.read(&observer.dir)?;
             print_sample("sample", model, out)?;

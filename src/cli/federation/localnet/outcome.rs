@@ -50,17 +50,17 @@ impl Outcome {
         let attestations = first.map_or(0, |first| first.audits.attestations);
         let members = first.map_or_else(Vec::new, |first| first.members.clone());
         // A node may have stopped during a round that the others completed.
-        let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_exchange));
+        let done = statuses.iter().map(|status| status.as_ref().map_or(0, |s| s.next_round));
         let rounds = done.min().unwrap_or(0);
         let state = |(status, dir): (&Option<NodeStatus>, &PathBuf)| {
             let status = status.as_ref().filter(|_| rounds > 0)?;
-            let current = status.outer_state.filter(|_| status.next_exchange == rounds);
+            let current = status.outer_state.filter(|_| status.next_round == rounds);
             current.or_else(|| model.hash_in(dir, rounds))
         };
         let states = statuses.iter().zip(dirs).map(state).collect();
         let mut refused = BTreeMap::new();
         if let Some(first) = first {
-            for (id, _) in first.exchanges.iter().flat_map(|done| &done.refused) {
+            for (id, _) in first.rounds.iter().flat_map(|done| &done.refused) {
                 *refused.entry(first.name(id)).or_insert(0) += 1;
             }
         }
@@ -92,7 +92,7 @@ impl Outcome {
         // A node that has loaded a later snapshot never had this state.
         let known: Vec<Hash> = self.states.iter().flatten().copied().collect();
         let hash = known.first().copied();
-        let exported = self.model.hash().filter(|_| self.model.exchanges() == self.rounds);
+        let exported = self.model.hash().filter(|_| self.model.rounds() == self.rounds);
         let agree = hash.is_some() && known.iter().chain(&exported).all(|it| Some(*it) == hash);
         let run = dir.join("model");
         if run.exists() {
@@ -174,7 +174,7 @@ impl Outcome {
             "heldout_loss": self.evaluation.map(|found| found.loss),
             "caught": self.convictions.iter().map(|conviction| json!({
                 "member": conviction.name,
-                "round": conviction.exchange,
+                "round": conviction.round,
                 "kind": conviction.offence,
                 "lost": conviction.lost,
                 "fraud_proof": conviction.proof.as_ref().map(|proof| &proof.path),

@@ -52,16 +52,15 @@ impl Pools {
 
     /// Records the growths in an observer's `status`.
     pub fn observe(&mut self, status: &NodeStatus) {
-        let first_round = self.first_round.get_or_insert(status.exchange);
-        for done in &status.exchanges {
-            if let Some(growth) = self.growths.last_mut().filter(|it| it.round + 1 == done.exchange)
-            {
+        let first_round = self.first_round.get_or_insert(status.round);
+        for done in &status.rounds {
+            if let Some(growth) = self.growths.last_mut().filter(|it| it.round + 1 == done.round) {
                 growth.loss_after = done.loss;
             }
-            if let Some(parameters) = done.grown_to.filter(|_| done.exchange >= *first_round) {
-                *first_round = done.exchange + 1;
+            if let Some(parameters) = done.grown_to.filter(|_| done.round >= *first_round) {
+                *first_round = done.round + 1;
                 self.growths.push(GrowthRecord {
-                    round: done.exchange,
+                    round: done.round,
                     machines: status.pool.as_ref().map_or(0, |pool| pool.machines.len()),
                     parameters,
                     loss_before: done.loss,
@@ -79,11 +78,11 @@ impl Pools {
         started: u64,
         out: &mut Stdout,
     ) -> Result<(), Failure> {
-        let Some(NodeStatus { pool: Some(pool), exchanges, .. }) = member.status(started) else {
+        let Some(NodeStatus { pool: Some(pool), rounds, .. }) = member.status(started) else {
             return Ok(());
         };
-        let is_due = exchanges.iter().rev().take_while(|it| it.grown_to.is_none()).count()
-            >= ROUNDS_PER_SIZE;
+        let is_due =
+            rounds.iter().rev().take_while(|it| it.grown_to.is_none()).count() >= ROUNDS_PER_SIZE;
         let is_needed = pool.largest_parameters.is_none_or(|it| is_due && it == pool.parameters);
         // The last machine has joined, and the model has a layer for another.
         let machines = pool.machines.len();

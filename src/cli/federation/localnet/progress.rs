@@ -13,8 +13,8 @@ pub struct RoundPrinter {
     /// Unix time at which the members started.
     started: u64,
     has_printed_page: bool,
-    next_exchange: u64,
-    /// The first exchange whose rejected updates have not been printed.
+    next_round: u64,
+    /// The first round whose rejected updates have not been printed.
     next_rejections: u64,
     convictions: usize,
     /// The fraud proofs that were printed.
@@ -26,8 +26,8 @@ pub struct RoundPrinter {
 impl RoundPrinter {
     /// Begins after the rounds in the status of an `earlier` run.
     pub fn new(earlier: Option<NodeStatus>, started: u64) -> Self {
-        let next_exchange = earlier.map_or(0, |status| status.next_exchange);
-        Self { started, next_exchange, next_rejections: next_exchange, ..Self::default() }
+        let next_round = earlier.map_or(0, |status| status.next_round);
+        Self { started, next_round, next_rejections: next_round, ..Self::default() }
     }
 
     /// Prints what is new in `status`.
@@ -36,17 +36,17 @@ impl RoundPrinter {
             out.line(format_args!("dashboard   http://{page}\n"))?;
             self.has_printed_page = true;
         }
-        let new = self.next_exchange..status.next_exchange;
-        for exchange in status.exchanges.iter().filter(|done| new.contains(&done.exchange)) {
-            out.line(exchange.line(|id| status.name(id)))?;
+        let new = self.next_round..status.next_round;
+        for round in status.rounds.iter().filter(|done| new.contains(&done.round)) {
+            out.line(round.line(|id| status.name(id)))?;
         }
-        self.next_exchange = new.start.max(new.end);
+        self.next_round = new.start.max(new.end);
         // A node finds outliers only when it writes a snapshot, some rounds later.
         let (mut rejected, first) = (BTreeMap::<_, Vec<_>>::new(), self.next_rejections);
-        let stepped = status.exchanges.iter().filter(|done| done.outer_state.is_some());
-        for done in stepped.filter(|done| done.exchange >= first) {
-            self.next_rejections = done.exchange + 1;
-            done.refused.iter().for_each(|it| rejected.entry(it).or_default().push(done.exchange));
+        let stepped = status.rounds.iter().filter(|done| done.outer_state.is_some());
+        for done in stepped.filter(|done| done.round >= first) {
+            self.next_rejections = done.round + 1;
+            done.refused.iter().for_each(|it| rejected.entry(it).or_default().push(done.round));
         }
         for ((id, why), rounds) in rejected {
             out.line(format_args!("rejected    {} in rounds {rounds:?}: {why}", status.name(id)))?;

@@ -110,13 +110,13 @@ fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
     let state = status.member_state(member);
     let (name, detail) = (escape_html(&member.name), escape_html(&state.detail));
     let _ = write!(out, "<tr><th>{name}</th><td>{}<small>{detail}</small></td><td>", badge(&state));
-    for done in &status.exchanges[status.exchanges.len().saturating_sub(SHOWN_ROUNDS)..] {
+    for done in &status.rounds[status.rounds.len().saturating_sub(SHOWN_ROUNDS)..] {
         let (class, what) = match done.refused.iter().find(|(id, _)| *id == member.id) {
             _ if done.counted.contains(&member.id) => ("good", "counted".to_owned()),
             Some((_, why)) => ("critical", escape_html(why)),
             None => ("", "no update".to_owned()),
         };
-        let _ = write!(out, "<i class=\"{class}\" title=\"round {}: {what}\"></i>", done.exchange);
+        let _ = write!(out, "<i class=\"{class}\" title=\"round {}: {what}\"></i>", done.round);
     }
     let latency = member.round_trip.map(|seconds| format!("{:.0} ms", 1e3 * seconds));
     let _ = writeln!(
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn a_node_without_rounds_has_a_page() {
-        let status = NodeStatus { exchanges: Vec::new(), members: Vec::new(), ..example() };
+        let status = NodeStatus { rounds: Vec::new(), members: Vec::new(), ..example() };
         let html = sections(&status, &charts(&Curves::default()), &StartCommands::default(), 0);
         assert!(html.contains("nothing to show") && !html.contains("NaN"));
     }

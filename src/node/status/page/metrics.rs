@@ -9,13 +9,8 @@ use crate::train::resident_bytes;
 pub(super) fn render(status: &NodeStatus) -> String {
     let mut out = Metrics(String::new());
     let given = &status.contribution;
-    let last = status.exchanges.last();
-    out.add(
-        "rounds_total",
-        "counter",
-        "Rounds that this node has completed.",
-        status.next_exchange,
-    );
+    let last = status.rounds.last();
+    out.add("rounds_total", "counter", "Rounds that this node has completed.", status.next_round);
     out.add("block_height", "gauge", "Height of the last block.", status.height);
     let connected = status.others().filter(|member| member.route.is_some()).count();
     out.add("connected_members", "gauge", "Other members with a connection.", connected);
@@ -77,7 +72,7 @@ fn add_health(out: &mut Metrics, status: &NodeStatus) {
 
 /// Adds the losses and the speed, where they are known.
 fn add_training(out: &mut Metrics, status: &NodeStatus) {
-    let (last, heldout) = (status.exchanges.last(), status.heldout.as_ref());
+    let (last, heldout) = (status.rounds.last(), status.heldout.as_ref());
     for (name, help, value) in [
         ("loss", "Median training loss of the last round.", last.and_then(|done| done.loss)),
         (

@@ -41,14 +41,14 @@ pub fn chain(path: &Path) -> Outcome {
     Ok(())
 }
 
-/// The ledger of the golden chain before its fourth exchange closes, with the block that does so.
+/// The ledger of the golden chain before its fourth round closes, with the block that does so.
 pub fn example_ledger() -> Vec<u8> {
     let mut chain = ChainFile::open(&Path::new(GOLDEN).join("node/chain")).unwrap();
     let mut ledger = chain.base.clone();
     loop {
         let (block, certificate) = chain.next_block().unwrap().unwrap();
         let next = ledger.apply(&block).unwrap().0;
-        if next.open_exchange() == 4 {
+        if next.open_round() == 4 {
             return borsh::to_vec(&(ledger, block, certificate)).unwrap();
         }
         ledger = next;
@@ -69,7 +69,7 @@ pub fn snapshot(path: &Path) -> Outcome {
 }
 
 /// An attacker can compute the hash at the end too.
-pub fn exchange(path: &Path) -> Outcome {
+pub fn round(path: &Path) -> Outcome {
     let mut bytes = fs::read(path)?;
     let (body, hash) = bytes.split_last_chunk_mut().ok_or("no hash")?;
     *hash = blake3::hash(body.get(4..).ok_or("no tag")?).into();
@@ -80,7 +80,7 @@ pub fn exchange(path: &Path) -> Outcome {
 pub fn initial_weights(path: &Path) -> Outcome {
     static SETUP: LazyLock<OuterSetup> =
         LazyLock::new(|| outer_setup(&golden_genesis("pretrained")));
-    let inputs = ReplayInputs { first: 0, snapshot: path, exchanges: &[], locate: &|_| "".into() };
+    let inputs = ReplayInputs { first: 0, snapshot: path, rounds: &[], locate: &|_| "".into() };
     Ok(SETUP.stream(inputs, None).map(drop)?)
 }
 

@@ -55,7 +55,7 @@ pub const FORMATS: &[Format] = &[
     Format { path: "hf-shards/model.safetensors.index.json", read: hugging_face },
     Format { path: "hf/config.json", read: hugging_face },
     Format { path: "hf/model.safetensors", read: hugging_face },
-    Format { path: "history/exchanges/000000000002", read: federation::exchange },
+    Format { path: "history/rounds/000000000002", read: federation::round },
     Format { path: "history/snapshots/000000000002", read: federation::snapshot },
     Format { path: "input/chats.jsonl", read: input },
     Format { path: "input/chats.parquet", read: input },

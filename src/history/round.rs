@@ -1,4 +1,4 @@
-//! A closed exchange with its updates on disk, which is aggregated one slab at a time.
+//! A closed round with its updates on disk, which is aggregated one slab at a time.
 
 use std::path::{Path, PathBuf};
 
@@ -7,16 +7,15 @@ use crate::aggregate::{self, AggregationStats, Input, RoundLimits, Rule, UpdateS
 use crate::codec::{Slab, UpdateFile};
 use crate::crypto::PeerId;
 use crate::diloco::RankPlace;
-use crate::protocol::{AcceptedUpdate, BlobRef, ClosedExchange};
+use crate::protocol::{AcceptedUpdate, BlobRef, ClosedRound};
 use crate::{codec, files};
 
 /// Finds the file of an update.
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);
 
-/// An exchange whose updates are being read.
-pub(super) struct OpenExchange {
+/// A round whose updates are being read.
+pub(super) struct OpenRound {
     setup: OuterSetup,
-    pub fragment: usize,
     size: usize,
     limits: RoundLimits,
     updates: Vec<(AcceptedUpdate, UpdateFile)>,
@@ -24,7 +23,7 @@ pub(super) struct OpenExchange {
     skipped: Option<String>,
 }
 
-/// What an exchange did to the outer state.
+/// What a round did to the outer state.
 #[derive(Clone, Debug)]
 pub struct OuterStep {
     /// Outliers, to which the rule gave almost no weight.
@@ -33,23 +32,22 @@ pub struct OuterStep {
     pub skipped: Option<String>,
 }
 
-impl OpenExchange {
+impl OpenRound {
     /// Opens the counted updates. The ranks divide the work of verifying them against their
     /// receipts, so none may use a result before all have succeeded.
     pub fn new(
         setup: &OuterSetup,
-        closed: &ClosedExchange,
+        closed: &ClosedRound,
         locate: Locate<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
-        let (format, exchange) = (&setup.format, closed.plan.exchange);
-        let fragment = (exchange % format.fragments()) as usize;
+        let (format, round) = (&setup.format, closed.plan.round);
         let size = closed.plan.size.into();
-        let layout = &format.fragments_of(size)[fragment].layout;
+        let layout = format.layout(size);
         let share = setup.storage.reader_share(place.rank, place.ranks);
         let open = |(index, update): (usize, &AcceptedUpdate)| {
             let blob = update.receipt.result.update;
-            let (path, id) = (locate(blob), format.id(exchange, update.member));
+            let (path, id) = (locate(blob), format.id(round, update.member));
             if share.is_some_and(|(reader, readers)| index % readers == reader) {
                 verify_blob(&path, blob)?;
             }
@@ -58,14 +56,14 @@ impl OpenExchange {
         };
         let updates = closed.counted().enumerate().map(open).collect::<Result<_, Error>>()?;
         let (limits, stats) = (setup.limits(closed), AggregationStats::default());
-        Ok(Self { setup: setup.clone(), fragment, size, limits, updates, stats, skipped: None })
+        Ok(Self { setup: setup.clone(), size, limits, updates, stats, skipped: None })
     }
 
     /// Overwrites `out` with the aggregate of a slab. Returns `false` if there is none, which
-    /// depends only on the record of the exchange.
+    /// depends only on the record of the round.
     pub fn aggregate(&mut self, slab: &Slab, out: &mut Vec<f32>) -> Result<bool, Error> {
         let (codec, mut opened) = (self.setup.format.codec.as_ref(), Vec::new());
-        let layout = &self.setup.format.fragments_of(self.size)[self.fragment].layout;
+        let layout = self.setup.format.layout(self.size);
         for (accepted, file) in &mut self.updates {
             let update = file.slab(codec, layout, slab);
             opened.push((&*accepted, update.map_err(|why| Error::from_update(file.path(), why))?));

@@ -1,5 +1,5 @@
-//! The exchanges of a simulation: the honest clusters train, the attackers choose their updates,
-//! the ledger closes the exchange, and the outer weights take their step.
+//! The rounds of a simulation: the honest clusters train, the attackers choose their updates,
+//! the ledger closes the round, and the outer weights take their step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,16 +12,15 @@ use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::{
-    self, Cluster, ClusterSetup, Fragment, InnerTrainer, OuterState, Received, Settings,
-    StepAssignment,
+    self, Cluster, ClusterSetup, OuterState, Partition, Received, Settings, StepAssignment,
 };
-use crate::protocol::{ClosedExchange, ExchangePlan, SpanId};
+use crate::protocol::{ClosedRound, RoundPlan, SpanId};
 use crate::train::{StopReasons, Trainer};
 
 /// Encoded updates, by cluster.
 type Updates = BTreeMap<usize, Vec<u8>>;
 
-/// The state that lasts from exchange to exchange.
+/// The state that lasts from round to round.
 pub(super) struct Simulation<'a> {
     scenario: &'a Scenario,
     setup: &'a InnerSetup,
@@ -29,9 +28,9 @@ pub(super) struct Simulation<'a> {
     codec: Arc<dyn Codec>,
     chain: Chain,
     clusters: Vec<Cluster>,
-    fragments: Vec<Fragment>,
-    /// By fragment: the outer state before the open exchange.
-    outers: Vec<OuterState>,
+    partition: Partition,
+    /// The outer state before the open round.
+    outer: OuterState,
     evaluator: Trainer,
 }
 
@@ -46,17 +45,16 @@ impl<'a> Simulation<'a> {
     pub fn new(scenario: &'a Scenario, setup: &'a InnerSetup) -> Result<Self, Error> {
         let codec: Arc<dyn Codec> = scenario.codec.codec()?.into();
         let (count, job) = (scenario.members().count() as u64, scenario.hash());
-        let settings = Settings::new(&scenario.outer, count, &*codec, usize::MAX)?;
+        let settings = Settings::new(&scenario.outer, count, &*codec)?;
         let cluster = |_| {
             let (trainer, settings, codec) = (setup.trainer()?, settings.clone(), codec.clone());
             Ok(Cluster::new(ClusterSetup { trainer, settings, codec, job }))
         };
         let clusters = (0..count).map(cluster).collect::<Result<_, Error>>()?;
         let (evaluator, chain) = (setup.trainer()?, Chain::new(scenario));
-        let fragments = evaluator.fragments(scenario.outer.fragments);
-        let initial = |it: &Fragment| Ok(OuterState::new(&settings, it.read(&evaluator)?));
-        let outers = fragments.iter().map(initial).collect::<Result<_, Error>>()?;
-        Ok(Self { scenario, setup, settings, codec, chain, clusters, fragments, outers, evaluator })
+        let partition = Partition::new(&setup.plan.dims);
+        let outer = OuterState::new(&settings, partition.read(&evaluator)?);
+        Ok(Self { scenario, setup, settings, codec, chain, clusters, partition, outer, evaluator })
     }
 
     /// Runs until the token budget is used up, or `train.stop_after` is reached.
@@ -64,11 +62,11 @@ impl<'a> Simulation<'a> {
         let mut attackers = attacker_groups(self.scenario);
         loop {
             let ledger = self.chain.ledger();
-            let plan = ledger.exchanges()[&ledger.open_exchange()].plan.clone();
-            let mut record = self.exchange(&plan, &mut attackers)?;
+            let plan = ledger.rounds()[&ledger.open_round()].plan.clone();
+            let mut record = self.round(&plan, &mut attackers)?;
             let is_stopped = (1..=record.step).contains(&self.scenario.train.stop_after);
             let is_last = is_stopped || self.chain.ledger().is_finished();
-            if is_last || self.scenario.evaluates_after(plan.exchange) {
+            if is_last || self.scenario.evaluates_after(plan.round) {
                 record.eval_loss = self.evaluate()?;
             }
             observe(&record);
@@ -78,15 +76,15 @@ impl<'a> Simulation<'a> {
         }
     }
 
-    fn exchange(
+    fn round(
         &mut self,
-        plan: &ExchangePlan,
+        plan: &RoundPlan,
         attackers: &mut [AttackerGroup],
     ) -> Result<Record, Error> {
         let (mut updates, mut loss) = (Updates::new(), 0.0);
         for member in self.scenario.members().filter(|it| it.config.attack.is_none()) {
             loss += self.train(member.cluster, plan)?;
-            let bytes = self.clusters[member.cluster].contribute(plan.exchange, &self.outers)?;
+            let bytes = self.clusters[member.cluster].contribute(plan.round, &self.outer)?;
             updates.insert(member.cluster, bytes);
         }
         let train_loss = loss / updates.len() as f64;
@@ -97,29 +95,28 @@ impl<'a> Simulation<'a> {
         updates.extend(forged);
         let valid = updates.iter().filter_map(|(it, bytes)| self.validate(*it, plan, bytes));
         let valid = valid.collect();
-        let closed = self.chain.close(plan, valid).ok_or(Error::NoQuorum(plan.exchange))?;
+        let closed = self.chain.close(plan, valid).ok_or(Error::NoQuorum(plan.round))?;
         self.outer_step(&closed, updates)?;
         let (step, counted) = (plan.first_step + plan.steps, closed.updates.len());
         Ok(Record { step, counted, train_loss, eval_loss: None })
     }
 
     /// Takes a cluster's inner steps, and returns their mean loss.
-    fn train(&mut self, number: usize, plan: &ExchangePlan) -> Result<f64, Error> {
+    fn train(&mut self, number: usize, plan: &RoundPlan) -> Result<f64, Error> {
         let (id, first) = (self.update_id(plan, number), self.chain.span_start(number));
-        let (fragment, fragments) = (id.fragment as usize, self.fragments.len());
-        let data = self.chain.ledger().data_share(plan.exchange, self.chain.member(number));
-        let Some(data) = data else { unreachable!("founders have data in every exchange") };
+        let data = self.chain.ledger().data_share(plan.round, self.chain.member(number));
+        let Some(data) = data else { unreachable!("founders have data in every round") };
         let (peer, peers, since) = (data.slot, data.slots, plan.first_step);
         let (cluster, batches) = (&mut self.clusters[number], data.batches.into());
         let share = StepAssignment { peer, peers, since, first: data.first, batches };
         cluster.assign(share, plan.schedule);
-        if first == plan.exchange {
-            cluster.restart(SpanId { first, author: id.author }, since, &self.outers)?;
+        if first == plan.round {
+            cluster.restart(SpanId { first, author: id.author }, since, &self.outer)?;
         }
         let mut loss = 0.0;
         for step in 0..plan.steps {
-            if first < plan.exchange && step == self.settings.overlap_steps {
-                cluster.follow((fragment + fragments - 1) % fragments, &self.outers)?;
+            if first < plan.round && step == self.settings.overlap_steps {
+                cluster.follow(&self.outer)?;
             }
             loss += cluster.step(&self.setup.loader, StopReasons::NONE)?.loss;
         }
@@ -130,20 +127,20 @@ impl<'a> Simulation<'a> {
     fn attack(
         &mut self,
         group: &mut AttackerGroup,
-        plan: &ExchangePlan,
+        plan: &RoundPlan,
         honest: &Updates,
     ) -> Result<Updates, Error> {
         let id = self.update_id(plan, 0);
-        let (fragment, mut own) = (id.fragment as usize, Vec::new());
+        let mut own = Vec::new();
         for &number in &group.clusters {
-            let mut values = vec![0.0; self.fragments[fragment].layout.elements()];
+            let mut values = vec![0.0; self.partition.layout.elements()];
             if group.needs_training {
                 self.train(number, plan)?;
-                values = self.clusters[number].pseudo_gradient(fragment, &self.outers)?;
+                values = self.clusters[number].pseudo_gradient(&self.outer)?;
             }
             own.push((number, values));
         }
-        let (codec, layout) = (self.codec.as_ref(), &self.fragments[fragment].layout);
+        let (codec, layout) = (self.codec.as_ref(), &self.partition.layout);
         let id_of = |number| id.with_author(chain::id(number));
         let encode = |number, values: &[f32]| {
             codec::encode(codec, layout, &id_of(number), &mut values.to_vec()).ok()
@@ -154,10 +151,9 @@ impl<'a> Simulation<'a> {
         });
         let outputs = group.attack.round(&AttackerView {
             round: id.round,
-            fragment: id.fragment,
             seed: self.scenario.scenario.seed,
             layout,
-            weights: &self.outers[fragment].weights,
+            weights: &self.outer.weights,
             honest: &as_known(&honest.collect::<Vec<_>>()),
             colluders: &as_known(&own),
             encode: &|values| encode(0, values).unwrap_or_default(),
@@ -175,9 +171,9 @@ impl<'a> Simulation<'a> {
     }
 
     /// Reads an update as the nodes would. `None` if it is malformed.
-    fn validate(&self, author: usize, plan: &ExchangePlan, bytes: &[u8]) -> Option<ValidUpdate> {
+    fn validate(&self, author: usize, plan: &RoundPlan, bytes: &[u8]) -> Option<ValidUpdate> {
         let id = self.update_id(plan, author);
-        let layout = &self.fragments[id.fragment as usize].layout;
+        let layout = &self.partition.layout;
         let sample = |monitor: u64| {
             let reader = UpdateReader::open(bytes, self.codec.as_ref(), layout, &id).ok()?;
             let secret = Hash::digest(Domain::DriftSample, &monitor.to_le_bytes());
@@ -187,38 +183,35 @@ impl<'a> Simulation<'a> {
         Some(ValidUpdate { author, size_bytes: bytes.len() as u64, samples })
     }
 
-    fn outer_step(&mut self, closed: &ClosedExchange, updates: Updates) -> Result<(), Error> {
+    fn outer_step(&mut self, closed: &ClosedRound, updates: Updates) -> Result<(), Error> {
         let received = updates.into_iter().filter_map(|(number, bytes)| {
             let (accepted, bytes) = (closed.update_from(&chain::id(number))?, bytes.into());
             let (peer, weight, scale) = (accepted.member, accepted.weight, accepted.scale);
             Some(Received { peer, weight, scale, bytes })
         });
         let (received, id) = (received.collect::<Vec<_>>(), self.update_id(&closed.plan, 0));
-        let (rule, fragment) = (Aggregator::new(&self.scenario.aggregate), id.fragment as usize);
-        let lr_sum = self.settings.lr_sum(&self.setup.plan, &closed.plan);
+        let rule = Aggregator::new(&self.scenario.aggregate);
+        let lr_sum = diloco::lr_sum(&self.setup.plan, &closed.plan);
         let limits = RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum };
-        let (codec, layout) = (self.codec.as_ref(), &self.fragments[fragment].layout);
-        let round = diloco::aggregate_round(&rule, limits, &id, codec, layout, &received)?;
-        self.outers[fragment].step(&self.settings, 0, &round.aggregate);
+        let (codec, layout) = (self.codec.as_ref(), &self.partition.layout);
+        let aggregated = diloco::aggregate_round(&rule, limits, &id, codec, layout, &received)?;
+        self.outer.step(&self.settings, 0, &aggregated.aggregate);
         Ok(())
     }
 
     fn evaluate(&mut self) -> Result<Option<f64>, Error> {
-        for (fragment, outer) in self.fragments.iter().zip(&self.outers) {
-            fragment.write(&mut self.evaluator, &outer.weights)?;
-        }
+        self.partition.write(&mut self.evaluator, &self.outer.weights)?;
         self.setup.evaluate(&mut self.evaluator)
     }
 
-    fn update_id(&self, plan: &ExchangePlan, number: usize) -> UpdateId {
-        self.clusters[number].update_id(plan.exchange).with_author(chain::id(number))
+    fn update_id(&self, plan: &RoundPlan, number: usize) -> UpdateId {
+        self.clusters[number].update_id(plan.round).with_author(chain::id(number))
     }
 
     fn hash(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::OuterState);
-        for OuterState { weights, momentum } in &self.outers {
-            hasher.update(bytemuck::cast_slice(weights)).update(bytemuck::cast_slice(momentum));
-        }
+        hasher.update(bytemuck::cast_slice(&self.outer.weights));
+        hasher.update(bytemuck::cast_slice(&self.outer.momentum));
         hasher.finish()
     }
 }

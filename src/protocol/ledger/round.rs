@@ -1,6 +1,6 @@
-//! The open exchange: receipts, availability, the quorum, and closing.
+//! The open round: receipts, availability, the quorum, and closing.
 //!
-//! Below quorum an exchange waits without limit, and consumes neither schedule nor data.
+//! Below quorum a round waits without limit, and consumes neither schedule nor data.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +11,18 @@ use super::traffic::UpdateTraffic;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanPhase};
 use crate::crypto::{Hash, PeerId};
 use crate::protocol::{
-    AcceptedUpdate, ArithmeticId, ByzantineFraction, ClosedExchange, Receipt, SpanId, UpdateScale,
+    AcceptedUpdate, ArithmeticId, ByzantineFraction, ClosedRound, Receipt, SpanId, UpdateScale,
 };
 
-/// The statements about the open exchange.
+/// The statements about the open round.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(super) struct OpenExchange {
+pub(super) struct OpenRound {
     pub updates: BTreeMap<PeerId, PendingUpdate>,
     pub late: Seats,
     pub traffic: BTreeMap<u32, UpdateTraffic>,
 }
 
-/// An update for the open exchange.
+/// An update for the open round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct PendingUpdate {
     /// ID of the receipt's transaction.
@@ -41,7 +41,7 @@ impl PendingUpdate {
     }
 }
 
-/// What the open exchange still waits for from a member.
+/// What the open round still waits for from a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissingPart {
     /// The member has not published a receipt.
@@ -51,7 +51,7 @@ pub enum MissingPart {
 }
 
 impl Ledger {
-    /// The published updates of the open exchange, by author.
+    /// The published updates of the open round, by author.
     pub fn pending(&self) -> &BTreeMap<PeerId, PendingUpdate> {
         &self.pending.updates
     }
@@ -61,7 +61,7 @@ impl Ledger {
         self.progress.byzantine_fraction
     }
 
-    /// Whether the open exchange would accept a member's update if it closed now. Validators with
+    /// Whether the open round would accept a member's update if it closed now. Validators with
     /// more than two thirds of the stake must hold it, so that every node can get it.
     pub fn is_ready(&self, id: &PeerId) -> bool {
         let (Some(update), Some(member)) = (self.pending.updates.get(id), self.members.get(id))
@@ -91,12 +91,12 @@ impl Ledger {
         missing.map(|(id, _)| (*id, part(id))).collect()
     }
 
-    /// Checks that a statement is about the open exchange.
-    pub(super) fn examine_open(&self, exchange: u64) -> Result<(), RefusalReason> {
+    /// Checks that a statement is about the open round.
+    pub(super) fn examine_open(&self, round: u64) -> Result<(), RefusalReason> {
         if self.is_finished() {
             return Err(RefusalReason::Finished);
         }
-        RefusalReason::unless_current("exchange", exchange, self.progress.open)
+        RefusalReason::unless_current("round", round, self.progress.open)
     }
 
     pub(super) fn examine_receipt(
@@ -105,18 +105,18 @@ impl Ledger {
         member: &MemberRecord,
         receipt: &Receipt,
     ) -> Result<(), RefusalReason> {
-        let Receipt { exchange, batches, requested_batches, result, .. } = receipt;
-        self.examine_open(*exchange)?;
+        let Receipt { round, batches, requested_batches, result, .. } = receipt;
+        self.examine_open(*round)?;
         if self.pending.updates.contains_key(id) {
             return Err(RefusalReason::Repeated);
         }
         if member.is_suspended() {
             return Err(RefusalReason::Defaulted);
         }
-        if member.counts_from > *exchange {
+        if member.counts_from > *round {
             return Err(RefusalReason::Suspended { until: member.counts_from });
         }
-        let assigned = self.exchanges.get(exchange).zip(self.data_share(*exchange, member));
+        let assigned = self.rounds.get(round).zip(self.data_share(*round, member));
         let (record, data) = assigned.ok_or(RefusalReason::Leaving)?;
         for (batches, max) in
             [(*batches, data.batches), (*requested_batches, self.rules.max_batches)]
@@ -137,7 +137,7 @@ impl Ledger {
             return Err(RefusalReason::OuterState);
         }
         let id = SpanId { first: receipt.span_start, author: *id };
-        if receipt.span_start == *exchange {
+        if receipt.span_start == *round {
             // Only here: announcements that change later must not stop a running span.
             let is_refused = self.refuses_arithmetic(&id.author, receipt.arithmetic);
             return if is_refused { Err(RefusalReason::Arithmetic) } else { Ok(()) };
@@ -160,7 +160,7 @@ impl Ledger {
     pub(super) fn record_receipt(&mut self, author: PeerId, id: Hash, receipt: &Receipt) {
         let Some(member) = self.members.get_mut(&author) else { return };
         member.trainer.is_running = true;
-        if let Some(record) = self.exchanges.get_mut(&receipt.exchange) {
+        if let Some(record) = self.rounds.get_mut(&receipt.round) {
             record.name_state(member.seat, receipt.outer_state);
         }
         let update =
@@ -168,8 +168,8 @@ impl Ledger {
         self.pending.updates.insert(author, update);
     }
 
-    /// Closes the open exchange if it has a quorum and nobody is worth waiting for.
-    pub(super) fn close_exchange(&mut self, events: &mut Vec<LedgerEvent>) {
+    /// Closes the open round if it has a quorum and nobody is worth waiting for.
+    pub(super) fn close_round(&mut self, events: &mut Vec<LedgerEvent>) {
         if self.is_finished() || !self.has_quorum() {
             return;
         }
@@ -183,27 +183,27 @@ impl Ledger {
         self.progress.open = number.saturating_add(1);
         self.note_trainers(&closed, &missing);
         let batches_per_step = self.count_batches(&closed);
-        self.exchanges.entry(self.progress.open).and_modify(|next| {
+        self.rounds.entry(self.progress.open).and_modify(|next| {
             next.counted_before = self.progress.batches;
         });
-        events.push(LedgerEvent::ExchangeClosed { exchange: number });
+        events.push(LedgerEvent::RoundClosed { round: number });
         self.extend_spans(&closed);
         self.earn(&closed, &traffic, events);
         self.apply_scheduled();
-        closed.grows = !self.is_finished() && self.growths.exchanges.last() == Some(&number);
+        closed.grows = !self.is_finished() && self.growths.rounds.last() == Some(&number);
         self.end_spans(&closed);
         if self.is_finished() {
             events.push(LedgerEvent::Finished);
         } else {
             self.consider_growth(&closed, events);
-            self.plan_exchange(number.saturating_add(2), batches_per_step);
+            self.plan_round(number.saturating_add(2), batches_per_step);
         }
-        if let Some(record) = self.exchanges.get_mut(&number) {
+        if let Some(record) = self.rounds.get_mut(&number) {
             record.close(closed);
         }
     }
 
-    fn accept_updates(&self) -> Option<ClosedExchange> {
+    fn accept_updates(&self) -> Option<ClosedRound> {
         let (open, fraction) = (self.progress.open, self.byzantine_fraction());
         let ready = self.pending.updates.iter().filter(|(id, _)| self.is_ready(id));
         let updates = ready.filter_map(|(id, update)| {
@@ -216,21 +216,21 @@ impl Ledger {
             let scale = self.agreed_scale(id, update);
             Some(AcceptedUpdate { member: *id, weight, scale, data, receipt })
         });
-        Some(ClosedExchange {
-            plan: self.exchanges.get(&open)?.plan.clone(),
+        Some(ClosedRound {
+            plan: self.rounds.get(&open)?.plan.clone(),
             grows: false,
             byzantine_weight: fraction.times(self.all_stake()),
             updates: updates.collect(),
         })
     }
 
-    /// Records what the trainers have delivered. One that keeps an exchange waiting in vain is not
+    /// Records what the trainers have delivered. One that keeps a round waiting in vain is not
     /// waited for again until it has announced itself anew, with exponential backoff.
-    fn note_trainers(&mut self, closed: &ClosedExchange, missing: &[(PeerId, MissingPart)]) {
+    fn note_trainers(&mut self, closed: &ClosedRound, missing: &[(PeerId, MissingPart)]) {
         for (id, _) in missing {
             let Some(MemberRecord { trainer, .. }) = self.members.get_mut(id) else { continue };
             let pause = 1 << trainer.misses.min(MAX_BACKOFF_EXPONENT);
-            trainer.awaited_from = closed.plan.exchange.saturating_add(pause);
+            trainer.awaited_from = closed.plan.round.saturating_add(pause);
             (trainer.is_running, trainer.misses) = (false, trainer.misses.saturating_add(1));
         }
         for AcceptedUpdate { member, receipt, .. } in &closed.updates {
@@ -242,11 +242,11 @@ impl Ledger {
         }
     }
 
-    /// Advances the schedule by the work of an exchange. Returns its batches per inner step.
+    /// Advances the schedule by the work of a round. Returns its batches per inner step.
     ///
     /// Unless f = 0, a member's work counts up to twice what an honest member does with as much
     /// stake. More would add no weight, and would let unaudited claims use up the run.
-    fn count_batches(&mut self, closed: &ClosedExchange) -> u64 {
+    fn count_batches(&mut self, closed: &ClosedRound) -> u64 {
         let rate = |update: &AcceptedUpdate| {
             (u128::from(update.receipt.batches) << 64) / u128::from(update.weight.max(1))
         };
@@ -264,5 +264,5 @@ impl Ledger {
     }
 }
 
-/// A trainer that keeps missing exchanges is waited for in one of 64.
+/// A trainer that keeps missing rounds is waited for in one of 64.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
