@@ -1,4 +1,4 @@
-//! Compiles each file of `kernels/*.cu` to a fatbin, which the program embeds.
+//! Compiles each file of `kernels/*.cu` to a fatbin, which `neuroshard-kernels` embeds.
 //!
 //! The target folder keeps every fatbin under a hash of its sources and flags. So another profile,
 //! feature or branch compiles only kernels that have never been compiled.
@@ -13,6 +13,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 use std::{env, fs};
+
+/// The top of the workspace, relative to the package that this script builds.
+const WORKSPACE: &str = "../..";
 
 /// Machine code for Ampere (and Ada), and for Hopper (`a`: with wgmma and TMA). All other GPUs get
 /// PTX, which their driver compiles.
@@ -30,8 +33,10 @@ const FLAGS: &[&str] = &[
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rerun-if-changed=kernels");
+    // Cargo starts this script in crates/kernels, and resolves the watched paths from there.
+    env::set_current_dir(WORKSPACE)?;
+    println!("cargo::rerun-if-changed={WORKSPACE}/build.rs");
+    println!("cargo::rerun-if-changed={WORKSPACE}/kernels");
     println!("cargo::rerun-if-env-changed=NVCC");
     let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("OUT_DIR is not set")?).join("kernels");
     fs::create_dir_all(&out)?;
@@ -45,7 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             (Vec::new(), String::new())
         }
         Some(nvcc) => {
-            println!("cargo::rerun-if-changed={}", nvcc.display());
+            println!("cargo::rerun-if-changed={}", Path::new(WORKSPACE).join(&nvcc).display());
             compile(&nvcc, &sources, &store(&out)?, &out)?;
             let version = version(&nvcc);
             if ["12.0.", "12.1.", "12.2."].iter().any(|old| version.starts_with(old)) {
@@ -74,7 +79,7 @@ fn nvcc() -> Option<PathBuf> {
 
 /// Where fatbins are kept for all profiles: beside their folders, in cargo's target folder.
 fn store(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
-    // target/PROFILE/build/neuroshard-HASH/out/kernels
+    // target/PROFILE/build/neuroshard-kernels-HASH/out/kernels
     let target = out.ancestors().nth(5).ok_or("OUT_DIR is not within a target folder")?;
     let store = target.join("fatbins");
     fs::create_dir_all(&store)?;

@@ -7,7 +7,7 @@
 //! An all-reduce of M bytes moves at least M bytes from main memory and M bytes to it per rank,
 //! because M is larger than the caches. The column `GB/s` is this minimum divided by the time.
 
-#[path = "../tests/support/unix_link.rs"]
+#[path = "../crates/train/tests/support/unix_link.rs"]
 mod unix_link;
 
 use std::path::Path;

@@ -37,122 +37,38 @@
 //! The default cargo feature `federation` adds everything between clusters: DiLoCo, the node, the
 //! ledger and the simulator.
 
-// Modules are listed in layer order (ARCHITECTURE.md). All but `job` are public only for the tests
-// and benchmarks, and are hidden from the docs unless rustdoc gets `--cfg internals`. A plain
-// `#[doc(hidden)]` would also turn off the checks for missing docs and broken links.
-
+#![warn(missing_docs)]
 // Helpers that only the federation calls are unused without it. The default build checks them all.
 #![cfg_attr(not(feature = "federation"), allow(dead_code, unused_imports))]
 
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod address;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod crypto;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod error_chain;
-mod files;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod http;
-mod limits;
-mod nearest;
-mod plot;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod rng;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod tensor;
-mod validation;
-
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod codec;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod metrics;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod ops;
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod protocol;
-
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod aggregate;
-#[allow(unsafe_code, reason = "SIMD intrinsics; see backend/mod.rs")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod backend;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod data;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod model;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod privacy;
-
-#[allow(unsafe_code, reason = "foreign functions of MPI, shared memory; see collective/mod.rs")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod collective;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod optim;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod bench;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod checkpoint;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod export;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod parallel;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod train;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod audit;
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod diloco;
-
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod genesis;
+pub mod cli;
+pub mod config;
+pub mod job;
 mod launch;
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod p2p;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
 pub mod report;
 
+// SHIMS
+#[allow(unused_imports)]
+pub use neuroshard_base::{
+    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
+};
+#[allow(unused_imports)]
+pub use neuroshard_data as data;
+#[allow(unused_imports)]
 #[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod history;
+pub use neuroshard_diloco::{
+    aggregate, codec, diloco, dispute, genesis, history, member, simulate, spool,
+};
+#[allow(unused_imports)]
+pub use neuroshard_kernels::{backend, ops, tensor};
+pub use neuroshard_node::{http, serve};
 #[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod pool;
-
+pub use neuroshard_node::{node, p2p, pool};
+#[allow(unused_imports)]
 #[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod dispute;
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod spool;
-
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod member;
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod node;
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod serve;
-#[cfg(feature = "federation")]
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod simulate;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod config;
-
-pub mod job;
-
-#[cfg_attr(all(doc, not(internals)), doc(hidden))]
-pub mod cli;
+pub use neuroshard_protocol as protocol;
+#[allow(unused_imports)]
+pub use neuroshard_train::{
+    audit, bench, checkpoint, collective, export, model, optim, parallel, privacy, train,
+};
+// END SHIMS

@@ -2,7 +2,7 @@
 //! directory. Without a format, this writes the valid examples there and lists them.
 #![no_main]
 
-#[path = "../../tests/data/hostile/formats/mod.rs"]
+#[path = "../../tests/formats/hostile/formats/mod.rs"]
 mod formats;
 
 use std::path::PathBuf;

@@ -2,9 +2,9 @@
 #![no_main]
 
 #[allow(dead_code, reason = "shared with the tests")]
-#[path = "../../tests/protocol/federation.rs"]
+#[path = "../../crates/protocol/tests/protocol/federation.rs"]
 mod federation;
-#[path = "../../tests/protocol/hostile.rs"]
+#[path = "../../crates/protocol/tests/protocol/hostile.rs"]
 mod hostile;
 
 use std::cell::RefCell;

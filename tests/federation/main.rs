@@ -6,7 +6,6 @@ mod chat_data;
 mod lab;
 mod localnet;
 mod member_trainer;
-mod network;
 mod pool;
 
 #[path = "../support/program.rs"]

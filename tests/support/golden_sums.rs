@@ -1,9 +1,9 @@
 //! The sums of tests/golden/tensor_core.txt, which other programs have computed.
 
 use half::bf16;
-use neuroshard::ops::matmul::{self, AccumulatorInit, BackwardWeight};
-use neuroshard::ops::{Kernels, Precision, TensorCore, elementwise};
-use neuroshard::tensor::{DType, View, ViewMut};
+use neuroshard_kernels::ops::matmul::{self, AccumulatorInit, BackwardWeight};
+use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, elementwise};
+use neuroshard_kernels::tensor::{DType, View, ViewMut};
 
 /// `want` has the bits of `start` plus the products of `a` and `b`.
 pub struct GoldenSum {

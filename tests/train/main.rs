@@ -1,13 +1,10 @@
-//! Training in one process: the model, whole runs, parallelism, DiLoCo and simulations.
+//! Training in one process, from a config file to the weights: whole runs, parallelism, DiLoCo,
+//! disputes and simulations.
 
 mod device;
 mod diloco;
 mod disputes;
 mod memory;
-mod model;
-mod pipelines;
-mod placement;
-mod privacy;
 mod ranks;
 mod runs;
 mod simulate;
@@ -15,8 +12,6 @@ mod spmd;
 mod traffic;
 
 mod fake_device;
-#[path = "../support/mutations.rs"]
-mod mutations;
 mod run_metrics;
 mod stages;
 #[path = "../support/sweep.rs"]

@@ -6,6 +6,4 @@ mod golden;
 mod ranks;
 mod reference;
 mod rounds;
-mod sequences;
-mod snapshot;
 mod trainer;

@@ -1,0 +1,19 @@
+//! What all other crates share: hashes, Merkle trees and signatures, counter-based random numbers,
+//! atomic file writes, run metrics, SVG charts, and helpers for error messages.
+//!
+//! It knows nothing about tensors, models or the ledger, and opens no network connection.
+
+pub mod address;
+pub mod crypto;
+pub mod error_chain;
+pub mod files;
+pub mod limits;
+pub mod metrics;
+pub mod nearest;
+pub mod plot;
+pub mod rng;
+pub mod validation;
+
+/// The target of a position that does not count towards the loss, like PyTorch's `ignore_index`.
+/// The data loader writes it, and the cross-entropy kernels skip it.
+pub const IGNORE_INDEX: u32 = u32::MAX;

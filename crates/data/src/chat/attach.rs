@@ -1,0 +1,83 @@
+//! Gives a chat template to a tokenizer, so that it is saved with a dataset.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+
+use super::{ChatTemplate, MAX_FILE_BYTES, read_variables, sample_chat};
+use crate::data::storage::shard::read_bounded;
+use crate::data::{DataError, Tokenizer};
+
+impl ChatTemplate {
+    /// Gives the template `choice`, which is `chatml` or a Jinja file, to the tokenizer from the
+    /// file `path`. Every `<|name|>` of the template becomes a special token.
+    pub(crate) fn attach(
+        choice: &Path,
+        path: &Path,
+        tokenizer: Tokenizer,
+    ) -> Result<Tokenizer, DataError> {
+        let source = match choice.to_str() {
+            Some("chatml") if tokenizer.bos().is_empty() => CHATML.into(),
+            // llama.cpp adds BOS to every prompt, so training must see it too.
+            Some("chatml") => format!("{{{{ bos_token }}}}{CHATML}"),
+            _ => String::from_utf8(read_bounded(choice, MAX_FILE_BYTES)?).map_err(|e| {
+                let offset = e.utf8_error().valid_up_to() as u64;
+                DataError::InvalidUtf8 { path: choice.into(), offset }
+            })?,
+        };
+        let mut variables = read_variables(path, &Self::reader(path))?;
+        // As in an export: without a BOS token, the end of the previous document serves as one.
+        let eos = tokenizer.end_of_text();
+        let text = |token| tokenizer.token_text(token).unwrap_or_default();
+        variables
+            .entry("bos_token".into())
+            .or_insert(text(*tokenizer.bos().first().unwrap_or(&eos)));
+        variables.insert("eos_token".into(), text(eos));
+        let template = Self::new(choice.into(), &source, variables);
+        // A template may assemble tokens from roles. Not every one accepts a system message.
+        let mut written =
+            source + &template.render(&sample_chat("user assistant"), None, true)?.text;
+        let with_system = template.render(&sample_chat("system user assistant"), None, false);
+        written += &with_system.unwrap_or_default().text;
+        let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || "_-".contains(c));
+        let names = written.split("<|").skip(1).filter_map(|rest| Some(rest.split_once("|>")?.0));
+        let mut tokens: Vec<_> = names.filter(is_name).map(|name| format!("<|{name}|>")).collect();
+        tokens.sort();
+        tokens.dedup();
+        tokenizer.with_special_tokens(choice, &tokens)?.with_template(template)
+    }
+
+    /// The `tokenizer_config.json` for `tokenizer` with this template. `eot_token` there is the
+    /// token that ends the assistant's turn.
+    pub(crate) fn settings(&self, tokenizer: &Tokenizer) -> Result<Value, DataError> {
+        let mut config = json!(self.variables);
+        // `--end-token` may have changed it.
+        config["eos_token"] = tokenizer.token_text(tokenizer.end_of_text()).into();
+        config["tokenizer_class"] = "PreTrainedTokenizerFast".into();
+        config["clean_up_tokenization_spaces"] = false.into();
+        config["chat_template"] = match &self.tool_use {
+            None => self.source().into(),
+            Some(tool_use) => json!([
+                { "name": "default", "template": self.source() },
+                { "name": "tool_use", "template": tool_use.source() },
+            ]),
+        };
+        let (tokens, mask) = self.conversation(tokenizer, &sample_chat("user assistant"))?;
+        let reply = tokens.iter().zip(mask).filter(|(_, is_assistant)| *is_assistant);
+        let mut texts = reply.rev().filter_map(|(&token, _)| tokenizer.token_text(token));
+        let is_marker = &|text: &str| self.is_role_marker(text);
+        match texts.find(|text| !tokenizer.special_tokens().find(text, &[], is_marker).is_empty()) {
+            Some(text) => config["eot_token"] = text.into(),
+            None => tracing::warn!(
+                "{}: no special token ends the assistant's turn, so a model cannot learn to stop; \
+                 write {{{{ eos_token }}}} after its message",
+                self.path.display()
+            ),
+        }
+        Ok(config)
+    }
+}
+
+const CHATML: &str = "{% for message in messages %}\
+    {{ '<|im_start|>' + message.role + '\\n' + message.content + '<|im_end|>\\n' }}\
+    {% endfor %}{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}";

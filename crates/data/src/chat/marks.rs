@@ -1,0 +1,141 @@
+//! Carries annotations through a template, as marks between two Unicode noncharacters.
+//!
+//! The first character of each special token in a message is replaced by a mark. The template
+//! cannot tell the difference, short of looking for that token, and afterwards the character is
+//! restored and known to be plain text. Role markers count as special tokens; see
+//! [`super::ChatTemplate::is_role_marker`].
+
+use std::collections::BTreeSet;
+use std::iter;
+use std::ops::Range;
+
+use serde_json::Value;
+
+use crate::data::tokenization::special_tokens::{AlsoSpecial, TokenSpan};
+use crate::data::{DataError, Tokenizer};
+
+/// The output of a template, with its marks resolved. All offsets are in bytes.
+#[derive(Debug, Default)]
+pub(super) struct Rendered {
+    pub text: String,
+    /// The offsets of escaped characters, ascending.
+    plain: Vec<usize>,
+    /// The contents of `{% generation %}` blocks.
+    pub generated: Vec<Range<usize>>,
+    /// The index and the offset of each message marked with [`message_end`].
+    pub message_ends: Vec<(usize, usize)>,
+}
+
+impl Rendered {
+    pub fn parse(marked: &str) -> Self {
+        let mut parts = marked.split(OPEN);
+        let mut parsed = Self { text: parts.next().unwrap_or_default().into(), ..Self::default() };
+        let mut start = 0;
+        for part in parts {
+            let (mark, text) = part.split_once(CLOSE).unwrap_or(("", part));
+            let at = parsed.text.len();
+            if let Some(escaped) = mark.parse().ok().and_then(char::from_u32) {
+                parsed.plain.push(at);
+                parsed.text.push(escaped);
+            } else if let Some(Ok(index)) = mark.strip_prefix('#').map(str::parse) {
+                parsed.message_ends.push((index, at));
+            } else if mark == "(" {
+                start = at;
+            } else if mark == ")" && start < at {
+                parsed.generated.push(start..at);
+            }
+            parsed.text.push_str(text);
+        }
+        parsed
+    }
+
+    /// The special tokens that the template itself wrote.
+    pub fn special_tokens(&self, tokenizer: &Tokenizer, also: AlsoSpecial<'_>) -> Vec<TokenSpan> {
+        tokenizer.special_tokens().find(&self.text, &self.plain, also)
+    }
+
+    /// The tokens between which the text is plain: [`Self::special_tokens`], and the first
+    /// character of each escaped role marker, since the tokenizer parses those that are whole.
+    pub fn fixed_tokens(
+        &self,
+        tokenizer: &Tokenizer,
+        also: AlsoSpecial<'_>,
+    ) -> Result<Vec<TokenSpan>, DataError> {
+        let mut tokens = self.special_tokens(tokenizer, also);
+        for &at in &self.plain {
+            let added = tokenizer.special_tokens().at_start(&self.text[at..]);
+            if added.is_some_and(|it| !it.special && also(&it.content)) {
+                let end = at + self.text[at..].chars().next().map_or(0, char::len_utf8);
+                let spans = iter::once(at..end).chain(iter::repeat(end..end));
+                tokens.extend(tokenizer.encode(&self.text[at..end])?.into_iter().zip(spans));
+            }
+        }
+        tokens.sort_by_key(|(_, span)| (span.start, span.end));
+        Ok(tokens)
+    }
+}
+
+/// Escapes the special tokens in untrusted text, and anything that would pass for a mark.
+///
+/// A template that edits or joins texts can assemble a special token from pieces. So with `tags`,
+/// every character that could open one is escaped too, unless it begins one of these [`tags_in`]
+/// the template, which may look for them.
+pub(super) fn escape(
+    tokenizer: &Tokenizer,
+    also: AlsoSpecial<'_>,
+    tags: Option<&BTreeSet<&str>>,
+    text: &str,
+) -> String {
+    let (special, mut escaped) = (tokenizer.special_tokens(), String::with_capacity(text.len()));
+    for (at, c) in text.char_indices() {
+        let is_unknown = |tags: &BTreeSet<_>| tag(&text[at..]).is_none_or(|it| !tags.contains(it));
+        if c == OPEN
+            || special.at_start(&text[at..]).is_some_and(|it| it.special || also(&it.content))
+            || special.is_opener(c) && tags.is_some_and(is_unknown)
+        {
+            escaped += &format!("{OPEN}{}{CLOSE}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// The tags in a template's source, such as `</think>`.
+pub(super) fn tags_in(source: &str) -> BTreeSet<&str> {
+    source.char_indices().filter_map(|(at, _)| tag(&source[at..])).collect()
+}
+
+/// The short tag in angle or square brackets with which `text` begins.
+fn tag(text: &str) -> Option<&str> {
+    let length =
+        text.strip_prefix(['<', '['])?.bytes().take(64).position(|b| b">]".contains(&b))?;
+    Some(&text[..length + 2])
+}
+
+/// Applies `escape` to every key and string.
+pub(super) fn escape_json(escape: &impl Fn(&str) -> String, value: &Value) -> Value {
+    let inner = |value| escape_json(escape, value);
+    // Some templates write a key as a tag, which would make `<|im_end|>` of `|im_end|`.
+    let key = |key| escape(key).replace('|', &format!("{OPEN}{}{CLOSE}", u32::from('|')));
+    match value {
+        Value::String(string) => escape(string).into(),
+        Value::Array(items) => items.iter().map(inner).collect(),
+        Value::Object(fields) => fields.iter().map(|(k, v)| (key(k), inner(v))).collect(),
+        other => other.clone(),
+    }
+}
+
+/// Marks the text of a `{% generation %}` block.
+pub(super) fn generated(text: &str) -> String {
+    format!("{OPEN}({CLOSE}{text}{OPEN}){CLOSE}")
+}
+
+/// Marks the end of message `index`, before any white space, which templates often trim.
+pub(super) fn message_end(index: usize, content: &str) -> String {
+    let (text, space) = content.split_at(content.trim_end().len());
+    format!("{text}{OPEN}#{index}{CLOSE}{space}")
+}
+
+pub(super) const OPEN: char = '\u{fdd0}';
+pub(super) const CLOSE: char = '\u{fdd1}';

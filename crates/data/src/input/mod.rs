@@ -1,0 +1,284 @@
+//! Input files of any format: discovered in a deterministic order, and read document by document.
+
+mod bin;
+mod chat_record;
+mod chats;
+mod csv_file;
+mod decompress;
+mod detect;
+mod encoding;
+mod find;
+mod json;
+mod json_field;
+mod megatron_index;
+mod packed_pages;
+mod parquet_file;
+mod split_names;
+mod token_check;
+
+use std::io;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use super::preparation::text::Pieces;
+use super::storage::provenance::CHAT_SUFFIX;
+use super::{DataError, Tokenizer};
+use crate::nearest::nearest;
+use bin::TokenFormat;
+
+pub(super) use chats::ChatEncoder;
+pub(super) use decompress::is_damage;
+pub use find::is_prepared;
+pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
+pub use split_names::NamedSplit;
+pub(super) use split_names::assign_splits;
+pub(super) use token_check::warn_of_foreign_tokens;
+
+/// The format of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum FileKind {
+    /// One text.
+    Txt,
+    /// JSON objects, mostly one on every line. One field of each is the text.
+    Json,
+    /// A table. One of its columns has the texts.
+    Parquet,
+    /// A table as text, with commas, tabs or the like between the values.
+    Csv,
+    /// Tokens.
+    Bin(TokenFormat),
+}
+
+/// How a file is compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Compression {
+    Plain,
+    Gz,
+    Zst,
+}
+
+/// One file to prepare.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Input {
+    pub path: PathBuf,
+    /// Its name in the manifest: the file's name, or the directory's name and the path within it,
+    /// with slashes.
+    pub name: String,
+    pub kind: FileKind,
+    pub compression: Compression,
+    pub split: NamedSplit,
+}
+
+/// An element of the contents of an input.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Item {
+    /// A piece of a document's text, as [`Pieces`] splits it.
+    Text(String),
+    /// Some tokens of a document.
+    Tokens(Vec<u32>),
+    /// The end of a document.
+    End,
+}
+
+impl Item {
+    /// Its tokens.
+    pub fn encode(&self, tokenizer: &Tokenizer) -> Result<Vec<u32>, DataError> {
+        match self {
+            Self::Text(text) => tokenizer.encode_piece(text),
+            Self::Tokens(tokens) => Ok(tokens.clone()),
+            Self::End => Ok(vec![tokenizer.end_of_text()]),
+        }
+    }
+
+    /// Bytes of the text, or of the tokens in the file.
+    pub fn bytes(&self) -> u64 {
+        match self {
+            Self::Text(text) => text.len() as u64,
+            Self::Tokens(tokens) => 2 * tokens.len() as u64,
+            Self::End => 0,
+        }
+    }
+}
+
+/// A record of an input that cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct BadRecord {
+    /// `line`, counted from 1, or `row`, from 0.
+    pub row: &'static str,
+    /// The number of the line or row.
+    pub number: u64,
+    /// What is wrong.
+    pub reason: String,
+    /// Whether the rest of the file, an unknown number of records, is lost too.
+    pub loses_rest: bool,
+}
+
+impl BadRecord {
+    /// A record that is lost alone.
+    fn new(row: &'static str, number: u64, reason: impl Into<String>) -> Self {
+        Self { row, number, reason: reason.into(), loses_rest: false }
+    }
+
+    /// The error for this record of `path`.
+    pub fn into_error(self, path: &Path) -> DataError {
+        let Self { row, number, reason, .. } = self;
+        DataError::Row { path: path.to_path_buf(), row, number, reason }
+    }
+}
+
+/// Receives the contents of an input in order. An error ends the reading.
+pub(super) type Visit<'a> = &'a mut dyn FnMut(Result<Item, BadRecord>) -> Result<(), DataError>;
+
+/// The options for reading inputs.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReadOptions<'a> {
+    /// The field of JSON lines that holds the text.
+    pub field: &'a str,
+    /// The column of Parquet that holds the text.
+    pub column: &'a str,
+    /// For token files: the separator of documents, and the size of the vocabulary. `None` without
+    /// a tokenizer.
+    pub tokens: Option<(u32, usize)>,
+    /// Set if the records of all inputs are chats.
+    pub chats: Option<&'a ChatEncoder>,
+}
+
+impl Default for ReadOptions<'_> {
+    fn default() -> Self {
+        Self { field: DEFAULT_FIELD, column: DEFAULT_FIELD, tokens: None, chats: None }
+    }
+}
+
+impl Input {
+    /// An input of the train split.
+    fn new(path: &Path, name: String, kind: FileKind, compression: Compression) -> Self {
+        Self { path: path.to_path_buf(), name, kind, compression, split: NamedSplit::Train }
+    }
+
+    /// The name of the format in the manifest.
+    pub fn kind_name(&self, read_options: &ReadOptions<'_>) -> String {
+        let kind = match self.kind {
+            FileKind::Txt => "txt",
+            FileKind::Json => "jsonl",
+            FileKind::Parquet => "parquet",
+            FileKind::Csv => "csv",
+            FileKind::Bin(format) => format.name(),
+        };
+        let compression = match self.compression {
+            Compression::Plain => "",
+            Compression::Gz => "+gz",
+            Compression::Zst => "+zst",
+        };
+        let chat = if read_options.chats.is_some() { CHAT_SUFFIX } else { "" };
+        format!("{kind}{compression}{chat}")
+    }
+
+    /// The field or column that is read, if the format has any.
+    pub fn field_name(&self, read_options: &ReadOptions<'_>) -> String {
+        match self.kind {
+            _ if read_options.chats.is_some() => String::new(),
+            FileKind::Json => read_options.field.to_owned(),
+            FileKind::Parquet | FileKind::Csv => read_options.column.to_owned(),
+            FileKind::Txt | FileKind::Bin(_) => String::new(),
+        }
+    }
+
+    /// Calls `visit` with the input's items in order, until it returns an error. A document without
+    /// text is only an `End`.
+    pub fn read(&self, read_options: ReadOptions<'_>, visit: Visit<'_>) -> Result<(), DataError> {
+        if let Some(chats) = read_options.chats {
+            return chats.read(self, visit);
+        }
+        let open_text = || self.open_text();
+        match self.kind {
+            FileKind::Txt => {
+                let mut pieces = Pieces::new(&self.path, open_text()?);
+                while let Some(piece) = pieces.next_piece()? {
+                    visit(Ok(Item::Text(piece)))?;
+                }
+                visit(Ok(Item::End))
+            }
+            FileKind::Json => json::read(&self.path, open_text()?, read_options.field, visit),
+            FileKind::Csv => csv_file::read(&self.path, open_text()?, read_options.column, visit),
+            FileKind::Parquet => parquet_file::read(&self.path, read_options.column, visit),
+            FileKind::Bin(format) => bin::read(&self.path, format, read_options.tokens, visit),
+        }
+    }
+
+    /// The contents, decompressed and in UTF-8.
+    fn open_text(&self) -> Result<impl Read, DataError> {
+        let source = decompress::open(&self.path, self.compression)?;
+        encoding::decode(source).map_err(DataError::read(&self.path))
+    }
+}
+
+/// Visits the data before the corruption in a compressed file, then one bad record for the rest.
+/// Other errors are returned.
+fn end_at_damage<T>(
+    path: &Path,
+    line: u64,
+    error: io::Error,
+    visit: impl FnOnce(Result<T, BadRecord>) -> Result<(), DataError>,
+) -> Result<(), DataError> {
+    if !is_damage(&error) {
+        return Err(DataError::read(path)(error));
+    }
+    let bad = BadRecord::new("line", line, error.to_string());
+    visit(Err(BadRecord { loses_rest: true, ..bad }))
+}
+
+/// Reads the first bytes of a stream, stopping at corruption, which later reads report.
+fn read_start(path: &Path, source: &mut impl Read, bytes: u64) -> Result<Vec<u8>, DataError> {
+    let mut start = Vec::new();
+    match source.by_ref().take(bytes).read_to_end(&mut start) {
+        Err(e) if !is_damage(&e) => Err(DataError::read(path)(e)),
+        _ => Ok(start),
+    }
+}
+
+/// A JSON field or table column that does not exist. The message lists those that do.
+#[derive(Debug, thiserror::Error)]
+struct Missing {
+    what: &'static str,
+    name: String,
+    known: Vec<String>,
+}
+
+impl std::fmt::Display for Missing {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { what, name, known } = self;
+        if known.is_empty() {
+            return write!(f, "no {what} {name:?}; it has none");
+        }
+        let listed: Vec<_> = known.iter().take(MAX_NAMES).map(|name| format!("{name:?}")).collect();
+        let (listed, more) =
+            (listed.join(", "), if known.len() > MAX_NAMES { " and more" } else { "" });
+        let all = || known.iter().map(|known| &known[..]);
+        // Also suggest a nested field of the same name.
+        let last = |known: &&str| known.rsplit('.').next().unwrap_or_default().to_lowercase();
+        let same = all().find(|known| last(known) == name.to_lowercase());
+        let near = same.or_else(|| nearest(name, all()));
+        let hint = near.map(|near| format!("; did you mean {near:?}?")).unwrap_or_default();
+        write!(f, "no {what} {name:?}; it has {listed}{more} (--{what} names one{hint})")
+    }
+}
+
+/// The most names in an error message.
+const MAX_NAMES: usize = 20;
+/// The default field and column.
+pub const DEFAULT_FIELD: &str = "text";
+
+/// Calls `visit` with the items of a document that is in memory.
+fn visit_document(path: &Path, text: String, visit: Visit<'_>) -> Result<(), DataError> {
+    if text.len() <= Pieces::<&[u8]>::BYTES {
+        if !text.is_empty() {
+            visit(Ok(Item::Text(text)))?;
+        }
+    } else {
+        let mut pieces = Pieces::from_text(path, &text);
+        while let Some(piece) = pieces.next_piece()? {
+            visit(Ok(Item::Text(piece)))?;
+        }
+    }
+    visit(Ok(Item::End))
+}

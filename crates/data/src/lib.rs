@@ -1,0 +1,43 @@
+//! Datasets: tokenization, sharding, loading, and inclusion proofs.
+//!
+//! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one or a mixture of
+//! several, or generates the synthetic language. [`Loader`] selects the sequences of each step.
+
+mod chat;
+mod error;
+mod input;
+mod loading;
+mod preparation;
+mod storage;
+mod synthetic;
+mod tokenization;
+
+pub use chat::{CHAT_TEMPLATE, ChatMessage, ChatTemplate, run_template_worker};
+pub use error::DataError;
+pub use input::{DEFAULT_FIELD, NamedSplit, is_prepared};
+pub use loading::batch::Batch;
+pub use loading::corpus::Corpus;
+pub use loading::eval_data::EvalData;
+pub use loading::loader::{Config, Dataset, Loader};
+pub use loading::mixture::{MixtureSource, WeightedDir};
+pub use loading::permutation::Permutation;
+pub use loading::repeated_text::{PASSAGE, RepeatedText};
+pub use loading::validation::{ValidationSet, open_validation_sets};
+pub use preparation::left_out::{LeftOut, MaxBadRecords, list_names};
+pub use preparation::prepare::{Options, PrepareProgress, PrepareStage, ProgressFn, prepare};
+pub use preparation::split::SplitRule;
+pub use storage::manifest::{Manifest, ShardEntry};
+pub use storage::opening::verify_tokens;
+pub use storage::proof::{InvalidProof, MAX_PROOF_BYTES, ProvenSequence, Subset, check_proof};
+pub use storage::provenance::{FilterEntry, InputEntry, Origin};
+pub use storage::shard::{MASKED, Shard};
+pub use synthetic::SyntheticLanguage;
+pub use tokenization::end_token::{SETTINGS_FILES, TOKENIZER_CONFIG};
+pub use tokenization::text_codec::{TextCodec, TextStream};
+pub use tokenization::tokenizer::{END_OF_TEXT, Tokenizer};
+
+// SHIMS
+use crate as data;
+#[allow(unused_imports)]
+use neuroshard_base::{address, crypto, error_chain, files, limits, metrics, nearest, plot, rng};
+// END SHIMS

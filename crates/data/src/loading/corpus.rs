@@ -1,0 +1,276 @@
+//! Opens a prepared dataset.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rayon::prelude::*;
+
+use crate::data::preparation::split::Split;
+use crate::data::storage::manifest::{Manifest, shard_path};
+use crate::data::storage::proof;
+use crate::data::storage::proof::Subset;
+use crate::data::storage::shard::{MASKED, Shard, decode_tokens};
+use crate::data::storage::shard_header::ShardHeader;
+use crate::data::tokenization::end_token;
+use crate::data::tokenization::tokenizer::Tokenizer;
+use crate::data::{DataError, TOKENIZER_CONFIG};
+use crate::files::{RemoteFiles, ScratchDir, Storage};
+
+/// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
+/// when they are first read.
+#[derive(Debug)]
+pub struct Corpus {
+    dir: PathBuf,
+    manifest: Manifest,
+    tokenizer: Tokenizer,
+    /// Its `tokenizer_config.json`, if that has a chat template.
+    chat_settings: Option<serde_json::Value>,
+    split: Split,
+    /// Empty if they are `remote`.
+    shards: Vec<Shard>,
+    remote: Option<Arc<dyn RemoteFiles>>,
+    /// The first token of each shard, and the end of the last shard.
+    starts: Vec<u64>,
+}
+
+impl Corpus {
+    /// Opens the directory and checks everything except the tokens.
+    pub fn open(dir: &Path) -> Result<Self, DataError> {
+        let mut corpus = Self::open_without_shards(dir)?;
+        let manifest = &corpus.manifest;
+        for entry in &manifest.shards {
+            corpus.shards.push(Shard::open_checked(&shard_path(dir, entry), &|header| {
+                header.tokens == entry.tokens
+                    && header.token_bytes == manifest.token_bytes
+                    && header.version == manifest.version
+                    && header.hash == entry.hash
+            })?);
+        }
+        Ok(corpus)
+    }
+
+    /// Opens a directory of `storage`. From another machine, only the manifest, the tokenizer and
+    /// the tokens that are read are transferred. That machine verifies the tokens, because it reads
+    /// the same ones.
+    pub(crate) fn open_in(storage: &Storage, dir: &Path) -> Result<Self, DataError> {
+        let Storage::Remote(remote) = storage else { return Self::open(dir) };
+        let copy = ScratchDir::create().map_err(|it| DataError::read(&it.path)(it.source))?;
+        let names = [Manifest::FILE, Manifest::TOKENIZER_FILE].into_iter();
+        for name in names.chain(end_token::SETTINGS_FILES) {
+            let path = dir.join(name);
+            match storage.read(&path, MAX_REMOTE_FILE_BYTES) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                read => read
+                    .and_then(|bytes| std::fs::write(copy.path().join(name), bytes))
+                    .map_err(DataError::read(&path))?,
+            }
+        }
+        let (dir, remote) = (dir.to_owned(), Some(remote.clone()));
+        Ok(Self { dir, remote, ..Self::open_without_shards(copy.path())? })
+    }
+
+    fn open_without_shards(dir: &Path) -> Result<Self, DataError> {
+        let manifest = Manifest::load(dir)?;
+        let path = dir.join(Manifest::TOKENIZER_FILE);
+        let tokenizer = Tokenizer::load(&path)?;
+        if tokenizer.hash() != manifest.tokenizer {
+            let reason = "does not match the manifest: its hash differs; restore the file, or \
+                          prepare the data again";
+            return Err(DataError::Tokenizer { path, reason: reason.into() });
+        }
+        if tokenizer.vocab_size() != manifest.vocab_size {
+            let path = dir.join(Manifest::FILE);
+            let reason = format!("vocab_size is not the tokenizer's {}", tokenizer.vocab_size());
+            return Err(DataError::Manifest { path, reason });
+        }
+        let mut starts = vec![0];
+        for entry in &manifest.shards {
+            starts.push(starts[starts.len() - 1] + entry.tokens);
+        }
+        let split = manifest.split()?;
+        let settings = end_token::read_settings(&path)?.into_iter();
+        let chat_settings = settings
+            .filter(|(name, _)| *name == TOKENIZER_CONFIG)
+            .filter_map(|(_, json)| serde_json::from_slice::<serde_json::Value>(&json).ok())
+            .find(|settings| settings.get("chat_template").is_some());
+        Ok(Self {
+            dir: dir.to_path_buf(),
+            manifest,
+            tokenizer,
+            chat_settings,
+            split,
+            shards: Vec::new(),
+            remote: None,
+            starts,
+        })
+    }
+
+    /// The directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The directory's manifest.
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    /// The directory's tokenizer.
+    pub fn tokenizer(&self) -> &Tokenizer {
+        &self.tokenizer
+    }
+
+    /// The directory's `tokenizer_config.json`, if it has a chat template.
+    pub fn chat_settings(&self) -> Option<&serde_json::Value> {
+        self.chat_settings.as_ref()
+    }
+
+    /// The directory's shards, in the order of the tokens.
+    pub fn shards(&self) -> &[Shard] {
+        &self.shards
+    }
+
+    /// Verifies all shards in parallel. An error names the first corrupt bytes. `progress` receives
+    /// the size of each finished shard.
+    pub fn verify(&self, progress: &(dyn Fn(u64) + Sync)) -> Result<(), DataError> {
+        let first = self.shards.par_iter().find_map_first(|shard| {
+            let failed = shard.verify().err();
+            progress(shard.payload().len() as u64);
+            failed
+        });
+        first.map_or(Ok(()), Err)
+    }
+
+    /// Checks that every token is below `vocab_size`. The hashes cannot show this: they are the
+    /// author's.
+    pub fn check_tokens(&self, vocab_size: usize) -> Result<(), DataError> {
+        let vocab_size = vocab_size.min(self.manifest.vocab_size);
+        self.shards.par_iter().try_for_each(|shard| {
+            let mut tokens = vec![0; CHECKED_TOKENS];
+            (0..shard.tokens()).step_by(CHECKED_TOKENS).try_for_each(|start| {
+                let count = (shard.tokens() - start).min(CHECKED_TOKENS as u64);
+                shard.read(start, &mut tokens[..count as usize], vocab_size)
+            })
+        })
+    }
+
+    /// The number of tokens that count in the loss. Reads all shards.
+    pub fn unmasked_tokens(&self) -> Result<u64, DataError> {
+        let (mut tokens, mut unmasked) = (vec![0; CHECKED_TOKENS], 0);
+        for start in (0..self.manifest.tokens).step_by(CHECKED_TOKENS) {
+            tokens.truncate((self.manifest.tokens - start).min(CHECKED_TOKENS as u64) as usize);
+            self.read(start, &mut tokens)?;
+            unmasked += tokens.iter().filter(|&token| token & MASKED == 0).count() as u64;
+        }
+        Ok(unmasked)
+    }
+
+    /// Checks that its tokens mean the same as those of `other`.
+    pub fn expect_tokenizer_of(&self, other: &Self) -> Result<(), DataError> {
+        let (own, theirs) = (&self.tokenizer, &other.tokenizer);
+        if own.is_equivalent(theirs) && own.end_of_text() == theirs.end_of_text() {
+            return Ok(());
+        }
+        let reason = format!(
+            "prepared with another tokenizer; prepare it again with --tokenizer {}",
+            other.dir.join(Manifest::TOKENIZER_FILE).display()
+        );
+        Err(DataError::Input { path: self.dir.clone(), reason })
+    }
+
+    /// Checks that all of `corpora` that have a chat template have the same.
+    pub fn expect_one_template<'a>(
+        corpora: impl IntoIterator<Item = &'a Self>,
+    ) -> Result<(), DataError> {
+        let template = |it: &'a Self| Some((&it.dir, &it.chat_settings()?["chat_template"]));
+        let mut templates = corpora.into_iter().filter_map(template);
+        let Some((first, wanted)) = templates.next() else { return Ok(()) };
+        let Some((dir, _)) = templates.find(|&(_, other)| other != wanted) else { return Ok(()) };
+        let reason = format!(
+            "prepared with another chat template; prepare it again with --tokenizer {}",
+            first.join(Manifest::TOKENIZER_FILE).display()
+        );
+        Err(DataError::Input { path: dir.clone(), reason })
+    }
+
+    /// Proves that training or held-out sequence `index` of `seq_len` predictions belongs to the
+    /// dataset, for [`crate::data::check_proof`]. Verifies the data for the proof first.
+    pub fn prove(&self, subset: Subset, index: u64, seq_len: u32) -> Result<Vec<u8>, DataError> {
+        let fail =
+            |reason: String| DataError::Manifest { path: self.dir.join(Manifest::FILE), reason };
+        if self.manifest.root.is_none() {
+            return Err(fail("version 1 has no root, which a proof needs".into()));
+        }
+        let proof = proof::prove(self, subset, index, seq_len).ok_or_else(|| {
+            let split = &self.split;
+            let max = split.max_seq_len();
+            if seq_len == 0 || u64::from(seq_len) > max {
+                let path = self.dir.clone();
+                return DataError::SequenceTooLong { path, seq_len: seq_len as usize, max };
+            }
+            let (part, count) = match subset {
+                Subset::Training => ("training", split.num_train(u64::from(seq_len))),
+                Subset::HeldOut => ("held-out", split.num_heldout(u64::from(seq_len))),
+            };
+            DataError::NoSuchSequence { part, index, count }
+        })?;
+        // If bytes have changed, the proof leads to another root. Then the verification finds them.
+        match proof::check_proof(&proof) {
+            Ok(proven) if Some(proven.root) == self.manifest.root => Ok(proof),
+            _ => {
+                self.verify(&|_| {})?;
+                Err(fail("it changed while it was read".into()))
+            }
+        }
+    }
+
+    /// The same tokens with [`Split::for_validation`].
+    pub(crate) fn into_validation_set(self) -> Self {
+        Self { split: self.split.for_validation(), ..self }
+    }
+
+    pub(crate) fn is_remote(&self) -> bool {
+        self.remote.is_some()
+    }
+
+    pub(crate) fn split(&self) -> &Split {
+        &self.split
+    }
+
+    /// Copies the tokens from `start` on, also across shards. All must be within the corpus.
+    pub(crate) fn read(&self, start: u64, out: &mut [u32]) -> Result<(), DataError> {
+        // The shard that contains `start`: the last one that starts at or before it.
+        let mut index = self.starts.partition_point(|&s| s <= start) - 1;
+        let (mut start, mut rest) = (start, out);
+        while !rest.is_empty() {
+            let Some(entry) = self.manifest.shards.get(index) else {
+                return Err(DataError::Manifest {
+                    path: self.dir.join(Manifest::FILE),
+                    reason: format!("there is no token {start}"),
+                });
+            };
+            let available = usize::try_from(self.starts[index + 1] - start).unwrap_or(usize::MAX);
+            let (now, later) = rest.split_at_mut(available.min(rest.len()));
+            let first = start - self.starts[index];
+            if let Some(remote) = &self.remote {
+                let (path, width) = (shard_path(&self.dir, entry), self.manifest.token_bytes);
+                let offset = ShardHeader::BYTES as u64 + first * u64::from(width);
+                let mut bytes = vec![0; now.len() * width as usize];
+                remote.read(&path, offset, &mut bytes).map_err(DataError::read(&path))?;
+                decode_tokens(&bytes, now);
+            } else {
+                self.shards[index].read(first, now, self.manifest.vocab_size)?;
+            }
+            start += now.len() as u64;
+            rest = later;
+            index += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Above the limits of the manifest and the tokenizer, whose parsers reject a truncated file.
+const MAX_REMOTE_FILE_BYTES: u64 = 256 << 20;
+/// Tokens that [`Corpus::check_tokens`] reads at once.
+const CHECKED_TOKENS: usize = 1 << 16;

@@ -1,0 +1,238 @@
+//! The tokens that `neuroshard eval` scores, as a stream of sequences.
+//!
+//! Consecutive sequences share one token, so each token is a target exactly once, and the last
+//! sequence may be shorter. The first token of a text is predicted from an end-of-text token. A
+//! chat, or a block of packed chats, starts a new sequence, and its tokens keep their loss mask.
+
+use std::ops::Range;
+use std::path::Path;
+
+use crate::data::input::{
+    ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs,
+    warn_of_foreign_tokens,
+};
+use crate::data::preparation::left_out::{LeftOut, MaxBadRecords, list_names};
+use crate::data::{ChatTemplate, Corpus, DataError, Dataset, NamedSplit, Options, Tokenizer};
+
+/// Text to score.
+#[derive(Debug)]
+pub struct EvalData<'a> {
+    /// What it is.
+    pub description: String,
+    /// What it lacks of the files or the dataset, besides unreadable records.
+    pub left_out: Vec<String>,
+    /// Whether it consists of chats, which should not be cut.
+    pub has_chats: bool,
+    source: Source<'a>,
+}
+
+#[derive(Debug)]
+enum Source<'a> {
+    /// Each range is a first input and its targets. Position `i` is token `i - 1`, so that
+    /// position 0 is the end-of-text token before the stream.
+    Prepared(&'a Corpus, Vec<Range<u64>>),
+    Synthetic(&'a Dataset),
+    Files(Box<Files<'a>>),
+}
+
+#[derive(Debug)]
+struct Files<'a> {
+    inputs: Vec<Input>,
+    options: ReadOptions<'a>,
+    chats: Option<ChatEncoder>,
+    tokenizer: &'a Tokenizer,
+    max_bad_records: MaxBadRecords,
+}
+
+impl<'a> EvalData<'a> {
+    /// One split of a dataset that is no mixture, or all of it.
+    pub fn from_dataset(dataset: &'a Dataset, split: Option<NamedSplit>) -> Self {
+        let Some(corpus) = dataset.corpus() else {
+            let description = "the held-out stories of the synthetic language".into();
+            let source = Source::Synthetic(dataset);
+            return Self { description, left_out: Vec::new(), has_chats: false, source };
+        };
+        let (manifest, mut left_out) = (corpus.manifest(), Vec::new());
+        let whole = 0..manifest.tokens;
+        let mut ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
+        for other in NamedSplit::ALL.into_iter().filter(|it| split.is_some_and(|own| own != *it)) {
+            let tokens: u64 = corpus.split().ranges(other).iter().map(|it| it.end - it.start).sum();
+            left_out.extend((tokens > 0).then(|| format!("the {other} split: {tokens} tokens")));
+        }
+        for filter in manifest.filters.iter().flatten().filter(|it| it.dropped > 0) {
+            let text = format!("by `data prepare`: {} ({})", filter.dropped, filter.name);
+            left_out.extend((split.is_none() && filter.name != "empty").then_some(text));
+        }
+        // As in training, held-out blocks do not depend on the training text around them.
+        let is_blocks =
+            split == Some(NamedSplit::Validation) && manifest.split.validation_tokens == 0;
+        if manifest.is_masked() {
+            left_out.push(ONLY_ANSWERS.into());
+            let block = manifest.split.block_tokens;
+            let starts = ranges.into_iter().flat_map(|it| it.step_by(block as usize));
+            ranges = starts.map(|start| start..(start + block).min(manifest.tokens)).collect();
+        } else if is_blocks {
+            let blocks = ranges.len();
+            left_out.push(format!("the first token of each of {blocks} blocks: it has no context"));
+        }
+        let skip = u64::from(is_blocks || manifest.is_masked());
+        let ranges = ranges.into_iter().map(|it| it.start + skip..it.end + 1);
+        let description =
+            describe(corpus.dir(), split) + if is_blocks { " (held-out blocks)" } else { "" };
+        let source = Source::Prepared(corpus, ranges.collect());
+        Self { description, left_out, has_chats: manifest.is_masked(), source }
+    }
+
+    /// The files of one split in `path`, or all, as `data prepare` reads them, but with their
+    /// duplicates. `field` is the field or column of the text.
+    pub fn from_files(
+        path: &Path,
+        split: Option<NamedSplit>,
+        tokenizer: &'a Tokenizer,
+        template: Option<ChatTemplate>,
+        field: &'a str,
+        max_bad_records: MaxBadRecords,
+    ) -> Result<Self, DataError> {
+        let tokens = Some((tokenizer.end_of_text(), tokenizer.vocab_size()));
+        let options = ReadOptions { field, column: field, tokens, chats: None };
+        let FoundInputs { mut inputs, passed_over } = find_inputs(&[path.to_owned()], &options)?;
+        assign_splits(&mut inputs);
+        let (inputs, others): (Vec<_>, Vec<_>) =
+            inputs.into_iter().partition(|input| split.is_none_or(|split| input.split == split));
+        warn_of_foreign_tokens(&inputs, options, tokenizer);
+        let names = |inputs: &[Input]| {
+            let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
+            list_names(&names, names.len() as u64)
+        };
+        let skipped = LeftOut { files: passed_over, ..LeftOut::default() }.to_string();
+        let mut left_out: Vec<_> = skipped.lines().map(str::to_owned).collect();
+        left_out.extend((!others.is_empty()).then(|| format!("other splits: {}", names(&others))));
+        let mut description = describe(path, split);
+        if path.is_dir() && !inputs.is_empty() {
+            description += &format!(" ({})", names(&inputs));
+        }
+        // No chat is truncated.
+        let (field, column, seq_len) = (field.into(), field.into(), u64::MAX);
+        let whole = Options { field, column, seq_len, ..Options::default() };
+        let chats = ChatEncoder::for_inputs(&inputs, &whole, Some(tokenizer), template)?;
+        let has_chats = chats.is_some();
+        left_out.extend(has_chats.then(|| ONLY_ANSWERS.into()));
+        let files = Files { inputs, options, chats, tokenizer, max_bad_records };
+        Ok(Self { description, left_out, has_chats, source: Source::Files(Box::new(files)) })
+    }
+
+    /// Visits the first `limit` sequences: at most `seq_len` inputs each, and one more token.
+    /// Returns their number, or `limit + 1` if there are more, and the records that were skipped.
+    pub fn read<E: From<DataError>>(
+        &self,
+        seq_len: usize,
+        limit: u64,
+        mut visit: impl FnMut(&[u32]) -> Result<(), E>,
+    ) -> Result<(u64, LeftOut), E> {
+        let (mut count, mut failure, mut bad) = (0, None, LeftOut::default());
+        let visit = &mut |sequence: &[u32]| {
+            count += 1;
+            count <= limit && visit(sequence).map_err(|error| failure = Some(error)).is_ok()
+        };
+        let mut cutter = Cutter { seq_len, pending: Vec::new(), visit };
+        let ended = match &self.source {
+            Source::Prepared(corpus, ranges) => {
+                ranges.iter().try_for_each(|range| cutter.read_range(corpus, range))
+            }
+            Source::Synthetic(dataset) => (0..dataset.num_heldout(seq_len)?).try_for_each(|i| {
+                cutter.push(&dataset.heldout_sequence(i, seq_len)?).and_then(|()| cutter.finish())
+            }),
+            Source::Files(files) => cutter.read_files(files, &mut bad),
+        };
+        match ended {
+            Ok(()) | Err(DataError::Stopped) => failure.map_or(Ok((count, bad)), Err),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
+    pub fn text_bytes(&self, tokens: &[u32]) -> u64 {
+        match &self.source {
+            Source::Prepared(corpus, _) => corpus.tokenizer().text_bytes(tokens),
+            Source::Synthetic(dataset) => dataset.text_bytes(tokens),
+            Source::Files(files) => files.tokenizer.text_bytes(tokens),
+        }
+    }
+}
+
+fn describe(path: &Path, split: Option<NamedSplit>) -> String {
+    let part = split.map_or_else(|| "all".into(), |split| format!("the {split} split"));
+    format!("{part} of {}", path.display())
+}
+
+/// Cuts a stream of tokens into sequences. Fails with [`DataError::Stopped`] if `visit` declines.
+struct Cutter<'a> {
+    seq_len: usize,
+    pending: Vec<u32>,
+    visit: &'a mut dyn FnMut(&[u32]) -> bool,
+}
+
+impl Cutter<'_> {
+    fn push(&mut self, tokens: &[u32]) -> Result<(), DataError> {
+        for &token in tokens {
+            self.pending.push(token);
+            if self.pending.len() > self.seq_len {
+                self.finish()?;
+                self.pending.push(token);
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the sequence. The next token is a first input.
+    fn finish(&mut self) -> Result<(), DataError> {
+        let goes_on = self.pending.len() < 2 || (self.visit)(&self.pending);
+        self.pending.clear();
+        if goes_on { Ok(()) } else { Err(DataError::Stopped) }
+    }
+
+    fn read_range(&mut self, corpus: &Corpus, range: &Range<u64>) -> Result<(), DataError> {
+        if range.start == 0 {
+            self.push(&[corpus.tokenizer().end_of_text()])?;
+        }
+        for start in (range.start.max(1)..range.end).step_by(CHUNK_TOKENS) {
+            let mut tokens = vec![0; (range.end - start).min(CHUNK_TOKENS as u64) as usize];
+            corpus.read(start - 1, &mut tokens)?;
+            self.push(&tokens)?;
+        }
+        self.finish()
+    }
+
+    /// Adds the unreadable records to `bad`.
+    fn read_files(&mut self, files: &Files<'_>, bad: &mut LeftOut) -> Result<(), DataError> {
+        let Files { inputs, tokenizer, .. } = files;
+        let options = ReadOptions { chats: files.chats.as_ref(), ..files.options };
+        let (mut records, mut is_open) = (0, false);
+        if options.chats.is_none() {
+            self.push(&[tokenizer.end_of_text()])?;
+        }
+        for input in inputs {
+            input.read(options, &mut |item| {
+                records += u64::from(matches!(item, Ok(Item::End) | Err(_)));
+                match item {
+                    Ok(Item::End) if options.chats.is_some() => self.finish()?,
+                    // An empty document.
+                    Ok(Item::End) if !is_open => {}
+                    Ok(item) => {
+                        if !is_open && matches!(item, Item::Text(_)) {
+                            self.push(tokenizer.bos())?;
+                        }
+                        is_open = item != Item::End;
+                        self.push(&item.encode(tokenizer)?)?;
+                    }
+                    Err(record) => bad.add_record(&input.name, record),
+                }
+                Ok(())
+            })?;
+        }
+        self.finish().and_then(|()| bad.check(files.max_bad_records, records))
+    }
+}
+
+const ONLY_ANSWERS: &str = "masked tokens: only the assistant's are scored";
+const CHUNK_TOKENS: usize = 1 << 16;

@@ -1,0 +1,485 @@
+//! The data loader. The sequences of a step are a pure function of its number, so any step can be
+//! loaded on its own.
+
+use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::corpus::Corpus;
+use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
+use super::permutation::Permutation;
+use crate::crypto::Hash;
+use crate::data::synthetic::SyntheticLanguage;
+use crate::data::{Batch, DataError, Manifest};
+use crate::files::Storage;
+
+/// `[data]`: the training dataset.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Config {
+    /// A dataset directory created by `neuroshard data prepare`. Default: none, which trains on the
+    /// synthetic language: short stories generated on the fly.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("format" = "path"))]
+    pub dir: Option<PathBuf>,
+    /// Several datasets with the same tokenizer, in place of `dir`: `[{ dir = "data/books", weight
+    /// = 3 }, { dir = "data/code", weight = 1 }]`. A weight is a dataset's share of the training
+    /// sequences, whatever its size. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub mixture: Vec<WeightedDir>,
+    /// Prepared datasets with the same tokenizer, evaluated along with the held-out data and each
+    /// reported on its own: `["data/wiki", "data/code"]`. Each contributes its first
+    /// `train.eval_sequences`; of one with validation files, only those count. They do not affect
+    /// training. Default: none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub validation: Vec<PathBuf>,
+    /// Seed of the synthetic stories, if there is no dataset.
+    pub synthetic_seed: u64,
+    /// Where the directories are.
+    #[serde(skip)]
+    pub storage: Storage,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        let (dir, mixture, validation, storage) = Default::default();
+        Self { dir, mixture, validation, synthetic_seed: 1, storage }
+    }
+}
+
+impl Config {
+    /// The prepared datasets; none for the synthetic language.
+    pub fn dirs(&self) -> impl Iterator<Item = &Path> {
+        self.dir.as_deref().into_iter().chain(self.mixture.iter().map(|source| &*source.dir))
+    }
+
+    /// The dataset that supplies the tokenizer; `None` for the synthetic language.
+    pub fn first_dir(&self) -> Option<&Path> {
+        self.dirs().next()
+    }
+
+    /// The manifests of the datasets that consist of chats, as far as they can be read.
+    pub fn chat_manifests(&self) -> impl Iterator<Item = Manifest> {
+        self.dirs().flat_map(Manifest::load).filter(Manifest::is_masked)
+    }
+}
+
+/// The sequences for training and evaluation, from any source.
+#[derive(Debug)]
+pub struct Dataset {
+    source: Source,
+}
+
+#[derive(Debug)]
+enum Source {
+    Prepared(Box<Corpus>),
+    /// At least two. Their sequences are numbered one source after the other.
+    Mixture(Vec<MixtureSource>),
+    Synthetic(SyntheticLanguage),
+}
+
+impl From<Corpus> for Dataset {
+    fn from(corpus: Corpus) -> Self {
+        Self { source: Source::Prepared(Box::new(corpus)) }
+    }
+}
+
+impl Dataset {
+    /// Opens the directory, or creates the synthetic language for a vocabulary of
+    /// `synthetic_vocab_size`. A prepared directory ignores this size.
+    pub fn open(config: &Config, synthetic_vocab_size: usize) -> Result<Self, DataError> {
+        let source = match (&config.dir, &config.mixture[..]) {
+            (Some(dir), [_, ..]) => {
+                let reason = "data.dir and data.mixture are both set; set only one".into();
+                return Err(DataError::Input { path: dir.clone(), reason });
+            }
+            (Some(dir), []) | (None, [WeightedDir { dir, weight: 1.. }]) => {
+                return Ok(Corpus::open_in(&config.storage, dir)?.into());
+            }
+            (None, mixture @ [_, ..]) => Source::Mixture(open_sources(&config.storage, mixture)?),
+            (None, []) => Source::Synthetic(SyntheticLanguage::new(
+                synthetic_vocab_size,
+                config.synthetic_seed,
+            )?),
+        };
+        Ok(Self { source })
+    }
+
+    /// The datasets of a mixture; empty for any other data.
+    pub fn sources(&self) -> &[MixtureSource] {
+        if let Source::Mixture(sources) = &self.source { sources } else { &[] }
+    }
+
+    /// The prepared directories: one, those of a mixture, or none.
+    pub fn corpora(&self) -> impl Iterator<Item = &Corpus> {
+        let all = self.sources().iter().map(|source| &*source.dataset).chain([self]);
+        all.filter_map(|it| if let Source::Prepared(it) = &it.source { Some(&**it) } else { None })
+    }
+
+    /// The prepared directory, if there is one. Of a mixture, the first: all have its tokenizer.
+    pub fn corpus(&self) -> Option<&Corpus> {
+        self.corpora().next()
+    }
+
+    /// The synthetic language, if that is the data.
+    pub fn synthetic(&self) -> Option<&SyntheticLanguage> {
+        match &self.source {
+            Source::Prepared(_) | Source::Mixture(_) => None,
+            Source::Synthetic(language) => Some(language),
+        }
+    }
+
+    /// All tokens are below this.
+    pub fn vocab_size(&self) -> usize {
+        match &self.source {
+            Source::Prepared(corpus) => corpus.manifest().vocab_size,
+            Source::Mixture(sources) => sources[0].dataset.vocab_size(),
+            Source::Synthetic(language) => language.vocab_size(),
+        }
+    }
+
+    /// Identity of the data: equal hashes mean equal sequences.
+    pub fn hash(&self) -> Hash {
+        match &self.source {
+            Source::Prepared(corpus) => corpus.manifest().dataset_hash(),
+            Source::Mixture(sources) => {
+                mixture_hash(sources.iter().map(|it| (it.dataset.hash(), it.weight)))
+            }
+            Source::Synthetic(language) => language.hash(),
+        }
+    }
+
+    /// The loss in nats per token that no model can get below on average, if it is known.
+    pub fn entropy_floor(&self) -> Option<f64> {
+        self.synthetic().map(SyntheticLanguage::entropy)
+    }
+
+    /// The loss in nats per token that the best possible model has on the first `count` held-out
+    /// sequences, if it is known.
+    pub fn heldout_floor(&self, count: u64, seq_len: usize) -> Result<Option<f64>, DataError> {
+        let Some(language) = self.synthetic() else { return Ok(None) };
+        let mut sum = 0.0;
+        for index in 0..count {
+            sum += language.sequence_entropy(&self.heldout_sequence(index, seq_len)?);
+        }
+        Ok((count > 0).then(|| sum / count as f64))
+    }
+
+    /// Bytes of text that a model predicts in the first `count` held-out sequences. 0 for a
+    /// mixture, whose sources are evaluated separately.
+    pub fn heldout_bytes(&self, count: u64, seq_len: usize) -> Result<u64, DataError> {
+        let count = if self.sources().is_empty() { count } else { 0 };
+        (0..count)
+            .map(|index| Ok(self.text_bytes(&self.heldout_sequence(index, seq_len)?[1..])))
+            .sum()
+    }
+
+    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
+    pub(crate) fn text_bytes(&self, tokens: &[u32]) -> u64 {
+        let Some(language) = self.synthetic() else {
+            return self.corpus().map_or(0, |corpus| corpus.tokenizer().text_bytes(tokens));
+        };
+        let stories = tokens.split(|&token| token == SyntheticLanguage::END);
+        stories.map(|story| language.decode(story).len() as u64).sum()
+    }
+
+    /// Number of training sequences with `seq_len` predictions.
+    pub fn num_train_sequences(&self, seq_len: usize) -> Result<u64, DataError> {
+        self.check(seq_len)?;
+        Ok(match &self.source {
+            Source::Prepared(corpus) => corpus.split().num_train(seq_len as u64),
+            Source::Mixture(all) => {
+                return all.iter().map(|it| it.dataset.num_train_sequences(seq_len)).sum();
+            }
+            Source::Synthetic(_) => SyntheticLanguage::NUM_TRAIN,
+        })
+    }
+
+    /// Number of held-out sequences with `seq_len` predictions.
+    pub fn num_heldout(&self, seq_len: usize) -> Result<u64, DataError> {
+        self.check(seq_len)?;
+        Ok(match &self.source {
+            Source::Prepared(corpus) => corpus.split().num_heldout(seq_len as u64),
+            Source::Mixture(all) => {
+                return all.iter().map(|it| it.dataset.num_heldout(seq_len)).sum();
+            }
+            Source::Synthetic(_) => SyntheticLanguage::NUM_HELDOUT,
+        })
+    }
+
+    /// Training sequence `index`: `seq_len + 1` tokens with their [`crate::data::MASKED`] flags.
+    pub fn train_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
+        let count = self.num_train_sequences(seq_len)?;
+        if index >= count {
+            return Err(DataError::NoSuchSequence { part: "training", index, count });
+        }
+        let mut tokens = vec![0; seq_len + 1];
+        match &self.source {
+            Source::Prepared(corpus) => {
+                let start = corpus.split().train_start(index, seq_len as u64);
+                corpus.read(start, &mut tokens)?;
+            }
+            Source::Mixture(sources) => {
+                let (dataset, index) = find(sources, index, |it| it.num_train_sequences(seq_len))?;
+                return dataset.train_sequence(index, seq_len);
+            }
+            Source::Synthetic(language) => language.sequence(index, &mut tokens),
+        }
+        Ok(tokens)
+    }
+
+    /// Held-out sequence `index`: `seq_len + 1` tokens with their [`crate::data::MASKED`] flags.
+    pub fn heldout_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
+        let count = self.num_heldout(seq_len)?;
+        if index >= count {
+            return Err(DataError::NoSuchSequence { part: "held-out", index, count });
+        }
+        let mut tokens = vec![0; seq_len + 1];
+        match &self.source {
+            Source::Prepared(corpus) => {
+                let start = corpus.split().heldout_start(index, seq_len as u64);
+                corpus.read(start, &mut tokens)?;
+            }
+            Source::Mixture(sources) => {
+                let (dataset, index) = find(sources, index, |it| it.num_heldout(seq_len))?;
+                return dataset.heldout_sequence(index, seq_len);
+            }
+            Source::Synthetic(language) => {
+                language.sequence(SyntheticLanguage::NUM_TRAIN + index, &mut tokens);
+            }
+        }
+        Ok(tokens)
+    }
+
+    /// The text of `tokens`.
+    pub fn decode(&self, tokens: &[u32]) -> Result<String, DataError> {
+        match &self.source {
+            Source::Prepared(corpus) => corpus.tokenizer().decode(tokens),
+            Source::Mixture(sources) => sources[0].dataset.decode(tokens),
+            Source::Synthetic(language) => Ok(language.decode(tokens)),
+        }
+    }
+
+    /// The tokens of `text`.
+    pub fn encode(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        match &self.source {
+            Source::Prepared(corpus) => corpus.tokenizer().encode(text),
+            Source::Mixture(sources) => sources[0].dataset.encode(text),
+            Source::Synthetic(language) => language.encode(text),
+        }
+    }
+
+    /// The token that ends a document. A new text begins after it.
+    pub fn end_of_text(&self) -> u32 {
+        self.corpus().map_or(SyntheticLanguage::END, |corpus| corpus.tokenizer().end_of_text())
+    }
+
+    /// The tokens that end a completion: that of a chat's turn, if any, then [`Self::end_of_text`].
+    pub fn stop_tokens(&self) -> Vec<u32> {
+        let end_of_turn = self.corpora().find_map(|corpus| {
+            corpus.tokenizer().token_id(corpus.chat_settings()?["eot_token"].as_str()?)
+        });
+        let end = self.end_of_text();
+        end_of_turn.filter(|&token| token != end).into_iter().chain([end]).collect()
+    }
+
+    fn check(&self, seq_len: usize) -> Result<(), DataError> {
+        if !(1..=MAX_SEQ_LEN).contains(&seq_len) {
+            let (key, value) = ("seq_len", seq_len as u64);
+            return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
+        }
+        match &self.source {
+            Source::Prepared(corpus) if seq_len as u64 > corpus.split().max_seq_len() => {
+                Err(DataError::SequenceTooLong {
+                    path: corpus.dir().to_path_buf(),
+                    seq_len,
+                    max: corpus.split().max_seq_len(),
+                })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Sequences that are read from another machine at a time.
+const REMOTE_READS: usize = 128;
+
+/// The source of a mixture that has sequence `index`, and the sequence's index in it.
+fn find(
+    sources: &[MixtureSource],
+    mut index: u64,
+    count: impl Fn(&Dataset) -> Result<u64, DataError>,
+) -> Result<(&Dataset, u64), DataError> {
+    let mut rest = sources;
+    while let [first, others @ ..] = rest
+        && !others.is_empty()
+        && let Some(beyond) = index.checked_sub(count(&first.dataset)?)
+    {
+        (rest, index) = (others, beyond);
+    }
+    Ok((&rest[0].dataset, index))
+}
+
+/// The order of the training sequences of a run.
+///
+/// Global position `p = step * batch_sequences + i` is in epoch `p / n`, where `n` is the number of
+/// training sequences. It reads the sequence at `p % n` in the epoch's [`Permutation`]. In a
+/// mixture each source has its own epochs, and `p` counts only the positions that read it.
+#[derive(Clone, Debug)]
+pub struct Loader {
+    dataset: Arc<Dataset>,
+    hash: Hash,
+    seed: u64,
+    seq_len: usize,
+    batch_sequences: usize,
+    num_train: u64,
+    num_heldout: u64,
+    /// The weight and the number of training sequences of each source, even if there is only one.
+    weights: Vec<u32>,
+    counts: Vec<u64>,
+    /// A step, and the position of its first sequence.
+    start: (u64, u64),
+}
+
+impl Loader {
+    /// The order under `seed`, for sequences of `seq_len` predictions and `batch_sequences` of them
+    /// per step.
+    pub fn new(
+        dataset: Arc<Dataset>,
+        seed: u64,
+        seq_len: usize,
+        batch_sequences: usize,
+    ) -> Result<Self, DataError> {
+        let num_train = dataset.num_train_sequences(seq_len)?;
+        let num_heldout = dataset.num_heldout(seq_len)?;
+        if !(1..=MAX_BATCH).contains(&batch_sequences) {
+            let (key, value) = ("batch_sequences", batch_sequences as u64);
+            return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
+        }
+        let (mut weights, mut counts) = (vec![1], vec![num_train]);
+        if let sources @ [_, ..] = dataset.sources() {
+            weights = sources.iter().map(|source| source.weight).collect();
+            let count = |source: &MixtureSource| source.dataset.num_train_sequences(seq_len);
+            counts = sources.iter().map(count).collect::<Result<_, _>>()?;
+        }
+        let start = (0, 0);
+        Ok(Self {
+            hash: dataset.hash(),
+            dataset,
+            seed,
+            seq_len,
+            batch_sequences,
+            num_train,
+            num_heldout,
+            weights,
+            counts,
+            start,
+        })
+    }
+
+    /// The same order, but step `step` is the first one and begins with the sequence at `position`.
+    pub fn starting_at(self, step: u64, position: u64) -> Self {
+        Self { start: (step, position), ..self }
+    }
+
+    /// The dataset.
+    pub fn dataset(&self) -> &Arc<Dataset> {
+        &self.dataset
+    }
+
+    /// Predictions per sequence.
+    pub fn seq_len(&self) -> usize {
+        self.seq_len
+    }
+
+    /// Number of training sequences in an epoch.
+    pub fn num_train(&self) -> u64 {
+        self.num_train
+    }
+
+    /// Number of held-out sequences.
+    pub fn num_heldout(&self) -> u64 {
+        self.num_heldout
+    }
+
+    /// The sequences of a step, `(batch_sequences, seq_len)`.
+    pub fn batch(&self, step: u64) -> Result<Batch, DataError> {
+        self.sequences(step, 0, self.batch_sequences)
+    }
+
+    /// Sequences `first..first + count` of a step: a micro-batch or a shard of its batch.
+    pub fn sequences(&self, step: u64, first: usize, count: usize) -> Result<Batch, DataError> {
+        let read = |i| self.dataset.train_sequence(self.sequence_at(step, i)?, self.seq_len);
+        let (mut batch, end) = (Batch::default(), first.saturating_add(count));
+        if !self.dataset.corpus().is_some_and(Corpus::is_remote) {
+            return (first..end)
+                .try_for_each(|i| read(i).map(|it| batch.push(&it)))
+                .map(|()| batch);
+        }
+        // Each read takes a round trip, so they overlap.
+        for first in (first..end).step_by(REMOTE_READS) {
+            thread::scope(|scope| {
+                let places = first..end.min(first + REMOTE_READS);
+                let reads: Vec<_> = places.map(|i| scope.spawn(move || read(i))).collect();
+                let read =
+                    reads.into_iter().map(|it| it.join().unwrap_or_else(|p| resume_unwind(p)));
+                read.into_iter().try_for_each(|tokens| tokens.map(|it| batch.push(&it)))
+            })?;
+        }
+        Ok(batch)
+    }
+
+    /// The index of the training sequence at place `i` of a step's batch.
+    pub fn sequence_at(&self, step: u64, i: usize) -> Result<u64, DataError> {
+        let (source, index) = self.source_at(step, i)?;
+        Ok(self.counts[..source].iter().sum::<u64>() + index)
+    }
+
+    /// The source of that sequence (0 without a mixture), and its index there, by which
+    /// [`Corpus::prove`] knows it.
+    pub fn source_at(&self, step: u64, i: usize) -> Result<(usize, u64), DataError> {
+        let (first_step, first) = self.start;
+        let position = step
+            .checked_sub(first_step)
+            .and_then(|steps| steps.checked_mul(self.batch_sequences as u64))
+            .and_then(|p| p.checked_add(first)?.checked_add(i as u64))
+            .filter(|_| i < self.batch_sequences);
+        let (index, count) = (i as u64, self.batch_sequences as u64);
+        position
+            .and_then(|it| sample_at(&self.weights, &self.counts, self.seed, self.hash, it))
+            .ok_or(DataError::NoSuchSequence { part: "training", index, count })
+    }
+
+    /// Held-out sequence `index`, `(1, seq_len)`.
+    pub fn heldout(&self, index: u64) -> Result<Batch, DataError> {
+        let mut batch = Batch::default();
+        batch.push(&self.dataset.heldout_sequence(index, self.seq_len)?);
+        Ok(batch)
+    }
+}
+
+/// The source that `position` reads, and the index of the sequence there. The sources have these
+/// `weights` and `counts` of sequences, and if there are several, their mixture has this `hash`.
+pub(crate) fn sample_at(
+    weights: &[u32],
+    counts: &[u64],
+    mut seed: u64,
+    hash: Hash,
+    position: u64,
+) -> Option<(usize, u64)> {
+    if weights.len() > 1 {
+        // If a federation lowers a weight, that source's count falls back. In the same order it
+        // would read again what it has just read.
+        seed ^= u64::from_le_bytes(std::array::from_fn(|i| hash.0[i]));
+    }
+    let (source, position) = interleave(weights, position);
+    let (epoch, place) = (position / counts[source], position % counts[source]);
+    Some((source, Permutation::new(counts[source], seed, epoch).get(place)?))
+}
+
+const MAX_SEQ_LEN: usize = 1 << 24;
+const MAX_BATCH: usize = 1 << 24;

@@ -1,0 +1,10 @@
+//! From prepared datasets to the batches of training and evaluation.
+
+pub(crate) mod batch;
+pub(crate) mod corpus;
+pub(crate) mod eval_data;
+pub(crate) mod loader;
+pub(crate) mod mixture;
+pub(crate) mod permutation;
+pub(crate) mod repeated_text;
+pub(crate) mod validation;

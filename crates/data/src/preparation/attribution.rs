@@ -1,0 +1,93 @@
+//! Licences and sources of the inputs, as declared by the dataset's creator.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use crate::data::DataError;
+use crate::data::storage::shard::read_bounded;
+
+/// Licence and source of an input.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Attribution {
+    pub licence: String,
+    pub source: String,
+}
+
+/// Attributions by input, from a TOML file with tables `["NAME"]`. NAME is the name of an input in
+/// the manifest, or of a directory that contains inputs.
+#[derive(Debug)]
+pub(crate) struct Attributions {
+    path: PathBuf,
+    by_name: BTreeMap<String, Attribution>,
+    fallback: Attribution,
+}
+
+impl Attributions {
+    /// Uses `fallback` for all inputs that the file does not name.
+    pub fn load(path: Option<&Path>, fallback: Attribution) -> Result<Self, DataError> {
+        let Some(path) = path else {
+            return Ok(Self { path: PathBuf::new(), by_name: BTreeMap::new(), fallback });
+        };
+        let fail = |reason| DataError::Input { path: path.to_path_buf(), reason };
+        let text = String::from_utf8(read_bounded(path, MAX_FILE_BYTES)?)
+            .map_err(|e| fail(format!("not UTF-8: {e}")))?;
+        let by_name = toml::from_str(&text).map_err(|e| fail(e.to_string()))?;
+        Ok(Self { path: path.to_path_buf(), by_name, fallback })
+    }
+
+    /// The attributions of `names`, in order. An error if an entry of the file matches no name.
+    pub fn for_inputs(&self, names: &[&str]) -> Result<Vec<Attribution>, DataError> {
+        for stated in self.by_name.keys() {
+            if !names.iter().any(|name| covers(stated, name)) {
+                let reason = format!("[{stated:?}] is not an input; the inputs are {names:?}");
+                return Err(DataError::Input { path: self.path.clone(), reason });
+            }
+        }
+        let about = |name: &&str| {
+            let stated = self.by_name.iter().filter(|(stated, _)| covers(stated, name));
+            let closest = stated.max_by_key(|(stated, _)| stated.len()).map(|(_, s)| s);
+            let Attribution { licence, source } = closest.unwrap_or(&self.fallback).clone();
+            let or =
+                |text: String, other: &String| if text.is_empty() { other.clone() } else { text };
+            Attribution {
+                licence: or(licence, &self.fallback.licence),
+                source: or(source, &self.fallback.source),
+            }
+        };
+        Ok(names.iter().map(about).collect())
+    }
+}
+
+/// Whether `stated` is this name or a directory above it.
+fn covers(stated: &str, name: &str) -> bool {
+    name.strip_prefix(stated).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+const MAX_FILE_BYTES: u64 = 16 << 20;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_closest_statement_counts() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let path = dir.path().join("info.toml");
+        let load = |text: &str| {
+            std::fs::write(&path, text).unwrap();
+            let fallback = Attribution { licence: "L".into(), source: "S".into() };
+            Attributions::load(Some(&path), fallback)
+        };
+        let stated = load("[\"a\"]\nlicence = \"A\"\n[\"a/b.txt\"]\nsource = \"B\"\n").unwrap();
+        let about = stated.for_inputs(&["a/b.txt", "a/c.txt", "ab"]).unwrap();
+        let pairs: Vec<_> = about.iter().map(|s| (&s.licence[..], &s.source[..])).collect();
+        assert_eq!(pairs, [("L", "B"), ("A", "S"), ("L", "S")]);
+        let error = stated.for_inputs(&["ab"]).unwrap_err().to_string();
+        assert!(error.contains("info.toml") && error.contains("\"a\""), "{error}");
+        let error = load("[\"a\"]\nlicense = \"A\"").unwrap_err().to_string();
+        assert!(error.contains("info.toml") && error.contains("license"), "{error}");
+    }
+}

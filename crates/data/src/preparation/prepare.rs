@@ -1,0 +1,455 @@
+//! Prepares a dataset from text: tokenizer, shards and manifest.
+//!
+//! All inputs are validated before anything is written. Unreadable records are skipped, up to a
+//! limit. The output is written to a temporary sibling directory and renamed at the end, so it is
+//! either complete or absent. Memory use does not grow with the corpus, except for a few bytes per
+//! document (docs/DATA.md, section 2) and the distinct words needed to train the tokenizer.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::sync_channel;
+use std::{fs, thread};
+
+use super::attribution::{Attribution, Attributions};
+use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
+use super::left_out::{LeftOut, MaxBadRecords};
+use super::scan::{ScannedInput, scan_inputs};
+use super::split::{Split, SplitRule};
+use super::staging::{JournalHeader, PreviousWork, Staging};
+use crate::crypto::{Domain, Hash, Hasher, SigningKey};
+use crate::data::input::{
+    ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits,
+    find_inputs, warn_of_foreign_tokens,
+};
+use crate::data::storage::manifest::{Manifest, token_bytes};
+use crate::data::storage::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
+use crate::data::tokenization::end_token::TOKENIZER_CONFIG;
+use crate::data::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
+use crate::data::{ChatTemplate, DataError};
+use crate::files;
+
+/// The options of a preparation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// Number of tokens in the vocabulary that is trained. Default 8192.
+    pub vocab_size: usize,
+    /// A `tokenizer.json` to use instead. Default none.
+    pub tokenizer: Option<PathBuf>,
+    /// The text of its end-of-document token. Default: from the files next to it, or found by name.
+    pub end_token: Option<String>,
+    /// A chat template for that tokenizer: `chatml`, or a Jinja file. Default none.
+    pub chat_template: Option<PathBuf>,
+    /// Whether special tokens in the text are spelled out instead of parsed. Default false.
+    pub split_special_tokens: bool,
+    /// The field of JSON that holds the text, such as `text`, which is the default, or `meta.body`.
+    pub field: String,
+    /// The column of Parquet and CSV that holds the text. Default `text`.
+    pub column: String,
+    /// Reads records as chats even if they have a text. Default false.
+    pub chat: bool,
+    /// The maximum number of unreadable records to skip.
+    pub max_bad_records: MaxBadRecords,
+    /// The licence of all inputs, for the manifest. Default empty.
+    pub licence: String,
+    /// The source of all inputs, for the manifest. Default empty.
+    pub source: String,
+    /// A TOML file with the licences and sources of individual inputs. Default none.
+    pub inputs_info: Option<PathBuf>,
+    /// The file with the key that signs the root. Default none: it is not signed.
+    pub sign: Option<PathBuf>,
+    /// The most tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
+    pub shard_tokens: u64,
+    /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
+    pub block_tokens: Option<u64>,
+    /// Sequences of this length must fit into a block, unless `block_tokens` is set. Chats are
+    /// packed into sequences of this length. Default 0: it follows from the longest chat.
+    pub seq_len: u64,
+    /// One in this many blocks is held out. Default 64.
+    pub heldout_one_in: u64,
+    /// Key for the choice of held-out blocks. Default 1.
+    pub seed: u64,
+    /// Whether files named as validation or test data are inputs like any other. Default false.
+    pub ignore_splits: bool,
+}
+
+impl Options {
+    fn read_options(&self, tokenizer: Option<&Tokenizer>) -> ReadOptions<'_> {
+        let tokens = tokenizer.map(|it| (it.end_of_text(), it.vocab_size()));
+        ReadOptions { field: &self.field, column: &self.column, tokens, chats: None }
+    }
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            vocab_size: 8192,
+            tokenizer: None,
+            end_token: None,
+            chat_template: None,
+            split_special_tokens: false,
+            field: DEFAULT_FIELD.into(),
+            column: DEFAULT_FIELD.into(),
+            chat: false,
+            max_bad_records: MaxBadRecords::Few,
+            licence: String::new(),
+            source: String::new(),
+            inputs_info: None,
+            sign: None,
+            shard_tokens: 1 << 26,
+            block_tokens: None,
+            seq_len: 0,
+            heldout_one_in: 64,
+            seed: 1,
+            ignore_splits: false,
+        }
+    }
+}
+
+/// The steps of a preparation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PrepareStage {
+    /// Reading, checking and hashing the inputs.
+    Check,
+    /// Reported once after the check if any input was skipped.
+    LeftOut(LeftOut),
+    /// Reported once when an interrupted preparation continues. The bytes are of tokens that are
+    /// kept.
+    Resumed,
+    /// Reported once when work of another command or of other inputs was found and removed.
+    Restarted,
+    /// Counting words for the tokenizer.
+    TrainTokenizer,
+    /// Reported once when all words are counted, and the tokenizer begins to merge pairs of tokens.
+    MergePairs,
+    /// Encoding and writing the tokens.
+    Encode,
+}
+
+/// The progress of a stage.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PrepareProgress {
+    /// The stage.
+    pub stage: PrepareStage,
+    /// Bytes done.
+    pub done_bytes: u64,
+    /// Total bytes: of files in [`PrepareStage::Check`], later of text.
+    pub total_bytes: u64,
+}
+
+/// Receives progress, from any thread.
+pub type ProgressFn<'a> = &'a (dyn Fn(PrepareProgress) + Sync);
+
+/// Prepares `inputs` (files or directories) into the directory `out`, which must be empty or not
+/// exist. After an error, nothing is left there. If an earlier preparation was killed, this one
+/// continues its work if inputs and options are the same.
+pub fn prepare(
+    inputs: &[PathBuf],
+    out: &Path,
+    options: &Options,
+    progress: ProgressFn<'_>,
+) -> Result<Manifest, DataError> {
+    check_options(options).and_then(|()| check_output(out))?;
+    let out = &files::follow_link(out);
+    let key = options.sign.as_deref().map(SigningKey::load).transpose()?;
+    let given = given_tokenizer(options)?;
+    let mut read_options = options.read_options(given.as_ref());
+    let found = find_splits(inputs, read_options, options)?;
+    let chats = ChatEncoder::for_inputs(&found.inputs, options, given.as_ref(), None)?;
+    let given = chats.as_ref().map(|chats| chats.tokenizer().clone()).or(given);
+    read_options.chats = chats.as_ref();
+    let Described { inputs, found, filters, entries, left_out } =
+        describe(found, read_options, options, progress)?;
+    let block_tokens = chats.as_ref().map(ChatEncoder::block_tokens).or(options.block_tokens);
+    let options = &Options { block_tokens, ..options.clone() };
+    given.iter().for_each(|given| warn_of_foreign_tokens(&inputs, read_options, given));
+    let total_bytes = found.iter().map(|f| f.text_bytes).sum();
+    let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
+    if left_out != LeftOut::default() {
+        report(PrepareStage::LeftOut(left_out), 0);
+    }
+
+    let preparation = preparation(options, given.as_ref(), &filters, &entries, &found);
+    let (staging, previous) = Staging::open(out, preparation)?;
+    if matches!(previous, PreviousWork::Outdated) {
+        report(PrepareStage::Restarted, 0);
+    }
+    let path = staging.dir().join(Manifest::TOKENIZER_FILE);
+    let (tokenizer, finished) = if let PreviousWork::Resumable(head, finished) = previous {
+        let tokenizer = Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?;
+        let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
+        let width = token_bytes(tokenizer.vocab_size(), chats.is_some());
+        report(PrepareStage::Resumed, kept * u64::from(width));
+        (tokenizer, finished)
+    } else {
+        let train = || train_tokenizer(out, &inputs, &found, read_options, options, &report);
+        let tokenizer = given.map_or_else(train, Ok)?;
+        save_tokenizer(&tokenizer, &path)?;
+        staging.begin_journal(&JournalHeader { preparation, tokenizer: tokenizer.hash() })?;
+        (tokenizer, Vec::new())
+    };
+    let tokenizer = tokenizer.split_special_tokens(options.split_special_tokens);
+    let job = EncodeJob {
+        inputs: &inputs,
+        found: &found,
+        read_options,
+        tokenizer: &tokenizer,
+        shard_tokens: options.shard_tokens,
+        progress: &|done_bytes| report(PrepareStage::Encode, done_bytes),
+    };
+    let encoded = encode(job, &staging, finished)?;
+    let manifest = manifest(options, &tokenizer, encoded, filters, entries, key.as_ref())?;
+    manifest.save(staging.dir())?;
+    staging.publish(out)?;
+    Ok(manifest)
+}
+
+/// The inputs, sorted by the splits that their names assign them to.
+fn find_splits(
+    paths: &[PathBuf],
+    read_options: ReadOptions<'_>,
+    options: &Options,
+) -> Result<FoundInputs, DataError> {
+    let mut found = find_inputs(paths, &read_options)?;
+    let mut sorted = found.inputs.clone();
+    assign_splits(&mut sorted);
+    match sorted.first() {
+        _ if options.ignore_splits => {}
+        Some(Input { name, split, .. }) if !split.is_train() => tracing::warn!(
+            "{name} is named as {split} data, but there are no training files, so all inputs form \
+             one dataset; evaluate on it, and do not train on it"
+        ),
+        _ => found.inputs = sorted,
+    }
+    Ok(found)
+}
+
+fn given_tokenizer(options: &Options) -> Result<Option<Tokenizer>, DataError> {
+    let load = |path: &Path| match &options.end_token {
+        Some(end) => Tokenizer::load_with_end(path, end),
+        None => Tokenizer::load(path),
+    };
+    let attach = |path| match &options.chat_template {
+        Some(choice) => ChatTemplate::attach(choice, path, load(path)?),
+        None => load(path),
+    };
+    options.tokenizer.as_deref().map(attach).transpose()
+}
+
+fn save_tokenizer(tokenizer: &Tokenizer, path: &Path) -> Result<(), files::Error> {
+    files::replace(path, tokenizer.json())?;
+    let Some(settings) = tokenizer.settings_json() else { return Ok(()) };
+    files::replace(&path.with_file_name(TOKENIZER_CONFIG), &settings)
+}
+
+fn manifest(
+    options: &Options,
+    tokenizer: &Tokenizer,
+    Encoded { shards, validation_tokens, test_tokens }: Encoded,
+    filters: Vec<FilterEntry>,
+    inputs: Vec<InputEntry>,
+    key: Option<&SigningKey>,
+) -> Result<Manifest, DataError> {
+    let tokens = shards.iter().map(|s| s.tokens).sum();
+    let default = SplitRule::default_block_tokens(tokens - validation_tokens - test_tokens);
+    let default = default.max(options.seq_len.saturating_add(1));
+    let block_tokens = options.block_tokens.unwrap_or(default);
+    let mut manifest = Manifest {
+        version: Manifest::VERSION,
+        root: None,
+        signed: None,
+        tokenizer: tokenizer.hash(),
+        vocab_size: tokenizer.vocab_size(),
+        token_bytes: 0,
+        tokens,
+        documents: inputs.iter().filter_map(|i| i.origin.as_ref()).map(|o| o.documents).sum(),
+        split: SplitRule {
+            validation_tokens,
+            test_tokens,
+            ..SplitRule::new(block_tokens, options.heldout_one_in, options.seed)
+        },
+        filters: Some(filters),
+        shards,
+        inputs,
+    };
+    manifest.token_bytes = token_bytes(manifest.vocab_size, manifest.is_masked());
+    manifest.split()?;
+    manifest.root = manifest.compute_root();
+    if let Some(key) = key {
+        manifest.sign(key);
+    }
+    Ok(manifest)
+}
+
+/// The inputs, after the first reading.
+struct Described {
+    inputs: Vec<Input>,
+    found: Vec<ScannedInput>,
+    filters: Vec<FilterEntry>,
+    entries: Vec<InputEntry>,
+    left_out: LeftOut,
+}
+
+fn describe(
+    FoundInputs { inputs, passed_over }: FoundInputs,
+    read_options: ReadOptions<'_>,
+    options: &Options,
+    progress: ProgressFn<'_>,
+) -> Result<Described, DataError> {
+    let fallback = Attribution { licence: options.licence.clone(), source: options.source.clone() };
+    let attributions = Attributions::load(options.inputs_info.as_deref(), fallback)?;
+    let names: Vec<_> = inputs.iter().map(|input| &input.name[..]).collect();
+    let attributions = attributions.for_inputs(&names)?;
+    let sizes = inputs.iter().filter_map(|i| fs::metadata(&i.path).ok()).map(|m| m.len());
+    let total_bytes = sizes.sum();
+    let mut left_out = LeftOut { files: passed_over, ..LeftOut::default() };
+    let scan = scan_inputs(&inputs, read_options, &mut left_out, &|done_bytes| {
+        progress(PrepareProgress { stage: PrepareStage::Check, done_bytes, total_bytes });
+    })?;
+    left_out.check(options.max_bad_records, scan.records)?;
+    if scan.inputs.iter().flatten().all(|input| input.text_bytes == 0) {
+        let path = inputs.into_iter().next().map(|input| input.path).unwrap_or_default();
+        return Err(DataError::EmptyText { path });
+    }
+    let filter = |name: &str, dropped| FilterEntry { name: name.into(), version: 1, dropped };
+    let mut filters = vec![filter("empty", scan.empty), filter("exact-duplicate", scan.duplicates)];
+    filters.extend(left_out.filters());
+    filters.extend(read_options.chats.map(ChatEncoder::truncation));
+    let mut described =
+        Described { inputs: vec![], found: vec![], filters, entries: vec![], left_out };
+    for ((input, found), stated) in inputs.into_iter().zip(scan.inputs).zip(attributions) {
+        // A file that cannot be read.
+        let Some(found) = found else { continue };
+        described.entries.push(InputEntry {
+            name: input.name.clone(),
+            bytes: found.file_bytes,
+            hash: found.file_hash,
+            origin: Some(Origin {
+                kind: input.kind_name(&read_options),
+                field: input.field_name(&read_options),
+                documents: found.documents,
+                licence: stated.licence,
+                source: stated.source,
+                split: input.split,
+            }),
+        });
+        described.inputs.push(input);
+        described.found.push(found);
+    }
+    Ok(described)
+}
+
+/// Identity of a preparation: everything on which the output depends.
+fn preparation(
+    options: &Options,
+    tokenizer: Option<&Tokenizer>,
+    filters: &[FilterEntry],
+    inputs: &[InputEntry],
+    found: &[ScannedInput],
+) -> Hash {
+    let mut hasher = Hasher::new(Domain::Preparation);
+    hasher.update(provenance_hash(filters, inputs).as_bytes());
+    // The documents of a token file also depend on its index, and chats on the template.
+    found.iter().for_each(|found| _ = hasher.update(found.contents.as_bytes()));
+    // A trained tokenizer depends only on the inputs and the size of its vocabulary.
+    match tokenizer {
+        Some(tokenizer) => {
+            hasher.update(&[1]).update(tokenizer.hash().as_bytes());
+            // Only if the tokenizer alone does not determine it.
+            hasher.update(&tokenizer.settings_json().unwrap_or_default())
+        }
+        None => hasher.update(&[0]).update(&(options.vocab_size as u64).to_le_bytes()),
+    };
+    let numbers = [
+        options.shard_tokens,
+        options.block_tokens.unwrap_or(0),
+        options.heldout_one_in,
+        options.seed,
+        u64::from(options.split_special_tokens),
+    ];
+    for number in numbers {
+        hasher.update(&number.to_le_bytes());
+    }
+    hasher.finish()
+}
+
+fn check_options(options: &Options) -> Result<(), DataError> {
+    if options.tokenizer.is_none() && !(MIN_VOCAB..=MAX_VOCAB).contains(&options.vocab_size) {
+        return Err(DataError::OutOfRange {
+            key: "vocab_size",
+            value: options.vocab_size as u64,
+            bounds: "257 (one token per byte, and the end of text) to 16777216",
+        });
+    }
+    if !(MIN_SHARD_TOKENS..=MAX_SHARD_TOKENS).contains(&options.shard_tokens) {
+        return Err(DataError::OutOfRange {
+            key: "shard_tokens",
+            value: options.shard_tokens,
+            bounds: "1024 to 2^36",
+        });
+    }
+    let block = options.block_tokens.unwrap_or(options.seq_len.saturating_add(1).max(1025));
+    let rule = SplitRule::new(block, options.heldout_one_in, 0);
+    // With this many tokens, every possible rule has two blocks, so this only checks the rule.
+    Split::new(rule, 1 << 40).map(drop)
+}
+
+/// Returns an error if the output directory is not empty.
+fn check_output(out: &Path) -> Result<(), DataError> {
+    if files::is_occupied(out)? {
+        return Err(DataError::OutputExists { path: out.to_path_buf() });
+    }
+    Ok(())
+}
+
+/// Trains on the train split, or on every n-th piece so that about [`TRAIN_BYTES`] are read.
+fn train_tokenizer(
+    out: &Path,
+    inputs: &[Input],
+    found: &[ScannedInput],
+    read_options: ReadOptions<'_>,
+    options: &Options,
+    report: &(dyn Fn(PrepareStage, u64) + Sync),
+) -> Result<Tokenizer, DataError> {
+    let count = inputs.partition_point(|input| input.split == NamedSplit::Train);
+    let (inputs, found) = (&inputs[..count], &found[..count]);
+    let total_bytes: u64 = found.iter().map(|f| f.text_bytes).sum();
+    let stride = total_bytes.div_ceil(TRAIN_BYTES).max(1);
+    thread::scope(|scope| {
+        let (send, receive) = sync_channel(WAITING_PIECES);
+        let reader = scope.spawn(move || {
+            let (mut count, mut done_bytes) = (0u64, 0);
+            read_kept_documents(inputs, found, read_options, &mut |item| {
+                done_bytes += item.bytes();
+                report(PrepareStage::TrainTokenizer, done_bytes);
+                let Item::Text(piece) = item else { return Ok(()) };
+                count += 1;
+                if (count - 1).is_multiple_of(stride) {
+                    send.send(piece).map_err(|_| DataError::Stopped)
+                } else {
+                    Ok(())
+                }
+            })
+        });
+        let path = out.join(Manifest::TOKENIZER_FILE);
+        let long_parts_one_in = total_bytes.min(TRAIN_BYTES).div_ceil(LONG_WORDS_BYTES);
+        let (pieces, on_merging) = (receive.into_iter(), || report(PrepareStage::MergePairs, 0));
+        let tokenizer =
+            Tokenizer::train(&path, options.vocab_size, pieces, long_parts_one_in, on_merging);
+        match reader.join() {
+            // The reader stops because the trainer stopped.
+            Ok(Ok(()) | Err(DataError::Stopped)) => tokenizer,
+            Ok(Err(error)) => Err(error),
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
+    })
+}
+
+/// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
+/// bits.
+const TRAIN_BYTES: u64 = 1 << 30;
+/// About how many of these may be in words without end, such as DNA or base64. The trainer needs
+/// over a hundred bytes of memory for each.
+const LONG_WORDS_BYTES: u64 = 64 << 20;
+/// The most pieces that wait for the trainer.
+const WAITING_PIECES: usize = 256;
+const MIN_SHARD_TOKENS: u64 = 1024;
+const MAX_SHARD_TOKENS: u64 = 1 << 36;

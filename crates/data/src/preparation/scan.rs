@@ -1,0 +1,266 @@
+//! The first pass over all inputs: finds unreadable records, and decides which documents to keep.
+//!
+//! Inputs are read in parallel, but the result depends only on their order.
+
+use std::collections::HashSet;
+use std::fs;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rayon::prelude::*;
+
+use super::left_out::LeftOut;
+use crate::crypto::{Domain, Hash, Hasher, hash_file};
+use crate::data::DataError;
+use crate::data::input::{BadRecord, FileKind, Input, Item, ReadOptions, is_damage};
+
+/// The result for one input.
+#[derive(Debug)]
+pub(crate) struct ScannedInput {
+    /// Size of the file.
+    pub file_bytes: u64,
+    /// Hash of the file's bytes, domain `InputText`.
+    pub file_hash: Hash,
+    /// Hash of all items in order. A second pass must reproduce it.
+    pub contents: Hash,
+    /// Bytes of text.
+    pub text_bytes: u64,
+    /// One bit per document, in order: whether it is kept.
+    pub kept: BitVec,
+    /// Number of documents that are kept.
+    pub documents: u64,
+}
+
+/// The result for all inputs.
+#[derive(Debug, Default)]
+pub(crate) struct Scan {
+    /// In the order of the inputs. `None` for a file that cannot be read.
+    pub inputs: Vec<Option<ScannedInput>>,
+    /// Number of records, including unreadable ones.
+    pub records: u64,
+    /// Number of documents without text.
+    pub empty: u64,
+    /// Number of documents that are equal to an earlier one.
+    pub duplicates: u64,
+}
+
+/// Bits, packed.
+#[derive(Debug, Default)]
+pub(crate) struct BitVec {
+    words: Vec<u64>,
+    len: usize,
+}
+
+impl BitVec {
+    fn push(&mut self, bit: bool) {
+        if self.len.is_multiple_of(64) {
+            self.words.push(0);
+        }
+        if let Some(word) = self.words.last_mut() {
+            *word |= u64::from(bit) << (self.len % 64);
+        }
+        self.len += 1;
+    }
+
+    /// Bit `i`; false past the end.
+    pub fn get(&self, i: usize) -> bool {
+        i < self.len && self.words[i / 64] >> (i % 64) & 1 == 1
+    }
+}
+
+/// Reads all inputs, adding unreadable parts to `left_out`. `progress` receives the size of each
+/// finished file.
+pub(crate) fn scan_inputs(
+    inputs: &[Input],
+    read_options: ReadOptions<'_>,
+    left_out: &mut LeftOut,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Result<Scan, DataError> {
+    let done = AtomicU64::new(0);
+    let add = |bytes| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
+    let read: Vec<_> = inputs.par_iter().map(|input| read(input, read_options, &add)).collect();
+    let (mut scan, mut seen, mut first_error) = (Scan::default(), HashSet::<[u8; 16]>::new(), None);
+    // Validation and test files stay complete: of their duplicates, those in training are dropped.
+    let held_out = inputs.iter().zip(&read).filter(|(input, _)| !input.split.is_train());
+    seen.extend(held_out.flat_map(|(_, read)| read).flat_map(|read| read.keys.iter().flatten()));
+    for (Input { name, kind, split, .. }, read) in inputs.iter().zip(read) {
+        let ReadInput { mut scanned, keys, bad_records, first_bad, loses_rest } = match read {
+            Ok(read) => read,
+            Err(error) => {
+                let Some(fault) = file_fault(&error) else { return Err(error) };
+                left_out.add_place(name.clone(), fault);
+                match kind {
+                    FileKind::Txt => left_out.bad_texts += 1,
+                    _ => left_out.lost_parts += 1,
+                }
+                first_error.get_or_insert(error);
+                scan.records += 1;
+                scan.inputs.push(None);
+                continue;
+            }
+        };
+        scan.records += keys.len() as u64 + bad_records;
+        left_out.bad_records += bad_records - u64::from(loses_rest);
+        left_out.lost_parts += u64::from(loses_rest);
+        for BadRecord { row, number, reason, .. } in first_bad {
+            left_out.add_place(format!("{name}, {row} {number}"), reason);
+        }
+        for key in keys {
+            let kept = key.is_some_and(|key| seen.insert(key) || !split.is_train());
+            match key {
+                None => scan.empty += 1,
+                Some(_) => scan.duplicates += u64::from(!kept),
+            }
+            scanned.kept.push(kept);
+            scanned.documents += u64::from(kept);
+        }
+        scan.inputs.push(Some(scanned));
+    }
+    // A wrong option, such as the name of a column, is the same error in every file.
+    match first_error {
+        Some(error) if scan.inputs.iter().all(Option::is_none) => Err(error),
+        _ => Ok(scan),
+    }
+}
+
+/// Describes an error that affects only this file. `None` for an I/O error.
+fn file_fault(error: &DataError) -> Option<String> {
+    match error {
+        DataError::InvalidUtf8 { offset, .. } => Some(format!(
+            "not UTF-8: invalid byte at offset {offset}; convert it, for instance with iconv -f \
+             LATIN1 -t UTF-8"
+        )),
+        DataError::BinaryText { offset, .. } => Some(format!(
+            "binary: NUL bytes starting at offset {offset}; if it is UTF-16, convert it with \
+             iconv -f UTF-16LE -t UTF-8"
+        )),
+        DataError::Input { reason, .. } => Some(reason.clone()),
+        DataError::Row { row, number, reason, .. } => Some(format!("{row} {number}: {reason}")),
+        DataError::Read { source, .. } if is_damage(source) => Some(source.to_string()),
+        _ => None,
+    }
+}
+
+/// Hashes the contents of an input while they are read.
+pub(crate) struct ContentsHasher(Hasher);
+
+impl ContentsHasher {
+    /// The hash of no items.
+    pub fn new() -> Self {
+        Self(Hasher::new(Domain::Document))
+    }
+
+    /// Adds the next item.
+    pub fn add(&mut self, item: &Item) {
+        match item {
+            Item::Text(text) => {
+                self.0.update(text.as_bytes());
+            }
+            Item::Tokens(tokens) => {
+                self.0.update(bytemuck::cast_slice(tokens));
+            }
+            // No text contains this, and no token is so large.
+            Item::End => {
+                self.0.update(&[0xff; 4]);
+            }
+        }
+    }
+
+    /// The hash of all items.
+    pub fn finish(&self) -> Hash {
+        self.0.finish()
+    }
+}
+
+/// The key of a document is the first 16 bytes of its hash. `None` if it has no text.
+type DocumentKeys = Vec<Option<[u8; 16]>>;
+
+/// The contents of an input.
+struct ReadInput {
+    /// `kept` is still empty.
+    scanned: ScannedInput,
+    keys: DocumentKeys,
+    /// Number of records that cannot be read.
+    bad_records: u64,
+    first_bad: Vec<BadRecord>,
+    /// Whether the last one represents the rest of the file.
+    loses_rest: bool,
+}
+
+/// Reads one input.
+fn read(
+    input: &Input,
+    read_options: ReadOptions<'_>,
+    progress: &(dyn Fn(u64) + Sync),
+) -> Result<ReadInput, DataError> {
+    let file_bytes = fs::metadata(&input.path).map_err(DataError::read(&input.path))?.len();
+    let (mut contents, mut keys, mut text_bytes) = (ContentsHasher::new(), Vec::new(), 0);
+    let (mut document, mut document_bytes) = (Hasher::new(Domain::Document), 0);
+    let (mut reported, mut bad_records, mut first_bad) = (0, 0, Vec::new());
+    let mut loses_rest = false;
+    input.read(read_options, &mut |item| {
+        let item = match item {
+            Ok(item) => item,
+            Err(record) => {
+                bad_records += 1;
+                loses_rest |= record.loses_rest;
+                // The largest loss is always reported.
+                first_bad.truncate(MAX_FIRST_BAD - usize::from(record.loses_rest));
+                if first_bad.len() < MAX_FIRST_BAD {
+                    first_bad.push(record);
+                }
+                return check_any(input, &keys, bad_records == HOPELESS_RECORDS, &first_bad);
+            }
+        };
+        contents.add(&item);
+        text_bytes += item.bytes();
+        document_bytes += item.bytes();
+        match &item {
+            Item::Text(text) => {
+                document.update(text.as_bytes());
+            }
+            Item::Tokens(tokens) => {
+                document.update(bytemuck::cast_slice(tokens));
+            }
+            Item::End => {
+                let hash = document.finish();
+                let key = hash.as_bytes().first_chunk().copied();
+                keys.push(key.filter(|_| document_bytes > 0));
+                document = Hasher::new(Domain::Document);
+                document_bytes = 0;
+            }
+        }
+        // The text may be longer than its compressed file.
+        let now = (item.bytes()).min(file_bytes - reported);
+        reported += now;
+        progress(now);
+        Ok(())
+    })?;
+    check_any(input, &keys, bad_records > 0, &first_bad)?;
+    progress(file_bytes - reported);
+    let file_hash =
+        hash_file(Domain::InputText, &input.path).map_err(DataError::read(&input.path))?;
+    let (contents, kept) = (contents.finish(), BitVec::default());
+    let scanned = ScannedInput { file_bytes, file_hash, contents, text_bytes, kept, documents: 0 };
+    Ok(ReadInput { scanned, keys, bad_records, first_bad, loses_rest })
+}
+
+/// Returns an error if it `is_time` to have a document, and there is none.
+fn check_any(
+    input: &Input,
+    keys: &DocumentKeys,
+    is_time: bool,
+    first_bad: &[BadRecord],
+) -> Result<(), DataError> {
+    match first_bad.first() {
+        Some(first) if is_time && keys.is_empty() => {
+            let reason = format!("{}; no other record can be read either", first.reason);
+            Err(BadRecord { reason, ..first.clone() }.into_error(&input.path))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// A file is abandoned after this many bad records without a good one.
+const HOPELESS_RECORDS: u64 = 1000;
+/// The most of these records that are remembered for an input.
+const MAX_FIRST_BAD: usize = 10;

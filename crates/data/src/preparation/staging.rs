@@ -1,0 +1,175 @@
+//! The staging directory of a preparation, and the journal from which a killed one resumes.
+//!
+//! The directory is `.NAME.partial`, next to the output. Its `journal` has one JSON line for the
+//! preparation and one per completed shard. It is removed on an error; after a kill, the next
+//! preparation of the same output picks it up.
+
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::crypto::Hash;
+use crate::data::DataError;
+use crate::data::storage::manifest::{Manifest, ShardEntry, shard_name};
+use crate::data::storage::shard::{Shard, read_bounded};
+use crate::files::{self, DirLock};
+
+/// The directory, locked by this process.
+pub(crate) struct Staging {
+    dir: PathBuf,
+    /// Held open: its lock keeps others out.
+    lock: DirLock,
+}
+
+/// The journal's first line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct JournalHeader {
+    /// Inputs and options.
+    pub preparation: Hash,
+    /// The tokenizer that is used.
+    pub tokenizer: Hash,
+}
+
+/// A line of the journal: a shard, and where in the stream of items it ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct FinishedShard {
+    /// The shard.
+    pub shard: ShardEntry,
+    /// Items that are wholly in this shard and those before.
+    pub items: u64,
+    /// Tokens of the next item that are.
+    pub tokens: u64,
+}
+
+/// The leftovers of an earlier preparation.
+pub(crate) enum PreviousWork {
+    /// Nothing, or nothing of use.
+    Nothing,
+    /// Work of another command line or of other inputs, which was removed.
+    Outdated,
+    /// Its tokenizer and these complete shards are in the directory.
+    Resumable(JournalHeader, Vec<FinishedShard>),
+}
+
+impl Staging {
+    /// Claims the staging directory for `out`, with any leftovers of `preparation`.
+    pub fn open(out: &Path, preparation: Hash) -> Result<(Self, PreviousWork), DataError> {
+        let mut name = std::ffi::OsString::from(".");
+        name.push(out.file_name().unwrap_or_default());
+        name.push(".partial");
+        let dir = out.with_file_name(name);
+        fs::create_dir_all(&dir).map_err(DataError::write(&dir))?;
+        let lock = DirLock::take(&dir)?.map_err(|_| DataError::Busy { path: dir.clone() })?;
+        let staging = Self { dir, lock };
+        let previous = staging.read_journal(preparation)?;
+        if !matches!(previous, PreviousWork::Resumable(..)) {
+            staging.clear()?;
+        }
+        Ok((staging, previous))
+    }
+
+    /// The directory.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Starts the journal. The tokenizer file is already written.
+    pub fn begin_journal(&self, head: &JournalHeader) -> Result<(), DataError> {
+        self.append(head)
+    }
+
+    /// Notes a shard that is complete and synced.
+    pub fn record_shard(&self, finished: &FinishedShard) -> Result<(), DataError> {
+        self.append(finished)
+    }
+
+    /// Renames the completed directory to `out`.
+    pub fn publish(self, out: &Path) -> Result<(), DataError> {
+        for path in [self.dir.join(JOURNAL), self.lock.path().to_owned()] {
+            fs::remove_file(&path).map_err(DataError::write(&path))?;
+        }
+        Ok(files::publish_dir(&self.dir, out)?)
+    }
+
+    fn append(&self, line: &impl Serialize) -> Result<(), DataError> {
+        let path = self.dir.join(JOURNAL);
+        let write = || -> io::Result<()> {
+            let mut bytes = serde_json::to_vec(line)?;
+            bytes.push(b'\n');
+            let mut file = OpenOptions::new().create(true).append(true).open(&path)?;
+            file.write_all(&bytes)?;
+            file.sync_all()
+        };
+        write().map_err(DataError::write(&path))
+    }
+
+    /// Reads the journal, dropping the first incomplete shard and all later ones.
+    fn read_journal(&self, preparation: Hash) -> Result<PreviousWork, DataError> {
+        let path = self.dir.join(JOURNAL);
+        if !path.exists() {
+            return Ok(PreviousWork::Nothing);
+        }
+        let text = read_bounded(&path, MAX_JOURNAL_BYTES)?;
+        // A line truncated by the kill does not parse, and ends the list.
+        let mut lines = text.split_inclusive(|&b| b == b'\n').filter(|l| l.ends_with(b"\n"));
+        let head: Option<JournalHeader> = lines.next().and_then(|l| serde_json::from_slice(l).ok());
+        let Some(head) = head.filter(|head| head.preparation == preparation) else {
+            return Ok(PreviousWork::Outdated);
+        };
+        if !self.dir.join(Manifest::TOKENIZER_FILE).exists() {
+            return Ok(PreviousWork::Nothing);
+        }
+        let finished: Vec<FinishedShard> =
+            lines.map_while(|line| serde_json::from_slice(line).ok()).collect();
+        let whole = |(i, finished): &(usize, FinishedShard)| {
+            let name = shard_name(*i);
+            let shard = Shard::open(&self.dir.join(&name));
+            shard.is_ok_and(|shard| {
+                let ShardEntry { file, tokens, hash } = &finished.shard;
+                *file == name
+                    && shard.tokens() == *tokens
+                    && shard.hash() == *hash
+                    && shard.verify().is_ok()
+            })
+        };
+        let kept: Vec<_> = finished.into_iter().enumerate().take_while(whole).collect();
+        let kept: Vec<_> = kept.into_iter().map(|(_, finished)| finished).collect();
+        self.rewrite(&head, &kept)?;
+        Ok(PreviousWork::Resumable(head, kept))
+    }
+
+    /// The journal with these lines alone.
+    fn rewrite(&self, head: &JournalHeader, kept: &[FinishedShard]) -> Result<(), DataError> {
+        let path = self.dir.join(JOURNAL);
+        fs::remove_file(&path).map_err(DataError::write(&path))?;
+        self.append(head)?;
+        kept.iter().try_for_each(|finished| self.append(finished))
+    }
+
+    /// Removes everything but the lock.
+    fn clear(&self) -> Result<(), DataError> {
+        let entries = fs::read_dir(&self.dir).map_err(DataError::write(&self.dir))?;
+        for entry in entries {
+            let path = entry.map_err(DataError::write(&self.dir))?.path();
+            if path.file_name() != self.lock.path().file_name() {
+                fs::remove_file(&path).map_err(DataError::write(&path))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        // After a rename there is nothing to remove; otherwise the original error matters more.
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+const JOURNAL: &str = "journal";
+const MAX_JOURNAL_BYTES: u64 = 512 << 20;

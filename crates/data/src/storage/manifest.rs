@@ -1,0 +1,324 @@
+//! `manifest.json` of a prepared dataset: its contents and their hashes.
+//!
+//! Version 2 adds a root hash over all contents. Version 1 datasets can still be opened.
+
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use super::facts::{Facts, shard_leaf};
+use super::provenance::{CHAT_SUFFIX, FilterEntry, InputEntry, provenance_hash};
+use super::shard::read_bounded;
+use crate::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
+use crate::data::DataError;
+use crate::data::preparation::split::{Split, SplitRule};
+use crate::data::tokenization::tokenizer::MAX_VOCAB;
+use crate::files;
+
+/// The contents of `manifest.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Manifest {
+    /// Version of this format: 1 or 2.
+    pub version: u32,
+    /// The root of the dataset, see [`Manifest::compute_root`]. `None` in version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub root: Option<Hash>,
+    /// The signature of the root. `None` if it is not signed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signed: Option<PeerSignature>,
+    /// Hash of `tokenizer.json`, domain `Tokenizer`.
+    pub tokenizer: Hash,
+    /// All tokens are below this.
+    pub vocab_size: usize,
+    /// Bytes per token in the shards: 2 or 4.
+    pub token_bytes: u32,
+    /// Number of tokens in all shards.
+    pub tokens: u64,
+    /// Number of documents. An end-of-text token follows each, unless they are chats.
+    pub documents: u64,
+    /// Which tokens are held out.
+    pub split: SplitRule,
+    /// The rules that removed documents, in the order of their use. `None` in version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub filters: Option<Vec<FilterEntry>>,
+    /// The shards, in the order of the tokens.
+    pub shards: Vec<ShardEntry>,
+    /// The inputs, in the order of the tokens.
+    pub inputs: Vec<InputEntry>,
+}
+
+/// A shard in the manifest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ShardEntry {
+    /// Name within the directory.
+    pub file: String,
+    /// Number of tokens.
+    pub tokens: u64,
+    /// Hash of the tokens' bytes, domain `TokenShard`.
+    pub hash: Hash,
+}
+
+impl Manifest {
+    /// The version that this program writes.
+    pub const VERSION: u32 = 2;
+    /// The name of the manifest in its directory.
+    pub const FILE: &str = "manifest.json";
+    /// The name of the tokenizer in the directory.
+    pub const TOKENIZER_FILE: &str = "tokenizer.json";
+
+    /// Reads and checks the manifest of a prepared directory.
+    pub fn load(dir: &Path) -> Result<Self, DataError> {
+        if !dir.join(Self::FILE).exists() {
+            return Err(DataError::NotPrepared { dir: dir.into() });
+        }
+        let path = dir.join(Self::FILE);
+        Self::parse(&read_bounded(&path, MAX_FILE_BYTES)?, &path)
+    }
+
+    /// Parses and checks a manifest. Errors name `path`.
+    pub fn parse(bytes: &[u8], path: &Path) -> Result<Self, DataError> {
+        let fail = |reason| DataError::Manifest { path: path.into(), reason };
+        // Check the version first: other versions have other fields.
+        let version: Version =
+            serde_json::from_slice(bytes).map_err(|e| fail(format!("not a manifest: {e}")))?;
+        if !(1..=Self::VERSION).contains(&version.version) {
+            return Err(fail(format!("version {} is unknown to this program", version.version)));
+        }
+        let manifest: Self = serde_json::from_slice(bytes).map_err(|e| fail(e.to_string()))?;
+        manifest.check().map_err(|e| fail(e.to_string()))?;
+        Ok(manifest)
+    }
+
+    /// The names of all files that may belong to the dataset.
+    pub fn file_names(&self) -> impl Iterator<Item = &str> {
+        let small = [Self::FILE, Self::TOKENIZER_FILE].into_iter();
+        let small = small.chain(crate::data::tokenization::end_token::SETTINGS_FILES);
+        small.chain(self.shards.iter().map(|shard| shard.file.as_str()))
+    }
+
+    /// Whether the dataset consists of chats, which are packed into blocks and have a loss mask.
+    pub fn is_masked(&self) -> bool {
+        self.inputs.iter().flat_map(|input| &input.origin).any(|it| it.kind.ends_with(CHAT_SUFFIX))
+    }
+
+    /// The default length of a run on chats: two epochs, as for SmolLM2 (arXiv:2502.02737).
+    pub fn fine_tuning_tokens(&self) -> u64 {
+        2 * self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
+    }
+
+    /// The problem and its remedy, if sequences of `seq_len` would cut through its chats.
+    pub fn cut_chats(&self, seq_len: usize) -> Option<String> {
+        let packed = self.split.block_tokens - 1;
+        (self.is_masked() && (seq_len as u64) < packed).then(|| {
+            format!(
+                "the chats are packed for train.seq_len = {packed}, so some answers would be cut \
+                 off from their questions; prepare them with --seq-len {seq_len}"
+            )
+        })
+    }
+
+    /// The split of this dataset.
+    pub(crate) fn split(&self) -> Result<Split, DataError> {
+        Split::new(self.split, self.tokens)
+    }
+
+    /// The root over everything in the manifest except its signature. A genesis file names it, and
+    /// the proof of a sequence leads to it. `None` if the manifest has no shards.
+    pub fn compute_root(&self) -> Option<Hash> {
+        Some(self.facts().root(&merkle::root(&self.shard_leaves())?))
+    }
+
+    /// Returns an error if the root of the manifest of `dir` is not `root`.
+    pub fn expect_root(&self, dir: &Path, root: &Hash) -> Result<(), DataError> {
+        let reason = match self.root {
+            Some(mine) if mine == *root => return Ok(()),
+            Some(mine) => format!("root = {mine}, not {root}: it is another dataset"),
+            None => "version 1 has no root to compare".into(),
+        };
+        Err(DataError::Manifest { path: dir.join(Self::FILE), reason })
+    }
+
+    /// Returns an error if `maker` did not sign the manifest of `dir`.
+    pub fn expect_maker(&self, dir: &Path, maker: &PeerId) -> Result<(), DataError> {
+        // The signature itself was checked when the manifest was loaded.
+        let reason = match &self.signed {
+            Some(signed) if signed.signer == *maker => return Ok(()),
+            Some(signed) => format!("signed by {}, not by {maker}", signed.signer),
+            None => format!("not signed, so not by {maker}"),
+        };
+        Err(DataError::Manifest { path: dir.join(Self::FILE), reason })
+    }
+
+    /// Signs the root.
+    pub fn sign(&mut self, key: &SigningKey) {
+        self.signed =
+            self.root.map(|r| PeerSignature::new(key, Domain::SignedDataset, r.as_bytes()));
+    }
+
+    /// The contents of the root besides the shards.
+    pub(crate) fn facts(&self) -> Facts {
+        Facts {
+            tokenizer: self.tokenizer,
+            vocab_size: self.vocab_size as u64,
+            token_bytes: self.token_bytes,
+            tokens: self.tokens,
+            documents: self.documents,
+            split: self.split,
+            shards: self.shards.len() as u64,
+            provenance: provenance_hash(self.filters.as_deref().unwrap_or(&[]), &self.inputs),
+        }
+    }
+
+    /// The leaves of the tree over all shards.
+    pub(crate) fn shard_leaves(&self) -> Vec<Hash> {
+        let mut start = 0;
+        let leaf = |ShardEntry { tokens, hash, .. }: &ShardEntry| {
+            let leaf = shard_leaf(start, *tokens, hash);
+            start += tokens;
+            leaf
+        };
+        self.shards.iter().map(leaf).collect()
+    }
+
+    /// Writes the manifest file into `dir`.
+    pub(crate) fn save(&self, dir: &Path) -> Result<(), DataError> {
+        let path = dir.join(Self::FILE);
+        let json =
+            serde_json::to_string_pretty(self).map_err(|e| DataError::write(&path)(e.into()));
+        Ok(files::replace(&path, (json? + "\n").as_bytes())?)
+    }
+
+    /// Identity of the data: tokenizer, shards and split, but not the names of files.
+    pub fn dataset_hash(&self) -> Hash {
+        let mut hasher = Hasher::new(Domain::Dataset);
+        hasher.update(b"prepared").update(self.tokenizer.as_bytes());
+        let SplitRule { block_tokens, heldout_one_in, seed, .. } = self.split;
+        let numbers = [self.vocab_size as u64, self.tokens, block_tokens, heldout_one_in, seed];
+        for number in numbers {
+            hasher.update(&number.to_le_bytes());
+        }
+        for shard in &self.shards {
+            hasher.update(&shard.tokens.to_le_bytes()).update(shard.hash.as_bytes());
+        }
+        hasher.update(&self.split.file_split_bytes()).finish()
+    }
+
+    /// Returns the first inconsistency between the manifest's fields.
+    fn check(&self) -> Result<(), InvalidField> {
+        let Self { vocab_size, tokens, .. } = *self;
+        let count = self.shards.len();
+        within("vocab_size", vocab_size as u64, MAX_VOCAB as u64)?;
+        expect("token_bytes", self.token_bytes, token_bytes(vocab_size, self.is_masked()))?;
+        within("number of shards", count as u64, MAX_SHARDS as u64)?;
+        for (i, shard) in self.shards.iter().enumerate() {
+            expect(&format!("shards[{i}].file"), &shard.file, &shard_name(i))?;
+            within(&format!("shards[{i}].tokens"), shard.tokens, MAX_TOKENS)?;
+        }
+        // At most 2^20 terms, each at most 2^40.
+        expect("tokens", tokens, self.shards.iter().map(|shard| shard.tokens).sum())?;
+        self.split().map_err(InvalidField::Split)?;
+        if self.version == 1 { self.check_version_1() } else { self.check_version_2() }
+    }
+
+    fn check_version_1(&self) -> Result<(), InvalidField> {
+        let newer = self.inputs.iter().any(|i| i.origin.is_some());
+        if newer || self.root.is_some() || self.filters.is_some() || self.signed.is_some() {
+            return Err(InvalidField::NewerFields);
+        }
+        expect("documents", self.documents, self.inputs.len() as u64)
+    }
+
+    fn check_version_2(&self) -> Result<(), InvalidField> {
+        let missing = |field: &str| InvalidField::Missing(field.into());
+        let filters = self.filters.as_ref().ok_or_else(|| missing("filters"))?;
+        if filters.len() > MAX_FILTERS {
+            return Err(InvalidField::Filters(filters.len()));
+        }
+        let mut sum = 0u64;
+        for (i, input) in self.inputs.iter().enumerate() {
+            let origin =
+                input.origin.as_ref().ok_or_else(|| missing(&format!("inputs[{i}].origin")))?;
+            sum = sum.saturating_add(origin.documents);
+        }
+        expect("documents", self.documents, sum)?;
+        let root = self.root.ok_or_else(|| missing("root"))?;
+        if self.compute_root() != Some(root) {
+            return Err(InvalidField::Root(root));
+        }
+        match &self.signed {
+            Some(signed) if !signed.verify(Domain::SignedDataset, root.as_bytes()) => {
+                Err(InvalidField::Signature(signed.signer))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A field that is out of range or contradicts the others.
+#[derive(Debug, thiserror::Error)]
+enum InvalidField {
+    #[error("{field} = {value}: must be {expected}")]
+    Value { field: String, value: String, expected: String },
+    #[error("{0}: missing")]
+    Missing(String),
+    #[error("{0} filters: must be at most {MAX_FILTERS}")]
+    Filters(usize),
+    #[error(transparent)]
+    Split(DataError),
+    #[error("version = 1, with fields of version 2")]
+    NewerFields,
+    #[error("root = {0} is not the root of the other fields: the manifest was modified")]
+    Root(Hash),
+    #[error("signed: {0} did not sign this root")]
+    Signature(PeerId),
+}
+
+fn expect<T: PartialEq + std::fmt::Debug>(
+    field: &str,
+    value: T,
+    expected: T,
+) -> Result<(), InvalidField> {
+    if value == expected {
+        return Ok(());
+    }
+    let (value, expected) = (format!("{value:?}"), format!("{expected:?}"));
+    Err(InvalidField::Value { field: field.into(), value, expected })
+}
+
+fn within(field: &str, value: u64, most: u64) -> Result<(), InvalidField> {
+    if (1..=most).contains(&value) {
+        return Ok(());
+    }
+    let (value, expected) = (value.to_string(), format!("1 to {most}"));
+    Err(InvalidField::Value { field: field.into(), value, expected })
+}
+
+/// Bytes per token for a vocabulary of `vocab_size`, with or without a loss mask.
+pub(crate) fn token_bytes(vocab_size: usize, is_masked: bool) -> u32 {
+    if vocab_size <= 1 << 16 && !is_masked { 2 } else { 4 }
+}
+
+/// The name of shard `index` in its directory.
+pub(crate) fn shard_name(index: usize) -> String {
+    format!("shard-{index:06}.tokens")
+}
+
+/// The path of a shard.
+pub(crate) fn shard_path(dir: &Path, entry: &ShardEntry) -> PathBuf {
+    dir.join(&entry.file)
+}
+
+/// The field that all versions of the manifest have.
+#[derive(Deserialize)]
+struct Version {
+    version: u32,
+}
+
+const MAX_FILE_BYTES: u64 = 256 << 20;
+/// The most shards a directory may have.
+pub(crate) const MAX_SHARDS: usize = 1 << 20;
+const MAX_FILTERS: usize = 64;
+/// The most tokens a shard may have.
+pub(crate) const MAX_TOKENS: u64 = 1 << 40;

@@ -1,0 +1,10 @@
+//! A prepared dataset on disk: its manifest and shards, and Merkle proofs of their contents.
+
+pub(crate) mod facts;
+pub(crate) mod manifest;
+pub(crate) mod opening;
+pub(crate) mod proof;
+pub(crate) mod provenance;
+#[allow(unsafe_code, reason = "memory-mapped files")]
+pub(crate) mod shard;
+pub(crate) mod shard_header;

@@ -1,0 +1,78 @@
+//! Opens the sequence at a loader's position to a verifier who has only the datasets' manifests.
+
+use std::ops::Range;
+
+use super::proof::{bytes_in_shard, decode_token, sequence_range};
+use crate::crypto::{ByteSlice, ByteTree, Domain};
+use crate::data::loading::loader::sample_at;
+use crate::data::loading::mixture::mixture_hash;
+use crate::data::{Corpus, DataError, Loader, Manifest, Subset};
+
+impl Loader {
+    /// Its prepared datasets, in the order of the mixture. None for the synthetic language.
+    pub fn corpora(&self) -> Vec<&Corpus> {
+        match self.dataset().sources() {
+            [] => Vec::from_iter(self.dataset().corpus()),
+            sources => sources.iter().filter_map(|source| source.dataset.corpus()).collect(),
+        }
+    }
+
+    /// Opens the tokens at place `i` of a step's batch: one slice for each shard that they touch.
+    pub fn open_tokens(&self, step: u64, i: usize) -> Result<Vec<ByteSlice>, DataError> {
+        // Reports a corrupt shard, or a sequence that does not exist.
+        self.sequences(step, i, 1)?;
+        let (source, index) = self.source_at(step, i)?;
+        let Some(&corpus) = self.corpora().get(source) else { return Ok(Vec::new()) };
+        let start = corpus.split().train_start(index, self.seq_len() as u64);
+        let open = |(shard, part): (usize, Range<u64>)| {
+            let (tree, shard) = (ByteTree::new(Domain::TokenShard), &corpus.shards()[shard]);
+            let slice =
+                ByteSlice::read(&tree, shard.payload(), shard.payload().len() as u64, &part);
+            slice.map_err(DataError::read(shard.path()))
+        };
+        parts(corpus.manifest(), start..start + self.seq_len() as u64 + 1).map(open).collect()
+    }
+}
+
+/// The `seq_len + 1` tokens at `position` of the [`Loader`] with this `seed` over `sources`, if
+/// `slices` open them. A source is a manifest from [`Manifest::parse`], and its weight.
+///
+/// Authenticating a manifest's [`Manifest::dataset_hash`] suffices. That omits the bytes per token,
+/// but doubling or halving a shard's length changes the depth of every chunk that both trees have.
+pub fn verify_tokens(
+    sources: &[(Manifest, u32)],
+    seed: u64,
+    seq_len: u32,
+    position: u64,
+    slices: &[ByteSlice],
+) -> Option<Vec<u32>> {
+    let locate =
+        |it: &Manifest, index| sequence_range(&it.facts(), Subset::Training, index, seq_len);
+    let counts = sources.iter().map(|(manifest, _)| Some(locate(manifest, 0)?.1));
+    let counts: Vec<u64> = counts.collect::<Option<_>>()?;
+    let weights = Vec::from_iter(sources.iter().map(|source| source.1));
+    if weights.is_empty() || weights.contains(&0) {
+        return None;
+    }
+    let hash = mixture_hash(sources.iter().map(|(it, weight)| (it.dataset_hash(), *weight)));
+    let (source, index) = sample_at(&weights, &counts, seed, hash, position)?;
+    let (manifest, mut slices, mut tokens) = (&sources[source].0, slices.iter(), Vec::new());
+    let (tree, width) = (ByteTree::new(Domain::TokenShard), u64::from(manifest.token_bytes));
+    for (shard, part) in parts(manifest, locate(manifest, index)?.0) {
+        let shard = &manifest.shards[shard];
+        let bytes = slices.next()?.verify(&tree, shard.hash, shard.tokens * width, &part)?;
+        tokens.extend(bytes.chunks_exact(width as usize).map(decode_token));
+    }
+    slices.next().is_none().then_some(tokens)
+}
+
+/// The shards that have some of `tokens`, and the bytes of those in each.
+fn parts(manifest: &Manifest, tokens: Range<u64>) -> impl Iterator<Item = (usize, Range<u64>)> {
+    let mut end = 0;
+    manifest.shards.iter().enumerate().filter_map(move |(index, shard)| {
+        let start = end;
+        end += shard.tokens;
+        (start < tokens.end && tokens.start < end)
+            .then(|| (index, bytes_in_shard(&tokens, start, end, manifest.token_bytes.into())))
+    })
+}

@@ -1,0 +1,90 @@
+//! The first 64 bytes of a token shard.
+
+use crate::crypto::{ByteTree, Hash};
+
+/// The contents of the header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ShardHeader {
+    /// The version: 1, or 2 where the values of the groups follow the tokens.
+    pub version: u32,
+    /// Bytes per token: 2 or 4.
+    pub token_bytes: u32,
+    pub tokens: u64,
+    /// Hash of the tokens' bytes, domain `TokenShard`.
+    pub hash: Hash,
+}
+
+/// An invalid header.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HeaderError {
+    #[error("truncated")]
+    Truncated,
+    #[error("not a token shard")]
+    Magic,
+    #[error("version {0} is unknown to this program")]
+    Version(u32),
+    #[error("corrupt: tokens of {0} bytes")]
+    TokenBytes(u32),
+    #[error("corrupt: the header's padding is not zero")]
+    Padding,
+}
+
+impl ShardHeader {
+    /// Size of the header.
+    pub const BYTES: usize = 64;
+    /// The place of the hash.
+    pub const HASH_RANGE: std::ops::Range<u64> = 24..56;
+    /// The version that this program writes.
+    pub const VERSION: u32 = 2;
+
+    /// Parses the header of a file.
+    pub fn parse(file: &[u8]) -> Result<Self, HeaderError> {
+        let header = file.first_chunk::<{ Self::BYTES }>().ok_or(HeaderError::Truncated)?;
+        let word = |at: usize| {
+            u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]])
+        };
+        if header[..8] != *MAGIC {
+            return Err(HeaderError::Magic);
+        }
+        let version = word(8);
+        if !(1..=Self::VERSION).contains(&version) {
+            return Err(HeaderError::Version(version));
+        }
+        let token_bytes = word(12);
+        if token_bytes != 2 && token_bytes != 4 {
+            return Err(HeaderError::TokenBytes(token_bytes));
+        }
+        if header[56..] != [0; 8] {
+            return Err(HeaderError::Padding);
+        }
+        let tokens = u64::from(word(20)) << 32 | u64::from(word(16));
+        let mut hash = Hash([0; 32]);
+        hash.0.copy_from_slice(&header[24..56]);
+        Ok(Self { version, token_bytes, tokens, hash })
+    }
+
+    /// The bytes of the header.
+    pub fn bytes(&self) -> [u8; Self::BYTES] {
+        let mut out = [0; Self::BYTES];
+        out[..8].copy_from_slice(MAGIC);
+        out[8..12].copy_from_slice(&self.version.to_le_bytes());
+        out[12..16].copy_from_slice(&self.token_bytes.to_le_bytes());
+        out[16..24].copy_from_slice(&self.tokens.to_le_bytes());
+        out[24..56].copy_from_slice(&self.hash.0);
+        out
+    }
+
+    /// Number of bytes of all tokens. `None` if it is too large for a file.
+    pub fn payload_bytes(&self) -> Option<u64> {
+        self.tokens.checked_mul(u64::from(self.token_bytes)).filter(|&bytes| bytes < 1 << 62)
+    }
+
+    /// Length of a file with this header. `None` if it is too large for a file.
+    pub fn file_bytes(&self) -> Option<u64> {
+        let payload = self.payload_bytes()?;
+        let values = if self.version >= 2 { 32 * ByteTree::groups(payload) } else { 0 };
+        payload.checked_add(values)?.checked_add(Self::BYTES as u64)
+    }
+}
+
+const MAGIC: &[u8; 8] = b"NSTOKENS";

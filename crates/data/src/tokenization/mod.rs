@@ -1,0 +1,7 @@
+//! Byte-level BPE tokenizers, and their special tokens.
+
+pub(crate) mod end_token;
+pub(crate) mod special_tokens;
+pub(crate) mod text_codec;
+pub(crate) mod tokenizer;
+pub(crate) mod tokenizer_training;

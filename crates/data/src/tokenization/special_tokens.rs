@@ -1,0 +1,115 @@
+//! Special tokens: finds them in a text, finds those that begin every text, and adds new ones.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use aho_corasick::{AhoCorasick, Anchored, BuildError, Input, MatchKind, StartKind};
+use serde_json::Value;
+use tokenizers::AddedToken;
+
+/// A token, and the bytes of the text that it stands for.
+pub(crate) type TokenSpan = (u32, Range<usize>);
+
+/// Says by its text whether an added token counts as special, although it is not marked so.
+pub(crate) type AlsoSpecial<'a> = &'a dyn Fn(&str) -> bool;
+
+/// Matches a tokenizer's special tokens by the rules of the `tokenizers` crate, which itself can
+/// only parse all of them or none.
+#[derive(Clone, Debug)]
+pub(crate) struct SpecialTokens {
+    /// Matches all added tokens, because an ordinary one may contain a special one.
+    matcher: AhoCorasick,
+    added: Vec<(u32, AddedToken)>,
+    /// The punctuation with which added tokens begin, such as `<`.
+    openers: BTreeSet<char>,
+}
+
+impl SpecialTokens {
+    pub fn new(tokenizer: &tokenizers::Tokenizer) -> Result<Self, BuildError> {
+        let added: Vec<_> = tokenizer.get_added_tokens_decoder().into_iter().collect();
+        let texts = added.iter().map(|(_, token)| &token.content);
+        let firsts = texts.clone().filter_map(|text| text.chars().next());
+        let openers = firsts.filter(|c| !c.is_alphanumeric() && !c.is_whitespace()).collect();
+        let mut builder = AhoCorasick::builder();
+        builder.match_kind(MatchKind::LeftmostLongest).start_kind(StartKind::Both);
+        Ok(Self { matcher: builder.build(texts)?, added, openers })
+    }
+
+    /// Whether `token` is one of them.
+    pub fn contains(&self, token: u32) -> bool {
+        self.added.iter().any(|(id, added)| *id == token && added.special)
+    }
+
+    /// The longest added token with which `text` begins.
+    pub fn at_start(&self, text: &str) -> Option<&AddedToken> {
+        let found = self.matcher.find(Input::new(text).anchored(Anchored::Yes))?;
+        Some(&self.added[found.pattern()].1)
+    }
+
+    /// Whether `c` is punctuation that can begin an added token.
+    pub fn is_opener(&self, c: char) -> bool {
+        self.openers.contains(&c)
+    }
+
+    /// The special tokens in `text`, with the white space that they absorb. A token that contains
+    /// one of the ascending offsets `plain` is left as text.
+    pub fn find(&self, text: &str, plain: &[usize], also: AlsoSpecial<'_>) -> Vec<TokenSpan> {
+        let is_word = |c: char| c.is_alphanumeric() || c == '_';
+        let mut spans: Vec<TokenSpan> = Vec::new();
+        for found in self.matcher.find_iter(text) {
+            let (id, token) = &self.added[found.pattern()];
+            let (before, after) = (&text[..found.start()], &text[found.end()..]);
+            let next_plain = plain.get(plain.partition_point(|&at| at < found.start()));
+            let is_plain = next_plain.is_some_and(|&at| at < found.end())
+                || token.single_word && (before.ends_with(is_word) || after.starts_with(is_word));
+            let previous_end = spans.last().map_or(0, |(_, span)| span.end);
+            if !(token.special || also(&token.content)) || is_plain || found.start() < previous_end
+            {
+                continue;
+            }
+            let start = if token.lstrip { before.trim_end() } else { before }.len();
+            let end = text.len() - if token.rstrip { after.trim_start() } else { after }.len();
+            spans.push((*id, start.max(previous_end)..end));
+        }
+        spans
+    }
+}
+
+/// The tokens that the `post_processor` of a `tokenizer.json` puts before a text: BOS, or none.
+pub(crate) fn leading_tokens(processor: &Value) -> Vec<u32> {
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default().into_iter();
+    let id = |value: Value| u32::try_from(value.as_u64()?).ok();
+    match processor["type"].as_str() {
+        Some("Sequence") => {
+            list(&processor["processors"]).rev().flat_map(|inner| leading_tokens(&inner)).collect()
+        }
+        Some("TemplateProcessing") => list(&processor["single"])
+            .map_while(|piece| Some(piece["SpecialToken"]["id"].as_str()?.to_owned()))
+            .flat_map(|name| list(&processor["special_tokens"][name]["ids"]))
+            .filter_map(id)
+            .collect(),
+        _ => list(&processor["cls"]).filter_map(id).collect(),
+    }
+}
+
+/// Edits a `tokenizer.json` so that the special tokens `new` take the place of its rarest tokens,
+/// those of the last merges. The vocabulary keeps its size, so every model has rows for them, and
+/// all other tokens keep their IDs. `None` if there are too few merges.
+pub(crate) fn replace_rarest(json: &mut Value, new: &[&String]) -> Option<()> {
+    let pair = |merge: &Value| match merge.as_str() {
+        Some(text) => text.split_once(' ').map(|(a, b)| [a.to_owned(), b.to_owned()]),
+        None => serde_json::from_value::<[String; 2]>(merge.clone()).ok(),
+    };
+    for &text in new {
+        let model = &mut json["model"];
+        let merges = model["merges"].as_array_mut()?;
+        let old = pair(merges.last()?)?.concat();
+        merges.retain(|merge| pair(merge).is_some_and(|p| !p.contains(&old) && p.concat() != old));
+        let id = model["vocab"].as_object_mut()?.remove(&old)?;
+        model["vocab"][text] = id.clone();
+        let mut token = serde_json::to_value(AddedToken::from(text, true)).ok()?;
+        token["id"] = id;
+        json["added_tokens"].as_array_mut()?.push(token);
+    }
+    Some(())
+}

@@ -1,0 +1,461 @@
+//! Byte-level BPE tokenization, using the `tokenizers` crate and its file format.
+//!
+//! Any text can be encoded, and decoding restores the same bytes (after Unicode normalization, for
+//! some tokenizers); this is checked on load. [`Tokenizer::encode`] treats special tokens in the
+//! text as plain text; [`Tokenizer::encode_special`] parses them.
+
+use std::path::Path;
+
+use rayon::prelude::*;
+use serde_json::Value;
+use tokenizers::{
+    ModelWrapper, NormalizedString, Normalizer, NormalizerWrapper, PaddingParams,
+    PostProcessorWrapper,
+};
+
+use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
+use crate::crypto::{Domain, Hash};
+use crate::data::preparation::text::Pieces;
+use crate::data::storage::shard::read_bounded;
+use crate::data::tokenization::end_token;
+use crate::data::{ChatTemplate, DataError, MASKED};
+
+/// The token between documents.
+pub const END_OF_TEXT: &str = "<|endoftext|>";
+
+/// A tokenizer and the bytes of its file.
+#[derive(Clone, Debug)]
+pub struct Tokenizer {
+    inner: tokenizers::Tokenizer,
+    json: Vec<u8>,
+    hash: Hash,
+    vocab_size: usize,
+    end_of_text: u32,
+    bos: Vec<u32>,
+    special: SpecialTokens,
+    split_special_tokens: bool,
+    /// The template to save with it, and the `tokenizer_config.json` that does so.
+    chat: Option<(ChatTemplate, Value)>,
+}
+
+impl Tokenizer {
+    /// Reads a `tokenizer.json`.
+    pub fn load(path: &Path) -> Result<Self, DataError> {
+        Self::from_json(path, read_bounded(path, MAX_FILE_BYTES)?)
+    }
+
+    /// Reads a `tokenizer.json` whose token `end` ends a document.
+    pub fn load_with_end(path: &Path, end: &str) -> Result<Self, DataError> {
+        Self::build(path, read_bounded(path, MAX_FILE_BYTES)?, |inner| {
+            inner.token_to_id(end).ok_or_else(|| Unusable::NoSuchToken(end.into()))
+        })
+    }
+
+    /// Parses the bytes of the `tokenizer.json` at `path`. The files next to it determine the
+    /// end-of-document token.
+    pub fn from_json(path: &Path, json: Vec<u8>) -> Result<Self, DataError> {
+        let settings = end_token::read_settings(path)?;
+        Self::build(path, json, |inner| end_token::find(inner, &settings))
+    }
+
+    pub(crate) fn build(
+        path: &Path,
+        json: Vec<u8>,
+        find_end: impl FnOnce(&tokenizers::Tokenizer) -> Result<u32, Unusable>,
+    ) -> Result<Self, DataError> {
+        let fail = |e: Unusable| DataError::Tokenizer { path: path.into(), reason: e.to_string() };
+        let whole = serde_json::from_slice(&json).map_err(|e| fail(Unusable::Parse(e.into())))?;
+        check_json(&whole).map_err(fail)?;
+        let bos = leading_tokens(&whole["post_processor"]);
+        drop(whole);
+        // Not `from_bytes`, which is generic and would compile the library's parser a second time.
+        let parsed = str::from_utf8(&json).map_err(Into::into).and_then(str::parse);
+        let mut inner: tokenizers::Tokenizer = parsed.map_err(|e| fail(Unusable::Parse(e)))?;
+        check_model(inner.get_model()).map_err(fail)?;
+        inner.with_truncation(None).map_err(|e| fail(Unusable::Parse(e)))?;
+        inner.with_padding(None::<PaddingParams>);
+        inner.with_post_processor(None::<PostProcessorWrapper>);
+        inner.set_encode_special_tokens(true);
+        let end_of_text = find_end(&inner).map_err(fail)?;
+        let largest = inner.get_vocab(true).into_values().max().unwrap_or(0);
+        if largest >= MAX_VOCAB as u32 {
+            return Err(fail(Unusable::TooLarge(largest)));
+        }
+        if bos.len() > MAX_BOS_TOKENS || bos.iter().any(|&token| token > largest) {
+            return Err(fail(Unusable::PostProcessor));
+        }
+        let (hash, vocab_size) = (Hash::digest(Domain::Tokenizer, &json), largest as usize + 1);
+        let special = SpecialTokens::new(&inner).map_err(|e| fail(Unusable::Parse(e.into())))?;
+        let tokenizer = Self {
+            inner,
+            json,
+            hash,
+            vocab_size,
+            end_of_text,
+            bos,
+            special,
+            split_special_tokens: false,
+            chat: None,
+        };
+        let expected = tokenizer.normalized(PROBE).map_err(|e| fail(Unusable::Parse(e)))?;
+        match tokenizer.encode(PROBE).and_then(|tokens| tokenizer.decode(&tokens)) {
+            Ok(back) if back == expected => Ok(tokenizer),
+            _ => Err(fail(Unusable::Lossy)),
+        }
+    }
+
+    /// The text after the tokenizer's Unicode normalization (NFC in Qwen's), which preserves
+    /// meaning. Other normalizers are not applied.
+    fn normalized(&self, text: &str) -> tokenizers::Result<String> {
+        let mut text = NormalizedString::from(text);
+        let normalizer = self.inner.get_normalizer();
+        if let Some(normalizer) = normalizer.filter(|normalizer| is_unicode_form(normalizer)) {
+            normalizer.normalize(&mut text)?;
+        }
+        Ok(text.get().to_owned())
+    }
+
+    /// The bytes of the tokenizer's file.
+    pub fn json(&self) -> &[u8] {
+        &self.json
+    }
+
+    /// The hash of the file.
+    pub fn hash(&self) -> Hash {
+        self.hash
+    }
+
+    /// Whether both tokenize every text identically, even if their files differ in layout or in
+    /// unused parts.
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        let used = |tokenizer: &Self| tokenizer.inner.to_string(false).ok();
+        self.hash == other.hash || used(self).is_some_and(|own| Some(own) == used(other))
+    }
+
+    /// Whether a model with the tokenizer `base` can be trained with this one: it is equivalent,
+    /// or the result of [`Self::with_special_tokens`].
+    pub fn extends(&self, base: &Self) -> bool {
+        let added = self.inner.get_added_tokens_decoder().into_values();
+        let mut texts: Vec<_> = added.filter(|t| t.special).map(|t| t.content).collect();
+        texts.sort();
+        let extended = || base.clone().with_special_tokens(Path::new(""), &texts);
+        self.is_equivalent(base) || extended().is_ok_and(|other| self.is_equivalent(&other))
+    }
+
+    /// Adds those of the sorted `texts` that it lacks as special tokens, in place of its rarest
+    /// tokens. `path` is for errors.
+    pub fn with_special_tokens(self, path: &Path, texts: &[String]) -> Result<Self, DataError> {
+        let new: Vec<_> = texts.iter().filter(|text| self.token_id(text).is_none()).collect();
+        if new.is_empty() {
+            return Ok(self);
+        }
+        let mut json = serde_json::from_slice(&self.json).unwrap_or_default();
+        if new.len() > MAX_NEW_TOKENS || replace_rarest(&mut json, &new).is_none() {
+            let reason = format!(
+                "no room for {} special tokens, such as {}: each replaces a merged token, and at \
+                 most {MAX_NEW_TOKENS} can; use a template with fewer, or a larger vocabulary",
+                new.len(),
+                new[0]
+            );
+            return Err(DataError::Tokenizer { path: path.into(), reason });
+        }
+        Self::build(path, format!("{json:#}").into_bytes(), |_| Ok(self.end_of_text))
+    }
+
+    /// Makes `template` part of [`Self::settings_json`], so that it is saved with a dataset.
+    pub(crate) fn with_template(self, template: ChatTemplate) -> Result<Self, DataError> {
+        let settings = template.settings(&self)?;
+        Ok(Self { chat: Some((template, settings)), ..self })
+    }
+
+    /// The template that a preparation has given it.
+    pub fn template(&self) -> Option<&ChatTemplate> {
+        self.chat.as_ref().map(|(template, _)| template)
+    }
+
+    /// Sets whether the special tokens in documents are spelled out, as untrusted text requires.
+    pub(crate) fn split_special_tokens(self, split_special_tokens: bool) -> Self {
+        Self { split_special_tokens, ..self }
+    }
+
+    /// One more than the largest token.
+    pub fn vocab_size(&self) -> usize {
+        self.vocab_size
+    }
+
+    /// The token that ends a document.
+    pub fn end_of_text(&self) -> u32 {
+        self.end_of_text
+    }
+
+    /// The tokens that transformers puts before every text: the BOS token, or none.
+    pub fn bos(&self) -> &[u32] {
+        &self.bos
+    }
+
+    pub(crate) fn special_tokens(&self) -> &SpecialTokens {
+        &self.special
+    }
+
+    /// The `tokenizer_config.json` that [`Self::load`] needs next to the tokenizer to find the same
+    /// end-of-document token, with the chat template. `None` if there is nothing to say.
+    pub fn settings_json(&self) -> Option<Vec<u8>> {
+        let chat = self.chat.as_ref().map(|(_, settings)| format!("{settings:#}\n").into_bytes());
+        chat.or_else(|| end_token::settings_json(&self.inner, self.end_of_text))
+    }
+
+    /// One more than the largest token in ordinary text. [`Self::vocab_size`] may be larger, with
+    /// special tokens such as `[PAD]`.
+    pub fn text_vocab_size(&self) -> usize {
+        let added = self.inner.get_added_tokens_decoder().into_iter();
+        let of_text = added.filter(|(_, token)| !token.special).map(|(id, _)| id);
+        let largest =
+            self.inner.get_vocab(false).into_values().chain(of_text).chain(self.bos.clone()).max();
+        largest.map_or(0, |largest| largest.max(self.end_of_text)) as usize + 1
+    }
+
+    /// The token with this text, as the file has it.
+    pub fn token_id(&self, text: &str) -> Option<u32> {
+        self.inner.token_to_id(text)
+    }
+
+    /// The text of a token as the file has it.
+    pub fn token_text(&self, token: u32) -> Option<String> {
+        self.inner.id_to_token(token)
+    }
+
+    /// The bytes that a token stands for, which may be part of a character.
+    pub fn token_bytes(&self, token: u32) -> Vec<u8> {
+        // Byte-level BPE spells the unprintable bytes as the characters from U+0100 on.
+        let unprintable = || (0..=b' ').chain(0x7f..=0xa0).chain([0xad]);
+        let byte = |c: char| u8::try_from(c).ok().or_else(|| unprintable().nth(c as usize - 0x100));
+        let text = self.token_text(token).unwrap_or_default();
+        text.chars().map(byte).collect::<Option<_>>().unwrap_or_else(|| text.into_bytes())
+    }
+
+    /// The bytes of text that `tokens` stand for. Special and masked tokens have none.
+    pub(crate) fn text_bytes(&self, tokens: &[u32]) -> u64 {
+        let is_text = |&&token: &&u32| {
+            token & MASKED == 0 && token != self.end_of_text && !self.special.contains(token)
+        };
+        tokens.iter().filter(is_text).map(|&token| self.token_bytes(token).len() as u64).sum()
+    }
+
+    /// The tokens of a plain text, without BOS. Its pieces are encoded on all threads.
+    pub fn encode(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        let mut pieces = Pieces::from_text(Path::new("the text"), text);
+        let mut all = Vec::new();
+        while let Some(piece) = pieces.next_piece()? {
+            all.push(piece);
+        }
+        let encoded: Result<Vec<_>, _> =
+            all.par_iter().map(|piece| self.encode_plain(piece)).collect();
+        Ok(encoded?.concat())
+    }
+
+    /// The tokens of a piece of a document, on this thread.
+    pub(crate) fn encode_piece(&self, piece: &str) -> Result<Vec<u32>, DataError> {
+        if self.split_special_tokens {
+            return self.encode_plain(piece);
+        }
+        let special = self.special.find(piece, &[], &|_| false);
+        encode_between(piece, &special, |plain| self.encode_plain(plain))
+    }
+
+    fn encode_plain(&self, piece: &str) -> Result<Vec<u32>, DataError> {
+        let encoded = self.inner.encode_fast(piece, false);
+        Ok(encoded.map_err(failed)?.get_ids().to_vec())
+    }
+
+    /// Like [`Self::encode`], but special tokens in the text become those tokens.
+    pub fn encode_special(&self, text: &str) -> Result<Vec<u32>, DataError> {
+        self.encode_around(text, &self.special.find(text, &[], &|_| false))
+    }
+
+    /// The tokens of a text that is plain except for the `special` tokens.
+    pub(crate) fn encode_around(
+        &self,
+        text: &str,
+        special: &[TokenSpan],
+    ) -> Result<Vec<u32>, DataError> {
+        encode_between(text, special, |plain| self.encode(plain))
+    }
+
+    /// Like [`Self::encode_around`], with the bytes of each token, on this thread.
+    pub(crate) fn encode_with_spans(
+        &self,
+        text: &str,
+        special: &[TokenSpan],
+    ) -> Result<Vec<TokenSpan>, DataError> {
+        let (mut tokens, mut from) = (Vec::new(), 0);
+        for next in special.iter().map(Some).chain([None]) {
+            let plain = &text[from..next.map_or(text.len(), |(_, span)| span.start)];
+            let plain = self.inner.encode(plain, false).map_err(failed)?;
+            let spans = plain.get_offsets().iter().map(|(start, end)| from + start..from + end);
+            tokens.extend(plain.get_ids().iter().copied().zip(spans).chain(next.cloned()));
+            from = next.map_or(from, |(_, span)| span.end);
+        }
+        Ok(tokens)
+    }
+
+    /// Returns the tokenizer if its hash is `hash`. `path` is for errors.
+    pub(crate) fn expect_hash(self, path: &Path, hash: Hash) -> Result<Self, DataError> {
+        if self.hash == hash {
+            return Ok(self);
+        }
+        let reason = "changed since the preparation started; remove its directory and start again";
+        Err(DataError::Tokenizer { path: path.to_path_buf(), reason: reason.into() })
+    }
+
+    /// The text of `tokens`. Invalid UTF-8 (a character that was cut) and tokens outside the
+    /// vocabulary give U+FFFD or nothing.
+    pub fn decode(&self, tokens: &[u32]) -> Result<String, DataError> {
+        self.inner.decode(tokens, false).map_err(failed)
+    }
+}
+
+/// The `special` tokens of a text, and between them the tokens that `encode` returns.
+fn encode_between(
+    text: &str,
+    special: &[TokenSpan],
+    encode: impl Fn(&str) -> Result<Vec<u32>, DataError>,
+) -> Result<Vec<u32>, DataError> {
+    let (mut tokens, mut from) = (Vec::new(), 0);
+    for (token, span) in special {
+        tokens.extend(encode(&text[from..span.start])?.into_iter().chain([*token]));
+        from = span.end;
+    }
+    tokens.extend(encode(&text[from..])?);
+    Ok(tokens)
+}
+
+fn failed(error: tokenizers::Error) -> DataError {
+    DataError::Tokenizer { path: "tokenizer.json".into(), reason: error.to_string() }
+}
+
+/// White space of all kinds, several scripts, combining and four-byte characters.
+const PROBE: &str =
+    "A  b\tc\n\nd \u{e9}e\u{301} \u{65e5}\u{672c} \u{1f600}\u{200d} it's 12,345.\r\n ";
+/// One token per byte, and the end of text.
+pub(crate) const MIN_VOCAB: usize = 257;
+/// The most tokens a vocabulary may have.
+pub(crate) const MAX_VOCAB: usize = 1 << 24;
+const MAX_NEW_TOKENS: usize = 64;
+const MAX_BOS_TOKENS: usize = 8;
+const MAX_FILE_BYTES: u64 = 256 << 20;
+
+/// Why a `tokenizer.json` cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unusable {
+    #[error("not a tokenizer.json: {0}")]
+    Parse(tokenizers::Error),
+    #[error("is {0}; only byte-level BPE is supported (as in GPT-2, Llama 3 and Qwen)")]
+    Model(&'static str),
+    #[error("has dropout, so tokenization is not deterministic; set it to null")]
+    Dropout,
+    #[error("has a Precompiled normalizer; a byte-level BPE is needed")]
+    Precompiled,
+    #[error("its post_processor adds unknown tokens, or too many; set it to null")]
+    PostProcessor,
+    #[error("token {0}: at most {MAX_VOCAB} are supported")]
+    TooLarge(u32),
+    #[error(
+        "does not round-trip every text: it changes letters or spaces (see its normalizer and \
+         add_prefix_space), or lacks bytes; a byte-level BPE is needed"
+    )]
+    Lossy,
+    #[error("has no token {0:?} (--end-token)")]
+    NoSuchToken(String),
+    #[error(
+        "has no known end-of-document token; name one with data prepare --end-token TEXT, or as \
+         eos_token in a tokenizer_config.json next to the file. Its special tokens: {0:?}"
+    )]
+    NoEndToken(Vec<String>),
+    #[error("{0} next to it is not valid JSON: {1}; restore it")]
+    Settings(&'static str, serde_json::Error),
+}
+
+/// Checks that the model's type is byte-level BPE.
+fn check_model(model: &ModelWrapper) -> Result<(), Unusable> {
+    let other = match model {
+        ModelWrapper::BPE(bpe) if bpe.dropout.is_some_and(|p| p != 0.0) => {
+            return Err(Unusable::Dropout);
+        }
+        ModelWrapper::BPE(bpe) if bpe.byte_fallback => {
+            "SentencePiece BPE (as in Llama 2 and Gemma)"
+        }
+        ModelWrapper::BPE(_) => return Ok(()),
+        ModelWrapper::WordPiece(_) => "WordPiece (as in BERT)",
+        ModelWrapper::WordLevel(_) => "WordLevel",
+        ModelWrapper::Unigram(_) => "Unigram (as in T5)",
+    };
+    Err(Unusable::Model(other))
+}
+
+/// Whether a normalizer only chooses between equal forms of Unicode.
+fn is_unicode_form(normalizer: &NormalizerWrapper) -> bool {
+    match normalizer {
+        NormalizerWrapper::NFC(_)
+        | NormalizerWrapper::NFD(_)
+        | NormalizerWrapper::NFKC(_)
+        | NormalizerWrapper::NFKD(_) => true,
+        NormalizerWrapper::Sequence(all) => all.as_ref().iter().all(is_unicode_form),
+        _ => false,
+    }
+}
+
+/// Rejects files that would make the crate panic: those with the tables of a `Precompiled`
+/// normalizer, which no byte-level tokenizer has.
+fn check_json(whole: &Value) -> Result<(), Unusable> {
+    let mut parts = vec![&whole["normalizer"]];
+    while let Some(part) = parts.pop() {
+        if part["type"] == "Precompiled" || part.get("precompiled_charsmap").is_some() {
+            return Err(Unusable::Precompiled);
+        }
+        parts.extend(part["normalizers"].as_array().into_iter().flatten());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn from_json(json: &[u8]) -> Result<Tokenizer, DataError> {
+        Tokenizer::from_json(Path::new("t.json"), json.to_vec())
+    }
+
+    /// The crate's decoders panic on unexpected values.
+    #[test]
+    fn damage_is_an_error_wherever_it_is() {
+        let text = ["some words, ".repeat(9)];
+        let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
+        let json = trained.json();
+        let find = |what: &[u8]| json.windows(what.len()).position(|w| w == what).unwrap();
+        let decoder = find(b"\"decoder\"");
+        for at in (0..600).chain(decoder..decoder + 300) {
+            let mut bad = json.to_vec();
+            bad[at] ^= 1;
+            // The damaged file may still be a valid tokenizer.
+            if let Err(error) = from_json(&bad) {
+                assert!(error.to_string().contains("t.json"), "{at}: {error}");
+            }
+            assert!(from_json(&json[..at]).is_err(), "{at}");
+        }
+    }
+
+    #[test]
+    fn tables_that_the_crate_believes_are_rejected() {
+        let text = ["some words, ".repeat(9)];
+        let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
+        let mut whole: Value = serde_json::from_slice(trained.json()).unwrap();
+        let table = serde_json::json!({ "type": "Precompiled", "precompiled_charsmap": "AAAA" });
+        for normalizer in
+            [table.clone(), serde_json::json!({ "type": "Sequence", "normalizers": [table] })]
+        {
+            whole["normalizer"] = normalizer;
+            let error = from_json(&serde_json::to_vec(&whole).unwrap()).unwrap_err().to_string();
+            assert!(error.contains("Precompiled"), "{error}");
+        }
+    }
+}

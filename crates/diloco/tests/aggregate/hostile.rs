@@ -1,0 +1,150 @@
+//! Malicious updates: the result is an error that names the peer, or a finite aggregate, never NaN.
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::aggregate::{Error, Rule};
+use neuroshard_diloco::codec;
+use neuroshard_diloco::codec::{BLOCK, CHUNK, Codes, Layout, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT};
+use proptest::prelude::*;
+
+use super::updates::{Case, Vector, aggregate, all_cases, dense, honest, inputs};
+
+fn one_chunk(push: impl FnOnce(&mut Codes)) -> Vector {
+    let mut codes = Codes::default();
+    push(&mut codes);
+    Vector::of_blocks(vec![codes])
+}
+
+/// All peers send the same unusual update. No rule may divide by zero.
+#[test]
+fn crowds_of_one_kind_are_aggregated() {
+    let elements = 70;
+    let layout = Layout::new([("a", elements)]);
+    let kinds: [(&str, Vector); 6] = [
+        (
+            "zeros",
+            one_chunk(|c| {
+                c.push_dense(MAX_EXPONENT, vec![0; elements]);
+            }),
+        ),
+        ("silence", one_chunk(|c| c.push_sparse(elements, 5, []))),
+        (
+            "duplicates",
+            one_chunk(|c| {
+                c.push_dense(3, 0..elements as i32);
+            }),
+        ),
+        ("one element", one_chunk(|c| c.push_sparse(elements, 0, [(69, -1)]))),
+        (
+            "the largest",
+            one_chunk(|c| {
+                c.push_dense(MAX_EXPONENT, vec![MAX_CODE; elements]);
+            }),
+        ),
+        (
+            "the smallest",
+            one_chunk(|c| {
+                c.push_dense(MIN_EXPONENT, vec![-1; elements]);
+            }),
+        ),
+    ];
+    for (name, vector) in kinds {
+        let crowd = vec![vector.clone(); 9];
+        let values = vector.values(&layout);
+        for case in all_cases(2) {
+            for (x, v) in aggregate(&case, &layout, &crowd).0.iter().zip(&values) {
+                assert!((f64::from(*x) - v).abs() <= 1e-6 * v.abs(), "{name} {case:?}: {x} {v}");
+            }
+        }
+    }
+}
+
+#[test]
+fn what_cannot_be_decoded_is_named_and_the_first_of_several() {
+    let layout = Layout::new([("a", 3 * BLOCK)]);
+    let sparse = Vector::of_blocks(
+        (0..3)
+            .map(|_| {
+                let mut codes = Codes::default();
+                (0..BLOCK / CHUNK).for_each(|_| codes.push_sparse(CHUNK, 0, [(7, 1)]));
+                codes
+            })
+            .collect(),
+    );
+    let mut vectors = vec![sparse; 7];
+    vectors[5].broken = Some(0);
+    vectors[3].broken = Some(2);
+    let mut shuffled = inputs(&vectors);
+    shuffled.reverse();
+    for rule in [Rule::GeometricMedian, Rule::Median] {
+        let error = Case::new(rule, 2).try_run(&layout, &shuffled).expect_err("broken");
+        let source = codec::Error::Truncated { bytes: 2, place: "a test" };
+        assert_eq!(error, Error::Update { peer: PeerId::from_index(3), source });
+    }
+}
+
+#[test]
+fn updates_of_another_shape_are_named() {
+    let layout = Layout::new([("a", CHUNK + 10)]);
+    let mut vectors = dense(&layout, &honest(&layout, 5, 9));
+    for (lengths, what) in [
+        (&[CHUNK, 9][..], "short"),
+        (&[CHUNK, 11], "long"),
+        (&[CHUNK], "a chunk less"),
+        (&[CHUNK, 10, 1], "a chunk more"),
+        (&[10, CHUNK], "in another order"),
+    ] {
+        vectors[2] = one_chunk(|c| lengths.iter().for_each(|&n| c.push_sparse(n, 0, [])));
+        let error = Case::new(Rule::default(), 1).try_run(&layout, &inputs(&vectors));
+        let expected = Error::Shape { peer: PeerId::from_index(2), block: 0 };
+        assert_eq!(error, Err(expected), "{what}");
+    }
+}
+
+#[test]
+fn a_peer_counts_once_and_too_few_are_too_few() {
+    let layout = Layout::new([("a", 10)]);
+    let vectors = dense(&layout, &honest(&layout, 5, 9));
+    let mut inputs = inputs(&vectors);
+    let case = Case::new(Rule::default(), 2);
+    assert_eq!(case.try_run(&layout, &[]), Err(Error::NoUpdates));
+    let error = Error::NoQuorum { total: 4, byzantine: 2 };
+    assert_eq!(case.try_run(&layout, &inputs[..4]), Err(error));
+    inputs[4].peer = inputs[1].peer;
+    let error = Error::Duplicate { peer: PeerId::from_index(1) };
+    assert_eq!(case.try_run(&layout, &inputs), Err(error));
+}
+
+fn update() -> impl Strategy<Value = Vector> {
+    let code = prop_oneof![Just(0), Just(MAX_CODE), Just(-MAX_CODE), -3..=3i32];
+    let exponent = prop_oneof![Just(MIN_EXPONENT), Just(MAX_EXPONENT), MIN_EXPONENT..=MAX_EXPONENT];
+    let dense =
+        (exponent.clone(), prop::collection::vec(code.clone(), 12)).prop_map(|(e, codes)| {
+            one_chunk(|c| {
+                c.push_dense(e, codes);
+            })
+        });
+    let sparse = (exponent, prop::collection::btree_map(0u16..12, code, 0..5))
+        .prop_map(|(e, map)| one_chunk(|c| c.push_sparse(12, e, map)));
+    prop_oneof![dense, sparse]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(60))]
+    /// For any updates the result is a finite aggregate (checked in `try_run`) or an overflow.
+    #[test]
+    fn nothing_makes_a_nan(vectors in prop::collection::vec(update(), 1..10)) {
+        let layout = Layout::new([("a", 12)]);
+        for case in (0..=(vectors.len() as u64 - 1) / 2).flat_map(all_cases) {
+            match case.try_run(&layout, &inputs(&vectors)) {
+                Ok((_, stats)) => {
+                    for update in &stats.peers {
+                        prop_assert!(update.weight.unwrap_or(0.0).is_finite());
+                        prop_assert!(update.norm.is_finite() && update.distance.is_finite());
+                    }
+                }
+                Err(Error::Overflow { .. }) => {}
+                Err(other) => prop_assert!(false, "{case:?}: {other}"),
+            }
+        }
+    }
+}

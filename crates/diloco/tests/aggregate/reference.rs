@@ -1,0 +1,291 @@
+//! Compares the rules with plain f64 code on whole vectors.
+
+use neuroshard_diloco::aggregate::{AggregationStats, Clip, Mix, Rule};
+use neuroshard_diloco::codec::{CHUNK, Layout};
+
+use super::updates::{
+    Case, Vector, aggregate, all_cases, dense, distance, honest, mean, weighted, wide,
+};
+
+pub type Vectors = Vec<Vec<f64>>;
+
+fn norm(v: &[f64]) -> f64 {
+    v.iter().map(|x| x * x).sum::<f64>().sqrt()
+}
+
+fn lower_median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    sorted[(sorted.len() - 1) / 2]
+}
+
+fn median(values: &[f64]) -> f64 {
+    (lower_median(values) - lower_median(&scaled(values, -1.0))) / 2.0
+}
+
+fn filtered_mean(vectors: &Vectors, f: usize) -> Vec<f64> {
+    let dot = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
+    let cosines = |a: &Vec<f64>| vectors.iter().map(|b| dot(a, b) / norm(a) / norm(b)).collect();
+    let agreements: Vec<f64> =
+        vectors.iter().map(cosines).map(|c: Vec<f64>| lower_median(&c)).collect();
+    let (typical, elements) = (lower_median(&agreements), vectors[0].len());
+    let tolerance = typical.max(2.0 / (elements as f64).sqrt()) * (1.0 - typical) / 2.0;
+    let kept = |agreement: &f64| (2.0 - (typical - agreement) / tolerance).clamp(0.0, 1.0);
+    let kept: Vec<f64> = agreements.iter().map(kept).collect();
+    let total = kept.iter().sum::<f64>().max((vectors.len() - f) as f64);
+    let at = |k: usize| vectors.iter().zip(&kept).map(|(v, kept)| v[k] * kept).sum::<f64>() / total;
+    (0..elements).map(at).collect()
+}
+
+/// Scales all vectors as `clip` says.
+fn clipped(vectors: &Vectors, clip: Clip, f: usize) -> Vectors {
+    let mut norms: Vec<f64> = vectors.iter().map(|v| norm(v)).collect();
+    norms.sort_by(f64::total_cmp);
+    let n = norms.len();
+    let factor = |norm: f64| match clip {
+        Clip::None => 1.0,
+        Clip::Median => (median(&norms) / norm).min(1.0),
+        Clip::Adaptive => (norms[n - 1 - 2 * f * (n - f) / n] / norm).min(1.0),
+        Clip::Equal => median(&norms) / norm,
+    };
+    vectors.iter().map(|v| scaled(v, factor(norm(v)))).collect()
+}
+
+fn scaled(vector: &[f64], factor: f64) -> Vec<f64> {
+    vector.iter().map(|x| x * factor).collect()
+}
+
+/// Caps every chunk of the `clipped` vectors; `typical` is the median norm before clipping.
+fn capped(clipped: &Vectors, typical: f64) -> Vectors {
+    let (mut capped, elements) = (clipped.clone(), clipped[0].len());
+    for start in (0..elements).step_by(CHUNK) {
+        let chunk = start..elements.min(start + CHUNK);
+        let norms: Vec<f64> = clipped.iter().map(|v| norm(&v[chunk.clone()])).collect();
+        let share = typical * (chunk.len() as f64 / elements as f64).sqrt();
+        let limit = 2.0 * median(&norms).max(share);
+        for (v, norm) in capped.iter_mut().zip(norms) {
+            v[chunk.clone()].iter_mut().for_each(|x| *x *= (limit / norm).min(1.0));
+        }
+    }
+    capped
+}
+
+fn nearest<'a>(vectors: &'a Vectors, to: &[f64], count: usize) -> Vec<&'a Vec<f64>> {
+    let mut order: Vec<&Vec<f64>> = vectors.iter().collect();
+    order.sort_by(|a, b| distance(a, to).total_cmp(&distance(b, to)));
+    order.truncate(count);
+    order
+}
+
+fn mixed(vectors: &Vectors, f: usize) -> Vectors {
+    vectors.iter().map(|v| mean(&nearest(vectors, v, vectors.len() - f))).collect()
+}
+
+fn krum(vectors: &Vectors, f: usize, chosen: usize) -> Vec<f64> {
+    let score = |v: &Vec<f64>| {
+        let near = nearest(vectors, v, vectors.len() - f);
+        near.iter().map(|o| distance(o, v).powi(2)).sum::<f64>()
+    };
+    let mut order: Vec<&Vec<f64>> = vectors.iter().collect();
+    order.sort_by(|a, b| score(a).total_cmp(&score(b)));
+    mean(&order[..chosen])
+}
+
+/// Starts from the mean and iterates until it converges.
+fn geometric_median(vectors: &Vectors) -> Vec<f64> {
+    let mut y = mean(&vectors.iter().collect::<Vec<_>>());
+    for _ in 0..500 {
+        let w: Vec<f64> = vectors.iter().map(|v| 1.0 / distance(v, &y).max(1e-9)).collect();
+        let total: f64 = w.iter().sum();
+        let at = |k: usize| vectors.iter().zip(&w).map(|(v, w)| v[k] * w).sum::<f64>() / total;
+        y = (0..y.len()).map(at).collect();
+    }
+    y
+}
+
+/// Starts from the mean of the n - f vectors nearest to the medoid.
+fn centered_clipping(vectors: &Vectors, f: usize) -> Vec<f64> {
+    let spread = |v: &Vec<f64>| vectors.iter().map(|x| distance(x, v)).sum::<f64>();
+    let medoid = vectors.iter().min_by(|a, b| spread(a).total_cmp(&spread(b))).expect("vectors");
+    let mut v = mean(&nearest(vectors, medoid, vectors.len() - f));
+    for _ in 0..64 {
+        let far: Vec<f64> = vectors.iter().map(|x| distance(x, &v)).collect();
+        let tau = lower_median(&far).max(1e-300);
+        let at = |k: usize| {
+            let pull = |(x, d): (&Vec<f64>, &f64)| (x[k] - v[k]) * (tau / d).min(1.0);
+            v[k] + vectors.iter().zip(&far).map(pull).sum::<f64>() / vectors.len() as f64
+        };
+        v = (0..v.len()).map(at).collect();
+    }
+    v
+}
+
+fn by_coordinate(vectors: &Vectors, rule: impl Fn(&mut Vec<f64>) -> f64) -> Vec<f64> {
+    let at = |k: usize| {
+        let mut column: Vec<f64> = vectors.iter().map(|v| v[k]).collect();
+        column.sort_by(f64::total_cmp);
+        rule(&mut column)
+    };
+    (0..vectors[0].len()).map(at).collect()
+}
+
+/// The aggregate of one tensor in which no chunk is capped, and how near the rule must come to it.
+pub fn expected(case: &Case, values: &Vectors) -> (Vec<f64>, f64) {
+    let f = case.f as usize;
+    let clipped = clipped(values, case.clip, f);
+    let mixed = if case.mix == Mix::Nearest { mixed(&clipped, f) } else { clipped };
+    let n = mixed.len();
+    let middle = |c: &mut Vec<f64>| (c[(n - 1) / 2] + c[n / 2]) / 2.0;
+    let trimmed = |c: &mut Vec<f64>| c[f..n - f].iter().sum::<f64>() / (n - 2 * f) as f64;
+    match case.rule {
+        Rule::Mean => (mean(&mixed.iter().collect::<Vec<_>>()), 1e-7),
+        Rule::FilteredMean => (filtered_mean(&mixed, f), 1e-7),
+        Rule::Median => (by_coordinate(&mixed, middle), 1e-7),
+        Rule::TrimmedMean => (by_coordinate(&mixed, trimmed), 1e-7),
+        Rule::Krum => (krum(&mixed, f, 1), 1e-7),
+        Rule::MultiKrum => (krum(&mixed, f, n - f), 1e-7),
+        Rule::GeometricMedian => (geometric_median(&mixed), 1e-5),
+        Rule::CenteredClipping => (centered_clipping(&mixed, f), 1e-7),
+    }
+}
+
+/// The updates of most tests: eleven honest ones, and two that are longer and have another
+/// direction.
+fn updates(layout: &Layout) -> Vectors {
+    let mut values = honest(layout, 13, 70);
+    values[4].iter_mut().for_each(|x| *x *= -3.0);
+    values[9].iter_mut().for_each(|x| *x = 5.0 * *x + 2.0);
+    values
+}
+
+#[track_caller]
+fn assert_near(found: &[f32], expected: &[f64], tolerance: f64) {
+    let error = distance(&wide(found), expected) / norm(expected);
+    assert!(error < tolerance, "relative error {error}");
+}
+
+#[test]
+fn every_rule_is_the_rule_it_is_named_after_in_each_tensor() {
+    let layout = Layout::new([("a", 300), ("b", 31)]);
+    let mut values = updates(&layout);
+    // An outlier in one tensor only.
+    values[0][300..].iter_mut().for_each(|x| *x *= -1.5);
+    let vectors = dense(&layout, &values);
+    for case in all_cases(3) {
+        let (out, _) = aggregate(&case, &layout, &vectors);
+        for tensor in layout.tensors() {
+            let part = |v: &Vector| v.values(&layout)[tensor.range.clone()].to_vec();
+            let (expected, tolerance) = expected(&case, &vectors.iter().map(part).collect());
+            let error = distance(&wide(&out[tensor.range.clone()]), &expected) / norm(&expected);
+            assert!(error < tolerance, "{case:?} {}: relative error {error}", tensor.name);
+        }
+    }
+}
+
+/// Coefficients come from the clipped updates, and are applied to the capped ones.
+#[test]
+fn caps_follow_their_formula() {
+    let layout = Layout::new([("a", 8 * CHUNK + 50)]);
+    let mut values = honest(&layout, 5, 3);
+    values.iter_mut().for_each(|v| v[CHUNK..2 * CHUNK].iter_mut().for_each(|x| *x *= 0.01));
+    values.iter_mut().for_each(|v| v[..CHUNK].iter_mut().for_each(|x| *x *= 1.5));
+    for (attacker, chunk) in [(1, 0..CHUNK), (1, 8 * CHUNK..8 * CHUNK + 50), (3, CHUNK..2 * CHUNK)]
+    {
+        values[attacker][chunk].iter_mut().for_each(|x| *x = 5.0 * x.signum());
+    }
+    let vectors = dense(&layout, &values);
+    let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
+    let typical = median(&values.iter().map(|v| norm(v)).collect::<Vec<_>>());
+    let capped = capped(&clipped(&values, Clip::Equal, 2), typical);
+    for rule in [Rule::FilteredMean, Rule::GeometricMedian, Rule::Median] {
+        let case = Case { mix: Mix::None, ..Case::new(rule, 2) };
+        let (out, stats) = aggregate(&case, &layout, &vectors);
+        assert_eq!(stats.peers.iter().map(|update| update.capped_chunks).sum::<u64>(), 2);
+        let mut expected = by_coordinate(&capped, |column| column[2]);
+        if rule != Rule::Median {
+            let weight = |i: usize| stats.peers[i].weight.expect("a sum") / stats.peers[i].clip;
+            let at = |k: usize| (0..5).map(|i| weight(i) * capped[i][k]).sum();
+            expected = (0..out.len()).map(at).collect();
+        }
+        assert_near(&out, &expected, 1e-7);
+    }
+}
+
+#[test]
+fn statistics_are_those_of_the_updates_and_the_aggregate() {
+    let layout = Layout::new([("a", 700), ("b", 31)]);
+    let vectors = dense(&layout, &updates(&layout));
+    for case in all_cases(3) {
+        let (out, stats) = aggregate(&case, &layout, &vectors);
+        let AggregationStats { peers, elements, support, .. } = stats;
+        assert!(peers.is_sorted_by(|a, b| a.peer < b.peer) && elements == 731);
+        assert_eq!(support.map(|s| s.counted), case.rule.is_coordinate_wise().then_some(731));
+        for (update, vector) in peers.iter().zip(&vectors) {
+            let values = vector.values(&layout);
+            assert!((update.norm / norm(&values) - 1.0).abs() < 1e-12);
+            let error = (update.distance - distance(&values, &wide(&out))).abs();
+            assert!(error < 1e-5 * norm(&values), "{case:?}: {error}");
+        }
+    }
+}
+
+#[test]
+fn without_byzantine_weight_every_rule_is_the_weighted_mean() {
+    let layout = Layout::new([("a", 400)]);
+    let vectors = dense(&layout, &updates(&layout));
+    let weights: Vec<u64> = (1..=13).collect();
+    let term = |(v, w): (&Vector, &u64)| scaled(&v.values(&layout), *w as f64 / 7.0);
+    let terms: Vectors = vectors.iter().zip(&weights).map(term).collect();
+    for case in all_cases(0) {
+        let (out, _) = case.run(&layout, &weighted(&vectors, &weights));
+        assert_near(&out, &mean(&terms.iter().collect::<Vec<_>>()), 1e-7);
+    }
+}
+
+/// The examples of byzfl's own tests (LPD-EPFL/byzfl at 69bd1ac), and a triangle's Fermat point.
+#[test]
+fn published_values() {
+    let run = |rule, values: &[[f64; 3]]| {
+        let layout = Layout::new([("a", 3)]);
+        let values: Vectors = values.iter().map(|v| v.to_vec()).collect();
+        aggregate(&Case::bare(rule, 1), &layout, &dense(&layout, &values)).0
+    };
+    let byzfl = [[1.0, 2.0, 3.0], [4.0, 5.0, 6.0], [7.0, 8.0, 9.0]];
+    assert_eq!(run(Rule::Krum, &byzfl), [1.0, 2.0, 3.0]);
+    assert_eq!(run(Rule::MultiKrum, &byzfl), [2.5, 3.5, 4.5]);
+    let triangle = [[0.0, 0.0, 0.0], [1000.0, 0.0, 0.0], [500.0, 866.0, 0.0]];
+    assert_near(&run(Rule::GeometricMedian, &triangle), &[500.0, 288.675, 0.0], 1e-4);
+}
+
+/// Vectors of 2^30 units with distances of one unit. A Gram matrix in f64 cannot distinguish them.
+#[test]
+fn krum_sees_what_an_inexact_gram_matrix_cannot() {
+    let elements = 4096;
+    let layout = Layout::new([("a", elements)]);
+    let base: Vec<f64> = super::updates::noise(3, elements)
+        .iter()
+        .map(|x| (x * 8_388_000.0).round() + if *x > 0.0 { 1.0 } else { -1.0 })
+        .collect();
+    // Each vector differs from the base in this many elements, by one unit. The third one is the
+    // nearest to the others.
+    let moved = |count: usize, first: usize| {
+        let mut v = base.clone();
+        (first..first + count).for_each(|k| v[k] += 1.0);
+        v
+    };
+    let values: Vectors =
+        vec![moved(9, 0), moved(7, 100), moved(1, 200), moved(8, 300), moved(12, 400)];
+    let config = Case::bare(Rule::Krum, 1);
+    let (out, _) = aggregate(&config, &layout, &dense(&layout, &values));
+    assert_eq!(wide(&out), values[2]);
+    // The squared distance from the third vector is the number of elements that differ.
+    let found = [10.0, 8.0, 0.0, 9.0, 13.0];
+    // The distances that f64 inner products would give.
+    let dot = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
+    let naive = |v: &Vec<f64>| {
+        let other = &values[2];
+        dot(v, v) + dot(other, other) - 2.0 * dot(v, other)
+    };
+    let worst = [0, 1, 3, 4].map(|i| (naive(&values[i]) - found[i]).abs() / found[i]);
+    assert!(worst.iter().any(|e| *e > 1.0), "{worst:?}");
+}

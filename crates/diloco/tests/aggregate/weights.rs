@@ -1,0 +1,177 @@
+//! Updates of unequal weight: an update of weight w must count like w equal updates of weight 1.
+
+use neuroshard_diloco::aggregate::{Clip, Input, Rule};
+use neuroshard_diloco::codec::{CHUNK, Layout};
+use proptest::prelude::*;
+
+use super::reference::{Vectors, expected};
+use super::updates::{
+    Case, Vector, aggregate, all_cases, dense, distance, honest, inputs, mean, weighted, wide,
+};
+
+/// Repeats each vector by its weight.
+fn copies<T: Clone>(of: &[T], weights: &[u64]) -> Vec<T> {
+    let copies = |(one, &weight): (&T, &u64)| vec![one.clone(); weight as usize];
+    of.iter().zip(weights).flat_map(copies).collect()
+}
+
+/// The largest difference, relative to the largest element.
+fn difference(a: &[f32], b: &[f32]) -> f64 {
+    let largest = a.iter().fold(0.0f32, |largest, x| largest.max(x.abs()));
+    let apart = a.iter().zip(b).fold(0.0f32, |most, (a, b)| most.max((a - b).abs()));
+    f64::from(apart) / f64::from(largest)
+}
+
+const WEIGHTS: [u64; 9] = [3, 1, 4, 2, 5, 1, 3, 2, 4];
+
+#[test]
+fn every_rule_agrees_with_f64_on_copies() {
+    let layout = Layout::new([("a", 100)]);
+    let mut values = honest(&layout, 9, 70);
+    values[1].iter_mut().for_each(|x| *x *= -3.0);
+    values[6].iter_mut().for_each(|x| *x = 5.0 * *x + 2.0);
+    let vectors = dense(&layout, &values);
+    let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
+    let values = copies(&values, &WEIGHTS);
+    for config in all_cases(8).iter().filter(|config| config.clip != Clip::Adaptive) {
+        let (expected, tolerance) = expected(config, &values);
+        // Weiszfeld's iteration converges slowly next to a heavy point, and stops after 64 steps.
+        let tolerance = if config.rule == Rule::GeometricMedian { 1e-3 } else { tolerance };
+        let (out, stats) = config.run(&layout, &weighted(&vectors, &WEIGHTS));
+        let error = distance(&wide(&out), &expected);
+        let error = error / distance(&expected, &vec![0.0; expected.len()]);
+        assert!(error < tolerance, "{config:?}: relative error {error}");
+        assert_eq!(stats.peers[2].share, 4.0 / 25.0);
+    }
+}
+
+/// With clipping, and with sparse updates, against the same rule on copies.
+#[test]
+fn a_weight_is_a_number_of_copies() {
+    let layout = Layout::new([("a", CHUNK + 7)]);
+    let values = honest(&layout, 9, 40);
+    let sparse = |(i, v): (usize, &Vec<f64>)| match i % 3 {
+        0 => Vector::dense(&layout, v, 0),
+        1 => Vector::top_k(&layout, v, 2000),
+        _ => Vector::top_k(&layout, v, 3000),
+    };
+    let sparse: Vec<Vector> = values.iter().enumerate().map(sparse).collect();
+    for config in all_cases(8) {
+        let vectors = &sparse;
+        let (a, stats) = config.run(&layout, &weighted(vectors, &WEIGHTS));
+        let (b, of_copies) = config.run(&layout, &inputs(&copies(vectors, &WEIGHTS)));
+        assert!(difference(&a, &b) < 1e-5, "{config:?}: {}", difference(&a, &b));
+        assert_eq!(stats.support, of_copies.support, "{config:?}");
+    }
+}
+
+#[test]
+fn only_proportions_count_and_equal_weights_are_none() {
+    let layout = Layout::new([("a", 200)]);
+    let vectors = dense(&layout, &honest(&layout, 9, 3));
+    for config in all_cases(2) {
+        let (plain, _) = config.run(&layout, &inputs(&vectors));
+        for weight in [7, 1 << 32, u64::MAX / 2] {
+            let config = Case { f: 2 * weight, ..config };
+            let (same, _) = config.run(&layout, &weighted(&vectors, &[weight; 9]));
+            assert!(plain == same, "{config:?} {weight}");
+        }
+    }
+    for config in all_cases(8) {
+        let (plain, _) = config.run(&layout, &weighted(&vectors, &WEIGHTS));
+        let larger = WEIGHTS.map(|weight| weight * 123_456_789);
+        let mut larger = weighted(&vectors, &larger);
+        larger.reverse();
+        let config = Case { f: 8 * 123_456_789, ..config };
+        assert!(plain == config.run(&layout, &larger).0, "{config:?}");
+    }
+}
+
+/// Many Sybil identities with less than a third of the weight cannot control the model.
+#[test]
+fn a_crowd_of_small_attackers_weighs_little() {
+    let layout = Layout::new([("a", 60)]);
+    let values = honest(&layout, 5, 400);
+    let centre = mean(&values.iter().collect::<Vec<_>>());
+    let spread = values.iter().map(|v| distance(v, &centre)).fold(0.0, f64::max);
+    let attack: Vec<f64> = centre.iter().map(|x| -3.0 * x).collect();
+    let mut vectors = dense(&layout, &values);
+    vectors.extend((0..40).map(|i| Vector::dense(&layout, &attack, i % 3)));
+    let mut weights = vec![1000; 5];
+    weights.extend([50; 40]);
+    for config in all_cases(2333).iter().filter(|config| config.rule != Rule::Mean) {
+        let found = |f, inputs: &[Input<'_>]| {
+            distance(&wide(&Case { f, ..*config }.run(&layout, inputs).0), &centre)
+        };
+        let reach = 3.0 * spread;
+        let with = found(config.f, &weighted(&vectors, &weights));
+        assert!(with < reach, "{config:?}: {with} of {reach}");
+        // The control: with equal weights, the attackers would win.
+        let without = found(14, &inputs(&vectors));
+        assert!(without > distance(&centre, &vec![0.0; 60]), "{config:?}: {without}");
+    }
+}
+
+/// Stakes in atoms can exceed the integers of f64. A majority by one atom must still hold.
+#[test]
+fn huge_weights_with_a_narrow_majority() {
+    let layout = Layout::new([("a", 20)]);
+    let mut values = honest(&layout, 3, 9);
+    values[2].iter_mut().for_each(|x| *x *= -1e20);
+    let (vectors, half) = (dense(&layout, &values), 1u64 << 62);
+    let inputs = weighted(&vectors, &[half + 1, half, 2 * half]);
+    for case in all_cases(2 * half).iter().filter(|case| case.clip != Clip::None) {
+        assert!(case.run(&layout, &inputs).0.iter().all(|x| x.abs() < 4.0), "{case:?}");
+    }
+}
+
+#[test]
+fn an_update_without_weight_is_left_out() {
+    let layout = Layout::new([("a", 20)]);
+    let mut vectors = dense(&layout, &honest(&layout, 5, 9));
+    let (four, _) = aggregate(&Case::new(Rule::default(), 1), &layout, &vectors[..4]);
+    vectors[4].broken = Some(0);
+    let (out, stats) =
+        Case::new(Rule::default(), 2).run(&layout, &weighted(&vectors, &[2, 2, 2, 2, 0]));
+    assert_eq!((out, stats.peers.len()), (four, 4));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+    /// A member that divides its weight among several identities changes nothing but roundings.
+    #[test]
+    fn split_identities_change_nothing(
+        weights in prop::collection::vec(1u64..50, 4..8),
+        who in 0usize..4,
+        parts in prop::collection::vec(1u64..20, 2..5),
+        seed in 0u64..1000,
+    ) {
+        let layout = Layout::new([("a", 40)]);
+        let mut values = honest(&layout, weights.len(), seed);
+        values[who].iter_mut().for_each(|x| *x *= -2.0);
+        // No two groups have the same weight. If mixing makes two points of them, Krum's scores
+        // would be equal.
+        let untied = |(i, weight): (usize, &u64)| 256 * weight + (2 << i);
+        let weights: Vec<u64> = weights.iter().enumerate().map(untied).collect();
+        let mut parts: Vec<u64> = parts.iter().map(|part| 256 * part).collect();
+        parts[0] += 2 << who;
+        // The weight 1 keeps the unit of both the same.
+        let (mut whole, mut split) = (weights.clone(), weights);
+        whole[who] = parts.iter().sum();
+        whole.push(1);
+        split[who] = parts[0];
+        split.push(1);
+        values.push(honest(&layout, 1, seed + 77).remove(0));
+        let vectors = dense(&layout, &values);
+        let mut more = vectors.clone();
+        for part in &parts[1..] {
+            split.push(*part);
+            more.push(vectors[who].clone());
+        }
+        for config in all_cases(whole.iter().sum::<u64>() / 3) {
+            let (a, _) = config.run(&layout, &weighted(&vectors, &whole));
+            let (b, _) = config.run(&layout, &weighted(&more, &split));
+            prop_assert!(difference(&a, &b) < 1e-5, "{:?}: {}", config, difference(&a, &b));
+        }
+    }
+}

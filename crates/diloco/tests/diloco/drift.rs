@@ -1,0 +1,199 @@
+//! The drift limit: the monitors' votes, and the scale that the ledger makes of them.
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::rng::{Address, Purpose, fill_normal};
+use neuroshard_diloco::aggregate::{
+    Aggregator, Config, DriftMonitor, DriftSampler, Input, RoundLimits, Rule,
+};
+use neuroshard_diloco::codec::{self, CodecKind, Layout, Update, UpdateId, UpdateReader};
+use neuroshard_protocol::participant::UpdateKey;
+use neuroshard_protocol::{Payload, RefusalReason, UpdateScale, Window};
+
+use crate::federation::{ALL, Federation, GENESIS, Statement, hash, key, rules};
+
+/// A member's `Held` with the same vote for the updates of all `authors`.
+fn vote(f: &Federation, member: usize, authors: &[usize], scale: u8) -> Statement {
+    let mut held = f.held(member);
+    let Payload::Held { scales, .. } = &mut held.1 else { unreachable!() };
+    scales.extend(authors.iter().map(|m| (f.ledger.pending()[&f.id(*m)].id, UpdateScale(scale))));
+    scales.sort();
+    held
+}
+
+fn agreed(f: &Federation, author: usize) -> u8 {
+    f.ledger.closed(f.open() - 1).unwrap().update_from(&f.id(author)).unwrap().scale.0
+}
+
+#[test]
+fn a_coalition_cannot_move_a_scale_beyond_the_honest_votes() {
+    // Member 0 is Byzantine, and one honest member is too slow to vote. With three members f is 0.
+    for (members, lie, expected) in [(4, 0, 100), (4, 255, 120), (3, 0, 255)] {
+        let mut f = Federation::new(&rules(members));
+        f.each(&ALL[..members], Federation::receipt);
+        f.each(&[0, 1, 2], |f, m| vote(f, m, &[1], [lie, 100, 120][m]));
+        assert_eq!((agreed(&f, 1), agreed(&f, 2)), (expected, 255));
+    }
+}
+
+#[test]
+fn votes_are_about_the_statements_own_receipts() {
+    let mut f = Federation::new(&rules(4));
+    f.each(&ALL, Federation::receipt);
+    assert_eq!(f.examine(&vote(&f, 0, &[1, 1], 0)), Err(RefusalReason::ReceiptList));
+    let mut held = vote(&f, 0, &ALL, 0);
+    let Payload::Held { receipts, .. } = &mut held.1 else { unreachable!() };
+    receipts.pop();
+    assert_eq!(f.examine(&held), Err(RefusalReason::UnknownReceipt));
+}
+
+/// A federation of four in which member 3 may drift, and all nodes vote like one monitor.
+struct Watched {
+    f: Federation,
+    monitor: DriftMonitor,
+    kind: CodecKind,
+    /// What member 3 adds to every element of the second tensor, in standard deviations.
+    drift: f32,
+    /// Whether member 3's updates reach the monitor only after their exchange has closed.
+    is_late: bool,
+    /// Whether member 3 replaces its key after every other close.
+    replaces_key: bool,
+}
+
+impl Watched {
+    fn new(kind: CodecKind, drift: f32) -> Self {
+        let (f, monitor) = (Federation::new(&rules(4)), DriftMonitor::new(&Config::default()));
+        Self { f, monitor, kind, drift, is_late: false, replaces_key: false }
+    }
+
+    /// All members push the first tensor the same way, as they do a final norm.
+    fn observe(&mut self, key: UpdateKey, member: usize) -> u8 {
+        let layout = Layout::new([("norm", 64), ("matrix", 4096)]);
+        let (mut values, seed, step) = (vec![0.0; layout.elements()], member as u64, key.exchange);
+        fill_normal(Address { seed, purpose: Purpose::Test, step, index: 0 }, 1.0, &mut values);
+        values[..64].iter_mut().for_each(|x| *x += 2.0);
+        values[64..].iter_mut().filter(|_| member == 3).for_each(|x| *x += self.drift);
+        let codec = codec::Config { kind: self.kind, k: 64 }.codec().unwrap();
+        let id = UpdateId { job: GENESIS, round: step, fragment: 0, author: key.author };
+        let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap();
+        let reader = UpdateReader::open(bytes.as_slice(), codec.as_ref(), &layout, &id).unwrap();
+        let sample = DriftSampler::new(hash(7)).read(reader).unwrap();
+        self.monitor.observe(&self.f.ledger, key, sample).0
+    }
+
+    /// Runs `count` exchanges with these `members`, and returns their last scales.
+    fn run(&mut self, count: usize, members: &[usize]) -> Vec<u8> {
+        let mut last = Vec::new();
+        for _ in 0..count {
+            self.f.each(members, Federation::receipt);
+            let (mut scales, mut late) = (Vec::new(), None);
+            for &member in members {
+                let update = &self.f.ledger.pending()[&self.f.id(member)];
+                let (id, key) = (update.id, UpdateKey::new(self.f.id(member), &update.receipt));
+                if member == 3 && self.is_late {
+                    late = Some(key);
+                } else {
+                    scales.push((id, UpdateScale(self.observe(key, member))));
+                }
+            }
+            scales.sort();
+            let open = self.f.open();
+            self.f.each(&ALL, |f, m| {
+                let mut held = f.held(m);
+                let Payload::Held { scales: votes, .. } = &mut held.1 else { unreachable!() };
+                votes.clone_from(&scales);
+                held
+            });
+            self.f.offer(ALL.map(|m| (m, Payload::Late { exchange: open })));
+            self.f.offer(ALL.map(|m| self.f.snapshot(m, open + 1)));
+            assert_eq!(self.f.open(), open + 1);
+            let mut honest = members.iter().filter(|m| **m != 3 || self.drift == 0.0);
+            assert!(honest.all(|m| agreed(&self.f, *m) == 255), "exchange {open}");
+            last = members.iter().map(|m| agreed(&self.f, *m)).collect();
+            if self.replaces_key && open.is_multiple_of(2) {
+                // The first key stays the owner.
+                (self.f.keys[6], self.f.keys[7]) = (key(3), key(100 + open as usize));
+                self.f.block([self.f.replace_key(6, 3, 7)]);
+                self.f.keys.swap(3, 7);
+            }
+            if let Some(key) = late {
+                self.observe(key, 3);
+            }
+            self.f.pass(Window::Draw);
+        }
+        last
+    }
+}
+
+#[test]
+fn only_the_member_that_drifts_is_scaled_down() {
+    for kind in [CodecKind::Sign, CodecKind::Int8] {
+        let mut watched = Watched::new(kind, 2.0);
+        assert!(watched.run(12, &ALL)[3] < 100);
+        // A restarted node, or a new one, does not know that yet.
+        watched.monitor = DriftMonitor::new(&Config::default());
+        assert_eq!(watched.run(1, &ALL)[3], 255);
+        assert!(watched.run(8, &ALL)[3] < 100);
+    }
+}
+
+#[test]
+fn an_update_that_arrives_after_the_vote_still_counts() {
+    let mut watched = Watched { is_late: true, ..Watched::new(CodecKind::Sign, 2.0) };
+    watched.run(10, &ALL);
+    watched.is_late = false;
+    assert_eq!(watched.run(1, &ALL)[3], 0);
+}
+
+#[test]
+fn an_update_counts_toward_the_limit_after_its_author_has_replaced_its_key() {
+    for is_late in [false, true] {
+        let mut watched =
+            Watched { is_late, replaces_key: true, ..Watched::new(CodecKind::Sign, 2.0) };
+        watched.run(12, &ALL);
+        watched.is_late = false;
+        assert!(watched.run(1, &ALL)[3] < 200);
+    }
+}
+
+/// The votes were about the drift of the first seat, and anyone can replay them.
+#[test]
+fn a_receipt_that_moves_to_another_seat_with_its_key_has_no_effect() {
+    let mut f = Federation::new(&rules(4));
+    f.block([f.replace_key(2, 2, 6)]);
+    f.exchange(&[0, 1, 3]);
+    // Its trainer has published nothing yet, so it has no span.
+    let receipt = f.receipt(6);
+    f.block([receipt.clone()]);
+    f.block([f.replace_key(2, 6, 7)]);
+    f.block([f.replace_key(3, 3, 6)]);
+    f.block([receipt]);
+    f.exchange(&[0, 1]);
+    assert_eq!((agreed(&f, 6), agreed(&f, 0)), (0, 255));
+}
+
+#[test]
+fn members_that_come_and_go_do_not_limit_one_that_stays() {
+    for kind in [CodecKind::Sign, CodecKind::TopK] {
+        let mut watched = Watched::new(kind, 0.0);
+        for members in [[0, 1, 2], [0, 2, 3], [0, 1, 3]] {
+            watched.run(10, &members);
+        }
+    }
+}
+
+#[test]
+fn the_aggregate_of_equal_updates_is_proportional_to_their_scale() {
+    let layout = Layout::new([("matrix", 100)]);
+    let codec = codec::Config { kind: CodecKind::Sign, k: 64 }.codec().unwrap();
+    let id = UpdateId { job: GENESIS, round: 0, fragment: 0, author: PeerId::from_index(0) };
+    let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut [1.0; 100]).unwrap();
+    let update = &Update::parse(&bytes, codec.as_ref(), &layout, &id).unwrap();
+    let (scale, limits) = (UpdateScale(51), RoundLimits { byzantine_weight: 1, lr_sum: 0.0 });
+    let inputs = [0, 1, 2].map(|i| Input { peer: PeerId::from_index(i), weight: 1, scale, update });
+    for rule in [Rule::FilteredMean, Rule::Median] {
+        let (aggregator, mut out) =
+            (Aggregator::new(&Config { rule, ..Config::default() }), [0.0; 100]);
+        aggregator.aggregate(limits, &layout, &inputs, &mut out).unwrap();
+        assert_eq!(out, [0.2; 100]);
+    }
+}

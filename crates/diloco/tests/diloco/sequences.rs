@@ -1,0 +1,117 @@
+//! Openings of sequences, against the loader of a public member.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_data::{
+    self, Dataset, Loader, Manifest, Options, WeightedDir, prepare, verify_tokens,
+};
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
+use neuroshard_protocol::DataSource;
+
+use crate::mutations::assert_binding;
+
+fn genesis() -> Genesis {
+    let mut genesis = Genesis { members: vec![GenesisMember::default()], ..Genesis::default() };
+    (genesis.train.seq_len, genesis.train.batch_sequences) = (30, 6);
+    (genesis.model.vocab, genesis.federation.seed) = (Some(300), 9);
+    genesis
+}
+
+fn loader(genesis: &Genesis, data: &data::Config) -> Loader {
+    let plan = genesis.member_plan(genesis.arithmetic(), 0).unwrap();
+    plan.loader(Dataset::open(data, plan.dims.vocab).unwrap().into()).unwrap()
+}
+
+/// Prepares `text` as `name`, in shards that sequences straddle.
+fn dataset(dir: &Path, name: &str, text: String, options: Options) -> PathBuf {
+    let (input, out) = (dir.join(name), dir.join(format!("{name}.prepared")));
+    fs::write(&input, text).unwrap();
+    prepare(&[input], &out, &Options { shard_tokens: 1111, ..options }, &|_| {}).unwrap();
+    out
+}
+
+fn text(dir: &Path) -> PathBuf {
+    let text = (0..500).map(|i| format!("say {} now\n", i * i)).collect();
+    let options = Options { vocab_size: 270, block_tokens: Some(97), ..Options::default() };
+    dataset(dir, "text.txt", text, options)
+}
+
+/// Checks the first `steps` steps and a late one, and returns how many targets were masked.
+fn check(genesis: &Genesis, sources: &[DataSource], loader: &Loader, steps: u64) -> u64 {
+    let mut masked = 0;
+    for (step, index) in (0..steps).chain([1 << 40]).flat_map(|s| (0..6).map(move |i| (s, i))) {
+        let opening = SequenceOpening::new(loader, step, index).unwrap();
+        let expected = loader.sequences(step, index, 1).unwrap();
+        masked += 30 - expected.unmasked_targets();
+        assert_eq!(opening.verify(genesis, sources, step, index), Some(expected));
+        let other = opening.verify(genesis, sources, step + 1, index);
+        assert!(other.is_none_or(|it| it == loader.sequences(step + 1, index, 1).unwrap()));
+    }
+    let opening = SequenceOpening::new(loader, 1, 5).unwrap();
+    assert_eq!(opening.verify(genesis, sources, 0, 11), None);
+    assert_eq!(opening.verify(genesis, sources, u64::MAX, 5), None);
+    assert_binding(&opening, |it| it.verify(genesis, sources, 1, 5));
+    masked
+}
+
+#[test]
+fn sequences_of_the_genesis_dataset_are_opened() {
+    let (temp, mut genesis) = (tempfile::tempdir().unwrap(), genesis());
+    let synthetic = loader(&genesis, &genesis.data);
+    check(&genesis, &[], &synthetic, 0);
+    let dir = text(temp.path());
+    let mut manifest = Manifest::load(&dir).unwrap();
+    (genesis.data.dir, genesis.federation.dataset) = (Some(dir), Some(manifest.dataset_hash()));
+    let loader = loader(&genesis, &genesis.data);
+    genesis.data.dir = None;
+    // More than an epoch, so every border between shards is met.
+    check(&genesis, &[], &loader, loader.num_train() / 6 + 2);
+    assert_eq!(SequenceOpening::new(&synthetic, 0, 0).unwrap().verify(&genesis, &[], 0, 0), None);
+    // The dataset's hash does not cover the width of a token.
+    manifest.token_bytes = 4;
+    for step in 0..loader.num_train() {
+        let slices = loader.open_tokens(step, 0).unwrap();
+        assert_eq!(verify_tokens(&[(manifest.clone(), 1)], 9, 30, 6 * step, &slices), None);
+    }
+}
+
+#[test]
+fn sequences_of_a_mixture_with_chats_are_opened() {
+    let (temp, genesis) = (tempfile::tempdir().unwrap(), genesis());
+    let (history, text) = (History::new(&temp.path().join("history")), text(temp.path()));
+    let chat = |i| {
+        let turn = |role| format!(r#"{{"role": "{role}", "content": "say {i}"}}"#);
+        format!("{{\"messages\": [{}, {}]}}\n", turn("user"), turn("assistant"))
+    };
+    let template = temp.path().join("template.jinja");
+    let jinja = "{% for m in messages %}{{ m.content + '<|endoftext|>' }}{% endfor %}";
+    fs::write(&template, jinja).unwrap();
+    let (tokenizer, chat_template) = (Some(text.join(Manifest::TOKENIZER_FILE)), Some(template));
+    let options = Options { tokenizer, chat_template, seq_len: 30, ..Options::default() };
+    let chats = dataset(temp.path(), "chats.jsonl", (0..90).map(chat).collect(), options);
+    let source = |dir: &Path, weight| {
+        let bundle = Bundle::from_dataset(dir, &Manifest::load(dir).unwrap()).unwrap();
+        let accept = |_: &Path| Ok::<_, neuroshard_diloco::history::Error>(());
+        let bundle = history.add_bundle(&bundle, |file| dir.join(&file.name), accept).unwrap();
+        DataSource { bundle, weight, contributor: PeerId([0; 32]) }
+    };
+    let sources = [source(&text, 3), source(&chats, 2)];
+    let on_mixture = |sources: &[DataSource]| {
+        let dir =
+            |it: &DataSource| WeightedDir { dir: history.bundle_dir(it.bundle), weight: it.weight };
+        let mixture = sources.iter().map(dir).collect();
+        loader(&genesis, &data::Config { mixture, ..Default::default() })
+    };
+    for sources in [&sources[..], &sources[1..]] {
+        let loader = on_mixture(sources);
+        assert!(check(&genesis, sources, &loader, 5) > 0);
+    }
+    let loader = on_mixture(&sources);
+    let opening = SequenceOpening::new(&loader, 0, 0).unwrap();
+    for others in [&[sources[1], sources[0]][..], &sources[..1], &[]] {
+        assert_eq!(opening.verify(&genesis, others, 0, 0), None);
+    }
+}

@@ -1,0 +1,350 @@
+//! Snapshots and the ranks' slices, against whole vectors in memory.
+
+use std::fs;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::rng::{Address, Purpose, fill_normal};
+use neuroshard_diloco::aggregate::{Aggregator, RoundLimits};
+use neuroshard_diloco::codec::{self, CodecKind, SLAB};
+use neuroshard_diloco::diloco::{
+    Fragment, OuterState, RankPlace, Received, aggregate_round, fragments, weights_layout,
+};
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+use neuroshard_diloco::history::{
+    Bundle, Error, History, OuterOpening, OuterReader, OuterSetup, ReplayInputs, StreamedStates,
+    WEIGHTS_FILE, write_initial_weights,
+};
+use neuroshard_protocol::{
+    AcceptedUpdate, BlobRef, ClosedExchange, DataShare, ExchangePlan, Receipt, SchedulePosition,
+    UpdateScale, WorkResult,
+};
+use neuroshard_train::model::{self, GrownState, Growth};
+
+use crate::mutations::assert_binding;
+
+/// A history of random updates, and the outer state that plain loops compute from them.
+struct Run {
+    temp: tempfile::TempDir,
+    genesis: Genesis,
+    setup: OuterSetup,
+    history: History,
+    exchanges: Vec<ClosedExchange>,
+    expected: Vec<OuterState>,
+    size: usize,
+}
+
+impl Run {
+    fn new(vocab: usize, change: impl FnOnce(&mut Genesis)) -> Self {
+        let mut genesis = Genesis { members: vec![GenesisMember::default()], ..Genesis::default() };
+        let dims = genesis.model.dims().unwrap();
+        // Rows of this width straddle the end of a slab.
+        let dims = model::Dims { layers: 2, width: 96, ffn: 64, vocab, tied: true, ..dims };
+        (genesis.model, genesis.codec.kind) = (model::Config::of_dims(&dims), CodecKind::Sign);
+        change(&mut genesis);
+        let setup = OuterSetup::new(&genesis, &genesis.plan(Hash([1; 32])).unwrap()).unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let history = History::create(temp.path()).unwrap();
+        let expected = history.load(&setup, 0..0).unwrap().parts().to_vec();
+        Self { temp, genesis, setup, history, exchanges: Vec::new(), expected, size: 0 }
+    }
+
+    fn fragments(&self) -> Vec<Fragment> {
+        fragments(self.setup.format().dims(self.size), self.genesis.outer.fragments)
+    }
+
+    /// Closes an exchange with two updates.
+    fn close(&mut self, grows: bool) {
+        let (exchange, format) = (self.exchanges.len() as u64, self.setup.format().clone());
+        let (codec, id) =
+            (self.genesis.codec.codec().unwrap(), format.id(exchange, PeerId([0; 32])));
+        let layout = &self.fragments()[id.fragment as usize].layout;
+        let mut noise = vec![0.0; 10_007];
+        let update = |index: u64| {
+            fill_normal(
+                Address { seed: index, purpose: Purpose::Test, step: exchange, index },
+                1e-6,
+                &mut noise,
+            );
+            let (peer, mut values) =
+                (PeerId::from_index(index), noise.repeat(layout.elements() / noise.len() + 1));
+            let bytes = codec::encode(
+                codec.as_ref(),
+                layout,
+                &id.with_author(peer),
+                &mut values[..layout.elements()],
+            );
+            Received {
+                peer,
+                weight: 1 + index,
+                scale: UpdateScale(255 - 50 * index as u8),
+                bytes: bytes.unwrap().into(),
+            }
+        };
+        let received: Vec<_> = (0..2).map(update).collect();
+        let schedule = SchedulePosition {
+            batches_before: 9,
+            batches_per_step: 1,
+            total_batches: 99,
+            lr: None,
+        };
+        let plan = ExchangePlan {
+            exchange,
+            first_step: 0,
+            steps: 9,
+            size: self.size as u8,
+            schedule,
+            round_steps: 9,
+            sources: Vec::new(),
+        };
+        let updates = received.iter().map(|it| self.store(exchange, it)).collect();
+        let closed = ClosedExchange { plan, grows, byzantine_weight: 0, updates };
+        self.history
+            .add_exchange(&closed, |hash| Some(self.temp.path().join(hash.to_string())))
+            .unwrap();
+        self.exchanges.push(closed);
+        let (rule, limits) = (Aggregator::new(&self.genesis.aggregate), RoundLimits::default());
+        let round = aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
+        let settings = self.genesis.outer_settings().unwrap();
+        self.expected[id.fragment as usize].step(&settings, 0, &round.aggregate);
+        if grows {
+            self.grow();
+        }
+    }
+
+    fn store(&self, exchange: u64, received: &Received) -> AcceptedUpdate {
+        let hash = Hash(blake3::hash(&received.bytes).into());
+        fs::write(self.temp.path().join(hash.to_string()), &received.bytes).unwrap();
+        let update = BlobRef { hash, size_bytes: received.bytes.len() as u64 };
+        let receipt = Receipt {
+            exchange,
+            span_start: 0,
+            outer_state: hash,
+            arithmetic: Default::default(),
+            batches: 1,
+            requested_batches: 1,
+            largest_size: 0,
+            result: WorkResult {
+                update,
+                losses: vec![],
+                execution_key: None,
+                epsilon_millionths: None,
+            },
+        };
+        let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
+        AcceptedUpdate {
+            member: received.peer,
+            weight: received.weight,
+            scale: received.scale,
+            data,
+            receipt,
+        }
+    }
+
+    fn grow(&mut self) {
+        let (format, old) = (self.setup.format(), self.fragments().remove(0).layout);
+        let (from, to) = (*format.dims(self.size), *format.dims(self.size + 1));
+        let seed = self.genesis.plan(Hash([1; 32])).unwrap().seed;
+        let growth = Growth::at_step(from, to, seed, 9).unwrap();
+        self.size += 1;
+        let new = self.fragments().remove(0).layout;
+        let OuterState { weights, momentum } = &mut self.expected[0];
+        for (state, values) in [(GrownState::Weights, weights), (GrownState::Moments, momentum)] {
+            let mut grown = vec![f32::NAN; new.elements()];
+            for tensor in new.tensors() {
+                let source = old.tensors().iter().find(|it| it.name == growth.source(&tensor.name));
+                let source = &values[source.unwrap().range.clone()];
+                growth.fill(state, &tensor.name, source, &mut grown[tensor.range.clone()]);
+            }
+            *values = grown;
+        }
+    }
+
+    /// Streams the snapshot before `end` from the one before `first`.
+    fn stream(&self, first: u64, end: u64) -> Result<StreamedStates, Error> {
+        let locate = &|blob: BlobRef| self.history.update_path(blob.hash);
+        let exchanges = &self.exchanges[first as usize..end as usize];
+        let inputs = ReplayInputs { first, snapshot: &self.snapshot(first), exchanges, locate };
+        self.setup.stream(inputs, Some(&self.snapshot(end)))
+    }
+
+    fn snapshot(&self, exchange: u64) -> PathBuf {
+        self.history.snapshot_path(exchange)
+    }
+
+    /// Checks a node, and three ranks that follow the exchanges one by one.
+    fn check(&self) {
+        let end = self.exchanges.len() as u64;
+        let hashes =
+            [self.stream(0, 1).unwrap().hashes, self.stream(1, end).unwrap().hashes].concat();
+        let size = fs::metadata(self.snapshot(end)).unwrap().len();
+        assert_eq!(size, self.setup.format().snapshot_bytes(self.size));
+        let loaded = self.history.load(&self.setup, end..end).unwrap();
+        assert!(loaded.parts() == self.expected && hashes.last() == Some(&loaded.hash()));
+        let mut slots = [None, None, None];
+        for (next, expected) in (1..).zip(hashes) {
+            let catch_up = |(rank, slot): (usize, &mut Option<_>)| {
+                let place = RankPlace { rank, ranks: 3 };
+                assert!(
+                    self.history.catch_up(&self.setup, slot, place, 1..next, &|| true).unwrap()
+                );
+                slot.as_ref().unwrap().hashes().clone()
+            };
+            let all = slots.iter_mut().enumerate().map(catch_up).reduce(|a, b| a.followed_by(b));
+            assert_eq!(all.unwrap().state(&self.setup, next), expected, "before {next}");
+        }
+    }
+}
+
+#[test]
+fn a_node_and_any_ranks_reach_the_state_of_plain_loops() {
+    let mut run = Run::new(64, |it| (it.outer.fragments, it.codec.kind) = (2, CodecKind::TopK));
+    (0..5).for_each(|_| run.close(false));
+    run.check();
+}
+
+#[test]
+fn a_tensor_of_several_slabs_grows_in_the_middle_of_a_pass() {
+    let mut run = Run::new(SLAB / 96 + 50, |genesis| {
+        (genesis.federation.max_growths, genesis.federation.round_s) = (Some(2), Some(60));
+    });
+    [false, true, true, false].into_iter().for_each(|grows| run.close(grows));
+    run.check();
+}
+
+#[test]
+fn any_range_of_a_grown_weight_is_that_of_the_whole() {
+    let from = model::Dims {
+        layers: 1,
+        width: 8,
+        ffn: 6,
+        vocab: 5,
+        ..model::Config::default().dims().unwrap()
+    };
+    let norm_eps = Growth::norm_eps(&from, 12);
+    let to = model::Dims { layers: 2, width: 12, ffn: 9, vocab: 8, norm_eps, ..from };
+    let (growth, old) = (Growth::new(from, to, 1).unwrap(), weights_layout(&from));
+    for tensor in weights_layout(&to).tensors() {
+        let source = old.tensors().iter().find(|it| it.name == growth.source(&tensor.name));
+        let values: Vec<f32> = source.unwrap().range.clone().map(|i| i as f32).collect();
+        let [mut whole, mut parts] = [(); 2].map(|()| vec![f32::NAN; tensor.range.len()]);
+        growth.fill(GrownState::Weights, &tensor.name, &values, &mut whole);
+        for (part, first) in parts.chunks_mut(29).zip((0..).step_by(29)) {
+            let read = |range: Range<usize>, out: &mut [f32]| {
+                values.get(range).map(|old| out.copy_from_slice(old)).ok_or(())
+            };
+            growth.fill_range(GrownState::Weights, &tensor.name, first, part, read).unwrap();
+        }
+        assert!(parts == whole, "{}", tensor.name);
+    }
+}
+
+#[test]
+fn damage_names_its_file_and_leaves_no_snapshot() {
+    let mut run = Run::new(64, |_| ());
+    (0..2).for_each(|_| run.close(false));
+    run.stream(0, 1).unwrap();
+    let update = run.history.update_path(run.exchanges[1].updates[1].receipt.result.update.hash);
+    for path in [run.snapshot(1), update] {
+        let bytes = fs::read(&path).unwrap();
+        let is_refused = |bytes: &[u8]| {
+            fs::write(&path, bytes).unwrap();
+            let errors = [run.stream(1, 2).err(), run.history.load(&run.setup, 1..2).err()];
+            assert_eq!(fs::read_dir(run.snapshot(1).parent().unwrap()).unwrap().count(), 1);
+            errors.iter().all(|it| it.as_ref().and_then(Error::lost_file) == Some(&path))
+        };
+        // In a snapshot: format, federation, exchange, size, first value, and last checksum.
+        for at in [0, 4, 36, 44, 48, bytes.len() / 2, bytes.len() - 1] {
+            let mut changed = bytes.clone();
+            // Makes the exchange a later one: after a rollback, an earlier one is valid.
+            changed[at] ^= 2;
+            assert!(is_refused(&changed) && is_refused(&bytes[..at]), "byte {at} of {path:?}");
+        }
+        assert!(is_refused(&[&bytes[..], &[0]].concat()));
+        fs::write(&path, bytes).unwrap();
+    }
+    run.stream(1, 2).unwrap();
+}
+
+/// Reads and opens ranges in any order, and compares them with the whole outer model.
+/// Also mutates the opening of the first range.
+fn check_openings(
+    setup: &OuterSetup,
+    history: &History,
+    exchanges: Range<u64>,
+    ranges: &[(usize, Range<usize>)],
+) {
+    let (model, exchange) = (history.load(setup, exchanges.clone()).unwrap(), exchanges.end);
+    let mut reader = OuterReader::new(setup, history, exchanges.start, exchange).unwrap();
+    let (size, state) = (model.size() as u8, model.hash());
+    for (number, (tensor, range)) in ranges.iter().cloned().enumerate() {
+        let fragment = model.fragments().iter().find(|it| it.tensors.contains(&tensor)).unwrap();
+        let whole = &fragment.layout.tensors()[fragment.tensors.binary_search(&tensor).unwrap()];
+        let expected = &model.parts()[fragment.index].weights[whole.range.clone()][range.clone()];
+        assert_eq!(reader.read(tensor, range.clone()).unwrap(), expected);
+        let opening = reader.open(tensor, range.clone()).unwrap();
+        let verify =
+            |it: &OuterOpening| it.verify(setup, exchange, size, state, tensor, range.clone());
+        assert_eq!(verify(&opening).as_deref(), Some(expected));
+        if number == 0 {
+            assert!(assert_binding(&opening, verify) < 5000);
+        }
+        let beyond = 0..whole.range.len() + 1;
+        assert!(reader.read(tensor, beyond.clone()).is_err());
+        for (size, state, tensor, range) in [
+            (size, Hash([0; 32]), tensor, 0..1),
+            (200, state, tensor, range.clone()),
+            (size, state, usize::MAX, range.clone()),
+            (size, state, tensor, beyond),
+            (size, state, tensor, Range { start: 2, end: 1 }),
+        ] {
+            assert_eq!(opening.verify(setup, exchange, size, state, tensor, range), None);
+        }
+    }
+}
+
+#[test]
+fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
+    let mut run = Run::new(67, |it| (it.outer.fragments, it.codec.kind) = (2, CodecKind::TopK));
+    (0..3).for_each(|_| run.close(false));
+    run.stream(0, 1).unwrap();
+    // A rollback names an old file as a later snapshot.
+    run.history.add_snapshot(7, &run.snapshot(1)).unwrap();
+    let ranges = [(8, 255..258), (0, 0..67 * 96), (1, 95..96), (2, 1001..3000), (8, 7..7)];
+    for exchanges in [0..0, 0..3, 1..3, 7..7] {
+        check_openings(&run.setup, &run.history, exchanges, &ranges);
+    }
+    assert!(OuterReader::new(&run.setup, &run.history, 1, 0).is_err());
+}
+
+#[test]
+fn outer_weights_are_opened_across_slabs_and_a_growth() {
+    let mut run = Run::new(SLAB / 96 + 50, |genesis| {
+        (genesis.federation.max_growths, genesis.federation.round_s) = (Some(1), Some(60));
+    });
+    run.close(true);
+    let ranges = [(0, SLAB - 3..SLAB + 2), (14, 5..90), (0, SLAB + 9..SLAB + 700)];
+    check_openings(&run.setup, &run.history, 0..1, &ranges);
+}
+
+#[test]
+fn initial_weights_are_opened_against_their_bundle() {
+    let mut run = Run::new(1400, |_| ());
+    let (dir, dims) = (run.temp.path(), *run.setup.format().dims(0));
+    let fill = |name: &str, values: &mut [f32]| {
+        values.iter_mut().enumerate().for_each(|(i, it)| *it = (name.len() + i) as f32);
+        Ok::<_, Error>(())
+    };
+    write_initial_weights(&dir.join(WEIGHTS_FILE), &dims, fill).unwrap();
+    let bundle = Bundle::from_files(dir, vec![WEIGHTS_FILE.into()]).unwrap();
+    let added = run.history.add_bundle(&bundle, |it| dir.join(&it.name), |_| Ok::<_, Error>(()));
+    run.genesis.federation.initial_weights = Some(added.unwrap());
+    let plan = run.genesis.member_plan(run.genesis.arithmetic(), 0).unwrap();
+    let setup = OuterSetup::new(&run.genesis, &plan).unwrap();
+    // A checksum follows every 65,536 elements.
+    let ranges = [(0, 65_535..65_537), (0, 65_536..131_072), (0, 3..134_400), (13, 0..96)];
+    check_openings(&setup, &run.history, 0..0, &ranges);
+    let random = OuterReader::new(&run.setup, &run.history, 0, 0).unwrap().open(0, 0..1).unwrap();
+    assert_eq!(random.verify(&setup, 0, 0, setup.format().initial_state(), 0, 0..1), None);
+}

@@ -1,0 +1,191 @@
+//! The CPU and CUDA backends, which implement the operations of `ops`.
+//!
+//! A job calls [`select`] once; all other modules get a `&dyn Kernels`.
+
+pub mod cpu;
+pub mod cuda;
+pub mod dynamic_library;
+pub mod malloc;
+pub mod tuning;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use tuning::{Launches, Tuning};
+
+use crate::ops::Kernels;
+use cuda::device::CudaError;
+use cuda::driver::{Gpu, GpuInfo, detect_gpus, is_gpu_present, usable_gpu};
+use cuda::graphs::GraphDevice;
+
+/// `[device]`: the compute device. These settings affect speed, never results.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct Config {
+    /// Device type. `auto`: one GPU per rank, otherwise the CPU; it warns if it cannot use a
+    /// GPU.
+    pub kind: DeviceKind,
+    /// Instruction set for kind `cpu`: `auto` (the fastest available), `portable`, `avx2`,
+    /// `avx512`, `avx512bf16`, `amx` or `neon`.
+    pub level: String,
+    /// Threads per rank. 0: one per available core.
+    pub threads: usize,
+    /// GPU index for kind `cuda`, from 0 within CUDA_VISIBLE_DEVICES. Default: the local rank, or
+    /// the rank's own GPU if each sees only one (`srun --gpus-per-task=1`).
+    pub index: Option<usize>,
+    /// Whether to compare the kernels with the CPU's before the first use of a GPU model, as
+    /// `neuroshard doctor --gpu` does. Without it, wrong results go unnoticed. Default: true.
+    pub self_test: Option<bool>,
+    /// A tuning file with launch parameters for kind `cuda`, written by `neuroshard bench kernels
+    /// --sweep`. Default: the built-in parameters.
+    #[schemars(extend("format" = "path"))]
+    pub tuning: Option<PathBuf>,
+}
+
+/// The kinds of devices.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum DeviceKind {
+    /// A GPU where this program can use one, else the CPU.
+    #[default]
+    Auto,
+    /// The CPU of this host.
+    Cpu,
+    /// An NVIDIA GPU.
+    Cuda,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        let kind = DeviceKind::default();
+        Self { kind, level: "auto".into(), threads: 0, index: None, self_test: None, tuning: None }
+    }
+}
+
+impl Config {
+    /// The CPU with all its threads.
+    pub fn cpu() -> Self {
+        Self { kind: DeviceKind::Cpu, ..Self::default() }
+    }
+
+    /// Resolves `auto` for a single rank.
+    pub fn resolve(&self) -> Self {
+        match self.find_gpu(0) {
+            Ok(gpu) => self.with_gpu(gpu.as_ref()),
+            Err(why) if self.kind == DeviceKind::Auto => {
+                warn_of_unused_gpu(&why);
+                self.with_gpu(None)
+            }
+            // Opening it reports the error.
+            Err(_) => self.clone(),
+        }
+    }
+
+    /// The GPU for this rank of a host. `None` if the CPU is requested, explicitly or by an
+    /// instruction set, or if `auto` finds no GPU at all.
+    pub fn find_gpu(&self, local_rank: usize) -> Result<Option<GpuInfo>, CudaError> {
+        let is_auto = self.kind == DeviceKind::Auto;
+        if self.kind == DeviceKind::Cpu || is_auto && (self.level != "auto" || !is_gpu_present()) {
+            return Ok(None);
+        }
+        // A launcher may show each rank only its own GPU.
+        let visible = detect_gpus()?.1.len();
+        usable_gpu(self.index.unwrap_or(local_rank % visible.max(1))).map(Some)
+    }
+
+    /// These settings on `gpu`, or on the CPU.
+    pub fn with_gpu(&self, gpu: Option<&GpuInfo>) -> Self {
+        let kind = if gpu.is_some() { DeviceKind::Cuda } else { DeviceKind::Cpu };
+        Self { kind, index: gpu.map(|gpu| gpu.index), ..self.clone() }
+    }
+}
+
+/// Warns that `auto` takes the CPU on a host with a GPU.
+pub fn warn_of_unused_gpu(why: &dyn Display) {
+    tracing::warn!(
+        "running on the CPU although there is a GPU: {why}. To stop instead, set device.kind=cuda"
+    );
+}
+
+/// The device is not available.
+#[derive(Debug, thiserror::Error)]
+#[error("{key}: {reason}")]
+pub struct Unavailable {
+    /// The configuration key that requested it.
+    pub key: &'static str,
+    /// The cause and the remedy.
+    pub reason: String,
+}
+
+impl Unavailable {
+    fn new(key: &'static str, reason: impl Display) -> Self {
+        Self { key, reason: reason.to_string() }
+    }
+}
+
+impl From<CudaError> for Unavailable {
+    fn from(error: CudaError) -> Self {
+        Self::new("device.kind", error)
+    }
+}
+
+/// Opens the device of `config`.
+pub fn select(config: &Config) -> Result<Arc<dyn Kernels>, Unavailable> {
+    let config = &config.resolve();
+    if config.kind == DeviceKind::Cpu {
+        if config.tuning.is_some() {
+            return Err(Unavailable::new(
+                "device.tuning",
+                "a CPU has no launch parameters; leave it out",
+            ));
+        }
+        let level = cpu::SimdLevel::by_name(&config.level)
+            .map_err(|e| Unavailable::new("device.level", e))?;
+        let cpu = cpu::Cpu::new(level, config.threads)
+            .map_err(|e| Unavailable::new("device.threads", e))?;
+        return Ok(Arc::new(cpu));
+    }
+    let device = open_gpu(config)?;
+    let Some(tuning) = load_tuning(config)? else { return Ok(Arc::new(device)) };
+    let described = device.describe();
+    if !tuning.matches_device(&described) {
+        let reason = format!(
+            "it was measured on {}, not on {described}; `neuroshard bench kernels --sweep` \
+             writes one for this device",
+            tuning.device
+        );
+        return Err(Unavailable { key: "device.tuning", reason });
+    }
+    Ok(Arc::new(device.with_launches(tuning.launch)))
+}
+
+/// Loads the tuning file of `config`.
+pub fn load_tuning(config: &Config) -> Result<Option<Tuning>, Unavailable> {
+    let Some(path) = &config.tuning else { return Ok(None) };
+    Tuning::load(path).map(Some).map_err(|error| {
+        let remedy = "`neuroshard bench kernels --sweep` writes one";
+        Unavailable::new("device.tuning", format!("{}: {error}; {remedy}", path.display()))
+    })
+}
+
+/// Creates the kernels of one device with other launch parameters.
+pub type KernelFactory = Box<dyn Fn(Launches) -> Arc<dyn Kernels>>;
+
+/// Opens the device of `config` for tuning. `None` if it has no launch parameters.
+pub fn open_tunable(config: &Config) -> Result<Option<KernelFactory>, Unavailable> {
+    let config = &config.resolve();
+    if config.kind == DeviceKind::Cpu {
+        return Ok(None);
+    }
+    let device = open_gpu(config)?;
+    Ok(Some(Box::new(move |launches| Arc::new(device.with_launches(launches)))))
+}
+
+fn open_gpu(config: &Config) -> Result<cuda::Cuda, Unavailable> {
+    let gpu = Gpu::open(config.index.unwrap_or(0))?;
+    Ok(cuda::Cuda::new(Arc::new(GraphDevice::new(Arc::new(gpu)))))
+}

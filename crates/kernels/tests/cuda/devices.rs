@@ -1,0 +1,60 @@
+//! The CUDA devices that tests run on: the emulator, and a GPU if there is one.
+
+use std::env;
+use std::sync::{Arc, OnceLock};
+
+use crate::emulator::{Emulator, ThreadOrder};
+use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::backend::cuda::device::CudaDevice;
+use neuroshard_kernels::backend::cuda::driver::Gpu;
+use neuroshard_kernels::backend::cuda::graphs::GraphDevice;
+use neuroshard_kernels::ops::TensorCore;
+
+/// Calls `test` with the kernels and the name of each available CUDA device.
+pub fn each_device(test: impl Fn(&Cuda, &str)) {
+    static DEVICES: OnceLock<Vec<(Cuda, String)>> = OnceLock::new();
+    let devices = DEVICES.get_or_init(|| {
+        let mut devices = emulators();
+        devices.extend(gpus());
+        if devices.is_empty() {
+            println!("SKIPPED LOUDLY: no emulator (scripts/build-emulator.sh) and no GPU");
+        }
+        devices
+    });
+    devices.iter().for_each(|(cuda, name)| test(cuda, name));
+}
+
+/// The emulator with both kinds of tensor cores, and with two orders of threads.
+fn emulators() -> Vec<(Cuda, String)> {
+    let open = |core, order| Emulator::open(&Emulator::default_path(), core, order);
+    let kinds =
+        [(TensorCore::Hopper, ThreadOrder::Ascending), (TensorCore::Ampere, ThreadOrder::Random)];
+    let mut found = Vec::new();
+    for (core, order) in kinds {
+        match open(core, order) {
+            Ok(emulator) => found.push((
+                Cuda::new(Arc::new(emulator)),
+                format!("emulator, {core:?}, threads {order:?}"),
+            )),
+            Err(e) if env::var_os("NEUROSHARD_EMULATOR").is_some() => panic!("{e}"),
+            Err(e) => println!("SKIPPED LOUDLY: {e}"),
+        }
+    }
+    found
+}
+
+/// The first GPU of this machine, without and with batches of work.
+fn gpus() -> Vec<(Cuda, String)> {
+    match Gpu::open(0) {
+        Ok(gpu) => {
+            let gpu: Arc<dyn CudaDevice> = Arc::new(gpu);
+            let batches = Arc::new(GraphDevice::new(gpu.clone()));
+            let name = gpu.describe();
+            vec![(Cuda::new(gpu), name.clone()), (Cuda::new(batches), format!("{name}, graphs"))]
+        }
+        Err(e) => {
+            println!("SKIPPED LOUDLY: {e}");
+            Vec::new()
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Runs the CUDA kernels on the CPU, with the emulator of `emulator/`. It is loaded at run time.
+//!
+//! It runs the same `.cu` files, compiled by g++ (`scripts/build-emulator.sh`), one thread at a
+//! time, with bitwise identical results. It is slow and meant for tests.
+//!
+//! Threads are fibers. Barriers, shuffles, asynchronous copies and `mma.sync` are C++ functions.
+//! Shared memory starts as NaN, and a copy arrives only when the kernel waits for it, so a missing
+//! barrier or wait changes the result. docs/KERNELS.md lists what the emulator cannot show.
+
+#![allow(unsafe_code, reason = "calls a C++ library")]
+
+use std::env;
+use std::ffi::{CString, c_char};
+use std::path::{Path, PathBuf};
+
+use libloading::Library;
+use neuroshard_kernels::backend::cuda::device::{
+    Arg, CudaDevice, CudaError, DeviceAddress, Launch, Memory,
+};
+use neuroshard_kernels::library_calls;
+use neuroshard_kernels::ops::TensorCore;
+
+/// The emulated device.
+#[derive(Debug)]
+pub struct Emulator {
+    calls: Calls,
+    path: PathBuf,
+    core: TensorCore,
+    order: ThreadOrder,
+}
+
+/// The order of threads in a block, and of blocks in a grid, where CUDA does not define one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ThreadOrder {
+    /// The first one runs first.
+    #[default]
+    Ascending,
+    /// A random order.
+    Random = 2,
+}
+
+impl Emulator {
+    /// The default path of the library: the variable NEUROSHARD_EMULATOR, else the output of
+    /// `scripts/build-emulator.sh`.
+    pub fn default_path() -> PathBuf {
+        if let Some(path) = env::var_os("NEUROSHARD_EMULATOR") {
+            return path.into();
+        }
+        // Tests start in the directory of their package, which may be below the workspace.
+        let current = env::current_dir().unwrap_or_default();
+        let workspace = current.ancestors().find(|dir| dir.join("Cargo.lock").is_file());
+        workspace.unwrap_or(&current).join(DEFAULT_PATH)
+    }
+
+    /// Opens the library at `path`. If NEUROSHARD_EMULATOR_TRACE names a file, every launch is
+    /// recorded there, for `replay` of `emulator/`.
+    pub fn open(path: &Path, core: TensorCore, order: ThreadOrder) -> Result<Self, CudaError> {
+        let refused = |cause| failure(path, cause);
+        if core == TensorCore::Amx {
+            return Err(refused("no GPU has the tensor core of `amx`".into()));
+        }
+        // For a name without a slash, dlopen would search the system's directories.
+        let file = path
+            .canonicalize()
+            .map_err(|e| refused(format!("{e}; build it with scripts/build-emulator.sh")))?;
+        // SAFETY: the library's initializers only fill its own table of kernels.
+        let library = unsafe { Library::new(&file) }.map_err(|e| refused(e.to_string()))?;
+        // SAFETY: the types are those of library.cc, whose version is checked before any other
+        // call.
+        let calls = unsafe { Calls::find(&library) }
+            .map_err(|e| refused(format!("{e}; build it again")))?;
+        // SAFETY: the function takes no arguments and returns a constant.
+        let version = unsafe { (calls.version)() };
+        if version != VERSION {
+            return Err(refused(format!(
+                "version {version}, but {VERSION} is needed; build it again"
+            )));
+        }
+        // Never unload it: `calls` point into it, and other threads may run its code.
+        std::mem::forget(library);
+        let emulator = Self { calls, path: path.to_owned(), core, order };
+        if let Some(trace) = env::var_os("NEUROSHARD_EMULATOR_TRACE") {
+            emulator.record_trace(Path::new(&trace))?;
+        }
+        Ok(emulator)
+    }
+
+    /// Appends all later launches of this process to the trace at `path`.
+    pub fn record_trace(&self, path: &Path) -> Result<(), CudaError> {
+        let name = CString::new(path.as_os_str().as_encoded_bytes())
+            .map_err(|_| self.error("a file name with a zero byte".into()))?;
+        let mut words = MessageBuffer::new();
+        // SAFETY: the string ends with a zero, and there is space for a message of this length.
+        let failed = unsafe { (self.calls.record)(name.as_ptr(), words.as_mut_ptr(), words.len()) };
+        self.outcome(failed, words)
+    }
+
+    fn error(&self, cause: String) -> CudaError {
+        failure(&self.path, cause)
+    }
+
+    fn outcome(&self, failed: i32, words: MessageBuffer) -> Result<(), CudaError> {
+        if failed == 0 { Ok(()) } else { Err(self.error(words.text())) }
+    }
+
+    /// `kind` selects whether `to` and `from` are device or host addresses.
+    fn transfer(&self, kind: Transfer, to: u64, from: u64, bytes: usize) -> Result<(), CudaError> {
+        let mut words = MessageBuffer::new();
+        // SAFETY: the library checks device addresses. Host addresses are slices of `bytes` bytes
+        // that the caller borrows. There is space for a message of this length.
+        let failed = unsafe {
+            let (kind, bytes) = (kind as u32, bytes as u64);
+            (self.calls.transfer)(kind, to, from, bytes, words.as_mut_ptr(), words.len())
+        };
+        self.outcome(failed, words)
+    }
+}
+
+fn failure(path: &Path, cause: String) -> CudaError {
+    CudaError::Driver { call: "the emulator", cause: format!("{}: {cause}", path.display()) }
+}
+
+impl CudaDevice for Emulator {
+    fn describe(&self) -> String {
+        match self.core {
+            TensorCore::Ampere => "emulated Ampere GPU".into(),
+            _ => "emulated Hopper GPU".into(),
+        }
+    }
+
+    fn compute_capability(&self) -> (u32, u32) {
+        match self.core {
+            TensorCore::Ampere => (8, 0),
+            _ => (9, 0),
+        }
+    }
+
+    /// A fixed number, because the memory of the host is not counted.
+    fn memory(&self) -> Result<Memory, CudaError> {
+        Ok(Memory { free_bytes: MEMORY_BYTES, total_bytes: MEMORY_BYTES })
+    }
+
+    fn alloc(&self, bytes: usize) -> Result<DeviceAddress, CudaError> {
+        if bytes == 0 {
+            return Ok(DeviceAddress::default());
+        }
+        // SAFETY: any size may be requested.
+        match unsafe { (self.calls.alloc)(bytes as u64) } {
+            0 => Err(CudaError::OutOfMemory { bytes, free: MEMORY_BYTES, total: MEMORY_BYTES }),
+            address => Ok(DeviceAddress(address)),
+        }
+    }
+
+    fn free(&self, address: DeviceAddress) {
+        // SAFETY: the library frees only its own allocations, and only once.
+        unsafe { (self.calls.free)(address.0) }
+    }
+
+    fn write(&self, to: DeviceAddress, from: &[u8]) -> Result<(), CudaError> {
+        self.transfer(Transfer::Write, to.0, from.as_ptr() as u64, from.len())
+    }
+
+    fn read(&self, to: &mut [u8], from: DeviceAddress) -> Result<(), CudaError> {
+        self.transfer(Transfer::Read, to.as_mut_ptr() as u64, from.0, to.len())
+    }
+
+    fn copy(&self, to: DeviceAddress, from: DeviceAddress, bytes: usize) -> Result<(), CudaError> {
+        self.transfer(Transfer::Copy, to.0, from.0, bytes)
+    }
+
+    fn clear(&self, to: DeviceAddress, bytes: usize) -> Result<(), CudaError> {
+        self.transfer(Transfer::Clear, to.0, 0, bytes)
+    }
+
+    fn launch(&self, launch: &Launch<'_>) -> Result<(), CudaError> {
+        let kernel = CString::new(launch.kernel)
+            .map_err(|_| CudaError::NoKernel(launch.kernel.escape_default().to_string()))?;
+        let words: Vec<u64> = launch.args.iter().map(|arg| arg.word()).collect();
+        let kinds: Vec<u8> = launch.args.iter().map(kind).collect();
+        let request = LaunchRequest {
+            kernel: kernel.as_ptr(),
+            blocks: launch.grid,
+            threads: launch.block,
+            shared_bytes: launch.shared_bytes,
+            ampere: (self.core == TensorCore::Ampere).into(),
+            order: self.order as u32,
+            seed: 1,
+            argument_count: words.len() as u64,
+            words: words.as_ptr(),
+            kinds: kinds.as_ptr().cast(),
+        };
+        let mut message = MessageBuffer::new();
+        // SAFETY: the arrays live during the call and have these lengths. The library compares the
+        // arguments with the kernel's parameters. As on a GPU, launchers and kernels must ensure
+        // that all accesses are in live allocations.
+        match unsafe { (self.calls.launch)(&request, message.as_mut_ptr(), message.len()) } {
+            0 => Ok(()),
+            2 => Err(CudaError::NoKernel(launch.kernel.into())),
+            _ => Err(CudaError::Launch { kernel: launch.kernel, cause: message.text() }),
+        }
+    }
+
+    /// All work is already done.
+    fn synchronize(&self) -> Result<(), CudaError> {
+        Ok(())
+    }
+}
+
+/// The letter of an argument in a kernel's signature; see `emulator/cuda_cpu.h`.
+fn kind(arg: &Arg) -> u8 {
+    match arg {
+        Arg::Pointer(_) => b'p',
+        Arg::U32(_) | Arg::I32(_) => b'u',
+        Arg::U64(_) => b'U',
+        Arg::F32(_) => b'f',
+    }
+}
+
+/// Kinds of transfers; see `emulator/library.cc`.
+#[derive(Clone, Copy)]
+enum Transfer {
+    Write = 0,
+    Read = 1,
+    Copy = 2,
+    Clear = 3,
+}
+
+/// `NeuroshardLaunch` of `emulator/library.cc`.
+#[repr(C)]
+struct LaunchRequest {
+    kernel: *const c_char,
+    blocks: [u32; 3],
+    threads: [u32; 3],
+    shared_bytes: u32,
+    ampere: u32,
+    order: u32,
+    seed: u32,
+    argument_count: u64,
+    words: *const u64,
+    kinds: *const c_char,
+}
+
+// See `emulator/library.cc`.
+library_calls! {
+    struct Calls in Library;
+    version = "neuroshard_emulator_version": fn() -> u32;
+    alloc = "neuroshard_emulator_alloc": fn(u64) -> u64;
+    free = "neuroshard_emulator_free": fn(u64);
+    record = "neuroshard_emulator_record": fn(*const c_char, *mut c_char, u64) -> i32;
+    transfer = "neuroshard_emulator_transfer": fn(u32, u64, u64, u64, *mut c_char, u64) -> i32;
+    launch = "neuroshard_emulator_launch": fn(*const LaunchRequest, *mut c_char, u64) -> i32;
+}
+
+/// Space for a message of the library.
+struct MessageBuffer(Vec<u8>);
+
+impl MessageBuffer {
+    fn new() -> Self {
+        Self(vec![0; 4096])
+    }
+    fn as_mut_ptr(&mut self) -> *mut c_char {
+        self.0.as_mut_ptr().cast()
+    }
+    fn len(&self) -> u64 {
+        self.0.len() as u64
+    }
+    fn text(self) -> String {
+        let text = self.0.split(|&byte| byte == 0).next().unwrap_or_default();
+        String::from_utf8_lossy(text).into_owned()
+    }
+}
+
+/// Version of the functions in library.cc.
+const VERSION: u32 = 1;
+const DEFAULT_PATH: &str = "target/emulator/libneuroshard_emulator.so";
+const MEMORY_BYTES: u64 = 64 << 30;

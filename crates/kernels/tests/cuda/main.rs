@@ -1,0 +1,19 @@
+//! Compares the kernels of `kernels/*.cu` with the CPU kernels, bit for bit. They run in the
+//! emulator, and on a GPU if there is one.
+//!
+//! `scripts/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name
+//! another one, which must then exist.
+
+mod attention;
+mod case;
+mod devices;
+mod elementwise;
+mod emulator;
+#[path = "../../../../tests/support/golden_sums.rs"]
+mod golden_sums;
+mod matmul;
+mod rows;
+mod tensors;
+mod warp_groups;
+
+use devices::each_device;

@@ -1,0 +1,50 @@
+//! The node daemon of a federation member: networking, consensus, the ledger and snapshots.
+//!
+//! [`run`] executes the effects of the pure [`Replica`](crate::protocol::replica::Replica) and the
+//! orders of the pure [`Participant`](crate::protocol::participant::Participant) on a real
+//! [network](crate::p2p), disk and clock. The member's trainer is a separate process without key or
+//! socket: it exchanges orders and updates through a [`Spool`](crate::spool::Spool).
+//!
+//! * [`Invitation`], [`Newcomer`]: joining a running federation.
+//! * `store`: the chain on disk. [`ChainFile`]: its export.
+//! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
+
+pub mod access;
+mod address_book;
+mod chain_file;
+mod database_file;
+mod directory;
+mod error;
+mod join;
+mod local_request;
+mod member_list;
+mod network_options;
+mod request;
+mod runtime;
+mod status;
+mod store;
+
+pub use address_book::SignedContact;
+pub use chain_file::{ChainFile, ChainFileError, append_proofs};
+pub use directory::{KEY_FILE, check_directory, load_or_create_key};
+pub use error::Error;
+pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
+pub use join::invitation::{Invitation, InvitationError};
+pub use join::preflight::Readiness;
+pub use join::{Entrance, JoinError, Newcomer};
+pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
+pub use member_list::{ListedMember, MemberList};
+pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
+pub use request::NodeRequest;
+pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};
+pub use status::audits::{
+    AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
+};
+pub use status::curves::HeldoutLoss;
+pub use status::health::{NodeHealth, NodeProcess};
+pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
+pub use status::page::PageServer;
+pub use status::{
+    ExchangeStatus, FundsStatus, MemberStatus, NodePhase, NodeStatus, OwnContribution, OwnWork,
+    ProposalStatus, RoundWait, describe_batches, short_id, unix_time,
+};

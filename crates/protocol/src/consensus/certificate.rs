@@ -1,0 +1,169 @@
+//! Commit certificates: a quorum of precommits for a block.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use core_types::{
+    CommitCertificate, NilOrVal, RoundCertificate, RoundCertificateType, ThresholdParam,
+    ThresholdParams, VoteType,
+};
+use thiserror::Error;
+
+use super::context::{Context, ValidatorSet, round_number};
+use super::proposal::{EngineVote, SignedEngineVote, signed_vote};
+use super::{SignedVote, Vote, VoteStep};
+use crate::crypto::{Hash, PeerId, PeerSignature};
+use crate::protocol::transaction::encode;
+use crate::protocol::{Block, Member, Quorum};
+
+type EngineError = core_types::CertificateError<Context>;
+
+/// A block's precommits. They are stored forever, so the format is independent of the engine.
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+pub(super) struct BlockCertificate {
+    /// The consensus round that decided the block.
+    pub round: u32,
+    /// Signatures of the precommits.
+    pub signatures: Vec<PeerSignature>,
+}
+
+/// Why a certificate is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum CertificateError {
+    /// The bytes are not a certificate.
+    #[error("the certificate cannot be read")]
+    Malformed,
+    /// A signer is not a validator of this height.
+    #[error("{0} is not a validator")]
+    UnknownValidator(PeerId),
+    /// A validator occurs twice.
+    #[error("{0} has signed twice")]
+    Repeated(PeerId),
+    /// A signature is not valid.
+    #[error("the signature of {0} is not valid")]
+    Signature(PeerId),
+    /// The signers have too little stake.
+    #[error("the signers hold {signed} of {total} stake, which is not a quorum")]
+    Stake {
+        /// Stake of the signers.
+        signed: u64,
+        /// Total stake.
+        total: u64,
+    },
+}
+
+/// Checks that enough stake has decided `block`. `validators` are those of its height.
+pub fn verify_certificate(
+    federation: Hash,
+    quorum: Quorum,
+    block: &Block,
+    certificate: &[u8],
+    validators: &[Member],
+) -> Result<(), CertificateError> {
+    let certificate = BlockCertificate::try_from_slice(certificate);
+    let BlockCertificate { round, signatures } =
+        certificate.map_err(|_| CertificateError::Malformed)?;
+    let (height, block) = (block.height, Some(block.id()));
+    let vote = Vote { height, round, step: VoteStep::Precommit, block };
+    let votes = signatures.into_iter().map(|signature| SignedVote { vote, signature });
+    let signed = signed_stake(federation, votes, validators)?;
+    let total = validators.iter().fold(0, |sum: u64, v| sum.saturating_add(v.stake));
+    match quorum.is_reached(signed, total) {
+        true => Ok(()),
+        false => Err(CertificateError::Stake { signed, total }),
+    }
+}
+
+/// The claimed signers of a certificate. Signatures are not verified.
+pub(crate) fn signers(certificate: &[u8]) -> Result<Vec<PeerId>, CertificateError> {
+    let certificate = BlockCertificate::try_from_slice(certificate);
+    let certificate = certificate.map_err(|_| CertificateError::Malformed)?;
+    Ok(certificate.signatures.iter().map(|signature| signature.signer).collect())
+}
+
+/// The stake that signed `votes`. Signatures must be valid and from distinct validators.
+fn signed_stake(
+    federation: Hash,
+    votes: impl Iterator<Item = SignedVote>,
+    validators: &[Member],
+) -> Result<u64, CertificateError> {
+    let mut signers: Vec<PeerId> = Vec::new();
+    let mut stake = 0u64;
+    for vote in votes {
+        let signer = vote.signature.signer;
+        let Some(validator) = validators.iter().find(|v| v.id == signer) else {
+            return Err(CertificateError::UnknownValidator(signer));
+        };
+        if signers.contains(&signer) {
+            return Err(CertificateError::Repeated(signer));
+        }
+        if !vote.verify(federation) {
+            return Err(CertificateError::Signature(signer));
+        }
+        signers.push(signer);
+        stake = stake.saturating_add(validator.stake);
+    }
+    Ok(stake)
+}
+
+/// Verifies a consensus round certificate: enough precommits end a round, and votes that include an
+/// honest validator skip to a later one.
+#[expect(clippy::result_large_err, reason = "the engine's type")]
+pub(super) fn verify_round(
+    federation: Hash,
+    certificate: &RoundCertificate<Context>,
+    validators: &ValidatorSet,
+    thresholds: ThresholdParams,
+) -> Result<(), EngineError> {
+    let votes = || certificate.votes(&Context);
+    if certificate.cert_type == RoundCertificateType::Skip {
+        return verify_votes(federation, votes(), validators, thresholds.honest);
+    }
+    match votes().find(|vote| vote.message.kind == VoteType::Prevote) {
+        Some(prevote) => Err(EngineError::InvalidVoteType(prevote.message.validator)),
+        None => verify_votes(federation, votes(), validators, thresholds.quorum),
+    }
+}
+
+/// Checks that the signers of `votes` have enough stake.
+#[expect(clippy::result_large_err, reason = "the engine's type")]
+pub(super) fn verify_votes(
+    federation: Hash,
+    votes: impl Iterator<Item = SignedEngineVote>,
+    validators: &ValidatorSet,
+    threshold: ThresholdParam,
+) -> Result<(), EngineError> {
+    let votes = votes.map(|vote| signed_vote(&vote));
+    let signed = signed_stake(federation, votes, validators.members()).map_err(|error| {
+        let error: Box<dyn std::error::Error + Send + Sync> = error.into();
+        EngineError::VerificationError(Some(error.into()))
+    })?;
+    let total = core_types::ValidatorSet::total_voting_power(validators);
+    let expected = threshold.min_expected(total);
+    match threshold.is_met(signed, total) {
+        true => Ok(()),
+        false => Err(EngineError::NotEnoughVotingPower { signed, total, expected }),
+    }
+}
+
+pub(super) fn precommits(
+    certificate: &CommitCertificate<Context>,
+) -> impl Iterator<Item = SignedEngineVote> {
+    let CommitCertificate { height, round, value_id, .. } = *certificate;
+    certificate.commit_signatures.iter().map(move |signature| {
+        let block = NilOrVal::Val(value_id);
+        let vote = EngineVote {
+            kind: VoteType::Precommit,
+            height,
+            round,
+            block,
+            validator: signature.address,
+        };
+        SignedEngineVote::new(vote, signature.signature)
+    })
+}
+
+pub(super) fn encode_certificate(certificate: &CommitCertificate<Context>) -> Vec<u8> {
+    let signatures = certificate.commit_signatures.iter();
+    let signatures =
+        signatures.map(|s| PeerSignature::from_parts(s.address.0, s.signature)).collect();
+    encode(&BlockCertificate { round: round_number(certificate.round), signatures })
+}

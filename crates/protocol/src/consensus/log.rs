@@ -1,0 +1,97 @@
+//! The write-ahead log of a height, from which a validator recovers its votes after a crash.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use core_consensus::{Input, ProposedValue};
+use core_types::{PolkaCertificate, Round, Timeout, TimeoutKind, ValueOrigin};
+
+use super::context::{Context, round_number};
+use super::proposal::{SignedEngineProposal, SignedEngineVote};
+use super::{Timer, TimerKind};
+use crate::crypto::PeerId;
+use crate::protocol::transaction::encode;
+
+/// An input of the engine that must survive a crash.
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+pub(super) enum LogEntry {
+    Proposal(SignedEngineProposal),
+    Vote(SignedEngineVote),
+    /// A block, and whether it is valid.
+    Block(ProposedValue<Context>),
+    PolkaCertificate(PolkaCertificate<Context>),
+    Timer(Timer),
+}
+
+impl LogEntry {
+    /// `None` if the input is not one that the engine logs.
+    pub fn new(height: u64, input: Input<Context>) -> Option<Self> {
+        match input {
+            Input::Proposal(proposal) => Some(Self::Proposal(proposal)),
+            Input::Vote(vote) => Some(Self::Vote(vote)),
+            Input::ProposedValue(value, _) => Some(Self::Block(value)),
+            Input::PolkaCertificate(certificate) => Some(Self::PolkaCertificate(certificate)),
+            Input::TimeoutElapsed(timeout) => Timer::new(height, timeout).map(Self::Timer),
+            _ => None,
+        }
+    }
+
+    pub fn encode(&self) -> Vec<u8> {
+        encode(self)
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        Self::try_from_slice(bytes).ok()
+    }
+
+    pub fn height(&self) -> u64 {
+        match self {
+            Self::Proposal(proposal) => proposal.message.height.0,
+            Self::Vote(vote) => vote.message.height.0,
+            Self::Block(value) => value.height.0,
+            Self::PolkaCertificate(certificate) => certificate.height.0,
+            Self::Timer(timer) => timer.height,
+        }
+    }
+
+    /// Whether `validator` signed this.
+    pub fn is_signed_by(&self, validator: PeerId) -> bool {
+        match self {
+            Self::Proposal(proposal) => proposal.message.proposer.0 == validator,
+            Self::Vote(vote) => vote.message.validator.0 == validator,
+            _ => false,
+        }
+    }
+
+    pub fn into_input(self) -> Input<Context> {
+        match self {
+            Self::Proposal(proposal) => Input::Proposal(proposal),
+            Self::Vote(vote) => Input::Vote(vote),
+            Self::Block(value) => Input::ProposedValue(value, ValueOrigin::Consensus),
+            Self::PolkaCertificate(certificate) => Input::PolkaCertificate(certificate),
+            Self::Timer(timer) => Input::TimeoutElapsed(timer.timeout()),
+        }
+    }
+}
+
+impl Timer {
+    /// `None` for the one kind that is not used: the node itself decides when a height begins.
+    pub(super) fn new(height: u64, timeout: Timeout) -> Option<Self> {
+        let kind = match timeout.kind {
+            TimeoutKind::Propose => TimerKind::Propose,
+            TimeoutKind::Prevote => TimerKind::Prevote,
+            TimeoutKind::Precommit => TimerKind::Precommit,
+            TimeoutKind::Rebroadcast => TimerKind::Rebroadcast,
+            TimeoutKind::FinalizeHeight(_) => return None,
+        };
+        Some(Self { height, round: round_number(timeout.round), kind })
+    }
+
+    pub(super) fn timeout(self) -> Timeout {
+        let kind = match self.kind {
+            TimerKind::Propose => TimeoutKind::Propose,
+            TimerKind::Prevote => TimeoutKind::Prevote,
+            TimerKind::Precommit => TimeoutKind::Precommit,
+            TimerKind::Rebroadcast => TimeoutKind::Rebroadcast,
+        };
+        Timeout::new(Round::new(self.round), kind)
+    }
+}

@@ -1,0 +1,72 @@
+//! The federation's protocol as pure, deterministic state machines: ledger, consensus and replica.
+//!
+//! There is no clock, socket, file, tensor or float here. Time is an argument, and actions are
+//! returned as effects, which `node` executes. So the deterministic simulation tests run the nodes'
+//! own code, and every failure reproduces from its seed.
+//!
+//! * [`Transaction`]: a signed statement. [`Block`]: transactions in consensus order.
+//! * [`Ledger`]: the replicated state. It only tallies what members state: which updates they hold,
+//!   that a window has passed, what a replay found. Thresholds are fractions of all stake.
+//! * [`DisputeRecord`]: the bisection game between the author of a span and its challenger.
+//! * [`Amendment`]: a change of the rules, or a rollback, that the members vote for.
+//! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
+//! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
+//! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
+//!
+//! An *exchange* is one round of one fragment of the model. Exchanges are numbered from 0 in the
+//! order in which their updates are due: number = round · fragments + fragment.
+
+mod amendment;
+mod audit;
+mod block;
+mod bounds;
+mod certified_ledger;
+pub mod consensus;
+mod dispute;
+mod economy;
+mod game;
+mod ledger;
+pub mod participant;
+mod quorum;
+mod receipt;
+pub mod replica;
+mod rules;
+mod transaction;
+
+pub use amendment::{Amendment, DataSource, LearningRate, MAX_SOURCES, TrainingChanges};
+pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
+pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
+pub use bounds::StorageBounds;
+pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
+pub use dispute::{
+    Action, ClaimedExchange, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
+};
+pub use economy::{
+    ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
+};
+pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
+pub use ledger::{
+    Account, Conviction, DrawRecord, ExchangeRecord, Ledger, LedgerEvent, MAX_CHALLENGES,
+    MAX_DISPUTES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding,
+    MissingPart, ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal, RULES_VERSION,
+    Refusal, RefusalReason, RestorePoint, RulesUpgrade, SHARED_DISPUTES, SnapshotError, SpanPhase,
+    SpanRecord, Supply, UPGRADE_NOTICE, Window,
+};
+pub use quorum::Quorum;
+pub use receipt::{
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, ClosedExchange, DataShare, ExchangePlan,
+    Receipt, SchedulePosition, UpdateScale, WorkResult,
+};
+pub use rules::{
+    ByzantineFraction, GrowthRules, MAX_BATCHES, MAX_EXCHANGE_STEPS, MAX_MEMBERS, MAX_MODEL_SIZES,
+    MAX_REPLAY_FACTOR, MAX_SPAN_EXCHANGES, MAX_STAKE, Member, ModelSize, Rules, RulesError,
+};
+pub use transaction::{Payload, Transaction};
+
+// SHIMS
+use crate as protocol;
+#[allow(unused_imports)]
+use neuroshard_base::{
+    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
+};
+// END SHIMS

@@ -1,0 +1,196 @@
+//! A hostile member tries to stall a replica or exhaust its memory.
+
+use std::time::Duration;
+
+use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message};
+use neuroshard_protocol::{Ledger, Payload, Transaction};
+
+use super::state_sync::{history, replica};
+use super::{HONEST, SECOND, check, federation, run_to};
+use crate::amendments::training;
+use crate::federation::GENESIS;
+use crate::mutations::mutate;
+use crate::network::{Machine, Random};
+use crate::sweep;
+
+/// Encodes a height announcement, a block request or transactions.
+fn height(height: u64) -> Vec<u8> {
+    [&[2][..], &height.to_le_bytes()].concat()
+}
+
+fn request(height: u64) -> Vec<u8> {
+    [&[3][..], &height.to_le_bytes()].concat()
+}
+
+fn transactions(all: &[Transaction]) -> Vec<u8> {
+    [&[1][..], &borsh::to_vec(all).unwrap()].concat()
+}
+
+fn sign(member: u8, payload: Payload) -> Transaction {
+    Transaction::new(&SigningKey::from_secret(&[member + 1; 32]), GENESIS, payload)
+}
+
+/// Time until a replica has all blocks, which an attacker also advertises. The attacker announces
+/// first, and sends `respond` for the next block every 900 ms.
+fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
+    let (chain, ledgers) = history();
+    let last = ledgers.len() - 1;
+    let mut behind = replica(3, ledgers[1].clone());
+    let ids = [0, 1].map(|index| replica(index, ledgers[last].clone()).id());
+    let (honest, attacker) = (ids[0], ids[1]);
+    for tick in 0..6000 {
+        let now = SECOND + tick * Duration::from_millis(10);
+        let mut effects = behind.receive(now, attacker, &height(u64::MAX)).unwrap();
+        if tick % 90 == 0
+            && let Some(message) = respond(behind.ledger().height())
+        {
+            effects.extend(behind.receive(now, attacker, &message).unwrap());
+        }
+        if tick % 100 == 50 {
+            effects.extend(behind.receive(now, honest, &height(last as u64)).unwrap());
+        }
+        // The honest one sends what it was asked for.
+        while let Some(effect) = effects.pop() {
+            if let ReplicaEffect::Send(to, message) = effect
+                && to == honest
+                && message[0] == 3
+            {
+                let first = u64::from_le_bytes(message[1..].try_into().unwrap()) as usize;
+                for (block, certificate) in &chain[first - 1..] {
+                    let message = decided_message(block.clone(), certificate.clone());
+                    effects.extend(behind.receive(now, honest, &message).unwrap());
+                }
+            }
+        }
+        if behind.ledger() == &ledgers[last] {
+            return now - SECOND;
+        }
+    }
+    panic!("it never has the blocks");
+}
+
+#[test]
+fn an_attacker_cannot_stall_block_sync() {
+    let (chain, _) = history();
+    let silent = catch_up(|_| None);
+    let wrong = catch_up(|height| {
+        let mut block = chain[height as usize].0.clone();
+        block.ledger = Hash([9; 32]);
+        Some(decided_message(block, vec![0; 100]))
+    });
+    let slow = catch_up(|height| {
+        let (block, certificate) = chain[height as usize].clone();
+        Some(decided_message(block, certificate))
+    });
+    println!("silent {silent:?}, wrong {wrong:?}, slow {slow:?}");
+    assert!(silent.max(wrong) < 3 * SECOND && slow < 8 * SECOND);
+}
+
+/// Each request reserves a buffer for unverified blocks, and a member can have many former keys.
+#[test]
+fn only_current_members_are_asked_for_blocks() {
+    let (_, ledgers) = history();
+    let mut behind = replica(3, ledgers[1].clone());
+    let former = SigningKey::from_secret(&[99; 32]).public_key();
+    assert!(behind.receive(SECOND, former, &height(100)).unwrap().is_empty());
+    assert_eq!(behind.receive(SECOND, replica_id(0, &ledgers[1]), &height(100)).unwrap().len(), 1);
+}
+
+/// A member that is 2000 blocks behind starts state sync. One attacker must not trigger that.
+#[test]
+fn one_member_alone_is_not_believed_to_be_far_ahead() {
+    let (_, ledgers) = history();
+    let mut behind = replica(3, ledgers[1].clone());
+    let ids = [0, 1, 2].map(|index| replica(index, ledgers[1].clone()).id());
+    behind.receive(SECOND, ids[0], &height(u64::MAX)).unwrap();
+    assert_eq!(behind.blocks_behind(), 0);
+    behind.receive(SECOND, ids[1], &height(2000)).unwrap();
+    assert_eq!(behind.blocks_behind(), 1999);
+}
+
+#[test]
+fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
+    let (_, ledgers) = history();
+    let ledger: &Ledger = &ledgers[1];
+    let mut replica = replica(0, ledger.clone());
+    let attacker = replica_id(1, ledger);
+    // The attacker fills its room, also with some that are as long as a block.
+    let far = |exchange, bytes: usize| {
+        let receipts = vec![Hash([0xff; 32]); bytes / 32];
+        sign(1, Payload::Held { exchange, receipts, received: Vec::new(), scales: Vec::new() })
+    };
+    for exchange in 0..130 {
+        let bytes = if exchange < 4 { 1 << 20 } else { 16 << 10 };
+        let message = transactions(&[far(u64::MAX - exchange, bytes)]);
+        replica.receive(SECOND, attacker, &message).unwrap();
+    }
+    let honest = transactions(&[sign(2, Payload::Late { exchange: ledger.open_exchange() })]);
+    replica.receive(SECOND, replica_id(2, ledger), &honest).unwrap();
+    let effects = replica.timer(9 * SECOND, ReplicaTimer::Announce).unwrap();
+    let repeated = effects.iter().find_map(|effect| match effect {
+        ReplicaEffect::Send(_, message) if message[0] == 1 => Some(message),
+        _ => None,
+    });
+    assert_eq!(repeated, Some(&honest));
+}
+
+fn replica_id(index: u8, ledger: &Ledger) -> neuroshard_base::crypto::PeerId {
+    replica(index, ledger.clone()).id()
+}
+
+#[test]
+fn a_message_has_no_more_signatures_than_an_honest_one() {
+    let (_, ledgers) = history();
+    let ledger = &ledgers[1];
+    let proposals = |count: u64| {
+        let propose = |pay| {
+            let amendment = Box::new(training(|it| it.total_batches = Some(pay + 1)));
+            sign(1, Payload::Propose { amendment, height: ledger.height() + 1 })
+        };
+        transactions(&(0..count).map(propose).collect::<Vec<_>>())
+    };
+    let begins_block = |count| {
+        let mut replica = replica(0, ledger.clone());
+        !replica.receive(SECOND, replica_id(1, ledger), &proposals(count)).unwrap().is_empty()
+    };
+    assert!(begins_block(128) && !begins_block(129));
+}
+
+/// A request has nine bytes, and its response may be 64 MiB.
+#[test]
+fn blocks_are_not_read_for_every_request() {
+    let (_, ledgers) = history();
+    let ledger = &ledgers[ledgers.len() - 1];
+    let mut replica = replica(0, ledger.clone());
+    let (attacker, mut responses) = (replica_id(1, ledger), 0);
+    for i in 0..1000 {
+        let now = SECOND + i * Duration::from_micros(100);
+        responses += replica.receive(now, attacker, &request(1)).unwrap().len();
+    }
+    assert_eq!(responses, 10);
+    assert_eq!(replica.receive(2 * SECOND, replica_id(2, ledger), &request(1)).unwrap().len(), 1);
+}
+
+/// A member replays the others' messages, mutated or not, to try to stall or split them.
+#[test]
+fn no_bytes_of_a_member_stop_the_others() {
+    let mut network = federation(7, &[HONEST; 4]);
+    assert!(run_to(&mut network, 3, 60 * SECOND));
+    let (attacker, mut random) = (network.machines[3].id(), Random::new(sweep::seed()));
+    let heard = std::mem::take(&mut network.machines[3].heard);
+    for i in 0..sweep::cases(1_000_000, 20_000) {
+        let mut bytes = heard[random.below(heard.len() as u64) as usize].clone();
+        if i % 8 > 0 {
+            mutate(&mut bytes, |among| random.below(among.max(1) as u64) as usize);
+        }
+        let to = random.below(3) as usize;
+        network.act(to, |member, now| member.receive(now, attacker, &bytes));
+        if i % 50 == 0 {
+            network.run_for(Duration::from_millis(20));
+        }
+    }
+    let next = network.machines[0].ledger().unwrap().open_exchange() + 3;
+    assert!(run_to(&mut network, next, 60 * SECOND), "they stand still");
+    check(&network);
+}

@@ -1,0 +1,115 @@
+//! Members without a direct connection communicate through relays.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_protocol::replica::ReplicaEffect;
+use neuroshard_protocol::{Payload, Transaction};
+
+use super::member::Member;
+use super::state_sync::replica;
+use super::{HONEST, SECOND, check, federation, run_to};
+use crate::federation::GENESIS;
+use crate::network::Network;
+
+/// Two members have no connection, and know that.
+fn separate(network: &mut Network<Member>, a: usize, b: usize) {
+    network.set_link(a, b, false);
+    let ids = [a, b].map(|index| network.machines[index].id());
+    network.machines[a].separated.insert(ids[1]);
+    network.machines[b].separated.insert(ids[0]);
+}
+
+/// Time for ten exchanges of members 1 to 3, after member 0 has died.
+fn time_without_one(has_all_links: bool) -> Duration {
+    let mut network = federation(4, &[HONEST; 4]);
+    if !has_all_links {
+        separate(&mut network, 2, 3);
+    }
+    assert!(run_to(&mut network, 3, 60 * SECOND));
+    (1..4).for_each(|other| separate(&mut network, 0, other));
+    let died = network.now;
+    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_exchange() >= 13);
+    // Without relays, they stall.
+    assert!(network.run(300 * SECOND, |network| network.machines[1..].iter().all(passed)));
+    check(&network);
+    network.now - died
+}
+
+#[test]
+fn members_without_a_connection_hear_each_other() {
+    let (all_links, one_missing) = (time_without_one(true), time_without_one(false));
+    println!("ten exchanges: {all_links:?}, without a link {one_missing:?}");
+    assert!(one_missing < all_links * 3 / 2);
+}
+
+#[test]
+fn one_member_that_all_others_reach_is_enough() {
+    let mut network = federation(5, &[HONEST; 7]);
+    (1..7).for_each(|a| (1..a).for_each(|b| separate(&mut network, a, b)));
+    assert!(run_to(&mut network, 10, 60 * SECOND), "at {:?}", network.now);
+    println!("ten exchanges in {:?}", network.now);
+    check(&network);
+}
+
+#[test]
+fn a_member_passes_on_only_what_the_sender_has_signed() {
+    let network = {
+        let mut network = federation(6, &[HONEST; 4]);
+        assert!(run_to(&mut network, 1, 60 * SECOND));
+        network
+    };
+    let ledger = network.machines[0].ledger().unwrap();
+    let ids: Vec<_> = network.machines.iter().map(Member::id).collect();
+    let mut forwarder = replica(1, ledger.clone());
+    let (mut passed, mut refused) = (0, 0);
+    for sender in [0, 2, 3] {
+        let mut member = replica(sender, ledger.clone());
+        let key = SigningKey::from_secret(&[sender + 1; 32]);
+        let invite = Payload::Invite { member: ids[0], height: ledger.height() + 1 };
+        let said = member.submit(SECOND, Transaction::new(&key, GENESIS, invite)).unwrap();
+        let mut effects = said.clone();
+        for effect in said {
+            if let ReplicaEffect::SetTimer(timer, _) = effect {
+                effects.extend(member.timer(2 * SECOND, timer).unwrap());
+            }
+        }
+        for effect in effects {
+            let ReplicaEffect::Broadcast(message) = effect else { continue };
+            let connected = BTreeSet::from([ids[1]]);
+            for (to, wrapped) in member.forward(SECOND, &message, &connected) {
+                assert_eq!(to, ids[1]);
+                // Once, and as it is.
+                let sent = forwarder.receive(SECOND, member.id(), &wrapped).unwrap();
+                let [ReplicaEffect::Forward { from, message: inner, .. }] = &sent[..] else {
+                    panic!("{sent:?}")
+                };
+                assert_eq!((*from, inner), (member.id(), &message));
+                passed += 1;
+                // Nobody can bring a vote of another member, nor wrap twice.
+                let attacker = ids[if sender == 0 { 2 } else { 0 }];
+                refused +=
+                    usize::from(forwarder.receive(SECOND, attacker, &wrapped).unwrap().is_empty());
+                assert!(member.forward(SECOND, &wrapped, &connected).is_empty());
+            }
+        }
+    }
+    assert!(passed > refused && refused > 0, "{passed} {refused}");
+}
+
+#[test]
+fn the_response_to_a_forwarded_challenge_is_charged_to_the_member_that_asked() {
+    let mut network = federation(6, &[HONEST; 4]);
+    assert!(run_to(&mut network, 1, 60 * SECOND));
+    let [forwarder, asker] = [2, 3].map(|index| network.machines[index].id());
+    let mut victim = replica(1, network.machines[0].ledger().unwrap().clone());
+    let mut challenge = |asker: PeerId| {
+        let message = borsh::to_vec(&(6u8, asker, GENESIS)).unwrap();
+        victim.receive(SECOND, forwarder, &message).unwrap()
+    };
+    let sent = challenge(asker);
+    let [ReplicaEffect::Forward { from, to, .. }] = sent[..] else { panic!("{sent:?}") };
+    assert_eq!((from, to), (asker, forwarder));
+    assert!(challenge(PeerId([9; 32])).is_empty());
+}

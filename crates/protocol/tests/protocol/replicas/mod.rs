@@ -1,0 +1,371 @@
+//! Whole members in a simulated network: replicas and participants together.
+
+mod attacks;
+mod forwarding;
+mod member;
+mod state_sync;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::{
+    GrowthRules, Ledger, LedgerEvent, MemberRecord, ModelSize, Offence, Payload, Rules,
+};
+
+use crate::federation::{check_supply, key, rules};
+use crate::network::{Conditions, Network, Random};
+use crate::sweep;
+use member::{Habits, Member};
+
+const SECOND: Duration = Duration::from_secs(1);
+const HONEST: Habits =
+    Habits { training: Some(Duration::from_secs(2)), has_wrong_state: false, is_lazy: false };
+
+fn federation(seed: u64, habits: &[Habits]) -> Network<Member> {
+    federation_with(rules_of(habits.len()), seed, habits)
+}
+
+/// Rules under which the model grows again and again.
+fn rules_of(count: usize) -> Rules {
+    let size = |times| ModelSize { flops_per_token: 1_u64 << times, max_update_bytes: 1 << 20 };
+    let growth =
+        GrowthRules { sizes: (0..6).map(size).collect(), rounds: 2, last_batches: u64::MAX };
+    Rules { growth, ..rules(count) }
+}
+
+/// One machine for each of the `habits`. Those beyond the founders are not members yet.
+fn federation_with(rules: Rules, seed: u64, habits: &[Habits]) -> Network<Member> {
+    rules.check().unwrap();
+    let rules = Arc::new(rules);
+    let machine = |(index, &habits): (usize, &Habits)| {
+        let key = Arc::new(key(index));
+        (key.public_key(), Member::new(key, rules.clone(), habits))
+    };
+    Network::new(seed, habits.iter().enumerate().map(machine).collect())
+}
+
+fn ledger(network: &Network<Member>, member: usize) -> &Ledger {
+    network.machines[member].ledger().unwrap()
+}
+
+/// Runs until every member has closed this many exchanges.
+fn run_to(network: &mut Network<Member>, exchange: u64, limit: Duration) -> bool {
+    let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_exchange() >= exchange);
+    network.run(limit, |network| network.machines.iter().all(passed))
+}
+
+/// The authors of the updates that counted in the last closed exchange.
+fn last_counted(ledger: &Ledger) -> Vec<PeerId> {
+    let closed = ledger.open_exchange().checked_sub(1).and_then(|last| ledger.closed(last));
+    closed.iter().flat_map(|closed| closed.counted()).map(|update| update.member).collect()
+}
+
+/// The convictions for an offence that any member knows of.
+fn convicted(network: &Network<Member>, offence: Offence) -> Vec<PeerId> {
+    let ledgers = network.machines.iter().filter_map(Member::ledger);
+    let all = ledgers.max_by_key(|ledger| ledger.height()).unwrap().convictions().iter();
+    all.filter(|it| it.offence == offence).map(|it| it.member).collect()
+}
+
+/// One chain, a conserved supply, and no honest member convicted.
+fn check(network: &Network<Member>) {
+    let mut blocks = BTreeMap::new();
+    for member in &network.machines {
+        for (block, _) in &member.disk.chain {
+            let id = block.id();
+            assert_eq!(*blocks.entry(block.height).or_insert(id), id, "a fork at {}", block.height);
+        }
+        let is_honest = !member.habits.is_lazy && !member.habits.has_wrong_state;
+        for ledger in network.machines.iter().filter_map(Member::ledger) {
+            let own = ledger.convictions().iter().find(|it| it.member == member.id());
+            assert!(!is_honest || own.is_none(), "{own:?}");
+        }
+        member.ledger().inspect(|ledger| check_supply(ledger));
+    }
+}
+
+#[test]
+fn four_members_train_one_model() {
+    let mut network = federation(1, &[HONEST; 4]);
+    assert!(run_to(&mut network, 20, 120 * SECOND), "at {:?}", network.now);
+    check(&network);
+    for member in &network.machines {
+        let (ledger, inventory) = (member.ledger().unwrap(), &member.disk.inventory);
+        let mut closed = ledger.exchanges().values().filter_map(|it| it.closed.as_ref());
+        assert!(closed.all(|closed| closed.counted().count() == 4));
+        // History is pruned, and work is paid.
+        assert!(inventory.updates.keys().all(|key| key.exchange >= 8));
+        assert!((2..=3).contains(&inventory.snapshots.len()), "{:?}", inventory.snapshots);
+        assert!(ledger.members()[&member.id()].deposit > 0);
+    }
+    // Two seconds of training, and not much more.
+    assert!(network.now < 70 * SECOND, "{:?}", network.now);
+    let blocks = network.machines[0].disk.chain.len();
+    assert!(blocks < 200, "{blocks} blocks for 20 exchanges");
+}
+
+/// With timers that suit four members, every block would outlast them and cause a flood of
+/// retransmissions and further consensus rounds.
+#[test]
+fn slow_blocks_of_a_large_federation_cause_no_message_storm() {
+    const COUNT: usize = 24;
+    let mut network =
+        federation_with(Rules { max_members: COUNT as u32, ..rules(COUNT) }, 1, &[HONEST; COUNT]);
+    network.conditions.delay = SECOND / 2..3 * SECOND / 2;
+    assert!(run_to(&mut network, 1, 60 * SECOND), "at {:?}", network.now);
+    check(&network);
+    assert_eq!(last_counted(ledger(&network, 0)).len(), COUNT);
+    let per_pair = network.messages as usize / (COUNT * (COUNT - 1));
+    println!("{per_pair} messages per pair in {:?}", network.now);
+    assert!(per_pair < 40, "{per_pair} messages per pair of members");
+}
+
+#[test]
+fn a_finished_run_pays_everything_and_falls_silent() {
+    let rules = Rules { total_batches: 4 * 2 * 5, audit_percent: 100, ..rules(4) };
+    let mut network = federation_with(rules, 1, &[HONEST; 4]);
+    network.run_for(60 * SECOND);
+    let (last, supply) = (height(&network), ledger(&network, 0).supply());
+    assert!(ledger(&network, 0).is_finished() && supply.escrowed == 0, "{supply:?}");
+    let open = ledger(&network, 0).open_exchange();
+    assert_eq!(ledger(&network, 0).snapshot_before(open), open);
+    network.run_for(120 * SECOND);
+    assert_eq!(height(&network), last);
+}
+
+#[test]
+fn a_stranger_joins_and_earns_its_stake() {
+    let mut network = federation_with(Rules { is_open: true, ..rules(4) }, 4, &[HONEST; 5]);
+    let stranger = network.machines[4].id();
+    assert!(run_to(&mut network, 2, 60 * SECOND));
+    network.act(4, |member, now| member.state(now, |height| Payload::Join { height }));
+    let counts = |network: &Network<Member>| last_counted(ledger(network, 0)).contains(&stranger);
+    assert!(
+        network.run(300 * SECOND, counts),
+        "{:?}",
+        ledger(&network, 0).members().get(&stranger)
+    );
+    check(&network);
+    let ledger = ledger(&network, 0);
+    assert!(
+        ledger.members()[&stranger].stake >= ledger.first_stake() && ledger.open_exchange() > 22
+    );
+}
+
+#[test]
+fn a_lazy_member_is_drawn_challenged_and_slashed() {
+    let mut network = federation(5, &[HONEST, HONEST, HONEST, Habits { is_lazy: true, ..HONEST }]);
+    let lazy = network.machines[3].id();
+    let is_caught =
+        |network: &Network<Member>| convicted(network, Offence::FalseTraining) == [lazy];
+    assert!(run_to(&mut network, 1, 60 * SECOND) && network.run(300 * SECOND, is_caught));
+    let next = ledger(&network, 0).open_exchange() + 3;
+    assert!(network.run(60 * SECOND, |network| ledger(network, 0).open_exchange() >= next));
+    check(&network);
+}
+
+#[test]
+fn a_slow_member_counts_and_a_dead_trainer_costs_one_wait() {
+    let slow = Habits { training: Some(Duration::from_millis(5500)), ..HONEST };
+    let none = Habits { training: None, ..HONEST };
+    let mut network = federation(2, &[HONEST, HONEST, HONEST, HONEST, HONEST, slow, none]);
+    assert!(run_to(&mut network, 8, 120 * SECOND), "at {:?}", network.now);
+    check(&network);
+    assert_eq!(last_counted(ledger(&network, 0)).len(), 6);
+    assert!(network.now < 8 * 7 * SECOND + 20 * SECOND, "{:?}", network.now);
+}
+
+#[test]
+fn a_wrong_state_and_a_partitioned_member_change_nothing() {
+    let faulty = Habits { has_wrong_state: true, ..HONEST };
+    let mut network = federation(3, &[HONEST, HONEST, HONEST, HONEST, HONEST, HONEST, faulty]);
+    assert!(run_to(&mut network, 3, 60 * SECOND));
+    (1..7).for_each(|other| network.set_link(0, other, false));
+    network.run_for(90 * SECOND);
+    let ahead = ledger(&network, 1).open_exchange();
+    assert!(ahead > ledger(&network, 0).open_exchange() + 5);
+    (1..7).for_each(|other| network.set_link(0, other, true));
+    assert!(run_to(&mut network, ahead + 6, 120 * SECOND), "it does not come back");
+    check(&network);
+    let differs = |event: &LedgerEvent| matches!(event, LedgerEvent::OuterStateDiffers { .. });
+    assert!(network.machines[1].events.iter().any(differs));
+    let counted = last_counted(ledger(&network, 1));
+    assert!(counted.len() == 6 && !counted.contains(&network.machines[6].id()), "{counted:?}");
+}
+
+/// Mid-block, one of four members is partitioned and one loses its disk, then votes from
+/// `votes_from`. Returns whether it has been slashed for a double vote after recovery.
+fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> bool {
+    let mut network = federation(seed, &[HONEST; 4]);
+    assert!(run_to(&mut network, 2, 60 * SECOND));
+    (0..3).for_each(|other| network.set_link(3, other, false));
+    network.machines[0].loses_disk = Some(votes_from);
+    network.set_crash(0, Some(20 + seed % 40));
+    network.run_for(30 * SECOND);
+    (0..3).for_each(|other| network.set_link(3, other, true));
+    let next = ledger(&network, 1).open_exchange() + 3;
+    let goes_on = |network: &Network<Member>| ledger(network, 1).open_exchange() >= next;
+    assert!(
+        network.run(300 * SECOND, goes_on),
+        "seed {seed}, {votes_from:?}:\n{}",
+        describe(&network)
+    );
+    let is_slashed = !ledger(&network, 1).members().contains_key(&network.machines[0].id());
+    assert_eq!(convicted(&network, Offence::DoubleVote).len(), usize::from(is_slashed));
+    is_slashed
+}
+
+#[test]
+fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed() {
+    assert!(!(0..20).any(|seed| lose_a_disk(seed, None)));
+    assert!((0..200).any(|seed| lose_a_disk(seed, Some(0))));
+}
+
+/// No block can be decided without it, so it cannot sit out four of them. Nor can it take the
+/// others' word that it has not voted.
+#[test]
+fn a_member_of_three_that_lost_its_directory_votes_only_when_its_operator_says_so() {
+    let mut network = federation(0, &[HONEST; 3]);
+    assert!(run_to(&mut network, 2, 60 * SECOND));
+    network.machines[0].loses_disk = Some(None);
+    network.set_crash(0, Some(0));
+    assert!(!run_to(&mut network, 5, 30 * SECOND));
+    network.machines[0].disk.votes_from = Some(0);
+    network.set_crash(0, Some(0));
+    assert!(run_to(&mut network, 5, 60 * SECOND), "{}", describe(&network));
+    check(&network);
+}
+
+/// The others could decide blocks without it, but have nothing to decide until it trains again.
+#[test]
+fn an_abstaining_member_completes_the_quorum_of_an_exchange() {
+    let mut network = federation(1, &[HONEST, HONEST, HONEST, Habits { training: None, ..HONEST }]);
+    assert!(run_to(&mut network, 2, 60 * SECOND));
+    network.machines[0].habits.training = Some(20 * SECOND);
+    network.run_for(10 * SECOND);
+    network.machines[0].loses_disk = Some(None);
+    network.set_crash(0, Some(0));
+    assert!(run_to(&mut network, 5, 200 * SECOND), "{}", describe(&network));
+}
+
+/// The recovery times after fault injection.
+#[derive(Debug, PartialEq)]
+struct FaultRun {
+    crashes: u64,
+    /// Time from the end of the faults to the next block.
+    next_block: Duration,
+    /// Time until an exchange had the updates of all members again.
+    all_count: Duration,
+}
+
+/// Crashes at any effect, partitions, loss, slow disks, an attacker, a newcomer and a lost disk;
+/// then everything heals.
+fn inject_faults(seed: u64) -> FaultRun {
+    println!("seed {seed}");
+    let mut random = Random::new(!seed);
+    let mut habits = [HONEST; 5];
+    if random.chance(0.5) {
+        habits[random.below(4) as usize].has_wrong_state = true;
+    }
+    // The last one is not a member yet.
+    let mut network = federation_with(Rules { audit_window_s: 4000, ..rules_of(4) }, seed, &habits);
+    let newcomer = network.machines[4].id();
+    if random.chance(0.2) {
+        network.machines[random.below(4) as usize].loses_disk = Some(None);
+    }
+    network.conditions = Conditions {
+        delay: Duration::from_millis(1)..Duration::from_millis(20 + random.below(500)),
+        loss: 0.02 * random.below(4) as f64,
+        duplicates: 0.05,
+        corruption: 0.01,
+        disk: Duration::from_millis(random.below(300)),
+    };
+    for part in 0..8 {
+        match random.below(4) {
+            0 => {
+                let away: Vec<bool> = (0..5).map(|_| random.chance(0.25)).collect();
+                network.set_links(|a, b| !away[a] && !away[b]);
+            }
+            1 => network.set_links(|_, _| true),
+            _ => network.set_crash(random.below(5) as usize, Some(random.below(200))),
+        }
+        if part == 4 {
+            invite(&mut network, newcomer);
+        }
+        network.run_for(Duration::from_millis(200 + random.below(6000)));
+    }
+    network.set_links(|_, _| true);
+    network.conditions = Conditions::good();
+    (0..5).for_each(|member| network.set_crash(member, None));
+
+    let (healed, height) = (network.now, height(&network));
+    let progress = |network: &Network<Member>| self::height(network) > height;
+    assert!(network.run(600 * SECOND, progress), "no more blocks:\n{}", describe(&network));
+    let next_block = network.now - healed;
+    let joined = |network: &Network<Member>| {
+        network
+            .machines
+            .iter()
+            .all(|m| m.ledger().is_some_and(|l| l.members().contains_key(&newcomer)))
+    };
+    if !joined(&network) {
+        network.run_for(10 * SECOND);
+        invite(&mut network, newcomer);
+    }
+    let first = network.machines.iter().filter_map(Member::ledger).map(Ledger::open_exchange).max();
+    // All trainers are repaired.
+    network.machines.iter_mut().for_each(|member| member.habits = HONEST);
+    network.machines.iter_mut().for_each(|member| member.disk.inventory.receipt = None);
+    let all_count = |member: &Member| {
+        member
+            .ledger()
+            .is_some_and(|it| Some(it.open_exchange()) > first && last_counted(it).len() == 5)
+    };
+    let done = |network: &Network<Member>| network.machines.iter().all(all_count);
+    assert!(network.run(600 * SECOND, done), "not all count again:\n{}", describe(&network));
+    check(&network);
+    FaultRun { crashes: network.crashes, next_block, all_count: network.now - healed }
+}
+
+/// What each member knows, for failed runs.
+fn describe(network: &Network<Member>) -> String {
+    let line = |member: &Member| {
+        let Some(ledger) = member.ledger() else { return format!("{}: away\n", member.id()) };
+        let describe = |m: &MemberRecord| (m.standing, m.trainer.is_running);
+        let members: Vec<_> = ledger.members().values().map(describe).collect();
+        let (height, open, missing) = (ledger.height(), ledger.open_exchange(), ledger.missing());
+        let (id, mood) = (member.id(), member.describe());
+        format!("{id:.8} ({mood}) at block {height}, exchange {open}: {members:?} {missing:?}\n")
+    };
+    network.machines.iter().map(line).collect()
+}
+
+/// The first four members invite somebody.
+fn invite(network: &mut Network<Member>, newcomer: PeerId) {
+    let invite = |height| Payload::Invite { member: newcomer, height };
+    (0..4).for_each(|node| network.act(node, |member, now| member.state(now, invite)));
+}
+
+fn height(network: &Network<Member>) -> u64 {
+    network.machines.iter().filter_map(Member::ledger).map(Ledger::height).max().unwrap_or(0)
+}
+
+#[test]
+fn random_faults_never_stop_or_split_a_federation() {
+    let first = sweep::seed();
+    let runs: Vec<_> = (first..first + sweep::cases(1000, 8) as u64).map(inject_faults).collect();
+    let median_and_longest = |time: fn(&FaultRun) -> Duration| {
+        let mut times: Vec<_> = runs.iter().map(time).collect();
+        times.sort();
+        (times[times.len() / 2], times[times.len() - 1])
+    };
+    println!("{} crashes", runs.iter().map(|run| run.crashes).sum::<u64>());
+    println!(
+        "median and longest time to the next block: {:?}",
+        median_and_longest(|run| run.next_block)
+    );
+    println!("until all members count again: {:?}", median_and_longest(|run| run.all_count));
+    assert_eq!(inject_faults(first), inject_faults(first), "a seed does not repeat its run");
+}

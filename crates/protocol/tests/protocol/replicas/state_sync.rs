@@ -1,0 +1,124 @@
+//! State sync: a node accepts a ledger only with a valid proof, and continues from it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::replica::{Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message};
+use neuroshard_protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger};
+
+use super::{HONEST, SECOND, federation, run_to};
+use crate::federation::GENESIS;
+
+pub type Chain = Vec<(Block, Vec<u8>)>;
+
+/// The blocks of four members that have done some exchanges, and the ledger after each block.
+pub fn history() -> (Chain, Vec<Ledger>) {
+    let mut network = federation(1, &[HONEST; 4]);
+    assert!(run_to(&mut network, 3, 60 * SECOND));
+    let member = &network.machines[0];
+    let mut ledgers = vec![Ledger::new(member.ledger().unwrap().rules())];
+    for (block, _) in &member.disk.chain {
+        ledgers.push(ledgers[ledgers.len() - 1].apply(block).unwrap().0);
+    }
+    (member.disk.chain.clone(), ledgers)
+}
+
+#[test]
+fn only_a_ledger_that_known_members_have_signed_is_believed() {
+    let (chain, ledgers) = history();
+    let (rules, trusted) = (ledgers[0].rules(), ledgers[0].validators());
+    let last = chain.len() - 1;
+    let (block, certificate) = chain[last].clone();
+    let good = CertifiedLedger { snapshot: ledgers[last].to_snapshot(), block, certificate };
+    assert_eq!(good.verify(rules, &trusted).as_ref(), Ok(&ledgers[last + 1]));
+
+    let refused = |change: &dyn Fn(&mut CertifiedLedger)| {
+        let mut bad = good.clone();
+        change(&mut bad);
+        bad.verify(rules, &trusted).unwrap_err()
+    };
+    let other = refused(&|bad| bad.snapshot = ledgers[last - 1].to_snapshot());
+    assert!(matches!(other, CertifiedLedgerError::Snapshot(_)), "{other}");
+    let unsigned = refused(&|bad| bad.certificate = chain[last - 1].1.clone());
+    assert!(matches!(unsigned, CertifiedLedgerError::Certificate(_)), "{unsigned}");
+    let changed = refused(&|bad| bad.block.transactions.clear());
+    assert!(matches!(changed, CertifiedLedgerError::Certificate(_)), "{changed}");
+    let mut rules = rules.clone();
+    rules.outer_state = Hash([5; 32]);
+    assert_eq!(good.verify(&rules, &trusted), Err(CertifiedLedgerError::Rules));
+
+    // Members that the node does not know can sign what they like. One of four is too few.
+    let stranger = |index| neuroshard_protocol::Member {
+        id: PeerId::from_index(index),
+        stake: trusted[0].stake,
+    };
+    let mostly = [trusted[0], stranger(1), stranger(2)];
+    let unknown = good.verify(ledgers[0].rules(), &mostly).unwrap_err();
+    assert!(matches!(unknown, CertifiedLedgerError::Unknown { .. }), "{unknown}");
+}
+
+pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
+    let key = Arc::new(SigningKey::from_secret(&[index + 1; 32]));
+    let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
+    let mut replica = Replica::new(key, consensus, ledger, Some(0), Pace::default());
+    replica.start(Duration::ZERO, &[]).unwrap();
+    replica
+}
+
+#[test]
+fn a_replica_goes_on_from_a_later_ledger() {
+    let (chain, ledgers) = history();
+    let last = ledgers.len() - 1;
+    let (mut ahead, mut behind) =
+        (replica(0, ledgers[last].clone()), replica(3, ledgers[1].clone()));
+    behind.adopt(SECOND, ledgers[last - 2].clone()).unwrap();
+    // An earlier one changes nothing.
+    behind.adopt(SECOND, ledgers[last - 4].clone()).unwrap();
+    assert_eq!(behind.ledger(), &ledgers[last - 2]);
+
+    // It asks for the blocks after that ledger, and takes them.
+    let announced = ahead.timer(SECOND, ReplicaTimer::Announce).unwrap();
+    let mut asked = Vec::new();
+    for effect in announced {
+        if let ReplicaEffect::Broadcast(message) = effect {
+            asked.extend(behind.receive(SECOND, ahead.id(), &message).unwrap());
+        }
+    }
+    for effect in asked {
+        let ReplicaEffect::Send(to, message) = effect else { continue };
+        assert_eq!(to, ahead.id());
+        for effect in ahead.receive(SECOND, behind.id(), &message).unwrap() {
+            let ReplicaEffect::SendBlocks { heights: (first, last), .. } = effect else { continue };
+            for (block, certificate) in &chain[first as usize - 1..last as usize] {
+                let message = decided_message(block.clone(), certificate.clone());
+                behind.receive(SECOND, ahead.id(), &message).unwrap();
+            }
+        }
+    }
+    assert_eq!(behind.ledger(), &ledgers[last]);
+}
+
+/// One of four members is ahead, one lags and one lies, also by reflecting the challenge.
+#[test]
+fn a_liar_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blocks() {
+    let (chain, ledgers) = history();
+    let (key, nonce) = (Arc::new(SigningKey::from_secret(&[1; 32])), Hash([9; 32]));
+    let consensus = Tendermint::new(key.clone(), GENESIS, ledgers[0].rules().quorum);
+    let mut wiped = Replica::new(key, consensus, ledgers[0].clone(), None, Pace::default());
+    wiped.set_challenge(nonce);
+    let (challenge, last) = (borsh::to_vec(&(6u8, wiped.id(), nonce)).unwrap(), chain.len());
+    for (index, height) in [(0, 0), (1, last), (2, 0), (3, 0)] {
+        let mut other = replica(index, ledgers[height].clone());
+        let effects = other.receive(SECOND, wiped.id(), &challenge).unwrap();
+        let [ReplicaEffect::Send(_, response)] = &effects[..] else { panic!("{effects:?}") };
+        wiped.receive(SECOND, other.id(), response).unwrap();
+    }
+    for ledger in &ledgers[1..] {
+        let effects = wiped.adopt(SECOND, ledger.clone()).unwrap();
+        let is_settled = effects.iter().any(|it| matches!(it, ReplicaEffect::VoteFrom(_)));
+        assert_eq!(is_settled, ledger.height() + 1 == last as u64);
+        assert!(!wiped.is_voting());
+    }
+}

@@ -1,0 +1,262 @@
+//! A node: the real [`Participant`], with a virtual disk that follows its orders.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_protocol::participant::{
+    Inventory, Orders, OuterOrder, Participant, ProofOrder, StoredUpdate, UpdateKey,
+};
+use neuroshard_protocol::{BlobRef, Ledger, Payload, SpanId};
+
+use super::links::{Download, Item};
+use super::scenario::{Millis, Scenario, node_key};
+use super::trainer::Trainer;
+use super::work::Truth;
+use crate::bisection;
+use crate::network::Random;
+
+/// What a node and its trainer see of the world.
+pub struct Context<'a> {
+    pub now: Millis,
+    pub scenario: &'a Scenario,
+    pub truth: &'a mut Truth,
+    pub random: &'a mut Random,
+}
+
+pub struct Node {
+    pub index: usize,
+    pub is_honest: bool,
+    pub id: PeerId,
+    /// The key with which it will replace its current one.
+    pub next_id: PeerId,
+    generation: u32,
+    key: Arc<SigningKey>,
+    participant: Participant,
+    /// The newest ledger that it has seen, and the blocks that are on their way.
+    pub ledger: Rc<Ledger>,
+    pub inbox: VecDeque<(Millis, Rc<Ledger>)>,
+    pub inventory: Inventory,
+    /// The fraud proofs on its disk.
+    pub proofs: BTreeSet<BlobRef>,
+    pub orders: Orders,
+    pub downloads: Vec<Download>,
+    pub trainer: Trainer,
+    pub is_up: bool,
+    /// When it last started, or will start again.
+    pub up_from: Millis,
+    /// When its trainer finished each audit.
+    pub testified_at: BTreeMap<SpanId, Millis>,
+    /// The background work on its outer state, and when that is done.
+    outer: Option<(Millis, OuterOrder)>,
+    has_changed: bool,
+}
+
+impl Node {
+    pub fn new(scenario: &Scenario, index: usize, ledger: &Rc<Ledger>) -> Self {
+        let key = Arc::new(node_key(index, 0));
+        Self {
+            index,
+            is_honest: scenario.members[index].is_honest,
+            id: key.public_key(),
+            next_id: node_key(index, 1).public_key(),
+            generation: 0,
+            participant: Participant::new(key.clone()),
+            key,
+            ledger: ledger.clone(),
+            inbox: VecDeque::new(),
+            inventory: Inventory::default(),
+            proofs: BTreeSet::new(),
+            orders: Orders::default(),
+            downloads: Vec::new(),
+            trainer: Trainer::new(scenario.members[index].first_wait),
+            is_up: true,
+            up_from: 0,
+            testified_at: BTreeMap::new(),
+            outer: None,
+            has_changed: true,
+        }
+    }
+
+    pub fn key(&self) -> &SigningKey {
+        &self.key
+    }
+
+    /// The payload with which `owner` gives this node its next key.
+    pub fn key_replacement(&self, owner: PeerId, height: u64) -> Payload {
+        let key = node_key(self.index, self.generation + 1);
+        Payload::replace_key(owner, self.id, &key, self.ledger.rules().federation, height)
+    }
+
+    /// Restarts the node and its trainer with the next key.
+    pub fn replace_key(&mut self, now: Millis) {
+        self.generation += 1;
+        self.key = Arc::new(node_key(self.index, self.generation));
+        (self.id, self.next_id) =
+            (self.next_id, node_key(self.index, self.generation + 1).public_key());
+        (self.inventory.receipt, self.orders) = (None, Orders::default());
+        self.inventory.testimonies.clear();
+        self.testified_at.clear();
+        self.trainer.requeue(now, 0);
+        self.crash(self.up_from.max(now));
+    }
+
+    /// Loses everything in memory. The trainer goes on with the orders that it has.
+    pub fn crash(&mut self, until: Millis) {
+        self.participant = Participant::new(self.key.clone());
+        self.inventory.states.clear();
+        self.downloads.clear();
+        (self.is_up, self.up_from, self.outer, self.has_changed) = (false, until, None, true);
+    }
+
+    pub fn lose_disk(&mut self, now: Millis, until: Millis) {
+        self.crash(until);
+        (self.inventory, self.orders, self.proofs) = Default::default();
+        self.testified_at.clear();
+        self.trainer.requeue(now, until - now);
+    }
+
+    pub fn change_inventory(&mut self) -> &mut Inventory {
+        self.has_changed = true;
+        &mut self.inventory
+    }
+
+    pub fn has(&self, item: &Item) -> bool {
+        match item {
+            Item::Update(key) => {
+                matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)))
+            }
+            Item::Snapshot(exchange, blob) => self.inventory.snapshots.get(exchange) == Some(blob),
+            Item::Proof(blob) => self.proofs.contains(blob),
+        }
+    }
+
+    pub fn serves(&self, item: &Item) -> bool {
+        self.is_up && self.has_bytes(item)
+    }
+
+    /// After a rollback, one file is the snapshot before two exchanges.
+    pub fn has_bytes(&self, item: &Item) -> bool {
+        match item {
+            Item::Update(_) | Item::Proof(_) => self.has(item),
+            Item::Snapshot(_, blob) => self.inventory.snapshots.values().any(|it| it == blob),
+        }
+    }
+
+    /// Whether the true snapshot before `first` and the updates of `first..end` are on its disk.
+    pub fn has_history(&self, first: u64, end: u64, context: &Context) -> bool {
+        let snapshot = context.truth.snapshot(context.scenario, first);
+        (first == 0 || self.has(&Item::Snapshot(first, snapshot)))
+            && self.has_updates(first, end, context.truth)
+    }
+
+    fn has_updates(&self, first: u64, end: u64, truth: &Truth) -> bool {
+        let closed = truth.closed[first as usize..end as usize].iter();
+        closed.clone().all(|it| !it.updates.is_empty())
+            && closed
+                .flat_map(|it| it.counted())
+                .all(|it| self.has(&Item::Update(UpdateKey::from_accepted(it))))
+    }
+
+    /// When it next has something to do. Its timers are ignored unless `has_timers`.
+    pub fn next_event(&self, has_timers: bool) -> Option<Millis> {
+        let wake_at = self.orders.wake_at.filter(|_| has_timers).map(round_up);
+        let own = match self.is_up {
+            false => [Some(self.up_from), None, None],
+            true => {
+                [wake_at, self.inbox.front().map(|it| it.0), self.outer.as_ref().map(|it| it.0)]
+            }
+        };
+        own.into_iter().chain([self.trainer.next_event()]).flatten().min()
+    }
+
+    /// Does everything that is due. Returns the statements that it makes.
+    pub fn run(&mut self, context: &mut Context) -> Vec<Payload> {
+        let (now, mut statements) = (context.now, Vec::new());
+        self.is_up = now >= self.up_from;
+        if !self.is_up {
+            Trainer::run(self, context);
+            return statements;
+        }
+        while self.inbox.front().is_some_and(|(at, _)| *at <= now) {
+            let (_, ledger) = self.inbox.pop_front().unwrap();
+            (self.ledger, self.has_changed) = (ledger, true);
+        }
+        self.has_changed |= self.orders.wake_at.is_some_and(|at| round_up(at) <= now);
+        if let Some((_, order)) = self.outer.take_if(|(at, _)| *at <= now) {
+            self.finish_outer(order, context);
+        }
+        for _ in 0..100 {
+            if std::mem::take(&mut self.has_changed) {
+                statements.extend(self.step(context));
+            }
+            Trainer::run(self, context);
+            if !self.has_changed {
+                return statements;
+            }
+        }
+        panic!("I4: the orders of node {} never settle: {:?}", self.index, self.orders);
+    }
+
+    fn step(&mut self, context: &Context) -> Vec<Payload> {
+        let now = Duration::from_millis(context.now);
+        self.inventory.testimonies.retain(|span, _| self.ledger.spans().contains_key(span));
+        self.orders = self.participant.step(now, &self.ledger, &self.inventory);
+        for (exchange, blob) in self.orders.fetch_snapshots.clone() {
+            if self.has_bytes(&Item::Snapshot(exchange, blob)) {
+                self.change_inventory().snapshots.insert(exchange, blob);
+            }
+        }
+        for ProofOrder { transcript, proof } in self.orders.proofs.clone() {
+            if self.proofs.contains(&proof) {
+                let is_false = context.truth.is_false(&transcript);
+                let is_fraud = bisection::is_fraud(&transcript, proof, is_false);
+                self.change_inventory().verdicts.insert((transcript.id, proof), is_fraud);
+            }
+        }
+        for key in &self.orders.drop_updates {
+            self.inventory.updates.remove(key);
+        }
+        for exchange in &self.orders.drop_snapshots {
+            self.inventory.snapshots.remove(exchange);
+        }
+        Download::follow_orders(self);
+        if self.outer.is_none() {
+            self.outer = self.orders.outer.clone().map(|order| self.start_outer(order, context));
+        }
+        std::mem::take(&mut self.orders.statements)
+    }
+
+    fn start_outer(&self, order: OuterOrder, context: &Context) -> (Millis, OuterOrder) {
+        let (first, end) = match order {
+            OuterOrder::Load(exchange) => (exchange, exchange),
+            OuterOrder::Apply(ref all) => (all.start, all.end),
+        };
+        assert!(self.has_history(first, end, context), "I4: {order:?} is not here");
+        let passes = (end - first).max(1);
+        let pass = context.scenario.disk_time(self.index, context.truth.size(first));
+        (context.now + passes * pass / context.scenario.rules.fragments + 1, order)
+    }
+
+    fn finish_outer(&mut self, order: OuterOrder, context: &Context) {
+        let state = |exchange: u64| (exchange, context.truth.states[exchange as usize]);
+        match order {
+            OuterOrder::Load(exchange) => self.change_inventory().states = [state(exchange)].into(),
+            OuterOrder::Apply(exchanges) => {
+                let end = exchanges.end;
+                let snapshot = context.truth.snapshot(context.scenario, end);
+                self.inventory.snapshots.insert(end, snapshot);
+                let start = self.ledger.history_start().min(end);
+                let states = &mut self.change_inventory().states;
+                states.extend(exchanges.map(|exchange| state(exchange + 1)));
+                states.retain(|exchange, _| *exchange >= start);
+            }
+        }
+    }
+}
+
+fn round_up(time: Duration) -> Millis {
+    time.as_nanos().div_ceil(1_000_000) as Millis
+}

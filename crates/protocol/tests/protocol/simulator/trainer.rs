@@ -1,0 +1,310 @@
+//! A trainer: a batch job that follows its node's orders, and saves nothing.
+
+use std::collections::BTreeSet;
+
+use neuroshard_protocol::participant::{
+    AuditOrder, StoredUpdate, TrainerOffer, TrainingOrder, UpdateKey, WorkAssignment,
+};
+use neuroshard_protocol::{Action, BlobRef, Receipt, SpanId, WorkResult};
+
+use super::adversary::Lie;
+use super::node::{Context, Node};
+use super::scenario::{Millis, exponential};
+use super::tactics::Tactic;
+use super::work::{InnerState, digest};
+use crate::bisection;
+
+#[derive(Default)]
+pub struct Trainer {
+    /// When its next job starts. `None` while one runs, and while it waits until it is needed.
+    pub starts_at: Option<Millis>,
+    job: Option<Job>,
+    /// The spans that it has replayed without a testimony.
+    given_up: BTreeSet<SpanId>,
+    pub usage: Usage,
+}
+
+/// How a trainer has spent its time.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    pub jobs: u64,
+    pub allocated: Millis,
+    pub auditing: Millis,
+}
+
+struct Job {
+    /// Until when [`Usage::allocated`] covers it.
+    counted_until: Millis,
+    ends_at: Option<Millis>,
+    /// The exchange before which it has the outer state.
+    loaded: Option<u64>,
+    /// Its newest receipt, and the state in which that left it.
+    last: Option<(Receipt, InnerState)>,
+    task: Task,
+    since: Millis,
+    /// When the task ends. While it waits: when it next looks for other work.
+    until: Option<Millis>,
+}
+
+enum Task {
+    Wait,
+    Load(u64),
+    Train(Receipt, InnerState),
+    Audit(AuditOrder),
+}
+
+impl Trainer {
+    pub fn new(starts_at: Option<Millis>) -> Self {
+        Self { starts_at, ..Self::default() }
+    }
+
+    /// Whether it has neither a job nor a place in the queue.
+    pub fn is_absent(&self) -> bool {
+        self.job.is_none() && self.starts_at.is_none()
+    }
+
+    /// Kills the job, if there is one. The next starts after `wait`.
+    pub fn requeue(&mut self, now: Millis, wait: Millis) {
+        if self.job.take().is_some() {
+            self.starts_at = Some(now + wait);
+        }
+    }
+
+    pub fn next_event(&self) -> Option<Millis> {
+        let Some(job) = &self.job else { return self.starts_at };
+        job.until.into_iter().chain(job.ends_at).min()
+    }
+
+    /// Does what is due, and tells the node what it does.
+    pub fn run(node: &mut Node, context: &mut Context) {
+        let now = context.now;
+        node.trainer.start_job(context);
+        let mut offer = None;
+        if let Some(mut job) = node.trainer.job.take() {
+            node.trainer.usage.allocated += now - std::mem::replace(&mut job.counted_until, now);
+            job.run(node, context);
+            let queue = context.scenario.queue;
+            let idle_exit = queue.and_then(|queue| queue.idle_exit);
+            let is_idle = matches!(job.task, Task::Wait)
+                && idle_exit.is_some_and(|limit| now >= job.since + limit);
+            if let Some(queue) =
+                queue.filter(|_| is_idle || job.ends_at.is_some_and(|at| at <= now))
+            {
+                node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
+            } else {
+                let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
+                let replays = context.scenario.members[node.index].replays;
+                (offer, node.trainer.job) =
+                    (Some(TrainerOffer { is_training, replays }), Some(job));
+            }
+        }
+        if node.inventory.trainer != offer {
+            node.change_inventory().trainer = offer;
+        }
+    }
+
+    fn start_job(&mut self, context: &mut Context) {
+        let now = context.now;
+        if self.starts_at.take_if(|at| *at <= now).is_some() {
+            let queue = context.scenario.queue;
+            self.usage.jobs += 1;
+            self.job = Some(Job {
+                counted_until: now,
+                ends_at: queue.map(|it| now + exponential(context.random, it.mean_allocation)),
+                loaded: None,
+                last: None,
+                task: Task::Wait,
+                since: now,
+                until: None,
+            });
+        }
+    }
+}
+
+impl Job {
+    fn run(&mut self, node: &mut Node, context: &mut Context) {
+        let now = context.now;
+        let open = node.orders.training.as_ref().map(|order| order.open);
+        let is_cancelled = match &self.task {
+            Task::Train(receipt, _) => open.is_some_and(|open| open != receipt.exchange),
+            Task::Audit(order) => node
+                .orders
+                .audits
+                .iter()
+                .all(|it| (it.span, &it.dispute) != (order.span, &order.dispute)),
+            Task::Wait | Task::Load(_) => false,
+        };
+        if !matches!(self.task, Task::Wait) {
+            if !is_cancelled && self.until.is_some_and(|until| until > now) {
+                return;
+            }
+            let task = std::mem::replace(&mut self.task, Task::Wait);
+            if !is_cancelled {
+                self.finish(task, node, context);
+            }
+            self.since = now;
+        }
+        match self.next_task(node, context) {
+            Some((task, time)) => {
+                (self.task, self.since, self.until) = (task, now, Some(now + time))
+            }
+            None => {
+                let idle_exit = context.scenario.queue.and_then(|queue| queue.idle_exit);
+                let audit = (!node.orders.audits.is_empty()).then(|| patience(context));
+                let ends = idle_exit.into_iter().chain(audit).map(|limit| self.since + limit);
+                self.until = ends.filter(|at| *at > now).min();
+            }
+        }
+    }
+
+    fn finish(&mut self, task: Task, node: &mut Node, context: &mut Context) {
+        match task {
+            Task::Wait => {}
+            Task::Load(exchange) => self.loaded = Some(exchange),
+            Task::Train(receipt, state) => {
+                let key = UpdateKey::new(node.id, &receipt);
+                let inventory = node.change_inventory();
+                if key.blob.hash != Lie::MISSING_BYTES {
+                    inventory.updates.insert(key, StoredUpdate::Valid([].into()));
+                }
+                inventory.receipt = Some(receipt.clone());
+                self.last = Some((receipt, state));
+            }
+            Task::Audit(AuditOrder { dispute: Some(transcript), .. }) => {
+                let next = bisection::play(&transcript, context.truth.is_false(&transcript));
+                if let Action::Prove(proof) = next.action {
+                    node.proofs.insert(proof);
+                }
+                node.change_inventory().moves.insert(transcript.id, next);
+            }
+            Task::Audit(AuditOrder { span, .. }) => {
+                node.trainer.usage.auditing += context.now - self.since;
+                let replay = &context.truth.replays[&span];
+                if replay.has_wrong_state {
+                    node.trainer.given_up.insert(span);
+                    return;
+                }
+                let (finding, state) = (replay.finding.clone(), Some(replay.state));
+                let testimony = context.truth.testimony(node.id, span, finding, state);
+                node.change_inventory().testimonies.insert(span, testimony);
+                node.testified_at.insert(span, context.now);
+            }
+        }
+    }
+
+    /// Audits run between spans, and whenever the trainer has waited for long.
+    fn next_task(&mut self, node: &Node, context: &mut Context) -> Option<(Task, Millis)> {
+        let order = node.orders.training.as_ref();
+        let work = order.and_then(|order| Some((order, order.assignments.get(&order.open)?)));
+        let is_in_span = work.is_some_and(|(order, _)| {
+            self.has_published(order) || self.running_span(node, order.open, context).is_some()
+        });
+        if (!is_in_span || context.now >= self.since + patience(context))
+            && let Some(audit) = next_audit(node, context)
+        {
+            return Some(audit);
+        }
+        let (order, work) = work?;
+        if self.has_published(order) {
+            return None;
+        }
+        let is_here = |first: u64| (first..order.open).all(|n| node.orders.history.contains(&n));
+        if self.loaded.is_some_and(is_here) {
+            self.loaded = Some(order.open);
+            return Some(self.train(node, work, context));
+        }
+        if self.loaded.is_some_and(|loaded| loaded >= order.snapshot) {
+            return None;
+        }
+        self.loaded = None;
+        is_here(order.snapshot).then(|| {
+            assert!(node.has_history(order.snapshot, order.open, context), "I4: no history");
+            (Task::Load(order.open), context.scenario.disk_time(node.index, work.plan.size))
+        })
+    }
+
+    fn has_published(&self, order: &TrainingOrder) -> bool {
+        order.published.is_some()
+            || self.last.as_ref().is_some_and(|it| it.0.exchange == order.open)
+    }
+
+    /// The start and the state of the span that continues in the open exchange.
+    fn running_span(&self, node: &Node, open: u64, context: &Context) -> Option<(u64, InnerState)> {
+        let (receipt, state) = self.last.as_ref().filter(|it| it.0.exchange + 1 == open)?;
+        let closed = &context.truth.closed[receipt.exchange as usize];
+        let is_void = !node.ledger.spans().contains_key(&span_of(node, receipt.span_start));
+        let continues = closed.update_from(&node.id).is_some_and(|it| it.receipt == *receipt)
+            && node.orders.training.as_ref()?.assignments[&open].plan.continues(&closed.plan)
+            && open - receipt.span_start < context.scenario.rules.span_exchanges
+            && (node.is_honest || !is_void);
+        continues.then_some((receipt.span_start, *state))
+    }
+
+    fn train(&self, node: &Node, work: &WorkAssignment, context: &mut Context) -> (Task, Millis) {
+        let (scenario, plan) = (context.scenario, &work.plan);
+        let running = self.running_span(node, plan.exchange, context);
+        let start = (plan.exchange, InnerState::start(span_of(node, plan.exchange)));
+        let (span_start, before) = running.unwrap_or(start);
+        let setup = &scenario.members[node.index];
+        let affordable = (setup.speed as u64 / scenario.scale(plan.size)).max(1) as u16;
+        let claims_all = !node.is_honest && scenario.strategy.claims_batches;
+        let wanted = scenario.rules.max_batches.min(if claims_all { u16::MAX } else { affordable });
+        let update = BlobRef { hash: digest(&0), size_bytes: 0 };
+        let mut receipt = Receipt {
+            exchange: plan.exchange,
+            span_start,
+            outer_state: context.truth.states[plan.exchange as usize],
+            arithmetic: setup.arithmetic,
+            batches: wanted.min(work.data.batches),
+            requested_batches: wanted,
+            largest_size: 2,
+            result: WorkResult {
+                update,
+                losses: vec![],
+                execution_key: None,
+                epsilon_millionths: None,
+            },
+        };
+        let lie = scenario.strategy.lie(context.random).filter(|_| !node.is_honest);
+        let state = Lie::train(lie, node, work, &mut receipt, before, context.truth);
+        let batches = u64::from(receipt.batches) * plan.steps;
+        let time = scenario.work_time(node.index, batches, plan.size);
+        let overlapped = running.map_or(0, |_| (time as f64 * scenario.overlap) as Millis);
+        let time = match lie.is_some() || claims_all {
+            true => 1,
+            false => time - overlapped.min(context.now - self.since),
+        };
+        (Task::Train(receipt, state), time)
+    }
+}
+
+fn span_of(node: &Node, first: u64) -> SpanId {
+    SpanId { first, author: node.id }
+}
+
+/// How long a trainer waits within a span before it turns to its audits.
+fn patience(context: &Context) -> Millis {
+    4 * context.scenario.compute_time
+}
+
+fn next_audit(node: &Node, context: &Context) -> Option<(Task, Millis)> {
+    let is_open = |order: &&AuditOrder| match &order.dispute {
+        Some(transcript) => {
+            let is_author = transcript.is_authors_turn();
+            let stall = if is_author { Tactic::StallAsAuthor } else { Tactic::StallAsChallenger };
+            let last = node.inventory.moves.get(&transcript.id);
+            last.is_none_or(|last| last.after != transcript.hash())
+                && (node.is_honest || !context.scenario.strategy.tactics.contains(&stall))
+        }
+        None => {
+            !node.trainer.given_up.contains(&order.span)
+                && !node.inventory.testimonies.contains_key(&order.span)
+        }
+    };
+    let order = node.orders.audits.iter().find(is_open)?.clone();
+    let is_possible =
+        order.snapshot <= order.span.first && node.has_history(order.snapshot, order.end, context);
+    assert!(is_possible, "I2: node {} lacks the history for {order:?}", node.index);
+    let replay = &context.truth.replays[&order.span];
+    Some((Task::Audit(order), context.scenario.work_time(node.index, replay.batches, replay.size)))
+}

@@ -1,0 +1,187 @@
+//! Training as a hash function of public data, and the ground truth about what was computed.
+
+use std::collections::BTreeMap;
+
+use borsh::BorshSerialize;
+use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
+use neuroshard_protocol::participant::{UpdateKey, WorkAssignment};
+use neuroshard_protocol::{
+    AcceptedUpdate, AuditFinding, BlobRef, ClosedExchange, ExchangePlan, Receipt, Rules, SpanId,
+    Testimony, Transcript, WorkResult,
+};
+
+use super::scenario::Scenario;
+
+pub fn digest(value: &impl BorshSerialize) -> Hash {
+    Hash::digest(Domain::Ledger, &borsh::to_vec(value).unwrap())
+}
+
+/// A trainer's weights and optimizer state within a span. Only who computed it knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InnerState(pub Hash);
+
+impl InnerState {
+    pub fn start(span: SpanId) -> Self {
+        Self(digest(&span))
+    }
+
+    /// The state after the steps that `receipt` describes. Its result is ignored.
+    pub fn train(self, work: &WorkAssignment, receipt: &Receipt) -> Self {
+        let inputs = (receipt.outer_state, receipt.arithmetic, receipt.batches);
+        Self(digest(&(self.0, &work.plan, work.data, inputs)))
+    }
+
+    pub fn execution_key(self) -> SigningKey {
+        SigningKey::from_secret(&digest(&("key", self.0)).0)
+    }
+}
+
+/// What an honest replay of a span finds.
+#[derive(Clone, Debug)]
+pub struct Replay {
+    pub finding: AuditFinding,
+    /// Where the replay ends.
+    pub state: InnerState,
+    /// The batches that it takes, and the size of their model.
+    pub batches: u64,
+    pub size: u8,
+    /// Whether it ends at a receipt that names a wrong outer state, and so gives no testimony.
+    pub has_wrong_state: bool,
+}
+
+impl Replay {
+    pub fn is_correct(&self) -> bool {
+        self.finding == AuditFinding::Correct && !self.has_wrong_state
+    }
+}
+
+/// Everything that has really happened. Unlike the ledger, it forgets nothing.
+pub struct Truth {
+    rules: Rules,
+    pub closed: Vec<ClosedExchange>,
+    /// The outer state before each exchange.
+    pub states: Vec<Hash>,
+    pub replays: BTreeMap<SpanId, Replay>,
+    /// The exchange and author in the header of every well-formed update.
+    headers: BTreeMap<BlobRef, (u64, PeerId)>,
+    /// The private half of every execution key that anybody has computed.
+    secrets: BTreeMap<PeerId, InnerState>,
+    execution_keys: BTreeMap<InnerState, PeerId>,
+}
+
+impl Truth {
+    pub fn new(rules: &Rules) -> Self {
+        Self {
+            rules: rules.clone(),
+            closed: Vec::new(),
+            states: vec![rules.outer_state],
+            replays: BTreeMap::new(),
+            headers: BTreeMap::new(),
+            secrets: BTreeMap::new(),
+            execution_keys: BTreeMap::new(),
+        }
+    }
+
+    /// What a trainer publishes when it has reached `state`. This creates the update.
+    pub fn result(
+        &mut self,
+        author: PeerId,
+        work: &WorkAssignment,
+        state: InnerState,
+    ) -> WorkResult {
+        let size = self.rules.growth.sizes.get(usize::from(work.plan.size));
+        let size_bytes = size.map_or(self.rules.max_update_bytes, |size| size.max_update_bytes);
+        let update = BlobRef { hash: digest(&("update", state.0)), size_bytes };
+        self.headers.insert(update, (work.plan.exchange, author));
+        if self.rules.private_members.contains_key(&author) {
+            let epsilon_millionths = Some(work.plan.exchange);
+            return WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths };
+        }
+        let derive = || state.execution_key().public_key();
+        let key = *self.execution_keys.entry(state).or_insert_with(derive);
+        self.secrets.insert(key, state);
+        let losses = vec![u32::from(update.hash.0[0]); work.plan.steps as usize];
+        WorkResult { update, losses, execution_key: Some(key), epsilon_millionths: None }
+    }
+
+    pub fn is_well_formed(&self, key: &UpdateKey) -> bool {
+        self.headers.get(&key.blob) == Some(&(key.exchange, key.author))
+    }
+
+    /// The state behind an execution key. Only the coalition asks: it may replay any honest span,
+    /// and it shares the secrets of its false ones.
+    pub fn secret(&self, key: &PeerId) -> Option<InnerState> {
+        self.secrets.get(key).copied()
+    }
+
+    pub fn testimony(
+        &self,
+        auditor: PeerId,
+        span: SpanId,
+        finding: AuditFinding,
+        state: Option<InnerState>,
+    ) -> Testimony {
+        let is_public = !self.rules.private_members.contains_key(&span.author);
+        let key = state.filter(|_| is_public).map(InnerState::execution_key);
+        Testimony::new(self.rules.federation, auditor, span, finding, key.as_ref())
+    }
+
+    /// Whether the claim of a dispute is false.
+    pub fn is_false(&self, transcript: &Transcript) -> bool {
+        let last = transcript.exchanges.last().unwrap().plan.exchange;
+        let finding = &self.replays[&transcript.id.span].finding;
+        matches!(finding, AuditFinding::Differs { exchange, .. } if *exchange <= last)
+    }
+
+    /// The model's size before an exchange.
+    pub fn size(&self, exchange: u64) -> u8 {
+        let last = exchange.checked_sub(1).map(|last| &self.closed[last as usize]);
+        last.map_or(0, |last| last.plan.size + u8::from(last.grows))
+    }
+
+    pub fn snapshot(&self, scenario: &Scenario, exchange: u64) -> BlobRef {
+        let hash = digest(&("snapshot", self.states[exchange as usize]));
+        BlobRef { hash, size_bytes: scenario.snapshot_bytes(self.size(exchange)) }
+    }
+
+    /// Takes the outer step of an exchange, and replays its updates.
+    pub fn close(&mut self, closed: &ClosedExchange) {
+        let before = self.states[self.closed.len()];
+        closed.updates.iter().for_each(|update| self.replay(closed, update, before));
+        let counted: Vec<_> =
+            closed.counted().map(|it| (it.weight, it.receipt.result.update)).collect();
+        self.states.push(digest(&(before, counted, closed.byzantine_weight, closed.grows)));
+        self.closed.push(closed.clone());
+    }
+
+    /// Records a cancelled exchange as one without updates, which leads to an earlier state.
+    pub fn roll_back(&mut self, plan: &ExchangePlan, to: u64) {
+        assert_eq!(plan.size, self.size(to), "I4: a rollback has changed the model's size");
+        self.states.push(self.states[to as usize]);
+        let (plan, updates) = (plan.clone(), Vec::new());
+        self.closed.push(ClosedExchange { plan, grows: false, byzantine_weight: 0, updates });
+    }
+
+    fn replay(&mut self, closed: &ClosedExchange, update: &AcceptedUpdate, outer_state: Hash) {
+        let (plan, receipt) = (&closed.plan, &update.receipt);
+        let span = SpanId { first: receipt.span_start, author: update.member };
+        let mut replay = self.replays.remove(&span).unwrap_or(Replay {
+            finding: AuditFinding::Correct,
+            state: InnerState::start(span),
+            batches: 0,
+            size: plan.size,
+            has_wrong_state: false,
+        });
+        replay.has_wrong_state |= replay.is_correct() && receipt.outer_state != outer_state;
+        if replay.is_correct() {
+            let work = WorkAssignment { plan: plan.clone(), data: update.data };
+            replay.state = replay.state.train(&work, receipt);
+            replay.batches += u64::from(receipt.batches) * plan.steps;
+            let result = self.result(update.member, &work, replay.state);
+            if result != receipt.result {
+                replay.finding = AuditFinding::Differs { exchange: plan.exchange, result };
+            }
+        }
+        self.replays.insert(span, replay);
+    }
+}

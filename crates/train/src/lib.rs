@@ -1,0 +1,29 @@
+//! Training within one cluster, whose ranks trust each other: the NeuroLLM [`model`], its optimizers,
+//! collectives and parallelism, checkpoints, the training loop ([`train`]), differential privacy, and
+//! the replay of a run against its receipts ([`audit`]).
+//!
+//! It knows nothing about federations, starts no async runtime, and computes through a
+//! `&dyn Kernels` instead of choosing a device. A result may not depend on the number of ranks.
+
+pub mod audit;
+pub mod bench;
+pub mod checkpoint;
+#[allow(unsafe_code, reason = "MPI, NCCL and shared memory; see collective/mod.rs")]
+pub mod collective;
+pub mod export;
+pub mod model;
+pub mod optim;
+pub mod parallel;
+pub mod privacy;
+pub mod train;
+
+// SHIMS
+#[allow(unused_imports)]
+use neuroshard_base::{
+    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
+};
+#[allow(unused_imports)]
+use neuroshard_data as data;
+#[allow(unused_imports)]
+use neuroshard_kernels::{backend, ops, tensor};
+// END SHIMS

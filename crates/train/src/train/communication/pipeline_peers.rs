@@ -1,0 +1,277 @@
+//! Point-to-point traffic between pipeline stages: activations forward, their gradients back.
+//!
+//! Stages that meet at a cut exchange the packed form of [`cut`], which loses nothing more.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::collective::{Communicator, Request};
+use crate::ops::{Kernels, OpError, cut, elementwise};
+use crate::parallel::Mesh;
+use crate::tensor::{HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
+use crate::train::Error;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageKind {
+    /// The residual stream, to the next stage.
+    Activations = 1,
+    /// Its gradient, to the previous stage.
+    ActivationGradients = 2,
+    /// A tied head's gradient, from the last stage to the first.
+    HeadGradient = 3,
+    /// The embedding table, from the first stage to the last.
+    EmbeddingTable = 4,
+    /// Losses, from the last stage to the others.
+    Losses = 5,
+    /// Private steps: sums of the squares of each sequence's gradient, to the next stage.
+    SquaredNorms = 6,
+    /// Private steps: the gradient of the embedding's output, from the first stage to the last.
+    EmbeddingRows = 7,
+    /// Private steps: each sequence's clipping factor, from the last stage to the others.
+    ClippingFactors = 8,
+}
+
+/// How a micro-batch's residual stream and its gradient travel between two stages.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Boundary {
+    /// Size of a message.
+    bytes: usize,
+    /// Whether a message is the packed form.
+    is_cut: bool,
+}
+
+impl Boundary {
+    /// For tensors like `stream (N, C)`.
+    pub fn new(stream: &Tensor, is_cut: bool) -> Self {
+        let packed = cut::packed_bytes(stream.shape()[0], stream.shape()[1]);
+        Self { bytes: if is_cut { packed } else { stream.size_bytes() }, is_cut }
+    }
+}
+
+/// This rank's counterparts in the other stages.
+#[derive(Debug)]
+pub(crate) struct PipelinePeers {
+    kernels: Arc<dyn Kernels>,
+    mesh: Mesh,
+    timeout: Duration,
+    sent: VecDeque<Request>,
+    /// With the previous stage and with the next.
+    boundaries: [Boundary; 2],
+    /// Receives from the previous stage, if there is one.
+    activations: Option<Inbox>,
+    /// Receives from the next stage, if there is one.
+    gradients: Option<Inbox>,
+    /// Time spent waiting for others.
+    pub waited: Duration,
+}
+
+/// Same-shaped tensors from one rank; the next ones are prefetched while one is in use.
+#[derive(Debug)]
+struct Inbox {
+    world: Arc<dyn Communicator>,
+    from: usize,
+    kind: MessageKind,
+    boundary: Boundary,
+    started: VecDeque<Request>,
+    left: usize,
+}
+
+impl PipelinePeers {
+    /// The pipeline peers in `mesh`. A rank may stay silent for `timeout`.
+    pub fn new(kernels: Arc<dyn Kernels>, mesh: Mesh, timeout: Duration) -> Self {
+        let (sent, boundaries, waited) = Default::default();
+        Self {
+            kernels,
+            mesh,
+            timeout,
+            sent,
+            boundaries,
+            activations: None,
+            gradients: None,
+            waited,
+        }
+    }
+
+    /// Sets how long a rank may stay silent.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    /// This stage, and how many there are.
+    pub fn stage(&self) -> (usize, usize) {
+        (self.mesh.stage(), self.mesh.stages())
+    }
+
+    /// Starts to receive what the neighbours send in a step of `micro_batches` micro-batches, over
+    /// the `boundaries` before and after this stage.
+    pub fn start_step(&mut self, boundaries: [Boundary; 2], micro_batches: usize) {
+        self.boundaries = boundaries;
+        let (stage, stages) = self.stage();
+        let from = |other: usize, kind| {
+            self.start_receiving(other, kind, self.boundary_with(other), micro_batches)
+        };
+        let activations = stage.checked_sub(1).map(|before| from(before, MessageKind::Activations));
+        let next = (stage + 1 < stages).then_some(stage + 1);
+        let gradients = next.map(|next| from(next, MessageKind::ActivationGradients));
+        (self.activations, self.gradients) = (activations, gradients);
+    }
+
+    /// Sends the residual stream after this stage to the next one.
+    pub fn send_activations(&mut self, stream: &Tensor) -> Result<(), Error> {
+        self.send_stream(self.mesh.stage() + 1, MessageKind::Activations, stream)
+    }
+
+    /// The residual stream of the next micro-batch, from the previous stage.
+    pub fn receive_activations(&mut self, stream: &mut Tensor) -> Result<(), Error> {
+        let Some(inbox) = &mut self.activations else { unreachable!("not the first stage") };
+        inbox.receive(self.kernels.as_ref(), stream.view_mut(), self.timeout, &mut self.waited)
+    }
+
+    /// Sends the gradient of the residual stream before this stage to the previous stage.
+    pub fn send_gradient(&mut self, gradient: &Tensor) -> Result<(), Error> {
+        self.send_stream(self.mesh.stage() - 1, MessageKind::ActivationGradients, gradient)
+    }
+
+    /// The gradient of the residual stream after this stage, from the next one.
+    pub fn receive_gradient(&mut self, gradient: &mut Tensor) -> Result<(), Error> {
+        let Some(inbox) = &mut self.gradients else { unreachable!("not the last stage") };
+        inbox.receive(self.kernels.as_ref(), gradient.view_mut(), self.timeout, &mut self.waited)
+    }
+
+    /// Starts to send elements to the counterpart in `stage`, as the bytes that they are.
+    pub fn send(
+        &mut self,
+        stage: usize,
+        kind: MessageKind,
+        elements: View<'_>,
+    ) -> Result<(), Error> {
+        self.send_bytes(stage, kind, bytes_of(self.kernels.as_ref(), elements)?)
+    }
+
+    fn boundary_with(&self, neighbour: usize) -> Boundary {
+        self.boundaries[usize::from(neighbour > self.mesh.stage())]
+    }
+
+    /// Starts to send a residual stream or its gradient to a neighbouring stage.
+    fn send_stream(&mut self, stage: usize, kind: MessageKind, x: &Tensor) -> Result<(), Error> {
+        if !self.boundary_with(stage).is_cut {
+            return self.send(stage, kind, x.view());
+        }
+        let (kernels, mut buffer) = (self.kernels.as_ref(), HostBuffer::zeroed(0));
+        let host = Mem::Host(elementwise::copy_to_host(kernels, x.view(), &mut buffer)?);
+        self.send_bytes(stage, kind, cut::pack(kernels, View::new(host, x.dtype(), x.shape()))?)
+    }
+
+    fn send_bytes(&mut self, stage: usize, kind: MessageKind, bytes: Vec<u8>) -> Result<(), Error> {
+        while let Some(mut request) = self.sent.pop_front() {
+            match request.poll() {
+                Some(ended) => drop(ended?),
+                None => {
+                    self.sent.push_front(request);
+                    break;
+                }
+            }
+        }
+        let to = self.mesh.counterpart(stage);
+        self.sent.push_back(self.mesh.world().send(to, kind as u32, bytes));
+        Ok(())
+    }
+
+    /// Receives elements from the counterpart in `stage`.
+    pub fn receive(
+        &mut self,
+        stage: usize,
+        kind: MessageKind,
+        out: ViewMut<'_>,
+    ) -> Result<(), Error> {
+        let raw = Boundary { bytes: out.as_view().size_bytes(), is_cut: false };
+        let mut inbox = self.start_receiving(stage, kind, raw, 1);
+        inbox.receive(self.kernels.as_ref(), out, self.timeout, &mut self.waited)
+    }
+
+    /// Waits until all sends have completed.
+    pub fn flush(&mut self) -> Result<(), Error> {
+        let started = Instant::now();
+        while let Some(request) = self.sent.pop_front() {
+            request.wait(self.timeout)?;
+        }
+        self.waited += started.elapsed();
+        Ok(())
+    }
+
+    /// Prepares to receive `count` tensors from the counterpart in `stage`.
+    fn start_receiving(
+        &self,
+        stage: usize,
+        kind: MessageKind,
+        boundary: Boundary,
+        count: usize,
+    ) -> Inbox {
+        let (world, from) = (self.mesh.world().clone(), self.mesh.counterpart(stage));
+        let mut inbox =
+            Inbox { world, from, kind, boundary, started: VecDeque::new(), left: count };
+        inbox.start();
+        inbox
+    }
+}
+
+impl Inbox {
+    /// The next tensor, into `out`. Another rank may be silent for `timeout`; the time spent
+    /// waiting for it is added to `waited`.
+    fn receive(
+        &mut self,
+        kernels: &dyn Kernels,
+        out: ViewMut<'_>,
+        timeout: Duration,
+        waited: &mut Duration,
+    ) -> Result<(), Error> {
+        let Some(request) = self.started.pop_front() else {
+            unreachable!("no more than expected are received")
+        };
+        let started = Instant::now();
+        let bytes = request.wait(timeout);
+        *waited += started.elapsed();
+        self.start();
+        let (bytes, dtype, shape) = (bytes?, out.dtype(), out.shape());
+        if self.boundary.is_cut {
+            let mut host = Tensor::zeros(dtype, &shape);
+            cut::unpack(kernels, host.view_mut(), &bytes)?;
+            return Ok(elementwise::copy(kernels, out, host.view())?);
+        }
+        // A device copies only to and from its own memory.
+        if out.as_view().host_bytes().is_some() {
+            if let MemMut::Host(out) = out.into_mem() {
+                out.copy_from_slice(&bytes);
+            }
+            return Ok(());
+        }
+        Ok(elementwise::copy(kernels, out, View::new(Mem::Host(&bytes), dtype, shape))?)
+    }
+
+    /// Posts receives up to the prefetch depth.
+    fn start(&mut self) {
+        while self.left > 0 && self.started.len() < AHEAD {
+            self.started.push_back(self.world.receive(
+                self.from,
+                self.kind as u32,
+                self.boundary.bytes,
+            ));
+            self.left -= 1;
+        }
+    }
+}
+
+/// A copy of the bytes of `view` on the host.
+fn bytes_of(kernels: &dyn Kernels, view: View<'_>) -> Result<Vec<u8>, OpError> {
+    if let Some(bytes) = view.host_bytes() {
+        return Ok(bytes.to_vec());
+    }
+    let mut bytes = vec![0; view.size_bytes()];
+    let to = ViewMut::new(MemMut::Host(&mut bytes), view.dtype(), view.shape());
+    elementwise::copy(kernels, to, view)?;
+    Ok(bytes)
+}
+
+/// The receive being awaited, and one behind it.
+const AHEAD: usize = 2;

@@ -1,0 +1,119 @@
+//! The one small all-gather of a step before any weight is updated.
+//!
+//! Every rank sends its stop request, its number of unmasked targets, the losses of its batch
+//! shards, and the sums of squares of the gradient blocks that it owns. Every rank then adds them
+//! in canonical order (docs/ARITHMETIC.md, sections 11 and 15), so all make the same decisions.
+
+use std::ops::Range;
+
+use crate::collective::Communicator;
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::model::{Bucket, Dims, TiedHead};
+use crate::optim::GradNorm;
+use crate::parallel::{BLOCK_ELEMENTS, parts_of, tree_sum};
+use crate::train::{Error, StopReasons};
+
+/// Which rank contributes what.
+#[derive(Debug)]
+pub(crate) struct StepReduction {
+    /// In canonical order: a world rank, and how many blocks it has of the next tensor.
+    order: Vec<(usize, usize)>,
+    /// Blocks of each world rank.
+    blocks: Vec<usize>,
+    /// Shards of each rank.
+    shards: usize,
+    /// World ranks of the last stage, which have the losses.
+    last_stage: Range<usize>,
+}
+
+/// Sums over all ranks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StepTotals {
+    /// The stop requests of all ranks.
+    pub stop: StopReasons,
+    /// The number of unmasked targets.
+    pub targets: u64,
+    /// Sum of the losses of all tokens.
+    pub loss: f64,
+    /// Global norm of the gradient.
+    pub norm: GradNorm,
+    /// Hash of the sums of squares of all its blocks, in canonical order.
+    pub digest: Hash,
+}
+
+impl StepReduction {
+    /// For stages of the blocks `stages`, each with `dp_size` ranks of `shards` shards.
+    pub fn new(dims: &Dims, stages: &[Range<usize>], dp_size: usize, shards: usize) -> Self {
+        let mut order = Vec::new();
+        let mut blocks = vec![0; stages.len() * dp_size];
+        for (stage, layers) in stages.iter().enumerate() {
+            for bucket in Bucket::shapes(dims, layers.clone(), TiedHead::Shared) {
+                for (_, shape) in bucket.into_named() {
+                    let parts = parts_of(shape.iter().product(), dp_size);
+                    for rank in 0..dp_size {
+                        let count = parts.range_of(rank).len().div_ceil(BLOCK_ELEMENTS);
+                        let rank = stage * dp_size + rank;
+                        order.push((rank, count));
+                        blocks[rank] += count;
+                    }
+                }
+            }
+        }
+        let last_stage = (stages.len() - 1) * dp_size..stages.len() * dp_size;
+        Self { order, blocks, shards, last_stage }
+    }
+
+    /// All-gathers every rank's numbers and sums them. Collective over the world.
+    pub fn reduce(
+        &self,
+        world: &dyn Communicator,
+        stop: StopReasons,
+        targets: u64,
+        losses: &[f64],
+        sums: &[f32],
+    ) -> Result<StepTotals, Error> {
+        let most = self.blocks.iter().max().copied().unwrap_or(0);
+        let (losses_at, sums_at) = (16, 16 + 8 * self.shards);
+        let mut mine = vec![0u8; sums_at + 4 * most];
+        put(&mut mine, [stop.0, targets].into_iter().map(u64::to_le_bytes));
+        put(&mut mine[losses_at..], losses.iter().map(|x| x.to_le_bytes()));
+        put(&mut mine[sums_at..], sums.iter().map(|x| x.to_le_bytes()));
+        let mut all = vec![0u8; mine.len() * self.blocks.len()];
+        world.all_gather(&mine, &mut all)?;
+        let messages: Vec<&[u8]> = all.chunks_exact(mine.len()).collect();
+        let stop = StopReasons(messages.iter().fold(0, |all, m| all | u64::from_le_bytes(word(m))));
+        let last_stage = &messages[self.last_stage.clone()];
+        let targets = last_stage.iter().map(|m| u64::from_le_bytes(word(&m[8..]))).sum();
+        let losses: Vec<f64> = last_stage
+            .iter()
+            .flat_map(|m| m[losses_at..sums_at].chunks_exact(8))
+            .map(|bytes| f64::from_le_bytes(word(bytes)))
+            .collect();
+        let sums: Vec<Vec<f32>> = messages
+            .iter()
+            .map(|m| m[sums_at..].chunks_exact(4).map(|b| f32::from_le_bytes(word(b))).collect())
+            .collect();
+        let mut next = vec![0; sums.len()];
+        let in_order = self.order.iter().map(|&(rank, count)| {
+            let first = next[rank];
+            next[rank] += count;
+            &sums[rank][first..first + count]
+        });
+        let mut hasher = Hasher::new(Domain::ExecutionKey);
+        let norm = GradNorm::from_block_sums(in_order.inspect(|sums| {
+            hasher.update(bytemuck::cast_slice(sums));
+        }));
+        Ok(StepTotals { stop, targets, norm, digest: hasher.finish(), loss: tree_sum(&losses) })
+    }
+}
+
+fn put<const N: usize>(to: &mut [u8], words: impl Iterator<Item = [u8; N]>) {
+    to.chunks_exact_mut(N).zip(words).for_each(|(to, word)| to.copy_from_slice(&word));
+}
+
+/// The first `N` bytes, which must exist.
+fn word<const N: usize>(bytes: &[u8]) -> [u8; N] {
+    let mut word = [0; N];
+    word.copy_from_slice(&bytes[..N]);
+    word
+}

@@ -1,0 +1,226 @@
+//! Moves ranges of weights between the ranks that hold them for training, and the rank that owns
+//! them in the DiLoCo outer loop.
+
+use std::ops::Range;
+
+use crate::checkpoint::TensorGroup;
+use crate::model::{Bucket, Params, TiedHead};
+use crate::ops::elementwise;
+use crate::parallel::{Zero, ZeroLayout};
+use crate::tensor::{View, ViewMut};
+use crate::train::{Error, Trainer};
+
+/// Consecutive elements of a weight, and the rank that reads or writes them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WeightRange {
+    /// The tensor's index in the canonical order.
+    pub tensor: usize,
+    /// The number of elements in the tensor.
+    pub tensor_len: usize,
+    /// The elements.
+    pub range: Range<usize>,
+    /// The rank.
+    pub owner: usize,
+}
+
+/// A rank that holds a part of a [`WeightRange`].
+struct Holder {
+    rank: usize,
+    /// Its elements, relative to the start of the range.
+    part: Range<usize>,
+}
+
+impl Trainer {
+    /// Copies each range to its owner's `own`. A rank may own at most one. Ranks that hold their
+    /// own range send nothing. Collective.
+    pub fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), Error> {
+        self.read_group(TensorGroup::Weights, ranges, own)
+    }
+
+    /// The whole weight or moment with the canonical index `tensor` on rank `owner`, and `None` on
+    /// the others. The second moments of Muon's matrices are zeros. Collective.
+    ///
+    /// # Panics
+    /// If the model has no such tensor.
+    pub fn read_tensor(
+        &self,
+        group: TensorGroup,
+        tensor: usize,
+        owner: usize,
+    ) -> Result<Option<Vec<f32>>, Error> {
+        let (name, shape) = Params::shapes(&self.plan.dims).into_named().swap_remove(tensor);
+        let (tensor_len, is_owner) = (shape.iter().product(), self.mesh.world().rank() == owner);
+        let mut whole = vec![0.0; if is_owner { tensor_len } else { 0 }];
+        if group != TensorGroup::SecondMoments || self.plan.has_second_moments(&name) {
+            for first in (0..tensor_len).step_by(MESSAGE_ELEMENTS) {
+                let range = first..tensor_len.min(first + MESSAGE_ELEMENTS);
+                let own = whole.get_mut(range.clone()).unwrap_or_default();
+                self.read_group(group, &[WeightRange { tensor, tensor_len, range, owner }], own)?;
+            }
+        }
+        Ok(is_owner.then_some(whole))
+    }
+
+    fn read_group(
+        &self,
+        group: TensorGroup,
+        ranges: &[WeightRange],
+        own: &mut [f32],
+    ) -> Result<(), Error> {
+        let (world, mut sent, mut awaited) = (self.mesh.world(), Vec::new(), Vec::new());
+        for range in ranges {
+            for Holder { rank, part } in self.sources(group, range) {
+                match (rank == world.rank(), range.owner == world.rank()) {
+                    (true, true) => self.copy_out(group, range, &part, &mut own[part.clone()])?,
+                    (true, false) => {
+                        let mut values = vec![0.0; part.len()];
+                        self.copy_out(group, range, &part, &mut values)?;
+                        let bytes = bytemuck::cast_slice(&values).to_vec();
+                        sent.push(world.send(range.owner, TAG, bytes));
+                    }
+                    (false, true) => awaited.push((world.receive(rank, TAG, 4 * part.len()), part)),
+                    (false, false) => {}
+                }
+            }
+        }
+        for (request, part) in awaited {
+            let bytes = request.wait(world.timeout())?;
+            bytemuck::cast_slice_mut(&mut own[part]).copy_from_slice(&bytes);
+        }
+        Ok(sent.into_iter().try_for_each(|request| request.wait(world.timeout()).map(drop))?)
+    }
+
+    /// Copies each range from its owner's `own` into the ZeRO partitions that contain it. A rank
+    /// may own at most one. Call [`Self::finish_writes`] after the last. Collective.
+    pub fn write_ranges(&mut self, ranges: &[WeightRange], own: &[f32]) -> Result<(), Error> {
+        let (world, mut values) = (self.mesh.world().clone(), Vec::new());
+        let (mut sent, mut awaited) = (Vec::new(), Vec::new());
+        for range in ranges {
+            for Holder { rank, part } in self.targets(range) {
+                match (rank == world.rank(), range.owner == world.rank()) {
+                    (true, true) => self.copy_in(range, &part, &own[part.clone()])?,
+                    (true, false) => {
+                        awaited.push((world.receive(range.owner, TAG, 4 * part.len()), range, part))
+                    }
+                    (false, true) => {
+                        sent.push(world.send(rank, TAG, bytemuck::cast_slice(&own[part]).to_vec()))
+                    }
+                    (false, false) => {}
+                }
+            }
+        }
+        for (request, range, part) in awaited {
+            values.resize(part.len(), 0.0);
+            bytemuck::cast_slice_mut(&mut values).copy_from_slice(&request.wait(world.timeout())?);
+            self.copy_in(range, &part, &values)?;
+        }
+        Ok(sent.into_iter().try_for_each(|request| request.wait(world.timeout()).map(drop))?)
+    }
+
+    /// All-gathers the written partitions where ranks hold full weights, and refreshes the rounded
+    /// copies. With GPUs this uses NCCL, so each weight passes through one host only. Collective.
+    pub fn finish_writes(&mut self) -> Result<(), Error> {
+        self.state.share_partitions(self.kernels.as_ref(), &mut self.comm.buckets)
+    }
+
+    /// The ranks whose partitions have a part of a range, including the copy of a tied embedding.
+    fn targets(&self, range: &WeightRange) -> Vec<Holder> {
+        let (stage, last) = (self.stage_of(range.tensor), self.stages.len() - 1);
+        let copy = (self.plan.dims.tied && range.tensor == 0 && last > 0).then_some(last);
+        [stage].into_iter().chain(copy).flat_map(|stage| self.partitions(stage, range)).collect()
+    }
+
+    /// One holder of each element: the owner itself if possible.
+    fn sources(&self, group: TensorGroup, range: &WeightRange) -> Vec<Holder> {
+        let (stage, division) = (self.stage_of(range.tensor), self.state.division);
+        // Not this rank's own share: all ranks must agree, and one may own all of a small tensor.
+        let partitioned = if group == TensorGroup::Weights { Zero::Weights } else { Zero::Moments };
+        if division.zero >= partitioned {
+            return self.partitions(stage, range);
+        }
+        let rank = stage * division.ranks + range.owner % division.ranks;
+        vec![Holder { rank, part: 0..range.range.len() }]
+    }
+
+    fn partitions(&self, stage: usize, range: &WeightRange) -> Vec<Holder> {
+        let (division, Range { start, end }) = (self.state.division, range.range.clone());
+        let holder = |rank: usize| {
+            let held = ZeroLayout { rank, ..division }.owned(range.tensor_len);
+            let part = held.start.clamp(start, end) - start..held.end.clamp(start, end) - start;
+            (!part.is_empty()).then_some(Holder { rank: stage * division.ranks + rank, part })
+        };
+        (0..division.ranks).filter_map(holder).collect()
+    }
+
+    fn stage_of(&self, tensor: usize) -> usize {
+        let mut end = 0;
+        let contains = |layers: &Range<usize>| {
+            let buckets = Bucket::shapes(&self.plan.dims, layers.clone(), TiedHead::Shared);
+            end += buckets.into_iter().flat_map(Bucket::into_named).count();
+            tensor < end
+        };
+        self.stages.iter().position(contains).unwrap_or(0)
+    }
+
+    /// A part of a range within what this rank holds of the tensor.
+    fn held_rows(
+        &self,
+        group: TensorGroup,
+        range: &WeightRange,
+        part: &Range<usize>,
+    ) -> Range<usize> {
+        let held = match group {
+            TensorGroup::Weights => self.state.division.weights(range.tensor_len),
+            _ => self.state.division.updated(range.tensor_len),
+        };
+        let first = range.range.start + part.start - held.start;
+        first..first + part.len()
+    }
+
+    fn copy_out(
+        &self,
+        group: TensorGroup,
+        range: &WeightRange,
+        part: &Range<usize>,
+        out: &mut [f32],
+    ) -> Result<(), Error> {
+        let buckets = match group {
+            TensorGroup::Weights => &self.state.weights,
+            TensorGroup::FirstMoments => &self.state.m,
+            TensorGroup::SecondMoments => &self.state.v,
+        };
+        let held = self.numbered(buckets.iter().map(Bucket::as_ref));
+        for (_, tensor) in held.into_iter().filter(|(number, _)| *number == range.tensor) {
+            let from = tensor.view().reshape(&[tensor.shape().len()]);
+            let to = ViewMut::from_slice(out, &[part.len()]);
+            elementwise::copy(self.kernels(), to, from.rows(self.held_rows(group, range, part)))?;
+        }
+        Ok(())
+    }
+
+    fn copy_in(
+        &mut self,
+        range: &WeightRange,
+        part: &Range<usize>,
+        values: &[f32],
+    ) -> Result<(), Error> {
+        let (rows, mut weights) = (
+            self.held_rows(TensorGroup::Weights, range, part),
+            std::mem::take(&mut self.state.weights),
+        );
+        let held = self.numbered(weights.iter_mut().map(Bucket::as_mut));
+        let mut held = held.into_iter().filter(|(number, _)| *number == range.tensor);
+        let copied = held.try_for_each(|(_, tensor)| {
+            let len = tensor.shape().len();
+            let to = tensor.view_mut().reshape(&[len]).rows(rows.clone());
+            elementwise::copy(self.kernels(), to, View::from_slice(values, &[part.len()]))
+        });
+        self.state.weights = weights;
+        Ok(copied?)
+    }
+}
+
+/// The tag of these messages.
+const TAG: u32 = 3_990;
+/// Bounds the buffers for reading a whole tensor (16 MiB).
+const MESSAGE_ELEMENTS: usize = 1 << 22;

@@ -1,0 +1,67 @@
+//! The inner loop: steps, evaluation, checkpoints, stop and resume.
+//!
+//! A run is a [`Plan`] (what to compute), a [`Trainer`] (weights and optimizer state; one step at a
+//! time) and [`run()`] (the loop). It prints nothing: it reports to an [`Observer`].
+//!
+//! A step, on every rank ([`Trainer::step`] uses the same numbers):
+//!
+//! 1. Forward and backward of the rank's micro-batches. Gradients accumulate in token order within
+//!    a batch shard, and in a binary tree across shards. Each layer's gradient starts its
+//!    reduction as soon as it is complete.
+//! 2. The reductions finish; they sum over all ranks in the order of the same tree.
+//! 3. One small all-gather carries the losses, the squared gradient norms and the stop requests, so
+//!    every rank makes the same decisions from the same numbers.
+//! 4. The update is skipped if the loss or gradient norm spikes.
+//! 5. AdamW or Muon updates the weights. With ZeRO, each rank updates only its partition.
+//!
+//! To follow a batch to the new weights, read `step.rs` · `schedule/depth_first.rs` ·
+//! `passes/model_stage.rs` · `passes/gradients.rs` · `optimizer/update.rs`.
+//!
+//! If one rank fails, all ranks agree on the failure before any of them waits for the others.
+
+mod communication;
+mod error;
+mod growth;
+mod loss_trend;
+mod memory;
+mod observer;
+mod optimizer;
+mod passes;
+mod persistence;
+mod private;
+mod run;
+mod schedule;
+mod settings;
+mod signals;
+mod step;
+mod trainer;
+
+pub use communication::agree::{all_reduce_or, check_equal};
+pub use communication::timeouts::Timeouts;
+pub use communication::weight_ranges::WeightRange;
+pub use error::Error;
+pub use growth::grow;
+pub use loss_trend::LossTrend;
+pub use memory::{peak_resident_bytes, resident_bytes};
+pub use observer::{Observer, SilentObserver, TrainEvent};
+pub use optimizer::loss_spike::{LossSpikeDetector, SpikeDecision};
+pub use optimizer::update::{SpanRate, WeightSteps};
+pub use passes::evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};
+pub use persistence::attachments::{context_length, keep_context, merge as merge_attachments};
+pub use persistence::hugging_face::{ExportOptions, export_checkpoint};
+pub use persistence::parent::Parent;
+pub use persistence::receipts::{ReceiptHead, Receipts, SegmentReceipt};
+pub use persistence::resume::{expected_weights, saved_dims, state_table};
+pub use private::{
+    PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch, PrivateTraining,
+    UpdateNoise,
+};
+pub use run::{RunEnding, RunOutcome, check_unused, run};
+pub use settings::config::{Config, Numerics, Profile, Run};
+pub use settings::growth_config::GrowthConfig;
+pub use settings::identity::{NOT_PART_OF_THE_JOB, is_part_of_job};
+pub use settings::plan::{MAX_STEPS, Plan, PlanSections, default_micro_batch};
+pub use settings::setup::{RunSetup, StartMode};
+pub use signals::{StopReasons, StopSignal};
+pub use step::StepOutcome;
+pub use trainer::Trainer;

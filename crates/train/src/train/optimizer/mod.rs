@@ -1,0 +1,7 @@
+//! This rank's weights and optimizer state, and how a step updates them.
+
+pub(crate) mod flat;
+pub(crate) mod loss_spike;
+pub(crate) mod muon;
+pub(crate) mod state;
+pub(crate) mod update;

@@ -1,0 +1,270 @@
+//! The optimizer update: from reduced gradients to new weights.
+
+use std::ops::Range;
+
+use super::state::{Rounding, State, slice, slice_mut};
+use crate::model::{Bucket, Growth, is_block_matrix, is_embedding};
+use crate::ops::Kernels;
+use crate::optim;
+use crate::optim::{AdamWStep, InnerOptimizer, MuonStep};
+use crate::parallel::{Zero, ZeroLayout};
+use crate::tensor::{DType, Tensor, View, ViewMut};
+use crate::train::communication::bucket_comm::PendingBucket;
+use crate::train::communication::comm::Comm;
+use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
+use crate::train::passes::gradients::GradAccumulator;
+use crate::train::{Error, Plan};
+
+/// A step of the optimizer for all weights.
+#[derive(Debug)]
+pub struct WeightSteps {
+    all: LayerSteps,
+    /// The steps of layers added by growth.
+    new_layers: Option<(LayerSteps, Growth)>,
+}
+
+/// The learning rate of a step in a federation, which follows counted work instead of the plan.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct SpanRate {
+    /// The scheduled learning rate.
+    pub lr: f64,
+    /// Multiplies it for the weights that have AdamW.
+    pub adamw_factor: f64,
+}
+
+/// The optimizer steps of layers that share a step count.
+#[derive(Debug)]
+struct LayerSteps {
+    /// For block matrices, if they use Muon.
+    muon: Option<MuonStep>,
+    /// For block matrices, if they use AdamW.
+    matrices: AdamWStep,
+    /// `others`, scaled by `optim.embedding_scale`.
+    embedding: AdamWStep,
+    /// Of all other weights.
+    others: AdamWStep,
+}
+
+impl LayerSteps {
+    fn new(config: &optim::Config, updates: u64, rate: SpanRate, grad_scale: f32) -> Self {
+        let adamw = |lr| AdamWStep::new(config, updates, lr * rate.adamw_factor, grad_scale);
+        let muon = || MuonStep::new(config, rate.lr, grad_scale);
+        let others = adamw(rate.lr * config.embedding_lr_factor());
+        Self {
+            muon: (config.kind == InnerOptimizer::Muon).then(muon),
+            matrices: adamw(rate.lr),
+            embedding: others.scaled(config.embedding_scale()),
+            others,
+        }
+    }
+}
+
+impl WeightSteps {
+    /// Step `updates` (from 0) with the learning rate `lr`. Gradients are multiplied by
+    /// `grad_scale`.
+    ///
+    /// New layers count steps from their growth, and use a slightly higher learning rate.
+    pub fn new(plan: &Plan, updates: u64, lr: f64, grad_scale: f32) -> Self {
+        let steps = |updates, lr| {
+            LayerSteps::new(&plan.optim, updates, SpanRate { lr, adamw_factor: 1.0 }, grad_scale)
+        };
+        let growth = plan.growth.zip(plan.parent);
+        let new_layers = growth.map(|(growth, parent)| {
+            let updates = updates.saturating_sub(parent.step);
+            (steps(updates, lr * optim::new_layer_factor(updates)), growth)
+        });
+        Self { all: steps(updates, lr), new_layers }
+    }
+
+    /// Step `updates` (from 0) of a span. All moments were reset together, so no layer is new.
+    pub fn in_span(config: &optim::Config, updates: u64, rate: SpanRate, grad_scale: f32) -> Self {
+        Self { all: LayerSteps::new(config, updates, rate, grad_scale), new_layers: None }
+    }
+
+    /// Muon's step of the matrices of block `layer`, if they have Muon.
+    pub fn muon(&self, layer: usize) -> Option<&MuonStep> {
+        self.steps_of(&format!("blocks.{layer}.qkv")).muon.as_ref()
+    }
+
+    /// AdamW's step of the weight `name`, if it has AdamW.
+    pub fn adamw(&self, name: &str) -> Option<&AdamWStep> {
+        let steps = self.steps_of(name);
+        match (is_block_matrix(name), &steps.muon) {
+            (true, Some(_)) => None,
+            (true, None) => Some(&steps.matrices),
+            (false, _) if is_embedding(name) => Some(&steps.embedding),
+            (false, _) => Some(&steps.others),
+        }
+    }
+
+    fn steps_of(&self, name: &str) -> &LayerSteps {
+        match &self.new_layers {
+            Some((steps, growth)) if growth.is_new(name) => steps,
+            _ => &self.all,
+        }
+    }
+}
+
+/// The elements of a weight that this rank updates, with their moments and gradients.
+#[derive(Debug)]
+pub(crate) struct WeightSlice<'a> {
+    pub name: String,
+    /// Their position in the weight.
+    pub range: Range<usize>,
+    pub weight: ViewMut<'a>,
+    pub m: ViewMut<'a>,
+    /// Empty for a weight that uses Muon.
+    pub v: ViewMut<'a>,
+    pub grad: View<'a>,
+    /// For the new weights, rounded.
+    pub copy: Option<ViewMut<'a>>,
+}
+
+impl<'a> WeightSlice<'a> {
+    /// The slices of a bucket. `copies` are the rounded weights, if the passes read those and the
+    /// rank holds them in full.
+    pub fn from_bucket(
+        division: &ZeroLayout,
+        weights: &'a mut Bucket<Tensor>,
+        copies: Option<&'a mut Bucket<Tensor>>,
+        m: &'a mut Bucket<Tensor>,
+        v: &'a mut Bucket<Tensor>,
+        grads: &'a Option<Bucket<Tensor>>,
+        shapes: &Bucket<Vec<usize>>,
+    ) -> Vec<Self> {
+        let Some(grads) = grads else { unreachable!("every bucket has been summed") };
+        let mut copies = copies.map(|copies| copies.as_mut().into_named().into_iter());
+        let moments = m.as_mut().zip(v.as_mut());
+        let tensors = weights.as_mut().zip(moments).zip(grads.as_ref()).zip(shapes.as_ref());
+        let mut slices = Vec::new();
+        for (name, (((weight, (m, v)), grad), shape)) in tensors.into_named() {
+            let copy = copies.as_mut().and_then(Iterator::next).map(|(_, copy)| copy);
+            let len = shape.iter().product();
+            let range = division.updated(len);
+            if range.is_empty() {
+                continue;
+            }
+            let (flat, held) = ([range.len()], division.weights(len));
+            // The copies of norms are f32, and are refreshed later.
+            let copy = copy.filter(|copy| copy.dtype() == DType::Bf16);
+            let second_moments = v.shape().len();
+            slices.push(Self {
+                name,
+                weight: slice_mut(weight.view_mut(), &held, &range),
+                m: m.view_mut().reshape(&flat),
+                v: v.view_mut().reshape(&[second_moments]),
+                grad: slice(grad.view(), &division.gradient(len), &range),
+                copy: copy.map(|copy| slice_mut(copy.view_mut(), &held, &range)),
+                range,
+            });
+        }
+        slices
+    }
+}
+
+impl State {
+    /// Updates all weights, and all-gathers them if ranks hold full weights but update partitions.
+    pub fn update(
+        &mut self,
+        kernels: &dyn Kernels,
+        steps: &WeightSteps,
+        gradients: &GradAccumulator,
+        comm: &mut Comm,
+    ) -> Result<(), Error> {
+        self.update_with_muon(kernels, steps, gradients, &mut comm.buckets)?;
+        let complete = matches!(self.division.zero, Zero::Moments | Zero::Gradients);
+        let mut pending = Vec::new();
+        let mut weights = std::mem::take(&mut self.weights);
+        // Buckets that are all-gathered are updated one by one. Otherwise all are updated and
+        // rounded in one call.
+        let mut rounded = self.rounded.take();
+        if !complete {
+            self.update_buckets(
+                kernels,
+                steps,
+                gradients,
+                0,
+                &mut weights,
+                rounded.as_deref_mut(),
+            )?;
+        }
+        self.rounded = rounded;
+        for (b, mut bucket) in weights.into_iter().enumerate() {
+            if complete {
+                let one = std::slice::from_mut(&mut bucket);
+                self.update_buckets(kernels, steps, gradients, b, one, None)?;
+            }
+            if self.layout.is_tied {
+                self.copy_tied_table(&mut bucket, &mut comm.peers)?;
+            }
+            pending.push(if complete {
+                comm.buckets.gather(bucket)
+            } else {
+                PendingBucket::Ready(Box::new(bucket))
+            });
+        }
+        for pending in pending {
+            self.weights.push(comm.buckets.wait(pending)?);
+        }
+        let which = if complete { Rounding::All } else { Rounding::NotUpdated };
+        self.round(kernels, which)?;
+        comm.peers.flush()
+    }
+
+    /// Updates `buckets`, which start at index `first`, with one call per learning rate. Also
+    /// writes the new weights to `rounded`, except those that are read in f32.
+    fn update_buckets(
+        &mut self,
+        kernels: &dyn Kernels,
+        steps: &WeightSteps,
+        gradients: &GradAccumulator,
+        first: usize,
+        buckets: &mut [Bucket<Tensor>],
+        rounded: Option<&mut [Bucket<Tensor>]>,
+    ) -> Result<(), Error> {
+        let moments = self.m.iter_mut().zip(&mut self.v);
+        let all = gradients.total.iter().zip(moments).zip(&self.shapes).skip(first);
+        let mut rounded = rounded.into_iter().flatten();
+        let mut moved: Vec<(&AdamWStep, Vec<_>)> = Vec::new();
+        for (bucket, ((grads, (m, v)), shapes)) in buckets.iter_mut().zip(all) {
+            let copies = rounded.next();
+            let slices =
+                WeightSlice::from_bucket(&self.division, bucket, copies, m, v, grads, shapes);
+            for WeightSlice { name, weight, m, v, grad, copy, .. } in slices {
+                let Some(step) = steps.adamw(&name) else { continue };
+                let tensors = step.tensors(&name, weight, m, v, grad, copy);
+                match moved.iter_mut().find(|(other, _)| *other == step) {
+                    Some((_, all)) => all.push(tensors),
+                    None => moved.push((step, vec![tensors])),
+                }
+            }
+        }
+        for (step, mut tensors) in moved {
+            step.apply(kernels, &mut tensors)?;
+        }
+        Ok(())
+    }
+
+    /// If embedding and tied head are in different stages, sends the table's new elements from the
+    /// first stage to the copy in the last.
+    fn copy_tied_table(
+        &self,
+        bucket: &mut Bucket<Tensor>,
+        peers: &mut PipelinePeers,
+    ) -> Result<(), Error> {
+        let len = self.table_shape.iter().product();
+        let (held, range) = (self.division.weights(len), self.division.updated(len));
+        match bucket {
+            Bucket::Embedding(table) if !self.layout.has_head() => {
+                let last_stage = peers.stage().1 - 1;
+                let new = slice(table.view(), &held, &range);
+                peers.send(last_stage, MessageKind::EmbeddingTable, new)
+            }
+            Bucket::Head { lm_head: Some(copy), .. } => {
+                let new = slice_mut(copy.view_mut(), &held, &range);
+                peers.receive(0, MessageKind::EmbeddingTable, new)
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! The layers of this rank's pipeline stage. Each function advances one micro-batch by one piece,
+//! forward or backward; `schedule/` calls them in order.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::gradients::{GradAccumulator, MicroBatches};
+use crate::data::Batch;
+use crate::model;
+use crate::model::{
+    ActivationMode, ActivationSpec, Bucket, Dims, HeadParams, MicroBatchActivations, ModelContext,
+    Scratch,
+};
+use crate::ops::{Kernels, OpError, elementwise};
+use crate::parallel::Wave;
+use crate::tensor::{DType, Tensor, ViewMut};
+use crate::train::communication::pipeline_peers::Boundary;
+use crate::train::optimizer::state::State;
+use crate::train::{Error, Plan};
+
+/// The buffers of the forward and backward passes: activations, losses and gradients.
+#[derive(Debug)]
+pub(crate) struct ModelStage {
+    kernels: Arc<dyn Kernels>,
+    pub context: ModelContext,
+    pub gradients: GradAccumulator,
+    /// Activations of the micro-batches in flight.
+    activations: Vec<MicroBatchActivations>,
+    /// The shape of each of these.
+    spec: ActivationSpec,
+    scratch: Scratch,
+    /// `(N)` over all micro-batches: the step's per-token losses, if this stage has the head.
+    losses: Option<Tensor>,
+    pub micro_batches: MicroBatches,
+    /// Empty slots of a private batch, for which nothing is computed.
+    pub empty_places: Vec<bool>,
+}
+
+impl ModelStage {
+    /// Allocates buffers for the layers whose weights `state` holds, with `under_way` micro-batches
+    /// in flight.
+    pub fn new(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        state: &State,
+        micro_batches: MicroBatches,
+        wave: Wave,
+        under_way: usize,
+    ) -> Result<Self, Error> {
+        let (k, dims, train, layout) = (kernels.as_ref(), &plan.dims, &plan.train, state.layout);
+        let spec = ActivationSpec {
+            sequences: train.micro_batch_sequences,
+            seq_len: train.seq_len,
+            layers: layout.layers(),
+            activation_mode: if plan.recompute {
+                ActivationMode::Recomputed
+            } else {
+                ActivationMode::Stored
+            },
+            precision: plan.precision,
+        };
+        let activations = (0..under_way).map(|_| MicroBatchActivations::new(k, dims, &spec));
+        let losses = layout.has_head().then(|| zero_losses(k, &spec, micro_batches));
+        Ok(Self {
+            context: ModelContext::new(k, *dims, plan.precision, train.seq_len)?,
+            gradients: GradAccumulator::new(kernels.clone(), dims, state, micro_batches, wave)?,
+            activations: activations.collect::<Result<_, _>>()?,
+            scratch: Scratch::new(k, dims, &spec)?,
+            losses: losses.transpose()?,
+            micro_batches,
+            empty_places: Vec::new(),
+            spec,
+            kernels,
+        })
+    }
+
+    /// Reallocates for other micro-batches, with `under_way` of them in flight. Contents are lost.
+    pub fn resize(
+        &mut self,
+        dims: &Dims,
+        micro_batches: MicroBatches,
+        under_way: usize,
+    ) -> Result<(), Error> {
+        let k = self.kernels.as_ref();
+        self.activations.truncate(under_way);
+        while self.activations.len() < under_way {
+            self.activations.push(MicroBatchActivations::new(k, dims, &self.spec)?);
+        }
+        if let Some(old) = &mut self.losses {
+            *old = zero_losses(k, &self.spec, micro_batches)?;
+        }
+        (self.micro_batches, self.gradients.micro_batches) = (micro_batches, micro_batches);
+        self.empty_places.clear();
+        Ok(())
+    }
+
+    fn is_empty(&self, micro: usize) -> bool {
+        self.empty_places.get(micro) == Some(&true)
+    }
+
+    /// Copies the tokens of a micro-batch.
+    pub fn load(&mut self, micro: usize, batch: &Batch) -> Result<(), Error> {
+        if self.is_empty(micro) {
+            return Ok(());
+        }
+        let acts = activations_of(&mut self.activations, micro);
+        let rows = micro * acts.rows()..(micro + 1) * acts.rows();
+        let (tokens, targets) = (&batch.inputs[rows.clone()], &batch.targets[rows]);
+        let pass = self.context.pass(self.kernels.as_ref(), acts)?;
+        Ok(pass.load(model::MicroBatch { tokens, targets }, acts)?)
+    }
+
+    /// Embedding, forward.
+    pub fn embed(&mut self, micro: usize, state: &State) -> Result<(), Error> {
+        if self.is_empty(micro) {
+            return Ok(());
+        }
+        let acts = activations_of(&mut self.activations, micro);
+        let pass = self.context.pass(self.kernels.as_ref(), acts)?;
+        Ok(pass.embed(state.compute_weights(0).embedding(), acts)?)
+    }
+
+    /// The forward pass of the blocks `layers`, plus the final norm if `final_norm` is set.
+    pub fn forward(
+        &mut self,
+        micro: usize,
+        layers: Range<usize>,
+        final_norm: Option<&Tensor>,
+        state: &State,
+    ) -> Result<(), Error> {
+        if self.is_empty(micro) {
+            return Ok(());
+        }
+        let acts = activations_of(&mut self.activations, micro);
+        let weights = |layer| state.compute_weights(state.layout.block(layer)).block();
+        let blocks: Vec<_> = layers.clone().map(weights).collect();
+        let pass = self.context.pass(self.kernels.as_ref(), acts)?;
+        Ok(pass.forward(layers, &blocks, final_norm, acts, &mut self.scratch)?)
+    }
+
+    /// The final norm, if [`Self::forward`] has not computed it.
+    pub fn final_norm(&mut self, micro: usize, state: &State) -> Result<(), Error> {
+        if self.is_empty(micro) {
+            return Ok(());
+        }
+        let acts = activations_of(&mut self.activations, micro);
+        let pass = self.context.pass(self.kernels.as_ref(), acts)?;
+        Ok(pass.final_norm(state.head_weights().final_norm, acts, &mut self.scratch)?)
+    }
+
+    /// LM head and loss, forward and backward fused, because the logits are too large to keep.
+    pub fn head(&mut self, micro: usize, state: &State) -> Result<(), Error> {
+        if self.is_empty(micro) {
+            return Ok(());
+        }
+        let (bucket, start) = self.gradients.current(state.layout.head())?;
+        let Bucket::Head { final_norm, lm_head: Some(lm_head) } = bucket else {
+            unreachable!("a tied head has a gradient of its own")
+        };
+        let grads = HeadParams { final_norm, lm_head };
+        let acts = activations_of(&mut self.activations, micro);
+        let pass = self.context.pass(self.kernels.as_ref(), acts)?;
+        let weights = state.head_weights();
+        // Gradients are of the mean loss over the step's tokens or, in a private run, over each
+        // sequence's own.
+        let scale = (1.0 / self.micro_batches.tokens_per_gradient as f64) as f32;
+        pass.head_forward_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
+        let Some(losses) = &mut self.losses else { unreachable!("the head is here") };
+        let rows = micro * acts.rows()..(micro + 1) * acts.rows();
+        let losses = losses.view_mut().rows(rows);
+        elementwise::copy(self.kernels.as_ref(), losses, acts.losses.view())?;
+        self.gradients.keep_head_rows(state.layout.head(), micro, &acts.tokens);
+        Ok(())
+    }
+
+    /// Block `layer`, backward.
+    pub fn backward(&mut self, micro: usize, layer: usize, state: &State) -> Result<(), Error> {
+        if self.is_empty(micro) {
+            return Ok(());
+        }
+        let b = state.layout.block(layer);
+        let (bucket, start) = self.gradients.current(b)?;
+        let grads = bucket.block_mut();
+        let acts = activations_of(&mut self.activations, micro);
+        let pass = self.context.pass(self.kernels.as_ref(), acts)?;
+        let weights = state.compute_weights(b).block();
+        Ok(pass.backward(layer, weights, acts, &mut self.scratch, grads, start)?)
+    }
+
+    /// Embedding, backward.
+    pub fn embed_backward(&mut self, micro: usize) -> Result<(), Error> {
+        if self.is_empty(micro) {
+            return Ok(());
+        }
+        let Bucket::Embedding(dtable) = self.gradients.current(0)?.0 else {
+            unreachable!("the first bucket is the embedding's")
+        };
+        let acts = activations_of(&mut self.activations, micro);
+        let pass = self.context.pass(self.kernels.as_ref(), acts)?;
+        pass.embed_backward(acts, dtable)?;
+        match acts.residuals.last() {
+            Some(gradient) => self.gradients.keep_embedding_rows(micro, gradient),
+            None => Ok(()),
+        }
+    }
+
+    /// The boundaries before and after this stage.
+    pub fn boundaries(&self) -> [Boundary; 2] {
+        let (stream, layers) = (&self.scratch.sublayer_out, &self.spec.layers);
+        [layers.start, layers.end].map(|at| Boundary::new(stream, self.context.dims().is_cut(at)))
+    }
+
+    /// The residual stream before the first block.
+    pub fn first_residual(&mut self, micro: usize) -> &mut Tensor {
+        &mut activations_of(&mut self.activations, micro).residuals[0]
+    }
+
+    /// The residual stream after the last block. In backward, the gradient of the stream: after
+    /// the last block at first, before the first block in the end.
+    pub fn last_residual(&mut self, micro: usize) -> &mut Tensor {
+        match activations_of(&mut self.activations, micro).residuals.last_mut() {
+            Some(last) => last,
+            None => unreachable!("a micro-batch has a residual stream"),
+        }
+    }
+
+    /// The summed loss of each of this rank's batch shards, in token order; zeros if the head is on
+    /// another stage.
+    pub fn shard_losses(&self) -> Result<Vec<f64>, Error> {
+        let shards = self.micro_batches.shards();
+        let Some(losses) = &self.losses else { return Ok(vec![0.0; shards]) };
+        let (mut all, shape) = (vec![0.0f32; losses.shape().len()], losses.shape());
+        let host = ViewMut::from_slice(&mut all, &shape);
+        elementwise::copy(self.kernels.as_ref(), host, losses.view())?;
+        let chain = |shard: &[f32]| shard.iter().fold(0.0, |sum, &l| sum + f64::from(l));
+        Ok(all.chunks_exact(all.len() / shards).map(chain).collect())
+    }
+}
+
+/// Memory for the losses of a rank's tokens, `(N)` of all micro-batches.
+fn zero_losses(
+    kernels: &dyn Kernels,
+    spec: &ActivationSpec,
+    micro_batches: MicroBatches,
+) -> Result<Tensor, OpError> {
+    kernels.zeros(DType::F32, &[micro_batches.count * spec.sequences * spec.seq_len])
+}
+
+/// The activation slot of micro-batch `micro`. Later micro-batches reuse finished slots.
+fn activations_of(all: &mut [MicroBatchActivations], micro: usize) -> &mut MicroBatchActivations {
+    let places = all.len();
+    &mut all[micro % places]
+}

@@ -1,0 +1,196 @@
+//! Hugging Face exports of checkpoints: on demand, or periodically during a run.
+//!
+//! A run exports its complete checkpoints in a background thread of rank 0, while training
+//! continues.
+
+use std::path::{Path, PathBuf};
+use std::thread::{Builder, JoinHandle};
+
+use super::resume::{expected_weights, saved_dims};
+use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
+use crate::data::Dataset;
+use crate::export::{Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight};
+use crate::model::Dims;
+use crate::train::observer::{Observer, TrainEvent};
+use crate::train::settings::setup::RunSetup;
+use crate::train::signals::StopSignal;
+use crate::train::{Config, Error, context_length};
+use crate::{error_chain, export, files};
+
+/// What an export needs besides the checkpoint.
+#[derive(Clone, Debug)]
+pub struct ExportOptions {
+    /// The tokenizer files.
+    pub text: TextFiles,
+    /// The number format of the weights.
+    pub dtype: ExportDtype,
+    /// The maximum bytes of tensors per file.
+    pub max_file_bytes: u64,
+    /// Cancels the export with an error.
+    pub stop: StopSignal,
+}
+
+/// Exports the model of `saved` to the Hugging Face directory `out`, which must be empty or not
+/// exist. Files that were kept when the model was imported are written again.
+pub fn export_checkpoint(
+    saved: &SavedCheckpoint,
+    options: &ExportOptions,
+    out: &Path,
+) -> Result<ExportSummary, Error> {
+    let dims = saved_dims(saved)?;
+    saved.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+    let kept = saved.attachments()?.into_iter().filter(|file| file.name != export::TOKENIZER_FILE);
+    let kept: Vec<_> =
+        kept.map(|Attachment { name, bytes }| KeptFile::from_checkpoint(&name, bytes)).collect();
+    let text = &options.text;
+    let contents = Contents {
+        model: &HfConfig {
+            dims,
+            positions: context_length(saved)?,
+            eos_token: Some(text.eos_token),
+        },
+        tokenizer: &text.tokenizer,
+        eos_text: text.eos_text.as_deref(),
+        kept: &kept,
+        dtype: options.dtype,
+        max_file_bytes: options.max_file_bytes,
+    };
+    let mut fill = |weight: &Weight, values: &mut [f32]| {
+        if options.stop.is_requested() {
+            return Err("the run was asked to stop".into());
+        }
+        Ok(saved.read_tensor(TensorGroup::Weights, &weight.name, values)?)
+    };
+    Ok(export::write(out, &contents, &mut fill)?)
+}
+
+/// The tokenizer of `dataset`, for a model with dimensions `dims`.
+fn text_files(dataset: &Dataset, dims: &Dims) -> Option<TextFiles> {
+    let language = dataset.synthetic().map(|l| TextFiles::from_language(l, dims.vocab));
+    dataset.corpus().map(|corpus| TextFiles::from_tokenizer(corpus.tokenizer())).or(language)
+}
+
+/// Writes the exports of a run, one at a time. No method blocks.
+pub(crate) struct Exporter {
+    dir: PathBuf,
+    every: u64,
+    /// The last step of the run: its model is always exported.
+    last: u64,
+    keep: usize,
+    options: ExportOptions,
+    running: Option<(u64, JoinHandle<Result<PathBuf, Error>>)>,
+    /// The next one. Its files stay readable, even if the checkpoint is removed.
+    waiting: Option<(u64, SavedCheckpoint)>,
+}
+
+impl Exporter {
+    /// The exporter of a run, on rank 0; `None` if exports are off. Removes what a killed run left,
+    /// and exports `saved`, the checkpoint that the run resumes from, if that export is missing.
+    pub fn new(
+        setup: &RunSetup<'_>,
+        saved: Option<&(u64, PathBuf)>,
+    ) -> Result<Option<Self>, Error> {
+        let &Config { export_every, keep_exports, stop_after, .. } = &setup.plan.train;
+        if export_every == 0 || !setup.mesh.is_rank_zero() {
+            return Ok(None);
+        }
+        let text = text_files(setup.loader.dataset(), &setup.plan.dims);
+        let Some(text) = text else { return Ok(None) };
+        let dir = setup.dir.exports();
+        for name in files::list_names(&dir)?.iter().filter(|name| name.starts_with('.')) {
+            files::remove_dir(&dir.join(name))?;
+        }
+        let (dtype, max_file_bytes) = (ExportDtype::F32, export::DEFAULT_FILE_BYTES);
+        let options = ExportOptions { text, dtype, max_file_bytes, stop: setup.stop.clone() };
+        let (every, last, keep) = (export_every, stop_after, keep_exports);
+        let mut exporter = Self { dir, every, last, keep, options, running: None, waiting: None };
+        if let Some((step, checkpoint)) = saved.filter(|(step, _)| exporter.is_due(*step)) {
+            exporter.waiting = Some((*step, SavedCheckpoint::open(checkpoint)?));
+        }
+        Ok(Some(exporter))
+    }
+
+    /// Queues the complete checkpoint of `step` if its export is due and missing, replacing any
+    /// that is still queued.
+    pub fn offer(&mut self, step: u64, checkpoint: &Path, observer: &mut dyn Observer) {
+        if !self.is_due(step) {
+            return;
+        }
+        match SavedCheckpoint::open(checkpoint) {
+            Ok(saved) => {
+                if let Some((left_out, _)) = self.waiting.replace((step, saved)) {
+                    let why = "writing one takes longer than train.export_every steps";
+                    observer.observe(&TrainEvent::Warning(&no_dir(left_out, why)));
+                }
+            }
+            Err(error) => report(observer, step, Err(error.into())),
+        }
+        self.poll(observer);
+    }
+
+    /// Reports the running export if it has finished, and starts the next. Returns whether one is
+    /// running.
+    pub fn poll(&mut self, observer: &mut dyn Observer) -> bool {
+        if let Some((step, thread)) = self.running.take_if(|(_, thread)| thread.is_finished()) {
+            match thread.join() {
+                Ok(outcome) => report(observer, step, outcome),
+                Err(panic) => std::panic::resume_unwind(panic),
+            }
+        }
+        if self.running.is_none()
+            && let Some((step, saved)) = self.waiting.take()
+        {
+            let (options, dir, out) = (self.options.clone(), self.dir.clone(), self.path(step));
+            let keep = self.keep;
+            let job = move || {
+                export_checkpoint(&saved, &options, &out)?;
+                remove_old(&dir, keep)?;
+                Ok(out)
+            };
+            match Builder::new().name("export".into()).spawn(job) {
+                Ok(thread) => self.running = Some((step, thread)),
+                Err(e) => {
+                    report(observer, step, Err(Error::file("start a thread for", &self.dir)(e)))
+                }
+            }
+        }
+        self.running.is_some()
+    }
+
+    /// Whether an export of `step` is due and missing.
+    fn is_due(&self, step: u64) -> bool {
+        let wanted = step > 0 && (step.is_multiple_of(self.every) || step == self.last);
+        wanted && !self.path(step).exists()
+    }
+
+    fn path(&self, step: u64) -> PathBuf {
+        self.dir.join(format!("{step:08}{SUFFIX}"))
+    }
+}
+
+/// Reports the outcome. Training does not depend on exports, so a failure is a warning.
+fn report(observer: &mut dyn Observer, step: u64, outcome: Result<PathBuf, Error>) {
+    match outcome {
+        Ok(path) => observer.observe(&TrainEvent::Exported { step, path: &path }),
+        Err(error) => {
+            let why = error_chain::messages(&error).join(": ");
+            observer.observe(&TrainEvent::Warning(&no_dir(step, &why)));
+        }
+    }
+}
+
+fn no_dir(step: u64, why: &str) -> String {
+    format!("step {step} was not exported: {why}; `neuroshard export` can export its checkpoint")
+}
+
+/// Removes all but the newest `keep` directories; 0 keeps all.
+fn remove_old(dir: &Path, keep: usize) -> Result<(), files::Error> {
+    let mut names = files::list_names(dir)?;
+    names.retain(|name| name.ends_with(SUFFIX) && !name.starts_with('.'));
+    names.sort();
+    let old = if keep == 0 { 0 } else { names.len().saturating_sub(keep) };
+    names[..old].iter().try_for_each(|name| files::retire_dir(&dir.join(name)))
+}
+
+/// The suffix of export directories.
+const SUFFIX: &str = "-hf";

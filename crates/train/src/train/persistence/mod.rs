@@ -1,0 +1,9 @@
+//! The files of a run: checkpoints, receipts, logs and exports.
+
+pub(crate) mod attachments;
+pub(crate) mod hugging_face;
+pub(crate) mod parent;
+pub(crate) mod receipts;
+pub(crate) mod resume;
+pub(crate) mod run_log;
+pub(crate) mod save;

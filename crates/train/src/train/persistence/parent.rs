@@ -1,0 +1,86 @@
+//! The checkpoint of another run that a run started from. It is part of the job: the same settings
+//! with another parent are another job.
+
+use std::collections::BTreeMap;
+
+use crate::checkpoint::Manifest;
+use crate::crypto::Hash;
+use crate::model::{Dims, Growth};
+use crate::train::Plan;
+
+/// The starting point of a run that began with `train --from`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Parent {
+    /// Hash of the plan of the other run.
+    pub plan: Hash,
+    /// Hash of the state that this run began with.
+    pub state: Hash,
+    /// Optimizer steps that were done then.
+    pub step: u64,
+    /// Position in the data at which this run begins.
+    pub next_sequence: u64,
+    /// Tokens that were trained on until then.
+    pub tokens: u64,
+    /// The parent's model, if this run's is larger.
+    pub model: Option<Dims>,
+}
+
+impl Parent {
+    /// The parent of a run with `plan` that starts from the checkpoint of `manifest`. It keeps its
+    /// position in the data if the sequence order is the same (same dataset, seed and sequence
+    /// length), and restarts the data otherwise.
+    pub fn new(manifest: &Manifest, plan: &Plan) -> Self {
+        let (then, now) = (&manifest.plan, &plan.hashed_settings);
+        let same_order = ORDER_OF_DATA.iter().all(|key| then.get(*key) == now.get(*key));
+        let progress = &manifest.progress;
+        let number = |key| then.get(key).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
+        let tokens_per_step = number("train.batch_sequences") * number("train.seq_len");
+        let (before, tokens) = Self::from_settings(then).map_or((0, 0), |p| (p.step, p.tokens));
+        Self {
+            plan: manifest.plan_hash,
+            state: manifest.state_hash,
+            step: progress.step,
+            next_sequence: if same_order { progress.next_sequence } else { 0 },
+            tokens: tokens + (progress.step.saturating_sub(before)) * tokens_per_step,
+            model: serde_json::from_value(manifest.model.clone())
+                .ok()
+                .filter(|model: &Dims| !model.has_shape_of(&plan.dims)),
+        }
+    }
+
+    /// The parent in the settings that the hash of a plan covers, if there is one.
+    pub fn from_settings(settings: &BTreeMap<String, String>) -> Option<Self> {
+        let text = |key: &str| settings.get(&format!("parent.{key}"));
+        let number = |key: &str| text(key)?.parse().ok();
+        Some(Self {
+            plan: text("plan")?.parse().ok()?,
+            state: text("state")?.parse().ok()?,
+            step: number("step")?,
+            next_sequence: number("next_sequence")?,
+            tokens: number("tokens")?,
+            model: text("model").and_then(|model| serde_json::from_str(model).ok()),
+        })
+    }
+
+    /// The settings of [`Self::from_settings`].
+    pub(crate) fn to_settings(self) -> impl Iterator<Item = (String, String)> {
+        let entry = |key: &str, value: String| (format!("parent.{key}"), value);
+        let model = self.model.and_then(|model| serde_json::to_string(&model).ok());
+        let always = [
+            entry("plan", self.plan.to_string()),
+            entry("state", self.state.to_string()),
+            entry("step", self.step.to_string()),
+            entry("next_sequence", self.next_sequence.to_string()),
+            entry("tokens", self.tokens.to_string()),
+        ];
+        always.into_iter().chain(model.map(|model| entry("model", model)))
+    }
+
+    /// The growth from the model of that run to one of `dims`, if there is one.
+    pub(crate) fn growth(&self, dims: &Dims, seed: u64) -> Option<Growth> {
+        Growth::at_step(self.model?, *dims, seed, self.step)
+    }
+}
+
+/// Settings that decide the order of the training sequences.
+const ORDER_OF_DATA: [&str; 3] = ["data", "run.seed", "train.seq_len"];

@@ -1,0 +1,209 @@
+//! The identity of a job: a hash of everything that determines its weights.
+//!
+//! The hash covers every setting with its effective value, and the version of docs/ARITHMETIC.md.
+//! Only the keys listed here are excluded, so a new key is part of the job until someone writes
+//! down why it need not be.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::config::Profile;
+use super::plan::PlanSections;
+use crate::crypto::{Domain, Hash, Hasher};
+use crate::model::Dims;
+
+/// Keys that cannot affect results, and why. They may change when a run resumes.
+pub const NOT_PART_OF_THE_JOB: &[(&str, &str)] = &[
+    ("run.dir", "a path"),
+    ("model.recompute", "recomputed activations are bitwise identical"),
+    ("device.kind", "results are bitwise identical on every device"),
+    ("device.level", "results are bitwise identical on every instruction set"),
+    ("device.threads", "threads divide the outputs, never a sum"),
+    ("device.index", "results are bitwise identical on every device"),
+    ("device.self_test", "a test changes no weight"),
+    ("device.tuning", "launch parameters decide only the speed"),
+    ("parallel.stages", "a layer is bitwise identical on every rank"),
+    ("parallel.zero", "a weight update is bitwise identical on every rank"),
+    ("parallel.memory_gib", "decides only which rank has which layer"),
+    ("parallel.compare_every", "a comparison changes no weight"),
+    ("parallel.oversubscribe", "decides only the speed"),
+    ("parallel.bind", "decides only the speed"),
+    ("parallel.device_link", "sums have the same order on every transport"),
+    ("train.stop_after", "the schedule depends on train.steps"),
+    ("train.eval_every", "an evaluation changes no weight"),
+    ("train.eval_sequences", "an evaluation changes no weight"),
+    ("data.validation", "an evaluation changes no weight"),
+    ("train.sample_every", "a sample changes no weight"),
+    ("train.checkpoint_every", "a checkpoint changes no weight"),
+    ("train.keep_checkpoints", "a checkpoint changes no weight"),
+    ("train.receipt_every", "a receipt changes no weight"),
+    ("train.export_every", "an export changes no weight"),
+    ("train.keep_exports", "an export changes no weight"),
+    ("train.wall_clock_s", "a stopped run resumes bitwise exactly"),
+    ("growth.at_step", "a run that has grown has its parent and its model in its plan"),
+    ("growth.when_flat", "as growth.at_step"),
+    ("growth.flat_steps", "as growth.at_step"),
+    ("growth.to_layers", "as growth.at_step"),
+    ("growth.to_ffn", "as growth.at_step"),
+    ("growth.to_heads", "as growth.at_step"),
+    ("growth.to_kv_heads", "as growth.at_step"),
+    ("growth.to_width", "as growth.at_step"),
+    ("metrics.tensorboard", "a record changes no weight"),
+];
+
+/// Keys that decide results only in the profile `tc`, and why.
+const PART_ONLY_IN_TC: &[(&str, &str)] = &[
+    ("numerics.tensor_core", "other profiles do not sum as tensor cores do"),
+    ("train.micro_batch_sequences", "a weight gradient adds one sum per micro-batch"),
+];
+
+/// Keys that are names or places, and what the hash covers instead.
+const COVERED_BY_CONTENT: &[(&str, &str)] = &[
+    ("model.preset", "the model's dimensions"),
+    ("data.dir", "the hash of the data"),
+    ("data.mixture", "the hash of the data"),
+    ("data.synthetic_seed", "the hash of the data"),
+];
+
+/// Values that applied before their key existed. They are excluded so that older jobs keep their
+/// hash. A new key belongs here if its default changes nothing.
+const IN_FORCE_BEFORE: &[(&str, &str)] = &[("arithmetic", "1"), ("parallel.shards", "1")];
+
+/// Whether a key of a config file decides results, at least in one profile.
+pub fn is_part_of_job(key: &str) -> bool {
+    !is_listed(NOT_PART_OF_THE_JOB, key)
+}
+
+/// The settings that determine a job's results, by key. All values in `sections` must be resolved.
+pub(crate) fn job_settings(
+    sections: &PlanSections<'_>,
+    dims: &Dims,
+    data: Hash,
+) -> Result<BTreeMap<String, String>, serde_json::Error> {
+    let (tables, dims) = (serde_json::to_value(sections)?, serde_json::to_value(dims)?);
+    let mut all = flatten(&tables);
+    all.extend(flatten(&json!({ "model": dims })));
+    all.insert("data".to_owned(), data.to_string());
+    let arithmetic = sections.numerics.precision().arithmetic_version();
+    all.insert("arithmetic".to_owned(), arithmetic.to_string());
+    all.retain(|key, value| is_covered(key, value, sections.numerics.profile));
+    Ok(all)
+}
+
+/// Whether the hash of a job in `profile` covers `key`, which has `value`.
+fn is_covered(key: &str, value: &str, profile: Profile) -> bool {
+    is_part_of_job(key)
+        && (profile == Profile::Tc || !is_listed(PART_ONLY_IN_TC, key))
+        && !is_listed(COVERED_BY_CONTENT, key)
+        && value_before(key) != Some(value)
+}
+
+/// The hash of settings: each key and value, with its length as u64 before it.
+pub(crate) fn hash_settings(settings: &BTreeMap<String, String>) -> Hash {
+    let mut hasher = Hasher::new(Domain::Plan);
+    for text in settings.iter().flat_map(|(key, value)| [key, value]) {
+        hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
+    }
+    hasher.finish()
+}
+
+/// Describes the settings that differ between two jobs. A key that the older one lacks counts with
+/// the value that applied then.
+pub fn differing_settings(
+    then: &BTreeMap<String, String>,
+    now: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let keys: BTreeSet<_> = then.keys().chain(now.keys()).collect();
+    keys.into_iter()
+        .filter_map(|key| {
+            let value = |settings: &BTreeMap<String, String>| {
+                let known = settings.get(key).map(String::as_str);
+                known.or(value_before(key)).unwrap_or("not there").to_owned()
+            };
+            let (was, is) = (value(then), value(now));
+            let why = match &key[..] {
+                "data" => " (another text, or another version of the synthetic language)",
+                "arithmetic" => " (the version of docs/ARITHMETIC.md that defines the profile)",
+                _ => "",
+            };
+            (was != is).then(|| format!("{key} was {was}, is {is}{why}"))
+        })
+        .collect()
+}
+
+/// Every key of every table, as `table.key`, with its value as text.
+fn flatten(tables: &Value) -> BTreeMap<String, String> {
+    let mut all = BTreeMap::new();
+    for (table, keys) in tables.as_object().into_iter().flatten() {
+        for (key, value) in keys.as_object().into_iter().flatten() {
+            all.insert(format!("{table}.{key}"), value_text(table, value));
+        }
+    }
+    all
+}
+
+/// A value as text. Checkpoints have JSON for `[model]` and `[optim]`; all other tables have
+/// strings without quotes, and whole floats without a point.
+fn value_text(table: &str, value: &Value) -> String {
+    match value {
+        _ if ["model", "optim"].contains(&table) => value.to_string(),
+        Value::String(text) => text.clone(),
+        Value::Number(number) if number.is_f64() => {
+            number.as_f64().map_or_else(|| number.to_string(), |float| float.to_string())
+        }
+        _ => value.to_string(),
+    }
+}
+
+fn is_listed(list: &[(&str, &str)], key: &str) -> bool {
+    list.iter().any(|(listed, _)| *listed == key)
+}
+
+fn value_before(key: &str) -> Option<&'static str> {
+    IN_FORCE_BEFORE.iter().find(|(listed, _)| *listed == key).map(|(_, value)| *value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hash(tables: &Value) -> Hash {
+        let mut settings = flatten(tables);
+        settings.retain(|key, value| is_covered(key, value, Profile::Bf16));
+        hash_settings(&settings)
+    }
+
+    #[test]
+    fn a_new_key_changes_the_hash_and_a_listed_one_does_not() {
+        let tables = |optim: Value| json!({ "optim": optim, "train": { "stop_after": 3 } });
+        let before = hash(&tables(json!({ "lr": 0.1 })));
+        assert_ne!(before, hash(&tables(json!({ "lr": 0.1, "new": false }))));
+        let mut other = tables(json!({ "lr": 0.1 }));
+        other["train"]["stop_after"] = 4.into();
+        other["parallel"] = json!({ "shards": 1, "stages": 2 });
+        assert_eq!(before, hash(&other));
+        other["new"] = json!({ "key": "" });
+        assert_ne!(before, hash(&other));
+    }
+
+    #[test]
+    fn the_arithmetic_is_part_of_the_job_from_its_second_version_on() {
+        assert!(!is_covered("arithmetic", "1", Profile::F32));
+        assert!(is_covered("arithmetic", "2", Profile::F32));
+    }
+
+    #[test]
+    fn a_key_that_a_checkpoint_lacks_has_the_value_of_its_time() {
+        let settings = |pairs: &[(&str, &str)]| {
+            pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
+        };
+        let then = settings(&[("optim.lr", "0.1")]);
+        assert!(differing_settings(&then, &settings(&[("optim.lr", "0.1")])).is_empty());
+        let explicit = settings(&[("optim.lr", "0.1"), ("parallel.shards", "1")]);
+        assert!(differing_settings(&then, &explicit).is_empty());
+        let now = settings(&[("optim.new", "2"), ("parallel.shards", "8"), ("optim.lr", "0.1")]);
+        let words = ["optim.new was not there, is 2", "parallel.shards was 1, is 8"];
+        assert_eq!(differing_settings(&then, &now), words);
+    }
+}

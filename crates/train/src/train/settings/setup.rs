@@ -1,0 +1,61 @@
+//! The inputs of the training loop.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::checkpoint::Attachment;
+use crate::data::{Loader, ValidationSet};
+use crate::metrics;
+use crate::metrics::RunDir;
+use crate::ops::Kernels;
+use crate::parallel::Mesh;
+use crate::train::signals::StopSignal;
+use crate::train::{LossTrend, Plan};
+
+/// A run on this rank.
+#[derive(Debug)]
+pub struct RunSetup<'a> {
+    /// What to compute.
+    pub plan: &'a Plan,
+    /// The device.
+    pub kernels: Arc<dyn Kernels>,
+    /// This rank's place among all.
+    pub mesh: Mesh,
+    /// The layers of this rank's stage.
+    pub layers: Range<usize>,
+    /// The order of the data.
+    pub loader: &'a Loader,
+    /// Further data to evaluate on.
+    pub validation: &'a [ValidationSet],
+    /// The run directory, which all ranks must see.
+    pub dir: RunDir,
+    /// The settings in force, as TOML.
+    pub config: String,
+    /// The outputs besides `metrics.jsonl`.
+    pub metrics: metrics::Config,
+    /// Files that are stored in every checkpoint.
+    pub attachments: Vec<Attachment>,
+    /// Ends the run at a loss plateau, if set.
+    pub loss_trend: Option<LossTrend>,
+    /// How to treat the run directory.
+    pub start: StartMode<'a>,
+    /// FLOP/s of one rank that `mfu` is measured against, if known.
+    pub peak_flops: Option<f64>,
+    /// The request to stop, of this rank.
+    pub stop: StopSignal,
+    /// When the run must have ended.
+    pub deadline: Option<Instant>,
+}
+
+/// What a run does with its directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartMode<'a> {
+    /// Creates it; it must not hold a run or anything else.
+    New,
+    /// The same, and starts from this checkpoint of another run, the plan's parent.
+    From(&'a Path),
+    /// Resumes from its latest complete checkpoint, or starts over if there is none yet.
+    Resume,
+}

@@ -1,0 +1,165 @@
+//! One optimizer step, on any number of ranks.
+
+use std::time::{Duration, Instant};
+
+use super::communication::step_reduction::StepTotals;
+use super::optimizer::loss_spike::SpikeDecision;
+use super::optimizer::update::WeightSteps;
+use super::passes::non_finite::find_non_finite;
+use super::{Error, SpanRate, StopReasons, Trainer};
+use crate::crypto::Hash;
+use crate::data::{Batch, DataError};
+use crate::optim::GradNorm;
+use crate::{ops, optim};
+
+impl Trainer {
+    /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and
+    /// sends `stop` to all ranks. Collective. If a loss or gradient is not finite, all ranks fail
+    /// alike and keep the weights of the last good step.
+    pub fn step(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
+        self.accumulated_step(1, &|_| Ok(batch.clone()), stop)
+    }
+
+    /// Like [`Self::step`], on the mean gradient of `batches` batches (at least 1), which `read`
+    /// supplies by index. Only one batch is in memory at a time. Each is reduced over all ranks
+    /// before it is added, so that the result does not depend on them.
+    pub fn accumulated_step(
+        &mut self,
+        batches: u64,
+        read: &dyn Fn(u64) -> Result<Batch, DataError>,
+        stop: StopReasons,
+    ) -> Result<StepOutcome, Error> {
+        let (kernels, started, batches) = (self.kernels.clone(), Instant::now(), batches.max(1));
+        self.comm.take_waited();
+        self.fit_to_batches(batches)?;
+        let (mut batch, mut targets, mut losses) = (Batch::default(), 0, Vec::new());
+        for index in 0..batches {
+            batch = read(index)?;
+            targets += batch.unmasked_targets();
+            let more =
+                ops::run_in_pool(kernels.as_ref(), || self.add_batch(&batch, index, batches))?;
+            losses.resize(more.len(), 0.0);
+            losses.iter_mut().zip(more).for_each(|(sum, loss)| *sum += loss);
+        }
+        ops::run_in_pool(kernels.as_ref(), || {
+            self.stage.gradients.add_tied_head(&self.state, &mut self.comm.peers)?;
+            self.finish_step(&batch, targets, &losses, stop, started)
+        })
+    }
+
+    /// Takes the learning rates of the following steps from `rate` instead of the plan.
+    pub fn set_rate(&mut self, rate: SpanRate) {
+        self.rate = Some(rate);
+    }
+
+    /// Hash of the sums of squares of all gradient blocks in the last step that was finite. It is
+    /// the same on any ranks and devices.
+    pub fn gradient_digest(&self) -> Hash {
+        self.gradient_digest
+    }
+
+    /// Adds a batch to the step's gradient, and returns the loss of each of this rank's shards.
+    fn add_batch(&mut self, batch: &Batch, index: u64, batches: u64) -> Result<Vec<f64>, Error> {
+        let tokens = self.sequences().len() * self.plan.train.seq_len;
+        assert_eq!(batch.inputs.len(), tokens, "tokens of this rank's sequences");
+        let Self { state, stage, comm, .. } = self;
+
+        // 1. Forward and backward of this rank's micro-batches. Each layer's gradient starts its
+        //    reduction as soon as it is complete.
+        self.schedule.forward_backward(batch, state, stage, comm)?;
+
+        // 2. Wait for the gradient sums over all ranks.
+        stage.gradients.wait_for_sums(&mut comm.buckets)?;
+        comm.peers.flush()?;
+        stage.gradients.accumulate(index, batches)?;
+        stage.shard_losses()
+    }
+
+    /// From the step's gradient and this rank's number of unmasked `targets` and shard `losses` to
+    /// the new weights. `batch` is searched for the cause if they are not finite.
+    pub(super) fn finish_step(
+        &mut self,
+        batch: &Batch,
+        targets: u64,
+        losses: &[f64],
+        stop: StopReasons,
+        started: Instant,
+    ) -> Result<StepOutcome, Error> {
+        let (kernels, step) = (self.kernels.clone(), self.done + 1);
+        // 3. Loss and gradient norm of the whole batch, the same on all ranks.
+        let StepTotals { stop, targets, loss, norm, digest } =
+            self.reduce_totals(targets, losses, stop)?;
+        // Backward divided by the number of all targets, since no rank knew yet how many count.
+        // A private gradient must not depend on the mask of another sequence, so it stays as it is.
+        let (is_private, divisor) = (self.plan.privacy.is_on(), targets.max(1) as f64);
+        let all_targets = self.stage.micro_batches.tokens_per_gradient as f64;
+        let rescale = if is_private { 1.0 } else { all_targets / divisor };
+        let (loss, norm) = (loss / divisor, GradNorm(norm.0 * rescale));
+        if !(loss.is_finite() && norm.0.is_finite()) {
+            let place = find_non_finite(self, batch)?;
+            return Err(Error::NonFinite { step, place });
+        }
+        self.gradient_digest = digest;
+
+        // 4. Skip the update on a loss spike. The detector's state is in hashes that others see,
+        //    so it must not see the loss of a private step, which has no noise.
+        let decision = match (is_private, targets) {
+            (true, _) => self.guard.judge(0.0, norm.0),
+            // Its loss and gradient are zero, which would distort the statistics.
+            (false, 0) => SpikeDecision::Apply,
+            (false, _) => self.guard.judge(loss, norm.0),
+        };
+
+        // 5. The optimizer, with the gradient clipped.
+        let scheduled = || self.plan.optim.learning_rate(self.done, self.plan.train.steps);
+        let lr = self.rate.map_or_else(scheduled, |rate| rate.lr);
+        if decision == SpikeDecision::Apply {
+            let updates = self.done - self.guard.skipped();
+            let clip = optim::clip_scale(norm, self.plan.optim.clip) * rescale as f32;
+            let steps = match self.rate {
+                Some(rate) => WeightSteps::in_span(&self.plan.optim, updates, rate, clip),
+                None => WeightSteps::new(&self.plan, updates, lr, clip),
+            };
+            self.state.update(kernels.as_ref(), &steps, &self.stage.gradients, &mut self.comm)?;
+        }
+
+        self.done = step;
+        let (duration, exchange) = (started.elapsed(), self.comm.take_waited());
+        Ok(StepOutcome { step, loss, lr, grad_norm: norm.0, decision, stop, duration, exchange })
+    }
+
+    /// Adds the targets, losses and squared gradients of all ranks.
+    fn reduce_totals(
+        &mut self,
+        targets: u64,
+        losses: &[f64],
+        stop: StopReasons,
+    ) -> Result<StepTotals, Error> {
+        let block_sums = self.stage.gradients.block_sums(&self.state)?;
+        let (world, started) = (self.mesh.world().as_ref(), Instant::now());
+        let totals = self.step_reduction.reduce(world, stop, targets, losses, &block_sums)?;
+        self.comm.buckets.waited += started.elapsed();
+        Ok(totals)
+    }
+}
+
+/// The result of a step; the same on all ranks except for the durations.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct StepOutcome {
+    /// Its number, from 1.
+    pub step: u64,
+    /// Mean loss of its unmasked targets in nats, before the update.
+    pub loss: f64,
+    /// Learning rate.
+    pub lr: f64,
+    /// Global norm of the gradient before clipping.
+    pub grad_norm: f64,
+    /// Whether the update was applied, or skipped as a loss spike.
+    pub decision: SpikeDecision,
+    /// The stop requests of all ranks.
+    pub stop: StopReasons,
+    /// The duration of the step.
+    pub duration: Duration,
+    /// The part of it spent waiting for other ranks.
+    pub exchange: Duration,
+}

@@ -1,0 +1,285 @@
+//! The training state of this rank, and how it is initialized. `step.rs` updates it, `resume.rs`
+//! checkpoints it, and `flat.rs` exposes it to the DiLoCo outer loop.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use super::communication::comm::Comm;
+use super::communication::step_reduction::StepReduction;
+use super::optimizer::loss_spike::LossSpikeDetector;
+use super::optimizer::state::{Fill, StageLayout, State};
+use super::passes::gradients::MicroBatches;
+use super::passes::heldout::{ForwardOnly, Inspector};
+use super::passes::model_stage::ModelStage;
+use super::persistence::resume;
+use super::schedule::Schedule;
+use super::{Error, Plan, SpanRate};
+use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
+use crate::crypto::Hash;
+use crate::data::Batch;
+use crate::model::{NeuroLlm, Params};
+use crate::ops::{Kernels, elementwise};
+use crate::parallel::{Mesh, RankPosition, ZeroLayout};
+use crate::{collective, ops};
+
+/// This rank's training state and buffers.
+#[derive(Debug)]
+pub struct Trainer {
+    pub(super) kernels: Arc<dyn Kernels>,
+    pub(super) plan: Plan,
+    pub(super) mesh: Mesh,
+    /// The blocks of every stage.
+    pub(super) stages: Vec<Range<usize>>,
+    /// Weights and moments: with the two below, what a checkpoint holds.
+    pub(super) state: State,
+    /// The table of the state's tensors, made on first use.
+    pub(super) table: OnceLock<Vec<TensorSpec>>,
+    pub(super) guard: LossSpikeDetector,
+    /// Optimizer steps done.
+    pub(super) done: u64,
+    /// Activations, losses and gradients of a step.
+    pub(super) stage: ModelStage,
+    /// The order in which a step fills them.
+    pub(super) schedule: Schedule,
+    /// Buffers for forward-only passes, allocated on first use.
+    heldout: Option<ForwardOnly>,
+    pub(super) comm: Comm,
+    pub(super) step_reduction: StepReduction,
+    /// Replaces the plan's schedule.
+    pub(super) rate: Option<SpanRate>,
+    /// Hash of the per-block gradient norms of the last step.
+    pub(super) gradient_digest: Hash,
+}
+
+impl Trainer {
+    /// A trainer with random weights and zero moments, whose pipeline stage has the blocks
+    /// `layers`. Collective.
+    pub fn new(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        layers: Range<usize>,
+    ) -> Result<Self, Error> {
+        Self::filled(kernels, plan, mesh, layers, Fill::Random)
+    }
+
+    /// Like [`Self::new`] with zero weights, for a caller that overwrites them.
+    pub fn with_zero_weights(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        layers: Range<usize>,
+    ) -> Result<Self, Error> {
+        Self::filled(kernels, plan, mesh, layers, Fill::Zeros)
+    }
+
+    /// Loads and fully verifies the checkpoint in `path`. Rejects one of another plan, naming what
+    /// differs. Collective.
+    pub fn from_checkpoint(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        layers: Range<usize>,
+        path: &Path,
+    ) -> Result<Self, Error> {
+        let saved = SavedCheckpoint::open_on_all_ranks(path, mesh.world().as_ref())?;
+        Self::from_saved(kernels, plan, mesh, layers, &saved)
+    }
+
+    /// As [`Self::from_checkpoint`], of a checkpoint that is open. Groups of tensors that it lacks
+    /// are zeros.
+    pub fn from_saved(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        layers: Range<usize>,
+        saved: &SavedCheckpoint,
+    ) -> Result<Self, Error> {
+        // Check before allocating.
+        resume::check(saved, plan)?;
+        let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Zeros)?;
+        trainer.load(saved)?;
+        Ok(trainer)
+    }
+
+    /// The trainer of a new run that begins with the state of another one. Collective.
+    pub(super) fn from_parent(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        layers: Range<usize>,
+        saved: &SavedCheckpoint,
+    ) -> Result<Self, Error> {
+        saved.check_tensors(&TensorGroup::ALL, &resume::expected_weights(&plan.dims))?;
+        let mut trainer = Self::filled(kernels, plan, mesh, layers, Fill::Zeros)?;
+        trainer.load_parent(saved)?;
+        Ok(trainer)
+    }
+
+    fn filled(
+        kernels: Arc<dyn Kernels>,
+        plan: &Plan,
+        mesh: &Mesh,
+        layers: Range<usize>,
+        fill: Fill,
+    ) -> Result<Self, Error> {
+        let (dims, train, zero) = (&plan.dims, &plan.train, plan.parallel.zero);
+        let stages = all_stages(mesh, dims.layers, &layers)?;
+        let division =
+            ZeroLayout { zero, ranks: mesh.dp_group().size(), rank: mesh.dp_group().rank() };
+        let micro_batches = MicroBatches::new(plan, mesh, 1);
+        let (stage, dp_size) = (mesh.stage(), division.ranks);
+        let position = RankPosition { stages: stages.len(), stage, layers: layers.len(), dp_size };
+        let wave = plan.job().wave(&position);
+        let schedule = Schedule::new(plan, mesh, wave);
+        let under_way = schedule.micro_batches_under_way(micro_batches.count);
+        let layout = StageLayout::new(dims, layers);
+        let mut state = State::new(kernels.as_ref(), plan, layout, division)?;
+        let stage = ModelStage::new(kernels.clone(), plan, &state, micro_batches, wave, under_way)?;
+        let mut comm = Comm::new(kernels.clone(), mesh, division)?;
+        if fill == Fill::Random {
+            state.initialize(kernels.as_ref(), plan, &mut comm.buckets)?;
+        }
+        Ok(Self {
+            stage,
+            comm,
+            table: OnceLock::new(),
+            step_reduction: StepReduction::new(
+                dims,
+                &stages,
+                division.ranks,
+                micro_batches.shards(),
+            ),
+            guard: LossSpikeDetector::new(train.guard_deviations, train.guard_after),
+            heldout: None,
+            rate: None,
+            gradient_digest: Hash([0; 32]),
+            done: 0,
+            plan: plan.clone(),
+            mesh: mesh.clone(),
+            stages,
+            schedule,
+            state,
+            kernels,
+        })
+    }
+
+    /// The sequences of a step's batch that this rank reads: those of its shards.
+    pub fn sequences(&self) -> Range<usize> {
+        let each = self.plan.train.batch_sequences / self.mesh.shards();
+        let shards = self.mesh.local_shards();
+        shards.start * each..shards.end * each
+    }
+
+    /// Prepares for a step on `batches` batches of the plan, one after the other.
+    pub(super) fn fit_to_batches(&mut self, batches: u64) -> Result<(), Error> {
+        let micro_batches = MicroBatches::new(&self.plan, &self.mesh, batches);
+        if micro_batches == self.stage.micro_batches {
+            return Ok(());
+        }
+        let under_way = self.schedule.micro_batches_under_way(micro_batches.count);
+        self.stage.resize(&self.plan.dims, micro_batches, under_way)
+    }
+
+    /// The per-token losses of one sequence per data-parallel rank, in nats, on every stage.
+    /// Collective over the pipeline, and over the data-parallel ranks if weights are partitioned.
+    pub fn losses(&mut self, batch: &Batch) -> Result<Vec<f32>, Error> {
+        let kernels = self.kernels.clone();
+        ops::run_in_pool(kernels.as_ref(), || self.forward_only(batch, None))
+    }
+
+    /// [`Self::losses`]; with `inspect` layer by layer.
+    pub(super) fn forward_only(
+        &mut self,
+        batch: &Batch,
+        inspect: Option<Inspector<'_>>,
+    ) -> Result<Vec<f32>, Error> {
+        let (kernels, state) = (self.kernels.as_ref(), &mut self.state);
+        let memory = match &mut self.heldout {
+            Some(memory) => memory,
+            None => self.heldout.insert(ForwardOnly::new(kernels, &self.plan, state.layout)?),
+        };
+        memory.losses(kernels, batch, &self.stage.context, state, &mut self.comm, inspect)
+    }
+
+    /// How long another stage may stay silent from now on.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.comm.peers.set_timeout(timeout);
+    }
+
+    /// Hash of the weights that a stage's data-parallel ranks replicate; `None` if they are
+    /// partitioned.
+    pub fn replica_hash(&self) -> Result<Option<Hash>, Error> {
+        self.state.weights_hash(self.kernels.as_ref())
+    }
+
+    /// A copy of the model, if this rank holds all of it.
+    pub fn model(&self) -> Result<Option<NeuroLlm>, Error> {
+        let whole = self.mesh.stages() == 1 && self.state.division.has_whole_weights();
+        if !whole {
+            return Ok(None);
+        }
+        let (k, plan) = (self.kernels.as_ref(), &self.plan);
+        let mut params = Params::zeros(k, &plan.dims)?;
+        let here = self.state.weights.iter().flat_map(|bucket| bucket.as_ref().into_named());
+        for ((_, to), (_, from)) in params.as_mut().into_named().into_iter().zip(here) {
+            elementwise::copy(k, to.view_mut(), from.view())?;
+        }
+        let precision = plan.precision;
+        Ok(Some(NeuroLlm::new(k, plan.dims, precision, params, plan.train.seq_len)?))
+    }
+
+    /// The kernels it runs on.
+    pub fn kernels(&self) -> &dyn Kernels {
+        self.kernels.as_ref()
+    }
+
+    /// Frees its memory, and returns the kernels.
+    pub fn into_kernels(self) -> Arc<dyn Kernels> {
+        self.kernels
+    }
+
+    /// The plan it follows.
+    pub fn plan(&self) -> &Plan {
+        &self.plan
+    }
+
+    /// The ranks it is spread over.
+    pub fn mesh(&self) -> &Mesh {
+        &self.mesh
+    }
+
+    /// The loss history that decides whether an update is skipped.
+    pub fn spike_detector(&self) -> &LossSpikeDetector {
+        &self.guard
+    }
+
+    /// Optimizer steps done.
+    pub fn steps_done(&self) -> u64 {
+        self.done
+    }
+}
+
+/// Gathers the blocks of every stage; this rank's are `mine`. Fails on all ranks unless they
+/// partition the `layers`. Collective.
+fn all_stages(mesh: &Mesh, layers: usize, mine: &Range<usize>) -> Result<Vec<Range<usize>>, Error> {
+    let world = mesh.world();
+    let note = [mine.start as u64, mine.end as u64];
+    let mut all = vec![[0u64; 2]; world.size()];
+    world.all_gather(bytemuck::cast_slice(&note), bytemuck::cast_slice_mut(&mut all))?;
+    let reported = all.chunks_exact(mesh.dp_group().size()).map(|ranks| {
+        let alike = ranks.iter().all(|r| *r == ranks[0]);
+        alike.then_some(ranks[0][0] as usize..ranks[0][1] as usize)
+    });
+    let stages: Option<Vec<_>> = reported.collect();
+    let fits = |stages: &Vec<Range<usize>>| {
+        let next = stages.iter().try_fold(0, |next, s| (s.start == next).then_some(s.end));
+        next == Some(layers) && stages.iter().all(|s| !s.is_empty())
+    };
+    stages.filter(fits).ok_or_else(|| {
+        let what = format!("the ranks' stages do not make up the {layers} layers: {all:?}");
+        Error::Collective(collective::Error::Group { what })
+    })
+}

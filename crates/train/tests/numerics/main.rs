@@ -1,0 +1,16 @@
+//! The model and Muon against independent references in f64, and against golden files.
+
+mod bench;
+#[allow(dead_code, reason = "shared with the tests of the operations")]
+#[path = "../../../kernels/tests/ops/chain.rs"]
+mod chain;
+#[allow(dead_code, reason = "shared with the tests of the operations")]
+#[path = "../../../kernels/tests/ops/fixtures.rs"]
+mod fixtures;
+mod golden;
+#[path = "../../../../tests/support/golden_sums.rs"]
+mod golden_sums;
+mod model_reference;
+mod muon;
+mod packing;
+mod reference;

@@ -1,0 +1,279 @@
+//! Muon's orthogonalization.
+
+use half::bf16;
+use neuroshard_kernels::backend::cpu::tc::sum;
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, norm};
+use neuroshard_kernels::tensor::{View, ViewMut};
+use neuroshard_train::optim::{Config, MuonStep, NewtonSchulz, Orthogonalizer, norms};
+
+use crate::chain::dot;
+use crate::fixtures::*;
+
+const PRECISIONS: [Precision; 4] = [
+    Precision::F32,
+    Precision::Bf16,
+    Precision::Tc(TensorCore::Hopper),
+    Precision::Tc(TensorCore::Amx),
+];
+
+/// Rows and columns: wide, tall, square, one row, sizes without a common factor, and a model's.
+const MATRICES: [[usize; 2]; 6] = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
+
+/// The iterations, with their coefficients from docs/ARITHMETIC.md, section 11.1.
+const ITERATIONS: [(NewtonSchulz, &[[f64; 3]]); 2] = [
+    (NewtonSchulz::JORDAN, &[[3.4445, -4.7750, 2.0315]; 5]),
+    (NewtonSchulz::POLAR_EXPRESS, &[[6.9295, -18.4579, 12.9008], [2.6844, -1.9320, 0.4213]]),
+];
+
+/// Every iteration in every precision.
+fn variants() -> impl Iterator<Item = (NewtonSchulz, &'static [[f64; 3]], Precision)> {
+    ITERATIONS
+        .into_iter()
+        .flat_map(|(it, steps)| PRECISIONS.map(|precision| (it, steps, precision)))
+}
+
+/// What the iteration makes of a singular value, relative to the Frobenius norm, in f64.
+fn iterate(steps: &[[f64; 3]], value: f64) -> f64 {
+    steps.iter().fold(value, |s, [a, b, c]| a * s + b * s.powi(3) + c * s.powi(5))
+}
+
+/// A matrix in rows.
+#[derive(Clone, Debug)]
+struct Matrix {
+    columns: usize,
+    x: Vec<f32>,
+}
+
+impl Matrix {
+    /// Random numbers of about the size of momenta.
+    fn random([rows, columns]: [usize; 2], seed: u64) -> Self {
+        let mut state = seed;
+        let mut next = || {
+            state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
+            (state >> 40) as f32 / (1 << 24) as f32 - 0.5
+        };
+        Self {
+            columns,
+            x: (0..rows * columns).map(|_| 1e-3 * (next() + next() + next())).collect(),
+        }
+    }
+
+    fn rows(&self) -> usize {
+        self.x.len() / self.columns
+    }
+
+    fn transposed(&self) -> Self {
+        let (rows, columns) = (self.rows(), self.columns);
+        let x = (0..columns).flat_map(|j| (0..rows).map(move |i| (i, j)));
+        Self { columns: rows, x: x.map(|(i, j)| self.x[i * columns + j]).collect() }
+    }
+
+    /// `self · otherᵀ`.
+    fn times(&self, other: &Self, dot: &dyn Fn(&[f32], &[f32]) -> f32) -> Self {
+        let rows = self.x.chunks(self.columns);
+        let x = rows.flat_map(|a| other.x.chunks(other.columns).map(|b| dot(a, b)));
+        Self { columns: other.rows(), x: x.collect() }
+    }
+
+    /// `scale * self + diagonal * I`.
+    fn scaled(mut self, scale: f64, diagonal: f64) -> Self {
+        for (i, x) in self.x.iter_mut().enumerate() {
+            let identity = f32::from(u8::from(i / self.columns == i % self.columns));
+            *x = (diagonal as f32).mul_add(identity, *x * scale as f32);
+        }
+        self
+    }
+
+    fn rounded(mut self, precision: Precision) -> Self {
+        if let Precision::Tc(_) = precision {
+            self.x.iter_mut().for_each(|x| *x = bf16::from_f32(*x).to_f32());
+        }
+        self
+    }
+}
+
+/// docs/ARITHMETIC.md, section 11.1, in plain code.
+fn naive(matrix: &Matrix, steps: &[[f64; 3]], precision: Precision) -> Matrix {
+    let chain = |a: &[f32], b: &[f32]| match precision {
+        Precision::Tc(core) => sum::chain(core, 0.0, &narrow(a), &narrow(b)),
+        _ => dot(precision, a, b),
+    };
+    let sums = matrix.x.chunks(norm::BLOCK);
+    let sums = sums.map(|x| f64::from(row_sum(x.len(), |i, p| x[i].mul_add(x[i], p))));
+    let norm = sums.fold(0.0, |total, sum| total + sum).sqrt();
+    let length = 0.2 * (matrix.rows().max(matrix.columns) as f64).sqrt();
+    let mut x = matrix.clone().rounded(precision);
+    for (iteration, [a, b, c]) in steps.iter().enumerate() {
+        let s = if iteration == 0 { 1.0 / (norm + 1e-7) } else { 1.0 };
+        let t = if iteration + 1 == steps.len() { length } else { 1.0 };
+        let is_tall = x.rows() > x.columns;
+        let gram = match is_tall {
+            true => x.transposed().times(&x.transposed(), &chain),
+            false => x.times(&x, &chain).rounded(precision),
+        };
+        let gram = gram.scaled(s * s, b / (2.0 * c)).rounded(precision);
+        let factor = gram.times(&gram, &chain).rounded(precision);
+        let factor = factor.scaled(s * t * c, s * t * (a - b * b / (4.0 * c))).rounded(precision);
+        x = match is_tall {
+            true => x.times(&factor, &chain),
+            false => factor.times(&x.transposed(), &chain),
+        }
+        .rounded(precision);
+    }
+    x
+}
+
+fn orthogonalize(
+    kernels: &dyn Kernels,
+    matrix: &Matrix,
+    iteration: NewtonSchulz,
+    precision: Precision,
+) -> Vec<f32> {
+    let shape = [matrix.rows(), matrix.columns];
+    // Memory for other matrices makes no difference.
+    let mut memory = Orthogonalizer::new(kernels, iteration, precision, &[[3, 99], shape]).unwrap();
+    let norm = norms(kernels, &[View::from_slice(&matrix.x, &shape)]).unwrap()[0];
+    let mut x = matrix.x.clone();
+    for _ in 0..2 {
+        x.clone_from(&matrix.x);
+        memory.orthogonalize(kernels, ViewMut::from_slice(&mut x, &shape), norm, 1.0).unwrap();
+    }
+    x
+}
+
+/// Singular values: square roots of the eigenvalues of the smaller Gram matrix, by Jacobi's
+/// rotations.
+fn singular_values(matrix: &Matrix) -> Vec<f64> {
+    let tall = if matrix.rows() < matrix.columns { matrix.transposed() } else { matrix.clone() };
+    let n = tall.columns;
+    let mut columns: Vec<Vec<f64>> = tall.transposed().x.chunks(tall.rows()).map(wide).collect();
+    let dot = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
+    for _ in 0..30 {
+        for (i, j) in (0..n).flat_map(|i| (i + 1..n).map(move |j| (i, j))) {
+            let (a, b) = (columns[i].clone(), columns[j].clone());
+            // The rotation that makes both columns orthogonal.
+            let angle = 0.5 * (2.0 * dot(&a, &b)).atan2(dot(&a, &a) - dot(&b, &b));
+            let (sin, cos) = angle.sin_cos();
+            columns[i] = a.iter().zip(&b).map(|(a, b)| cos * a + sin * b).collect();
+            columns[j] = a.iter().zip(&b).map(|(a, b)| cos * b - sin * a).collect();
+        }
+    }
+    columns.iter().map(|column| dot(column, column).sqrt()).collect()
+}
+
+#[test]
+fn orthogonal_matrices_keep_the_contract() {
+    for (nth, shape) in MATRICES.into_iter().enumerate() {
+        let matrix = Matrix::random(shape, nth as u64);
+        for (iteration, steps, precision) in variants() {
+            let want = naive(&matrix, steps, precision);
+            each_cpu(|cpu, name| {
+                let got = orthogonalize(cpu, &matrix, iteration, precision);
+                assert_bits(&format!("{shape:?}, {precision:?}, {name}"), &got, &want.x);
+            });
+        }
+    }
+}
+
+#[test]
+fn directions_keep_their_planes_and_lose_their_lengths() {
+    let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
+    for shape in [[37, 24], [24, 37], [48, 72], [40, 40]] {
+        let matrix = Matrix::random(shape, 7);
+        let length = 0.2 * (shape[0].max(shape[1]) as f64).sqrt();
+        let before = singular_values(&matrix);
+        let largest = before.iter().copied().fold(0.0, f64::max);
+        let norm = before.iter().map(|s| s * s).sum::<f64>().sqrt();
+        for (iteration, steps, precision) in variants() {
+            let what = format!("{shape:?}, {} steps, {precision:?}", steps.len());
+            let x = orthogonalize(&cpu, &matrix, iteration, precision);
+            let result = Matrix { columns: shape[1], x };
+            let mut after: Vec<_> = singular_values(&result).iter().map(|s| s / length).collect();
+            after.sort_by(f64::total_cmp);
+            let mut want: Vec<_> = before.iter().map(|s| iterate(steps, s / norm)).collect();
+            want.sort_by(f64::total_cmp);
+            let tolerance = if precision == Precision::F32 { 1e-4 } else { 0.1 };
+            for (got, want) in after.iter().zip(&want) {
+                assert!((got - want).abs() < tolerance, "{what}: {got} is not {want}");
+            }
+            if iteration == NewtonSchulz::JORDAN {
+                // Singular values above a hundredth of the largest are near 1.
+                let small = before.iter().filter(|s| **s < largest / 100.0).count();
+                let near = after[small..].iter().all(|s| (0.6..1.3).contains(s));
+                assert!(near, "{what}: {after:?}");
+            }
+            // The update RMS matches AdamW's.
+            let squares = result.x.iter().map(|x| f64::from(*x).powi(2)).sum::<f64>();
+            let size = (squares / result.x.len() as f64).sqrt();
+            assert!((0.12..0.26).contains(&size), "{what}: {size}");
+        }
+    }
+}
+
+#[test]
+fn singular_values_end_in_the_documented_ranges() {
+    for ((_, steps), (least, range)) in ITERATIONS.iter().zip([(3, 0.68..1.21), (40, 0.70..1.30)]) {
+        for value in (10 * least..=10_000).map(|i| f64::from(i) / 1e4) {
+            assert!(range.contains(&iterate(steps, value)), "{} steps: {value}", steps.len());
+        }
+    }
+}
+
+/// One singular value is then the whole norm, and rounding must not push it to where the
+/// polynomials diverge. Early gradients are nearly like this.
+#[test]
+fn matrices_of_rank_one_stay_bounded() {
+    let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
+    for seed in 0..20 {
+        let (left, right) = (Matrix::random([6, 1], seed), Matrix::random([13, 1], seed + 100));
+        let matrix = left.times(&right, &|a, b| 1e3 * a[0] * b[0]);
+        for (iteration, _, precision) in variants() {
+            let x = orthogonalize(&cpu, &matrix, iteration, precision);
+            let values = singular_values(&Matrix { columns: 13, x });
+            let is_bounded = values.iter().all(|s| *s < 1.4 * 0.2 * 13f64.sqrt());
+            assert!(is_bounded, "seed {seed}, {iteration:?}, {precision:?}: {values:?}");
+        }
+    }
+}
+
+#[test]
+fn nothing_becomes_of_zeros() {
+    let zeros = Matrix { columns: 7, x: vec![0.0; 35] };
+    for (iteration, _, precision) in variants() {
+        each_cpu(|cpu, _| assert_eq!(orthogonalize(cpu, &zeros, iteration, precision), zeros.x));
+    }
+}
+
+fn view(x: &mut [f32]) -> ViewMut<'_> {
+    let len = x.len();
+    ViewMut::from_slice(x, &[len])
+}
+
+#[test]
+fn momentum_and_weights_keep_the_contract() {
+    let (lr, scale) = (4e-3, 0.7f32);
+    let step = MuonStep::new(&Config::default(), lr, scale);
+    let n = 301;
+    let (grad, old_m, old) = (paint(n, 241), paint(n, 239), paint(n, 251));
+    let mix = ((1.0 - 0.95) * f64::from(scale)) as f32;
+    let new_m = |i: usize| 0.95f32.mul_add(old_m[i], (1.0 - 0.95f64) as f32 * (grad[i] * scale));
+    let want_m: Vec<_> = (0..n).map(new_m).collect();
+    let want_x: Vec<_> = (0..n).map(|i| 0.95f32.mul_add(want_m[i], grad[i] * mix)).collect();
+    let decay = (1.0 - lr * 0.1) as f32;
+    let moved = |i: usize| (-lr as f32).mul_add(want_x[i] + 0.0 * grad[i], old[i] * decay);
+    let want: Vec<_> = (0..n).map(moved).collect();
+    each_cpu(|cpu, name| {
+        let (mut x, mut m, mut v) = (grad.clone(), old_m.clone(), vec![0.0; n]);
+        let (mut weight, grad) = (old.clone(), View::from_slice(&grad, &[n]));
+        let tensors = step.momentum_tensors(view(&mut x), view(&mut m), view(&mut v), grad);
+        step.update_momentum(cpu, &mut [tensors]).unwrap();
+        assert_bits(name, &m, &want_m);
+        assert_bits(name, &x, &want_x);
+        let (direction, moments) = (view(&mut x), view(&mut v));
+        let tensors = step.weight_tensors(view(&mut weight), direction, moments, grad, None);
+        step.update_weights(cpu, &mut [tensors]).unwrap();
+        assert_bits(name, &weight, &want);
+        assert_bits(name, &v, &vec![0.0; n]);
+    });
+}

@@ -1,0 +1,688 @@
+//! Tests the placement of layers on stages against every possible division of small models, and the
+//! predicted memory and time.
+
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::{DeviceMemory, Precision, TensorCore};
+use neuroshard_kernels::tensor::Tensor;
+use neuroshard_train::model::{
+    ActivationMode, ActivationSpec, BlockActivations, Dims, MicroBatchActivations, Scratch,
+    WeightSizes,
+};
+use neuroshard_train::optim::{InnerOptimizer, Orthogonalizer};
+use neuroshard_train::parallel::{
+    Config, Forecast, HostState, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
+    RankPosition, StageCosts, TrainingJob, Zero, find_fastest, memory_of_ranks, place,
+};
+use neuroshard_train::{collective, model, parallel};
+use proptest::prelude::*;
+
+pub fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {
+    let (layers, vocab, tied) = (Some(layers), Some(vocab), Some(tied));
+    model::Config { layers, vocab, tied, ..Default::default() }.dims().unwrap()
+}
+
+pub fn preset(name: &str) -> Dims {
+    model::Config { preset: Some(name.into()), ..Default::default() }.dims().unwrap()
+}
+
+pub fn job(dims: Dims) -> TrainingJob {
+    TrainingJob {
+        dims,
+        batch_sequences: 16,
+        micro_batch_sequences: 1,
+        seq_len: 128,
+        shards: 8,
+        zero: Zero::Moments,
+        activation_mode: ActivationMode::Stored,
+        precision: Precision::Bf16,
+        optimizer: InnerOptimizer::AdamW,
+        is_private: false,
+        host_state: HostState::CheckpointCopy,
+        pipeline_slack: 0.0,
+    }
+}
+
+fn jobs() -> impl Strategy<Value = TrainingJob> {
+    let extents = (1usize..=9, prop_oneof![Just(64usize), Just(4096), Just(40_000)], any::<bool>());
+    let rest = (0usize..4, any::<bool>(), prop_oneof![Just(1usize), Just(2)]);
+    (extents, rest).prop_map(|((layers, vocab, tied), (zero, recompute, micro))| TrainingJob {
+        zero: Zero::ALL[zero],
+        activation_mode: if recompute {
+            ActivationMode::Recomputed
+        } else {
+            ActivationMode::Stored
+        },
+        micro_batch_sequences: micro,
+        ..job(dims(layers, vocab, tied))
+    })
+}
+
+/// Every way to put `layers` layers on `stages` stages, with at least one on each.
+fn divisions(layers: usize, stages: usize) -> Vec<Vec<usize>> {
+    if stages == 1 {
+        return vec![vec![layers]];
+    }
+    (1..=layers.saturating_sub(stages - 1))
+        .flat_map(|first| {
+            let rest = divisions(layers - first, stages - 1);
+            rest.into_iter().map(move |rest| [vec![first], rest].concat())
+        })
+        .collect()
+}
+
+fn place_at(input: &PlacementInput, stage: usize, layers: usize) -> RankPosition {
+    RankPosition { stages: input.stages, stage, layers, dp_size: input.dp_size() }
+}
+
+/// Time of the slowest stage in the best division that fits, found by trying all.
+fn best_by_trying_all(input: &PlacementInput) -> Option<u128> {
+    let costs = StageCosts::from_job(&input.job);
+    let dp_size = input.dp_size();
+    let fits = |division: &Vec<usize>| {
+        division.iter().enumerate().all(|(stage, &layers)| {
+            let need = RankMemory::predict(&input.job, &place_at(input, stage, layers)).total();
+            input.budgets[stage * dp_size..(stage + 1) * dp_size]
+                .iter()
+                .all(|&available| need <= available.bytes)
+        })
+    };
+    let slowest = |division: Vec<usize>| {
+        let stages = division.iter().enumerate();
+        stages.map(|(stage, &layers)| costs.stage(stage, input.stages, layers)).max().unwrap()
+    };
+    divisions(input.job.dims.layers, input.stages).into_iter().filter(fits).map(slowest).min()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+
+    #[test]
+    fn placements_are_whole_fit_and_cannot_be_faster(
+        job in jobs(),
+        stages in 1usize..=4,
+        dp_size in prop_oneof![Just(1usize), Just(2), Just(4)],
+        scale in 0.3f64..1.6,
+        shares in prop::collection::vec(0.5f64..1.5, 16),
+    ) {
+        prop_assume!(stages <= job.dims.layers);
+        // Near the memory for an even division, so that about half of the cases fit.
+        let layers = job.dims.layers.div_ceil(stages);
+        let even = RankPosition { stages, stage: 0, layers, dp_size };
+        let typical = RankMemory::predict(&job, &even).total() as f64 * scale;
+        let memory: Vec<u64> =
+            (0..stages * dp_size).map(|rank| (typical * shares[rank]) as u64).collect();
+        let input = PlacementInput::new(job, stages, memory).unwrap();
+        let best = best_by_trying_all(&input);
+        match place(&input) {
+            Ok(placement) => {
+                let mut next = 0;
+                for (stage, range) in placement.stages.iter().enumerate() {
+                    prop_assert_eq!(range.start, next);
+                    prop_assert!(!range.is_empty());
+                    next = range.end;
+                    let place = place_at(&input, stage, range.len());
+                    let need = RankMemory::predict(&input.job, &place);
+                    prop_assert_eq!(need, placement.memory[stage]);
+                    prop_assert!(need.total() <= placement.available[stage].bytes);
+                }
+                prop_assert_eq!(next, input.job.dims.layers);
+                let costs = StageCosts::from_job(&input.job);
+                let slowest = placement.stages.iter().enumerate()
+                    .map(|(stage, range)| costs.stage(stage, stages, range.len())).max();
+                prop_assert_eq!(slowest, best);
+            }
+            Err(why) => {
+                prop_assert_eq!(best, None, "{}", why);
+                let at = |bytes: u64| PlacementInput {
+                    budgets: vec![bytes.into(); input.budgets.len()],
+                    ..input.clone()
+                };
+                prop_assert!(place(&at(why.needed_bytes)).is_ok());
+                prop_assert!(place(&at(why.needed_bytes - (1 << 20))).is_err());
+                for remedy in &why.remedies {
+                    prop_assert!(place(&applied(&input, remedy)).is_ok(), "{}", remedy);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_layer_more_never_takes_less_memory(job in jobs(), stages in 1usize..=4) {
+        for stage in 0..stages {
+            let total = |layers: usize| {
+                let place = RankPosition { stages, stage, layers, dp_size: 2 };
+                RankMemory::predict(&job, &place).total()
+            };
+            for layers in 1..6 {
+                prop_assert!(total(layers) <= total(layers + 1));
+            }
+        }
+    }
+}
+
+/// `input` with the changes of a remedy.
+fn applied(input: &PlacementInput, remedy: &str) -> PlacementInput {
+    let mut to = input.clone();
+    for change in remedy.split(", ") {
+        if let Some(ranks) = change.strip_suffix(" ranks") {
+            let least = *input.budgets.iter().min_by_key(|budget| budget.bytes).unwrap();
+            to.budgets.resize(ranks.parse().unwrap(), least);
+            continue;
+        }
+        let (key, value) = change.split_once(" = ").unwrap();
+        match key {
+            "parallel.stages" => to.stages = value.parse().unwrap(),
+            "parallel.zero" => to.job.zero = Zero::try_from(value.parse::<u8>().unwrap()).unwrap(),
+            "model.recompute" => to.job.activation_mode = ActivationMode::Recomputed,
+            "train.micro_batch_sequences" => {
+                to.job.micro_batch_sequences = value.parse().unwrap();
+            }
+            other => panic!("what is {other}?"),
+        }
+    }
+    PlacementInput::new(to.job, to.stages, to.budgets).unwrap()
+}
+
+#[test]
+fn uneven_memory_gives_uneven_stages() {
+    let job = TrainingJob { shards: 1, batch_sequences: 4, ..job(dims(9, 64, false)) };
+    let need = |stage: usize, layers: usize| {
+        RankMemory::predict(&job, &RankPosition { stages: 3, stage, layers, dp_size: 1 }).total()
+    };
+    let counts = |memory: Vec<u64>| -> Vec<usize> {
+        let input = PlacementInput::new(job.clone(), 3, memory).unwrap();
+        place(&input).unwrap().stages.iter().map(|range| range.len()).collect()
+    };
+    assert_eq!(counts(vec![u64::MAX; 3]), [3, 3, 3]);
+    assert_eq!(counts(vec![need(0, 1), u64::MAX, u64::MAX]), [1, 4, 4]);
+    assert_eq!(counts(vec![u64::MAX, need(1, 2) + 5, need(2, 2)]), [5, 2, 2]);
+    // The head costs as much as many blocks, so the last stage has few blocks.
+    let heavy = TrainingJob { dims: dims(9, 40_000, false), ..job.clone() };
+    let input = PlacementInput::new(heavy, 3, vec![u64::MAX; 3]).unwrap();
+    assert_eq!(place(&input).unwrap().stages, [0..4, 4..8, 8..9]);
+}
+
+#[test]
+fn the_memory_of_a_stage_is_the_least_of_its_ranks() {
+    let job = TrainingJob { shards: 2, ..job(dims(4, 64, false)) };
+    let place_of = RankPosition { stages: 2, stage: 1, layers: 1, dp_size: 2 };
+    let small = RankMemory::predict(&job, &place_of).total();
+    let input = PlacementInput::new(job, 2, vec![u64::MAX, u64::MAX, u64::MAX, small]).unwrap();
+    let placement = place(&input).unwrap();
+    assert_eq!(placement.stages, [0..3, 3..4]);
+    assert_eq!(placement.available, [u64::MAX.into(), small.into()]);
+}
+
+#[test]
+fn what_does_not_fit_is_refused_with_a_table_and_what_would_help() {
+    let mut job = TrainingJob { shards: 1, batch_sequences: 8, ..job(preset("1b")) };
+    let refuse = |job: &TrainingJob, ranks: usize, bytes: u64| {
+        let input = PlacementInput::new(job.clone(), 1, vec![bytes; ranks]).unwrap();
+        place(&input).unwrap_err()
+    };
+    let alone = refuse(&job, 1, 8 << 30);
+    let text = alone.to_string();
+    for word in ["moments (f32)", "short by", "ranks", "parallel.stages", "every rank needs"] {
+        assert!(text.contains(word), "no {word} in {text}");
+    }
+    assert!(alone.table.memory[0].total() > 8 << 30);
+    assert!(alone.remedies.iter().all(|remedy| remedy.contains(" ranks")), "{:?}", alone.remedies);
+    job.shards = 8;
+    let eight = refuse(&job, 8, 9 << 30);
+    assert!(eight.remedies.iter().any(|remedy| remedy == "parallel.stages = 2"), "{eight}");
+    let nothing = refuse(&job, 1, 1 << 20);
+    assert!(
+        nothing.remedies.is_empty() && nothing.to_string().contains("no choice of stages"),
+        "{nothing}"
+    );
+}
+
+#[test]
+fn several_batches_need_a_second_copy_of_the_gradients() {
+    let job = job(dims(4, 4096, true));
+    let one = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
+    for (extra, fits) in [(one.gradients - 1, false), (one.gradients, true)] {
+        let input = PlacementInput::new(job.clone(), 1, vec![one.total() + extra]).unwrap();
+        assert_eq!(place(&input).unwrap().fits_accumulation(), fits);
+    }
+}
+
+#[test]
+fn sizes_that_cannot_be_are_refused() {
+    for (stages, ranks, word) in [
+        (0, 4, "not within 1..=6"),
+        (7, 7, "not within 1..=6"),
+        (3, 4, "a multiple of 3"),
+        (2, 0, "a multiple of 2"),
+        (1, 3, "3 ranks do not divide the 8 shards"),
+        (2, 32, "16 ranks in each stage do not divide the 8 shards"),
+    ] {
+        let refused = PlacementInput::new(job(preset("nano")), stages, vec![1 << 40; ranks]);
+        let why = refused.unwrap_err().to_string();
+        assert!(why.contains(word), "{why}");
+    }
+}
+
+#[test]
+fn state_is_what_the_model_has() {
+    for tied in [false, true] {
+        let mut job = job(dims(6, 4096, tied));
+        let bytes = 4 * job.dims.parameters();
+        let table = 4 * (job.dims.vocab * job.dims.width) as u64;
+        let gradients = bytes + if tied { table } else { 0 };
+        let of = |job: &TrainingJob, dp_size: usize| {
+            RankMemory::predict(
+                job,
+                &RankPosition { dp_size, ..RankPosition::single_rank(&job.dims) },
+            )
+        };
+        let one = of(&job, 1);
+        assert_eq!((one.weights, one.gradients, one.moments), (bytes, gradients, 2 * bytes));
+        assert_eq!((one.gathered, one.communication), (0, 0));
+        assert_eq!(
+            of(&TrainingJob { batch_sequences: 1024, ..job.clone() }, 1).tree,
+            3 * gradients
+        );
+        assert_eq!(one.checkpoint, 3 * bytes);
+        assert_eq!(of(&job, 8).tree, 0);
+        let two = TrainingJob { zero: Zero::Gradients, ..job.clone() };
+        let block = (bytes - 4 * job.dims.width as u64 - table * if tied { 1 } else { 2 }) / 6;
+        // For four shards: trees of three values for the embedding, a block and the head, and a
+        // block that is being sent.
+        let head = table + 4 * job.dims.width as u64;
+        assert_eq!(of(&two, 2).tree, 3 * (table + block + head) + block);
+        // The parts of all ranks together are everything, up to rounding to blocks of 16 KiB.
+        let slack = 8 * (6 * 6 + 3) * (16 << 10);
+        for (zero, divided) in
+            [(Zero::Moments, [1, 1, 8]), (Zero::Gradients, [1, 8, 8]), (Zero::Weights, [8, 8, 8])]
+        {
+            job.zero = zero;
+            let eight = of(&job, 8);
+            let held = [eight.weights, eight.gradients, eight.moments];
+            for ((held, all), parts) in
+                held.into_iter().zip([bytes, gradients, 2 * bytes]).zip(divided)
+            {
+                let sum = held * parts;
+                assert!((all..=all + 2 * slack).contains(&sum), "{zero:?}: {sum} of {all}");
+            }
+        }
+    }
+}
+
+#[test]
+fn rounded_weights_are_those_that_passes_read() {
+    for tied in [false, true] {
+        let dims = dims(6, 4096, tied);
+        let tc = TrainingJob { precision: Precision::Tc(TensorCore::Hopper), ..job(dims) };
+        let of = |zero: Zero, dp_size: usize| {
+            let job = TrainingJob { zero, ..tc.clone() };
+            RankMemory::predict(
+                &job,
+                &RankPosition { dp_size, ..RankPosition::single_rank(&job.dims) },
+            )
+        };
+        let norms = (13 * dims.width) as u64;
+        let all = 2 * (dims.parameters() - norms) + 4 * norms;
+        for (zero, dp_size) in [(Zero::Nothing, 1), (Zero::Gradients, 8), (Zero::Weights, 1)] {
+            let memory = of(zero, dp_size);
+            assert_eq!((memory.rounded, memory.gathered), (all, 0), "{zero:?}");
+        }
+        let divided = of(Zero::Weights, 8);
+        let blocks = WeightSizes::new(&dims).block.iter().sum::<u128>() as u64;
+        let two_blocks = 2 * (2 * (blocks - 2 * dims.width as u64) + 8 * dims.width as u64);
+        assert_eq!(divided.rounded, 0);
+        assert_eq!(divided.gathered, all - 3 * two_blocks + two_blocks);
+        // Half as many bytes go from stage to stage.
+        let sent = |job: &TrainingJob| forecast(job, 2, 2, &MACHINE).traffic[0].pipeline;
+        assert_eq!(2 * sent(&tc), sent(&TrainingJob { precision: Precision::Bf16, ..tc.clone() }));
+    }
+}
+
+#[test]
+fn activations_are_those_that_a_stage_allocates() {
+    let kernels = backend::select(&backend::Config::cpu()).unwrap();
+    let bytes = |tensor: &Tensor| tensor.size_bytes() as u64;
+    let of_block = |acts: &BlockActivations| {
+        let BlockActivations { attn_norm, attn_rstd, qkv, heads, lse, .. } = acts;
+        let BlockActivations { ffn_norm, ffn_rstd, ffn_in, swiglu, .. } = acts;
+        [attn_norm, attn_rstd, qkv, heads, lse, ffn_norm, ffn_rstd, ffn_in, swiglu]
+            .map(bytes)
+            .iter()
+            .sum::<u64>()
+            + acts.qk_norm.as_ref().map_or(0, |norm| bytes(&norm.inp) + bytes(&norm.rstd))
+    };
+    let all = |tensors: &[Tensor]| tensors.iter().map(bytes).sum::<u64>();
+    for (nth, activation_mode) in
+        [ActivationMode::Stored, ActivationMode::Recomputed, ActivationMode::ForwardOnly]
+            .repeat(2)
+            .into_iter()
+            .enumerate()
+    {
+        let precision = if nth < 3 { Precision::Bf16 } else { Precision::Tc(TensorCore::Hopper) };
+        for (stages, stage, layers) in [(1, 0, 0..3), (2, 0, 0..2), (2, 1, 2..3)] {
+            let job = TrainingJob {
+                activation_mode,
+                precision,
+                micro_batch_sequences: 2,
+                batch_sequences: 2,
+                shards: 1,
+                ..job(Dims {
+                    qkv_bias: stages == 2 && stage == 0,
+                    qk_norm: stage == 1,
+                    ..dims(3, 40_000, false)
+                })
+            };
+            let (sequences, seq_len) = (job.micro_batch_sequences, job.seq_len);
+            let spec = ActivationSpec {
+                sequences,
+                seq_len,
+                layers: layers.clone(),
+                activation_mode,
+                precision,
+            };
+            let acts = MicroBatchActivations::new(kernels.as_ref(), &job.dims, &spec).unwrap();
+            let shared = Scratch::new(kernels.as_ref(), &job.dims, &spec).unwrap();
+            let mut kept = [&acts.tokens, &acts.targets, &acts.losses].map(bytes).iter().sum();
+            kept += all(&acts.residuals) + all(&acts.residual_mid) + all(&shared.residual_mid);
+            kept += acts.blocks.iter().chain(&shared.blocks).map(of_block).sum::<u64>();
+            kept += bytes(&shared.sublayer_out) + shared.qkv.size_bytes() as u64;
+            let mut logits = 0;
+            if let Some(head) = &shared.head {
+                kept += bytes(&head.final_norm) + bytes(&head.final_rstd);
+                logits = bytes(&head.logits);
+            }
+            let gradients = shared.backward.as_ref().map_or(0, |b| {
+                let all = [&b.dnorm, &b.dqkv, &b.dheads, &b.dffn_in, &b.dswiglu];
+                all.map(bytes).iter().sum()
+            });
+            let layers = layers.len();
+            let need =
+                RankMemory::predict(&job, &RankPosition { stages, stage, layers, dp_size: 1 });
+            let predicted = (need.activations, need.logits, need.scratch);
+            assert_eq!(
+                predicted,
+                (kept, logits, gradients),
+                "{activation_mode:?} {stage} of {stages}"
+            );
+        }
+    }
+}
+
+#[test]
+fn generation_needs_weights_and_keys_and_values() {
+    let dims = dims(6, 4096, false);
+    let need = RankMemory::predict_generation(&dims, Precision::F32, 256);
+    assert_eq!(need.weights, 4 * dims.parameters());
+    // One more layer only adds its KV cache.
+    let deeper = RankMemory::predict_generation(&Dims { layers: 7, ..dims }, Precision::F32, 256);
+    let kept = 4 * 256 * (2 * dims.kv_heads * dims.head_dim) as u64;
+    assert_eq!(deeper.activations - need.activations, kept);
+    assert_eq!((need.gradients, need.moments, need.tree, need.checkpoint), (0, 0, 0, 0));
+}
+
+#[test]
+fn ranks_of_a_host_share_what_it_has_left() {
+    let memory_of = |gib: &[f64], devices: [Option<&'static str>; 4]| {
+        let config = Config { memory_gib: gib.to_vec(), stages: 2, ..Config::default() };
+        let ranks = collective::thread_ranks(4).into_iter().zip(devices).map(|(world, device)| {
+            let config = config.clone();
+            let memory = |place: &str| DeviceMemory { bus_id: place.into(), free_bytes: 80 << 30 };
+            let device = device.map(memory);
+            std::thread::spawn(move || {
+                memory_of_ranks(world.as_ref(), &config, device.as_ref()).unwrap()
+            })
+        });
+        let ranks: Vec<_> = ranks.collect();
+        let all: Vec<_> = ranks.into_iter().map(|rank| rank.join().unwrap()).collect();
+        assert!(all.iter().all(|memory| *memory == all[0] && memory.len() == 4), "{all:?}");
+        all[0].clone()
+    };
+    assert_eq!(memory_of(&[1.5], [None; 4]), [MemoryBudget::from(3 << 29); 4]);
+    let gib = |budgets: &[MemoryBudget]| budgets.iter().map(|b| b.bytes >> 30).collect::<Vec<_>>();
+    assert_eq!(gib(&memory_of(&[1.0, 2.0], [None; 4])), [1, 1, 2, 2]);
+    let measured = memory_of(&[], [None; 4]);
+    assert!(measured.iter().all(|&budget| budget == measured[0] && budget.bytes > 1 << 20));
+    // A GPU for one rank, and one that two ranks share.
+    let gpus = [Some("0000:1b:00.0"), Some("0000:3d:00.0"), Some("0000:3d:00.0"), None];
+    let measured = memory_of(&[], gpus);
+    assert_eq!(gib(&measured[..3]), [80, 40, 40]);
+    // All four share the host, whatever is declared for their GPUs.
+    assert_eq!([measured[0].host_bytes, measured[3].host_bytes], [Some(measured[3].bytes), None]);
+    let declared = memory_of(&[1e6], gpus)[0];
+    assert!(declared.host_bytes.is_some_and(|host| host < declared.bytes));
+}
+
+#[test]
+fn a_gpu_and_its_host_are_checked_apart() {
+    let job = TrainingJob { shards: 2, ..job(preset("1b")) };
+    let need = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
+    let (device, host) = (need.total() - need.checkpoint, 12 * job.dims.parameters());
+    let on = |job: &TrainingJob, ranks: usize, bytes: u64, host: u64| {
+        let budgets = vec![MemoryBudget { bytes, host_bytes: Some(host) }; ranks];
+        place(&PlacementInput::new(job.clone(), 1, budgets).unwrap()).map_err(|e| e.to_string())
+    };
+    assert!(on(&job, 1, device, host).is_ok());
+    assert!(on(&job, 1, device - 1, u64::MAX).unwrap_err().contains("  short by"));
+    assert!(on(&job, 1, u64::MAX, host - 1).unwrap_err().contains("host is short by"));
+    assert!(!MemoryBudget::from(device).fits(&need), "a CPU holds both");
+    // A member has a slice of the outer state instead of a checkpoint copy.
+    let host_state = HostState::OuterState { bytes_per_parameter: 8 };
+    let (member, slice) = (TrainingJob { host_state, ..job }, host / 12 * 8 / 2);
+    assert!(on(&member, 2, device, slice).is_ok() && on(&member, 2, device, slice - 1).is_err());
+}
+
+#[test]
+fn micro_batches_under_way_are_those_of_the_schedule() {
+    let slots = |zero: Zero, stages: usize, stage: usize, dp_size: usize| {
+        let job = TrainingJob { zero, ..job(dims(6, 64, false)) };
+        job.micro_batches_in_flight(&RankPosition { stages, stage, layers: 1, dp_size })
+    };
+    assert_eq!(slots(Zero::Moments, 1, 0, 2), 1);
+    assert_eq!(slots(Zero::Gradients, 1, 0, 2), 8);
+    assert_eq!(slots(Zero::Weights, 1, 0, 8), 2);
+    assert_eq!([0, 1, 2].map(|stage| slots(Zero::Moments, 3, stage, 1)), [3, 2, 1]);
+    assert_eq!([0, 1, 2].map(|stage| slots(Zero::Gradients, 3, stage, 1)), [16, 16, 16]);
+    // Never more than the existing memory.
+    assert_eq!(slots(Zero::Moments, 6, 0, 8), 2);
+}
+
+#[test]
+fn extents_of_any_size_overflow_nothing() {
+    let most = Some(1 << 20);
+    let model = model::Config {
+        width: most,
+        layers: most,
+        heads: Some(1 << 10),
+        kv_heads: Some(1 << 10),
+        head_dim: Some(1 << 10),
+        ffn: most,
+        vocab: most,
+        ..Default::default()
+    };
+    let huge = TrainingJob {
+        pipeline_slack: 0.0,
+        dims: model.dims().unwrap(),
+        batch_sequences: 1 << 20,
+        micro_batch_sequences: 1 << 20,
+        seq_len: 1 << 20,
+        shards: 1,
+        zero: Zero::Gradients,
+        activation_mode: ActivationMode::Stored,
+        precision: Precision::F32,
+        optimizer: InnerOptimizer::Muon,
+        is_private: true,
+        host_state: HostState::CheckpointCopy,
+    };
+    assert_eq!(
+        RankMemory::predict(&huge, &RankPosition::single_rank(&huge.dims)).total(),
+        u64::MAX
+    );
+    assert!(StageCosts::from_job(&huge).stage(0, 1, 1 << 20) > 1 << 64);
+}
+
+const MACHINE: MachineSpeeds = MachineSpeeds {
+    flops_per_s: 1e14,
+    memory_bytes_per_s: 1e12,
+    network_bytes_per_s: 1e10,
+    host_bytes_per_s: 1e11,
+    latency_s: 0.0,
+    host_ranks: 4,
+};
+
+fn forecast(job: &TrainingJob, stages: usize, ranks: usize, machine: &MachineSpeeds) -> Forecast {
+    let input = PlacementInput::new(job.clone(), stages, vec![u64::MAX; ranks]).unwrap();
+    Forecast::new(&input, &place(&input).unwrap(), machine)
+}
+
+#[test]
+fn flops_are_those_of_the_model() {
+    let job = job(preset("tiny"));
+    let costs = StageCosts::from_job(&job);
+    let look_up = 2 * job.dims.width as u128;
+    let strict = u128::from(job.dims.flops_per_token_strict(job.seq_len));
+    assert_eq!(costs.stage(0, 1, job.dims.layers), strict + look_up);
+    let again = StageCosts::from_job(&TrainingJob {
+        activation_mode: ActivationMode::Recomputed,
+        ..job.clone()
+    });
+    assert_eq!((3 * again.block, again.head), (4 * costs.block, costs.head));
+    let one = forecast(&job, 1, 1, &MACHINE);
+    let tokens = (job.batch_sequences * job.seq_len) as f64;
+    let want = tokens * (strict + look_up) as f64 / MACHINE.flops_per_s;
+    assert!((one.compute_s / want - 1.0).abs() < 1e-9);
+    assert_eq!((one.bubble.abs() < 1e-9, one.exposed_s, one.communication_s), (true, 0.0, 0.0));
+}
+
+#[test]
+fn an_even_pipeline_has_the_bubble_of_the_books() {
+    // With one token in the vocabulary, embedding and head cost almost nothing, so all stages are
+    // equal.
+    let mut job = TrainingJob { shards: 1, ..job(dims(8, 1, false)) };
+    let machine = MachineSpeeds { network_bytes_per_s: 1e30, host_bytes_per_s: 1e30, ..MACHINE };
+    for micro in [1, 2, 4] {
+        job.micro_batch_sequences = micro;
+        for stages in [1, 2, 4, 8] {
+            let (m, p) = (job.micro_batches(1) as f64, stages as f64);
+            let got = forecast(&job, stages, stages, &machine).bubble;
+            let want = (p - 1.0) / (m + p - 1.0);
+            assert!((got - want).abs() < 1e-3, "{stages} stages, {m}: {got}, not {want}");
+        }
+    }
+}
+
+#[test]
+fn layer_by_layer_stages_hardly_overlap() {
+    let job = TrainingJob { shards: 1, ..job(dims(8, 1, false)) };
+    let machine = MachineSpeeds { network_bytes_per_s: 1e30, host_bytes_per_s: 1e30, ..MACHINE };
+    let of = |zero| forecast(&TrainingJob { zero, ..job.clone() }, 2, 2, &machine);
+    let (depth, breadth) = (of(Zero::Moments), of(Zero::Gradients));
+    // Four layers per stage: the second stage waits for the first three layers of the first one.
+    let (m, t) = (16.0, depth.micro_batch_s[0]);
+    assert!((depth.compute_s / ((m + 1.0) * t) - 1.0).abs() < 1e-3);
+    assert!((breadth.compute_s / ((m * 1.75 + 0.25) * t) - 1.0).abs() < 1e-3);
+    assert!(breadth.bubble > depth.bubble);
+}
+
+#[test]
+fn bytes_are_those_of_recursive_halving() {
+    let mut job = job(dims(6, 4096, false));
+    let all = 4 * job.dims.parameters();
+    let sent = |job: &TrainingJob, stages: usize, ranks: usize| {
+        forecast(job, stages, ranks, &MACHINE).traffic
+    };
+    let tables = 4 * (2 * job.dims.vocab + 1) as u64 * job.dims.width as u64;
+    // If a rank does not store the weights, it gathers the blocks for forward and again for
+    // backward.
+    for (zero, gathered) in [(0, all), (1, all), (2, all), (3, 2 * all - tables)] {
+        job.zero = Zero::ALL[zero];
+        let traffic = sent(&job, 1, 8)[0];
+        assert_eq!(traffic.reduce_scatter, all / 8 * 7);
+        assert_eq!(traffic.all_gather, gathered / 8 * 7);
+        assert_eq!(traffic.pipeline, 0);
+    }
+    job.zero = Zero::Moments;
+    let stream = 4 * (job.rows() as u64) * job.dims.width as u64 * job.micro_batches(2) as u64;
+    let traffic = sent(&job, 3, 6);
+    assert_eq!([0, 1, 2].map(|s: usize| traffic[s].pipeline), [stream, 2 * stream, stream]);
+    assert_eq!(traffic.iter().map(|t| t.reduce_scatter).sum::<u64>(), all / 2);
+    // The four ranks of a host first exchange among themselves: 3/4 of the bytes. The rest goes to
+    // other hosts.
+    let seconds = forecast(&job, 1, 8, &MACHINE).communication_s;
+    let want = 2.0 * all as f64 * (0.75 / 1e11 + 0.125 / 1e10);
+    assert!((seconds / want - 1.0).abs() < 1e-9, "{seconds}, not {want}");
+}
+
+#[test]
+fn muon_needs_what_it_exchanges_and_multiplies() {
+    // Both stages have four blocks.
+    let adamw = job(dims(8, 1, false));
+    let block = WeightSizes::new(&adamw.dims).block.iter().sum::<u128>() as u64;
+    for zero in Zero::ALL {
+        let adamw = TrainingJob { zero, ..adamw.clone() };
+        let muon = TrainingJob { optimizer: InnerOptimizer::Muon, ..adamw.clone() };
+        let forecasts = |ranks| [&adamw, &muon].map(|job| forecast(job, 2, ranks, &MACHINE));
+        let [without, with] = forecasts(8);
+        // Four ranks share four blocks: each sends three quarters of them.
+        let more = with.traffic[0].reduce_scatter - without.traffic[0].reduce_scatter;
+        assert_eq!(more, 3 * 4 * block, "{zero:?}");
+        let more = with.traffic[0].all_gather - without.traffic[0].all_gather;
+        assert_eq!(more, 3 * 4 * block, "{zero:?}");
+        assert!(with.exposed_s > without.exposed_s, "{zero:?}");
+        // A single rank orthogonalizes all matrices of its blocks.
+        let [without, with] = forecasts(2);
+        let all = parallel::matrix_owners(&adamw.dims, 1);
+        let flops = all.iter().map(|(matrix, _)| Orthogonalizer::flops(matrix.shape()));
+        let seconds = 4.0 * flops.sum::<u128>() as f64 / MACHINE.flops_per_s;
+        let more = with.step_s - without.step_s;
+        assert!((more / seconds - 1.0).abs() < 1e-6, "{zero:?}: {more} s, not {seconds}");
+        assert_eq!(with.traffic, without.traffic, "{zero:?}");
+    }
+}
+
+#[test]
+fn private_steps_hold_one_gradient_more() {
+    let usual = job(dims(8, 1, false));
+    let memory = |job: &TrainingJob| {
+        RankMemory::predict(
+            job,
+            &RankPosition { stages: 1, stage: 0, layers: job.dims.layers, dp_size: 2 },
+        )
+    };
+    let private = TrainingJob { is_private: true, ..usual.clone() };
+    assert_eq!(memory(&private).total() - memory(&usual).total(), memory(&usual).gradients);
+}
+
+#[test]
+fn the_work_of_muon_is_shared() {
+    let dims = preset("1b");
+    for ranks in [2, 4, 64] {
+        let mut flops = vec![0; ranks];
+        for (matrix, owner) in parallel::matrix_owners(&dims, ranks) {
+            flops[owner] += Orthogonalizer::flops(matrix.shape());
+        }
+        let most = *flops.iter().max().unwrap() as f64;
+        // At worst, a rank has one matrix of the largest kind more than others.
+        let largest = Orthogonalizer::flops([dims.ffn, dims.width]) as f64;
+        let even = flops.iter().sum::<u128>() as f64 / ranks as f64;
+        assert!(most <= even + largest, "{ranks} ranks: {flops:?}");
+    }
+}
+
+#[test]
+fn the_fastest_is_at_least_as_fast_as_any() {
+    let job = TrainingJob { shards: 16, ..job(preset("350m")) };
+    let memory = vec![6u64 << 30; 16];
+    let (stages, zeros) = ([1, 2, 4, 8, 16], Zero::ALL);
+    let best = find_fastest(&job, &memory, &stages, &zeros, &MACHINE).unwrap();
+    for stages in stages {
+        for zero in zeros {
+            let job = TrainingJob { zero, ..job.clone() };
+            let input = PlacementInput::new(job, stages, memory.clone()).unwrap();
+            if let Ok(placement) = place(&input) {
+                let step_s = Forecast::new(&input, &placement, &MACHINE).step_s;
+                assert!(best.forecast.step_s <= step_s, "{stages} {zero:?}");
+            }
+        }
+    }
+    assert!(find_fastest(&job, &[1 << 20; 16], &stages, &zeros, &MACHINE).is_err());
+}

@@ -1,0 +1,4 @@
+//! File and wire formats: golden files stay readable, and hostile ones are rejected.
+
+mod architectures;
+mod hostile;

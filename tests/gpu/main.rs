@@ -1,0 +1,9 @@
+//! Whole training runs on CUDA devices. `training` compares them with the CPU on the emulator, and
+//! on a GPU if there is one. `standin` runs the program against a stand-in for the driver.
+
+#[path = "../../crates/kernels/tests/cuda/devices.rs"]
+mod devices;
+#[path = "../../crates/kernels/tests/cuda/emulator.rs"]
+mod emulator;
+mod standin;
+mod training;
