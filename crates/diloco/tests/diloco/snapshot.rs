@@ -8,16 +8,14 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::rng::{Address, Purpose, fill_normal};
 use neuroshard_diloco::aggregate::{Aggregator, RoundLimits};
 use neuroshard_diloco::codec::{self, CodecKind, SLAB};
-use neuroshard_diloco::diloco::{
-    OuterState, RankPlace, Received, aggregate_round, weights_layout,
-};
+use neuroshard_diloco::diloco::{OuterState, RankPlace, Received, aggregate_round, weights_layout};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{
     Bundle, Error, History, OuterOpening, OuterReader, OuterSetup, ReplayInputs, StreamedStates,
     WEIGHTS_FILE, write_initial_weights,
 };
 use neuroshard_protocol::{
-    AcceptedUpdate, BlobRef, ClosedRound, DataShare, RoundPlan, Receipt, SchedulePosition,
+    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition,
     UpdateScale, WorkResult,
 };
 use neuroshard_train::model::{self, GrownState, Growth};

@@ -1,8 +1,8 @@
 //! Votes, what each amendment changes and when, restore points, and rollbacks.
 
 use neuroshard_protocol::{
-    Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, RoundPlan, LearningRate,
-    LedgerEvent, Member, PayReason, Payload, RefusalReason, Rules, SpanPhase, TrainingChanges,
+    Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, LearningRate, LedgerEvent,
+    Member, PayReason, Payload, RefusalReason, RoundPlan, Rules, SpanPhase, TrainingChanges,
     Window,
 };
 

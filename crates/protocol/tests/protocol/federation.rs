@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::{
-    Amount, ArithmeticId, AuditFinding, BlobRef, Economy, RoundPlan, GrowthRules, Ledger,
-    LedgerEvent, Member, MemberRecord, Offence, Payload, Quorum, Receipt, RefusalReason, Rules,
-    SpanId, Supply, Testimony, Transaction, Window, WorkResult,
+    Amount, ArithmeticId, AuditFinding, BlobRef, Economy, GrowthRules, Ledger, LedgerEvent, Member,
+    MemberRecord, Offence, Payload, Quorum, Receipt, RefusalReason, RoundPlan, Rules, SpanId,
+    Supply, Testimony, Transaction, Window, WorkResult,
 };
 
 pub const GENESIS: Hash = Hash([7; 32]);

@@ -6,7 +6,7 @@ use borsh::BorshSerialize;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::{UpdateKey, WorkAssignment};
 use neuroshard_protocol::{
-    AcceptedUpdate, AuditFinding, BlobRef, ClosedRound, RoundPlan, Receipt, Rules, SpanId,
+    AcceptedUpdate, AuditFinding, BlobRef, ClosedRound, Receipt, RoundPlan, Rules, SpanId,
     Testimony, Transcript, WorkResult,
 };
 
