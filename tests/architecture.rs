@@ -2,6 +2,8 @@
 
 #[path = "architecture/documents.rs"]
 mod documents;
+#[path = "architecture/imports.rs"]
+mod imports;
 #[path = "architecture/style.rs"]
 mod style;
 
@@ -13,56 +15,22 @@ use neuroshard::ops::attention::{KEY_TILE, QUERY_TILE};
 use neuroshard::ops::digest::SUBTREE_BYTES;
 use neuroshard::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
-/// Modules from the bottom up. A module may import those on earlier lines.
-const LAYERS: &[&[&str]] = &[
-    &[
-        "address",
-        "crypto",
-        "error_chain",
-        "files",
-        "http",
-        "limits",
-        "nearest",
-        "plot",
-        "rng",
-        "tensor",
-        "validation",
-    ],
-    &["codec", "metrics", "ops", "protocol"],
-    &["aggregate", "backend", "data", "model", "privacy"],
-    &["collective", "optim"],
-    &["bench", "checkpoint", "export"],
-    &["parallel"],
-    &["train"],
-    &["audit", "diloco"],
-    &["genesis", "launch", "p2p", "report"],
-    &["history", "pool"],
-    &["dispute", "spool"],
-    &["member", "node", "serve", "simulate"],
-    &["config"],
-    &["job"],
-    &["cli"],
+/// Where `unsafe` may stand.
+const UNSAFE: &[&str] = &[
+    "crates/base/src/crypto/",
+    "crates/data/src/storage/shard.rs",
+    "crates/kernels/src/backend/",
+    "crates/train/src/collective/",
 ];
 
-/// Modules that few may import, and who.
-const ONLY_FROM: &[(&str, &[&str])] = &[("backend", &["collective", "job", "cli"])];
-
-/// Modules that import little, and what.
-const ONLY_IMPORTS: &[(&str, &[&str])] = &[("protocol", &["crypto", "rng"]), ("ops", &["tensor"])];
-
-/// Exceptions to the layers: (importer, imported, why).
-const ALSO_ALLOWED: &[(&str, &str, &str)] = &[
-    ("member", "simulate", "the attacks of a Byzantine test member"),
-    ("config", "backend", "only the type of its own [device] table"),
-];
-
-/// Where `unsafe` may stand, and `target_arch` or cargo features.
-const UNSAFE: &[&str] = &["src/backend/", "src/collective/", "src/data/shard.rs", "src/crypto/"];
+/// Where code may depend on `target_arch` or on cargo features.
 const CFG: &[&str] = &[
-    "src/backend/",
-    "src/collective/",
-    "src/lib.rs",
+    "crates/kernels/src/backend/",
+    "crates/train/src/collective/",
     // The boundaries of the feature `federation`.
+    "crates/base/src/crypto/mod.rs",
+    "crates/node/src/lib.rs",
+    "crates/node/src/serve/mod.rs",
     "src/cli/bench/mod.rs",
     "src/cli/export.rs",
     "src/cli/help.rs",
@@ -71,25 +39,23 @@ const CFG: &[&str] = &[
     "src/cli/train.rs",
     "src/config/mod.rs",
     "src/config/reference/mod.rs",
-    "src/crypto/mod.rs",
     "src/job/error.rs",
     "src/job/mod.rs",
-    "src/serve/mod.rs",
+    "src/lib.rs",
 ];
 
 /// Words that only these places may contain, and why.
 const ONLY_IN: &[(&str, &[&str], &str)] = &[
     (
         "with_secret",
-        &["src/crypto/keys.rs", "src/crypto/vrf.rs", "src/p2p/endpoint.rs"],
+        &[
+            "crates/base/src/crypto/keys.rs",
+            "crates/base/src/crypto/vrf.rs",
+            "crates/node/src/p2p/endpoint.rs",
+        ],
         "only the transport and the VRF need the secret",
     ),
-    (
-        "tokio::",
-        &["src/node/", "src/p2p/", "src/http/", "src/serve/", "src/pool/"],
-        "the trainer starts an asynchronous runtime only in a pool",
-    ),
-    ("iroh::", &["src/p2p/"], "the rest of the node does not depend on the transport"),
+    ("iroh::", &["crates/node/src/p2p/"], "the rest of the node does not depend on the transport"),
 ];
 
 /// Files that may exceed [`MAX_LINES`], and why.
@@ -176,76 +142,30 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// Top-level module of a file under src/, or `None` for lib.rs and main.rs.
+/// The Rust files in `dir` of the root package and of every crate.
+fn in_all_crates(dir: &str) -> Vec<PathBuf> {
+    let mut found = sources(dir, "rs");
+    for (name, _) in imports::CRATES {
+        found.extend(sources(&format!("crates/{name}/{dir}"), "rs"));
+    }
+    found
+}
+
+/// The top-level module of a file within its crate, or `None` for lib.rs and main.rs.
 fn module_of(path: &Path) -> Option<String> {
-    let first = path.strip_prefix("src").unwrap().components().next()?.as_os_str().to_str()?;
+    let first = path.iter().skip_while(|part| *part != "src").nth(1)?.to_str()?;
     let name = first.strip_suffix(".rs").unwrap_or(first);
     (!["lib", "main"].contains(&name)).then(|| name.to_owned())
-}
-
-fn layer_of(module: &str) -> usize {
-    LAYERS
-        .iter()
-        .position(|layer| layer.contains(&module))
-        .unwrap_or_else(|| panic!("module `{module}` has no layer in tests/architecture.rs"))
-}
-
-fn allowed(module: &str, used: &str) -> bool {
-    if ALSO_ALLOWED.iter().any(|(from, to, _)| *from == module && *to == used) {
-        return true;
-    }
-    let listed = |table: &[(&str, &[&str])], key: &str, value: &str| {
-        table.iter().find(|(k, _)| *k == key).is_none_or(|(_, list)| list.contains(&value))
-    };
-    layer_of(used) < layer_of(module)
-        && listed(ONLY_FROM, used, module)
-        && listed(ONLY_IMPORTS, module, used)
 }
 
 fn inside(path: &Path, places: &[&str]) -> bool {
     places.iter().any(|p| path.to_str().unwrap().starts_with(p))
 }
 
-/// The modules that the text after `crate::` names: `a` of `a::B`, and both of `{a, b}`.
-fn first_segments(path: &str) -> Vec<&str> {
-    let paths = match path.strip_prefix('{') {
-        Some(group) => group.split(',').map(str::trim).collect(),
-        None => vec![path],
-    };
-    let ends_name = |c: char| !(c.is_alphanumeric() || c == '_');
-    paths.into_iter().filter_map(|path| path.split(ends_name).next()).collect()
-}
-
-#[test]
-fn imports_point_down() {
-    let mut wrong = Vec::new();
-    for path in sources("src", "rs") {
-        let Some(module) = module_of(&path) else { continue };
-        for (i, line) in read(&path).lines().enumerate() {
-            let code = line.split("//").next().unwrap();
-            // `$crate::` stands in macros that expand within their own module.
-            for used in code.replace("$crate::", "").split("crate::").skip(1) {
-                for used in first_segments(used) {
-                    if used.is_empty() {
-                        wrong.push(format!("{}:{}: one line per import", path.display(), i + 1));
-                    } else if used != module && !allowed(&module, used) {
-                        wrong.push(format!(
-                            "{}:{}: {module} imports {used}",
-                            path.display(),
-                            i + 1
-                        ));
-                    }
-                }
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
 #[test]
 fn unsafe_and_cfg_stay_where_they_belong() {
     let mut wrong = Vec::new();
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         for (i, line) in read(&path).lines().enumerate() {
             let code = line.split("//").next().unwrap();
             let has = |what: &str| code.contains(what);
@@ -265,15 +185,21 @@ fn unsafe_and_cfg_stay_where_they_belong() {
 #[test]
 fn every_operation_has_its_mirrors() {
     let mut missing = Vec::new();
-    for contract in sources("src/ops", "rs") {
+    for contract in sources("crates/kernels/src/ops", "rs") {
         let name = contract.file_stem().unwrap().to_str().unwrap().to_owned();
         if name == "mod" {
             continue;
         }
         for places in [
-            vec![format!("src/backend/cpu/{name}.rs"), format!("src/backend/cpu/{name}/mod.rs")],
-            vec![format!("tests/ops/{name}.rs"), format!("tests/ops/{name}/mod.rs")],
-            vec![format!("src/bench/{name}.rs")],
+            vec![
+                format!("crates/kernels/src/backend/cpu/{name}.rs"),
+                format!("crates/kernels/src/backend/cpu/{name}/mod.rs"),
+            ],
+            vec![
+                format!("crates/kernels/tests/ops/{name}.rs"),
+                format!("crates/kernels/tests/ops/{name}/mod.rs"),
+            ],
+            vec![format!("crates/train/src/bench/{name}.rs")],
         ] {
             if !places.iter().any(|p| Path::new(p).exists()) {
                 missing.push(format!("{} lacks {}", contract.display(), places.join(" or ")));
@@ -285,23 +211,24 @@ fn every_operation_has_its_mirrors() {
 
 #[test]
 fn files_stay_short() {
-    let long = |dirs: &[(&str, &str)], max: usize| -> Vec<String> {
-        dirs.iter()
-            .flat_map(|(dir, extension)| sources(dir, extension))
-            .filter(|p| !LONG_FILES.iter().any(|(file, _)| Path::new(file) == p))
-            .map(|p| (read(&p).lines().count(), p))
-            .filter(|(lines, _)| *lines > max)
-            .map(|(lines, p)| format!("{} has {lines} lines; at most {max}", p.display()))
-            .collect()
-    };
-    let mut wrong = long(&[("src", "rs"), ("kernels", "cu"), ("kernels", "cuh")], MAX_LINES);
-    wrong.extend(long(&[("tests", "rs"), ("benches", "rs")], MAX_TEST_LINES));
+    let code = [in_all_crates("src"), sources("kernels", "cu"), sources("kernels", "cuh")];
+    let tests = [in_all_crates("tests"), in_all_crates("benches")];
+    let mut wrong = Vec::new();
+    for (paths, max) in [(code.concat(), MAX_LINES), (tests.concat(), MAX_TEST_LINES)] {
+        for path in paths {
+            let lines = read(&path).lines().count();
+            let is_listed = LONG_FILES.iter().any(|(file, _)| Path::new(file) == path);
+            if lines > max && !is_listed {
+                wrong.push(format!("{} has {lines} lines; at most {max}", path.display()));
+            }
+        }
+    }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
 fn names_say_something() {
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         for part in path.components() {
             let part = part.as_os_str().to_str().unwrap();
             let name = part.strip_suffix(".rs").unwrap_or(part);
@@ -320,7 +247,7 @@ fn definition(line: &str) -> Option<(&str, &str)> {
 #[test]
 fn old_names_stay_out() {
     let mut wrong = Vec::new();
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         for (i, line) in read(&path).lines().enumerate() {
             let code = line.split("//").next().unwrap();
             let public = code.trim_start().starts_with("pub");
@@ -338,7 +265,7 @@ fn old_names_stay_out() {
 #[test]
 fn public_types_have_names_of_their_own() {
     let mut files = std::collections::BTreeMap::<String, Vec<String>>::new();
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         for line in read(&path).lines().filter(|line| line.trim_start().starts_with("pub ")) {
             let Some((keyword, name)) = definition(line) else { continue };
             if keyword != "fn" && !SHARED_NAMES.iter().any(|(shared, _)| *shared == name) {
@@ -352,7 +279,7 @@ fn public_types_have_names_of_their_own() {
 
 #[test]
 fn protocol_numbers_and_global_state_stay_out() {
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         let text = read(&path);
         for word in ["static mut", "lazy_static!", "thread_rng", "rand::random"] {
             assert!(!text.contains(word), "{}: `{word}`", path.display());
@@ -362,7 +289,7 @@ fn protocol_numbers_and_global_state_stay_out() {
 
 #[test]
 fn a_nodes_tools_stay_in_the_node() {
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         let text = read(&path);
         for (word, places, why) in ONLY_IN {
             let is_allowed = inside(&path, places) || !text.contains(word);
@@ -400,7 +327,7 @@ fn sections_that_errors_name_exist() {
     let headings = page.lines().filter_map(|line| line.strip_prefix("## "));
     let anchors: Vec<_> = headings.map(|text| text.to_lowercase().replace(' ', "-")).collect();
     let mut named = 0;
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         for rest in read(&path).split(&format!("{PAGE}#")).skip(1) {
             let anchor: String =
                 rest.chars().take_while(|c| c.is_ascii_alphanumeric() || *c == '-').collect();
@@ -417,7 +344,7 @@ fn tests_that_security_claims_name_exist() {
     let page = read(Path::new("SECURITY.md"));
     let code: String = ["src", "tests"]
         .iter()
-        .flat_map(|dir| sources(dir, "rs"))
+        .flat_map(|dir| in_all_crates(dir))
         .map(|path| read(&path))
         .collect();
     let mut tests = 0;

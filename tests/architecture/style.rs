@@ -5,13 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{read, sources};
+use super::{in_all_crates, read};
 
 const MAX_COLUMNS: usize = 100;
 const MAX_FUNCTION_LINES: usize = 60;
 
 /// SIMD kernels whose loops share many registers and are easier to follow in one piece: (file
-/// under `src/backend/cpu`, function).
+/// under `backend/cpu`, function).
 const LONG_KERNELS: &[(&str, &str)] = &[
     ("attention/decode.rs", "single_query"),
     ("attention/forward.rs", "group"),
@@ -67,10 +67,10 @@ fn functions<'a>(lines: &'a [&'a str]) -> Vec<Function<'a>> {
     (0..lines.len()).filter_map(function_at).collect()
 }
 
-/// Fails with every function of `src/` for which `violation` returns a reason.
+/// Fails with every function of the crates for which `violation` returns a reason.
 fn check_functions(violation: impl Fn(&Path, &Function) -> Option<String>) {
     let (mut seen, mut wrong) = (0, Vec::new());
-    for path in sources("src", "rs") {
+    for path in in_all_crates("src") {
         let text = read(&path);
         let lines: Vec<_> = text.lines().collect();
         for function in functions(&lines) {
@@ -111,11 +111,40 @@ fn has_tuple_parameter(signature: &str) -> bool {
     })
 }
 
+/// Whether a statement binds a tuple pattern to a tuple expression: `let (a, b) = (x, y);`.
+fn packs_bindings(statement: &str) -> bool {
+    let Some(rest) = statement.strip_prefix("let (") else { return false };
+    let Some((pattern, value)) = rest.split_once('=') else { return false };
+    let Some(elements) = value.trim_start().strip_prefix('(') else { return false };
+    let mut depth = 0;
+    let close = elements.find(|c| {
+        depth += i32::from(c == '(') - i32::from(c == ')');
+        depth < 0
+    });
+    pattern.contains(',') && close.is_some_and(|close| elements[close..].starts_with(");"))
+}
+
+#[test]
+fn each_binding_has_its_own_let() {
+    let mut wrong = Vec::new();
+    for path in ["src", "tests", "benches", "examples"].map(in_all_crates).concat() {
+        let text = read(&path);
+        let mut offset = 0;
+        for (line, number) in text.split_inclusive('\n').zip(1..) {
+            if packs_bindings(&text[offset + indent(line)..]) {
+                wrong.push(format!("{}:{number}", path.display()));
+            }
+            offset += line.len();
+        }
+    }
+    assert!(wrong.is_empty(), "write one `let` per binding:\n{}", wrong.join("\n"));
+}
+
 #[test]
 fn functions_stay_short() {
     check_functions(|path, function| {
         let is_listed = LONG_KERNELS.iter().any(|(file, name)| {
-            path == Path::new("src/backend/cpu").join(file)
+            path == Path::new("crates/kernels/src/backend/cpu").join(file)
                 && function.signature.split(['<', '(', ' ']).any(|word| word == *name)
         });
         too_long(function).filter(|_| !is_listed)
@@ -137,7 +166,7 @@ fn parameters_are_not_bundled_in_tuples() {
 /// rustfmt leaves long comments and strings as they are.
 #[test]
 fn lines_stay_short() {
-    let paths = ["src", "tests", "benches", "examples"].map(|dir| sources(dir, "rs"));
+    let paths = ["src", "tests", "benches", "examples"].map(in_all_crates);
     let long_lines = |path: &PathBuf| -> Vec<String> {
         let text = read(path);
         let long = text.lines().zip(1..).filter(|(line, _)| line.chars().count() > MAX_COLUMNS);
@@ -164,6 +193,11 @@ fn planted_violations_are_found() {
     assert!(has_string_error("fn f() -> Result<(), Vec<String>> {"));
     assert!(!has_string_error("fn f() -> Result<BTreeMap<u8, String>, Error> {"));
     assert!(!has_string_error("fn f() -> io::Result<String> {"));
+
+    assert!(packs_bindings("let (a, b) = (f(x), y);"));
+    assert!(packs_bindings("let (a, b): (u8, u8) =\n    (x, y);"));
+    assert!(!packs_bindings("let (a, b) = f(x, y);"));
+    assert!(!packs_bindings("let (a, b) = (x + y).split_at(z);"));
 
     assert!(has_tuple_parameter("fn f((peer, spool): (PeerId, &Spool)) {"));
     assert!(!has_tuple_parameter("fn f((m, n): (usize, usize), spool: &Spool) {"));

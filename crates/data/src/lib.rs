@@ -2,6 +2,9 @@
 //!
 //! [`prepare()`] turns text into a directory of token shards. [`Dataset`] opens one or a mixture of
 //! several, or generates the synthetic language. [`Loader`] selects the sequences of each step.
+//!
+//! It knows nothing about models, tensors or ranks. The loader keeps no state, so that any step can
+//! be loaded again, and an input file is never trusted: sizes are checked before allocating.
 
 mod chat;
 mod error;

@@ -1,9 +1,10 @@
-//! Training between clusters that do not trust each other: the DiLoCo outer loop ([`diloco`]), update
-//! compression ([`codec`]), Byzantine-robust aggregation ([`aggregate`]), the public [`history`] from
-//! which every round can be replayed, fraud proofs ([`dispute`]), and the trainer of a [`member`].
+//! Training between clusters that do not trust each other: the DiLoCo outer loop ([`diloco`]),
+//! update compression ([`codec`]), Byzantine-robust aggregation ([`aggregate`]), the public
+//! [`history`] from which every round can be replayed, fraud proofs ([`dispute`]), and the trainer
+//! of a [`member`].
 //!
-//! It opens no connection to another member and never holds a node's key. A trainer reaches its node
-//! only through a directory, the [`spool`].
+//! It opens no connection to another member and never holds a node's key. A trainer reaches its
+//! node only through a directory, the [`spool`].
 
 pub mod aggregate;
 pub mod codec;

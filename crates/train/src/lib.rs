@@ -1,6 +1,6 @@
-//! Training within one cluster, whose ranks trust each other: the NeuroLLM [`model`], its optimizers,
-//! collectives and parallelism, checkpoints, the training loop ([`train`]), differential privacy, and
-//! the replay of a run against its receipts ([`audit`]).
+//! Training within one cluster, whose ranks trust each other: the NeuroLLM [`model`], its
+//! optimizers, collectives and parallelism, checkpoints, the training loop ([`train`]),
+//! differential privacy, and the replay of a run against its receipts ([`audit`]).
 //!
 //! It knows nothing about federations, starts no async runtime, and computes through a
 //! `&dyn Kernels` instead of choosing a device. A result may not depend on the number of ranks.

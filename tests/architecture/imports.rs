@@ -1,0 +1,141 @@
+//! The direction of imports. Cargo enforces it between crates, given their manifests. These tests
+//! compare the manifests with the picture in ARCHITECTURE.md, and check the modules of each crate.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use super::{in_all_crates, inside, module_of, read, sources};
+
+/// The crates below the root, each with those that it depends on.
+pub const CRATES: &[(&str, &[&str])] = &[
+    ("base", &[]),
+    ("data", &["base"]),
+    ("diloco", &["base", "data", "kernels", "protocol", "train"]),
+    ("kernels", &["base"]),
+    ("node", &["base", "data", "diloco", "kernels", "protocol", "train"]),
+    ("protocol", &["base"]),
+    ("train", &["base", "data", "kernels"]),
+];
+
+/// Imports that cargo would allow: (where, what it may not name, why).
+const FORBIDDEN: &[(&str, &[&str], &str)] = &[
+    ("crates/protocol/src", &["files", "limits", "metrics"], "the protocol does no I/O"),
+    ("crates/node/src", &["member"], "a node reaches its trainer only through the spool"),
+    ("crates/kernels/src/ops", &["backend"], "a contract does not depend on its kernels"),
+];
+
+/// Who may name a backend. All other code receives a `&dyn Kernels`.
+const BACKEND_USERS: &[&str] = &["crates/kernels/", "crates/train/src/collective/", "src/"];
+
+/// The dependencies in a crate's manifest, without those of its tests.
+fn dependencies(name: &str) -> Vec<String> {
+    let manifest = read(&Path::new("crates").join(name).join("Cargo.toml"));
+    let manifest: toml::Table = manifest.parse().unwrap();
+    manifest["dependencies"].as_table().unwrap().keys().cloned().collect()
+}
+
+/// The modules that the code in `text` names after `prefix`: `a` of `a::B`, and both of `{a, b}`.
+fn modules_after(prefix: &str, text: &str) -> BTreeSet<String> {
+    let code: String = text.lines().map(|line| line.split("//").next().unwrap()).collect();
+    let ends_name = |c: char| !(c.is_alphanumeric() || c == '_');
+    let mut found = BTreeSet::new();
+    for rest in code.split(prefix).skip(1) {
+        let paths = match rest.strip_prefix('{') {
+            Some(group) => group.split('}').next().unwrap().split(',').collect(),
+            None => vec![rest],
+        };
+        for path in paths {
+            found.insert(path.trim().split(ends_name).next().unwrap().to_owned());
+        }
+    }
+    found
+}
+
+/// The top-level modules of any crate that a file names.
+fn imported_modules(path: &Path) -> BTreeSet<String> {
+    let text = read(path);
+    let mut found = modules_after("crate::", &text);
+    for (name, _) in CRATES {
+        found.extend(modules_after(&format!("neuroshard_{name}::"), &text));
+    }
+    found
+}
+
+/// The modules that are part of a cycle of imports, or that import one.
+fn cyclic(mut imports: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
+    loop {
+        let left: Vec<String> = imports.keys().cloned().collect();
+        imports.retain(|module, used| used.iter().any(|it| it != module && left.contains(it)));
+        if imports.len() == left.len() {
+            return left;
+        }
+    }
+}
+
+#[test]
+fn crates_depend_only_on_those_below() {
+    assert_eq!(fs::read_dir("crates").unwrap().count(), CRATES.len(), "list every crate");
+    for (name, below) in CRATES {
+        let all = dependencies(name);
+        let own: Vec<_> = all.iter().filter_map(|it| it.strip_prefix("neuroshard-")).collect();
+        assert_eq!(own, *below, "the dependencies of crates/{name}");
+    }
+}
+
+#[test]
+fn only_the_node_has_an_async_runtime() {
+    for (name, _) in CRATES {
+        let has_tokio = dependencies(name).iter().any(|it| it == "tokio");
+        assert_eq!(has_tokio, *name == "node", "crates/{name}");
+    }
+    for path in sources("src", "rs") {
+        assert!(!read(&path).contains("tokio::"), "{}", path.display());
+    }
+}
+
+/// `data` and `protocol` are each one system. The other crates have several, as top-level modules.
+#[test]
+fn modules_have_no_import_cycles() {
+    let crates = ["base", "kernels", "train", "diloco", "node"];
+    let dirs = crates.map(|name| format!("crates/{name}/src"));
+    for dir in dirs.iter().map(String::as_str).chain(["src"]) {
+        let mut imports = BTreeMap::<String, BTreeSet<String>>::new();
+        for path in sources(dir, "rs") {
+            if let Some(module) = module_of(&path) {
+                imports.entry(module).or_default().extend(modules_after("crate::", &read(&path)));
+            }
+        }
+        assert!(imports.len() > 2, "{dir} has only {} modules", imports.len());
+        assert_eq!(cyclic(imports), [""; 0], "modules of {dir} import each other");
+    }
+}
+
+#[test]
+fn forbidden_modules_are_not_imported() {
+    for (dir, modules, why) in FORBIDDEN {
+        let paths = sources(dir, "rs");
+        assert!(!paths.is_empty(), "there is no {dir}");
+        for path in paths {
+            let imported = imported_modules(&path);
+            for module in *modules {
+                assert!(!imported.contains(*module), "{}: `{module}`: {why}", path.display());
+            }
+        }
+    }
+    for path in in_all_crates("src").iter().filter(|path| !inside(path, BACKEND_USERS)) {
+        let is_named = imported_modules(path).contains("backend");
+        assert!(!is_named, "{}: take a `&dyn Kernels` instead of a backend", path.display());
+    }
+}
+
+#[test]
+fn planted_cycles_are_found() {
+    let graph = |files: [(&str, &str); 3]| {
+        files.map(|(module, text)| (module.to_owned(), modules_after("crate::", text))).into()
+    };
+    let a = ("a", "use crate::{a::X, b};");
+    let b = ("b", "fn f() { crate::c::g() }");
+    assert!(cyclic(graph([a, b, ("c", "// See crate::a.")])).is_empty());
+    assert_eq!(cyclic(graph([a, b, ("c", "use crate::b::Y;")])), ["b", "c"]);
+}
