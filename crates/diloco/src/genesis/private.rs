@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn what_private_members_lack_is_named() {
         type Change = fn(&mut Genesis);
-        let changes: [(&str, Change); 10] = [
+        let changes: [(&str, Change); 9] = [
             ("privacy.update_noise: must be", |g| g.privacy.update_noise = Some(1e300)),
             ("set privacy.update_noise too", |g| g.privacy.update_clip = Some(1.0)),
             ("privacy.noise: must be", |g| g.privacy.noise = Some(0.0)),
