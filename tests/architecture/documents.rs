@@ -1,18 +1,57 @@
-//! Links in the docs resolve, and facts copied from the code are still true.
+//! The book is complete, links and paths to its pages resolve, and facts copied from the code are
+//! still true. docs/tools/check_links.py checks the links of the built HTML.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-/// All Markdown files in the root and under docs/.
-fn pages() -> Vec<PathBuf> {
+/// The folders of docs/ that hold pages.
+const KINDS: [&str; 5] = ["tutorial", "how-to", "reference", "explanation", "results"];
+
+const INDEX: &str = "docs/README.md";
+const SUMMARY: &str = "docs/SUMMARY.md";
+
+/// The folders with code, scripts and documentation. The root may also hold runs and datasets.
+const SOURCE_DIRS: [&str; 14] = [
+    ".github", "benches", "crates", "deploy", "docs", "emulator", "examples", "fuzz", "kernels",
+    "scripts", "slurm", "src", "tests", "xtask",
+];
+
+fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+    entries.map(|entry| normalize(&entry.unwrap().path()))
+}
+
+/// The files in the root and under [`SOURCE_DIRS`], except for build output and fuzzing corpora.
+fn files() -> Vec<PathBuf> {
+    let is_source = |path: &PathBuf| path.is_file() || SOURCE_DIRS.iter().any(|d| path == d);
+    let mut pending: Vec<_> = entries(Path::new(".")).filter(is_source).collect();
     let mut found = Vec::new();
-    for dir in [".", "docs", "docs/protocol", "docs/results"] {
-        let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-        let is_page = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "md");
-        found.extend(entries.filter(is_page).map(|path| normal(&path)));
+    while let Some(path) = pending.pop() {
+        if path.is_file() {
+            found.push(path);
+        } else if !path.ends_with("target") && !path.ends_with("corpus") {
+            pending.extend(entries(&path));
+        }
     }
+    found.sort();
     found
+}
+
+fn is_markdown(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "md")
+}
+
+fn markdown_files() -> Vec<PathBuf> {
+    files().into_iter().filter(|path| is_markdown(path)).collect()
+}
+
+/// The Markdown files under docs/, except for the two tables of contents.
+fn pages() -> Vec<PathBuf> {
+    let mut pages = markdown_files();
+    pages.retain(|path| path.starts_with("docs") && path != INDEX && path != SUMMARY);
+    assert!(pages.len() > 30, "found only {} pages", pages.len());
+    pages
 }
 
 fn read(path: &Path) -> String {
@@ -20,7 +59,7 @@ fn read(path: &Path) -> String {
 }
 
 /// The path without `.` and `..`.
-fn normal(path: &Path) -> PathBuf {
+fn normalize(path: &Path) -> PathBuf {
     let mut parts = PathBuf::new();
     for part in path.components() {
         match part {
@@ -32,7 +71,7 @@ fn normal(path: &Path) -> PathBuf {
     parts
 }
 
-/// The lines of a page that are not in a block of code.
+/// The lines of a page that are not in a code block.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut is_code = false;
     text.lines().filter(move |line| {
@@ -42,63 +81,133 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The anchors of a page, as GitHub derives them from the headings.
-fn anchors(text: &str) -> BTreeSet<String> {
-    let headings = prose(text).filter(|line| line.starts_with('#'));
-    let anchor = |line: &str| {
-        let heading = line.trim_start_matches('#').trim().to_lowercase();
-        let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
-        kept.map(|c| if c == ' ' { '-' } else { c }).collect()
-    };
-    headings.map(anchor).collect()
+/// The anchor that both GitHub and mdBook derive from a heading.
+fn slug(heading: &str) -> String {
+    let heading = heading.trim_start_matches('#').trim().to_lowercase();
+    let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+    kept.map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
-/// The targets of a page's local links: a file and an optional anchor.
-fn links(page: &Path) -> Vec<(PathBuf, String)> {
+fn title(page: &Path) -> String {
+    let text = read(page);
+    let title = text.lines().next().and_then(|line| line.strip_prefix("# "));
+    title.unwrap_or_else(|| panic!("{} does not begin with a title", page.display())).to_owned()
+}
+
+/// A file of the project, and a heading in it unless `anchor` is empty.
+struct Link {
+    file: PathBuf,
+    anchor: String,
+}
+
+impl Link {
+    /// Why the link is broken, if it is.
+    fn problem(&self) -> Option<String> {
+        if !self.file.exists() {
+            return Some(format!("there is no {}", self.file.display()));
+        }
+        if self.anchor.is_empty() {
+            return None;
+        }
+        let text = read(&self.file);
+        let is_found = prose(&text).any(|line| line.starts_with('#') && slug(line) == self.anchor);
+        (!is_found).then(|| format!("{} has no #{}", self.file.display(), self.anchor))
+    }
+}
+
+/// The local links of a Markdown file.
+fn links(page: &Path) -> Vec<Link> {
     let text = read(page);
     let targets = prose(&text).flat_map(|line| line.split("](").skip(1));
     let targets = targets.filter_map(|rest| rest.split_once(')').map(|(target, _)| target));
-    let target = |target: &str| {
+    let resolve = |target: &str| {
         let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
         let file = match file {
             "" => page.to_owned(),
-            file => normal(&page.parent().unwrap().join(file)),
+            file => normalize(&page.parent().unwrap().join(file)),
         };
-        (file, anchor.to_owned())
+        Link { file, anchor: anchor.to_owned() }
     };
-    targets.filter(|target| !target.contains("://")).map(target).collect()
+    targets.filter(|target| !target.contains("://")).map(resolve).collect()
 }
 
-#[test]
-fn every_link_leads_somewhere() {
-    let (mut seen, mut wrong) = (0, Vec::new());
-    for page in pages() {
-        for (file, anchor) in links(&page) {
-            seen += 1;
-            if !file.exists() {
-                wrong.push(format!("{}: there is no {}", page.display(), file.display()));
-            } else if !anchor.is_empty() && !anchors(&read(&file)).contains(&anchor) {
-                wrong.push(format!("{}: {} has no #{anchor}", page.display(), file.display()));
+/// The Markdown files under docs/ that a file names by their path from the root.
+fn mentioned_pages(file: &Path) -> Vec<Link> {
+    let bytes = fs::read(file).unwrap();
+    let text = String::from_utf8_lossy(&bytes);
+    let mut found = Vec::new();
+    for (start, _) in text.match_indices("docs/") {
+        let mut words = text[start..].split(|c: char| !c.is_alphanumeric() && !"/.#-_".contains(c));
+        let word = words.next().unwrap().trim_end_matches('.');
+        let (path, anchor) = word.split_once('#').unwrap_or((word, ""));
+        if is_markdown(Path::new(path)) {
+            found.push(Link { file: path.into(), anchor: anchor.to_owned() });
+        }
+    }
+    found
+}
+
+/// Checks the links that `find` extracts from `files`, of which there must be at least `minimum`.
+fn assert_resolve(files: &[PathBuf], find: fn(&Path) -> Vec<Link>, minimum: usize) {
+    let mut checked = 0;
+    let mut broken = Vec::new();
+    for file in files {
+        for link in find(file) {
+            checked += 1;
+            if let Some(problem) = link.problem() {
+                broken.push(format!("{}: {problem}", file.display()));
             }
         }
     }
-    assert!(wrong.is_empty() && seen > 200, "{seen} links; wrong:\n{}", wrong.join("\n"));
+    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+    assert!(checked >= minimum, "found only {checked} links");
 }
 
-/// A page that no other page names is never read.
 #[test]
-fn every_page_can_be_reached_from_the_readme() {
-    let mut reached = BTreeSet::new();
-    let mut next = vec![PathBuf::from("README.md")];
-    while let Some(page) = next.pop() {
-        if page.extension().is_some_and(|extension| extension == "md")
-            && reached.insert(page.clone())
-        {
-            next.extend(links(&page).into_iter().map(|(file, _)| file));
+fn markdown_links_resolve() {
+    assert_resolve(&markdown_files(), links, 400);
+}
+
+/// Comments, error messages, `--help` and scripts refer the reader to pages and their sections.
+#[test]
+fn pages_named_in_source_files_exist() {
+    assert_resolve(&files(), mentioned_pages, 200);
+}
+
+#[test]
+fn pages_are_filed_by_kind_and_named_after_their_titles() {
+    for page in pages() {
+        let name = format!("{}.md", slug(&title(&page)));
+        let is_filed = KINDS.iter().any(|kind| page == Path::new("docs").join(kind).join(&name));
+        assert!(is_filed, "{} should be named {name}, in one of {KINDS:?}", page.display());
+    }
+}
+
+/// mdBook renders only the pages in the summary, and a repository browser shows the index.
+#[test]
+fn the_summary_and_the_index_list_every_page_by_its_title() {
+    for contents in [SUMMARY, INDEX] {
+        let text = read(Path::new(contents));
+        for page in pages() {
+            let path = page.strip_prefix("docs").unwrap();
+            let link = format!("[{}]({})", title(&page), path.display());
+            assert!(text.contains(&link), "{contents} lacks {link}");
         }
     }
-    let lost: Vec<_> = pages().into_iter().filter(|page| !reached.contains(page)).collect();
-    assert_eq!(lost, [Path::new("CHANGELOG.md")]);
+}
+
+#[test]
+fn every_markdown_file_is_reachable_from_the_readme() {
+    let mut reached = BTreeSet::new();
+    let mut pending = vec![PathBuf::from("README.md")];
+    while let Some(page) = pending.pop() {
+        if is_markdown(&page) && reached.insert(page.clone()) {
+            pending.extend(links(&page).into_iter().map(|link| link.file));
+        }
+    }
+    let mut unreachable = markdown_files();
+    unreachable.retain(|file| !reached.contains(file));
+    assert_eq!(unreachable, [Path::new("CHANGELOG.md"), Path::new(SUMMARY)]);
 }
 
 /// A second implementation would connect with the documented version.
