@@ -24,7 +24,7 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// The files in the root and under [`SOURCE_DIRS`], except for build output and fuzzing corpora.
 fn files() -> Vec<PathBuf> {
-    let is_source = |path: &PathBuf| path.is_file() || SOURCE_DIRS.iter().any(|d| path == d);
+    let is_source = |path: &PathBuf| path.is_file() || SOURCE_DIRS.iter().any(|d| path == *d);
     let mut pending: Vec<_> = entries(Path::new(".")).filter(is_source).collect();
     let mut found = Vec::new();
     while let Some(path) = pending.pop() {
