@@ -136,10 +136,11 @@ fn mentioned_pages(file: &Path) -> Vec<Link> {
     let bytes = fs::read(file).unwrap();
     let text = String::from_utf8_lossy(&bytes);
     let mut found = Vec::new();
-    for (start, _) in text.match_indices("docs/") {
-        let mut words = text[start..].split(|c: char| !c.is_alphanumeric() && !"/.#-_".contains(c));
-        let word = words.next().unwrap().trim_end_matches('.');
-        let (path, anchor) = word.split_once('#').unwrap_or((word, ""));
+    for word in text.split(|c: char| !c.is_alphanumeric() && !"/.#-_".contains(c)) {
+        // What follows the colon of a URL begins with two slashes.
+        let Some(start) = word.find("docs/").filter(|_| !word.starts_with("//")) else { continue };
+        let mention = word[start..].trim_end_matches('.');
+        let (path, anchor) = mention.split_once('#').unwrap_or((mention, ""));
         if is_markdown(Path::new(path)) {
             found.push(Link { file: path.into(), anchor: anchor.to_owned() });
         }
