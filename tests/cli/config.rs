@@ -96,7 +96,9 @@ fn guides_name_no_key_that_is_not_there() {
     let tables = keys();
     assert!(tables["train"].contains("steps") && tables["clusters.attack"].contains("payload"));
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let kinds = ["tutorial", "how-to", "reference", "explanation", "results"];
+    let entries = kinds.iter().flat_map(|kind| fs::read_dir(root.join("docs").join(kind)).unwrap());
+    let docs = entries.map(|entry| entry.unwrap().path());
     let guides = docs.filter(|path| path.extension().is_some_and(|e| e == "md"));
     let (mut seen, mut wrong) = (0, Vec::new());
     for path in guides.chain([root.join("README.md")]) {

@@ -29,7 +29,25 @@ pub fn reference() -> String {
     }
     #[cfg(feature = "federation")]
     federation::describe_files(&mut text);
-    text
+    link_pages(&text)
+}
+
+/// Turns the paths of other pages, which doc comments give from the root, into links from
+/// docs/reference/. A page's title follows from its file name.
+fn link_pages(text: &str) -> String {
+    let mut parts = text.split("docs/");
+    let mut linked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.split_once(".md") {
+            Some((page, rest)) if !page.contains(char::is_whitespace) => {
+                let name = page.rsplit('/').next().unwrap_or(page);
+                let title = capitalize(&name.replace('-', " "));
+                linked.push_str(&format!("[{title}](../{page}.md){rest}"));
+            }
+            _ => linked.extend(["docs/", part]),
+        }
+    }
+    linked
 }
 
 /// Headings, linked.
@@ -76,7 +94,11 @@ fn describe(
 fn about(documentation: &str) -> String {
     let named = documentation.starts_with("`[");
     let said = documentation.split_once(": ").filter(|_| named).map_or(documentation, |(_, s)| s);
-    let mut letters = said.chars();
+    capitalize(said)
+}
+
+fn capitalize(text: &str) -> String {
+    let mut letters = text.chars();
     let first = letters.next().map(|c| c.to_uppercase().to_string()).unwrap_or_default();
     first + letters.as_str()
 }
@@ -119,7 +141,7 @@ fn grouped(number: u64) -> String {
     text
 }
 
-const BEFORE: &str = r#"# Configuration reference
+const BEFORE: &str = r#"# Configuration
 
 This page lists every table and key of config files (`neuroshard train` and others), scenario files
 (`neuroshard simulate`) and genesis files. `neuroshard config reference` generates it from the code.
