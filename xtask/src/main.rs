@@ -1,0 +1,54 @@
+//! Development tasks, run as `cargo xtask COMMAND`.
+//!
+//! Every command runs in the root of the repository. This crate depends on no other crate of the
+//! workspace, so it builds in seconds.
+
+mod process;
+mod workspace;
+
+use std::process::ExitCode;
+
+/// Errors are only ever printed, so any message will do: `Err(format!(..).into())`.
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+/// A subcommand. `run` gets the arguments after its name.
+struct Task {
+    name: &'static str,
+    help: &'static str,
+    run: fn(&[String]) -> Result,
+}
+
+const TASKS: &[Task] = &[
+    Task { name: "help", help: "list these commands", run: help },
+    // Checks that are steps of `test`.
+];
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match dispatch(&arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn dispatch(arguments: &[String]) -> Result {
+    let Some((name, arguments)) = arguments.split_first() else {
+        return help(&[]);
+    };
+    let Some(task) = TASKS.iter().find(|task| task.name == name) else {
+        return Err(format!("unknown command `{name}`; see `cargo xtask help`").into());
+    };
+    std::env::set_current_dir(workspace::root())?;
+    (task.run)(arguments)
+}
+
+fn help(_: &[String]) -> Result {
+    println!("Usage: cargo xtask COMMAND [ARGUMENTS]\n");
+    for task in TASKS {
+        println!("  {:<16} {}", task.name, task.help);
+    }
+    Ok(())
+}
