@@ -32,7 +32,7 @@
 #undef __grid_constant__
 #undef __align__
 #define CUDA_CPU_SHIM 1
-#ifndef CUDA_CPU_LIST_KERNELS  // scripts/build-emulator.sh looks for the word in preprocessed files
+#ifndef CUDA_CPU_LIST_KERNELS  // scripts/cuda/build-emulator.sh looks for the word in preprocessed files
 #define __global__
 #endif
 #define __device__

@@ -20,6 +20,6 @@ command -v g++ >/dev/null || install_packages g++ || echo "g++ is missing, so to
 if [ "${1:-}" = --time-to-loss ]; then
   # The texts and --out are relative to the caller's directory.
   CARGO_TARGET_DIR=$(realpath "${CARGO_TARGET_DIR:-target}") exec env -C "$caller" \
-    "$(realpath -s "$(command -v "$python")")" "$PWD/scripts/time_to_loss.py" "${@:2}"
+    "$(realpath -s "$(command -v "$python")")" "$PWD/scripts/bench/time_to_loss.py" "${@:2}"
 fi
-exec "$python" scripts/bench_peers.py "$@"
+exec "$python" scripts/bench/peers.py "$@"

@@ -251,10 +251,10 @@ peers() {
   command -v python3 >/dev/null || skip "there is no python3"
   local args=(--ours "$out/kernels.jsonl" --steps "$out/steps.jsonl" --out "$out/peers.jsonl")
   if [ -n "$dry" ]; then
-    python3 "$here/scripts/bench_peers_gpu.py" "${args[@]}" --dry-run
+    python3 "$here/scripts/bench/peers_gpu.py" "${args[@]}" --dry-run
   else
     python3 -c 'import torch, sys; sys.exit(not torch.cuda.is_available())' 2>/dev/null || skip "PyTorch with CUDA is not installed"
-    python3 "$here/scripts/bench_peers_gpu.py" "${args[@]}"
+    python3 "$here/scripts/bench/peers_gpu.py" "${args[@]}"
   fi
 }
 

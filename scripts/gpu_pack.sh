@@ -20,7 +20,7 @@ export NEUROSHARD_COMMIT
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 pack=$folder/neuroshard-gpu-check
-mkdir -p "$pack/bin/tests" "$pack/scripts"
+mkdir -p "$pack/bin/tests"
 cargo build --release --locked
 bin=${CARGO_TARGET_DIR:-target}/release/neuroshard
 if "$bin" doctor 2>&1 | grep "built without kernels" >/dev/null; then
@@ -42,7 +42,7 @@ for test in "${TESTS[@]}"; do
 done
 strip --strip-debug "$pack"/bin/neuroshard "$pack"/bin/tests/* 2>/dev/null ||
   echo "note: no strip here; the tar is larger than it must be"
-cp scripts/gpu_check.sh scripts/bench_peers_gpu.py "$pack/scripts/"
+cp --parents scripts/gpu_check.sh scripts/bench/peers_gpu.py "$pack/"
 echo "$NEUROSHARD_COMMIT" >"$pack/COMMIT"
 mkdir -p "$(dirname "$tar")"
 tar -C "$folder" -czf "$tar" neuroshard-gpu-check

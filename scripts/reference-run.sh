@@ -50,7 +50,7 @@ else
 fi
 SETTINGS+=" model.vocab=$vocab train.seq_len=$seq_len"
 members=(bern jena club mallory)
-python3 "$project/scripts/reference_data.py" "$dir" $questions "${members[*]}" "${books[@]}"
+python3 "$project/scripts/lab/reference_data.py" "$dir" $questions "${members[*]}" "${books[@]}"
 
 [ -z "${NEUROSHARD:-}" ] || NEUROSHARD=$(realpath "$NEUROSHARD")
 cd "$project"

@@ -183,7 +183,7 @@ mpi_environment() {
   export OMPI_MCA_odls_base_sigkill_timeout=60 PRTE_MCA_odls_base_sigkill_timeout=60
 }
 
-# A host compiler for scripts/nvrtc-compiler.cc and the emulator.
+# A host compiler for scripts/cuda/nvrtc-compiler.cc and the emulator.
 require_cxx() {
   command -v g++ >/dev/null && return
   echo "no C++ compiler; installing g++"

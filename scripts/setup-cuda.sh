@@ -23,7 +23,7 @@ WHEELS=(
 FOLDER=target/cuda
 COMPILER=$FOLDER/nvrtc-compiler
 STAMP=$FOLDER/installed
-wanted="${WHEELS[*]} $(cksum <scripts/nvrtc-compiler.cc)"
+wanted="${WHEELS[*]} $(cksum <scripts/cuda/nvrtc-compiler.cc)"
 
 if [ -f "$STAMP" ] && [ "$(cat "$STAMP")" = "$wanted" ] && "$COMPILER" --version >/dev/null 2>&1; then
   echo "CUDA compiler: $COMPILER is there"
@@ -50,7 +50,7 @@ done
 # A second copy of NVRTC, which nothing loads.
 rm -f "$fresh"/nvidia/cuda_nvrtc/lib/*.alt.so*
 # The old kind of rpath wins over LD_LIBRARY_PATH, where a cluster's CUDA module has another NVRTC.
-g++ -std=c++17 -Wall -Wextra scripts/nvrtc-compiler.cc -o "$fresh/nvrtc-compiler" -DNVRTC_VERSION="\"$NVRTC\"" \
+g++ -std=c++17 -Wall -Wextra scripts/cuda/nvrtc-compiler.cc -o "$fresh/nvrtc-compiler" -DNVRTC_VERSION="\"$NVRTC\"" \
   -isystem "$fresh/nvidia/cuda_nvrtc/include" "$fresh/nvidia/cuda_nvrtc/lib/libnvrtc.so.12" \
   -isystem "$fresh/nvidia/nvfatbin/include" "$fresh/nvidia/nvfatbin/lib/libnvfatbin.so.12" \
   -Wl,--disable-new-dtags,-rpath,'$ORIGIN/nvidia/cuda_nvrtc/lib:$ORIGIN/nvidia/nvfatbin/lib'

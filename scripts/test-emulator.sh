@@ -41,8 +41,8 @@ tsan() { timeout $LIMIT_S "$1"/replay_tsan $trace --max-threads 8192 --per-kerne
 asan() { timeout $LIMIT_S "$1"/replay_asan $trace --per-kernel 12 "${@:2}"; }
 plain() { timeout $LIMIT_S "$1"/replay $trace "${@:2}"; }
 
-scripts/build-emulator.sh library replay replay_asan replay_tsan
-scripts/build-standin.sh
+scripts/cuda/build-emulator.sh library replay replay_asan replay_tsan
+scripts/cuda/build-standin.sh
 rm -f $trace
 export NEUROSHARD_EMULATOR=$out/libneuroshard_emulator.so
 NEUROSHARD_EMULATOR_TRACE=$PWD/$trace "$tests" --show-output --skip training --skip standin::
@@ -130,7 +130,7 @@ with_bug() {
   local objects=$1/$3.objects
   cp -a "$out/$3.objects" "$1/"
   rm -f "$objects/${4%.cu}.kernel.o"
-  scripts/build-emulator.sh --kernels "$1/kernels" --out "$1" "$2" >/dev/null
+  scripts/cuda/build-emulator.sh --kernels "$1/kernels" --out "$1" "$2" >/dev/null
   rm -rf "$objects"
 }
 

@@ -113,7 +113,7 @@ small_training() {
 # Builds the emulator while cargo builds the program. If something is missing, scripts/test-emulator.sh says so.
 emulator() {
   if command -v g++ >/dev/null && [ -f target/cuda/nvidia/cu13/include/cuda_bf16.h ]; then
-    scripts/build-emulator.sh library replay replay_asan replay_tsan && scripts/build-standin.sh
+    scripts/cuda/build-emulator.sh library replay replay_asan replay_tsan && scripts/cuda/build-standin.sh
   fi
 }
 
@@ -178,15 +178,15 @@ while read -r sort name path; do
   [ "$sort" != test ] || ln -sf "$path" "$NEUROSHARD_TESTS/$name"
 done < <(executables)
 
-begin_in labs "job scripts under a real Slurm" scripts/test-slurm.sh
-begin_in labs "ranks over real MPIs" scripts/test-mpi.sh
-begin_in labs "two hosts and a network that is cut" scripts/test-net.sh
-begin_in labs "a federation on hosts of their own" scripts/test-federation.sh
-begin_in labs "a federation in campus networks" scripts/test-campus.sh
+begin_in labs "job scripts under a real Slurm" scripts/lab/slurm.sh
+begin_in labs "ranks over real MPIs" scripts/lab/mpi.sh
+begin_in labs "two hosts and a network that is cut" scripts/lab/network.sh
+begin_in labs "a federation on hosts of their own" scripts/lab/federation.sh
+begin_in labs "a federation in campus networks" scripts/lab/campus.sh
 begin_in labs "the reference run, in short" scripts/reference-run.sh short
 # The reference run has a dispute too.
-begin_in labs "a federation on slow links" env DISPUTE="${NEUROSHARD_TEST_FULL:-0}" scripts/test-slow-links.sh
-begin_in labs "a pool behind NATs" scripts/test-pool.sh
+begin_in labs "a federation on slow links" env DISPUTE="${NEUROSHARD_TEST_FULL:-0}" scripts/lab/slow-links.sh
+begin_in labs "a pool behind NATs" scripts/lab/pool.sh
 
 # The long steps start first. Test executables come late too: with a thread for each core, they fill the gaps at the end.
 begin 1 "kernels on the emulator, and planted bugs" scripts/test-emulator.sh
@@ -198,19 +198,19 @@ begin_tests cli
   scripts/gpu_check.sh --dry-run --out "$target/gpu-check" --minutes 10
 begin 1 "documentation and doctests, warnings denied" documentation
 begin 1 "the library without default features" without_features
-begin 1 "pages in a real browser" scripts/test-pages.sh
-begin 1 "the dashboard of a node in a real browser" scripts/test-node-page.sh
-begin 1 "alert rules, with promtool" scripts/test-alerts.sh
+begin 1 "pages in a real browser" scripts/checks/report-page.sh
+begin 1 "the dashboard of a node in a real browser" scripts/checks/node-page.sh
+begin 1 "alert rules, with promtool" scripts/checks/alerts.sh
 begin 1 "the guide, block by block" scripts/test-guide.sh
 begin 1 "directories for Hugging Face's transformers" scripts/test-hf.sh "$NEUROSHARD_BIN"
 begin 1 "lm_eval and OpenAI's client against the server" scripts/test-lm-eval.sh "$NEUROSHARD_BIN"
 begin 1 "GGUF files in llama.cpp" scripts/test-gguf.sh
 begin 1 "machine code of the kernels" machine_code
 begin 1 "examples" examples
-begin 1 "workflows and deployment files" scripts/test-deploy.sh
+begin 1 "workflows and deployment files" scripts/checks/deploy.sh
 begin_tests train
 begin_tests ops
 begin_other_tests
-[ $kind != full ] || begin 2 "Arm under qemu, and macOS type-checked" scripts/test-arm.sh
-[ $kind != full ] || begin 2 "fuzzing" scripts/fuzz.sh 120
+[ $kind != full ] || begin 2 "Arm under qemu, and macOS type-checked" scripts/checks/arm.sh
+[ $kind != full ] || begin 2 "fuzzing" scripts/checks/fuzz.sh 120
 summary

@@ -171,7 +171,7 @@ fn two_digits(x: f64) -> f64 {
 const MAX_TUNED_PARAMETERS: u64 = 10_000_000;
 /// Matches the usual beta2 of 0.95 (a horizon of 20 steps) at half a million tokens per step.
 const REMEMBERED_TOKENS: u64 = 20 << 19;
-/// Fine-tuning takes this much less than [`best_lr`] (`scripts/finetune-smollm.sh`).
+/// Fine-tuning takes this much less than [`best_lr`] (`scripts/studies/finetune-smollm.sh`).
 const FINETUNE_LR_DIVISOR: f64 = 8.0;
 /// The beta1 of the embedding and LM head in a short run.
 const SHORT_RUN_BETA1: f64 = 0.5;

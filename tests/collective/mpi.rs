@@ -1,4 +1,4 @@
-//! Ranks over a real MPI. `scripts/test-mpi.sh` runs this program with the installed launchers, on
+//! Ranks over a real MPI. `scripts/lab/mpi.sh` runs this program with the installed launchers, on
 //! 1 to 4 ranks, and with every kind of failure. `cargo test` runs it as one rank.
 //!
 //! A job of this program ends with exit code 0, or with the code in its argument.

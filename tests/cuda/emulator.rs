@@ -1,6 +1,6 @@
 //! Runs the CUDA kernels on the CPU, with the emulator of `emulator/`. It is loaded at run time.
 //!
-//! It runs the same `.cu` files, compiled by g++ (`scripts/build-emulator.sh`), one thread at a
+//! It runs the same `.cu` files, compiled by g++ (`scripts/cuda/build-emulator.sh`), one thread at a
 //! time, with bitwise identical results. It is slow and meant for tests.
 //!
 //! Threads are fibers. Barriers, shuffles, asynchronous copies and `mma.sync` are C++ functions.
@@ -41,7 +41,7 @@ pub enum ThreadOrder {
 
 impl Emulator {
     /// The default path of the library: the variable NEUROSHARD_EMULATOR, else the output of
-    /// `scripts/build-emulator.sh`.
+    /// `scripts/cuda/build-emulator.sh`.
     pub fn default_path() -> PathBuf {
         env::var_os("NEUROSHARD_EMULATOR").map_or_else(|| DEFAULT_PATH.into(), PathBuf::from)
     }
@@ -56,7 +56,7 @@ impl Emulator {
         // For a name without a slash, dlopen would search the system's directories.
         let file = path
             .canonicalize()
-            .map_err(|e| refused(format!("{e}; build it with scripts/build-emulator.sh")))?;
+            .map_err(|e| refused(format!("{e}; build it with scripts/cuda/build-emulator.sh")))?;
         // SAFETY: the library's initializers only fill its own table of kernels.
         let library = unsafe { Library::new(&file) }.map_err(|e| refused(e.to_string()))?;
         // SAFETY: the types are those of library.cc, whose version is checked before any other

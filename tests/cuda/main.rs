@@ -1,7 +1,7 @@
 //! Compares the kernels of `kernels/*.cu` with the CPU kernels, bit for bit. They run in the
 //! emulator, and on a GPU if there is one.
 //!
-//! `scripts/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name
+//! `scripts/cuda/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name
 //! another one, which must then exist. `standin` tests the code that calls the driver.
 
 mod attention;
@@ -34,7 +34,7 @@ fn each_device(test: impl Fn(&Cuda, &str)) {
         let mut devices = emulators();
         devices.extend(gpus());
         if devices.is_empty() {
-            println!("SKIPPED LOUDLY: no emulator (scripts/build-emulator.sh) and no GPU");
+            println!("SKIPPED LOUDLY: no emulator (scripts/cuda/build-emulator.sh) and no GPU");
         }
         devices
     });

@@ -1,4 +1,4 @@
-"""Scenarios for a pool on the hosts of netlab.sh. scripts/test-pool.sh runs them."""
+"""Scenarios for a pool on the hosts of netlab.sh. scripts/lab/pool.sh runs them."""
 
 import argparse
 import json

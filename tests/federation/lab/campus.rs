@@ -29,7 +29,7 @@ const LINZ: Site = Site { name: "linz", host: "n5" };
 const RESTART: &[&str] = &["node", "--dir", "member"];
 
 #[test]
-#[ignore = "needs the network lab: scripts/test-campus.sh"]
+#[ignore = "needs the network lab: scripts/lab/campus.sh"]
 fn every_network_lets_a_member_in() {
     let lab = &Lab::new(&[BERN, JENA, BASEL, GRAZ, LINZ]);
     lab.step("a founder is known by name, and runs a relay", || found(lab));

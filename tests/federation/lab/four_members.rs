@@ -31,7 +31,7 @@ const HISTORY_DIRS: [&str; 3] = ["history/snapshots", "history/updates", "histor
 const INTERRUPTED: Option<i32> = Some(85);
 
 #[test]
-#[ignore = "needs the network lab: scripts/test-federation.sh"]
+#[ignore = "needs the network lab: scripts/lab/federation.sh"]
 fn survive_failures() {
     let lab = &Lab::new(&[BERN, JENA, BASEL, GRAZ, SPARE]);
     succeed(Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "tmpfs", JENA.name]));

@@ -1,5 +1,5 @@
 //! Four members on slow links, with the rounds that `genesis new --mbit` chooses for those links.
-//! scripts/test-slow-links.sh describes the options, and docs/results/federation-costs.md has
+//! scripts/lab/slow-links.sh describes the options, and docs/results/federation-costs.md has
 //! measurements.
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ const START_TRAINER: &[&str] = &["train", "--node", "member", "--set", "device.t
 const MAX_OVERHEAD: f64 = 0.15;
 
 #[test]
-#[ignore = "needs the network lab: scripts/test-slow-links.sh"]
+#[ignore = "needs the network lab: scripts/lab/slow-links.sh"]
 fn every_round_counts_and_audits_finish() {
     let (mbit, rounds, lab) = (option("MBIT"), option("ROUNDS"), &Lab::new(&ALL));
     // Twice the time that three updates take, and some for the trainers.

@@ -1,4 +1,4 @@
-//! The dashboard of a running node in a real, headless Chromium (scripts/browser.sh).
+//! The dashboard of a running node in a real, headless Chromium (scripts/checks/browser.sh).
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -22,7 +22,7 @@ struct View {
 }
 
 #[test]
-#[ignore = "needs Chromium: scripts/test-node-page.sh"]
+#[ignore = "needs Chromium: scripts/checks/node-page.sh"]
 fn shows_a_running_node_and_notices_when_it_dies() {
     // A member alone is a federation too.
     let mut federation = Federation::with(11, 1, &["train.seq_len=32", "outer.inner_steps=20"]);
@@ -74,11 +74,11 @@ fn pool_status() -> PoolStatus {
     }
 }
 
-/// Calls a function of scripts/browser.sh. Returns what it prints.
+/// Calls a function of scripts/checks/browser.sh. Returns what it prints.
 #[track_caller]
 fn browser(work: &Path, words: &[&str]) -> String {
     let mut bash = Command::new("bash");
-    bash.args(["-c", r#". scripts/browser.sh && "$@""#, "browser"]).args(words).env("work", work);
+    bash.args(["-c", r#". scripts/checks/browser.sh && "$@""#, "browser"]).args(words).env("work", work);
     let output = bash.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
     assert!(output.status.success(), "{words:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()

@@ -144,7 +144,7 @@ const FAULTS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-#[ignore = "needs promtool: scripts/test-alerts.sh"]
+#[ignore = "needs promtool: scripts/checks/alerts.sh"]
 fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
     let mut federation = Federation::new(92, 2);
     (0..2).for_each(|index| federation.start_node(index));

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # What ranks cost and how fast they start and stop, measured on this machine; prints tables.
-#     scripts/bench_ranks.sh [speed] [start] [stop] [memory]      all of them if none is named
+#     scripts/bench/ranks.sh [speed] [start] [stop] [memory]      all of them if none is named
 #     ROUNDS=3 STEPS=12 MODELS="nano tiny"     how long to look at the speed
 #     NEUROSHARD=...                           another program than the release build
 # A busy machine shows in every number: the load is printed beside them.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 require_rust
 require_cc

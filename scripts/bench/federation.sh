@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
 # Measures federations whose members are all on this machine.
 #
-#   scripts/measure-federation.sh rest [NODES]                            processor and memory of nodes without trainers
-#   scripts/measure-federation.sh rounds [ROUNDS] [NODES] [SETTINGS...]   memory of nodes after many rounds
-#   scripts/measure-federation.sh links [MBIT] [ROUNDS] [SETTINGS...]     how much of the time trainers compute when a
+#   scripts/bench/federation.sh rest [NODES]                            processor and memory of nodes without trainers
+#   scripts/bench/federation.sh rounds [ROUNDS] [NODES] [SETTINGS...]   memory of nodes after many rounds
+#   scripts/bench/federation.sh links [MBIT] [ROUNDS] [SETTINGS...]     how much of the time trainers compute when a
 #                                                                         round trip takes 50 ms
-#   scripts/measure-federation.sh size [SETTINGS...]                      memory, CPU time and disk of four members over a
+#   scripts/bench/federation.sh size [SETTINGS...]                      memory, CPU time and disk of four members over a
 #                                                                         whole run; with LIE=KIND the last one attacks
-#   scripts/measure-federation.sh deaths [SETTINGS...]                    how soon a dead node is noticed, and counts again
+#   scripts/bench/federation.sh deaths [SETTINGS...]                    how soon a dead node is noticed, and counts again
 #
 # SETTINGS are those of a genesis file, such as model.preset=tiny, or flags of `genesis new`, such as --mbit=100.
 # NEUROSHARD names the program; none: the release build.
-# `links` and `deaths` have a host for each member, so they need what scripts/test-federation.sh needs.
+# `links` and `deaths` have a host for each member, so they need what scripts/lab/federation.sh needs.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 export NEUROSHARD=${NEUROSHARD:-$PWD/target/release/neuroshard}
 [ -x "$NEUROSHARD" ] || { echo "$NEUROSHARD is missing: cargo build --release" >&2; exit 1; }
 
@@ -23,7 +23,7 @@ case $what in
     if [ -z "${NETLAB:-}" ]; then
       . scripts/requirements.sh
       require_network || exit 1
-      NETLAB_SECS=3600 tests/lab/netlab.sh 4 scripts/measure-federation.sh "$@"
+      NETLAB_SECS=3600 tests/lab/netlab.sh 4 scripts/bench/federation.sh "$@"
       exit
     fi ;;
   rest | rounds | size) ;;

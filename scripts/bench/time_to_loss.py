@@ -20,7 +20,7 @@ import sys
 import tempfile
 import time
 
-from bench_peers import BINARY, MODELS, QUIET, busy_seconds, cpu, llama
+from peers import BINARY, MODELS, QUIET, busy_seconds, cpu, llama
 
 # Tuned for `nano` on novels (docs/results/time-to-loss.md). `hold` is the share of the steps before the linear decay.
 PEERS = {

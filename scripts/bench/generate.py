@@ -1,4 +1,4 @@
-"""Times the generation of text by NeuroShard, transformers and llama.cpp. See bench_generate.sh.
+"""Times the generation of text by NeuroShard, transformers and llama.cpp. See generate.sh.
 
 Each measurement is a process of its own; rounds alternate between the sides, and the table shows medians of the
 rounds' tokens per second, over all sequences. All sides continue the same prompt greedily by the same number of

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs every fuzz target for some seconds: scripts/fuzz.sh [SECONDS [PATTERN]]. See fuzz/README.md.
+# Runs every fuzz target for some seconds: scripts/checks/fuzz.sh [SECONDS [PATTERN]]. See fuzz/README.md.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 seconds=${1:-60} pattern=${2:-.} out=target/fuzz
 command -v c++ >/dev/null || { echo "SKIPPED LOUDLY: libFuzzer needs a C++ compiler (apt install g++)"; exit 0; }
 

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Builds the emulator: kernels/*.cu compiled by g++, with emulator/ as the GPU.
 #
-#   scripts/build-emulator.sh [--kernels FOLDER] [--out FOLDER] [TARGET...]
+#   scripts/cuda/build-emulator.sh [--kernels FOLDER] [--out FOLDER] [TARGET...]
 #
 # Targets: library (the default; libneuroshard_emulator.so, a CUDA device for `neuroshard` and
 # tests/cuda), and replay, replay_asan, replay_tsan, which run recorded launches again. Needs g++ and
 # CUDA's headers (scripts/setup-cuda.sh). Compiles only what has changed.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 kernels=kernels out=target/emulator targets=()
 while [ $# -gt 0 ]; do

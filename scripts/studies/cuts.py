@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares formats for the cuts of docs/ARITHMETIC.md on a pretrained Llama.
 
-    scripts/study-cuts.py TEXT_FILE [MODEL [SEQUENCES]]
+    scripts/studies/cuts.py TEXT_FILE [MODEL [SEQUENCES]]
 
 Rounds the residual stream before every block, and before every fourth, and prints the change in
 the loss and the KL divergence from the unrounded model. Needs torch and transformers.

@@ -2,7 +2,7 @@
 # Checks a real node's /metrics, and the alert rules and dashboard queries of deploy/, with Prometheus's promtool. The
 # scenario is in tests/federation/localnet/monitoring.rs. Skips loudly where there is no promtool.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 . scripts/requirements.sh
 require_rust

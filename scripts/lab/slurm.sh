@@ -2,9 +2,9 @@
 # The shipped job scripts, unchanged, under a real Slurm: two nodes, two ranks on each, preempted,
 # requeued, killed. What counts is the hash of the training state: always that of one process which
 # nobody disturbed. About a minute and a half. Prints `N passed, M failed`.
-#     scripts/test-slurm.sh            NEUROSHARD names the program; none: the development build
+#     scripts/lab/slurm.sh            NEUROSHARD names the program; none: the development build
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 if [ "${1:-}" != inside ]; then
   . scripts/requirements.sh
@@ -20,7 +20,7 @@ if [ "${1:-}" != inside ]; then
   mpi_environment
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
-  SANDBOX_SECS=900 tests/lab/slurm-sandbox.sh with "$work/slurm" 2 scripts/test-slurm.sh inside "$work"
+  SANDBOX_SECS=900 tests/lab/slurm-sandbox.sh with "$work/slurm" 2 scripts/lab/slurm.sh inside "$work"
   exit
 fi
 

@@ -2,9 +2,9 @@
 # Opens the dashboard of a running node in a real, headless Chromium, and kills the node while it is open. The scenario is
 # tests/federation/localnet/dashboard.rs. Skips loudly where there is no Chromium or no Python.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
-. scripts/browser.sh
+. scripts/checks/browser.sh
 require_rust
 tests=$(test_program federation)
 [ -x "$tests" ] || { cargo test --locked --no-run --test federation; exit 1; }

@@ -2,17 +2,17 @@
 # Cross-builds for 64-bit Arm on an x86-64 machine, and checks under qemu-user that it computes the same bits: the
 # operations, training runs, and a federation with both architectures. It also type-checks the crate for macOS.
 #
-#   scripts/test-arm.sh                    # the first build takes 25 minutes of CPU time
-#   ONLY=federation scripts/test-arm.sh    # the checks that match a regular expression
+#   scripts/checks/arm.sh                    # the first build takes 25 minutes of CPU time
+#   ONLY=federation scripts/checks/arm.sh    # the checks that match a regular expression
 #
 # It installs what it needs, or says how. NEUROSHARD_BIN names the x86-64 program; the default is a development build.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 . tests/lab/checks.sh
 
 LINUX=aarch64-unknown-linux-gnu MACOS=aarch64-apple-darwin
-skip() { echo "SKIPPED LOUDLY: test-arm.sh: $*"; exit 0; }
+skip() { echo "SKIPPED LOUDLY: arm.sh: $*"; exit 0; }
 [ "$(uname -m)" = x86_64 ] || skip "it compares with x86-64; on Arm, the other tests run the NEON kernels"
 require_rust
 debug_program
@@ -118,7 +118,7 @@ standin_gpu() {
   local model=(model.{width,head_dim,ffn}=64 model.{layers,heads}=1 parallel.shards=1) out=$CARGO_TARGET_DIR/emulator
   [ -d target/cuda ] || { echo "SKIPPED LOUDLY: no stand-in driver for Arm without scripts/setup-cuda.sh"; return; }
   ln -s "$(command -v aarch64-linux-gnu-g++)" "$work/g++"
-  PATH=$work:$PATH logged gpu scripts/build-standin.sh "$out" &&
+  PATH=$work:$PATH logged gpu scripts/cuda/build-standin.sh "$out" &&
     logged gpu env -u CUDA_VISIBLE_DEVICES STANDIN_GPU=h100 "${QEMU[@]}" -E "LD_LIBRARY_PATH=$out/standin" \
       "$built/neuroshard" $(training gpu-arm "${model[@]}" device.kind=cuda device.self_test=false) &&
     logged gpu "${X86[@]}" $(training gpu-x86 "${model[@]}" numerics.profile=tc) && have_one_state gpu-arm gpu-x86

@@ -2,7 +2,7 @@
 # Runs four members on slow links, with the rounds that `genesis new --mbit` chooses. Every round must count with every member,
 # audits must need no traffic beyond the updates, and a member that cheats must be convicted.
 #
-#     scripts/test-slow-links.sh [DIR]
+#     scripts/lab/slow-links.sh [DIR]
 #
 # The scenario is tests/federation/lab/slow_links.rs. Needs root. DIR keeps all directories and logs. MBIT is each member's
 # bandwidth in both directions (default: 10), ROUNDS the length of a span (3), and NEUROSHARD the program (the development
@@ -13,7 +13,7 @@ if [ $# = 1 ]; then
   mkdir "$1"
   set -- "$(realpath "$1")"
 fi
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 
 require_network || exit 0

@@ -1,4 +1,4 @@
-"""The chats of scripts/finetune-smollm.sh, and its checks. Works in the current directory."""
+"""The chats of scripts/studies/finetune-smollm.sh, and its checks. Works in the current directory."""
 
 import json
 import pathlib

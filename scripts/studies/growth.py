@@ -2,7 +2,7 @@
 """Is a model that grows better than one of a fixed size, for the same FLOPs? Prints a table of held-out losses.
 
     neuroshard data prepare FOLDER --out books512 --vocab-size 512
-    scripts/study-growth.py books512 [--program target/release/neuroshard] [--out runs/growth] [--arms ARM ...]
+    scripts/studies/growth.py books512 [--program target/release/neuroshard] [--out runs/growth] [--arms ARM ...]
 
 An ARM is a number of layers, such as 8, or a growth: 4-8@50 has 4 layers for the first 50% of the FLOPs, and then 8.
 Each arm gets the learning rate that is best for it with the first seed. A run that is done is not repeated. So the

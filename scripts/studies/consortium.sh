@@ -2,7 +2,7 @@
 # Does a federation pay off? Two institutions continue an imported model on their own texts, first together and then each
 # alone for the same wall-clock time, with one core each. Prints every command, and the held-out losses.
 #
-#     scripts/consortium.sh ARCHIVE BASE_TEXT BERNS_TEXT JENAS_TEXT [TOKENS]
+#     scripts/studies/consortium.sh ARCHIVE BASE_TEXT BERNS_TEXT JENAS_TEXT [TOKENS]
 #
 # ARCHIVE is from scripts/release.sh. The imported model is first trained on BASE_TEXT. The last twentieth of each
 # institution's text is never given to it. Each institution has a network namespace, and Jena's firewall allows only

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a pool on four hosts of the network lab, and compares its result with that of one machine.
 #
-#     scripts/test-pool.sh [nat | memory | links | kills] [OPTIONS]
+#     scripts/lab/pool.sh [nat | memory | links | kills] [OPTIONS]
 #
 #   nat      the default: machines behind two NATs and a firewall that allows only TCP
 #   memory   enforced memory limits, and a model that needs at least three times as much
@@ -11,7 +11,7 @@
 # tests/lab/pool.py has the scenarios and lists their options with --help. Needs root. NEUROSHARD is the program (default: the
 # development build).
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 
 require_network && require_firewalls || exit 0

@@ -2,7 +2,7 @@
 # Fine-tunes a pretrained model on generated chats, once per setting. Prints the masked loss on unseen chats, the loss on
 # plain text (forgetting), and how many unseen questions get a reply in the taught format that then ends. Compares the
 # masked loss of the first setting with that of transformers, and fails unless that setting follows the format.
-#   scripts/finetune-smollm.sh PROGRAM MODEL_FOLDER [SETTINGS...]
+#   scripts/studies/finetune-smollm.sh PROGRAM MODEL_FOLDER [SETTINGS...]
 # Each of SETTINGS is `default` or a list such as optim.kind=muon,optim.lr=1e-4. Without any: the default and two rates.
 # Environment: STEPS (100), SEQ_LEN (64), BATCH (1), PYTHON (with torch and transformers), TMPDIR (3 GB for SmolLM2-135M).
 set -euo pipefail
@@ -14,11 +14,11 @@ temp=$(mktemp -d)
 trap 'rm -rf "$temp"' EXIT
 cd "$temp"
 export HF_HUB_OFFLINE=1 HF_HUB_DISABLE_PROGRESS_BARS=1 TRANSFORMERS_VERBOSITY=error TOKENIZERS_PARALLELISM=false
-helper() { "$python" "$scripts/finetune_chats.py" "$@"; }
+helper() { "$python" "$scripts/studies/finetune_chats.py" "$@"; }
 quiet() { "$program" "$@" >out 2>log || { cat out log >&2; exit 1; }; }
 measure() {
   quiet eval "$1" chats --split validation --json && mv out chats.json
-  quiet eval "$1" "$scripts/../docs/TRUST.md" --sequences 8 --json
+  quiet eval "$1" "$scripts/../../docs/TRUST.md" --sequences 8 --json
   helper losses chats.json out
 }
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Runs a federation of four universities, each on a host of its own behind a firewall, while links, nodes and a disk fail.
 # The scenario is tests/federation/lab/four_members.rs. Needs root.
-#     scripts/test-federation.sh       NEUROSHARD names the program; none: the development build
+#     scripts/lab/federation.sh       NEUROSHARD names the program; none: the development build
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 
 require_network || exit 0

@@ -2,7 +2,7 @@
 # Tests the ranks over real MPIs: every case on 1 to 4 ranks under each launcher that is installed, and the
 # ways to end badly. What is not installed is skipped loudly.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 require_rust
 

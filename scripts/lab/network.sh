@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Training over a network: two hosts of a laboratory, joined by a switch that can be cut. What
 # counts is the hash of the training state: always that of one process. Prints `N passed, M failed`.
-#     scripts/test-net.sh              NEUROSHARD names the program; none: the development build
+#     scripts/lab/network.sh              NEUROSHARD names the program; none: the development build
 set -uo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
 if [ "${1:-}" != inside ]; then
   . scripts/requirements.sh
@@ -19,7 +19,7 @@ if [ "${1:-}" != inside ]; then
   export OMPI_MCA_mpi_yield_when_idle=1
   WORK=$(mktemp -d)
   trap 'rm -rf "$WORK"' EXIT
-  NETLAB_SECS=180 tests/lab/netlab.sh 2 scripts/test-net.sh inside
+  NETLAB_SECS=180 tests/lab/netlab.sh 2 scripts/lab/network.sh inside
   exit
 fi
 

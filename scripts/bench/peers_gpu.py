@@ -1,6 +1,6 @@
 """Times PyTorch's, and where installed Liger's, operations on a GPU at the shapes of `neuroshard bench kernels`.
 
-    python3 scripts/bench_peers_gpu.py --ours kernels.jsonl [--steps steps.jsonl] [--out peers.jsonl] [--dry-run]
+    python3 scripts/bench/peers_gpu.py --ours kernels.jsonl [--steps steps.jsonl] [--out peers.jsonl] [--dry-run]
 
 Reads our rows (JSON lines of `neuroshard bench kernels --json`, and of whole steps by scripts/gpu_check.sh), runs
 the same operation at the same shape and type, and prints ours, theirs and the ratio (their time over ours: above 1 we

@@ -5,9 +5,9 @@
 #
 # An argument replaces the directory target/emulator.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 emulator=${1:-target/emulator}
-scripts/build-emulator.sh --out "$emulator" library
+scripts/cuda/build-emulator.sh --out "$emulator" library
 
 include=${CUDA_HOME:-}/include
 [ -f "$include/cuda.h" ] || include=target/cuda/nvidia/cu13/include

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Runs a federation in campus networks: only outgoing TCP 443, an HTTP proxy, a forwarded port, host names and IPv6.
 # The scenario is tests/federation/lab/campus.rs. Needs root.
-#     scripts/test-campus.sh       NEUROSHARD names the program; none: the development build
+#     scripts/lab/campus.sh       NEUROSHARD names the program; none: the development build
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 
 require_network && require_firewalls || exit 0

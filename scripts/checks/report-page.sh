@@ -4,9 +4,9 @@
 # any network, have lines in its pictures, and leave no empty sheet. Pages with planted faults must be
 # caught. Skips loudly where there is no Chromium or no Python. NEUROSHARD_BIN names the program.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 
-. scripts/browser.sh
+. scripts/checks/browser.sh
 debug_program
 
 work=$(mktemp -d)

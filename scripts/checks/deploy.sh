@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Lints what cannot run here: the GitHub workflows, the release script and the files in deploy/.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 debug_program
 
