@@ -54,7 +54,7 @@ fn run(cases: &[Case]) {
         let mut group = criterion.benchmark_group(cases[0].op);
         for (case, cpu) in cases.iter().flat_map(|case| cpus.iter().map(move |cpu| (case, cpu))) {
             if let Err(why) = case.prepare(cpu).and_then(|mut prepared| prepared.run(cpu)) {
-                eprintln!("SKIPPED LOUDLY: {case:?}: {why}");
+                eprintln!("SKIPPED unsupported-case: {case:?}: {why}");
                 continue;
             }
             group.throughput(match case.bound {

@@ -1,4 +1,26 @@
-# Sourced by the other scripts: makes sure of what they need, or says exactly what is missing.
+# Sourced by the other scripts: functions that install what they need, or say exactly what is missing.
+
+REPOSITORY=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+
+# xtask ARGUMENTS...: runs `cargo xtask`. The test runner has built it already and sets XTASK.
+xtask() {
+  if [ -n "${XTASK:-}" ]; then
+    (cd "$REPOSITORY" && "$XTASK" "$@")
+  else
+    require_rust
+    (cd "$REPOSITORY" && cargo xtask "$@")
+  fi
+}
+
+# skip ID REASON...: reports that something is not checked. CI fails unless .ci/allowed-skips.txt lists the ID.
+skip() { echo "SKIPPED $1: ${*:2}"; }
+
+# require TOOL...: installs tools of xtask/src/tools.rs and puts them on the PATH. If one cannot be installed, it
+# reports a skip and fails.
+require() {
+  PATH=${NEUROSHARD_TOOLS:-$REPOSITORY/target/tools}/bin:$PATH
+  xtask require "$@"
+}
 
 # Installs Debian packages where root or sudo without a password is at hand. Tests that run at the same time take turns.
 install_packages() {
@@ -21,31 +43,33 @@ require_rust() {
   fi
 }
 
-# require_conda_tool PROGRAM PACKAGE...: puts a program on the PATH, from conda-forge if it is missing.
-require_conda_tool() {
-  local prefix
-  prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/$1")
-  PATH=$PATH:$prefix/bin
-  command -v "$1" >/dev/null ||
-    { command -v micromamba >/dev/null && micromamba create -q -y -p "$prefix" -c conda-forge "${@:2}"; }
+require_cc() {
+  command -v cc >/dev/null && return
+  echo "no C compiler; installing gcc"
+  if ! install_packages gcc libc6-dev; then
+    echo "A C compiler is missing (BLAKE3's assembly and linking need it): apt install gcc libc6-dev" >&2
+    exit 1
+  fi
 }
 
-# Puts llama.cpp on the PATH. Says loudly if it is missing, and fails.
-require_llama_cpp() {
-  require_conda_tool llama-server 'llama.cpp=*=cpu*' && return
-  echo "SKIPPED LOUDLY: $(basename "$0"): llama.cpp is not on the PATH, and micromamba could not install it"
-  return 1
+# A host compiler for scripts/cuda/nvrtc-compiler.cc and the emulator.
+require_cxx() {
+  command -v g++ >/dev/null && return
+  echo "no C++ compiler; installing g++"
+  if ! install_packages g++; then
+    echo "A C++ compiler is missing: apt install g++" >&2
+    exit 1
+  fi
 }
 
-# Puts lm-evaluation-harness on the PATH, for API models only. Says loudly if it is missing, and fails.
-require_lm_eval() {
-  local prefix
-  prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/lm-eval")
-  PATH=$PATH:$prefix/bin
-  command -v lm_eval >/dev/null ||
-    { python3 -m venv "$prefix" && "$prefix/bin/pip" install --quiet --no-compile 'lm_eval[api]==0.4.*'; } && return
-  echo "SKIPPED LOUDLY: $(basename "$0"): lm_eval is not on the PATH, and pip could not install it"
-  return 1
+# pip, to fetch NVIDIA's compiler.
+require_pip() {
+  python3 -m pip --version >/dev/null 2>&1 && return
+  echo "no pip; installing python3-pip"
+  if ! install_packages python3 python3-pip; then
+    echo "pip is missing (it fetches NVIDIA's compiler): apt install python3-pip" >&2
+    exit 1
+  fi
 }
 
 has_rust_targets() {
@@ -85,92 +109,6 @@ require_peers_python() {
   "$python" -m pip install --quiet 'torch>=2.6' 'transformers>=4.50' numpy "$@"
 }
 
-require_cc() {
-  command -v cc >/dev/null && return
-  echo "no C compiler; installing gcc"
-  if ! install_packages gcc libc6-dev; then
-    echo "A C compiler is missing (BLAKE3's assembly and linking need it): apt install gcc libc6-dev" >&2
-    exit 1
-  fi
-}
-
-# What the laboratories of the tests need (tests/lab): two MPI libraries, Slurm, network namespaces.
-# Says loudly what is skipped for want of it, and fails.
-require_lab() {
-  if [ "$(id -u)" != 0 ]; then
-    echo "SKIPPED LOUDLY: $(basename "$0") needs root (private networks and a Slurm of its own)"
-    return 1
-  fi
-  local program missing=
-  for program in mpirun.openmpi mpirun.mpich sbatch slurmctld slurmd munged ip; do
-    command -v $program >/dev/null || missing+=" $program"
-  done
-  # srun --mpi=pmix loads it, by the name that only the development package has.
-  [ -n "$(find -L /usr/lib -name libpmix.so -print -quit 2>/dev/null)" ] || missing+=" libpmix-dev"
-  [ -z "$missing" ] && { require_namespaces; return; }
-  echo "installing what the tests with real MPI and Slurm need:$missing"
-  if ! install_packages openmpi-bin mpich libpmix-dev slurm-wlm munge iproute2 >/dev/null; then
-    echo "SKIPPED LOUDLY: $(basename "$0"):$missing missing, and apt could not install" \
-      "openmpi-bin mpich libpmix-dev slurm-wlm munge iproute2"
-    return 1
-  fi
-  require_namespaces
-}
-
-# What a network of private hosts needs (tests/lab/netlab.sh). Says loudly what is skipped for want of it, and fails.
-require_network() {
-  local script
-  script=$(basename "$0")
-  if [ "$(id -u)" != 0 ]; then
-    echo "SKIPPED LOUDLY: $script needs root (private networks)"
-    return 1
-  fi
-  if ! [ -c /dev/net/tun ]; then
-    echo "SKIPPED LOUDLY: $script: /dev/net/tun is missing, so there is no network to cut"
-    return 1
-  fi
-  if ! command -v ip >/dev/null && ! install_packages iproute2 >/dev/null; then
-    echo "SKIPPED LOUDLY: $script: ip is missing, and apt could not install iproute2"
-    return 1
-  fi
-  require_namespaces
-}
-
-# Firewalls and NAT of the kernel. Says loudly if they are missing, and fails.
-require_firewalls() {
-  { command -v nft || install_packages nftables; } >/dev/null &&
-    unshare --net nft 'table ip t { chain c { type nat hook postrouting priority 100; masquerade; }; }' && return
-  echo "SKIPPED LOUDLY: $(basename "$0") needs the package nftables, and a kernel with NAT"
-  return 1
-}
-
-find_browser() {
-  for browser in chromium chromium-browser google-chrome chrome; do
-    if command -v "$browser" >/dev/null; then return; fi
-  done
-  return 1
-}
-
-# Sets `browser` to a Chromium. Says loudly if there is none, and fails.
-require_browser() {
-  find_browser || { install_packages chromium >/dev/null 2>&1 && find_browser; } && return
-  echo "SKIPPED LOUDLY: $(basename "$0") found no Chromium, and apt could not install it"
-  return 1
-}
-
-# Starts a program with another time of day. Says loudly if it is missing, and fails.
-require_faketime() {
-  command -v faketime >/dev/null || install_packages faketime >/dev/null && return
-  echo "SKIPPED LOUDLY: $(basename "$0"): no node has a wrong clock: apt could not install faketime"
-  return 1
-}
-
-require_namespaces() {
-  unshare --pid --fork --net --uts --ipc --mount true 2>/dev/null && return
-  echo "SKIPPED LOUDLY: $(basename "$0"): this machine does not allow private namespaces (unshare)"
-  return 1
-}
-
 # What `mpirun` must be told on a workstation or in a container; other MPIs ignore it.
 mpi_environment() {
   # Open MPI refuses to start as root unless both of these are set.
@@ -181,26 +119,6 @@ mpi_environment() {
   export OMPI_MCA_hwloc_base_binding_policy=none PRTE_MCA_hwloc_default_binding_policy=none
   # It kills ranks one second after Ctrl-C. A checkpoint may take longer.
   export OMPI_MCA_odls_base_sigkill_timeout=60 PRTE_MCA_odls_base_sigkill_timeout=60
-}
-
-# A host compiler for scripts/cuda/nvrtc-compiler.cc and the emulator.
-require_cxx() {
-  command -v g++ >/dev/null && return
-  echo "no C++ compiler; installing g++"
-  if ! install_packages g++; then
-    echo "A C++ compiler is missing: apt install g++" >&2
-    exit 1
-  fi
-}
-
-# pip, to fetch NVIDIA's compiler.
-require_pip() {
-  python3 -m pip --version >/dev/null 2>&1 && return
-  echo "no pip; installing python3-pip"
-  if ! install_packages python3 python3-pip; then
-    echo "pip is missing (it fetches NVIDIA's compiler): apt install python3-pip" >&2
-    exit 1
-  fi
 }
 
 # Sets $program to what NEUROSHARD_BIN names, else to a debug build.
@@ -219,7 +137,7 @@ test_program() {
     echo "$NEUROSHARD_TESTS/$1"
     return
   fi
-  cargo test --locked --no-run --test "$@" 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p'
+  cargo test --locked --workspace --no-run --test "$@" 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p'
 }
 
 # ignored_test EXECUTABLE NAME: runs one test that plain `cargo test` ignores. A name that matches no test fails.
@@ -239,7 +157,7 @@ lab_programs() {
     NEUROSHARD=${CARGO_TARGET_DIR:-target}/debug/neuroshard
   fi
   SCENARIOS=$(test_program federation)
-  [ -x "$SCENARIOS" ] || { cargo test --locked --no-run --test federation; return 1; }
+  [ -x "$SCENARIOS" ] || { cargo test --locked --workspace --no-run --test federation; return 1; }
   NEUROSHARD=$(realpath "$NEUROSHARD") SCENARIOS=$(realpath "$SCENARIOS")
   export NEUROSHARD SCENARIOS
 }

@@ -53,7 +53,7 @@ fn a_full_disk_loses_nothing() {
     );
     let ran = shell(&script, &args);
     if ran.code == Some(77) || ran.stderr.contains("unshare") {
-        eprintln!("SKIPPED LOUDLY: no tmpfs can be mounted here, so no disk was filled");
+        eprintln!("SKIPPED no-tmpfs: no tmpfs can be mounted here, so no disk was filled");
         return;
     }
     ran.refused(1, &["No space left on device", "make room", disk]);

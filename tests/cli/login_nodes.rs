@@ -29,7 +29,7 @@ impl Site {
     /// A project directory of the group `group`. `None` unless root can act as its users.
     fn for_group(group: u32, umask: &'static str) -> Option<Self> {
         if !getuid().is_root() {
-            println!("SKIPPED LOUDLY: only root can act as other users");
+            println!("SKIPPED not-root: only root can act as other users");
             return None;
         }
         // Neither the build nor TMPDIR need be accessible to them.
@@ -141,7 +141,7 @@ fn a_second_node_is_refused_where_locks_are_local_or_fail() {
 #[test]
 fn a_frozen_trainer_on_another_host_is_replaced_and_exits_when_it_thaws() {
     if std::env::var_os("NEUROSHARD_TEST_FULL").is_none() {
-        return println!("it waits for half a minute, so only scripts/test.sh --full runs it");
+        return println!("SKIPPED full-only: replacing a frozen trainer takes half a minute");
     }
     let site = Site { lock_errno: Some(0), ..Site::new() };
     let _node = site.start_node(None);

@@ -248,7 +248,7 @@ fn browser() -> Option<&'static str> {
 #[test]
 fn a_real_browser_shows_the_page() {
     let Some(browser) = browser() else {
-        eprintln!("SKIPPED a_real_browser_shows_the_page: no chromium on this machine");
+        eprintln!("SKIPPED chromium: the report was not opened in a browser");
         return;
     };
     let dir = tempfile::tempdir().unwrap();

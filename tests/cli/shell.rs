@@ -10,7 +10,7 @@ use crate::process::{PROGRAM, neuroshard};
 fn tool(name: &str, args: &[&str]) -> Option<Output> {
     let ran = Command::new(name).args(args).env("PROGRAM", PROGRAM).output();
     if ran.is_err() {
-        eprintln!("SKIPPED: there is no {name} here, and what it would say is not checked");
+        eprintln!("SKIPPED no-shell: {name} is not installed");
     }
     ran.ok()
 }

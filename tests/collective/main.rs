@@ -20,8 +20,15 @@ use std::process::Command;
 const TRANSPORTS: [&str; 3] = ["processes", "nccl", "mpi"];
 
 fn main() {
-    let arguments: Vec<String> = env::args().skip(1).collect();
-    if arguments.iter().any(|argument| argument == "--list") {
+    // nextest lists the tests with `--list`, then with `--list --ignored`, and runs each with
+    // `--exact NAME --nocapture`.
+    let mut arguments: Vec<String> = env::args().skip(1).collect();
+    arguments.retain(|argument| argument != "--exact" && argument != "--nocapture");
+    let has_flag = |flag: &str| arguments.iter().any(|argument| argument == flag);
+    if has_flag("--ignored") {
+        return;
+    }
+    if has_flag("--list") {
         return TRANSPORTS.iter().for_each(|name| println!("{name}: test"));
     }
     match arguments.first().map(String::as_str) {

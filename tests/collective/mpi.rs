@@ -23,7 +23,7 @@ pub fn main() {
     let link = match Mpi::start() {
         Ok(link) => link,
         Err(error) if !launched && error.to_string().contains("no MPI library") => {
-            println!("SKIPPED LOUDLY: MPI is not tested, because it is not installed. {error}");
+            println!("SKIPPED mpi: MPI is not tested, because it is not installed. {error}");
             return;
         }
         Err(error) => {

@@ -37,9 +37,9 @@ pub fn main(arguments: &[String]) {
                 exit(1);
             }
         }
-        (Err(why), _) => println!("SKIPPED LOUDLY: nothing ran over NCCL. {why}"),
+        (Err(why), _) => println!("SKIPPED nccl: nothing ran over NCCL. {why}"),
         (Ok(library), _) => {
-            println!("SKIPPED LOUDLY: nothing ran over NCCL. {library:?} is there, but no GPU");
+            println!("SKIPPED no-gpu: {library:?} was loaded, but nothing ran over it");
         }
     }
     println!("test result: ok");
@@ -91,7 +91,7 @@ fn as_a_rank() {
         collective::connect_devices(comm.as_ref(), kernels.as_ref(), transport, comm.rank());
     let devices = match ranks.map(|ranks| ranks.group) {
         Ok(Some(devices)) => devices,
-        Ok(None) => return println!("SKIPPED LOUDLY: one rank has nobody to exchange with"),
+        Ok(None) => return println!("SKIPPED one-rank: collectives need at least two ranks"),
         Err(error) => {
             eprintln!("rank {}: {error}", comm.rank());
             exit(3)

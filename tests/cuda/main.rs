@@ -34,7 +34,7 @@ fn each_device(test: impl Fn(&Cuda, &str)) {
         let mut devices = emulators();
         devices.extend(gpus());
         if devices.is_empty() {
-            println!("SKIPPED LOUDLY: no emulator (scripts/cuda/build-emulator.sh) and no GPU");
+            println!("SKIPPED no-cuda-device: no emulator (scripts/cuda/build-emulator.sh) and no GPU");
         }
         devices
     });
@@ -54,7 +54,7 @@ fn emulators() -> Vec<(Cuda, String)> {
                 format!("emulator, {core:?}, threads {order:?}"),
             )),
             Err(e) if env::var_os("NEUROSHARD_EMULATOR").is_some() => panic!("{e}"),
-            Err(e) => println!("SKIPPED LOUDLY: {e}"),
+            Err(e) => println!("SKIPPED no-emulator: {e}"),
         }
     }
     found
@@ -70,7 +70,7 @@ fn gpus() -> Vec<(Cuda, String)> {
             vec![(Cuda::new(gpu), name.clone()), (Cuda::new(batches), format!("{name}, graphs"))]
         }
         Err(e) => {
-            println!("SKIPPED LOUDLY: {e}");
+            println!("SKIPPED no-gpu: {e}");
             Vec::new()
         }
     }

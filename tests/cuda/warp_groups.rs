@@ -23,7 +23,10 @@ fn on_the_emulator_they_give_the_cpus_bits() {
         [1, 70, 2, 2, 128], // the widest heads
     ];
     let open = Emulator::open(&Emulator::default_path(), TensorCore::Hopper, ThreadOrder::Random);
-    let Ok(emulator) = open.map_err(|why| println!("SKIPPED LOUDLY: {why}")) else { return };
+    let emulator = match open {
+        Ok(emulator) => emulator,
+        Err(why) => return println!("SKIPPED no-emulator: {why}"),
+    };
     let launched = Arc::default();
     let cuda = Cuda::new(Arc::new(Mapped(emulator, Arc::clone(&launched))));
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();

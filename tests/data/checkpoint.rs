@@ -395,7 +395,7 @@ fn a_full_disk_loses_nothing() {
         .arg(dir.path())
         .output();
     if !mounted.is_ok_and(|o| o.status.success()) {
-        eprintln!("SKIPPED LOUDLY: cannot mount a tmpfs, so no disk can be filled");
+        eprintln!("SKIPPED no-tmpfs: cannot mount a tmpfs, so no disk can be filled");
         return;
     }
     let first = State::at(1);

@@ -359,7 +359,7 @@ fn a_full_disk_is_told_to_all() {
         .arg(dir.path())
         .output();
     if !mounted.is_ok_and(|o| o.status.success()) {
-        eprintln!("SKIPPED LOUDLY: cannot mount a tmpfs, so no disk can be filled");
+        eprintln!("SKIPPED no-tmpfs: cannot mount a tmpfs, so no disk can be filled");
         return;
     }
     let way = Way { ranks: 2, stages: 1 };
@@ -504,7 +504,7 @@ fn who_leaves_waits_for_the_writer() {
 
 /// Writes checkpoints until it is killed; run by the test below.
 #[test]
-#[ignore = "a part of writers_that_are_killed_leave_whole_checkpoints"]
+#[ignore = "child-process: the test below starts it"]
 fn write_until_killed() {
     let Ok(dir) = std::env::var("NEUROSHARD_TEST_DIR") else { return };
     for step in 1.. {

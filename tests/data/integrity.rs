@@ -97,13 +97,9 @@ fn flips_are_found(trials: u64, seed: u64) {
 #[test]
 fn every_flipped_bit_is_found_and_located() {
     flips_are_found(200, 1);
-}
-
-/// Run this by hand: `cargo test --test data integrity -- --ignored`.
-#[test]
-#[ignore = "takes minutes; the same with 200 flips runs always"]
-fn ten_thousand_flipped_bits_are_found_and_located() {
-    flips_are_found(10_000, 2);
+    if std::env::var_os("NEUROSHARD_TEST_FULL").is_some() {
+        flips_are_found(10_000, 2);
+    }
 }
 
 /// Converts a dataset to version 1, as earlier releases wrote it.

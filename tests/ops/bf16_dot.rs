@@ -157,7 +157,7 @@ fn the_instruction_is_two_fmas_odd_element_first() {
 fn skipped(what: &str, why: &str) {
     // Write directly, because the test harness would hide the message.
     use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "\n*** SKIPPED: {what} was NOT verified: {why} ***\n");
+    let _ = writeln!(std::io::stderr(), "SKIPPED cpu-feature: {what} was not verified: {why}");
 }
 
 #[cfg(target_arch = "x86_64")]

@@ -215,6 +215,7 @@ fn a_rank_that_ends_is_lost_to_the_others_at_once() {
 
 /// Not a test itself: a rank in its own process, for the tests below.
 #[test]
+#[ignore = "child-process: the tests below start it"]
 fn rank_as_a_process() {
     let Ok(mode) = env::var("NEUROSHARD_TEST_MODE") else { return };
     let how = neuroshard::collective::StartOptions { run_dir: env::temp_dir(), timeout: LONG };
@@ -246,7 +247,7 @@ fn rank_as_a_process() {
 
 fn spawn(mode: &str, rank: usize, ranks: usize, rendezvous: &str) -> Child {
     Command::new(env::current_exe().unwrap())
-        .args(["--exact", "collective_socket::rank_as_a_process", "--nocapture"])
+        .args(["--exact", "collective_socket::rank_as_a_process", "--ignored", "--nocapture"])
         .env("NEUROSHARD_TEST_MODE", mode)
         .env("NEUROSHARD_RENDEZVOUS", rendezvous)
         .env("NEUROSHARD_RANK", rank.to_string())

@@ -208,7 +208,7 @@ fn a_false_challenge_does_not_burn_a_newcomers_pay() {
 #[test]
 fn changing_owners_creates_no_accounts_beyond_the_limit() {
     if cases(1, 0) == 0 {
-        return;
+        return println!("SKIPPED full-only: filling the ledger with accounts takes seconds");
     }
     let mut rules = Rules { audit_percent: 100, ..rules_with(&[1 << 40]) };
     (rules.economy.vote_pay, rules.economy.transfer_fee) = (Amount(1 << 30), Amount(0));

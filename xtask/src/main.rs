@@ -4,7 +4,11 @@
 //! workspace, so it builds in seconds.
 
 mod process;
+mod skips;
+mod test;
+mod tools;
 mod workspace;
+mod wrapper;
 
 use std::process::ExitCode;
 
@@ -20,6 +24,18 @@ struct Task {
 
 const TASKS: &[Task] = &[
     Task { name: "help", help: "list these commands", run: help },
+    Task { name: "test", help: "run the checks; see `cargo xtask test --help`", run: test::run },
+    Task {
+        name: "step",
+        help: "run one step of `test` as is, without its prerequisites",
+        run: test::run_step,
+    },
+    Task { name: "require", help: "install the named tools if they are missing", run: tools::run },
+    Task {
+        name: "path",
+        help: "print this program's path, for RUSTC_WORKSPACE_WRAPPER",
+        run: path,
+    },
     // Checks that are steps of `test`.
 ];
 
@@ -38,6 +54,9 @@ fn dispatch(arguments: &[String]) -> Result {
     let Some((name, arguments)) = arguments.split_first() else {
         return help(&[]);
     };
+    if wrapper::is_rustc(name) {
+        return wrapper::run(name, arguments);
+    }
     let Some(task) = TASKS.iter().find(|task| task.name == name) else {
         return Err(format!("unknown command `{name}`; see `cargo xtask help`").into());
     };
@@ -50,5 +69,10 @@ fn help(_: &[String]) -> Result {
     for task in TASKS {
         println!("  {:<16} {}", task.name, task.help);
     }
+    Ok(())
+}
+
+fn path(_: &[String]) -> Result {
+    println!("{}", std::env::current_exe()?.display());
     Ok(())
 }

@@ -1,20 +1,49 @@
 //! Runs other programs. Every error names the command that failed.
 
+use std::env;
+use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::Result;
+use crate::{Result, tools};
 
 /// Builds a [`Command`] from a program and arguments of mixed types (`&str`, `String`, `&Path`).
 macro_rules! cmd {
     ($program:expr $(, $argument:expr)* $(,)?) => {{
         #[allow(unused_mut)]
-        let mut command = std::process::Command::new($program);
+        let mut command = $crate::process::command($program);
         $(command.arg($argument);)*
         command
     }};
 }
 pub(crate) use cmd;
+
+/// Creates a command that has the installed tools on its `PATH`.
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.env("PATH", search_path());
+    // `cargo xtask` sets these. Some build scripts watch them, so a nested cargo would rebuild.
+    for (name, _) in env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(&name);
+        }
+    }
+    command
+}
+
+/// Returns `PATH` with the installed tools in front.
+fn search_path() -> OsString {
+    let inherited = env::var_os("PATH").unwrap_or_default();
+    let bin = tools::bin_dir();
+    if env::split_paths(&inherited).any(|dir| dir == bin) {
+        return inherited;
+    }
+    let mut path = bin.into_os_string();
+    path.push(":");
+    path.push(inherited);
+    path
+}
 
 /// Ways to run a [`Command`] to its end.
 pub trait Run {
@@ -60,10 +89,9 @@ fn describe(command: &Command) -> String {
     format!("`{}`", words.join(" "))
 }
 
-/// Looks a program up in `PATH`.
+/// Looks a program up among the installed tools and in `PATH`.
 pub fn which(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
+    env::split_paths(&search_path()).map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
 /// Reads a text file. The error names the file.
@@ -72,13 +100,18 @@ pub fn read_file(path: impl AsRef<Path>) -> Result<String> {
     std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()).into())
 }
 
-/// A new directory under `TMPDIR` that is removed on drop.
+/// A new directory that is removed on drop.
 pub struct TempDir(PathBuf);
 
 impl TempDir {
-    /// Creates the directory.
+    /// Creates the directory under `TMPDIR`.
     pub fn new() -> Result<Self> {
-        Ok(Self(cmd!("mktemp", "-d").read()?.into()))
+        Self::new_in(env::temp_dir())
+    }
+
+    /// Creates the directory under `parent`.
+    pub fn new_in(parent: impl AsRef<Path>) -> Result<Self> {
+        Ok(Self(cmd!("mktemp", "-d", parent.as_ref().join("xtask.XXXXXX")).read()?.into()))
     }
 
     /// Returns its absolute path.

@@ -7,7 +7,7 @@ mod tests {
     #[test]
     fn fatbins_are_aligned_as_in_programs_of_nvcc() {
         if super::FATBINS.is_empty() {
-            println!("SKIPPED LOUDLY: built without kernels (scripts/setup-cuda.sh)");
+            println!("SKIPPED no-kernels: built without kernels (scripts/setup-cuda.sh)");
         }
         for (file, fatbin) in super::FATBINS {
             assert!(fatbin.as_ptr().cast::<u64>().is_aligned(), "{file}");

@@ -166,7 +166,7 @@ fn an_old_library_is_rejected() {
 fn the_installed_library_responds() {
     let library = match super::probe() {
         Ok(library) => library,
-        Err(why) => return println!("SKIPPED LOUDLY: no NCCL was asked. {why}"),
+        Err(why) => return println!("SKIPPED nccl: the real library was not loaded. {why}"),
     };
     let id = NcclCommunicator::new_id(&library).unwrap();
     assert!(id.0.iter().any(|byte| *byte != 0));

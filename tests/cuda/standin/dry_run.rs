@@ -30,7 +30,7 @@ fn every_preset_keeps_the_limits_of_every_gpu() {
 }
 
 #[test]
-#[ignore = "a child process of the test above"]
+#[ignore = "child-process: the test above starts it"]
 fn on_this_gpu() {
     let device = backend::Config { kind: DeviceKind::Cuda, ..Default::default() };
     let gpu = backend::select(&device).unwrap();

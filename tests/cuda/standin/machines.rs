@@ -13,7 +13,7 @@ fn run_documented(machine: &str, host: &Host, core: &str, shorter: &[&str]) {
     let sets = shorter.iter().filter(|_| !is_full_run()).map(|set| format!(" --set {set}"));
     let sets = sets.collect::<String>();
     if command.starts_with("mpirun") && host.run("command -v mpirun").code != Some(0) {
-        return println!("SKIPPED LOUDLY: {machine}: there is no mpirun");
+        return println!("SKIPPED mpi: {machine}: there is no mpirun");
     }
     let phrase = if host.gpus > 1 { "from device to device" } else { "cuda:0 stand-in" };
     let ran =

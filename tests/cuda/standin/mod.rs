@@ -33,7 +33,7 @@ impl Host {
         if !library_dir().join("libcuda.so").exists() || embedded::FATBINS.is_empty() {
             assert!(env::var_os("NEUROSHARD_EMULATOR").is_none(), "the stand-in cannot run");
             println!(
-                "SKIPPED LOUDLY: no stand-in driver (scripts/cuda/build-standin.sh), or no kernels"
+                "SKIPPED no-emulator: no stand-in driver (scripts/cuda/build-standin.sh), or no kernels"
             );
             return None;
         }

@@ -271,7 +271,7 @@ impl Scenario {
         let command = format!("{browser} --screenshot=../{name}.png http://{page}");
         // A missing picture is not worth the run.
         if !site.output(&Vec::from_iter(command.split_whitespace())).status.success() {
-            println!("SKIPPED LOUDLY: {name}.png, because this failed: {command}");
+            println!("SKIPPED screenshot: {name}.png, because this failed: {command}");
         }
     }
 

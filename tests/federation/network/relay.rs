@@ -11,7 +11,7 @@ use super::*;
 fn has_ipv6() -> bool {
     let has_ipv6 = UdpSocket::bind("[::1]:0").is_ok();
     if !has_ipv6 {
-        println!("SKIPPED LOUDLY: this machine has no IPv6 loopback address");
+        println!("SKIPPED no-ipv6: this machine has no IPv6 loopback address");
     }
     has_ipv6
 }

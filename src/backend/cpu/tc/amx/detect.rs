@@ -113,7 +113,7 @@ mod tests {
         let mut levels = SimdLevel::available();
         levels.retain(|&level| has_tiles(level));
         if levels.is_empty() {
-            eprintln!("SKIPPED: this CPU has neither AMX nor vdpbf16ps");
+            eprintln!("SKIPPED cpu-feature: this CPU has neither AMX nor vdpbf16ps");
         }
         for level in levels {
             assert!(sums_are_as_defined(level), "{level}");

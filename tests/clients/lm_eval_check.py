@@ -1,27 +1,49 @@
-"""Compares lm_eval's results through `neuroshard serve` with those of its `hf` backend, then tries
-OpenAI's client. Called by scripts/test-lm-eval.sh:
-    lm_eval_check.py URL HF_DIRECTORY WORK_DIRECTORY
-The tasks are made of WORK_DIRECTORY/text.txt. The client's responses are saved there for an audit.
+"""Runs lm-evaluation-harness against `neuroshard serve`, and with its `hf` backend on the same weights. Multiple
+choice, rolling log-likelihood and generation must give the same results. Then tries OpenAI's client.
+
+    scripts/test.sh lm-eval
+    target/tools/bin/clients-python tests/clients/lm_eval_check.py [HF_DIRECTORY]
+
+Without a directory, it trains and exports a tiny model. Nothing is downloaded.
 """
 
 import json
 import math
+import os
 import sys
+import tempfile
 from pathlib import Path
+
+TEMP = tempfile.TemporaryDirectory()
+WORK = Path(TEMP.name)
+os.environ.update(HF_HOME=str(WORK / "cache"), HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1", TQDM_DISABLE="1",
+                  TOKENIZERS_PARALLELISM="false", OMP_NUM_THREADS="1", no_proxy="127.0.0.1")
 
 import lm_eval
 import openai
 import yaml
 from lm_eval.tasks import TaskManager
 
-URL, HF, WORK = sys.argv[1], sys.argv[2], Path(sys.argv[3])
+from program import CORPUS, PROGRAM, neuroshard, server, settings
+
 # Tokens per window. local-completions keeps two of its `max_length` in reserve.
 WINDOW = 128
 
 
+def export_tiny_model():
+    (WORK / "text.txt").write_text(CORPUS)
+    neuroshard("data", "prepare", WORK / "text.txt", "--out", WORK / "data", "--vocab-size", 400)
+    neuroshard("train", WORK / "run", *settings(
+        f"data.dir={WORK}/data numerics.profile=f32 model.layers=1 model.width=32 model.heads=2 model.kv_heads=1 "
+        "model.ffn=64 model.vocab=400 train.steps=40 train.seq_len=64 train.batch_sequences=2 train.eval_every=0 "
+        "train.eval_sequences=1"))
+    neuroshard("export", WORK / "run", "--hf", WORK / "hf")
+    return str(WORK / "hf")
+
+
 def write_tasks():
     """Writes a YAML file and JSON lines for each task, and returns their names."""
-    words = (WORK / "text.txt").read_text().split()
+    words = CORPUS.split()
     span = lambda start, count: " ".join(words[start : start + count])
     questions = [
         {"text": span(i, 4 + i % 7), "choices": [span(i + 4 + i % 7 + j, 1 + i % 2) for j in (0, 9, 30)]}
@@ -42,11 +64,11 @@ def write_tasks():
             {**ask, "generation_kwargs": {**generate, "repetition_penalty": 1.3}},
         ),
     }
-    for name, (records, kind, settings) in tasks.items():
+    for name, (records, kind, options) in tasks.items():
         data = WORK / f"{name}.jsonl"
         data.write_text("".join(json.dumps(record) + "\n" for record in records))
         source = {"dataset_path": "json", "dataset_kwargs": {"data_files": {"test": str(data)}}}
-        task = {"task": name, "test_split": "test", "output_type": kind, **source, **settings}
+        task = {"task": name, "test_split": "test", "output_type": kind, **source, **options}
         (WORK / f"{name}.yaml").write_text(yaml.safe_dump(task))
     return list(tasks)
 
@@ -59,14 +81,14 @@ def agree(ours, theirs):
     return math.isclose(ours, theirs, rel_tol=1e-4, abs_tol=1e-4) if isinstance(ours, float) else ours == theirs
 
 
-def compare_backends():
+def compare_backends(url, folder):
     tasks, manager = write_tasks(), TaskManager(include_path=str(WORK), include_defaults=False)
     run = lambda model, args, **more: lm_eval.simple_evaluate(
         model, args, tasks=tasks, task_manager=manager, batch_size=4, bootstrap_iters=0, **more
     )
-    served = {"model": "model", "base_url": f"{URL}/completions", "tokenizer": HF, "add_bos_token": True}
+    served = {"model": "model", "base_url": f"{url}/completions", "tokenizer": folder, "add_bos_token": True}
     ours = run("local-completions", {**served, "max_length": WINDOW + 2})
-    theirs = run("hf", {"pretrained": HF, "dtype": "float32", "max_length": WINDOW}, device="cpu")
+    theirs = run("hf", {"pretrained": folder, "dtype": "float32", "max_length": WINDOW}, device="cpu")
     for task in tasks:
         answers = (leaves([sample["resps"] for sample in it["samples"][task]]) for it in (ours, theirs))
         pairs = list(zip(*answers, strict=True))
@@ -84,8 +106,9 @@ def compare_backends():
     assert texts[0] != texts[1], "the penalty had no effect, so it was not compared"
 
 
-def try_client():
-    client = openai.OpenAI(base_url=URL, api_key="none", max_retries=0, _strict_response_validation=True)
+def try_client(url):
+    """Saves two responses for an audit."""
+    client = openai.OpenAI(base_url=url, api_key="none", max_retries=0, _strict_response_validation=True)
     chat = {
         "model": "model",
         "messages": [{"role": "developer", "content": "Be brief."}, {"role": "user", "content": "Run the"}],
@@ -119,5 +142,17 @@ def try_client():
     print(f"openai {openai.__version__}: completions, chats, streams and error codes")
 
 
-compare_backends()
-try_client()
+def main():
+    folder = sys.argv[1] if len(sys.argv) > 1 else export_tiny_model()
+    model = WORK / "model"
+    neuroshard("import", "--hf", folder, "--out", model, "--set=numerics.profile=f32")
+    with server(PROGRAM, "serve", model, "--address=127.0.0.1:0", "--context=256") as origin:
+        compare_backends(f"{origin}/v1", folder)
+        try_client(f"{origin}/v1")
+    for name in ("chat", "text"):
+        neuroshard("audit", "completion", WORK / f"response-{name}.json", "--model", model)
+    print("all agree")
+
+
+with TEMP:
+    main()

@@ -1,6 +1,10 @@
-"""Compares llama.cpp's server on GGUF exports with `neuroshard serve`. Called by scripts/test-gguf.sh:
+"""Compares GGUF exports in llama.cpp's server with `neuroshard serve`: tokens, chat prompts, greedy text and
+log-probabilities, for every architecture and data type.
 
-    gguf_check.py PROGRAM [HUGGING_FACE_DIR...]
+    scripts/test.sh gguf
+    PATH=target/tools/bin:$PATH python3 tests/clients/gguf_check.py [HF_DIRECTORY...]
+
+Each directory, such as SmolLM2-135M, is imported and compared too.
 """
 
 import array
@@ -10,14 +14,13 @@ import math
 import pathlib
 import random
 import re
-import subprocess
 import sys
 import tempfile
-import time
 import urllib.error
 import urllib.request
 
-PROGRAM = sys.argv[1]
+from program import CORPUS, PROGRAM, run, server
+
 PROMPTS = ["The weights are", "A sum of"]
 TEXTS = ["é 日本 😀 it's 12,345.67, I'LL", "  two  spaces\t\r\n\n\n x ", "a<|endoftext|><|im_start|> b<|im_", "x = f(1024)**2 # ¿qué?"]
 CHAT = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "What is a cat?"}]
@@ -34,45 +37,29 @@ ARCHITECTURES = {
 TOLERANCE = {"f32": 0.002, "f16": 0.05, "bf16": 0.5, "q8_0": 1.5}
 
 
-def run(*args):
-    done = subprocess.run(list(map(str, args)), capture_output=True, text=True)
-    assert done.returncode == 0, (args, done.stderr)
-    return done.stdout
-
-
 def train(name, settings, *args):
     run(PROGRAM, "train", temp / name, *args, *(f"--set={it}" for it in settings.split()))
 
 
 @contextlib.contextmanager
-def server(*args):
-    """Starts a server on a free port, and yields a function that posts to it."""
+def client(*args):
+    """Starts a server, and yields a function that posts to it."""
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with tempfile.NamedTemporaryFile("w+", errors="replace") as log:
-        process = subprocess.Popen(list(map(str, args)), stdout=log, stderr=log)
-        try:
-            deadline = time.time() + 300
-            read = lambda: pathlib.Path(log.name).read_text(errors="replace")
-            while not (found := re.search(r"(?:serves +|server is listening on )(http://[\d.:]+)", read())):
-                assert process.poll() is None and time.time() < deadline, read()
-                time.sleep(0.02)
+    with server(*args) as origin:
 
-            def post(path, **body):
-                request = urllib.request.Request(found[1] + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
-                try:
-                    return json.load(opener.open(request, timeout=600))
-                except urllib.error.HTTPError as error:
-                    sys.exit(f"{args[0]} {path} {body}: {error.read()}")
+        def post(path, **body):
+            request = urllib.request.Request(origin + path, json.dumps(body).encode(), {"Content-Type": "application/json"})
+            try:
+                return json.load(opener.open(request, timeout=600))
+            except urllib.error.HTTPError as error:
+                sys.exit(f"{args[0]} {path} {body}: {error.read()}")
 
-            yield post
-        finally:
-            process.kill()
-            process.wait()
+        yield post
 
 
 def ours(model, has_template):
     """The tokens of the texts, and for each prompt its tokens, greedy text and next log-probabilities."""
-    with server(PROGRAM, "serve", model, "--name=m", "--address=127.0.0.1:0") as post:
+    with client(PROGRAM, "serve", model, "--name=m", "--address=127.0.0.1:0") as post:
         ask = lambda path, **body: post(path, model="m", temperature=0, **body)
         read = lambda reply: reply["neuroshard"]["choices"][0]["prompt_tokens"]
         texts = [read(ask("/v1/completions", prompt=text, max_tokens=1)) for text in TEXTS]
@@ -94,7 +81,7 @@ def compare(name, dtypes, has_template=False, has_text=True):
     for dtype in dtypes:
         file = temp / f"{name}-{dtype}.gguf"
         run(PROGRAM, "export", temp / name, "--gguf", file, "--dtype", dtype)
-        with server("llama-server", "-m", file, "--port", 0, "-t", 1, "-c", 256, "-np", 1, "-ngl", 0, "-fa", "off",
+        with client("llama-server", "-m", file, "--port", 0, "-t", 1, "-c", 256, "-np", 1, "-ngl", 0, "-fa", "off",
                     "-ctk", "f32", "-ctv", "f32", "--no-warmup", "--special") as post:
             tokenize = lambda text: post("/tokenize", content=text, add_special=True)["tokens"]
             assert list(map(tokenize, TEXTS)) == texts, (name, list(map(tokenize, TEXTS)), texts)
@@ -133,7 +120,7 @@ def tensor_hashes(file):
 with tempfile.TemporaryDirectory() as directory:
     temp = pathlib.Path(directory)
     # In ASCII, since llama.cpp's server fails on a text that ends within a character.
-    (temp / "text.txt").write_bytes(pathlib.Path("docs/ARITHMETIC.md").read_text().encode("ascii", "ignore"))
+    (temp / "text.txt").write_text(CORPUS, encoding="ascii")
     run(PROGRAM, "data", "prepare", temp / "text.txt", "--out", temp / "text", "--vocab-size=600")
     train("base", f"{SMALL} train.steps=10 data.dir={temp}/text")
     chat = "".join(f"<|im_start|>{it['role']}\n{it['content']}<|im_end|>\n" for it in CHAT + [{"role": "assistant", "content": "A pet."}])
@@ -150,7 +137,7 @@ with tempfile.TemporaryDirectory() as directory:
         run(PROGRAM, "import", "--hf", temp / f"hf-{name}", "--out", temp / name, "--set=numerics.profile=f32")
         compare(name, ["f32"], has_text=False)
 
-    for folder in map(pathlib.Path, sys.argv[2:]):
+    for folder in map(pathlib.Path, sys.argv[1:]):
         run(PROGRAM, "import", "--hf", folder, "--out", temp / folder.name, "--set=numerics.profile=f32")
         has_template = (folder / "chat_template.jinja").exists() or "chat_template" in (folder / "tokenizer_config.json").read_text()
         compare(folder.name, TOLERANCE, has_template)

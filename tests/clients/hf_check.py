@@ -1,0 +1,207 @@
+"""Compares exports in Hugging Face's transformers with neuroshard: logits, tokens, greedy text and loss.
+
+    scripts/test.sh transformers
+
+It covers tied and untied heads, f32 and bf16, one file and many, both kinds of tokenizer, and every architecture.
+"""
+
+import json
+import math
+import os
+import runpy
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+os.environ.update(HF_HUB_OFFLINE="1", TRANSFORMERS_VERBOSITY="error", TOKENIZERS_PARALLELISM="false")
+
+import torch
+import transformers
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, GenerationConfig
+
+from program import CORPUS, ROOT, neuroshard, settings
+
+BASE = ("numerics.profile=f32 train.eval_every=0 train.eval_sequences=2 train.batch_sequences=8 train.seq_len=64 "
+        "model.preset=nano model.layers=3")
+PROMPTS = ["The weights are", "A sum of", "é 日本 😀 it's 12,345.", "  two  spaces"]
+# Longer training sharpens attention, which makes the comparison more sensitive. It is most of the cost.
+STEPS = 60 if os.environ.get("NEUROSHARD_TEST_FULL") else 20
+
+
+def train(run, changes):
+    neuroshard("train", run, *settings(f"{BASE} {changes}"))
+    return run
+
+
+def export(run, name, *options):
+    folder = run.parent / name
+    neuroshard("export", run, "--hf", folder, *options)
+    return folder
+
+
+def tolerance(config, tokens, largest):
+    """Both round to 24 bits after every addition. A logit depends on sums of n numbers in all, one
+    layer's after the other's; errors of n roundings, as independent as they are, add to sqrt(n) of
+    one, which is 2^-24 of the values. Eight deviations, in both programs."""
+    head_dim = getattr(config, "head_dim", config.hidden_size // config.num_attention_heads)
+    layer = 2 * config.hidden_size + config.num_attention_heads * head_dim
+    layer += head_dim + tokens + config.intermediate_size + 2 * config.hidden_size
+    n = config.num_hidden_layers * layer + 2 * config.hidden_size
+    return 2 * 8 * 2**-24 * math.sqrt(n) * max(1.0, largest)
+
+
+def load(folder):
+    config = AutoConfig.from_pretrained(folder)
+    model, loading = AutoModelForCausalLM.from_pretrained(
+        folder, dtype=torch.float32, attn_implementation="eager", output_loading_info=True)
+    assert not any(loading.values()), loading
+    assert [type(model).__name__] == config.architectures, type(model)
+    tied = model.lm_head.weight.data_ptr() == model.model.embed_tokens.weight.data_ptr()
+    assert tied == config.tie_word_embeddings, "tie_word_embeddings was ignored"
+    return model
+
+
+def compare(run, folder, prompts=()):
+    """`run` has the profile f32 and the weights of `folder`. Logits agree within a tolerance, and text exactly."""
+    model = load(folder)
+    for seed, count in enumerate([1, 2, model.config.max_position_embeddings]):
+        torch.manual_seed(seed)
+        compare_logits(run, model, torch.randint(0, model.config.vocab_size, (1, count)))
+    if prompts:
+        tokenizer = AutoTokenizer.from_pretrained(folder)
+        for prompt in prompts:
+            compare_greedy_text(run, model, tokenizer, prompt)
+
+
+def compare_logits(run, model, tokens):
+    listed = ",".join(map(str, tokens[0].tolist()))
+    reply = json.loads(neuroshard("checkpoint", "logits", "--checkpoint", run, "--tokens", listed))
+    ours = torch.tensor(reply["logits"], dtype=torch.float64)
+    theirs = model(input_ids=tokens).logits[0].double()
+    assert ours.shape == theirs.shape, (ours.shape, theirs.shape)
+    largest = theirs.abs().max().item()
+    error = (ours - theirs).abs().max().item()
+    allowed = tolerance(model.config, len(ours), largest)
+    print(f"  logits of {len(ours)} tokens: differ by {error:.2e} at most, allowed {allowed:.2e}, largest {largest:.2f}")
+    assert error <= allowed, "logits differ"
+
+
+def compare_greedy_text(run, model, tokenizer, prompt):
+    tokens = tokenizer(prompt)["input_ids"]
+    assert tokenizer.decode(tokens) == prompt, (prompt, tokens, tokenizer.decode(tokens))
+    new = min(24, model.config.max_position_embeddings - len(tokens))
+    ours = neuroshard("generate", "--checkpoint", run, "--greedy", "--tokens", new, "--prompt", prompt)
+    given = torch.tensor([tokens])
+    made = model.generate(given, attention_mask=torch.ones_like(given), do_sample=False, max_new_tokens=new,
+                          pad_token_id=0)
+    theirs = tokenizer.decode(made[0], skip_special_tokens=True)
+    # `neuroshard generate` does not print an incomplete last character.
+    assert ours.rstrip("\n") == theirs.rstrip("\ufffd").rstrip("\n"), (ours, theirs)
+    print(f"  {len(tokens)} tokens and {new} greedy ones give the same text: {theirs!r:.60}")
+
+
+def compare_loss(run, folder, path):
+    """Compares `neuroshard eval` on a text file."""
+    ours = json.loads(neuroshard("eval", run, path, "--json"))
+    text = path.read_bytes()
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    tokens = torch.tensor([tokenizer.eos_token_id, *tokenizer(text.decode()).input_ids, tokenizer.eos_token_id])
+    count = len(tokens) - 1
+    nats = 0.0
+    for start in range(0, count, ours["seq_len"]):
+        window = tokens[start : start + ours["seq_len"] + 1]
+        logits = model(input_ids=window[None, :-1]).logits[0]
+        nats += torch.nn.functional.cross_entropy(logits.double(), window[1:], reduction="sum").item()
+    theirs = {"tokens": count, "loss": nats / count, "bits_per_byte": nats / math.log(2) / len(text)}
+    for key, value in theirs.items():
+        print(f"  eval {key}: {ours[key]:.8g}, in transformers {value:.8g}")
+        assert abs(ours[key] - value) < 1e-5, key
+
+
+def check_synthetic_language(temp):
+    print("synthetic language, untied, f32, one file")
+    run = train(temp / "words", f"train.steps={STEPS // 2} model.vocab=512")
+    prompt = neuroshard("generate", "--checkpoint", run, "--tokens", 12, "--temperature", 1).rstrip("\n")
+    compare(run, export(run, "words-hf"), [prompt])
+
+
+def check_text(temp, data):
+    print("text, a tokenizer of 600 tokens, tied, f32, files of 300 kB")
+    run = train(temp / "text", f"train.steps={STEPS} data.dir={data} model.vocab=640 model.tied=true")
+    folder = export(run, "text-hf", "--max-file-bytes", 300_000)
+    assert len(list(folder.glob("model-*.safetensors"))) > 4
+    compare(run, folder, PROMPTS)
+    sample = temp / "sample.txt"
+    sample.write_text("\n".join([CORPUS[:3000], *PROMPTS]), encoding="utf-8")
+    compare_loss(run, folder, sample)
+
+    print("the same in bf16, and imported again")
+    rounded = export(run, "bf16-hf", "--dtype", "bf16")
+    neuroshard("import", "--hf", rounded, "--out", temp / "back", "--set=numerics.profile=f32")
+    compare(temp / "back", rounded, PROMPTS)
+    return folder
+
+
+def check_chat_settings(temp, folder):
+    print("a chat model keeps its end tokens and context length through import and export")
+    changes = {
+        "config.json": {"eos_token_id": 7, "max_position_embeddings": 8192},
+        "generation_config.json": {"eos_token_id": [7, 8]},
+    }
+    for name, change in changes.items():
+        file = folder / name
+        file.write_text(json.dumps(json.loads(file.read_text()) | change))
+    neuroshard("import", "--hf", folder, "--out", temp / "chat")
+    exported = export(temp / "chat", "chat-hf")
+    config = AutoConfig.from_pretrained(exported)
+    assert (config.eos_token_id, config.max_position_embeddings) == (7, 8192), config
+    assert GenerationConfig.from_pretrained(exported).eos_token_id == [7, 8]
+    assert AutoTokenizer.from_pretrained(exported).eos_token == "<|endoftext|>"
+
+
+def check_qk_norm(temp, data):
+    print("QK-norm and RoPE scaling in a model trained here, as Qwen 3")
+    run = train(temp / "normed", f"train.steps={STEPS // 3} data.dir={data} model.vocab=640 model.qk_norm=true "
+                "model.rope_factor=4 model.rope_original_positions=16")
+    compare(run, export(run, "normed-hf"), PROMPTS)
+
+
+def check_architectures(temp):
+    # In this process, because importing PyTorch again would take longer than everything below.
+    generator = ROOT / "scripts/golden/make_hf_architectures.py"
+    sys.argv = [generator, temp / "theirs"]
+    runpy.run_path(str(generator), run_name="__main__")
+    # With the tokenizer of the synthetic language, the models train without a dataset.
+    tokenizer = export(train(temp / "few", "train.steps=1 model.vocab=31"), "few-hf") / "tokenizer.json"
+    folders = sorted((temp / "theirs").iterdir())
+    assert folders
+    for folder in folders:
+        print(f"{folder.name}, written by transformers: imported, then trained and exported")
+        shutil.copy(tokenizer, folder)
+        run = temp / folder.name
+        neuroshard("import", "--hf", folder, "--out", run,
+                   *settings("numerics.profile=f32 train.steps=3 train.batch_sequences=2 train.eval_sequences=2"))
+        compare(run, folder)
+        neuroshard("train", run, "--resume")
+        compare(run, export(run, f"{folder.name}-hf"))
+
+
+def main(temp):
+    print(f"Python {sys.version.split()[0]}, torch {torch.__version__}, transformers {transformers.__version__}")
+    transformers.logging.disable_progress_bar()
+    torch.set_num_threads(1)
+    torch.set_grad_enabled(False)
+    (temp / "corpus.txt").write_text(CORPUS)
+    data = temp / "data"
+    neuroshard("data", "prepare", temp / "corpus.txt", "--out", data, "--vocab-size", 600)
+    check_synthetic_language(temp)
+    check_chat_settings(temp, check_text(temp, data))
+    check_qk_norm(temp, data)
+    check_architectures(temp)
+    print("all agree")
+
+
+with tempfile.TemporaryDirectory() as directory:
+    main(Path(directory))

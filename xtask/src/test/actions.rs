@@ -1,0 +1,166 @@
+//! What the steps do, unless that is a script or has a module of its own.
+
+use std::env;
+use std::path::Path;
+
+use super::build::Build;
+use super::steps::EMULATOR_BINARIES;
+use crate::process::{Run, TempDir, cmd, which};
+use crate::skips::skip;
+use crate::{Result, tools, workspace};
+
+/// Tells the `tools` step what the selected steps need, as names separated by spaces.
+pub const TOOLS_VARIABLE: &str = "XTASK_TOOLS";
+
+pub const DOCTESTS: &[&str] =
+    &["cargo", "test", "--locked", "--workspace", "--doc", "--no-fail-fast"];
+pub const HF_CHECK: &[&str] = &["clients-python", "tests/clients/hf_check.py"];
+pub const LM_EVAL_CHECK: &[&str] = &["clients-python", "tests/clients/lm_eval_check.py"];
+pub const GGUF_CHECK: &[&str] = &["python3", "tests/clients/gguf_check.py"];
+pub const GPU_CHECK: &[&str] =
+    &["scripts/gpu_check.sh", "--dry-run", "--out", "target/gpu-check", "--minutes", "10"];
+
+/// Installs tools while cargo builds, so that later steps do not wait for downloads.
+pub fn install_tools() -> Result {
+    let wanted = env::var(TOOLS_VARIABLE).ok();
+    let is_wanted =
+        |name: &&str| wanted.as_ref().is_none_or(|all| all.split(' ').any(|it| it == *name));
+    tools::require(&Vec::from_iter(tools::names().filter(is_wanted)));
+    Ok(())
+}
+
+/// Without the compiler the program has no GPU kernels, but everything else can be checked.
+pub fn cuda_compiler() -> Result {
+    if let Err(error) = cmd!("scripts/setup-cuda.sh").run() {
+        skip("cuda-compiler", format!("no GPU kernel is compiled or checked: {error}"));
+    }
+    Ok(())
+}
+
+pub fn build_emulator() -> Result {
+    let has_headers = Path::new("target/cuda/nvidia/cu13/include/cuda_bf16.h").is_file();
+    if !has_headers || which("g++").is_none() {
+        skip("no-emulator", "it needs g++ and the headers from scripts/setup-cuda.sh");
+        return Ok(());
+    }
+    cmd!("scripts/cuda/build-emulator.sh", "library", "replay", "replay_asan", "replay_tsan")
+        .run()?;
+    cmd!("scripts/cuda/build-standin.sh").run()
+}
+
+/// Advisories need RustSec's database from the network, so only a full run checks them.
+pub fn cargo_deny() -> Result {
+    let mut deny = cmd!("cargo-deny", "--workspace", "--log-level=error", "check");
+    deny.args(["licenses", "bans", "sources"]);
+    if workspace::is_full_run() {
+        deny.arg("advisories");
+    }
+    deny.run()
+}
+
+pub fn book() -> Result {
+    cmd!("mdbook", "build", "docs").run()?;
+    cmd!("python3", "docs/tools/check_links.py", "target/book").run()
+}
+
+/// Only a full run waits for the dispute here, because the reference run has one too.
+pub fn slow_links() -> Result {
+    let dispute = if workspace::is_full_run() { "1" } else { "0" };
+    cmd!("scripts/lab/slow-links.sh").env("DISPUTE", dispute).run()
+}
+
+pub fn end_to_end_tests() -> Result {
+    nextest("package(=neuroshard)")
+}
+
+pub fn crate_tests() -> Result {
+    nextest("not package(=neuroshard)")
+}
+
+pub fn quick_tests() -> Result {
+    nextest("not kind(test) or binary(=ops)")
+}
+
+/// Runs the tests that match a nextest filterset, and fails if there are none.
+fn nextest(filter: &str) -> Result {
+    // Skipping all tests is no option, even on a developer's machine.
+    tools::install("cargo-nextest")?;
+    let mut filter = format!("({filter})");
+    for binary in Build::load()?.test_binaries() {
+        if EMULATOR_BINARIES.contains(&binary.name) {
+            filter += &format!(" - binary(={})", binary.name);
+        }
+    }
+    let profile = if workspace::is_full_run() { "full" } else { "default" };
+    let mut nextest = cmd!("cargo", "nextest", "run", "--locked", "--workspace", "-E", filter);
+    nextest.args(["--profile", profile, "--no-tests=fail", "--no-fail-fast", "--retries=0"]);
+    // The output of passing tests has their skips.
+    nextest.args(["--status-level=pass", "--success-output=immediate", "--failure-output=final"]);
+    if env::var_os("NEUROSHARD_NCCL").is_none() && tools::nccl_library().is_file() {
+        nextest.env("NEUROSHARD_NCCL", tools::nccl_library());
+    }
+    nextest.run()
+}
+
+/// Without `--bench`, a benchmark runs each of its cases once.
+pub fn benchmarks() -> Result {
+    let build = Build::load()?;
+    if build.benchmarks().next().is_none() {
+        return Err("the build has no benchmarks".into());
+    }
+    build.benchmarks().try_for_each(|benchmark| benchmark.command().run())
+}
+
+/// Runs every example. `generate` and `audit` use the run that `train` creates, and any other
+/// example gets a new directory as its argument.
+pub fn examples() -> Result {
+    let build = Build::load()?;
+    let temp = TempDir::new()?;
+    let run = temp.path().join("run");
+    let train = build.examples().find(|example| example.name == "train");
+    train.ok_or("there is no example `train`")?.command().arg(&run).run()?;
+    for example in build.examples() {
+        let mut command = example.command();
+        match example.name {
+            // netsim is the labs' network switch.
+            "train" | "netsim" => continue,
+            "audit" => command.arg(&run),
+            "generate" => {
+                // The prompt must be in the synthetic language of the run.
+                let mut sample = cmd!(workspace::program()?, "generate", "--checkpoint", &run);
+                let prompt = sample.args(["--tokens", "4", "--temperature", "1"]).read()?;
+                command.arg(&run).arg(prompt)
+            }
+            other => command.arg(temp.path().join(other)),
+        };
+        println!("-- {}", example.name);
+        command.run()?;
+    }
+    Ok(())
+}
+
+/// Checks that a run reaches the same state on one rank and on two.
+pub fn small_training() -> Result {
+    let settings = "model.width=24 model.layers=2 model.heads=3 model.kv_heads=1 model.ffn=32 \
+                    model.vocab=64 train.seq_len=16 train.batch_sequences=8 train.steps=50 \
+                    train.eval_every=0 train.eval_sequences=2 device.threads=1 \
+                    parallel.oversubscribe=true parallel.compare_every=5";
+    let program = workspace::program()?;
+    let temp = TempDir::new()?;
+    let state_hash = |ranks: &str| -> Result<String> {
+        let run = temp.path().join(ranks);
+        let sets = settings.split(' ').map(|setting| format!("--set={setting}"));
+        cmd!(&program, "train", &run, "--ranks", ranks).args(sets).run()?;
+        let output =
+            cmd!(&program, "checkpoint", "hash", run.join("checkpoints/00000050")).read()?;
+        let hash = output.split(|c: char| !c.is_ascii_hexdigit()).find(|word| word.len() == 64);
+        Ok(hash.ok_or(format!("no state hash in: {output}"))?.to_owned())
+    };
+    let one = state_hash("1")?;
+    let two = state_hash("2")?;
+    println!("one rank: {one}\ntwo ranks: {two}");
+    if one != two {
+        return Err("the state hashes differ".into());
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! The one build that all checks share, and what it produced.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use crate::process::{cmd, read_file};
+use crate::{Result, tools, workspace};
+
+/// Returns the directory in which scripts find each integration test's binary by its name.
+pub fn test_binary_dir() -> PathBuf {
+    workspace::target().join("test-binaries")
+}
+
+fn messages_file() -> PathBuf {
+    test_binary_dir().join("build.json")
+}
+
+/// Builds every target of the workspace.
+pub fn build() -> Result {
+    tools::require(&["clippy"]);
+    let dir = test_binary_dir();
+    if dir.exists() {
+        fs::remove_dir_all(&dir)?;
+    }
+    let mut cargo = cmd!("cargo", "build", "--workspace", "--all-targets", "--keep-going");
+    let build = Build::run(&mut cargo)?;
+    fs::create_dir_all(&dir)?;
+    for binary in build.test_binaries().filter(|binary| binary.kind == "test") {
+        symlink(binary.path, dir.join(binary.name))
+            .map_err(|error| format!("is the test name `{}` unique? {error}", binary.name))?;
+    }
+    Ok(fs::write(messages_file(), serde_json::to_string(&build.messages)?)?)
+}
+
+/// Fails if rustc or clippy warned during the build. Cargo repeats the warnings of fresh targets.
+pub fn deny_warnings() -> Result {
+    let build = Build::load()?;
+    let warnings: BTreeSet<_> =
+        build.messages.iter().filter_map(|message| diagnostic(message, "warning")).collect();
+    for warning in &warnings {
+        print!("{warning}");
+    }
+    if !warnings.is_empty() {
+        return Err(format!("{} warnings", warnings.len()).into());
+    }
+    Ok(())
+}
+
+/// Returns the text of a compiler message whose level starts with `level`.
+fn diagnostic<'a>(message: &'a Value, level: &str) -> Option<&'a str> {
+    let diagnostic = &message["message"];
+    diagnostic["level"].as_str().filter(|found| found.starts_with(level))?;
+    diagnostic["rendered"].as_str()
+}
+
+/// Cargo's JSON messages from a successful build.
+pub struct Build {
+    messages: Vec<Value>,
+}
+
+/// An executable that the build produced.
+pub struct Binary<'a> {
+    /// The name of its cargo target.
+    pub name: &'a str,
+    /// `lib` or `bin` for unit tests, else `test`, `bench` or `example`.
+    pub kind: &'a str,
+    /// The absolute path of the executable.
+    pub path: &'a Path,
+    package_dir: &'a Path,
+}
+
+impl Binary<'_> {
+    /// Returns a command that runs it in its package's directory, as cargo would.
+    pub fn command(&self) -> Command {
+        let mut command = cmd!(self.path);
+        command.current_dir(self.package_dir);
+        command
+    }
+}
+
+impl Build {
+    /// Runs a cargo command that builds, and prints the compiler's errors.
+    pub fn run(cargo: &mut Command) -> Result<Self> {
+        cargo.args(["--locked", "--message-format=json"]).stdout(Stdio::piped());
+        let mut child = cargo.spawn()?;
+        let mut messages = Vec::new();
+        for line in BufReader::new(child.stdout.take().ok_or("cargo has no stdout")?).lines() {
+            let message = serde_json::from_str(&line?)?;
+            if let Some(error) = diagnostic(&message, "error") {
+                eprint!("{error}");
+            }
+            messages.push(message);
+        }
+        if !child.wait()?.success() {
+            return Err("the build failed".into());
+        }
+        Ok(Self { messages })
+    }
+
+    /// Loads the result of the last `build` step.
+    pub fn load() -> Result<Self> {
+        let json = read_file(messages_file())
+            .map_err(|error| format!("run `cargo xtask test build` first: {error}"))?;
+        Ok(Self { messages: serde_json::from_str(&json)? })
+    }
+
+    /// Returns the `.rmeta` files of the workspace's libraries, by crate name.
+    pub fn libraries(&self) -> impl Iterator<Item = (&str, &Path)> {
+        self.messages.iter().filter_map(|message| {
+            message["package_id"].as_str().filter(|id| id.starts_with("path+"))?;
+            if message["target"]["kind"][0] != "lib" || message["profile"]["test"] != false {
+                return None;
+            }
+            let mut files = message["filenames"].as_array()?.iter().filter_map(Value::as_str);
+            let rmeta = files.find(|file| file.ends_with(".rmeta"))?;
+            Some((message["target"]["name"].as_str()?, Path::new(rmeta)))
+        })
+    }
+
+    /// Returns the binaries of unit tests and integration tests.
+    pub fn test_binaries(&self) -> impl Iterator<Item = Binary<'_>> {
+        self.binaries(true).filter(|binary| ["lib", "bin", "test"].contains(&binary.kind))
+    }
+
+    /// Returns the benchmarks' binaries.
+    pub fn benchmarks(&self) -> impl Iterator<Item = Binary<'_>> {
+        self.binaries(true).filter(|binary| binary.kind == "bench")
+    }
+
+    /// Returns the examples' binaries.
+    pub fn examples(&self) -> impl Iterator<Item = Binary<'_>> {
+        self.binaries(false).filter(|binary| binary.kind == "example")
+    }
+
+    fn binaries(&self, in_test_mode: bool) -> impl Iterator<Item = Binary<'_>> {
+        let messages = self.messages.iter();
+        messages.filter(move |it| it["profile"]["test"] == in_test_mode).filter_map(|message| {
+            Some(Binary {
+                name: message["target"]["name"].as_str()?,
+                kind: message["target"]["kind"][0].as_str()?,
+                path: Path::new(message["executable"].as_str()?),
+                package_dir: Path::new(message["manifest_path"].as_str()?).parent()?,
+            })
+        })
+    }
+}

@@ -1,0 +1,243 @@
+//! The list of steps. The scheduler starts them in this order, so long ones come first.
+
+use super::{actions, build, replay, unrun};
+use crate::process::{Run, cmd};
+use crate::{Result, tools};
+
+/// The test binaries that the `emulator` step runs instead of nextest. It records their kernel
+/// launches, which takes a single process.
+pub const EMULATOR_BINARIES: &[&str] = &["cuda", "gpu"];
+
+/// The steps of `scripts/test.sh quick`.
+pub const QUICK: &[&str] = &["format", "build", "clippy", "quick-tests", "small-training"];
+
+const BUILT: &[&str] = &["build"];
+const BUILT_WITH_TOOLS: &[&str] = &["build", "tools"];
+const BUILT_WITH_EMULATOR: &[&str] = &["build", "tools", "emulator-build"];
+const CLIENTS: &[&str] = &["python-clients", "llama-cpp"];
+
+/// Every step.
+#[rustfmt::skip]
+pub static STEPS: &[Step] = &[
+    // While cargo builds.
+    Step::function("cuda-compiler", "install NVIDIA's compiler", actions::cuda_compiler).after(&[]),
+    Step::function("build", "compile every target, through clippy", build::build)
+        .after(&["cuda-compiler"]),
+    Step::function("emulator-build", "compile the GPU emulator", actions::build_emulator)
+        .after(&["cuda-compiler"]),
+    Step::command("format", "rustfmt", &["cargo", "fmt", "--all", "--check"])
+        .after(&[]).slot(Slot::Lane("setup")).needs(&["rustfmt"]),
+    Step::function("tools", "install the tools of the selected steps", actions::install_tools)
+        .after(&[]).slot(Slot::Lane("setup")),
+    Step::function("deny", "licences and sources of dependencies", actions::cargo_deny)
+        .after(&[]).needs(&["cargo-deny"]),
+    Step::function("book", "build the book and check its links", actions::book)
+        .after(&[]).needs(&["mdbook"]),
+    Step::function("clippy", "no warnings from rustc or clippy", build::deny_warnings),
+
+    Step::lab("lab-slurm", "job scripts under a real Slurm", &["scripts/lab/slurm.sh"])
+        .uses(&["slurm"]),
+    Step::lab("lab-mpi", "ranks over Open MPI and MPICH", &["scripts/lab/mpi.sh"]).uses(&["mpi"]),
+    Step::lab("lab-network", "two hosts and a network that fails", &["scripts/lab/network.sh"])
+        .uses(&["slurm", "network"]),
+    Step::lab("lab-federation", "a federation on separate hosts", &["scripts/lab/federation.sh"])
+        .uses(&["network", "firewalls", "faketime"]),
+    Step::lab("lab-campus", "a federation behind proxies and relays", &["scripts/lab/campus.sh"])
+        .uses(&["network", "firewalls"]),
+    Step::lab("lab-reference-run", "a short reference run", &["scripts/reference-run.sh", "short"])
+        .uses(&["slurm", "network", "firewalls", "python-clients", "llama-cpp"]),
+    Step::function("lab-slow-links", "a federation on slow links", actions::slow_links)
+        .slot(Slot::Lane("labs")).uses(&["network"]),
+    Step::lab("lab-pool", "a pool behind NATs", &["scripts/lab/pool.sh"])
+        .uses(&["network", "firewalls"]),
+
+    Step::command("emulator", "CUDA kernels on the emulator", &["scripts/test-emulator.sh"])
+        .uses(&["mpi"]).after(BUILT_WITH_EMULATOR),
+    Step::function("end-to-end-tests", "tests of the root package", actions::end_to_end_tests)
+        .uses(&["cargo-nextest", "chromium", "mpi", "nccl"]),
+    Step::command("doc-commands", "every command in the docs", &["scripts/test-docs.sh"])
+        .uses(CLIENTS),
+    Step::command("guide", "the guide, block by block", &["scripts/test-guide.sh"]).uses(CLIENTS),
+    Step::command("gpu-check", "the check of GPU machines, on the CPU", actions::GPU_CHECK)
+        .only_in(RunKind::Full),
+    Step::command("transformers", "exports in Hugging Face's transformers", actions::HF_CHECK)
+        .needs(&["python-clients"]),
+    Step::command("lm-eval", "lm_eval and OpenAI's client on the server", actions::LM_EVAL_CHECK)
+        .needs(&["python-clients"]),
+    Step::command("gguf", "GGUF exports in llama.cpp", actions::GGUF_CHECK).needs(&["llama-cpp"]),
+    Step::command("report-page", "reports in a browser", &["scripts/checks/report-page.sh"])
+        .uses(&["chromium"]),
+    Step::command("node-page", "a node's dashboard in a browser", &["scripts/checks/node-page.sh"])
+        .uses(&["chromium"]),
+    Step::command("alerts", "alert rules, with promtool", &["scripts/checks/alerts.sh"])
+        .uses(&["promtool"]),
+    // With a thread for each core, these fill the gaps that the remaining steps leave.
+    Step::function("crate-tests", "tests of the other packages", actions::crate_tests)
+        .uses(&["cargo-nextest", "mpi", "nccl"]),
+    Step::function("no-default-features", "the library without federation", replay::check_minimal),
+    Step::function("rustdoc", "API documentation without warnings", replay::rustdoc),
+    Step::command("doctests", "examples in doc comments", actions::DOCTESTS),
+    Step::function("examples", "the programs in examples/", actions::examples),
+    Step::function("benchmarks", "every benchmark, once", actions::benchmarks),
+    Step::command("machine-code", "the kernels' machine code", &["scripts/check-kernels.sh"]),
+    Step::command("deploy", "workflows and deployment files", &["scripts/checks/deploy.sh"])
+        .uses(&["shellcheck", "actionlint", "systemd"]),
+    Step::command("arm", "Arm under qemu, and a macOS type check", &["scripts/checks/arm.sh"])
+        .slot(Slot::AllCores).only_in(RunKind::Full),
+    Step::command("fuzz", "fuzz the parsers", &["scripts/checks/fuzz.sh", "120"])
+        .slot(Slot::AllCores).only_in(RunKind::Full),
+    Step::function("unrun-tests", "find tests that no step ran", unrun::report).slot(Slot::Last),
+
+    Step::function("quick-tests", "unit tests and operations", actions::quick_tests)
+        .uses(&["cargo-nextest"]).only_in(RunKind::Quick),
+    Step::function("small-training", "one rank and two ranks agree", actions::small_training)
+        .only_in(RunKind::Quick),
+];
+
+/// Looks a step up by name.
+pub fn find(name: &str) -> Result<&'static Step> {
+    let step = STEPS.iter().find(|step| step.name == name);
+    Ok(step.ok_or(format!("there is no step `{name}`; see `scripts/test.sh --full --list`"))?)
+}
+
+/// What a step occupies while it runs.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Slot {
+    /// One core, at low priority.
+    Core,
+    /// Every core, at low priority.
+    AllCores,
+    /// No core, because it mostly waits. The steps of a lane run one after another.
+    Lane(&'static str),
+    /// It starts when all other steps have ended.
+    Last,
+}
+
+/// A kind of run that has steps of its own.
+#[derive(Clone, Copy, PartialEq)]
+enum RunKind {
+    Quick,
+    Full,
+}
+
+#[derive(Clone, Copy)]
+enum Action {
+    Command(&'static [&'static str]),
+    Function(fn() -> Result),
+}
+
+/// A check that runs in its own process and has its own log.
+pub struct Step {
+    pub name: &'static str,
+    /// A description for `--list`.
+    pub about: &'static str,
+    /// The steps that must succeed first, if they are selected.
+    pub after: &'static [&'static str],
+    /// What the `tools` step installs for it.
+    pub tools: &'static [&'static str],
+    pub slot: Slot,
+    /// Whether the whole step is skipped if one of its tools is missing.
+    needs_all_tools: bool,
+    only_in: Option<RunKind>,
+    action: Action,
+}
+
+impl Step {
+    /// Creates a step that takes one core, after the build.
+    const fn new(name: &'static str, about: &'static str, action: Action) -> Self {
+        Self {
+            name,
+            about,
+            after: BUILT,
+            tools: &[],
+            slot: Slot::Core,
+            needs_all_tools: false,
+            only_in: None,
+            action,
+        }
+    }
+
+    const fn function(name: &'static str, about: &'static str, run: fn() -> Result) -> Self {
+        Self::new(name, about, Action::Function(run))
+    }
+
+    const fn command(name: &'static str, about: &'static str, words: &'static [&str]) -> Self {
+        Self::new(name, about, Action::Command(words))
+    }
+
+    const fn lab(name: &'static str, about: &'static str, words: &'static [&str]) -> Self {
+        Self::command(name, about, words).slot(Slot::Lane("labs"))
+    }
+
+    const fn after(self, after: &'static [&str]) -> Self {
+        Self { after, ..self }
+    }
+
+    const fn slot(self, slot: Slot) -> Self {
+        Self { slot, ..self }
+    }
+
+    const fn only_in(self, run: RunKind) -> Self {
+        Self { only_in: Some(run), ..self }
+    }
+
+    /// Names tools that the step asks for itself, or can partly do without. It waits for them.
+    const fn uses(self, tools: &'static [&str]) -> Self {
+        Self { tools, after: BUILT_WITH_TOOLS, ..self }
+    }
+
+    /// Names tools without which the step is skipped.
+    const fn needs(self, tools: &'static [&str]) -> Self {
+        Self { tools, needs_all_tools: true, ..self }
+    }
+
+    /// Returns whether the step belongs to a run without named steps. The search for unrun tests
+    /// makes sense only if `has_all_steps`.
+    pub fn is_in_complete_run(&self, is_full: bool, has_all_steps: bool) -> bool {
+        match self.only_in {
+            Some(RunKind::Quick) => false,
+            Some(RunKind::Full) => is_full,
+            None => has_all_steps || self.slot != Slot::Last,
+        }
+    }
+
+    /// Runs the step in this process.
+    pub fn run(&self) -> Result {
+        if self.needs_all_tools && !tools::require(self.tools) {
+            return Ok(());
+        }
+        match self.action {
+            Action::Command(words) => cmd!(words[0]).args(&words[1..]).run(),
+            Action::Function(run) => run(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workspace;
+
+    #[test]
+    fn names_are_unique_and_prerequisites_come_first() {
+        for (index, step) in STEPS.iter().enumerate() {
+            let is_earlier = |name: &&str| STEPS[..index].iter().any(|it| it.name == *name);
+            assert!(!is_earlier(&step.name), "{}", step.name);
+            assert!(step.after.iter().all(is_earlier), "{}", step.name);
+        }
+        assert!(QUICK.iter().all(|name| find(name).is_ok()));
+    }
+
+    #[test]
+    fn tools_and_scripts_exist() {
+        for step in STEPS {
+            for tool in step.tools {
+                assert!(tools::names().any(|known| known == *tool), "{}: {tool}", step.name);
+            }
+            let Action::Command(words) = step.action else { continue };
+            for file in words.iter().filter(|it| it.ends_with(".sh") || it.ends_with(".py")) {
+                assert!(workspace::root().join(file).is_file(), "{}: {file}", step.name);
+            }
+        }
+    }
+}
