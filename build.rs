@@ -139,7 +139,7 @@ fn compile(
     Ok(())
 }
 
-/// One file; what the compiler reports is kept beside its output, for scripts/check-kernels.sh.
+/// Compiles one file, and keeps the compiler's report for `cargo xtask check-kernels`.
 fn compile_one(nvcc: &Path, source: &Path, kept: &Path) -> Result<(), Box<dyn Error>> {
     // Two builds at once may compile the same.
     let unfinished = kept.with_extension(format!("unfinished-{}", std::process::id()));

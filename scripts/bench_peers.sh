@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Whole training steps against PyTorch (transformers' Llama of the same shape), both sides in one
-# run on the same threads, in alternation; prints a table of speeds and one of ratios, and writes
-# both as JSON.
+# Compares the speed of whole training steps with PyTorch (transformers' Llama of the same shape),
+# alternating between the two on the same threads. Prints throughputs and ratios, and writes them as JSON.
 #   scripts/bench_peers.sh [--models nano,tiny,125m] [--threads 2] [--rounds 3] [--seconds 12]
 # With --time-to-loss, trains on real text instead, and compares the time to one held-out loss.
 #   scripts/bench_peers.sh --time-to-loss BOOK.txt... [--help]

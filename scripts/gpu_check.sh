@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Everything that can be learnt on a machine with a GPU, into one folder: whether results are right
-# to the bit, which launch parameters are fastest, what each operation and whole steps reach. Needs no Rust: it
+# Tests and benchmarks a machine with a GPU, and collects the results in one folder: bitwise correctness,
+# the fastest launch parameters, and the throughput of each operation and of whole steps. Needs no Rust: it
 # runs from the tar that scripts/gpu_pack.sh makes (or from a checkout with a release build).
 #
 #   scripts/gpu_check.sh [--minutes N] [--out FOLDER] [--only PART,...] [--kind cuda|cpu] [--dry-run]
 #
-# Every part has a time limit and a log of its own; a part that fails is recorded and the rest goes
-# on. The exit code is 1 if any failed. --minutes (default 60) bounds the whole; what would begin after that is
-# skipped, and said to be. --dry-run runs the same commands tiny, on the CPU unless --kind says otherwise: it
-# shows that they work and measures nothing. NEUROSHARD_BIN names another program.
+# Every part has its own time limit and log, and a failure does not stop the other parts. The exit code is 1 if
+# any failed. --minutes (default 60) limits the total time; parts that would start later are reported as
+# skipped. --dry-run runs the same commands at tiny sizes, on the CPU unless --kind says otherwise: it
+# shows that they work and measures nothing. NEUROSHARD_BIN names the program.
 set -uo pipefail
 here=$(cd "$(dirname "$0")/.." && pwd)
 
@@ -20,11 +20,11 @@ while [ $# -gt 0 ]; do
     --only) only=,${2:?},; shift 2 ;;
     --kind) kind=${2:?}; shift 2 ;;
     --dry-run) dry=yes; shift ;;
-    *) echo "unknown argument $1; see the head of $0" >&2; exit 2 ;;
+    *) echo "unknown argument $1; see the comment at the top of $0" >&2; exit 2 ;;
   esac
 done
 [ -n "$kind" ] || kind=$([ -n "$dry" ] && echo cpu || echo cuda)
-[[ $minutes =~ ^[0-9]+$ ]] || { echo "--minutes: $minutes is no number" >&2; exit 2; }
+[[ $minutes =~ ^[0-9]+$ ]] || { echo "--minutes: $minutes is not a number" >&2; exit 2; }
 out=${out:-gpu-check-$(date -u +%Y%m%dT%H%M%SZ)}
 mkdir -p "$out" || exit 2
 out=$(cd "$out" && pwd)
@@ -32,11 +32,11 @@ bin=${NEUROSHARD_BIN:-}
 for candidate in "$here/bin/neuroshard" "$here/target/release/neuroshard"; do
   [ -n "$bin" ] || { [ -x "$candidate" ] && bin=$candidate; }
 done
-[ -x "$bin" ] || { echo "there is no program: make the tar with scripts/gpu_pack.sh, or set NEUROSHARD_BIN" >&2; exit 2; }
+[ -x "$bin" ] || { echo "neuroshard was not found: build the archive with scripts/gpu_pack.sh, or set NEUROSHARD_BIN" >&2; exit 2; }
 [ -f "$here/COMMIT" ] && NEUROSHARD_COMMIT=$(cat "$here/COMMIT") && export NEUROSHARD_COMMIT
 device=(--set "device.kind=$kind")
 
-# What the parts do: here, and in a dry run.
+# Problem sizes for a dry run and for a real one.
 if [ -n "$dry" ]; then
   RUNS=2 OUTPUTS=20000 STEPS=4 RESUME_STEPS=60 BENCH_STEPS=3 QUICK=(--quick) MODELS=nano
   SHAPES=("nano 2 32") SMALL=(--set train.batch_sequences=2 --set train.seq_len=32)
@@ -45,7 +45,7 @@ else
   # Preset, sequences of a step (one micro-batch each time), tokens in a sequence.
   SHAPES=("125m 64 1024" "350m 32 1024" "1b 8 2048") SMALL=()
 fi
-# What every training here is given: nothing but the steps themselves.
+# All runs here only train: no evaluation, no periodic checkpoints.
 QUIET=(--set train.eval_sequences=0 --set train.checkpoint_every=0)
 
 begun=$(date +%s)
@@ -53,10 +53,10 @@ left() { echo $((begun + minutes * 60 - $(date +%s))); }
 : >"$out/parts.tsv"
 failed=0 late=0
 
-# Every part is a process group of its own, so that one signal ends it and all that it started.
+# Each part gets its own process group, so that one signal kills it with its children.
 set -m
 
-# part NAME SECONDS COMMAND...: runs it with its own log, within its and the whole's time.
+# part NAME SECONDS COMMAND...: runs it with its own log, within its own and the total time limit.
 part() {
   local name=$1 limit=$2 start code verdict pid guard
   shift 2
@@ -97,7 +97,7 @@ hash_in() {
   sed -n 's/^state hash *//p' "$1" | grep -xE '[0-9a-f]{64}' || { echo "$1 has no state hash" >&2; return 1; }
 }
 
-# A training's state hash: train_hash FOLDER ARGUMENTS...
+# train_hash FOLDER ARGUMENTS...: trains, and prints the final state hash.
 train_hash() {
   local folder=$1
   shift
@@ -139,13 +139,13 @@ tests() {
   return $bad
 }
 
-# Every operation at awkward shapes, the same bits in every run and on the CPU.
+# Every operation at awkward shapes must be bitwise equal across runs and to the CPU.
 equal() { "$bin" bench equal --runs $RUNS "${device[@]}"; }
 
-# Random products against the tensor core's model.
+# Random matmuls against the model of the tensor core.
 tensor_core() { "$bin" bench tensor-core --outputs $OUTPUTS --seconds 450 "${device[@]}"; }
 
-# A training is the same training on both devices.
+# Training is bitwise deterministic across devices.
 hashes() {
   local profile here there core bad=0 work=$out/hashes
   mkdir -p "$work"
@@ -159,7 +159,7 @@ hashes() {
   return $bad
 }
 
-# Killed without warning and resumed, it ends as if nothing had been.
+# A run that is killed and resumed ends in the same state as an uninterrupted one.
 resume() {
   local work=$out/resume whole again pid
   mkdir -p "$work"
@@ -169,7 +169,7 @@ resume() {
   "$bin" train --set run.dir="$work/killed" "${args[@]}" >"$work/killed.out" 2>&1 &
   pid=$!
   while kill -0 $pid 2>/dev/null && [ -z "$(ls "$work/killed/checkpoints" 2>/dev/null)" ]; do sleep 0.02; done
-  if kill -KILL $pid 2>/dev/null; then echo "killed after $(ls "$work/killed/checkpoints")"; else echo "it had ended before it could be killed"; fi
+  if kill -KILL $pid 2>/dev/null; then echo "killed after $(ls "$work/killed/checkpoints")"; else echo "the run ended before it could be killed"; fi
   wait $pid 2>/dev/null
   "$bin" train --resume --set run.dir="$work/killed" "${args[@]}" >"$work/resumed.out" 2>&1 || { cat "$work/resumed.out"; return 1; }
   again=$(hash_in "$work/resumed.out") || return 1
@@ -177,7 +177,7 @@ resume() {
   [ "$whole" = "$again" ]
 }
 
-# Two ranks; on a GPU both on the same one, which NCCL 2.30 and newer can.
+# Two ranks; they share one GPU, which needs NCCL 2.30 or newer.
 two_ranks() {
   local work=$out/two_ranks alone together rank bad=0 pids=()
   mkdir -p "$work"
@@ -198,14 +198,14 @@ two_ranks() {
   [ "$alone" = "$together" ]
 }
 
-# Every operation beside the ceilings, with launch parameters that were measured first.
+# Tunes the launch parameters, then compares every operation with the hardware's peak.
 kernels() {
   "$bin" bench kernels "${device[@]}" --sweep --table "$out/tuning.toml" --model $MODELS "${QUICK[@]}" \
     --json "$out/kernels.jsonl"
 }
 
-# Whole steps. `mfu` is strict (6 N + 6 L H D T a token: causal attention counted once), of the peak that the
-# device's maker states.
+# Whole steps. `mfu` is strict (6 N + 6 L H D T a token: causal attention counted once), relative to the
+# vendor's peak.
 steps() {
   local shape model sequences length bad=0 tuning=()
   [ -f "$out/tuning.toml" ] && tuning=(--set "device.tuning=$out/tuning.toml")
@@ -230,7 +230,7 @@ steps() {
   return $bad
 }
 
-# The median of a key in a run's metrics, the first quarter of the steps left out.
+# The median of a key in a run's metrics, excluding the first quarter of the steps.
 median() {
   sed -n "/\"kind\":\"step\"/s/.*\"$1\":\([0-9.e+-]*\).*/\1/p" "$2/metrics.jsonl" | tail -n +$((BENCH_STEPS / 4 + 1)) |
     sort -g | awk '{ all[NR] = $1 } END { if (NR) print all[int((NR + 1) / 2)] }'
@@ -248,7 +248,7 @@ sanitizer() {
 }
 
 peers() {
-  command -v python3 >/dev/null || skip "there is no python3"
+  command -v python3 >/dev/null || skip "python3 is not installed"
   local args=(--ours "$out/kernels.jsonl" --steps "$out/steps.jsonl" --out "$out/peers.jsonl")
   if [ -n "$dry" ]; then
     python3 "$here/scripts/bench/peers_gpu.py" "${args[@]}" --dry-run
@@ -258,7 +258,7 @@ peers() {
   fi
 }
 
-# --- all of them -------------------------------------------------------------------------------
+# --- main --------------------------------------------------------------------------------------
 
 sampler=''
 if command -v nvidia-smi >/dev/null && [ -z "$dry" ]; then
@@ -291,5 +291,5 @@ part peers 1200 peers
   awk -F'\t' '{ print "| " $1 " | " $2 " | " $3 " |" }' "$out/parts.tsv"
   [ ! -s "$out/steps.log" ] || { echo; grep '^| ' "$out/steps.log"; }
 } >"$out/summary.md"
-echo "$failed part(s) failed, $late skipped for want of time; $out/summary.md"
+echo "$failed part(s) failed, $late skipped for lack of time; $out/summary.md"
 [ $failed = 0 ]

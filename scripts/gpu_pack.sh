@@ -10,7 +10,7 @@ cd "$(dirname "$0")/.."
 require_rust
 require_cc
 tar=${1:-target/neuroshard-gpu-check.tar.gz}
-# The tests that touch a device or carry bytes between ranks, and the harness's own.
+# The tests of devices, collectives and the benchmark harness.
 TESTS=(cuda collective ops)
 
 NEUROSHARD_COMMIT=$(git rev-parse HEAD 2>/dev/null || echo unknown)
@@ -24,24 +24,24 @@ mkdir -p "$pack/bin/tests"
 cargo build --release --locked
 bin=${CARGO_TARGET_DIR:-target}/release/neuroshard
 if "$bin" doctor 2>&1 | grep "built without kernels" >/dev/null; then
-  echo "the program has no kernels for GPUs: run scripts/setup-cuda.sh (or set NVCC), then this again" >&2
+  echo "the program has no CUDA kernels: run scripts/setup-cuda.sh (or set NVCC), then try again" >&2
   exit 1
 fi
 cp "$bin" "$pack/bin/"
 targets=()
 for test in "${TESTS[@]}"; do targets+=(--test "$test"); done
-cargo test --release --locked --no-run "${targets[@]}" --message-format=json 2>"$folder/words" |
+cargo test --release --locked --no-run "${targets[@]}" --message-format=json 2>"$folder/stderr" |
   sed -n 's/.*"kind":\["test"\].*"name":"\([a-z_]*\)".*"executable":"\([^"]*\)".*/\1 \2/p' >"$folder/executables" || {
-  cat "$folder/words" >&2
+  cat "$folder/stderr" >&2
   exit 1
 }
 for test in "${TESTS[@]}"; do
   executable=$(awk -v name="$test" '$1 == name { print $2 }' "$folder/executables")
-  [ -n "$executable" ] || { echo "cargo did not say where it put the tests of $test" >&2; exit 1; }
+  [ -n "$executable" ] || { echo "cargo reported no test executable named $test" >&2; exit 1; }
   cp "$executable" "$pack/bin/tests/$test"
 done
 strip --strip-debug "$pack"/bin/neuroshard "$pack"/bin/tests/* 2>/dev/null ||
-  echo "note: no strip here; the tar is larger than it must be"
+  echo "note: strip is missing, so the archive includes debug information"
 cp --parents scripts/gpu_check.sh scripts/bench/peers_gpu.py "$pack/"
 echo "$NEUROSHARD_COMMIT" >"$pack/COMMIT"
 mkdir -p "$(dirname "$tar")"

@@ -5,7 +5,7 @@
 #     scripts/reference-run.sh short [DIR]                the same events with a toy model, as in scripts/test.sh
 #
 # Bern and Jena each have a login node behind a firewall, and a real Slurm with two compute nodes. A club trains with a pool
-# of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s, and the books are dealt out among the four.
+# of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s, and the books are divided among the four.
 # tests/federation/lab/reference_run.rs lists the events, and docs/REFERENCE-RUN.md has a result.
 # Afterwards one trainer gets all books and as many tokens.
 #
@@ -26,7 +26,7 @@ if [[ ${1:-} = short && $# -le 2 ]]; then
     dir=$(mktemp -d)
     trap 'rm -rf "$dir"' EXIT
   fi
-  books=("$project"/docs/{ARITHMETIC,DATA,DECISIONS,SCALING}.md)
+  books=("$project"/docs/{reference/arithmetic,reference/datasets,explanation/design-decisions,reference/cost-model}.md)
   MINUTES=0 DELAY_MS=1 SCRIPTS=$project/slurm vocab=320 seq_len=16 questions=4 tuning_steps=150 tuning_lr=0.005
   SETTINGS+=" model.width=32 model.layers=4 model.heads=2 model.kv_heads=1 model.ffn=64 train.batch_sequences=2
     train.eval_sequences=2 optim.kind=adamw outer.inner_steps=2 outer.restart_ramp_steps=0 federation.round_s=1
@@ -54,9 +54,9 @@ python3 "$project/scripts/lab/reference_data.py" "$dir" $questions "${members[*]
 
 [ -z "${NEUROSHARD:-}" ] || NEUROSHARD=$(realpath "$NEUROSHARD")
 cd "$project"
-require_lab && require_network && require_firewalls || exit 0
-require_lm_eval || true
-require_llama_cpp || true
+require slurm network firewalls || exit 0
+require python-clients || true
+require llama-cpp || true
 lab_programs
 [ -n "${NETSIM:-}" ] || cargo build --locked --example netsim
 cd "$dir"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs what compiles and inspects CUDA kernels under target/cuda, from PyPI: NVRTC, CUDA's headers and
+# Installs the tools that compile and inspect CUDA kernels into target/cuda, from PyPI: NVRTC, CUDA's headers and
 # the disassemblers (about 100 MB to download, 150 MB on disk). Needs no root, no GPU, no driver.
-# Does nothing if all of it is there. A CUDA toolkit elsewhere is used instead with NVCC=/path/to/nvcc.
+# Does nothing if they are installed. To use an existing CUDA toolkit instead, set NVCC=/path/to/nvcc.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/requirements.sh
@@ -26,7 +26,7 @@ STAMP=$FOLDER/installed
 wanted="${WHEELS[*]} $(cksum <scripts/cuda/nvrtc-compiler.cc)"
 
 if [ -f "$STAMP" ] && [ "$(cat "$STAMP")" = "$wanted" ] && "$COMPILER" --version >/dev/null 2>&1; then
-  echo "CUDA compiler: $COMPILER is there"
+  echo "CUDA compiler: $COMPILER is already installed"
   exit 0
 fi
 
@@ -42,14 +42,14 @@ for attempt in 1 2 3 4; do
     break
   fi
   if [ $attempt = 4 ]; then
-    echo "The CUDA compiler could not be installed from PyPI; see pip's words above." >&2
+    echo "The CUDA compiler could not be installed from PyPI; see pip's output above." >&2
     exit 1
   fi
   sleep $((5 * attempt))
 done
 # A second copy of NVRTC, which nothing loads.
 rm -f "$fresh"/nvidia/cuda_nvrtc/lib/*.alt.so*
-# The old kind of rpath wins over LD_LIBRARY_PATH, where a cluster's CUDA module has another NVRTC.
+# DT_RPATH takes precedence over LD_LIBRARY_PATH, where a cluster's CUDA module has another NVRTC.
 g++ -std=c++17 -Wall -Wextra scripts/cuda/nvrtc-compiler.cc -o "$fresh/nvrtc-compiler" -DNVRTC_VERSION="\"$NVRTC\"" \
   -isystem "$fresh/nvidia/cuda_nvrtc/include" "$fresh/nvidia/cuda_nvrtc/lib/libnvrtc.so.12" \
   -isystem "$fresh/nvidia/nvfatbin/include" "$fresh/nvidia/nvfatbin/lib/libnvfatbin.so.12" \

@@ -148,13 +148,13 @@ ranks=$!
 # which srun and mpirun forward to the ranks (SIGTERM would make mpirun kill them): they agree on
 # a step, write a checkpoint, and exit with code 85.
 signals=0
-hand_on() {
+forward_signal() {
   signals=$((signals + 1))
   say "SIG$1: asking the ranks for a checkpoint"
   kill -USR1 "$ranks" 2> /dev/null
 }
-trap 'hand_on USR1' USR1
-trap 'hand_on TERM' TERM
+trap 'forward_signal USR1' USR1
+trap 'forward_signal TERM' TERM
 while :; do
   seen=$signals
   wait "$ranks"
@@ -195,7 +195,7 @@ else
   say "stopped with a checkpoint"
 fi
 [ "$ON_STOP" = requeue ] || exit 85
-say "back into the queue"
+say "requeueing"
 if [ "$delay" -gt 0 ]; then
   # Only a pending job takes a start time, so this must outlive the SIGTERM of the requeue.
   trap '' TERM

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures federations whose members are all on this machine.
 #
-#   scripts/bench/federation.sh rest [NODES]                            processor and memory of nodes without trainers
+#   scripts/bench/federation.sh rest [NODES]                            CPU time and memory of nodes without trainers
 #   scripts/bench/federation.sh rounds [ROUNDS] [NODES] [SETTINGS...]   memory of nodes after many rounds
 #   scripts/bench/federation.sh links [MBIT] [ROUNDS] [SETTINGS...]     how much of the time trainers compute when a
 #                                                                         round trip takes 50 ms
@@ -10,7 +10,7 @@
 #   scripts/bench/federation.sh deaths [SETTINGS...]                    how soon a dead node is noticed, and counts again
 #
 # SETTINGS are those of a genesis file, such as model.preset=tiny, or flags of `genesis new`, such as --mbit=100.
-# NEUROSHARD names the program; none: the release build.
+# NEUROSHARD names the program; the default is the release build.
 # `links` and `deaths` have a host for each member, so they need what scripts/lab/federation.sh needs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -22,7 +22,7 @@ case $what in
   links | deaths)
     if [ -z "${NETLAB:-}" ]; then
       . scripts/requirements.sh
-      require_network || exit 1
+      require network || exit 1
       NETLAB_SECS=3600 tests/lab/netlab.sh 4 scripts/bench/federation.sh "$@"
       exit
     fi ;;
@@ -37,7 +37,7 @@ work=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$work"' EXIT
 cd "$work"
 
-# on MEMBER COMMAND...: on the member's host, if it has one. Only for the background.
+# on MEMBER COMMAND...: on the member's host, if it has one. Use only with &.
 on() {
   local member=$1
   shift
@@ -60,7 +60,7 @@ genesis() {
   "$NEUROSHARD" genesis new federation.toml "${arguments[@]}" >/dev/null
 }
 
-# What happens to connections goes into the log at once, and only once a second into the status.
+# Connection events are logged at once; the status is only updated once a second.
 start_node() {
   RUST_LOG=neuroshard::p2p=debug on "$1" \
     "$NEUROSHARD" node --dir "$1" --genesis federation.toml --no-page >>"$1.node.log" 2>&1 &
@@ -75,18 +75,18 @@ start_trainer() {
 begin() { for member in "${members[@]}"; do start_node "$member"; start_trainer "$member"; done; }
 
 status() { sed -nE "s/^  \"$2\": ([0-9]+),?\$/\1/p" "$1/status.json" 2>/dev/null | grep . || echo 0; }
-# until_round MEMBER ROUND: waits until a node has done this many.
+# until_round MEMBER ROUND: waits until a node has completed this many rounds.
 until_round() { until [ "$(status "$1" next_exchange)" -ge "$2" ]; do sleep 0.05; done; }
 now_ms() { date +%s%3N; }
 nodes() { pgrep -f "^$NEUROSHARD node --dir ${1:-n}"; }
-# Processor time of all nodes in hundredths of a second, and resident memory in MB: least and most.
+# CPU time of all nodes in hundredths of a second, and the range of their resident memory in MB.
 ticks() { for node in $(nodes); do awk '{ print $14 + $15 }' "/proc/$node/stat"; done | awk '{ sum += $1 } END { print sum }'; }
 memory() {
   for node in $(nodes); do awk '/^VmRSS/ { print int($2 / 1024) }' "/proc/$node/status"; done | sort -n |
     sed -n '1p;$p' | paste -sd' ' | sed 's/ / to /; s/$/ MB/'
 }
 
-# The part of the time in which each trainer computed, without its first round.
+# The fraction of time that each trainer spent computing, excluding its first round.
 computed() {
   awk '$1 == "round" && /computed/ {
       if (!seen[FILENAME]++) { first[FILENAME] = $NF; next }
@@ -116,7 +116,7 @@ case $what in
   rest)
     genesis "${1:-16}" model.preset=nano
     for member in "${members[@]}"; do start_node "$member"; done
-    # Until all know each other.
+    # Waits for peer discovery.
     sleep 60
     before=$(ticks)
     sleep 30

@@ -1,11 +1,11 @@
 """Times the generation of text by NeuroShard, transformers and llama.cpp. See generate.sh.
 
-Each measurement is a process of its own; rounds alternate between the sides, and the table shows medians of the
+Each measurement runs in a separate process; rounds alternate between the sides, and the table shows medians of the
 rounds' tokens per second, over all sequences. All sides continue the same prompt greedily by the same number of
 tokens. Start-up, the prompt and the first token do not count: ours is the rate that `generate` prints, for
 transformers the time between the first and the last choice of a token, for llama.cpp that of llama-batched-bench.
 
-llama.cpp computes with weights in f32 or bf16 and its cache in f16; its tokens are random, which changes no time.
+llama.cpp computes with weights in f32 or bf16 and its cache in f16; its tokens are random, which does not affect the timing.
 The column "taken by others" says which share of the cores other processes had meanwhile.
 """
 
@@ -64,7 +64,7 @@ def llama_side(runs, dtype, sequences, tokens, threads):
 
 
 def busy_seconds():
-    """CPU time that our cores have spent on anything at all, or that the host has taken away."""
+    """Total busy time of our cores, including time stolen by the hypervisor."""
     ours = {f"cpu{core}" for core in os.sched_getaffinity(0)}
     lines = [line.split() for line in open("/proc/stat") if line.startswith("cpu")]
     # user, nice, system, idle, iowait, irq, softirq, steal

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Generation of text beside transformers, and beside llama.cpp where it is: tokens per second of one
+# Compares text generation with transformers and, if installed, llama.cpp: tokens per second of one
 # sequence and of many, in f32 and bf16, in alternating rounds; prints a table and writes it as JSON.
 #   scripts/bench/generate.sh [--model FOLDER] [--tokens 64] [--sequences 1,16] [--threads 2] [--rounds 3]
 # FOLDER is a Hugging Face folder; the default is SmolLM2-135M, which `hf download` fetches into target/.

@@ -1,6 +1,6 @@
 """Times whole training steps of NeuroShard and of PyTorch side by side. See bench_peers.sh.
 
-Each measurement is a process of its own; rounds alternate between the sides, and the tables show
+Each measurement runs in a separate process; rounds alternate between the sides, and the tables show
 medians of the rounds' tokens per second. A step is everything between two steps: batch, forward,
 loss, backward, clipping, AdamW. Ours: `tokens_per_s` in the metrics of a run, which is the wall
 time of whole steps. PyTorch: transformers' LlamaForCausalLM of the same shape from random weights,
@@ -11,7 +11,7 @@ Nothing else may run meanwhile. On shared cores PyTorch's OpenMP threads wait fo
 operation and can lose several times more than ours, which would flatter us; the first table
 says which share of the cores other processes took during each side's measurements.
 
-AMX: where the CPU has it, PyTorch's bf16 products run on it, in eager mode and under torch.compile
+AMX: where the CPU has it, PyTorch's bf16 matmuls run on it, in eager mode and under torch.compile
 alike: Inductor hands them to oneDNN (with torch 2.15, ONEDNN_VERBOSE=1 shows nothing but
 `brg_matmul:avx10_1_512_amx`, and `brg_matmul:avx512_core_bf16` without it). PyTorch's bf16 is timed with
 AMX and without (ONEDNN_MAX_CPU_ISA). Ours uses AMX in the profile `tc` only, which the tables call
@@ -94,7 +94,7 @@ def our_side(model, dtype, threads, seconds):
                     "parallel.shards": 1}  # More shards would divide the micro-batch.
         if dtype == "amx":
             settings |= {"numerics.profile": "tc", "numerics.tensor_core": "amx"}
-        # A first short run tells the speed, from which the number of timed steps follows.
+        # A short first run estimates the speed, which sets the number of timed steps.
         steps = 6
         for _ in range(2):
             command = [BINARY, "train"]
@@ -127,7 +127,7 @@ def measure(side, model, dtype, threads, seconds):
 
 
 def busy_seconds():
-    """CPU time that our cores have spent on anything at all, or that the host has taken away."""
+    """Total busy time of our cores, including time stolen by the hypervisor."""
     ours = {f"cpu{core}" for core in os.sched_getaffinity(0)}
     lines = [line.split() for line in open("/proc/stat") if line.startswith("cpu")]
     # user, nice, system, idle, iowait, irq, softirq, steal
@@ -193,8 +193,8 @@ def main():
     parser.add_argument("--models", default="nano,tiny,125m")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=12.0, help="of timed steps in one measurement")
-    parser.add_argument("--dtypes", default="f32,bf16", help="of PyTorch; its bf16 takes minutes a step on CPUs without it")
+    parser.add_argument("--seconds", type=float, default=12.0, help="duration of the timed steps in one measurement")
+    parser.add_argument("--dtypes", default="f32,bf16", help="PyTorch's dtypes; its bf16 takes minutes a step on CPUs without it")
     parser.add_argument("--out", default="target/bench_peers.json")
     parser.add_argument("--one", help=argparse.SUPPRESS)
     args = parser.parse_args()

@@ -9,8 +9,8 @@ scaled_dot_product_attention (flash, efficient, cuDNN), and Liger's kernels wher
 the same shape in plain PyTorch, compiled with its best attention backend, fused AdamW, gradient clipping.
 
 Timed as ours are: after a warm-up, single calls between two CUDA events, a 256 MB buffer overwritten before each, medians.
-Bytes and FLOPs are those of our rows, so the conventions are ours (causal attention counts half of 4 B H T T D). What
-PyTorch computes is not exact: it fixes no order of sums. Needs torch with CUDA; --dry-run prints the plan without.
+Bytes and FLOPs are those of our rows, so the conventions are ours (causal attention counts half of 4 B H T T D). Unlike
+ours, PyTorch's summation order is unspecified. Needs torch with CUDA; --dry-run prints the plan without.
 """
 
 import argparse
@@ -29,7 +29,7 @@ FLUSH_BYTES = 256 << 20
 
 
 def read_rows(path, kind):
-    """The rows of one kind, or none with a word about it."""
+    """The rows of one kind. Prints a note if there are none."""
     if not path:
         return []
     try:
@@ -42,11 +42,11 @@ def read_rows(path, kind):
 
 
 def peers_of(row):
-    """Names of what can be set beside a row; empty where there is nothing of the kind."""
+    """The peers that implement the operation of a row, if any."""
     op, pass_ = row["op"], row["pass"]
     both = ["eager", "compile"]
     if row["dtype"] == "bf16":
-        return []  # f32 tensors with products of rounded inputs: PyTorch has no such thing
+        return []  # f32 tensors with products of rounded inputs: PyTorch has no equivalent
     if op == "attention":
         return [f"sdpa {backend}" for backend in SDPA] if row["dtype"] == "tc" else ["sdpa efficient"]
     if op in ("rmsnorm", "swiglu") and pass_ in ("forward", "backward"):
@@ -60,7 +60,7 @@ def peers_of(row):
 
 
 def make(torch, row, peer):
-    """A function that does once what the row did, by the peer."""
+    """A function that runs the row's operation once, with the peer's implementation."""
     functional = torch.nn.functional
     shape = [int(extent) for extent in row["shape"].split("x")]
     dtype = torch.bfloat16 if row["dtype"] == "tc" else torch.float32
@@ -94,7 +94,7 @@ def make(torch, row, peer):
 
         def attend():
             with sdpa_kernel(backend):
-                if peer == "sdpa efficient" and h != k:  # it knows no groups of heads
+                if peer == "sdpa efficient" and h != k:  # it does not support grouped-query attention
                     wide = [x.repeat_interleave(h // k, 1) for x in (key, value)]
                     return functional.scaled_dot_product_attention(query, *wide, is_causal=True)
                 return functional.scaled_dot_product_attention(query, key, value, is_causal=True, enable_gqa=True)
@@ -315,7 +315,7 @@ def main():
     parser.add_argument("--ours", required=True, help="rows of `neuroshard bench kernels --json`")
     parser.add_argument("--steps", help="rows of whole steps, by scripts/gpu_check.sh")
     parser.add_argument("--out", default="peers.jsonl")
-    parser.add_argument("--seconds", type=float, default=0.3, help="of timed calls for each measurement")
+    parser.add_argument("--seconds", type=float, default=0.3, help="duration of the timed calls in each measurement")
     parser.add_argument("--dry-run", action="store_true", help="prints what would be measured")
     args = parser.parse_args()
     kernels, steps = read_rows(args.ours, "kernel"), read_rows(args.steps, "step")

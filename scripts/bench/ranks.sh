@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# What ranks cost and how fast they start and stop, measured on this machine; prints tables.
+# Measures the throughput, start-up time, shutdown time and memory of multi-rank runs. Prints tables.
 #     scripts/bench/ranks.sh [speed] [start] [stop] [memory]      all of them if none is named
-#     ROUNDS=3 STEPS=12 MODELS="nano tiny"     how long to look at the speed
-#     NEUROSHARD=...                           another program than the release build
-# A busy machine shows in every number: the load is printed beside them.
+#     ROUNDS=3 STEPS=12 MODELS="nano tiny"     the length of the throughput measurement
+#     NEUROSHARD=...                           the program (default: the release build)
+# Other load on the machine affects every number, so the load average is printed too.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
@@ -17,7 +17,7 @@ neuroshard=${NEUROSHARD:-target/release/neuroshard}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# What is measured is training alone: no evaluation, no periodic checkpoint.
+# Measures training only, without evaluation or periodic checkpoints.
 settings() {
   local set
   for set in train.eval_every=0 train.eval_sequences=0 train.checkpoint_every=0 parallel.oversubscribe=true "$@"; do
@@ -25,13 +25,13 @@ settings() {
   done
 }
 
-# train RANKS DIR SETTINGS...: a run on so many ranks, each a process.
+# train RANKS DIR SETTINGS...: trains with one process per rank.
 train() {
   local ranks=$1 dir=$2 words start=()
   shift 2
   mapfile -t words < <(settings "run.dir=$dir" "$@")
   [ "$ranks" = 1 ] || start=(mpirun -np "$ranks")
-  # The bench's own shell must not stay between a signal and mpirun.
+  # With exec, signals reach mpirun directly.
   exec ${start[@]+"${start[@]}"} $neuroshard train "${words[@]}" > "$dir.log" 2>&1
 }
 
@@ -41,7 +41,7 @@ until_exists() { until [ -s "$1" ]; do sleep 0.005; done; }
 value() { grep -o "\"$1\":[0-9.e+-]*" | cut -d: -f2; }
 load() { cut -d' ' -f1 /proc/loadavg; }
 
-# 2 ranks x 1 thread against 1 rank x 2 threads, in turns.
+# 2 ranks x 1 thread against 1 rank x 2 threads, alternating.
 speed() {
   local model round
   printf '\n%-6s %18s %18s %8s %7s   (tokens/s, medians of %s rounds)\n' \
@@ -54,7 +54,7 @@ speed() {
         set -- $side
         (train "$2" "$work/$model-$1-$round" "device.threads=$3" "model.preset=$model" "train.steps=${STEPS:-12}" \
           train.batch_sequences=8)
-        # The first steps touch memory for the first time.
+        # The first steps include page faults.
         value tokens_per_s < "$work/$model-$1-$round/metrics.jsonl" | tail -n +3 | median >> "$work/$1"
       done
     done
@@ -82,7 +82,7 @@ start() {
   printf '%-30s %9s ms %9s ms %7s\n' "" "$(median < "$work/begins")" "$(median < "$work/ends")" "$(load)"
 }
 
-# From SIGUSR1 to the end of the job, its checkpoint on the disk: the rest of a step and the writing.
+# From SIGUSR1 to the checkpoint and to the end of the job: the rest of a step, plus the write.
 stop() {
   local round sent pid code step_ms
   printf '\n%-30s %12s %12s %12s %7s\n' "SIGUSR1, tiny, 2 ranks" checkpoint "job's end" "one step" load
@@ -102,7 +102,7 @@ stop() {
   done
 }
 
-# Predicted and largest resident memory of every rank, as the run itself reports them.
+# Predicted and peak resident memory of every rank, as the run itself reports them.
 memory() {
   local shape dir
   printf '\nmemory, tiny, 8 x 256 tokens a step\n'

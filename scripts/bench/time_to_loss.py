@@ -72,7 +72,7 @@ class Corpus:
         self.held_out_bytes = sum(len(text.encode()) for text in texts["validation"])
 
     def bits_per_byte(self, net):
-        """Of a transformers model on the held-out text, in f32."""
+        """The loss of a transformers model on the held-out text, in f32."""
         import torch
 
         with torch.no_grad():
@@ -224,7 +224,7 @@ def main():
                                      formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("texts", nargs="+", type=pathlib.Path, metavar="TEXT", help="UTF-8 files, 10 MB or more in all")
     parser.add_argument("--model", default="nano", choices=["nano", "tiny"], help="the peers are tuned for nano only")
-    parser.add_argument("--tokens", type=float, default=8e5, help="of our run that sets the target")
+    parser.add_argument("--tokens", type=float, default=8e5, help="length of our run that sets the target")
     parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)))
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--set", action="append", default=[], metavar="PEER.KEY=VALUE", help="such as adamw.lr=2e-3")

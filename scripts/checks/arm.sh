@@ -12,8 +12,8 @@ cd "$(dirname "$0")/../.."
 . tests/lab/checks.sh
 
 LINUX=aarch64-unknown-linux-gnu MACOS=aarch64-apple-darwin
-skip() { echo "SKIPPED LOUDLY: arm.sh: $*"; exit 0; }
-[ "$(uname -m)" = x86_64 ] || skip "it compares with x86-64; on Arm, the other tests run the NEON kernels"
+skip_all() { skip no-arm-toolchain "$@"; exit 0; }
+[ "$(uname -m)" = x86_64 ] || skip_all "it compares with x86-64; on Arm, the other tests run the NEON kernels"
 require_rust
 debug_program
 export NEUROSHARD_ARITHMETIC=bf16
@@ -24,10 +24,10 @@ export CARGO_TARGET_DIR=$native/arm
 
 packages=(g++-aarch64-linux-gnu qemu-user)
 if ! { command -v aarch64-linux-gnu-g++ && command -v qemu-aarch64; } >/dev/null; then
-  install_packages --no-install-recommends "${packages[@]}" >/dev/null || skip "apt install ${packages[*]}"
+  install_packages --no-install-recommends "${packages[@]}" >/dev/null || skip_all "apt install ${packages[*]}"
 fi
 
-require_rust_targets $LINUX $MACOS || skip "rustup target add $LINUX $MACOS"
+require_rust_targets $LINUX $MACOS || skip_all "rustup target add $LINUX $MACOS"
 
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
 export RUSTC_WORKSPACE_WRAPPER=$PWD/scripts/compile-for-checks.sh CARGO_PROFILE_DEV_DEBUG=0
@@ -45,7 +45,7 @@ cargo test --locked --no-run --target $LINUX "${AS_RELEASE[@]}" --test ops \
   --message-format=json-render-diagnostics >"$work/built.json"
 built=$CARGO_TARGET_DIR/$LINUX/debug
 
-# Neoverse N1 is the core of Graviton 2 and Ampere Altra. Up to version 8, qemu can feign the 64 KiB pages of a GH200.
+# Neoverse N1 is the core of Graviton 2 and Ampere Altra. Up to version 8, qemu can emulate the 64 KiB pages of a GH200.
 QEMU=(env QEMU_PAGESIZE=65536 qemu-aarch64 -cpu neoverse-n1)
 ARM=("${QEMU[@]}" "$built/neuroshard") X86=("$NEUROSHARD")
 
@@ -116,7 +116,7 @@ same_training() {
 # A GH200's run: an Arm host, and the stand-in driver with an H100. The run chooses its arithmetic itself.
 standin_gpu() {
   local model=(model.{width,head_dim,ffn}=64 model.{layers,heads}=1 parallel.shards=1) out=$CARGO_TARGET_DIR/emulator
-  [ -d target/cuda ] || { echo "SKIPPED LOUDLY: no stand-in driver for Arm without scripts/setup-cuda.sh"; return; }
+  [ -d target/cuda ] || { skip no-cuda-compiler "the stand-in driver needs scripts/setup-cuda.sh"; return; }
   ln -s "$(command -v aarch64-linux-gnu-g++)" "$work/g++"
   PATH=$work:$PATH logged gpu scripts/cuda/build-standin.sh "$out" &&
     logged gpu env -u CUDA_VISIBLE_DEVICES STANDIN_GPU=h100 "${QEMU[@]}" -E "LD_LIBRARY_PATH=$out/standin" \
@@ -131,8 +131,8 @@ same_text() {
     "${ARM[@]}" "${generate[@]}" 2>/dev/null | cmp - "$work/x86.txt" && [ -s "$work/x86.txt" ]
 }
 
-# The ranks are threads: under qemu, a process sees another start time of its own than its neighbors do, and they
-# take it for dead.
+# The ranks are threads: under qemu, a process and its neighbors disagree about its start time, so they
+# consider it dead.
 two_ranks() {
   logged ranks "${X86[@]}" $(training one-rank) && logged ranks "${ARM[@]}" $(training two-ranks) --ranks 2 &&
     have_one_state two-ranks one-rank

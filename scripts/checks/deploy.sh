@@ -7,21 +7,19 @@ debug_program
 
 # lint TOOL ARGUMENTS...
 lint() {
-  if require_conda_tool "$1" "$1"; then "$@"; else echo "SKIPPED LOUDLY: $1 is not installed (conda-forge has it)"; fi
+  if require "$1"; then "$@"; fi
 }
 
 lint shellcheck --external-sources scripts/release.sh
 # It also runs shellcheck on the steps.
 lint actionlint .github/workflows/*.yml
-! command -v hadolint >/dev/null || hadolint deploy/Dockerfile
+lint hadolint deploy/Dockerfile
 
-if command -v systemd-analyze >/dev/null; then
+if require systemd; then
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   sed "s|/usr/local/bin/neuroshard|$(realpath "$program")|" deploy/neuroshard-node.service >"$work/node.service"
-  # An unknown key is only a warning to it.
+  # It only warns about unknown keys, so its output is checked too.
   problems=$(systemd-analyze verify "$work/node.service" 2>&1) && ! grep node.service <<<"$problems" ||
     { echo "systemd-analyze: $problems"; exit 1; }
-else
-  echo "SKIPPED LOUDLY: systemd-analyze is not installed"
 fi

@@ -3,7 +3,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 seconds=${1:-60} pattern=${2:-.} out=target/fuzz
-command -v c++ >/dev/null || { echo "SKIPPED LOUDLY: libFuzzer needs a C++ compiler (apt install g++)"; exit 0; }
+. scripts/requirements.sh
+# libFuzzer is written in C++.
+require_cxx
 
 # The same versions of all crates as in the program.
 cp Cargo.lock fuzz/

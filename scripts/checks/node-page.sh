@@ -1,11 +1,10 @@
 #!/usr/bin/env bash
-# Opens the dashboard of a running node in a real, headless Chromium, and kills the node while it is open. The scenario is
-# tests/federation/localnet/dashboard.rs. Skips loudly where there is no Chromium or no Python.
+# Opens the dashboard of a running node in headless Chromium, and kills the node while the page is open. The scenario is
+# tests/federation/localnet/dashboard.rs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+. scripts/requirements.sh
 
-. scripts/checks/browser.sh
-require_rust
+require chromium || exit 0
 tests=$(test_program federation)
-[ -x "$tests" ] || { cargo test --locked --no-run --test federation; exit 1; }
 ignored_test "$tests" localnet::dashboard::shows_a_running_node_and_notices_when_it_dies

@@ -4,7 +4,7 @@
 #   scripts/cuda/build-emulator.sh [--kernels FOLDER] [--out FOLDER] [TARGET...]
 #
 # Targets: library (the default; libneuroshard_emulator.so, a CUDA device for `neuroshard` and
-# tests/cuda), and replay, replay_asan, replay_tsan, which run recorded launches again. Needs g++ and
+# tests/cuda), and replay, replay_asan, replay_tsan, which replay recorded launches. Needs g++ and
 # CUDA's headers (scripts/setup-cuda.sh). Compiles only what has changed.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -15,7 +15,7 @@ while [ $# -gt 0 ]; do
     --kernels) kernels=$2; shift 2 ;;
     --out) out=$2; shift 2 ;;
     library | replay | replay_asan | replay_tsan) targets+=("$1"); shift ;;
-    *) echo "unknown argument $1; see the head of $0" >&2; exit 2 ;;
+    *) echo "unknown argument $1; see the comment at the top of $0" >&2; exit 2 ;;
   esac
 done
 [ ${#targets[@]} -gt 0 ] || targets=(library)
@@ -54,8 +54,8 @@ stale() {
   return 1
 }
 
-# A C++ file that includes a .cu file, in a namespace of its own (as each .cu file is a program of its own
-# on a GPU), and registers its kernels.
+# A C++ file that includes a .cu file, in its own namespace (on a GPU, each .cu file is a separate
+# module), and registers its kernels.
 wrap() {
   local file=$1 wrapped=$2 stem names name
   stem=$(basename "$file" .cu)
@@ -83,7 +83,6 @@ build() {
       echo "g++ ${COMMON[*]} ${kernel[*]} -include cuda_cpu.h -c ${object%.o}.cc -o $object"
     fi
   done >"$folder/commands"
-  for file in "$kernels"/*.cu; do objects+=("$folder/$(basename "$file" .cu).kernel.o"); done
   local own_files=("${SOURCES[@]}" trace)
   [ "$target" = library ] && own_files+=(library) || own_files+=(replay)
   for file in "${own_files[@]}"; do
@@ -94,8 +93,6 @@ build() {
     fi
   done
   xargs -r -P "${JOBS:-2}" -I{} sh -c '{}' <"$folder/commands"
-  # What a kernel's removed file left behind is not linked.
-  mapfile -t objects < <(printf '%s\n' "${objects[@]}" | sort -u)
   local made=$out/$target link=()
   [ "$target" = library ] && made=$out/libneuroshard_emulator.so link=(-shared -Wl,-Bsymbolic)
   [[ $target = replay_asan ]] && link=(-fsanitize=address,undefined)

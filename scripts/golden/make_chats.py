@@ -1,4 +1,4 @@
-"""Writes tests/golden/chat/: a tokenizer, and what transformers makes of prompts and chats with each template there."""
+"""Writes tests/golden/chat/: a tokenizer, and transformers' encoding of prompts and chats with each template there."""
 
 import json
 import pathlib

@@ -1,5 +1,5 @@
 """Writes a tiny random model of each architecture beyond the plain Llama, as Hugging Face's transformers saves it,
-with logits.json: what PyTorch makes of it in f32. See tests/golden/README.md.
+with logits.json: PyTorch's logits in f32. See tests/golden/README.md.
 
 Needs torch, transformers. Run from the repository's root:
     python3 scripts/golden/make_hf_architectures.py tests/golden/hf-architectures

@@ -1,5 +1,5 @@
 """Writes tests/golden/hf-folder: a tiny random Llama as Hugging Face's transformers saves it, in two
-files with an index, and tests/golden/hf-folder/logits.json: what PyTorch makes of it in f32. See
+files with an index, and tests/golden/hf-folder/logits.json: PyTorch's logits in f32. See
 tests/golden/README.md.
 
 Needs torch, transformers. Run from the repository's root:

@@ -1,5 +1,5 @@
-"""Writes tests/golden/llama-*.safetensors: small Llamas of Hugging Face's transformers, with what
-PyTorch makes of them in f32. See tests/golden/README.md.
+"""Writes tests/golden/llama-*.safetensors: small Llamas of Hugging Face's transformers, with
+PyTorch's outputs and gradients in f32. See tests/golden/README.md.
 
 Needs torch, transformers, safetensors. Run from the repository's root:
     python3 scripts/golden/make_llama.py

@@ -1,18 +1,17 @@
 #!/usr/bin/env bash
-# Tests the ranks over real MPIs: every case on 1 to 4 ranks under each launcher that is installed, and the
-# ways to end badly. What is not installed is skipped loudly.
+# Tests the collectives over Open MPI and MPICH: every case on 1 to 4 ranks, and the ways in which a job can fail.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 require_rust
 
 mpi_environment
-# Most jobs here fail on purpose. Open MPI waits twice for this time then.
+# Most jobs here fail on purpose. After a failure, Open MPI waits out its kill timeout twice.
 kill_timeout=$OMPI_MCA_odls_base_sigkill_timeout
 export OMPI_MCA_odls_base_sigkill_timeout=1
 . tests/lab/checks.sh
 # Seconds that one job may take before it counts as hung.
-PATIENCE=${NEUROSHARD_TEST_PATIENCE:-120}
+TIMEOUT_S=120
 
 output=$(mktemp)
 trap 'rm -f "$output"' EXIT
@@ -22,42 +21,42 @@ fail() { echo "FAILED: $*"; cat "$output"; exit 1; }
 run() {
   local launcher=$1 ranks=$2 mode=$3; shift 3
   code=0
-  timeout -k 5 "$PATIENCE" "$launcher" -n "$ranks" \
+  timeout -k 5 "$TIMEOUT_S" "$launcher" -n "$ranks" \
     env NEUROSHARD_TEST_MODE="$mode" "$@" "$binary" mpi >"$output" 2>&1 || code=$?
-  [ "$code" != 124 ] || fail "$launcher -n $ranks, $mode: it hangs"
+  [ "$code" != 124 ] || fail "$launcher -n $ranks, $mode: timed out"
 }
 
 # Kills the last rank of a running job by kill -9; the job must end.
 kill_one() {
   local launcher=$1 started pid="" i
   : >"$output"
-  timeout -k 5 "$PATIENCE" "$launcher" -n 3 env NEUROSHARD_TEST_MODE=wait "$binary" mpi >"$output" 2>&1 &
+  timeout -k 5 "$TIMEOUT_S" "$launcher" -n 3 env NEUROSHARD_TEST_MODE=wait "$binary" mpi >"$output" 2>&1 &
   started=$!
   for i in $(seq 300); do
     pid=$(sed -n 's/^rank 2 has process \([0-9]*\)$/\1/p' "$output")
     [ -z "$pid" ] || break
     sleep 0.2
   done
-  [ -n "$pid" ] || fail "$launcher: the ranks did not come up"
+  [ -n "$pid" ] || fail "$launcher: the ranks did not start"
   kill -9 "$pid"
   code=0
   wait "$started" || code=$?
   [ "$code" != 0 ] && [ "$code" != 124 ] || fail "$launcher: code $code after kill -9 of a rank"
 }
 
-# Every way in which ranks fail each other, each in a job of its own.
+# Runs each failure case of the collectives in a separate job.
 every_failure() {
   local launcher=$1 index=0
   while run "$launcher" 2 failures NEUROSHARD_TEST_FAILURE="$index"; [ "$code" != 4 ]; do
-    # The job ends with this code only after all ranks have said that the case held.
+    # The job ends with this code only after the case has passed on all ranks.
     [ "$code" = 5 ] || fail "$launcher: failure $index, code $code"
     index=$((index + 1))
   done
   [ "$index" -gt 0 ] || fail "$launcher: no failures were tried"
-  echo "$index ways in which ranks fail each other are named on every rank"
+  echo "$index failure cases are reported on every rank"
 }
 
-# family LAUNCHER OTHER-LIBRARY: everything under one launcher.
+# family LAUNCHER OTHER-LIBRARY: runs all tests under one launcher.
 family() {
   local launcher=$1 other=$2 ranks
   printf '\n-- %s\n' "$launcher"
@@ -72,11 +71,11 @@ family() {
     [ "$code" = 0 ] && grep -q "^started $ranks ranks" "$output" ||
       fail "$launcher -n $ranks: start, code $code"
     [ "$(grep -c "^rank [0-9] on host .*: core.* (NUMA node.*), .*1 thread$" "$output")" = "$ranks" ] ||
-      fail "$launcher -n $ranks: not every rank says where it runs"
+      fail "$launcher -n $ranks: not every rank reports its placement"
   done
   run "$launcher" 2 start NEUROSHARD_TEST_THREADS=999
   [ "$(grep -c "^refused: host .*parallel.oversubscribe=true" "$output")" = 2 ] ||
-    fail "$launcher: 999 threads a rank are not refused"
+    fail "$launcher: 999 threads per rank were accepted"
   every_failure "$launcher"
   run "$launcher" 3 panic
   [ "$code" = 101 ] || fail "$launcher: a panic of one rank, code $code instead of 101"
@@ -84,77 +83,53 @@ family() {
   run "$launcher" 3 abort
   [ "$code" = 9 ] || fail "$launcher: an abort with 9, code $code"
   run "$launcher" 3 leave
-  # The code of those who noticed. (What a rank prints right before an abort may get lost.)
+  # The exit code of the ranks that noticed. Output right before an abort may be lost.
   [ "$code" = 7 ] || fail "$launcher: a rank that leaves early, code $code"
   kill_one "$launcher"
   run "$launcher" 2 cases NEUROSHARD_MPI_LIB=/nowhere/libmpi.so
   [ "$code" != 0 ] && grep -q "no MPI library could be loaded.*NEUROSHARD_MPI_LIB" "$output" ||
     fail "$launcher: no library, code $code"
-  echo "a panic, an abort, an early end, kill -9 and a missing library each end the job"
+  echo "a panic, an abort, an early exit, kill -9 and a missing library each end the job"
   interrupted "$launcher"
   if ldconfig -p 2>/dev/null | grep "$other" >/dev/null; then
     run "$launcher" 2 cases NEUROSHARD_MPI_LIB="$other"
     [ "$code" != 0 ] && grep -q "does not belong to this launcher" "$output" ||
       fail "$launcher with $other: code $code"
-    echo "$other of another family is refused by its size"
+    echo "$other, from another MPI family, is rejected because of its world size"
   else
-    echo "SKIPPED LOUDLY: a library of another family, because $other is not installed"
+    skip mpi "$other is not installed, so a mismatched library was not tested"
   fi
 }
 
-# interrupted LAUNCHER: Ctrl-C ends a training within seconds, with a checkpoint from which it goes on.
+# interrupted LAUNCHER: Ctrl-C stops a run within seconds, with a checkpoint from which it resumes.
 interrupted() {
   local launcher=$1 dir sets started begun seconds saved
   dir=$(mktemp -d)
   read -ra sets <<<"$(small_run_arguments)"
   sets+=(--set train.steps=100000 --set train.eval_every=0 --set parallel.oversubscribe=true --set "run.dir=$dir/run")
   # A background process of a script ignores SIGINT, unless told otherwise.
-  env --default-signal=INT OMPI_MCA_odls_base_sigkill_timeout="$kill_timeout" timeout -k 5 --foreground "$PATIENCE" "$launcher" -n 2 \
+  env --default-signal=INT OMPI_MCA_odls_base_sigkill_timeout="$kill_timeout" timeout -k 5 --foreground "$TIMEOUT_S" "$launcher" -n 2 \
     "$program" train "${sets[@]}" >"$output" 2>&1 &
   started=$!
-  within 60 has_steps "$dir/run" 20 || fail "$launcher: the training did not begin"
+  within 60 has_steps "$dir/run" 20 || fail "$launcher: training did not start"
   begun=$SECONDS
   kill -INT "$(pgrep -P "$started")"
   wait "$started" || true
   seconds=$((SECONDS - begun))
   [ "$seconds" -le 10 ] || fail "$launcher: Ctrl-C took $seconds s"
   saved=$(ls "$dir/run/checkpoints" 2>/dev/null | tail -n 1)
-  [ -n "$saved" ] || fail "$launcher: Ctrl-C lost the run"
-  timeout -k 5 "$PATIENCE" "$launcher" -n 2 "$program" train "${sets[@]}" --resume \
+  [ -n "$saved" ] || fail "$launcher: Ctrl-C left no checkpoint"
+  timeout -k 5 "$TIMEOUT_S" "$launcher" -n 2 "$program" train "${sets[@]}" --resume \
     --set "train.stop_after=$((10#$saved + 5))" >"$output" 2>&1 || fail "$launcher: resume after Ctrl-C"
-  grep -q "continuing from .*$saved" "$output" || fail "$launcher: the resume began anew"
+  grep -q "continuing from .*$saved" "$output" || fail "$launcher: --resume started from scratch"
   rm -rf "$dir"
-  echo "Ctrl-C ended a training after $seconds s with a checkpoint, from which it went on"
+  echo "Ctrl-C stopped a run after $seconds s with a checkpoint, from which it resumed"
 }
 
-# The two free MPIs, without their headers: some 10 s.
-install_mpis() {
-  local lack=
-  command -v mpirun.openmpi >/dev/null || lack+=" openmpi-bin"
-  command -v mpirun.mpich >/dev/null || lack+=" mpich"
-  [ -z "$lack" ] && return
-  echo "installing$lack"
-  # Failing that, every_family says what is skipped.
-  install_packages $lack >/dev/null 2>&1 || true
-}
-
-every_family() {
-  if command -v mpirun.openmpi >/dev/null; then
-    family mpirun.openmpi libmpich.so.12
-  else
-    echo "SKIPPED LOUDLY: Open MPI is not installed (apt install openmpi-bin)"
-  fi
-  if command -v mpirun.mpich >/dev/null; then
-    family mpirun.mpich libmpi.so.40
-  else
-    echo "SKIPPED LOUDLY: MPICH is not installed (apt install mpich)"
-  fi
-}
-
-install_mpis
+require mpi || exit 0
 debug_program
 binary=$(test_program collective)
-[ -x "$binary" ] || { cargo test --locked --no-run --test collective; exit 1; }
-every_family
+family mpirun.openmpi libmpich.so.12
+family mpirun.mpich libmpi.so.40
 echo
 echo "MPI: all tests passed"

@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
-# Training over a network: two hosts of a laboratory, joined by a switch that can be cut. What
-# counts is the hash of the training state: always that of one process. Prints `N passed, M failed`.
-#     scripts/lab/network.sh              NEUROSHARD names the program; none: the development build
+# Trains on two hosts of the network lab, joined by a switch that can cut the link. Every run must reach the
+# same state hash as a single process. Prints `N passed, M failed`.
+#     scripts/lab/network.sh              NEUROSHARD names the program; the default is the debug build
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 
 if [ "${1:-}" != inside ]; then
   . scripts/requirements.sh
-  { require_lab && require_network; } || exit 0
+  require slurm network || exit 0
   if [ -z "${NEUROSHARD:-}" ]; then
-    # Both at once, as `cargo test` has built them.
+    # Built together, so that they share dependencies with `cargo test`.
     cargo build --locked --bins --example netsim || exit 1
     NEUROSHARD=$PWD/target/debug/neuroshard
   fi
   export NEUROSHARD WORK
   mpi_environment
-  # Waiting ranks give the processor away: there are more of them than cores.
+  # There are more ranks than cores, so waiting ranks must yield.
   export OMPI_MCA_mpi_yield_when_idle=1
   WORK=$(mktemp -d)
   trap 'rm -rf "$WORK"' EXIT
@@ -27,13 +27,13 @@ fi
 host=$NETLAB/host
 cd "$WORK"
 EVIDENCE="*.out"
-# So many of a longer schedule: runs that are cut must not be over before.
+# Runs stop after this many steps of a long schedule, so that none finishes before its link is cut.
 STEPS=${STEPS:-60}
 SETS="$(small_run) train.steps=100000"
 arguments=()
 for set in $SETS; do arguments+=(--set "$set"); done
 
-# alone STEP: the state of one process after that step, from the beginning.
+# alone STEP: the state hash of a single process that trains up to that step.
 alone() {
   "$NEUROSHARD" train --set "run.dir=alone-$1" "${arguments[@]}" --set "train.stop_after=$1" > alone.out 2>&1
   state_hash "alone-$1" "$1"
@@ -59,7 +59,7 @@ starts=0
 # first that failed.
 without_mpi() {
   local rank pids=() code=0
-  # Each start is a job of its own: what the last one left at the file is not for it.
+  # Each start is a new job, so it ignores the last one's rendezvous file.
   starts=$((starts + 1))
   for rank in 0 1; do
     NEUROSHARD_JOB=$starts NEUROSHARD_RENDEZVOUS=$2 NEUROSHARD_RANK=$rank NEUROSHARD_RANKS=2 \
@@ -77,17 +77,17 @@ trained() {
   "$@" --set "train.stop_after=$STEPS" && same_state "$dir" "$STEPS" "$WANT"
 }
 
-# goes_on DIR COMMAND...: the command resumes the run in DIR, some steps further, to the same state
-# as that of an undisturbed process.
-goes_on() {
+# resumes DIR COMMAND...: the command resumes the run in DIR for a few more steps, and reaches the same state
+# as an uninterrupted process.
+resumes() {
   local dir=$1 step
   shift
   step=$(($(steps_in "$dir") + 20))
   "$@" --resume --set "train.stop_after=$step" && same_state "$dir" "$step" "$(alone "$step")"
 }
 
-# A cut in the middle of a run of COMMAND: all ranks must end by themselves, with the name of one
-# that is silent; and the run must go on when the link is back.
+# Cuts the link during a run of COMMAND. All ranks must exit on their own and name an unreachable
+# rank, and the run must resume once the link is back.
 cut_off() {
   local dir=$1 job launcher
   shift
@@ -96,12 +96,12 @@ cut_off() {
   within 30 has_steps "$dir" 20 || return
   "$NETLAB/ctl" cut n1 n2
   within 45 gone "$dir" || { "$NETLAB/ctl" heal; wait $job; return 1; }
-  # Open MPI's mpirun goes on waiting for its own daemon behind the cut.
+  # Open MPI's mpirun keeps waiting for its daemon on the other host.
   for launcher in $(processes_of "$dir" "$(command -v mpirun.openmpi)"); do kill -9 "$launcher"; done
   wait $job
   "$NETLAB/ctl" heal
   grep -qE '^error on rank [0-3] \(host n[12]\): step [0-9]+: rank [0-3](, [0-3])* (silent|is gone)' "$dir.out" &&
-    goes_on "$dir" "$@"
+    resumes "$dir" "$@"
 }
 
 # Kill -9 of the rank on the second host.
@@ -112,14 +112,14 @@ killed() {
   within 30 has_steps killed 20 && kill -9 "$(process_with NEUROSHARD_RANK=1)" || return
   wait $job
   grep -q 'rank 1 is gone' killed.out && grep -q 'rank 1 is on host n2' killed.out &&
-    goes_on killed without_mpi killed "file://$WORK/killed.meet"
+    resumes killed without_mpi killed "file://$WORK/killed.meet"
 }
 
-check "Open MPI, 4 ranks on two hosts: the state of one process" trained open open_mpi open
-check "MPICH, 2 ranks on two hosts: the state of one process" trained mpich mpich mpich
-check "without MPI, meeting by a file: the state of one process" trained file without_mpi file "file://$WORK/meet"
-check "without MPI, meeting at an address: the state of one process" trained tcp without_mpi tcp tcp://10.77.0.1:7777
-check "Open MPI, link cut: the ranks end with the name of a silent one, resume to the same state" cut_off cut-open open_mpi cut-open
+check "Open MPI, 4 ranks on two hosts: same state as one process" trained open open_mpi open
+check "MPICH, 2 ranks on two hosts: same state as one process" trained mpich mpich mpich
+check "without MPI, file rendezvous: same state as one process" trained file without_mpi file "file://$WORK/meet"
+check "without MPI, TCP rendezvous: same state as one process" trained tcp without_mpi tcp tcp://10.77.0.1:7777
+check "Open MPI, link cut: the ranks exit, name an unreachable rank, and resume to the same state" cut_off cut-open open_mpi cut-open
 check "without MPI, link cut: the same" cut_off cut-file without_mpi cut-file "file://$WORK/cut.meet"
 check "kill -9 of the rank on the other host: named, resumes to the same state" killed
 summary

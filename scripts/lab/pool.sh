@@ -14,7 +14,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 
-require_network && require_firewalls || exit 0
+require network firewalls || exit 0
 if [ -z "${NEUROSHARD:-}" ]; then
   require_rust
   cargo build --locked --bins --example netsim

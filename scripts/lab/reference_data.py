@@ -1,6 +1,6 @@
 """Writes the data of scripts/reference-run.sh: reference_data.py DIR QUESTIONS "MEMBER..." BOOK...
 
-The books are dealt out among the members, except for the last 64th of each, which is held out. The instruction task is to name
+The books are divided among the members, except for the last 64th of each, which is held out. The instruction task is to name
 the book that a passage is from. Its QUESTIONS test questions are from the held-out text, equally many from each book.
 """
 

@@ -16,7 +16,7 @@ fi
 cd "$(dirname "$0")/../.."
 . scripts/requirements.sh
 
-require_network || exit 0
+require network || exit 0
 lab_programs
 export MBIT=${MBIT:-10} ROUNDS=${ROUNDS:-3} DISPUTE=${DISPUTE:-1}
 NETLAB_SECS=3600 tests/lab/netlab.sh 4 tests/lab/scenario.sh lab::slow_links::every_round_counts_and_audits_finish "$@"

@@ -1,21 +1,21 @@
 #!/usr/bin/env bash
-# The shipped job scripts, unchanged, under a real Slurm: two nodes, two ranks on each, preempted,
-# requeued, killed. What counts is the hash of the training state: always that of one process which
-# nobody disturbed. About a minute and a half. Prints `N passed, M failed`.
-#     scripts/lab/slurm.sh            NEUROSHARD names the program; none: the development build
+# Runs the shipped job scripts, unchanged, under a real Slurm with two nodes and two ranks on each. Jobs are
+# preempted, requeued and killed, and must reach the same state hash as an uninterrupted single process.
+# Takes about a minute and a half. Prints `N passed, M failed`. ONLY=REGEX selects checks.
+#     scripts/lab/slurm.sh            NEUROSHARD names the program; the default is the debug build
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 
 if [ "${1:-}" != inside ]; then
   . scripts/requirements.sh
-  require_lab || exit 0
+  require slurm || exit 0
   if [ -z "${NEUROSHARD:-}" ]; then
-    # Both at once, as `cargo test` has built them.
+    # Built together, so that they share dependencies with `cargo test`.
     cargo build --locked --bins --example netsim || exit 1
     NEUROSHARD=$PWD/target/debug/neuroshard
   fi
   export NEUROSHARD
-  # All nodes are one host: Open MPI must not think that they share memory as several hosts.
+  # All nodes share one host, where Open MPI's shared memory segments would collide.
   export OMPI_MCA_btl=self,tcp OMPI_MCA_btl_tcp_if_include=lo OMPI_MCA_mpi_yield_when_idle=1
   mpi_environment
   work=$(mktemp -d)
@@ -33,7 +33,7 @@ RANKS='4 ranks on n\[1-2\]'
 export SETS
 # Evaluations make the runs long enough to be interrupted, and change no state.
 SETS="$(small_run) train.steps=$STEPS train.eval_every=1 train.eval_sequences=32"
-# For the runs that nobody interrupts.
+# For the runs that are not interrupted.
 SHORT_STEPS=60
 SHORT_SETS="$(small_run) train.steps=$SHORT_STEPS"
 
@@ -42,16 +42,16 @@ state_of() { timeout 5 scontrol -o show job "$1" 2> /dev/null | grep -o 'JobStat
 is() { [ "$(state_of "$1")" = "$2" ]; }
 ended() { case $(state_of "$1") in COMPLETED | FAILED | CANCELLED | TIMEOUT | NODE_FAIL) ;; *) false ;; esac; }
 restarts() { timeout 5 scontrol -o show job "$1" | grep -o 'Restarts=[0-9]*' | cut -d= -f2; }
-words() { grep -q "$2" "neuroshard-$1.out"; }
-# A requeued job waits two minutes unless told otherwise. It must not be told before its nodes have
-# got over its first start, nor so often that its wait for the scheduler always begins anew.
+output_has() { grep -q "$2" "neuroshard-$1.out"; }
+# A requeued job waits two minutes unless its start time is reset. That must happen after its nodes have
+# cleaned up, and not so often that the scheduler never gets to it.
 runs_again() { [ "$(restarts "$1")" -ge 1 ] && { is "$1" RUNNING || ended "$1"; }; }
 restarted() {
   sleep 3
   timeout 5 scontrol update JobId="$1" StartTime=now 2> /dev/null
   within 4 runs_again "$1"
 }
-goes_on() { within 30 restarted "$1" && within 60 ended "$1" && is "$1" COMPLETED; }
+resumes_and_completes() { within 30 restarted "$1" && within 60 ended "$1" && is "$1" COMPLETED; }
 train() { submit "$@" "$project/slurm/train.sbatch"; }
 run_of() { echo "runs/neuroshard-$1"; }
 
@@ -63,25 +63,25 @@ alone() {
 WANT=$(alone long "$STEPS" "$SETS") SHORT_WANT=$(alone short $SHORT_STEPS "$SHORT_SETS")
 [[ $WANT && $SHORT_WANT ]] || { cat alone.out; echo "0 passed, 1 failed"; exit 1; }
 
-undisturbed() {
+uninterrupted() {
   local job
   job=$(LAUNCH=$1 SETS=$SHORT_SETS train) && within 60 ended "$job" && is "$job" COMPLETED &&
-    words "$job" "$RANKS" && same_state "$(run_of "$job")" $SHORT_STEPS "$SHORT_WANT"
+    output_has "$job" "$RANKS" && same_state "$(run_of "$job")" $SHORT_STEPS "$SHORT_WANT"
 }
 
 signalled() {
   local job
   job=$(train) && within 40 has_steps "$(run_of "$job")" 20 &&
-    timeout 5 scancel --batch --signal=USR1 "$job" && within 20 words "$job" "back into the queue" &&
-    goes_on "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+    timeout 5 scancel --batch --signal=USR1 "$job" && within 20 output_has "$job" "requeueing" &&
+    resumes_and_completes "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
 }
 
 preempted() {
   local job
   job=$(train --exclusive) && within 40 has_steps "$(run_of "$job")" 20 &&
     timeout 40 sbatch -W -p high -N2 --exclusive -t1 -o high.out --wrap 'echo ran' > /dev/null &&
-    grep -q ran high.out && words "$job" "stopped with a checkpoint" &&
-    goes_on "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+    grep -q ran high.out && output_has "$job" "stopped with a checkpoint" &&
+    resumes_and_completes "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
 }
 
 node_down() {
@@ -89,29 +89,29 @@ node_down() {
   job=$(train) && within 40 has_steps "$(run_of "$job")" 20 &&
     timeout 5 scontrol update NodeName=n2 State=DOWN Reason=test && within 15 is "$job" PENDING
   local outcome=$?
-  # It may have come back by itself.
+  # The node may already be up again.
   timeout 5 scontrol update NodeName=n2 State=RESUME 2> /dev/null
-  [ $outcome = 0 ] && goes_on "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+  [ $outcome = 0 ] && resumes_and_completes "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
 }
 
 cancelled() {
   local job
   job=$(train) && within 40 has_steps "$(run_of "$job")" 20 && timeout 5 scancel "$job" &&
-    within 15 is "$job" CANCELLED && within 15 words "$job" "ended by Slurm.*code 85" &&
-    sleep 1 && is "$job" CANCELLED && ! words "$job" "back into the queue"
+    within 15 is "$job" CANCELLED && within 15 output_has "$job" "ended by Slurm.*code 85" &&
+    sleep 1 && is "$job" CANCELLED && ! output_has "$job" "requeueing"
 }
 
 rank_killed() {
   local job
   job=$(train) && within 40 has_steps "$(run_of "$job")" 20 && kill -9 "$(process_with SLURM_JOB_ID="$job" SLURM_PROCID=2)" &&
-    within 20 ended "$job" && is "$job" FAILED && words "$job" "FAILED with code" &&
-    words "$job" '^error on rank [0-3] (host .*): step [0-9]*: rank 2 is gone' && words "$job" 'rank 2 is on host'
+    within 20 ended "$job" && is "$job" FAILED && output_has "$job" "FAILED with code" &&
+    output_has "$job" '^error on rank [0-3] (host .*): step [0-9]*: rank 2 is gone' && output_has "$job" 'rank 2 is on host'
 }
 
 refused() {
   local job
   job=$(SETS="train.stepz=1" train) && within 30 ended "$job" && is "$job" FAILED &&
-    words "$job" "did you mean train.steps"
+    output_has "$job" "did you mean train.steps"
 }
 
 swept() {
@@ -133,7 +133,7 @@ chained() {
   next=$(grep -o 'successor: job [0-9]*' "chain-$job.out" | grep -o '[0-9]*')
   [[ $(timeout 5 scontrol -o show job "$next") == *TimeLimit=00:17:00* ]] || return
   within 60 ended "$next" && is "$next" COMPLETED && same_state "runs/chain-$job" "$STEPS" "$WANT" || return
-  # The last link was for a run that had not finished.
+  # The run has finished, so the last job of the chain must be cancelled.
   next=$(grep -o 'successor: job [0-9]*' "chain-$next.out" | grep -o '[0-9]*')
   within 20 is "$next" CANCELLED
 }
@@ -178,7 +178,7 @@ federated() {
     job=$(member_job trainer member) &&
     within 40 grep -qs "^round  *1  step" "trainer-$job.ranks.log" &&
     timeout 5 scancel --batch --signal=USR1 "$job" &&
-    within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && goes_on "$job" &&
+    within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && resumes_and_completes "$job" &&
     grep -q "training for member from step [1-9]" "trainer-$job.ranks.log" &&
     grep -q "last step is done" "trainer-$job.ranks.log" &&
     job=$("$NEUROSHARD" launch slurm --node other --audits-only --name auditor --nodes 2 --tasks-per-node 2 --time 10 \
@@ -199,17 +199,17 @@ starts_in_minutes() {
 }
 
 for launch in plain pmix mpirun; do
-  check "train.sbatch as shipped, 2 nodes x 2 ranks, started by $launch: the state of one process" undisturbed $launch
+  check "train.sbatch as shipped, 2 nodes x 2 ranks, started by $launch: same state as one process" uninterrupted $launch
 done
 check "SIGUSR1 to the script: checkpoint, requeue, resume, the same state" signalled
-check "a job of a higher partition preempts: checkpoint, requeue, resume, the same state" preempted
+check "preemption by a higher partition: checkpoint, requeue, resume, the same state" preempted
 check "a node goes down: requeue, resume, the same state" node_down
-check "scancel: a checkpoint, and the job does not come back" cancelled
+check "scancel: a checkpoint, and the job is not requeued" cancelled
 check "kill -9 of a rank: the job fails and names rank, host and last step" rank_killed
 check "launch slurm: submitted, the same state" launched
 check "array-sweep.sbatch: a run for each line" swept
 check "resume.sbatch: a chain of jobs ends at the same state" chained
 check "bench.sbatch: 1, 2, 4 ranks, the same state" benched
 check "trainer.sbatch: requeued with a delay when idle, and at once after SIGUSR1; a launched auditor replays it" federated
-check "a wrong setting: the job fails with the reason in its output" refused
+check "an invalid setting: the job fails with the reason in its output" refused
 summary

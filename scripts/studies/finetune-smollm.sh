@@ -9,16 +9,16 @@ set -euo pipefail
 program=$(realpath "$1") model=$(realpath "$2") python=${PYTHON:-python3} seq_len=${SEQ_LEN:-64}
 shift 2
 [ $# -gt 0 ] || set -- default optim.lr=1.5e-4 optim.lr=1e-5
-scripts=$(realpath "$(dirname "$0")")
+here=$(realpath "$(dirname "$0")")
 temp=$(mktemp -d)
 trap 'rm -rf "$temp"' EXIT
 cd "$temp"
 export HF_HUB_OFFLINE=1 HF_HUB_DISABLE_PROGRESS_BARS=1 TRANSFORMERS_VERBOSITY=error TOKENIZERS_PARALLELISM=false
-helper() { "$python" "$scripts/studies/finetune_chats.py" "$@"; }
+helper() { "$python" "$here/finetune_chats.py" "$@"; }
 quiet() { "$program" "$@" >out 2>log || { cat out log >&2; exit 1; }; }
 measure() {
   quiet eval "$1" chats --split validation --json && mv out chats.json
-  quiet eval "$1" "$scripts/../../docs/TRUST.md" --sequences 8 --json
+  quiet eval "$1" "$here/../../docs/explanation/trust-model.md" --sequences 8 --json
   helper losses chats.json out
 }
 
@@ -47,7 +47,7 @@ for settings in "$@"; do
     helper compare chats.json tuned || failure+=" The losses differ."
     rm -r tuned
   else
-    echo "SKIPPED LOUDLY: $python has no torch and transformers, so the loss was not compared" >&2
+    echo "SKIPPED python-clients: $python has no torch and transformers, so the loss was not compared" >&2
   fi
 done
 [ -z "$failure" ] || { echo "FAIL:$failure" >&2; exit 1; }

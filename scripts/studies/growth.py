@@ -5,8 +5,8 @@
     scripts/studies/growth.py books512 [--program target/release/neuroshard] [--out runs/growth] [--arms ARM ...]
 
 An ARM is a number of layers, such as 8, or a growth: 4-8@50 has 4 layers for the first 50% of the FLOPs, and then 8.
-Each arm gets the learning rate that is best for it with the first seed. A run that is done is not repeated. So the
-script can be interrupted, and called again, also with other arms.
+Each arm gets the learning rate that is best for it with the first seed. Finished runs are not repeated, so the
+script can be interrupted and restarted, also with other arms.
 """
 
 import argparse
@@ -96,7 +96,7 @@ parser.add_argument("data", type=pathlib.Path)
 parser.add_argument("--arms", nargs="+", metavar="ARM", default=ARMS)
 parser.add_argument("--program", default="target/release/neuroshard")
 parser.add_argument("--out", type=pathlib.Path, default="runs/growth")
-parser.add_argument("--flops", type=float, default=1e12, help="of each run")
+parser.add_argument("--flops", type=float, default=1e12, help="budget of each run")
 parser.add_argument("--seeds", type=int, default=3)
 parser.add_argument("--jobs", type=int, default=1, help="arms that train at the same time, each on one core")
 args = parser.parse_args()

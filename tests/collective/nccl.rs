@@ -1,7 +1,7 @@
 //! Ranks whose GPUs exchange data over NCCL: the requirements for communicators, in device memory.
 //!
 //! `cargo test` runs two ranks on the available GPUs, or prints that there are none. `--ranks N`
-//! starts N ranks, if necessary several per GPU; scripts/test-emulator.sh does so on the stand-in
+//! starts N ranks, if necessary several per GPU; cargo xtask check-emulator does so on the stand-in
 //! driver. Under mpirun or srun, each process is a rank.
 
 use std::env;

@@ -27,7 +27,7 @@ summary() {
   [ $failed = 0 ] && [ $passed -gt 0 ]
 }
 
-# within SECONDS COMMAND...: repeats the command until it succeeds. A busy machine has four times as long.
+# within SECONDS COMMAND...: repeats the command until it succeeds. The limit is four times SECONDS, for busy machines.
 within() {
   local end=$((SECONDS + 4 * $1))
   shift
@@ -37,8 +37,8 @@ within() {
   done
 }
 
-# Settings of a model with some thousand weights. A step takes much less than a millisecond alone.
-# All ranks may use the few cores of a test machine.
+# Settings of a model with a few thousand weights, whose step takes well under a millisecond.
+# Ranks may oversubscribe the cores.
 small_run() {
   echo model.width=24 model.layers=2 model.heads=3 model.kv_heads=1 model.ffn=32 model.vocab=64 \
     train.seq_len=16 train.batch_sequences=8 train.eval_every=0 train.eval_sequences=2 \

@@ -7,7 +7,7 @@
 #
 # Inside SCRIPT:
 #     $NETLAB/host n1 COMMAND...     runs a command on a host
-#     $NETLAB/rsh n1 COMMAND...      the same in the shape of ssh, for mpirun
+#     $NETLAB/rsh n1 COMMAND...      the same with the interface of ssh, for mpirun
 #     $NETLAB/ctl COMMAND...         set all delay=25 rate=50 loss=0.01 | cut n1 | cut n1 n2 | heal | stat
 #                                    and more: see netsim/command.rs
 #
@@ -60,7 +60,7 @@ exec "$NETSIM" ctl "$NETLAB/ctl.sock" "$@"
 CTL
 chmod +x "$NETLAB"/{host,rsh,ctl}
 
-# A separate hosts file resolves the names. It covers that of the machine.
+# A separate hosts file resolves the names. It is mounted over the machine's.
 echo "127.0.0.1 localhost netlab" > "$NETLAB/hosts"
 hosts=()
 for i in $(seq 1 "$NETLAB_HOSTS"); do

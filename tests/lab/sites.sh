@@ -18,7 +18,7 @@ add_host() {
     echo "$2 $1" >> "$NETLAB/hosts"
 }
 
-# add_firewall HOST [RULE]: from outside, only answers come in, and what the rule of nftables accepts.
+# add_firewall HOST [RULE]: from outside, it admits only replies, and packets that match the nftables rule.
 add_firewall() {
   ip netns exec "$1" nft -f - << RULES
 table inet firewall {
@@ -41,8 +41,8 @@ add_university() {
     SANDBOX_NAME=$1 SANDBOX_NET=$3 "$(dirname "${BASH_SOURCE[0]}")/slurm-sandbox.sh" up "$4" 2
 }
 
-# add_home NAME HOST NET: HOST becomes a router, with the host NAME behind it. Each connection gets a random port, so nobody
-# finds a way in.
+# add_home NAME HOST NET: HOST becomes a router, with the host NAME behind it. Each connection gets a random port, which
+# defeats hole punching.
 add_home() {
   add_lan "$2" "$3" && add_host "$1" "$3.1" "$2" && add_firewall "$2" &&
     ip -n "$1" route add default via "$3.254" &&

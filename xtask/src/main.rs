@@ -3,7 +3,10 @@
 //! Every command runs in the root of the repository. This crate depends on no other crate of the
 //! workspace, so it builds in seconds.
 
+mod cuda;
+mod docs;
 mod process;
+mod simulate;
 mod workspace;
 
 use std::process::ExitCode;
@@ -21,6 +24,21 @@ struct Task {
 const TASKS: &[Task] = &[
     Task { name: "help", help: "list these commands", run: help },
     // Checks that are steps of `test`.
+    Task { name: "check-docs", help: "run every documented command", run: docs::commands::run },
+    Task { name: "check-guide", help: "follow the tutorial", run: docs::guide::run },
+    Task {
+        name: "check-kernels",
+        help: "inspect the machine code of the CUDA kernels",
+        run: cuda::machine_code::run,
+    },
+    Task {
+        name: "check-emulator",
+        help: "run the CUDA kernels on the emulator, with sanitizers and planted bugs",
+        run: cuda::emulator::run,
+    },
+    // Other tasks.
+    Task { name: "simulate", help: "search for protocol bugs by simulation", run: simulate::run },
+    Task { name: "stand-in", help: "(internal to check-docs)", run: docs::stand_in::run },
 ];
 
 fn main() -> ExitCode {

@@ -39,7 +39,7 @@ fn shows_a_running_node_and_notices_when_it_dies() {
         View { name: "phone-dark", width: "390", scheme: "0" },
     ] {
         let dom = visit(&work, address, view);
-        let faults = browser(&work, &["judge", view.name, view.width, view.scheme, "2", &origin]);
+        let faults = browser(&work, &["check", view.name, view.width, view.scheme, "2", &origin]);
         assert_eq!(faults.trim(), "", "{}", view.name);
         // Without its script, the page has a generic title.
         assert_has(
@@ -74,19 +74,19 @@ fn pool_status() -> PoolStatus {
     }
 }
 
-/// Calls a function of scripts/checks/browser.sh. Returns what it prints.
+/// Runs scripts/checks/browser.py. Returns what it prints.
 #[track_caller]
 fn browser(work: &Path, words: &[&str]) -> String {
-    let mut bash = Command::new("bash");
-    bash.args(["-c", r#". scripts/checks/browser.sh && "$@""#, "browser"]).args(words).env("work", work);
-    let output = bash.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    let mut python = Command::new("python3");
+    python.arg("scripts/checks/browser.py").arg(work).args(words);
+    let output = python.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
     assert!(output.status.success(), "{words:?}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// Returns the DOM after the page's script has run for ten seconds.
 fn visit(work: &Path, address: SocketAddr, view: View) -> String {
-    browser(work, &["look", &format!("http://{address}/"), view.name, view.width, view.scheme]);
+    browser(work, &["visit", &format!("http://{address}/"), view.name, view.width, view.scheme]);
     fs::read_to_string(work.join(format!("{}.dom", view.name))).unwrap()
 }
 

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use std::{env, fs};
+use std::fs;
 
 use neuroshard::metrics::MetricsRecord;
 use neuroshard::node::{NodePhase, NodeStatus};
@@ -161,7 +161,7 @@ fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
     let promtool = |args: &[&str], input: &str| {
         let path = federation.temp.path().join("input");
         fs::write(&path, input).unwrap();
-        let mut command = Command::new(env::var("PROMTOOL").unwrap_or("promtool".into()));
+        let mut command = Command::new("promtool");
         command.args(args).current_dir(federation.temp.path()).stdin(fs::File::open(path).unwrap());
         assert!(command.status().unwrap().success(), "promtool {args:?}");
     };

@@ -1,7 +1,7 @@
 //! A member's trainer as real processes, on any number of ranks. The test plays the node: it writes
 //! orders and history to the spool, and reads updates and testimonies there.
 //!
-//! With `NEUROSHARD_TEST_DEVICE=cuda` the trainers use GPUs: in scripts/test-emulator.sh, the A100s
+//! With `NEUROSHARD_TEST_DEVICE=cuda` the trainers use GPUs: in cargo xtask check-emulator, the A100s
 //! of the stand-in driver.
 
 mod audits;
@@ -376,7 +376,7 @@ fn refused(mut command: Command, words: &str) {
 }
 
 #[test]
-#[ignore = "needs the stand-in driver: scripts/test-emulator.sh"]
+#[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
 fn a_gpu_member_trains_restarts_grows_and_audits_with_the_bits_of_a_cpu() {
     let sets = [GROWING, BY_SPEED, "outer.inner_steps=1", "parallel.shards=2", "model.layers=1"];
     let sets = [&sets[..], &["model.heads=1", "model.head_dim=32"]].concat();
@@ -402,7 +402,7 @@ fn a_gpu_member_trains_restarts_grows_and_audits_with_the_bits_of_a_cpu() {
 
 /// Announcing a replay that fails would let a cheater outwait this member's audits.
 #[test]
-#[ignore = "needs the stand-in driver: scripts/test-emulator.sh"]
+#[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
 fn a_gpu_member_neither_takes_nor_announces_tc_without_kernels_for_its_heads() {
     let member = Member::new(&[]);
     refused(member.command(&["numerics.profile=tc"]), "model.head_dim: 8");

@@ -4,7 +4,7 @@
 //! milliseconds. Consensus is a sequencer that the coalition controls, within a bounded delay; it
 //! has simulation tests of its own. A violated invariant is a panic that begins with its name.
 //!
-//! `scripts/simulate-protocol.sh` runs many seeds, and checks that the search finds the bugs in
+//! `cargo xtask simulate` runs many seeds, and checks that the search finds the bugs in
 //! `planted/`.
 
 mod adversary;
@@ -144,7 +144,7 @@ fn search(seeds: Range<u64>) -> Coverage {
             break;
         }
     }
-    assert_eq!(violations, 0, "`scripts/simulate-protocol.sh seeds 1 SEED` repeats a seed");
+    assert_eq!(violations, 0, "`cargo xtask simulate seeds 1 SEED` repeats a seed");
     coverage
 }
 

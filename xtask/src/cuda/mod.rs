@@ -1,0 +1,8 @@
+//! Checks of the CUDA kernels that need no GPU.
+
+pub mod emulator;
+pub mod machine_code;
+mod planted;
+
+/// Where `scripts/setup-cuda.sh` installs CUDA's headers (`include`) and disassemblers (`bin`).
+const TOOLKIT: &str = "target/cuda/nvidia/cu13";
