@@ -131,13 +131,14 @@ debug_program() {
   fi
 }
 
-# test_program NAME [CARGO ARGUMENTS...]: prints the path of a test executable. test.sh has built it already.
+# test_program NAME: prints the path of a test executable, which it builds unless test.sh has done so.
 test_program() {
-  if [ -n "${NEUROSHARD_TESTS:-}" ] && [ $# = 1 ]; then
-    echo "$NEUROSHARD_TESTS/$1"
-    return
+  if [ -n "${NEUROSHARD_TESTS:-}" ]; then
+    ls "$NEUROSHARD_TESTS/$1"
+  else
+    cargo build --locked --workspace --test "$1" --message-format=json-render-diagnostics |
+      grep -oP '"executable":"\K[^"]*/deps/'"$1"'-[^"]*'
   fi
-  cargo test --locked --workspace --no-run --test "$@" 2>&1 | sed -n 's/^ *Executable .*(\(.*\))$/\1/p'
 }
 
 # ignored_test EXECUTABLE NAME: runs one test that plain `cargo test` ignores. A name that matches no test fails.
@@ -156,8 +157,7 @@ lab_programs() {
     cargo build --locked --bins --example netsim || return
     NEUROSHARD=${CARGO_TARGET_DIR:-target}/debug/neuroshard
   fi
-  SCENARIOS=$(test_program federation)
-  [ -x "$SCENARIOS" ] || { cargo test --locked --workspace --no-run --test federation; return 1; }
+  SCENARIOS=$(test_program federation) || return
   NEUROSHARD=$(realpath "$NEUROSHARD") SCENARIOS=$(realpath "$SCENARIOS")
   export NEUROSHARD SCENARIOS
 }

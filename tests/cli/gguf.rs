@@ -1,4 +1,4 @@
-//! `export --gguf`, read back by the specification. scripts/test-gguf.sh runs real llama.cpp.
+//! `export --gguf`, read back by the specification. tests/clients/gguf_check.py runs llama.cpp.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -33,7 +33,7 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 }
 
 /// Returns `PATH` with the installed tools in front.
-fn search_path() -> OsString {
+pub fn search_path() -> OsString {
     let inherited = env::var_os("PATH").unwrap_or_default();
     let bin = tools::bin_dir();
     if env::split_paths(&inherited).any(|dir| dir == bin) {

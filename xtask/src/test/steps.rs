@@ -2,7 +2,7 @@
 
 use super::{actions, build, replay, unrun};
 use crate::process::{Run, cmd};
-use crate::{Result, tools};
+use crate::{Result, cuda, docs, tools};
 
 /// The test binaries that the `emulator` step runs instead of nextest. It records their kernel
 /// launches, which takes a single process.
@@ -14,7 +14,6 @@ pub const QUICK: &[&str] = &["format", "build", "clippy", "quick-tests", "small-
 const BUILT: &[&str] = &["build"];
 const BUILT_WITH_TOOLS: &[&str] = &["build", "tools"];
 const BUILT_WITH_EMULATOR: &[&str] = &["build", "tools", "emulator-build"];
-const CLIENTS: &[&str] = &["python-clients", "llama-cpp"];
 
 /// Every step.
 #[rustfmt::skip]
@@ -51,13 +50,13 @@ pub static STEPS: &[Step] = &[
     Step::lab("lab-pool", "a pool behind NATs", &["scripts/lab/pool.sh"])
         .uses(&["network", "firewalls"]),
 
-    Step::command("emulator", "CUDA kernels on the emulator", &["scripts/test-emulator.sh"])
+    Step::function("emulator", "CUDA kernels on the emulator", || cuda::emulator::run(&[]))
         .uses(&["mpi"]).after(BUILT_WITH_EMULATOR),
     Step::function("end-to-end-tests", "tests of the root package", actions::end_to_end_tests)
         .uses(&["cargo-nextest", "chromium", "mpi", "nccl"]),
-    Step::command("doc-commands", "every command in the docs", &["scripts/test-docs.sh"])
-        .uses(CLIENTS),
-    Step::command("guide", "the guide, block by block", &["scripts/test-guide.sh"]).uses(CLIENTS),
+    Step::function("doc-commands", "every command in the docs", || docs::commands::run(&[])),
+    Step::function("guide", "the tutorial, block by block", || docs::guide::run(&[]))
+        .uses(&["python-clients", "llama-cpp"]),
     Step::command("gpu-check", "the check of GPU machines, on the CPU", actions::GPU_CHECK)
         .only_in(RunKind::Full),
     Step::command("transformers", "exports in Hugging Face's transformers", actions::HF_CHECK)
@@ -79,7 +78,7 @@ pub static STEPS: &[Step] = &[
     Step::command("doctests", "examples in doc comments", actions::DOCTESTS),
     Step::function("examples", "the programs in examples/", actions::examples),
     Step::function("benchmarks", "every benchmark, once", actions::benchmarks),
-    Step::command("machine-code", "the kernels' machine code", &["scripts/check-kernels.sh"]),
+    Step::function("machine-code", "the kernels' machine code", || cuda::machine_code::run(&[])),
     Step::command("deploy", "workflows and deployment files", &["scripts/checks/deploy.sh"])
         .uses(&["shellcheck", "actionlint", "systemd"]),
     Step::command("arm", "Arm under qemu, and a macOS type check", &["scripts/checks/arm.sh"])
