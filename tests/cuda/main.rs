@@ -34,7 +34,9 @@ fn each_device(test: impl Fn(&Cuda, &str)) {
         let mut devices = emulators();
         devices.extend(gpus());
         if devices.is_empty() {
-            println!("SKIPPED no-cuda-device: no emulator (scripts/cuda/build-emulator.sh) and no GPU");
+            println!(
+                "SKIPPED no-cuda-device: no emulator (scripts/cuda/build-emulator.sh) and no GPU"
+            );
         }
         devices
     });

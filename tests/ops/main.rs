@@ -99,7 +99,9 @@ fn emulated_amx() -> Option<SimdLevel> {
     #[cfg(not(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu")))]
     let level = None;
     if level.is_none() {
-        eprintln!("SKIPPED no-amx-emulator: AMX's instructions are emulated on Linux with AVX2 only");
+        eprintln!(
+            "SKIPPED no-amx-emulator: AMX's instructions are emulated on Linux with AVX2 only"
+        );
     }
     level
 }

@@ -56,7 +56,10 @@ pub fn find(log: &str) -> BTreeSet<Skip> {
     for line in log.lines() {
         for (start, _) in line.match_indices(MARKER) {
             let rest = &line[start + MARKER.len()..];
-            if !line[..start].ends_with(is_word_char) && !rest.starts_with(is_word_char) {
+            let before = &line[..start];
+            // Compilers and rustfmt quote the string literals that print skips.
+            let is_source = before.ends_with('"');
+            if !is_source && !before.ends_with(is_word_char) && !rest.starts_with(is_word_char) {
                 skips.insert(Skip::parse(rest));
             }
         }
@@ -123,8 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn identifiers_and_prose_are_not_skips() {
+    fn source_code_and_prose_are_not_skips() {
         assert!(find("const MOST_SKIPPED: usize\nSKIPPED_STEPS=1\n3 steps skipped").is_empty());
+        assert!(find(r#"12 |     println!("SKIPPED no-gpu: {why}");"#).is_empty());
     }
 
     #[test]

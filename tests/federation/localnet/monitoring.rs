@@ -1,9 +1,9 @@
 //! What an operator sees of a member: its log, its health, its curves and its alerts.
 
+use std::fs;
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use std::fs;
 
 use neuroshard::metrics::MetricsRecord;
 use neuroshard::node::{NodePhase, NodeStatus};

@@ -111,7 +111,9 @@ fn other_levels() -> Vec<String> {
     let others = SimdLevel::available().into_iter().filter(|level| *level != best);
     let sets: Vec<_> = others.map(|level| format!("device.level={}", level.name())).collect();
     if sets.is_empty() {
-        println!("SKIPPED one-simd-level: this CPU has only one SIMD level, so no levels are compared");
+        println!(
+            "SKIPPED one-simd-level: this CPU has only one SIMD level, so no levels are compared"
+        );
     }
     sets
 }

@@ -41,6 +41,11 @@ pub fn build() -> Result {
 /// Fails if rustc or clippy warned during the build. Cargo repeats the warnings of fresh targets.
 pub fn deny_warnings() -> Result {
     let build = Build::load()?;
+    for (library, _) in build.libraries() {
+        if !build.test_binaries().any(|binary| binary.kind == "lib" && binary.name == library) {
+            return Err(format!("clippy cannot see {library}, which has `test = false`").into());
+        }
+    }
     let warnings: BTreeSet<_> =
         build.messages.iter().filter_map(|message| diagnostic(message, "warning")).collect();
     for warning in &warnings {

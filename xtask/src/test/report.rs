@@ -80,7 +80,7 @@ struct Counts {
 }
 
 /// Returns the offset of nextest's line `Summary [ 1.0s] 3 tests run: 2 passed, 1 failed, ...`.
-fn nextest_summary(log: &str) -> Option<usize> {
+pub fn nextest_summary(log: &str) -> Option<usize> {
     log.rfind("\n     Summary [").map(|newline| newline + 1)
 }
 

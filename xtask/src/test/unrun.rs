@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use super::build::{Binary, Build};
+use super::report::nextest_summary;
 use super::steps::EMULATOR_BINARIES;
 use super::{log_dir, read_log};
 use crate::Result;
@@ -18,7 +19,11 @@ use crate::skips::{Skip, skip};
 pub fn report() -> Result {
     let mut logs = String::new();
     for entry in log_dir().read_dir()? {
-        logs += &read_log(&entry?.path());
+        let log = read_log(&entry?.path());
+        // nextest's tests may have the same names in other binaries.
+        if nextest_summary(&log).is_none() {
+            logs += &log;
+        }
     }
     let started = started_tests(&logs);
     for binary in Build::load()?.test_binaries() {
