@@ -136,7 +136,7 @@ test_program() {
   if [ -n "${NEUROSHARD_TESTS:-}" ]; then
     ls "$NEUROSHARD_TESTS/$1"
   else
-    cargo build --locked --workspace --test "$1" --message-format=json-render-diagnostics |
+    cargo build --locked --test "$1" --message-format=json-render-diagnostics |
       grep -oP '"executable":"\K[^"]*/deps/'"$1"'-[^"]*'
   fi
 }

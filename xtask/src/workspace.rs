@@ -39,10 +39,7 @@ pub fn program() -> Result<PathBuf> {
 /// Returns a command that runs the test binary `name` in its package's directory, as cargo would.
 /// The binary is built first, unless `cargo xtask test` has done that.
 pub fn test_command(name: &str) -> Result<Command> {
-    let build = match env::var_os("NEUROSHARD_TESTS") {
-        Some(_) => Build::load()?,
-        None => Build::run(&mut cmd!("cargo", "build", "--workspace", "--test", name))?,
-    };
+    let build = Build::load_or_run(&["--test", name])?;
     let binary = build.test_binaries().find(|binary| binary.name == name);
     Ok(binary.ok_or(format!("there is no test binary `{name}`"))?.command())
 }

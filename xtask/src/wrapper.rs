@@ -19,7 +19,8 @@ use crate::Result;
 use crate::process::{Run, read_file};
 
 /// Test programs that spend their time in their own code, and so are optimized too.
-const OPTIMIZED: &[&str] = &["ops", "collective", "netsim"];
+const OPTIMIZED: &[&str] =
+    &["ops", "numerics", "communicators", "collective", "aggregate", "netsim"];
 
 /// Returns whether xtask's first argument is a compiler, as when cargo calls it as a wrapper.
 pub fn is_rustc(argument: &str) -> bool {

@@ -80,7 +80,9 @@ pub fn run(arguments: &[String]) -> Result {
     };
     if let Some(missing) = missing_tool() {
         skip("no-emulator", missing);
-        return workspace::test_command("cuda")?.arg("--show-output").run();
+        // A real GPU may still be there.
+        workspace::test_command("cuda")?.arg("--show-output").run()?;
+        return workspace::test_command("gpu")?.arg("--show-output").run();
     }
     cmd!(BUILD_SCRIPT, "library", "replay", "replay_asan", "replay_tsan").run()?;
     cmd!("scripts/cuda/build-standin.sh").run()?;
@@ -117,17 +119,17 @@ fn on_emulator(tests: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs the `cuda` tests. Whole training runs are not recorded: they use the same kernels.
+/// Runs the `cuda` and `gpu` tests. Only the first are recorded: training uses the same kernels.
 fn record_launches() -> Result {
     fs::remove_file(TRACE).ok();
     on_emulator("cuda")?
-        .args(["--show-output", "--skip", "training", "--skip", "standin::"])
+        .arg("--show-output")
         .env("NEUROSHARD_EMULATOR_TRACE", workspace::root().join(TRACE))
         .run()?;
     if !fs::metadata(TRACE).is_ok_and(|trace| trace.len() > 0) {
         return Err("the tests recorded no launch".into());
     }
-    on_emulator("cuda")?.args(["--show-output", "training", "standin::"]).run()
+    on_emulator("gpu")?.arg("--show-output").run()
 }
 
 fn run_on_standin() -> Result {

@@ -164,11 +164,8 @@ pub fn run(arguments: &[String]) -> Result {
 
 /// Builds the program, and returns the directory in which `build.rs` put the embedded kernels.
 fn build_output() -> Result<PathBuf> {
-    let messages = cmd!("cargo", "build", "--locked", "--message-format=json").read()?;
-    for line in messages.lines() {
-        let message: serde_json::Value = serde_json::from_str(line)?;
-        let Some(out_dir) = message["out_dir"].as_str() else { continue };
-        let dir = Path::new(out_dir).join("kernels");
+    for out_dir in Build::load_or_run(&["--package", "neuroshard-kernels"])?.out_dirs() {
+        let dir = out_dir.join("kernels");
         if read_file(dir.join("embedded.rs")).is_ok_and(|code| code.contains("include_bytes")) {
             return Ok(dir);
         }

@@ -28,8 +28,7 @@ pub fn build() -> Result {
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
     }
-    let mut cargo = cmd!("cargo", "build", "--workspace", "--all-targets", "--keep-going");
-    let build = Build::run(&mut cargo)?;
+    let build = Build::run(&["--workspace", "--all-targets", "--keep-going"])?;
     fs::create_dir_all(&dir)?;
     for binary in build.test_binaries().filter(|binary| binary.kind == "test") {
         symlink(binary.path, dir.join(binary.name))
@@ -90,10 +89,10 @@ impl Binary<'_> {
 }
 
 impl Build {
-    /// Runs a cargo command that builds, and prints the compiler's errors.
-    pub fn run(cargo: &mut Command) -> Result<Self> {
-        cargo.args(["--locked", "--message-format=json"]).stdout(Stdio::piped());
-        let mut child = cargo.spawn()?;
+    /// Runs `cargo build` and prints the compiler's errors.
+    fn run(arguments: &[&str]) -> Result<Self> {
+        let mut cargo = cmd!("cargo", "build", "--locked", "--message-format=json");
+        let mut child = cargo.args(arguments).stdout(Stdio::piped()).spawn()?;
         let mut messages = Vec::new();
         for line in BufReader::new(child.stdout.take().ok_or("cargo has no stdout")?).lines() {
             let message = serde_json::from_str(&line?)?;
@@ -113,6 +112,20 @@ impl Build {
         let json = read_file(messages_file())
             .map_err(|error| format!("run `cargo xtask test build` first: {error}"))?;
         Ok(Self { messages: serde_json::from_str(&json)? })
+    }
+
+    /// Runs `cargo build`, unless this is a step of `cargo xtask test`, which has built everything.
+    /// A build of fewer targets there could select other features, and compile for minutes.
+    pub fn load_or_run(arguments: &[&str]) -> Result<Self> {
+        match std::env::var_os("NEUROSHARD_TESTS") {
+            Some(_) => Self::load(),
+            None => Self::run(arguments),
+        }
+    }
+
+    /// Returns the `OUT_DIR` of every build script.
+    pub fn out_dirs(&self) -> impl Iterator<Item = &Path> {
+        self.messages.iter().filter_map(|message| message["out_dir"].as_str()).map(Path::new)
     }
 
     /// Returns the `.rmeta` files of the workspace's libraries, by crate name.
