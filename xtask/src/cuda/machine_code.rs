@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use super::TOOLKIT;
 use crate::Result;
 use crate::process::{Run, cmd, read_file};
+use crate::test::build::Build;
 use crate::workspace;
 
 /// An instruction that every kernel of a family must contain.
