@@ -25,8 +25,6 @@ from program import CORPUS, ROOT, neuroshard, settings
 BASE = ("numerics.profile=f32 train.eval_every=0 train.eval_sequences=2 train.batch_sequences=8 train.seq_len=64 "
         "model.preset=nano model.layers=3")
 PROMPTS = ["The weights are", "A sum of", "é 日本 😀 it's 12,345.", "  two  spaces"]
-# Longer training sharpens attention, which makes the comparison more sensitive. It is most of the cost.
-STEPS = 60 if os.environ.get("NEUROSHARD_TEST_FULL") else 20
 
 
 def train(run, changes):
@@ -122,14 +120,14 @@ def compare_loss(run, folder, path):
 
 def check_synthetic_language(temp):
     print("synthetic language, untied, f32, one file")
-    run = train(temp / "words", f"train.steps={STEPS // 2} model.vocab=512")
+    run = train(temp / "words", "train.steps=30 model.vocab=512")
     prompt = neuroshard("generate", "--checkpoint", run, "--tokens", 12, "--temperature", 1).rstrip("\n")
     compare(run, export(run, "words-hf"), [prompt])
 
 
 def check_text(temp, data):
     print("text, a tokenizer of 600 tokens, tied, f32, files of 300 kB")
-    run = train(temp / "text", f"train.steps={STEPS} data.dir={data} model.vocab=640 model.tied=true")
+    run = train(temp / "text", f"train.steps=60 data.dir={data} model.vocab=640 model.tied=true")
     folder = export(run, "text-hf", "--max-file-bytes", 300_000)
     assert len(list(folder.glob("model-*.safetensors"))) > 4
     compare(run, folder, PROMPTS)
@@ -163,7 +161,7 @@ def check_chat_settings(temp, folder):
 
 def check_qk_norm(temp, data):
     print("QK-norm and RoPE scaling in a model trained here, as Qwen 3")
-    run = train(temp / "normed", f"train.steps={STEPS // 3} data.dir={data} model.vocab=640 model.qk_norm=true "
+    run = train(temp / "normed", f"train.steps=20 data.dir={data} model.vocab=640 model.qk_norm=true "
                 "model.rope_factor=4 model.rope_original_positions=16")
     compare(run, export(run, "normed-hf"), PROMPTS)
 

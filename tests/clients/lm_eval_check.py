@@ -16,7 +16,7 @@ from pathlib import Path
 
 TEMP = tempfile.TemporaryDirectory()
 WORK = Path(TEMP.name)
-os.environ.update(HF_HOME=str(WORK / "cache"), HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1", TQDM_DISABLE="1",
+os.environ.update(HF_HOME=str(WORK / "cache"), HF_HUB_OFFLINE="1", HF_DATASETS_OFFLINE="1",
                   TOKENIZERS_PARALLELISM="false", OMP_NUM_THREADS="1", no_proxy="127.0.0.1")
 
 import lm_eval
