@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +24,8 @@ pub fn run(steps: &[&'static Step], environment: &Environment, report: &mut Repo
         signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
     }
     let cores = thread::available_parallelism()?.get();
+    // Looked up once, because the lookup fails after cargo has replaced the file.
+    let xtask = env::current_exe()?;
     let in_memory = memory_dir();
     let mut waiting = steps.to_vec();
     let mut running: Vec<Running> = Vec::new();
@@ -36,7 +38,7 @@ pub fn run(steps: &[&'static Step], environment: &Environment, report: &mut Repo
             let step = waiting.remove(index);
             if step.after.iter().all(|name| report.may_follow(name)) {
                 print!("{}", report.progress(step.name, "started"));
-                running.push(Running::start(step, environment, in_memory.as_ref())?);
+                running.push(Running::start(&xtask, step, environment, in_memory.as_ref())?);
             } else {
                 print!("{}", report.add(Outcome::blocked(step.name)));
             }
@@ -88,6 +90,7 @@ struct Running {
 
 impl Running {
     fn start(
+        xtask: &Path,
         step: &'static Step,
         environment: &Environment,
         in_memory: Option<&TempDir>,
@@ -97,7 +100,7 @@ impl Running {
         // Lanes get priority, so that a busy machine does not break the labs' timeouts.
         let is_lane = matches!(step.slot, Slot::Lane(_));
         let niceness = if is_lane { "0" } else { "10" };
-        let mut command = cmd!("nice", "-n", niceness, env::current_exe()?, "step", step.name);
+        let mut command = cmd!("nice", "-n", niceness, xtask, "step", step.name);
         command.envs(environment.iter().cloned()).process_group(0);
         // The labs mount their own /dev/shm.
         if let Some(dir) = in_memory.filter(|_| !is_lane) {
