@@ -159,7 +159,7 @@ fn conda_create(prefix: &Path, packages: &[&str]) -> Result {
     let mut create = cmd!(client, "create", "--quiet", "--yes", "--prefix", prefix);
     create.args(["--override-channels", "--channel", "conda-forge"]).args(packages);
     // Python compiles the few modules that it imports.
-    create.env("MAMBA_PYC", "false").read()?;
+    create.env("MAMBA_COMPILE_PYC", "false").read()?;
     Ok(())
 }
 
