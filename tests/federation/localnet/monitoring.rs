@@ -1,9 +1,9 @@
 //! What an operator sees of a member: its log, its health, its curves and its alerts.
 
+use std::fs;
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::process::Command;
-use std::{env, fs};
 
 use neuroshard::metrics::MetricsRecord;
 use neuroshard::node::{NodePhase, NodeStatus};
@@ -144,7 +144,7 @@ const FAULTS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-#[ignore = "needs promtool: scripts/test-alerts.sh"]
+#[ignore = "needs promtool: scripts/checks/alerts.sh"]
 fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
     let mut federation = Federation::new(92, 2);
     (0..2).for_each(|index| federation.start_node(index));
@@ -161,7 +161,7 @@ fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
     let promtool = |args: &[&str], input: &str| {
         let path = federation.temp.path().join("input");
         fs::write(&path, input).unwrap();
-        let mut command = Command::new(env::var("PROMTOOL").unwrap_or("promtool".into()));
+        let mut command = Command::new("promtool");
         command.args(args).current_dir(federation.temp.path()).stdin(fs::File::open(path).unwrap());
         assert!(command.status().unwrap().success(), "promtool {args:?}");
     };

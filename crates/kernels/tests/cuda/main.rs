@@ -1,7 +1,7 @@
 //! Compares the kernels of `kernels/*.cu` with the CPU kernels, bit for bit. They run in the
 //! emulator, and on a GPU if there is one.
 //!
-//! `scripts/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name
+//! `scripts/cuda/build-emulator.sh` builds the emulator. The variable NEUROSHARD_EMULATOR can name
 //! another one, which must then exist.
 
 mod attention;

@@ -1,4 +1,4 @@
-//! Ranks over a real MPI. `scripts/test-mpi.sh` runs this program with the installed launchers, on
+//! Ranks over a real MPI. `scripts/lab/mpi.sh` runs this program with the installed launchers, on
 //! 1 to 4 ranks, and with every kind of failure. `cargo test` runs it as one rank.
 //!
 //! A job of this program ends with exit code 0, or with the code in its argument.
@@ -23,7 +23,7 @@ pub fn main() {
     let link = match Mpi::start() {
         Ok(link) => link,
         Err(error) if !launched && error.to_string().contains("no MPI library") => {
-            println!("SKIPPED LOUDLY: MPI is not tested, because it is not installed. {error}");
+            println!("SKIPPED mpi: MPI is not tested, because it is not installed. {error}");
             return;
         }
         Err(error) => {

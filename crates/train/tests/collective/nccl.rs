@@ -1,7 +1,7 @@
 //! Ranks whose GPUs exchange data over NCCL: the requirements for communicators, in device memory.
 //!
 //! `cargo test` runs two ranks on the available GPUs, or prints that there are none. `--ranks N`
-//! starts N ranks, if necessary several per GPU; scripts/test-emulator.sh does so on the stand-in
+//! starts N ranks, if necessary several per GPU; cargo xtask check-emulator does so on the stand-in
 //! driver. Under mpirun or srun, each process is a rank.
 
 use std::env;
@@ -38,9 +38,9 @@ pub fn main(arguments: &[String]) {
                 exit(1);
             }
         }
-        (Err(why), _) => println!("SKIPPED LOUDLY: nothing ran over NCCL. {why}"),
+        (Err(why), _) => println!("SKIPPED nccl: nothing ran over NCCL. {why}"),
         (Ok(library), _) => {
-            println!("SKIPPED LOUDLY: nothing ran over NCCL. {library:?} is there, but no GPU");
+            println!("SKIPPED no-gpu: {library:?} was loaded, but nothing ran over it");
         }
     }
     println!("test result: ok");
@@ -92,7 +92,7 @@ fn as_a_rank() {
         collective::connect_devices(comm.as_ref(), kernels.as_ref(), transport, comm.rank());
     let devices = match ranks.map(|ranks| ranks.group) {
         Ok(Some(devices)) => devices,
-        Ok(None) => return println!("SKIPPED LOUDLY: one rank has nobody to exchange with"),
+        Ok(None) => return println!("SKIPPED one-rank: collectives need at least two ranks"),
         Err(error) => {
             eprintln!("rank {}: {error}", comm.rank());
             exit(3)

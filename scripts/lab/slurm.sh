@@ -1,0 +1,215 @@
+#!/usr/bin/env bash
+# Runs the shipped job scripts, unchanged, under a real Slurm with two nodes and two ranks on each. Jobs are
+# preempted, requeued and killed, and must reach the same state hash as an uninterrupted single process.
+# Takes about a minute and a half. Prints `N passed, M failed`. ONLY=REGEX selects checks.
+#     scripts/lab/slurm.sh            NEUROSHARD names the program; the default is the debug build
+set -uo pipefail
+cd "$(dirname "$0")/../.."
+
+if [ "${1:-}" != inside ]; then
+  . scripts/requirements.sh
+  require slurm || exit 0
+  if [ -z "${NEUROSHARD:-}" ]; then
+    # Built together, so that they share dependencies with `cargo test`.
+    cargo build --locked --bins --example netsim || exit 1
+    NEUROSHARD=$PWD/target/debug/neuroshard
+  fi
+  export NEUROSHARD
+  # All nodes share one host, where Open MPI's shared memory segments would collide.
+  export OMPI_MCA_btl=self,tcp OMPI_MCA_btl_tcp_if_include=lo OMPI_MCA_mpi_yield_when_idle=1
+  mpi_environment
+  work=$(mktemp -d)
+  trap 'rm -rf "$work"' EXIT
+  SANDBOX_SECS=900 tests/lab/slurm-sandbox.sh with "$work/slurm" 2 scripts/lab/slurm.sh inside "$work"
+  exit
+fi
+
+. tests/lab/checks.sh
+project=$PWD
+cd "$2"
+EVIDENCE="*.out *.ranks.log slurm/log/slurmctld.log"
+STEPS=${STEPS:-600}
+RANKS='4 ranks on n\[1-2\]'
+export SETS
+# Evaluations make the runs long enough to be interrupted, and change no state.
+SETS="$(small_run) train.steps=$STEPS train.eval_every=1 train.eval_sequences=32"
+# For the runs that are not interrupted.
+SHORT_STEPS=60
+SHORT_SETS="$(small_run) train.steps=$SHORT_STEPS"
+
+submit() { timeout 20 sbatch --parsable "$@"; }
+state_of() { timeout 5 scontrol -o show job "$1" 2> /dev/null | grep -o 'JobState=[A-Z_]*' | cut -d= -f2; }
+is() { [ "$(state_of "$1")" = "$2" ]; }
+ended() { case $(state_of "$1") in COMPLETED | FAILED | CANCELLED | TIMEOUT | NODE_FAIL) ;; *) false ;; esac; }
+restarts() { timeout 5 scontrol -o show job "$1" | grep -o 'Restarts=[0-9]*' | cut -d= -f2; }
+output_has() { grep -q "$2" "neuroshard-$1.out"; }
+# A requeued job waits two minutes unless its start time is reset. That must happen after its nodes have
+# cleaned up, and not so often that the scheduler never gets to it.
+runs_again() { [ "$(restarts "$1")" -ge 1 ] && { is "$1" RUNNING || ended "$1"; }; }
+restarted() {
+  sleep 3
+  timeout 5 scontrol update JobId="$1" StartTime=now 2> /dev/null
+  within 4 runs_again "$1"
+}
+resumes_and_completes() { within 30 restarted "$1" && within 60 ended "$1" && is "$1" COMPLETED; }
+train() { submit "$@" "$project/slurm/train.sbatch"; }
+run_of() { echo "runs/neuroshard-$1"; }
+
+# alone DIR STEPS SETS: the state hash of one process.
+alone() {
+  # shellcheck disable=SC2046
+  "$NEUROSHARD" train --set "run.dir=$1" $(printf -- '--set %s ' $3) >> alone.out 2>&1 && state_hash "$1" "$2"
+}
+WANT=$(alone long "$STEPS" "$SETS") SHORT_WANT=$(alone short $SHORT_STEPS "$SHORT_SETS")
+[[ $WANT && $SHORT_WANT ]] || { cat alone.out; echo "0 passed, 1 failed"; exit 1; }
+
+uninterrupted() {
+  local job
+  job=$(LAUNCH=$1 SETS=$SHORT_SETS train) && within 60 ended "$job" && is "$job" COMPLETED &&
+    output_has "$job" "$RANKS" && same_state "$(run_of "$job")" $SHORT_STEPS "$SHORT_WANT"
+}
+
+signalled() {
+  local job
+  job=$(train) && within 40 has_steps "$(run_of "$job")" 20 &&
+    timeout 5 scancel --batch --signal=USR1 "$job" && within 20 output_has "$job" "requeueing" &&
+    resumes_and_completes "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+}
+
+preempted() {
+  local job
+  job=$(train --exclusive) && within 40 has_steps "$(run_of "$job")" 20 &&
+    timeout 40 sbatch -W -p high -N2 --exclusive -t1 -o high.out --wrap 'echo ran' > /dev/null &&
+    grep -q ran high.out && output_has "$job" "stopped with a checkpoint" &&
+    resumes_and_completes "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+}
+
+node_down() {
+  local job
+  job=$(train) && within 40 has_steps "$(run_of "$job")" 20 &&
+    timeout 5 scontrol update NodeName=n2 State=DOWN Reason=test && within 15 is "$job" PENDING
+  local outcome=$?
+  # The node may already be up again.
+  timeout 5 scontrol update NodeName=n2 State=RESUME 2> /dev/null
+  [ $outcome = 0 ] && resumes_and_completes "$job" && same_state "$(run_of "$job")" "$STEPS" "$WANT"
+}
+
+cancelled() {
+  local job
+  job=$(train) && within 40 has_steps "$(run_of "$job")" 20 && timeout 5 scancel "$job" &&
+    within 15 is "$job" CANCELLED && within 15 output_has "$job" "ended by Slurm.*code 85" &&
+    sleep 1 && is "$job" CANCELLED && ! output_has "$job" "requeueing"
+}
+
+rank_killed() {
+  local job
+  job=$(train) && within 40 has_steps "$(run_of "$job")" 20 && kill -9 "$(process_with SLURM_JOB_ID="$job" SLURM_PROCID=2)" &&
+    within 20 ended "$job" && is "$job" FAILED && output_has "$job" "FAILED with code" &&
+    output_has "$job" '^error on rank [0-3] (host .*): step [0-9]*: rank 2 is gone' && output_has "$job" 'rank 2 is on host'
+}
+
+refused() {
+  local job
+  job=$(SETS="train.stepz=1" train) && within 30 ended "$job" && is "$job" FAILED &&
+    output_has "$job" "did you mean train.steps"
+}
+
+swept() {
+  local job task
+  printf 'train.steps=20\ntrain.steps=20 optim.lr=1e-4\n' > sweep.txt
+  job=$(SCRIPTS=$project/slurm submit --array=1-2 "$project/slurm/array-sweep.sbatch" sweep.txt) || return
+  for task in 1 2; do
+    within 60 ended "${job}_$task" && is "${job}_$task" COMPLETED || return
+  done
+  [ -n "$(state_hash "runs/sweep-$job/1" 20)" ] && [ -n "$(state_hash "runs/sweep-$job/2" 20)" ] &&
+    [ "$(state_hash "runs/sweep-$job/1" 20)" != "$(state_hash "runs/sweep-$job/2" 20)" ]
+}
+
+chained() {
+  local job next
+  job=$(SCRIPTS=$project/slurm LINKS=3 submit --time=17 "$project/slurm/resume.sbatch") &&
+    within 40 has_steps "runs/chain-$job" 20 && timeout 5 scancel --batch --signal=USR1 "$job" &&
+    within 20 ended "$job" && is "$job" FAILED || return
+  next=$(grep -o 'successor: job [0-9]*' "chain-$job.out" | grep -o '[0-9]*')
+  [[ $(timeout 5 scontrol -o show job "$next") == *TimeLimit=00:17:00* ]] || return
+  within 60 ended "$next" && is "$next" COMPLETED && same_state "runs/chain-$job" "$STEPS" "$WANT" || return
+  # The run has finished, so the last job of the chain must be cancelled.
+  next=$(grep -o 'successor: job [0-9]*' "chain-$next.out" | grep -o '[0-9]*')
+  within 20 is "$next" CANCELLED
+}
+
+benched() {
+  local job
+  job=$(STEPS=6 SETS=$(small_run) submit "$project/slurm/bench.sbatch") && within 60 ended "$job" && is "$job" COMPLETED &&
+    grep -q '^ *4 ' "bench-$job.out" && grep -q 'all runs ended with the same state' "bench-$job.out"
+}
+
+launched() {
+  local job sets
+  mapfile -t sets < <(for set in $SHORT_SETS; do printf -- '--set\n%s\n' "$set"; done)
+  job=$("$NEUROSHARD" launch slurm --nodes 2 --tasks-per-node 2 --set run.dir=runs/launched "${sets[@]}" |
+    sed -n 's/^submitted job //p') && within 60 ended "$job" && is "$job" COMPLETED &&
+    same_state runs/launched $SHORT_STEPS "$SHORT_WANT"
+}
+
+# A federation of two members, whose nodes run beside the jobs. A trainer of the first member gives up
+# waiting for the second node; the next one is interrupted once. The second member only audits.
+federated() {
+  local me other job set nodes=() outcome sets=(--set outer.inner_steps=25 --set train.steps=200
+    --set federation.span_steps=50 --set federation.audit_percent=100)
+  for set in $(small_run); do
+    case $set in device.* | parallel.* | train.eval_every=* | train.checkpoint_every=*) ;; *) sets+=(--set "$set") ;; esac
+  done
+  me=$("$NEUROSHARD" node key --dir member) && other=$("$NEUROSHARD" node key --dir other) &&
+    "$NEUROSHARD" genesis new federation.toml --member "me=$me@127.0.0.1:4919" \
+      --member "other=$other@127.0.0.1:4929" "${sets[@]}" > genesis.out || return
+  start_node() {
+    "$NEUROSHARD" node --dir "$1" --genesis federation.toml --listen "127.0.0.1:$2" > "node-$1.out" 2>&1 &
+    nodes+=($!)
+  }
+  member_job() {
+    SCRIPTS=$project/slurm SETS="device.threads=1 parallel.oversubscribe=true" submit --nodes=2 \
+      --ntasks-per-node=2 --cpus-per-task=1 --time=10 "$project/slurm/$1.sbatch" "${@:2}"
+  }
+  start_node member 4919
+  job=$(member_job trainer member --idle 3) &&
+    within 40 grep -qs "not before 600 s" "trainer-$job.out" && within 20 is "$job" PENDING &&
+    starts_in_minutes "$job" && timeout 5 scancel "$job" && start_node other 4929 &&
+    job=$(member_job trainer member) &&
+    within 40 grep -qs "^round  *1  step" "trainer-$job.ranks.log" &&
+    timeout 5 scancel --batch --signal=USR1 "$job" &&
+    within 20 grep -q " stopped$" "trainer-$job.out" && within 20 is "$job" PENDING && resumes_and_completes "$job" &&
+    grep -q "training for member from step [1-9]" "trainer-$job.ranks.log" &&
+    grep -q "last step is done" "trainer-$job.ranks.log" &&
+    job=$("$NEUROSHARD" launch slurm --node other --audits-only --name auditor --nodes 2 --tasks-per-node 2 --time 10 \
+      --set parallel.oversubscribe=true | sed -n 's/^submitted job //p') &&
+    within 60 ended "$job" && is "$job" COMPLETED &&
+    grep -q "^audit of me, .*: correct" "auditor-$job.ranks.log"
+  outcome=$?
+  kill "${nodes[@]}"
+  return $outcome
+}
+
+# Slurm's own delay after a requeue is two minutes.
+starts_in_minutes() {
+  local at
+  sleep 2
+  at=$(timeout 5 scontrol -o show job "$1" | grep -o 'EligibleTime=[^ ]*' | cut -d= -f2)
+  [ $(($(date -d "$at" +%s) - $(date +%s))) -gt 500 ]
+}
+
+for launch in plain pmix mpirun; do
+  check "train.sbatch as shipped, 2 nodes x 2 ranks, started by $launch: same state as one process" uninterrupted $launch
+done
+check "SIGUSR1 to the script: checkpoint, requeue, resume, the same state" signalled
+check "preemption by a higher partition: checkpoint, requeue, resume, the same state" preempted
+check "a node goes down: requeue, resume, the same state" node_down
+check "scancel: a checkpoint, and the job is not requeued" cancelled
+check "kill -9 of a rank: the job fails and names rank, host and last step" rank_killed
+check "launch slurm: submitted, the same state" launched
+check "array-sweep.sbatch: a run for each line" swept
+check "resume.sbatch: a chain of jobs ends at the same state" chained
+check "bench.sbatch: 1, 2, 4 ranks, the same state" benched
+check "trainer.sbatch: requeued with a delay when idle, and at once after SIGUSR1; a launched auditor replays it" federated
+check "an invalid setting: the job fails with the reason in its output" refused
+summary
