@@ -130,9 +130,9 @@ tests() {
     [ -x "$test" ] || continue
     found=yes
     echo "== $(basename "$test")"
-    # The other modules of `ops` do not touch a device or a network, and need the repository.
+    # The other modules of `numerics` do not touch a device, and need the repository.
     only=()
-    [ "$(basename "$test")" != ops ] || only=(bench:: collective_)
+    [ "$(basename "$test")" != numerics ] || only=(bench::)
     (cd "$here" && "$test" --nocapture "${only[@]}") || bad=1
   done
   [ -n "$found" ] || skip "no test executables here (scripts/gpu_pack.sh packs them)"
@@ -239,9 +239,11 @@ median() {
 sanitizer() {
   command -v compute-sanitizer >/dev/null || skip "compute-sanitizer is not installed"
   [ -x "$here/bin/tests/cuda" ] || skip "no test executables here (scripts/gpu_pack.sh packs them)"
-  local tool bad=0
+  local tool test bad=0
   for tool in memcheck racecheck initcheck; do
-    compute-sanitizer --tool $tool --error-exitcode 9 "$here/bin/tests/cuda" >"$out/sanitizer-$tool.log" 2>&1 || bad=1
+    for test in cuda gpu; do
+      compute-sanitizer --tool $tool --error-exitcode 9 "$here/bin/tests/$test" || bad=1
+    done >"$out/sanitizer-$tool.log" 2>&1
     echo "$tool: $(tail -1 "$out/sanitizer-$tool.log")"
   done
   return $bad

@@ -75,8 +75,8 @@ check() {
 # The licenses of the crates that are linked into the program.
 third_party_licenses() {
   local crate crate_version license file
-  cargo tree --locked --target "$triple" --edges normal,no-proc-macro --prefix none --format '{p} {l}' |
-    sed '1d; s/ (\*)$//' | sort -u | while read -r crate crate_version license; do
+  cargo tree --locked --package neuroshard --target "$triple" --edges normal,no-proc-macro --prefix none --format '{p} {l}' |
+    sed '/^neuroshard[ -]/d; s/ (\*)$//' | sort -u | while read -r crate crate_version license; do
     printf '\n======== %s %s (%s)\n\n' "$crate" "$crate_version" "$license"
     for file in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"$crate-${crate_version#v}"/{LICEN[CS]E,COPYING,NOTICE}*; do
       [ ! -f "$file" ] || cat "$file"
@@ -91,7 +91,7 @@ pack() {
   cp "$program" "$root/bin/"
   cp -r LICENSE ./*.md docs slurm deploy "$root/"
   # The docs link to these.
-  cp --parents fuzz/README.md examples/train.rs tests/golden/README.md "$root/"
+  cp --parents .ci/allowed-skips.txt scripts/README.md fuzz/README.md examples/train.rs tests/golden/README.md "$root/"
   third_party_licenses >"$root/THIRD-PARTY-LICENSES"
   run completions bash >"$root/share/bash-completion/completions/neuroshard"
   run completions zsh >"$root/share/zsh/site-functions/_neuroshard"

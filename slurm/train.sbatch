@@ -141,6 +141,7 @@ say "job $job, start $((${SLURM_RESTART_COUNT:-0} + 1)): $SLURM_NTASKS ranks on"
 say "${start[*]} ${command[*]}"
 [ -e "$log" ] || : > "$log"
 before=$(wc -l < "$log")
+this_start() { tail -n "+$((before + 1))" "$log"; }
 "${start[@]}" "${command[@]}" >> "$log" 2>&1 &
 ranks=$!
 
@@ -177,15 +178,22 @@ if [ $code = 0 ]; then
   exit 0
 fi
 if [ $code != 85 ]; then
-  # NeuroShard's own errors first: MPI may have printed more after them.
-  say "FAILED with code $code; errors in $log, and its last lines:"
-  tail -n "+$((before + 1))" "$log" | grep -A 2 '^error' | head -n 20
+  say "FAILED with code $code"
+  # An MPI launcher kills the job about a second after a rank dies, often before any other rank has
+  # noticed. Then only the launcher's first report identifies that rank; its later ones are victims.
+  this_start | sed -nE '/Job step aborted|STEP .* CANCELLED/q; /Exited with exit code/d
+    s/^srun: error: ([^ :]+): tasks? ([0-9,-]+): (.*)/rank \2 on host \1 died: \3/p
+    s/.* noticed that process rank ([0-9]+) .* on node ([^ ]+) (exited.*)/rank \1 on host \2 died: \3/p' | head -n 1
+  this_start | grep -E '  step +[0-9]+|^round ' | tail -n 1 | sed 's/^/last progress: /'
+  # NeuroShard's own errors with their indented details first: MPI may have printed more after them.
+  echo "errors in $log, and its last lines:"
+  this_start | awk '!/^  / { is_error = /^error/ } is_error' | head -n 20
   echo "..."
   tail -n 20 "$log"
   exit $code
 fi
 delay=0
-if tail -n "+$((before + 1))" "$log" | grep '^idle: ' > /dev/null; then
+if this_start | grep '^idle: ' > /dev/null; then
   say "stopped because the federation has no work for it"
   delay=$(awk -v first="$IDLE_DELAY" -v most="$IDLE_DELAY_MAX" '/^round / { delay = 0 }
     /^idle: / { delay = delay ? 2 * delay : first; if (delay > most) delay = most } END { print delay }' "$log")

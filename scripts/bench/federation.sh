@@ -62,7 +62,7 @@ genesis() {
 
 # Connection events are logged at once; the status is only updated once a second.
 start_node() {
-  RUST_LOG=neuroshard::p2p=debug on "$1" \
+  RUST_LOG=neuroshard_node::p2p=debug on "$1" \
     "$NEUROSHARD" node --dir "$1" --genesis federation.toml --no-page >>"$1.node.log" 2>&1 &
 }
 # Each line of its log ends with the time in seconds.

@@ -32,9 +32,9 @@ require_rust_targets $LINUX $MACOS || skip_all "rustup target add $LINUX $MACOS"
 
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc QEMU_LD_PREFIX=/usr/aarch64-linux-gnu
 export RUSTC_WORKSPACE_WRAPPER=$wrapper CARGO_PROFILE_DEV_DEBUG=0
-# The library is compiled as in a release, because that machine code is under test. The dependencies are not.
-AS_RELEASE=(--config=profile.dev.package.neuroshard.{opt-level=3,debug-assertions=false,overflow-checks=false}
-  --config=profile.dev.package.neuroshard.{incremental=false,codegen-units=16})
+# The numerical crates are compiled as in a release, because their machine code is under test.
+AS_RELEASE=(--config=profile.dev.package.neuroshard-{kernels,train,diloco}.{opt-level=3,debug-assertions=false,overflow-checks=false}
+  --config=profile.dev.package.neuroshard-{kernels,train,diloco}.{incremental=false,codegen-units=16})
 share_fatbins "$native" $LINUX $MACOS
 
 work=$(mktemp -d)
@@ -42,7 +42,7 @@ trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$work"' EXIT
 EVIDENCE="$work/*.log"
 # `check` fails if no file matches.
 touch "$work/empty.log"
-cargo test --locked --no-run --target $LINUX "${AS_RELEASE[@]}" --test ops \
+cargo build --locked --target $LINUX "${AS_RELEASE[@]}" --bin neuroshard --test ops --test numerics \
   --message-format=json-render-diagnostics >"$work/built.json"
 built=$CARGO_TARGET_DIR/$LINUX/debug
 
@@ -56,14 +56,18 @@ logged() { "${@:2}" >>"$work/$1.log" 2>&1; }
 # start NAME COMMAND...: the same in the background, where signals to the job reach the command.
 start() { "${@:2}" >>"$work/$1.log" 2>&1 & }
 
+# arm_tests NAME ARGUMENTS...: runs a test executable under qemu. At least one test must pass.
+arm_tests() {
+  local tests
+  tests=$(grep -o "\"executable\":\"[^\"]*/deps/$1-[^\"]*" "$work/built.json" | cut -d'"' -f4)
+  "${QEMU[@]}" "$tests" "${@:2}" >"$work/$1.log" 2>&1 && grep '^test result: ok. [1-9]' "$work/$1.log"
+}
+
 # The tests of the operations, at the levels neon and portable.
 operations() {
-  local tests
-  tests=$(grep -o '"executable":"[^"]*/deps/ops-[^"]*' "$work/built.json" | cut -d'"' -f4)
-  # This test starts itself in a process of its own, which the kernel cannot do for an Arm program.
-  NEUROSHARD_TEST_ALONE=1 logged ops "${QEMU[@]}" "$tests" packing:: &&
-    logged ops "${QEMU[@]}" "$tests" --skip={aggregate::,collective_,model_reference::,bench::,packing::} &&
-    grep '^test result: ok. [1-9]' "$work/ops.log"
+  # The packing test normally re-executes itself, which the kernel cannot do for an Arm program.
+  arm_tests ops && NEUROSHARD_TEST_ALONE=1 arm_tests numerics packing:: &&
+    arm_tests numerics --skip={model_reference::,bench::,packing::}
 }
 
 # The machine code of the NEON kernels of matmuls and attention.

@@ -101,11 +101,34 @@ cancelled() {
     sleep 1 && is "$job" CANCELLED && ! output_has "$job" "requeueing"
 }
 
+# start_victim LAUNCHER: submits a run without periodic checkpoints, sets `job`, and waits until it trains.
+start_victim() {
+  job=$(LAUNCH=$1 SETS="$SETS train.checkpoint_every=0" train) && within 40 has_steps "$(run_of "$job")" 20
+}
+# signal_rank SIGNAL RANK. Only mpirun's ranks have its variable; srun's have SLURM_PROCID.
+signal_rank() {
+  local pid
+  pid=$(process_with SLURM_JOB_ID="$job" OMPI_COMM_WORLD_RANK="$2" || process_with SLURM_JOB_ID="$job" SLURM_PROCID="$2") &&
+    kill "-$1" "$pid"
+}
+fails_and_names_rank_2() {
+  within 20 ended "$job" && is "$job" FAILED && output_has "$job" "FAILED with code" &&
+    output_has "$job" 'rank 2 on host n2 died: .*Killed' && output_has "$job" 'last progress: .* step  *[1-9]'
+}
+
+# Without MPI, Slurm lets the other ranks live, and they report the loss themselves.
 rank_killed() {
   local job
-  job=$(train) && within 40 has_steps "$(run_of "$job")" 20 && kill -9 "$(process_with SLURM_JOB_ID="$job" SLURM_PROCID=2)" &&
-    within 20 ended "$job" && is "$job" FAILED && output_has "$job" "FAILED with code" &&
+  start_victim plain && signal_rank KILL 2 && fails_and_names_rank_2 &&
     output_has "$job" '^error on rank [0-3] (host .*): step [0-9]*: rank 2 is gone' && output_has "$job" 'rank 2 is on host'
+}
+
+# An MPI launcher kills the other ranks about a second later, often before they notice anything. Freezing them
+# makes that certain.
+mpi_rank_killed() {
+  local job
+  start_victim "$1" && signal_rank STOP 0 && signal_rank STOP 1 && signal_rank STOP 3 && signal_rank KILL 2 &&
+    fails_and_names_rank_2
 }
 
 refused() {
@@ -206,6 +229,9 @@ check "preemption by a higher partition: checkpoint, requeue, resume, the same s
 check "a node goes down: requeue, resume, the same state" node_down
 check "scancel: a checkpoint, and the job is not requeued" cancelled
 check "kill -9 of a rank: the job fails and names rank, host and last step" rank_killed
+for launch in pmix mpirun; do
+  check "kill -9 of a rank under $launch: the same, although no other rank can report it" mpi_rank_killed $launch
+done
 check "launch slurm: submitted, the same state" launched
 check "array-sweep.sbatch: a run for each line" swept
 check "resume.sbatch: a chain of jobs ends at the same state" chained

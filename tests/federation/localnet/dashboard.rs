@@ -1,4 +1,4 @@
-//! The dashboard of a running node in a real, headless Chromium (scripts/checks/browser.sh).
+//! The dashboard of a running node in a real, headless Chromium (scripts/checks/browser.py).
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

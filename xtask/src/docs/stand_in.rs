@@ -105,6 +105,8 @@ fn neuroshard(documented: &[String]) -> Result {
             if arguments.starts_from_scratch() {
                 shrink_federation(&mut arguments);
                 arguments.set("model.head_dim=8 optim.schedule=constant");
+                // The pages start a member's trainer on up to four ranks.
+                arguments.set("train.batch_sequences=4");
             }
         }
         ("data", "prepare") | ("import", _) => remove(arguments.value_of("--out")),

@@ -216,7 +216,7 @@ const LOST: u8 = 2;
 const TAG: u32 = 4_000;
 
 /// How long a rank's own I/O may take, independent of the communicator's per-step timeout. A dead
-/// rank is still detected immediately.
+/// rank is still detected immediately: by the link or, under MPI, by the launcher.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Hash pieces for ten thousand tensors take about 30 MB; more indicates a bug.
