@@ -83,7 +83,7 @@ pub fn run(_: &[String]) -> Result {
     }
 
     let mut inline = BTreeSet::new();
-    for page in runnable.iter().chain(&pages(&[".", "tutorial", "results"])?) {
+    for page in runnable.iter().chain(&pages(&[".", "tutorial"])?) {
         inline.extend(inline_commands(&read_file(page)?));
     }
     for command in &inline {
@@ -224,6 +224,9 @@ fn inline_commands(page: &str) -> Vec<String> {
         if let Some((arguments, _)) = rest.split_once('`')
             && arguments.starts_with(|c: char| c.is_ascii_lowercase())
             && !arguments.contains('…')
+            && !arguments.contains("...")
+            // This is the first line of a file, not a command.
+            && !arguments.starts_with("fraud proof")
         {
             commands.push(format!("neuroshard {arguments}"));
         }
