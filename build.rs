@@ -22,7 +22,8 @@ const WORKSPACE: &str = "../..";
 const ARCHITECTURES: &[(&str, &str)] =
     &[("compute_80", "sm_80"), ("compute_90a", "sm_90a"), ("compute_80", "compute_80")];
 
-/// No contraction, no flush to zero, IEEE division and square root: docs/ARITHMETIC.md, section 1.
+/// No contraction, no flush to zero, IEEE division and square root: docs/reference/arithmetic.md,
+/// section 1.
 const FLAGS: &[&str] = &[
     "-std=c++17",
     "--fmad=false",

@@ -14,7 +14,7 @@ use neuroshard::train::{
 };
 use neuroshard::{collective, data, model, optim, parallel, train};
 
-/// Preset, sequences, tokens in a sequence: as in docs/results/speed.md. Each
+/// Preset, sequences, tokens in a sequence: as in docs/results/cpu-performance.md. Each
 /// batch is one micro-batch.
 const SHAPES: [(&str, usize, usize); 3] = [("nano", 4, 256), ("tiny", 4, 256), ("125m", 2, 512)];
 

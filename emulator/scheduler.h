@@ -125,7 +125,7 @@ enum class Order { Ascending, Descending, Random };
 // Runs a kernel. Returns an error text, or an empty string.
 std::string run(const Kernel&, const Grid&, void** parameters, Order, unsigned seed);
 
-// How tensor cores sum: docs/ARITHMETIC.md 16.2.
+// How tensor cores sum: docs/reference/arithmetic.md 16.2.
 struct TensorCore {
   int group, fraction_bits, lowest_alignment;
 };

@@ -1,6 +1,6 @@
-// Causal attention of the profiles `f32` and `bf16` with plain FMAs: docs/ARITHMETIC.md, section 7.
-// Launcher: src/backend/cuda/attention/plain.rs. It exists to check results on a GPU; tensor cores
-// give other bits.
+// Causal attention of the profiles `f32` and `bf16` with plain FMAs: docs/reference/arithmetic.md,
+// section 7. Launcher: src/backend/cuda/attention/plain.rs. It exists to check results on a GPU;
+// tensor cores give other bits.
 //
 // One warp per query (forward, dq) or per key (dk, dv). For the scores, its lanes divide the 128
 // keys or 32 queries of a tile. For the sums, they divide the elements of the head.

@@ -1,5 +1,5 @@
 // Shared by forward and backward of the `tc` profile's attention: tiles of heads in shared memory,
-// and their fragments. Definition: docs/ARITHMETIC.md, 16.7.
+// and their fragments. Definition: docs/reference/arithmetic.md, 16.7.
 
 #pragma once
 

@@ -1,5 +1,5 @@
-// Chains of products of the profiles `f32` and `bf16` with plain FMAs: docs/ARITHMETIC.md, section
-// 4.
+// Chains of products of the profiles `f32` and `bf16` with plain FMAs:
+// docs/reference/arithmetic.md, section 4.
 
 #pragma once
 

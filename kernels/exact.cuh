@@ -1,4 +1,4 @@
-// The defined arithmetic in device code: docs/ARITHMETIC.md, sections 1 to 3 and 16.
+// The defined arithmetic in device code: docs/reference/arithmetic.md, sections 1 to 3 and 16.
 //
 // Compiled without contraction (--fmad=false), flushing or fast division. So + - * / and sqrtf
 // round to nearest even, and there is an FMA only where the code says `fmaf`.
@@ -26,7 +26,7 @@ __device__ __forceinline__ uint32_t pack(float low, float high) {
   return (uint32_t)__bfloat16_as_ushort(to_bf16(high)) << 16 | __bfloat16_as_ushort(to_bf16(low));
 }
 
-// The max of docs/ARITHMETIC.md, section 1.
+// The max of docs/reference/arithmetic.md, section 1.
 __device__ __forceinline__ float larger(float a, float b) { return a > b ? a : b; }
 
 // exp of section 3.

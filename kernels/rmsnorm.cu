@@ -1,5 +1,5 @@
-// RMSNorm, plain and fused with the residual. f32 (docs/ARITHMETIC.md, section 5) and bf16 (16.5).
-// Launcher: src/backend/cuda/rmsnorm.rs. One warp per row.
+// RMSNorm, plain and fused with the residual. f32 (docs/reference/arithmetic.md, section 5) and
+// bf16 (16.5). Launcher: src/backend/cuda/rmsnorm.rs. One warp per row.
 
 #include "rows.cuh"
 #include "tensor_core.cuh"
@@ -99,8 +99,8 @@ __device__ __forceinline__ void backward_input(T* dinp, const T* dout, const T* 
 }
 
 // One block of eight warps per group of 64 rows. Warp w handles rows w, w + 8, … and keeps their
-// weight gradients in shared memory: one partial sum of docs/ARITHMETIC.md. `sums` is (groups,
-// columns).
+// weight gradients in shared memory: one partial sum of docs/reference/arithmetic.md. `sums` is
+// (groups, columns).
 template <bool ALIGNED>
 __device__ __forceinline__ void backward_groups(bf16* dinp, float* sums, const bf16* dout,
                                                 const bf16* inp, const float* weight,

@@ -1,4 +1,4 @@
-// SwiGLU over rows [F gate | F up]; f32 (docs/ARITHMETIC.md, section 8) and bf16 (16.6).
+// SwiGLU over rows [F gate | F up]; f32 (docs/reference/arithmetic.md, section 8) and bf16 (16.6).
 // Launcher: src/backend/cuda/swiglu.rs. One thread per run of 16 bytes, or per element (`_any`).
 
 #include "rows.cuh"

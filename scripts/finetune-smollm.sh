@@ -18,7 +18,7 @@ helper() { "$python" "$scripts/finetune_chats.py" "$@"; }
 quiet() { "$program" "$@" >out 2>log || { cat out log >&2; exit 1; }; }
 measure() {
   quiet eval "$1" chats --split validation --json && mv out chats.json
-  quiet eval "$1" "$scripts/../docs/TRUST.md" --sequences 8 --json
+  quiet eval "$1" "$scripts/../docs/explanation/trust-model.md" --sequences 8 --json
   helper losses chats.json out
 }
 

@@ -133,7 +133,7 @@ def tensor_hashes(file):
 with tempfile.TemporaryDirectory() as directory:
     temp = pathlib.Path(directory)
     # In ASCII, since llama.cpp's server fails on a text that ends within a character.
-    (temp / "text.txt").write_bytes(pathlib.Path("docs/ARITHMETIC.md").read_text().encode("ascii", "ignore"))
+    (temp / "text.txt").write_bytes(pathlib.Path("docs/reference/arithmetic.md").read_text().encode("ascii", "ignore"))
     run(PROGRAM, "data", "prepare", temp / "text.txt", "--out", temp / "text", "--vocab-size=600")
     train("base", f"{SMALL} train.steps=10 data.dir={temp}/text")
     chat = "".join(f"<|im_start|>{it['role']}\n{it['content']}<|im_end|>\n" for it in CHAT + [{"role": "assistant", "content": "A pet."}])

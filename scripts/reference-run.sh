@@ -6,7 +6,7 @@
 #
 # Bern and Jena each have a login node behind a firewall, and a real Slurm with two compute nodes. A club trains with a pool
 # of two machines, one behind NAT. Mallory turns Byzantine. Links have 100 Mbit/s, and the books are dealt out among the four.
-# tests/federation/lab/reference_run.rs lists the events, and docs/REFERENCE-RUN.md has a result.
+# tests/federation/lab/reference_run.rs lists the events, and docs/results/reference-run.md has a result.
 # Afterwards one trainer gets all books and as many tokens.
 #
 # MINUTES (60) is how long the federation trains; the rest takes about half as long again. MODEL (nano) is the initial preset,

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs every command of README.md, of the pages under docs/ and of every `--help`, in a folder of its own
-# that has the files which they name. docs/GUIDE.md has test-guide.sh. Some minutes.
+# that has the files which they name. docs/tutorial/getting-started.md has test-guide.sh. Some minutes.
 # The commands stand as they are. Stand-ins in the PATH make them small: `neuroshard` trains a tiny model for
 # some steps, and `mpirun` and `sbatch` start the ranks as threads. NEUROSHARD_BIN names the program.
 set -euo pipefail

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Does what docs/GUIDE.md says, block by block, as a new user would; on a small text of this project's own
+# Does what docs/tutorial/getting-started.md says, block by block, as a new user would; on a small text of this project's own
 # sentences, with fewer steps. Under a minute. NEUROSHARD_BIN names the program.
 # It installs lm_eval and llama.cpp into target/ if they are missing.
 # Its Python block runs where $PYTHON (or python3) has torch and transformers; else that is skipped, loudly.
@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 . scripts/documents.sh
 debug_program
 python=$(command -v "${PYTHON:-python3}" || true)
-page=$PWD/docs/GUIDE.md
+page=$PWD/docs/tutorial/getting-started.md
 missing=()
 require_lm_eval || missing+=(lm_eval)
 require_llama_cpp || missing+=(llama-completion)
@@ -19,7 +19,7 @@ cp "$page" "$guide"
 
 # smaller WHAT INSTEAD: every one must be there, so the guide and this script cannot drift apart.
 smaller() {
-  grep -q -- "$1" "$guide" || { echo "docs/GUIDE.md no longer says: $1" >&2; exit 1; }
+  grep -q -- "$1" "$guide" || { echo "docs/tutorial/getting-started.md no longer says: $1" >&2; exit 1; }
   sed -i "s/$1/$2/g" "$guide"
 }
 smaller '--vocab-size 4096' '--vocab-size 600'
@@ -39,7 +39,7 @@ smaller 'dir=data.chats$' '& --set=train.{steps=64,batch_sequences=1} --set opti
 smaller '127.0.0.1:8000' "127.0.0.1:$((10000 + RANDOM % 10000))"
 
 extract_blocks "$guide" ""
-grep -q 'cargo build' 00.sh || { echo "docs/GUIDE.md does not begin with the build" >&2; exit 1; }
+grep -q 'cargo build' 00.sh || { echo "docs/tutorial/getting-started.md does not begin with the build" >&2; exit 1; }
 rm 00.sh
 for client in "${missing[@]}"; do rm "$(grep -l "^$client " ./*.sh)"; done
 export HF_HOME=$work/cache HF_DATASETS_OFFLINE=1 no_proxy=127.0.0.1
@@ -54,10 +54,10 @@ for block in [0-9][0-9].*; do
       else
         echo "   SKIPPED LOUDLY: ${python:-python3} has no torch and transformers; the export was not loaded there"
       fi ;;
-  esac || { cat "$block.out" "$block.err"; echo "docs/GUIDE.md: this block failed: $block" >&2; cat "$block"; exit 1; } >&2
+  esac || { cat "$block.out" "$block.err"; echo "docs/tutorial/getting-started.md: this block failed: $block" >&2; cat "$block"; exit 1; } >&2
 done
 
-wrong() { echo "docs/GUIDE.md: $*" >&2; exit 1; }
+wrong() { echo "docs/tutorial/getting-started.md: $*" >&2; exit 1; }
 hash_of() { neuroshard checkpoint hash "$1/checkpoints/$2" | awk '{print $NF}' | tail -1; }
 
 # What it promises.

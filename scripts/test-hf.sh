@@ -43,14 +43,14 @@ start=$("$program" generate --checkpoint "$temp/words" --tokens 12 --temperature
 
 echo "text, a tokenizer of 600 tokens, tied, f32, files of 300 kB"
 mkdir "$temp/texts"
-for file in ARCHITECTURE.md CONTRIBUTING.md docs/ARITHMETIC.md; do cp "$file" "$temp/texts/$(basename "$file" .md).txt"; done
+for file in ARCHITECTURE.md CONTRIBUTING.md docs/reference/arithmetic.md; do cp "$file" "$temp/texts/$(basename "$file" .md).txt"; done
 "$program" data prepare "$temp/texts" --out "$temp/data" --vocab-size 600 >/dev/null 2>&1
 train text train.steps=60 data.dir="$temp/data" model.vocab=640 model.tied=true
 "$program" export "$temp/text" --hf "$temp/text-hf" --max-file-bytes 300000 >/dev/null
 [ "$(ls "$temp"/text-hf/model-*.safetensors | wc -l)" -gt 4 ]
 prompts=("The weights are" "A sum of" "é 日本 😀 it's 12,345." "  two  spaces")
 "$python" scripts/hf_check.py "$program" "$temp/text" "$temp/text-hf" "${prompts[@]}"
-"$python" scripts/hf_eval.py "$program" "$temp/text" "$temp/text-hf" docs/GLOSSARY.md
+"$python" scripts/hf_eval.py "$program" "$temp/text" "$temp/text-hf" docs/reference/glossary.md
 
 echo "the same in bf16: transformers' logits, and those of the folder imported"
 "$program" export "$temp/text" --hf "$temp/bf16-hf" --dtype bf16 >/dev/null

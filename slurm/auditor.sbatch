@@ -7,7 +7,7 @@
 #
 # The first argument is the node's directory; the rest go to `neuroshard train`. Submit it at least once
 # per audit window, for example from scrontab. A replay that the time limit interrupts starts over,
-# so allow for a whole span. See docs/CLUSTERS.md.
+# so allow for a whole span. See docs/how-to/train-on-a-cluster.md.
 
 # ---- Resources; train.sbatch explains each line.
 

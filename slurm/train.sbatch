@@ -5,7 +5,7 @@
 #     sbatch --nodes=8 --partition=gpu slurm/train.sbatch --set model.preset=125m --set train.steps=20000
 #
 # All arguments are passed to `neuroshard train`. Lines marked ADAPT are site-specific.
-# `neuroshard launch slurm` generates a script like this for a config. See docs/CLUSTERS.md.
+# `neuroshard launch slurm` generates a script like this for a config. See docs/how-to/train-on-a-cluster.md.
 
 # ---- Resources. Options on the `sbatch` command line override these lines.
 

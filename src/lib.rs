@@ -12,7 +12,7 @@
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let temp = tempfile::tempdir()?;
 //! # let dir = temp.path().join("run");
-//! // Settings are those of `neuroshard train --set`; docs/CONFIG.md lists them.
+//! // Settings are those of `neuroshard train --set`; docs/reference/configuration.md lists them.
 //! let config = JobConfig::new(&dir)
 //!     .set("model.layers", 1)
 //!     .set("train.seq_len", 32)

@@ -319,10 +319,10 @@ fn kernels_have_the_constants_of_the_contract() {
     }
 }
 
-/// Errors name sections of docs/TROUBLESHOOTING.md.
+/// Errors name sections of docs/how-to/troubleshooting.md.
 #[test]
 fn sections_that_errors_name_exist() {
-    const PAGE: &str = "docs/TROUBLESHOOTING.md";
+    const PAGE: &str = "docs/how-to/troubleshooting.md";
     let page = read(Path::new(PAGE));
     let headings = page.lines().filter_map(|line| line.strip_prefix("## "));
     let anchors: Vec<_> = headings.map(|text| text.to_lowercase().replace(' ', "-")).collect();

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes tests/golden/tensor_core.txt: products and their sums by docs/ARITHMETIC.md, 16.2.
+"""Writes tests/golden/tensor_core.txt: products and their sums by docs/reference/arithmetic.md, 16.2.
 
 The sums of GPUs come from mmasim (MMA-Sim, arXiv:2511.10909), an independent model that its authors
 check against hardware. Those of AMX use rational arithmetic. Each line is a core, the accumulator

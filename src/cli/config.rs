@@ -14,7 +14,7 @@ use crate::job::warn_of_amx;
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Print every key of config, scenario and genesis files with its type, default and description
-    /// (docs/CONFIG.md).
+    /// (docs/reference/configuration.md).
     Reference,
     /// Validate a config file and print its effective settings, including defaults.
     #[command(after_help = EXAMPLE)]
@@ -23,7 +23,7 @@ pub enum Command {
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         /// Override a setting, such as train.steps=1000 or model.preset=tiny. Can be repeated.
-        /// docs/CONFIG.md lists all keys.
+        /// docs/reference/configuration.md lists all keys.
         #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
         overrides: Vec<String>,
     },

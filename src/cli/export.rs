@@ -143,4 +143,4 @@ tokenizer.json, tokenizer_config.json and generation_config.json:
 
 An imported model gets its auxiliary files back: chat template, stop tokens, context length,
 license. The optimizer state is not exported. `neuroshard import` does the reverse. To export during
-a run, set train.export_every. See docs/HUGGINGFACE.md.";
+a run, set train.export_every. See docs/how-to/import-and-export.md.";

@@ -73,4 +73,4 @@ fresh optimizer state and the settings given here:
 
 Auxiliary files (chat template, generation config, license) are kept and written back on export.
 Code and pickles are never read. If the model has an unsupported feature (another architecture,
-RoPE scaling, biases, ...), the error names it. See docs/HUGGINGFACE.md.";
+RoPE scaling, biases, ...), the error names it. See docs/how-to/import-and-export.md.";

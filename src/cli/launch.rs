@@ -29,7 +29,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Override a setting, such as train.steps=1000 or model.preset=tiny. Can be repeated.
-    /// docs/CONFIG.md lists all keys.
+    /// docs/reference/configuration.md lists all keys.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     /// Submit the trainer of the federation member whose node runs in this directory.
@@ -229,7 +229,7 @@ Examples:
   neuroshard launch slurm --config run.toml --nodes 4 --gpus-per-node 8 --tasks-per-node 8 \\
       --time 12:00:00 --dry-run
   neuroshard launch slurm --node member --cpus-per-task 8 --time 24:00:00 --dry-run
-docs/CLUSTERS.md is the guide.";
+docs/how-to/train-on-a-cluster.md is the guide.";
 
 /// No cluster has more hosts, or more ranks on a host.
 const MAX_COUNT: u64 = 100_000;

@@ -15,7 +15,8 @@ use crate::train::Plan;
 #[derive(Debug, clap::Args)]
 #[group(skip)]
 pub struct Args {
-    /// Use this preset, such as tiny or 7b, instead of model.preset (listed in docs/CONFIG.md).
+    /// Use this preset, such as tiny or 7b, instead of model.preset (listed in
+    /// docs/reference/configuration.md).
     #[arg(long, value_name = "NAME")]
     preset: Option<String>,
     /// Read settings from this config file.

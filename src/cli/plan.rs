@@ -76,7 +76,7 @@ Examples:
   neuroshard plan --preset tiny
   neuroshard plan --preset 7b --ranks 64 --memory 141GB --stages auto --zero auto
 The first plans for this machine, the second for a GPU cluster. Neither starts a run.
-docs/SCALING.md has the formulas and example forecasts.";
+docs/reference/cost-model.md has the formulas and example forecasts.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -36,7 +36,8 @@ struct Sampling {
 #[command(after_help = "\
 Example:
   neuroshard privacy epsilon --sampling-rate 0.0002 --noise 0.7 --steps 5000 --delta 1e-9
-The last line of the output is an upper bound on epsilon. See docs/PRIVACY.md.")]
+The last line of the output is an upper bound on epsilon.
+See docs/how-to/differential-privacy.md.")]
 pub struct EpsilonArgs {
     #[command(flatten)]
     sampling: Sampling,
@@ -51,7 +52,7 @@ pub struct EpsilonArgs {
 #[command(after_help = "\
 Example:
   neuroshard privacy noise --epsilon 2 --sampling-rate 0.0002 --steps 5000 --delta 1e-9
-The last line of the output is the noise multiplier. See docs/PRIVACY.md.")]
+The last line of the output is the noise multiplier. See docs/how-to/differential-privacy.md.")]
 pub struct NoiseArgs {
     /// The target epsilon.
     #[arg(long, value_name = "E")]

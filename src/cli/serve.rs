@@ -47,7 +47,8 @@ Examples:
   neuroshard serve runs/books
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
-`neuroshard audit completion` verifies a saved response by replay. See docs/SERVE.md.";
+`neuroshard audit completion` verifies a saved response by replay.
+See docs/how-to/serve-a-model.md.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {

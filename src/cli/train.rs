@@ -21,7 +21,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Override a setting, such as train.steps=1000 or model.preset=tiny. Repeatable.
-    /// docs/CONFIG.md lists all settings.
+    /// docs/reference/configuration.md lists all settings.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     pub overrides: Vec<String>,
     /// Resume the run from its latest checkpoint, bitwise exactly. Settings that are not given keep
@@ -33,7 +33,7 @@ pub struct Args {
     resume_or_start: bool,
     /// Start a new run from the weights, optimizer state, step and data position of another run's
     /// latest checkpoint, or of a given checkpoint. Settings that are not given are inherited. If
-    /// the new model is larger, it is grown; see docs/GROWTH.md.
+    /// the new model is larger, it is grown; see docs/how-to/grow-a-model.md.
     #[arg(long, value_name = "RUN", conflicts_with = "resume")]
     from: Option<PathBuf>,
     /// Run this many ranks as threads of one process, for laptops and tests. Under mpirun or srun,

@@ -1,4 +1,4 @@
-//! Which section of docs/TROUBLESHOOTING.md is about an error.
+//! Which section of docs/how-to/troubleshooting.md is about an error.
 
 use std::error::Error;
 use std::iter;
@@ -68,14 +68,14 @@ fn of_ranks(error: &collective::Error) -> &'static str {
     }
 }
 
-const GPU: &str = "docs/TROUBLESHOOTING.md#gpu";
-const MEMORY: &str = "docs/TROUBLESHOOTING.md#memory";
-const NAN: &str = "docs/TROUBLESHOOTING.md#nan";
-const RANKS: &str = "docs/TROUBLESHOOTING.md#ranks";
-const RESUME: &str = "docs/TROUBLESHOOTING.md#resume";
-const START: &str = "docs/TROUBLESHOOTING.md#start";
+const GPU: &str = "docs/how-to/troubleshooting.md#gpu";
+const MEMORY: &str = "docs/how-to/troubleshooting.md#memory";
+const NAN: &str = "docs/how-to/troubleshooting.md#nan";
+const RANKS: &str = "docs/how-to/troubleshooting.md#ranks";
+const RESUME: &str = "docs/how-to/troubleshooting.md#resume";
+const START: &str = "docs/how-to/troubleshooting.md#start";
 /// Also about vocabularies that do not fit.
-const TOKENIZER: &str = "docs/TROUBLESHOOTING.md#tokenizer";
+const TOKENIZER: &str = "docs/how-to/troubleshooting.md#tokenizer";
 
 #[cfg(test)]
 mod tests {

@@ -75,7 +75,7 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
         outer.overlap_steps = outer.inner_steps / 10;
     }
     if !given.contains("outer.restart_ramp_steps") {
-        // The default is a fifth of the default span (docs/results/diloco.md).
+        // The default is a fifth of the default span (docs/results/diloco-loss.md).
         outer.restart_ramp_steps = outer.restart_ramp_steps.min(span_steps.div_ceil(5));
     }
     if rounds < MOMENTUM_ROUNDS && has_momentum && outer.momentum.is_none() && outer.lr.is_none() {
@@ -96,7 +96,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     if optim.kind == InnerOptimizer::Muon && averages_often(genesis) {
         // They learn almost like one trainer on all their tokens. But their steps partly cancel in
         // the mean, so the outer step is longer. Their weight decay does not cancel
-        // (docs/results/diloco.md).
+        // (docs/results/diloco-loss.md).
         let members = genesis.members.len().clamp(1, MEASURED_MEMBERS);
         extent.batch_tokens = extent.batch_tokens.saturating_mul(members as u64);
         // Each member has its own moments.
@@ -112,7 +112,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     }
     if is_open("min_lr") {
         // Clusters that average their weights need some learning rate until the end
-        // (docs/results/diloco.md).
+        // (docs/results/diloco-loss.md).
         optim.min_lr = optim.lr / if optim.schedule == Schedule::Wsd { 4.0 } else { 10.0 };
     }
     genesis.optim = optim;
@@ -128,10 +128,10 @@ fn averages_often(genesis: &Genesis) -> bool {
 const SHORT_ROUND_STEPS: u64 = 30;
 /// Larger federations use the settings for this size, the largest one measured.
 const MEASURED_MEMBERS: usize = 8;
-/// For two members and more: the fourth root of their number (docs/results/diloco.md).
+/// For two members and more: the fourth root of their number (docs/results/diloco-loss.md).
 const OUTER_LR: [f64; MEASURED_MEMBERS - 1] = [1.2, 1.3, 1.4, 1.5, 1.6, 1.6, 1.7];
 /// The number of rounds if the length of the run is not set.
 const DEFAULT_ROUNDS: u64 = 1000;
 /// An outer momentum of 0.9 costs 6% of the loss in 20 rounds, and 1% in 80
-/// (docs/results/diloco.md).
+/// (docs/results/diloco-loss.md).
 const MOMENTUM_ROUNDS: u64 = 100;

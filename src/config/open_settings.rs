@@ -134,7 +134,7 @@ impl RunConfig {
     }
 
     /// Tunes the unset optimizer settings to the run. A private run keeps the fixed defaults, which
-    /// docs/PRIVACY.md evaluates.
+    /// docs/how-to/differential-privacy.md evaluates.
     pub fn fit_optimizer(&mut self) {
         if let (Some(keys), Ok(dims), false) =
             (&self.open.optim_keys, self.model.dims(), self.privacy.is_on())

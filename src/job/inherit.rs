@@ -1,7 +1,7 @@
 //! Which settings a run that starts from another one inherits, and which it derives again.
 //!
 //! It either *continues* the parent's schedule, or *fine-tunes* the parent's model with a schedule
-//! of its own (docs/HUGGINGFACE.md, "Fine-tuning").
+//! of its own (docs/how-to/import-and-export.md, "Fine-tuning").
 
 use std::path::Path;
 

@@ -15,7 +15,7 @@ use crate::model::{Dims, Growth};
 use crate::{checkpoint, files, model, train};
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
-/// `neuroshard train`. docs/CONFIG.md lists all settings.
+/// `neuroshard train`. docs/reference/configuration.md lists all settings.
 ///
 /// A setting comes from `overrides`, else from `file`, else from the run that is resumed or started
 /// from, else from its default.

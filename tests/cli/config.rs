@@ -1,4 +1,5 @@
-//! `neuroshard config`: the reference is equal to docs/CONFIG.md, and all settings are printed.
+//! `neuroshard config`: the reference is equal to docs/reference/configuration.md, and all settings
+//! are printed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,14 +10,14 @@ use crate::process::{neuroshard, train};
 #[test]
 fn the_reference_is_the_one_in_the_docs() {
     let printed = neuroshard(&["config", "reference"]).ok().stdout;
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/CONFIG.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md");
     let kept = fs::read_to_string(path).unwrap_or_default();
     let differs = printed.lines().zip(kept.lines()).position(|(now, then)| now != then);
     let line = differs.unwrap_or(printed.lines().count().min(kept.lines().count())) + 1;
     assert!(
         printed == kept,
-        "docs/CONFIG.md is stale from line {line} on; renew it: \
-         cargo run -- config reference > docs/CONFIG.md"
+        "docs/reference/configuration.md is stale from line {line} on; renew it: \
+         cargo run -- config reference > docs/reference/configuration.md"
     );
 }
 

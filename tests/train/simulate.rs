@@ -90,7 +90,7 @@ fn the_scenarios_in_the_docs_are_valid() {
     for entry in fs::read_dir("docs/scenarios").unwrap() {
         load_scenario(&ScenarioFile::read(&entry.unwrap().path()).unwrap(), &[]).unwrap();
     }
-    for guide in ["docs/SIMULATE.md", "docs/ATTACKERS.md"] {
+    for guide in ["docs/how-to/simulate-a-federation.md", "docs/reference/simulated-attacks.md"] {
         let text = fs::read_to_string(guide).unwrap();
         let example = text.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
         let steps = ["train.steps=100".to_owned()];

@@ -237,7 +237,8 @@ pub struct AcceptedUpdate {
     pub receipt: Receipt,
 }
 
-/// A factor from 0 to 1, in units of 1/255, that limits a member's drift (docs/AGGREGATION.md).
+/// A factor from 0 to 1, in units of 1/255, that limits a member's drift
+/// (docs/reference/aggregation.md).
 #[derive(
     Clone,
     Copy,

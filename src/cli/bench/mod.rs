@@ -23,7 +23,7 @@ pub enum Command {
     Kernels(kernels::Args),
     /// Check that kernels are bitwise deterministic and match the CPU, on ragged shapes.
     Equal(equal::Args),
-    /// Check random tensor-core matmuls bitwise against the model in docs/ARITHMETIC.md.
+    /// Check random tensor-core matmuls bitwise against the model in docs/reference/arithmetic.md.
     TensorCore(tensor_core::Args),
 }
 

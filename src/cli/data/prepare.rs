@@ -106,7 +106,7 @@ const EXAMPLE: &str = "\
 Example:
   neuroshard data prepare books/ --out data/books --vocab-size 8192
 The last line of the output is the command to train on the dataset.
-docs/DATA.md describes the input formats, what is skipped, and the output layout.";
+docs/reference/datasets.md describes the input formats, what is skipped, and the output layout.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {

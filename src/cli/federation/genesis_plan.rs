@@ -21,7 +21,7 @@ use crate::protocol::{Rules, StorageBounds};
 #[command(after_help = "\
 Example:
   neuroshard genesis plan --set model.preset=7b --set codec.kind=int8
-docs/SCALING.md explains the columns, and has such tables.")]
+docs/reference/cost-model.md explains the columns, and has such tables.")]
 pub struct Args {
     /// Numbers of members.
     #[arg(long, value_name = "N,...", value_delimiter = ',', default_value = "4,16,64,256")]

@@ -55,7 +55,7 @@ struct MachineArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Pool (docs/POOLS.md)")]
+#[command(next_help_heading = "Pool (docs/how-to/train-on-a-pool.md)")]
 pub struct LeaderArgs {
     /// Lead a pool: write an invitation, and spread the layers over the machines that join with
     /// `neuroshard pool join`. They must reach this one; they need not reach each other. A new run
@@ -76,7 +76,7 @@ pub struct LeaderArgs {
 const JOIN_HELP: &str = "\
 The machine needs no open port, no dataset and no copy of the model. It reconnects whenever the
 leader restarts, and exits when the pool has finished. On Ctrl-C or SIGTERM it leaves the pool in
-good order, with code 85. docs/POOLS.md is the guide.";
+good order, with code 85. docs/how-to/train-on-a-pool.md is the guide.";
 
 impl LeaderArgs {
     /// Whether `--pool` is given. Its other flags are rejected without it.

@@ -38,7 +38,7 @@ Examples, with a server started by `neuroshard serve --encrypted`:
   neuroshard proxy KEY@192.168.1.20:8000
   curl http://127.0.0.1:8000/v1/completions -d '{\"prompt\": \"It was\", \"max_tokens\": 40}'
 
-docs/SERVE.md describes who can read what.";
+docs/how-to/serve-a-model.md describes who can read what.";
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {

@@ -11,7 +11,8 @@ use crate::simulate::{GridAxis, Record, Scenario, expand, simulate};
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
-    /// The scenario file. docs/SIMULATE.md is the guide, and docs/CONFIG.md lists all keys.
+    /// The scenario file. docs/how-to/simulate-a-federation.md is the guide, and
+    /// docs/reference/configuration.md lists all keys.
     #[arg(value_name = "SCENARIO.toml")]
     scenario: PathBuf,
     /// Override a scenario setting, such as outer.inner_steps=100 or clusters.0.count=8. Can be

@@ -52,8 +52,8 @@ pub struct ProposeArgs {
     /// Reinstate a member that has defaulted in a dispute, and unlock its funds.
     #[arg(long, value_name = "MEMBER", group = "change")]
     reinstate: Option<String>,
-    /// Let a member train on text that it does not share (docs/PRIVACY.md). It must have no unpaid
-    /// spans.
+    /// Let a member train on text that it does not share (docs/how-to/differential-privacy.md). It
+    /// must have no unpaid spans.
     #[arg(long, value_name = "MEMBER", group = "change")]
     private: Option<String>,
     /// A member that gets the private member's text, and audits it. Can be repeated.

@@ -43,7 +43,7 @@ pub struct MemberArgs {
     threads: usize,
     /// With --node: the dataset of a private member, if this member is that one or audits it. For
     /// audits, the directory must also hold the member's `privacy-*` files. Repeatable. See
-    /// docs/PRIVACY.md.
+    /// docs/how-to/differential-privacy.md.
     #[arg(long, value_name = "NAME=DIR", requires = "node")]
     private_text: Vec<PrivateText>,
     /// With --node: act as a Byzantine member, to test a federation.

@@ -58,7 +58,7 @@ A scenario has the tables SHARED
 of a config file, which describe the inner loop of each cluster, and the tables below.
 `train.steps` counts the inner steps of each cluster if all updates count, and must be a multiple of
 `outer.inner_steps`. `train.batch_sequences` is the batch size of one cluster. A simulated cluster
-is a single rank, so `[parallel]` accepts only `shards`. See [SIMULATE.md](SIMULATE.md).
+is a single rank, so `[parallel]` accepts only `shards`. See docs/how-to/simulate-a-federation.md.
 ";
 
 /// Before the tables of genesis files.

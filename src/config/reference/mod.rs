@@ -1,5 +1,5 @@
-//! Generates the config reference, docs/CONFIG.md, from the config types: keys from serde,
-//! descriptions from doc comments, defaults from `Default`.
+//! Generates the config reference, docs/reference/configuration.md, from the config types: keys
+//! from serde, descriptions from doc comments, defaults from `Default`.
 //!
 //! A default that is not a value of the field's type (because it depends on the preset or the
 //! machine) is given in the last sentence of the doc comment, after `Default: `.

@@ -1,4 +1,5 @@
-//! Each row of the table in "The network" of docs/FEDERATION.md, behind the kernel's firewalls.
+//! Each row of the table in "The network" of docs/how-to/join-a-federation.md, behind the kernel's
+//! firewalls.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};

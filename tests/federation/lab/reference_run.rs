@@ -1,5 +1,7 @@
-//! The federation of the reference run, with the commands of docs/GENESIS.md, FEDERATION.md,
-//! POOLS.md, NEURO.md and SERVE.md. scripts/reference-run.sh describes the sites and the options.
+//! The federation of the reference run, with the commands of docs/how-to/start-a-federation.md,
+//! docs/how-to/join-a-federation.md, docs/how-to/train-on-a-pool.md,
+//! docs/explanation/rewards-and-penalties.md and docs/how-to/serve-a-model.md.
+//! scripts/reference-run.sh describes the sites and the options.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Training through the driver and NCCL, on the machines of docs/CLUSTERS.md.
+//! Training through the driver and NCCL, on the machines of docs/how-to/train-on-a-cluster.md.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use super::{Host, TRAIN, is_full_run, root};
 /// Runs the documented command for `machine`, which must end with the CPU's state hash. Except in
 /// a full run, the settings `shorter` are appended.
 fn run_documented(machine: &str, host: &Host, core: &str, shorter: &[&str]) {
-    let guide = fs::read_to_string(root().join("docs/CLUSTERS.md")).unwrap();
+    let guide = fs::read_to_string(root().join("docs/how-to/train-on-a-cluster.md")).unwrap();
     let command =
         guide.lines().find_map(|line| line.strip_suffix(&format!("# {machine}"))).unwrap();
     let sets = shorter.iter().filter(|_| !is_full_run()).map(|set| format!(" --set {set}"));

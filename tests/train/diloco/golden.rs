@@ -1,5 +1,5 @@
 //! Bits of outer steps, computed once by another program that rounds every operation by itself
-//! (docs/ARITHMETIC.md, section 17).
+//! (docs/reference/arithmetic.md, section 17).
 
 use neuroshard::diloco::{Config, Optimizer, OuterState, Settings};
 

@@ -1,4 +1,5 @@
-//! The messages of a chat or instruction record, in the layouts of docs/DATA.md, section 10.
+//! The messages of a chat or instruction record, in the layouts of docs/reference/datasets.md,
+//! section 10.
 
 use serde_json::Value;
 

@@ -1,7 +1,8 @@
 //! Weighted mixtures of prepared datasets.
 //!
-//! The source of a position is a pure function of that position (docs/DATA.md, section 7). Any
-//! window of as many positions as the weights add up to has each source exactly `weight` times.
+//! The source of a position is a pure function of that position (docs/reference/datasets.md,
+//! section 7). Any window of as many positions as the weights add up to has each source exactly
+//! `weight` times.
 
 use std::path::PathBuf;
 use std::sync::Arc;

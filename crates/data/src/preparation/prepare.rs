@@ -3,7 +3,8 @@
 //! All inputs are validated before anything is written. Unreadable records are skipped, up to a
 //! limit. The output is written to a temporary sibling directory and renamed at the end, so it is
 //! either complete or absent. Memory use does not grow with the corpus, except for a few bytes per
-//! document (docs/DATA.md, section 2) and the distinct words needed to train the tokenizer.
+//! document (docs/reference/datasets.md, section 2) and the distinct words needed to train the
+//! tokenizer.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;

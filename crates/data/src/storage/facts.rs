@@ -4,7 +4,7 @@
 use crate::crypto::{Domain, Hash, Hasher, merkle};
 use crate::data::preparation::split::SplitRule;
 
-/// The facts of a dataset. `docs/DATA.md`, section 4, has their encoding.
+/// The facts of a dataset. `docs/reference/datasets.md`, section 4, has their encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Facts {
     pub tokenizer: Hash,

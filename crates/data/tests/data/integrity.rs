@@ -369,7 +369,7 @@ fn golden_manifest() -> Manifest {
     }
 }
 
-/// The results of a Python program that follows docs/DATA.md.
+/// The results of a Python program that follows docs/reference/datasets.md.
 #[test]
 fn roots_and_signatures_are_those_of_the_document() {
     for line in golden("shard") {

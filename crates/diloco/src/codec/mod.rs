@@ -3,8 +3,8 @@
 //! An update is the flattened concatenation of the tensors of a [`Layout`], in chunks of [`CHUNK`]
 //! elements. Every codec decodes a chunk to integers times one power of two ([`Codes`]), so norms,
 //! dot products and sums of updates are exact in any order. The encoding is canonical: an update
-//! has exactly one, and [`Update::parse`] rejects all others. docs/WIRE.md specifies the wire
-//! format.
+//! has exactly one, and [`Update::parse`] rejects all others. docs/reference/codecs.md specifies
+//! the wire format.
 
 mod bits;
 mod codes;

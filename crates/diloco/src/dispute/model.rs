@@ -1,5 +1,5 @@
 //! The cells of a micro-batch: NeuroLLM forward and backward, as in `model/`, and the sums of its
-//! gradients (docs/ARITHMETIC.md, section 15).
+//! gradients (docs/reference/arithmetic.md, section 15).
 
 use borsh::{BorshDeserialize, BorshSerialize};
 

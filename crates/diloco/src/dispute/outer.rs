@@ -1,5 +1,6 @@
 //! The cells of the outer loop, as in `diloco/cluster.rs`: the start of a span, following an outer
-//! step, and the encoding of an update up to its receipt (docs/ARITHMETIC.md, section 17).
+//! step, and the encoding of an update up to its receipt (docs/reference/arithmetic.md, section
+//! 17).
 
 use std::ops::Range;
 

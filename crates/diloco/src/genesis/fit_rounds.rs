@@ -33,7 +33,7 @@ fn timing(
         tracing::warn!(
             "a round computes for {compute_s:.0} s, but synchronizes for {sync_s:.0} s, so \
              trainers will wait much of the time; use a larger train.batch_sequences, or a codec \
-             with smaller updates (docs/SCALING.md)"
+             with smaller updates (docs/reference/cost-model.md)"
         );
     }
     let mut settings = vec![

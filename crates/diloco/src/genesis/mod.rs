@@ -124,9 +124,9 @@ pub struct FederationConfig {
     /// Default: all members read one batch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_s: Option<u64>,
-    /// How often the model may grow, each time to about a third more (docs/GROWTH.md). It does when
-    /// enough members (all, if `byzantine_fraction` is a third) have shown that they can train the
-    /// larger one in the time of a round. Needs `round_s`. Default: never.
+    /// How often the model may grow, each time to about a third more (docs/how-to/grow-a-model.md).
+    /// It does when enough members (all, if `byzantine_fraction` is a third) have shown that they
+    /// can train the larger one in the time of a round. Needs `round_s`. Default: never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_growths: Option<u8>,
     /// The number of consecutive rounds that must show this. Default: 16.
@@ -207,7 +207,7 @@ pub struct GenesisMember {
     /// `tcp://HOST:PORT` if it runs a relay there.
     pub addresses: Vec<String>,
     /// Whether it trains on text of its own, which it does not share. With `[privacy]`, its updates
-    /// are differentially private (docs/PRIVACY.md). Default: `false`.
+    /// are differentially private (docs/how-to/differential-privacy.md). Default: `false`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private: bool,
     /// The names of those members that may have the text of a private member. Only they check its

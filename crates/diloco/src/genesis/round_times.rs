@@ -1,11 +1,11 @@
 //! Predicts where a member's time goes in a round, and fits rounds and spans to that
-//! (docs/SCALING.md, section 5).
+//! (docs/reference/cost-model.md, section 5).
 
 use super::{Genesis, TrafficForecast};
 use crate::validation::ValidationErrors;
 
 /// In shorter rounds, which have no outer momentum, overlap costs too much loss
-/// (docs/results/diloco.md).
+/// (docs/results/diloco-loss.md).
 pub const MIN_OVERLAP_ROUND: u64 = 30;
 
 /// The parts of a member's round, in seconds.

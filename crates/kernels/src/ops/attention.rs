@@ -22,7 +22,7 @@
 //! p.
 //!
 //! In [`Precision::Tc`], `qkv`, `out`, their gradients and the cache are bf16, `lse` is f32 in
-//! units of log2, and docs/ARITHMETIC.md, 16.7 has the formulas.
+//! units of log2, and docs/reference/arithmetic.md, 16.7 has the formulas.
 
 use super::{Kernels, OpError, Precision, expect_shape};
 use crate::tensor::{View, ViewMut};

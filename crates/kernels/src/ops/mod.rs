@@ -2,7 +2,7 @@
 //!
 //! Each operation has one file with its formula, source, shapes, and the summation order. Callers
 //! use the checked functions (`rmsnorm::forward`, …). Backends implement the trait `Kernel` of each
-//! operation. `docs/ARITHMETIC.md` defines every result bitwise.
+//! operation. `docs/reference/arithmetic.md` defines every result bitwise.
 //!
 //! `run_in_pool` runs many operations on the threads of the kernels. A training step uses it,
 //! because waking a thread for each operation took a tenth of a step of the preset `nano`.
@@ -140,7 +140,7 @@ pub enum Precision {
     /// flushed to zero.
     Bf16,
     /// Inputs, activations and outputs are bf16. Each output is a chain of tensor-core sums
-    /// (docs/ARITHMETIC.md, section 16).
+    /// (docs/reference/arithmetic.md, section 16).
     Tc(TensorCore),
 }
 
@@ -166,7 +166,7 @@ impl Precision {
         }
     }
 
-    /// The last version of docs/ARITHMETIC.md that changed its results.
+    /// The last version of docs/reference/arithmetic.md that changed its results.
     pub fn arithmetic_version(self) -> u32 {
         match self {
             Self::Tc(TensorCore::Hopper | TensorCore::Ampere) => 2,
@@ -183,7 +183,7 @@ impl Precision {
     }
 }
 
-/// The kind of tensor core whose sums are used (docs/ARITHMETIC.md, 16.2).
+/// The kind of tensor core whose sums are used (docs/reference/arithmetic.md, 16.2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TensorCore {

@@ -5,10 +5,10 @@
 //! out[n,c] = (inp[n,c] * rstd[n]) * weight[c]
 //! ```
 //!
-//! `rowsum` is the row sum of docs/ARITHMETIC.md: 128 interleaved partial sums `fma(x, x,
+//! `rowsum` is the row sum of docs/reference/arithmetic.md: 128 interleaved partial sums `fma(x, x,
 //! partial)`, then a butterfly. `rstd`, `weight` and `dweight` are f32. The other tensors are all
 //! f32 or all bf16. For bf16, row sums have 256 partials, and results are rounded. See
-//! docs/ARITHMETIC.md, sections 5 and 16.5.
+//! docs/reference/arithmetic.md, sections 5 and 16.5.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
 use crate::tensor::{DType, View, ViewMut};

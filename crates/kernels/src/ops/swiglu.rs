@@ -4,8 +4,8 @@
 //! s = 1 / (1 + exp(-gate))      out = (gate * s) * up
 //! ```
 //!
-//! `exp` is the polynomial of docs/ARITHMETIC.md; the division is IEEE. The tensors are all f32 or
-//! all bf16. bf16 inputs are widened first, and results are rounded at the end.
+//! `exp` is the polynomial of docs/reference/arithmetic.md; the division is IEEE. The tensors are
+//! all f32 or all bf16. bf16 inputs are widened first, and results are rounded at the end.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
 use crate::tensor::{View, ViewMut};

@@ -5,7 +5,8 @@
 //!
 //! Threads are fibers. Barriers, shuffles, asynchronous copies and `mma.sync` are C++ functions.
 //! Shared memory starts as NaN, and a copy arrives only when the kernel waits for it, so a missing
-//! barrier or wait changes the result. docs/KERNELS.md lists what the emulator cannot show.
+//! barrier or wait changes the result. docs/how-to/write-a-kernel.md lists what the emulator cannot
+//! show.
 
 #![allow(unsafe_code, reason = "calls a C++ library")]
 

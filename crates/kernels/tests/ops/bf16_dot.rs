@@ -1,5 +1,5 @@
-//! Checks that `vdpbf16ps` matches docs/ARITHMETIC.md: two FMAs per pair, the odd element first,
-//! with subnormal inputs and results flushed. The `bf16` profile depends on this.
+//! Checks that `vdpbf16ps` matches docs/reference/arithmetic.md: two FMAs per pair, the odd element
+//! first, with subnormal inputs and results flushed. The `bf16` profile depends on this.
 //!
 //! It compares millions of random lanes with all exponents: the instruction, hardware FMAs with the
 //! bits FTZ and DAZ of the MXCSR register, scalar code, and `matmul::backward_weight` of every

@@ -1,4 +1,4 @@
-//! The chains of matmuls (docs/ARITHMETIC.md, section 4), element by element.
+//! The chains of matmuls (docs/reference/arithmetic.md, section 4), element by element.
 
 use half::bf16;
 use neuroshard_kernels::ops::Precision;

@@ -1,5 +1,5 @@
 //! Tests all operations at all levels and several thread counts. Results must be bitwise identical
-//! to scalar code that follows docs/ARITHMETIC.md, and close to the formulas in f64.
+//! to scalar code that follows docs/reference/arithmetic.md, and close to the formulas in f64.
 
 mod adamw;
 #[cfg(all(target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]

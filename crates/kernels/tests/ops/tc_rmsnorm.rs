@@ -1,4 +1,4 @@
-//! RMSNorm with bf16 activations, and its gradients (docs/ARITHMETIC.md, section 16.5).
+//! RMSNorm with bf16 activations, and its gradients (docs/reference/arithmetic.md, section 16.5).
 
 use half::bf16;
 use neuroshard_kernels::ops::OpError;

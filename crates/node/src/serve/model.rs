@@ -64,7 +64,7 @@ impl ServedModel {
 /// Everything that determines a model's completions, on any machine.
 #[derive(Clone, Copy, Debug)]
 pub struct ModelIdentity<'a> {
-    /// The profile. The hash begins with its version of docs/ARITHMETIC.md.
+    /// The profile. The hash begins with its version of docs/reference/arithmetic.md.
     pub precision: Precision,
     /// The architecture.
     pub dims: &'a Dims,

@@ -1,7 +1,7 @@
 //! Verifies a completion by replaying it.
 //!
 //! All tokens are known, so they are processed many at a time, as in prefill. The logits are
-//! bitwise identical to those of token-by-token decoding (docs/ARITHMETIC.md, section 7).
+//! bitwise identical to those of token-by-token decoding (docs/reference/arithmetic.md, section 7).
 
 use rayon::prelude::*;
 use serde::Serialize;

@@ -4,7 +4,7 @@
 //! counts. [`measure()`] times it with cold caches, right after measuring the device's copy
 //! bandwidth or peak FLOP/s. [`equal`] checks bitwise determinism across runs and devices,
 //! [`sweep`] autotunes launch parameters, and [`tensor_core`] checks matmuls against
-//! docs/ARITHMETIC.md 16.2. They back `neuroshard bench` and benches/ops.rs.
+//! docs/reference/arithmetic.md 16.2. They back `neuroshard bench` and benches/ops.rs.
 //!
 //! Bytes: every input is read once, every output is written once. FLOPs: a multiplication and an
 //! addition count as two; an exponential, a root or a division as one; causal attention has half of

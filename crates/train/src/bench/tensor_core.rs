@@ -1,5 +1,5 @@
-//! Compares random matmuls on a device with the definition in docs/ARITHMETIC.md, section 16.2,
-//! bit by bit.
+//! Compares random matmuls on a device with the definition in docs/reference/arithmetic.md, section
+//! 16.2, bit by bit.
 //!
 //! Most are weight gradients, because these keep the f32 sums without rounding. Some use the two
 //! layouts that round to bf16. There are several classes of inputs; each tests another rule of the

@@ -114,8 +114,8 @@ impl ZeroHashes {
     }
 }
 
-/// The last version of docs/ARITHMETIC.md that changed every profile. A job's settings have the
-/// version of its own profile.
+/// The last version of docs/reference/arithmetic.md that changed every profile. A job's settings
+/// have the version of its own profile.
 pub const ARITHMETIC: u32 = 1;
 
 #[cfg(test)]

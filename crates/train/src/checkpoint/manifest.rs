@@ -28,7 +28,7 @@ pub struct Manifest {
     pub format: String,
     /// The version of the layout, at most [`VERSION`].
     pub version: u64,
-    /// Version of docs/ARITHMETIC.md.
+    /// Version of docs/reference/arithmetic.md.
     pub arithmetic: u32,
     /// Hash of the whole training state; see `digest.rs`.
     pub state_hash: Hash,

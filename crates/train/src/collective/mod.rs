@@ -2,8 +2,8 @@
 //!
 //! A [`Link`] carries bytes between two ranks: MPI, sockets, or channels between threads. A
 //! [`Communicator`] builds collectives on it. Sums follow the fixed binary tree of
-//! docs/ARITHMETIC.md: rank r and rank r+1 (r even) first, then pairs of pairs, and so on. The
-//! reductions of MPI and other libraries are not used, so the result does not depend on the
+//! docs/reference/arithmetic.md: rank r and rank r+1 (r even) first, then pairs of pairs, and so
+//! on. The reductions of MPI and other libraries are not used, so the result does not depend on the
 //! transport.
 //!
 //! `start` finds the ranks and opens a `Link`. `group` builds a communicator on it. Ranks of one

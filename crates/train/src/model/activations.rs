@@ -233,7 +233,7 @@ impl Activations {
 
 /// Rows of logits per chunk, trading memory against matmul speed. In most profiles it does not
 /// affect results, because a weight gradient is one chain over all rows. The tc profile adds one
-/// sum per call, so docs/ARITHMETIC.md fixes the number there.
+/// sum per call, so docs/reference/arithmetic.md fixes the number there.
 pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
     let at_most = match precision {
         Precision::F32 | Precision::Bf16 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),
@@ -285,6 +285,6 @@ impl BackwardScratch {
 const LOGIT_ELEMENTS: usize = 8 << 20;
 /// With fewer rows, matmuls are slow.
 const MIN_LOGIT_ROWS: usize = 256;
-/// Maximum number of rows of logits in one call of the tc profile (docs/ARITHMETIC.md, section
-/// 16.4).
+/// Maximum number of rows of logits in one call of the tc profile (docs/reference/arithmetic.md,
+/// section 16.4).
 pub const TC_LOGIT_ROWS: usize = 8192;

@@ -35,7 +35,7 @@ impl RopeScaling {
         factor
     }
 
-    /// The scaled `frequency`; see docs/ARITHMETIC.md, section 6.
+    /// The scaled `frequency`; see docs/reference/arithmetic.md, section 6.
     pub fn apply(self, frequency: f64) -> f64 {
         let lowered = frequency / self.factor();
         let Self::Llama3 {

@@ -104,8 +104,8 @@ impl TrainingExtent {
     }
 
     /// Half the factor of the original Transformer (Vaswani et al. 2017, section 3.4), capped at
-    /// the largest value tested (docs/results/hyperparameters.md). A tied table would scale the
-    /// logits too.
+    /// the largest value tested (docs/results/hyperparameter-sweeps.md). A tied table would scale
+    /// the logits too.
     fn embedding_scale(&self) -> Option<f64> {
         (!self.is_tied).then(|| ((self.width as f64).sqrt() / 2.0).round().clamp(1.0, 10.0))
     }
@@ -115,7 +115,7 @@ impl TrainingExtent {
     ///
     /// With a short horizon, the LM head forgets a rare token's gradient magnitude and pushes it
     /// down at full step size until it recurs. This hurts federation members most, since each sees
-    /// only part of the text (docs/results/hyperparameters.md).
+    /// only part of the text (docs/results/hyperparameter-sweeps.md).
     fn beta2(&self, kind: InnerOptimizer) -> f64 {
         let most_steps = match kind {
             InnerOptimizer::Muon => 1000,
@@ -152,7 +152,7 @@ pub fn suits_query_key_lr_factor(block_parameters: u64) -> bool {
 ///
 /// Nearly independent of the step count. From 76 million weights up, the values follow the runs
 /// published by Li et al. (AdamW; Muon's updates have the same size). Below that, they are ours
-/// (docs/results/hyperparameters.md).
+/// (docs/results/hyperparameter-sweeps.md).
 fn best_lr(block_parameters: f64, batch_tokens: f64, schedule: Schedule) -> f64 {
     let parameters = block_parameters.max(1.0);
     let of_large = 17.4 * libm::pow(parameters, -0.665);

@@ -20,7 +20,7 @@ pub struct Config {
     pub stages: usize,
     /// ZeRO stage, that is, what the data-parallel ranks partition: 0 nothing, 1 the optimizer
     /// state, 2 also the gradients, 3 also the weights (like FSDP). Higher stages need less memory
-    /// per rank. 2 and 3 require `stages = 1` (docs/SCALING.md).
+    /// per rank. 2 and 3 require `stages = 1` (docs/reference/cost-model.md).
     pub zero: Zero,
     /// Memory per rank, in GiB: one value for all, or one per pipeline stage. Stages get as many
     /// layers as fit. For a rank with a GPU, this is the GPU's memory. Empty: the ranks on a GPU or

@@ -1,8 +1,8 @@
 //! Predicts the time and the traffic of one optimizer step on given machines.
 //!
-//! docs/SCALING.md has the formulas. They assume an ideal machine: all ranks compute at the same
-//! speed, a transfer takes its latency plus its bytes over the bandwidth, and nothing else costs
-//! time.
+//! docs/reference/cost-model.md has the formulas. They assume an ideal machine: all ranks compute
+//! at the same speed, a transfer takes its latency plus its bytes over the bandwidth, and nothing
+//! else costs time.
 
 use serde::Serialize;
 

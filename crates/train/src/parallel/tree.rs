@@ -1,6 +1,6 @@
 //! Gradient accumulation over batch shards in the order of the fixed binary tree
-//! (docs/ARITHMETIC.md, section 15). Shards arrive one at a time, and only a few partial sums are
-//! kept.
+//! (docs/reference/arithmetic.md, section 15). Shards arrive one at a time, and only a few partial
+//! sums are kept.
 
 /// Partial sums, stored like a binary counter: after n leaves there is one sum of 2^k leaves for
 /// every bit k that is set in n. So a tree of n leaves never stores more than log2(n) values, plus

@@ -20,7 +20,7 @@ const PRECISIONS: [Precision; 4] = [
 /// Rows and columns: wide, tall, square, one row, sizes without a common factor, and a model's.
 const MATRICES: [[usize; 2]; 6] = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
 
-/// The iterations, with their coefficients from docs/ARITHMETIC.md, section 11.1.
+/// The iterations, with their coefficients from docs/reference/arithmetic.md, section 11.1.
 const ITERATIONS: [(NewtonSchulz, &[[f64; 3]]); 2] = [
     (NewtonSchulz::JORDAN, &[[3.4445, -4.7750, 2.0315]; 5]),
     (NewtonSchulz::POLAR_EXPRESS, &[[6.9295, -18.4579, 12.9008], [2.6844, -1.9320, 0.4213]]),
@@ -93,7 +93,7 @@ impl Matrix {
     }
 }
 
-/// docs/ARITHMETIC.md, section 11.1, in plain code.
+/// docs/reference/arithmetic.md, section 11.1, in plain code.
 fn naive(matrix: &Matrix, steps: &[[f64; 3]], precision: Precision) -> Matrix {
     let chain = |a: &[f32], b: &[f32]| match precision {
         Precision::Tc(core) => sum::chain(core, 0.0, &narrow(a), &narrow(b)),

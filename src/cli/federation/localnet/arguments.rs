@@ -29,8 +29,8 @@ Example:
 Each member runs a node process and a trainer process. The nodes talk over QUIC and reach consensus
 on every round. If you kill one of these processes, the others carry on, and it is restarted a few
 seconds later. Ctrl-C stops them all; the same --dir resumes.
-With --grow, the model grows during training (docs/GROWTH.md). With --pool, it grows because
-machines join the members' pools and add their memory.")]
+With --grow, the model grows during training (docs/how-to/grow-a-model.md). With --pool, it
+grows because machines join the members' pools and add their memory.")]
 pub struct Args {
     /// Number of members, up to 64. Default: 4 (2 with --pool), or those that DIR has.
     #[arg(long, value_name = "N",
@@ -40,11 +40,11 @@ pub struct Args {
     #[arg(long = "liars", value_name = "N", default_value = DEFAULT_BYZANTINE,
           default_value_if("pool", "true", "0"))]
     byzantine: usize,
-    /// Their attack. Poisoned updates (docs/ATTACKERS.md): sign_flip, noise, fixed_direction,
-    /// norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike, blind_spike or
-    /// camouflage. Fraud in training or audits (docs/TRUST.md): fewer_steps, same_batch,
-    /// false_step, forged_loss, forged_moments, forged_residual, false_accusation or
-    /// sleeping_auditor.
+    /// Their attack. Poisoned updates (docs/reference/simulated-attacks.md): sign_flip, noise,
+    /// fixed_direction, norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike,
+    /// blind_spike or camouflage. Fraud in training or audits (docs/explanation/trust-model.md):
+    /// fewer_steps, same_batch, false_step, forged_loss, forged_moments, forged_residual,
+    /// false_accusation or sleeping_auditor.
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
     pub lie: MemberAttack,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
@@ -63,8 +63,8 @@ pub struct Args {
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
     /// Train this member with differential privacy on the dataset in this directory
-    /// (docs/PRIVACY.md). Requires a public dataset in data.dir, and privacy.epsilon. Can be
-    /// repeated.
+    /// (docs/how-to/differential-privacy.md). Requires a public dataset in data.dir, and
+    /// privacy.epsilon. Can be repeated.
     #[arg(long, value_name = "NAME=DIR")]
     pub private_text: Vec<PrivateText>,
     /// Grow the model as soon as the members can train a larger one.

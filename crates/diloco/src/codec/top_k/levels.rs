@@ -2,7 +2,7 @@
 //!
 //! A level is an f32 with three mantissa bits, identified by its upper 12 bits. The two levels that
 //! minimize the squared error are the means of the magnitudes below and above a threshold (Max
-//! 1960, Lloyd 1982); we try all thresholds. docs/WIRE.md compares the alternatives.
+//! 1960, Lloyd 1982); we try all thresholds. docs/reference/codecs.md compares the alternatives.
 
 use super::super::{MAX_EXPONENT, MIN_EXPONENT};
 

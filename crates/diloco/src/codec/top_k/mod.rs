@@ -3,7 +3,7 @@
 //! Of each chunk of [`CHUNK`] elements, the `k` with the largest magnitudes are sent: their
 //! positions, their signs, and one of two magnitude levels (SparseLoCo, arXiv:2508.15706). The
 //! levels are small integers times the chunk's power of two. Positions are written as distances, in
-//! a Huffman or a Rice code. docs/WIRE.md specifies the wire format.
+//! a Huffman or a Rice code. docs/reference/codecs.md specifies the wire format.
 
 mod distances;
 mod levels;

@@ -11,8 +11,8 @@ use super::stateless::Stateless;
 use super::{Attack, AttackKind};
 use crate::validation::ValidationErrors;
 
-/// The behaviour of a group of Byzantine clusters. docs/ATTACKERS.md has formulas and sources.
-/// Setting a key that the attack does not use is an error.
+/// The behaviour of a group of Byzantine clusters. docs/reference/simulated-attacks.md has formulas
+/// and sources. Setting a key that the attack does not use is an error.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Config {

@@ -13,7 +13,8 @@ use crate::crypto::{Domain, Hash};
 use crate::validation::ValidationErrors;
 use crate::{aggregate, codec, data, diloco, model, optim, parallel, train};
 
-/// The contents of a scenario file. docs/CONFIG.md has every field; docs/SIMULATE.md is the guide.
+/// The contents of a scenario file. docs/reference/configuration.md has every field;
+/// docs/how-to/simulate-a-federation.md is the guide.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Scenario {

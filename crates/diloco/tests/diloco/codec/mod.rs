@@ -1,4 +1,5 @@
-//! Tests the codecs with valid and malicious updates. docs/WIRE.md is the specification.
+//! Tests the codecs with valid and malicious updates. docs/reference/codecs.md is the
+//! specification.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

@@ -5,8 +5,8 @@
 //!
 //! A `SimdLevel` can only be obtained by detection, so it proves that the CPU has the instructions.
 //! Elementwise results do not depend on the vector width, and a row sum always has 128 partials
-//! (256 in `tc`; docs/ARITHMETIC.md). Row operations are also generic over the activation type (f32
-//! or bf16), so one body serves all three profiles.
+//! (256 in `tc`; docs/reference/arithmetic.md). Row operations are also generic over the activation
+//! type (f32 or bf16), so one body serves all three profiles.
 
 mod activation;
 mod adamw;

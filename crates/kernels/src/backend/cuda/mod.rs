@@ -10,7 +10,7 @@
 //! and gradient clipping run in f64 on the host.
 //!
 //! Kernels are used only after they have matched the CPU's on the device itself (`job::self_test`).
-//! docs/KERNELS.md is the guide. **Nothing here has run on a GPU yet.**
+//! docs/how-to/write-a-kernel.md is the guide. **Nothing here has run on a GPU yet.**
 
 mod adamw;
 mod attention;

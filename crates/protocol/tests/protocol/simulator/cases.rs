@@ -256,7 +256,7 @@ fn rounds_wait_when_the_history_is_at_its_bound() {
     assert!(World::run(scenario).coverage["history full"] > 0);
 }
 
-/// Prints the table in docs/results/protocol.md.
+/// Prints the table in docs/results/protocol-testing.md.
 #[test]
 fn members_in_batch_queues_finish_the_budget() {
     let (rounds, seeds) = (sweep::cases(200, 20) as u64, sweep::cases(200, 20) as u64 / 20);

@@ -29,7 +29,7 @@ pub struct ReceiptHead {
     pub format: String,
     /// Version of the file: 1.
     pub version: u32,
-    /// Version of docs/ARITHMETIC.md.
+    /// Version of docs/reference/arithmetic.md.
     pub arithmetic: u32,
     /// Steps done before the first segment.
     pub step: u64,

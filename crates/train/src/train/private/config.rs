@@ -8,7 +8,8 @@ use crate::train;
 use crate::validation::ValidationErrors;
 
 /// `[privacy]`: differentially private run (DP-SGD), with one sequence as the unit of privacy.
-/// docs/PRIVACY.md states the guarantee. Off unless `epsilon` or `noise` is set.
+/// docs/how-to/differential-privacy.md states the guarantee. Off unless `epsilon` or `noise` is
+/// set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct PrivacyConfig {

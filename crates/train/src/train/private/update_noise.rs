@@ -8,7 +8,8 @@ use super::PrivacySecret;
 use crate::privacy;
 use crate::privacy::DpSgd;
 
-/// The Gaussian mechanism for pseudo-gradients. docs/ARITHMETIC.md, section 18, defines its bits.
+/// The Gaussian mechanism for pseudo-gradients. docs/reference/arithmetic.md, section 18, defines
+/// its bits.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UpdateNoise {
     /// The largest norm of a pseudo-gradient.

@@ -29,7 +29,7 @@ impl Default for Run {
 }
 
 /// `[numerics]`: the arithmetic of the run. Each profile is bitwise deterministic across devices;
-/// docs/ARITHMETIC.md defines them.
+/// docs/reference/arithmetic.md defines them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Numerics {
@@ -44,7 +44,8 @@ pub struct Numerics {
     pub tensor_core: TensorCore,
 }
 
-/// A numerics profile. All are bitwise deterministic across devices; see docs/ARITHMETIC.md.
+/// A numerics profile. All are bitwise deterministic across devices; see
+/// docs/reference/arithmetic.md.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {

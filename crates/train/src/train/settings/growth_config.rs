@@ -8,7 +8,8 @@ use crate::optim::Schedule;
 use crate::validation::ValidationErrors;
 use crate::{model, optim};
 
-/// `[growth]`: grows the model during the run. docs/GROWTH.md describes what is preserved.
+/// `[growth]`: grows the model during the run. docs/how-to/grow-a-model.md describes what is
+/// preserved.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct GrowthConfig {

@@ -1,8 +1,8 @@
 //! The identity of a job: a hash of everything that determines its weights.
 //!
-//! The hash covers every setting with its effective value, and the version of docs/ARITHMETIC.md.
-//! Only the keys listed here are excluded, so a new key is part of the job until someone writes
-//! down why it need not be.
+//! The hash covers every setting with its effective value, and the version of
+//! docs/reference/arithmetic.md. Only the keys listed here are excluded, so a new key is part of
+//! the job until someone writes down why it need not be.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -124,7 +124,7 @@ pub fn differing_settings(
             let (was, is) = (value(then), value(now));
             let why = match &key[..] {
                 "data" => " (another text, or another version of the synthetic language)",
-                "arithmetic" => " (the version of docs/ARITHMETIC.md that defines the profile)",
+                "arithmetic" => " (the profile's version in docs/reference/arithmetic.md)",
                 _ => "",
             };
             (was != is).then(|| format!("{key} was {was}, is {is}{why}"))

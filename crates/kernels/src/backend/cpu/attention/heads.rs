@@ -19,7 +19,7 @@ pub(super) fn as_panel<'a>(kind: ChainKind, tile: &'a [f32], to: &'a mut [f32]) 
 /// to 32.
 ///
 /// Adding zero then removes the sign of a zero, which depends on the masked keys
-/// (docs/ARITHMETIC.md, section 7).
+/// (docs/reference/arithmetic.md, section 7).
 ///
 /// # Safety
 /// `V`'s instruction set is available.

@@ -98,7 +98,7 @@ pub trait Lanes: Copy {
     /// Rounded to bf16 (nearest even) and kept as f32. Subnormal results become zeros.
     unsafe fn bf16(self) -> Self;
     /// Rounded to bf16 (nearest even) and kept as f32. Subnormal results stay, and NaN stays NaN:
-    /// `bf(x)` of docs/ARITHMETIC.md, section 16.
+    /// `bf(x)` of docs/reference/arithmetic.md, section 16.
     unsafe fn nearest_bf16(self) -> Self;
     /// Loads `LEN` elements from `src` on, widened.
     unsafe fn load_bf16(src: *const bf16) -> Self;

@@ -155,7 +155,8 @@ impl NormElement for bf16 {
     }
 }
 
-/// The row sum of docs/ARITHMETIC.md with `8 * N` partials. Each term is added with an FMA.
+/// The row sum of docs/reference/arithmetic.md with `8 * N` partials. Each term is added with an
+/// FMA.
 ///
 /// # Safety
 /// `V`'s instruction set is available; `terms` has `len` elements.

@@ -1,5 +1,5 @@
 //! The `tc` profile: matmuls and attention with the sums of tensor cores
-//! (docs/ARITHMETIC.md, section 16).
+//! (docs/reference/arithmetic.md, section 16).
 //!
 //! [`sum`] is the definition in integers; the kernels match it bitwise, 8 or 16 outputs at a time.
 //! For GPU tensor cores, operands are packed with their exponents. The largest exponent in a group

@@ -1,5 +1,5 @@
 //! The sum of a tensor core that rounds after every product, in integers: AMX's `tdpbf16ps`
-//! (docs/ARITHMETIC.md, 16.2). Tests compare the vector code and the instruction with it.
+//! (docs/reference/arithmetic.md, 16.2). Tests compare the vector code and the instruction with it.
 
 use half::bf16;
 

@@ -1,5 +1,5 @@
-//! The sum of a tensor core (docs/ARITHMETIC.md, 16.2) in integers. Tests compare all other
-//! implementations with it, and the vector kernels use it for special cases.
+//! The sum of a tensor core (docs/reference/arithmetic.md, 16.2) in integers. Tests compare all
+//! other implementations with it, and the vector kernels use it for special cases.
 
 use half::bf16;
 

@@ -28,7 +28,7 @@ pub(in crate::backend::cpu) fn detect() -> Result<(), &'static str> {
         }
         // SAFETY: the lines above.
         if !sums_are_as_defined(unsafe { SimdLevel::PORTABLE.assume_amx() }) {
-            return Err("this CPU's AMX does not accumulate as in docs/ARITHMETIC.md, 16.2");
+            return Err("this CPU's AMX violates docs/reference/arithmetic.md, section 16.2");
         }
         Ok(())
     })

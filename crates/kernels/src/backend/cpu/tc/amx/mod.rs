@@ -1,5 +1,5 @@
-//! Matmuls with AMX's `tdpbf16ps` (docs/ARITHMETIC.md, 16.2). CPUs with `vdpbf16ps` emulate it
-//! (`tiles`); all others use `fma_chains`. Results are bitwise identical.
+//! Matmuls with AMX's `tdpbf16ps` (docs/reference/arithmetic.md, 16.2). CPUs with `vdpbf16ps`
+//! emulate it (`tiles`); all others use `fma_chains`. Results are bitwise identical.
 //!
 //! [`gemm`] multiplies matrices; [`chains`] multiplies the small blocks of attention.
 

@@ -1,4 +1,4 @@
-//! Attention as tensor cores compute it (docs/ARITHMETIC.md, 16.7).
+//! Attention as tensor cores compute it (docs/reference/arithmetic.md, 16.7).
 //!
 //! A block of `2·LEN` queries occupies the lanes, so maxima, exponentials and sums run down the
 //! keys within a lane, and the probabilities already form a panel of the next matmul. Heads are
