@@ -1,4 +1,5 @@
-//! `neuroshard config`: the reference is equal to docs/CONFIG.md, and all settings are printed.
+//! `neuroshard config`: the reference is equal to docs/reference/configuration.md, and all settings
+//! are printed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,14 +10,14 @@ use crate::process::{neuroshard, train};
 #[test]
 fn the_reference_is_the_one_in_the_docs() {
     let printed = neuroshard(&["config", "reference"]).ok().stdout;
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/CONFIG.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md");
     let kept = fs::read_to_string(path).unwrap_or_default();
     let differs = printed.lines().zip(kept.lines()).position(|(now, then)| now != then);
     let line = differs.unwrap_or(printed.lines().count().min(kept.lines().count())) + 1;
     assert!(
         printed == kept,
-        "docs/CONFIG.md is stale from line {line} on; renew it: \
-         cargo run -- config reference > docs/CONFIG.md"
+        "docs/reference/configuration.md is stale from line {line} on; renew it: \
+         cargo run -- config reference > docs/reference/configuration.md"
     );
 }
 
@@ -96,7 +97,9 @@ fn guides_name_no_key_that_is_not_there() {
     let tables = keys();
     assert!(tables["train"].contains("steps") && tables["clusters.attack"].contains("payload"));
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));
-    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let kinds = ["tutorial", "how-to", "reference", "explanation", "results"];
+    let entries = kinds.iter().flat_map(|kind| fs::read_dir(root.join("docs").join(kind)).unwrap());
+    let docs = entries.map(|entry| entry.unwrap().path());
     let guides = docs.filter(|path| path.extension().is_some_and(|e| e == "md"));
     let (mut seen, mut wrong) = (0, Vec::new());
     for path in guides.chain([root.join("README.md")]) {

@@ -52,8 +52,8 @@ pub struct ProposeArgs {
     /// Reinstate a member that has defaulted in a dispute, and unlock its funds.
     #[arg(long, value_name = "MEMBER", group = "change")]
     reinstate: Option<String>,
-    /// Let a member train on text that it does not share (docs/PRIVACY.md). It must have no unpaid
-    /// spans.
+    /// Let a member train on text that it does not share (docs/how-to/differential-privacy.md). It
+    /// must have no unpaid spans.
     #[arg(long, value_name = "MEMBER", group = "change")]
     private: Option<String>,
     /// A member that gets the private member's text, and audits it. Can be repeated.
@@ -298,7 +298,7 @@ impl<'a> Voter<'a> {
         };
         let byzantine_fraction = Some(ledger.byzantine_fraction());
         let current = Amendment { byzantine_fraction, training, ..Amendment::default() };
-        out.line(format_args!("settings in round {}", ledger.open_exchange()))?;
+        out.line(format_args!("settings in round {}", ledger.open_round()))?;
         for line in current.describe(ledger, &|id| self.names.name(id)) {
             out.line(format_args!("  {line}"))?;
         }

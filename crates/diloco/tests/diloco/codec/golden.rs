@@ -1,4 +1,4 @@
-//! Compares with bytes from an independent implementation of docs/WIRE.md
+//! Compares with bytes from an independent implementation of docs/reference/codecs.md
 //! (scripts/golden/make_updates.py).
 
 use neuroshard_base::crypto::{Hash, PeerId};
@@ -65,7 +65,7 @@ fn check_update(codec_name: &str, k: usize, tensors: &str, values: &[f32], expec
         (name, elements.parse().unwrap())
     });
     let layout = Layout::new(tensors);
-    let about = UpdateId { job: Hash([7; 32]), round: 258, fragment: 3, author: PeerId([9; 32]) };
+    let about = UpdateId { job: Hash([7; 32]), round: 258, author: PeerId([9; 32]) };
     let codec = codec(kind(codec_name), k);
     let out = encode(codec.as_ref(), &layout, &about, &mut values.to_vec()).unwrap();
     assert_eq!(hex(&out), expected, "{codec_name}");
@@ -93,7 +93,7 @@ fn another_implementation_makes_the_same_bytes() {
     }
     assert!(counts[0] > 100 && counts[1] == 4, "{counts:?} lines");
     assert!(
-        include_str!("../../../../../docs/WIRE.md").contains("04 f0 6a c9 02"),
+        include_str!("../../../../../docs/reference/codecs.md").contains("04 f0 6a c9 02"),
         "the example's block"
     );
 }
