@@ -4,7 +4,7 @@
 #   scripts/cuda/build-emulator.sh [--kernels FOLDER] [--out FOLDER] [TARGET...]
 #
 # Targets: library (the default; libneuroshard_emulator.so, a CUDA device for `neuroshard` and
-# tests/cuda), and replay, replay_asan, replay_tsan, which replay recorded launches. Needs g++ and
+# the `cuda` tests), and replay, replay_asan, replay_tsan, which replay recorded launches. Needs g++ and
 # CUDA's headers (scripts/setup-cuda.sh). Compiles only what has changed.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

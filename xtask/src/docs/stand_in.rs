@@ -127,7 +127,6 @@ fn shrink(documented: &[String]) -> Result<Arguments> {
     for word in documented {
         let (key, value) = word.split_once('=').unwrap_or_default();
         shrunk.push(match (flag, key) {
-            _ if word == "--help" => word.clone(),
             (_, "train.tokens") => "train.tokens=2000".into(),
             (_, "train.steps" | "train.stop_after") if !keeps_steps => match value.parse::<u64>() {
                 Ok(steps @ 1..) => format!("{key}={}", steps / 250 + 1),
