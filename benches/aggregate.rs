@@ -41,7 +41,7 @@ struct Case {
     config: Config,
 }
 
-/// Blocks of a model of 125 million elements; `SLICE` is a part of one with a billion.
+/// Blocks in a 125M-parameter model; `SLICE` is one rank's slice of a 1B model.
 const SMALL: usize = 477;
 const SLICE: usize = 64;
 

@@ -33,7 +33,7 @@ fn encoding(files: &[PathBuf], dir: &tempfile::TempDir) {
     let theirs = tokenizers::Tokenizer::from_bytes(tokenizer.json()).unwrap();
     let text: String = files.iter().map(|file| fs::read_to_string(file).unwrap()).collect();
     let megabytes = text.len() as f64 / 1e6;
-    // Documents of some kilobytes, for both sides.
+    // Documents of a few kilobytes, for both sides.
     let mut documents = vec![String::new()];
     for line in text.split_inclusive('\n') {
         if documents.last().unwrap().len() > 4000 {
@@ -65,7 +65,7 @@ fn encoding(files: &[PathBuf], dir: &tempfile::TempDir) {
     );
 }
 
-/// Whether `cargo bench` measures. As a test, each bench runs once on a small text.
+/// Whether this runs under `cargo bench`. As a test, each bench runs once on a small text.
 fn is_measured() -> bool {
     std::env::args().any(|arg| arg == "--bench")
 }

@@ -64,11 +64,11 @@ dim3 block_extent();
 dim3 grid_extent();
 int lane();
 
-// Barriers. `count` 0 means all threads of the block that have not ended.
+// Barriers. `count` 0 means all threads of the block that have not exited.
 void barrier(Place, int id, int count);
 void sync_warp(Place, uint32_t mask);
 
-// Operations of all lanes in `mask` together.
+// Warp-collective operations over the lanes in `mask`.
 uint64_t shuffle(Place, const char* name, uint32_t mask, uint64_t value, int source);
 uint32_t ballot(Place, const char* name, uint32_t mask, bool vote);
 enum class Reduce { Add, Min, Max, And, Or, Xor };
@@ -83,12 +83,12 @@ void copy_async(Place, void* to, const void* from, int bytes, int valid_bytes);
 void copy_async_commit();
 void copy_async_wait(int pending_groups);
 
-// Hopper: barriers in shared memory, boxes of tensor maps, products of warp groups.
+// Hopper: mbarriers, TMA box loads, and warpgroup matmuls (wgmma).
 void barrier_init(uint64_t* barrier, uint32_t arrivals);
 void barrier_arrive(uint64_t* barrier, uint32_t expected_bytes);
 void barrier_wait(Place, uint64_t* barrier, uint32_t phase);
 void fetch_box(void* to, const void* map, uint64_t* barrier, int x, int y, int z);
-// `a`: the left factor, if it is in registers; else null.
+// `a`: the left operand, if it is in registers; else null.
 void wgmma(Place, float* d, int columns, const uint32_t* a, uint64_t a_operand, bool a_across,
            uint64_t b, bool b_across);
 void wgmma_commit();
@@ -98,7 +98,7 @@ void wgmma_wait(int pending_groups);
 unsigned char* dynamic_shared();
 uint32_t shared_offset(const void*);
 
-// Begin and end of an atomic operation. They order the threads for ThreadSanitizer.
+// The start and end of an atomic operation. They order the threads for ThreadSanitizer.
 void atomic_enter(void*);
 void atomic_leave(void*);
 

@@ -1,8 +1,8 @@
-// Barriers in shared memory, TMA and products of warp groups, as the PTX manual describes them: ISA
-// 9.0, "mbarrier", "cp.async.bulk.tensor", "Asynchronous warpgroup level matrix". Asynchronous work
-// happens as late as possible. A box arrives only when no thread can continue without it, and the
-// last requested box first (boxes have no order). A product is computed when the kernel waits for
-// it. Compile without -fsanitize=thread.
+// mbarriers, TMA and warpgroup matmuls, as the PTX manual describes them: ISA 9.0, "mbarrier",
+// "cp.async.bulk.tensor", "Asynchronous warpgroup level matrix". Asynchronous work happens as late
+// as possible. A box arrives only when no thread can continue without it, and the last requested
+// box first (boxes have no order). A matmul is computed when the kernel waits for it. Compile
+// without -fsanitize=thread.
 #include "scheduler.h"
 
 namespace cuda_cpu {
@@ -138,8 +138,8 @@ void wgmma(Place place, float* d, int columns, const uint32_t* a, uint64_t a_ope
            bool a_across, uint64_t b, bool b_across) {
   Product p{d, columns, current->number, a != nullptr, {}, a_operand, a_across, b, b_across,
             current->group};
-  // All lanes are here. If the left factor is in registers, each lane needs the values of the three
-  // other lanes of its row.
+  // All lanes have arrived. If the left operand is in registers, each lane needs the values of the
+  // three other lanes of its row.
   for (int i = 0; i < 4; i++)
     for (int other = 0; other < 4; other++) {
       const uint32_t pair =

@@ -7,7 +7,7 @@
 #define gridDim (cuda_cpu::grid_extent())
 #define warpSize 32
 
-// Barriers and operations of a warp.
+// Barriers and warp-level primitives.
 inline void __syncthreads(cuda_cpu::Place at = CUDA_CPU_HERE) { cuda_cpu::barrier(at, 0, 0); }
 inline void __syncwarp(uint32_t mask = 0xffffffffu, cuda_cpu::Place at = CUDA_CPU_HERE) {
   cuda_cpu::sync_warp(at, mask);
@@ -124,7 +124,7 @@ inline void __stcg(T* to, T value) {
 }
 #define __cvta_generic_to_shared(pointer) cuda_cpu::shared_offset(pointer)
 
-// Arithmetic that rounds once, to nearest even. g++ is called with contraction off.
+// Arithmetic that rounds once, to nearest even. g++ is called with FP contraction off.
 inline float __fmaf_rn(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
 inline float __fadd_rn(float a, float b) { return a + b; }
 inline float __fsub_rn(float a, float b) { return a - b; }
@@ -144,7 +144,7 @@ inline int __float2int_rn(float x) { return int(__builtin_rintf(x)); }
 inline int __float2int_rz(float x) { return int(x); }
 inline unsigned __float2uint_rz(float x) { return unsigned(x); }
 
-// Conversions of bits.
+// Bit casts.
 inline uint32_t __float_as_uint(float x) { return cuda_cpu::from_bits<uint32_t>(cuda_cpu::to_bits(x)); }
 inline int32_t __float_as_int(float x) { return cuda_cpu::from_bits<int32_t>(cuda_cpu::to_bits(x)); }
 inline float __uint_as_float(uint32_t x) { return cuda_cpu::from_bits<float>(x); }

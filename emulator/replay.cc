@@ -3,9 +3,9 @@
 //   replay TRACE [--order ascending|descending|random] [--seed N] [--max-threads N] [--per-kernel N]
 //          [--only START_OF_A_KERNELS_NAME]
 //
-// It is built three times: plain, with AddressSanitizer and UndefinedBehaviorSanitizer, and with
-// ThreadSanitizer. Buffers have their exact sizes. Another order of the threads must not change any
-// byte. Exit code 1: a launch failed or its result differs, or there was no launch.
+// It is built three times: plain, with AddressSanitizer and UndefinedBehaviorSanitizer, and with ThreadSanitizer.
+// Buffers have their exact sizes. A different thread order must not change any byte. Exit code 1: a launch failed or
+// its result differs, or there was no launch.
 #include <cstdlib>
 #include <cstring>
 #include <map>
@@ -53,7 +53,7 @@ bool parse(int count, char** words, Options& options) {
   return options.trace != nullptr;
 }
 
-// Returns an error text, or an empty string.
+// Returns an error message, or an empty string.
 std::string replay(const trace::Launch& launch, const Options& options) {
   const cuda_cpu::Kernel* kernel = cuda_cpu::find_kernel(launch.kernel);
   if (!kernel) return "there is no such kernel";

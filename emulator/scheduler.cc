@@ -100,7 +100,7 @@ IF_TSAN(void* scheduler_tsan;)
 IF_ASAN(void* scheduler_fake_stack; const void* scheduler_bottom; size_t scheduler_bytes;)
 
 // Tags for ThreadSanitizer: start and end of a block, and of each use of a barrier. There are two
-// tags, because a thread that ends is not ordered before one that starts later.
+// tags, because a thread that exits is not ordered before one that starts later.
 IF_TSAN(char block_begins; char block_ends; char barrier_tags[BARRIERS][2];)
 char warp_tags[MAX_THREADS / WARP][2];
 int barrier_turns[BARRIERS];

@@ -55,12 +55,12 @@ struct Copy {
   int bytes, valid_bytes, group;
 };
 
-// A thread's part of a product of its warp group.
+// A thread's part of a warpgroup matmul.
 struct Product {
   float* d;
   int columns, thread;
   bool in_registers;
-  // The two rows of the left factor that this thread has, if the factor is in registers.
+  // The two rows of the left operand that this thread holds, if the operand is in registers.
   uint16_t rows[2][16];
   uint64_t a;
   bool a_across;
@@ -83,9 +83,9 @@ struct Fiber {
   void* data;
   // cp.async copies that the thread has not waited for yet.
   std::vector<Copy> copies;
-  // Products that the thread has not waited for yet.
+  // Matmuls that the thread has not waited for yet.
   std::vector<Product> products;
-  // Number of groups (of copies or of products) so far.
+  // Number of groups (of copies or of matmuls) so far.
   int group;
   int warp_syncs;
   void *fake_stack, *tsan;
@@ -98,7 +98,7 @@ extern int thread_count;
 
 // Switches to the scheduler, until this fiber's state is Ready.
 void wait();
-// Ends the launch with an error about the running block.
+// Fails the launch with an error about the running block.
 [[noreturn]] void fail(const std::string& what);
 // Waits until all lanes of `mask` have called it. Then the last lane runs `operation` on the data
 // of all.
@@ -122,7 +122,7 @@ struct Grid {
   unsigned shared_bytes;
 };
 enum class Order { Ascending, Descending, Random };
-// Runs a kernel. Returns an error text, or an empty string.
+// Runs a kernel. Returns an error message, or an empty string.
 std::string run(const Kernel&, const Grid&, void** parameters, Order, unsigned seed);
 
 // How tensor cores sum: docs/ARITHMETIC.md 16.2.

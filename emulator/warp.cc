@@ -1,4 +1,4 @@
-// Operations of all lanes of a warp together, and cp.async. Compile without -fsanitize=thread.
+// Warp-collective operations, and cp.async. Compile without -fsanitize=thread.
 #include "scheduler.h"
 
 namespace cuda_cpu {

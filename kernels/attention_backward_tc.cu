@@ -85,7 +85,7 @@ __device__ __forceinline__ void keys(bf16* dqkv, const bf16* dout, const float* 
       __syncthreads();
 #pragma unroll 1
       for (int half = 0; half < QUERIES; half += HALF) {
-        // Keys by queries, so that the probabilities can be used directly as a left factor.
+        // Keys by queries, so that the probabilities can be used directly as a left operand.
         float p[HALF / 8][4] = {}, ds[HALF / 8][4] = {};
 #pragma unroll
         for (int d = 0; d < D; d += 16) {

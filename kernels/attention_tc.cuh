@@ -55,7 +55,7 @@ __device__ __forceinline__ void load_b_across(uint32_t (&b)[4], const bf16* tile
                     tile + chunk_offset<D>(row + lane % 8 + (matrix & 1) * 8, d / 8 + matrix / 2));
 }
 
-// Two neighbouring tiles of sums (16 x 8 each) as the 16 x 16 left factor of the next product.
+// Two neighbouring tiles of sums (16 x 8 each) as the 16 x 16 left operand of the next matmul.
 __device__ __forceinline__ void as_left(uint32_t (&a)[4], const float (&x)[4],
                                         const float (&y)[4]) {
   a[0] = pack(x[0], x[1]);

@@ -1,4 +1,5 @@
-// Measures how fast a device can multiply and add: independent chains in registers, without memory.
+// Measures a device's peak multiply-add throughput: independent chains in registers, with no memory
+// traffic.
 //
 // Launcher: src/backend/cuda/ceiling.rs. The result is stored only if it has a value that cannot
 // occur. So the compiler must keep the computation, but nothing is written.

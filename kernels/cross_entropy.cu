@@ -42,7 +42,7 @@ __device__ __forceinline__ void row(float* losses, T* logits, const uint32_t* ta
   __shared__ float slots[THREADS<T>];
   T* x_row = logits + (int64_t)blockIdx.x * vocab;
   uint32_t target = targets[blockIdx.x];
-  // The whole block leaves, so no thread waits at a barrier.
+  // The whole block returns, so no thread waits at a barrier.
   if (target == IGNORE_INDEX) {
     if (threadIdx.x == 0) losses[blockIdx.x] = 0.0f;
     if (!GRADIENT) return;

@@ -48,7 +48,8 @@ struct Part {
   uint32_t first, unused;
 };
 
-// Writes the index of the first infinite or NaN element to `*found`, which is `count` before.
+// Writes the index of the first infinite or NaN element to `*found`, which must be initialized to
+// `count`.
 template <class T>
 __device__ __forceinline__ void first_non_finite(unsigned long long* found, const T* inp,
                                                  int64_t count) {

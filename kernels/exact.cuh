@@ -42,7 +42,7 @@ __device__ __forceinline__ float exact_exp(float x) {
   p = fmaf(p, r, 1.6666665459e-1f);
   p = fmaf(p, r, 5.0000001201e-1f);
   float y = fmaf(p, r * r, r) + 1.0f;
-  // 2^n as a number. Multiplying by it rounds correctly, also if y's exponent cannot simply be
+  // 2^n as a number. Multiplying by it rounds correctly, even if y's exponent cannot simply be
   // changed. Unsigned, because for x out of range it can have any value; then it is not used.
   uint32_t exponent = __float_as_uint(s) - __float_as_uint(shift) + 127;
   float result = y * __uint_as_float(exponent << 23);
@@ -51,7 +51,7 @@ __device__ __forceinline__ float exact_exp(float x) {
   return result;
 }
 
-// log of section 3, for positive normal x. Infinity and NaN return themselves.
+// log of section 3, for positive normal x. Infinity and NaN are returned unchanged.
 __device__ __forceinline__ float exact_log(float x) {
   if (!(x < __int_as_float(0x7f800000))) return x;
   int bits = __float_as_int(x);

@@ -1,7 +1,7 @@
-// Device functions for Hopper: the tensor memory accelerator (TMA), barriers in shared memory, and
-// products of a warp group (wgmma). PTX ISA 8.3 and later, sm_90a only. The emulator implements all
-// of them as the manual describes. Each kernel that uses them has a version with mma.sync that
-// gives the same bits.
+// Device functions for Hopper: the tensor memory accelerator (TMA), mbarriers, and warpgroup
+// matmuls (wgmma). PTX ISA 8.3 and later, sm_90a only. The emulator implements all of them as the
+// manual describes. Each kernel that uses them has a version with mma.sync that is bitwise
+// identical.
 
 #pragma once
 
@@ -9,8 +9,8 @@
 
 #ifdef CUDA_CPU_SHIM
 #include "hopper_emulated.h"
-// On other architectures the kernels are empty, and so they are before CUDA 12.3, which has no
-// fence for tensor maps. An empty kernel fails the self-test.
+// The kernels are empty on other architectures, and before CUDA 12.3, which has no fence for tensor
+// maps. An empty kernel fails the self-test.
 #elif defined(__CUDA_ARCH_FEAT_SM90_ALL) && __CUDACC_VER_MAJOR__ * 100 + __CUDACC_VER_MINOR__ >= 1203
 #define HOPPER 1
 
@@ -84,8 +84,8 @@ __device__ __forceinline__ void wgmma_commit() {
 template <int N> __device__ __forceinline__ void wgmma_wait() {
   asm volatile("wgmma.wait_group.sync.aligned %0;" ::"n"(N) : "memory");
 }
-// Call it after the wait for the products that sum in `x`. The compiler then cannot move a read of
-// `x` before the wait.
+// Call it after the wait for the matmuls that accumulate into `x`. The compiler then cannot move a
+// read of `x` before the wait.
 template <int N> __device__ __forceinline__ void settle(float (&x)[N]) {
 #pragma unroll
   for (int i = 0; i < N; i++) asm volatile("" : "+f"(x[i])::"memory");
@@ -195,7 +195,7 @@ __device__ __forceinline__ uint64_t operand(const void* at, uint32_t leading) {
   uint64_t address = (__cvta_generic_to_shared(at) & 0x3ffff) >> 4;
   return address | (uint64_t)(leading >> 4) << 16 | (uint64_t)(1024 >> 4) << 32 | 1ull << 62;
 }
-// The same operand `bytes` later, a multiple of 16. This is cheaper than a new description.
+// The same operand `bytes` later, a multiple of 16. This is cheaper than a new descriptor.
 __device__ __forceinline__ uint64_t further(uint64_t operand, uint32_t bytes) {
   return operand + (bytes >> 4);
 }

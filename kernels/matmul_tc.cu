@@ -20,8 +20,8 @@ constexpr int THREADS = 256;
 // Eight warps, two by four; each owns 64 x 32 outputs.
 constexpr int WARP_M = 64, WARP_N = 32;
 constexpr int TILE_ELEMENTS = 128 * TILE_K;
-// Neighbouring blocks share this many tiles of rows before they move on in N, so their inputs stay
-// in L2.
+// Neighbouring blocks share this many tiles of rows before advancing in N, so their inputs stay in
+// L2.
 constexpr int GROUP_M = 8;
 
 // How an operand is stored: along k, or across it (rows of k).

@@ -20,8 +20,8 @@ constexpr int TILE_M = 128, TILE_N = 256, TILE_K = 64, STAGES = 4;
 // A box has 64 elements of k by 64 rows, or 64 rows by 64 elements of k: 8 KiB.
 constexpr int BOX = 64 * 64;
 constexpr int STAGE_ELEMENTS = (TILE_M + TILE_N) * TILE_K;
-// Neighbouring blocks share this many tiles of rows before they move on in N, so their inputs stay
-// in L2.
+// Neighbouring blocks share this many tiles of rows before advancing in N, so their inputs stay in
+// L2.
 constexpr int GROUP_M = 8;
 
 // How an operand is stored: along k, or across it (rows of k).

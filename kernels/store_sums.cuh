@@ -1,4 +1,4 @@
-// The end of a tensor-core matmul: a thread writes its sums to the output, or adds them to it.
+// The epilogue of a tensor-core matmul: a thread writes its sums to the output, or adds them to it.
 
 #pragma once
 

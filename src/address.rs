@@ -18,7 +18,7 @@ pub struct NodeAddress {
     is_relay: bool,
 }
 
-/// A text is not a [`NodeAddress`].
+/// A string is not a valid [`NodeAddress`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not a reachable HOST:PORT, such as login.example.org:4919, 192.0.2.7:4919, \
@@ -27,12 +27,10 @@ pub struct NodeAddress {
 pub struct AddressError(String);
 
 impl NodeAddress {
-    /// The host name or IP address.
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The port.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -167,7 +165,7 @@ impl BorshDeserialize for NodeAddress {
 
 const RELAY_SCHEME: &str = "tcp://";
 const MAX_ADDRESSES: usize = 16;
-/// The length of all addresses of a node, as text.
+/// Maximum total length of a node's addresses, as text.
 const MAX_BYTES: usize = 768;
 
 #[cfg(test)]

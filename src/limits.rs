@@ -13,8 +13,8 @@ pub const THREAD_REMEDY: &str = "this user has reached a limit on threads or on 
     (`ulimit -u`, `ulimit -v`, or the cgroup's pids.max); stop other processes, lower \
     device.threads, or use a compute node";
 
-/// The size of a thread pool that nobody has chosen: one thread per core, or as RAYON_NUM_THREADS
-/// says, within the limits.
+/// The default size of a thread pool: one thread per core, or as RAYON_NUM_THREADS says, within the
+/// limits.
 pub fn default_threads() -> usize {
     fit_threads(wanted_threads(), 1)
 }
@@ -68,7 +68,7 @@ fn spare_in_cgroups() -> Option<u64> {
 }
 
 /// The remedy for an error of the operating system in `message`. Errors cross ranks and libraries
-/// as text, so their types are no guide.
+/// as text, so their types cannot be matched.
 pub fn remedy(message: &str) -> Option<&'static str> {
     let is_in = |errno: Errno| message.contains(&io::Error::from(errno).to_string());
     REMEDIES.iter().find(|(errno, _)| is_in(*errno)).map(|(_, remedy)| *remedy)

@@ -20,7 +20,6 @@ pub struct InvalidSetting {
 pub struct ValidationErrors(Vec<InvalidSetting>);
 
 impl ValidationErrors {
-    /// Creates an empty list.
     pub fn new() -> Self {
         Self::default()
     }

@@ -22,7 +22,7 @@ fn kernels() -> Cpu {
     Cpu::new(SimdLevel::PORTABLE, 1).unwrap()
 }
 
-/// Number of weights. With their two moments they have 768 MiB.
+/// Number of weight tensors. With their two moments they take 768 MiB.
 const WEIGHTS: usize = 8;
 const EXTENTS: [usize; 2] = [4096, 2048];
 const ROUNDS: usize = 7;
@@ -71,7 +71,7 @@ impl State {
     }
 }
 
-/// Measures and prints. Without `full`, a small state and one round.
+/// Runs the benchmark and prints the results. Without `full`, it uses a small state and one round.
 pub fn run(full: bool) {
     let state = State::new(if full { EXTENTS } else { [64, 128] });
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -161,7 +161,8 @@ fn plain_read(state: &State, dir: &Path) -> f64 {
     started.elapsed().as_secs_f64()
 }
 
-/// Runs `body` on `ranks` threads that share two cores. Returns the seconds until all have ended.
+/// Runs `body` on `ranks` threads that share two cores. Returns the seconds until all have
+/// finished.
 fn on(ranks: usize, body: impl Fn(Arc<dyn Communicator>) + Sync) -> f64 {
     let comms = thread_ranks(ranks);
     let started = Instant::now();

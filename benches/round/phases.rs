@@ -1,6 +1,6 @@
 //! Measures what a round costs a member apart from training, with synthetic updates.
 //!
-//! Everything but the weights is real: files, hashes, QUIC on loopback, aggregation, snapshots.
+//! Everything except the weights is real: files, hashes, QUIC on loopback, aggregation, snapshots.
 
 use std::fs::File;
 use std::io::Read;
@@ -34,11 +34,9 @@ use neuroshard::train::{self, WeightRange, peak_resident_bytes};
 /// The cost of one phase, per round.
 #[derive(Clone, Debug)]
 pub struct PhaseCost {
-    /// What it does.
     pub phase: &'static str,
-    /// Elapsed seconds.
     pub wall_s: f64,
-    /// Seconds of all cores together.
+    /// CPU seconds, summed over all cores.
     pub cpu_s: f64,
     /// The size of the files that it writes.
     pub written_bytes: u64,
@@ -47,7 +45,6 @@ pub struct PhaseCost {
 /// The costs of one process.
 #[derive(Clone, Debug, Default)]
 pub struct ProcessCosts {
-    /// Its phases, in order.
     pub phases: Vec<PhaseCost>,
     /// The node's peak memory, or what the outer state adds to a trainer's rank.
     pub memory_bytes: u64,
@@ -60,7 +57,7 @@ pub struct OverheadBench<'a> {
     dir: &'a Path,
     /// The other members' files.
     peers: Arc<BlobStore>,
-    /// Normal numbers, from which all weights and updates are cut.
+    /// Normally distributed values, from which all weights and updates are sliced.
     noise: Vec<f32>,
     /// One snapshot interval, after the snapshot in `history`.
     exchanges: Vec<ClosedExchange>,

@@ -55,7 +55,7 @@ using Operation = std::function<bool()>;
 // Appends `operation` to the stream, or to the graph that the stream is capturing.
 CUresult enqueue(CUstream stream, Operation operation);
 
-// Prints a broken rule, and returns `error`.
+// Prints a violated rule, and returns `error`.
 CUresult violation(CUresult error, const std::string& what);
 
 // Whether this is a dry run.

@@ -9,7 +9,6 @@ use crate::{files, train};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The path is not a directory.
     #[error("{0} is not a run directory")]
     NotARun(PathBuf),
     /// The receipt log does not exist.
@@ -36,10 +35,8 @@ pub enum Error {
          should keep all of them: train.keep_checkpoints=0"
     )]
     NoStartState,
-    /// A file cannot be read or written.
     #[error(transparent)]
     File(#[from] files::Error),
-    /// The replay failed.
     #[error(transparent)]
     Train(#[from] train::Error),
 }

@@ -36,11 +36,8 @@ pub struct SegmentAudit {
 /// What differs between a claim and its replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mismatch {
-    /// The weights.
     Weights,
-    /// The optimizer's first moments.
     FirstMoments,
-    /// The optimizer's second moments.
     SecondMoments,
     /// The step, seed, position in the data, or state of loss-spike skipping.
     Progress,

@@ -15,12 +15,10 @@ pub struct SavedStates {
     steps: Vec<u64>,
 }
 
-/// A checkpoint that is not the state after its steps.
+/// A checkpoint that differs from the true state at its step.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct FalseCheckpoint {
-    /// Its directory.
     pub checkpoint: PathBuf,
-    /// The parts that differ.
     pub differences: Vec<Mismatch>,
 }
 

@@ -104,7 +104,7 @@ impl Config {
     }
 }
 
-/// Warns that `auto` takes the CPU on a host with a GPU.
+/// Warns that `auto` falls back to the CPU on a host with a GPU.
 pub fn warn_of_unused_gpu(why: &dyn Display) {
     tracing::warn!(
         "running on the CPU although there is a GPU: {why}. To stop instead, set device.kind=cuda"
@@ -172,7 +172,7 @@ pub fn load_tuning(config: &Config) -> Result<Option<Tuning>, Unavailable> {
     })
 }
 
-/// Creates the kernels of one device with other launch parameters.
+/// Creates the kernels of one device with different launch parameters.
 pub type KernelFactory = Box<dyn Fn(Launches) -> Arc<dyn Kernels>>;
 
 /// Opens the device of `config` for tuning. `None` if it has no launch parameters.

@@ -18,7 +18,6 @@ pub struct Tuning {
     pub device: String,
     /// The version of the program that measured.
     pub version: String,
-    /// The launch parameters.
     pub launch: Launches,
 }
 
@@ -49,7 +48,6 @@ macro_rules! launch_params {
             }
         }
 
-        /// All launch parameters.
         pub const LAUNCH_PARAMS: &[LaunchParam] =
             &[$(LaunchParam { key: stringify!($key), op: $op, values: &[$($value),*] },)*];
 
@@ -112,7 +110,6 @@ impl Launches {
 /// Why a tuning file is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum TuningError {
-    /// It cannot be read.
     #[error(transparent)]
     Io(#[from] std::io::Error),
     /// It has this many bytes.

@@ -28,7 +28,6 @@ pub struct Case {
     pub flops: u64,
     /// What limits its speed.
     pub bound: Bound,
-    /// Its tensors.
     pub tensors: Vec<CaseTensor>,
     /// Runs once before the first call, if some inputs depend on others.
     setup: Option<Call>,
@@ -47,9 +46,7 @@ pub enum Bound {
 /// A tensor of a case.
 #[derive(Clone, Debug)]
 pub struct CaseTensor {
-    /// Type of its elements.
     pub dtype: DType,
-    /// Its extents.
     pub shape: Vec<usize>,
     /// Its content before the first call.
     pub fill: Fill,
@@ -66,7 +63,7 @@ pub enum Fill {
     Positive,
     /// Cosines of angles. [`Fill::Sines`] has the sines of the same angles.
     Cosines,
-    /// Their sines.
+    /// Sines of the same angles.
     Sines,
     /// Tokens below this number in random order. As in text, some are frequent.
     Tokens(usize),
@@ -191,7 +188,6 @@ impl Case {
         Self { op, pass, precision, shape, place, flops: 0, bound, tensors, setup: None, call }
     }
 
-    /// Sets the number of FLOPs.
     pub fn flops(self, flops: usize) -> Self {
         Self { flops: flops as u64, ..self }
     }

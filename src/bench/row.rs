@@ -11,7 +11,6 @@ pub struct MeasuredOn {
     pub device: String,
     /// The commit of the program, if it is known.
     pub commit: Option<String>,
-    /// Version of the program.
     pub version: String,
 }
 
@@ -30,13 +29,11 @@ impl MeasuredOn {
 pub struct BenchRow {
     /// Always `kernel`.
     pub kind: &'static str,
-    /// The operation.
     pub op: &'static str,
     /// The function of the operation.
     pub pass: &'static str,
     /// The profile: `f32`, `bf16` or `tc`.
     pub dtype: &'static str,
-    /// The shape.
     pub shape: String,
     /// Which part of a model has this shape. Empty for shapes given by the user.
     pub place: String,
@@ -60,9 +57,8 @@ pub struct BenchRow {
     pub bound: &'static str,
     /// The limit measured just before, in GB/s or TFLOP/s.
     pub ceiling: f64,
-    /// The speed in per cent of the limit.
+    /// The speed as a percentage of the limit.
     pub pct: f64,
-    /// The device and the program.
     #[serde(flatten)]
     pub origin: MeasuredOn,
 }
@@ -72,23 +68,17 @@ pub struct BenchRow {
 pub struct Failed {
     /// Always `kernel_failed`.
     pub kind: &'static str,
-    /// The operation.
     pub op: &'static str,
     /// The function of the operation.
     pub pass: &'static str,
-    /// The profile.
     pub dtype: &'static str,
-    /// The shape.
     pub shape: String,
-    /// The error.
     pub error: String,
-    /// The device and the program.
     #[serde(flatten)]
     pub origin: MeasuredOn,
 }
 
 impl BenchRow {
-    /// The result of `case`.
     pub fn new(case: &Case, measured: &Measured, origin: &MeasuredOn) -> Self {
         let ms = |share| 1e3 * measured.quantile(share);
         let per_s = |amount: u64| amount as f64 / measured.quantile(0.5);
@@ -121,7 +111,6 @@ impl BenchRow {
 }
 
 impl Failed {
-    /// The error of `case`.
     pub fn new(case: &Case, error: String, origin: &MeasuredOn) -> Self {
         Self {
             kind: "kernel_failed",

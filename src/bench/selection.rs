@@ -7,7 +7,6 @@ use super::{
 use crate::model::Dims;
 use crate::ops::{Precision, TensorCore};
 
-/// The selected cases.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
     /// Names of operations. Empty: all.
@@ -28,7 +27,6 @@ pub struct Selection {
 /// An operation: its name, the meaning of its `--shape`, and its cases.
 type Operation = (&'static str, &'static str, fn(&Selection) -> Vec<Case>);
 
-/// All operations.
 pub const OPERATIONS: [Operation; 12] = [
     ("embedding", "NxCxV", embedding::cases),
     ("rmsnorm", "NxC", rmsnorm::cases),

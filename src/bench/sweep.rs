@@ -21,14 +21,11 @@ pub enum SweepError {
     /// A value changed the result, which is a kernel bug.
     #[error("{case}: the results with {value} and {default} differ; this is a bug in the kernel")]
     Unequal {
-        /// The case.
         case: String,
-        /// The value.
         value: usize,
         /// The value it was compared with.
         default: usize,
     },
-    /// An operation failed.
     #[error(transparent)]
     Op(#[from] OpError),
 }
@@ -81,5 +78,5 @@ fn once(
     Ok((bits, measure(kernels, case, ceilings, effort)?.quantile(0.5)))
 }
 
-/// Differences below one per cent are noise.
+/// Differences below 1% are noise.
 const WORTHWHILE: f64 = 0.99;

@@ -2,8 +2,8 @@
 //! bit by bit.
 //!
 //! Most are weight gradients, because these keep the f32 sums without rounding. Some use the two
-//! layouts that round to bf16. There are several classes of inputs; each tests another rule of the
-//! definition.
+//! layouts that round to bf16. There are several classes of inputs; each tests a different rule of
+//! the definition.
 
 use half::bf16;
 
@@ -31,7 +31,6 @@ pub enum InputClass {
 /// The result of one class.
 #[derive(Clone, Debug)]
 pub struct ClassResult {
-    /// The class.
     pub class: InputClass,
     /// Number of compared outputs.
     pub outputs: u64,
@@ -41,7 +40,6 @@ pub struct ClassResult {
     pub first: Option<String>,
 }
 
-/// All classes.
 pub const CLASSES: [InputClass; 5] = [
     InputClass::Wide,
     InputClass::Near,

@@ -31,9 +31,7 @@ pub struct BackgroundWriter {
 pub struct WrittenCheckpoint {
     /// Optimizer steps done.
     pub step: u64,
-    /// Its directory.
     pub path: PathBuf,
-    /// Hash of the state.
     pub hash: Hash,
 }
 

@@ -98,7 +98,7 @@ pub fn hash_range(file: &StoredFile, start: u64, len: u64) -> io::Result<Hash> {
     Tree::new().root(FileSpan { file, at: start, len })
 }
 
-/// The hashes of tensors of zeros. Each size is hashed once, without memory for it.
+/// The hashes of tensors of zeros. Each size is hashed once, without allocating it.
 #[derive(Debug, Default)]
 pub struct ZeroHashes(BTreeMap<usize, Hash>);
 

@@ -16,11 +16,8 @@ pub enum Error {
     /// An I/O operation failed.
     #[error("cannot {doing} {}{}", .path.display(), remedy(.source))]
     Io {
-        /// The operation.
         doing: &'static str,
-        /// Its target.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -30,28 +27,18 @@ pub enum Error {
          runs/NAME/checkpoints/00000100",
         .path.display()
     )]
-    NotACheckpoint {
-        /// The directory.
-        path: PathBuf,
-    },
+    NotACheckpoint { path: PathBuf },
     /// The manifest is malformed.
     #[error("{}: {why}; {DAMAGED}", .path.display())]
-    Malformed {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        why: String,
-    },
-    /// The checkpoint was written by a program with another format.
+    Malformed { path: PathBuf, why: String },
+    /// The checkpoint was written by a program with a different format version.
     #[error(
         "{}: version {found} of the checkpoint format; this program reads version {newest}: \
          use the program that wrote it, or a newer one",
         .path.display()
     )]
     Version {
-        /// The file.
         path: PathBuf,
-        /// Its version.
         found: u64,
         /// The newest version that can be read.
         newest: u64,
@@ -61,22 +48,10 @@ pub enum Error {
         "{}: {got} bytes, should be {want}: truncated or overwritten; {DAMAGED}",
         .path.display()
     )]
-    WrongSize {
-        /// The file.
-        path: PathBuf,
-        /// Bytes it should have.
-        want: u64,
-        /// Bytes it has.
-        got: u64,
-    },
+    WrongSize { path: PathBuf, want: u64, got: u64 },
     /// Bytes differ from what was written.
     #[error("{}: {what} does not match its hash: bytes have changed; {DAMAGED}", .path.display())]
-    Corrupt {
-        /// The file.
-        path: PathBuf,
-        /// The part of it.
-        what: String,
-    },
+    Corrupt { path: PathBuf, what: String },
     /// The checkpoint belongs to a different model.
     #[error(
         "{}: checkpoint of another model: {what}; use the configuration it was made with \
@@ -84,7 +59,6 @@ pub enum Error {
         .path.display()
     )]
     Mismatch {
-        /// The file.
         path: PathBuf,
         /// The first difference.
         what: String,
@@ -94,10 +68,7 @@ pub enum Error {
         "{}: not what rank 0 sees there: run.dir is not on a file system that all ranks share",
         .path.display()
     )]
-    NotShared {
-        /// The directory.
-        path: PathBuf,
-    },
+    NotShared { path: PathBuf },
     /// Another rank failed.
     #[error(transparent)]
     RankFailed(#[from] RankFailure),
@@ -106,18 +77,10 @@ pub enum Error {
     Collective(#[from] collective::Error),
     /// The slices do not cover the tensor exactly.
     #[error("tensor {name}: {why}: this is a bug")]
-    InvalidSlices {
-        /// The tensor.
-        name: String,
-        /// The reason.
-        why: &'static str,
-    },
+    InvalidSlices { name: String, why: &'static str },
     /// A tensor cannot be saved as it is.
     #[error("tensor {name} is not f32 in host memory")]
-    NotHostF32 {
-        /// The tensor.
-        name: String,
-    },
+    NotHostF32 { name: String },
 }
 
 impl collective::RankError for Error {}

@@ -2,7 +2,6 @@
 
 use super::{Error, TensorGroup, TensorSpec};
 
-/// Both files.
 #[derive(Debug)]
 pub(super) struct CheckpointLayout {
     /// In the order of the manifest.

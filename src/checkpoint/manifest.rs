@@ -36,7 +36,7 @@ pub struct Manifest {
     pub progress: Progress,
     /// Hash of the plan: of everything that decides the numbers of the run.
     pub plan_hash: Hash,
-    /// What the plan hash covers, by key, so that a difference can be named.
+    /// What the plan hash covers, by key, so that a mismatch can be reported.
     pub plan: BTreeMap<String, String>,
     /// The model's configuration.
     pub model: serde_json::Value,
@@ -54,7 +54,6 @@ pub struct Manifest {
 pub struct FileEntry {
     /// Name within the directory.
     pub name: String,
-    /// Its length.
     pub size_bytes: u64,
     /// The number of leading bytes that `head_hash` covers: up to the first tensor, or all.
     pub head_bytes: u64,
@@ -66,13 +65,11 @@ pub struct FileEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TensorEntry {
-    /// Weight or moment; this determines the file.
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
     /// Element type; `f32`.
     pub dtype: String,
-    /// Extents.
     pub shape: Vec<usize>,
     /// Its byte offset in the file. `None`: it is all zeros, and not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -157,7 +154,6 @@ struct Head {
     version: u64,
 }
 
-/// Name of the file.
 pub(super) const FILE: &str = "manifest.json";
 
 /// The largest model's manifest has a few thousand lines; a larger file is corrupt or malicious.

@@ -84,7 +84,6 @@ impl TensorGroup {
 /// A row of the tensor table, which is the same on all ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TensorSpec {
-    /// Weight or moment.
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,
@@ -132,7 +131,6 @@ impl<'a> TensorSlice<'a> {
 /// A slice of a tensor, to be filled from a file.
 #[derive(Debug)]
 pub struct TensorSliceMut<'a> {
-    /// Weight or moment.
     pub group: TensorGroup,
     /// The weight's name.
     pub name: String,

@@ -78,7 +78,6 @@ impl SavedCheckpoint {
         agree_after_io(comm, mine)
     }
 
-    /// The directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -93,7 +92,6 @@ impl SavedCheckpoint {
         self.groups.contains(&group)
     }
 
-    /// Its manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }

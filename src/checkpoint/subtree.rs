@@ -116,7 +116,7 @@ impl Tree {
     }
 
     /// Merges the pieces of one tensor that lie in its node over the bytes `node`; `None` if they
-    /// overlap or are no subtrees.
+    /// overlap or are not subtrees.
     fn reduce(&self, node: Range<u64>, total: u64, pieces: &[HashPiece]) -> Option<Vec<HashPiece>> {
         let exactly = |p: &HashPiece, range: &Range<u64>| {
             p.offset == range.start && p.len == range.end - range.start

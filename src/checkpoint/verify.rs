@@ -33,7 +33,7 @@ impl SavedCheckpoint {
     /// other rank.
     ///
     /// # Errors
-    /// Also if `values` has another length than the weight.
+    /// Also fails if `values` and the weight differ in length.
     pub fn read_tensor(
         &self,
         group: TensorGroup,
@@ -73,8 +73,8 @@ impl SavedCheckpoint {
         Ok(hash)
     }
 
-    /// Checks that the tensors which `table` takes for zeros are zeros here, whether they are
-    /// stored (version 1) or not. The two tables must have the same rows.
+    /// Checks that the tensors that `table` marks as zero are zeros here, whether they are stored
+    /// (version 1) or not. The two tables must have the same rows.
     pub fn check_zeros(&self, table: &[TensorSpec]) -> Result<(), Error> {
         let rows = table.iter().zip(self.table()).enumerate();
         let mut zeros = rows.filter_map(|(i, (row, _))| Some((i, row.zeros?)));

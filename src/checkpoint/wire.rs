@@ -30,7 +30,7 @@ impl Wire for Vec<HashPiece> {
     }
 }
 
-/// Of a [`HashPiece`].
+/// Serialized size of a [`HashPiece`].
 const PIECE_BYTES: usize = 52;
 
 #[cfg(test)]

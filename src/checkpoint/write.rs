@@ -20,7 +20,6 @@ use crate::collective::{Communicator, run_on_rank_zero};
 use crate::crypto::Hash;
 use crate::files::{self, Storage};
 
-/// The contents of a checkpoint.
 #[derive(Debug)]
 pub struct Contents<'a> {
     /// Step, data position, seed and loss-spike statistics.
@@ -46,7 +45,6 @@ pub struct Contents<'a> {
 pub struct Attachment {
     /// Name within the directory.
     pub name: String,
-    /// Its contents.
     pub bytes: Vec<u8>,
 }
 

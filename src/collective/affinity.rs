@@ -34,7 +34,7 @@ pub(super) fn bind_process(cpus: &[usize]) -> io::Result<()> {
     for task in std::fs::read_dir("/proc/self/task")?.flatten() {
         let number = task.file_name().to_str().and_then(|name| name.parse().ok());
         if let Some(thread) = number.and_then(Pid::from_raw) {
-            // The thread may have ended.
+            // The thread may have exited.
             let _ = sched_setaffinity(Some(thread), &set);
         }
     }

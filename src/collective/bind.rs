@@ -14,7 +14,6 @@ use super::{ConnectedRanks, Error};
 pub struct BindPreference {
     /// Number of compute threads of this rank; 0: as many as it gets cores.
     pub threads: usize,
-    /// Whether to bind.
     pub binding: Binding,
     /// What to do when a host has fewer cores than threads.
     pub oversubscription: Oversubscription,
@@ -32,13 +31,12 @@ pub enum Binding {
 /// What to do when the ranks of a host have more threads than the host has cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Oversubscription {
-    /// Return an error.
     Refuse,
-    /// Share the cores.
+    /// Let the threads share the cores.
     Allow,
 }
 
-/// Where a rank computes from now on.
+/// The cores and thread count assigned to a rank.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuAssignment {
     /// For logs: `rank 1 on host n1: cores 2-3 (NUMA node 0), 2 threads`.
@@ -364,7 +362,7 @@ mod tests {
         );
     }
 
-    /// Results of all ranks of a job of two, which run on threads of this process.
+    /// Results of all ranks of a two-rank job, running on threads of this process.
     fn bound(
         threads: usize,
         oversubscription: Oversubscription,

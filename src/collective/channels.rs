@@ -48,7 +48,7 @@ impl Link for Channels {
         if let Err(error) = self.check_rank(to) {
             return Request::completed(to, Err(error));
         }
-        // A rank that ends closes its mailbox at every other rank.
+        // A rank that exits closes its mailbox at every other rank.
         if self.mailboxes[self.rank][to].is_closed() {
             return Request::completed(to, Err(Error::Lost { rank: to }));
         }

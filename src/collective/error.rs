@@ -11,22 +11,13 @@ pub enum Error {
         "rank {} silent for {:.1} s: it hangs, or the network to it is cut",
         list(.ranks), .waited.as_secs_f64()
     )]
-    Silent {
-        /// These ranks.
-        ranks: Vec<usize>,
-        /// For how long.
-        waited: Duration,
-    },
-    /// A rank has ended.
+    Silent { ranks: Vec<usize>, waited: Duration },
+    /// A rank has exited.
     #[error("rank {rank} is gone: its process ended or its connection broke")]
-    Lost {
-        /// This rank.
-        rank: usize,
-    },
+    Lost { rank: usize },
     /// A rank sent an unexpected message: its code, configuration or step differs.
     #[error("rank {rank} is out of step: {what}")]
     OutOfStep {
-        /// This rank.
         rank: usize,
         /// What was expected, and what arrived.
         what: String,
@@ -56,13 +47,12 @@ pub enum Error {
     Transport {
         /// What was done, and with which rank.
         what: String,
-        /// The text of the library or system.
+        /// The error message of the library or OS.
         cause: String,
     },
     /// A rendezvous file cannot be used.
     #[error("{}: {why}", .path.display())]
     File {
-        /// This file.
         path: PathBuf,
         /// The cause and the remedy.
         why: String,
@@ -80,7 +70,7 @@ impl Error {
     }
 }
 
-/// `1, 2, 5`.
+/// Formats ranks as `1, 2, 5`.
 pub(super) fn list(ranks: &[usize]) -> String {
     ranks.iter().map(usize::to_string).collect::<Vec<_>>().join(", ")
 }

@@ -51,7 +51,6 @@ pub trait RankError: std::error::Error + From<Error> + From<RankFailure> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("rank {rank} on {host}: {cause}")]
 pub struct RankFailure {
-    /// Its number.
     pub rank: usize,
     /// The name of its host.
     pub host: String,

@@ -17,7 +17,7 @@ pub(super) struct Frame {
     pub context: u64,
     /// The current call of the sender.
     pub call: Call,
-    /// Number of ranks whose values are summed in the payload; 1 if the call is no sum.
+    /// Number of ranks whose values are summed in the payload; 1 if the call is not a sum.
     pub contributors: u64,
     /// Length of the payload.
     pub bytes: u64,
@@ -55,7 +55,7 @@ impl Frame {
         frame
     }
 
-    /// The place of a short payload.
+    /// The storage for an inline payload.
     pub fn inline(&mut self) -> &mut [u8] {
         let len = (self.bytes as usize).min(INLINE);
         &mut self.inline[..len]
@@ -101,7 +101,7 @@ pub(super) struct FailureReport {
     pub kind: u32,
     /// The rank that failed.
     pub rank: usize,
-    /// The text of the error.
+    /// The error message.
     pub what: String,
 }
 
@@ -121,7 +121,7 @@ impl FailureReport {
 
     /// The error on this rank: rank `from` failed in call `theirs`, while this rank is in `mine`.
     pub fn into_error(self, from: usize, theirs: &Call, mine: &Call) -> Error {
-        // A rank that was in a different call names the wrong ranks. A rank that failed in an
+        // A rank that was in a different call blames the wrong ranks. A rank that failed in an
         // earlier call does not.
         if theirs.sequence >= mine.sequence
             && let Err(error) = mine.check(from, theirs)

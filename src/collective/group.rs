@@ -39,8 +39,7 @@ struct Group {
     state: Mutex<State>,
 }
 
-/// What changes from call to call. Locked during a call, so calls from two threads run one after
-/// the other.
+/// Mutable per-call state. Locked during a call, so calls from two threads run one after the other.
 #[derive(Debug)]
 struct State {
     /// Number of the next call.

@@ -15,7 +15,6 @@ use super::{Error, Link, Request, sum};
 /// Per-rank state shared by all groups of a job.
 #[derive(Debug)]
 pub(super) struct World {
-    /// Carries the bytes.
     pub link: Arc<dyn Link>,
     /// The host of every rank of the link.
     pub hosts: Vec<u64>,
@@ -50,7 +49,6 @@ impl World {
         timeout.saturating_add((timeout / 4).min(GRACE) * depth)
     }
 
-    /// Changes [`World::timeout`].
     pub fn set_timeout(&self, timeout: Duration) {
         let ns = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
         self.timeout_ns.store(ns, Ordering::Relaxed);
@@ -112,12 +110,10 @@ impl GroupLink {
         Self { world, members, rank, tag, context, depth, spare: Mutex::default() }
     }
 
-    /// This rank's index.
     pub fn rank(&self) -> usize {
         self.rank
     }
 
-    /// Number of ranks.
     pub fn size(&self) -> usize {
         self.members.len()
     }
@@ -227,8 +223,7 @@ impl GroupLink {
         Err(Error::OutOfStep { rank, what })
     }
 
-    /// The reason for the failed send: if the receiver is gone, the failure that it reported
-    /// before.
+    /// Why a send failed: if the receiver is gone, the failure that it reported before.
     fn reason(&self, call: &Call, error: Error) -> Error {
         let Error::Lost { rank } = error else { return error };
         // Any message other than a header has a different length, which ends the loop with an

@@ -121,7 +121,6 @@ fn exchange(link: &dyn Link, mine: Record, timeout: Duration) -> Result<Vec<Reco
     Ok(all.chunks_exact(len).map(record).collect())
 }
 
-/// The name of this host.
 pub fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }

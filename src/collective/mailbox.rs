@@ -20,12 +20,11 @@ struct State {
     arrived_bytes: usize,
     posted: HashMap<u32, VecDeque<(usize, Completer)>>,
     posted_count: usize,
-    /// The peer is gone, or this rank is ending.
+    /// The peer is gone, or this rank is shutting down.
     closed: bool,
 }
 
 impl Mailbox {
-    /// An empty mailbox.
     pub fn new(peer: usize) -> Self {
         Self { peer, state: Mutex::default(), wanted: Condvar::new() }
     }
@@ -35,7 +34,7 @@ impl Mailbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts to receive `len` bytes under `tag`.
+    /// Starts receiving `len` bytes under `tag`.
     pub fn receive(&self, tag: u32, len: usize) -> Request {
         let mut state = self.lock();
         if let Some(bytes) = state.arrived.get_mut(&tag).and_then(VecDeque::pop_front) {
@@ -98,7 +97,7 @@ impl Mailbox {
         self.lock().arrived_bytes
     }
 
-    /// Whether the peer is gone, or this rank is ending.
+    /// Whether the peer is gone, or this rank is shutting down.
     pub fn is_closed(&self) -> bool {
         self.lock().closed
     }
@@ -114,7 +113,7 @@ impl Mailbox {
 
 /// Above this many unread bytes, this rank stops reading from the connection.
 const MAX_UNWANTED_BYTES: usize = 256 << 20;
-/// What even an empty message takes, with a queue for its tag.
+/// The overhead of even an empty message, including a queue for its tag.
 const ENTRY_BYTES: usize = 256;
 
 #[cfg(test)]

@@ -103,10 +103,10 @@ pub trait Communicator: Debug + Send + Sync {
         self.reduce_scatter(data, &parts)?;
         self.all_gather_parts(data, &parts)
     }
-    /// Starts to send `bytes` to rank `to`. Messages with the same sender, receiver and tag arrive
+    /// Starts sending `bytes` to rank `to`. Messages with the same sender, receiver and tag arrive
     /// in the order in which they were sent. Tags are below 4,088.
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
-    /// Starts to receive exactly `len` bytes from rank `from`.
+    /// Starts receiving exactly `len` bytes from rank `from`.
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request;
     /// Creates a new group of the ranks that give the same `color`, in rank order. A rank must not
     /// split groups from two threads at once. The new groups may be used at the same time.
@@ -122,7 +122,7 @@ pub trait Communicator: Debug + Send + Sync {
     fn storage(&self) -> Storage {
         Storage::Shared
     }
-    /// Ends every rank of the job now, with this exit code.
+    /// Terminates every rank of the job now, with this exit code.
     fn abort(&self, code: i32) -> !;
 }
 
@@ -130,19 +130,18 @@ pub trait Communicator: Debug + Send + Sync {
 pub trait Link: Debug + Send + Sync {
     /// This rank, from 0.
     fn rank(&self) -> usize;
-    /// Number of ranks.
     fn size(&self) -> usize;
     /// Its name, for logs.
     fn describe(&self) -> String;
-    /// Starts to send. Messages with the same sender, receiver and tag arrive in the order in which
+    /// Starts a send. Messages with the same sender, receiver and tag arrive in the order in which
     /// they were sent. Tags are below 2^24.
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
-    /// Starts to receive exactly `len` bytes. Another length is an error on both ranks.
+    /// Starts receiving exactly `len` bytes. A length mismatch is an error on both ranks.
     fn receive(&self, from: usize, tag: u32, len: usize) -> Request;
     /// How this rank reaches the files of the job.
     fn storage(&self) -> Storage {
         Storage::Shared
     }
-    /// Ends every rank of the job now, as far as this rank can.
+    /// Terminates every rank of the job now, on a best-effort basis.
     fn abort(&self, code: i32) -> !;
 }

@@ -10,7 +10,6 @@ use super::{Communicator, Error, RankFailure};
 
 /// A value that ranks can exchange.
 pub trait Wire: Sized {
-    /// Serializes the value.
     fn encode(&self) -> Vec<u8>;
     /// Deserializes a value; `None` if the bytes are invalid.
     fn decode(bytes: &[u8]) -> Option<Self>;

@@ -28,17 +28,14 @@ impl Partition {
         Self { starts: self.starts.iter().map(|start| start * count).collect() }
     }
 
-    /// Number of ranks.
     pub fn ranks(&self) -> usize {
         self.starts.len() - 1
     }
 
-    /// Total number of elements.
     pub fn len(&self) -> usize {
         self.starts.last().copied().unwrap_or(0)
     }
 
-    /// Whether there are no elements.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

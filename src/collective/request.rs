@@ -10,7 +10,7 @@ use super::Error;
 /// The largest tag of a message.
 pub(super) const LARGEST_TAG: u32 = (1 << 24) - 1;
 
-/// A send or receive that was started. It owns its bytes until it ends.
+/// A send or receive that was started. It owns its bytes until it completes.
 #[derive(Debug)]
 #[must_use = "a transfer may fail: wait for it"]
 pub struct Request {
@@ -33,7 +33,7 @@ pub struct StallWatch {
 pub struct Completer(SyncSender<Result<Vec<u8>, Error>>);
 
 impl Completer {
-    /// Ends the transfer with the bytes received, the bytes sent (for reuse), or a failure.
+    /// Completes the transfer with the bytes received, the bytes sent (for reuse), or a failure.
     pub fn finish(self, result: Result<Vec<u8>, Error>) {
         // The receiver may already be dropped.
         let _ = self.0.send(result);
@@ -47,7 +47,7 @@ impl Request {
         (Self { peer, end, watch: None }, Completer(sender))
     }
 
-    /// A transfer that has already ended.
+    /// A transfer that has already completed.
     pub fn completed(peer: usize, result: Result<Vec<u8>, Error>) -> Self {
         let (request, completion) = Self::new(peer);
         completion.finish(result);
@@ -71,12 +71,11 @@ impl Request {
         Self { watch: Some(watch.clone()), ..self }
     }
 
-    /// The other rank.
     pub fn peer(&self) -> usize {
         self.peer
     }
 
-    /// The bytes, if the transfer has ended.
+    /// The bytes, if the transfer has completed.
     pub fn poll(&mut self) -> Option<Result<Vec<u8>, Error>> {
         match self.end.try_recv() {
             Ok(result) => Some(result),
@@ -85,7 +84,7 @@ impl Request {
         }
     }
 
-    /// Waits for the end of the transfer, at most for `timeout`.
+    /// Waits at most `timeout` for the transfer to complete.
     pub fn wait(self, timeout: Duration) -> Result<Vec<u8>, Error> {
         let timeout = self.watch.as_ref().map_or(timeout, |watch| timeout.max(watch.min_timeout));
         match self.end.recv_timeout(timeout) {

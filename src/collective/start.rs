@@ -23,7 +23,6 @@ use super::mpi::Mpi;
 use super::socket::{Endpoint, Rendezvous, Socket};
 use super::{Communicator, Error, Link, new_group, panics, single_rank};
 
-/// The options for [`start`].
 #[derive(Clone, Debug)]
 pub struct StartOptions {
     /// The run's directory. Rendezvous files are written there if the environment names no other
@@ -36,11 +35,9 @@ pub struct StartOptions {
 /// A job whose ranks are connected. It ends when `world`, and all groups split from it, are
 /// dropped.
 pub struct ConnectedRanks {
-    /// All ranks.
     pub world: Arc<dyn Communicator>,
     /// How the ranks are connected, for logs.
     pub transport: String,
-    /// The hosts of the ranks.
     pub hosts: Hosts,
 }
 
@@ -55,8 +52,8 @@ pub fn start(start: &StartOptions) -> Result<ConnectedRanks, Error> {
     })
 }
 
-/// In the shell of `srun --pty`, a command looks like rank 0 of a step whose other ranks nobody
-/// starts. A slow start looks the same, so this only warns, unless the result is dropped in time.
+/// In the shell of `srun --pty`, a command looks like rank 0 of a step whose other ranks are never
+/// started. A slow start looks the same, so this only warns, unless the result is dropped in time.
 fn warn_of_interactive_step() -> Option<Sender<()>> {
     let ranks = launcher::slurm_process(&variable).filter(|it| it.size > 1 && is_rank_zero())?.size;
     let (connecting, connected) = channel();

@@ -13,7 +13,6 @@ use super::group_link::{GroupLink, World};
 use super::shared_memory::{Address, SharedMemoryGroup};
 use super::tree::{self, Contributors};
 
-/// The transport of one group.
 #[derive(Debug)]
 pub(super) struct GroupTransport {
     /// All ranks, over the link.
@@ -81,7 +80,7 @@ impl GroupTransport {
         Ok(Self { group_link, route, warning })
     }
 
-    /// For logs.
+    /// A description for logs.
     pub fn describe(&self, link: &str) -> String {
         let route = match &self.route {
             Route::Link => link.to_owned(),
@@ -197,8 +196,8 @@ fn exchanges_between_hosts(across: &GroupLink) -> u32 {
     2 + across.size().ilog2()
 }
 
-/// Number of ranks that share memory: all, if they are on one host. Else the largest power of two
-/// for which every aligned block is on one host, so that its sums are complete subtrees.
+/// Number of ranks that share memory: all, if they are on one host. Otherwise the largest power of
+/// two for which every aligned block is on one host, so that its sums are complete subtrees.
 fn ranks_sharing_memory(hosts: &[u64]) -> usize {
     let one_host = |block: &[u64]| block.iter().all(|host| *host == block[0]);
     if one_host(hosts) {

@@ -107,7 +107,8 @@ pub(super) fn broadcast(
     Ok(())
 }
 
-/// Returns when every rank has called it. In step k, each rank hears from the rank 2^k before it.
+/// Returns when every rank has called it. In step k, each rank receives from the rank 2^k before
+/// it.
 pub(super) fn barrier(group_link: &GroupLink, call: &Call) -> Result<(), Error> {
     let (rank, size) = (group_link.rank(), group_link.size());
     let mut step = 1;

@@ -85,7 +85,6 @@ impl ByteTree {
     /// The tree of plain BLAKE3, which names blobs. It has no [`Self::key`].
     pub const PLAIN: Self = Self { key: [0; 32], is_plain: true };
 
-    /// The tree of `domain`.
     pub fn new(domain: Domain) -> Self {
         Self { key: hash_derive_key_context(domain.context()), is_plain: false }
     }

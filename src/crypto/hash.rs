@@ -104,7 +104,6 @@ pub enum Domain {
 }
 
 impl Domain {
-    /// The context string.
     pub const fn context(self) -> &'static str {
         match self {
             Self::TokenShard => "neuroshard 2025 v1 token shard",
@@ -180,7 +179,6 @@ impl Hash {
         hasher.finish()
     }
 
-    /// The 32 bytes.
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -225,7 +223,7 @@ pub fn hash_file(domain: Domain, path: &Path) -> io::Result<Hash> {
     Ok(hasher.finish())
 }
 
-/// The text is not a hash.
+/// A string is not a valid hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("a hash is 64 hexadecimal digits")]
 pub struct HashParseError;

@@ -29,16 +29,10 @@ pub fn random_bytes() -> io::Result<[u8; 32]> {
 pub enum KeyError {
     /// The file could not be read or written.
     #[error("key {}: {source}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The system's reason.
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     /// The file is not a key, or other users may read it.
     #[error("key {}: {reason}", path.display())]
     Invalid {
-        /// The file.
         path: PathBuf,
         /// What is wrong, and what to do.
         reason: &'static str,
@@ -88,7 +82,6 @@ impl SigningKey {
         Ok(Self::from_secret(secret.as_bytes()))
     }
 
-    /// The public key.
     pub fn public_key(&self) -> PeerId {
         PeerId(self.0.verifying_key().to_bytes())
     }

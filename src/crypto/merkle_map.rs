@@ -41,12 +41,10 @@ impl<V> Default for MerkleMap<V> {
 }
 
 impl<V: BorshSerialize + Clone> MerkleMap<V> {
-    /// The number of keys.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -56,7 +54,6 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
         self.root.as_ref().map(|node| node.hash())
     }
 
-    /// The value of a key.
     pub fn get(&self, key: &[u8; 32]) -> Option<&V> {
         match self.root.as_ref()?.nearest(key) {
             (found, value) if found == key => Some(value),
@@ -64,7 +61,6 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
         }
     }
 
-    /// Sets the value of a key.
     pub fn insert(&mut self, key: [u8; 32], value: V) {
         let leaf = Node::leaf(key, value);
         let Some(root) = &self.root else {
@@ -226,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// Keys that share many bits, and differ in the first, the last and other ones.
+    /// Keys that share many bits, and differ in the first, the last and some middle bits.
     fn key(number: u16) -> [u8; 32] {
         let mut key = [0; 32];
         (key[0], key[17], key[31]) = ((number >> 8) as u8 & 0x83, number as u8 >> 4, number as u8);

@@ -24,7 +24,6 @@ impl ResumableHasher {
         Self { tree, chunks: 0, stack: Vec::new(), tail: Vec::new() }
     }
 
-    /// Appends `bytes`.
     pub fn update(&mut self, mut bytes: &[u8]) -> &mut Self {
         while !bytes.is_empty() {
             if self.tail.len() == CHUNK {
@@ -47,7 +46,6 @@ impl ResumableHasher {
         self.chunks * CHUNK_BYTES + self.tail.len() as u64
     }
 
-    /// Whether nothing has been appended.
     pub fn is_empty(&self) -> bool {
         self.tail.is_empty()
     }
@@ -66,7 +64,7 @@ impl ResumableHasher {
         bytes
     }
 
-    /// Resumes from a saved state. Any bytes give some hasher: they are cut or padded with zeros.
+    /// Resumes from a saved state. Any input is accepted: it is truncated or zero-padded.
     pub fn from_bytes(domain: Option<Domain>, bytes: &[u8]) -> Self {
         let state: [u8; Self::STATE_BYTES] = std::array::from_fn(|i| *bytes.get(i).unwrap_or(&0));
         // Leaves room for more input than anyone can append.

@@ -35,7 +35,6 @@ pub enum SignatureScheme {
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerSignature {
-    /// The scheme.
     #[serde(default, skip_serializing_if = "is_usual")]
     pub scheme: SignatureScheme,
     /// The signer's public key.
@@ -92,7 +91,7 @@ fn is_usual(scheme: &SignatureScheme) -> bool {
 #[serde(into = "String", try_from = "String")]
 pub struct Signature(pub [u8; 64]);
 
-/// The text is not a signature.
+/// A string is not a valid signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a signature is 128 hexadecimal digits")]
 pub struct SignatureParseError;

@@ -1,8 +1,8 @@
 //! A verifiable random function of a signing key: ECVRF-EDWARDS25519-SHA512-TAI (RFC 9381).
 //!
-//! Ed25519 and this suite derive their nonces alike, from the key and a string. The VRF's string is
-//! a 32-byte curve point, and the key signs no 32-byte strings but BLAKE3 digests, so the two never
-//! share a nonce.
+//! Ed25519 and this suite derive their nonces in the same way, from the key and a string. The VRF's
+//! string is a 32-byte curve point, and the key signs no 32-byte strings but BLAKE3 digests, so the
+//! two never share a nonce.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use vrf_rfc9381::ec::edwards25519::EdVrfProof;

@@ -104,17 +104,14 @@ impl Corpus {
         })
     }
 
-    /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The directory's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.manifest
     }
 
-    /// The directory's tokenizer.
     pub fn tokenizer(&self) -> &Tokenizer {
         &self.tokenizer
     }
@@ -140,8 +137,8 @@ impl Corpus {
         first.map_or(Ok(()), Err)
     }
 
-    /// Checks that every token is below `vocab_size`. The hashes cannot show this: they are the
-    /// author's.
+    /// Checks that every token is below `vocab_size`. The hashes cannot show this: the dataset's
+    /// author computed them.
     pub fn check_tokens(&self, vocab_size: usize) -> Result<(), DataError> {
         let vocab_size = vocab_size.min(self.manifest.vocab_size);
         self.shards.par_iter().try_for_each(|shard| {
@@ -213,7 +210,8 @@ impl Corpus {
             };
             DataError::NoSuchSequence { part, index, count }
         })?;
-        // If bytes have changed, the proof leads to another root. Then the verification finds them.
+        // If bytes have changed, the proof leads to a different root. Then the verification finds
+        // them.
         match proof::check_proof(&proof) {
             Ok(proven) if Some(proven.root) == self.manifest.root => Ok(proof),
             _ => {
@@ -236,7 +234,8 @@ impl Corpus {
         &self.split
     }
 
-    /// Copies the tokens from `start` on, also across shards. All must be within the corpus.
+    /// Copies the tokens starting at `start`, possibly across shards. All must be within the
+    /// corpus.
     pub(super) fn read(&self, start: u64, out: &mut [u32]) -> Result<(), DataError> {
         // The shard that contains `start`: the last one that starts at or before it.
         let mut index = self.starts.partition_point(|&s| s <= start) - 1;

@@ -21,13 +21,12 @@ pub(super) struct EncodeJob<'a> {
     pub found: &'a [ScannedInput],
     pub read_options: ReadOptions<'a>,
     pub tokenizer: &'a Tokenizer,
-    /// The most tokens in a shard.
+    /// The maximum number of tokens in a shard.
     pub shard_tokens: u64,
     /// Receives the number of text bytes processed.
     pub progress: &'a (dyn Fn(u64) + Sync),
 }
 
-/// The result of the encoding.
 pub(super) struct Encoded {
     pub shards: Vec<ShardEntry>,
     pub validation_tokens: u64,
@@ -194,7 +193,7 @@ impl Encoder<'_> {
         })
     }
 
-    /// What fills the current block of chats if it has no room for `tokens` more.
+    /// The padding for the current block of chats, if `tokens` more do not fit.
     fn padding(&self, tokens: u64) -> Vec<u32> {
         let written = self.tokens[self.split as usize];
         let block = self.job.read_options.chats.map(ChatEncoder::block_tokens);

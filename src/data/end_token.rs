@@ -44,8 +44,8 @@ pub(super) fn find(tokenizer: &Tokenizer, settings: &[SettingsFile]) -> Result<u
     })
 }
 
-/// The token that a file of settings names: `eos_token` has its text, `eos_token_id` its number or
-/// a list of numbers.
+/// The token that a config file names: `eos_token` has its text, `eos_token_id` its number or a
+/// list of numbers.
 fn named_in(tokenizer: &Tokenizer, settings: &Value) -> Option<u32> {
     let text = &settings["eos_token"];
     let text = text.as_str().or_else(|| text["content"].as_str());
@@ -71,7 +71,7 @@ fn by_name(tokenizer: &Tokenizer) -> Option<u32> {
     exact.or_else(alike)
 }
 
-/// The text of a [`TOKENIZER_CONFIG`] that names `token`. `None` if it is found without.
+/// The text of a [`TOKENIZER_CONFIG`] that names `token`. `None` if the token is found without it.
 pub(super) fn settings_json(tokenizer: &Tokenizer, token: u32) -> Option<Vec<u8>> {
     if by_name(tokenizer) == Some(token) {
         return None;
@@ -84,7 +84,7 @@ pub(super) fn settings_json(tokenizer: &Tokenizer, token: u32) -> Option<Vec<u8>
     Some(format!("{settings:#}\n").into_bytes())
 }
 
-/// The files that may name the end of a document, the first choice first.
+/// The files that may name the end of a document, in order of preference.
 pub const SETTINGS_FILES: [&str; 4] =
     [TOKENIZER_CONFIG, "special_tokens_map.json", "generation_config.json", "config.json"];
 /// The file that names a tokenizer's class and special tokens.
@@ -95,5 +95,5 @@ const NAMES: &[&str] = &[super::END_OF_TEXT, "<|end_of_text|>", "<|eot_id|>", "<
 const LETTERS: &[&str] = &["endoftext", "endofsentence", "endofdocument", "eos", "eod", "eot"];
 /// The largest known file of this kind has 1.2 MB. Parsing can take 75 times the size.
 const MAX_FILE_BYTES: u64 = 4 << 20;
-/// The most special tokens in an error.
+/// The maximum number of special tokens in an error.
 const MAX_SHOWN: usize = 12;

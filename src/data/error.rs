@@ -13,7 +13,6 @@ use crate::files;
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum DataError {
-    /// A file could not be read.
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
     /// The directory contains no prepared data.
@@ -32,9 +31,8 @@ pub enum DataError {
         path.display(), if passed_over.is_empty() { "" } else { "; skipped:" }
     )]
     NoText {
-        /// The directory or file.
         path: PathBuf,
-        /// The first files that were passed over, with reasons, a line each.
+        /// The first files that were skipped, with reasons, one per line.
         passed_over: String,
     },
     /// Too many records cannot be read.
@@ -45,9 +43,9 @@ pub enum DataError {
     BadRecords {
         /// Number of lines, rows and text files that cannot be read.
         bad: u64,
-        /// Number of all.
+        /// Total number of records.
         records: u64,
-        /// The first of them, with reasons, a line each.
+        /// The first few of them, with reasons, one per line.
         places: String,
     },
     /// An input, or a file about inputs, cannot be used.
@@ -56,11 +54,9 @@ pub enum DataError {
     /// A line or row of an input cannot be used.
     #[error("{}, {row} {number}: {reason}", path.display())]
     Row {
-        /// The file.
         path: PathBuf,
         /// `line`, counted from 1, or `row`, from 0.
         row: &'static str,
-        /// The number of the line or row.
         number: u64,
         /// What is wrong, and what to do.
         reason: String,
@@ -74,7 +70,6 @@ pub enum DataError {
         /// The temporary directory of the other process.
         path: PathBuf,
     },
-    /// The key cannot be used.
     #[error(transparent)]
     Key(#[from] KeyError),
     /// A reader was cancelled. Never leaves the module.
@@ -123,9 +118,7 @@ pub enum DataError {
         path.display(), seq_len + 1
     )]
     SequenceTooLong {
-        /// The prepared directory.
         path: PathBuf,
-        /// Length of a sequence.
         seq_len: usize,
         /// The largest length that the blocks allow.
         max: u64,
@@ -133,7 +126,6 @@ pub enum DataError {
     /// The tokenizer cannot be used.
     #[error("tokenizer {}: {reason}", path.display())]
     Tokenizer {
-        /// The file, or where it would be written.
         path: PathBuf,
         /// What is wrong, and what to do.
         reason: String,
@@ -144,7 +136,6 @@ pub enum DataError {
         path.display(), line.map(|line| format!(", line {line}")).unwrap_or_default()
     )]
     Template { path: PathBuf, line: Option<usize>, reason: String },
-    /// The manifest is not valid.
     #[error("{}: {reason}; prepare the data again, or restore the file", path.display())]
     Manifest { path: PathBuf, reason: String },
     /// The shard does not match the manifest.
@@ -153,11 +144,9 @@ pub enum DataError {
         path.display(), place(bytes)
     )]
     Shard {
-        /// The file.
         path: PathBuf,
         /// The corrupt byte range, if known.
         bytes: Option<Range<u64>>,
-        /// What is wrong.
         reason: String,
     },
     /// The sequence does not exist.
@@ -165,9 +154,7 @@ pub enum DataError {
     NoSuchSequence {
         /// `training` or `held-out`.
         part: &'static str,
-        /// The requested index.
         index: u64,
-        /// The number of sequences.
         count: u64,
     },
     /// The text contains a word that is not in the synthetic language.

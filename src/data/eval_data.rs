@@ -17,11 +17,11 @@ use super::{ChatTemplate, Corpus, DataError, Dataset, NamedSplit, Options, Token
 /// Text to score.
 #[derive(Debug)]
 pub struct EvalData<'a> {
-    /// What it is.
+    /// A description for the user.
     pub description: String,
-    /// What it lacks of the files or the dataset, besides unreadable records.
+    /// The parts of the files or dataset that are omitted, besides unreadable records.
     pub left_out: Vec<String>,
-    /// Whether it consists of chats, which should not be cut.
+    /// Whether it consists of chats, which should not be truncated.
     pub has_chats: bool,
     source: Source<'a>,
 }
@@ -45,7 +45,7 @@ struct Files<'a> {
 }
 
 impl<'a> EvalData<'a> {
-    /// One split of a dataset that is no mixture, or all of it.
+    /// One split of a dataset that is not a mixture, or all of it.
     pub fn from_dataset(dataset: &'a Dataset, split: Option<NamedSplit>) -> Self {
         let Some(corpus) = dataset.corpus() else {
             let description = "the held-out stories of the synthetic language".into();

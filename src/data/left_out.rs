@@ -8,7 +8,7 @@ use super::DataError;
 use super::input::{BadRecord, Importance, PassedOver};
 use super::provenance::FilterEntry;
 
-/// What was left out of the inputs.
+/// The parts of the inputs that were skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeftOut {
     /// Files that were skipped.
@@ -20,7 +20,7 @@ pub struct LeftOut {
     /// Number of files of other kinds that are unreadable or truncated, each losing an unknown
     /// number of records.
     pub(super) lost_parts: u64,
-    /// The first of all these.
+    /// The first few of all these.
     pub(super) first_bad: Vec<BadPlace>,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct BadPlace {
 }
 
 impl LeftOut {
-    /// Remembers the place if it is one of the first.
+    /// Records the location if it is among the first few.
     pub(super) fn add_place(&mut self, place: String, reason: String) {
         if self.first_bad.len() < MAX_NAMES {
             self.first_bad.push(BadPlace { place, reason });
@@ -46,7 +46,7 @@ impl LeftOut {
         self.add_place(format!("{name}, {} {}", record.row, record.number), record.reason);
     }
 
-    /// The number of all that cannot be read.
+    /// The total number of unreadable items.
     fn bad(&self) -> u64 {
         self.bad_records + self.bad_texts + self.lost_parts
     }
@@ -61,7 +61,7 @@ impl LeftOut {
             MaxBadRecords::Count(count) => bad <= count,
             MaxBadRecords::PerMillion(part) => {
                 let is_few = u128::from(bad) * 1_000_000 <= u128::from(records) * u128::from(part);
-                // The lost records may be any share.
+                // The lost records may be any fraction of the data.
                 is_few && self.lost_parts == 0
             }
         };
@@ -71,7 +71,7 @@ impl LeftOut {
         Err(DataError::BadRecords { bad, records, places: self.places() })
     }
 
-    /// The first records that cannot be read, a line each.
+    /// The first unreadable records, one per line.
     fn places(&self) -> String {
         let line = |BadPlace { place, reason }: &BadPlace| format!("\n  {place}: {reason}");
         let mut text: String = self.first_bad.iter().map(line).collect();
@@ -137,8 +137,7 @@ pub fn list_names(names: &[&str], count: u64) -> String {
     first.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() }
 }
 
-/// The most records that may be left out because they cannot be read. Records are lines, rows and
-/// text files.
+/// The maximum number of unreadable records to skip. Records are lines, rows and text files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MaxBadRecords {
     /// 1% or ten records, whichever is more, but never a whole file or the rest of one.
@@ -146,7 +145,7 @@ pub enum MaxBadRecords {
     Few,
     /// This many. An unreadable or truncated file counts as one.
     Count(u64),
-    /// This many of a million, but no rest of a file.
+    /// This many per million, but never the rest of a file.
     PerMillion(u64),
 }
 
@@ -158,7 +157,7 @@ pub struct InvalidLimit;
 impl FromStr for MaxBadRecords {
     type Err = InvalidLimit;
 
-    /// A number, or a share such as `0.5%`.
+    /// A number, or a percentage such as `0.5%`.
     fn from_str(text: &str) -> Result<Self, InvalidLimit> {
         let share = text.strip_suffix('%').map(|share| share.trim().parse::<f64>());
         match (share, text.parse()) {
@@ -171,9 +170,9 @@ impl FromStr for MaxBadRecords {
     }
 }
 
-/// The most names that are listed for a reason.
+/// The maximum number of names listed per reason.
 const MAX_NAMES: usize = 10;
-/// The most reasons for passing over files that are listed.
+/// The maximum number of skip reasons listed.
 const MAX_REASONS: usize = 20;
 
 #[cfg(test)]

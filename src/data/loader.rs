@@ -120,7 +120,8 @@ impl Dataset {
         all.filter_map(|it| if let Source::Prepared(it) = &it.source { Some(&**it) } else { None })
     }
 
-    /// The prepared directory, if there is one. Of a mixture, the first: all have its tokenizer.
+    /// The prepared directory, if there is one. For a mixture, the first one; all share its
+    /// tokenizer.
     pub fn corpus(&self) -> Option<&Corpus> {
         self.corpora().next()
     }
@@ -386,7 +387,6 @@ impl Loader {
         Self { start: (step, position), ..self }
     }
 
-    /// The dataset.
     pub fn dataset(&self) -> &Arc<Dataset> {
         &self.dataset
     }
@@ -433,14 +433,14 @@ impl Loader {
         Ok(batch)
     }
 
-    /// The index of the training sequence at place `i` of a step's batch.
+    /// The index of the training sequence at position `i` of a step's batch.
     pub fn sequence_at(&self, step: u64, i: usize) -> Result<u64, DataError> {
         let (source, index) = self.source_at(step, i)?;
         Ok(self.counts[..source].iter().sum::<u64>() + index)
     }
 
     /// The source of that sequence (0 without a mixture), and its index there, by which
-    /// [`Corpus::prove`] knows it.
+    /// [`Corpus::prove`] identifies it.
     pub fn source_at(&self, step: u64, i: usize) -> Result<(usize, u64), DataError> {
         let (first_step, first) = self.start;
         let position = step
@@ -472,8 +472,8 @@ pub(super) fn sample_at(
     position: u64,
 ) -> Option<(usize, u64)> {
     if weights.len() > 1 {
-        // If a federation lowers a weight, that source's count falls back. In the same order it
-        // would read again what it has just read.
+        // If a federation lowers a weight, that source's count falls back. With an unchanged order
+        // it would reread what it has just read.
         seed ^= u64::from_le_bytes(std::array::from_fn(|i| hash.0[i]));
     }
     let (source, position) = interleave(weights, position);

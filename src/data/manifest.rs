@@ -54,7 +54,6 @@ pub struct Manifest {
 pub struct ShardEntry {
     /// Name within the directory.
     pub file: String,
-    /// Number of tokens.
     pub tokens: u64,
     /// Hash of the tokens' bytes, domain `TokenShard`.
     pub hash: Hash,
@@ -108,7 +107,7 @@ impl Manifest {
         2 * self.tokens.saturating_sub(self.split.validation_tokens + self.split.test_tokens)
     }
 
-    /// The problem and its remedy, if sequences of `seq_len` would cut through its chats.
+    /// The problem and its remedy, if sequences of `seq_len` would split its chats.
     pub fn cut_chats(&self, seq_len: usize) -> Option<String> {
         let packed = self.split.block_tokens - 1;
         (self.is_masked() && (seq_len as u64) < packed).then(|| {
@@ -317,8 +316,8 @@ struct Version {
 }
 
 const MAX_FILE_BYTES: u64 = 256 << 20;
-/// The most shards a directory may have.
+/// The maximum number of shards a directory may have.
 pub(super) const MAX_SHARDS: usize = 1 << 20;
 const MAX_FILTERS: usize = 64;
-/// The most tokens a shard may have.
+/// The maximum number of tokens a shard may have.
 pub(super) const MAX_TOKENS: u64 = 1 << 40;

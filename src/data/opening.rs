@@ -17,7 +17,8 @@ impl Loader {
         }
     }
 
-    /// Opens the tokens at place `i` of a step's batch: one slice for each shard that they touch.
+    /// Opens the tokens at position `i` of a step's batch: one slice for each shard that they
+    /// touch.
     pub fn open_tokens(&self, step: u64, i: usize) -> Result<Vec<ByteSlice>, DataError> {
         // Reports a corrupt shard, or a sequence that does not exist.
         self.sequences(step, i, 1)?;

@@ -15,7 +15,7 @@
 
 use crate::rng::{Address, Purpose};
 
-/// One order of `[0, n)`.
+/// One permutation of `[0, n)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Permutation {
     n: u64,
@@ -25,11 +25,11 @@ pub struct Permutation {
 }
 
 impl Permutation {
-    /// The most elements a permutation can have.
+    /// The maximum number of elements a permutation can have.
     pub const MAX_LEN: u64 = 1 << 62;
 
-    /// The order of `[0, n)` in `epoch` under `seed`. A larger `n` is treated as [`Self::MAX_LEN`].
-    /// Only the low 48 bits of `epoch` count.
+    /// The permutation of `[0, n)` in `epoch` under `seed`. A larger `n` is treated as
+    /// [`Self::MAX_LEN`]. Only the low 48 bits of `epoch` count.
     pub fn new(n: u64, seed: u64, epoch: u64) -> Self {
         let n = n.min(Self::MAX_LEN);
         // The integer root rounds down, and n is at most 2^62, so nothing overflows.
@@ -93,7 +93,7 @@ mod tests {
         assert_eq!(Permutation::new(0, 1, 1).get(0), None);
     }
 
-    /// The first element of small orders, over many epochs: all are about equally frequent.
+    /// The first element of small permutations, over many epochs: all are about equally frequent.
     #[test]
     fn small_orders_are_even() {
         for n in 2..9 {
@@ -123,8 +123,8 @@ mod tests {
         assert!((120..280).contains(&near), "{near}");
     }
 
-    /// Fixed values, equal to those of a Python program for the definition above. Runs depend on
-    /// the order of the data, so it must not change.
+    /// Golden values, from a Python implementation of the definition above. Runs depend on the
+    /// order of the data, so it must not change.
     #[test]
     fn orders_are_fixed() {
         let at = |n, seed, epoch| {

@@ -27,7 +27,6 @@ use super::{ChatTemplate, DataError};
 use crate::crypto::{Domain, Hash, Hasher, SigningKey};
 use crate::files;
 
-/// The options of a preparation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Number of tokens in the vocabulary that is trained. Default 8192.
@@ -56,7 +55,7 @@ pub struct Options {
     pub inputs_info: Option<PathBuf>,
     /// The file with the key that signs the root. Default none: it is not signed.
     pub sign: Option<PathBuf>,
-    /// The most tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
+    /// The maximum number of tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
     pub shard_tokens: u64,
     /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
     pub block_tokens: Option<u64>,
@@ -114,7 +113,7 @@ pub enum PrepareStage {
     /// Reported once when an interrupted preparation continues. The bytes are of tokens that are
     /// kept.
     Resumed,
-    /// Reported once when work of another command or of other inputs was found and removed.
+    /// Reported once when work from a different command or different inputs was found and removed.
     Restarted,
     /// Counting words for the tokenizer.
     TrainTokenizer,
@@ -127,9 +126,7 @@ pub enum PrepareStage {
 /// The progress of a stage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrepareProgress {
-    /// The stage.
     pub stage: PrepareStage,
-    /// Bytes done.
     pub done_bytes: u64,
     /// Total bytes: of files in [`PrepareStage::Check`], later of text.
     pub total_bytes: u64,
@@ -446,10 +443,10 @@ fn train_tokenizer(
 /// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
 /// bits.
 const TRAIN_BYTES: u64 = 1 << 30;
-/// About how many of these may be in words without end, such as DNA or base64. The trainer needs
-/// over a hundred bytes of memory for each.
+/// About how many of these may be in very long words, such as DNA or base64. The trainer needs over
+/// a hundred bytes of memory for each.
 const LONG_WORDS_BYTES: u64 = 64 << 20;
-/// The most pieces that wait for the trainer.
+/// The maximum number of pieces that wait for the trainer.
 const WAITING_PIECES: usize = 256;
 const MIN_SHARD_TOKENS: u64 = 1024;
 const MAX_SHARD_TOKENS: u64 = 1 << 36;

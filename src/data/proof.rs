@@ -16,9 +16,7 @@ use crate::crypto::{ByteTree, Domain, Hash, merkle};
 /// The sequences that an index counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subset {
-    /// The training sequences.
     Training,
-    /// The held-out sequences.
     HeldOut,
 }
 
@@ -29,7 +27,6 @@ pub struct ProvenSequence {
     pub root: Hash,
     /// The sequences that the index counts.
     pub subset: Subset,
-    /// The index of the sequence.
     pub index: u64,
     /// The number of such sequences in the dataset.
     pub count: u64,

@@ -32,9 +32,9 @@ pub struct Origin {
     pub field: String,
     /// Number of its documents that are in the dataset.
     pub documents: u64,
-    /// The licence of the text, as stated by the maker; may be empty.
+    /// The licence of the text, as stated by the dataset's creator; may be empty.
     pub licence: String,
-    /// The source of the text, as stated by the maker; may be empty.
+    /// The source of the text, as stated by the dataset's creator; may be empty.
     pub source: String,
     /// The split that its name assigns it to.
     #[serde(default, skip_serializing_if = "NamedSplit::is_train")]

@@ -68,7 +68,7 @@ fn window_hashes(tokens: &[u32], len: usize) -> impl Iterator<Item = u64> {
 /// Half as long as the passages that count as copies in Lee et al. 2021, arXiv:2107.06499: an
 /// address is short.
 pub const PASSAGE: usize = 25;
-/// Passages that are compared, at most, roughly. Each needs 16 bytes.
+/// Approximate maximum number of passages compared. Each needs 16 bytes.
 const MAX_COMPARED: u64 = 1 << 24;
 const MAX_TOKENS: u64 = 1 << 30;
 /// Odd, and without a pattern: the golden ratio.

@@ -165,7 +165,6 @@ impl ContentsHasher {
         }
     }
 
-    /// The hash of all items.
     pub fn finish(&self) -> Hash {
         self.0.finish()
     }
@@ -244,7 +243,7 @@ fn read(
     Ok(ReadInput { scanned, keys, bad_records, first_bad, loses_rest })
 }
 
-/// Returns an error if it `is_time` to have a document, and there is none.
+/// Fails if a document is due (`is_time`) and there is none.
 fn check_any(
     input: &Input,
     keys: &DocumentKeys,

@@ -102,12 +102,10 @@ impl Shard {
         })
     }
 
-    /// The path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Number of tokens.
     pub fn tokens(&self) -> u64 {
         self.header.tokens
     }

@@ -14,7 +14,6 @@ pub(super) struct ShardHeader {
     pub hash: Hash,
 }
 
-/// An invalid header.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HeaderError {
     #[error("truncated")]
@@ -32,7 +31,7 @@ pub(super) enum HeaderError {
 impl ShardHeader {
     /// Size of the header.
     pub const BYTES: usize = 64;
-    /// The place of the hash.
+    /// The byte range of the hash.
     pub const HASH_RANGE: std::ops::Range<u64> = 24..56;
     /// The version that this program writes.
     pub const VERSION: u32 = 2;
@@ -63,7 +62,6 @@ impl ShardHeader {
         Ok(Self { version, token_bytes, tokens, hash })
     }
 
-    /// The bytes of the header.
     pub fn bytes(&self) -> [u8; Self::BYTES] {
         let mut out = [0; Self::BYTES];
         out[..8].copy_from_slice(MAGIC);

@@ -55,7 +55,7 @@ impl ShardWriter {
             self.group.extend(tokens.iter().flat_map(|&t| t.to_le_bytes()));
         }
         self.tokens += tokens.len() as u64;
-        // The last group must wait: a file with only one group has another value for it.
+        // The last group must wait: a file with only one group has a different value for it.
         let groups = self.group.len().saturating_sub(1) / GROUP_BYTES as usize;
         let bytes = groups * GROUP_BYTES as usize;
         for group in self.group[..bytes].chunks_exact(GROUP_BYTES as usize) {

@@ -10,7 +10,7 @@ use tokenizers::AddedToken;
 /// A token, and the bytes of the text that it stands for.
 pub(super) type TokenSpan = (u32, Range<usize>);
 
-/// Says by its text whether an added token counts as special, although it is not marked so.
+/// Decides from its text whether an added token counts as special, although it is not marked so.
 pub(super) type AlsoSpecial<'a> = &'a dyn Fn(&str) -> bool;
 
 /// Matches a tokenizer's special tokens by the rules of the `tokenizers` crate, which itself can

@@ -20,7 +20,7 @@ use crate::files::{self, DirLock};
 /// The directory, locked by this process.
 pub(super) struct Staging {
     dir: PathBuf,
-    /// Held open: its lock keeps others out.
+    /// Held open to keep the lock.
     lock: DirLock,
 }
 
@@ -38,19 +38,18 @@ pub(super) struct JournalHeader {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FinishedShard {
-    /// The shard.
     pub shard: ShardEntry,
     /// Items that are wholly in this shard and those before.
     pub items: u64,
-    /// Tokens of the next item that are.
+    /// Tokens of the next item that are in these shards.
     pub tokens: u64,
 }
 
 /// The leftovers of an earlier preparation.
 pub(super) enum PreviousWork {
-    /// Nothing, or nothing of use.
+    /// Nothing usable.
     Nothing,
-    /// Work of another command line or of other inputs, which was removed.
+    /// Work from a different command line or different inputs, which was removed.
     Outdated,
     /// Its tokenizer and these complete shards are in the directory.
     Resumable(JournalHeader, Vec<FinishedShard>),
@@ -73,7 +72,6 @@ impl Staging {
         Ok((staging, previous))
     }
 
-    /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -83,7 +81,7 @@ impl Staging {
         self.append(head)
     }
 
-    /// Notes a shard that is complete and synced.
+    /// Records a shard that is complete and synced.
     pub fn record_shard(&self, finished: &FinishedShard) -> Result<(), DataError> {
         self.append(finished)
     }
@@ -143,7 +141,7 @@ impl Staging {
         Ok(PreviousWork::Resumable(head, kept))
     }
 
-    /// The journal with these lines alone.
+    /// Rewrites the journal with only these lines.
     fn rewrite(&self, head: &JournalHeader, kept: &[FinishedShard]) -> Result<(), DataError> {
         let path = self.dir.join(JOURNAL);
         fs::remove_file(&path).map_err(DataError::write(&path))?;

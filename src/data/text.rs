@@ -91,7 +91,7 @@ impl<R: Read> Pieces<R> {
     /// Checks the pending bytes, and returns where a piece can end.
     fn cut(&self) -> Result<Option<usize>, DataError> {
         let bytes = &self.pending;
-        // A text may have a NUL by accident; other files have many.
+        // A text may contain a stray NUL; binary files have many.
         let nuls = bytes.iter().filter(|&&b| b == 0).count();
         if self.nul_is_binary && nuls > 1 + bytes.len() / 1024 {
             let first = bytes.iter().position(|&b| b == 0).unwrap_or_default();
@@ -135,7 +135,7 @@ fn valid_len(bytes: &[u8]) -> usize {
 
 /// Bytes of a piece, if the text has white space.
 const PIECE_BYTES: usize = 64 << 10;
-/// The most bytes of a piece.
+/// The maximum number of bytes of a piece.
 const MAX_PIECE_BYTES: usize = 1 << 20;
 
 #[cfg(test)]
@@ -184,7 +184,7 @@ mod tests {
         text[at..at + 100].fill(0xff);
         let error = pieces(&text).unwrap_err();
         assert!(matches!(error, DataError::InvalidUtf8 { offset, .. } if offset == at as u64));
-        // The end of the text cuts a character.
+        // The text ends within a character.
         let error = pieces(b"abc\xc3").unwrap_err();
         assert!(matches!(error, DataError::InvalidUtf8 { offset: 3, .. }));
         assert!(pieces(b"").unwrap().is_empty());

@@ -78,7 +78,7 @@ impl TextCodec {
 pub struct TextStream {
     /// The last tokens. What a token adds to the text may depend on a few tokens before it.
     recent: Vec<u32>,
-    /// The text of `recent`, without a character whose other bytes are still to come.
+    /// The text of `recent`, without a trailing incomplete character.
     certain: String,
 }
 
@@ -94,7 +94,7 @@ impl TextStream {
         Ok(Self { recent, certain })
     }
 
-    /// Adds a token. Returns the characters that are certain since then.
+    /// Adds a token. Returns the characters that it completes.
     pub fn push(&mut self, codec: &TextCodec, token: u32) -> Result<String, DataError> {
         self.recent.push(token);
         let now = codec.decode(&self.recent)?;
@@ -126,7 +126,7 @@ const CONTEXT: usize = 16;
 mod tests {
     use super::*;
 
-    /// The text of a stream is that of all its tokens at once.
+    /// Checks that streaming gives the same text as decoding all tokens at once.
     fn check(codec: &TextCodec, tokens: &[u32], starts: &[usize]) {
         for &start in starts {
             let (prompt, rest) = tokens.split_at(start);

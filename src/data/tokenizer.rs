@@ -167,7 +167,7 @@ impl Tokenizer {
         Ok(Self { chat: Some((template, settings)), ..self })
     }
 
-    /// The template that a preparation has given it.
+    /// The template attached during preparation.
     pub fn template(&self) -> Option<&ChatTemplate> {
         self.chat.as_ref().map(|(template, _)| template)
     }
@@ -197,7 +197,7 @@ impl Tokenizer {
     }
 
     /// The `tokenizer_config.json` that [`Self::load`] needs next to the tokenizer to find the same
-    /// end-of-document token, with the chat template. `None` if there is nothing to say.
+    /// end-of-document token, with the chat template. `None` if none is needed.
     pub fn settings_json(&self) -> Option<Vec<u8>> {
         let chat = self.chat.as_ref().map(|(_, settings)| format!("{settings:#}\n").into_bytes());
         chat.or_else(|| end_token::settings_json(&self.inner, self.end_of_text))
@@ -213,12 +213,12 @@ impl Tokenizer {
         largest.map_or(0, |largest| largest.max(self.end_of_text)) as usize + 1
     }
 
-    /// The token with this text, as the file has it.
+    /// The token with this text, as spelled in the file.
     pub fn token_id(&self, text: &str) -> Option<u32> {
         self.inner.token_to_id(text)
     }
 
-    /// The text of a token as the file has it.
+    /// The text of a token as spelled in the file.
     pub fn token_text(&self, token: u32) -> Option<String> {
         self.inner.id_to_token(token)
     }
@@ -306,7 +306,7 @@ impl Tokenizer {
         Err(DataError::Tokenizer { path: path.to_path_buf(), reason: reason.into() })
     }
 
-    /// The text of `tokens`. Invalid UTF-8 (a character that was cut) and tokens outside the
+    /// The text of `tokens`. Invalid UTF-8 (a truncated character) and tokens outside the
     /// vocabulary give U+FFFD or nothing.
     pub fn decode(&self, tokens: &[u32]) -> Result<String, DataError> {
         self.inner.decode(tokens, false).map_err(failed)
@@ -337,7 +337,7 @@ const PROBE: &str =
     "A  b\tc\n\nd \u{e9}e\u{301} \u{65e5}\u{672c} \u{1f600}\u{200d} it's 12,345.\r\n ";
 /// One token per byte, and the end of text.
 pub(super) const MIN_VOCAB: usize = 257;
-/// The most tokens a vocabulary may have.
+/// The maximum number of tokens a vocabulary may have.
 pub(super) const MAX_VOCAB: usize = 1 << 24;
 const MAX_NEW_TOKENS: usize = 64;
 const MAX_BOS_TOKENS: usize = 8;
@@ -391,7 +391,7 @@ fn check_model(model: &ModelWrapper) -> Result<(), Unusable> {
     Err(Unusable::Model(other))
 }
 
-/// Whether a normalizer only chooses between equal forms of Unicode.
+/// Whether a normalizer only applies Unicode normalization.
 fn is_unicode_form(normalizer: &NormalizerWrapper) -> bool {
     match normalizer {
         NormalizerWrapper::NFC(_)

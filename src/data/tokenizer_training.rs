@@ -51,7 +51,7 @@ impl Tokenizer {
     }
 }
 
-/// The words of a piece, for the training of a tokenizer. Longer ones are cut, and of their parts
+/// The words of a piece, for the training of a tokenizer. Longer ones are split, and of their parts
 /// one of `long_parts_one_in` is used.
 ///
 /// The trainer's time is quadratic in word length, so text without whitespace would take hours. It

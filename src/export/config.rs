@@ -12,7 +12,6 @@ use crate::model::Dims;
 /// The model that a directory describes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HfConfig {
-    /// The dimensions.
     pub dims: Dims,
     /// The context length that it was trained with (`max_position_embeddings`).
     pub positions: usize,
@@ -45,7 +44,7 @@ impl HfConfig {
             "pretraining_tp": 1,
             "initializer_range": 0.02,
             "use_cache": true,
-            // Versions of transformers read one or the other.
+            // Different versions of transformers read one or the other.
             "dtype": dtype,
             "torch_dtype": dtype,
             // The token that ends a document also comes before the next one.
@@ -201,7 +200,7 @@ pub fn trained_context(config: &[u8]) -> Option<usize> {
 pub const CONFIG_FILE: &str = "config.json";
 /// The default of transformers.
 const DEFAULT_EPS: f64 = 1e-6;
-/// The fields of a Llama that a Qwen is not given.
+/// The Llama fields that are omitted for a Qwen.
 const ONLY_IN_LLAMA: &[&str] = &["attention_bias", "mlp_bias", "pretraining_tp"];
 /// The fields that follow from the weights. All others may come from the original directory.
 const OF_THE_WEIGHTS: &[&str] = &[

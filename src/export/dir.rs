@@ -63,7 +63,6 @@ impl HfDir {
         Ok(this)
     }
 
-    /// The model that it describes.
     pub fn model(&self) -> &HfConfig {
         &self.model
     }
@@ -101,7 +100,7 @@ impl HfDir {
     /// exactly. An infinite value or NaN is an error.
     ///
     /// # Panics
-    /// If `values` has another length than the weight (a bug of the caller).
+    /// If `values` and the weight differ in length (a caller bug).
     pub fn read(&self, weight: &Weight, values: &mut [f32]) -> Result<(), Error> {
         assert_eq!(values.len(), weight.shape.iter().product::<usize>(), "{}", weight.name);
         let mut rest = values;

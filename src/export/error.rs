@@ -13,26 +13,19 @@ pub enum Error {
     Io {
         /// The operation that failed.
         doing: &'static str,
-        /// The file or directory.
         path: PathBuf,
-        /// The system's error.
         #[source]
         source: io::Error,
     },
     /// The output directory is not empty.
     #[error("{path} exists and is not an empty directory; choose another path, or remove it")]
-    Occupied {
-        /// The directory.
-        path: PathBuf,
-    },
+    Occupied { path: PathBuf },
     /// Something in a directory cannot be used.
     #[error("{}: {what}; {remedy}", .path.display())]
     Rejected {
-        /// The file or directory.
         path: PathBuf,
         /// The field or tensor, its value, and what is wrong with it.
         what: String,
-        /// The remedy.
         remedy: String,
     },
     /// The weights for the directory are not available.
@@ -47,7 +40,6 @@ impl Error {
         move |source| Self::Io { doing, path, source }
     }
 
-    /// Creates an [`Error::Rejected`].
     pub(super) fn rejected(
         path: &Path,
         what: impl Into<String>,
@@ -64,7 +56,6 @@ impl From<files::Error> for Error {
     }
 }
 
-/// The remedy for an OS error.
 fn remedy(source: &io::Error) -> &'static str {
     match source.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => " (no partial output)",

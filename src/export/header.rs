@@ -15,9 +15,7 @@ use super::Error;
 /// A tensor in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TensorEntry {
-    /// Its element type.
     pub dtype: safetensors::Dtype,
-    /// Its dimensions.
     pub shape: Vec<usize>,
     /// Its byte offset in the file.
     pub offset: u64,
@@ -102,7 +100,6 @@ pub(super) fn read_bounded(path: &Path, max_bytes: u64) -> Result<Vec<u8>, Error
     Ok(bytes)
 }
 
-/// The contents of an index.
 #[derive(Deserialize)]
 struct Index {
     weight_map: Pairs,

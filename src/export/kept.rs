@@ -13,7 +13,6 @@ use super::tokenizer::TOKENIZER_FILE;
 pub struct KeptFile {
     /// Its name in a Hugging Face directory.
     pub name: String,
-    /// Its contents.
     pub bytes: Vec<u8>,
 }
 
@@ -27,7 +26,7 @@ impl KeptFile {
         }
     }
 
-    /// The file that has the name `checkpoint_name` in a checkpoint.
+    /// The file named `checkpoint_name` in a checkpoint.
     pub fn from_checkpoint(checkpoint_name: &str, bytes: Vec<u8>) -> Self {
         let name = checkpoint_name.strip_prefix(PREFIX).unwrap_or(checkpoint_name);
         Self { name: name.to_owned(), bytes }

@@ -1,4 +1,4 @@
-//! The architectures of transformers that NeuroLLM can be, and their defaults there.
+//! The architectures of transformers that NeuroLLM supports, and their defaults.
 
 use serde_json::{Map, Value};
 
@@ -8,7 +8,7 @@ use crate::model::Dims;
 #[derive(Debug)]
 pub(super) struct ModelType {
     pub name: &'static str,
-    /// Its class.
+    /// The class name in transformers.
     pub architecture: &'static str,
     pub qkv_bias: bool,
     pub qk_norm: bool,

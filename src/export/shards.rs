@@ -20,7 +20,6 @@ pub(super) struct ShardLayout {
 /// One safetensors file.
 #[derive(Debug)]
 pub(super) struct ShardFile {
-    /// Its name.
     pub name: String,
     /// The bytes before the first tensor.
     pub head: Vec<u8>,

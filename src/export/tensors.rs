@@ -10,7 +10,6 @@ use crate::model::{BlockParams, Dims, Params};
 pub struct Weight {
     /// A weight of the model, with its tensors in a Hugging Face directory.
     pub name: String,
-    /// Its dimensions.
     pub shape: Vec<usize>,
     /// Its tensors. Their elements, one after the other, are the elements of the weight.
     pub parts: Vec<HfTensor>,
@@ -21,7 +20,6 @@ pub struct Weight {
 pub struct HfTensor {
     /// Its name in the directory.
     pub name: String,
-    /// Its dimensions.
     pub shape: Vec<usize>,
 }
 

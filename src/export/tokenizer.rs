@@ -126,7 +126,7 @@ pub fn end_tokens(generation_config: &[u8]) -> Vec<u32> {
 pub const GENERATION_CONFIG: &str = "generation_config.json";
 /// Name of the tokenizer's file.
 pub const TOKENIZER_FILE: &str = "tokenizer.json";
-/// Is not in the vocabulary, so the tokenizer returns an error for unknown words.
+/// Not in the vocabulary, so the tokenizer returns an error for unknown words.
 const UNKNOWN: &str = "<unk>";
 /// No word starts with this, so no word is the continuation of another one.
 const NO_PREFIX: &str = "##";

@@ -134,5 +134,5 @@ fn is_zero(value: &Value) -> bool {
     value.as_f64() == Some(0.0)
 }
 
-/// The most characters of a value in an error.
+/// The maximum number of characters of a value in an error.
 const MAX_SHOWN: usize = 80;

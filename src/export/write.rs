@@ -19,7 +19,6 @@ use crate::files::{self, StagedDir};
 /// The contents of the directory, except for the weights.
 #[derive(Debug)]
 pub struct Contents<'a> {
-    /// The model.
     pub model: &'a HfConfig,
     /// The bytes of its `tokenizer.json`.
     pub tokenizer: &'a [u8],
@@ -33,7 +32,6 @@ pub struct Contents<'a> {
     pub max_file_bytes: u64,
 }
 
-/// The result of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExportSummary {
     /// Number of files with weights.

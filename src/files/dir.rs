@@ -75,7 +75,6 @@ impl ScratchDir {
         }
     }
 
-    /// Its path.
     pub fn path(&self) -> &Path {
         &self.path
     }

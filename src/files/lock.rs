@@ -2,9 +2,9 @@
 //!
 //! `flock` alone is not enough: on many cluster file systems it holds only within a host (Lustre
 //! with `localflock`, NFS with `nolock`), or fails. So the lock is also a lease. Its holder
-//! rewrites a counter every second, and a contender takes over only after watching the counter
-//! stand still for [`LEASE`]. No clocks are compared. If both share a working `flock`, it decides
-//! at once.
+//! rewrites a counter every second, and a contender takes over only after watching the counter stay
+//! unchanged for [`LEASE`]. No clocks are compared. If both share a working `flock`, it decides
+//! immediately.
 //!
 //! The lock is the file `.lock-N` with the highest N. Taking it means creating the next one, which
 //! is atomic on every file system, and needs no write access to another user's file.
@@ -39,8 +39,8 @@ pub struct Locked {
 }
 
 impl DirLock {
-    /// Locks `dir`, or returns its holder. If that was on another host, this takes a second while
-    /// it lives, and [`LEASE`] after its crash.
+    /// Locks `dir`, or returns its holder. If that was on another host, this takes a second if it
+    /// is alive, and [`LEASE`] after its crash.
     pub fn take(dir: &Path) -> Result<Result<Self, Locked>, Error> {
         Self::take_with_lease(dir, LEASE)
     }
@@ -128,7 +128,7 @@ impl Drop for DirLock {
     }
 }
 
-/// Writes the next count, or ends the process if another has taken over. All writers are
+/// Writes the next count, or exits the process if another has taken over. All writers are
 /// crash-safe, but two at once are not.
 fn renew(dir: &Path, generation: u64, count: u64) {
     // NFS sends the write when the file is closed.
@@ -182,7 +182,7 @@ fn flock_scope(path: &Path) -> Option<String> {
     matches!(file.try_lock(), Err(TryLockError::WouldBlock)).then_some(scope)
 }
 
-/// The counter, the holder and its [`flock_scope`], a line each. NFS refreshes a file on opening.
+/// The counter, the holder and its [`flock_scope`], one per line. NFS refreshes a file on opening.
 fn read_record(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     open(path)?.take(MAX_BYTES).read_to_end(&mut bytes)?;

@@ -27,11 +27,8 @@ use rustix::fs::OFlags;
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {doing} {}", .path.display())]
 pub struct Error {
-    /// The operation.
     pub doing: &'static str,
-    /// Its target.
     pub path: PathBuf,
-    /// The cause.
     pub source: io::Error,
 }
 
@@ -162,7 +159,7 @@ mod tests {
         assert!(replace(&path, b"new").is_err());
         assert!(create_draft(&path).is_err());
         assert!(DirLock::take(dir.path()).is_err());
-        // Their file, which they can read.
+        // The other user's file, which they can read.
         let mut draft = draft_path(&path).into_os_string();
         draft.push(format!("-{}", std::process::id()));
         fs::write(&draft, "").unwrap();
@@ -179,7 +176,7 @@ mod tests {
         let path = dir.path().join("a");
         assert_eq!(read(&path).unwrap(), None);
         for bytes in [&b"old"[..], b"new"] {
-            // As a crash leaves it.
+            // A leftover of a crash.
             fs::write(draft_path(&path), "a longer draft").unwrap();
             replace(&path, bytes).unwrap();
             assert_eq!(read(&path).unwrap().unwrap(), bytes);

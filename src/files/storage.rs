@@ -88,7 +88,7 @@ impl Storage {
     }
 }
 
-/// Where files are never affects a result.
+/// File locations never affect results.
 impl PartialEq for Storage {
     fn eq(&self, _: &Self) -> bool {
         true

@@ -78,8 +78,7 @@ impl RunDir {
 
     /// Returns the name of an entry that an earlier start of a run cannot have created.
     pub fn other_contents(&self) -> Option<String> {
-        // Other ranks may have started already. Their meeting place has the number of the job in
-        // its name.
+        // Other ranks may have started already. Their rendezvous file has the job id in its name.
         let left_by_a_start = |name: &String| {
             ["checkpoints", "device.json"].contains(&name.as_str()) || name.starts_with(RENDEZVOUS)
         };

@@ -38,7 +38,6 @@ impl StepLog {
         Ok(Self { path: path.to_owned(), file: BufWriter::new(file) })
     }
 
-    /// The path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }

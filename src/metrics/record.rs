@@ -77,7 +77,6 @@ pub struct EvalRecord {
     pub epsilon: Option<f64>,
     /// Tokens it was computed on.
     pub eval_tokens: u64,
-    /// Duration.
     #[serde(deserialize_with = "number")]
     pub eval_ms: f64,
 }
@@ -100,7 +99,7 @@ pub struct SourceEvalRecord {
 }
 
 impl Default for StepRecord {
-    /// Nothing is known.
+    /// Every value is unknown.
     fn default() -> Self {
         Self {
             step: 0,
@@ -120,7 +119,7 @@ impl Default for StepRecord {
 }
 
 impl Default for EvalRecord {
-    /// Nothing is known.
+    /// Every value is unknown.
     fn default() -> Self {
         let (loss, perplexity, eval_ms) = (f64::NAN, f64::NAN, f64::NAN);
         let (bits_per_byte, epsilon) = (None, None);

@@ -21,7 +21,6 @@ pub enum Bucket<T> {
     Block {
         /// Number of the block in the model.
         layer: usize,
-        /// Its weights.
         weights: BlockParams<T>,
     },
     /// The layers after the last block.
@@ -107,7 +106,7 @@ impl<T> Bucket<T> {
     /// The embedding.
     ///
     /// # Panics
-    /// If this is another kind of bucket. The functions below do the same.
+    /// If this is a different kind of bucket. The functions below do the same.
     pub fn embedding(&self) -> &T {
         let Self::Embedding(value) = self else { panic!("not the bucket of the embedding") };
         value

@@ -124,7 +124,6 @@ fn is_zero(value: &usize) -> bool {
 /// A named set of sizes.
 #[derive(Clone, Copy, Debug)]
 pub struct Preset {
-    /// Its name.
     pub name: &'static str,
     /// Width, layers, heads, kv_heads, head_dim, ffn, vocab.
     extents: [usize; 7],
@@ -310,8 +309,8 @@ impl Dims {
         errors.into_result()
     }
 
-    /// What sets the model apart from a Llama without RoPE scaling, for hashes: a tag for each
-    /// option that is on, followed by its values.
+    /// How the model differs from a Llama without RoPE scaling, for hashes: a tag for each option
+    /// that is on, followed by its values.
     pub fn option_words(&self) -> Vec<u64> {
         let mut words = match self.rope_scaling {
             None => Vec::new(),

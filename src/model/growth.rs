@@ -142,7 +142,7 @@ impl Growth {
     /// [`Self::source`] in `old`.
     ///
     /// # Panics
-    /// If a slice has another length than its weight.
+    /// If a slice and its weight differ in length.
     pub fn fill(&self, state: GrownState, name: &str, old: &[f32], new: &mut [f32]) {
         let (rows, columns) = self.axes(name);
         assert_eq!(old.len(), rows.old_len() * columns.old_len(), "elements of {name} before");

@@ -6,7 +6,6 @@ use super::sampling::{largest, token_of, top_ranks};
 /// A token's log-probability under the model: no temperature, penalty or bias is applied.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TokenLogprobs {
-    /// The token.
     pub token: u32,
     /// The natural logarithm of its probability.
     pub logprob: f64,

@@ -18,12 +18,11 @@ pub struct WeightSizes {
     pub norms_of_block: u128,
     /// The final norm `(C)`.
     pub final_norm: u128,
-    /// The LM head `(V, C)`, also if it uses the embedding table.
+    /// The LM head `(V, C)`, even if it uses the embedding table.
     pub head: u128,
 }
 
 impl WeightSizes {
-    /// The sizes for a model.
     pub fn new(dims: &Dims) -> Self {
         let [c, f, v, w, hd, d] =
             [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width(), dims.head_dim]

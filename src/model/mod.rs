@@ -56,13 +56,11 @@ pub enum ModelError {
     Op {
         /// The layer or part of the model.
         place: String,
-        /// The error of the operation.
         source: OpError,
     },
     /// A sequence is too long.
     #[error("{tokens} tokens do not fit into {room} positions; use a longer context")]
     TooLong {
-        /// Number of tokens.
         tokens: usize,
         /// Number of positions.
         room: usize,

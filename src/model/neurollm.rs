@@ -55,7 +55,6 @@ impl NeuroLlm {
         Ok(Self { context: ModelContext::new(kernels, dims, precision, positions)?, params })
     }
 
-    /// The sizes of the model.
     pub fn dims(&self) -> &Dims {
         self.context.dims()
     }
@@ -70,7 +69,6 @@ impl NeuroLlm {
         self.context.positions()
     }
 
-    /// The parts of the model.
     pub(super) fn into_parts(self) -> (ModelContext, Params<Tensor>) {
         (self.context, self.params)
     }

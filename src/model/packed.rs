@@ -20,7 +20,7 @@ pub struct PackedModel {
     pub(super) blocks: Vec<PackedBlock>,
     /// `(C)`.
     pub(super) final_norm: Tensor,
-    /// `(V, C)`, also if it is tied.
+    /// `(V, C)`, even if it is tied.
     pub(super) lm_head: PackedWeight,
 }
 

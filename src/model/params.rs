@@ -113,13 +113,9 @@ pub struct BlockMatrix {
 /// A matrix field of [`BlockParams`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MatrixWeight {
-    /// `qkv`.
     Qkv,
-    /// `attn_out`.
     AttnOut,
-    /// `ffn_in`.
     FfnIn,
-    /// `ffn_out`.
     FfnOut,
 }
 
@@ -266,7 +262,6 @@ impl Params<Tensor> {
 /// The inputs of weight initialization, besides the model's sizes.
 #[derive(Clone, Copy, Debug)]
 pub struct Initialization {
-    /// The random seed.
     pub seed: u64,
     /// The standard deviation of the embedding is multiplied by this.
     pub embedding_scale: f64,

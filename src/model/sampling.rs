@@ -25,10 +25,10 @@ pub struct Sampling {
     /// the negative ones (Keskar et al. 2019). 1: none.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub repetition_penalty: f64,
-    /// Is subtracted from a token's logit for each time that it is in the completion.
+    /// Subtracted from a token's logit for each time that it is in the completion.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub frequency_penalty: f64,
-    /// Is subtracted from a token's logit if it is in the completion.
+    /// Subtracted from a token's logit if it is in the completion.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub presence_penalty: f64,
     /// If set, the penalties see only this many of the latest tokens.

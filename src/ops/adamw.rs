@@ -80,6 +80,5 @@ pub fn update(
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    /// See [`update`].
     fn adamw_update(&self, tensors: &mut [Tensors<'_>], scalars: &Scalars) -> Result<(), OpError>;
 }

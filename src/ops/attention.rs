@@ -82,7 +82,6 @@ pub struct Forward<'a> {
     pub lse: ViewMut<'a>,
     /// `(N, (H + 2K)·D)`, after rotation.
     pub qkv: View<'a>,
-    /// The sizes.
     pub extents: Extents,
     /// Rounding and summation order of the matmuls.
     pub precision: Precision,
@@ -101,7 +100,6 @@ pub struct Backward<'a> {
     pub lse: View<'a>,
     /// `(N, (H + 2K)·D)`, after rotation.
     pub qkv: View<'a>,
-    /// The sizes.
     pub extents: Extents,
     /// Rounding and summation order of the matmuls.
     pub precision: Precision,
@@ -264,15 +262,10 @@ impl DecodeAll<'_> {
 
 /// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
-    /// See [`forward`].
     fn attention_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
-    /// See [`backward`].
     fn attention_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
-    /// See [`append`].
     fn attention_append(&self, args: Append<'_>) -> Result<(), OpError>;
-    /// See [`decode`].
     fn attention_decode(&self, args: Decode<'_>) -> Result<(), OpError>;
-    /// See [`decode_all`].
     fn attention_decode_all(&self, mut args: DecodeAll<'_>) -> Result<(), OpError> {
         args.each(|one| self.attention_decode(one))
     }

@@ -63,11 +63,9 @@ pub fn forward_backward(kernels: &dyn Kernels, args: ForwardBackward<'_>) -> Res
     kernels.cross_entropy_forward_backward(args)
 }
 
-/// Implemented by each backend. Shapes and types are already checked. Any other target outside the
-/// vocabulary than [`IGNORE_INDEX`] is an error.
+/// Implemented by each backend. Shapes and types are already checked. A target outside the
+/// vocabulary, other than [`IGNORE_INDEX`], is an error.
 pub trait Kernel {
-    /// See [`forward`].
     fn cross_entropy_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
-    /// See [`forward_backward`].
     fn cross_entropy_forward_backward(&self, args: ForwardBackward<'_>) -> Result<(), OpError>;
 }

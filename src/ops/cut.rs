@@ -6,7 +6,7 @@
 //! arXiv:2208.07339). The others become integers up to 127, with one bf16 scale. A group that has
 //! a NaN or an infinity becomes NaN.
 //!
-//! [`pack`] followed by [`unpack`] equals [`round`], and rounding again changes no bit.
+//! [`pack`] followed by [`unpack`] equals [`round`], and rounding again is a no-op.
 
 use super::{Kernels, OpError, expect_activation, expect_matrix, expect_shape};
 use crate::tensor::{View, ViewMut};
@@ -53,10 +53,7 @@ fn check(what: &'static str, x: View<'_>) -> Result<usize, OpError> {
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    /// See [`round`].
     fn cut_round(&self, x: ViewMut<'_>) -> Result<(), OpError>;
-    /// See [`pack`].
     fn cut_pack(&self, packed: &mut [u8], inp: View<'_>) -> Result<(), OpError>;
-    /// See [`unpack`].
     fn cut_unpack(&self, out: ViewMut<'_>, packed: &[u8]) -> Result<(), OpError>;
 }

@@ -37,6 +37,5 @@ pub fn subtrees(kernels: &dyn Kernels, args: Subtrees<'_>) -> Result<(), OpError
 
 /// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
-    /// See [`subtrees`].
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError>;
 }

@@ -46,7 +46,7 @@ pub fn add(kernels: &dyn Kernels, out: ViewMut<'_>, inp: View<'_>) -> Result<(),
     kernels.elementwise_add(out, inp)
 }
 
-/// `out = bf(inp)`: f32 to bf16, nearest even. Subnormal numbers and NaN stay.
+/// `out = bf(inp)`: f32 to bf16, nearest even. Subnormals and NaN are preserved.
 pub fn round(kernels: &dyn Kernels, out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError> {
     expect_shape("elementwise::round inp", &inp.shape(), &out.shape())?;
     expect_dtype("elementwise::round out", out.dtype(), DType::Bf16)?;
@@ -70,16 +70,10 @@ pub fn first_non_finite(kernels: &dyn Kernels, inp: View<'_>) -> Result<Option<u
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    /// See [`fill`].
     fn elementwise_fill(&self, out: ViewMut<'_>, value: f32) -> Result<(), OpError>;
-    /// See [`copy`].
     fn elementwise_copy(&self, out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError>;
-    /// See [`add`].
     fn elementwise_add(&self, out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError>;
-    /// See [`round`].
     fn elementwise_round(&self, out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError>;
-    /// See [`widen`].
     fn elementwise_widen(&self, out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError>;
-    /// See [`first_non_finite`].
     fn elementwise_first_non_finite(&self, inp: View<'_>) -> Result<Option<usize>, OpError>;
 }

@@ -55,8 +55,6 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
 /// Implemented by each backend. Shapes and types are already checked. A token outside the table is
 /// an error.
 pub trait Kernel {
-    /// See [`forward`].
     fn embedding_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
-    /// See [`backward`].
     fn embedding_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
 }

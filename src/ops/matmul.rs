@@ -36,7 +36,6 @@ pub struct PackedWeight {
 /// A packed weight's elements in the device's layout. Weights may share a tensor.
 #[derive(Clone, Debug)]
 pub struct PackedElements {
-    /// The tensor.
     pub tensor: Arc<Tensor>,
     /// The rows of the tensor that belong to this weight.
     pub rows: Range<usize>,
@@ -167,7 +166,6 @@ pub fn backward_weight(kernels: &dyn Kernels, args: BackwardWeight<'_>) -> Resul
 
 /// Implemented by each backend. Shapes are already checked.
 pub trait Kernel {
-    /// See [`forward`].
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
     /// The elements of each weight for [`Self::matmul_forward_packed`]. See [`pack`].
     fn matmul_pack(
@@ -178,14 +176,11 @@ pub trait Kernel {
         let _ = precision;
         Ok(weights.into_iter().map(PackedElements::from).collect())
     }
-    /// See [`forward_packed`].
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
         let ForwardPacked { out, inp, weight } = args;
         let (weight, precision) = (weight.elements(), weight.precision());
         self.matmul_forward(Forward { out, inp, weight, precision })
     }
-    /// See [`backward_input`].
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError>;
-    /// See [`backward_weight`].
     fn matmul_backward_weight(&self, args: BackwardWeight<'_>) -> Result<(), OpError>;
 }

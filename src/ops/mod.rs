@@ -247,19 +247,15 @@ pub enum OpError {
     Shape {
         /// Operation and argument, such as `rmsnorm::forward out`.
         what: &'static str,
-        /// The expected shape.
         want: Vec<usize>,
-        /// The actual shape.
         got: Vec<usize>,
     },
-    /// An argument has a wrong element type, or is on another device.
+    /// An argument has a wrong element type, or is on the wrong device.
     #[error("{what}: expected {want:?} elements on this device, got {got:?}")]
     DTypeOrDevice {
         /// Operation and argument.
         what: &'static str,
-        /// The expected type.
         want: DType,
-        /// The actual type.
         got: DType,
     },
     /// A size or another argument breaks a rule of the operation.
@@ -277,9 +273,7 @@ pub enum OpError {
         what: &'static str,
         /// Row of the token.
         index: usize,
-        /// The token.
         token: u32,
-        /// Size of the vocabulary.
         vocab: usize,
     },
     /// An allocation failed.
@@ -287,15 +281,13 @@ pub enum OpError {
     Memory {
         /// Requested bytes.
         bytes: usize,
-        /// The device.
         device: String,
     },
     /// The device failed.
     #[error("{op}: launch failed: {cause}")]
     Launch {
-        /// Operation.
         op: &'static str,
-        /// The driver's error text.
+        /// The driver's error message.
         cause: String,
     },
 }

@@ -43,6 +43,5 @@ pub fn add_in_order(before: f64, sums: &[f32]) -> f64 {
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    /// See [`block_sums`].
     fn norm_block_sums(&self, sums: &mut [f32], tensors: &[View<'_>]) -> Result<(), OpError>;
 }

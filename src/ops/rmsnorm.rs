@@ -133,10 +133,7 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    /// See [`forward`].
     fn rmsnorm_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
-    /// See [`forward_residual`].
     fn rmsnorm_forward_residual(&self, args: ForwardResidual<'_>) -> Result<(), OpError>;
-    /// See [`backward`].
     fn rmsnorm_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
 }

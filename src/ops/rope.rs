@@ -36,7 +36,6 @@ pub struct Rotate<'a> {
     pub seq_len: usize,
     /// Position of a sequence's first row.
     pub first_position: usize,
-    /// The direction.
     pub direction: Direction,
 }
 
@@ -66,6 +65,5 @@ pub fn rotate(kernels: &dyn Kernels, args: Rotate<'_>) -> Result<(), OpError> {
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    /// See [`rotate`].
     fn rope_rotate(&self, args: Rotate<'_>) -> Result<(), OpError>;
 }

@@ -58,8 +58,6 @@ pub fn backward(kernels: &dyn Kernels, args: Backward<'_>) -> Result<(), OpError
 
 /// Implemented by each backend. Shapes and types are already checked.
 pub trait Kernel {
-    /// See [`forward`].
     fn swiglu_forward(&self, args: Forward<'_>) -> Result<(), OpError>;
-    /// See [`backward`].
     fn swiglu_backward(&self, args: Backward<'_>) -> Result<(), OpError>;
 }

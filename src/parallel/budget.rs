@@ -39,7 +39,7 @@ impl MemoryBudget {
         self.shortfall(memory) == 0 && self.host_shortfall(memory) == 0
     }
 
-    /// A budget that only fits what all `budgets` fit.
+    /// The elementwise minimum of `budgets`.
     pub(super) fn smallest(budgets: &[Self]) -> Self {
         let bytes = budgets.iter().map(|budget| budget.bytes).min().unwrap_or(0);
         let host_bytes = budgets.iter().filter_map(|budget| budget.host_bytes).min();

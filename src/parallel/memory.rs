@@ -494,5 +494,5 @@ impl fmt::Display for RankMemory {
 
 /// Upper bound for a collective's pieces: those in flight, and as many pooled for reuse.
 const PIECES_BYTES: u64 = 16 << 20;
-/// Measured with a model of some thousand weights: code, libraries and stacks.
+/// Measured with a model of a few thousand weights: code, libraries and stacks.
 const PROGRAM_BYTES: u64 = 20 << 20;

@@ -56,7 +56,6 @@ impl Mesh {
         self.devices.as_ref()
     }
 
-    /// Number of stages.
     pub fn stages(&self) -> usize {
         self.stages
     }
@@ -108,9 +107,7 @@ pub enum MeshError {
     Shards {
         /// Ranks per pipeline stage.
         dp_size: usize,
-        /// Pipeline stages.
         stages: usize,
-        /// Batch shards.
         shards: usize,
         /// The largest smaller world size that works.
         fitting: usize,

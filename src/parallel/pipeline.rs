@@ -41,7 +41,7 @@ pub struct PipelinePlacement {
 }
 
 impl MachineProfile {
-    /// Whether its numbers, which another machine has reported, can be planned with.
+    /// Whether its numbers, reported by another machine, are usable for planning.
     pub fn is_plausible(&self) -> bool {
         [self.flops_per_s, self.bytes_per_s].iter().all(|rate| (1.0..1e20).contains(rate))
             && (0.0..60.0).contains(&self.latency_s)
@@ -49,7 +49,7 @@ impl MachineProfile {
 }
 
 impl Pipeline {
-    /// Until they are measured, links are taken to be no better than a detour over the first
+    /// Until they are measured, links are assumed to be no better than a detour over the first
     /// machine, which is what its relay provides.
     pub fn new(machines: Vec<MachineProfile>) -> Self {
         let latencies_s = machines.windows(2).map(|two| two[0].latency_s + two[1].latency_s);
@@ -103,8 +103,8 @@ impl Pipeline {
         timed.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, order)| order)
     }
 
-    /// The memory of the smallest further machine with which all `jobs` would fit, to a MiB. `None`
-    /// if no machine helps, because the first is too small or every layer has its machine.
+    /// The memory of the smallest additional machine with which all `jobs` would fit, to a MiB.
+    /// `None` if no machine helps, because the first is too small or every layer has its machine.
     pub fn missing_bytes(machines: &[MachineProfile], jobs: &[TrainingJob]) -> Option<u64> {
         let fits = |mib: u64| {
             let more = MachineProfile { budget: (mib << 20).into(), ..machines[0] };

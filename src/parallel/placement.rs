@@ -20,7 +20,6 @@ use crate::model::{ActivationMode, WeightSizes};
 /// A job and its ranks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PlacementInput {
-    /// The run.
     pub job: TrainingJob,
     /// Number of stages. It divides the number of ranks.
     pub stages: usize,
@@ -93,12 +92,12 @@ impl PlacementInput {
         self.budgets.chunks(self.dp_size()).map(MemoryBudget::smallest).collect()
     }
 
-    /// The fastest division that fits.
+    /// The fastest split that fits.
     pub(super) fn fitting(&self) -> Option<Placement> {
         self.fitting_with(|memory| memory)
     }
 
-    /// The fastest division that also [fits accumulation](Placement::fits_accumulation).
+    /// The fastest split that also [fits accumulation](Placement::fits_accumulation).
     pub(super) fn fitting_accumulation(&self) -> Option<Placement> {
         self.fitting_with(with_accumulation)
     }
@@ -125,7 +124,7 @@ impl PlacementInput {
         Some(self.placed(&self.balanced(&caps)?, available))
     }
 
-    /// The fastest division, even if it does not fit.
+    /// The fastest split, even if it does not fit.
     pub(super) fn unbounded(&self) -> Option<Placement> {
         let caps = vec![self.job.dims.layers; self.stages];
         Some(self.placed(&self.balanced(&caps)?, self.available()))
@@ -199,7 +198,6 @@ pub struct StageCosts {
 }
 
 impl StageCosts {
-    /// The costs of a job.
     pub fn from_job(job: &TrainingJob) -> Self {
         let dims = &job.dims;
         let sizes = WeightSizes::new(dims);

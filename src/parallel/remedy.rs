@@ -13,7 +13,7 @@ use crate::plot::format_bytes;
 /// The error for a job that does not fit its ranks.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DoesNotFit {
-    /// The fastest division, with what each stage needs and has.
+    /// The fastest split, with what each stage needs and has.
     pub table: Placement,
     /// Changes that make it fit. Each one alone is enough. Only those with the fewest settings are
     /// listed.

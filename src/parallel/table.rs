@@ -8,7 +8,7 @@ use super::placement::Placement;
 use crate::plot::format_bytes;
 
 impl Placement {
-    /// Whether any stage computes on GPUs, whose memory is apart from their hosts'.
+    /// Whether any stage computes on GPUs, whose memory is separate from their hosts'.
     pub fn has_gpus(&self) -> bool {
         self.available.iter().any(|budget| budget.host_bytes.is_some())
     }

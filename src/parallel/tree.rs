@@ -65,8 +65,8 @@ impl<T> TreeSum<T> {
     }
 }
 
-/// Most values that a tree of `leaves` leaves stores at the same time, with the leaf that is being
-/// computed.
+/// The maximum number of values that a tree of `leaves` leaves stores at the same time, with the
+/// leaf that is being computed.
 pub fn tree_values(leaves: usize) -> usize {
     1 + leaves.max(1).ilog2() as usize
 }

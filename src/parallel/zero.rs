@@ -8,7 +8,6 @@ use crate::collective::Partition;
 /// How the data-parallel ranks of a pipeline stage partition every tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroLayout {
-    /// The ZeRO stage.
     pub zero: Zero,
     /// Number of data-parallel ranks.
     pub ranks: usize,

@@ -5,7 +5,6 @@ use super::number::{format_si, trim_zeros};
 /// The scale of an axis.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scale {
-    /// Linear.
     #[default]
     Linear,
     /// Logarithmic if all values are positive.

@@ -8,24 +8,21 @@ use super::number::{format_number, format_si};
 use super::style::STYLE;
 use super::svg::{escape_html, line, text};
 
-/// An axis of a chart.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Axis {
     /// The quantity and its unit.
     pub label: String,
-    /// The scale of the axis.
     pub scale: Scale,
     /// The unit of its numbers, such as `B`. Empty if the label has it.
     pub unit: &'static str,
 }
 
 impl Axis {
-    /// An axis with a label.
     pub fn new(label: &str, scale: Scale) -> Self {
         Self { label: label.to_owned(), scale, unit: "" }
     }
 
-    /// The axis with a unit behind every number: `200 MB`.
+    /// The axis with a unit after every number: `200 MB`.
     pub fn with_unit(self, unit: &'static str) -> Self {
         Self { unit, ..self }
     }
@@ -49,16 +46,11 @@ pub struct Series {
     pub points: Vec<[f64; 2]>,
 }
 
-/// A chart of lines.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Chart {
-    /// Its heading.
     pub title: String,
-    /// The horizontal axis.
     pub x: Axis,
-    /// The vertical axis.
     pub y: Axis,
-    /// Its lines.
     pub series: Vec<Series>,
     /// Vertical lines with a name, which is shown in the legend.
     pub vertical_lines: Vec<(String, f64)>,
@@ -298,7 +290,7 @@ const LEFT: f64 = 68.0;
 const TOP: f64 = 8.0;
 const PLOT_WIDTH: f64 = 392.0;
 const PLOT_HEIGHT: f64 = 240.0;
-/// The most marks for missing values on a line.
+/// The maximum number of marks for missing values on a line.
 const MAX_MARKS: usize = 40;
 
 #[cfg(test)]
@@ -322,7 +314,7 @@ mod tests {
     #[test]
     fn a_line_is_drawn_where_its_points_are() {
         let svg = chart(vec![series("a", vec![[0.0, 0.0], [1.0, 1.0]])]).figure();
-        // There is a margin on all sides: 2% of 0 to 1 is the 52nd part of the range.
+        // There is a margin on all sides: 2% of 0 to 1 is 1/52 of the range.
         let (left, right) = (LEFT + PLOT_WIDTH / 52.0, LEFT + PLOT_WIDTH * 51.0 / 52.0);
         let (low, high) = (TOP + PLOT_HEIGHT * 51.0 / 52.0, TOP + PLOT_HEIGHT / 52.0);
         let path = format!("d=\"M{left:.1} {low:.1}L{right:.1} {high:.1}\"");

@@ -38,7 +38,7 @@ impl DownsampledSeries {
         }
     }
 
-    /// The points, in order; the last may be of fewer values.
+    /// The points, in order; the last may average fewer values.
     pub fn points(&self) -> Vec<(f64, f64)> {
         self.points.iter().copied().chain(self.under_way()).collect()
     }

@@ -2,7 +2,7 @@
 
 /// `12.3 G` and the unit. Three digits, or more if the integer part is longer.
 pub fn format_si(x: f64, unit: &str) -> String {
-    // The sum of no numbers is minus zero.
+    // The empty sum is -0.
     let x = x + 0.0;
     if x == 0.0 || !x.is_finite() {
         return format!("{x} {unit}").trim_end().to_owned();

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-/// Escapes text for HTML or SVG, also for attributes in double quotes.
+/// Escapes text for HTML or SVG, including double-quoted attributes.
 pub fn escape_html(words: &str) -> String {
     let mut out = String::with_capacity(words.len());
     for c in words.chars() {

@@ -80,7 +80,7 @@ pub fn compose(
     SumDistribution { masses: (0..length).map(bound).collect(), log_scale }
 }
 
-/// `exp(-2 pi i frequency / length) - 1`, with all digits.
+/// `exp(-2 pi i frequency / length) - 1`, to full precision.
 fn root_minus_one(frequency: i64, length: usize) -> Complex {
     let (sin, cos) = libm::sincos(PI * frequency as f64 / length as f64);
     Complex { re: -2.0 * sin * sin, im: -2.0 * sin * cos }
@@ -107,7 +107,7 @@ fn power_of_one_plus(excess: Complex, excess_error: f64, exponent: f64) -> (Comp
     (Complex { re: power * cos, im: power * sin }, power * libm::expm1(log_factor))
 }
 
-/// A sum whose rounding errors are added up apart (Neumaier 1974).
+/// A compensated sum (Neumaier 1974).
 #[derive(Default)]
 struct CompensatedSum {
     sum: f64,

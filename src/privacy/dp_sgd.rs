@@ -34,12 +34,10 @@ impl DpSgd {
         self.sampling_rate
     }
 
-    /// The noise multiplier.
     pub fn noise(&self) -> f64 {
         self.noise
     }
 
-    /// The number of steps.
     pub fn steps(&self) -> u64 {
         self.steps
     }

@@ -4,17 +4,13 @@
 
 use std::ops::{Add, Mul, Sub};
 
-/// A complex number.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Complex {
-    /// The real part.
     pub re: f64,
-    /// The imaginary part.
     pub im: f64,
 }
 
 impl Complex {
-    /// The absolute value.
     pub fn abs(self) -> f64 {
         libm::sqrt(self.re * self.re + self.im * self.im)
     }
@@ -79,7 +75,7 @@ impl Fourier {
         5.0 * f64::EPSILON * f64::from(length.ilog2())
     }
 
-    /// The frequency at a place of the transform, from `-length / 2` on. The places are in
+    /// The frequency at an index of the transform, starting at `-length / 2`. The indices are in
     /// bit-reversed order.
     pub fn frequency(place: usize, length: usize) -> i64 {
         let frequency = (place.reverse_bits() >> (usize::BITS - length.ilog2())) as i64;

@@ -66,12 +66,12 @@ impl LossDistribution {
     }
 }
 
-/// More than the relative error of a tail: that of the error function, of its argument, and of the
-/// loss there.
+/// An upper bound on the relative error of a tail: that of the error function, of its argument, and
+/// of the loss there.
 fn rounding(noise: f64, deviations: f64) -> f64 {
     let largest_loss = (1.0 + deviations * noise) / (noise * noise);
     8.0 * f64::EPSILON * (2.0 + deviations * deviations + largest_loss)
 }
 
-/// More than a step has, unless its losses are rare and far above those of the whole run.
+/// Enough for any step, unless its losses are rare and far above those of the whole run.
 const MOST_LOSSES: f64 = 2e6;

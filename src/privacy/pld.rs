@@ -87,8 +87,8 @@ impl Window {
     /// `max(0, 1 - exp(epsilon - loss))`.
     fn epsilon(&self, sum: &SumDistribution, delta: f64) -> Option<f64> {
         let down = -libm::expm1(-self.spacing);
-        // With the loss of a place as epsilon: delta, and the mean of `exp(epsilon - loss)` over
-        // the larger losses.
+        // With the loss of a grid point as epsilon: delta, and the mean of `exp(epsilon - loss)`
+        // over the larger losses.
         let (mut at_place, mut weight) = (0.0, 0.0);
         for (i, mass) in sum.masses.iter().enumerate().rev() {
             let loss = (self.lowest + i as i64) as f64 * self.spacing;
@@ -124,5 +124,5 @@ const NEGLIGIBLE: f64 = 20.0;
 /// `exp` of a larger loss overflows.
 const LARGEST_LOSS: f64 = 700.0;
 
-/// More than the relative error of the sums over all losses.
+/// An upper bound on the relative error of the sums over all losses.
 const ROUNDING: f64 = 1e-9;

@@ -9,7 +9,7 @@ use super::moments::log_moment;
 /// Of both neighbours, the removal has the larger divergence (Mironov, Talwar and Zhang 2019,
 /// arXiv:1908.10530). The conversion to epsilon is that of Canonne, Kamath and Steinke 2020,
 /// arXiv:2004.00010, proposition 12. Every order gives a bound. The result is that of the best
-/// order, whole or not.
+/// order, integer or not.
 pub fn epsilon(training: &DpSgd, delta: f64) -> f64 {
     let bound = |order| {
         let moment = training.steps() as f64 * log_moment(training, Neighbour::Remove, order);
@@ -39,8 +39,8 @@ pub fn order_range(training: &DpSgd, budget: f64) -> (f64, f64) {
     (least.min(most) / 4.0, 2.0 * most)
 }
 
-/// Larger orders are best only where epsilon is next to 0. In units of the noise.
+/// Larger orders are best only where epsilon is close to 0. In units of the noise.
 const MOST_ORDER: f64 = 1e3;
 
-/// More than the relative error of a moment.
+/// An upper bound on the relative error of a moment.
 const ROUNDING: f64 = 1e-12;

@@ -8,9 +8,7 @@ use memmap2::MmapMut;
 /// The memory of a tensor.
 #[derive(Debug)]
 pub enum Buffer {
-    /// Host memory.
     Host(HostBuffer),
-    /// Memory of an accelerator.
     Device(Box<dyn DeviceBuffer>),
 }
 

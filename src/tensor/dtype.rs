@@ -25,7 +25,6 @@ impl DType {
 
 /// A Rust type for one of the [`DType`]s.
 pub trait Element: bytemuck::Pod + Send + Sync {
-    /// The element type.
     const DTYPE: DType;
 }
 

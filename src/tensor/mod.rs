@@ -64,12 +64,10 @@ impl Tensor {
         Self { buffer: Buffer::Device(buffer), dtype, shape: Shape::new(shape) }
     }
 
-    /// The shape.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// The element type.
     pub fn dtype(&self) -> DType {
         self.dtype
     }
@@ -101,7 +99,7 @@ impl Tensor {
     /// The elements as a host slice.
     ///
     /// # Panics
-    /// If the tensor is on a device, or has another element type.
+    /// If the tensor is on a device, or has a different element type.
     pub fn host<E: Element>(&self) -> &[E] {
         assert_eq!(self.dtype, E::DTYPE, "element type");
         let Buffer::Host(b) = &self.buffer else { panic!("the tensor is on a device") };

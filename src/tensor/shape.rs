@@ -25,12 +25,10 @@ impl Shape {
         Self { dims: all, rank: dims.len() }
     }
 
-    /// Number of elements.
     pub fn len(&self) -> usize {
         self.dims.iter().product()
     }
 
-    /// Whether there are no elements.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

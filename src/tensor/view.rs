@@ -9,9 +9,7 @@ use super::{DType, DeviceBuffer, Element, Shape};
 pub enum Mem<'a> {
     /// The bytes of the view in host memory.
     Host(&'a [u8]),
-    /// Memory of a device.
     Device {
-        /// The buffer.
         buffer: &'a dyn DeviceBuffer,
         /// Start of the view in the buffer, in bytes.
         offset: usize,
@@ -23,9 +21,7 @@ pub enum Mem<'a> {
 pub enum MemMut<'a> {
     /// The bytes of the view in host memory.
     Host(&'a mut [u8]),
-    /// Memory of a device.
     Device {
-        /// The buffer.
         buffer: &'a mut dyn DeviceBuffer,
         /// Start of the view in the buffer, in bytes.
         offset: usize,
@@ -49,7 +45,6 @@ pub struct ViewMut<'a> {
 }
 
 impl<'a> View<'a> {
-    /// A view of `mem`.
     pub fn new(mem: Mem<'a>, dtype: DType, shape: Shape) -> Self {
         Self { mem, dtype, shape }
     }
@@ -77,12 +72,10 @@ impl<'a> View<'a> {
         Self::new(Mem::Host(bytemuck::cast_slice(data)), E::DTYPE, shape)
     }
 
-    /// The shape.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// The element type.
     pub fn dtype(&self) -> DType {
         self.dtype
     }
@@ -125,7 +118,6 @@ impl<'a> View<'a> {
 }
 
 impl<'a> ViewMut<'a> {
-    /// A view of `mem`.
     pub fn new(mem: MemMut<'a>, dtype: DType, shape: Shape) -> Self {
         Self { mem, dtype, shape }
     }
@@ -140,12 +132,10 @@ impl<'a> ViewMut<'a> {
         Self::new(MemMut::Host(bytemuck::cast_slice_mut(data)), E::DTYPE, shape)
     }
 
-    /// The shape.
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// The element type.
     pub fn dtype(&self) -> DType {
         self.dtype
     }

@@ -147,8 +147,8 @@ impl Config {
         }
     }
 
-    /// What optimizer defaults depend on, for a run of the model `dims` that perhaps `grows_to`
-    /// another.
+    /// What optimizer defaults depend on, for a run of the model `dims` that may grow to
+    /// `grows_to`.
     pub fn extent(&self, dims: &Dims, grows_to: Option<Dims>) -> TrainingExtent {
         TrainingExtent {
             width: dims.width,

@@ -12,7 +12,7 @@ use crate::{checkpoint, collective, export, files};
 /// A failure of training. Existing checkpoints stay intact.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A loss or gradient is infinite or not a number.
+    /// A loss or gradient is infinite or NaN.
     #[error(
         "step {step}: {place}: the first value that is not finite; start a new run with a \
          lower optim.lr or optim.clip. If this one has checkpoints, they are intact: use --from"
@@ -23,16 +23,13 @@ pub enum Error {
         /// Operation and layer.
         place: String,
     },
-    /// The model failed.
     #[error("the model failed")]
     Model(#[from] ModelError),
-    /// An operation of the trainer failed: of its optimizer, or a copy from or to the device.
+    /// An operation failed in the optimizer, or in a copy from or to the device.
     #[error("a trainer operation failed")]
     Optimizer(#[from] OpError),
-    /// The data failed.
     #[error("the data cannot be read")]
     Data(#[from] DataError),
-    /// A checkpoint failed.
     #[error("checkpoint")]
     Checkpoint(#[from] checkpoint::Error),
     /// A private run has lost its secret.
@@ -41,20 +38,14 @@ pub enum Error {
          restore it, or start a new run",
         .path.display()
     )]
-    NoPrivacySecret {
-        /// The file.
-        path: PathBuf,
-    },
-    /// The run directory is taken.
+    NoPrivacySecret { path: PathBuf },
+    /// The run directory already holds a run.
     #[error(
         "{} holds a run already; continue it with --resume, or choose another run.dir; a \
          federation member's trainer takes --node DIR",
         .path.display()
     )]
-    RunExists {
-        /// The directory.
-        path: PathBuf,
-    },
+    RunExists { path: PathBuf },
     /// Another process trains the run.
     #[error(
         "{} is being trained by {owner}; stop that process or wait for it; `neuroshard report` \
@@ -62,32 +53,29 @@ pub enum Error {
         .path.display()
     )]
     RunBusy {
-        /// The directory.
         path: PathBuf,
         /// Which process, and where.
         owner: String,
     },
-    /// The run directory has other files.
+    /// The run directory contains unrelated files.
     #[error(
         "{} has {name} and no run; choose a directory that is empty or does not exist",
         .path.display()
     )]
     DirInUse {
-        /// The directory.
         path: PathBuf,
         /// One of its files.
         name: String,
     },
-    /// The checkpoint belongs to another plan.
+    /// The checkpoint belongs to a different plan.
     #[error(
         "{} belongs to another plan and cannot be resumed with this one: {}; undo the change, \
          or start a new run from it with --from",
         .path.display(), .differences.join("; ")
     )]
     PlanMismatch {
-        /// The checkpoint.
         path: PathBuf,
-        /// Key, then, now.
+        /// For each difference: the key, its saved value and its current value.
         differences: Vec<String>,
     },
     /// No checkpoint of the run can be read, though there are some.
@@ -104,18 +92,17 @@ pub enum Error {
     /// Communication between ranks failed.
     #[error("step {step}: {source}; the checkpoints are intact: start again with --resume")]
     Exchange {
-        /// The step in flight, or the last one, if it came between steps.
+        /// The step in flight, or the last one, if the failure came between steps.
         step: u64,
-        /// The failure.
         source: collective::Error,
     },
     /// Communication between ranks failed outside of a step.
     #[error(transparent)]
     Collective(#[from] collective::Error),
-    /// This rank's own failure, of which all others know.
+    /// This rank's own failure, which all other ranks have been told about.
     #[error(transparent)]
     ThisRankFailed(Box<Error>),
-    /// Another rank failed, the first of those that did; it reports its own error.
+    /// Another rank failed (the first, if several did); it reports its own error.
     #[error(transparent)]
     OtherRankFailed(#[from] RankFailure),
     /// The ranks of a job disagree on something that must be equal.
@@ -123,7 +110,7 @@ pub enum Error {
     RanksDiffer {
         /// The difference, and the remedy.
         what: &'static str,
-        /// Which.
+        /// The ranks that differ.
         ranks: Vec<usize>,
         /// How many others agree among themselves; 0 if no majority does.
         alike: usize,
@@ -143,11 +130,9 @@ pub enum Error {
     /// The receipts of a run are damaged, or from another version.
     #[error("{}, line {line}: {why}", .path.display())]
     Receipts {
-        /// The file.
         path: PathBuf,
         /// The line, from 1.
         line: usize,
-        /// The reason.
         why: String,
     },
     /// A Hugging Face directory could not be written.
@@ -155,14 +140,7 @@ pub enum Error {
     Export(#[from] export::Error),
     /// A file of the run directory cannot be used.
     #[error("cannot {doing} {}", .path.display())]
-    File {
-        /// The operation that failed.
-        doing: &'static str,
-        /// To what.
-        path: PathBuf,
-        /// The operating system's error.
-        source: io::Error,
-    },
+    File { doing: &'static str, path: PathBuf, source: io::Error },
 }
 
 impl Error {

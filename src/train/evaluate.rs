@@ -135,7 +135,7 @@ fn evaluate_dataset(
     let dp_size = mesh.dp_group().size() as u64;
     let (mut sum, mut tokens) = (0.0, 0);
     for first in (0..sequences).step_by(dp_size as usize) {
-        // In the last turn some ranks have no sequence of their own, but must still take part.
+        // In the last pass some ranks have no sequence of their own, but must still take part.
         let index = (first + mesh.dp_group().rank() as u64).min(sequences - 1);
         let (batch, request) = (loader.heldout(index)?, stop.reasons());
         let mine =

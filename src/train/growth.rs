@@ -18,7 +18,8 @@ use crate::{checkpoint, parallel};
 /// state hash, which follows from `saved`, the shape and the seed.
 ///
 /// # Errors
-/// If the plan does not grow that checkpoint, or memory is too small. Nothing is written then.
+/// If the plan does not grow that checkpoint, or there is not enough memory. Nothing is written in
+/// that case.
 pub fn grow(
     saved: &SavedCheckpoint,
     plan: &Plan,

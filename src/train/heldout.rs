@@ -114,7 +114,7 @@ impl ForwardOnly {
     }
 }
 
-/// Shows what block `layer` has just computed.
+/// Passes the activations of block `layer` to the inspector.
 fn inspect_block(
     layer: usize,
     acts: &MicroBatchActivations,

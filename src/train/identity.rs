@@ -58,7 +58,7 @@ const PART_ONLY_IN_TC: &[(&str, &str)] = &[
     ("train.micro_batch_sequences", "a weight gradient adds one sum per micro-batch"),
 ];
 
-/// Keys that are names or places, and what the hash covers instead.
+/// Keys that are names or paths, and what the hash covers instead.
 const COVERED_BY_CONTENT: &[(&str, &str)] = &[
     ("model.preset", "the model's dimensions"),
     ("data.dir", "the hash of the data"),

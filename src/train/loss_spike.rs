@@ -25,7 +25,6 @@ pub struct LossSpikeDetector {
 /// Whether a step's update is applied.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum SpikeDecision {
-    /// Apply it.
     Apply,
     /// Skip it: the named quantity is too far above its mean.
     Skip {

@@ -59,7 +59,7 @@ impl LossTrend {
         }
     }
 
-    /// Whether the model may grow now, because the loss hardly falls.
+    /// Whether the model may grow now, because the loss has plateaued.
     pub fn is_flat(&self) -> bool {
         let [before, last, _] = self.sums;
         let is_flat = last > before * (1.0 - self.least_fall);
@@ -107,7 +107,7 @@ impl LossTrend {
     }
 }
 
-/// No line of this program is as long.
+/// Longer than any line that this program writes.
 const MAX_LINE_BYTES: u64 = 1 << 16;
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn a_loss_is_flat_from_the_second_window_on_until_the_rate_falls() {
         assert_eq!(flat_after([1.0; 20].into_iter()), [8, 11, 14]);
-        // By a twentieth from window to window, and by a fifth.
+        // The loss falls by 5% per window, and by 20%.
         let falling = |factor: f64| (0..20).map(move |step| factor.powf(f64::from(step) / 3.0));
         assert_eq!(flat_after(falling(0.95)), [8, 11, 14]);
         assert!(flat_after(falling(0.8)).is_empty());

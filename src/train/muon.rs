@@ -27,13 +27,13 @@ pub(super) struct MuonMemory {
     query_key_lr_factor: f64,
     /// The full update directions of a block. Those of norms stay 0.
     directions: Option<Bucket<Tensor>>,
-    /// Muon runs on AdamW's kernel, which wants second moments but leaves them zero. All blocks
+    /// Muon runs on AdamW's kernel, which requires second moments but leaves them zero. All blocks
     /// share these: one for each matrix of which this rank updates a part.
     zeros: Vec<Tensor>,
 }
 
 impl MuonMemory {
-    /// For this rank's part of the blocks. None if their matrices have another optimizer.
+    /// For this rank's part of the blocks. None if their matrices use a different optimizer.
     pub fn new(
         kernels: &dyn Kernels,
         plan: &Plan,
@@ -77,8 +77,8 @@ impl MuonMemory {
         Ok(directions)
     }
 
-    /// Orthogonalizes the block's matrices that belong to `rank`. All others become -0, which
-    /// changes no bit of a sum.
+    /// Orthogonalizes the block's matrices that belong to `rank`. All others become -0, the exact
+    /// identity of addition.
     fn orthogonalize(
         &mut self,
         kernels: &dyn Kernels,

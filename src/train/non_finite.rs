@@ -44,7 +44,7 @@ fn search_weights(kernels: &dyn Kernels, state: &State) -> Result<Option<Found>,
     Ok(None)
 }
 
-/// Every sequence, even after one that is at fault: other ranks may be waiting.
+/// Searches every sequence, even after a hit, because other ranks may be waiting.
 fn search_batch(trainer: &mut Trainer, batch: &Batch) -> Result<Option<Found>, Error> {
     let (seq_len, first) = (trainer.plan.train.seq_len, trainer.sequences().start);
     let (kernels, stage) = (trainer.kernels.clone(), trainer.mesh.stage() as u64);
@@ -67,7 +67,7 @@ fn search_batch(trainer: &mut Trainer, batch: &Batch) -> Result<Option<Found>, E
     Ok(found)
 }
 
-/// Backward runs from the head down, so the last in canonical order was first.
+/// Backward runs from the head down, so the last in canonical order was computed first.
 fn search_gradients(
     kernels: &dyn Kernels,
     state: &State,

@@ -13,14 +13,12 @@ pub enum TrainEvent<'a> {
     Resuming {
         /// Steps done.
         step: u64,
-        /// The checkpoint's directory.
         path: &'a Path,
     },
     /// An optimizer step has finished.
     Step(&'a StepRecord),
     /// The update of a step was skipped as a loss spike.
     Skipped {
-        /// The step.
         step: u64,
         /// `loss` or `grad_norm`.
         what: &'static str,
@@ -35,7 +33,6 @@ pub enum TrainEvent<'a> {
     Saved {
         /// Steps done.
         step: u64,
-        /// Its directory.
         path: &'a Path,
         /// Hash of the state.
         hash: Hash,
@@ -44,7 +41,6 @@ pub enum TrainEvent<'a> {
     Exported {
         /// Steps done.
         step: u64,
-        /// The directory.
         path: &'a Path,
     },
     /// A sample of the model's text is due (`train.sample_every`).
@@ -55,7 +51,6 @@ pub enum TrainEvent<'a> {
 
 /// Receives the events of a run. Closures implement it.
 pub trait Observer {
-    /// Handles an event.
     fn observe(&mut self, event: &TrainEvent<'_>);
 }
 

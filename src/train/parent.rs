@@ -1,5 +1,5 @@
 //! The checkpoint of another run that a run started from. It is part of the job: the same settings
-//! with another parent are another job.
+//! with a different parent are a different job.
 
 use std::collections::BTreeMap;
 

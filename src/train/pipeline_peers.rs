@@ -78,7 +78,7 @@ struct Inbox {
 }
 
 impl PipelinePeers {
-    /// The pipeline peers in `mesh`. A rank may stay silent for `timeout`.
+    /// The pipeline peers in `mesh`. `timeout` bounds each wait for a peer.
     pub fn new(kernels: Arc<dyn Kernels>, mesh: Mesh, timeout: Duration) -> Self {
         let (sent, boundaries, waited) = Default::default();
         Self {
@@ -93,7 +93,7 @@ impl PipelinePeers {
         }
     }
 
-    /// Sets how long a rank may stay silent.
+    /// Sets the timeout for waiting on a peer.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
@@ -139,7 +139,7 @@ impl PipelinePeers {
         inbox.receive(self.kernels.as_ref(), gradient.view_mut(), self.timeout, &mut self.waited)
     }
 
-    /// Starts to send elements to the counterpart in `stage`, as the bytes that they are.
+    /// Starts sending elements to the counterpart in `stage`, as raw bytes.
     pub fn send(
         &mut self,
         stage: usize,
@@ -217,8 +217,8 @@ impl PipelinePeers {
 }
 
 impl Inbox {
-    /// The next tensor, into `out`. Another rank may be silent for `timeout`; the time spent
-    /// waiting for it is added to `waited`.
+    /// The next tensor, into `out`. Waits at most `timeout`; the time spent waiting is added to
+    /// `waited`.
     fn receive(
         &mut self,
         kernels: &dyn Kernels,

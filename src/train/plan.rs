@@ -20,40 +20,29 @@ use crate::{data, model, optim, parallel};
 /// The tables of a config file that decide the run. The fields have the names of the tables.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct PlanSections<'a> {
-    /// `[run]`.
     pub run: &'a Run,
-    /// `[model]`.
     pub model: &'a model::Config,
-    /// `[data]`.
     pub data: &'a data::Config,
-    /// `[numerics]`.
     pub numerics: &'a Numerics,
-    /// `[parallel]`.
     pub parallel: &'a parallel::Config,
-    /// `[train]`.
     pub train: &'a Config,
-    /// `[optim]`.
     pub optim: &'a optim::Config,
-    /// `[privacy]`.
     pub privacy: &'a PrivacyConfig,
 }
 
 /// The validated settings of a run, with all derived values.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// `[train]`, with nothing left to default: `micro_batch_sequences` and `stop_after` are set.
+    /// `[train]`, with defaults resolved: `micro_batch_sequences` and `stop_after` are set.
     pub train: Config,
     /// `[parallel]`, with `shards` set.
     pub parallel: parallel::Config,
-    /// The optimizer's settings.
     pub optim: optim::Config,
-    /// The model's dimensions.
     pub dims: Dims,
     /// Whether activation checkpointing is on.
     pub recompute: bool,
     /// The arithmetic.
     pub precision: Precision,
-    /// The differential privacy settings.
     pub privacy: PrivacyConfig,
     /// Seed of every random number.
     pub seed: u64,
@@ -259,11 +248,11 @@ fn largest_divisor(n: usize, bound: usize) -> usize {
 
 /// The key of the optimizer. AdamW is left out.
 const OPTIMIZER: &str = "optim.kind";
-/// A larger step count is taken for a typo. Checkpoints count in f64.
+/// A larger step count is treated as a typo. Checkpoints count in f64.
 pub const MAX_STEPS: u64 = 1 << 40;
 /// More weights than any machine holds.
 const MAX_PARAMETERS: u128 = 1 << 44;
-/// Longer sequences and larger batches are taken for typos.
+/// Longer sequences and larger batches are treated as typos.
 const MAX_EXTENT: usize = 1 << 20;
 /// The default micro-batch size, in sequences.
 const MICRO_BATCH_SEQUENCES: usize = 4;

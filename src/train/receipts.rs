@@ -279,5 +279,5 @@ fn continue_file(
 }
 
 const BROKEN: &str = "its hash does not match the lines up to it; the file was changed";
-/// The first line has the plan, some thousand bytes.
+/// The first line has the plan, a few thousand bytes.
 const MAX_LINE_BYTES: u64 = 1 << 20;

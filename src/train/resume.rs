@@ -125,9 +125,10 @@ impl Trainer {
         let keeps_moments = !fine_tunes && self.plan.has_optimizer_of(&saved.manifest().plan);
         let groups = if keeps_moments { &TensorGroup::ALL[..] } else { &[TensorGroup::Weights] };
         self.load_tensors(saved, groups)?;
-        // By the statistics of the parent's data, every step of fine-tuning could be a spike.
+        // Judged by the statistics of the parent's data, every step of fine-tuning could be a
+        // spike.
         if !fine_tunes {
-            // With other loss-spike settings, the statistics start over.
+            // With different loss-spike settings, the statistics start over.
             let _ = self.guard.restore(&saved.manifest().progress.guard);
         }
         if !keeps_moments {

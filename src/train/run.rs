@@ -37,7 +37,6 @@ pub enum RunEnding {
 /// The result of a run.
 #[derive(Debug)]
 pub struct RunOutcome {
-    /// How it ended.
     pub ending: RunEnding,
     /// The trainer at its end.
     pub trainer: Trainer,
@@ -45,9 +44,9 @@ pub struct RunOutcome {
     pub checkpoint: Option<PathBuf>,
     /// Hash of its state.
     pub state_hash: Hash,
-    /// Loss of the last step that was done here.
+    /// Loss of the last step run by this process.
     pub last_loss: Option<f64>,
-    /// The last evaluation that was done here.
+    /// The last evaluation run by this process.
     pub evaluation: Option<Evaluation>,
     /// The same for each dataset of a mixture, and each validation set.
     pub source_evaluations: Vec<metrics::SourceEvalRecord>,

@@ -20,9 +20,9 @@ pub(super) struct Saver {
     saved: Option<(u64, PathBuf)>,
     /// The step of the checkpoint being written, and when that started.
     begun: Option<(u64, Instant)>,
-    /// On rank 0, if the run wants Hugging Face directories.
+    /// On rank 0, if the run writes Hugging Face exports.
     exporter: Option<Exporter>,
-    /// All ranks, if the run wants them.
+    /// A group of all ranks, if the run writes exports.
     exporting: Option<Arc<dyn Communicator>>,
 }
 
@@ -82,7 +82,7 @@ impl Saver {
         Ok(())
     }
 
-    /// Waits until all is written.
+    /// Waits for all pending writes.
     pub fn wait(
         &mut self,
         timeouts: &mut Timeouts,
@@ -93,7 +93,7 @@ impl Saver {
         Ok(())
     }
 
-    /// Waits until all is written; the last checkpoint.
+    /// Waits for all pending writes, and returns the last checkpoint.
     pub fn finish(
         mut self,
         timeouts: &mut Timeouts,

@@ -19,9 +19,8 @@ use crate::parallel::Mesh;
 pub struct RunSetup<'a> {
     /// What to compute.
     pub plan: &'a Plan,
-    /// The device.
     pub kernels: Arc<dyn Kernels>,
-    /// This rank's place among all.
+    /// This rank's position in the mesh.
     pub mesh: Mesh,
     /// The layers of this rank's stage.
     pub layers: Range<usize>,
@@ -43,7 +42,7 @@ pub struct RunSetup<'a> {
     pub start: StartMode<'a>,
     /// FLOP/s of one rank that `mfu` is measured against, if known.
     pub peak_flops: Option<f64>,
-    /// The request to stop, of this rank.
+    /// This rank's stop request.
     pub stop: StopSignal,
     /// When the run must have ended.
     pub deadline: Option<Instant>,

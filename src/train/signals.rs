@@ -36,18 +36,20 @@ impl StopSignal {
         for signal in [SIGTERM, SIGUSR1].into_iter().chain(hang_up) {
             signal_hook::flag::register_usize(signal, stop.signal.clone(), signal as usize)?;
         }
-        // A write past the limit on file sizes then fails like any other, instead of ending us.
+        // A write past the limit on file sizes then fails like any other, instead of killing the
+        // process.
         signal_hook::flag::register(SIGXFSZ, Arc::new(AtomicBool::new(false)))?;
         let interrupted = Arc::new(AtomicBool::new(false));
-        // In this order: the first SIGINT finds the flag unset and sets it; the second ends us.
+        // In this order: the first SIGINT finds the flag unset and sets it; the second kills the
+        // process.
         signal_hook::flag::register_conditional_default(SIGINT, interrupted.clone())?;
         signal_hook::flag::register(SIGINT, interrupted)?;
         signal_hook::flag::register_usize(SIGINT, stop.signal.clone(), SIGINT as usize)?;
         Ok(stop)
     }
 
-    /// Also set by the SIGCONT with which Open MPI's mpirun begins to end its ranks. SIGTERM comes
-    /// a second later, and SIGKILL after one more.
+    /// Also set by the SIGCONT with which Open MPI's mpirun starts terminating its ranks. SIGTERM
+    /// comes a second later, and SIGKILL after one more.
     pub fn add_open_mpi(&self) -> io::Result<()> {
         let (stop, continued) = (self.clone(), Arc::new(AtomicBool::new(false)));
         signal_hook::flag::register(SIGCONT, continued.clone())?;
@@ -81,13 +83,14 @@ impl StopSignal {
         let _ = self.signal.compare_exchange(0, reason, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Asks for a stop that loses no work, so that a pool can place the layers anew: a run stops
-    /// after its step, and a member after its span. This is no stop request, and can be withdrawn.
+    /// Asks for a stop that loses no work, so that a pool can rebalance its layers: a run stops
+    /// after its step, and a member after its span. This is not a stop request, and can be
+    /// withdrawn.
     pub(crate) fn set_replacement(&self, is_wanted: bool) {
         self.replacement.store(is_wanted, Ordering::Relaxed);
     }
 
-    /// [`StopReasons::REPLACEMENT`] if that is wanted.
+    /// [`StopReasons::REPLACEMENT`] if it has been requested.
     pub(crate) fn replacement(&self) -> StopReasons {
         let is_wanted = self.replacement.load(Ordering::Relaxed);
         if is_wanted { StopReasons::REPLACEMENT } else { StopReasons::NONE }
@@ -124,7 +127,7 @@ impl StopReasons {
     pub const REQUESTED: Self = Self(1);
     /// `train.wall_clock_s` or the scheduler's time limit.
     pub const TIME_LIMIT: Self = Self(1 << 3);
-    /// A pool places the layers anew.
+    /// A pool is rebalancing its layers.
     pub const REPLACEMENT: Self = Self(1 << 6);
 
     /// Whether no stop is requested.
@@ -178,9 +181,9 @@ fn ignored_signals(status: &str) -> u64 {
     line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }
 
-/// In place of a signal's number: the wall clock.
+/// A pseudo signal number for the wall clock.
 const TIME: usize = 1 << 16;
-/// In place of a signal's number: Open MPI's mpirun ends the job.
+/// A pseudo signal number: Open MPI's mpirun is terminating the job.
 const MPIRUN: usize = 1 << 17;
 const POLL_PERIOD: Duration = Duration::from_millis(100);
 /// A sleep of [`POLL_PERIOD`] that takes this long was a suspension.

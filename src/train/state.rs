@@ -23,7 +23,7 @@ pub(super) struct StageLayout {
 /// What a rank keeps between steps. Full tensors have their own shapes; partitions are flat.
 #[derive(Debug)]
 pub(super) struct State {
-    /// The weights, f32; of a tied head in another stage than the embedding, a copy.
+    /// The weights, f32; a tied head in a different stage from the embedding holds a copy.
     pub weights: Vec<Bucket<Tensor>>,
     /// The rounded copies that forward and backward read, if this rank holds full weights.
     pub rounded: Option<Vec<Bucket<Tensor>>>,
@@ -31,17 +31,16 @@ pub(super) struct State {
     /// `release_weights`.
     pub gathered: Vec<Option<Bucket<Tensor>>>,
     precision: Precision,
-    /// First moments.
     pub m: Vec<Bucket<Tensor>>,
     /// Second moments. Those of weights that use Muon are empty.
     pub v: Vec<Bucket<Tensor>>,
-    /// For the weights that have Muon.
+    /// For the weights that use Muon.
     pub muon: Option<MuonMemory>,
     /// Shapes of the whole tensors of the stage, without copies.
     pub shapes: Vec<Bucket<Vec<usize>>>,
     /// `[V, C]`: the shape of the embedding table, and of a head.
     pub table_shape: [usize; 2],
-    /// Which bucket is what.
+    /// The role of each bucket.
     pub layout: StageLayout,
     /// How tensors are partitioned among the ranks.
     pub division: ZeroLayout,
@@ -59,7 +58,6 @@ pub(super) enum Fill {
 /// Which rounded copies to refresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rounding {
-    /// All.
     All,
     /// The copies that the update did not write with the weights: norms, which are not matrices,
     /// and a head that copies another stage's table.
@@ -78,7 +76,6 @@ impl StageLayout {
         self.first_layer..self.end_layer
     }
 
-    /// Number of buckets.
     pub fn len(self) -> usize {
         usize::from(self.has_embedding()) + self.layers().len() + usize::from(self.has_head())
     }

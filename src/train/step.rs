@@ -15,7 +15,7 @@ use crate::{ops, optim};
 impl Trainer {
     /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and
     /// sends `stop` to all ranks. Collective. If a loss or gradient is not finite, all ranks fail
-    /// alike and keep the weights of the last good step.
+    /// with the same error and keep the weights of the last good step.
     pub fn step(&mut self, batch: &Batch, stop: StopReasons) -> Result<StepOutcome, Error> {
         self.accumulated_step(1, &|_| Ok(batch.clone()), stop)
     }
@@ -150,7 +150,6 @@ pub struct StepOutcome {
     pub step: u64,
     /// Mean loss of its unmasked targets in nats, before the update.
     pub loss: f64,
-    /// Learning rate.
     pub lr: f64,
     /// Global norm of the gradient before clipping.
     pub grad_norm: f64,
@@ -158,7 +157,6 @@ pub struct StepOutcome {
     pub decision: SpikeDecision,
     /// The stop requests of all ranks.
     pub stop: StopReasons,
-    /// The duration of the step.
     pub duration: Duration,
     /// The part of it spent waiting for other ranks.
     pub exchange: Duration,

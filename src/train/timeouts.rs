@@ -36,7 +36,7 @@ impl Timeouts {
         self.longest_batch = self.longest_batch.max(took / self.batches_per_step);
     }
 
-    /// Forgets the durations of steps, because another model or arithmetic follows.
+    /// Forgets the durations of steps, because the model or the arithmetic changes.
     pub fn forget_steps(&mut self) {
         self.longest_batch = Duration::ZERO;
     }
@@ -46,7 +46,7 @@ impl Timeouts {
         self.longest_save = self.longest_save.max(took);
     }
 
-    /// How long another rank may be silent during a step or an evaluation.
+    /// The timeout for other ranks during a step or an evaluation.
     pub fn step_timeout(&self) -> Duration {
         match self.longest_step() {
             Duration::ZERO => FIRST_TIMEOUT,
@@ -54,7 +54,7 @@ impl Timeouts {
         }
     }
 
-    /// How long another rank may be silent during disk I/O, whose speed is unknown.
+    /// The timeout for other ranks during disk I/O, whose speed is unknown.
     pub fn disk_timeout(&self) -> Duration {
         self.step_timeout().max(DISK_TIMEOUT)
     }
@@ -72,7 +72,7 @@ impl Timeouts {
 
 /// Applies until the first step is measured; that step also pages in the memory.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Ranks on a crowded machine are paused for seconds.
+/// On an overloaded machine, ranks can be paused for seconds.
 const LEAST_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_FACTOR: u32 = 10;
 /// Longer than any disk takes for what one rank writes.

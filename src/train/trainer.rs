@@ -87,8 +87,8 @@ impl Trainer {
         Self::from_saved(kernels, plan, mesh, layers, &saved)
     }
 
-    /// As [`Self::from_checkpoint`], of a checkpoint that is open. Groups of tensors that it lacks
-    /// are zeros.
+    /// As [`Self::from_checkpoint`], for a checkpoint that is already open. Groups of tensors that
+    /// it lacks are zeros.
     pub fn from_saved(
         kernels: Arc<dyn Kernels>,
         plan: &Plan,
@@ -203,7 +203,7 @@ impl Trainer {
         memory.losses(kernels, batch, &self.stage.context, state, &mut self.comm, inspect)
     }
 
-    /// How long another stage may stay silent from now on.
+    /// Sets the timeout for waiting on other stages.
     pub fn set_timeout(&mut self, timeout: Duration) {
         self.comm.peers.set_timeout(timeout);
     }
@@ -230,7 +230,6 @@ impl Trainer {
         Ok(Some(NeuroLlm::new(k, plan.dims, precision, params, plan.train.seq_len)?))
     }
 
-    /// The kernels it runs on.
     pub fn kernels(&self) -> &dyn Kernels {
         self.kernels.as_ref()
     }
@@ -240,7 +239,6 @@ impl Trainer {
         self.kernels
     }
 
-    /// The plan it follows.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }

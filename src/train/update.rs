@@ -28,7 +28,7 @@ pub struct WeightSteps {
 pub struct SpanRate {
     /// The scheduled learning rate.
     pub lr: f64,
-    /// Multiplies it for the weights that have AdamW.
+    /// Multiplies it for the weights that use AdamW.
     pub adamw_factor: f64,
 }
 
@@ -41,7 +41,7 @@ struct LayerSteps {
     matrices: AdamWStep,
     /// `others`, scaled by `optim.embedding_scale`.
     embedding: AdamWStep,
-    /// Of all other weights.
+    /// For all other weights.
     others: AdamWStep,
 }
 
@@ -81,12 +81,12 @@ impl WeightSteps {
         Self { all: LayerSteps::new(config, updates, rate, grad_scale), new_layers: None }
     }
 
-    /// Muon's step of the matrices of block `layer`, if they have Muon.
+    /// Muon's step of the matrices of block `layer`, if they use Muon.
     pub fn muon(&self, layer: usize) -> Option<&MuonStep> {
         self.steps_of(&format!("blocks.{layer}.qkv")).muon.as_ref()
     }
 
-    /// AdamW's step of the weight `name`, if it has AdamW.
+    /// AdamW's step of the weight `name`, if it uses AdamW.
     pub fn adamw(&self, name: &str) -> Option<&AdamWStep> {
         let steps = self.steps_of(name);
         match (is_block_matrix(name), &steps.muon) {

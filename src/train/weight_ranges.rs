@@ -19,7 +19,6 @@ pub struct WeightRange {
     pub tensor_len: usize,
     /// The elements.
     pub range: Range<usize>,
-    /// The rank.
     pub owner: usize,
 }
 

@@ -1,7 +1,7 @@
 //! Ranks over a real MPI. `scripts/test-mpi.sh` runs this program with the installed launchers, on
 //! 1 to 4 ranks, and with every kind of failure. `cargo test` runs it as one rank.
 //!
-//! A job of this program ends with exit code 0, or with the code in its argument.
+//! A job of this program exits with 0, or with the code in its argument.
 
 use crate::{cases, link_cases};
 
@@ -78,7 +78,7 @@ fn failure(link: &Arc<Mpi>) {
     let comm = new_group(link.clone(), (0..link.size() as u64).collect()).unwrap();
     case(&comm);
     println!("rank {} ok in {name}", link.rank());
-    // No rank ends before all have printed this.
+    // No rank exits before all have printed this.
     let tag = 1 << 23;
     for peer in 0..link.size() {
         link.send(peer, tag, Vec::new()).wait(LONG).unwrap();
@@ -116,7 +116,7 @@ fn start() {
         Ok(bound) => println!("{}", bound.line),
         Err(error) => {
             println!("refused: {error}");
-            // All ranks get an error, and end normally.
+            // All ranks get an error, and exit normally.
             return;
         }
     }
@@ -145,7 +145,7 @@ fn abort_on_the_last(link: &Arc<Mpi>) {
     unreachable!("the job outlived an abort of rank {last}: {end:?}");
 }
 
-/// The last rank ends normally. The others get the error that it is gone.
+/// The last rank exits normally. The others get a lost-rank error.
 fn leave_early(link: &Arc<Mpi>) {
     let last = link.size() - 1;
     if link.rank() == last {

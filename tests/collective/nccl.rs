@@ -111,7 +111,7 @@ fn as_a_rank() {
     }
     // The stand-in has no timing to vary or to measure.
     if !kernels.describe().contains("stand-in") {
-        // The bits do not depend on the order in which ranks arrive.
+        // The result does not depend on the order in which ranks arrive.
         for _ in 0..ROUNDS {
             cases::ALL[0].1(&on_devices);
         }

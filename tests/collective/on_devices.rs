@@ -1,5 +1,5 @@
 //! A communicator whose sums and gathers of f32 go through device memory. All other calls use host
-//! memory, so the requirements for communicators can also be tested with devices.
+//! memory, so the communicator contract can also be tested with devices.
 
 use std::sync::Arc;
 use std::time::Duration;

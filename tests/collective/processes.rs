@@ -30,7 +30,7 @@ pub fn main(arguments: &[String]) {
     println!("test result: ok");
 }
 
-/// Starts one process per rank. Each must end with the status that `expected` gives.
+/// Starts one process per rank. Each must exit with the status that `expected` gives.
 fn run(size: usize, case: &str, expected: impl Fn(usize) -> Option<i32>) {
     let dir = tempfile::tempdir().unwrap();
     let start = |rank: usize| -> Child {

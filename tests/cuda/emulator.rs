@@ -20,7 +20,6 @@ use neuroshard::backend::cuda::device::{
 use neuroshard::library_calls;
 use neuroshard::ops::TensorCore;
 
-/// The emulated device.
 #[derive(Debug)]
 pub struct Emulator {
     calls: Calls,
@@ -32,10 +31,8 @@ pub struct Emulator {
 /// The order of threads in a block, and of blocks in a grid, where CUDA does not define one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ThreadOrder {
-    /// The first one runs first.
     #[default]
     Ascending,
-    /// A random order.
     Random = 2,
 }
 

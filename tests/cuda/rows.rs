@@ -176,14 +176,14 @@ fn embedding_is_the_same() {
 
 #[test]
 fn cross_entropy_is_the_same() {
-    // The last but one does not fit into shared memory in bf16.
+    // The second to last does not fit into shared memory in bf16.
     let shapes = [(1, 1), (3, 7), (2, 128), (3, 129), (2, 2048), (2, 2056), (1, 51_208), (2, 4097)];
     for (dtype, &(n, v)) in cases(&shapes) {
         // One more row, which is ignored.
         let n = n + 1;
         same(&format!("cross-entropy {dtype:?} {n} x {v}"), |device| {
             let mut logits: Vec<_> = paint(n * v, 1009).iter().map(|x| x * 30.0).collect();
-            // The largest value is much larger than the others, and belongs to another warp than
+            // The largest value is much larger than the others, and belongs to a warp other than
             // the first.
             logits.chunks_mut(v).for_each(|row| row[v * 7 / 9] = 45.0);
             let mut targets: Vec<u32> = (0..n).map(|i| ((i * 7 + v - 1) % v) as u32).collect();

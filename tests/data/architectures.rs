@@ -1,4 +1,4 @@
-//! Which `config.json` files are imported, as what, and what their exports say.
+//! Which `config.json` files are imported, as which architecture, and what their exports contain.
 
 use std::fs;
 use std::path::Path;
@@ -146,7 +146,7 @@ fn an_export_has_the_architecture_that_transformers_wrote() {
             assert_eq!(config["rope_theta"], original["rope_parameters"]["rope_theta"]);
             assert_eq!(config["rope_scaling"]["factor"], original["rope_parameters"]["factor"]);
         }
-        // transformers refuses `layer_types` of another length.
+        // transformers rejects `layer_types` of the wrong length.
         let grown = exported(Dims { layers: 3, rope_scaling: None, ..dims }, &kept);
         assert!(grown["layer_types"].as_array().is_none_or(|types| types.len() == 3), "{grown}");
     }

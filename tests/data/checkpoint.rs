@@ -14,16 +14,15 @@ use neuroshard::collective::single_rank;
 use neuroshard::crypto::{Domain, Hash};
 use neuroshard::tensor::{DType, Shape, Tensor, View};
 
-/// Kernels whose memory is the host's.
+/// Kernels that use host memory.
 fn kernels() -> Cpu {
     Cpu::new(SimdLevel::PORTABLE, 1).unwrap()
 }
 
-/// Names and shapes of a model of three weights, one of no round size.
+/// Names and shapes of a model of three weights, one with an odd size.
 const WEIGHTS: [(&str, &[usize]); 3] =
     [("embed.weight", &[7, 5]), ("block.weight", &[300, 3, 101]), ("norm.weight", &[5])];
 
-/// All tensors.
 fn table() -> Vec<checkpoint::TensorSpec> {
     let shape = |(name, dims): (&str, &[usize])| (name.to_owned(), Shape::new(dims));
     checkpoint::tensor_specs(&WEIGHTS.map(shape))
@@ -136,7 +135,7 @@ fn weights_are_a_plain_safetensors_file() {
     assert_eq!(first, 2.0f32.to_le_bytes());
 }
 
-/// Everything that reading a checkpoint can do must end in an error, and none may panic.
+/// Every way of reading the checkpoint must fail without a panic.
 fn refused(path: &Path) -> String {
     let outcome = SavedCheckpoint::open(path).and_then(|saved| {
         saved.verify(single_rank().as_ref())?;
@@ -172,7 +171,7 @@ fn truncated_files_are_refused() {
         let mut longer = whole.clone();
         longer.push(0);
         fs::write(&file, &longer).unwrap();
-        // A manifest with a trailing byte has lost its seal as well.
+        // A trailing byte also invalidates the manifest's seal.
         refused(&path);
         fs::remove_file(&file).unwrap();
         refused(&path);
@@ -352,7 +351,7 @@ fn the_latest_whole_one_is_found() {
     let latest = checkpoint::find_latest(dir.path(), single_rank().as_ref()).unwrap();
     assert_eq!(latest.found.unwrap().manifest().progress.step, 10);
     assert_eq!(latest.broken.len(), 2, "{:?}", latest.broken);
-    // A damaged one is replaced when its step comes again.
+    // A corrupt one is replaced when its step is saved again.
     State::at(15).write(dir.path());
     fs::remove_dir(dir.path().join("00000020")).unwrap();
     let latest = checkpoint::find_latest(dir.path(), single_rank().as_ref()).unwrap();

@@ -18,7 +18,7 @@ use neuroshard::crypto::{Domain, Hash};
 use neuroshard::parallel::parts_of;
 use neuroshard::tensor::{Shape, View, ViewMut};
 
-/// Kernels whose memory is the host's.
+/// Kernels that use host memory.
 fn kernels() -> Cpu {
     Cpu::new(SimdLevel::PORTABLE, 1).unwrap()
 }
@@ -116,7 +116,7 @@ impl State {
         }
     }
 
-    /// Writes it the given way; all ranks must agree on the outcome.
+    /// Writes it with the given partitioning; all ranks must agree on the outcome.
     fn write(&self, dir: &Path, way: Way) -> (PathBuf, Hash) {
         let written = on(way.ranks, |comm| {
             let contents = self.contents(self.slices(way, comm.rank()));
@@ -181,7 +181,7 @@ fn any_ranks_write_the_same_bytes() {
     assert_eq!(tensor.data(), bytemuck::cast_slice::<f32, u8>(&state.tensors[3]));
 }
 
-/// The format is for ever: hashes of the state and of its files, as version 1 writes them.
+/// The format is frozen: hashes of the state and of its files, as version 1 writes them.
 #[test]
 fn the_format_stays() {
     let dir = tempfile::tempdir().unwrap();
@@ -201,7 +201,7 @@ const GOLDEN: [(&str, &str); 5] = [
     ("weights.safetensors", "06b029dc2125d5fa33629b6973a3e61b8f04ba92d8c8d2579f4174b9e667f73e"),
 ];
 
-/// Reads `path` the given way; every rank's slices must be those of `state`.
+/// Reads `path` with the given partitioning; every rank's slices must be those of `state`.
 fn read(path: &Path, state: &State, way: Way) {
     on(way.ranks, |comm| {
         let saved = SavedCheckpoint::open_on_all_ranks(path, comm.as_ref()).unwrap();
@@ -280,7 +280,7 @@ fn a_dir_that_one_rank_does_not_share_is_named() {
     assert!(text.starts_with("rank 2 on "), "{text}");
     assert!(text.contains("run.dir is not on a file system that all ranks share"), "{text}");
     assert!(names(theirs.path()).is_empty());
-    // The same when reading, whether there is nothing or something else.
+    // The same when reading, whether the directory is empty or holds another checkpoint.
     for step in [None, Some(1)] {
         if step.is_some() {
             let mut other = State::at(1);

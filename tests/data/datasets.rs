@@ -446,7 +446,7 @@ proptest! {
     }
 
     #[test]
-    /// Also of tokens that no story has.
+    /// Includes tokens that occur in no story.
     fn words_of_the_language_come_back(
         seed: u64, tokens in prop::collection::vec(0u32..5000, 0..50),
     ) {

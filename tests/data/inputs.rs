@@ -1,4 +1,4 @@
-//! Inputs of every form: the same documents give the same shards, and what is left out is named.
+//! All input formats: the same documents give the same shards, and skipped input is reported.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -292,7 +292,7 @@ fn faulty_inputs_are_named() {
     assert!(error.contains("\"id\" is not a string column"), "{error}");
 }
 
-/// The ways in which C4, Dolma, Spark, pandas, Windows and a browser leave the same documents.
+/// The same documents, as C4, Dolma, Spark, pandas, Windows and a browser store them.
 #[test]
 fn files_are_known_by_their_contents() {
     let base = Base::new();
@@ -327,7 +327,7 @@ fn files_are_known_by_their_contents() {
     }
 }
 
-/// Texts of every ending give what one file gives, without a byte order mark.
+/// Text files with any extension give the same tokens, and byte order marks are stripped.
 #[test]
 fn texts_are_read_whatever_their_ending() {
     let base = Base::new();
@@ -457,7 +457,7 @@ fn long_runs_without_spaces_take_linear_time() {
     fs::write(base.path("dna.txt"), &text).unwrap();
     let begun = Instant::now();
     prepare(&[base.path("dna.txt")], &base.path("dna"), &options(None), &|_| {}).unwrap();
-    // It was more than a minute of an optimized build.
+    // This used to take over a minute in an optimized build.
     assert!(begun.elapsed().as_secs() < 60, "{:?}", begun.elapsed());
     let corpus = Corpus::open(&base.path("dna")).unwrap();
     let theirs = tokenizers::Tokenizer::from_bytes(corpus.tokenizer().json()).unwrap();
@@ -589,7 +589,7 @@ fn statements_and_signatures_are_in_the_manifest() {
     assert!(error.contains("not by"), "{error}");
     let error = base.manifest.expect_maker(&out, &key.public_key()).unwrap_err().to_string();
     assert!(error.contains("not signed"), "{error}");
-    // The signature of another key for this root, or this signature with another root.
+    // A different key's signature for this root, or this signature with a different root.
     let file = out.join(Manifest::FILE);
     let mut forged = manifest.clone();
     forged.signed.as_mut().unwrap().signer = other.public_key();

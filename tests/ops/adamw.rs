@@ -100,7 +100,7 @@ fn a_step_is_that_of_the_paper() {
     assert_close("v", &state[2], &exact_v, 1e-6, 1e-30);
 }
 
-/// NaN, infinities and subnormals in any argument change only their own element.
+/// NaN, infinities and subnormals in any argument affect only their own element.
 #[test]
 fn special_values_keep_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MAX, 1e-45, -1e-39, 0.0];

@@ -222,7 +222,7 @@ fn assert_results(what: &str, got: &Results, want: &Results) {
     assert_bits(&format!("dqkv, {what}"), &got.dqkv, &want.dqkv);
 }
 
-/// The tolerances are relative to the largest value of each output. f32: chains with some hundred
+/// The tolerances are relative to the largest value of each output. f32: chains with a few hundred
 /// roundings of 2^-24, and scores up to 8, whose errors change the probabilities. bf16: factors are
 /// rounded by 2^-8, so scores have errors up to 8 * 2^-7, but with both signs.
 fn assert_formulas(what: &str, got: &Results, exact: &[Vec<f64>; 3], precision: Precision) {

@@ -67,7 +67,7 @@ fn bytes_and_flops_follow_the_conventions() {
     assert_eq!(one("attention", "backward", &shape).flops, forward * 5 / 2);
     let matmul = one("matmul", "backward_weight", &[10, 20, 30]);
     assert_eq!((matmul.flops, matmul.bytes()), (12_000, 4 * (200 + 300 + 600)));
-    // Input and output, one weight a column, one root a row.
+    // Input and output, one weight per column, one rstd per row.
     assert_eq!(one("rmsnorm", "forward", &[10, 20]).bytes(), 4 * (2 * 200 + 20 + 10));
     // Parameter and both moments are read and written, the gradient is read.
     assert_eq!(one("adamw", "update", &[100]).bytes(), 4 * 7 * 100);

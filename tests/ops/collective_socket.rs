@@ -120,7 +120,7 @@ fn a_dead_file_of_an_earlier_attempt_is_said_to_be_one() {
     rendezvous.publish(&file, &[1; 16], vec![nobody]).unwrap();
     let error = meet(&endpoint, &[1], 2, SHORT).remove(0).unwrap_err().to_string();
     assert!(error.contains("rank 0 is missing") && error.contains("meet-test says"), "{error}");
-    // If rank 0 is there, the old file does not matter.
+    // If rank 0 is running, the old file does not matter.
     assert_eq!(met(&endpoint, 2).len(), 2);
 }
 
@@ -205,7 +205,7 @@ fn a_rank_that_ends_is_lost_to_the_others_at_once() {
     drop(links[2].send(0, 6, vec![1, 2, 3]));
     drop(links.pop());
     assert!(matches!(waiting.wait(LONG), Err(Error::Lost { rank: 2 })));
-    // What it sent before is not lost.
+    // What it sent earlier is not lost.
     assert_eq!(links[0].receive(2, 6, 3).wait(LONG).unwrap(), [1, 2, 3]);
     assert!(matches!(links[1].receive(2, 5, 10).wait(LONG), Err(Error::Lost { rank: 2 })));
     // The other ranks continue.

@@ -95,7 +95,7 @@ fn failures_are_named() {
     }
 }
 
-/// The last rank ends while the others are in a sum.
+/// The last rank exits while the others are in a reduction.
 fn a_lost_rank_is_named(ranks: Vec<Arc<dyn Communicator>>) {
     let lost = ranks.len() - 1;
     std::thread::scope(|scope| {

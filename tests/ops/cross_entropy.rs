@@ -135,7 +135,7 @@ fn bf16_keeps_its_contract() {
     }
 }
 
-/// Ignored rows get +0 even if their logits are not numbers, and the others keep their bits.
+/// Ignored rows get +0 even if their logits are NaN, and the other rows are bitwise unchanged.
 fn check_ignored<E: Element>(logits: &[E], targets: &[u32], nan: E, widen: fn(&[E]) -> Vec<f32>) {
     let (n, v) = (targets.len(), logits.len() / targets.len());
     each_cpu(|cpu, name| {

@@ -64,7 +64,7 @@ fn rounding_and_packing_follow_the_contract() {
 #[test]
 fn all_triples_of_special_values_follow_the_contract() {
     // Zeros, subnormals, both sides of the smallest scale, a tie between two codes, numbers with
-    // the same bf16, the largest bf16, and what is not finite there.
+    // the same bf16, the largest bf16, and values that are not finite in bf16.
     let least = 2f32.powi(-100);
     let finite = [0.0, 1e-45, 1e-39, 0.99 * least, least, 2.5, 127.0, 127.2, 127.25, 3.389e38];
     let values = finite.into_iter().chain([f32::MAX, f32::INFINITY, f32::NAN]);

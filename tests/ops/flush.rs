@@ -23,7 +23,7 @@ const CASES: [(f32, bool); 5] = [
 /// More than a register tile in both directions, and an incomplete one.
 const N: usize = 14;
 const O: usize = 35;
-/// Two turns of the kernel's unrolled loop, and a remainder.
+/// Two iterations of the kernel's unrolled loop, and a remainder.
 const I: usize = 38;
 
 /// `inp` and `weight` of ordinary numbers, but output `(row, column)` is `sign` times 2^-126 minus

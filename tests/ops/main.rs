@@ -239,7 +239,7 @@ fn row_sum(count: usize, step: impl Fn(usize, f32) -> f32) -> f32 {
     row_sum_of(128, count, step)
 }
 
-/// Like [`row_sum`], with another number of partials.
+/// Like [`row_sum`], with a different number of partials.
 fn row_sum_of(partials: usize, count: usize, step: impl Fn(usize, f32) -> f32) -> f32 {
     let mut sums = vec![0.0f32; partials];
     for i in 0..count {

@@ -127,7 +127,7 @@ pub fn assert_outputs(what: &str, got: &Outputs, want: &Outputs) {
     }
 }
 
-/// Only a half is computed if both factors are the same memory.
+/// Only half is computed if both operands are the same memory.
 #[test]
 fn a_matrix_times_itself_has_the_bits_of_the_matmul_with_a_copy() {
     for [n, k] in [[1, 5], [16, 16], [33, 7], [75, 515], [96, 96], [1100, 3]] {

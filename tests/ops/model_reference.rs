@@ -13,7 +13,7 @@ use crate::reference::compare::{assert_close, tolerance};
 use crate::reference::neurollm;
 use crate::reference::neurollm::Matrix;
 
-/// A model's extents, its batch, and why it is here.
+/// A model's extents, its batch, and the reason for the case.
 struct Case {
     name: &'static str,
     /// Width, layers, heads, kv_heads, head_dim, ffn, vocab.

@@ -31,7 +31,7 @@ fn variants() -> impl Iterator<Item = (NewtonSchulz, &'static [[f64; 3]], Precis
         .flat_map(|(it, steps)| PRECISIONS.map(|precision| (it, steps, precision)))
 }
 
-/// What the iteration makes of a singular value, relative to the Frobenius norm, in f64.
+/// The result of the iteration for a singular value, relative to the Frobenius norm, in f64.
 fn iterate(steps: &[[f64; 3]], value: f64) -> f64 {
     steps.iter().fold(value, |s, [a, b, c]| a * s + b * s.powi(3) + c * s.powi(5))
 }

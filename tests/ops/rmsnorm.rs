@@ -263,7 +263,7 @@ fn wrong_shapes_are_rejected() {
     assert_eq!(forward_residual(&cpu, args), wrong);
 }
 
-/// Special values change only their own row, as in the formulas.
+/// Special values affect only their own row, as in the formulas.
 #[test]
 fn special_values_keep_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MAX, 1e-45, 0.0];

@@ -22,12 +22,12 @@ struct Matrix<E> {
 }
 
 impl<E: Number> Matrix<E> {
-    /// Numbers of many sizes; other numbers for another `period`.
+    /// Values of many magnitudes; they vary with `period`.
     fn new(rows: usize, width: usize, period: usize) -> Self {
         Self { data: near(paint(rows * width, period)), rows, width }
     }
 
-    /// What an operation overwrites.
+    /// An output buffer for an operation to overwrite.
     fn unset(rows: usize, width: usize) -> Self {
         Self { data: vec![E::NAN; rows * width], rows, width }
     }
@@ -54,7 +54,7 @@ impl<E: Number> Matrix<E> {
         ViewMut::from_slice(&mut self.data, &[self.rows, self.width])
     }
 
-    /// Checks that `part` has the bits of these rows and columns.
+    /// Checks that `part` is bitwise equal to these rows and columns.
     #[track_caller]
     fn assert_has(&self, part: &Self, rows: Range<usize>, columns: Range<usize>) {
         assert_bits("slice", &as_f32(&part.data), &as_f32(&self.cut(rows, columns).data));

@@ -178,7 +178,7 @@ fn special_values_keep_it() {
     }
 }
 
-/// The kinds of tensor cores must give different bits, and all must differ from a chain of FMAs.
+/// The kinds of tensor cores must give different results, and all must differ from a chain of FMAs.
 /// Otherwise the other tests would not detect a wrong one.
 #[test]
 fn cores_differ() {

@@ -116,7 +116,7 @@ fn backward_keeps_the_contract() {
     }
 }
 
-/// Special values change only their own row, as in the formulas.
+/// Special values affect only their own row, as in the formulas.
 #[test]
 fn special_values_keep_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, 3.38e38, 1e-40, 0.0];

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::program::ok;
 
-/// ChatML that rejects a system message after the first place.
+/// ChatML that rejects a system message that is not the first message.
 const TEMPLATE: &str = "{% for m in messages %}{% if m.role == 'system' and not loop.first %}\
 {{ raise_exception('the system speaks first') }}{% endif %}\
 {{ '<|im_start|>' + m.role + '\\n' + m.content + '<|im_end|>\\n' }}{% endfor %}\

@@ -11,7 +11,7 @@ use neuroshard::collective::{CommThread, Communicator, Error, Partition};
 /// A test case. Every rank runs it.
 pub type Case = fn(&Arc<dyn Communicator>);
 
-/// The requirements. Each case leaves the communicator in a usable state.
+/// The contract. Each case leaves the communicator in a usable state.
 pub const ALL: &[(&str, Case)] = &[
     ("sums_follow_the_tree_to_the_bit", sums_follow_the_tree_to_the_bit),
     ("sums_of_every_length", sums_of_every_length),
@@ -69,7 +69,7 @@ fn sums_follow_the_tree_to_the_bit(comm: &Arc<dyn Communicator>) {
     comm.all_reduce(&mut data).unwrap();
     assert_sums(&data, 0, comm.size());
     if comm.size() > 2 {
-        // With these values, a sum in rank order would give another result.
+        // With these values, a sum in rank order would give a different result.
         let last = comm.size() - 1;
         let chain = |i| (0..last).rev().fold(term(last, i), |sum, r| sum + term(r, i));
         assert!((0..data.len()).any(|i| chain(i).to_bits() != data[i].to_bits()));
@@ -144,7 +144,7 @@ fn every_root_broadcasts(comm: &Arc<dyn Communicator>) {
 fn a_barrier_waits_for_all(comm: &Arc<dyn Communicator>) {
     let pause = Duration::from_millis(50);
     let start = Instant::now();
-    // Every rank has looked at its clock before the pause begins.
+    // Every rank has read its clock before the pause begins.
     comm.barrier().unwrap();
     if comm.rank() == 0 {
         std::thread::sleep(pause);
@@ -262,7 +262,7 @@ fn own_mistakes_are_refused(comm: &Arc<dyn Communicator>) {
     comm.barrier().unwrap();
 }
 
-/// Every rank fails. The ranks that were right name `odd`. With two ranks, each names the other.
+/// Every rank fails. The correct ranks blame `odd`. With two ranks, each blames the other.
 fn assert_out_of_step(comm: &Arc<dyn Communicator>, odd: usize, result: Result<(), Error>) {
     let Err(Error::OutOfStep { rank, what }) = &result else {
         panic!("rank {}: {result:?}", comm.rank());

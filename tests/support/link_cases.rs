@@ -1,5 +1,4 @@
-//! The requirements for every [`Link`]. The test of each transport runs these functions on every
-//! rank.
+//! The contract of every [`Link`]. The test of each transport runs these functions on every rank.
 
 use std::time::Duration;
 
@@ -167,7 +166,7 @@ fn another_length_is_an_error(link: &dyn Link) {
         }
         sends.into_iter().for_each(|send| _ = send.wait(TIMEOUT));
     }
-    // The link can still carry messages, also with that tag.
+    // The link can still carry messages, even with that tag.
     let sends: Vec<_> = peers(link).map(|to| link.send(to, 13, paint(8, me, to, 5))).collect();
     for from in peers(link) {
         assert!(wait(link.receive(from, 13, 8)) == paint(8, from, me, 5), "rank {from}");

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The longest time that anything may take, also on a busy machine.
+/// The timeout for any wait, long enough for a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A process that ends with the test, also if the test fails.
+/// A process that is killed when the test ends, even if it fails.
 pub struct Process(pub Child);
 
 impl Process {
-    /// Starts a command. What it prints is appended to `log`.
+    /// Starts a command. Its output is appended to `log`.
     pub fn start(log: &Path, mut command: Command) -> Self {
         let log = File::options().create(true).append(true).open(log).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
@@ -29,7 +29,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // SIGKILL, which also ends a frozen process. It may have ended before.
+        // SIGKILL also kills a stopped process. It may have exited already.
         _ = self.0.kill();
         _ = self.0.wait();
     }
@@ -42,7 +42,7 @@ pub fn program(args: &[&str]) -> Command {
     command
 }
 
-/// Runs the program, which must succeed. Returns what it prints.
+/// Runs the program, which must succeed. Returns its output.
 #[track_caller]
 pub fn ok(args: &[&str]) -> String {
     let output = program(args).output().unwrap();

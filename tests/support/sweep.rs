@@ -1,4 +1,4 @@
-//! Long sweeps of random cases: how many cases a run takes, and which.
+//! Long sweeps of random cases: how many cases a run takes, and their seed.
 
 use std::env;
 use std::time::SystemTime;

@@ -58,7 +58,7 @@ impl UnixLink {
     }
 }
 
-/// Gives the messages from `peer` to the receives that wait for them, until the peer is gone.
+/// Delivers the messages from `peer` to the receives that wait for them, until the peer is gone.
 fn read(peer: usize, mut stream: UnixStream, mailbox: &Mutex<Mailbox>) {
     let mut header = [0u8; 12];
     while stream.read_exact(&mut header).is_ok() {

@@ -124,7 +124,7 @@ fn hash(outcomes: &[RunOutcome]) -> Hash {
     outcomes[0].state_hash
 }
 
-/// Trains on both, saves and resumes on the device, on several meshes; all leave the same behind.
+/// Trains on both, saves and resumes on the device, on several meshes; all produce the same files.
 fn check(profile: &str) {
     let temp = tempfile::tempdir().unwrap();
     let host = temp.path().join("host");

@@ -1,4 +1,4 @@
-//! Pipelines over unequal machines and slow links: who takes part, and with which layers.
+//! Pipelines over unequal machines and slow links: which machines take part, and with which layers.
 
 use neuroshard::model::{ActivationMode, Dims, PRESETS};
 use neuroshard::ops::{Precision, TensorCore};

@@ -1,4 +1,4 @@
-//! Tests the placement of layers on stages against every possible division of small models, and the
+//! Tests the placement of layers on stages against every possible split of small models, and the
 //! predicted memory and time.
 
 use neuroshard::model::{
@@ -73,7 +73,7 @@ fn place_at(input: &PlacementInput, stage: usize, layers: usize) -> RankPosition
     RankPosition { stages: input.stages, stage, layers, dp_size: input.dp_size() }
 }
 
-/// Time of the slowest stage in the best division that fits, found by trying all.
+/// Time of the slowest stage in the best split that fits, found by exhaustive search.
 fn best_by_trying_all(input: &PlacementInput) -> Option<u128> {
     let costs = StageCosts::from_job(&input.job);
     let dp_size = input.dp_size();
@@ -104,7 +104,7 @@ proptest! {
         shares in prop::collection::vec(0.5f64..1.5, 16),
     ) {
         prop_assume!(stages <= job.dims.layers);
-        // Near the memory for an even division, so that about half of the cases fit.
+        // Near the memory for an even split, so that about half of the cases fit.
         let layers = job.dims.layers.div_ceil(stages);
         let even = RankPosition { stages, stage: 0, layers, dp_size };
         let typical = RankMemory::predict(&job, &even).total() as f64 * scale;

@@ -83,7 +83,7 @@ fn extreme_runs_have_a_result() {
     for (rate, noise, steps, delta, low, high) in [
         (0.01, 1.0, 0, 1e-5, 0.0, 0.0),
         (0.0, 0.0, 100, 1e-5, 0.0, 0.0),
-        // Most probably, no step reads the sequence.
+        // Most likely, no step reads the sequence.
         (1e-9, 0.0, 100, 1e-6, 0.0, 0.0),
         (0.01, 0.0, 1, 1e-5, f64::INFINITY, f64::INFINITY),
         (1.0, 0.1, 1_000_000, 1e-5, f64::INFINITY, f64::INFINITY),
@@ -116,7 +116,7 @@ fn wrong_numbers_are_refused() {
     }
 }
 
-/// These numbers are part of what others verify.
+/// Others verify these numbers, so they must be bitwise deterministic.
 #[test]
 fn the_bits_are_the_same_on_every_machine() {
     let training = DpSgd::new(0.01, 1.0, 1000).unwrap();

@@ -312,7 +312,7 @@ fn a_rank_whose_weights_differ_is_named_before_they_are_saved() {
     let sets = ["parallel.zero=0", "parallel.compare_every=2", "train.eval_every=0"];
     let outcomes: Vec<_> = std::thread::scope(|scope| {
         let spawn = |world: Arc<dyn Communicator>| {
-            // Other updates, as if its processor were faulty.
+            // Different updates, as if its processor were faulty.
             let lr = if world.rank() == 2 { "optim.lr=4e-3" } else { "optim.lr=3e-3" };
             let sets = [&sets[..], &[lr]].concat();
             let dir = temp.path();

@@ -6,7 +6,7 @@ use std::ops::Range;
 /// ranges come last, because the first stage has the most micro-batches in flight.
 ///
 /// # Panics
-/// If `stages` is 0 (a bug of the caller).
+/// If `stages` is 0 (a caller bug).
 pub fn even_stages(layers: usize, stages: usize) -> Vec<Range<usize>> {
     assert!(stages > 0, "the number of stages is 0");
     let start = |stage: usize| layers * stage / stages;

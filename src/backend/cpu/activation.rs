@@ -11,7 +11,7 @@ use crate::tensor::Element;
 ///
 /// # Safety
 /// The contract of the unsafe methods: `V`'s instruction set is available, and pointers are valid
-/// for the elements that the method names. No alignment is needed.
+/// for the elements that the method accesses. No alignment is needed.
 #[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
 pub(super) trait Activation: Element {
     /// Whether row operations use non-temporal stores for large outputs.
@@ -22,9 +22,9 @@ pub(super) trait Activation: Element {
     fn value(self) -> f32;
     /// Rounds every lane to this type and keeps it as f32.
     unsafe fn rounded<V: Lanes>(x: V) -> V;
-    /// Loads `V::LEN` elements from `src` on.
+    /// Loads `V::LEN` elements starting at `src`.
     unsafe fn load<V: Lanes>(src: *const Self) -> V;
-    /// Loads `count <= V::LEN` elements from `src` on. The other lanes are zero.
+    /// Loads `count <= V::LEN` elements starting at `src`. The other lanes are zero.
     unsafe fn load_first<V: Lanes>(src: *const Self, count: usize) -> V;
     /// Writes `V::LEN` elements.
     unsafe fn store<V: Lanes>(x: V, dst: *mut Self);

@@ -64,7 +64,7 @@ pub unsafe fn exp2<V: Lanes>(x: V) -> V {
     }
 }
 
-/// Natural logarithm of a positive normal number. Infinity and NaN return themselves.
+/// Natural logarithm of a positive normal number. Infinity and NaN are returned unchanged.
 ///
 /// `x = m * 2^e` with m in [sqrt(1/2), sqrt(2)), then Cephes' polynomial in m - 1 with FMAs. Its
 /// FMAs compile to library calls unless it is inlined into `at_level!`.
@@ -140,7 +140,7 @@ impl<V: Lanes, const N: usize> RowSum<V, N> {
     }
 }
 
-/// The row sum of squares of `len` elements from `x` on.
+/// The row sum of squares of `len` elements starting at `x`.
 ///
 /// # Safety
 /// `V`'s instruction set is available; `x` points to `len` readable elements.

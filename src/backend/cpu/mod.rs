@@ -68,7 +68,6 @@ pub enum CpuError {
     /// The thread count is implausible.
     #[error("{0} threads are too many; the maximum is {MAX_THREADS}")]
     TooManyThreads(usize),
-    /// The thread pool could not be started.
     #[error("cannot start {0} threads: {1}")]
     Spawn(usize, rayon::ThreadPoolBuildError),
 }
@@ -88,12 +87,10 @@ impl Cpu {
         Ok(Self { level, pool: Arc::new(pool) })
     }
 
-    /// The instruction set in use.
     pub fn level(&self) -> SimdLevel {
         self.level
     }
 
-    /// Threads in use.
     pub fn threads(&self) -> usize {
         self.pool.current_num_threads()
     }

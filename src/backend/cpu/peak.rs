@@ -68,6 +68,6 @@ unsafe fn burst<V: Lanes>() -> usize {
 
 /// Enough to hide the latency of two FMAs a cycle, and few enough for 16 registers.
 pub(super) const CHAINS: usize = 12;
-/// Some microseconds.
+/// Takes a few microseconds.
 pub(super) const ITERATIONS: usize = 2000;
 const BURSTS: usize = 200;

@@ -21,7 +21,6 @@ impl Buffer {
         Self { device, address }
     }
 
-    /// The first address.
     pub fn address(&self) -> DeviceAddress {
         self.address
     }

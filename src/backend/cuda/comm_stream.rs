@@ -22,13 +22,11 @@ pub struct CommStream {
 }
 
 impl CommStream {
-    /// Opens the second stream.
     pub fn new(compute: &Cuda) -> Result<Self, CudaError> {
         let comm = Cuda::new(compute.device.new_stream()?);
         Ok(Self { compute: compute.clone(), comm, recv_buffer: (DeviceAddress::default(), 0) })
     }
 
-    /// The device, on the second stream.
     pub fn device(&self) -> &Arc<dyn CudaDevice> {
         &self.comm.device
     }

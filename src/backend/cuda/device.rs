@@ -24,9 +24,7 @@ impl DeviceAddress {
 /// Memory of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// Free memory.
     pub free_bytes: u64,
-    /// All memory.
     pub total_bytes: u64,
 }
 
@@ -78,7 +76,6 @@ pub struct Launch<'a> {
 pub struct Matrix {
     /// Address of the first element, a multiple of 16 bytes.
     pub address: DeviceAddress,
-    /// Number of matrices.
     pub count: usize,
     /// Rows of each matrix.
     pub rows: usize,
@@ -91,33 +88,16 @@ pub struct Matrix {
 pub enum Work {
     /// [`CudaDevice::launch`].
     Launch {
-        /// See [`Launch::kernel`].
         kernel: &'static str,
-        /// See [`Launch::grid`].
         grid: [u32; 3],
-        /// See [`Launch::block`].
         block: [u32; 3],
-        /// See [`Launch::shared_bytes`].
         shared_bytes: u32,
-        /// See [`Launch::args`].
         args: Box<[Arg]>,
     },
     /// [`CudaDevice::copy`].
-    Copy {
-        /// Destination.
-        to: DeviceAddress,
-        /// Source.
-        from: DeviceAddress,
-        /// Number of bytes.
-        bytes: usize,
-    },
+    Copy { to: DeviceAddress, from: DeviceAddress, bytes: usize },
     /// [`CudaDevice::clear`].
-    Clear {
-        /// First address.
-        to: DeviceAddress,
-        /// Number of bytes.
-        bytes: usize,
-    },
+    Clear { to: DeviceAddress, bytes: usize },
 }
 
 /// A graph that the device has stored.
@@ -176,11 +156,9 @@ pub trait CudaDevice: Debug + Send + Sync {
         let _ = work;
         Ok(None)
     }
-    /// Runs a graph.
     fn launch_graph(&self, graph: GraphId) -> Result<(), CudaError> {
         Err(CudaError::Driver { call: "launch_graph", cause: format!("no {graph:?}") })
     }
-    /// Frees a graph.
     fn destroy_graph(&self, graph: GraphId) {
         let _ = graph;
     }
@@ -282,12 +260,7 @@ pub enum CudaError {
     #[error(
         "there is no GPU {index}; {count} are visible (see CUDA_VISIBLE_DEVICES and device.index)"
     )]
-    NoDevice {
-        /// The requested GPU.
-        index: usize,
-        /// Number of visible GPUs.
-        count: usize,
-    },
+    NoDevice { index: usize, count: usize },
     /// Several ranks of a host would take the same GPU.
     #[error(
         "{ranks} ranks on this host, but GPUs for only {gpus}; start one rank per GPU, or let them \
@@ -304,37 +277,21 @@ pub enum CudaError {
         "the GPU has compute capability {}.{}; 8.0 (Ampere) or newer is needed for bf16",
         .capability.0, .capability.1
     )]
-    NoBf16 {
-        /// Its compute capability.
-        capability: (u32, u32),
-    },
+    NoBf16 { capability: (u32, u32) },
     /// The program was built without a CUDA compiler.
     #[error(
         "this program was built without kernels: run scripts/setup-cuda.sh (or set NVCC), then \
          build it again"
     )]
     BuiltWithoutKernels,
-    /// Not enough memory.
     #[error("out of device memory: {bytes} bytes requested, {free} of {total} free")]
-    OutOfMemory {
-        /// Requested bytes.
-        bytes: usize,
-        /// Free bytes.
-        free: u64,
-        /// All bytes.
-        total: u64,
-    },
+    OutOfMemory { bytes: usize, free: u64, total: u64 },
     /// No embedded module has this kernel.
     #[error("there is no kernel {0}; the kernels and their launchers have different versions")]
     NoKernel(String),
     /// The driver rejected a launch.
     #[error("kernel {kernel}: {cause}")]
-    Launch {
-        /// The kernel.
-        kernel: &'static str,
-        /// The driver's error text.
-        cause: String,
-    },
+    Launch { kernel: &'static str, cause: String },
     /// The device failed. This process cannot use it any more.
     #[error(
         "the device failed in or before kernel {after_kernel}: {cause}; this process cannot use it \
@@ -343,15 +300,9 @@ pub enum CudaError {
     Sticky {
         /// The last launched kernel when the error was found.
         after_kernel: String,
-        /// The driver's error text.
         cause: String,
     },
     /// Another call of the driver failed.
     #[error("{call}: {cause}")]
-    Driver {
-        /// The function.
-        call: &'static str,
-        /// The driver's error text.
-        cause: String,
-    },
+    Driver { call: &'static str, cause: String },
 }

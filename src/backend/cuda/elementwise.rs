@@ -158,11 +158,10 @@ impl Cuda {
 /// A sum of two f32 arrays that overwrites the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InPlaceAdd {
-    /// The array that is added to.
+    /// The accumulator.
     pub out: DeviceAddress,
     /// The other array.
     pub inp: DeviceAddress,
-    /// Number of elements.
     pub count: usize,
 }
 

@@ -43,7 +43,6 @@ struct Batch {
 }
 
 impl GraphDevice {
-    /// Wraps `device` with batching.
     pub fn new(device: Arc<dyn CudaDevice>) -> Self {
         Self { device, state: Mutex::default() }
     }

@@ -60,11 +60,11 @@ impl Kernel for Cuda {
 /// Which operands are contiguous along k.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layout {
-    /// Both along.
+    /// Both A and B.
     Forward,
-    /// A along k, B not.
+    /// Only A.
     BackwardInput,
-    /// None.
+    /// Neither.
     BackwardWeight,
 }
 

@@ -61,7 +61,6 @@ pub struct Cuda {
 }
 
 impl Cuda {
-    /// The kernels of `device`.
     pub fn new(device: Arc<dyn CudaDevice>) -> Self {
         Self {
             device,
@@ -81,7 +80,6 @@ impl Cuda {
         kernels.as_any_device()?.downcast_ref()
     }
 
-    /// The launch parameters.
     pub fn launches(&self) -> Launches {
         self.launches
     }
@@ -91,7 +89,6 @@ impl Cuda {
         tensor_core_for(self.device.compute_capability())
     }
 
-    /// The device.
     pub fn device(&self) -> &Arc<dyn CudaDevice> {
         &self.device
     }
@@ -104,7 +101,7 @@ impl Cuda {
         }
     }
 
-    /// Returns an error if this device has other tensor cores than `core`.
+    /// Returns an error if this device has tensor cores other than `core`.
     fn expect_core(&self, what: &'static str, core: TensorCore) -> Result<(), OpError> {
         let supported = self.tensor_core();
         let name = supported.name();

@@ -18,13 +18,9 @@ use crate::ops::Kernels;
 /// A rank with a device.
 #[derive(Debug)]
 pub(crate) struct FakeRank {
-    /// Its group in host memory.
     pub comm: Arc<dyn Communicator>,
-    /// Its device.
     pub kernels: Arc<dyn Kernels>,
-    /// The group's devices.
     pub devices: Arc<dyn DeviceCommunicator>,
-    /// What carries the bytes.
     pub link: Arc<FakeLink>,
 }
 

@@ -46,7 +46,7 @@ pub fn new_device_group(
 struct Group {
     /// Compares the calls of the ranks, in host memory.
     control: Arc<dyn Communicator>,
-    /// The ranks' numbers in errors.
+    /// The ranks' numbers in error messages.
     names: Vec<usize>,
     link: Arc<dyn DeviceLink>,
     cuda: Cuda,
@@ -120,7 +120,7 @@ impl Group {
         Ok(DeviceTensor { at, ranges: (0..size).map(|r| parts.range_of(r)).collect() })
     }
 
-    /// Returns when every rank has made this call. An error if the calls differ.
+    /// Returns when every rank has made this call. Fails if the calls differ.
     fn agree(
         &self,
         operation: Operation,

@@ -78,7 +78,6 @@ pub struct DeviceEvent(Event);
 pub trait DeviceLink: Debug + Send + Sync {
     /// This rank, from 0.
     fn rank(&self) -> usize;
-    /// Number of ranks.
     fn size(&self) -> usize;
     /// Its name, for logs.
     fn describe(&self) -> String;
@@ -95,7 +94,6 @@ pub trait DeviceLink: Debug + Send + Sync {
 /// What one rank exchanges with another.
 #[derive(Clone, Copy, Debug)]
 pub struct SendRecv<'a> {
-    /// The other rank.
     pub peer: usize,
     /// Sent to the other rank.
     pub sends: &'a [DeviceRange],
@@ -106,8 +104,6 @@ pub struct SendRecv<'a> {
 /// A range of device memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceRange {
-    /// Start address.
     pub at: DeviceAddress,
-    /// Length in bytes.
     pub bytes: usize,
 }

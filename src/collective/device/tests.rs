@@ -1,4 +1,4 @@
-//! Tests of the schedule, its bits and its failures, on devices in host memory.
+//! Tests of the schedule, its bitwise results and its failure modes, on fake devices.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -36,8 +36,8 @@ impl FakeRank {
     }
 }
 
-/// The tensors of a call: of uneven length, empty, with one element; divided by single elements and
-/// by blocks.
+/// The tensors of a call: of uneven length, empty, with one element; partitioned by single elements
+/// and by blocks.
 fn divisions(ranks: usize) -> Vec<Partition> {
     [(10_007, 1), (0, 1), (1, 1), (5, 4), (4_097, 16), (40_000, 4_096)]
         .map(|(len, block)| Partition::even(len, ranks, block))

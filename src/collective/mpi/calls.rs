@@ -5,9 +5,9 @@ use std::ffi::c_int;
 use super::error::MpiError;
 
 /// An MPI library that this thread has initialized. No other thread uses it. Errors contain the
-/// library's own text.
+/// library's own message.
 pub trait Calls: Sized {
-    /// A transfer that is running.
+    /// An in-flight transfer.
     type Pending;
 
     /// Loads the library and initializes it.
@@ -20,10 +20,10 @@ pub trait Calls: Sized {
     fn size(&self) -> Result<usize, MpiError>;
     /// The largest allowed tag.
     fn largest_tag(&self) -> Result<c_int, MpiError>;
-    /// Starts to send `len` bytes from `at` to rank `to`.
+    /// Starts sending `len` bytes from `at` to rank `to`.
     ///
     /// # Safety
-    /// The bytes are neither moved nor changed until `test` reports the end.
+    /// The bytes are neither moved nor changed until `test` reports completion.
     unsafe fn send(
         &self,
         at: *const u8,
@@ -31,10 +31,10 @@ pub trait Calls: Sized {
         to: c_int,
         tag: c_int,
     ) -> Result<Self::Pending, MpiError>;
-    /// Starts to receive up to `len` bytes to `at` from rank `from`.
+    /// Starts receiving up to `len` bytes to `at` from rank `from`.
     ///
     /// # Safety
-    /// The bytes are neither moved, read nor written until `test` reports the end.
+    /// The bytes are neither moved, read nor written until `test` reports completion.
     unsafe fn receive(
         &self,
         at: *mut u8,
@@ -43,9 +43,9 @@ pub trait Calls: Sized {
         tag: c_int,
     ) -> Result<Self::Pending, MpiError>;
     /// Lets the library make progress. Returns the number of received bytes when the transfer has
-    /// ended (any number for a send). Must not be called again after that.
+    /// completed (any number for a send). Must not be called again after that.
     fn test(&self, pending: &mut Self::Pending) -> Result<Option<usize>, MpiError>;
-    /// Ends MPI in this process. All ranks must call it.
+    /// Finalizes MPI in this process. All ranks must call it.
     fn finalize(&self) -> Result<(), MpiError>;
     /// A function that aborts the job. Other threads may call it if the owner thread hangs.
     fn aborter(&self) -> Box<dyn Fn(c_int) + Send + Sync>;

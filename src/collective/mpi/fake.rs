@@ -220,7 +220,7 @@ fn who_waits_for_a_rank_that_said_goodbye_learns_of_it() {
     b.say_goodbye();
     assert_eq!(before.wait(LONG).unwrap(), [9], "what was sent before the goodbye still counts");
     assert!(matches!(vain.wait(LONG), Err(Error::Lost { rank: 1 })));
-    // The receive never ended. So this rank does not finalize MPI, and does not wait forever.
+    // The receive never completed, so this rank neither finalizes MPI nor waits forever.
     a.end();
     b.end();
     assert_eq!(world.lock().unwrap().finalized, [1]);

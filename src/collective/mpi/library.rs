@@ -238,8 +238,8 @@ impl Calls for Loaded {
 
     fn aborter(&self) -> Box<dyn Fn(c_int) + Send + Sync> {
         let (abort, world) = (self.api.abort, self.constants.world);
-        // SAFETY: MPI is initialized. From another thread than the owner it is the last resort of a
-        // process that is about to end; the libraries tried allow it.
+        // SAFETY: MPI is initialized. From a thread other than the owner it is the last resort of a
+        // process that is about to exit; the tested libraries allow it.
         Box::new(move |code| _ = unsafe { abort(world, code) })
     }
 }

@@ -2,8 +2,8 @@
 //! works with every known MPI.
 //!
 //! Only one thread calls MPI (owner.rs); this handle sends commands to it. Every return code is
-//! checked, and errors contain the library's text. A panic on any thread of the process ends the
-//! job, because the others would wait for this rank forever.
+//! checked, and errors contain the library's message. A panic on any thread of the process aborts
+//! the job, because the others would wait for this rank forever.
 //!
 //! If libmpi and the launcher belong to different MPI families, MPI starts many jobs with one rank
 //! each, and reports success. Only the number of ranks shows this, so it is compared with the
@@ -37,8 +37,9 @@ pub fn probe() -> Result<String, Error> {
     Loaded::probe().map_err(start_error)
 }
 
-/// One rank's view of the world of an MPI job. MPI ends when the last handle is dropped. A process
-/// that ends with an error should call [`Link::abort`] instead, so that the other ranks end too.
+/// One rank's view of the world of an MPI job. MPI is finalized when the last handle is dropped. A
+/// process that exits with an error should call [`Link::abort`] instead, so that the other ranks
+/// exit too.
 pub struct Mpi {
     rank: usize,
     size: usize,
@@ -86,7 +87,7 @@ impl Mpi {
         Ok(mpi)
     }
 
-    /// Sends a command to the owner thread. If that thread has ended, the completion is dropped,
+    /// Sends a command to the owner thread. If that thread has exited, the completion is dropped,
     /// and the waiting code gets an error.
     fn submit(&self, job: MpiCommand) {
         if let Some(jobs) = &self.jobs {
@@ -129,7 +130,7 @@ impl Link for Mpi {
             self.submit(MpiCommand::Abort(code));
             thread::sleep(ABORT_TIMEOUT);
         }
-        // The owner is this thread, or has ended, or hangs in the library.
+        // The owner is this thread, or has exited, or hangs in the library.
         (self.aborter)(code);
         process::exit(code)
     }
@@ -155,7 +156,7 @@ impl Drop for Mpi {
     }
 }
 
-/// How long Finalize may take before the process ends without it.
+/// How long Finalize may take before the process exits without it.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl fmt::Debug for Mpi {
@@ -172,7 +173,7 @@ fn bring_up() -> Result<(World, Owner<Loaded>), Error> {
     let description = calls.describe();
     let aborter = calls.aborter();
     if let Err(error) = check_size(&description, size).and_then(|()| check_tags(&calls)) {
-        // Every rank of the job gets the same result, and ends its MPI here.
+        // Every rank of the job gets the same result, and finalizes MPI here.
         let _ = calls.finalize();
         return Err(error);
     }
@@ -222,5 +223,5 @@ fn start_error(what: impl ToString) -> Error {
 
 /// Bytes per MPI call, whose counts have 31 bits.
 const PIECE_BYTES: usize = 1 << 30;
-/// How long the owner thread may take to end the job. After that, the calling thread does it.
+/// How long the owner thread may take to abort the job. After that, the calling thread does it.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);

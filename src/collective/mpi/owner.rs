@@ -22,13 +22,12 @@ pub enum MpiCommand {
     Send(Message, Vec<u8>),
     /// Receives this many bytes.
     Receive(Message, usize),
-    /// Ends all ranks.
+    /// Aborts all ranks.
     Abort(i32),
 }
 
 /// The address of a transfer.
 pub struct Message {
-    /// The other rank.
     pub peer: usize,
     /// The tag, equal on both ranks.
     pub tag: u32,
@@ -74,7 +73,7 @@ impl<C: Calls> Owner<C> {
         Ok(owner)
     }
 
-    /// Runs until `jobs` is closed, then says goodbye and ends MPI.
+    /// Runs until `jobs` is closed, then says goodbye and finalizes MPI.
     pub fn run(mut self, jobs: &Receiver<MpiCommand>) -> Result<(), Error> {
         let mut pause = Pause::new();
         loop {
@@ -110,7 +109,7 @@ impl<C: Calls> Owner<C> {
         self.transfers.extend(started.ok());
     }
 
-    /// Polls all transfers. Returns whether one has ended.
+    /// Polls all transfers. Returns whether one has completed.
     fn poll(&mut self) -> bool {
         let before = self.transfers.len();
         let transfers = std::mem::take(&mut self.transfers);
@@ -139,9 +138,9 @@ impl<C: Calls> Owner<C> {
         }
     }
 
-    /// Says goodbye, waits for the goodbyes of the others, and ends MPI.
+    /// Says goodbye, waits for the goodbyes of the others, and finalizes MPI.
     ///
-    /// If a transfer never ended, MPI is not finalized, because Finalize would wait for it. The
+    /// If a transfer never completed, MPI is not finalized, because Finalize would wait for it. The
     /// launcher then ends the job, which is right for a failed one.
     fn end(mut self) -> Result<(), Error> {
         let asked = Instant::now();

@@ -12,10 +12,10 @@ pub struct Transfer<C: Calls> {
     direction: Direction,
     peer: usize,
     tag: u32,
-    /// The data. Neither moved nor touched until all pieces have ended.
+    /// The data. Neither moved nor touched until all pieces have completed.
     bytes: Vec<u8>,
     pieces: Vec<C::Pending>,
-    /// Bytes received by the pieces that have ended.
+    /// Bytes received by the pieces that have completed.
     received: usize,
     completion: Option<Completer>,
 }
@@ -27,7 +27,7 @@ enum Direction {
 }
 
 impl<C: Calls> Transfer<C> {
-    /// Starts to send to rank `peer`. `completion` gets a failure too.
+    /// Starts sending to rank `peer`. `completion` gets a failure too.
     pub fn send(
         calls: &C,
         peer: usize,
@@ -39,7 +39,7 @@ impl<C: Calls> Transfer<C> {
         Self::start(calls, Direction::Send, peer, tag, bytes, piece_bytes, completion)
     }
 
-    /// Starts to receive `len` bytes from rank `peer`. `completion` gets a failure too.
+    /// Starts receiving `len` bytes from rank `peer`. `completion` gets a failure too.
     pub fn receive(
         calls: &C,
         peer: usize,
@@ -75,8 +75,8 @@ impl<C: Calls> Transfer<C> {
             let (peer, tag) = (peer as c_int, tag as c_int);
             let at = start.wrapping_add(piece.start);
             // SAFETY: the bytes are the transfer's own. They stay on the heap where they are, and
-            // nobody reads or writes them, until `poll` has seen the end of every piece; a transfer
-            // that does not get there is leaked (see `Drop`).
+            // are not accessed, until `poll` has seen every piece complete; a transfer that never
+            // completes is leaked (see `Drop`).
             let pending = unsafe {
                 match direction {
                     Direction::Send => calls.send(at, len, peer, tag),
@@ -91,19 +91,17 @@ impl<C: Calls> Transfer<C> {
         Ok(transfer)
     }
 
-    /// The other rank.
     pub fn peer(&self) -> usize {
         self.peer
     }
 
-    /// Whether this is a send.
     pub fn is_send(&self) -> bool {
         self.direction == Direction::Send
     }
 
-    /// Checks the transfer. Returns `None` when it has ended and its completion has the result.
+    /// Checks the transfer. Returns `None` when it has completed and its completion has the result.
     pub fn poll(mut self, calls: &C) -> Option<Self> {
-        // Pieces may end in any order, but the message ends only with the last one.
+        // Pieces may complete in any order; the message completes with the last one.
         while let Some(piece) = self.pieces.last_mut() {
             match calls.test(piece) {
                 Ok(None) => return Some(self),

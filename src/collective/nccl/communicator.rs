@@ -25,7 +25,7 @@ pub(super) struct NcclCommunicator {
 /// An `ncclComm_t`, used by one thread at a time.
 struct Handle(Comm);
 
-// SAFETY: NCCL lets any thread use a communicator, one at a time; the mutex sees to that.
+// SAFETY: NCCL lets any thread use a communicator, one at a time; the mutex ensures that.
 unsafe impl Send for Handle {}
 
 impl NcclCommunicator {
@@ -82,7 +82,7 @@ impl NcclCommunicator {
         let peer = c_int::try_from(exchange.peer).map_err(|_| Error::Ranks("too many".into()))?;
         let handle = self.lock();
         let comm = handle.alive()?;
-        // SAFETY: allowed at any time; every start meets its end below.
+        // SAFETY: allowed at any time; every group start is matched by an end below.
         let mut outcome = self.nccl.check("ncclGroupStart", comm, unsafe { (calls.group_start)() });
         for span in exchange.sends {
             let at = pointer(span.at.0).cast_const();
@@ -93,7 +93,7 @@ impl NcclCommunicator {
         }
         for span in exchange.receives {
             let at = pointer(span.at.0);
-            // SAFETY: as above; nobody else touches what is received into.
+            // SAFETY: as above; nothing else accesses the receive buffer.
             let rc = || unsafe { (calls.receive)(at, span.bytes, UINT8, peer, comm, stream) };
             outcome = outcome.and_then(|()| self.nccl.check("ncclRecv", comm, rc()));
         }
@@ -113,7 +113,7 @@ impl NcclCommunicator {
         let mut handle = self.lock();
         let comm = std::mem::replace(&mut handle.0, std::ptr::null_mut());
         if !comm.is_null() && self.device.bind_thread().is_ok() {
-            // SAFETY: alive until here; nobody can use it any more.
+            // SAFETY: alive until here; it is not used again.
             let _ = unsafe { (self.nccl.calls.comm_abort)(comm) };
         }
     }
@@ -124,11 +124,11 @@ impl NcclCommunicator {
         let mut handle = self.lock();
         let comm = handle.alive()?;
         self.device.bind_thread().map_err(|error| Error::Device(error.to_string()))?;
-        // SAFETY: alive, and finalized once: nobody else has it when this is called.
+        // SAFETY: alive, and finalized once: this is the only reference when this is called.
         self.nccl.check(CALL, comm, unsafe { (self.nccl.calls.comm_finalize)(comm) })?;
         self.wait_until_done(CALL, &handle, self.timeout.min(FINALIZE_TIMEOUT))?;
         handle.0 = std::ptr::null_mut();
-        // SAFETY: finalized; nobody can use it any more.
+        // SAFETY: finalized; it is not used again.
         let rc = unsafe { (self.nccl.calls.comm_destroy)(comm) };
         self.nccl.check("ncclCommDestroy", std::ptr::null_mut(), rc)
     }
@@ -195,7 +195,7 @@ impl fmt::Debug for NcclCommunicator {
     }
 }
 
-/// Between polls of a non-blocking call.
+/// The shortest pause between polls of a non-blocking call.
 const SHORTEST_PAUSE: Duration = Duration::from_micros(5);
 const LONGEST_PAUSE: Duration = Duration::from_millis(1);
 /// A rank that takes longer than this to finalize is presumed dead.

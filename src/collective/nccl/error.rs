@@ -5,7 +5,6 @@ use crate::backend::dynamic_library::LoadError;
 use crate::collective;
 use crate::collective::error::list;
 
-/// A failure of NCCL.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The library is missing or unusable.
@@ -17,19 +16,14 @@ pub enum Error {
          ({LIBRARY_VARIABLE})"
     )]
     Versions {
-        /// The rank that differs.
         rank: usize,
-        /// Its version.
         theirs: Version,
-        /// That of the first rank.
+        /// The version of the first rank.
         first: Version,
     },
     /// The device is not a CUDA GPU.
     #[error("{device} is not a GPU that NCCL can reach; use parallel.device_link = \"host\"")]
-    NoGpu {
-        /// Its description.
-        device: String,
-    },
+    NoGpu { device: String },
     /// Several ranks share a GPU, which this NCCL version does not support.
     #[error(
         "ranks {} share GPU {bus_id}, and NCCL {have} cannot do that; start one rank for each GPU, \
@@ -37,11 +31,9 @@ pub enum Error {
         list(.ranks)
     )]
     SharedGpu {
-        /// The ranks.
         ranks: Vec<usize>,
-        /// The GPU.
         bus_id: String,
-        /// Their NCCL.
+        /// Their NCCL version.
         have: Version,
     },
     /// Several ranks share a GPU, but the environment does not enable that.
@@ -51,17 +43,13 @@ pub enum Error {
         list(.ranks)
     )]
     SharedGpuSetting {
-        /// The ranks.
         ranks: Vec<usize>,
-        /// The GPU.
         bus_id: String,
-        /// `NAME=value`.
+        /// The missing setting, as `NAME=value`.
         setting: &'static str,
     },
-    /// A call failed.
     #[error("{call}: {cause}")]
     Call {
-        /// The function.
         call: &'static str,
         /// NCCL's message.
         cause: String,
@@ -71,12 +59,7 @@ pub enum Error {
         "{call} did not end within {seconds:.1} s: a rank is missing or hangs; NCCL_DEBUG=INFO \
          shows where"
     )]
-    TimedOut {
-        /// The function.
-        call: &'static str,
-        /// The timeout.
-        seconds: f64,
-    },
+    TimedOut { call: &'static str, seconds: f64 },
     /// The device failed before NCCL did.
     #[error("{0}")]
     Device(String),

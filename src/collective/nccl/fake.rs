@@ -12,20 +12,15 @@ use crate::collective::device::fake::FakeStream;
 /// The behavior of communicators that this thread creates from now on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FakeBehavior {
-    /// They work correctly.
     Normal,
-    /// They are never ready.
     NeverReady,
-    /// A send is rejected.
     SendFails,
     /// An exchange fails asynchronously.
     FailsLater,
-    /// Finalize fails.
     FinalizeFails,
 }
 
 thread_local! {
-    /// Of this thread.
     pub static BEHAVIOR: Cell<FakeBehavior> = const { Cell::new(FakeBehavior::Normal) };
     /// This thread's calls in order, excluding polls.
     pub static LOG: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
@@ -89,7 +84,7 @@ pub fn calls() -> Calls {
 }
 
 unsafe extern "C" fn get_version(version: *mut c_int) -> c_int {
-    // SAFETY: the caller's result.
+    // SAFETY: the caller passes a valid output pointer.
     unsafe { *version = 23_003 };
     SUCCESS
 }
@@ -99,7 +94,7 @@ unsafe extern "C" fn get_unique_id(id: *mut Id) -> c_int {
     let mut bytes = [0xee; 128];
     bytes[..8].copy_from_slice(&world.next.to_ne_bytes());
     world.next += 1;
-    // SAFETY: the caller's result.
+    // SAFETY: the caller passes a valid output pointer.
     unsafe { *id = Id(bytes) };
     SUCCESS
 }
@@ -111,7 +106,7 @@ unsafe extern "C" fn comm_init_rank_config(
     rank: c_int,
     config: *mut Config,
 ) -> c_int {
-    // SAFETY: the caller's, alive for this call.
+    // SAFETY: the caller's config is valid for this call.
     let fields = unsafe { (*config).fields() };
     let id_is_whole = id.0[8..].iter().all(|byte| *byte == 0xee);
     if (fields.0, fields.1, fields.2) != (48, 0xcafe_beef, 0)
@@ -128,7 +123,7 @@ unsafe extern "C" fn comm_init_rank_config(
     world
         .members
         .insert(number, Member { group, rank, behavior, looks: 3, failed: false, receives });
-    // SAFETY: the caller's result.
+    // SAFETY: the caller passes a valid output pointer.
     unsafe { *comm = std::ptr::without_provenance_mut(number) };
     IN_PROGRESS
 }
@@ -148,7 +143,7 @@ unsafe extern "C" fn comm_get_async_error(comm: Comm, state: *mut c_int) -> c_in
     member.looks =
         member.looks.saturating_sub(usize::from(member.behavior != FakeBehavior::NeverReady));
     let now = if member.failed { REMOTE_ERROR } else { [SUCCESS, IN_PROGRESS][usize::from(busy)] };
-    // SAFETY: the caller's result.
+    // SAFETY: the caller passes a valid output pointer.
     unsafe { *state = now };
     SUCCESS
 }

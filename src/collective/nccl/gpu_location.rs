@@ -17,12 +17,11 @@ pub(super) struct GpuLocation {
     pub host: String,
     /// The GPU's PCI bus id.
     pub bus_id: String,
-    /// Its NCCL.
     pub version: Version,
 }
 
 impl GpuLocation {
-    /// In [`LOCATION_BYTES`] bytes.
+    /// Serializes it into [`LOCATION_BYTES`] bytes.
     pub fn record(&self) -> Vec<u8> {
         let Self { name, host, bus_id, version: Version(a, b, c) } = self;
         let mut text = format!("{name}\n{host}\n{bus_id}\n{a}\n{b}\n{c}\n").into_bytes();

@@ -38,7 +38,6 @@ impl Library {
         Ok(library)
     }
 
-    /// Its version.
     pub fn version(&self) -> Version {
         self.version
     }
@@ -80,7 +79,7 @@ fn text(at: *const c_char) -> String {
     if at.is_null() {
         return String::new();
     }
-    // SAFETY: not null, and NCCL's texts end with a zero.
+    // SAFETY: not null, and NCCL's strings are NUL-terminated.
     unsafe { CStr::from_ptr(at) }.to_string_lossy().into_owned()
 }
 

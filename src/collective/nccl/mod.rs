@@ -38,8 +38,8 @@ pub fn probe() -> Result<Library, Error> {
     Library::load()
 }
 
-/// A link between the devices of the ranks of `comm`; collective, and all ranks fail alike. `name`
-/// is this rank's number in errors.
+/// A link between the devices of the ranks of `comm`; collective, and all ranks fail with the same
+/// error. `name` is this rank's number in errors.
 pub fn connect(
     comm: &dyn Communicator,
     device: &Arc<dyn CudaDevice>,

@@ -152,7 +152,7 @@ fn two_ranks_on_one_gpu_are_told_what_to_set() {
 #[test]
 fn an_old_library_is_rejected() {
     unsafe extern "C" fn old(version: *mut std::ffi::c_int) -> std::ffi::c_int {
-        // SAFETY: the caller's result.
+        // SAFETY: the caller passes a valid output pointer.
         unsafe { *version = 21_701 };
         0
     }

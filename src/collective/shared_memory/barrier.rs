@@ -159,7 +159,7 @@ impl HostBarrier {
             let start = slot.start.load(Ordering::Relaxed);
             let left = slot.left.load(Ordering::Acquire) != 0;
             let dead = pid != std::process::id() && start != 0 && start_of(pid) != Some(start);
-            // The rank may have arrived, and then ended, since this rank read the number.
+            // The rank may have arrived, and then exited, since this rank read the number.
             let held = region.shared().meeting.load(Ordering::SeqCst) != meeting;
             if (left || dead) && !held {
                 return Err(Error::Lost { rank: self.ranks[rank] });

@@ -208,7 +208,7 @@ impl Step {
     }
 }
 
-/// A call that is running.
+/// A collective in progress.
 struct ActiveCall<'a> {
     host: &'a SharedMemoryGroup,
     call: &'a Call,

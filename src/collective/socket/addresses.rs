@@ -57,7 +57,7 @@ fn global_v6(if_inet6: &str) -> Vec<IpAddr> {
     if_inet6.lines().filter_map(parse).collect()
 }
 
-/// The most addresses that another rank has to try.
+/// The maximum number of addresses that another rank has to try.
 const MAX: usize = 16;
 
 #[cfg(test)]

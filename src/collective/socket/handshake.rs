@@ -13,11 +13,8 @@ pub type Token = [u8; 16];
 /// The first message of a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The token of its job.
     pub token: Token,
-    /// Its rank.
     pub rank: usize,
-    /// Number of ranks in its job.
     pub ranks: usize,
     /// The addresses, with ports, at which it can be reached, separated by spaces.
     pub addresses: String,
@@ -48,7 +45,6 @@ pub enum Failure {
 }
 
 impl Hello {
-    /// Sends the hello.
     pub fn send(&self, stream: &mut impl Write) -> Result<(), Failure> {
         let mut bytes = start();
         bytes.extend(self.token);
@@ -58,7 +54,6 @@ impl Hello {
         Ok(stream.write_all(&bytes)?)
     }
 
-    /// Receives a hello.
     pub fn receive(stream: &mut impl Read) -> Result<Self, Failure> {
         check_start(stream)?;
         let mut token = [0; 16];
@@ -70,7 +65,6 @@ impl Hello {
 }
 
 impl Reply {
-    /// Sends the reply.
     pub fn send(&self, stream: &mut impl Write) -> Result<(), Failure> {
         let (status, text) = match self {
             Self::Welcome(text) => (0_u32, text),
@@ -82,7 +76,6 @@ impl Reply {
         Ok(stream.write_all(&bytes)?)
     }
 
-    /// Receives a reply.
     pub fn receive(stream: &mut impl Read) -> Result<Self, Failure> {
         check_start(stream)?;
         let status = number(stream)?;

@@ -3,8 +3,8 @@
 //! Ranks find each other at a TCP address, or by a file on a file system that all ranks see
 //! (rendezvous.rs, connect.rs). If a rank dies, its connections close, and ranks that wait for it
 //! get [`Error::Lost`]. If the network fails, a rank is only silent, and the communicator's timeout
-//! ends the wait. Each connection has two threads, which mostly sleep, so this transport is for
-//! some hundred ranks; use MPI for more.
+//! ends the wait. Each connection has two threads, which mostly sleep, so this transport is for up
+//! to a few hundred ranks; use MPI for more.
 
 mod addresses;
 mod connect;
@@ -34,7 +34,7 @@ pub struct Socket {
 
 impl Socket {
     /// Connects to the other ranks. If ranks are missing after `timeout`, all ranks that have
-    /// connected get an error that names them.
+    /// connected get an error that lists them.
     pub fn start(rendezvous: &Rendezvous, timeout: Duration) -> Result<Arc<Self>, Error> {
         let rank = rendezvous.rank;
         let (connections, token) = connect::connect_ranks(rendezvous, timeout)?;
@@ -104,7 +104,7 @@ impl Link for Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         let deadline = Instant::now() + CLOSING;
-        // All at the same time, not one after the other.
+        // Concurrently, not one after another.
         self.peers.iter_mut().flatten().for_each(PeerConnection::finish_sending);
         self.peers.iter_mut().flatten().for_each(|peer| peer.close(deadline));
     }
@@ -118,5 +118,5 @@ impl fmt::Debug for Socket {
 
 /// Time for an abort to reach the other ranks.
 const LAST_WORDS: Duration = Duration::from_millis(300);
-/// How long peers may take to read the last messages of a rank that ends.
+/// How long peers may take to read the last messages of an exiting rank.
 const CLOSING: Duration = Duration::from_secs(10);

@@ -21,7 +21,7 @@ pub struct PeerConnection {
     mailbox: Arc<Mailbox>,
     outgoing: Option<Sender<Outgoing>>,
     stream: TcpStream,
-    /// Ends when all is written, or when it cannot write any more.
+    /// Exits when everything is written, or when a write fails.
     writer: Option<JoinHandle<()>>,
     reader: Option<JoinHandle<()>>,
 }
@@ -45,7 +45,7 @@ impl PeerConnection {
             .spawn(move || write_all(rank, to, seal, &queue))?;
         let box_of_reader = Arc::clone(&mailbox);
         let reader = thread::Builder::new().name(format!("from rank {rank}")).spawn(move || {
-            // After an error, too, the closed mailbox ends all waits.
+            // Closing the mailbox ends all waits, also after an error.
             let _ = read_all(rank, from, seal, &box_of_reader);
             box_of_reader.close();
         })?;
@@ -53,30 +53,28 @@ impl PeerConnection {
         Ok(Self { rank, mailbox, outgoing, stream, writer, reader })
     }
 
-    /// Starts to send.
     pub fn send(&self, tag: u32, bytes: Vec<u8>) -> Request {
         let (request, completion) = Request::new(self.rank);
         if let Some(outgoing) = &self.outgoing {
-            // If the writer has ended, the completion is dropped, and the request fails with
+            // If the writer has exited, the completion is dropped, and the request fails with
             // `Lost`.
             let _ = outgoing.send(Outgoing::Message { tag, bytes, completion });
         }
         request
     }
 
-    /// Starts to receive.
     pub fn receive(&self, tag: u32, len: usize) -> Request {
         self.mailbox.receive(tag, len)
     }
 
-    /// Ends the other process with this exit code.
+    /// Terminates the peer process with this exit code.
     pub fn abort(&self, code: i32) {
         if let Some(outgoing) = &self.outgoing {
             let _ = outgoing.send(Outgoing::Abort { code });
         }
     }
 
-    /// Ends the writer after it has written everything in its queue.
+    /// Stops the writer once its queue is drained.
     pub fn finish_sending(&mut self) {
         self.outgoing = None;
     }
@@ -215,7 +213,7 @@ const SMALL: usize = 8 << 10;
 const FIRST_BYTES: u64 = 4 << 20;
 /// Time between checks of the writer.
 const LOOK: Duration = Duration::from_millis(1);
-/// How long a peer may take to read the last messages of a rank that ends.
+/// How long a peer may take to read the last messages of an exiting rank.
 const LAST_WORDS: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use crate::collective::Error;
 use crate::collective::hosts::host_name;
 use crate::files;
 
-/// Where the ranks meet.
+/// The rendezvous point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     /// Rank 0 listens here: `host:port`.
@@ -25,14 +25,12 @@ pub enum Endpoint {
 /// What a rank knows before it is connected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rendezvous {
-    /// Where the ranks meet.
+    /// The rendezvous point.
     pub endpoint: Endpoint,
     /// The job's name, unique to this job and this attempt, if there is one: from Slurm's job, step
     /// and restart count, or from NEUROSHARD_JOB.
     pub job: Option<String>,
-    /// This rank.
     pub rank: usize,
-    /// Number of ranks.
     pub ranks: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Gives a chat template to a tokenizer, so that it is saved with a dataset.
+//! Attaches a chat template to a tokenizer, so that it is saved with a dataset.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::data::shard::read_bounded;
 use crate::data::{DataError, Tokenizer};
 
 impl ChatTemplate {
-    /// Gives the template `choice`, which is `chatml` or a Jinja file, to the tokenizer from the
+    /// Attaches the template `choice`, which is `chatml` or a Jinja file, to the tokenizer from the
     /// file `path`. Every `<|name|>` of the template becomes a special token.
     pub(in crate::data) fn attach(
         choice: &Path,

@@ -4,7 +4,7 @@
 //! * `jinja` sets up the template engine; `sandbox` runs it in a process with resource limits.
 //! * `marks` tells the template's special tokens from those written in messages.
 //! * `mask` finds the assistant's part of a conversation.
-//! * `attach` gives a template to a model that has none.
+//! * `attach` attaches a template to a model that has none.
 
 mod attach;
 mod jinja;
@@ -29,7 +29,6 @@ pub use sandbox::run_template_worker;
 pub struct ChatMessage {
     /// Usually `system`, `user` or `assistant`.
     pub role: String,
-    /// Its text.
     pub content: String,
 }
 
@@ -107,7 +106,7 @@ impl ChatTemplate {
         self.variables.get(name).map(String::as_str)
     }
 
-    /// Whether `error` says that a template has exceeded its time or memory.
+    /// Whether `error` reports that a template exceeded its time or memory limit.
     pub fn is_over_limits(error: &DataError) -> bool {
         matches!(error, DataError::Template { reason, .. } if reason == jinja::TOO_EXPENSIVE)
     }

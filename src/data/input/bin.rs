@@ -1,7 +1,7 @@
 //! Files of tokens: llm.c, Megatron and nanoGPT (docs/DATA.md, "Token files").
 //!
-//! All hold little-endian integers, one document after the other. They differ in what describes
-//! those: a header, an index file, or nothing.
+//! All hold little-endian integers, one document after the other. They differ in how the documents
+//! are delimited: a header, an index file, or nothing.
 
 use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
@@ -94,7 +94,7 @@ impl TokenType {
     }
 }
 
-/// The number of tokens up to the end of each document. They do not decrease, and the last is the
+/// The number of tokens up to the end of each document. They never decrease, and the last is the
 /// end of the file; otherwise there is an error.
 pub type DocumentEnds = Box<dyn Iterator<Item = Result<u64, DataError>>>;
 

@@ -1,6 +1,6 @@
 //! Inputs of chats: recognizes them, and turns each record into tokens with a loss mask.
 //!
-//! Both passes of a preparation tokenize, because only the template can tell a bad record.
+//! Both passes of a preparation tokenize, because only the template can detect a bad record.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -26,7 +26,7 @@ pub struct ChatEncoder {
     truncated: AtomicU64,
 }
 
-/// Why a record gives no tokens to train on.
+/// Why a record yields no training tokens.
 #[derive(Debug, thiserror::Error)]
 enum ChatError {
     #[error(transparent)]
@@ -175,7 +175,7 @@ impl ChatEncoder {
 }
 
 impl Input {
-    /// Whether its records are read as chats. Reading reports what makes it unreadable.
+    /// Whether its records are read as chats. Read errors are reported later.
     fn has_chats(&self, options: &Options) -> bool {
         match self.kind {
             FileKind::Json | FileKind::Parquet if options.chat => true,

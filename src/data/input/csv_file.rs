@@ -155,7 +155,7 @@ impl<R: Read> Read for BoundedReader<R> {
 const DELIMITERS: [u8; 4] = *b",\t;|";
 /// The longest row. It is kept in memory.
 const MAX_ROW_BYTES: u64 = 64 << 20;
-/// Bytes that show how a table is written.
+/// Bytes sampled to detect the table's dialect.
 const START_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]

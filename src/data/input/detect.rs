@@ -15,9 +15,9 @@ use crate::data::DataError;
 pub enum Detected {
     /// Data that can be read.
     Data(FileKind, Compression),
-    /// Another file type: a description, and how to have it read.
+    /// Another file type: a description, and how to make it readable.
     Other(String),
-    /// Records without the field or column that has the texts: which they have.
+    /// Records that lack the text field or column, and the fields that they do have.
     WithoutText(String),
     /// The name suggests data, but the contents are invalid: the reason and the remedy.
     Damaged(String),
@@ -49,7 +49,7 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
                  compressed"
             )));
         }
-        // Damage is reported when the file is read as a whole.
+        // Corruption is reported when the whole file is read.
         (packed, _) => {
             let inner = read_start(path, packed).unwrap_or_default();
             return Ok(detect_contents(&inner, &ending, packed, read_options));
@@ -64,7 +64,7 @@ pub fn detect(path: &Path, read_options: &ReadOptions<'_>) -> Result<Detected, D
     Ok(detect_contents(&start, &ending, Compression::Plain, read_options))
 }
 
-/// Detects token files, and explains why a `.bin` is none.
+/// Detects token files, and explains why a `.bin` is not one.
 fn detect_tokens(
     path: &Path,
     start: &[u8],
@@ -104,7 +104,7 @@ fn read_start(path: &Path, compression: Compression) -> Result<Vec<u8>, DataErro
     let mut start = Vec::new();
     let mut source = decompress::open(path, compression)?.take(START_BYTES);
     match source.read_to_end(&mut start) {
-        // Of a damaged stream, the part before the damage is enough.
+        // For a corrupt stream, the intact prefix is enough.
         Err(e) if start.is_empty() => Err(DataError::read(path)(e)),
         _ => Ok(start),
     }
@@ -225,14 +225,13 @@ fn describe_bytes(bytes: &[u8]) -> &'static str {
 
 /// The format implied by a file's extension.
 pub struct FileEnding {
-    /// The last part of the name, in lower case, before that of the compression. Empty if there is
-    /// none, or only a number.
+    /// The lowercase extension, ignoring a compression suffix. Empty if there is none, or only a
+    /// number.
     pub name: String,
     pub compression: Compression,
 }
 
 impl FileEnding {
-    /// The ending of a file.
     pub fn new(path: &Path) -> Self {
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         let (stem, compression) = match name.rsplit_once('.') {

@@ -21,7 +21,7 @@ pub fn decode(mut source: Box<dyn Read + Send>) -> io::Result<Box<dyn Read + Sen
     })
 }
 
-/// Converts UTF-16 to UTF-8. A unit that is half a character becomes U+FFFD.
+/// Converts UTF-16 to UTF-8. An unpaired surrogate becomes U+FFFD.
 struct Utf16<R> {
     source: R,
     unit: fn([u8; 2]) -> u16,
@@ -43,7 +43,7 @@ impl<R: Read> Utf16<R> {
         let mut units: Vec<u16> =
             bytes.chunks_exact(2).map(|pair| (self.unit)([pair[0], pair[1]])).collect();
         if ended {
-            // A byte alone is half a unit.
+            // A trailing byte is an incomplete code unit.
             units.extend((bytes.len() % 2 == 1).then_some(0xdc00));
         } else {
             if units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn marks_say_the_encoding_and_are_no_text() {
-        // A part of the file ends within a character of two units.
+        // A chunk boundary falls within a surrogate pair.
         let text = format!("a{}", "é\u{1f600}日".repeat(20_000));
         let units: Vec<u16> = text.encode_utf16().collect();
         let little = units.iter().flat_map(|unit| unit.to_le_bytes());

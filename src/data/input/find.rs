@@ -27,7 +27,7 @@ pub struct FoundInputs {
 pub struct PassedOver {
     /// Its name, as that of an [`Input`].
     pub name: String,
-    /// The reason, and how to have the file read.
+    /// The reason, and how to make the file readable.
     pub reason: String,
     /// Whether another copy of the same data could lack it.
     pub importance: Importance,
@@ -55,7 +55,7 @@ pub fn find_inputs(
         dirs: HashSet::new(),
     };
     for path in paths {
-        // `data prepare <(zcat a.gz)` names a pipe, and its name leads to no file.
+        // `data prepare <(zcat a.gz)` names a pipe, whose path does not resolve to a file.
         let is_stream = match fs::metadata(path) {
             Ok(found) => !found.is_file() && !found.is_dir(),
             Err(_) => path.as_os_str() == "-",
@@ -64,7 +64,7 @@ pub fn find_inputs(
             return Err(DataError::Input { path: path.clone(), reason: NO_FILE.into() });
         }
         let path = &indexed_file(path).unwrap_or_else(|| path.clone());
-        // The name of `.` and `..` is that of the directory.
+        // For `.` and `..`, use the name of the directory.
         let full = fs::canonicalize(path).map_err(DataError::read(path))?;
         let name = path.file_name().or(full.file_name()).unwrap_or_default();
         let name = name.to_string_lossy().into_owned();
@@ -98,7 +98,7 @@ struct Finder<'a> {
     /// The first file of a directory that has records, but not the field or column, and what it
     /// has.
     without_text: Option<(PathBuf, String)>,
-    /// Files and directories that were found, without links in their paths.
+    /// Files and directories that were found, by canonical path.
     files: HashSet<PathBuf>,
     dirs: HashSet<PathBuf>,
 }
@@ -114,7 +114,7 @@ impl Finder<'_> {
         if self.is_known(path, &name)? {
             return Ok(());
         }
-        // A pattern of the shell also names the empty parts of a table.
+        // A shell glob also matches the empty parts of a table.
         if metadata.len() == 0 {
             self.pass_over(name, EMPTY, Importance::Incidental);
             return Ok(());
@@ -157,14 +157,14 @@ impl Finder<'_> {
             fs::read_dir(dir).map_err(DataError::read(dir))?.collect();
         let mut entries = entries.map_err(DataError::read(dir))?;
         entries.sort_by_key(fs::DirEntry::file_name);
-        // In a cache of Hugging Face, the snapshots are links to the blobs, with names.
+        // In a Hugging Face cache, the snapshots are named symlinks to the blobs.
         let has_snapshots = dir.join("snapshots").is_dir() && dir.join("blobs").is_dir();
         for entry in entries {
             let (path, own_name) = (entry.path(), entry.file_name());
             let own_name = own_name.to_string_lossy();
             let name = format!("{name}/{own_name}");
             let is_cache = has_snapshots && own_name != "snapshots";
-            // A link to nothing has no metadata.
+            // A dangling symlink has no metadata.
             let metadata = fs::metadata(&path);
             if is_incidental(&own_name) || is_cache {
                 self.pass_over(name, "a hidden, temporary or system file", Importance::Incidental);
@@ -244,7 +244,7 @@ impl Finder<'_> {
                 let alone = if data.is_empty() {
                     !is_beside_others
                 } else {
-                    // A .txt file is taken to be meant as data.
+                    // A .txt file is assumed to be data.
 
                     let ending = ending(&input);
                     ending == "txt" || data.contains(&(input.kind, ending))
@@ -265,7 +265,7 @@ impl Finder<'_> {
     }
 }
 
-/// The error for a file of a directory that the system does not open.
+/// The error for a directory entry that cannot be opened.
 fn unreadable(path: &Path, error: io::Error) -> DataError {
     match fs::read_link(path) {
         Ok(target) => {
@@ -341,9 +341,9 @@ fn list(passed_over: &[PassedOver]) -> String {
 const EMPTY: &str = "empty";
 const AGAIN: &str = "there already";
 const NO_FILE: &str = "not a file; inputs are read more than once, so write it to a file first";
-/// Endings of texts that people write to be read.
+/// Extensions of prose files, such as documentation.
 const PROSE: [&str; 8] = ["", "txt", "text", "md", "markdown", "rst", "tex", "html"];
-/// The most files that an error names.
+/// The maximum number of files listed in an error.
 const MAX_LISTED: usize = 10;
 
 #[cfg(test)]

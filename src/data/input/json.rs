@@ -71,7 +71,7 @@ fn read_lines(
         if line.len() as u64 > MAX_RECORD_BYTES {
             while !line.ends_with(&[end]) {
                 line.clear();
-                // Damage is reported by the next read.
+                // Corruption is reported by the next read.
                 if read_part(&mut line).unwrap_or(0) == 0 {
                     break;
                 }
@@ -208,7 +208,7 @@ impl ValueFinder {
 
 /// The longest record in bytes. A record is kept in memory.
 const MAX_RECORD_BYTES: u64 = 64 << 20;
-/// Bytes that show how the objects are arranged.
+/// Bytes sampled to detect the layout of the objects.
 const START_BYTES: u64 = 4096;
 
 #[cfg(test)]

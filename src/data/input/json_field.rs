@@ -25,7 +25,7 @@ pub(super) enum FieldError {
 /// The text of `field` of an object, or a bare string. Null is the empty text.
 pub(super) fn extract_field(record: &str, field: &str) -> Result<String, FieldError> {
     let found = match parse(record, field) {
-        // Few records need this, and only they pay for it.
+        // Few records need this, so only they pay for it.
         Err(e) if e.classify() != Category::Data => match repair(record) {
             Cow::Owned(repaired) => parse(&repaired, field),
             Cow::Borrowed(_) => Err(e),
@@ -140,7 +140,7 @@ fn names(record: &str) -> Vec<String> {
 /// there is no field of the whole name.
 struct FieldVisitor<'a> {
     field: &'a str,
-    /// Whether this is the record itself, which may also be a text alone.
+    /// Whether this is the record itself, which may also be a bare string.
     is_record: bool,
 }
 

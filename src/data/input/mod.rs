@@ -43,7 +43,7 @@ pub(super) enum FileKind {
     Json,
     /// A table. One of its columns has the texts.
     Parquet,
-    /// A table as text, with commas, tabs or the like between the values.
+    /// A delimited text table, such as CSV or TSV.
     Csv,
     /// Tokens.
     Bin(TokenFormat),
@@ -76,7 +76,6 @@ pub(super) enum Item {
     Text(String),
     /// Some tokens of a document.
     Tokens(Vec<u32>),
-    /// The end of a document.
     End,
 }
 
@@ -105,16 +104,14 @@ impl Item {
 pub(super) struct BadRecord {
     /// `line`, counted from 1, or `row`, from 0.
     pub row: &'static str,
-    /// The number of the line or row.
     pub number: u64,
-    /// What is wrong.
     pub reason: String,
     /// Whether the rest of the file, an unknown number of records, is lost too.
     pub loses_rest: bool,
 }
 
 impl BadRecord {
-    /// A record that is lost alone.
+    /// A bad record that does not affect the rest of the file.
     fn new(row: &'static str, number: u64, reason: impl Into<String>) -> Self {
         Self { row, number, reason: reason.into(), loses_rest: false }
     }
@@ -129,7 +126,6 @@ impl BadRecord {
 /// Receives the contents of an input in order. An error ends the reading.
 pub(super) type Visit<'a> = &'a mut dyn FnMut(Result<Item, BadRecord>) -> Result<(), DataError>;
 
-/// The options for reading inputs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReadOptions<'a> {
     /// The field of JSON lines that holds the text.
@@ -263,7 +259,7 @@ impl std::fmt::Display for Missing {
     }
 }
 
-/// The most names in an error message.
+/// The maximum number of names in an error message.
 const MAX_NAMES: usize = 20;
 /// The default field and column.
 pub const DEFAULT_FIELD: &str = "text";

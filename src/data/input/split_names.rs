@@ -25,7 +25,6 @@ impl NamedSplit {
     /// All splits, in order.
     pub const ALL: [Self; 3] = [Self::Train, Self::Validation, Self::Test];
 
-    /// Whether it is [`Self::Train`].
     pub fn is_train(&self) -> bool {
         *self == Self::Train
     }

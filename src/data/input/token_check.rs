@@ -1,4 +1,4 @@
-//! Warns of token files that another tokenizer wrote, or that hold no tokens at all.
+//! Warns about token files written by a different tokenizer, or that hold no tokens at all.
 
 use std::collections::HashSet;
 
@@ -20,17 +20,17 @@ pub fn warn_of_foreign_tokens(inputs: &[Input], options: ReadOptions<'_>, tokeni
     }
 }
 
-/// The text of the file's first tokens, if encoding it gives other tokens.
+/// The text of the file's first tokens, if encoding it gives different tokens.
 fn foreign_text(input: &Input, options: ReadOptions<'_>, tokenizer: &Tokenizer) -> Option<String> {
     let (mut total, mut changed, mut text) = (0, 0, String::new());
-    // The errors of the file are reported when it is read as a whole.
+    // Errors are reported when the whole file is read.
     let _ = input.read(options, &mut |item| {
         let Ok(Item::Tokens(mut tokens)) = item else { return Ok(()) };
         tokens.truncate(SAMPLE_TOKENS - total);
         let own = tokenizer.decode(&tokens)?;
         let again = tokenizer.encode(&own)?;
         let pairs: HashSet<_> = again.windows(2).collect();
-        // The first and last tokens may be special, or part of a word that was cut.
+        // The first and last tokens may be special, or part of a word that was truncated.
         let inner = tokens.get(1..tokens.len() - 1).unwrap_or_default();
         changed += inner.windows(2).filter(|pair| !pairs.contains(pair)).count();
         total += tokens.len();

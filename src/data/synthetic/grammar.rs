@@ -4,7 +4,7 @@ use super::stories::{PASSAGES, STORIES};
 use super::vocabulary::{Vocabulary, split};
 use super::words::{CATEGORIES, NUMBERS};
 
-/// A place in a story that depends on its variables.
+/// A slot in a story, filled from its variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hole {
     /// A column of the row that the variable has chosen.
@@ -45,7 +45,7 @@ impl Hole {
 }
 
 impl Count {
-    /// Its value, if its variables have chosen.
+    /// Its value, if its variables are bound.
     pub fn value(self, values: &Values) -> usize {
         let (n, k) = (usize::from(values[N]) + MIN_N, usize::from(values[K]) + 1);
         match self {
@@ -57,7 +57,7 @@ impl Count {
     }
 }
 
-/// The words of all stories. What the first stories need comes first.
+/// The words of all stories. Those of the first stories come first.
 pub fn vocabulary() -> Vocabulary {
     let mut vocabulary = Vocabulary::default();
     let mut add = |text: &str| {
@@ -125,16 +125,14 @@ pub fn hole(piece: &str) -> Option<Hole> {
 
 /// The token that ends a story.
 pub const END: u32 = 0;
-/// The value of a variable that has not chosen.
+/// The value of an unbound variable.
 pub const OPEN: u8 = u8::MAX;
 /// The variables at the beginning of a story.
 pub const NONE_CHOSEN: Values = [OPEN; VARIABLES];
 const VARIABLES: usize = 2 * CATEGORIES.len() + 2;
 /// The category of the variables `n` and `k`.
 pub const AMOUNTS: usize = CATEGORIES.len();
-/// The variable `n`.
 pub const N: usize = 2 * AMOUNTS;
-/// The variable `k`.
 pub const K: usize = N + 1;
 /// The smallest `n`.
 pub const MIN_N: usize = 4;

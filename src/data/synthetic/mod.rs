@@ -128,7 +128,7 @@ impl SyntheticLanguage {
 #[cfg(test)]
 const MIN_VOCAB: usize = 31;
 const MAX_VOCAB: usize = 1 << 24;
-/// Version of the language. Higher after any change of its text.
+/// Version of the language. Increase it after any change to the generated text.
 const VERSION: u32 = 2;
 
 #[cfg(test)]
@@ -188,7 +188,7 @@ mod tests {
         }
     }
 
-    /// Fixed values: results depend on the default language. After a change, raise [`VERSION`].
+    /// Golden values: results depend on the default language. After a change, raise [`VERSION`].
     #[test]
     fn default_language_is_fixed() {
         let language = SyntheticLanguage::new(4096, 1).unwrap();

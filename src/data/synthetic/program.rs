@@ -18,7 +18,7 @@ pub struct Program {
     steps: Vec<Step>,
     /// By category, row and column.
     phrases: Vec<Vec<Vec<Vec<u32>>>>,
-    /// The numbers from one on.
+    /// The tokens of the numbers, starting at one.
     numbers: Vec<u32>,
     articles: [u32; 2],
     /// Tokens whose words begin with a vowel, by token.
@@ -73,7 +73,7 @@ impl Program {
 
     /// Appends a story.
     fn compile(&mut self, pieces: &[&str], token: &dyn Fn(&str) -> Option<u32>) -> Option<()> {
-        // For each open bracket: its step, the first steps of its texts, and the jumps behind it.
+        // For each open bracket: its step, the first steps of its texts, and the jumps past it.
         let mut open: Vec<(usize, Vec<usize>, Vec<usize>)> = Vec::new();
         let mut count = None;
         for (i, &piece) in pieces.iter().enumerate() {
@@ -136,7 +136,6 @@ impl Program {
         &self.articles[usize::from(self.vowels[next as usize])]
     }
 
-    /// The number of stories.
     #[cfg(test)]
     pub fn num_stories(&self) -> usize {
         match &self.steps[0] {
@@ -145,7 +144,7 @@ impl Program {
         }
     }
 
-    /// The step at a place.
+    /// The step at this index.
     pub fn step(&self, place: usize) -> &Step {
         &self.steps[place]
     }
@@ -161,7 +160,7 @@ impl Program {
         (0..self.all_rows(variable) as u8).filter(free)
     }
 
-    /// The number of [`Self::rows`]. It depends only on whether the other variable has chosen.
+    /// The number of [`Self::rows`]. It depends only on whether the other variable is bound.
     pub fn num_rows(&self, variable: usize, other_is_open: bool) -> usize {
         let all = self.all_rows(variable);
         match variable / 2 {
@@ -172,7 +171,7 @@ impl Program {
         }
     }
 
-    /// The number of rows if no variable has chosen.
+    /// The number of rows if no variable is bound.
     fn all_rows(&self, variable: usize) -> usize {
         match variable {
             N => self.numbers.len() - (MIN_N + MAX_K - 1),

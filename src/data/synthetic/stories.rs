@@ -20,7 +20,7 @@ pub const PASSAGES: &[(&str, &str)] = &[
 ];
 
 pub const STORIES: &[&str] = &[
-    // How many.
+    // Counting.
     "{Name} had {n} {snacks}. {He} gave {k} to {name2}. Now {name} had {n-k} {snacks}.",
     "{Name} had {n} {snacks}. {Name2} gave {him} {k}. Now {name} had {n+k} {snacks}.",
     "{Name} had a {colour} {toy} and {name2} had a {colour2} {toy2}. {Name} gave {his} {toy} to \
@@ -43,7 +43,7 @@ pub const STORIES: &[&str] = &[
     "{Adult} wanted to bake a cake. {Name} looked for eggs and found {n}. {Name2} found {k}. \
      {Adult} asked, “How many eggs do we have?” {Name} said, “We have {n+k}.” The cake was very \
      good.",
-    // Who has what.
+    // Ownership.
     "{Name} had a {toy} and {name2} had a {toy2}. [They swapped. Now {name} had the {toy2} and \
      {name2} had the {toy}.|They did not want to swap. {Name} played with the {toy} and {name2} \
      played with the {toy2}.]",
@@ -64,7 +64,7 @@ pub const STORIES: &[&str] = &[
      {name} gave it to {adult}.]",
     "{Name}'s {toy} fell into the river. {Name2} had a long stick and got the {toy} out. It was \
      wet, but {name} was happy. {He} said, “You saved my {toy}, {name2}!”",
-    // Where it is.
+    // Location.
     "{Name} could not find {his} {colour} {thing}. {He} looked {spot}, but it was not there. \
      {Name2} looked {spot2} and found the {thing}. <thanks>",
     "{Name} put a {thing} {spot} and a {thing2} {spot2}. Then {he} went to {place}. Later {name2} \
@@ -98,7 +98,7 @@ pub const STORIES: &[&str] = &[
      Soon {name} was asleep and dreamed of the {colour} {pet}.",
     "{Name} wrote a letter to {adult}. It said, “I have a new {pet}. Its name is {pal}.” {Adult} \
      wrote back, “I want to see {pal}! Does your {pet} like {meal}?”",
-    // Why.
+    // Cause and effect.
     "{Name} was {feeling}, so {he} {cure}. {Name2} was {feeling2}, so {he2} {cure2}. <end>",
     "It was a {weather} day. {Name} wanted to go to {place}. {Adult} said, “Take your {gear}!” So \
      {name} took {his} {gear} and went to {place}.",

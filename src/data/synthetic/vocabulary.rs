@@ -3,12 +3,12 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// The words of the language. A token is a place in this list.
+/// The words of the language. A token is an index into this list.
 #[derive(Clone, Debug, Default)]
 pub struct Vocabulary {
     /// As inside a sentence: only names have a capital letter.
     words: Vec<String>,
-    /// By word in small letters.
+    /// Keyed by the lowercase word.
     tokens: BTreeMap<String, u32>,
 }
 
@@ -23,12 +23,11 @@ impl Vocabulary {
         token
     }
 
-    /// The number of words.
     pub fn len(&self) -> usize {
         self.words.len()
     }
 
-    /// The token of a word, in capital or small letters. The word of an unused token is its number.
+    /// The token of a word, in either case. The word of an unused token is its number.
     pub fn token(&self, word: &str) -> Option<u32> {
         let unused = || word.strip_prefix('#')?.parse().ok().filter(|&t| t as usize >= self.len());
         self.tokens.get(&word.to_lowercase()).copied().or_else(unused)
@@ -42,7 +41,7 @@ impl Vocabulary {
         }
     }
 
-    /// The text of `tokens`. The first word has a capital letter.
+    /// The text of `tokens`. The first word is capitalized.
     pub fn decode(&self, tokens: &[u32]) -> String {
         let mut text = String::new();
         for &token in tokens {
@@ -61,7 +60,7 @@ impl Vocabulary {
     }
 }
 
-/// Whether a word after `text` has a capital letter.
+/// Whether a word after `text` is capitalized.
 fn begins_sentence(text: &str) -> bool {
     let inside = text.strip_suffix('”').unwrap_or(text);
     text.is_empty() || text.ends_with(OPENS) || inside.ends_with(['.', '?', '!'])

@@ -81,7 +81,7 @@ impl Metadata {
 
 /// A type that metadata can have.
 pub(super) trait MetadataValue {
-    /// Its code.
+    /// Its GGUF type code.
     const TYPE: u32;
     fn append(self, bytes: &mut Vec<u8>);
 }

@@ -22,13 +22,10 @@ use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
 /// The contents of a GGUF file, except for the weights.
 #[derive(Debug)]
 pub struct GgufContents<'a> {
-    /// The model's name.
     pub name: &'a str,
-    /// Its dimensions.
     pub dims: &'a Dims,
     /// The context length that it was trained with.
     pub positions: usize,
-    /// Its tokenizer.
     pub tokenizer: &'a Tokenizer,
     /// Its chat template, unless it is a base model.
     pub template: Option<&'a ChatTemplate>,

@@ -31,7 +31,6 @@ impl EventFile {
         Ok(new)
     }
 
-    /// The path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }

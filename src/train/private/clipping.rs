@@ -18,7 +18,7 @@ pub(in crate::train) struct Clipping {
     /// Whether the head is tied to the embedding table.
     is_tied: bool,
     pub pass: ClippingPass,
-    /// Of each sequence of this rank.
+    /// One per sequence of this rank.
     norms: Vec<SequenceNorm>,
     /// The clip factor of each gradient.
     factors: Vec<f32>,
@@ -40,7 +40,7 @@ pub(in crate::train) enum ClippingPass {
 struct SequenceNorm {
     /// Sums of squares of each bucket's blocks.
     sums: Vec<Vec<f32>>,
-    /// Of a tied head: the rows of its gradient that belong to the tokens of the sequence,
+    /// With a tied head: the rows of its gradient that belong to the tokens of the sequence,
     /// `(T, C)`.
     head_rows: Vec<f32>,
     /// With a tied head: the gradient of the embedding's output, `(T, C)`.
@@ -92,14 +92,15 @@ impl Clipping {
         &mut self.norms[sequence].embedding_rows
     }
 
-    /// The gradient of this sequence has been measured as a whole.
+    /// Finishes the norm of a sequence whose whole gradient has been measured.
     pub fn finish_norm(&mut self, sequence: usize) {
         let norm = std::mem::take(&mut self.norms[sequence]);
         let product = dot(&norm.head_rows, &norm.embedding_rows);
         self.factors[sequence] = self.factor(norm.add_to(0.0), product);
     }
 
-    /// Every stage has measured its layers. Collective over the stages of these sequences.
+    /// Finishes the norms once every stage has measured its layers. Collective over the stages of
+    /// these sequences.
     pub fn finish_norms(&mut self, peers: &mut PipelinePeers) -> Result<(), Error> {
         let (stage, last) = (peers.stage().0, peers.stage().1 - 1);
         let mut squares = vec![0.0f64; self.norms.len()];
@@ -175,7 +176,7 @@ impl Clipping {
 }
 
 impl SequenceNorm {
-    /// Continues with a sum of squares, in the order of the tensors.
+    /// Accumulates sums of squares, in the order of the tensors.
     fn add_to(&self, before: f64) -> f64 {
         self.sums.iter().map(Vec::as_slice).fold(before, norm::add_in_order)
     }

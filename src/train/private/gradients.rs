@@ -9,8 +9,8 @@ use crate::train::bucket_comm::BucketComm;
 use crate::train::gradients::GradAccumulator;
 
 impl GradAccumulator {
-    /// Takes the place of [`Self::finish_micro_batch`]: bucket `b` has the gradient of a sequence,
-    /// or none if this place of the batch is empty.
+    /// Replaces [`Self::finish_micro_batch`]: bucket `b` has the gradient of a sequence, or none if
+    /// this slot of the batch is empty.
     pub(in crate::train) fn finish_sequence(
         &mut self,
         clipping: &mut Clipping,
@@ -53,7 +53,7 @@ impl GradAccumulator {
         }
         let sum = match self.shard_sums[b].take() {
             Some(sum) => sum,
-            // All its places are empty.
+            // All its slots are empty.
             None => Bucket::zeros(self.kernels.as_ref(), self.shapes[b].clone())?,
         };
         self.finish_shard(b, sequence, sum, buckets)

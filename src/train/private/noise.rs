@@ -34,7 +34,7 @@ impl PrivacySecret {
     }
 
     /// Adds noise with standard deviation `std` to the elements `range` of the tensor `name`, which
-    /// are `values`. The noise of an element depends on its place alone.
+    /// are `values`. The noise of an element depends on its position only.
     pub fn add_noise(
         &self,
         step: u64,

@@ -5,7 +5,7 @@ use crate::checkpoint::Attachment;
 use crate::train::{Error, RunSetup};
 
 /// The private trainer of a run, if it is private. A run that has taken steps must still have its
-/// secret: with another one, repeated steps would reveal more than was promised. Collective.
+/// secret: with a different one, repeated steps would reveal more than was promised. Collective.
 pub(in crate::train) fn open_private(
     setup: &mut RunSetup<'_>,
     done: u64,

@@ -13,9 +13,9 @@ use crate::train::{Error, StepOutcome, StopReasons, Trainer};
 /// The sequences that a rank reads in a private step. Their number differs from step to step.
 #[derive(Clone, Debug, Default)]
 pub struct PrivateBatch {
-    /// `(N, T)`: as many for each shard, so some places are empty.
+    /// `(N, T)`: as many for each shard, so some slots are empty.
     pub(in crate::train) tokens: Batch,
-    /// Whether each place has no sequence.
+    /// Whether each slot is empty.
     empty: Vec<bool>,
     per_shard: usize,
     /// Sequences of the whole step, on all ranks.
@@ -86,7 +86,7 @@ impl Trainer {
             };
             let Self { state, stage, comm, plan, .. } = self;
             let under_way = self.schedule.micro_batches_under_way(micro_batches.count);
-            // Also clears the losses of the step before.
+            // Also clears the losses of the previous step.
             stage.resize(&plan.dims, micro_batches, under_way)?;
             stage.empty_places.clone_from(&batch.empty);
             comm.take_waited();

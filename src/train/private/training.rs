@@ -12,7 +12,7 @@ use crate::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
 pub struct PrivateTraining {
     sampler: PoissonSampler,
     secret: PrivacySecret,
-    /// Steps of a public run before it.
+    /// Steps of a non-private run that precede it.
     begins: u64,
     noise: f64,
     delta: f64,

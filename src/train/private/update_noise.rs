@@ -37,7 +37,7 @@ impl UpdateNoise {
     /// the member has.
     ///
     /// # Errors
-    /// If `delta` is no probability.
+    /// If `delta` is not a probability.
     pub fn epsilon(&self, rounds: u64, delta: f64) -> Result<f64, privacy::Error> {
         // The pseudo-gradients of two texts can be twice the bound apart.
         Ok(privacy::epsilon(&DpSgd::new(1.0, self.noise / 2.0, rounds)?, delta)?.epsilon)

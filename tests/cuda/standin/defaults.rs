@@ -1,4 +1,4 @@
-//! Which device and arithmetic a run takes, and what it says about them. Most runs here are dry,
+//! Which device and arithmetic a run selects, and what it reports about them. Most are dry runs,
 //! because their results do not matter.
 
 use neuroshard::backend::cuda::embedded;

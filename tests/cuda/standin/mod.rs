@@ -20,7 +20,7 @@ struct Host {
     gpus: usize,
 }
 
-/// What a shell script did.
+/// The result of a shell script.
 struct Output {
     code: Option<i32>,
     /// Its stdout, then its stderr.
@@ -42,7 +42,8 @@ impl Host {
         Some(Self { dir, model, gpus })
     }
 
-    /// Runs a shell script, in which `neuroshard` is the program. It must break no rule of CUDA.
+    /// Runs a shell script, in which `neuroshard` is the program. It must not violate any CUDA
+    /// rule.
     #[track_caller]
     fn run(&self, script: &str) -> Output {
         let programs = Path::new(env!("CARGO_BIN_EXE_neuroshard")).parent().unwrap().display();

@@ -28,7 +28,7 @@ fn encode_messages(messages: &[impl BorshSerialize]) -> Vec<u8> {
     messages.iter().flat_map(|it| borsh::to_vec(&borsh::to_vec(it).unwrap()).unwrap()).collect()
 }
 
-/// A round trip would not notice that two variants or fields have changed places.
+/// A round trip would not notice that two variants or fields were swapped.
 #[test]
 fn requests_and_responses_keep_their_bytes() {
     use AdmissionProgress::{Joining, Postponed, Waiting};
@@ -97,7 +97,7 @@ fn chains_transactions_and_bundles_keep_their_bytes() {
     assert!(fs::read(dir.join("new-transaction")).unwrap() == golden("node/transaction"));
 }
 
-/// A queued trainer may be of an older release than its node.
+/// A queued trainer may be from an older release than its node.
 #[test]
 fn a_spool_keeps_its_bytes() {
     let root = tempfile::tempdir().unwrap();

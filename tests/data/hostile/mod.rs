@@ -1,4 +1,4 @@
-//! The starting points of the fuzzer for foreign files, and what it has found.
+//! The fuzzer's seed files, and regression tests for its findings.
 
 mod formats;
 mod frozen;

@@ -45,7 +45,7 @@ fn attackers_do_not_leave_the_honest_spread() {
                 let is_bare = config.rule == Rule::Mean
                     || (config.rule, config.clip) == (Rule::FilteredMean, Clip::None);
                 let out = wide(&aggregate(&config, &layout, &vectors).0);
-                // Clipped honest updates are other points, nearer to the origin.
+                // Clipped honest updates move closer to the origin.
                 let reach = match config.clip {
                     Clip::None => spread,
                     _ => spread + 0.3 * distance(&centre, &vec![0.0; out.len()]),
@@ -139,7 +139,7 @@ fn the_filtered_mean_keeps_the_honest_and_drops_what_disagrees() {
     }
 }
 
-/// A control: the plain mean must fail where the other rules hold.
+/// Negative control: the plain mean must fail where the other rules hold.
 #[test]
 fn one_attacker_owns_the_mean() {
     let layout = Layout::new([("a", 60)]);

@@ -93,7 +93,7 @@ fn a_spike_in_a_4096_by_4096_matrix_is_capped() {
         round.push(0, |row| if row == 7 { 32.0 } else { 1.0 });
         let moved = largest(&round.aggregate(Config::default()));
         assert!(moved < 1.1 * honest, "{kind:?}: {moved} of {honest}");
-        // The control: without caps the same rule lets the spike through.
+        // Negative control: without caps the same rule lets the spike through.
         let moved = largest(&round.aggregate(Config { clip: Clip::None, ..Config::default() }));
         assert!(moved > 5.0 * honest, "{kind:?}: {moved} of {honest}");
     }

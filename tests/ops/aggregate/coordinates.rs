@@ -27,7 +27,8 @@ fn an_element_needs_more_voters_than_attackers_can_sway() {
             sparse(5, 0, &entries)
         })
         .collect();
-    // Votes for element 2: two false ones, 10, 11, 12. For element 3: two false ones, 10 to 14.
+    // Votes for element 2: two malicious ones, 10, 11, 12. For element 3: two malicious ones, 10 to
+    // 14.
     for (rule, two, three) in [(Rule::Median, 12.0, 13.0), (Rule::TrimmedMean, 12.0, 13.0)] {
         let (out, outcome) = aggregate(&Case::bare(rule, 2), &layout, &vectors);
         let expected = [0.0, 0.0, (two * (5.0 / 7.0)) as f32, three as f32, 0.0];
@@ -62,8 +63,8 @@ fn attackers_alone_never_set_an_element() {
     }
 }
 
-/// Dense rows use a sorting network, single elements another sort. Both must give the same result,
-/// so an update with all elements may be encoded as dense or as sparse.
+/// Dense rows use a sorting network, single elements a different sort. Both must give the same
+/// result, so an update with all elements may be encoded as dense or as sparse.
 #[test]
 fn dense_and_sparse_forms_agree() {
     let layout = Layout::new([("a", 333)]);

@@ -37,7 +37,7 @@ fn filtered_mean(vectors: &Vectors, f: usize) -> Vec<f64> {
     (0..elements).map(at).collect()
 }
 
-/// Scales all vectors as `clip` says.
+/// Scales all vectors according to `clip`.
 fn clipped(vectors: &Vectors, clip: Clip, f: usize) -> Vectors {
     let mut norms: Vec<f64> = vectors.iter().map(|v| norm(v)).collect();
     norms.sort_by(f64::total_cmp);
@@ -129,7 +129,7 @@ fn by_coordinate(vectors: &Vectors, rule: impl Fn(&mut Vec<f64>) -> f64) -> Vec<
     (0..vectors[0].len()).map(at).collect()
 }
 
-/// The aggregate of one tensor in which no chunk is capped, and how near the rule must come to it.
+/// The aggregate of one tensor in which no chunk is capped, and the tolerance.
 pub fn expected(case: &Case, values: &Vectors) -> (Vec<f64>, f64) {
     let f = case.f as usize;
     let clipped = clipped(values, case.clip, f);

@@ -106,7 +106,7 @@ fn a_crowd_of_small_attackers_weighs_little() {
         let reach = 3.0 * spread;
         let with = found(config.f, &weighted(&vectors, &weights));
         assert!(with < reach, "{config:?}: {with} of {reach}");
-        // The control: with equal weights, the attackers would win.
+        // Negative control: with equal weights, the attackers would win.
         let without = found(14, &inputs(&vectors));
         assert!(without > distance(&centre, &vec![0.0; 60]), "{config:?}: {without}");
     }

@@ -134,7 +134,7 @@ fn other_widths_and_new_tokens_change_little() {
     }
 }
 
-/// Two steps of gradient descent: at first only the weights have gradients that were zero.
+/// Two steps of gradient descent: at first, only the weights that were zero have gradients.
 #[test]
 fn all_new_weights_learn() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();

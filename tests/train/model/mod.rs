@@ -113,7 +113,7 @@ fn gradients_match_differences_of_the_loss() {
         let mut model = model(&cpu, &dims(tied), Precision::F32);
         let (_, grads) = step(&cpu, &model, SEQUENCES, ActivationMode::Stored);
         for (name, grad) in grads.params.as_ref().into_named() {
-            // Along the gradient itself the difference is largest against rounding.
+            // Along the gradient itself, the difference is largest relative to rounding errors.
             let square: f64 = grad.host::<f32>().iter().map(|&g| f64::from(g).powi(2)).sum();
             let h = 2e-3 / square.sqrt();
             let mut shifted = |h: f64| {
@@ -254,7 +254,7 @@ fn decodes_as_the_whole(cpu: &Cpu, model: NeuroLlm) {
     }
 }
 
-/// Texts join others and leave them, wait for memory, and have long prompts.
+/// Sequences join and leave the batch, wait for memory, and have long prompts.
 #[test]
 fn texts_of_a_batch_become_what_they_are_alone() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
@@ -377,7 +377,7 @@ fn a_duplicate_goes_on_as_the_sequence_itself() {
     }
 }
 
-/// More than are computed at a time.
+/// Prompts with more tokens than are computed at a time.
 #[test]
 fn long_prompts_are_divided() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();

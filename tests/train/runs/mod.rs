@@ -1,4 +1,4 @@
-//! Runs are bitwise identical however they are split, and lose nothing however they end.
+//! Runs are bitwise identical however they are split, and lose no work however they are stopped.
 
 mod private_steps;
 mod receipts;
@@ -226,7 +226,7 @@ fn a_resumed_run_is_the_uninterrupted_one() {
     assert_eq!(checkpoint::list_steps(&cut.join("checkpoints")).unwrap(), [5, 7, 12]);
 }
 
-/// With a checkpoint in between on another machine, and any settings that change no bits.
+/// With a checkpoint in between on another machine, and any settings that do not affect results.
 #[test]
 fn a_run_with_muon_is_always_the_same() {
     let temp = tempfile::tempdir().unwrap();
@@ -298,8 +298,8 @@ fn scales_change_their_own_weights_only() {
     }
 }
 
-/// The first step of AdamW moves no weight by more than the learning rate. With the moments of
-/// another optimizer, it would.
+/// The first step of AdamW moves no weight by more than the learning rate. With the moments of a
+/// different optimizer, it would.
 #[test]
 fn another_optimizer_begins_without_moments() {
     let temp = tempfile::tempdir().unwrap();
@@ -453,7 +453,7 @@ fn damaged_checkpoints_are_passed_over_and_told() {
 #[test]
 fn the_guard_leaves_out_what_it_says() {
     let temp = tempfile::tempdir().unwrap();
-    // A bound that ordinary noise passes now and then.
+    // A threshold that ordinary noise exceeds occasionally.
     let sets = ["train.guard_deviations=0.9", "train.guard_after=3"];
     let whole = run(&temp.path().join("a"), &sets, StartMode::New).unwrap();
     let skipped = metrics(&temp.path().join("a"));
@@ -479,6 +479,6 @@ fn training_learns() {
         assert_eq!(eval.tokens, 3 * 18);
         ends.push(eval.loss);
     }
-    // Rounding activations costs a little precision, and no learning.
+    // Rounding activations costs a little precision, but does not hurt learning.
     assert!((ends[0] - ends[1]).abs() < 0.05, "bf16 and tc end at {ends:?}");
 }

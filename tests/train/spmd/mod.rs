@@ -171,7 +171,7 @@ fn data_ranks_do_not_show() {
     for (nth, [profile, head]) in models().enumerate() {
         let want = one_rank(&[profile, head]);
         for (zero, ranks) in [(0, 2), (1, 2), (0, 4), (1, 4), (1, 8)] {
-            // Eight threads take their time on few cores: not for every model.
+            // Eight threads are slow on few cores, so only some models use them.
             if ranks < 8 || nth % 3 == 0 {
                 let zero = format!("parallel.zero={zero}");
                 assert_same(&want, &case(ranks, 1, &[profile, head, &zero]));

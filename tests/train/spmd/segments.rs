@@ -63,7 +63,7 @@ fn no_machine_and_no_stop_shows_in_any_segment() {
             ];
             if profile != "tc" {
                 own.push(format!("train.micro_batch_sequences={}", 1 + choose(2)));
-                // The plain kernels take long, and most of all as tensor cores.
+                // The portable kernels are slow, especially when they emulate tensor cores.
                 let level = if choose(8) == 0 { "portable" } else { "auto" };
                 own.push(format!("device.level={level}"));
             }

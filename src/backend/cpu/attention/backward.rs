@@ -26,7 +26,7 @@ pub(super) struct AttentionParams<'a> {
 /// How the heads of a group are packed. `W` is D rounded up to 32.
 struct Layout {
     kind: ChainKind,
-    /// Distance between the rows of a head, whose words go along D.
+    /// Row stride of a head, whose words run along D.
     row: usize,
     /// 32 keys in lanes, with words along D.
     keys: PanelLayout,

@@ -21,7 +21,7 @@ pub(super) struct AttentionParams {
     pub precision: Precision,
     /// Position of the first query.
     pub first_position: usize,
-    /// Distance between the rows of keys, and of values.
+    /// Row stride of the keys and values.
     pub key_stride: usize,
     pub level: SimdLevel,
 }

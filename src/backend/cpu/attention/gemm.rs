@@ -34,7 +34,7 @@ pub(super) struct Gemm<'a> {
     pub a: Left<'a>,
     /// The right operand: a panel of 32 lanes.
     pub b: &'a [f32],
-    /// Distance between the output's rows.
+    /// Row stride of the output.
     pub out_stride: usize,
     /// Whether to accumulate into the output instead of starting at 0.
     pub load: bool,

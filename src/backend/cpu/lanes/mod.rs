@@ -30,7 +30,7 @@ use half::bf16;
 /// # Safety
 ///
 /// The contract of every method: the implementor's instruction set is available, and pointers are
-/// valid for the elements that the method names. No alignment is needed.
+/// valid for the elements that the method accesses. No alignment is needed.
 #[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
 pub trait Lanes: Copy {
     /// Number of lanes: 8 or 16.
@@ -46,9 +46,9 @@ pub trait Lanes: Copy {
         // SAFETY: by the trait's contract.
         unsafe { Self::splat(*src) }
     }
-    /// Loads `LEN` elements from `src` on.
+    /// Loads `LEN` elements starting at `src`.
     unsafe fn load(src: *const f32) -> Self;
-    /// Loads `count <= LEN` elements from `src` on. The other lanes are zero.
+    /// Loads `count <= LEN` elements starting at `src`. The other lanes are zero.
     unsafe fn load_first(src: *const f32, count: usize) -> Self;
     /// Writes `LEN` elements.
     unsafe fn store(self, dst: *mut f32);
@@ -56,11 +56,8 @@ pub trait Lanes: Copy {
     unsafe fn store_first(self, dst: *mut f32, count: usize);
     /// Non-temporal store of `LEN` elements. `dst` must be vector-aligned.
     unsafe fn stream(self, dst: *mut f32);
-    /// Sum.
     unsafe fn add(self, rhs: Self) -> Self;
-    /// Difference.
     unsafe fn sub(self, rhs: Self) -> Self;
-    /// Product.
     unsafe fn mul(self, rhs: Self) -> Self;
     /// IEEE quotient.
     unsafe fn div(self, rhs: Self) -> Self;
@@ -95,12 +92,12 @@ pub trait Lanes: Copy {
     unsafe fn max_lane(self) -> f32;
     /// Lane 0.
     unsafe fn first(self) -> f32;
-    /// Rounded to bf16 (nearest even) and kept as f32. Subnormal results become zeros.
+    /// Rounded to bf16 (nearest even) and kept as f32. Subnormal results flush to zero.
     unsafe fn bf16(self) -> Self;
     /// Rounded to bf16 (nearest even) and kept as f32. Subnormal results stay, and NaN stays NaN:
     /// `bf(x)` of docs/ARITHMETIC.md, section 16.
     unsafe fn nearest_bf16(self) -> Self;
-    /// Loads `LEN` elements from `src` on, widened.
+    /// Loads and widens `LEN` elements starting at `src`.
     unsafe fn load_bf16(src: *const bf16) -> Self;
     /// Selects the odd elements for [`Self::load_pairs`]. Call it once before a loop.
     unsafe fn odd_mask() -> Self;
@@ -108,7 +105,7 @@ pub trait Lanes: Copy {
     unsafe fn load_pairs(src: *const u32, odd_mask: Self) -> [Self; 2];
     /// The inverse of [`Self::load_pairs`]. All lanes must hold bf16 values.
     unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32);
-    /// Loads `count <= LEN` elements from `src` on, widened. The other lanes are zero.
+    /// Loads `count <= LEN` elements starting at `src`, widened. The other lanes are zero.
     unsafe fn load_bf16_first(src: *const bf16, count: usize) -> Self;
     /// Writes `LEN` elements, rounded as in [`Self::nearest_bf16`].
     unsafe fn store_bf16(self, dst: *mut bf16);

@@ -21,7 +21,8 @@ pub(in crate::backend::cpu) trait Chain {
     type V: Lanes;
     /// The chain that repeats the work of a speculative one.
     type Exact: Chain<V = Self::V>;
-    /// Whether the results of [`Self::step`] only count if `Lanes::take_underflow` is then false.
+    /// Whether the results of [`Self::step`] are valid only if `Lanes::take_underflow` is then
+    /// false.
     const IS_SPECULATIVE: bool = false;
     /// Elements of k in a word.
     const PER_WORD: usize = 1;

@@ -15,7 +15,7 @@ pub(in crate::backend::cpu) struct Operand<'a> {
     lines: usize,
     k: usize,
     k_is_adjacent: bool,
-    /// Distance between the rows in which it is stored.
+    /// Row stride in the source.
     stride: usize,
 }
 
@@ -24,7 +24,7 @@ pub(in crate::backend::cpu) struct Operand<'a> {
 pub(in crate::backend::cpu) struct PanelLayout {
     /// Lines of a panel.
     pub width: usize,
-    /// Distance between panels.
+    /// Panel stride.
     pub stride: usize,
 }
 

@@ -6,7 +6,7 @@ use super::lanes::TensorCoreLanes;
 use crate::backend::cpu::level::SimdLevel;
 use crate::ops::TensorCore;
 
-/// The content of the `fields` of a factor.
+/// The content of the `fields` of an operand.
 #[derive(Clone, Copy)]
 pub(super) enum Encoding {
     /// The exponent fields, for the tensor cores of GPUs.
@@ -31,7 +31,7 @@ impl Encoding {
         }
     }
 
-    /// Encodes one row of a left factor, or a piece of it. Returns the largest exponent field, if
+    /// Encodes one row of a left operand, or a piece of it. Returns the largest exponent field, if
     /// these are needed.
     ///
     /// # Safety
@@ -55,7 +55,7 @@ impl Encoding {
         0
     }
 
-    /// Encodes a panel `(count, 2·LEN)` of a right factor. Returns the largest exponent field, if
+    /// Encodes a panel `(count, 2·LEN)` of a right operand. Returns the largest exponent field, if
     /// these are needed.
     ///
     /// # Safety
@@ -82,7 +82,7 @@ impl Encoding {
     }
 }
 
-/// Writes the fields of one row of a left factor, each twice in a word. Returns the largest.
+/// Writes the fields of one row of a left operand, each twice in a word. Returns the largest.
 ///
 /// # Safety
 /// `V`'s instruction set is available; both slices have `count` elements, a multiple of 16.
@@ -101,7 +101,7 @@ unsafe fn row_fields<V: TensorCoreLanes>(data: *const f32, fields: *mut u32, cou
     }
 }
 
-/// Writes the fields of a panel `(count, 2·LEN)` of a right factor. Returns the largest.
+/// Writes the fields of a panel `(count, 2·LEN)` of a right operand. Returns the largest.
 ///
 /// # Safety
 /// `V`'s instruction set is available; `data` has `count * 2·LEN` elements, `fields` half as many.

@@ -20,9 +20,9 @@ use crate::ops::TensorCore;
 #[derive(Clone, Copy)]
 pub(super) struct Operand<'a> {
     pub data: &'a [bf16],
-    /// Distance between two rows of outputs.
+    /// Stride between two rows of outputs.
     pub row_stride: usize,
-    /// Distance between two elements of k.
+    /// Stride between two elements of k.
     pub k_stride: usize,
 }
 

@@ -34,7 +34,7 @@ use super::{fma_chains, sum};
 use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::ops::TensorCore;
 
-/// Rows of a left factor: bf16 numbers kept as f32, and their [`Encoding`].
+/// Rows of a left operand: bf16 numbers kept as f32, and their [`Encoding`].
 #[derive(Clone, Copy)]
 pub(super) struct Left<'a> {
     /// Element `(row, k)` is at `row * stride + k`.
@@ -47,7 +47,7 @@ pub(super) struct Left<'a> {
     pub largest: &'a [u32],
 }
 
-/// A panel of a right factor, `2·LEN` columns.
+/// A panel of a right operand, `2·LEN` columns.
 #[derive(Clone, Copy)]
 pub(super) struct Right<'a> {
     /// `(k, 2·LEN)`, bf16 kept as f32.

@@ -33,9 +33,7 @@ pub(super) trait TensorCoreLanes: Lanes {
     unsafe fn field(self, offset: Self::Int) -> Self::Int;
     /// The larger, unsigned.
     unsafe fn max_int(x: Self::Int, y: Self::Int) -> Self::Int;
-    /// Sum.
     unsafe fn add_int(x: Self::Int, y: Self::Int) -> Self::Int;
-    /// Difference.
     unsafe fn sub_int(x: Self::Int, y: Self::Int) -> Self::Int;
     /// The numbers with these bits.
     unsafe fn from_bits(bits: Self::Int) -> Self;

@@ -106,7 +106,7 @@ unsafe fn multiply<V: TensorCoreLanes>(
     out
 }
 
-/// Numbers as in a model, with wider and wider exponents, and tiny and huge ones.
+/// Values typical of a model, with increasingly wide exponent ranges, then tiny and huge ones.
 #[test]
 fn chains_are_those_of_the_integers_at_every_level() {
     let mut numbers = Numbers(0x2545_f491_4f6c_dd1d);

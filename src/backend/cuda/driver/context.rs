@@ -20,7 +20,6 @@ pub(super) struct Context {
     context: sys::CUcontext,
     modules: Vec<sys::CUmodule>,
     functions: Mutex<HashMap<&'static str, Function>>,
-    /// The last launched kernel.
     last: Mutex<&'static str>,
 }
 
@@ -138,7 +137,6 @@ impl Context {
         *lock(&self.last) = kernel;
     }
 
-    /// The last launched kernel.
     pub fn last_kernel(&self) -> String {
         (*lock(&self.last)).to_owned()
     }

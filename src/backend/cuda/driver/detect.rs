@@ -17,7 +17,6 @@ pub struct GpuInfo {
     pub index: usize,
     /// Its PCI address, which is the same in every process.
     pub bus_id: String,
-    /// Its name.
     pub name: String,
     /// Compute capability.
     pub capability: (u32, u32),
@@ -25,7 +24,6 @@ pub struct GpuInfo {
     pub memory_bytes: u64,
     /// Maximum shared memory of a block, static and dynamic, in bytes.
     pub shared_bytes: u32,
-    /// Multiprocessors.
     pub multiprocessors: u32,
     /// Maximum clock of the multiprocessors, in kHz.
     pub clock_khz: u32,

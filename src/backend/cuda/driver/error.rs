@@ -8,7 +8,6 @@ use super::context::Context;
 use crate::backend::cuda::device::CudaError;
 
 impl Context {
-    /// The error of a call.
     pub(super) fn error(&self, call: &'static str, error: DriverError) -> CudaError {
         if is_sticky(error) {
             let after_kernel = self.last_kernel();

@@ -70,7 +70,7 @@ fn measured_epsilon(sets: &[&str]) -> f64 {
         let without = losses(false);
         (with.join().unwrap(), without)
     });
-    // The first half decides from which loss on it guesses, and the other half is counted.
+    // The first half calibrates the attacker's loss threshold, and the second half is scored.
     let half = TRAININGS as usize / 2;
     let below = |losses: &[f64], bound: f64| losses.iter().filter(|loss| **loss < bound).count();
     let gain =

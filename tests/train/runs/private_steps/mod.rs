@@ -72,7 +72,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
     {
         let shards = format!("parallel.shards={shards}");
         let sets = [&plain[..], &[model, "train.batch_sequences=4"]].concat();
-        // One step with five sequences: other numbers than the average happen too.
+        // One step with five sequences: batch sizes other than the average occur too.
         let (_, loader) = trainer(&sets);
         let sampler = PoissonSampler::new(SECRET, loader.num_train(), 4);
         let step = (0..).find(|&step| sampler.draw(step).len() == 5).unwrap();
