@@ -93,7 +93,7 @@ fn print_row(cpu: &Cpu, shape: [usize; 3], turns: usize) {
     let rates =
         take_turns(sides, turns).map(|s| format!("{:.0}", (2 * n * i * o) as f64 / s / 1e9));
     let pairs = || ours.out.iter().zip(&peer.out);
-    assert!(pairs().all(|(a, b)| (a - b).abs() < 1e-2), "the sides compute different products");
+    assert!(pairs().all(|(a, b)| (a - b).abs() < 1e-2), "the two implementations disagree");
     let equal = 100 * pairs().filter(|(a, b)| a.to_bits() == b.to_bits()).count() / (n * o);
     println!("| {n} x {i} x {o} | {} | {equal}% |", rates.join(" | "));
 }

@@ -109,7 +109,7 @@ bool phase_is_over(void* word, uint32_t phase) {
 
 void fetch_box(void* to, const void* map, uint64_t* barrier, int x, int y, int z) {
   if (shared_offset(to) % 1024) fail("a box that does not begin at a multiple of 1,024 bytes");
-  if (boxes_under_way == MAX_BOXES) fail("more boxes under way than are kept here");
+  if (boxes_under_way == MAX_BOXES) fail("too many boxes in flight for the emulator");
   boxes[boxes_under_way++] = {(char*)to, (const uint64_t*)map, barrier, x, y, z};
 }
 

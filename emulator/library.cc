@@ -138,7 +138,7 @@ int neuroshard_emulator_transfer(uint32_t kind, uint64_t to, uint64_t from, uint
                                  char* message, uint64_t message_bytes) {
   const std::lock_guard<std::mutex> lock(busy);
   if ((kind != 1 && !inside(to, bytes)) || ((kind == 1 || kind == 2) && !inside(from, bytes)))
-    return refuse("a transfer beyond what is allocated", message, message_bytes);
+    return refuse("a transfer outside any allocation", message, message_bytes);
   if (kind == 2 && to < from + bytes && from < to + bytes && bytes)
     return refuse("a copy between ranges that overlap", message, message_bytes);
   if (kind == 3)
@@ -159,7 +159,7 @@ int neuroshard_emulator_launch(const NeuroshardLaunch* wish, char* message,
   const uint64_t count = uint64_t(threads[0]) * threads[1] * threads[2];
   if (count == 0 || count > 1024 || threads[2] > 64) return refused("blocks have 1 to 1024 threads");
   if (!blocks[0] || !blocks[1] || !blocks[2] || blocks[1] > 65535 || blocks[2] > 65535)
-    return refused("a grid that CUDA does not have");
+    return refused("invalid grid dimensions");
   if (wish->shared_bytes > cuda_cpu::MAX_SHARED_BYTES)
     return refused("more shared memory than a block can have");
 
@@ -172,7 +172,7 @@ int neuroshard_emulator_launch(const NeuroshardLaunch* wish, char* message,
   for (uint64_t& word : words) parameters.push_back(&word);
   for (size_t i = 0; i < words.size(); i++)
     if (kinds[i] == 'p' && words[i] && allocation_of(words[i]) == allocations.end())
-      return refused("argument " + std::to_string(i) + " points to nothing allocated");
+      return refused("argument " + std::to_string(i) + " points to unallocated memory");
 
   Recorder recorder;
   std::string key = wish->kernel;

@@ -135,8 +135,8 @@ void body() {
   IF_ASAN(__sanitizer_finish_switch_fiber(nullptr, &scheduler_bottom, &scheduler_bytes));
   IF_TSAN(__tsan_acquire(&block_begins));
   launcher(parameters);
-  if (!current->copies.empty()) fail("a thread ended with cp.async copies that it did not wait for");
-  if (!current->products.empty()) fail("a thread ended with products that it did not wait for");
+  if (!current->copies.empty()) fail("a thread exited with cp.async copies that it did not wait for");
+  if (!current->products.empty()) fail("a thread exited with matmuls that it did not wait for");
   IF_TSAN(__tsan_release(&block_ends));
   current->state = State::Ended;
   live--;
@@ -226,12 +226,12 @@ void run_block(const std::vector<int>& ascending, Order order, unsigned& random)
       }
     if (live > 0 && failure.empty() && !release_barriers() && !any && !land_box()) {
       current = nullptr;
-      fail("deadlock: no thread can go on");
+      fail("deadlock: no thread can make progress");
     }
   }
   IF_TSAN(__tsan_acquire(&block_ends));
   current = nullptr;
-  if (failure.empty() && land_box()) fail("a block ended before a box that it asked for");
+  if (failure.empty() && land_box()) fail("a block exited with a box still in flight");
 }
 
 }  // namespace
@@ -261,7 +261,7 @@ void fail(const std::string& what) {
     ended += fiber.state == State::Ended;
   }
   failure += "\n  " + std::to_string(ended) + " of " + std::to_string(thread_count) +
-             " threads have ended";
+             " threads have exited";
   // The fibers stop where they are. The scheduler sees the failure.
   if (current) {
     Fiber* me = current;
@@ -288,7 +288,7 @@ void barrier(Place place, int id, int count) {
   me->place = place;
   me->barrier_id = id;
   me->barrier_count = count;
-  if (id < 0 || id >= BARRIERS || count % WARP != 0) fail("a barrier that CUDA does not have");
+  if (id < 0 || id >= BARRIERS || count % WARP != 0) fail("an invalid barrier id or count");
   // The threads that wait at a barrier agree with each other, so one of them stands for all.
   const int previous = std::exchange(last_arrival[id], me->number);
   const Fiber& other = fibers[previous];

@@ -19,7 +19,7 @@ void put_all(FILE* file, const T* data, uint64_t count) {
   fwrite(data, sizeof(T), count, file);
 }
 void take_bytes(FILE* file, void* to, size_t bytes) {
-  if (bytes && fread(to, 1, bytes, file) != bytes) throw std::runtime_error("the trace is cut off");
+  if (bytes && fread(to, 1, bytes, file) != bytes) throw std::runtime_error("the trace is truncated");
 }
 template <class T>
 void take(FILE* file, T& value) {
@@ -57,7 +57,7 @@ bool read(FILE* file, Launch& launch) {
   uint32_t magic = 0;
   const size_t got = fread(&magic, 1, sizeof magic, file);
   if (got == 0) return false;
-  if (got != sizeof magic || magic != MAGIC) throw std::runtime_error("this is no trace");
+  if (got != sizeof magic || magic != MAGIC) throw std::runtime_error("not a trace file");
   take_all(file, launch.kernel);
   take(file, launch.blocks);
   take(file, launch.threads);

@@ -21,7 +21,7 @@ void together(Place place, const char* name, uint32_t mask, void* data,
     if (!(mask >> lane & 1)) continue;
     if (first + lane >= thread_count) fail("a mask names a lane beyond the block");
     const Fiber& other = fibers[first + lane];
-    if (other.state == State::Ended) fail("a mask names a lane that has ended");
+    if (other.state == State::Ended) fail("a mask names a lane that has exited");
     if (other.state != State::InWarp) {
       all = false;
     } else if (other.mask != mask || other.place.line != place.line ||

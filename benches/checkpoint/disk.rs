@@ -127,11 +127,11 @@ const GROUPS: &[&[(&str, Case)]] = &[
     ],
     &[
         ("plain copy in memory, 1 thread", |state, _| copy(state, 1)),
-        ("stop of training with 1 thread", |state, dir| stop(state, dir, 1)),
+        ("training stall with 1 thread", |state, dir| stop(state, dir, 1)),
     ],
     &[
         ("plain copy in memory, 2 threads", |state, _| copy(state, 2)),
-        ("stop of training with 2 threads", |state, dir| stop(state, dir, 2)),
+        ("training stall with 2 threads", |state, dir| stop(state, dir, 2)),
     ],
 ];
 

@@ -186,7 +186,7 @@ CUresult violation(CUresult error, const std::string& what) {
 
 CUresult enqueue(CUstream handle, Operation operation) {
   if (!streams.count(handle) || streams[handle]->context != current)
-    return violation(CUDA_ERROR_INVALID_HANDLE, "a stream that is not of the current context");
+    return violation(CUDA_ERROR_INVALID_HANDLE, "a stream from another context");
   Stream& stream = *streams[handle];
   if (stream.capture && !is_capturing)
     return violation(CUDA_ERROR_STREAM_CAPTURE_WRONG_THREAD, "another thread adds work to a capture");
@@ -303,7 +303,7 @@ CUresult cuLaunchKernel(CUfunction handle, unsigned gx, unsigned gy, unsigned gz
   if (const std::string limit = exceeded_limit(*function, grid); !limit.empty())
     return refuse(CUDA_ERROR_INVALID_VALUE, limit);
   if (!kernel || kernel->signature.size() != sizes.size())
-    return refuse(CUDA_ERROR_INVALID_VALUE, "the emulator was built from other sources than the cubin");
+    return refuse(CUDA_ERROR_INVALID_VALUE, "the emulator and the cubin were built from different sources");
   std::vector<uint64_t> words(sizes.size());
   for (size_t i = 0; i < sizes.size(); i++) {
     // The program passes each argument as a zero-extended word, so a truncation is visible.

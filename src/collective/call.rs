@@ -44,7 +44,7 @@ impl Operation {
             (Self::ReduceScatter, "reduce-scatter"),
             (Self::AllGatherParts, "all-gather of parts"),
             (Self::AllReduce, "all-reduce"),
-            (Self::NewGroup, "the forming of a group"),
+            (Self::NewGroup, "group creation"),
         ];
         names.iter().find(|(op, _)| *op as u32 == number).map_or("unknown", |(_, name)| name)
     }

@@ -57,7 +57,7 @@ impl<T> PendingResult<T> {
     /// Waits for the job. The communicator's timeout bounds the wait.
     pub fn wait(self) -> Result<T, Error> {
         self.0.recv().unwrap_or_else(|_| {
-            let (what, cause) = ("a job of communication", "its thread ended".to_owned());
+            let (what, cause) = ("a communication job", "its thread ended".to_owned());
             Err(Error::Transport { what: what.into(), cause })
         })
     }

@@ -16,7 +16,7 @@ impl Partition {
     /// # Panics
     /// If `ranks` or `block` is 0 (a caller bug).
     pub fn even(len: usize, ranks: usize, block: usize) -> Self {
-        assert!(ranks > 0 && block > 0, "parts of nothing");
+        assert!(ranks > 0 && block > 0, "ranks and block size must be positive");
         let blocks = len.div_ceil(block);
         let start =
             |r: usize| ((blocks as u128 * r as u128 / ranks as u128) as usize * block).min(len);

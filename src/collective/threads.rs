@@ -22,7 +22,7 @@ pub fn thread_ranks(ranks: usize) -> Vec<Arc<dyn Communicator>> {
             thread_links(ranks).into_iter().map(|link| scope.spawn(form(link))).collect();
         let formed = forming.into_iter().map(|thread| match thread.join() {
             Ok(Ok(rank)) => rank,
-            Ok(Err(error)) => panic!("ranks of one process that agree form a group: {error}"),
+            Ok(Err(error)) => panic!("cannot form a group of threads: {error}"),
             Err(panic) => std::panic::resume_unwind(panic),
         });
         formed.collect()

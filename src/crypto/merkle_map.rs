@@ -269,7 +269,7 @@ mod tests {
         (0..9u16).for_each(|number| map.insert(key(number), number));
         let mut bytes = borsh::to_vec(&map).unwrap();
         bytes.copy_within(8..42, 42);
-        assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a key is there twice");
+        assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a duplicate key");
         // An oversized count allocates nothing.
         assert!(borsh::from_slice::<MerkleMap<u16>>(&[255; 8]).is_err());
     }

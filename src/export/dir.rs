@@ -126,7 +126,7 @@ impl HfDir {
             widen(entry.dtype, &room, piece);
             if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
                 let (value, i) = (piece[i], first + i);
-                let what = format!("tensor {name}: element {i} is {value}, which is not a number");
+                let what = format!("tensor {name}: element {i} is {value}, which is not finite");
                 return Err(Error::rejected(&path, what, "save a model that has not diverged"));
             }
             at += room.len() as u64;

@@ -74,7 +74,7 @@ pub(super) fn read_index(path: &Path) -> Result<BTreeMap<String, String>, Error>
     let mut seen = BTreeSet::new();
     for (tensor, file) in &weight_map.0 {
         if !seen.insert(tensor) {
-            return Err(rejected(format!("weight_map: tensor {tensor} is there twice")));
+            return Err(rejected(format!("weight_map: tensor {tensor} is listed twice")));
         }
         let plain = file.ends_with(".safetensors") && !file.contains(['/', '\\', '\0']);
         if !plain || file.starts_with('.') {
@@ -225,7 +225,7 @@ mod tests {
         assert!(
             with(r#""m.safetensors","t":"n.safetensors""#)
                 .unwrap_err()
-                .contains("t is there twice")
+                .contains("t is listed twice")
         );
         assert!(with("3").unwrap_err().contains("not an index"));
         assert!(read("{}").unwrap_err().contains("weight_map"));

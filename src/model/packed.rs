@@ -62,7 +62,7 @@ impl PackedModel {
         let packed = matmul::pack(kernels, weights, context.precision());
         let mut packed = packed.with_context(|| "packing".into())?.into_iter();
         let mut next = || {
-            let Some(weight) = packed.next() else { unreachable!("as many as there were") };
+            let Some(weight) = packed.next() else { unreachable!("one packed weight per weight") };
             weight
         };
         let blocks =

@@ -164,7 +164,7 @@ fn differs(what: &str, ranks: &[usize], alike: usize) -> String {
     let list = ranks.iter().map(usize::to_string).collect::<Vec<_>>().join(", ");
     let (noun, verb) = if ranks.len() == 1 { ("rank", "has") } else { ("ranks", "have") };
     let others = match alike {
-        0 => "the others, which are no majority,".to_owned(),
+        0 => "the others, which are not a majority,".to_owned(),
         1 => "the one other rank".to_owned(),
         n => format!("the {n} others"),
     };

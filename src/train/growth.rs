@@ -43,7 +43,7 @@ pub fn grow(
     };
     let from = saved_dims(saved)?;
     if parent.model != Some(from) {
-        return Err(mismatch("it has another model than the parent of the run").into());
+        return Err(mismatch("its model differs from that of the run's parent").into());
     }
     saved.check_tensors(&TensorGroup::ALL, &expected_weights(&from))?;
     let table = state_table(plan);

@@ -165,7 +165,7 @@ impl ModelStage {
         // sequence's own.
         let scale = (1.0 / self.micro_batches.tokens_per_gradient as f64) as f32;
         pass.head_forward_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
-        let Some(losses) = &mut self.losses else { unreachable!("the head is here") };
+        let Some(losses) = &mut self.losses else { unreachable!("this stage has the head") };
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();
         let losses = losses.view_mut().rows(rows);
         elementwise::copy(self.kernels.as_ref(), losses, acts.losses.view())?;

@@ -227,7 +227,7 @@ impl Inbox {
         waited: &mut Duration,
     ) -> Result<(), Error> {
         let Some(request) = self.started.pop_front() else {
-            unreachable!("no more than expected are received")
+            unreachable!("more receives than were announced")
         };
         let started = Instant::now();
         let bytes = request.wait(timeout);

@@ -137,7 +137,7 @@ impl Receipts {
         {
             let line = segments.len() + 2;
             if segment.step <= last.0 || segment.tokens <= last.1 {
-                return Err(wrong(line, "its steps do not come after those before".into()));
+                return Err(wrong(line, "its steps do not follow the previous line's".into()));
             }
             if segment.chain != segment.chained(last.2).chain {
                 return Err(wrong(line, BROKEN.into()));
@@ -265,7 +265,7 @@ fn continue_file(
         let (line, (step, claimed)) =
             (receipts.segments.len() + 1, receipts.before(receipts.segments.len()));
         if receipts.head.plan_hash != plan.hash || step == done && claimed != state {
-            let why = "it belongs to another run than the checkpoint; move the file away, and \
+            let why = "it belongs to another run, not the checkpoint's; move the file away, and \
                        new receipts begin here"
                 .into();
             return Err(Error::Receipts { path: path.to_owned(), line, why });

@@ -129,7 +129,7 @@ fn start() {
 fn panic_on_the_last(link: &Arc<Mpi>) {
     let last = link.size() - 1;
     if link.rank() == last {
-        let _ = std::thread::spawn(|| panic!("the last rank panics, as the test wants")).join();
+        let _ = std::thread::spawn(|| panic!("the last rank panics on purpose")).join();
         unreachable!("the job outlived a panic");
     }
     let end = link.receive(last, 0, 1).wait(LONG);

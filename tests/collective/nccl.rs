@@ -118,7 +118,7 @@ fn as_a_rank() {
         let seconds = time(kernels.as_ref(), devices.as_ref());
         if is_rank_zero {
             let gb = BENCH_BYTES as f64 / 1e9;
-            println!("{ROUNDS} rounds more have the same bits");
+            println!("{ROUNDS} more rounds are bitwise identical");
             println!("all-reduce of {gb:.3} GB: {:.3} ms, {:.1} GB/s", seconds * 1e3, gb / seconds);
         }
     }

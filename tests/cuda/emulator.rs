@@ -79,7 +79,7 @@ impl Emulator {
     /// Appends all later launches of this process to the trace at `path`.
     pub fn record_trace(&self, path: &Path) -> Result<(), CudaError> {
         let name = CString::new(path.as_os_str().as_encoded_bytes())
-            .map_err(|_| self.error("a file name with a zero byte".into()))?;
+            .map_err(|_| self.error("a file name with a NUL byte".into()))?;
         let mut words = MessageBuffer::new();
         // SAFETY: the string ends with a zero, and there is space for a message of this length.
         let failed = unsafe { (self.calls.record)(name.as_ptr(), words.as_mut_ptr(), words.len()) };

@@ -72,7 +72,7 @@ fn prepared_text_comes_back() {
     assert_eq!(Manifest::load(&out).unwrap(), manifest);
     let names: Vec<_> = manifest.inputs.iter().map(|i| i.name.as_str()).collect();
     assert_eq!(names, ["texts/b.txt", "texts/more/a.TXT", "texts/z.txt"]);
-    assert!(manifest.shards.len() > 1, "the test wants several shards");
+    assert!(manifest.shards.len() > 1, "the test needs several shards");
 
     let corpus = Corpus::open(&out).unwrap();
     corpus.verify(&|_| {}).unwrap();
@@ -123,7 +123,7 @@ fn special_tokens_in_a_text_are_text() {
     let tokenizer = Tokenizer::load(&out.join("tokenizer.json")).unwrap();
     let nasty = "a<|endoftext|>b";
     let tokens = tokenizer.encode(nasty).unwrap();
-    assert!(!tokens.contains(&0), "a document could end itself");
+    assert!(!tokens.contains(&0), "a document could contain its own end token");
     assert_eq!(tokenizer.decode(&tokens).unwrap(), nasty);
     assert!(tokenizer.encode("").unwrap().is_empty());
     assert!(tokenizer.decode(&[u32::MAX]).unwrap().is_empty());

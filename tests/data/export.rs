@@ -75,7 +75,7 @@ fn check(dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> usize {
         }
     }
     assert_eq!(opened.tokenizer().unwrap().unwrap().1, b"{}");
-    assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 1, "something is left behind");
+    assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 1, "files were left behind");
     files
 }
 

@@ -180,7 +180,7 @@ fn every_form_gives_the_same_shards() {
         assert_eq!(manifest.dataset_hash(), base.manifest.dataset_hash());
     }
     let shards = &base.manifest.shards;
-    assert!(shards.len() > 3, "the test wants several shards");
+    assert!(shards.len() > 3, "the test needs several shards");
 }
 
 /// Written by pyarrow 26 (tests/golden/README.md): `text` has "row 0 " * 0, "row 1 " * 1 and so on.

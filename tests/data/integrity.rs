@@ -57,7 +57,7 @@ fn located(error: &DataError) -> (PathBuf, Option<std::ops::Range<u64>>) {
         DataError::Manifest { path, .. } | DataError::Tokenizer { path, .. } => {
             (path.clone(), None)
         }
-        other => panic!("no place in {other}"),
+        other => panic!("no location in {other}"),
     }
 }
 
@@ -67,7 +67,7 @@ fn flips_are_found(trials: u64, seed: u64) {
     verify(&out).unwrap();
     let mut files: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().path()).collect();
     files.sort();
-    assert!(files.len() > 5, "the test wants several shards");
+    assert!(files.len() > 5, "the test needs several shards");
     let draw = |trial, below, index| {
         Address { seed, purpose: Purpose::Test, step: trial, index }.below(below)
     };
@@ -101,7 +101,7 @@ fn every_flipped_bit_is_found_and_located() {
 
 /// Run this by hand: `cargo test --test data integrity -- --ignored`.
 #[test]
-#[ignore = "takes minutes; the same with 200 flips runs always"]
+#[ignore = "takes minutes; a version with 200 flips always runs"]
 fn ten_thousand_flipped_bits_are_found_and_located() {
     flips_are_found(10_000, 2);
 }
@@ -190,7 +190,7 @@ fn training_meets_changes_when_it_touches_them() {
     prepare(&[input], &out, &options, &|_| {}).unwrap();
     // The second group of 16 KiB starts with token 8192.
     let (dataset, length) = change(&out, 20_000);
-    assert!(length > 1_100_000, "the test wants more than 1 MiB, not {length}");
+    assert!(length > 1_100_000, "the test needs more than 1 MiB, not {length}");
     dataset.train_sequence(0, 512).unwrap();
     let error = (0..40).find_map(|i| dataset.train_sequence(i, 512).err()).unwrap();
     let message = error.to_string();

@@ -73,7 +73,7 @@ fn groups_over_sockets_keep_the_contract_of_communicators() {
         let dir = tempfile::tempdir().unwrap();
         let links = met(&Endpoint::File(dir.path().join("meet")), ranks);
         let left = dir.path().read_dir().unwrap().count();
-        assert_eq!(left, 0, "the rendezvous file goes when all have met");
+        assert_eq!(left, 0, "the rendezvous file is removed once all ranks connect");
         run("all", &links, |link| {
             let comm = new_group(link.clone(), (0..ranks as u64).collect()).unwrap();
             cases::ALL.iter().for_each(|(_, case)| case(&comm));
@@ -171,7 +171,7 @@ fn connect(address: &str) -> TcpStream {
         }
         thread::sleep(Duration::from_millis(100));
     }
-    panic!("nobody listens at {address}");
+    panic!("no listener at {address}");
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn rank_as_a_process() {
     if world.rank() == last {
         match mode.as_str() {
             "abort" => world.abort(9),
-            "panic" => panic!("rank {last} panics, as the test wants"),
+            "panic" => panic!("rank {last} panics on purpose"),
             "done" => return,
             _ => thread::sleep(LONG),
         }

@@ -156,7 +156,7 @@ fn the_inverse_undoes_it() {
     assert_ne!(there_and_back, x);
     shape.run(&cpu, &mut there_and_back, [&cos, &sin], Direction::Inverse);
     let exact: Vec<f64> = x.iter().map(|&x| f64::from(x)).collect();
-    assert_close("there and back", &there_and_back, &exact, 5e-7, 1e4);
+    assert_close("round trip", &there_and_back, &exact, 5e-7, 1e4);
 }
 
 #[test]

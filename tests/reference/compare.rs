@@ -50,7 +50,7 @@ pub fn assert_close(what: &str, got: &[f32], want: &[f64], tolerance: f64) {
     let close = error <= tolerance * size && peak <= PEAK * tolerance * size;
     assert!(
         close,
-        "{what}: error {error:e} in a size of {size:e}, tolerance {tolerance:e}; the worst of {} \
+        "{what}: error {error:e} at RMS {size:e}, tolerance {tolerance:e}; the worst of {} \
          is [{index}]: {} is not {}, {:.1} ulp",
         got.len(),
         got[index],

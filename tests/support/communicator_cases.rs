@@ -1,7 +1,7 @@
 //! The requirements for every communicator, with any transport. Each rank runs these functions at
 //! the same time. `tests/ops/collective_threads.rs` runs them on threads, other test programs on
 //! processes.
-#![allow(dead_code, reason = "each target runs some of the lists")]
+#![allow(dead_code, reason = "each target uses only some of the lists")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -178,7 +178,7 @@ fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {
     let got = loop {
         match receiving.poll() {
             Some(got) => break got.unwrap(),
-            None => assert!(start.elapsed() < timeout, "the message does not come"),
+            None => assert!(start.elapsed() < timeout, "the message did not arrive"),
         }
         std::thread::yield_now();
     };

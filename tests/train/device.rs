@@ -99,7 +99,7 @@ fn run_rank(
     };
     let outcome = train::run(setup, &mut SilentObserver)?;
     if let Some(linked) = linked {
-        assert!(linked.calls.load(Ordering::Relaxed) > 0, "the devices were not asked");
+        assert!(linked.calls.load(Ordering::Relaxed) > 0, "the device link was not used");
     }
     Ok(outcome)
 }

@@ -45,7 +45,7 @@ fn bounds_agree_with_other_accountants() {
         let bound = bound(rate, noise, steps, delta);
         let row = format!("{rate} {noise} {steps} {delta}: {bound}");
         assert!((low..high).contains(&bound), "{row} is not within {low}..{high}");
-        assert!((bound - other).abs() < 1e-4, "{row}, but others say {other}");
+        assert!((bound - other).abs() < 1e-4, "{row}, but the other accountant gives {other}");
     }
 }
 

@@ -12,7 +12,7 @@ use crate::tensor::Element;
 /// # Safety
 /// The contract of the unsafe methods: `V`'s instruction set is available, and pointers are valid
 /// for the elements that the method accesses. No alignment is needed.
-#[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
+#[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 pub(super) trait Activation: Element {
     /// Whether row operations use non-temporal stores for large outputs.
     const STREAMS: bool;

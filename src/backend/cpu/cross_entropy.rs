@@ -128,7 +128,7 @@ unsafe fn forward_backward<V: Lanes, E: Logit>(
 ///
 /// # Safety
 /// The contract of both methods: `V`'s instruction set is available, and rows have `len` elements.
-#[allow(clippy::missing_safety_doc, reason = "one contract for both, on the trait")]
+#[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 trait Logit: Activation {
     /// The row sum of `exp(x - max)`.
     unsafe fn sum_exp<V: Lanes>(x: *const Self, len: usize, max: f32) -> f32;

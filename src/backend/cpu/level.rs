@@ -166,7 +166,7 @@ macro_rules! at_level {
         $level:expr,
         $f:ident $(<$($e:ident: $bound:path),*>)? ($($arg:ident: $ty:ty),* $(,)?) $(-> $ret:ty)?
     ) => {{
-        #[allow(unused_imports, reason = "lanes of other architectures are not there")]
+        #[allow(unused_imports, reason = "other architectures' lanes are not compiled")]
         use $crate::backend::cpu::{lanes, level::Isa};
 
         #[cfg(target_arch = "x86_64")]

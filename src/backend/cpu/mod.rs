@@ -51,17 +51,17 @@ pub struct Cpu {
 #[derive(Debug, thiserror::Error)]
 pub enum CpuError {
     /// AMX is unavailable, for this reason.
-    #[error("there is no `amx`: {0}; `auto` takes the best")]
+    #[error("AMX is unavailable: {0}; use `auto`")]
     NoAmx(&'static str),
     /// This CPU lacks the instruction set.
     #[error(
-        "this CPU has no `{0}`; it has {all}; `auto` takes the best",
+        "this CPU has no `{0}`; it has {all}; use one of these, or `auto`",
         all = SimdLevel::available_names()
     )]
     UnsupportedLevel(String),
     /// No instruction set has this name.
     #[error(
-        "no level is called `{0}`; this CPU has {all}; `auto` takes the best",
+        "unknown level `{0}`; this CPU has {all}; use one of these, or `auto`",
         all = SimdLevel::available_names()
     )]
     UnknownLevel(String),

@@ -345,7 +345,7 @@ mod tests {
         let behind = Arc::new(CallLog::default());
         let graphs = GraphDevice::new(behind.clone());
         graphs.clear(DeviceAddress(8), 8).unwrap();
-        assert!(behind.lines.lock().unwrap().is_empty(), "nothing runs before somebody waits");
+        assert!(behind.lines.lock().unwrap().is_empty(), "nothing runs before the host waits");
         graphs.free(DeviceAddress(8));
         assert_eq!(*behind.lines.lock().unwrap(), ["clear 8"]);
         // Another stream waits for the work before the event.

@@ -28,7 +28,9 @@ impl PrivacyStatement {
 
     /// Attaches it to the next checkpoint, replacing an older one.
     pub(in crate::train) fn attach(&self, files: &mut Vec<Attachment>) {
-        let Ok(bytes) = serde_json::to_vec(self) else { unreachable!("two numbers are JSON") };
+        let Ok(bytes) = serde_json::to_vec(self) else {
+            unreachable!("two numbers serialize to JSON")
+        };
         files.retain(|file| file.name != FILE);
         files.push(Attachment { name: FILE.into(), bytes });
     }

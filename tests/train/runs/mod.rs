@@ -458,7 +458,7 @@ fn the_guard_leaves_out_what_it_says() {
     let whole = run(&temp.path().join("a"), &sets, StartMode::New).unwrap();
     let skipped = metrics(&temp.path().join("a"));
     let skipped = skipped.iter().filter(|l| l.contains("\"skipped\":true")).count();
-    assert!((1..9).contains(&skipped), "{skipped} steps left out");
+    assert!((1..9).contains(&skipped), "{skipped} steps skipped");
     let cut = temp.path().join("b");
     run(&cut, &[sets[0], sets[1], "train.stop_after=7"], StartMode::New).unwrap();
     assert_eq!(run(&cut, &sets, StartMode::Resume).unwrap().state_hash, whole.state_hash);

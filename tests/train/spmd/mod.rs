@@ -370,7 +370,7 @@ fn shards_decide_the_bits_and_ranks_must_divide_them() {
     };
     let all: Vec<Hash> = [1, 2, 4, 8, 16].map(|shards| hash(shards, 1)).to_vec();
     let distinct: std::collections::BTreeSet<_> = all.iter().collect();
-    assert_eq!(distinct.len(), all.len(), "every number of shards has sums of its own");
+    assert_eq!(distinct.len(), all.len(), "each shard count gives different sums");
     assert_eq!(hash(2, 2), all[1]);
     assert_eq!(hash(16, 4), all[4]);
     let refused = Mesh::new(collective::thread_ranks(4).remove(0), 1, 2).unwrap_err().to_string();

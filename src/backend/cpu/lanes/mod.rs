@@ -31,7 +31,7 @@ use half::bf16;
 ///
 /// The contract of every method: the implementor's instruction set is available, and pointers are
 /// valid for the elements that the method accesses. No alignment is needed.
-#[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
+#[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 pub trait Lanes: Copy {
     /// Number of lanes: 8 or 16.
     const LEN: usize;

@@ -16,7 +16,7 @@ use crate::ops::Precision;
 ///
 /// The contract of every method: the instruction sets of `V` and of the implementor are available,
 /// and the elements that it names can be read.
-#[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
+#[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 pub(in crate::backend::cpu) trait Chain {
     type V: Lanes;
     /// The chain that repeats the work of a speculative one.

@@ -11,7 +11,7 @@ use crate::backend::cpu::lanes::{Lanes, Portable, each_lane};
 ///
 /// # Safety
 /// The contract of [`Lanes`].
-#[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
+#[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 pub(super) trait TensorCoreLanes: Lanes {
     /// `LEN` integers of 32 bits, or `2·LEN` of 16.
     type Int: Copy;
