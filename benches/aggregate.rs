@@ -76,7 +76,9 @@ fn updates(case: &Case, codec: &dyn Codec, layout: &Layout) -> Vec<Vec<u8>> {
     let common = normal(0);
     let one = |i: usize| {
         let mut values = normal(1 + i as u64);
-        values.iter_mut().zip(&common).for_each(|(x, c)| *x = case.own * *x + (1.0 - case.own) * c);
+        for (x, c) in values.iter_mut().zip(&common) {
+            *x = case.own * *x + (1.0 - case.own) * c;
+        }
         encode(codec, layout, &UPDATE_ID, &mut values).expect("finite")
     };
     (0..case.peers).map(one).collect()
@@ -127,6 +129,8 @@ pub fn main() {
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(1))
         .configure_from_args();
-    cases().iter().for_each(|case| bench(&mut criterion, case));
+    for case in cases().iter() {
+        bench(&mut criterion, case);
+    }
     criterion.final_summary();
 }

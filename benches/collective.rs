@@ -80,7 +80,9 @@ fn processes(size: usize, arguments: &[String]) {
         command.args([rank.to_string(), size.to_string()]).spawn().unwrap()
     };
     let children: Vec<Child> = (0..size).map(start).collect();
-    children.into_iter().for_each(|mut child| assert!(child.wait().unwrap().success()));
+    for mut child in children {
+        assert!(child.wait().unwrap().success());
+    }
 }
 
 fn measure(comm: &Arc<dyn Communicator>, amount: Amount, what: &str) {

@@ -21,7 +21,9 @@ fn by_turns(runs: usize, mut a: impl FnMut(), mut b: impl FnMut()) -> (f64, f64)
         begun.elapsed().as_secs_f64()
     };
     let mut times: (Vec<f64>, Vec<f64>) = (0..runs).map(|_| (time(&mut a), time(&mut b))).unzip();
-    [&mut times.0, &mut times.1].into_iter().for_each(|t| t.sort_by(f64::total_cmp));
+    for t in [&mut times.0, &mut times.1] {
+        t.sort_by(f64::total_cmp);
+    }
     (times.0[runs / 2], times.1[runs / 2])
 }
 
@@ -111,7 +113,9 @@ fn touching(out: &Path) {
     let count = dataset.num_train_sequences(1024).unwrap().min(2000);
     let read = || {
         let begun = Instant::now();
-        (0..count).for_each(|i| drop(dataset.train_sequence(i * 7919 % count, 1024).unwrap()));
+        for i in 0..count {
+            dataset.train_sequence(i * 7919 % count, 1024).unwrap();
+        }
         begun.elapsed().as_secs_f64() / count as f64 * 1e6
     };
     let (first, again) = (read(), read());

@@ -59,7 +59,13 @@ impl ValidationErrors {
 
     /// Records the errors of another validation, or returns its value if it succeeded.
     pub fn merge<T>(&mut self, result: Result<T, Self>) -> Option<T> {
-        result.map_err(|errors| self.0.extend(errors.0)).ok()
+        match result {
+            Ok(value) => Some(value),
+            Err(errors) => {
+                self.0.extend(errors.0);
+                None
+            }
+        }
     }
 
     /// Returns `Ok` if nothing was recorded.

@@ -143,7 +143,9 @@ fn plain_write(state: &State, dir: &Path) -> f64 {
     let mut file = File::create(&path).unwrap();
     for tensor in &state.tensors {
         let bytes: &[u8] = bytemuck::cast_slice(tensor);
-        bytes.chunks(TRANSFER_BYTES).for_each(|part| file.write_all(part).unwrap());
+        for part in bytes.chunks(TRANSFER_BYTES) {
+            file.write_all(part).unwrap();
+        }
     }
     file.sync_all().unwrap();
     started.elapsed().as_secs_f64()
@@ -156,7 +158,9 @@ fn plain_read(state: &State, dir: &Path) -> f64 {
     let started = Instant::now();
     for tensor in &mut room {
         let bytes: &mut [u8] = bytemuck::cast_slice_mut(tensor);
-        bytes.chunks_mut(TRANSFER_BYTES).for_each(|part| file.read_exact(part).unwrap());
+        for part in bytes.chunks_mut(TRANSFER_BYTES) {
+            file.read_exact(part).unwrap();
+        }
     }
     started.elapsed().as_secs_f64()
 }

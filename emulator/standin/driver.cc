@@ -303,7 +303,7 @@ CUresult cuLaunchKernel(CUfunction handle, unsigned gx, unsigned gy, unsigned gz
   if (const std::string limit = exceeded_limit(*function, grid); !limit.empty())
     return refuse(CUDA_ERROR_INVALID_VALUE, limit);
   if (!kernel || kernel->signature.size() != sizes.size())
-    return refuse(CUDA_ERROR_INVALID_VALUE, "the emulator and the cubin were built from different sources");
+    return refuse(CUDA_ERROR_INVALID_VALUE, "the emulator and the cubin have different sources");
   std::vector<uint64_t> words(sizes.size());
   for (size_t i = 0; i < sizes.size(); i++) {
     // The program passes each argument as a zero-extended word, so a truncation is visible.

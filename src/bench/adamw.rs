@@ -60,7 +60,9 @@ fn case(pass: &'static str, precision: Precision, counts: &[usize]) -> Case {
             read_written(DType::F32, &[n]).with_fill(Fill::Positive),
             read(DType::F32, &[n]),
         ]);
-        tensors.extend(copies.then(|| written(DType::Bf16, &[n])));
+        if copies {
+            tensors.push(written(DType::Bf16, &[n]));
+        }
     }
     let all = counts.iter().sum();
     let case = Case::with_tensors("adamw", pass, precision, &[all], tensors, move |k, tensors| {

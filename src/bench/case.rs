@@ -157,7 +157,9 @@ impl CaseTensor {
 }
 
 fn repeat<T: Copy>(to: &mut [T], from: &[T]) {
-    to.chunks_mut(from.len()).for_each(|chunk| chunk.copy_from_slice(&from[..chunk.len()]));
+    for chunk in to.chunks_mut(from.len()) {
+        chunk.copy_from_slice(&from[..chunk.len()]);
+    }
 }
 
 impl Case {

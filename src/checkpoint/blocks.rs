@@ -82,7 +82,9 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
 fn prefetch<S: FileBacked>(batch: &[Block<S>]) {
     for block in batch {
         let (file, at) = block.span.location();
-        file.local().inspect(|file| read_ahead(file, at, block.span.len()));
+        if let Some(file) = file.local() {
+            read_ahead(file, at, block.span.len());
+        }
     }
 }
 

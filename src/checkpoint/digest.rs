@@ -76,7 +76,9 @@ pub(super) fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]
     word(progress.seed);
     word(progress.next_sequence);
     word(progress.guard.len() as u64);
-    progress.guard.iter().for_each(|&w| word(w));
+    for &w in &progress.guard {
+        word(w);
+    }
     word(table.len() as u64);
     for (row, hash) in table.iter().zip(hashes) {
         hasher.update(&[row.group as u8]);

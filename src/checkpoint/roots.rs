@@ -39,9 +39,9 @@ impl StateRoots {
     /// One hash for the whole state.
     pub fn root(&self) -> Hash {
         let mut hasher = Hasher::new(Domain::StateRoots);
-        self.parts().iter().for_each(|(_, hash)| {
+        for (_, hash) in self.parts() {
             hasher.update(hash.as_bytes());
-        });
+        }
         hasher.finish()
     }
 
@@ -88,7 +88,9 @@ fn leaf(row: &TensorSpec, hash: Hash) -> Hash {
     let mut record = word(row.name.len()).to_vec();
     record.extend(row.name.as_bytes());
     record.extend(word(row.shape[..].len()));
-    row.shape[..].iter().for_each(|&extent| record.extend(word(extent)));
+    for &extent in row.shape[..].iter() {
+        record.extend(word(extent));
+    }
     record.extend(hash.as_bytes());
     merkle::hash_leaf(&record)
 }

@@ -65,7 +65,9 @@ impl SavedCheckpoint {
         let hashes = slice::hashes(&tree, self.table(), mine, Duplicates::Refused, comm)?;
         let hashes = slice::all(self.table(), hashes)?;
         self.verify_zeros()?;
-        hashes.iter().enumerate().try_for_each(|(i, &hash)| self.compare(i, hash))?;
+        for (i, &hash) in hashes.iter().enumerate() {
+            self.compare(i, hash)?;
+        }
         let hash = digest::combine(&self.manifest().progress, self.table(), &hashes);
         if hash != self.manifest().state_hash {
             return Err(Error::Corrupt { path: self.path().to_owned(), what: "the state".into() });
@@ -109,7 +111,9 @@ impl SavedCheckpoint {
         let merged = slice::merge(tree, self.table(), pieces, Duplicates::Equal)?;
         let is_whole = |piece: &HashPiece| piece.len == self.size_of(piece.tensor as usize);
         let (whole, parts): (Vec<_>, Vec<_>) = merged.into_iter().partition(is_whole);
-        whole.iter().try_for_each(|p| self.compare(p.tensor as usize, Hash(p.value)))?;
+        for p in whole.iter() {
+            self.compare(p.tensor as usize, Hash(p.value))?;
+        }
         Ok(parts)
     }
 

@@ -29,7 +29,9 @@ pub(super) fn allowed_cpus() -> Cpus {
 #[cfg(target_os = "linux")]
 pub(super) fn bind_process(cpus: &[usize]) -> io::Result<()> {
     let mut set = CpuSet::new();
-    cpus.iter().for_each(|cpu| set.set(*cpu));
+    for cpu in cpus.iter() {
+        set.set(*cpu);
+    }
     sched_setaffinity(None, &set)?;
     for task in std::fs::read_dir("/proc/self/task")?.flatten() {
         let number = task.file_name().to_str().and_then(|name| name.parse().ok());

@@ -71,7 +71,9 @@ impl Link for Channels {
 
 impl Drop for Channels {
     fn drop(&mut self) {
-        self.mailboxes.iter().for_each(|of_receiver| of_receiver[self.rank].close());
+        for of_receiver in &self.mailboxes {
+            of_receiver[self.rank].close();
+        }
     }
 }
 

@@ -139,7 +139,9 @@ impl GroupLink {
         }
         let pieces = split_into_pieces(into);
         if frame.is_whole() {
-            pieces.iter().for_each(|piece| store_piece(data, piece, frame.inline(), mode));
+            for piece in pieces.iter() {
+                store_piece(data, piece, frame.inline(), mode);
+            }
             return sending.finish(data, timeout);
         }
         let from = self.members[exchange.from];
@@ -287,7 +289,9 @@ impl<'a> Sending<'a> {
         let under_way = VecDeque::from([header]);
         let call = *call;
         let mut sending = Self { group_link, call, to, pieces: pieces.into_iter(), under_way };
-        (0..WINDOW).for_each(|_| sending.next(data));
+        for _ in 0..WINDOW {
+            sending.next(data);
+        }
         sending
     }
 
@@ -295,7 +299,9 @@ impl<'a> Sending<'a> {
         let Some(piece) = self.pieces.next() else { return };
         let mut bytes = self.group_link.buffer();
         bytes.clear();
-        piece.into_iter().for_each(|range| bytes.extend_from_slice(&data[range]));
+        for range in piece {
+            bytes.extend_from_slice(&data[range]);
+        }
         self.under_way.push_back(self.group_link.world.link.send(
             self.to,
             self.group_link.tag,

@@ -90,7 +90,9 @@ impl Request {
         match self.end.recv_timeout(timeout) {
             Ok(result) => result,
             Err(RecvTimeoutError::Timeout) => {
-                self.watch.inspect(|watch| watch.has_fired.store(true, Ordering::Relaxed));
+                if let Some(watch) = &self.watch {
+                    watch.has_fired.store(true, Ordering::Relaxed);
+                }
                 Err(Error::Silent { ranks: vec![self.peer], waited: timeout })
             }
             Err(RecvTimeoutError::Disconnected) => Err(Error::Lost { rank: self.peer }),

@@ -253,7 +253,9 @@ mod tests {
             prop_assert!(map.iter().eq(plain.iter()));
             // The shape does not depend on the history.
             let mut again = MerkleMap::default();
-            plain.iter().rev().for_each(|(key, value)| again.insert(*key, *value));
+            for (key, value) in plain.iter().rev() {
+                again.insert(*key, *value);
+            }
             prop_assert_eq!(again.root(), map.root());
             let bytes = borsh::to_vec(&map).unwrap();
             prop_assert_eq!(&borsh::from_slice::<MerkleMap<u8>>(&bytes).unwrap(), &map);
@@ -266,7 +268,9 @@ mod tests {
     #[test]
     fn wrong_bytes_are_refused() {
         let mut map = MerkleMap::default();
-        (0..9u16).for_each(|number| map.insert(key(number), number));
+        for number in 0..9u16 {
+            map.insert(key(number), number);
+        }
         let mut bytes = borsh::to_vec(&map).unwrap();
         bytes.copy_within(8..42, 42);
         assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a duplicate key");

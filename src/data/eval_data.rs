@@ -57,11 +57,14 @@ impl<'a> EvalData<'a> {
         let mut ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
         for other in NamedSplit::ALL.into_iter().filter(|it| split.is_some_and(|own| own != *it)) {
             let tokens: u64 = corpus.split().ranges(other).iter().map(|it| it.end - it.start).sum();
-            left_out.extend((tokens > 0).then(|| format!("the {other} split: {tokens} tokens")));
+            if tokens > 0 {
+                left_out.push(format!("the {other} split: {tokens} tokens"));
+            }
         }
         for filter in manifest.filters.iter().flatten().filter(|it| it.dropped > 0) {
-            let text = format!("by `data prepare`: {} ({})", filter.dropped, filter.name);
-            left_out.extend((split.is_none() && filter.name != "empty").then_some(text));
+            if split.is_none() && filter.name != "empty" {
+                left_out.push(format!("by `data prepare`: {} ({})", filter.dropped, filter.name));
+            }
         }
         // As in training, held-out blocks do not depend on the training text around them.
         let is_blocks =
@@ -106,7 +109,9 @@ impl<'a> EvalData<'a> {
         };
         let skipped = LeftOut { files: passed_over, ..LeftOut::default() }.to_string();
         let mut left_out: Vec<_> = skipped.lines().map(str::to_owned).collect();
-        left_out.extend((!others.is_empty()).then(|| format!("other splits: {}", names(&others))));
+        if !others.is_empty() {
+            left_out.push(format!("other splits: {}", names(&others)));
+        }
         let mut description = describe(path, split);
         if path.is_dir() && !inputs.is_empty() {
             description += &format!(" ({})", names(&inputs));
@@ -116,7 +121,9 @@ impl<'a> EvalData<'a> {
         let whole = Options { field, column, seq_len, ..Options::default() };
         let chats = ChatEncoder::for_inputs(&inputs, &whole, Some(tokenizer), template)?;
         let has_chats = chats.is_some();
-        left_out.extend(has_chats.then(|| ONLY_ANSWERS.into()));
+        if has_chats {
+            left_out.push(ONLY_ANSWERS.into());
+        }
         let files = Files { inputs, options, chats, tokenizer, max_bad_records };
         Ok(Self { description, left_out, has_chats, source: Source::Files(Box::new(files)) })
     }

@@ -416,18 +416,21 @@ impl Loader {
         let read = |i| self.dataset.train_sequence(self.sequence_at(step, i)?, self.seq_len);
         let (mut batch, end) = (Batch::default(), first.saturating_add(count));
         if !self.dataset.corpus().is_some_and(Corpus::is_remote) {
-            return (first..end)
-                .try_for_each(|i| read(i).map(|it| batch.push(&it)))
-                .map(|()| batch);
+            for i in first..end {
+                batch.push(&read(i)?);
+            }
+            return Ok(batch);
         }
         // Each read takes a round trip, so they overlap.
         for first in (first..end).step_by(REMOTE_READS) {
             thread::scope(|scope| {
                 let places = first..end.min(first + REMOTE_READS);
                 let reads: Vec<_> = places.map(|i| scope.spawn(move || read(i))).collect();
-                let read =
-                    reads.into_iter().map(|it| it.join().unwrap_or_else(|p| resume_unwind(p)));
-                read.into_iter().try_for_each(|tokens| tokens.map(|it| batch.push(&it)))
+                for thread in reads {
+                    let tokens = thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
+                    batch.push(&tokens);
+                }
+                Ok::<_, DataError>(())
             })?;
         }
         Ok(batch)

@@ -157,7 +157,9 @@ pub fn prepare(
         describe(found, read_options, options, progress)?;
     let block_tokens = chats.as_ref().map(ChatEncoder::block_tokens).or(options.block_tokens);
     let options = &Options { block_tokens, ..options.clone() };
-    given.iter().for_each(|given| warn_of_foreign_tokens(&inputs, read_options, given));
+    if let Some(given) = &given {
+        warn_of_foreign_tokens(&inputs, read_options, given);
+    }
     let total_bytes = found.iter().map(|f| f.text_bytes).sum();
     let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
     if left_out != LeftOut::default() {
@@ -345,7 +347,9 @@ fn preparation(
     let mut hasher = Hasher::new(Domain::Preparation);
     hasher.update(provenance_hash(filters, inputs).as_bytes());
     // The documents of a token file also depend on its index, and chats on the template.
-    found.iter().for_each(|found| _ = hasher.update(found.contents.as_bytes()));
+    for found in found.iter() {
+        hasher.update(found.contents.as_bytes());
+    }
     // A trained tokenizer depends only on the inputs and the size of its vocabulary.
     match tokenizer {
         Some(tokenizer) => {

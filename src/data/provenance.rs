@@ -73,7 +73,9 @@ pub(super) fn provenance_hash(filters: &[FilterEntry], inputs: &[InputEntry]) ->
         hasher.update(&bytes.to_le_bytes()).update(hash.as_bytes());
         if let Some(Origin { kind, field, documents, licence, source, .. }) = origin {
             hasher.update(&documents.to_le_bytes());
-            [kind, field, licence, source].into_iter().for_each(|t| text(&mut hasher, t));
+            for t in [kind, field, licence, source] {
+                text(&mut hasher, t);
+            }
         }
     }
     let splits = inputs.iter().filter_map(|input| Some(input.origin.as_ref()?.split));

@@ -56,7 +56,9 @@ impl DirLock {
         loop {
             match Self::take(dir)? {
                 Err(Locked { owner }) if started.elapsed() < timeout => {
-                    notify.take().into_iter().for_each(|notify| notify(&owner));
+                    if let Some(notify) = notify.take() {
+                        notify(&owner);
+                    }
                 }
                 taken => return Ok(taken),
             }
@@ -88,7 +90,9 @@ impl DirLock {
             // Others may have taken and removed this generation while this process was slow.
             if generations(dir)?.all(|other| other <= next) {
                 let older = generations(dir)?.filter(|other| *other < next);
-                older.for_each(|other| _ = fs::remove_file(lock_path(dir, other)));
+                for other in older {
+                    _ = fs::remove_file(lock_path(dir, other));
+                }
                 return Ok(Ok(lock));
             }
         }

@@ -124,7 +124,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("metrics.jsonl");
         let mut log = StepLog::create(&path).unwrap();
-        (1..=5).for_each(|step| log.append(&record(step)).unwrap());
+        for step in 1..=5 {
+            log.append(&record(step)).unwrap();
+        }
         drop(log);
         let whole = fs::read_to_string(&path).unwrap();
         fs::write(&path, format!("{whole}{{\"kind\":\"step\",\"st")).unwrap();

@@ -325,7 +325,12 @@ impl Dims {
                 [&[2, original_positions as u64][..], &factors].concat()
             }
         };
-        words.extend(self.qkv_bias.then_some(3).into_iter().chain(self.qk_norm.then_some(4)));
+        if self.qkv_bias {
+            words.push(3);
+        }
+        if self.qk_norm {
+            words.push(4);
+        }
         words
     }
 

@@ -281,7 +281,9 @@ fn mean_row<E>(
     let (mut sums, mut row) = (vec![0.0; width], vec![0.0; width]);
     for index in 0..rows {
         read(index * width..(index + 1) * width, &mut row)?;
-        row.iter().zip(&mut sums).for_each(|(x, sum)| *sum += f64::from(*x));
+        for (x, sum) in row.iter().zip(&mut sums) {
+            *sum += f64::from(*x);
+        }
     }
     Ok(sums.iter().map(|sum| (sum / rows as f64) as f32).collect())
 }

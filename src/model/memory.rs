@@ -29,7 +29,10 @@ impl WeightSizes {
                 .map(|x| x as u128);
         let qk_norms = if dims.qk_norm { &[d, d][..] } else { &[] };
         let mut block = vec![c, w * c, c * hd, c, 2 * f * c, c * f];
-        block.extend(dims.qkv_bias.then_some(w).iter().chain(qk_norms));
+        if dims.qkv_bias {
+            block.push(w);
+        }
+        block.extend(qk_norms);
         let norms_of_block = 2 * c + qk_norms.iter().sum::<u128>();
         Self { embedding: v * c, block, norms_of_block, final_norm: c, head: v * c }
     }

@@ -206,7 +206,10 @@ impl Buckets {
                 TensorKind::Gradients => true,
                 TensorKind::Moments => false,
             };
-        let end = [sizes.final_norm].into_iter().chain(has_head.then_some(sizes.head)).collect();
+        let mut end = vec![sizes.final_norm];
+        if has_head {
+            end.push(sizes.head);
+        }
         Self([
             (vec![sizes.embedding], u128::from(position.is_first())),
             (sizes.block, position.layers as u128),

@@ -60,7 +60,9 @@ impl fmt::Display for Placement {
             }
             let line = |f: &mut fmt::Formatter<'_>, name: &str, of: &dyn Fn(usize) -> String| {
                 write!(f, "  {name:20}")?;
-                stages.iter().try_for_each(|&stage| write!(f, " {:>14}", of(stage)))?;
+                for &stage in stages.iter() {
+                    write!(f, " {:>14}", of(stage))?;
+                }
                 writeln!(f)
             };
             line(f, "stage", &|stage| stage.to_string())?;

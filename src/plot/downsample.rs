@@ -64,7 +64,9 @@ mod tests {
         line.push(3.0, 7.0);
         assert_eq!(line.points(), [(1.0, 5.0), (3.0, 7.0)]);
         let mut long = DownsampledSeries::default();
-        (0..1_000_001).for_each(|i| long.push(f64::from(i), f64::from(i % 2)));
+        for i in 0..1_000_001 {
+            long.push(f64::from(i), f64::from(i % 2));
+        }
         let points = long.points();
         assert!((MAX_POINTS / 2 - 1..=MAX_POINTS).contains(&points.len()), "{}", points.len());
         assert_eq!(points[0].1, 0.5);

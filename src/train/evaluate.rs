@@ -106,7 +106,9 @@ pub(super) fn evaluate_run(
             stopped @ EvalOutcome::Stopped(_) => return Ok((stopped, Vec::new())),
         }
     }
-    records.iter_mut().for_each(|record| record.step = step);
+    for record in records.iter_mut() {
+        record.step = step;
+    }
     Ok((outcome, records))
 }
 

@@ -109,7 +109,9 @@ impl StageLayout {
     /// The buckets in the order in which forward reads their weights.
     pub fn forward_order(self) -> Vec<usize> {
         let mut order = Vec::new();
-        order.extend(self.has_embedding().then_some(0));
+        if self.has_embedding() {
+            order.push(0);
+        }
         order.extend(self.layers().map(|layer| self.block(layer)));
         if self.has_head() {
             order.extend(self.head_buckets());

@@ -39,7 +39,9 @@ impl Trainer {
             let more =
                 ops::run_in_pool(kernels.as_ref(), || self.add_batch(&batch, index, batches))?;
             losses.resize(more.len(), 0.0);
-            losses.iter_mut().zip(more).for_each(|(sum, loss)| *sum += loss);
+            for (sum, loss) in losses.iter_mut().zip(more) {
+                *sum += loss;
+            }
         }
         ops::run_in_pool(kernels.as_ref(), || {
             self.stage.gradients.add_tied_head(&self.state, &mut self.comm.peers)?;

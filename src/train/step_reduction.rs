@@ -108,7 +108,9 @@ impl StepReduction {
 }
 
 fn put<const N: usize>(to: &mut [u8], words: impl Iterator<Item = [u8; N]>) {
-    to.chunks_exact_mut(N).zip(words).for_each(|(to, word)| to.copy_from_slice(&word));
+    for (to, word) in to.chunks_exact_mut(N).zip(words) {
+        to.copy_from_slice(&word);
+    }
 }
 
 /// The first `N` bytes, which must exist.

@@ -86,7 +86,10 @@ impl Trainer {
             let bytes = request.wait(world.timeout())?;
             bytemuck::cast_slice_mut(&mut own[part]).copy_from_slice(&bytes);
         }
-        Ok(sent.into_iter().try_for_each(|request| request.wait(world.timeout()).map(drop))?)
+        for request in sent {
+            request.wait(world.timeout())?;
+        }
+        Ok(())
     }
 
     /// Copies each range from its owner's `own` into the ZeRO partitions that contain it. A rank
@@ -113,7 +116,10 @@ impl Trainer {
             bytemuck::cast_slice_mut(&mut values).copy_from_slice(&request.wait(world.timeout())?);
             self.copy_in(range, &part, &values)?;
         }
-        Ok(sent.into_iter().try_for_each(|request| request.wait(world.timeout()).map(drop))?)
+        for request in sent {
+            request.wait(world.timeout())?;
+        }
+        Ok(())
     }
 
     /// All-gathers the written partitions where ranks hold full weights, and refreshes the rounded

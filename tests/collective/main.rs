@@ -22,7 +22,10 @@ const TRANSPORTS: [&str; 3] = ["processes", "nccl", "mpi"];
 fn main() {
     let arguments: Vec<String> = env::args().skip(1).collect();
     if arguments.iter().any(|argument| argument == "--list") {
-        return TRANSPORTS.iter().for_each(|name| println!("{name}: test"));
+        for name in TRANSPORTS {
+            println!("{name}: test");
+        }
+        return;
     }
     match arguments.first().map(String::as_str) {
         Some("mpi") => mpi::main(),

@@ -67,7 +67,9 @@ fn be_a_rank(dir: &Path, rank: usize, size: usize, case: &str) {
     match case {
         "contract" => {
             assert!(comm.describe().contains("shared memory"), "{}", comm.describe());
-            cases::ALL.iter().for_each(|(_, case)| case(&comm));
+            for (_, case) in cases::ALL.iter() {
+                case(&comm);
+            }
         }
         "killed" => one_is_killed(&comm),
         "a_rank_that_cannot_map" => falls_back(&comm),
@@ -100,5 +102,7 @@ fn one_is_killed(comm: &Arc<dyn Communicator>) {
 fn falls_back(comm: &Arc<dyn Communicator>) {
     let described = comm.describe();
     assert!(described.contains("warning: no shared memory: rank 1"), "{described}");
-    cases::ALL.iter().for_each(|(_, case)| case(comm));
+    for (_, case) in cases::ALL.iter() {
+        case(comm);
+    }
 }

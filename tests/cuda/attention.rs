@@ -19,13 +19,17 @@ const TENSOR_CORES: &[[usize; 5]] = &[
 #[test]
 fn plain_attention_is_the_same() {
     for profile in [Profile::F32, Profile::Bf16] {
-        PLAIN.iter().for_each(|&extents| check(profile, extents));
+        for &extents in PLAIN.iter() {
+            check(profile, extents);
+        }
     }
 }
 
 #[test]
 fn attention_on_tensor_cores_is_the_same() {
-    TENSOR_CORES.iter().for_each(|&e| check(Profile::Tc, e));
+    for &e in TENSOR_CORES.iter() {
+        check(Profile::Tc, e);
+    }
 }
 
 fn check(profile: Profile, [sequences, seq_len, heads, kv_heads, head_dim]: [usize; 5]) {

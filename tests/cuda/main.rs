@@ -38,7 +38,9 @@ fn each_device(test: impl Fn(&Cuda, &str)) {
         }
         devices
     });
-    devices.iter().for_each(|(cuda, name)| test(cuda, name));
+    for (cuda, name) in devices.iter() {
+        test(cuda, name);
+    }
 }
 
 /// The emulator with both kinds of tensor cores, and with two orders of threads.

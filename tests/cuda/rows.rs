@@ -134,7 +134,9 @@ fn cut_is_the_same() {
             same(&format!("cut {dtype:?} {n} x {c}, times {factor}"), |device| {
                 let mut values: Vec<_> = paint(n * c, 1009).iter().map(|x| x * factor).collect();
                 let special = [3e4, f32::NAN, f32::NEG_INFINITY, f32::MAX];
-                values.iter_mut().step_by(101).zip(special).for_each(|(x, special)| *x = special);
+                for (x, special) in values.iter_mut().step_by(101).zip(special) {
+                    *x = special;
+                }
                 let mut x = device.put(dtype, &[n, c], &values);
                 cut::round(device.0, x.view_mut()).unwrap();
                 vec![("x", device.bits(&x))]
@@ -185,7 +187,9 @@ fn cross_entropy_is_the_same() {
             let mut logits: Vec<_> = paint(n * v, 1009).iter().map(|x| x * 30.0).collect();
             // The largest value is much larger than the others, and belongs to a warp other than
             // the first.
-            logits.chunks_mut(v).for_each(|row| row[v * 7 / 9] = 45.0);
+            for row in logits.chunks_mut(v) {
+                row[v * 7 / 9] = 45.0;
+            }
             let mut targets: Vec<u32> = (0..n).map(|i| ((i * 7 + v - 1) % v) as u32).collect();
             targets[n - 1] = cross_entropy::IGNORE_INDEX;
             let targets = device.tokens(&targets);

@@ -41,10 +41,10 @@ impl State {
         for group in TensorGroup::ALL {
             for (name, shape) in WEIGHTS {
                 let mut tensor = Tensor::zeros(DType::F32, shape);
-                tensor.host_mut::<f32>().iter_mut().for_each(|x| {
+                for x in tensor.host_mut::<f32>() {
                     next += 1.0;
                     *x = next;
-                });
+                }
                 tensors.push((group, name.to_owned(), tensor));
             }
         }

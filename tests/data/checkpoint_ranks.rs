@@ -140,7 +140,9 @@ fn on<T: Send>(ranks: usize, body: impl Fn(Arc<dyn Communicator>) -> T + Sync) -
 fn same<T: PartialEq + std::fmt::Debug>(all: Vec<T>) -> T {
     let mut all = all.into_iter();
     let first = all.next().unwrap();
-    all.for_each(|other| assert_eq!(other, first));
+    for other in all {
+        assert_eq!(other, first);
+    }
     first
 }
 

@@ -387,10 +387,16 @@ fn hostile_manifests_are_refused() {
     };
     let numbers = [0, 1 << 41, u64::MAX];
     for pointer in ["/vocab_size", "/tokens", "/documents", "/shards/0/tokens", "/token_bytes"] {
-        numbers.iter().for_each(|&n| check(pointer, n.into()));
+        for &n in numbers.iter() {
+            check(pointer, n.into());
+        }
     }
-    numbers.iter().for_each(|&n| check("/split/block_tokens", n.into()));
-    numbers.iter().for_each(|&n| check("/split/heldout_one_in", n.into()));
+    for &n in numbers.iter() {
+        check("/split/block_tokens", n.into());
+    }
+    for &n in numbers.iter() {
+        check("/split/heldout_one_in", n.into());
+    }
     check("/version", 1.into());
     check("/version", 3.into());
     check("/root", "00".repeat(32).into());

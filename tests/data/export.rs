@@ -50,7 +50,9 @@ fn export(dir: &Path, dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> Re
         max_file_bytes,
     };
     let mut fill = |weight: &Weight, values: &mut [f32]| {
-        values.iter_mut().enumerate().for_each(|(i, x)| *x = value(weight, i));
+        for (i, x) in values.iter_mut().enumerate() {
+            *x = value(weight, i);
+        }
         Ok(())
     };
     Ok(export::write(dir, &contents, &mut fill)?.files)

@@ -20,10 +20,10 @@ fn text(seed: u64, words: u64) -> String {
     for index in 0..words {
         let address = Address { seed, purpose: Purpose::Test, step: 0, index };
         let word = Address { step: 1, index: address.below(300), ..address };
-        (0..2 + word.below(6)).for_each(|i| {
+        for i in 0..2 + word.below(6) {
             let letter = Address { step: 2 + i, ..word }.below(26) as u8;
             text.push(char::from(b'a' + letter));
-        });
+        }
         text.push_str(if index % 9 == 8 { ".\n" } else { " " });
     }
     text
@@ -398,7 +398,11 @@ fn proofs_are_those_of_the_document() {
         for index in 0..20u64 {
             let head = [&b"NSPROOF\x01"[..], &facts, &[part], &1024u32.to_le_bytes()].concat();
             let proof = [&head[..], &index.to_le_bytes(), &body].concat();
-            proven.extend(check_proof(&proof).ok().filter(|proven| proven.root == root));
+            if let Ok(sequence) = check_proof(&proof)
+                && sequence.root == root
+            {
+                proven.push(sequence);
+            }
         }
     }
     assert_eq!(proven.len(), 1, "{proven:?}");

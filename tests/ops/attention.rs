@@ -44,7 +44,9 @@ impl Inputs {
     pub fn new(extents: Extents, spread: f32) -> Self {
         let mut qkv = paint(extents.rows() * extents.qkv_width(), 251);
         let factor = 2.0 * (spread / (extents.head_dim as f32).sqrt()).sqrt();
-        qkv.iter_mut().for_each(|x| *x *= factor);
+        for x in qkv.iter_mut() {
+            *x *= factor;
+        }
         Self { extents, qkv, dout: paint(extents.rows() * extents.heads * extents.head_dim, 241) }
     }
 
@@ -81,7 +83,9 @@ impl Inputs {
                 results.out[self.out_at(b, t, h)].copy_from_slice(&out);
                 results.lse[(b * e.heads + h) * e.seq_len + t] = lse;
             }
-            (0..e.kv_heads).for_each(|k| self.naive_group(precision, b, k, &mut results));
+            for k in 0..e.kv_heads {
+                self.naive_group(precision, b, k, &mut results);
+            }
         }
         results
     }
@@ -101,7 +105,9 @@ impl Inputs {
             l = if tile == 0 { sum } else { l.mul_add(alpha, sum) };
             for (d, o) in o.iter_mut().enumerate() {
                 let mut chain = Chain::new(precision, if tile == 0 { 0.0 } else { *o * alpha });
-                keys.iter().zip(&p).for_each(|(&j, &p)| chain.add(p, self.at(b, j, vh)[d]));
+                for (&j, &p) in keys.iter().zip(&p) {
+                    chain.add(p, self.at(b, j, vh)[d]);
+                }
                 *o = chain.end();
             }
             m = largest;
@@ -132,7 +138,9 @@ impl Inputs {
                 }
                 for i in 0..d {
                     let mut chain = Chain::new(precision, 0.0);
-                    (0..=t).for_each(|j| chain.add(ds[t * len + j], self.at(b, j, kh)[i]));
+                    for j in 0..=t {
+                        chain.add(ds[t * len + j], self.at(b, j, kh)[i]);
+                    }
                     r.dqkv[self.packed(b, t, h) + i] = chain.end() + 0.0;
                 }
             }
@@ -337,7 +345,9 @@ fn later_tokens_change_nothing() {
     let extents = extents([1, 200, 3, 1, 16]);
     let (inputs, mut changed) = (Inputs::new(extents, 8.0), Inputs::new(extents, 8.0));
     let from = 131;
-    changed.qkv[from * extents.qkv_width()..].iter_mut().for_each(|x| *x = 3.0 - *x);
+    for x in changed.qkv[from * extents.qkv_width()..].iter_mut() {
+        *x = 3.0 - *x;
+    }
     for precision in PRECISIONS {
         each_cpu(|cpu, name| {
             let (a, b) = (inputs.run(cpu, precision).out, changed.run(cpu, precision).out);

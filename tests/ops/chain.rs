@@ -43,7 +43,9 @@ impl Chain {
 /// The dot product of two vectors, from 0.
 pub fn dot(precision: Precision, a: &[f32], b: &[f32]) -> f32 {
     let mut chain = Chain::new(precision, 0.0);
-    a.iter().zip(b).for_each(|(&a, &b)| chain.add(a, b));
+    for (&a, &b) in a.iter().zip(b) {
+        chain.add(a, b);
+    }
     chain.end()
 }
 

@@ -118,5 +118,7 @@ fn lost_ranks_are_named() {
         a_lost_rank_is_named(thread_ranks(ranks));
         a_lost_rank_is_named(apart(ranks));
     }
-    LAYOUTS.iter().for_each(|hosts| a_lost_rank_is_named(on_hosts(hosts)));
+    for hosts in LAYOUTS.iter() {
+        a_lost_rank_is_named(on_hosts(hosts));
+    }
 }

@@ -12,7 +12,9 @@ const SCALE: f32 = 1.0 / 37.0;
 /// Targets, and logits with a larger range than the exponential.
 fn inputs(n: usize, v: usize) -> (Vec<f32>, Vec<u32>) {
     let mut logits = paint_wild(n * v, 251, 130.0);
-    logits.iter_mut().skip(2).step_by(5).for_each(|x| *x *= 9.0);
+    for x in logits.iter_mut().skip(2).step_by(5) {
+        *x *= 9.0;
+    }
     (logits, (0..n).map(|i| (i * 7919 % v) as u32).collect())
 }
 

@@ -87,7 +87,9 @@ fn every_code_of_every_significand_survives_bf16() {
 #[test]
 fn an_outlier_does_not_coarsen_its_group() {
     let mut x = paint(100 * cut::GROUP, 1009);
-    x.iter_mut().step_by(cut::GROUP + 1).for_each(|x| *x = 30_001.0);
+    for x in x.iter_mut().step_by(cut::GROUP + 1) {
+        *x = 30_001.0;
+    }
     for (x, y) in x.iter().zip(rounded(&one_thread(), &x, [100, cut::GROUP])) {
         // Half a step of a scale of 1, or half an ulp of bf16.
         let bound = f64::max(0.5001 / 127.0, f64::from(x.abs()) / 256.0);

@@ -45,10 +45,14 @@ fn backward_adds_rows_in_order() {
         let mut want = before.clone();
         for (&token, dout) in tokens.iter().zip(dout.chunks_exact(c)) {
             let row = &mut want[token as usize * c..][..c];
-            row.iter_mut().zip(dout).for_each(|(d, x)| *d += x);
+            for (d, x) in row.iter_mut().zip(dout) {
+                *d += x;
+            }
         }
         let (mut exact, mut size) = (wide(&before), wide(&before));
-        size.iter_mut().for_each(|x| *x = x.abs());
+        for x in size.iter_mut() {
+            *x = x.abs();
+        }
         for (at, &x) in dout.iter().enumerate() {
             let to = tokens[at / c] as usize * c + at % c;
             exact[to] += f64::from(x);
@@ -107,7 +111,9 @@ fn special_values_stay_in_their_element() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, 1e-45, -0.0];
     let (n, c) = (specials.len(), 37);
     let mut dout = paint(n * c, 251);
-    specials.iter().enumerate().for_each(|(i, &x)| dout[i * c + 5 + i] = x);
+    for (i, &x) in specials.iter().enumerate() {
+        dout[i * c + 5 + i] = x;
+    }
     let tokens: Vec<u32> = (0..n as u32).rev().collect();
     let want: Vec<f32> =
         tokens.iter().flat_map(|&t| dout[t as usize * c..][..c].to_vec()).collect();
@@ -134,7 +140,9 @@ fn bf16_rows_are_copied_and_added_to_f32() {
         let mut sums = before.clone();
         for (&token, dout) in tokens.iter().zip(dout.chunks_exact(c)) {
             let row = &mut sums[token as usize * c..][..c];
-            row.iter_mut().zip(dout).for_each(|(d, x)| *d += x.to_f32());
+            for (d, x) in row.iter_mut().zip(dout) {
+                *d += x.to_f32();
+            }
         }
         each_cpu(|cpu, name| {
             let tokens = View::from_slice(&tokens, &[n]);

@@ -100,7 +100,9 @@ fn accumulating_matmuls_add_once() {
         before[at] = 0.0;
         let output = |(at, &start): (usize, &f32)| {
             let mut chain = chain::Chain::new(precision, start);
-            (0..I).for_each(|k| chain.add(inp[at / O * I + k], weight[at % O * I + k]));
+            for k in 0..I {
+                chain.add(inp[at / O * I + k], weight[at % O * I + k]);
+            }
             chain.end()
         };
         let want: Vec<f32> = before.iter().enumerate().map(output).collect();

@@ -78,7 +78,9 @@ fn each_cpu(test: impl Fn(&Cpu, &str)) {
         let name = |level, threads| format!("{level}, {threads} threads");
         pairs.map(|(l, t)| (Cpu::new(l, t).unwrap(), name(l, t))).collect()
     };
-    CPUS.get_or_init(start).iter().for_each(|(cpu, name)| test(cpu, name));
+    for (cpu, name) in CPUS.get_or_init(start).iter() {
+        test(cpu, name);
+    }
 }
 
 /// Like [`each_cpu`], and also with AMX: emulated if this CPU has none.

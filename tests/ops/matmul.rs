@@ -99,7 +99,9 @@ impl Inputs<f32> {
     fn naive(&self, precision: Precision, matmul: usize, at: usize) -> f32 {
         let (start, terms) = self.terms(matmul, at);
         let mut chain = Chain::new(precision, start);
-        terms.into_iter().for_each(|(a, b)| chain.add(a, b));
+        for (a, b) in terms {
+            chain.add(a, b);
+        }
         chain.end()
     }
 
@@ -248,8 +250,12 @@ fn subnormal_numbers_that_round_to_a_normal_one_count() {
     let mut inputs = Inputs::<f32>::new([35, 37, 39], 1.0);
     let near_normal =
         |i: usize| f32::from_bits([0x007f_7fff, 0x007f_8000, 0x807f_ffff][i * i % 7 % 3]);
-    inputs.inp.iter_mut().enumerate().for_each(|(i, x)| *x = near_normal(i));
-    inputs.weight.iter_mut().chain(&mut inputs.dout).for_each(|x| *x *= 1e18);
+    for (i, x) in inputs.inp.iter_mut().enumerate() {
+        *x = near_normal(i);
+    }
+    for x in inputs.weight.iter_mut().chain(&mut inputs.dout) {
+        *x *= 1e18;
+    }
     inputs.dweight.fill(0.0);
     let want = inputs.all_naive(Precision::Bf16);
     assert!([&want[0], &want[2]].iter().all(|matmul| matmul.iter().any(|&x| x != 0.0)));

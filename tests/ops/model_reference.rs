@@ -105,8 +105,13 @@ fn in_f64(params: &Params<Tensor>) -> Params<Matrix> {
 /// The targets, of which every third is ignored if they are `masked`, and how many count.
 fn targets(case: &Case, masked: bool) -> (Vec<u32>, usize) {
     let mut targets = case.tokens(2);
-    let ignored = targets.iter_mut().skip(1).step_by(3).filter(|_| masked);
-    let ignored = ignored.map(|target| *target = IGNORE_INDEX).count();
+    let mut ignored = 0;
+    if masked {
+        for target in targets.iter_mut().skip(1).step_by(3) {
+            *target = IGNORE_INDEX;
+            ignored += 1;
+        }
+    }
     (targets, case.rows() - ignored)
 }
 

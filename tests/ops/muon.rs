@@ -85,7 +85,9 @@ impl Matrix {
 
     fn rounded(mut self, precision: Precision) -> Self {
         if let Precision::Tc(_) = precision {
-            self.x.iter_mut().for_each(|x| *x = bf16::from_f32(*x).to_f32());
+            for x in &mut self.x {
+                *x = bf16::from_f32(*x).to_f32();
+            }
         }
         self
     }

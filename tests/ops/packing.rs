@@ -67,7 +67,9 @@ fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usiz
         cpu.synchronize().unwrap();
     };
     let before = ALLOCATED.load(Ordering::Relaxed);
-    matmuls.iter().for_each(|&(rows, k)| run(rows, k, 8));
+    for &(rows, k) in matmuls.iter() {
+        run(rows, k, 8);
+    }
     if !matches!(precision, Precision::Tc(_)) {
         // These profiles pack a block of the right factor. This one fills it.
         run(12, 512, 2048);

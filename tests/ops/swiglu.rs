@@ -10,7 +10,9 @@ use crate::*;
 fn inputs(n: usize, f: usize) -> (Vec<f32>, Vec<f32>) {
     let mut inp = paint_wild(n * 2 * f, 251, 120.0);
     for row in inp.chunks_mut((2 * f).max(1)) {
-        row[..f].iter_mut().skip(1).step_by(3).for_each(|gate| *gate *= 6.0);
+        for gate in row[..f].iter_mut().skip(1).step_by(3) {
+            *gate *= 6.0;
+        }
     }
     (inp, paint(n * f, 239))
 }

@@ -78,7 +78,9 @@ fn naive_query(x: &Inputs, core: TensorCore, b: usize, h: usize, t: usize) -> (V
         let mut p: Vec<f32> = s.iter().map(|s| exp2(s.mul_add(c, -mc))).collect();
         p.resize(128, 0.0);
         let mut sums = [0.0f32; 8];
-        p.iter().enumerate().for_each(|(j, p)| sums[j % 8] += p);
+        for (j, p) in p.iter().enumerate() {
+            sums[j % 8] += p;
+        }
         let alpha = exp2(before.mul_add(c, -mc));
         for (l, sum) in l.iter_mut().zip(sums) {
             *l = if tile == 0 { sum } else { l.mul_add(alpha, sum) };
@@ -164,7 +166,9 @@ fn naive(x: &Inputs, core: TensorCore) -> Results {
             results.out[x.out_at(b, t, h)].copy_from_slice(&out);
             results.lse[(b * e.heads + h) * e.seq_len + t] = lse;
         }
-        (0..e.kv_heads).for_each(|k| naive_group(x, core, b, k, &mut results));
+        for k in 0..e.kv_heads {
+            naive_group(x, core, b, k, &mut results);
+        }
     }
     results
 }
@@ -276,7 +280,9 @@ fn decoding_gives_the_bits_of_forward() {
                 );
             }
             let rows = cache.chunks(kv_width).zip(qkv.chunks(width));
-            rows.for_each(|(got, row)| assert_eq!(got, &row[width - kv_width..], "cache"));
+            for (got, row) in rows {
+                assert_eq!(got, &row[width - kv_width..], "cache");
+            }
             assert!(cache[seq_len * kv_width..].iter().all(|x| x.is_nan()), "{name}");
         });
     }

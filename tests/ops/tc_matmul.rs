@@ -165,7 +165,9 @@ fn special_values_keep_it() {
     for special in [0x7f81, 0x7f80, 0xff80, 0x7f7f, 0x0001].map(bf16::from_bits) {
         let mut inputs = Inputs::<bf16>::new([9, 35, 21], 1.0);
         let arrays = [&mut inputs.inp, &mut inputs.weight, &mut inputs.dout];
-        arrays.into_iter().enumerate().for_each(|(i, x)| x[20 + 31 * i] = special);
+        for (i, x) in arrays.into_iter().enumerate() {
+            x[20 + 31 * i] = special;
+        }
         for core in CORES {
             let want = inputs.all_naive(core, AccumulatorInit::Existing);
             each_tensor_core_cpu(|cpu, name| {

@@ -93,7 +93,9 @@ pub fn forward(dims: &Dims, w: &Params<Matrix>, tokens: &[u32], seq_len: usize) 
         let attn_norm = rmsnorm(&input, &w.attn_norm, dims);
         let mut projected = linear(&attn_norm, &w.qkv);
         if let Some(bias) = &w.qkv_bias {
-            projected.data.iter_mut().zip(bias.data.iter().cycle()).for_each(|(x, b)| *x += b);
+            for (x, b) in projected.data.iter_mut().zip(bias.data.iter().cycle()) {
+                *x += b;
+            }
         }
         let mut qkv = projected.clone();
         for (heads, weight) in qk_norms(w, dims) {
@@ -434,7 +436,9 @@ fn cross_entropy_backward(logits: &Matrix, targets: &[u32]) -> Matrix {
         }
         row.copy_from_slice(&softmax(row));
         row[target as usize] -= 1.0;
-        row.iter_mut().for_each(|x| *x /= counted as f64);
+        for x in row.iter_mut() {
+            *x /= counted as f64;
+        }
     }
     dlogits
 }

@@ -170,7 +170,9 @@ fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {
             assert_eq!(got, message(from, tag, i));
         }
     }
-    sent.into_iter().for_each(|request| drop(request.wait(timeout).unwrap()));
+    for request in sent {
+        request.wait(timeout).unwrap();
+    }
     // The receives start before the sends, and are polled.
     let mut receiving = comm.receive(from, 9, 5);
     comm.send(to, 9, vec![rank as u8; 5]).wait(timeout).unwrap();

@@ -73,7 +73,9 @@ fn one_tag_keeps_its_order(link: &dyn Link) {
             assert!(got == paint(len, from, me, number), "message {number} of rank {from}");
         }
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn tags_are_told_apart(link: &dyn Link) {
@@ -91,7 +93,9 @@ fn tags_are_told_apart(link: &dyn Link) {
             assert!(got == paint(1000, from, me, tag as usize), "tag {tag} of rank {from}");
         }
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn many_messages_in_both_directions_at_once(link: &dyn Link) {
@@ -112,7 +116,9 @@ fn many_messages_in_both_directions_at_once(link: &dyn Link) {
     for (from, number, receive) in receives.into_iter().rev() {
         assert!(wait(receive) == paint(len, from, me, number), "message {number} of rank {from}");
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn messages_may_come_before_they_are_wanted(link: &dyn Link) {
@@ -130,7 +136,9 @@ fn messages_may_come_before_they_are_wanted(link: &dyn Link) {
         };
         assert!(got == paint(100_000, from, me, 0), "rank {from}");
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn a_dropped_request_still_takes_its_message(link: &dyn Link) {
@@ -164,14 +172,18 @@ fn another_length_is_an_error(link: &dyn Link) {
                 other => panic!("{sent} bytes where {wanted} are expected: {other:?}"),
             }
         }
-        sends.into_iter().for_each(|send| _ = send.wait(TIMEOUT));
+        for send in sends {
+            _ = send.wait(TIMEOUT);
+        }
     }
     // The link can still carry messages, even with that tag.
     let sends: Vec<_> = peers(link).map(|to| link.send(to, 13, paint(8, me, to, 5))).collect();
     for from in peers(link) {
         assert!(wait(link.receive(from, 13, 8)) == paint(8, from, me, 5), "rank {from}");
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn ranks_and_tags_are_bounded(link: &dyn Link) {

@@ -11,7 +11,9 @@ pub fn metrics(dir: &Path) -> Vec<String> {
     text.lines()
         .map(|line| {
             let mut value: serde_json::Value = serde_json::from_str(line).unwrap();
-            timed.iter().for_each(|key| drop(value.as_object_mut().unwrap().remove(*key)));
+            for key in timed.iter() {
+                value.as_object_mut().unwrap().remove(*key);
+            }
             value.to_string()
         })
         .collect()

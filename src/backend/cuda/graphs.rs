@@ -214,7 +214,9 @@ impl Drop for GraphDevice {
         let _ = self.flush(&mut state);
         let graphs: Vec<_> = state.known.drain().filter_map(|(_, batch)| batch.graph).collect();
         drop(state);
-        graphs.into_iter().for_each(|graph| self.device.destroy_graph(graph));
+        for graph in graphs {
+            self.device.destroy_graph(graph);
+        }
     }
 }
 
@@ -223,7 +225,9 @@ impl Hash for Work {
         match self {
             Self::Launch { kernel, grid, block, shared_bytes, args } => {
                 (kernel, grid, block, shared_bytes).hash(hasher);
-                args.iter().for_each(|arg| arg.word().hash(hasher));
+                for arg in args.iter() {
+                    arg.word().hash(hasher);
+                }
             }
             Self::Copy { to, from, bytes } => (to, from, bytes).hash(hasher),
             Self::Clear { to, bytes } => (to, bytes).hash(hasher),

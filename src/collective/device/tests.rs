@@ -63,7 +63,9 @@ fn sums_have_the_bits_of_sums_in_host_memory() {
             let parts = divisions(ranks);
             let mine: Vec<_> = parts.iter().map(|parts| rank.terms(parts.len())).collect();
             let mut wanted = mine.clone();
-            wanted.iter_mut().for_each(|data| rank.comm.all_reduce(data).unwrap());
+            for data in wanted.iter_mut() {
+                rank.comm.all_reduce(data).unwrap();
+            }
             // Twice, so that the second call finds the buffers of the first.
             for _ in 0..2 {
                 let mut scattered: Vec<_> = mine.iter().map(|data| rank.upload(data)).collect();

@@ -106,7 +106,9 @@ impl<C: Calls> Owner<C> {
             MpiCommand::Abort(code) => return (calls.aborter())(code),
         };
         // The completion has already reported a failure. The other transfers continue.
-        self.transfers.extend(started.ok());
+        if let Ok(transfer) = started {
+            self.transfers.push(transfer);
+        }
     }
 
     /// Polls all transfers. Returns whether one has completed.

@@ -187,7 +187,9 @@ impl HostBarrier {
         let len = failure.what.len().min(text.len());
         text[..len].copy_from_slice(&failure.what.as_bytes()[..len]);
         let words: [u64; 16] = bytemuck::cast(text);
-        slot.text.iter().zip(words).for_each(|(word, x)| word.store(x, Ordering::Relaxed));
+        for (word, x) in slot.text.iter().zip(words) {
+            word.store(x, Ordering::Relaxed);
+        }
         slot.failure.store(failure.kind, Ordering::Release);
         wake_all(&region.shared().meeting);
     }
@@ -201,7 +203,9 @@ impl HostBarrier {
 
 fn store(words: &[AtomicU64; CALL_WORDS], call: &Call) {
     let values: [u64; CALL_WORDS] = bytemuck::cast(*call);
-    words.iter().zip(values).for_each(|(word, value)| word.store(value, Ordering::Relaxed));
+    for (word, value) in words.iter().zip(values) {
+        word.store(value, Ordering::Relaxed);
+    }
 }
 
 fn load(words: &[AtomicU64; CALL_WORDS]) -> Call {

@@ -328,7 +328,9 @@ mod tests {
             scope.spawn(|| {
                 let mut active = second.begin_call(&call, 0).unwrap();
                 let counts = &second.region.slot(1).contributors;
-                counts.iter().for_each(|count| count.store(0, Ordering::Relaxed));
+                for count in counts.iter() {
+                    count.store(0, Ordering::Relaxed);
+                }
                 assert!(matches!(active.wait(), Err(Error::Contributors { want: 2, got: 1 })));
             });
             let refused = first.reduce_scatter(&call, &mut [], &[vec![0..0; 2]]);

@@ -105,8 +105,12 @@ impl Drop for Socket {
     fn drop(&mut self) {
         let deadline = Instant::now() + CLOSING;
         // Concurrently, not one after another.
-        self.peers.iter_mut().flatten().for_each(PeerConnection::finish_sending);
-        self.peers.iter_mut().flatten().for_each(|peer| peer.close(deadline));
+        for peer in self.peers.iter_mut().flatten() {
+            peer.finish_sending();
+        }
+        for peer in self.peers.iter_mut().flatten() {
+            peer.close(deadline);
+        }
     }
 }
 

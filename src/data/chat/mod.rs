@@ -198,7 +198,9 @@ impl ChatTemplate {
     ) -> Result<Rendered, DataError> {
         let sandbox = self.tool_use.as_ref().filter(|_| tools.is_some()).unwrap_or(&self.default);
         let mut context = json!(self.options);
-        self.variables.iter().for_each(|(name, text)| context[name] = json!(text));
+        for (name, text) in &self.variables {
+            context[name] = json!(text);
+        }
         context["messages"] =
             messages.iter().map(|m| json!({ "role": m.role, "content": m.content })).collect();
         context["tools"] = tools.unwrap_or_default();

@@ -44,7 +44,9 @@ impl<R: Read> Utf16<R> {
             bytes.chunks_exact(2).map(|pair| (self.unit)([pair[0], pair[1]])).collect();
         if ended {
             // A trailing byte is an incomplete code unit.
-            units.extend((bytes.len() % 2 == 1).then_some(0xdc00));
+            if bytes.len() % 2 == 1 {
+                units.push(0xdc00);
+            }
         } else {
             if units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
                 units.pop();

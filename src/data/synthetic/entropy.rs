@@ -42,7 +42,9 @@ impl<'a> Reader<'a> {
         if token == END || next.is_empty() {
             next = vec![Run::new(1.0)];
         } else {
-            next.iter_mut().for_each(|run| run.weight /= probability);
+            for run in next.iter_mut() {
+                run.weight /= probability;
+            }
         }
         self.runs = next;
         probability
@@ -112,7 +114,9 @@ pub fn mean_story(program: &Program) -> (f64, f64) {
             Step::Choose(places) => {
                 entropy += probability * libm::log(places.len() as f64);
                 let each = probability / places.len() as f64;
-                places.iter().for_each(|&next| visit(next, chosen, each));
+                for &next in places.iter() {
+                    visit(next, chosen, each);
+                }
             }
             Step::Say(END) => length += probability,
             Step::Say(_) => {
@@ -158,7 +162,9 @@ mod tests {
             for (i, &token) in tokens.iter().enumerate().skip(1) {
                 if token == END {
                     let mut runs = Vec::new();
-                    reader.runs.iter().for_each(|r| r.read(reader.program, END, &mut runs));
+                    for r in &reader.runs {
+                        r.read(reader.program, END, &mut runs);
+                    }
                     let story = || language.decode(&tokens[i.saturating_sub(60)..i]);
                     assert_eq!(runs.len(), 1, "{}", story());
                 }

@@ -93,7 +93,9 @@ impl Program {
                 "]" => {
                     let (choice, starts, jumps) = open.pop()?;
                     self.steps[choice] = Step::Choose(starts);
-                    jumps.into_iter().for_each(|jump| self.steps[jump] = Step::Goto(here));
+                    for jump in jumps {
+                        self.steps[jump] = Step::Goto(here);
+                    }
                 }
                 "a" => {
                     let next = pieces.get(i + 1)?;

@@ -111,7 +111,9 @@ impl<T: MetadataValue> MetadataValue for Vec<T> {
     fn append(self, bytes: &mut Vec<u8>) {
         T::TYPE.append(bytes);
         bytes.extend((self.len() as u64).to_le_bytes());
-        self.into_iter().for_each(|item| item.append(bytes));
+        for item in self {
+            item.append(bytes);
+        }
     }
 }
 

@@ -91,7 +91,9 @@ fn write_draft(
         writer.write_all(&[0; ALIGNMENT][..padding]).map_err(failed)
     };
     for_each_tensor(&all, fill, |_, values| write(values))?;
-    divisors.iter().try_for_each(|divisors| write(divisors))?;
+    if let Some(divisors) = &divisors {
+        write(divisors)?;
+    }
     writer.flush().map_err(failed)?;
     let tensor_bytes = infos.iter().map(|info| info.size_bytes() as u64).sum();
     Ok(ExportSummary { files: 1, tensors: infos.len(), tensor_bytes })

@@ -110,7 +110,9 @@ impl Clipping {
             let before = ViewMut::from_slice(before, &len);
             peers.receive(stage - 1, MessageKind::SquaredNorms, before)?;
         }
-        squares.iter_mut().zip(&self.norms).for_each(|(sum, norm)| *sum = norm.add_to(*sum));
+        for (sum, norm) in squares.iter_mut().zip(&self.norms) {
+            *sum = norm.add_to(*sum);
+        }
         let of_all = |rows: fn(&SequenceNorm) -> &[f32]| self.norms.iter().flat_map(rows).copied();
         let mut embedding_rows: Vec<f32> = of_all(|norm| &norm.embedding_rows).collect();
         if stage < last {
@@ -138,7 +140,9 @@ impl Clipping {
                 self.factors[sequence] = self.factor(squares, dot(head_rows, rows));
             }
             let factors = View::from_slice(&self.factors, &[self.factors.len()]);
-            (0..last).try_for_each(|to| peers.send(to, MessageKind::ClippingFactors, factors))?;
+            for to in 0..last {
+                peers.send(to, MessageKind::ClippingFactors, factors)?;
+            }
         }
         peers.flush()
     }

@@ -64,7 +64,9 @@ mod tests {
         for step in 0..steps {
             let drawn = sampler.draw(step);
             assert!(drawn.is_sorted_by(|a, b| a < b));
-            drawn.iter().for_each(|&sequence| counts[sequence as usize] += 1);
+            for &sequence in drawn.iter() {
+                counts[sequence as usize] += 1;
+            }
             sum += drawn.len() as f64;
             squares += (drawn.len() as f64).powi(2);
             pairs += f64::from(drawn.contains(&3) && drawn.contains(&4));

@@ -28,7 +28,9 @@ impl UpdateNoise {
         let norm = (squares * (1.0 + MARGIN)).sqrt();
         if norm > self.clip {
             let factor = (self.clip / norm) as f32;
-            delta.iter_mut().for_each(|x| *x *= factor);
+            for x in delta.iter_mut() {
+                *x *= factor;
+            }
         }
         key.add_noise(step, "update", self.noise * self.clip, 0..delta.len(), delta);
     }

@@ -20,7 +20,9 @@ pub(super) fn forward_backward(
     let count = stage.micro_batches.count;
     for first in (0..count).step_by(wave) {
         let wave = first..count.min(first + wave);
-        wave.clone().try_for_each(|micro| forward(micro, batch, state, stage, comm))?;
+        for micro in wave.clone() {
+            forward(micro, batch, state, stage, comm)?;
+        }
         backward(wave, state, stage, comm)?;
     }
     Ok(())

@@ -13,7 +13,9 @@ fn layout() -> Layout {
 /// Nine updates: dense, sparse with different elements, sparse with common elements, one-sided.
 fn mixed(layout: &Layout) -> Vec<Vector> {
     let mut values = honest(layout, 9, 40);
-    values[0][3..3 + CHUNK].iter_mut().for_each(|x| *x *= 9.0);
+    for x in &mut values[0][3..3 + CHUNK] {
+        *x *= 9.0;
+    }
     let make = |(i, v): (usize, &Vec<f64>)| match i % 3 {
         0 => Vector::dense(layout, v, 0),
         1 => Vector::top_k(layout, v, 64),
@@ -91,7 +93,9 @@ fn packed_signs_give_the_same_bits_as_their_codes() {
 fn rules_keep_their_bits() {
     let layout = Layout::new([("a", CHUNK + 700), ("b", 3)]);
     let mut values = honest(&layout, 9, 11);
-    values[2][CHUNK..].iter_mut().for_each(|x| *x *= 9.0);
+    for x in &mut values[2][CHUNK..] {
+        *x *= 9.0;
+    }
     let sparse: Vec<_> = values.iter().map(|v| Vector::top_k(&layout, v, 400)).collect();
     let (dense, mut all) = (dense(&layout, &values), Vec::new());
     for case in [0, 1, 2].into_iter().flat_map(all_cases) {

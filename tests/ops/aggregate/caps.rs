@@ -88,7 +88,9 @@ fn largest(norms: &[f64]) -> f64 {
 fn a_spike_in_a_4096_by_4096_matrix_is_capped() {
     for kind in [CodecKind::Sign, CodecKind::TopK] {
         let mut round = Round::new(kind, 4096);
-        (0..3).for_each(|own| round.push(own, |_| 1.0));
+        for own in 0..3 {
+            round.push(own, |_| 1.0);
+        }
         let honest = largest(&round.norms(0));
         round.push(0, |row| if row == 7 { 32.0 } else { 1.0 });
         let moved = largest(&round.aggregate(Config::default()));
@@ -104,7 +106,9 @@ fn a_spike_in_a_4096_by_4096_matrix_is_capped() {
 #[test]
 fn rescaling_does_not_undo_the_cap() {
     let mut round = Round::new(CodecKind::Sign, 4096);
-    (0..2).for_each(|own| round.push(own, |_| 1.0));
+    for own in 0..2 {
+        round.push(own, |_| 1.0);
+    }
     round.push(0, |row| if row == 7 { 1.0 } else { 1e-4 });
     // The mean gives the attacker its full third.
     let mean = Config { clip: Clip::Equal, ..Config::plain_mean() };
@@ -149,9 +153,15 @@ fn every_rule_is_capped_and_the_medians_cannot_be_inflated() {
     let layout = Layout::new([("a", 40 * CHUNK + 100), ("norm", 64)]);
     let mut values = honest(&layout, 7, 5);
     for attacker in &mut values[4..] {
-        attacker.iter_mut().for_each(|x| *x *= 1e6);
-        attacker[..CHUNK].iter_mut().for_each(|x| *x *= 4.0);
-        attacker[40 * CHUNK..].iter_mut().for_each(|x| *x *= 20.0);
+        for x in attacker.iter_mut() {
+            *x *= 1e6;
+        }
+        for x in &mut attacker[..CHUNK] {
+            *x *= 4.0;
+        }
+        for x in attacker[40 * CHUNK..].iter_mut() {
+            *x *= 20.0;
+        }
     }
     let vectors = dense(&layout, &values);
     let rms =
@@ -174,7 +184,9 @@ fn every_rule_is_capped_and_the_medians_cannot_be_inflated() {
 fn the_aggregate_is_capped_by_the_learning_rates() {
     let layout = Layout::new([("a", 2 * CHUNK + 9)]);
     let mut values = honest(&layout, 3, 1);
-    values[2][CHUNK..].iter_mut().for_each(|x| *x *= 1e20);
+    for x in &mut values[2][CHUNK..] {
+        *x *= 1e20;
+    }
     let vectors: Vec<Vector> = dense(&layout, &values);
     let (mean, _) = aggregate(&Case::new(Rule::Mean, 0), &layout, &vectors);
     let (limits, mut out) = (RoundLimits { byzantine_weight: 0, lr_sum: 0.5 }, mean.clone());

@@ -64,7 +64,9 @@ fn capped(clipped: &Vectors, typical: f64) -> Vectors {
         let share = typical * (chunk.len() as f64 / elements as f64).sqrt();
         let limit = 2.0 * median(&norms).max(share);
         for (v, norm) in capped.iter_mut().zip(norms) {
-            v[chunk.clone()].iter_mut().for_each(|x| *x *= (limit / norm).min(1.0));
+            for x in v[chunk.clone()].iter_mut() {
+                *x *= (limit / norm).min(1.0);
+            }
         }
     }
     capped
@@ -153,8 +155,12 @@ pub fn expected(case: &Case, values: &Vectors) -> (Vec<f64>, f64) {
 /// direction.
 fn updates(layout: &Layout) -> Vectors {
     let mut values = honest(layout, 13, 70);
-    values[4].iter_mut().for_each(|x| *x *= -3.0);
-    values[9].iter_mut().for_each(|x| *x = 5.0 * *x + 2.0);
+    for x in values[4].iter_mut() {
+        *x *= -3.0;
+    }
+    for x in values[9].iter_mut() {
+        *x = 5.0 * *x + 2.0;
+    }
     values
 }
 
@@ -169,7 +175,9 @@ fn every_rule_is_the_rule_it_is_named_after_in_each_tensor() {
     let layout = Layout::new([("a", 300), ("b", 31)]);
     let mut values = updates(&layout);
     // An outlier in one tensor only.
-    values[0][300..].iter_mut().for_each(|x| *x *= -1.5);
+    for x in &mut values[0][300..] {
+        *x *= -1.5;
+    }
     let vectors = dense(&layout, &values);
     for case in all_cases(3) {
         let (out, _) = aggregate(&case, &layout, &vectors);
@@ -187,11 +195,21 @@ fn every_rule_is_the_rule_it_is_named_after_in_each_tensor() {
 fn caps_follow_their_formula() {
     let layout = Layout::new([("a", 8 * CHUNK + 50)]);
     let mut values = honest(&layout, 5, 3);
-    values.iter_mut().for_each(|v| v[CHUNK..2 * CHUNK].iter_mut().for_each(|x| *x *= 0.01));
-    values.iter_mut().for_each(|v| v[..CHUNK].iter_mut().for_each(|x| *x *= 1.5));
+    for v in values.iter_mut() {
+        for x in v[CHUNK..2 * CHUNK].iter_mut() {
+            *x *= 0.01;
+        }
+    }
+    for v in values.iter_mut() {
+        for x in &mut v[..CHUNK] {
+            *x *= 1.5;
+        }
+    }
     for (attacker, chunk) in [(1, 0..CHUNK), (1, 8 * CHUNK..8 * CHUNK + 50), (3, CHUNK..2 * CHUNK)]
     {
-        values[attacker][chunk].iter_mut().for_each(|x| *x = 5.0 * x.signum());
+        for x in values[attacker][chunk].iter_mut() {
+            *x = 5.0 * x.signum();
+        }
     }
     let vectors = dense(&layout, &values);
     let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
@@ -270,7 +288,9 @@ fn krum_sees_what_an_inexact_gram_matrix_cannot() {
     // nearest to the others.
     let moved = |count: usize, first: usize| {
         let mut v = base.clone();
-        (first..first + count).for_each(|k| v[k] += 1.0);
+        for x in &mut v[first..first + count] {
+            *x += 1.0;
+        }
         v
     };
     let values: Vectors =

@@ -28,8 +28,12 @@ const WEIGHTS: [u64; 9] = [3, 1, 4, 2, 5, 1, 3, 2, 4];
 fn every_rule_agrees_with_f64_on_copies() {
     let layout = Layout::new([("a", 100)]);
     let mut values = honest(&layout, 9, 70);
-    values[1].iter_mut().for_each(|x| *x *= -3.0);
-    values[6].iter_mut().for_each(|x| *x = 5.0 * *x + 2.0);
+    for x in values[1].iter_mut() {
+        *x *= -3.0;
+    }
+    for x in values[6].iter_mut() {
+        *x = 5.0 * *x + 2.0;
+    }
     let vectors = dense(&layout, &values);
     let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
     let values = copies(&values, &WEIGHTS);
@@ -117,7 +121,9 @@ fn a_crowd_of_small_attackers_weighs_little() {
 fn huge_weights_with_a_narrow_majority() {
     let layout = Layout::new([("a", 20)]);
     let mut values = honest(&layout, 3, 9);
-    values[2].iter_mut().for_each(|x| *x *= -1e20);
+    for x in values[2].iter_mut() {
+        *x *= -1e20;
+    }
     let (vectors, half) = (dense(&layout, &values), 1u64 << 62);
     let inputs = weighted(&vectors, &[half + 1, half, 2 * half]);
     for case in all_cases(2 * half).iter().filter(|case| case.clip != Clip::None) {
@@ -148,7 +154,9 @@ proptest! {
     ) {
         let layout = Layout::new([("a", 40)]);
         let mut values = honest(&layout, weights.len(), seed);
-        values[who].iter_mut().for_each(|x| *x *= -2.0);
+        for x in &mut values[who] {
+            *x *= -2.0;
+        }
         // No two groups have the same weight. If mixing makes two points of them, Krum's scores
         // would be equal.
         let untied = |(i, weight): (usize, &u64)| 256 * weight + (2 << i);

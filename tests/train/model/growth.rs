@@ -148,7 +148,9 @@ fn all_new_weights_learn() {
             let params = new.params.as_mut().zip(before.1.params.as_ref());
             params.map(|_, (weight, gradient)| {
                 let elements = weight.host_mut::<f32>().iter_mut().zip(gradient.host::<f32>());
-                elements.for_each(|(x, g)| *x -= 1e-2 * g);
+                for (x, g) in elements {
+                    *x -= 1e-2 * g;
+                }
             });
             let after = step(&cpu, &new, SEQUENCES, ActivationMode::Stored);
             assert!(mean(&after.0) < mean(&before.0), "{what}");

@@ -96,7 +96,11 @@ mod tests {
                     Grid::new(Extents { outputs, tile: [12, 32], is_triangle }, 256, threads);
                 let mut tasks = vec![vec![0; outputs[1]]; outputs[0]];
                 for (rows, columns) in (0..grid.tasks()).map(|task| grid.task(task)) {
-                    rows.for_each(|row| columns.clone().for_each(|column| tasks[row][column] += 1));
+                    for row in rows {
+                        for column in columns.clone() {
+                            tasks[row][column] += 1;
+                        }
+                    }
                 }
                 for (row, tasks) in tasks.iter().enumerate() {
                     for (column, &count) in tasks.iter().enumerate() {

@@ -138,7 +138,9 @@ fn zeros_beside_large_factors_do_not_count() {
         let mut small = |n: usize| (0..n).map(|_| numbers.bf16(60, 74)).collect::<Vec<_>>();
         let (mut a, mut b) = (small(ROWS * k), small(k * COLUMNS));
         for at in [0, 8] {
-            a.iter_mut().skip(at).step_by(k).for_each(|a| *a = bf16::ZERO);
+            for a in a.iter_mut().skip(at).step_by(k) {
+                *a = bf16::ZERO;
+            }
             b[at * COLUMNS..][..COLUMNS].fill(large);
         }
         Factors { k, a, b, start: vec![0.0; ROWS * COLUMNS] }.assert_bits(&format!("{large}"));

@@ -39,6 +39,8 @@ pub(super) fn encode(context: &Context, matrix: &Matrix) -> Result<[u8; 128], Cu
     made.result().map_err(|e| context.error("cuTensorMapEncodeTiled", e))?;
     let mut bytes = [0; 128];
     let words = map.0.opaque.iter().flat_map(|word| word.to_ne_bytes());
-    bytes.iter_mut().zip(words).for_each(|(to, from)| *to = from);
+    for (to, from) in bytes.iter_mut().zip(words) {
+        *to = from;
+    }
     Ok(bytes)
 }

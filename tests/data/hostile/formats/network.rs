@@ -124,7 +124,9 @@ pub fn cluster_handshake(path: &Path) -> Outcome {
     let (bytes, mut sent) = (fs::read(path)?, Vec::new());
     let stream = &mut &bytes[..];
     Hello::receive(stream)?.send(&mut sent)?;
-    (0..2).try_for_each(|_| Reply::receive(stream)?.send(&mut sent))?;
+    for _ in 0..2 {
+        Reply::receive(stream)?.send(&mut sent)?;
+    }
     assert!(bytes.starts_with(&sent));
     Ok(())
 }

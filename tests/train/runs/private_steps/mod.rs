@@ -92,7 +92,9 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
         let mut expected = vec![0.0; gradients[0].len()];
         for gradient in &gradients {
             let scale = (clip / norm(gradient)).min(1.0) / 4.0;
-            expected.iter_mut().zip(gradient).for_each(|(sum, x)| *sum += scale * x);
+            for (sum, x) in expected.iter_mut().zip(gradient) {
+                *sum += scale * x;
+            }
         }
         let clip = format!("privacy.clip={clip}");
         let private = ["privacy.noise=1e-9", &clip, &shards];
