@@ -129,7 +129,7 @@ pub fn main() {
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(1))
         .configure_from_args();
-    for case in cases().iter() {
+    for case in &cases() {
         bench(&mut criterion, case);
     }
     criterion.final_summary();

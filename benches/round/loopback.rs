@@ -20,7 +20,7 @@ pub fn transfer_on_loopback(
             let [key, other] = [[1; 32], [2; 32]].map(|secret| SigningKey::from_secret(&secret));
             let (node, _inbox) = Network::start(config(), &key, to.clone()).await?;
             let (peer, _inbox) = Network::start(config(), &other, from.clone()).await?;
-            for it in [&node, &peer].iter() {
+            for it in &[&node, &peer] {
                 it.set_members(&[node.address(), peer.address()]);
             }
             for blob in blobs {

@@ -11,7 +11,7 @@ pub fn metrics(dir: &Path) -> Vec<String> {
     text.lines()
         .map(|line| {
             let mut value: serde_json::Value = serde_json::from_str(line).unwrap();
-            for key in timed.iter() {
+            for key in &timed {
                 value.as_object_mut().unwrap().remove(*key);
             }
             value.to_string()

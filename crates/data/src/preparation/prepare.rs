@@ -14,7 +14,7 @@ use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::scan::{ScannedInput, scan_inputs};
 use super::split::{Split, SplitRule};
-use super::staging::{JournalHeader, PreviousWork, Staging};
+use super::staging::{FinishedShard, JournalHeader, PreviousWork, Staging};
 use crate::crypto::{Domain, Hash, Hasher, SigningKey};
 use crate::data::input::{
     ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits,
@@ -174,9 +174,7 @@ pub fn prepare(
     let path = staging.dir().join(Manifest::TOKENIZER_FILE);
     let (tokenizer, finished) = if let PreviousWork::Resumable(head, finished) = previous {
         let tokenizer = Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?;
-        let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
-        let width = token_bytes(tokenizer.vocab_size(), chats.is_some());
-        report(PrepareStage::Resumed, kept * u64::from(width));
+        report(PrepareStage::Resumed, finished_bytes(&finished, &tokenizer, chats.is_some()));
         (tokenizer, finished)
     } else {
         let train = || train_tokenizer(out, &inputs, &found, read_options, options, &report);
@@ -199,6 +197,12 @@ pub fn prepare(
     manifest.save(staging.dir())?;
     staging.publish(out)?;
     Ok(manifest)
+}
+
+/// Bytes of the tokens in the shards that an interrupted preparation has `finished`.
+fn finished_bytes(finished: &[FinishedShard], tokenizer: &Tokenizer, is_masked: bool) -> u64 {
+    let tokens: u64 = finished.iter().map(|f| f.shard.tokens).sum();
+    tokens * u64::from(token_bytes(tokenizer.vocab_size(), is_masked))
 }
 
 /// The inputs, sorted by the splits that their names assign them to.
@@ -347,7 +351,7 @@ fn preparation(
     let mut hasher = Hasher::new(Domain::Preparation);
     hasher.update(provenance_hash(filters, inputs).as_bytes());
     // The documents of a token file also depend on its index, and chats on the template.
-    for found in found.iter() {
+    for found in found {
         hasher.update(found.contents.as_bytes());
     }
     // A trained tokenizer depends only on the inputs and the size of its vocabulary.

@@ -68,7 +68,7 @@ pub(crate) fn prove(corpus: &Corpus, subset: Subset, index: u64, seq_len: u32) -
             out.extend(&shard.payload()[slice.start as usize..slice.end as usize]);
             let tree = ByteTree::new(Domain::TokenShard);
             out.extend(tree.prove(shard.payload(), shard.values(), &slice).as_flattened());
-            for hash in merkle::prove(&leaves, i)?.iter() {
+            for hash in &merkle::prove(&leaves, i)? {
                 out.extend(hash.as_bytes());
             }
         }

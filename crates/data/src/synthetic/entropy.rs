@@ -42,7 +42,7 @@ impl<'a> Reader<'a> {
         if token == END || next.is_empty() {
             next = vec![Run::new(1.0)];
         } else {
-            for run in next.iter_mut() {
+            for run in &mut next {
                 run.weight /= probability;
             }
         }
@@ -114,7 +114,7 @@ pub fn mean_story(program: &Program) -> (f64, f64) {
             Step::Choose(places) => {
                 entropy += probability * libm::log(places.len() as f64);
                 let each = probability / places.len() as f64;
-                for &next in places.iter() {
+                for &next in places {
                     visit(next, chosen, each);
                 }
             }

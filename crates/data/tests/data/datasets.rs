@@ -387,14 +387,14 @@ fn hostile_manifests_are_refused() {
     };
     let numbers = [0, 1 << 41, u64::MAX];
     for pointer in ["/vocab_size", "/tokens", "/documents", "/shards/0/tokens", "/token_bytes"] {
-        for &n in numbers.iter() {
+        for &n in &numbers {
             check(pointer, n.into());
         }
     }
-    for &n in numbers.iter() {
+    for &n in &numbers {
         check("/split/block_tokens", n.into());
     }
-    for &n in numbers.iter() {
+    for &n in &numbers {
         check("/split/heldout_one_in", n.into());
     }
     check("/version", 1.into());

@@ -159,7 +159,7 @@ fn every_rule_is_capped_and_the_medians_cannot_be_inflated() {
         for x in &mut attacker[..CHUNK] {
             *x *= 4.0;
         }
-        for x in attacker[40 * CHUNK..].iter_mut() {
+        for x in &mut attacker[40 * CHUNK..] {
             *x *= 20.0;
         }
     }

@@ -64,7 +64,7 @@ fn capped(clipped: &Vectors, typical: f64) -> Vectors {
         let share = typical * (chunk.len() as f64 / elements as f64).sqrt();
         let limit = 2.0 * median(&norms).max(share);
         for (v, norm) in capped.iter_mut().zip(norms) {
-            for x in v[chunk.clone()].iter_mut() {
+            for x in &mut v[chunk.clone()] {
                 *x *= (limit / norm).min(1.0);
             }
         }
@@ -155,10 +155,10 @@ pub fn expected(case: &Case, values: &Vectors) -> (Vec<f64>, f64) {
 /// direction.
 fn updates(layout: &Layout) -> Vectors {
     let mut values = honest(layout, 13, 70);
-    for x in values[4].iter_mut() {
+    for x in &mut values[4] {
         *x *= -3.0;
     }
-    for x in values[9].iter_mut() {
+    for x in &mut values[9] {
         *x = 5.0 * *x + 2.0;
     }
     values
@@ -195,19 +195,19 @@ fn every_rule_is_the_rule_it_is_named_after_in_each_tensor() {
 fn caps_follow_their_formula() {
     let layout = Layout::new([("a", 8 * CHUNK + 50)]);
     let mut values = honest(&layout, 5, 3);
-    for v in values.iter_mut() {
-        for x in v[CHUNK..2 * CHUNK].iter_mut() {
+    for v in &mut values {
+        for x in &mut v[CHUNK..2 * CHUNK] {
             *x *= 0.01;
         }
     }
-    for v in values.iter_mut() {
+    for v in &mut values {
         for x in &mut v[..CHUNK] {
             *x *= 1.5;
         }
     }
     for (attacker, chunk) in [(1, 0..CHUNK), (1, 8 * CHUNK..8 * CHUNK + 50), (3, CHUNK..2 * CHUNK)]
     {
-        for x in values[attacker][chunk].iter_mut() {
+        for x in &mut values[attacker][chunk] {
             *x = 5.0 * x.signum();
         }
     }

@@ -28,10 +28,10 @@ const WEIGHTS: [u64; 9] = [3, 1, 4, 2, 5, 1, 3, 2, 4];
 fn every_rule_agrees_with_f64_on_copies() {
     let layout = Layout::new([("a", 100)]);
     let mut values = honest(&layout, 9, 70);
-    for x in values[1].iter_mut() {
+    for x in &mut values[1] {
         *x *= -3.0;
     }
-    for x in values[6].iter_mut() {
+    for x in &mut values[6] {
         *x = 5.0 * *x + 2.0;
     }
     let vectors = dense(&layout, &values);
@@ -121,7 +121,7 @@ fn a_crowd_of_small_attackers_weighs_little() {
 fn huge_weights_with_a_narrow_majority() {
     let layout = Layout::new([("a", 20)]);
     let mut values = honest(&layout, 3, 9);
-    for x in values[2].iter_mut() {
+    for x in &mut values[2] {
         *x *= -1e20;
     }
     let (vectors, half) = (dense(&layout, &values), 1u64 << 62);

@@ -19,7 +19,7 @@ const TENSOR_CORES: &[[usize; 5]] = &[
 #[test]
 fn plain_attention_is_the_same() {
     for profile in [Profile::F32, Profile::Bf16] {
-        for &extents in PLAIN.iter() {
+        for &extents in PLAIN {
             check(profile, extents);
         }
     }
@@ -27,7 +27,7 @@ fn plain_attention_is_the_same() {
 
 #[test]
 fn attention_on_tensor_cores_is_the_same() {
-    for &e in TENSOR_CORES.iter() {
+    for &e in TENSOR_CORES {
         check(Profile::Tc, e);
     }
 }

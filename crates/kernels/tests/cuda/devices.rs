@@ -21,7 +21,7 @@ pub fn each_device(test: impl Fn(&Cuda, &str)) {
         }
         devices
     });
-    for (cuda, name) in devices.iter() {
+    for (cuda, name) in devices {
         test(cuda, name);
     }
 }

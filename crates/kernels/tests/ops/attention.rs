@@ -44,7 +44,7 @@ impl Inputs {
     pub fn new(extents: Extents, spread: f32) -> Self {
         let mut qkv = paint(extents.rows() * extents.qkv_width(), 251);
         let factor = 2.0 * (spread / (extents.head_dim as f32).sqrt()).sqrt();
-        for x in qkv.iter_mut() {
+        for x in &mut qkv {
             *x *= factor;
         }
         Self { extents, qkv, dout: paint(extents.rows() * extents.heads * extents.head_dim, 241) }
@@ -345,7 +345,7 @@ fn later_tokens_change_nothing() {
     let extents = extents([1, 200, 3, 1, 16]);
     let (inputs, mut changed) = (Inputs::new(extents, 8.0), Inputs::new(extents, 8.0));
     let from = 131;
-    for x in changed.qkv[from * extents.qkv_width()..].iter_mut() {
+    for x in &mut changed.qkv[from * extents.qkv_width()..] {
         *x = 3.0 - *x;
     }
     for precision in PRECISIONS {

@@ -50,7 +50,7 @@ fn backward_adds_rows_in_order() {
             }
         }
         let (mut exact, mut size) = (wide(&before), wide(&before));
-        for x in size.iter_mut() {
+        for x in &mut size {
             *x = x.abs();
         }
         for (at, &x) in dout.iter().enumerate() {

@@ -15,7 +15,7 @@ pub fn each_cpu(test: impl Fn(&Cpu, &str)) {
         let name = |level, threads| format!("{level}, {threads} threads");
         pairs.map(|(l, t)| (Cpu::new(l, t).unwrap(), name(l, t))).collect()
     };
-    for (cpu, name) in CPUS.get_or_init(start).iter() {
+    for (cpu, name) in CPUS.get_or_init(start) {
         test(cpu, name);
     }
 }

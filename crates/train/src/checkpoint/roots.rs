@@ -88,7 +88,7 @@ fn leaf(row: &TensorSpec, hash: Hash) -> Hash {
     let mut record = word(row.name.len()).to_vec();
     record.extend(row.name.as_bytes());
     record.extend(word(row.shape[..].len()));
-    for &extent in row.shape[..].iter() {
+    for &extent in &row.shape[..] {
         record.extend(word(extent));
     }
     record.extend(hash.as_bytes());

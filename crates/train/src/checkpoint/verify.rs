@@ -111,7 +111,7 @@ impl SavedCheckpoint {
         let merged = slice::merge(tree, self.table(), pieces, Duplicates::Equal)?;
         let is_whole = |piece: &HashPiece| piece.len == self.size_of(piece.tensor as usize);
         let (whole, parts): (Vec<_>, Vec<_>) = merged.into_iter().partition(is_whole);
-        for p in whole.iter() {
+        for p in &whole {
             self.compare(p.tensor as usize, Hash(p.value))?;
         }
         Ok(parts)

@@ -29,7 +29,7 @@ pub(super) fn allowed_cpus() -> Cpus {
 #[cfg(target_os = "linux")]
 pub(super) fn bind_process(cpus: &[usize]) -> io::Result<()> {
     let mut set = CpuSet::new();
-    for cpu in cpus.iter() {
+    for cpu in cpus {
         set.set(*cpu);
     }
     sched_setaffinity(None, &set)?;

@@ -71,7 +71,7 @@ impl Link for Channels {
 
 impl Drop for Channels {
     fn drop(&mut self) {
-        for of_receiver in &self.mailboxes {
+        for of_receiver in self.mailboxes.iter() {
             of_receiver[self.rank].close();
         }
     }

@@ -139,7 +139,7 @@ impl GroupLink {
         }
         let pieces = split_into_pieces(into);
         if frame.is_whole() {
-            for piece in pieces.iter() {
+            for piece in &pieces {
                 store_piece(data, piece, frame.inline(), mode);
             }
             return sending.finish(data, timeout);

@@ -206,10 +206,8 @@ impl Buckets {
                 TensorKind::Gradients => true,
                 TensorKind::Moments => false,
             };
-        let mut end = vec![sizes.final_norm];
-        if has_head {
-            end.push(sizes.head);
-        }
+        let end =
+            if has_head { vec![sizes.final_norm, sizes.head] } else { vec![sizes.final_norm] };
         Self([
             (vec![sizes.embedding], u128::from(position.is_first())),
             (sizes.block, position.layers as u128),

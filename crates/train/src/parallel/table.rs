@@ -60,7 +60,7 @@ impl fmt::Display for Placement {
             }
             let line = |f: &mut fmt::Formatter<'_>, name: &str, of: &dyn Fn(usize) -> String| {
                 write!(f, "  {name:20}")?;
-                for &stage in stages.iter() {
+                for &stage in stages {
                     write!(f, " {:>14}", of(stage))?;
                 }
                 writeln!(f)

@@ -67,7 +67,7 @@ fn be_a_rank(dir: &Path, rank: usize, size: usize, case: &str) {
     match case {
         "contract" => {
             assert!(comm.describe().contains("shared memory"), "{}", comm.describe());
-            for (_, case) in cases::ALL.iter() {
+            for (_, case) in cases::ALL {
                 case(&comm);
             }
         }
@@ -102,7 +102,7 @@ fn one_is_killed(comm: &Arc<dyn Communicator>) {
 fn falls_back(comm: &Arc<dyn Communicator>) {
     let described = comm.describe();
     assert!(described.contains("warning: no shared memory: rank 1"), "{described}");
-    for (_, case) in cases::ALL.iter() {
+    for (_, case) in cases::ALL {
         case(comm);
     }
 }

@@ -76,7 +76,7 @@ fn groups_over_sockets_keep_the_contract_of_communicators() {
         assert_eq!(left, 0, "the rendezvous file is removed once all ranks connect");
         run("all", &links, |link| {
             let comm = new_group(link.clone(), (0..ranks as u64).collect()).unwrap();
-            for (_, case) in cases::ALL.iter() {
+            for (_, case) in cases::ALL {
                 case(&comm);
             }
         });

@@ -118,7 +118,7 @@ fn lost_ranks_are_named() {
         a_lost_rank_is_named(thread_ranks(ranks));
         a_lost_rank_is_named(apart(ranks));
     }
-    for hosts in LAYOUTS.iter() {
+    for hosts in LAYOUTS {
         a_lost_rank_is_named(on_hosts(hosts));
     }
 }

@@ -67,7 +67,7 @@ fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usiz
         cpu.synchronize().unwrap();
     };
     let before = ALLOCATED.load(Ordering::Relaxed);
-    for &(rows, k) in matmuls.iter() {
+    for &(rows, k) in matmuls {
         run(rows, k, 8);
     }
     if !matches!(precision, Precision::Tc(_)) {

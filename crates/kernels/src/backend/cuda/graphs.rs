@@ -225,7 +225,7 @@ impl Hash for Work {
         match self {
             Self::Launch { kernel, grid, block, shared_bytes, args } => {
                 (kernel, grid, block, shared_bytes).hash(hasher);
-                for arg in args.iter() {
+                for arg in args {
                     arg.word().hash(hasher);
                 }
             }

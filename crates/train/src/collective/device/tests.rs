@@ -63,7 +63,7 @@ fn sums_have_the_bits_of_sums_in_host_memory() {
             let parts = divisions(ranks);
             let mine: Vec<_> = parts.iter().map(|parts| rank.terms(parts.len())).collect();
             let mut wanted = mine.clone();
-            for data in wanted.iter_mut() {
+            for data in &mut wanted {
                 rank.comm.all_reduce(data).unwrap();
             }
             // Twice, so that the second call finds the buffers of the first.

@@ -328,7 +328,7 @@ mod tests {
             scope.spawn(|| {
                 let mut active = second.begin_call(&call, 0).unwrap();
                 let counts = &second.region.slot(1).contributors;
-                for count in counts.iter() {
+                for count in counts {
                     count.store(0, Ordering::Relaxed);
                 }
                 assert!(matches!(active.wait(), Err(Error::Contributors { want: 2, got: 1 })));

@@ -106,7 +106,7 @@ pub(crate) fn evaluate_run(
             stopped @ EvalOutcome::Stopped(_) => return Ok((stopped, Vec::new())),
         }
     }
-    for record in records.iter_mut() {
+    for record in &mut records {
         record.step = step;
     }
     Ok((outcome, records))

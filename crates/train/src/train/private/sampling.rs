@@ -64,7 +64,7 @@ mod tests {
         for step in 0..steps {
             let drawn = sampler.draw(step);
             assert!(drawn.is_sorted_by(|a, b| a < b));
-            for &sequence in drawn.iter() {
+            for &sequence in &drawn {
                 counts[sequence as usize] += 1;
             }
             sum += drawn.len() as f64;
