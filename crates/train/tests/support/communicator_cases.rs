@@ -13,7 +13,7 @@ pub type Case = fn(&Arc<dyn Communicator>);
 
 /// The contract. Each case leaves the communicator in a usable state.
 pub const ALL: &[(&str, Case)] = &[
-    ("sums_follow_the_tree_to_the_bit", sums_follow_the_tree_to_the_bit),
+    ("sums_follow_the_tree_bitwise", sums_follow_the_tree_bitwise),
     ("sums_of_every_length", sums_of_every_length),
     ("sums_scatter_over_uneven_and_empty_parts", sums_scatter_over_uneven_and_empty_parts),
     ("parts_gather", parts_gather),
@@ -24,17 +24,17 @@ pub const ALL: &[(&str, Case)] = &[
     ("groups_split", groups_split),
     ("groups_work_at_the_same_time", groups_work_at_the_same_time),
     ("a_comm_thread_sums_at_the_same_time", a_comm_thread_sums_at_the_same_time),
-    ("own_mistakes_are_refused", own_mistakes_are_refused),
+    ("invalid_arguments_are_rejected", invalid_arguments_are_rejected),
 ];
 
 /// Failures of ranks. Each case needs two or more ranks. Afterwards the communicator cannot be used
 /// any more, but all ranks still run.
 pub const FAILURES: &[(&str, Case)] = &[
-    ("another_length_is_out_of_step", another_length_is_out_of_step),
-    ("another_operation_is_out_of_step", another_operation_is_out_of_step),
-    ("other_parts_are_out_of_step", other_parts_are_out_of_step),
-    ("a_skipped_call_is_out_of_step", a_skipped_call_is_out_of_step),
-    ("a_silent_rank_is_named", a_silent_rank_is_named),
+    ("length_mismatch_is_detected", length_mismatch_is_detected),
+    ("operation_mismatch_is_detected", operation_mismatch_is_detected),
+    ("partition_mismatch_is_detected", partition_mismatch_is_detected),
+    ("skipped_call_is_detected", skipped_call_is_detected),
+    ("silent_rank_is_reported", silent_rank_is_reported),
 ];
 
 /// A value of rank `rank`. The rounding of a sum of these depends on the order.
@@ -64,7 +64,7 @@ fn assert_sums(got: &[f32], start: usize, ranks: usize) {
     }
 }
 
-fn sums_follow_the_tree_to_the_bit(comm: &Arc<dyn Communicator>) {
+fn sums_follow_the_tree_bitwise(comm: &Arc<dyn Communicator>) {
     let mut data = terms(comm.rank(), 10_007);
     comm.all_reduce(&mut data).unwrap();
     assert_sums(&data, 0, comm.size());
@@ -250,7 +250,7 @@ fn a_comm_thread_sums_at_the_same_time(comm: &Arc<dyn Communicator>) {
 }
 
 /// The call is rejected before anything is sent, so the group stays usable.
-fn own_mistakes_are_refused(comm: &Arc<dyn Communicator>) {
+fn invalid_arguments_are_rejected(comm: &Arc<dyn Communicator>) {
     let size = comm.size();
     let group = |result| assert!(matches!(result, Err(Error::Group { .. })), "{result:?}");
     group(comm.broadcast(size, &mut [0]));
@@ -276,14 +276,14 @@ fn assert_out_of_step(comm: &Arc<dyn Communicator>, odd: usize, result: Result<(
     assert!(comm.barrier().is_err());
 }
 
-fn another_length_is_out_of_step(comm: &Arc<dyn Communicator>) {
+fn length_mismatch_is_detected(comm: &Arc<dyn Communicator>) {
     let odd = comm.size() - 1;
     let mut data = vec![1.0; if comm.rank() == odd { 1_000_001 } else { 1_000_000 }];
     let result = comm.all_reduce(&mut data);
     assert_out_of_step(comm, odd, result);
 }
 
-fn another_operation_is_out_of_step(comm: &Arc<dyn Communicator>) {
+fn operation_mismatch_is_detected(comm: &Arc<dyn Communicator>) {
     let odd = comm.size() / 2;
     let result = if comm.rank() == odd {
         comm.broadcast(0, &mut [1; 400])
@@ -293,14 +293,14 @@ fn another_operation_is_out_of_step(comm: &Arc<dyn Communicator>) {
     assert_out_of_step(comm, odd, result);
 }
 
-fn other_parts_are_out_of_step(comm: &Arc<dyn Communicator>) {
+fn partition_mismatch_is_detected(comm: &Arc<dyn Communicator>) {
     let block = if comm.rank() == 0 { 100 } else { 64 };
     let parts = Partition::even(1_000, comm.size(), block);
     let result = comm.reduce_scatter(&mut vec![1.0; 1_000], &parts);
     assert_out_of_step(comm, 0, result);
 }
 
-fn a_skipped_call_is_out_of_step(comm: &Arc<dyn Communicator>) {
+fn skipped_call_is_detected(comm: &Arc<dyn Communicator>) {
     // Rank 0 skips one of two equal calls. Its sum would belong to another step.
     if comm.rank() == 0 {
         let result = comm.all_gather_parts(&mut [1.0; 64], &Partition::even(64, comm.size(), 1));
@@ -312,7 +312,7 @@ fn a_skipped_call_is_out_of_step(comm: &Arc<dyn Communicator>) {
     }
 }
 
-fn a_silent_rank_is_named(comm: &Arc<dyn Communicator>) {
+fn silent_rank_is_reported(comm: &Arc<dyn Communicator>) {
     let timeout = Duration::from_secs(2);
     comm.barrier().unwrap();
     comm.set_timeout(timeout);

@@ -9,14 +9,14 @@ pub type Case = fn(&dyn Link);
 
 /// All cases, by name. All ranks of a job run them in this order.
 pub const ALL: &[(&str, Case)] = &[
-    ("sizes_from_none_to_megabytes", sizes_from_none_to_megabytes),
+    ("sizes_from_empty_to_megabytes", sizes_from_empty_to_megabytes),
     ("one_tag_keeps_its_order", one_tag_keeps_its_order),
-    ("tags_are_told_apart", tags_are_told_apart),
+    ("tags_are_independent", tags_are_independent),
     ("many_messages_in_both_directions_at_once", many_messages_in_both_directions_at_once),
-    ("messages_may_come_before_they_are_wanted", messages_may_come_before_they_are_wanted),
+    ("messages_may_precede_their_receives", messages_may_precede_their_receives),
     ("a_dropped_request_still_takes_its_message", a_dropped_request_still_takes_its_message),
-    ("another_length_is_an_error_and_the_link_goes_on", another_length_is_an_error),
-    ("ranks_and_tags_that_do_not_exist_are_refused", ranks_and_tags_are_bounded),
+    ("length_mismatch_leaves_the_link_usable", another_length_is_an_error),
+    ("invalid_ranks_and_tags_are_rejected", ranks_and_tags_are_bounded),
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,7 +38,7 @@ fn peers(link: &dyn Link) -> std::ops::Range<usize> {
     0..link.size()
 }
 
-fn sizes_from_none_to_megabytes(link: &dyn Link) {
+fn sizes_from_empty_to_megabytes(link: &dyn Link) {
     let me = link.rank();
     // Lengths: 0; below, at and above the limit for eager sends; a page and one more; several
     // megabytes.
@@ -78,7 +78,7 @@ fn one_tag_keeps_its_order(link: &dyn Link) {
     }
 }
 
-fn tags_are_told_apart(link: &dyn Link) {
+fn tags_are_independent(link: &dyn Link) {
     let me = link.rank();
     let tags = [5, 900, 0, 70_000];
     let mut sends = Vec::new();
@@ -121,7 +121,7 @@ fn many_messages_in_both_directions_at_once(link: &dyn Link) {
     }
 }
 
-fn messages_may_come_before_they_are_wanted(link: &dyn Link) {
+fn messages_may_precede_their_receives(link: &dyn Link) {
     let me = link.rank();
     let sends: Vec<_> =
         peers(link).map(|to| link.send(to, 11, paint(100_000, me, to, 0))).collect();
