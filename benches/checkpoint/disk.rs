@@ -22,7 +22,7 @@ fn kernels() -> Cpu {
     Cpu::new(SimdLevel::PORTABLE, 1).unwrap()
 }
 
-/// Number of weights. With their two moments they have 768 MiB.
+/// Number of weight tensors. With their two moments they take 768 MiB.
 const WEIGHTS: usize = 8;
 const EXTENTS: [usize; 2] = [4096, 2048];
 const ROUNDS: usize = 7;
@@ -71,7 +71,7 @@ impl State {
     }
 }
 
-/// Measures and prints. Without `full`, a small state and one round.
+/// Runs the benchmark and prints the results. Without `full`, it uses a small state and one round.
 pub fn run(full: bool) {
     let state = State::new(if full { EXTENTS } else { [64, 128] });
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -127,11 +127,11 @@ const GROUPS: &[&[(&str, Case)]] = &[
     ],
     &[
         ("plain copy in memory, 1 thread", |state, _| copy(state, 1)),
-        ("stop of training with 1 thread", |state, dir| stop(state, dir, 1)),
+        ("training stall with 1 thread", |state, dir| stop(state, dir, 1)),
     ],
     &[
         ("plain copy in memory, 2 threads", |state, _| copy(state, 2)),
-        ("stop of training with 2 threads", |state, dir| stop(state, dir, 2)),
+        ("training stall with 2 threads", |state, dir| stop(state, dir, 2)),
     ],
 ];
 
@@ -143,7 +143,9 @@ fn plain_write(state: &State, dir: &Path) -> f64 {
     let mut file = File::create(&path).unwrap();
     for tensor in &state.tensors {
         let bytes: &[u8] = bytemuck::cast_slice(tensor);
-        bytes.chunks(TRANSFER_BYTES).for_each(|part| file.write_all(part).unwrap());
+        for part in bytes.chunks(TRANSFER_BYTES) {
+            file.write_all(part).unwrap();
+        }
     }
     file.sync_all().unwrap();
     started.elapsed().as_secs_f64()
@@ -156,12 +158,15 @@ fn plain_read(state: &State, dir: &Path) -> f64 {
     let started = Instant::now();
     for tensor in &mut room {
         let bytes: &mut [u8] = bytemuck::cast_slice_mut(tensor);
-        bytes.chunks_mut(TRANSFER_BYTES).for_each(|part| file.read_exact(part).unwrap());
+        for part in bytes.chunks_mut(TRANSFER_BYTES) {
+            file.read_exact(part).unwrap();
+        }
     }
     started.elapsed().as_secs_f64()
 }
 
-/// Runs `body` on `ranks` threads that share two cores. Returns the seconds until all have ended.
+/// Runs `body` on `ranks` threads that share two cores. Returns the seconds until all have
+/// finished.
 fn on(ranks: usize, body: impl Fn(Arc<dyn Communicator>) + Sync) -> f64 {
     let comms = thread_ranks(ranks);
     let started = Instant::now();

@@ -99,7 +99,7 @@ fn run_rank(
     };
     let outcome = train::run(setup, &mut SilentObserver)?;
     if let Some(linked) = linked {
-        assert!(linked.calls.load(Ordering::Relaxed) > 0, "the devices were not asked");
+        assert!(linked.calls.load(Ordering::Relaxed) > 0, "the device link was not used");
     }
     Ok(outcome)
 }
@@ -124,7 +124,7 @@ fn hash(outcomes: &[RunOutcome]) -> Hash {
     outcomes[0].state_hash
 }
 
-/// Trains on both, saves and resumes on the device, on several meshes; all leave the same behind.
+/// Trains on both, saves and resumes on the device, on several meshes; all produce the same files.
 fn check(profile: &str) {
     let temp = tempfile::tempdir().unwrap();
     let host = temp.path().join("host");

@@ -171,7 +171,7 @@ fn data_ranks_do_not_show() {
     for (nth, [profile, head]) in models().enumerate() {
         let want = one_rank(&[profile, head]);
         for (zero, ranks) in [(0, 2), (1, 2), (0, 4), (1, 4), (1, 8)] {
-            // Eight threads take their time on few cores: not for every model.
+            // Eight threads are slow on few cores, so only some models use them.
             if ranks < 8 || nth % 3 == 0 {
                 let zero = format!("parallel.zero={zero}");
                 assert_same(&want, &case(ranks, 1, &[profile, head, &zero]));
@@ -370,7 +370,7 @@ fn shards_decide_the_bits_and_ranks_must_divide_them() {
     };
     let all: Vec<Hash> = [1, 2, 4, 8, 16].map(|shards| hash(shards, 1)).to_vec();
     let distinct: std::collections::BTreeSet<_> = all.iter().collect();
-    assert_eq!(distinct.len(), all.len(), "every number of shards has sums of its own");
+    assert_eq!(distinct.len(), all.len(), "each shard count gives different sums");
     assert_eq!(hash(2, 2), all[1]);
     assert_eq!(hash(16, 4), all[4]);
     let refused = Mesh::new(collective::thread_ranks(4).remove(0), 1, 2).unwrap_err().to_string();

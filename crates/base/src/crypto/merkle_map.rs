@@ -41,12 +41,10 @@ impl<V> Default for MerkleMap<V> {
 }
 
 impl<V: BorshSerialize + Clone> MerkleMap<V> {
-    /// The number of keys.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether the map is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -56,7 +54,6 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
         self.root.as_ref().map(|node| node.hash())
     }
 
-    /// The value of a key.
     pub fn get(&self, key: &[u8; 32]) -> Option<&V> {
         match self.root.as_ref()?.nearest(key) {
             (found, value) if found == key => Some(value),
@@ -64,7 +61,6 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
         }
     }
 
-    /// Sets the value of a key.
     pub fn insert(&mut self, key: [u8; 32], value: V) {
         let leaf = Node::leaf(key, value);
         let Some(root) = &self.root else {
@@ -226,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// Keys that share many bits, and differ in the first, the last and other ones.
+    /// Keys that share many bits, and differ in the first, the last and some middle bits.
     fn key(number: u16) -> [u8; 32] {
         let mut key = [0; 32];
         (key[0], key[17], key[31]) = ((number >> 8) as u8 & 0x83, number as u8 >> 4, number as u8);
@@ -257,7 +253,9 @@ mod tests {
             prop_assert!(map.iter().eq(plain.iter()));
             // The shape does not depend on the history.
             let mut again = MerkleMap::default();
-            plain.iter().rev().for_each(|(key, value)| again.insert(*key, *value));
+            for (key, value) in plain.iter().rev() {
+                again.insert(*key, *value);
+            }
             prop_assert_eq!(again.root(), map.root());
             let bytes = borsh::to_vec(&map).unwrap();
             prop_assert_eq!(&borsh::from_slice::<MerkleMap<u8>>(&bytes).unwrap(), &map);
@@ -270,10 +268,12 @@ mod tests {
     #[test]
     fn wrong_bytes_are_refused() {
         let mut map = MerkleMap::default();
-        (0..9u16).for_each(|number| map.insert(key(number), number));
+        for number in 0..9u16 {
+            map.insert(key(number), number);
+        }
         let mut bytes = borsh::to_vec(&map).unwrap();
         bytes.copy_within(8..42, 42);
-        assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a key is there twice");
+        assert!(borsh::from_slice::<MerkleMap<u16>>(&bytes).is_err(), "a duplicate key");
         // An oversized count allocates nothing.
         assert!(borsh::from_slice::<MerkleMap<u16>>(&[255; 8]).is_err());
     }

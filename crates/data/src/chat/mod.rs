@@ -4,7 +4,7 @@
 //! * `jinja` sets up the template engine; `sandbox` runs it in a process with resource limits.
 //! * `marks` tells the template's special tokens from those written in messages.
 //! * `mask` finds the assistant's part of a conversation.
-//! * `attach` gives a template to a model that has none.
+//! * `attach` attaches a template to a model that has none.
 
 mod attach;
 mod jinja;
@@ -29,7 +29,6 @@ pub use sandbox::run_template_worker;
 pub struct ChatMessage {
     /// Usually `system`, `user` or `assistant`.
     pub role: String,
-    /// Its text.
     pub content: String,
 }
 
@@ -107,7 +106,7 @@ impl ChatTemplate {
         self.variables.get(name).map(String::as_str)
     }
 
-    /// Whether `error` says that a template has exceeded its time or memory.
+    /// Whether `error` reports that a template exceeded its time or memory limit.
     pub fn is_over_limits(error: &DataError) -> bool {
         matches!(error, DataError::Template { reason, .. } if reason == jinja::TOO_EXPENSIVE)
     }
@@ -199,7 +198,9 @@ impl ChatTemplate {
     ) -> Result<Rendered, DataError> {
         let sandbox = self.tool_use.as_ref().filter(|_| tools.is_some()).unwrap_or(&self.default);
         let mut context = json!(self.options);
-        self.variables.iter().for_each(|(name, text)| context[name] = json!(text));
+        for (name, text) in &self.variables {
+            context[name] = json!(text);
+        }
         context["messages"] =
             messages.iter().map(|m| json!({ "role": m.role, "content": m.content })).collect();
         context["tools"] = tools.unwrap_or_default();

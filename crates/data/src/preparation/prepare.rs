@@ -15,7 +15,7 @@ use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::scan::{ScannedInput, scan_inputs};
 use super::split::{Split, SplitRule};
-use super::staging::{JournalHeader, PreviousWork, Staging};
+use super::staging::{FinishedShard, JournalHeader, PreviousWork, Staging};
 use crate::crypto::{Domain, Hash, Hasher, SigningKey};
 use crate::data::input::{
     ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits,
@@ -28,7 +28,6 @@ use crate::data::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
 use crate::data::{ChatTemplate, DataError};
 use crate::files;
 
-/// The options of a preparation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
     /// Number of tokens in the vocabulary that is trained. Default 8192.
@@ -57,7 +56,7 @@ pub struct Options {
     pub inputs_info: Option<PathBuf>,
     /// The file with the key that signs the root. Default none: it is not signed.
     pub sign: Option<PathBuf>,
-    /// The most tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
+    /// The maximum number of tokens in a shard. Default 2^26: 128 MiB of two-byte tokens.
     pub shard_tokens: u64,
     /// Tokens per block, see [`SplitRule`]. Default none: depends on the size of the corpus.
     pub block_tokens: Option<u64>,
@@ -115,7 +114,7 @@ pub enum PrepareStage {
     /// Reported once when an interrupted preparation continues. The bytes are of tokens that are
     /// kept.
     Resumed,
-    /// Reported once when work of another command or of other inputs was found and removed.
+    /// Reported once when work from a different command or different inputs was found and removed.
     Restarted,
     /// Counting words for the tokenizer.
     TrainTokenizer,
@@ -128,9 +127,7 @@ pub enum PrepareStage {
 /// The progress of a stage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrepareProgress {
-    /// The stage.
     pub stage: PrepareStage,
-    /// Bytes done.
     pub done_bytes: u64,
     /// Total bytes: of files in [`PrepareStage::Check`], later of text.
     pub total_bytes: u64,
@@ -161,7 +158,9 @@ pub fn prepare(
         describe(found, read_options, options, progress)?;
     let block_tokens = chats.as_ref().map(ChatEncoder::block_tokens).or(options.block_tokens);
     let options = &Options { block_tokens, ..options.clone() };
-    given.iter().for_each(|given| warn_of_foreign_tokens(&inputs, read_options, given));
+    if let Some(given) = &given {
+        warn_of_foreign_tokens(&inputs, read_options, given);
+    }
     let total_bytes = found.iter().map(|f| f.text_bytes).sum();
     let report = |stage, done_bytes| progress(PrepareProgress { stage, done_bytes, total_bytes });
     if left_out != LeftOut::default() {
@@ -176,9 +175,7 @@ pub fn prepare(
     let path = staging.dir().join(Manifest::TOKENIZER_FILE);
     let (tokenizer, finished) = if let PreviousWork::Resumable(head, finished) = previous {
         let tokenizer = Tokenizer::load(&path)?.expect_hash(&path, head.tokenizer)?;
-        let kept: u64 = finished.iter().map(|f| f.shard.tokens).sum();
-        let width = token_bytes(tokenizer.vocab_size(), chats.is_some());
-        report(PrepareStage::Resumed, kept * u64::from(width));
+        report(PrepareStage::Resumed, finished_bytes(&finished, &tokenizer, chats.is_some()));
         (tokenizer, finished)
     } else {
         let train = || train_tokenizer(out, &inputs, &found, read_options, options, &report);
@@ -201,6 +198,12 @@ pub fn prepare(
     manifest.save(staging.dir())?;
     staging.publish(out)?;
     Ok(manifest)
+}
+
+/// Bytes of the tokens in the shards that an interrupted preparation has `finished`.
+fn finished_bytes(finished: &[FinishedShard], tokenizer: &Tokenizer, is_masked: bool) -> u64 {
+    let tokens: u64 = finished.iter().map(|f| f.shard.tokens).sum();
+    tokens * u64::from(token_bytes(tokenizer.vocab_size(), is_masked))
 }
 
 /// The inputs, sorted by the splits that their names assign them to.
@@ -349,7 +352,9 @@ fn preparation(
     let mut hasher = Hasher::new(Domain::Preparation);
     hasher.update(provenance_hash(filters, inputs).as_bytes());
     // The documents of a token file also depend on its index, and chats on the template.
-    found.iter().for_each(|found| _ = hasher.update(found.contents.as_bytes()));
+    for found in found {
+        hasher.update(found.contents.as_bytes());
+    }
     // A trained tokenizer depends only on the inputs and the size of its vocabulary.
     match tokenizer {
         Some(tokenizer) => {
@@ -447,10 +452,10 @@ fn train_tokenizer(
 /// About how many bytes of text are used to train the tokenizer. The trainer counts pairs in 32
 /// bits.
 const TRAIN_BYTES: u64 = 1 << 30;
-/// About how many of these may be in words without end, such as DNA or base64. The trainer needs
-/// over a hundred bytes of memory for each.
+/// About how many of these may be in very long words, such as DNA or base64. The trainer needs over
+/// a hundred bytes of memory for each.
 const LONG_WORDS_BYTES: u64 = 64 << 20;
-/// The most pieces that wait for the trainer.
+/// The maximum number of pieces that wait for the trainer.
 const WAITING_PIECES: usize = 256;
 const MIN_SHARD_TOKENS: u64 = 1024;
 const MAX_SHARD_TOKENS: u64 = 1 << 36;

@@ -16,9 +16,7 @@ use crate::data::tokenization::tokenizer::MAX_VOCAB;
 /// The sequences that an index counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subset {
-    /// The training sequences.
     Training,
-    /// The held-out sequences.
     HeldOut,
 }
 
@@ -29,7 +27,6 @@ pub struct ProvenSequence {
     pub root: Hash,
     /// The sequences that the index counts.
     pub subset: Subset,
-    /// The index of the sequence.
     pub index: u64,
     /// The number of such sequences in the dataset.
     pub count: u64,
@@ -71,7 +68,9 @@ pub(crate) fn prove(corpus: &Corpus, subset: Subset, index: u64, seq_len: u32) -
             out.extend(&shard.payload()[slice.start as usize..slice.end as usize]);
             let tree = ByteTree::new(Domain::TokenShard);
             out.extend(tree.prove(shard.payload(), shard.values(), &slice).as_flattened());
-            merkle::prove(&leaves, i)?.iter().for_each(|hash| out.extend(hash.as_bytes()));
+            for hash in &merkle::prove(&leaves, i)? {
+                out.extend(hash.as_bytes());
+            }
         }
         start = end;
     }

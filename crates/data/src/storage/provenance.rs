@@ -32,9 +32,9 @@ pub struct Origin {
     pub field: String,
     /// Number of its documents that are in the dataset.
     pub documents: u64,
-    /// The licence of the text, as stated by the maker; may be empty.
+    /// The licence of the text, as stated by the dataset's creator; may be empty.
     pub licence: String,
-    /// The source of the text, as stated by the maker; may be empty.
+    /// The source of the text, as stated by the dataset's creator; may be empty.
     pub source: String,
     /// The split that its name assigns it to.
     #[serde(default, skip_serializing_if = "NamedSplit::is_train")]
@@ -73,7 +73,9 @@ pub(crate) fn provenance_hash(filters: &[FilterEntry], inputs: &[InputEntry]) ->
         hasher.update(&bytes.to_le_bytes()).update(hash.as_bytes());
         if let Some(Origin { kind, field, documents, licence, source, .. }) = origin {
             hasher.update(&documents.to_le_bytes());
-            [kind, field, licence, source].into_iter().for_each(|t| text(&mut hasher, t));
+            for t in [kind, field, licence, source] {
+                text(&mut hasher, t);
+            }
         }
     }
     let splits = inputs.iter().filter_map(|input| Some(input.origin.as_ref()?.split));

@@ -72,7 +72,7 @@ fn prepared_text_comes_back() {
     assert_eq!(Manifest::load(&out).unwrap(), manifest);
     let names: Vec<_> = manifest.inputs.iter().map(|i| i.name.as_str()).collect();
     assert_eq!(names, ["texts/b.txt", "texts/more/a.TXT", "texts/z.txt"]);
-    assert!(manifest.shards.len() > 1, "the test wants several shards");
+    assert!(manifest.shards.len() > 1, "the test needs several shards");
 
     let corpus = Corpus::open(&out).unwrap();
     corpus.verify(&|_| {}).unwrap();
@@ -123,7 +123,7 @@ fn special_tokens_in_a_text_are_text() {
     let tokenizer = Tokenizer::load(&out.join("tokenizer.json")).unwrap();
     let nasty = "a<|endoftext|>b";
     let tokens = tokenizer.encode(nasty).unwrap();
-    assert!(!tokens.contains(&0), "a document could end itself");
+    assert!(!tokens.contains(&0), "a document could contain its own end token");
     assert_eq!(tokenizer.decode(&tokens).unwrap(), nasty);
     assert!(tokenizer.encode("").unwrap().is_empty());
     assert!(tokenizer.decode(&[u32::MAX]).unwrap().is_empty());
@@ -387,10 +387,16 @@ fn hostile_manifests_are_refused() {
     };
     let numbers = [0, 1 << 41, u64::MAX];
     for pointer in ["/vocab_size", "/tokens", "/documents", "/shards/0/tokens", "/token_bytes"] {
-        numbers.iter().for_each(|&n| check(pointer, n.into()));
+        for &n in &numbers {
+            check(pointer, n.into());
+        }
     }
-    numbers.iter().for_each(|&n| check("/split/block_tokens", n.into()));
-    numbers.iter().for_each(|&n| check("/split/heldout_one_in", n.into()));
+    for &n in &numbers {
+        check("/split/block_tokens", n.into());
+    }
+    for &n in &numbers {
+        check("/split/heldout_one_in", n.into());
+    }
     check("/version", 1.into());
     check("/version", 3.into());
     check("/root", "00".repeat(32).into());
@@ -446,7 +452,7 @@ proptest! {
     }
 
     #[test]
-    /// Also of tokens that no story has.
+    /// Includes tokens that occur in no story.
     fn words_of_the_language_come_back(
         seed: u64, tokens in prop::collection::vec(0u32..5000, 0..50),
     ) {

@@ -20,10 +20,10 @@ fn text(seed: u64, words: u64) -> String {
     for index in 0..words {
         let address = Address { seed, purpose: Purpose::Test, step: 0, index };
         let word = Address { step: 1, index: address.below(300), ..address };
-        (0..2 + word.below(6)).for_each(|i| {
+        for i in 0..2 + word.below(6) {
             let letter = Address { step: 2 + i, ..word }.below(26) as u8;
             text.push(char::from(b'a' + letter));
-        });
+        }
         text.push_str(if index % 9 == 8 { ".\n" } else { " " });
     }
     text
@@ -57,7 +57,7 @@ fn located(error: &DataError) -> (PathBuf, Option<std::ops::Range<u64>>) {
         DataError::Manifest { path, .. } | DataError::Tokenizer { path, .. } => {
             (path.clone(), None)
         }
-        other => panic!("no place in {other}"),
+        other => panic!("no location in {other}"),
     }
 }
 
@@ -67,7 +67,7 @@ fn flips_are_found(trials: u64, seed: u64) {
     verify(&out).unwrap();
     let mut files: Vec<_> = fs::read_dir(&out).unwrap().map(|e| e.unwrap().path()).collect();
     files.sort();
-    assert!(files.len() > 5, "the test wants several shards");
+    assert!(files.len() > 5, "the test needs several shards");
     let draw = |trial, below, index| {
         Address { seed, purpose: Purpose::Test, step: trial, index }.below(below)
     };
@@ -186,7 +186,7 @@ fn training_meets_changes_when_it_touches_them() {
     prepare(&[input], &out, &options, &|_| {}).unwrap();
     // The second group of 16 KiB starts with token 8192.
     let (dataset, length) = change(&out, 20_000);
-    assert!(length > 1_100_000, "the test wants more than 1 MiB, not {length}");
+    assert!(length > 1_100_000, "the test needs more than 1 MiB, not {length}");
     dataset.train_sequence(0, 512).unwrap();
     let error = (0..40).find_map(|i| dataset.train_sequence(i, 512).err()).unwrap();
     let message = error.to_string();
@@ -394,7 +394,11 @@ fn proofs_are_those_of_the_document() {
         for index in 0..20u64 {
             let head = [&b"NSPROOF\x01"[..], &facts, &[part], &1024u32.to_le_bytes()].concat();
             let proof = [&head[..], &index.to_le_bytes(), &body].concat();
-            proven.extend(check_proof(&proof).ok().filter(|proven| proven.root == root));
+            if let Ok(sequence) = check_proof(&proof)
+                && sequence.root == root
+            {
+                proven.push(sequence);
+            }
         }
     }
     assert_eq!(proven.len(), 1, "{proven:?}");

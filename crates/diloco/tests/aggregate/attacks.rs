@@ -39,13 +39,15 @@ fn attackers_do_not_leave_the_honest_spread() {
     for (name, attack) in attacks {
         for places in [[0, 1, 2], [13, 14, 15], [2, 7, 11]] {
             let mut vectors = dense(&layout, &values);
-            places.iter().enumerate().for_each(|(i, &at)| vectors.insert(at, attack(i, &layout)));
+            for (i, &at) in places.iter().enumerate() {
+                vectors.insert(at, attack(i, &layout));
+            }
             for config in all_cases(f as u64) {
                 // The mean has no protection, and the filtered mean relies on clipping.
                 let is_bare = config.rule == Rule::Mean
                     || (config.rule, config.clip) == (Rule::FilteredMean, Clip::None);
                 let out = wide(&aggregate(&config, &layout, &vectors).0);
-                // Clipped honest updates are other points, nearer to the origin.
+                // Clipped honest updates move closer to the origin.
                 let reach = match config.clip {
                     Clip::None => spread,
                     _ => spread + 0.3 * distance(&centre, &vec![0.0; out.len()]),
@@ -139,7 +141,7 @@ fn the_filtered_mean_keeps_the_honest_and_drops_what_disagrees() {
     }
 }
 
-/// A control: the plain mean must fail where the other rules hold.
+/// Negative control: the plain mean must fail where the other rules hold.
 #[test]
 fn one_attacker_owns_the_mean() {
     let layout = Layout::new([("a", 60)]);

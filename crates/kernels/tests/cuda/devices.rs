@@ -23,7 +23,9 @@ pub fn each_device(test: impl Fn(&Cuda, &str)) {
         }
         devices
     });
-    devices.iter().for_each(|(cuda, name)| test(cuda, name));
+    for (cuda, name) in devices {
+        test(cuda, name);
+    }
 }
 
 /// The emulator with both kinds of tensor cores, and with two orders of threads.

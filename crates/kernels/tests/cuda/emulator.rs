@@ -21,7 +21,6 @@ use neuroshard_kernels::backend::cuda::device::{
 use neuroshard_kernels::library_calls;
 use neuroshard_kernels::ops::TensorCore;
 
-/// The emulated device.
 #[derive(Debug)]
 pub struct Emulator {
     calls: Calls,
@@ -33,10 +32,8 @@ pub struct Emulator {
 /// The order of threads in a block, and of blocks in a grid, where CUDA does not define one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ThreadOrder {
-    /// The first one runs first.
     #[default]
     Ascending,
-    /// A random order.
     Random = 2,
 }
 
@@ -89,7 +86,7 @@ impl Emulator {
     /// Appends all later launches of this process to the trace at `path`.
     pub fn record_trace(&self, path: &Path) -> Result<(), CudaError> {
         let name = CString::new(path.as_os_str().as_encoded_bytes())
-            .map_err(|_| self.error("a file name with a zero byte".into()))?;
+            .map_err(|_| self.error("a file name with a NUL byte".into()))?;
         let mut words = MessageBuffer::new();
         // SAFETY: the string ends with a zero, and there is space for a message of this length.
         let failed = unsafe { (self.calls.record)(name.as_ptr(), words.as_mut_ptr(), words.len()) };

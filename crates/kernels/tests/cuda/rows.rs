@@ -134,7 +134,9 @@ fn cut_is_the_same() {
             same(&format!("cut {dtype:?} {n} x {c}, times {factor}"), |device| {
                 let mut values: Vec<_> = paint(n * c, 1009).iter().map(|x| x * factor).collect();
                 let special = [3e4, f32::NAN, f32::NEG_INFINITY, f32::MAX];
-                values.iter_mut().step_by(101).zip(special).for_each(|(x, special)| *x = special);
+                for (x, special) in values.iter_mut().step_by(101).zip(special) {
+                    *x = special;
+                }
                 let mut x = device.put(dtype, &[n, c], &values);
                 cut::round(device.0, x.view_mut()).unwrap();
                 vec![("x", device.bits(&x))]
@@ -176,16 +178,18 @@ fn embedding_is_the_same() {
 
 #[test]
 fn cross_entropy_is_the_same() {
-    // The last but one does not fit into shared memory in bf16.
+    // The second to last does not fit into shared memory in bf16.
     let shapes = [(1, 1), (3, 7), (2, 128), (3, 129), (2, 2048), (2, 2056), (1, 51_208), (2, 4097)];
     for (dtype, &(n, v)) in cases(&shapes) {
         // One more row, which is ignored.
         let n = n + 1;
         same(&format!("cross-entropy {dtype:?} {n} x {v}"), |device| {
             let mut logits: Vec<_> = paint(n * v, 1009).iter().map(|x| x * 30.0).collect();
-            // The largest value is much larger than the others, and belongs to another warp than
+            // The largest value is much larger than the others, and belongs to a warp other than
             // the first.
-            logits.chunks_mut(v).for_each(|row| row[v * 7 / 9] = 45.0);
+            for row in logits.chunks_mut(v) {
+                row[v * 7 / 9] = 45.0;
+            }
             let mut targets: Vec<u32> = (0..n).map(|i| ((i * 7 + v - 1) % v) as u32).collect();
             targets[n - 1] = cross_entropy::IGNORE_INDEX;
             let targets = device.tokens(&targets);

@@ -64,7 +64,7 @@ fn rounding_and_packing_follow_the_contract() {
 #[test]
 fn all_triples_of_special_values_follow_the_contract() {
     // Zeros, subnormals, both sides of the smallest scale, a tie between two codes, numbers with
-    // the same bf16, the largest bf16, and what is not finite there.
+    // the same bf16, the largest bf16, and values that are not finite in bf16.
     let least = 2f32.powi(-100);
     let finite = [0.0, 1e-45, 1e-39, 0.99 * least, least, 2.5, 127.0, 127.2, 127.25, 3.389e38];
     let values = finite.into_iter().chain([f32::MAX, f32::INFINITY, f32::NAN]);
@@ -87,7 +87,9 @@ fn every_code_of_every_significand_survives_bf16() {
 #[test]
 fn an_outlier_does_not_coarsen_its_group() {
     let mut x = paint(100 * cut::GROUP, 1009);
-    x.iter_mut().step_by(cut::GROUP + 1).for_each(|x| *x = 30_001.0);
+    for x in x.iter_mut().step_by(cut::GROUP + 1) {
+        *x = 30_001.0;
+    }
     for (x, y) in x.iter().zip(rounded(&one_thread(), &x, [100, cut::GROUP])) {
         // Half a step of a scale of 1, or half an ulp of bf16.
         let bound = f64::max(0.5001 / 127.0, f64::from(x.abs()) / 256.0);

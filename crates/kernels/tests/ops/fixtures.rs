@@ -15,7 +15,9 @@ pub fn each_cpu(test: impl Fn(&Cpu, &str)) {
         let name = |level, threads| format!("{level}, {threads} threads");
         pairs.map(|(l, t)| (Cpu::new(l, t).unwrap(), name(l, t))).collect()
     };
-    CPUS.get_or_init(start).iter().for_each(|(cpu, name)| test(cpu, name));
+    for (cpu, name) in CPUS.get_or_init(start) {
+        test(cpu, name);
+    }
 }
 
 /// `n` numbers up to 1, repeated with a prime period. Some are subnormal or zeros of both signs.
@@ -153,7 +155,7 @@ pub fn row_sum(count: usize, step: impl Fn(usize, f32) -> f32) -> f32 {
     row_sum_of(128, count, step)
 }
 
-/// Like [`row_sum`], with another number of partials.
+/// Like [`row_sum`], with a different number of partials.
 pub fn row_sum_of(partials: usize, count: usize, step: impl Fn(usize, f32) -> f32) -> f32 {
     let mut sums = vec![0.0f32; partials];
     for i in 0..count {

@@ -23,7 +23,7 @@ const CASES: [(f32, bool); 5] = [
 /// More than a register tile in both directions, and an incomplete one.
 const N: usize = 14;
 const O: usize = 35;
-/// Two turns of the kernel's unrolled loop, and a remainder.
+/// Two iterations of the kernel's unrolled loop, and a remainder.
 const I: usize = 38;
 
 /// `inp` and `weight` of ordinary numbers, but output `(row, column)` is `sign` times 2^-126 minus
@@ -100,7 +100,9 @@ fn accumulating_matmuls_add_once() {
         before[at] = 0.0;
         let output = |(at, &start): (usize, &f32)| {
             let mut chain = chain::Chain::new(precision, start);
-            (0..I).for_each(|k| chain.add(inp[at / O * I + k], weight[at % O * I + k]));
+            for k in 0..I {
+                chain.add(inp[at / O * I + k], weight[at % O * I + k]);
+            }
             chain.end()
         };
         let want: Vec<f32> = before.iter().enumerate().map(output).collect();

@@ -76,7 +76,9 @@ pub(super) fn combine(progress: &Progress, table: &[TensorSpec], hashes: &[Hash]
     word(progress.seed);
     word(progress.next_sequence);
     word(progress.guard.len() as u64);
-    progress.guard.iter().for_each(|&w| word(w));
+    for &w in &progress.guard {
+        word(w);
+    }
     word(table.len() as u64);
     for (row, hash) in table.iter().zip(hashes) {
         hasher.update(&[row.group as u8]);
@@ -98,7 +100,7 @@ pub fn hash_range(file: &StoredFile, start: u64, len: u64) -> io::Result<Hash> {
     Tree::new().root(FileSpan { file, at: start, len })
 }
 
-/// The hashes of tensors of zeros. Each size is hashed once, without memory for it.
+/// The hashes of tensors of zeros. Each size is hashed once, without allocating it.
 #[derive(Debug, Default)]
 pub struct ZeroHashes(BTreeMap<usize, Hash>);
 

@@ -63,7 +63,6 @@ impl HfDir {
         Ok(this)
     }
 
-    /// The model that it describes.
     pub fn model(&self) -> &HfConfig {
         &self.model
     }
@@ -101,7 +100,7 @@ impl HfDir {
     /// exactly. An infinite value or NaN is an error.
     ///
     /// # Panics
-    /// If `values` has another length than the weight (a bug of the caller).
+    /// If `values` and the weight differ in length (a caller bug).
     pub fn read(&self, weight: &Weight, values: &mut [f32]) -> Result<(), Error> {
         assert_eq!(values.len(), weight.shape.iter().product::<usize>(), "{}", weight.name);
         let mut rest = values;
@@ -127,7 +126,7 @@ impl HfDir {
             widen(entry.dtype, &room, piece);
             if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
                 let (value, i) = (piece[i], first + i);
-                let what = format!("tensor {name}: element {i} is {value}, which is not a number");
+                let what = format!("tensor {name}: element {i} is {value}, which is not finite");
                 return Err(Error::rejected(&path, what, "save a model that has not diverged"));
             }
             at += room.len() as u64;

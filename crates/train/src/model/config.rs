@@ -124,7 +124,6 @@ fn is_zero(value: &usize) -> bool {
 /// A named set of sizes.
 #[derive(Clone, Copy, Debug)]
 pub struct Preset {
-    /// Its name.
     pub name: &'static str,
     /// Width, layers, heads, kv_heads, head_dim, ffn, vocab.
     extents: [usize; 7],
@@ -310,8 +309,8 @@ impl Dims {
         errors.into_result()
     }
 
-    /// What sets the model apart from a Llama without RoPE scaling, for hashes: a tag for each
-    /// option that is on, followed by its values.
+    /// How the model differs from a Llama without RoPE scaling, for hashes: a tag for each option
+    /// that is on, followed by its values.
     pub fn option_words(&self) -> Vec<u64> {
         let mut words = match self.rope_scaling {
             None => Vec::new(),
@@ -326,7 +325,12 @@ impl Dims {
                 [&[2, original_positions as u64][..], &factors].concat()
             }
         };
-        words.extend(self.qkv_bias.then_some(3).into_iter().chain(self.qk_norm.then_some(4)));
+        if self.qkv_bias {
+            words.push(3);
+        }
+        if self.qk_norm {
+            words.push(4);
+        }
         words
     }
 

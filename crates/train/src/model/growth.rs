@@ -142,7 +142,7 @@ impl Growth {
     /// [`Self::source`] in `old`.
     ///
     /// # Panics
-    /// If a slice has another length than its weight.
+    /// If a slice and its weight differ in length.
     pub fn fill(&self, state: GrownState, name: &str, old: &[f32], new: &mut [f32]) {
         let (rows, columns) = self.axes(name);
         assert_eq!(old.len(), rows.old_len() * columns.old_len(), "elements of {name} before");
@@ -281,7 +281,9 @@ fn mean_row<E>(
     let (mut sums, mut row) = (vec![0.0; width], vec![0.0; width]);
     for index in 0..rows {
         read(index * width..(index + 1) * width, &mut row)?;
-        row.iter().zip(&mut sums).for_each(|(x, sum)| *sum += f64::from(*x));
+        for (x, sum) in row.iter().zip(&mut sums) {
+            *sum += f64::from(*x);
+        }
     }
     Ok(sums.iter().map(|sum| (sum / rows as f64) as f32).collect())
 }

@@ -18,19 +18,21 @@ pub struct WeightSizes {
     pub norms_of_block: u128,
     /// The final norm `(C)`.
     pub final_norm: u128,
-    /// The LM head `(V, C)`, also if it uses the embedding table.
+    /// The LM head `(V, C)`, even if it uses the embedding table.
     pub head: u128,
 }
 
 impl WeightSizes {
-    /// The sizes for a model.
     pub fn new(dims: &Dims) -> Self {
         let [c, f, v, w, hd, d] =
             [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width(), dims.head_dim]
                 .map(|x| x as u128);
         let qk_norms = if dims.qk_norm { &[d, d][..] } else { &[] };
         let mut block = vec![c, w * c, c * hd, c, 2 * f * c, c * f];
-        block.extend(dims.qkv_bias.then_some(w).iter().chain(qk_norms));
+        if dims.qkv_bias {
+            block.push(w);
+        }
+        block.extend(qk_norms);
         let norms_of_block = 2 * c + qk_norms.iter().sum::<u128>();
         Self { embedding: v * c, block, norms_of_block, final_norm: c, head: v * c }
     }

@@ -206,7 +206,8 @@ impl Buckets {
                 TensorKind::Gradients => true,
                 TensorKind::Moments => false,
             };
-        let end = [sizes.final_norm].into_iter().chain(has_head.then_some(sizes.head)).collect();
+        let end =
+            if has_head { vec![sizes.final_norm, sizes.head] } else { vec![sizes.final_norm] };
         Self([
             (vec![sizes.embedding], u128::from(position.is_first())),
             (sizes.block, position.layers as u128),
@@ -494,5 +495,5 @@ impl fmt::Display for RankMemory {
 
 /// Upper bound for a collective's pieces: those in flight, and as many pooled for reuse.
 const PIECES_BYTES: u64 = 16 << 20;
-/// Measured with a model of some thousand weights: code, libraries and stacks.
+/// Measured with a model of a few thousand weights: code, libraries and stacks.
 const PROGRAM_BYTES: u64 = 20 << 20;

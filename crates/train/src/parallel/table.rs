@@ -8,7 +8,7 @@ use super::placement::Placement;
 use crate::plot::format_bytes;
 
 impl Placement {
-    /// Whether any stage computes on GPUs, whose memory is apart from their hosts'.
+    /// Whether any stage computes on GPUs, whose memory is separate from their hosts'.
     pub fn has_gpus(&self) -> bool {
         self.available.iter().any(|budget| budget.host_bytes.is_some())
     }
@@ -60,7 +60,9 @@ impl fmt::Display for Placement {
             }
             let line = |f: &mut fmt::Formatter<'_>, name: &str, of: &dyn Fn(usize) -> String| {
                 write!(f, "  {name:20}")?;
-                stages.iter().try_for_each(|&stage| write!(f, " {:>14}", of(stage)))?;
+                for &stage in stages {
+                    write!(f, " {:>14}", of(stage))?;
+                }
                 writeln!(f)
             };
             line(f, "stage", &|stage| stage.to_string())?;

@@ -18,7 +18,8 @@ use crate::{checkpoint, parallel};
 /// state hash, which follows from `saved`, the shape and the seed.
 ///
 /// # Errors
-/// If the plan does not grow that checkpoint, or memory is too small. Nothing is written then.
+/// If the plan does not grow that checkpoint, or there is not enough memory. Nothing is written in
+/// that case.
 pub fn grow(
     saved: &SavedCheckpoint,
     plan: &Plan,
@@ -42,7 +43,7 @@ pub fn grow(
     };
     let from = saved_dims(saved)?;
     if parent.model != Some(from) {
-        return Err(mismatch("it has another model than the parent of the run").into());
+        return Err(mismatch("its model differs from that of the run's parent").into());
     }
     saved.check_tensors(&TensorGroup::ALL, &expected_weights(&from))?;
     let table = state_table(plan);

@@ -29,7 +29,10 @@ fn main() {
         return;
     }
     if has_flag("--list") {
-        return TRANSPORTS.iter().for_each(|name| println!("{name}: test"));
+        for name in TRANSPORTS {
+            println!("{name}: test");
+        }
+        return;
     }
     match arguments.first().map(String::as_str) {
         Some("mpi") => mpi::main(),

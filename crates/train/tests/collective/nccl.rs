@@ -112,14 +112,14 @@ fn as_a_rank() {
     }
     // The stand-in has no timing to vary or to measure.
     if !kernels.describe().contains("stand-in") {
-        // The bits do not depend on the order in which ranks arrive.
+        // The result does not depend on the order in which ranks arrive.
         for _ in 0..ROUNDS {
             cases::ALL[0].1(&on_devices);
         }
         let seconds = time(kernels.as_ref(), devices.as_ref());
         if is_rank_zero {
             let gb = BENCH_BYTES as f64 / 1e9;
-            println!("{ROUNDS} rounds more have the same bits");
+            println!("{ROUNDS} more rounds are bitwise identical");
             println!("all-reduce of {gb:.3} GB: {:.3} ms, {:.1} GB/s", seconds * 1e3, gb / seconds);
         }
     }

@@ -30,7 +30,7 @@ pub fn main(arguments: &[String]) {
     println!("test result: ok");
 }
 
-/// Starts one process per rank. Each must end with the status that `expected` gives.
+/// Starts one process per rank. Each must exit with the status that `expected` gives.
 fn run(size: usize, case: &str, expected: impl Fn(usize) -> Option<i32>) {
     let dir = tempfile::tempdir().unwrap();
     let start = |rank: usize| -> Child {
@@ -67,7 +67,9 @@ fn be_a_rank(dir: &Path, rank: usize, size: usize, case: &str) {
     match case {
         "contract" => {
             assert!(comm.describe().contains("shared memory"), "{}", comm.describe());
-            cases::ALL.iter().for_each(|(_, case)| case(&comm));
+            for (_, case) in cases::ALL {
+                case(&comm);
+            }
         }
         "killed" => one_is_killed(&comm),
         "a_rank_that_cannot_map" => falls_back(&comm),
@@ -100,5 +102,7 @@ fn one_is_killed(comm: &Arc<dyn Communicator>) {
 fn falls_back(comm: &Arc<dyn Communicator>) {
     let described = comm.describe();
     assert!(described.contains("warning: no shared memory: rank 1"), "{described}");
-    cases::ALL.iter().for_each(|(_, case)| case(comm));
+    for (_, case) in cases::ALL {
+        case(comm);
+    }
 }

@@ -73,10 +73,12 @@ fn groups_over_sockets_keep_the_contract_of_communicators() {
         let dir = tempfile::tempdir().unwrap();
         let links = met(&Endpoint::File(dir.path().join("meet")), ranks);
         let left = dir.path().read_dir().unwrap().count();
-        assert_eq!(left, 0, "the rendezvous file goes when all have met");
+        assert_eq!(left, 0, "the rendezvous file is removed once all ranks connect");
         run("all", &links, |link| {
             let comm = new_group(link.clone(), (0..ranks as u64).collect()).unwrap();
-            cases::ALL.iter().for_each(|(_, case)| case(&comm));
+            for (_, case) in cases::ALL {
+                case(&comm);
+            }
         });
     }
 }
@@ -120,7 +122,7 @@ fn a_dead_file_of_an_earlier_attempt_is_said_to_be_one() {
     rendezvous.publish(&file, &[1; 16], vec![nobody]).unwrap();
     let error = meet(&endpoint, &[1], 2, SHORT).remove(0).unwrap_err().to_string();
     assert!(error.contains("rank 0 is missing") && error.contains("meet-test says"), "{error}");
-    // If rank 0 is there, the old file does not matter.
+    // If rank 0 is running, the old file does not matter.
     assert_eq!(met(&endpoint, 2).len(), 2);
 }
 
@@ -171,7 +173,7 @@ fn connect(address: &str) -> TcpStream {
         }
         thread::sleep(Duration::from_millis(100));
     }
-    panic!("nobody listens at {address}");
+    panic!("no listener at {address}");
 }
 
 #[test]
@@ -205,7 +207,7 @@ fn a_rank_that_ends_is_lost_to_the_others_at_once() {
     drop(links[2].send(0, 6, vec![1, 2, 3]));
     drop(links.pop());
     assert!(matches!(waiting.wait(LONG), Err(Error::Lost { rank: 2 })));
-    // What it sent before is not lost.
+    // What it sent earlier is not lost.
     assert_eq!(links[0].receive(2, 6, 3).wait(LONG).unwrap(), [1, 2, 3]);
     assert!(matches!(links[1].receive(2, 5, 10).wait(LONG), Err(Error::Lost { rank: 2 })));
     // The other ranks continue.
@@ -233,7 +235,7 @@ fn rank_as_a_process() {
     if world.rank() == last {
         match mode.as_str() {
             "abort" => world.abort(9),
-            "panic" => panic!("rank {last} panics, as the test wants"),
+            "panic" => panic!("rank {last} panics on purpose"),
             "done" => return,
             _ => thread::sleep(LONG),
         }

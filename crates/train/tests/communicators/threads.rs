@@ -95,7 +95,7 @@ fn failures_are_named() {
     }
 }
 
-/// The last rank ends while the others are in a sum.
+/// The last rank exits while the others are in a reduction.
 fn a_lost_rank_is_named(ranks: Vec<Arc<dyn Communicator>>) {
     let lost = ranks.len() - 1;
     std::thread::scope(|scope| {
@@ -118,5 +118,7 @@ fn lost_ranks_are_named() {
         a_lost_rank_is_named(thread_ranks(ranks));
         a_lost_rank_is_named(apart(ranks));
     }
-    LAYOUTS.iter().for_each(|hosts| a_lost_rank_is_named(on_hosts(hosts)));
+    for hosts in LAYOUTS {
+        a_lost_rank_is_named(on_hosts(hosts));
+    }
 }

@@ -33,7 +33,7 @@ fn variants() -> impl Iterator<Item = (NewtonSchulz, &'static [[f64; 3]], Precis
         .flat_map(|(it, steps)| PRECISIONS.map(|precision| (it, steps, precision)))
 }
 
-/// What the iteration makes of a singular value, relative to the Frobenius norm, in f64.
+/// The result of the iteration for a singular value, relative to the Frobenius norm, in f64.
 fn iterate(steps: &[[f64; 3]], value: f64) -> f64 {
     steps.iter().fold(value, |s, [a, b, c]| a * s + b * s.powi(3) + c * s.powi(5))
 }
@@ -87,7 +87,9 @@ impl Matrix {
 
     fn rounded(mut self, precision: Precision) -> Self {
         if let Precision::Tc(_) = precision {
-            self.x.iter_mut().for_each(|x| *x = bf16::from_f32(*x).to_f32());
+            for x in &mut self.x {
+                *x = bf16::from_f32(*x).to_f32();
+            }
         }
         self
     }

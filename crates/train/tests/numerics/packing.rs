@@ -22,21 +22,21 @@ static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 
 struct Counting;
 
-// SAFETY: the system's allocator does everything; this one counts.
+// SAFETY: this only counts, and delegates to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATED.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: as the caller's.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         ALLOCATED.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: as the caller's.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc_zeroed(layout) }
     }
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         ALLOCATED.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: as the caller's.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(at, layout) }
     }
 }
@@ -67,7 +67,9 @@ fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usiz
         cpu.synchronize().unwrap();
     };
     let before = ALLOCATED.load(Ordering::Relaxed);
-    matmuls.iter().for_each(|&(rows, k)| run(rows, k, 8));
+    for &(rows, k) in matmuls {
+        run(rows, k, 8);
+    }
     if !matches!(precision, Precision::Tc(_)) {
         // These profiles pack a block of the right factor. This one fills it.
         run(12, 512, 2048);

@@ -1,7 +1,7 @@
 //! The requirements for every communicator, with any transport. Each rank runs these functions at
 //! the same time. `tests/ops/collective_threads.rs` runs them on threads, other test programs on
 //! processes.
-#![allow(dead_code, reason = "each target runs some of the lists")]
+#![allow(dead_code, reason = "each target uses only some of the lists")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use neuroshard_train::collective::{CommThread, Communicator, Error, Partition};
 /// A test case. Every rank runs it.
 pub type Case = fn(&Arc<dyn Communicator>);
 
-/// The requirements. Each case leaves the communicator in a usable state.
+/// The contract. Each case leaves the communicator in a usable state.
 pub const ALL: &[(&str, Case)] = &[
-    ("sums_follow_the_tree_to_the_bit", sums_follow_the_tree_to_the_bit),
+    ("sums_follow_the_tree_bitwise", sums_follow_the_tree_bitwise),
     ("sums_of_every_length", sums_of_every_length),
     ("sums_scatter_over_uneven_and_empty_parts", sums_scatter_over_uneven_and_empty_parts),
     ("parts_gather", parts_gather),
@@ -24,17 +24,17 @@ pub const ALL: &[(&str, Case)] = &[
     ("groups_split", groups_split),
     ("groups_work_at_the_same_time", groups_work_at_the_same_time),
     ("a_comm_thread_sums_at_the_same_time", a_comm_thread_sums_at_the_same_time),
-    ("own_mistakes_are_refused", own_mistakes_are_refused),
+    ("invalid_arguments_are_rejected", invalid_arguments_are_rejected),
 ];
 
 /// Failures of ranks. Each case needs two or more ranks. Afterwards the communicator cannot be used
 /// any more, but all ranks still run.
 pub const FAILURES: &[(&str, Case)] = &[
-    ("another_length_is_out_of_step", another_length_is_out_of_step),
-    ("another_operation_is_out_of_step", another_operation_is_out_of_step),
-    ("other_parts_are_out_of_step", other_parts_are_out_of_step),
-    ("a_skipped_call_is_out_of_step", a_skipped_call_is_out_of_step),
-    ("a_silent_rank_is_named", a_silent_rank_is_named),
+    ("length_mismatch_is_detected", length_mismatch_is_detected),
+    ("operation_mismatch_is_detected", operation_mismatch_is_detected),
+    ("partition_mismatch_is_detected", partition_mismatch_is_detected),
+    ("skipped_call_is_detected", skipped_call_is_detected),
+    ("silent_rank_is_reported", silent_rank_is_reported),
 ];
 
 /// A value of rank `rank`. The rounding of a sum of these depends on the order.
@@ -64,12 +64,12 @@ fn assert_sums(got: &[f32], start: usize, ranks: usize) {
     }
 }
 
-fn sums_follow_the_tree_to_the_bit(comm: &Arc<dyn Communicator>) {
+fn sums_follow_the_tree_bitwise(comm: &Arc<dyn Communicator>) {
     let mut data = terms(comm.rank(), 10_007);
     comm.all_reduce(&mut data).unwrap();
     assert_sums(&data, 0, comm.size());
     if comm.size() > 2 {
-        // With these values, a sum in rank order would give another result.
+        // With these values, a sum in rank order would give a different result.
         let last = comm.size() - 1;
         let chain = |i| (0..last).rev().fold(term(last, i), |sum, r| sum + term(r, i));
         assert!((0..data.len()).any(|i| chain(i).to_bits() != data[i].to_bits()));
@@ -144,7 +144,7 @@ fn every_root_broadcasts(comm: &Arc<dyn Communicator>) {
 fn a_barrier_waits_for_all(comm: &Arc<dyn Communicator>) {
     let pause = Duration::from_millis(50);
     let start = Instant::now();
-    // Every rank has looked at its clock before the pause begins.
+    // Every rank has read its clock before the pause begins.
     comm.barrier().unwrap();
     if comm.rank() == 0 {
         std::thread::sleep(pause);
@@ -170,7 +170,9 @@ fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {
             assert_eq!(got, message(from, tag, i));
         }
     }
-    sent.into_iter().for_each(|request| drop(request.wait(timeout).unwrap()));
+    for request in sent {
+        request.wait(timeout).unwrap();
+    }
     // The receives start before the sends, and are polled.
     let mut receiving = comm.receive(from, 9, 5);
     comm.send(to, 9, vec![rank as u8; 5]).wait(timeout).unwrap();
@@ -178,7 +180,7 @@ fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {
     let got = loop {
         match receiving.poll() {
             Some(got) => break got.unwrap(),
-            None => assert!(start.elapsed() < timeout, "the message does not come"),
+            None => assert!(start.elapsed() < timeout, "the message did not arrive"),
         }
         std::thread::yield_now();
     };
@@ -248,7 +250,7 @@ fn a_comm_thread_sums_at_the_same_time(comm: &Arc<dyn Communicator>) {
 }
 
 /// The call is rejected before anything is sent, so the group stays usable.
-fn own_mistakes_are_refused(comm: &Arc<dyn Communicator>) {
+fn invalid_arguments_are_rejected(comm: &Arc<dyn Communicator>) {
     let size = comm.size();
     let group = |result| assert!(matches!(result, Err(Error::Group { .. })), "{result:?}");
     group(comm.broadcast(size, &mut [0]));
@@ -262,7 +264,7 @@ fn own_mistakes_are_refused(comm: &Arc<dyn Communicator>) {
     comm.barrier().unwrap();
 }
 
-/// Every rank fails. The ranks that were right name `odd`. With two ranks, each names the other.
+/// Every rank fails. The correct ranks blame `odd`. With two ranks, each blames the other.
 fn assert_out_of_step(comm: &Arc<dyn Communicator>, odd: usize, result: Result<(), Error>) {
     let Err(Error::OutOfStep { rank, what }) = &result else {
         panic!("rank {}: {result:?}", comm.rank());
@@ -274,14 +276,14 @@ fn assert_out_of_step(comm: &Arc<dyn Communicator>, odd: usize, result: Result<(
     assert!(comm.barrier().is_err());
 }
 
-fn another_length_is_out_of_step(comm: &Arc<dyn Communicator>) {
+fn length_mismatch_is_detected(comm: &Arc<dyn Communicator>) {
     let odd = comm.size() - 1;
     let mut data = vec![1.0; if comm.rank() == odd { 1_000_001 } else { 1_000_000 }];
     let result = comm.all_reduce(&mut data);
     assert_out_of_step(comm, odd, result);
 }
 
-fn another_operation_is_out_of_step(comm: &Arc<dyn Communicator>) {
+fn operation_mismatch_is_detected(comm: &Arc<dyn Communicator>) {
     let odd = comm.size() / 2;
     let result = if comm.rank() == odd {
         comm.broadcast(0, &mut [1; 400])
@@ -291,14 +293,14 @@ fn another_operation_is_out_of_step(comm: &Arc<dyn Communicator>) {
     assert_out_of_step(comm, odd, result);
 }
 
-fn other_parts_are_out_of_step(comm: &Arc<dyn Communicator>) {
+fn partition_mismatch_is_detected(comm: &Arc<dyn Communicator>) {
     let block = if comm.rank() == 0 { 100 } else { 64 };
     let parts = Partition::even(1_000, comm.size(), block);
     let result = comm.reduce_scatter(&mut vec![1.0; 1_000], &parts);
     assert_out_of_step(comm, 0, result);
 }
 
-fn a_skipped_call_is_out_of_step(comm: &Arc<dyn Communicator>) {
+fn skipped_call_is_detected(comm: &Arc<dyn Communicator>) {
     // Rank 0 skips one of two equal calls. Its sum would belong to another step.
     if comm.rank() == 0 {
         let result = comm.all_gather_parts(&mut [1.0; 64], &Partition::even(64, comm.size(), 1));
@@ -310,7 +312,7 @@ fn a_skipped_call_is_out_of_step(comm: &Arc<dyn Communicator>) {
     }
 }
 
-fn a_silent_rank_is_named(comm: &Arc<dyn Communicator>) {
+fn silent_rank_is_reported(comm: &Arc<dyn Communicator>) {
     let timeout = Duration::from_secs(2);
     comm.barrier().unwrap();
     comm.set_timeout(timeout);

@@ -1,5 +1,4 @@
-//! The requirements for every [`Link`]. The test of each transport runs these functions on every
-//! rank.
+//! The contract of every [`Link`]. The test of each transport runs these functions on every rank.
 
 use std::time::Duration;
 
@@ -10,14 +9,14 @@ pub type Case = fn(&dyn Link);
 
 /// All cases, by name. All ranks of a job run them in this order.
 pub const ALL: &[(&str, Case)] = &[
-    ("sizes_from_none_to_megabytes", sizes_from_none_to_megabytes),
+    ("sizes_from_empty_to_megabytes", sizes_from_empty_to_megabytes),
     ("one_tag_keeps_its_order", one_tag_keeps_its_order),
-    ("tags_are_told_apart", tags_are_told_apart),
+    ("tags_are_independent", tags_are_independent),
     ("many_messages_in_both_directions_at_once", many_messages_in_both_directions_at_once),
-    ("messages_may_come_before_they_are_wanted", messages_may_come_before_they_are_wanted),
+    ("messages_may_precede_their_receives", messages_may_precede_their_receives),
     ("a_dropped_request_still_takes_its_message", a_dropped_request_still_takes_its_message),
-    ("another_length_is_an_error_and_the_link_goes_on", another_length_is_an_error),
-    ("ranks_and_tags_that_do_not_exist_are_refused", ranks_and_tags_are_bounded),
+    ("length_mismatch_leaves_the_link_usable", another_length_is_an_error),
+    ("invalid_ranks_and_tags_are_rejected", ranks_and_tags_are_bounded),
 ];
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -39,7 +38,7 @@ fn peers(link: &dyn Link) -> std::ops::Range<usize> {
     0..link.size()
 }
 
-fn sizes_from_none_to_megabytes(link: &dyn Link) {
+fn sizes_from_empty_to_megabytes(link: &dyn Link) {
     let me = link.rank();
     // Lengths: 0; below, at and above the limit for eager sends; a page and one more; several
     // megabytes.
@@ -74,10 +73,12 @@ fn one_tag_keeps_its_order(link: &dyn Link) {
             assert!(got == paint(len, from, me, number), "message {number} of rank {from}");
         }
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
-fn tags_are_told_apart(link: &dyn Link) {
+fn tags_are_independent(link: &dyn Link) {
     let me = link.rank();
     let tags = [5, 900, 0, 70_000];
     let mut sends = Vec::new();
@@ -92,7 +93,9 @@ fn tags_are_told_apart(link: &dyn Link) {
             assert!(got == paint(1000, from, me, tag as usize), "tag {tag} of rank {from}");
         }
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn many_messages_in_both_directions_at_once(link: &dyn Link) {
@@ -113,10 +116,12 @@ fn many_messages_in_both_directions_at_once(link: &dyn Link) {
     for (from, number, receive) in receives.into_iter().rev() {
         assert!(wait(receive) == paint(len, from, me, number), "message {number} of rank {from}");
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
-fn messages_may_come_before_they_are_wanted(link: &dyn Link) {
+fn messages_may_precede_their_receives(link: &dyn Link) {
     let me = link.rank();
     let sends: Vec<_> =
         peers(link).map(|to| link.send(to, 11, paint(100_000, me, to, 0))).collect();
@@ -131,7 +136,9 @@ fn messages_may_come_before_they_are_wanted(link: &dyn Link) {
         };
         assert!(got == paint(100_000, from, me, 0), "rank {from}");
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn a_dropped_request_still_takes_its_message(link: &dyn Link) {
@@ -165,14 +172,18 @@ fn another_length_is_an_error(link: &dyn Link) {
                 other => panic!("{sent} bytes where {wanted} are expected: {other:?}"),
             }
         }
-        sends.into_iter().for_each(|send| _ = send.wait(TIMEOUT));
+        for send in sends {
+            _ = send.wait(TIMEOUT);
+        }
     }
-    // The link can still carry messages, also with that tag.
+    // The link can still carry messages, even with that tag.
     let sends: Vec<_> = peers(link).map(|to| link.send(to, 13, paint(8, me, to, 5))).collect();
     for from in peers(link) {
         assert!(wait(link.receive(from, 13, 8)) == paint(8, from, me, 5), "rank {from}");
     }
-    sends.into_iter().for_each(|send| _ = wait(send));
+    for send in sends {
+        _ = wait(send);
+    }
 }
 
 fn ranks_and_tags_are_bounded(link: &dyn Link) {

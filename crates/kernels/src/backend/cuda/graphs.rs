@@ -43,7 +43,6 @@ struct Batch {
 }
 
 impl GraphDevice {
-    /// Wraps `device` with batching.
     pub fn new(device: Arc<dyn CudaDevice>) -> Self {
         Self { device, state: Mutex::default() }
     }
@@ -215,7 +214,9 @@ impl Drop for GraphDevice {
         let _ = self.flush(&mut state);
         let graphs: Vec<_> = state.known.drain().filter_map(|(_, batch)| batch.graph).collect();
         drop(state);
-        graphs.into_iter().for_each(|graph| self.device.destroy_graph(graph));
+        for graph in graphs {
+            self.device.destroy_graph(graph);
+        }
     }
 }
 
@@ -224,7 +225,9 @@ impl Hash for Work {
         match self {
             Self::Launch { kernel, grid, block, shared_bytes, args } => {
                 (kernel, grid, block, shared_bytes).hash(hasher);
-                args.iter().for_each(|arg| arg.word().hash(hasher));
+                for arg in args {
+                    arg.word().hash(hasher);
+                }
             }
             Self::Copy { to, from, bytes } => (to, from, bytes).hash(hasher),
             Self::Clear { to, bytes } => (to, bytes).hash(hasher),
@@ -346,7 +349,7 @@ mod tests {
         let behind = Arc::new(CallLog::default());
         let graphs = GraphDevice::new(behind.clone());
         graphs.clear(DeviceAddress(8), 8).unwrap();
-        assert!(behind.lines.lock().unwrap().is_empty(), "nothing runs before somebody waits");
+        assert!(behind.lines.lock().unwrap().is_empty(), "nothing runs before the host waits");
         graphs.free(DeviceAddress(8));
         assert_eq!(*behind.lines.lock().unwrap(), ["clear 8"]);
         // Another stream waits for the work before the event.

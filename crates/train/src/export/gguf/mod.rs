@@ -22,13 +22,10 @@ use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
 /// The contents of a GGUF file, except for the weights.
 #[derive(Debug)]
 pub struct GgufContents<'a> {
-    /// The model's name.
     pub name: &'a str,
-    /// Its dimensions.
     pub dims: &'a Dims,
     /// The context length that it was trained with.
     pub positions: usize,
-    /// Its tokenizer.
     pub tokenizer: &'a Tokenizer,
     /// Its chat template, unless it is a base model.
     pub template: Option<&'a ChatTemplate>,
@@ -94,7 +91,9 @@ fn write_draft(
         writer.write_all(&[0; ALIGNMENT][..padding]).map_err(failed)
     };
     for_each_tensor(&all, fill, |_, values| write(values))?;
-    divisors.iter().try_for_each(|divisors| write(divisors))?;
+    if let Some(divisors) = &divisors {
+        write(divisors)?;
+    }
     writer.flush().map_err(failed)?;
     let tensor_bytes = infos.iter().map(|info| info.size_bytes() as u64).sum();
     Ok(ExportSummary { files: 1, tensors: infos.len(), tensor_bytes })

@@ -29,7 +29,9 @@ impl UpdateNoise {
         let norm = (squares * (1.0 + MARGIN)).sqrt();
         if norm > self.clip {
             let factor = (self.clip / norm) as f32;
-            delta.iter_mut().for_each(|x| *x *= factor);
+            for x in delta.iter_mut() {
+                *x *= factor;
+            }
         }
         key.add_noise(step, "update", self.noise * self.clip, 0..delta.len(), delta);
     }
@@ -38,7 +40,7 @@ impl UpdateNoise {
     /// the member has.
     ///
     /// # Errors
-    /// If `delta` is no probability.
+    /// If `delta` is not a probability.
     pub fn epsilon(&self, rounds: u64, delta: f64) -> Result<f64, privacy::Error> {
         // The pseudo-gradients of two texts can be twice the bound apart.
         Ok(privacy::epsilon(&DpSgd::new(1.0, self.noise / 2.0, rounds)?, delta)?.epsilon)

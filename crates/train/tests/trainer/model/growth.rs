@@ -134,7 +134,7 @@ fn other_widths_and_new_tokens_change_little() {
     }
 }
 
-/// Two steps of gradient descent: at first only the weights have gradients that were zero.
+/// Two steps of gradient descent: at first, only the weights that were zero have gradients.
 #[test]
 fn all_new_weights_learn() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
@@ -148,7 +148,9 @@ fn all_new_weights_learn() {
             let params = new.params.as_mut().zip(before.1.params.as_ref());
             params.map(|_, (weight, gradient)| {
                 let elements = weight.host_mut::<f32>().iter_mut().zip(gradient.host::<f32>());
-                elements.for_each(|(x, g)| *x -= 1e-2 * g);
+                for (x, g) in elements {
+                    *x -= 1e-2 * g;
+                }
             });
             let after = step(&cpu, &new, SEQUENCES, ActivationMode::Stored);
             assert!(mean(&after.0) < mean(&before.0), "{what}");

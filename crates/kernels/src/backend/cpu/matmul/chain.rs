@@ -16,12 +16,13 @@ use crate::ops::Precision;
 ///
 /// The contract of every method: the instruction sets of `V` and of the implementor are available,
 /// and the elements that it names can be read.
-#[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
+#[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 pub(in crate::backend::cpu) trait Chain {
     type V: Lanes;
     /// The chain that repeats the work of a speculative one.
     type Exact: Chain<V = Self::V>;
-    /// Whether the results of [`Self::step`] only count if `Lanes::take_underflow` is then false.
+    /// Whether the results of [`Self::step`] are valid only if `Lanes::take_underflow` is then
+    /// false.
     const IS_SPECULATIVE: bool = false;
     /// Elements of k in a word.
     const PER_WORD: usize = 1;

@@ -11,7 +11,7 @@ use crate::backend::cpu::lanes::{Lanes, Portable, each_lane};
 ///
 /// # Safety
 /// The contract of [`Lanes`].
-#[allow(clippy::missing_safety_doc, reason = "one contract for all, on the trait")]
+#[allow(clippy::missing_safety_doc, reason = "the contract is on the trait")]
 pub(super) trait TensorCoreLanes: Lanes {
     /// `LEN` integers of 32 bits, or `2·LEN` of 16.
     type Int: Copy;
@@ -33,9 +33,7 @@ pub(super) trait TensorCoreLanes: Lanes {
     unsafe fn field(self, offset: Self::Int) -> Self::Int;
     /// The larger, unsigned.
     unsafe fn max_int(x: Self::Int, y: Self::Int) -> Self::Int;
-    /// Sum.
     unsafe fn add_int(x: Self::Int, y: Self::Int) -> Self::Int;
-    /// Difference.
     unsafe fn sub_int(x: Self::Int, y: Self::Int) -> Self::Int;
     /// The numbers with these bits.
     unsafe fn from_bits(bits: Self::Int) -> Self;

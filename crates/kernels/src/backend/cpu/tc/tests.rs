@@ -106,7 +106,7 @@ unsafe fn multiply<V: TensorCoreLanes>(
     out
 }
 
-/// Numbers as in a model, with wider and wider exponents, and tiny and huge ones.
+/// Values typical of a model, with increasingly wide exponent ranges, then tiny and huge ones.
 #[test]
 fn chains_are_those_of_the_integers_at_every_level() {
     let mut numbers = Numbers(0x2545_f491_4f6c_dd1d);
@@ -138,7 +138,9 @@ fn zeros_beside_large_factors_do_not_count() {
         let mut small = |n: usize| (0..n).map(|_| numbers.bf16(60, 74)).collect::<Vec<_>>();
         let (mut a, mut b) = (small(ROWS * k), small(k * COLUMNS));
         for at in [0, 8] {
-            a.iter_mut().skip(at).step_by(k).for_each(|a| *a = bf16::ZERO);
+            for a in a.iter_mut().skip(at).step_by(k) {
+                *a = bf16::ZERO;
+            }
             b[at * COLUMNS..][..COLUMNS].fill(large);
         }
         Factors { k, a, b, start: vec![0.0; ROWS * COLUMNS] }.assert_bits(&format!("{large}"));
