@@ -1,4 +1,4 @@
-//! The rules of ARCHITECTURE.md that a machine can check.
+//! The rules of ARCHITECTURE.md that can be checked automatically.
 
 #[path = "architecture/documents.rs"]
 mod documents;
@@ -117,7 +117,7 @@ const SHARED_NAMES: &[(&str, &str)] = &[
     ("Version", "version of a library"),
 ];
 
-/// Names that say nothing.
+/// Uninformative names.
 const EMPTY_NAMES: &[&str] = &["utils", "util", "common", "helpers", "misc", "manager", "types"];
 
 fn sources(dir: &str, extension: &str) -> Vec<PathBuf> {
@@ -232,7 +232,7 @@ fn names_say_something() {
         for part in path.components() {
             let part = part.as_os_str().to_str().unwrap();
             let name = part.strip_suffix(".rs").unwrap_or(part);
-            assert!(!EMPTY_NAMES.contains(&name), "{}: choose a telling name", path.display());
+            assert!(!EMPTY_NAMES.contains(&name), "{}: choose a descriptive name", path.display());
         }
     }
 }

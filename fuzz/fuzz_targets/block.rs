@@ -1,4 +1,4 @@
-//! Any bytes as a block of any codec. The first six choose codec and number of elements.
+//! Decodes arbitrary bytes as a block. The first six select the codec and the number of elements.
 #![no_main]
 
 #[allow(dead_code, reason = "shared with the other target")]

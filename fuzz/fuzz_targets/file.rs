@@ -1,5 +1,6 @@
-//! Any bytes as a foreign file or message. `FUZZ_FORMAT` names the format, and `FUZZ_DIR` a scratch
-//! directory. Without a format, this writes the valid examples there and lists them.
+//! Parses arbitrary bytes as an untrusted file or message. `FUZZ_FORMAT` names the format, and
+//! `FUZZ_DIR` a scratch directory. Without a format, this writes the valid examples there and lists
+//! them.
 #![no_main]
 
 #[path = "../../tests/formats/hostile/formats/mod.rs"]

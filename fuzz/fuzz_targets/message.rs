@@ -1,4 +1,4 @@
-//! Any bytes as a message of a member to a replica, and as a ledger that a member offers.
+//! Feeds arbitrary bytes to a replica, as a member's message and as a ledger for state sync.
 #![no_main]
 
 #[allow(dead_code, reason = "shared with the tests")]
@@ -15,14 +15,14 @@ use neuroshard::protocol::consensus::Tendermint;
 use neuroshard::protocol::replica::Replica;
 
 thread_local! {
-    /// What the messages before have left is a part of the attack.
+    /// The state left by earlier messages is part of the attack surface.
     static REPLICA: RefCell<Replica<Tendermint>> = RefCell::new(hostile::replica(0));
 }
 
 fuzz_target!(|bytes: &[u8]| {
     REPLICA.with_borrow_mut(|replica| hostile::message(replica, bytes));
     if hostile::ledger(bytes) {
-        // Members have signed only the one with which the corpus begins.
+        // The members have signed only the ledger in the seed corpus.
         let offered: CertifiedLedger = borsh::from_slice(bytes).expect("it was read");
         let digits: String = offered.snapshot.iter().map(|byte| format!("{byte:02x}")).collect();
         assert!(include_str!("../../tests/golden/protocol.txt").contains(&digits));

@@ -1,4 +1,4 @@
-//! Any bytes as a whole update. The first three choose the codec.
+//! Decodes arbitrary bytes as a whole update. The first three select the codec.
 #![no_main]
 
 #[allow(dead_code, reason = "shared with the other target")]
@@ -12,7 +12,7 @@ use libfuzzer_sys::fuzz_target;
 use neuroshard::codec::{Codec, Codes, encode};
 
 thread_local! {
-    /// Headers by what they say of their codec: making one takes longer than all else here.
+    /// Headers cached by codec parameters: building one dominates the run time.
     static HEADERS: RefCell<BTreeMap<Vec<u8>, Vec<u8>>> = RefCell::default();
 }
 
@@ -32,7 +32,7 @@ fuzz_target!(|bytes: &[u8]| {
     let [a, b, c, bytes @ ..] = bytes else { return };
     let codec = hostile::codec([*a, *b, *c]);
     hostile::update(codec.as_ref(), bytes);
-    // With the header that it must have, so that most of the time is spent on what follows it.
+    // Prepend a valid header, so that most of the time is spent on the body.
     let mut whole = header(codec.as_ref());
     whole.extend_from_slice(bytes);
     hostile::update(codec.as_ref(), &whole);

@@ -12,7 +12,6 @@ use crate::audit::receipts_file;
 use crate::crypto::Hash;
 use crate::job::{Audit, AuditOptions, AuditReport, Finding, Rank, Segments};
 
-/// Arguments of `audit`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -48,7 +47,6 @@ Examples:
   neuroshard audit runs/proved --step 57 --set device.kind=cuda
 Exit codes: 0 the replay matches, 1 the run did not compute what it claims, 2 cannot be checked.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // The ranks rendezvous in the working directory: the audited one may belong to another user.
     ranks::run(args.ranks, ".".as_ref(), out, |rank, out| {

@@ -12,7 +12,6 @@ use crate::job::{checkpoints_of, find_checkpoint};
 use crate::train::{Parent, PrivacyStatement};
 use crate::{checkpoint, collective};
 
-/// What to do with a checkpoint.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Print a summary of a checkpoint.
@@ -41,7 +40,6 @@ pub enum Command {
     Logits(logits::Args),
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Show { dir, json: true, .. } => {

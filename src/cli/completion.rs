@@ -13,7 +13,6 @@ use super::{CommandStatus, Failure};
 use crate::job::{MAX_TOKENS, Model};
 use crate::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 
-/// Arguments of `audit completion`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
@@ -36,7 +35,6 @@ With a server (`neuroshard serve runs/books`) in another terminal:
   neuroshard audit completion answer.json --model runs/books
 Exit codes: 0 equal, 1 the model did not generate this, 2 no verdict.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let place = args.file.display();
     let text = read(&args.file).map_err(|error| format!("{place}: {error}"))?;

@@ -10,7 +10,6 @@ use crate::config;
 use crate::config::RunConfig;
 use crate::job::warn_of_amx;
 
-/// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Print every key of config, scenario and genesis files with its type, default and description
@@ -29,7 +28,6 @@ pub enum Command {
     },
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Reference => out.print(&config::reference())?,

@@ -18,7 +18,6 @@ use crate::job::SelfTest;
 use crate::parallel::{RankMemory, RankPosition};
 use crate::{backend, parallel};
 
-/// Arguments of `doctor`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Instead, compare every training kernel on the first GPU with the CPU's, bit for bit, and
@@ -27,7 +26,7 @@ pub struct Args {
     gpu: bool,
 }
 
-/// Prints whether this machine can train, then a line per component. None is an error if missing.
+/// Prints whether this machine can train, then a line per component. A missing one is not an error.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.gpu {
         let test = SelfTest::run(&Cuda::new(Arc::new(Gpu::open(0)?)), 0)?;

@@ -11,7 +11,6 @@ use super::{CommandStatus, Failure};
 use crate::job::{EvalOptions, EvalReport, Evaluation, MaxBadRecords, NamedSplit};
 use crate::plot::format_duration;
 
-/// Arguments of `eval`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -49,7 +48,6 @@ fn parse_split(name: &str) -> Result<NamedSplit, &'static str> {
     found.ok_or("expected train, validation or test")
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let model = args.model.open()?;
     let options = EvalOptions {
@@ -103,11 +101,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// Prints a line to stderr now and then.
+/// Prints a progress line to stderr periodically.
 fn progress_printer() -> impl FnMut(&Evaluation, u64) {
     let (mut begun, mut last_line) = (Instant::now(), Instant::now());
     move |&Evaluation { loss, sequences, .. }, total| {
-        // Also at the next dataset of a mixture.
+        // Restart the timer at the first sequence of each dataset of a mixture.
         if sequences == 1 {
             begun = Instant::now();
         } else if last_line.elapsed() >= TIME_PER_LINE {

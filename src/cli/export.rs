@@ -11,7 +11,6 @@ use crate::files::ScratchDir;
 use crate::job::{ExportedTokenizer, Model};
 use crate::launch::quote;
 
-/// Arguments of `export`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP, group = clap::ArgGroup::new("format").required(true))]
 pub struct Args {
@@ -47,7 +46,6 @@ enum Dtype {
     Q8_0,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (model, source, _scratch) = open_model(&args.checkpoint)?;
     let dtype =

@@ -11,7 +11,6 @@ use super::{CommandStatus, Failure};
 use crate::data::{ChatMessage, ChatTemplate, TextCodec};
 use crate::job::{Completion, GenerateOptions, MAX_TOKENS, Model, ModelError, Sampling};
 
-/// Arguments of `generate`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
@@ -83,7 +82,6 @@ is --temperature 0.8 --top-p 0.95.
 
 Completions are printed in order, each as soon as it and all earlier ones have finished.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     args.check()?;
     let prompts = args.read_prompts()?;
@@ -240,5 +238,5 @@ fn parse_prompt(text: &str) -> Result<String, &'static str> {
 
 const NO_TEMPLATE: &str = "--chat: the model has no chat template; fine-tune it on chats from \
                            `data prepare --chat-template chatml`, or omit --chat";
-/// Any more must be a typo.
+/// A larger value must be a typo.
 const MAX_SAMPLES: usize = 1 << 16;

@@ -9,7 +9,6 @@ use crate::checkpoint;
 use crate::job::{Import, ImportSummary};
 use crate::metrics::RunDir;
 
-/// Arguments of `import`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct Args {
@@ -30,7 +29,6 @@ pub struct Args {
     no_tokenizer: bool,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let import = Import {
         source: &args.hf,

@@ -14,14 +14,12 @@ use crate::metrics::RunDir;
 use crate::ops::TensorCore;
 use crate::{job, launch, parallel};
 
-/// Supported schedulers.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Generate a Slurm job script and submit it.
     Slurm(Box<Args>),
 }
 
-/// Arguments of `launch slurm`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
@@ -83,7 +81,6 @@ pub struct Args {
     dry_run: bool,
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let Command::Slurm(args) = command;
     let config = match &args.node {
@@ -173,7 +170,7 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
 fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure> {
     let ranks = args.nodes * args.tasks_per_node;
     let mut config = config.clone();
-    // As the ranks will when the run starts. A federation has fixed its batch shards.
+    // Derive the settings as the ranks will at startup. A federation has fixed its batch shards.
     if args.node.is_none() {
         config.fit_to_ranks(ranks);
     }

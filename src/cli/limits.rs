@@ -31,7 +31,7 @@ pub fn adapt() {
     report_failed_spawns();
 }
 
-/// The standard library, rayon and tokio panic if they cannot start a thread. That is no bug, so
+/// The standard library, rayon and tokio panic if they cannot start a thread. This is not a bug, so
 /// it ends the process like any other error.
 fn report_failed_spawns() {
     let before = panic::take_hook();

@@ -6,7 +6,6 @@ use super::model_args::ModelArgs;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 
-/// Arguments of `checkpoint logits`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -19,7 +18,6 @@ pub struct Args {
     last: bool,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut model = args.model.open()?;
     let logits = model.logits(&args.tokens)?;

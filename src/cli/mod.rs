@@ -158,7 +158,6 @@ impl AuditArgs {
 /// The outcome of a command that returned no error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandStatus {
-    /// Success.
     Done,
     /// Stopped by a signal, with a checkpoint to resume from.
     Stopped,
@@ -274,7 +273,7 @@ fn error_text(error: &(dyn Error + 'static)) -> String {
     output::printable(&error_chain::messages(error).join("\n  caused by: ")) + &page
 }
 
-/// An error as it is printed: with the remedy, if the operating system has refused something.
+/// Formats an error, with a remedy if the operating system has refused something.
 fn error_lines(error: &(dyn Error + 'static)) -> String {
     let text = error_text(error);
     let remedy =

@@ -34,7 +34,6 @@ impl Args {
     }
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let config = RunConfig::load(args.config.as_deref(), &args.overrides())?;
     warn_of_amx(&config)?;
@@ -84,7 +83,7 @@ pub fn job_from_config(config: &RunConfig) -> Result<TrainingJob, Failure> {
     Ok(plan.job())
 }
 
-/// Names and shapes. The blocks are all equal, so they appear once.
+/// Prints tensor names and shapes. All blocks are identical, so only one is listed.
 fn shapes(params: &Params<Vec<usize>>) -> Vec<(String, String)> {
     let last = params.blocks.len().saturating_sub(1);
     let named = params.as_ref().into_named().into_iter();

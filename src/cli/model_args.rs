@@ -6,7 +6,6 @@ use super::Failure;
 use super::device::DeviceArgs;
 use crate::job::{Model, ModelOptions};
 
-/// A checkpoint and a device.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ModelArgs {
     /// A checkpoint, or a run directory for its latest complete checkpoint.
@@ -20,7 +19,6 @@ pub struct ModelArgs {
 }
 
 impl ModelArgs {
-    /// Opens the model.
     pub fn open(&self) -> Result<Model, Failure> {
         let path = self.run.as_ref().or(self.checkpoint.as_ref()).ok_or("RUN is required")?;
         Ok(Model::open_with(path, &self.device.model_options())?)

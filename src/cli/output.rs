@@ -18,7 +18,6 @@ pub struct Stdout {
 }
 
 impl Stdout {
-    /// The standard output of this process.
     pub fn new() -> Self {
         let out = io::stdout();
         Self { on_terminal: out.is_terminal(), out: Some(out) }
@@ -29,7 +28,6 @@ impl Stdout {
         Self { out: None, on_terminal: false }
     }
 
-    /// Prints a line.
     pub fn line(&mut self, text: impl fmt::Display) -> Result<(), Failure> {
         self.print(&format!("{text}\n"))
     }

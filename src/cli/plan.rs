@@ -20,7 +20,6 @@ use crate::plot::{format_duration, format_si};
 use crate::train::{Numerics, Profile};
 use crate::{job, parallel};
 
-/// Arguments of `plan`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
@@ -78,7 +77,6 @@ Examples:
 The first plans for this machine, the second for a GPU cluster. Neither starts a run.
 docs/SCALING.md has the formulas and example forecasts.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut overrides = args.model.overrides();
     overrides.extend(args.micro_batch.map(|n| format!("train.micro_batch_sequences={n}")));

@@ -7,7 +7,6 @@ use super::{CommandStatus, Failure};
 use crate::privacy;
 use crate::privacy::{Accountant, DpSgd, Error};
 
-/// Subcommands of `privacy`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Compute the epsilon of a DP-SGD run, per training sequence.
@@ -31,7 +30,6 @@ struct Sampling {
     delta: f64,
 }
 
-/// Arguments of `privacy epsilon`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
@@ -46,7 +44,6 @@ pub struct EpsilonArgs {
     noise: f64,
 }
 
-/// Arguments of `privacy noise`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
@@ -60,7 +57,6 @@ pub struct NoiseArgs {
     sampling: Sampling,
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Epsilon(EpsilonArgs { sampling, noise }) => {

@@ -17,7 +17,6 @@ use crate::job::Job;
 use crate::plot::format_duration;
 use crate::train::{Observer, TrainEvent, Trainer};
 
-/// Prints the events of a run.
 #[derive(Debug)]
 pub struct ProgressPrinter {
     bar: Option<ProgressBar>,
@@ -28,12 +27,12 @@ pub struct ProgressPrinter {
     started: Instant,
     /// When the run must end, with or without all steps.
     deadline: Option<Instant>,
-    /// The first step that was done here, and when it ended.
+    /// The first step of this process, and when it ended.
     first: Option<(u64, Instant)>,
-    /// The last step.
+    /// The last completed step.
     done: u64,
     last_line: Option<Instant>,
-    /// Ends with the first event.
+    /// The startup notice, which the first event cancels.
     starting: Option<SlowNotice>,
 }
 
@@ -81,7 +80,7 @@ impl ProgressPrinter {
         }
     }
 
-    /// Estimated from the steps that were done here.
+    /// Estimated from the steps of this process.
     fn seconds_left(&self) -> Option<f64> {
         let (first, since) = self.first?;
         let steps = self.done.checked_sub(first).filter(|steps| *steps > 0)?;
@@ -126,7 +125,7 @@ impl ProgressPrinter {
         }
     }
 
-    /// Prints some text of the model as it is now.
+    /// Prints a text sample from the current model.
     fn sample(&self, trainer: &Trainer) {
         match summary::sample_lines(trainer, &self.dataset) {
             Ok(lines) if lines.is_empty() => {}
@@ -199,12 +198,12 @@ impl Observer for ProgressPrinter {
 /// Prints what is happening if it takes longer than a second. Dropping it cancels that.
 #[derive(Debug)]
 pub struct SlowNotice {
-    /// The thread ends when this is gone.
+    /// The thread exits when this is dropped.
     _under_way: mpsc::Sender<()>,
 }
 
 impl SlowNotice {
-    /// `what` begins now.
+    /// Starts the timer for the phase `what`.
     pub fn new(what: &str) -> Self {
         let (under_way, end) = mpsc::channel();
         let text = format!("{what} ...");

@@ -11,7 +11,6 @@ use crate::crypto::Hash;
 use crate::metrics::RunDir;
 use crate::train::{Parent, Receipts};
 
-/// What to do with receipts.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Check everything that needs no replay: that the receipt log is hash-linked, and that the
@@ -26,7 +25,6 @@ pub enum Command {
     },
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Verify { run, chain } => verify(run, &read_receipts(run, *chain)?, out),

@@ -9,7 +9,6 @@ use crate::job::check_directory;
 use crate::launch::quote;
 use crate::{files, report};
 
-/// Arguments of `report`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Directories of runs or of federation members, or directories that contain them.
@@ -26,7 +25,6 @@ pub struct Args {
     title: String,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     args.dirs.iter().try_for_each(|dir| check_directory(dir))?;
     let html = report::render_html(&args.dirs, &args.title)?;
@@ -55,5 +53,5 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-/// The page has all.
+/// The number of findings to print. The HTML page lists all of them.
 const MAX_FINDINGS: usize = 10;

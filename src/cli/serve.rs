@@ -10,7 +10,6 @@ use crate::job::{MAX_TOKENS, free_bytes};
 use crate::serve::{AccessPolicy, Server, ServerOptions, parse_origin};
 use crate::train::StopSignal;
 
-/// Arguments of `serve`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
@@ -49,7 +48,6 @@ Examples:
 
 `neuroshard audit completion` verifies a saved response by replay. See docs/SERVE.md.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let saved = args.model.open()?;
     let context = match args.context {

@@ -6,7 +6,6 @@ use clap_complete::Shell;
 use super::output::Stdout;
 use super::{Cli, CommandStatus, Failure};
 
-/// Arguments of `completions`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = COMPLETIONS)]
 pub struct CompletionsArgs {

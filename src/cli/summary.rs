@@ -303,7 +303,7 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
     next_commands(out, &commands)
 }
 
-/// Prints some text of the model, if this rank has all of it.
+/// Prints a text sample, if this rank holds the whole model.
 fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Result<(), Failure> {
     let lines = sample_lines(trainer, dataset)?;
     if !lines.is_empty() {

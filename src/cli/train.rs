@@ -10,7 +10,6 @@ use crate::collective;
 use crate::job::{Job, JobConfig, JobEvent, JobOptions, ResumeMode, StopSignal};
 use crate::train::Observer;
 
-/// Arguments of `train`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {
@@ -63,7 +62,6 @@ Examples:
 On Ctrl-C, SIGTERM or a closed terminal, the run writes a checkpoint and exits with code 85. A
 second Ctrl-C exits at once. Use `nohup neuroshard train ...` to outlive the terminal.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let stop = StopSignal::with_signal_handlers()?;
     if collective::open_mpi_kill_timeout().is_some() {

@@ -13,7 +13,7 @@ pub fn section(error: &(dyn Error + 'static)) -> Option<&'static str> {
     iter::successors(Some(error), |error| (*error).source()).find_map(section_of_one)
 }
 
-/// The section about `error` alone.
+/// The section for `error` itself, ignoring its causes.
 fn section_of_one(error: &(dyn Error + 'static)) -> Option<&'static str> {
     // A transparent variant hides its content from the chain of sources.
     match error.downcast_ref() {
@@ -74,7 +74,7 @@ const NAN: &str = "docs/TROUBLESHOOTING.md#nan";
 const RANKS: &str = "docs/TROUBLESHOOTING.md#ranks";
 const RESUME: &str = "docs/TROUBLESHOOTING.md#resume";
 const START: &str = "docs/TROUBLESHOOTING.md#start";
-/// Also about vocabularies that do not fit.
+/// That section also covers vocabulary mismatches.
 const TOKENIZER: &str = "docs/TROUBLESHOOTING.md#tokenizer";
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Parsers of the values of flags.
+//! Parsers for flag values.
 
 /// A finite number above 0.
 pub fn positive(text: &str) -> Result<f64, &'static str> {

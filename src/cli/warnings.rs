@@ -23,7 +23,7 @@ use crate::collective;
 pub enum LastLine {
     /// A progress bar, redrawn below the warning.
     ProgressBar,
-    /// Text that must stay.
+    /// Text that must not be overwritten.
     Text,
     /// A daemon's log, whose lines have timestamps and may repeat after a while.
     #[allow(dead_code, reason = "only a federation has daemons")]

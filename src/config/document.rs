@@ -10,7 +10,7 @@ use toml::{Spanned, Table, Value};
 
 use super::{Diagnostic, Error};
 
-/// Section, key, and the keys of that section that would cancel it. Settings come in layers (a
+/// Section, key, and the keys of that section that would override it. Settings come in layers (a
 /// command's defaults or another run, then the file, then `--set`); a layer that changes such a key
 /// discards the other keys of the layers below.
 const SUPERSEDES: &[(&str, &str, &[&str])] = &[
@@ -34,12 +34,10 @@ pub enum ValueOrigin {
     OtherRun(String),
 }
 
-/// One value.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// The value. The text of `--set` is parsed as TOML if possible, and is a string otherwise.
     pub value: Value,
-    /// Where it came from.
     pub origin: ValueOrigin,
 }
 
@@ -97,7 +95,7 @@ impl Document {
         Ok(document)
     }
 
-    /// Drops the values that would cancel a setting of the layer `above`.
+    /// Drops the values that would override a setting of the layer `above`.
     fn yield_to(&mut self, above: &Self) {
         for &(section, key, superseded) in SUPERSEDES {
             if above.text(section, key).is_some_and(|new| Some(new) != self.text(section, key)) {
@@ -123,7 +121,7 @@ impl Document {
             });
             return;
         };
-        // Shells leave a `~` as it is in the middle of such an argument.
+        // Shells do not expand a `~` in the middle of such an argument.
         let text = match (text.strip_prefix("~/"), std::env::var("HOME")) {
             (Some(rest), Ok(home)) => format!("{home}/{rest}"),
             _ => text,
@@ -161,13 +159,12 @@ impl Document {
         let entry = self.entries.get(&(section.to_owned(), key.to_owned()))?;
         Some(match (&entry.value, &entry.origin) {
             (Value::String(text), _) => text.clone(),
-            // `--set run.dir=2026` is a name that reads as a number.
+            // In `--set run.dir=2026`, the name parses as a number.
             (_, ValueOrigin::Set(text)) => text.clone(),
             (other, _) => other.to_string(),
         })
     }
 
-    /// All values.
     pub fn entries(&self) -> impl Iterator<Item = (&str, &str, &Entry)> {
         self.entries.iter().map(|((section, key), entry)| (&section[..], &key[..], entry))
     }

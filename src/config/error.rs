@@ -44,7 +44,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// An [`Error::InvalidFile`].
     pub(super) fn invalid_file(place: &str, why: String) -> Self {
         Self::InvalidFile { place: place.to_owned(), why }
     }

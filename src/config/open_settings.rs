@@ -119,7 +119,7 @@ impl RunConfig {
 
     /// Adapts the settings inherited from a smaller model to the grown model `dims`.
     pub fn fit_to_grown(&mut self, dims: &Dims) {
-        // New layers need a high learning rate for long.
+        // New layers need a long phase at a high learning rate.
         if self.optim.schedule == Schedule::Linear && !self.given.contains("optim.schedule") {
             self.optim.schedule = Schedule::Wsd;
         }
@@ -160,7 +160,8 @@ pub(super) fn batch_sequences_near(tokens: f64, train: &train::Config) -> usize 
     ((sequences * 2.0 / 3.0) as usize).next_power_of_two().max(train.batch_sequences)
 }
 
-/// The smallest default batch of a short run. Less is better per token, but not per second.
+/// The smallest default batch of a short run. Smaller ones are better per token, but not per
+/// second.
 const SHORT_RUN_BATCH_TOKENS: usize = 2048;
 /// No corpus is larger.
 pub(super) const MAX_TOKENS: f64 = 1e15;
@@ -172,7 +173,6 @@ mod tests {
     use crate::optim;
     use crate::optim::InnerOptimizer;
 
-    /// The settings of a new run.
     fn new_run(sets: &[&str]) -> Result<RunConfig, Error> {
         let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
         RunConfig::load(None, &sets)
@@ -190,7 +190,7 @@ mod tests {
         let stored = RunConfig::default().to_toml().unwrap();
         let is_open = |key: &str| !stored.contains(&format!("\n{key} = "));
         assert!(optim::Config::is_resolved(is_open));
-        // The noise of a private training was measured with the plain defaults.
+        // The noise of a private run was measured with the fixed defaults.
         assert_eq!(new_run(&["privacy.noise=1"]).unwrap().optim, optim::Config::default());
     }
 
@@ -272,7 +272,7 @@ mod tests {
         let mut grown = run.clone();
         grown.fit_to_grown(&run.model.dims().unwrap());
         assert_eq!(grown.optim.newton_schulz_steps, None);
-        // With many ranks the steps are large again.
+        // With many ranks, the batch is large again.
         assert!(run.fit_to_ranks(16));
         assert_eq!(recipe(&run), usual);
     }

@@ -61,8 +61,8 @@ impl ScenarioFile {
     }
 
     /// The settings in this file overlaid by `overrides`, or all diagnostics at once: those about
-    /// single values, and those that `check` finds. Before that, `fit` may change what is not among
-    /// the keys that are set.
+    /// single values, and those that `check` finds. Before validation, `fit` may change the keys
+    /// that are not set.
     pub(super) fn load<T: DeserializeOwned>(
         &self,
         overrides: &[String],
@@ -136,7 +136,7 @@ mod tests {
         let text = "[[clusters]]\ncuont = 3\n[aggregate]\nrule = \"meen\"\n[flavour]\nx = 1\n\
                     [[model]]\nlayers = 1\n";
         let overrides = ["clusters.4.count=2", "outer.inner_steps=0", "protocol.span_steps=0"];
-        let error = of(text, &overrides).expect_err("much is wrong").to_string();
+        let error = of(text, &overrides).expect_err("several settings are invalid").to_string();
         for words in [
             "s.toml:2: clusters.0.cuont: unknown key; did you mean clusters.count?",
             "s.toml:4: aggregate.rule: unknown variant `meen`",

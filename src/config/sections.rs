@@ -13,13 +13,12 @@ use super::fields::field_names;
 use crate::nearest::nearest;
 use crate::{backend, data, metrics, model, optim, parallel, train};
 
-/// A table of a file.
 pub struct Section {
     name: &'static str,
     /// Whether it is an array of tables, written `[[name]]` and addressed as `name.0` and so on.
     is_list: bool,
     fields: fn() -> &'static [&'static str],
-    /// Whether the module that owns the section takes this value for this key.
+    /// Whether the module that owns the section accepts this value for this key.
     probe: fn(&str, &Value) -> Result<(), toml::de::Error>,
     /// Documentation, type and default of every key.
     schema: fn() -> Schema,
@@ -235,7 +234,7 @@ impl Section {
         self.name
     }
 
-    /// Its keys, in the order in which the type has them.
+    /// Its keys, in declaration order.
     pub fn keys(&self) -> &'static [&'static str] {
         (self.fields)()
     }
@@ -245,7 +244,6 @@ impl Section {
         (self.schema)()
     }
 
-    /// Its heading.
     pub fn heading(&self) -> String {
         let name = self.name;
         if self.is_list { format!("[[{name}]]") } else { format!("[{name}]") }

@@ -43,7 +43,7 @@ pub struct AuditOptions {
     pub overrides: Vec<String>,
     /// The last hash of the receipt log as it was published, to check that the log is that one.
     pub published: Option<Hash>,
-    /// This rank. Default: a single one.
+    /// The rank that this thread or process runs. Default: the only rank of a single-rank job.
     pub rank: Rank,
 }
 

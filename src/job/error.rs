@@ -55,11 +55,11 @@ pub enum Error {
     /// A resumed run has other values for settings that affect results.
     #[error("{dir} has different settings: {}; undo the change{remedy}", .differences.join("; "))]
     SettingsChanged {
-        /// The run directory.
+        /// The directory of the run that was to be resumed.
         dir: PathBuf,
         /// One entry per setting, with its old and new value.
         differences: Vec<String>,
-        /// The end of the message.
+        /// What to do about it, appended to the message.
         remedy: String,
     },
     /// A new run would start from this checkpoint of a differentially private run.
@@ -143,13 +143,13 @@ impl Error {
 /// Whose failure an error is, ordered from the most informative report to the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Blame {
-    /// This rank's, and all other ranks know.
+    /// This rank failed, and all other ranks know it.
     Shared,
-    /// This rank's.
+    /// This rank failed.
     ThisRank,
     /// Another rank did not respond.
     Communication,
-    /// Another rank's, which reports it.
+    /// Another rank failed, and reports the error itself.
     OtherRank,
 }
 

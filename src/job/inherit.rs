@@ -20,7 +20,7 @@ pub(super) struct Inherited {
     pub config: RunConfig,
     /// The checkpoint's model.
     pub dims: Dims,
-    /// The keys whose values somebody chose for an ancestor.
+    /// The keys that were set explicitly for an ancestor.
     pub chosen: Vec<&'static str>,
 }
 
@@ -54,7 +54,7 @@ impl JobConfig {
         let mut config = load(&parent, &dropped)?;
         let grows = config.growth.is_planned() || !config.model.dims()?.has_shape_of(&dims);
         if done == 0 || !grows && begins_fine_tuning(&config, &parent, manifest) {
-            // What was chosen for the parent's training is not meant for this one.
+            // Explicit settings of the parent's training do not apply to this run.
             dropped.extend(if done == 0 { &derived[..] } else { &DERIVABLE[..] });
             // New layers need the settings of pretraining, and so do random weights.
             let is_trained = done > 0
@@ -122,8 +122,8 @@ fn begins_fine_tuning(config: &RunConfig, parent: &RunConfig, manifest: &Manifes
         && (has_ended || config.data.chat_manifests().next().is_some())
 }
 
-/// The comment in a run's config that lists the settings that nobody has chosen, neither for this
-/// run nor, like `chosen`, for an ancestor.
+/// The comment in a run's config that lists the settings that were not set explicitly, either for
+/// this run or, like `chosen`, for an ancestor.
 pub(super) fn derived_comment(config: &RunConfig, chosen: &[&str]) -> String {
     let is_derived = |key: &&str| match *key {
         key if chosen.contains(&key) => false,

@@ -27,7 +27,6 @@ use crate::{backend, collective, limits, train};
 /// number of ranks.
 #[derive(Clone, Debug)]
 pub struct Rank {
-    /// All ranks.
     pub(crate) world: Arc<dyn Communicator>,
     /// `None` if all ranks are threads of this process.
     processes: Option<Arc<ConnectedRanks>>,

@@ -82,7 +82,7 @@ impl Start {
         }
     }
 
-    /// Whether settings that were not given may follow from the dataset and the ranks.
+    /// Whether unset settings may be derived from the dataset and the ranks.
     pub(super) fn is_new(&self) -> bool {
         !matches!(self.state, FirstState::Resumed(_))
     }

@@ -54,7 +54,7 @@ pub struct Job {
 /// How a [`Job`] runs. None of this affects results.
 #[derive(Clone, Debug, Default)]
 pub struct JobOptions {
-    /// This rank. Default: a single one.
+    /// The rank that this thread or process runs. Default: the only rank of a single-rank job.
     pub rank: Rank,
     /// Keep a clone and call [`StopSignal::request`], from any thread or from the observer, to
     /// write a checkpoint and stop. A request on one rank stops all of them.
@@ -73,11 +73,11 @@ pub enum JobEvent<'a> {
     Train(TrainEvent<'a>),
     /// The model has grown, as the `[growth]` settings plan.
     Grown {
-        /// The steps done.
+        /// The optimizer steps completed before the growth.
         step: u64,
         /// The `growth.when_flat` threshold, if a loss plateau triggered the growth.
         plateau: Option<f64>,
-        /// The smaller model.
+        /// The dimensions of the model before it grew.
         before: &'a Dims,
         /// The settings from now on.
         config: &'a RunConfig,

@@ -16,9 +16,7 @@ pub enum Error {
     /// An argument that is not allowed in a job script.
     #[error("{field}: `{value}` {why}")]
     InvalidArgument {
-        /// The option on the command line.
         field: &'static str,
-        /// Its value.
         value: String,
         /// What is wrong with it, and what is allowed.
         why: String,

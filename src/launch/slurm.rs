@@ -13,7 +13,7 @@ use super::quote::quote;
 /// The requests and settings of a job.
 #[derive(Clone, Debug)]
 pub struct SlurmJob {
-    /// The name in `squeue`. The names of the job's files start with it.
+    /// The job name in `squeue`. The names of the job's files start with it.
     pub name: String,
     /// Number of hosts.
     pub nodes: usize,
@@ -33,13 +33,11 @@ pub struct SlurmJob {
     pub container: Option<PathBuf>,
     /// Environment modules to load, in order.
     pub modules: Vec<String>,
-    /// The program.
     pub program: PathBuf,
     /// Directory of the run. A federation member's job has none.
     pub run_dir: Option<PathBuf>,
     /// More arguments of `neuroshard train`.
     pub flags: Vec<String>,
-    /// The config file.
     pub config: Option<PathBuf>,
     /// Settings that override the config file, each `section.key=value`.
     pub overrides: Vec<String>,
@@ -50,7 +48,6 @@ pub struct SlurmJob {
 /// A file that has the settings of one run on each line.
 #[derive(Clone, Debug)]
 pub struct JobArray {
-    /// The path of the file.
     pub file: PathBuf,
     /// The lines to run, counted from 1.
     pub lines: RangeInclusive<usize>,
@@ -94,7 +91,7 @@ fn body() -> &'static str {
 
 const TEMPLATE: &str = include_str!("../../slurm/train.sbatch");
 
-/// The first line of this part.
+/// The first line of the part that is copied verbatim.
 const BODY: &str = "# ---- What runs.";
 
 /// The job's requests, without `#SBATCH --`.

@@ -65,7 +65,7 @@ impl<'a> Curve<'a> {
         difference::value(self.settings, key)
     }
 
-    /// A private run, whose losses are not private.
+    /// Detects a private run whose logged losses are not covered by differential privacy.
     fn private(&self) -> Option<String> {
         let is_set = |key| self.settings.contains_key(key);
         (is_set("privacy.epsilon") || is_set("privacy.noise")).then(|| {
@@ -188,9 +188,9 @@ const PARTS: usize = 10;
 const LEAST_STEPS: usize = 10;
 /// Losses of adjacent windows differ by less than this by chance.
 const RISE: f64 = 1.05;
-/// Held-out losses are means over the same text each time.
+/// The noise of held-out losses is lower: they are means over the same text each time.
 const HELD_OUT_RISE: f64 = 1.01;
-/// One step in this many.
+/// Skipping more than one step in this many is reported.
 const MOST_SKIPPED: usize = 50;
 const NOT_LEARNT: f64 = 0.97;
 const FLAT: f64 = 0.003;

@@ -7,7 +7,8 @@ use std::path::{Component, Path, PathBuf};
 use super::Error;
 use crate::metrics::RunDir;
 
-/// Appends the runs in `path`: itself, or those in its directories, by name. At least one.
+/// Appends the runs in `path`: itself, or those in its subdirectories, sorted by name. Fails if
+/// there is none.
 pub(super) fn find_runs(path: &Path, found: &mut Vec<PathBuf>) -> Result<(), Error> {
     let before = found.len();
     fs::metadata(path).map_err(Error::read(path))?;
@@ -30,7 +31,7 @@ fn search(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> Result<(), Err
     let mut inside = Vec::new();
     for entry in fs::read_dir(path).map_err(Error::read(path))? {
         let entry = entry.map_err(Error::read(path))?;
-        // Links are not followed: they could lead in circles.
+        // Symlinks are not followed: they could form a cycle.
         let is_dir = entry.file_type().is_ok_and(|t| t.is_dir());
         let hidden = entry.file_name().to_string_lossy().starts_with('.');
         if is_dir && !hidden {
@@ -78,7 +79,7 @@ fn ending(path: &Path, count: usize) -> String {
 
 const MAX_DEPTH: usize = 4;
 
-/// Runs of a page at most.
+/// The maximum number of runs on a page.
 const MAX_RUNS: usize = 10_000;
 
 #[cfg(test)]

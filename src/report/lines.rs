@@ -14,7 +14,7 @@ use super::Error;
 pub(super) struct JsonLines<T> {
     /// The valid rows, in order.
     pub rows: Vec<T>,
-    /// Lines that could not.
+    /// The number of lines that could not be parsed.
     pub unreadable: usize,
     /// Number of the first of those, from 1, and what is wrong with it.
     pub first_unreadable: Option<(usize, String)>,
@@ -45,8 +45,7 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
         }
     }
 
-    /// Adds the lines of `text`, of which the first has number `line`; the number of the line after
-    /// it.
+    /// Adds the lines of `text`, numbered from `line`. Returns the number of the next line.
     fn parse(&mut self, text: &[u8], line: usize) -> usize {
         let lines: Vec<&[u8]> = text.split(|b| *b == b'\n').collect();
         let parsed: Vec<Option<serde_json::Result<T>>> = lines

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use page::Page;
 use training::TrainingRun;
 
-/// The page of all runs in `paths`, called `title`.
+/// Renders the page for all runs in `paths`, with this `title`.
 pub fn render_html(paths: &[PathBuf], title: &str) -> Result<String, Error> {
     let mut page = Page::new(title);
     training::show(&read_runs(paths)?, &mut page);

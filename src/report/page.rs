@@ -5,51 +5,45 @@ use std::fmt::Write;
 use crate::plot;
 use crate::plot::escape_html;
 
-/// A page under way.
+/// A page under construction.
 #[derive(Debug)]
 pub(super) struct Page {
     title: String,
     body: String,
 }
 
-/// A cell of a table.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Cell {
-    /// The text.
     pub words: String,
     /// Its CSS class (never from a file), or empty.
     pub class: &'static str,
 }
 
 impl Cell {
-    /// Words, to the left.
+    /// A left-aligned text cell.
     pub fn words(words: impl Into<String>) -> Self {
         Self { words: words.into(), class: "" }
     }
 
-    /// A number, to the right.
+    /// A right-aligned numeric cell.
     pub fn number(words: impl Into<String>) -> Self {
         Self { words: words.into(), class: "n" }
     }
 }
 
 impl Page {
-    /// An empty page.
     pub fn new(title: &str) -> Self {
         Self { title: title.to_owned(), body: String::new() }
     }
 
-    /// A heading.
     pub fn heading(&mut self, words: &str) {
         let _ = writeln!(self.body, "<h2>{}</h2>", escape_html(words));
     }
 
-    /// A heading within a part.
     pub fn subheading(&mut self, words: &str) {
         let _ = writeln!(self.body, "<h3>{}</h3>", escape_html(words));
     }
 
-    /// A paragraph.
     pub fn text(&mut self, words: &str) {
         let _ = writeln!(self.body, "<p>{}</p>", escape_html(words));
     }
@@ -118,7 +112,7 @@ impl Page {
         );
     }
 
-    /// The whole file.
+    /// Returns the complete HTML document.
     pub fn finish(self) -> String {
         let title = escape_html(&self.title);
         format!(

@@ -140,5 +140,5 @@ fn evaluated_on(run: &TrainingRun, eval: EvalRecord) -> Option<String> {
 /// More settings than this share a column.
 const MAX_COLUMNS: usize = 4;
 
-/// Settings in this column at most.
+/// The maximum number of settings in that column.
 const MAX_SETTINGS: usize = 12;

@@ -21,7 +21,6 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    /// Reads the file at `path`.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let lines = JsonLines::<MetricsRecord>::read(path)?;
         let mut all = Self::default();

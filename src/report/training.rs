@@ -18,7 +18,6 @@ use crate::plot::{Axis, Chart, Scale, Series};
 pub(super) struct TrainingRun {
     /// Its name on the page.
     pub name: String,
-    /// Its metrics.
     pub steps: Steps,
     /// The device it ran on.
     pub device: String,
@@ -77,7 +76,7 @@ fn device(dir: &RunDir) -> String {
 /// A column of the steps; NaN where there is no value.
 type Column = fn(&StepRecord) -> f64;
 
-/// Writes the part of all runs.
+/// Writes the section that covers all runs.
 pub(super) fn show(runs: &[TrainingRun], page: &mut Page) {
     page.heading(if runs.len() == 1 { "Training" } else { "Training runs" });
     let warnings: Vec<String> = runs.iter().flat_map(|r| r.warnings.clone()).collect();
@@ -180,5 +179,5 @@ fn memory_bytes(step: &StepRecord) -> f64 {
     step.memory_bytes.map_or(f64::NAN, |bytes| bytes as f64)
 }
 
-/// Settings files shown at most.
+/// The maximum number of settings files shown.
 const MAX_TEXTS: usize = 20;

@@ -85,7 +85,7 @@ fn every_link_leads_somewhere() {
     assert!(wrong.is_empty() && seen > 200, "{seen} links; wrong:\n{}", wrong.join("\n"));
 }
 
-/// A page that no other page names is never read.
+/// A page that no other page links to is never read.
 #[test]
 fn every_page_can_be_reached_from_the_readme() {
     let mut reached = BTreeSet::new();
@@ -106,9 +106,12 @@ fn every_page_can_be_reached_from_the_readme() {
 fn the_version_of_the_network_is_that_of_the_code() {
     let code = read(Path::new("src/p2p/endpoint.rs"));
     let version = code.split("const VERSION: u32 = ").nth(1).and_then(|rest| rest.split_once(';'));
-    let version = version.expect("the constant has another name").0;
+    let version = version.expect("the constant was renamed").0;
     let page = read(Path::new("docs/protocol/NETWORK.md"));
-    assert!(page.contains(&format!("version {version}.")), "the page has another version");
+    assert!(
+        page.contains(&format!("version {version}.")),
+        "the page documents a different version"
+    );
     for protocol in ["messages", "blobs", "requests"] {
         let name = format!("`neuroshard/{protocol}/{version}/GENESIS`");
         assert!(page.contains(&name), "the page does not have {name}");

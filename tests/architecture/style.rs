@@ -22,7 +22,6 @@ const LONG_KERNELS: &[(&str, &str)] = &[
     ("tc/attention/forward.rs", "group"),
 ];
 
-/// A function with a body.
 struct Function<'a> {
     /// Line of the `fn` keyword, from 1.
     line: usize,

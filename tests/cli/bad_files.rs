@@ -10,7 +10,7 @@ fn prepare(input: &Path, out: &Path) -> crate::process::Ran {
     neuroshard(&["data", "prepare", input, "--out", out, "--vocab-size", "300"])
 }
 
-/// Some hundred kilobytes of text for the training of a tokenizer.
+/// A few hundred kilobytes of text for training a tokenizer.
 fn text() -> String {
     let words = ["the", "whale", "sails", "round", "cape", "horn", "and", "never", "sleeps"];
     let mut x = 1u64;

@@ -10,7 +10,7 @@ use neuroshard::job::Model;
 use neuroshard::serve::{AccessPolicy, ApiError, Billing, Charge, Server, ServerOptions};
 use serde_json::{Value, json};
 
-/// Hands out the billed amounts of each request.
+/// Returns the billed amounts of each request.
 struct Bills(Sender<Receiver<u64>>);
 
 impl Billing for Bills {

@@ -86,7 +86,7 @@ fn prompts_and_documents_have_the_tokens_of_transformers() {
         assert_eq!(json!(codec.encode_plain_prompt(text).unwrap()), line["split"], "{text}");
     }
     let temp = tempfile::tempdir().unwrap();
-    // An empty document is left out.
+    // An empty document is skipped.
     let lines = &lines[1..];
     let records: String = lines.iter().map(|line| format!("{line}\n")).collect();
     fs::write(temp.path().join("in.jsonl"), records).unwrap();
@@ -270,7 +270,7 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     assert_eq!(tokens_of(&dir.join("chats"))[0], start);
 
     ok("train tuned --from base --set data.dir=chats --set train.steps=7");
-    // Plain text after that does not take the template away.
+    // Preparing plain text afterwards keeps the template.
     ok("data prepare text.txt --out more --tokenizer chats/tokenizer.json");
     ok("train later --from tuned --set data.dir=more --set train.steps=8");
     ok("export later --hf hf");

@@ -161,7 +161,7 @@ fn predicted_memory_is_what_is_used() {
     let (used, predicted) =
         used_and_predicted(&["model.layers=1", "model.width=12", "model.ffn=8", "model.vocab=32"]);
     let more_code = (used - predicted).max(0.0);
-    assert!(more_code < 20.0, "nearly no model: {used} MiB, {predicted} predicted");
+    assert!(more_code < 20.0, "tiny model: {used} MiB, {predicted} predicted");
     for sets in [
         &[][..],
         &["parallel.shards=1", "model.tied=true"],

@@ -89,7 +89,8 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     assert_eq!(eval(dir, &["--split=test"])["loss"], test["loss"]);
     assert_eq!(eval(dir, &[])["loss"], eval(dir, &["--data=set/dev.jsonl"])["loss"]);
 
-    // Without validation files: the splits add up to all, but for what is named as left out.
+    // Without validation files, the splits add up to the whole, except for what is reported as left
+    // out.
     let blocks = ["--out=plain", "--tokenizer=data/tokenizer.json", "--block-tokens=20"];
     let prepare = ["data", "prepare", "set/dev.jsonl", "--heldout-one-in=2"];
     assert!(
@@ -157,7 +158,8 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     assert_eq!((mixed.split.validation_tokens, mixed.split.test_tokens), (0, 0));
     assert_ne!(mixed.tokenizer, corpus.manifest().tokenizer);
 
-    // The root covers the boundaries and each file's split, and the dataset hash the former.
+    // The root covers the boundaries and each file's split; the dataset hash covers only the
+    // boundaries.
     let mut moved = corpus.manifest().clone();
     moved.split.test_tokens -= 1;
     assert_ne!(moved.compute_root(), moved.root);

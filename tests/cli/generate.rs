@@ -43,7 +43,7 @@ fn several_texts_are_those_that_each_is_alone() {
         assert!(text["tokens"].as_u64().unwrap() <= 12);
     }
 
-    // More texts than grow at the same time.
+    // More prompts than are decoded concurrently.
     let many = generate(&["--samples", "70"]).ok().stdout;
     let seeds: Vec<_> = many.lines().filter(|line| line.starts_with("[seed ")).collect();
     assert_eq!(seeds.len(), 70);

@@ -135,7 +135,7 @@ fn a_gguf_file_has_the_weights_the_tokenizer_and_the_template() {
     );
     run("export m --hf other --dtype q8_0").refused(1, &["--dtype"]);
 
-    // llama.cpp would split words differently without a word.
+    // llama.cpp would silently split words differently.
     let path = dir.join("hf/tokenizer.json");
     let other = fs::read_to_string(&path).unwrap().replace("regex\": true", "regex\": false");
     fs::write(path, other).unwrap();

@@ -51,11 +51,11 @@ fn a_run_grows_on_its_way_and_can_be_interrupted() {
     }
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000006"));
     assert_eq!(end("cut"), end("whole"));
-    // It cannot grow in its past.
+    // Growth cannot be scheduled at a past step.
     run_in(dir, &train_args(&["passed"], &[all[0], "train.stop_after=4"])).ok();
     let passed = with_sets(dir, &["train", "passed", "--resume"], &all[1..]);
     passed.refused(1, &["growth.at_step: 3, but 4 steps are done"]);
-    // The same in two runs.
+    // The same growth, split over two runs.
     run_in(dir, &train_args(&["small"], &[all[0], "train.stop_after=3"])).ok();
     with_sets(dir, &["train", "larger", "--from", "small"], &["model.layers=2"]).ok();
     assert_eq!(end("larger"), end("whole"));
@@ -107,7 +107,7 @@ fn a_run_grows_when_its_loss_is_flat() {
     run_in(dir, &train_args(&["known"], &[&constant[..], &[to, "growth.at_step=5"]].concat())).ok();
     let end = |run: &str| state_hash(&dir.join(run).join("checkpoints/00000012"));
     assert_eq!((end("cut"), end("known")), (end("whole"), end("whole")));
-    // It is never flat, or flat too late.
+    // The loss never plateaus, or does so too late.
     let sets = [&flat[..], &["growth.when_flat=1e-9", "optim.lr=0.01"]].concat();
     let out = run_in(dir, &train_args(&["falling"], &sets)).ok().stdout;
     assert!(out.contains("has not grown") && !out.contains("grows after"), "{out}");

@@ -93,7 +93,7 @@ fn training_continues_from_an_imported_model() {
     let sets = [&of_data, "model.vocab=310", "train.steps=30", "optim.lr=0.003"];
     train(Path::new(&run), &sets).ok();
     neuroshard(&["export", &run, "--hf", &hf]).ok();
-    // The tokenizer is that of the data, and its end of text has the right name and number.
+    // The tokenizer is the dataset's, and its end-of-text token has the right name and ID.
     let read = |name: &str| fs::read_to_string(format!("{hf}/{name}")).unwrap();
     assert_eq!(
         read("tokenizer.json"),
@@ -118,8 +118,7 @@ fn training_continues_from_an_imported_model() {
     assert!(ran.stdout.contains("state hash"), "{}", ran.stdout);
     let steps = crate::process::losses(Path::new(&back));
     assert_eq!(steps.iter().map(|s| s.0).collect::<Vec<_>>(), (1..=8).collect::<Vec<_>>());
-    // The training started with the imported weights. A new model would have a loss of ln 310 =
-    // 5.7.
+    // Training started with the imported weights. A new model would have a loss of ln 310 = 5.7.
     assert!(steps[0].1 < before + 0.5 && before < 5.4, "{steps:?}, {before}");
 
     // Data from another tokenizer is rejected, as are dimensions that differ from the model's.

@@ -135,7 +135,7 @@ fn special_tokens_need_no_rows() {
     let vocab = format!("vocab_size {}", model.vocab);
     model.import("word", &[]).refused(1, &["\"zebra\"", &vocab, "resize_token_embeddings"]);
     model.import("word", &["--no-tokenizer"]).ok();
-    // It was not used, but it is still there.
+    // The tokenizer was not used, but it was kept.
     let out = model.at("word-hf");
     neuroshard(&["export", &model.at("word"), "--hf", &out]).ok();
     assert_eq!(read(&tokenizer), read(&format!("{out}/tokenizer.json")));

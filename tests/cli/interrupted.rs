@@ -66,7 +66,7 @@ fn a_second_process_waits_for_the_first_to_end() {
     Command::new("kill").arg(first.id().to_string()).status().unwrap();
     assert_eq!(first.wait().unwrap().code(), Some(85));
     assert_eq!(second.wait().unwrap().code(), Some(85), "{}", told());
-    // No step was lost, and none came twice.
+    // No step was lost or repeated.
     let steps: Vec<_> = losses(&dir).into_iter().map(|(step, _)| step).collect();
     assert_eq!(steps, (1..=steps.len() as u64).collect::<Vec<_>>());
 }

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use crate::process::{PROGRAM, losses, small_run, state_hash, train};
 use crate::sweep;
 
-/// A job that prints nothing for this long hangs. On a busy machine, a whole job can take longer.
+/// A job that prints nothing for this long is considered hung. On a busy machine, a whole job can
+/// take longer.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LAST: &str = "checkpoints/00000300";
 const SETS: [&str; 5] = [

@@ -72,7 +72,7 @@ fn a_model_without_its_tokenizer_does_not_speak_another_language() {
     prepare(dir, "data", &["one", "two", "three"]);
     run_in(dir, &train_args(&["r"], &["data.dir=data", "train.steps=1"])).ok();
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
-    // Nor does it learn one.
+    // The imported model has its own tokenizer, but no dataset.
     let ran = run_in(dir, &["import", "--hf", "hf", "--out", "new"]).ok();
     assert!(ran.stdout.contains("16 (model context: 16)"), "{}", ran.stdout);
     run_in(dir, &["eval", "new"]).refused(1, &["its own tokenizer but no dataset", "--data"]);

@@ -1,5 +1,5 @@
-//! Runs of older programs: unless their arithmetic has changed, their jobs have the same hash
-//! today, and they continue.
+//! Runs from older versions: unless their arithmetic has changed, their job hashes are unchanged,
+//! and they resume.
 
 use std::fs;
 use std::path::Path;
@@ -16,8 +16,8 @@ fn data() -> String {
     format!("data.dir={RUN}/data")
 }
 
-/// Hashes of jobs as the program of that time printed them: with these settings over those of the
-/// run. Those in `tc` are from version 2 of the arithmetic.
+/// Job hashes as that version printed them, with these settings overriding those of the run. Those
+/// in `tc` are from version 2 of the arithmetic.
 const JOBS: [(&[&str], &str); 5] = [
     (&[], "b4fa9b03010f32b6598f6cd8baf3e2e9ca7127bbcce8f7051591a122e33d1a43"),
     (

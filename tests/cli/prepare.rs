@@ -52,7 +52,7 @@ fn a_dir_of_compressed_json_is_read_and_the_next_command_trains_on_it() {
                 --set train.batch_sequences=2 --set train.eval_sequences=2";
     shell(&format!("cd \"$1\" && {command} {sets}"), &[temp.path().to_str().unwrap()]).ok();
 
-    // A download that broke off.
+    // A truncated download.
     fs::write(dir.join("more.json.gz"), &packed[..packed.len() / 2]).unwrap();
     prepare(&dir, "cut", &["--field", "body"])
         .refused(1, &["more.json.gz, line ", "truncated", "--max-bad-records 1"]);

@@ -1,4 +1,4 @@
-//! Runs that protect single sequences.
+//! Runs with differential privacy.
 
 use std::fs;
 use std::path::Path;
@@ -48,7 +48,7 @@ fn a_private_run_has_the_same_bits_on_any_ranks_and_keeps_its_secret() {
     lost.refused(1, &["would reveal more than was promised"]);
     let from = run_in(dir, &["train", "next", "--from", "r", "--set", "train.steps=12"]);
     from.refused(1, &["would not account for the privacy budget"]);
-    // Not by a detour either.
+    // Exporting and importing the model does not bypass that.
     run_in(dir, &["export", "r", "--hf", "hf"]).ok();
     run_in(dir, &["import", "--hf", "hf", "--out", "imported"]).ok();
     let from = run_in(dir, &["train", "next", "--from", "imported", "--set", "train.steps=12"]);

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-/// The program under test.
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_neuroshard");
 
 /// The result of a command.
@@ -11,9 +10,7 @@ pub const PROGRAM: &str = env!("CARGO_BIN_EXE_neuroshard");
 pub struct Ran {
     /// Exit code. `None` if a signal ended the process.
     pub code: Option<i32>,
-    /// Standard output.
     pub stdout: String,
-    /// Standard error.
     pub stderr: String,
 }
 
@@ -47,7 +44,7 @@ impl Ran {
     }
 }
 
-/// Runs the program and waits for its end.
+/// Runs the program and waits for it to exit.
 pub fn neuroshard(args: &[&str]) -> Ran {
     Ran::of(Command::new(PROGRAM).args(args).output().unwrap())
 }
@@ -66,7 +63,7 @@ pub fn start(args: &[String]) -> Child {
     command.spawn().unwrap()
 }
 
-/// Arguments for training a model with some thousand weights in `dir`. A step takes about 0.2 ms.
+/// Arguments for training a model with a few thousand weights in `dir`. A step takes about 0.2 ms.
 pub fn small_run(dir: &Path, sets: &[&str]) -> Vec<String> {
     let dir = format!("run.dir={}", dir.display());
     let fixed = [
@@ -90,7 +87,7 @@ pub fn small_run(dir: &Path, sets: &[&str]) -> Vec<String> {
     ["train".to_owned()].into_iter().chain(sets).collect()
 }
 
-/// Runs this training and waits for its end.
+/// Trains that model and waits for the process to exit.
 pub fn train(dir: &Path, sets: &[&str]) -> Ran {
     let args = small_run(dir, sets);
     neuroshard(&args.iter().map(String::as_str).collect::<Vec<_>>())

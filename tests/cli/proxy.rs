@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use crate::process::{neuroshard, train};
 use crate::serve::{CHAT, Server, TEXT};
 
-/// Passes packets on between a client and a server, and keeps them.
+/// Forwards packets between a client and a server, and records them.
 fn record_packets(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
@@ -77,12 +77,12 @@ fn completions_match_the_server_and_are_private_in_transit() {
     assert_eq!(stream(&server), stream(&proxy));
     // The two soon bypass the recorder, but the first connection and request pass through it.
     let packets = packets.lock().unwrap().clone();
-    assert!(packets.len() > 2400, "only {} bytes came by", packets.len());
+    assert!(packets.len() > 2400, "only {} bytes were recorded", packets.len());
     for text in ["/v1/models", "context_length", "max_tokens", secret] {
         assert!(!contains(&packets, text), "{text}");
     }
 
-    // Many at once.
+    // Many concurrent requests.
     let ask = |seed: u64| {
         let body = json!({ "prompt": "He", "seed": seed, "max_tokens": 20 });
         proxy.ask(TEXT, &body)["choices"].clone()
@@ -114,7 +114,7 @@ fn completions_match_the_server_and_are_private_in_transit() {
     drop(client);
     let begun = Instant::now();
     while server.post(TEXT, &short).0 != "200" {
-        assert!(begun.elapsed() < Duration::from_secs(20), "the long answer goes on");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the completion was not cancelled");
         thread::sleep(Duration::from_millis(10));
     }
 
@@ -215,7 +215,7 @@ fn the_server_learns_who_pays_and_nothing_else() {
     let (code, reply) = free.send(&free.request("POST /v1/completions", &head, b"12345"));
     assert!(code == "401" && reply.contains("another seller"), "{reply}");
 
-    // A server must not be able to show pages that belong to this machine.
+    // A server must not be able to serve pages under this machine's origin.
     let mut stream = TcpStream::connect(&free.address).unwrap();
     stream.write_all(&free.request("GET /page", "", b"")).unwrap();
     let mut reply = String::new();

@@ -237,7 +237,7 @@ fn the_command_writes_the_page_or_says_why_not() {
     assert!(String::from_utf8_lossy(&failed.stderr).contains("missing"));
 }
 
-/// A browser of this machine, if it has one.
+/// The path of an installed browser, if any.
 fn browser() -> Option<&'static str> {
     let names = ["chromium", "chromium-browser", "google-chrome", "chrome"];
     names.into_iter().find(|name| Command::new(name).arg("--version").output().is_ok())
@@ -254,7 +254,8 @@ fn a_real_browser_shows_the_page() {
     let dir = tempfile::tempdir().unwrap();
     training(dir.path(), "trained", 2000);
     let html = page(&[dir.path().join("trained")]);
-    // The test's own copy may run a script, which measures; the page itself forbids all.
+    // Only the test's copy may run a script, which measures the layout; the page itself forbids
+    // scripts.
     let measured = html
         .replace("default-src 'none'; style-src 'unsafe-inline'", "script-src 'unsafe-inline'")
         .replace(

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::process::{PROGRAM, neuroshard, train};
 
-/// A server or proxy that runs. It ends with this value.
+/// A running server or proxy, which is killed on drop.
 pub struct Server {
     pub process: Child,
     pub address: String,
@@ -41,7 +41,7 @@ impl Server {
         panic!("no address");
     }
 
-    /// Sends these bytes, and no more. Returns the code and the body.
+    /// Sends exactly these bytes. Returns the status code and the body.
     pub fn send(&self, bytes: &[u8]) -> (String, String) {
         let mut stream = TcpStream::connect(&self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -265,7 +265,7 @@ fn bad_requests_get_errors_and_hurt_nobody() {
     );
     expect(b"GET /v1/models HTTP/1.1\r\nHost: evil.example\r\n\r\n", "421", "address");
 
-    // Half a request, and a client that leaves at once.
+    // A partial request, and a client that disconnects at once.
     for end in [30, 90] {
         let mut stream = TcpStream::connect(&server.address).unwrap();
         stream.write_all(&text(r#"{"prompt": "He", "max_tokens": 9}"#)[..end]).unwrap();
@@ -286,11 +286,11 @@ fn a_completion_ends_when_its_client_disconnects() {
     let wait_until_free = |server: &Server| {
         let begun = Instant::now();
         while server.post(TEXT, &short).0 != "200" {
-            assert!(begun.elapsed() < Duration::from_secs(10), "the long answer goes on");
+            assert!(begun.elapsed() < Duration::from_secs(10), "the completion was not cancelled");
             thread::sleep(Duration::from_millis(10));
         }
     };
-    // The most likely tokens of a model that has learnt nothing never end the text.
+    // Greedy decoding of an untrained model never ends the text.
     let begin_long = |server: &Server, stream: bool| {
         let long =
             json!({ "prompt": "He", "max_tokens": 199_000, "temperature": 0, "stream": stream });
@@ -306,14 +306,14 @@ fn a_completion_ends_when_its_client_disconnects() {
                 return client;
             }
             // The long request may be rejected if the previous short one still holds its slot.
-            assert!(begun.elapsed() < Duration::from_secs(10), "the long answer does not begin");
+            assert!(begun.elapsed() < Duration::from_secs(10), "the long completion did not start");
         }
     };
     for stream in [true, false] {
         drop(begin_long(&server, stream));
         wait_until_free(&server);
     }
-    // Ctrl-C ends it, also while it works.
+    // Ctrl-C stops it, even while it is decoding.
     let _client = begin_long(&server, true);
     let pid = rustix::process::Pid::from_child(&server.process);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();

@@ -256,7 +256,7 @@ fn sampling_settings_follow_their_definitions_and_are_audited() {
         fixture.audit(&forged).refused(1, &[]);
     }
 
-    // Each prompt gets the room that it has.
+    // Each prompt gets as many tokens as fit its remaining context.
     let prompts = json!({ "prompt": [vec![5; 27], vec![5; 20]], "max_tokens": u64::MAX });
     let reply = server.ask(TEXT, &with(&base, prompts));
     assert_eq!([0, 1].map(|i| tokens(&reply, i, "output_tokens").len()), [3, 10]);

@@ -218,7 +218,7 @@ fn shards_and_batch_of_a_new_run_follow_from_its_ranks() {
     assert_eq!(state_hash(&dir.join("again/checkpoints/00000003")), chosen);
 }
 
-/// A learning rate is good for one optimizer only.
+/// A learning rate suits only one optimizer.
 #[test]
 fn a_new_run_with_another_optimizer_chooses_its_learning_rate() {
     let temp = tempfile::tempdir().unwrap();

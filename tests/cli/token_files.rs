@@ -140,7 +140,7 @@ fn a_headerless_file_that_is_not_tokens_is_refused_or_warned_of() {
     ] {
         base.assert_refused(&[("train.bin", file)], words);
     }
-    // Within the vocabulary, but not what this tokenizer makes of any text.
+    // Within the vocabulary, but not a sequence that this tokenizer produces for any text.
     let noise: Vec<_> = (0..2000).map(|i| i * i / 3 % 256 + 1).collect();
     for (name, file, is_foreign) in [("noise", bytes(&noise, 2), true), ("good", long, false)] {
         let (dir, input) = (base.dir.path(), format!("{name}.bin"));

@@ -134,7 +134,7 @@ fn machines_come_and_go_and_the_result_is_that_of_one_machine() {
     let b = pool.join("b");
     pool.progresses();
 
-    // One that leaves in good order costs no step.
+    // A machine that leaves cleanly costs no step.
     b.signal(Signal::TERM);
     assert_eq!(pool.exit_code(b), 85);
     pool.wait("leader", "do not fit on 2 machines", 2);
@@ -152,7 +152,7 @@ fn machines_come_and_go_and_the_result_is_that_of_one_machine() {
     c.signal(Signal::CONT);
     pool.wait("leader", "c has joined", 2);
 
-    // The machines outlast the leader.
+    // The machines survive a restart of the leader.
     leader.signal(Signal::TERM);
     assert_eq!(pool.exit_code(leader), 85);
     let stop = newest(&run).progress.step + 7;

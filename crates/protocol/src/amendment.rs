@@ -39,12 +39,10 @@ impl LearningRate {
     /// The rates that an amendment may set.
     pub const RANGE: RangeInclusive<f64> = 1e-12..=10.0;
 
-    /// The rate with this value.
     pub fn new(rate: f64) -> Self {
         Self(rate.to_bits())
     }
 
-    /// Its value.
     pub fn get(self) -> f64 {
         f64::from_bits(self.0)
     }
@@ -60,7 +58,7 @@ impl LearningRate {
 pub struct Amendment {
     /// Rewards and fees. Applies at once, like the next five.
     pub economy: Option<Economy>,
-    /// f.
+    /// The share of all stake whose updates may be adversarial (f).
     pub byzantine_fraction: Option<ByzantineFraction>,
     /// The granted stake of these validators, ordered by key.
     pub stakes: Vec<Member>,
@@ -98,7 +96,8 @@ impl Amendment {
         Hash::digest(Domain::Transaction, &encode(&("amendment", self)))
     }
 
-    /// [`Self::id`] for people to copy. At 128 bits, nobody can find two amendments that share it.
+    /// [`Self::id`] abbreviated for display. At 128 bits, nobody can find two amendments that share
+    /// it.
     pub fn short_id(&self) -> String {
         format!("{:.32}", self.id().to_string())
     }
@@ -212,5 +211,5 @@ impl Rules {
     }
 }
 
-/// A year, which no timer overflows with.
+/// One year, which overflows no timer.
 const MAX_ROUND_MS: u64 = 365 * 86_400_000;

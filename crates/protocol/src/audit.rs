@@ -59,9 +59,7 @@ pub enum AuditFinding {
 /// A finding, with proof that the auditor did the computation.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct Testimony {
-    /// The span.
     pub span: SpanId,
-    /// The finding.
     pub finding: AuditFinding,
     /// A signature by the execution key at which the replay ended. It covers the auditor's
     /// identity, so nobody else can reuse it. `None` for a private member's span.

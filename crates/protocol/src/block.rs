@@ -11,7 +11,6 @@ pub const MAX_TRANSACTIONS: usize = 1024;
 /// The largest encoded block.
 pub const MAX_BLOCK_BYTES: usize = 1 << 20;
 
-/// A block of the chain.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Block {
     /// Its height, from 1.
@@ -20,12 +19,10 @@ pub struct Block {
     pub parent: Hash,
     /// Root of the ledger before this block.
     pub ledger: Hash,
-    /// Its transactions, in order.
     pub transactions: Vec<Transaction>,
 }
 
 impl Block {
-    /// The identity of the block.
     pub fn id(&self) -> Hash {
         Hash::digest(Domain::Block, &encode(self))
     }

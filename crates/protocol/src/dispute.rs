@@ -35,7 +35,6 @@ pub const MAX_ANSWERS: usize = 12;
     Deserialize,
 )]
 pub struct DisputeId {
-    /// The span.
     pub span: SpanId,
     /// The challenger's key at the time of the challenge.
     pub challenger: PeerId,
@@ -55,7 +54,6 @@ pub struct ClaimedRound {
 /// A dispute so far: everything that the next move, or a judge, needs besides the genesis file.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct Transcript {
-    /// The dispute.
     pub id: DisputeId,
     /// The span, from its first round to the one whose receipt is challenged.
     pub rounds: Vec<ClaimedRound>,
@@ -71,7 +69,6 @@ pub struct Transcript {
 /// A move in a dispute.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct Move {
-    /// The dispute.
     pub dispute: DisputeId,
     /// [`Transcript::hash`] before this move.
     pub after: Hash,

@@ -33,7 +33,7 @@ pub const MAX_SUPPLY: u64 = 1 << 63;
 #[serde(into = "String")]
 pub struct Amount(pub u64);
 
-/// Why a text is no amount.
+/// A text that is not a valid amount.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
     "{text:?} is not an amount of NEURO; expected a decimal such as 0.25, with at most 9 decimal \

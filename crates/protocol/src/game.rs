@@ -53,7 +53,6 @@ pub enum MoveError {
 /// An open dispute.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct DisputeRecord {
-    /// Its identity.
     pub id: DisputeId,
     /// Orders the open disputes by the time of their challenges.
     pub sequence: u64,

@@ -24,7 +24,6 @@ use crate::crypto::{Hash, PeerId};
 pub struct BlobRef {
     /// Plain BLAKE3 of the bytes.
     pub hash: Hash,
-    /// Their size.
     pub size_bytes: u64,
 }
 
@@ -119,7 +118,6 @@ impl SchedulePosition {
 /// The parameters of a round that are the same for all members. Fixed two closes earlier.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct RoundPlan {
-    /// The round.
     pub round: u64,
     /// Inner steps before it.
     pub first_step: u64,
@@ -176,7 +174,6 @@ pub struct DataShare {
     Deserialize,
 )]
 pub struct WorkResult {
-    /// The update.
     pub update: BlobRef,
     /// The training loss of every step, as the bits of an `f32`. Empty for a private member.
     pub losses: Vec<u32>,
@@ -190,7 +187,6 @@ pub struct WorkResult {
 /// An update receipt: a member's claim that its update results from the assigned training.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The round.
     pub round: u64,
     /// The round at which the member last restarted from the outer weights.
     pub span_start: u64,
@@ -211,7 +207,6 @@ pub struct Receipt {
 /// The public record of a closed round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct ClosedRound {
-    /// Its parameters.
     pub plan: RoundPlan,
     /// Whether the model grows right after its outer step.
     pub grows: bool,
@@ -264,7 +259,6 @@ impl ClosedRound {
         self.updates.iter().filter(|update| update.weight > 0)
     }
 
-    /// A member's update.
     pub fn update_from(&self, member: &PeerId) -> Option<&AcceptedUpdate> {
         self.updates.iter().find(|update| update.member == *member)
     }

@@ -24,7 +24,6 @@ pub const MAX_BATCHES: u16 = 4096;
 /// member can use up with work that it only claims.
 pub const MAX_REPLAY_FACTOR: u16 = 64;
 
-/// A member with its stake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Member {
     /// Its identity: the public key of its node.
@@ -117,7 +116,8 @@ pub struct Rules {
     pub snapshot_rounds: u64,
     /// How many older snapshots nodes keep for a rollback.
     pub restore_points: u8,
-    /// f. `None`: a third once there have been four validators, and 0 until then.
+    /// The share of all stake whose updates may be adversarial (f). `None`: a third once there have
+    /// been four validators, and 0 until then.
     pub byzantine_fraction: Option<ByzantineFraction>,
     /// The maximum number of batches that a member may read in an inner step.
     pub max_batches: u16,
@@ -158,9 +158,7 @@ pub enum RulesError {
     /// A value is outside its range.
     #[error("{name} is {value}; it must be from {min} to {max}")]
     OutOfRange {
-        /// The rule.
         name: &'static str,
-        /// Its value.
         value: u64,
         /// The smallest allowed value.
         min: u64,
@@ -168,7 +166,7 @@ pub enum RulesError {
         max: u64,
     },
     /// Two members have the same key.
-    #[error("{0} is a member twice; each needs a key of its own")]
+    #[error("two members have the key {0}; each needs its own")]
     MemberTwice(PeerId),
 }
 

@@ -25,7 +25,6 @@ pub enum Payload {
     Receipt(Receipt),
     /// The member has the bytes of these updates, and they are well-formed.
     Held {
-        /// The round.
         round: u64,
         /// IDs of the transactions with their receipts, ascending.
         receipts: Vec<Hash>,
@@ -35,10 +34,7 @@ pub enum Payload {
         scales: Vec<(Hash, UpdateScale)>,
     },
     /// The member sees no straggler that is worth waiting for.
-    Late {
-        /// The round.
-        round: u64,
-    },
+    Late { round: u64 },
     /// The member's node has written a snapshot of the outer state.
     Snapshot {
         /// The round before which it was taken.
@@ -50,14 +46,12 @@ pub enum Payload {
     },
     /// A full tick of a window's clock has passed since the member saw it reach `epoch`.
     Tick {
-        /// The clock.
         window: Window,
         /// Its current value.
         epoch: u64,
     },
     /// The member will audit a span.
     Draw {
-        /// The span.
         span: SpanId,
         /// Proof that the lottery chose the member. Without one, it buys the draw with a bond.
         proof: Option<VrfProof>,
@@ -66,110 +60,96 @@ pub enum Payload {
     Audited(Testimony),
     /// Evidence that a validator signed two conflicting consensus votes; see [`convict`].
     DoubleVote {
-        /// The validator.
         offender: PeerId,
         /// The two votes.
         evidence: Vec<u8>,
     },
     /// Invites another node.
     Invite {
-        /// Its key.
         member: PeerId,
         /// The next height as the signer knows it, for replay protection.
         height: u64,
     },
     /// The member leaves.
     Leave {
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// The signer wants to become a member without an invitation.
     Join {
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// An invited member's node follows the chain, and is ready to vote.
     Present {
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// Proposes an amendment, or votes for another member's. This replaces the member's last vote.
     Propose {
-        /// The amendment.
         amendment: Box<Amendment>,
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// Proposes a rules upgrade.
     Upgrade {
         /// The version and its activation block.
         upgrade: RulesUpgrade,
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// Transfers NEURO to an account.
     Transfer {
         /// The recipient's public key.
         to: PeerId,
-        /// The amount.
         amount: Amount,
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// The signer adds NEURO to the deposit of its member.
     Stake {
-        /// The member.
         member: PeerId,
-        /// The amount.
         amount: Amount,
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// Withdraws NEURO from the deposit of the signer's member.
     Unstake {
-        /// The member.
         member: PeerId,
-        /// The amount.
         amount: Amount,
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// Assigns the signer's member and its future rewards to another key.
     SetOwner {
-        /// The member.
         member: PeerId,
         /// The key that owns it from now on.
         owner: PeerId,
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// Replaces the lost or stolen node key of the signer's member.
     ReplaceKey {
-        /// The member.
         member: PeerId,
         /// A signature by the new key. Without it, a cheater could hand its seat, and the blame for
         /// its spans, to an honest node that is waiting to join.
         consent: PeerSignature,
-        /// As for `Invite`.
+        /// The next height, for replay protection.
         height: u64,
     },
     /// A party's move in a dispute.
     Move(Move),
     /// The member's node has checked the fraud proof of a dispute.
     Verdict {
-        /// The dispute.
         dispute: DisputeId,
-        /// The proof.
         proof: BlobRef,
         /// Whether it convicts the author.
         is_fraud: bool,
     },
 }
 
-/// A signed payload.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Transaction {
-    /// The payload.
     pub payload: Payload,
     /// The signature of a member, or of the owner of an account.
     pub signature: PeerSignature,
@@ -226,7 +206,6 @@ impl Transaction {
         Self { payload, signature }
     }
 
-    /// The signer.
     pub fn member(&self) -> PeerId {
         self.signature.signer
     }

@@ -5,7 +5,6 @@ use crate::bench::equal::{BitComparison, check};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
 
-/// Arguments of `bench equal`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]

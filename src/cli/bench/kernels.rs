@@ -16,7 +16,6 @@ use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
 use crate::ops::Kernels;
 
-/// Arguments of `bench kernels`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -93,7 +92,7 @@ fn all(
     let commit = origin.commit.as_deref().unwrap_or("unknown");
     out.line(format_args!("version     {}, commit {commit}", origin.version))?;
     if effort.rounds == Effort::QUICK.rounds {
-        out.line("quick: these numbers mean nothing")?;
+        out.line("quick: these timings are meaningless")?;
     }
     out.line(CONVENTIONS)?;
     out.line(HEAD)?;

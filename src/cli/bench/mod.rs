@@ -16,7 +16,6 @@ use crate::ops::{Kernels, Precision};
 use crate::train::{Numerics, Profile};
 use crate::{backend, model};
 
-/// What to measure or compare.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Benchmark every kernel against the measured roofline of the device.
@@ -27,7 +26,6 @@ pub enum Command {
     TensorCore(tensor_core::Args),
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Kernels(args) => kernels::run(args, out),

@@ -9,10 +9,8 @@ use crate::bench::{Case, Effort};
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 
-/// The result of a sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SweepOutcome {
-    /// The file was written.
     Written,
     /// The device has no launch parameters.
     Nothing,

@@ -9,7 +9,6 @@ use crate::cli::{CommandStatus, Failure, device};
 use crate::ops::Precision;
 use crate::train::{Numerics, Profile};
 
-/// Arguments of `bench tensor-core`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]

@@ -6,7 +6,6 @@ use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
 use crate::crypto::SigningKey;
 
-/// Arguments of `data key`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Write the secret key to this file, which must not exist.
@@ -14,7 +13,6 @@ pub struct Args {
     out: PathBuf,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let key = SigningKey::create(&args.out)?;
     out.line(format_args!("public key   {}", key.public_key()))?;

@@ -12,7 +12,6 @@ use clap::Subcommand;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 
-/// Subcommands of `data`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Tokenize text, JSON Lines, CSV, Parquet or token files into a sharded dataset.
@@ -30,7 +29,6 @@ pub enum Command {
     Check(prove::CheckArgs),
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Prepare(args) => prepare::run(args, out),

@@ -16,7 +16,6 @@ use super::bar::bytes_bar;
 use crate::data::{Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage};
 use crate::{data, train};
 
-/// Arguments of `data prepare`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
@@ -108,7 +107,6 @@ Example:
 The last line of the output is the command to train on the dataset.
 docs/DATA.md describes the input formats, what is skipped, and the output layout.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let options = Options {
         vocab_size: args.vocab_size,
@@ -142,7 +140,7 @@ pub fn prepare(inputs: &[PathBuf], dir: &Path, options: &Options) -> Result<Mani
     let prepared = thread::scope(|scope| {
         let (running, ended) = mpsc::channel::<()>();
         if printer.bar.is_none() {
-            // Also while a step reports nothing for minutes.
+            // Keep printing even if a stage reports no progress for minutes.
             scope.spawn(|| printer.print_lines(ended));
         }
         let show = |progress| printer.show(progress);
@@ -156,7 +154,7 @@ pub fn prepare(inputs: &[PathBuf], dir: &Path, options: &Options) -> Result<Mani
     Ok(prepared?)
 }
 
-/// Shows progress: a bar on a terminal, elsewhere a line now and then.
+/// Shows progress: a bar on a terminal, otherwise periodic lines.
 struct Printer {
     bar: Option<ProgressBar>,
     begun: Instant,
@@ -196,7 +194,7 @@ impl Printer {
         }
     }
 
-    /// Prints a line now and then until the sender of `ended` is gone.
+    /// Prints a line periodically until the sender of `ended` is dropped.
     fn print_lines(&self, ended: Receiver<()>) {
         while ended.recv_timeout(TIME_PER_LINE) == Err(RecvTimeoutError::Timeout) {
             let Ok((name, bytes)) = self.current.lock().map(|current| *current) else { return };
@@ -257,7 +255,7 @@ fn print_result(manifest: &Manifest, dir: &Path, out: &mut Stdout) -> Result<(),
     next_commands(out, &[("train on it", train_command(manifest, dir))])
 }
 
-/// Names the validation and test files, and what becomes of them.
+/// Lists the validation and test files, and how they are used.
 pub fn print_splits(manifest: &Manifest, out: &mut Stdout) -> Result<(), Failure> {
     let splits = [
         (NamedSplit::Validation, manifest.split.validation_tokens, "the held-out set"),

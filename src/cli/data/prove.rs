@@ -12,7 +12,6 @@ use crate::crypto::Hash;
 use crate::data::{Corpus, DataError, MASKED, MAX_PROOF_BYTES, Subset, check_proof};
 use crate::files;
 
-/// Arguments of `data prove`.
 #[derive(Debug, clap::Args)]
 pub struct ProveArgs {
     /// A dataset directory created by `data prepare`.
@@ -31,7 +30,6 @@ pub struct ProveArgs {
     out: PathBuf,
 }
 
-/// Runs `data prove`.
 pub fn prove(args: &ProveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let corpus = Corpus::open(&args.dir)?;
     let part = if args.heldout { Subset::HeldOut } else { Subset::Training };
@@ -49,7 +47,6 @@ pub fn prove(args: &ProveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     Ok(CommandStatus::Done)
 }
 
-/// Arguments of `data check`.
 #[derive(Debug, clap::Args)]
 pub struct CheckArgs {
     /// A proof file created by `data prove`.
@@ -62,7 +59,6 @@ pub struct CheckArgs {
     tokens: bool,
 }
 
-/// Runs `data check`.
 pub fn check(args: &CheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let name = args.proof.display();
     let read = |source| DataError::Read { path: args.proof.clone(), source };

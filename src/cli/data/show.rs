@@ -6,14 +6,12 @@ use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
 use crate::data::{Corpus, InputEntry, Manifest};
 
-/// Arguments of `data show`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// A dataset directory created by `data prepare`.
     dir: PathBuf,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let manifest = Manifest::load(&args.dir)?;
     out.line(format_args!("version      {}", manifest.version))?;

@@ -9,7 +9,6 @@ use super::bar::bytes_bar;
 use crate::crypto::{Hash, PeerId};
 use crate::data::Corpus;
 
-/// Arguments of `data verify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// A dataset directory created by `data prepare`.
@@ -22,7 +21,6 @@ pub struct Args {
     maker: Option<PeerId>,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
     let corpus = Corpus::open(&args.dir)?;

@@ -20,7 +20,6 @@ use crate::job::federation::{
     node_history,
 };
 
-/// Arguments of `audit federation`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct ArchiveArgs {
@@ -74,7 +73,6 @@ Examples:
 Exit codes: 0 every replay matches, 1 a member did not compute what it claims, 2 something that
 was asked for cannot be checked.";
 
-/// Runs the command.
 pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (history, genesis) = (args.history()?, args.genesis()?);
     let federation = federation_settings(&genesis, Path::new("federation"));
@@ -242,7 +240,7 @@ impl Report<'_> {
         let equal = verdicts().filter(|it| **it == SpanVerdict::Equal).count();
         let different = verdicts().filter(|it| matches!(it, SpanVerdict::Different { .. })).count();
         let unchecked = verdicts().count() - equal - different;
-        // Whoever keeps an archive could leave out exactly the false rounds.
+        // The owner of an archive could omit exactly the fraudulent rounds.
         let Archive { gaps, chain, .. } = self.archive;
         let is_whole = gaps.is_empty() && chain.is_none_or(|chain| chain.later_records == 0);
         let has_gaps = self.args.all && self.args.round.is_none() && !is_whole;

@@ -1,4 +1,4 @@
-//! Text that a member brings to its federation.
+//! Datasets that a member contributes to its federation.
 
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -90,7 +90,7 @@ pub fn with_text(
     Ok(sources)
 }
 
-/// Has the node in `dir` fetch and verify the datasets of a mixture, and waits for that.
+/// Makes the node in `dir` fetch and verify the datasets of a mixture, and waits until it has.
 pub fn fetch_all(dir: &Path, sources: &[DataSource], out: &mut Stdout) -> Result<(), Failure> {
     let federation = genesis_of(dir)?.federation;
     for &DataSource { bundle, .. } in sources {
@@ -111,7 +111,7 @@ fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
     }
     history.request_bundle(id)?;
     out.line(format_args!(
-        "the node fetches {name}. That goes on if you stop this command, until `node vote \
+        "the node fetches {name}. It continues if you stop this command, until `node vote \
          --withdraw`"
     ))?;
     let mut shown = Instant::now();

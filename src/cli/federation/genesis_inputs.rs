@@ -13,7 +13,6 @@ use crate::model::Dims;
 use crate::node::{SPOOL, load_or_create_key};
 use crate::spool::Spool;
 
-/// Arguments of `genesis new`.
 #[derive(Debug, clap::Args)]
 pub struct FounderArgs {
     /// The directory of your own node. It gets a key, the genesis file, the dataset and the initial
@@ -76,7 +75,7 @@ impl FounderArgs {
         let folder = dir.file_name().unwrap_or_default().to_string_lossy();
         let name = self.name.as_deref().unwrap_or(&folder);
         let key = load_or_create_key(dir)?.public_key().to_string();
-        // With the permissions that the node insists on.
+        // Create it with the permissions that the node requires.
         Spool::open(&dir.join(SPOOL))?;
         if listed.iter().any(|member| member.contains(&key)) {
             return Ok(listed.to_vec());
@@ -88,7 +87,6 @@ impl FounderArgs {
         Ok([&[format!("{name}={key}{}", address.unwrap_or_default())], listed].concat())
     }
 
-    /// Opens `--from`.
     pub fn open_model(&self) -> Result<Option<InitialModel>, Failure> {
         Ok(self.from.as_deref().map(InitialModel::open).transpose()?)
     }

@@ -16,7 +16,6 @@ use crate::genesis::{Genesis, GenesisMember, NodeFootprint, TrafficForecast, Upd
 use crate::plot::{format_duration, format_si};
 use crate::protocol::{Rules, StorageBounds};
 
-/// Arguments of `genesis plan`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
@@ -42,7 +41,6 @@ pub struct Args {
     json: bool,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     let file = match &args.config {
         Some(path) => ScenarioFile::read(path)?,

@@ -44,7 +44,7 @@ pub struct Choices<'a> {
 pub enum Way<'a> {
     /// With the invitation in this file, or on standard input if it is `-`.
     Invited(&'a Path),
-    /// Without one.
+    /// Without an invitation, in an open federation.
     Open(&'a Genesis),
 }
 

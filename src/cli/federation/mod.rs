@@ -35,7 +35,7 @@ pub enum Command {
     Localnet(localnet::Args),
     /// Run a member's node: networking, consensus and aggregation.
     Node(Box<node::Args>),
-    /// Create, check or show a federation's genesis file.
+    /// Create, plan or show a federation's genesis file.
     #[command(subcommand)]
     Genesis(genesis::Command),
     /// Show balances, transfer NEURO and verify the chain.
@@ -50,7 +50,6 @@ pub enum Command {
     Proxy(proxy::Args),
 }
 
-/// Runs the command.
 pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Localnet(args) => localnet::run(&args, out),

@@ -38,7 +38,7 @@ pub struct NetworkArgs {
 }
 
 impl NetworkArgs {
-    /// The options of the node in `dir`: each flag replaces what it remembers.
+    /// The options of the node in `dir`: each flag overrides the saved value.
     pub fn options(&self, dir: &Path) -> Result<NetworkOptions, Failure> {
         let old = if self.reset_network { Default::default() } else { NetworkOptions::read(dir)? };
         let has_page_flag = self.no_page || self.page.is_some();

@@ -23,7 +23,6 @@ pub fn log_line(text: &str) {
     _ = Stdout::new().line(format_args!("{} {}", utc_time(), printable(text).replace('\n', " ")));
 }
 
-/// Runs the command.
 pub fn run(dir: &Path, json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let Some(status) = NodeStatus::read(dir) else {
         genesis_of(dir)?;

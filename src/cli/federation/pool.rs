@@ -125,7 +125,6 @@ impl MachineArgs {
     }
 }
 
-/// Runs the command.
 pub fn run(Command::Join(args): &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (stop, invitation) =
         (StopSignal::with_signal_handlers()?, PoolInvitation::load(&args.invitation)?);

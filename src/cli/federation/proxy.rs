@@ -13,7 +13,6 @@ use crate::serve::federation::Proxy;
 use crate::serve::{AccessPolicy, parse_origin};
 use crate::train::StopSignal;
 
-/// Arguments of `proxy`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
 pub struct Args {
@@ -40,7 +39,6 @@ Examples, with a server started by `neuroshard serve --encrypted`:
 
 docs/SERVE.md describes who can read what.";
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let server = parse_server(&args.server)?;
     let payer = args.node.as_ref().map(|dir| SigningKey::load(&dir.join(KEY_FILE))).transpose()?;

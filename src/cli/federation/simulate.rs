@@ -7,7 +7,6 @@ use crate::cli::{CommandStatus, Failure, device, error_text};
 use crate::config::{ScenarioFile, load_scenario};
 use crate::simulate::{GridAxis, Record, Scenario, expand, simulate};
 
-/// Arguments of `simulate`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Args {

@@ -19,11 +19,11 @@ pub struct MemberPrinter<'a> {
     loading: Duration,
     training: Duration,
     auditing: Duration,
-    /// The time in the node's status when the trainer last reported a wait.
+    /// The timestamp of the node's status when the trainer last reported a wait.
     status_time: Option<u64>,
     /// The audits that have ended with a finding, and the moves in disputes.
     pub audits: usize,
-    /// Those that failed for a local reason.
+    /// The audits and moves that failed for a local reason.
     pub failed_audits: usize,
 }
 

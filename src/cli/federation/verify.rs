@@ -10,7 +10,6 @@ use crate::cli::{CommandStatus, Failure};
 use crate::error_chain::one_line;
 use crate::job::federation::verify_proof_file;
 
-/// Arguments of `audit verify`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A node keeps the proof of every conviction in DIR/proofs. Checking one needs no other file, no
@@ -29,7 +28,6 @@ pub struct Args {
     json: bool,
 }
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let required = args.genesis.as_deref().map(genesis::load).transpose()?;
     let (proof, fraud) = match verify_proof_file(&args.file, required.as_ref()) {

@@ -37,7 +37,7 @@ pub(super) fn describe_files(text: &mut String) {
     }
 }
 
-/// Which attack reads which keys.
+/// Writes the table of the keys that each attack reads.
 fn attacks(text: &mut String) {
     text.push_str("\nKeys that each attack uses, in addition to `kind`:\n\n");
     let mut readers: BTreeMap<&[&str], Vec<&str>> = BTreeMap::new();
@@ -61,7 +61,7 @@ of a config file, which describe the inner loop of each cluster, and the tables 
 is a single rank, so `[parallel]` accepts only `shards`. See [SIMULATE.md](SIMULATE.md).
 ";
 
-/// Before the tables of genesis files.
+/// The text that precedes the tables of genesis files.
 const GENESIS_FILES: &str = "\
 A genesis file has the tables SHARED
 of config and scenario files, which describe the job that all members train, and the tables below.

@@ -2,10 +2,9 @@
 
 use serde_json::Value;
 
-/// The description of a key.
 #[derive(Debug, PartialEq)]
 pub struct Key {
-    /// What kind of value it takes.
+    /// The type of its value.
     pub kind: String,
     /// The default value, or a sentence if it depends on other settings.
     pub default: String,
@@ -65,7 +64,7 @@ fn collect(schema: &Value, kinds: &mut Vec<String>, words: &mut Vec<(String, Str
             "string" => kinds.push("string".to_owned()),
             "object" => kinds.push("table".to_owned()),
             "array" => kinds.push(list(schema)),
-            // A value that may be absent: TOML has no word for that.
+            // An optional value: TOML has no null.
             _ => {}
         }
     }
@@ -107,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// A table of the kinds of keys that there are.
+    /// A table with a key of every kind.
     #[derive(JsonSchema, Serialize, serde::Deserialize)]
     #[serde(default)]
     #[allow(dead_code, reason = "only its schema matters")]

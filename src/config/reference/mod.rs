@@ -32,7 +32,7 @@ pub fn reference() -> String {
     text
 }
 
-/// Headings, linked.
+/// The table of contents.
 fn contents<'a>(sections: impl Iterator<Item = &'a Section>) -> String {
     sections.map(|s| format!("[`{}`](#{})", s.heading(), s.name())).collect::<Vec<_>>().join(" ")
 }
@@ -106,7 +106,7 @@ fn presets(text: &mut String) {
     }
 }
 
-/// A number with a comma between thousands.
+/// Formats a number with thousands separators.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -187,9 +187,9 @@ mod tests {
             for name in section.keys() {
                 let schema = &schema["properties"][name];
                 let (key, place) = (Key::from_schema(schema), format!("{}.{name}", section.name()));
-                assert!(!key.kind.is_empty(), "{place}: what does it take? {schema}");
+                assert!(!key.kind.is_empty(), "{place}: its type is unknown: {schema}");
                 assert!(key.meaning.ends_with('.'), "{place}: {}", key.meaning);
-                assert!(!key.default.is_empty(), "{place}: what holds where it is not given?");
+                assert!(!key.default.is_empty(), "{place}: its default is not documented");
                 // A default in both the doc comment and the code would appear twice.
                 let told_twice = key.meaning.contains("Default")
                     || !schema["default"].is_null() && described(schema).contains("Default");
@@ -259,7 +259,7 @@ mod tests {
             }
         }
         for (key, why) in NOT_PART_OF_THE_JOB {
-            assert!(keys.iter().any(|known| known == key), "{key} ({why}) is no key");
+            assert!(keys.iter().any(|known| known == key), "{key} ({why}) is not a key");
         }
     }
 
@@ -274,7 +274,7 @@ mod tests {
         "model.rope_original_positions=64",
     ];
 
-    /// A private training does not grow.
+    /// A private run cannot grow.
     const PRIVATE: &[&str] = &["numerics.profile=tc", "privacy.noise=2", "privacy.update_noise=3"];
 
     /// For any key, at least one of these is valid and not the default.

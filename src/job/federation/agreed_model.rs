@@ -61,7 +61,7 @@ impl AgreedModel {
         let dims = *outer.dims();
         let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;
         let sources = last.flatten().map_or_else(Vec::new, |closed| closed.plan.sources);
-        // The weights are of use even while the node still fetches a dataset.
+        // The weights are usable even while the node is still fetching a dataset.
         let is_mixed =
             !sources.is_empty() && sources.iter().all(|it| history.has_bundle(it.bundle));
         if dims != self.job.plan().dims || is_mixed {

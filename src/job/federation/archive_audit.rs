@@ -76,7 +76,7 @@ impl<'a> ArchiveAudit<'a> {
     ) -> Result<Vec<ArchivedSpan>, Error> {
         let unreadable = files::Error::new("read", "/dev/urandom".as_ref());
         let seed = self.rank.on_rank_zero(|| Ok(random_bytes().map_err(unreadable)?))?;
-        // If none can be replayed, one is left to say why.
+        // If none can be replayed, keep one so that the reason is reported.
         let first = spans.first().copied();
         spans.retain(|span| self.obstacle(span).is_none());
         spans.sort_by_cached_key(|ArchivedSpan { id, .. }| {

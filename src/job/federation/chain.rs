@@ -12,7 +12,7 @@ pub enum ChainError {
     /// The file cannot be read.
     #[error(transparent)]
     File(#[from] ChainFileError),
-    /// It has other rules.
+    /// The chain belongs to the federation with this hash.
     #[error("this is not the chain of federation {0}")]
     OtherFederation(Hash),
     /// Its first ledger is not the initial one.
@@ -27,7 +27,7 @@ pub enum ChainError {
     /// A block lacks a valid commit certificate.
     #[error("block {height} was not committed: {why}")]
     NotCommitted {
-        /// The block.
+        /// The height of the block.
         height: u64,
         /// What is wrong with its certificate.
         why: String,

@@ -78,7 +78,7 @@ pub enum FederationError {
          numerics.profile=bf16"
     )]
     Unsupported {
-        /// The device.
+        /// The description of the device.
         device: String,
         /// The name of the arithmetic.
         arithmetic: &'static str,

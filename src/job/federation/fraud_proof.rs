@@ -28,7 +28,7 @@ pub enum FraudProofError {
     OtherFederation {
         /// The hash of the genesis file in the proof.
         found: Hash,
-        /// That of the trusted one.
+        /// The hash of the trusted genesis file.
         required: Hash,
     },
     /// It is malformed or does not hold, or this machine cannot check it.

@@ -37,7 +37,7 @@ pub struct Slashings {
 }
 
 impl Slashings {
-    /// Begins with those in the ledger before the first block.
+    /// Starts with the slashings in the ledger before the first block.
     pub fn new(base: &Ledger) -> Self {
         let (mut this, earlier) = (Self::default(), base.convictions().iter());
         this.follow(&Vec::from_iter(earlier.copied().map(LedgerEvent::Convicted)), base);

@@ -20,13 +20,13 @@ pub struct EvalOptions {
     /// The part to score. A dataset without validation files has its held-out blocks as that split.
     /// Default: all of `data`, or the validation split of the run's dataset.
     pub split: Option<NamedSplit>,
-    /// The most sequences, from the first; in a mixture, of each dataset. Default: all.
+    /// The maximum number of sequences, from the start; in a mixture, per dataset. Default: all.
     pub sequences: Option<u64>,
     /// Tokens per sequence. Default: as in training; for `data` with chats, enough for them.
     pub seq_len: Option<usize>,
     /// The JSON field or table column of the text. Default: `text`.
     pub field: Option<String>,
-    /// The most unreadable records to skip.
+    /// The maximum number of unreadable records to skip.
     pub max_bad_records: MaxBadRecords,
 }
 
@@ -39,9 +39,9 @@ pub struct EvalReport {
     pub sources: Vec<SourceEvalRecord>,
     /// What was scored, for each dataset.
     pub scored: Vec<String>,
-    /// What was not.
+    /// What was left out of the evaluation.
     pub left_out: Vec<String>,
-    /// The most tokens per sequence.
+    /// The maximum number of tokens per sequence.
     pub seq_len: usize,
     /// Bytes of the text that was scored.
     pub text_bytes: u64,

@@ -116,7 +116,7 @@ impl Model {
         self.checkpoint.manifest().progress.step
     }
 
-    /// The model's dimensions.
+    /// The model's architecture: layers, width, heads and vocabulary size.
     pub fn dims(&self) -> &Dims {
         &self.dims
     }

@@ -24,7 +24,7 @@ impl Score {
         -self.log_probs.iter().map(|&x| f64::from(x)).sum::<f64>() / self.log_probs.len() as f64
     }
 
-    /// `exp(loss)`.
+    /// The perplexity per token: `exp(loss)`.
     pub fn perplexity(&self) -> f64 {
         libm::exp(self.loss())
     }

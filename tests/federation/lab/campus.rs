@@ -99,7 +99,7 @@ fn forwarded_port(lab: &Lab) {
     // It has a link to the relay too. If both dial at once, the gateway changes Bern's port.
     wait_for_route(lab, GRAZ, BERN, "10.77.0.1:");
 
-    // A restart needs no option, and nobody else is there to show the way.
+    // A restart needs no option, and no other member is online to supply addresses.
     lab.stop(GRAZ, Node, Signal::TERM);
     lab.signal(BERN, Node, Signal::STOP);
     lab.start(GRAZ, Node, RESTART);

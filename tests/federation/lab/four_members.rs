@@ -35,7 +35,7 @@ const INTERRUPTED: Option<i32> = Some(85);
 fn survive_failures() {
     let lab = &Lab::new(&[BERN, JENA, BASEL, GRAZ, SPARE]);
     succeed(Command::new("mount").args(["-t", "tmpfs", "-o", "size=64m", "tmpfs", JENA.name]));
-    // The script has already said so if faketime is missing.
+    // The script has already warned if faketime is missing.
     let skewed_clock = env::var_os("FAKETIME_IS_HERE").is_some_and(|value| !value.is_empty());
     let mut invitation = String::new();
 
@@ -172,8 +172,8 @@ fn lagging_spool(lab: &Lab) {
     lab.wait_for_new_update(JENA);
 }
 
-/// Plays a shared file system on which node and trainer see each other's files up to three seconds
-/// late. A file may vanish at any moment, so errors only postpone it.
+/// Emulates a shared file system on which node and trainer see each other's files up to three
+/// seconds late. A file may vanish at any moment, so errors only postpone it.
 fn sync_spools(stop: &Receiver<()>) {
     let (node, trainer) = (JENA.path("member/spool"), SPARE.path("member/spool"));
     let list = |spool: &Path, dir: &str| {

@@ -269,13 +269,13 @@ impl Scenario {
         let Ok(browser) = env::var("SCREENSHOT") else { return };
         let page = self.lab.status(site).page.unwrap();
         let command = format!("{browser} --screenshot=../{name}.png http://{page}");
-        // A missing picture is not worth the run.
+        // A failed screenshot must not fail the run.
         if !site.output(&Vec::from_iter(command.split_whitespace())).status.success() {
             println!("SKIPPED LOUDLY: {name}.png, because this failed: {command}");
         }
     }
 
-    /// The seconds that anything may take on an idle machine.
+    /// The timeout in seconds on an idle machine.
     fn patience(&self) -> u64 {
         90 + self.total.as_secs() / 8
     }

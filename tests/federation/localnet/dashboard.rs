@@ -24,7 +24,7 @@ struct View {
 #[test]
 #[ignore = "needs Chromium: scripts/test-node-page.sh"]
 fn shows_a_running_node_and_notices_when_it_dies() {
-    // A member alone is a federation too.
+    // A single member is a valid federation.
     let mut federation = Federation::with(11, 1, &["train.seq_len=32", "outer.inner_steps=20"]);
     federation.start_all();
     federation.wait("four rounds", |this| this.next(0) >= 4);
@@ -108,7 +108,7 @@ fn relay(listener: &TcpListener, address: SocketAddr, mut node: Option<Process>)
         }
         let mut upstream = TcpStream::connect(address).unwrap();
         upstream.write_all(&request[..length]).unwrap();
-        // The browser may have lost interest.
+        // The browser may have closed the connection.
         _ = io::copy(&mut upstream, &mut browser);
         if request[..length].starts_with(b"GET /now") {
             node = None;

@@ -1,4 +1,4 @@
-//! Members that come later, and one that comes back after a long time.
+//! Members that join later, and one that returns after a long absence.
 
 use std::fs;
 
@@ -79,7 +79,7 @@ fn later_members_join_with_an_invitation_and_count() {
     let log = fs::read_to_string(federation.path(fifth).join("node.log")).unwrap();
     assert!(log.contains("back it up"), "{log}");
 
-    // Those that came later find each other, and come back by themselves.
+    // Members that joined later find each other, and reconnect by themselves.
     let knows_all = |this: &Federation, index| {
         let names = MemberList::read(&this.path(index)).unwrap().members.into_iter();
         names.filter(|member| member.name.starts_with('m')).count() == 5
@@ -94,12 +94,12 @@ fn later_members_join_with_an_invitation_and_count() {
     ok(&["ledger", "leave", "--dir", &federation.dir(fifth)]);
     let mut leaving = federation.nodes[fifth].take().unwrap();
     assert_eq!(leaving.0.wait().unwrap().code(), Some(0));
-    // Its trainer too, and its invitation does not bring it back.
+    // Its trainer exits too, and its invitation cannot readmit it.
     assert_eq!(federation.trainers[fifth].take().unwrap().0.wait().unwrap().code(), Some(0));
     federation.wait_for_rounds(0, 6);
     assert_eq!(MemberList::read(&federation.path(0)).unwrap().members.len(), 4);
 
-    // What a stranger cannot do.
+    // Requests from a stranger are refused.
     let (stranger, listen) = (federation.add_dir(), "127.0.0.1:0");
     let dir = federation.dir(stranger);
     let join = |file: &str, words| {
@@ -134,7 +134,7 @@ fn a_node_that_was_away_for_long_comes_back_by_itself() {
     federation.start_trainer(3);
     federation.wait_until_counted(3);
 
-    // The same if a bit of its snapshots has changed on disk.
+    // The same after a bit flip in its snapshots.
     (federation.nodes[3], federation.trainers[3]) = (None, None);
     let history = federation.history(3);
     let snapshots = history.snapshots().unwrap();
@@ -233,7 +233,7 @@ fn a_stranger_with_the_genesis_file_joins_and_earns_its_stake() {
     let shown = |this: &Federation| fs::read_to_string(this.path(0).join("status.json")).unwrap();
     federation.wait("it works", |this| shown(this).contains("earning its first stake"));
     federation.wait_until_counted(stranger);
-    // It comes back as any other member.
+    // It restarts like any other member.
     federation.nodes[stranger] = None;
     federation.start_node(stranger);
     federation.wait_until_counted(stranger);

@@ -25,7 +25,7 @@ use neuroshard::node::{KeptProof, NodePhase, NodeStatus, RoundWait};
 use neuroshard::protocol::{ATOMS_PER_NEURO, Offence};
 use rustix::process::Signal;
 
-/// A model with some thousand weights, and rounds below a second.
+/// A model with a few thousand weights, and rounds below a second.
 pub const SMALL: &[&str] = &[
     "model.width=24",
     "model.layers=1",
@@ -161,7 +161,7 @@ impl Federation {
         NodeStatus::read(&self.path(index)).is_some_and(is_so)
     }
 
-    /// The first round that is not done by a node.
+    /// The first round that a node has not completed.
     fn next(&self, index: usize) -> u64 {
         NodeStatus::read(&self.path(index)).map_or(0, |status| status.next_round)
     }
@@ -176,7 +176,7 @@ impl Federation {
         }
     }
 
-    /// Waits until a node has done `more` further rounds.
+    /// Waits until a node has completed `more` further rounds.
     #[track_caller]
     fn wait_for_rounds(&self, index: usize, more: u64) {
         let end = self.next(index) + more;
@@ -255,7 +255,7 @@ fn killed_frozen_and_stopped_members_go_on() {
     federation.start_node(0);
     federation.wait_until_counted(0);
 
-    // Without a trainer and with a node that hangs, half the stake is no quorum.
+    // With one trainer missing and one node hung, half the stake is not a quorum.
     federation.trainers[1] = None;
     federation.nodes[2].as_ref().unwrap().signal(Signal::STOP);
     federation.wait("the round waits", |this| {
@@ -274,7 +274,7 @@ fn killed_frozen_and_stopped_members_go_on() {
     (0..4).for_each(|index| federation.start_node(index));
     (0..4).for_each(|index| federation.wait_for_rounds(index, 3));
 
-    // After a stop of everything, all continue from the same state.
+    // After a full shutdown, all members resume from the same state.
     federation.stop_all();
     let before = federation.check_agreement();
     federation.start_all();
@@ -350,7 +350,7 @@ fn without_half_of_the_members_nothing_is_decided() {
         (status.time, status.height)
     });
     let (time, _) = height(&federation);
-    // What was decided when they went may still arrive.
+    // Blocks that were decided before they stopped may still arrive.
     federation.wait("a newer status", |this| height(this).0 >= time + 4);
     assert!(federation.next(0) <= begin + 1, "two of four members decided without the others");
 
@@ -370,7 +370,7 @@ fn a_node_refuses_what_is_not_its_own() {
     let stranger = federation.path(1).display().to_string();
     refused(&["node", "--dir", &stranger, "--genesis", &genesis], "has no member with the key");
 
-    // A member alone is a federation too.
+    // A single member is a valid federation.
     federation.start_node(0);
     federation.wait("the node runs", |this| this.path(0).join("status.json").exists());
     federation.start_trainer(0);

@@ -47,7 +47,7 @@ fn child(parent: &Process, command: &str, dir: &Path) -> Pid {
         let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
         let (line, stat) = (read("cmdline"), read("stat"));
         let words: Vec<_> = line.split('\0').collect();
-        // After the program's name come the state and the parent.
+        // The state and the parent PID follow the program's name.
         let of = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1));
         of == Some(&parent)
             && words.get(1) == Some(&command)

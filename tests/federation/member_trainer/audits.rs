@@ -1,4 +1,4 @@
-//! Replay finds every lie at the right round, and never accuses for a reason of its own.
+//! Replay detects every attack in the right round, and never challenges because of a local failure.
 
 use std::fs;
 
@@ -37,7 +37,7 @@ fn challenge(testimony: Option<Testimony>, lie: &str) -> (u64, WorkResult) {
 fn every_lie_is_found_at_its_first_round() {
     let federation = Member::new(&[ADAMW, "codec.kind=top_k", "outer.overlap_steps=1"]);
     let honest = trained(&federation, &[], 2);
-    // The lie, where it first shows, and whether the liar has still taken the right steps there.
+    // The attack, where it first shows, and whether the attacker still took the right steps there.
     for (lie, first, has_trained) in [
         ("fewer_steps", 0, false),
         ("same_batch", 0, false),
@@ -145,7 +145,7 @@ fn training_that_truly_diverges_is_a_difference() {
     let mut member = Member::new(&[ADAMW, "optim.lr=1e30", "optim.warmup_steps=0"]);
     let mut trainer = member.start_ranks(2, &[]);
     assert_eq!(member.wait("a failure", || trainer[0].0.try_wait().unwrap()).code(), Some(1));
-    // A liar claims to have computed it anyway.
+    // A Byzantine member claims a result anyway.
     let other = Member::new(&[]);
     let mut update = (other.start_ranks(1, &[]), other.update()).1;
     update.receipt.outer_state = member.model.hash();

@@ -35,7 +35,7 @@ use rustix::process::Signal;
 
 type SpooledUpdate = spool::SpooledUpdate<Vec<u8>>;
 
-/// A model with some thousand weights.
+/// A model with a few thousand weights.
 const SMALL: &[&str] = &[
     "model.width=24",
     "model.layers=2",
@@ -93,7 +93,7 @@ impl Member {
         let key = ok(&["node", "key", "--dir", dir.to_str().unwrap()]).trim().to_owned();
         let (file, member) = (dir.join("genesis.toml"), format!("anna={key}"));
         let mut args = vec!["genesis", "new", file.to_str().unwrap(), "--member", &member];
-        // The emulator's time goes with the number of launches.
+        // The emulator's run time is proportional to the number of kernel launches.
         let few_shards = Some(&"parallel.shards=2").filter(|_| slowdown() > 1);
         args.extend(SMALL.iter().chain(few_shards).chain(sets).flat_map(|set| ["--set", *set]));
         ok(&args);
@@ -240,7 +240,7 @@ impl Member {
         (receipt.round == self.model.next()).then_some(SpooledUpdate { receipt, work, bytes })
     }
 
-    /// Waits for it.
+    /// Waits for the trainer's update for the open round.
     #[track_caller]
     fn update(&self) -> SpooledUpdate {
         self.wait("an update", || self.spooled())

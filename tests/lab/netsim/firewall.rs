@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-/// Decides which frames reach its host. It knows ARP and IPv4. All else stays outside.
+/// Decides which frames reach its host. It handles ARP and IPv4, and drops everything else.
 #[derive(Debug)]
 pub struct Firewall {
     open_port: Option<u16>,
@@ -46,10 +46,10 @@ fn ends(frame: &[u8]) -> Option<(u8, End, End)> {
     Some((*packet.get(9)?, end(12, ports)?, end(16, ports + 2)?))
 }
 
-/// Types of frames.
+/// EtherTypes.
 const ARP: [u8; 2] = [8, 6];
 const IPV4: [u8; 2] = [8, 0];
-/// The number of the protocol.
+/// The IP protocol number.
 const UDP: u8 = 17;
 /// How long the firewall tracks a flow.
 const MEMORY_S: f64 = 30.0;

@@ -33,7 +33,7 @@ pub struct Port {
     down_free_s: f64,
 }
 
-/// Numbers of a host's frames. `sent` and `received` are bytes.
+/// A host's frame counters. `sent` and `received` are in bytes.
 #[derive(Debug, Default)]
 pub struct Counts {
     pub sent: u64,
@@ -230,7 +230,7 @@ impl Port {
     }
 }
 
-/// Bytes before a frame's contents: two addresses and a type.
+/// The Ethernet header: two addresses and an EtherType.
 const HEADER: usize = 14;
 
 /// Larger than any frame.

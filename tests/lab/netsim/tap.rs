@@ -15,7 +15,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 /// Reads of the file do not block.
 pub fn open(name: &str, address: &str) -> io::Result<File> {
     let (name, address) = (name.to_owned(), address.to_owned());
-    // A thread enters a namespace alone. This thread ends there, and the others stay here.
+    // Namespaces are per thread. This thread enters it and exits; the others are unaffected.
     let opened = std::thread::spawn(move || {
         let namespace = File::open(format!("/run/netns/{name}"))?;
         move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;

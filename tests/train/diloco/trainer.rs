@@ -27,7 +27,7 @@ fn weights_come_back_as_they_were_written() {
         let batch = job.loader.heldout(0).unwrap();
         assert_eq!(a.losses(&batch).unwrap(), b.losses(&batch).unwrap(), "{sets:?}");
         assert_eq!(a.replica_hash().unwrap(), b.replica_hash().unwrap());
-        assert_ne!(a.state_hash().unwrap(), b.state_hash().unwrap(), "moments are others");
+        assert_ne!(a.state_hash().unwrap(), b.state_hash().unwrap(), "the moments must differ");
         // The same flat vector, slab by slab.
         let partition = Partition::new(&job.plan.dims);
         let values = Vec::from_iter((0..layout.elements()).map(|at| at as f32 * 1e-6));
@@ -66,8 +66,7 @@ fn steps_that_are_skipped_move_the_schedule_only() {
     assert_eq!((trainer.steps_done(), trainer.replica_hash().unwrap()), (7, before));
     let outcome = trainer.step(&job.loader.batch(7).unwrap(), StopReasons::NONE).unwrap();
     assert_eq!((outcome.step, outcome.lr), (8, job.plan.optim.learning_rate(7, 80)));
-    // The moments' bias is corrected as in a first step: AdamW's first step is one of the size of
-    // the learning rate.
+    // Bias correction restarts: AdamW's first step has the size of the learning rate.
     let (layout, fresh) = (weights_layout(&job.plan.dims), job.trainer());
     let [mut then, mut now] = [vec![0.0f32; layout.elements()], vec![0.0; layout.elements()]];
     fresh.read_weights(&mut then).unwrap();

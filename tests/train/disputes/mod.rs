@@ -51,7 +51,7 @@ const RAGGED: &[&str] = &[
     "optim.schedule=constant",
     "outer.inner_steps=2",
 ];
-/// They are multiples of it.
+/// Heads, sequences and widths are multiples of the tile size.
 const ALIGNED: &[&str] = &["model.head_dim=16", "model.ffn=32", "train.seq_len=32"];
 
 /// A smaller batch for whole games: the emulator of tensor cores pads each head to 128 tokens.
@@ -86,7 +86,7 @@ fn cpu() -> Arc<dyn Kernels> {
     Arc::new(Cpu::new(SimdLevel::best(), 1).unwrap())
 }
 
-/// How a party's trainer is spread.
+/// How a party's trainer is distributed over ranks.
 #[derive(Clone, Copy, Debug)]
 struct Ranks {
     count: usize,

@@ -99,7 +99,7 @@ fn a_span_that_diverges_equals_the_trainer() {
     let program = span.program();
     let hashes =
         span.interpret(&program, program.stages(), &mut |_, _| (), |_, it| Ok(it)).unwrap();
-    assert_eq!(hashes[4], hashes[5], "the state stands still");
+    assert_eq!(hashes[4], hashes[5], "the state must not change");
     // A challenger with the trainer agrees with all but the last of the author's hashes.
     let (mut transcript, mut claimed) = (span.transcript.clone(), hashes.clone());
     *claimed.last_mut().unwrap() = program.final_hash(program.claim());

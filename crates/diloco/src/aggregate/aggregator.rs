@@ -23,12 +23,10 @@ pub struct Aggregator {
 }
 
 impl Aggregator {
-    /// Creates an aggregator for `config`.
     pub fn new(config: &Config) -> Self {
         Self { config: *config }
     }
 
-    /// Its settings.
     pub fn config(&self) -> &Config {
         &self.config
     }

@@ -12,7 +12,6 @@ pub(super) struct Block {
     signs: Vec<SignBlock>,
 }
 
-/// An invalid block of a vector.
 #[derive(Clone, Debug)]
 pub(super) struct BlockError {
     pub vector: usize,
@@ -20,12 +19,10 @@ pub(super) struct BlockError {
     pub what: BlockErrorKind,
 }
 
-/// The reason.
 #[derive(Clone, Debug)]
 pub(super) enum BlockErrorKind {
-    /// The block cannot be decoded.
     Codec(codec::Error),
-    /// Its chunks are not those of the layout.
+    /// Its chunks do not match the layout.
     Shape,
 }
 
@@ -109,7 +106,7 @@ impl BlockError {
         [a, b].into_iter().flatten().min_by_key(|fault| (fault.vector, fault.block))
     }
 
-    /// As an error that names the peer.
+    /// Converts to an error that names the peer.
     pub fn into_error(self, inputs: &[Input<'_>]) -> Error {
         let peer = inputs[self.vector].peer;
         match self.what {

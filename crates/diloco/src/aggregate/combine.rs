@@ -32,7 +32,6 @@ pub(super) enum CombineMethod<'a> {
     PerCoordinate(CoordinateRule<'a>),
 }
 
-/// Statistics over some blocks.
 #[derive(Clone, Debug)]
 pub(super) struct CombineStats {
     pub support: SupportCounts,
@@ -44,7 +43,7 @@ pub(super) struct CombineStats {
     pub capped_steps: u64,
 }
 
-/// Buffers of one thread.
+/// Per-thread scratch buffers.
 #[derive(Default)]
 struct Buffers {
     sums: Vec<f64>,

@@ -30,7 +30,6 @@ pub(super) enum CoordinateMean {
     Trimmed,
 }
 
-/// A coordinate-wise rule.
 pub(super) struct CoordinateRule<'a> {
     middle: CoordinateMean,
     weights: &'a Weights,
@@ -46,7 +45,7 @@ pub struct SupportCounts {
     pub counted: u64,
 }
 
-/// Buffers of one thread.
+/// Per-thread scratch buffers.
 #[derive(Default)]
 pub(super) struct CoordinateBuffers {
     /// Sparse chunks: all their elements, as position, value and weight.

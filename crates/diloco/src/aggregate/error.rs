@@ -6,11 +6,9 @@ use super::MAX_PEERS;
 use crate::codec;
 use crate::crypto::PeerId;
 
-/// Why updates cannot be aggregated.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum Error {
-    /// There are no updates.
     #[error("there is no update to aggregate")]
     NoUpdates,
     /// More peers than [`MAX_PEERS`].

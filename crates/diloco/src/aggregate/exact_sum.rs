@@ -32,7 +32,6 @@ impl PartialEq for ExactSum {
 impl Eq for ExactSum {}
 
 impl ExactSum {
-    /// An empty sum.
     pub const ZERO: Self = Self { digits: [0; DIGITS], pending: 0 };
 
     /// Smallest exponent of a term: that of a product of two codes.
@@ -60,7 +59,6 @@ impl ExactSum {
         }
     }
 
-    /// Adds another sum.
     pub fn merge(&mut self, other: &Self) {
         self.add_multiple(other, 1);
     }

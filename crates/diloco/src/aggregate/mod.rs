@@ -70,18 +70,15 @@ impl Contribution for Update<'_> {
 /// An update and its sender.
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
-    /// The sender.
     pub peer: PeerId,
     /// Its aggregation weight, in the unit of [`RoundLimits::byzantine_weight`]. Updates of weight
     /// 0 are ignored. docs/AGGREGATION.md describes how each rule uses weights.
     pub weight: u64,
     /// Its agreed scale, which multiplies it after the rule has chosen the coefficients.
     pub scale: UpdateScale,
-    /// The update.
     pub update: &'a dyn Contribution,
 }
 
-/// Statistics of one aggregation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AggregationStats {
     /// One entry per peer, ascending by identity.
@@ -97,7 +94,6 @@ pub struct AggregationStats {
 /// Statistics of one update, for logs. `clip` and `weight` are means over the elements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UpdateStats {
-    /// The sender.
     pub peer: PeerId,
     /// Its part of the weight of all updates.
     pub share: f64,

@@ -17,13 +17,13 @@ use crate::codec::{CHUNK, Chunk, Support};
 /// The pairs whose dot products are needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pairs {
-    /// The squares only.
+    /// Each vector with itself only.
     Squares,
-    /// All.
+    /// Every pair.
     All,
 }
 
-/// Buffers of one thread.
+/// Per-thread scratch buffers.
 pub(super) struct Products {
     n: usize,
     /// Row-major `(n, n)`, lower triangle: the chunk's dot products.
@@ -276,10 +276,10 @@ mod tests {
             (&[(64, 3); 9], CHUNK, 60, "sparse, close together"),
             (&[(64, large); 5], CHUNK, 60, "sparse, close together, large"),
             (&[(64, large); 5], CHUNK, 0, "sparse, far apart, large"),
-            (&[(CHUNK, large); 4], CHUNK, 0, "dense, all as large as can be"),
+            (&[(CHUNK, large); 4], CHUNK, 0, "dense, all at the maximum"),
             (&[(CHUNK, 127); 4], CHUNK, 0, "dense, eight bits"),
-            (&[(CHUNK, 724), (CHUNK, 724)], CHUNK, 0, "the last that is narrow"),
-            (&[(CHUNK, 725), (CHUNK, 725)], CHUNK, 0, "the first that is wide"),
+            (&[(CHUNK, 724), (CHUNK, 724)], CHUNK, 0, "the largest narrow case"),
+            (&[(CHUNK, 725), (CHUNK, 725)], CHUNK, 0, "the smallest wide case"),
             (&[(64, 3), (CHUNK, 127), (64, large), (CHUNK, large), (0, 1)], CHUNK, 0, "mixed"),
             (&[(0, 1), (0, 1)], CHUNK, 0, "nothing"),
             (&[(1, large), (1, large)], 1, 0, "one element"),

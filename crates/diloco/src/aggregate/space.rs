@@ -54,7 +54,6 @@ impl Space {
         Self { vectors, kernel, squared, products, squares }
     }
 
-    /// Vector `i`.
     pub fn vector(&self, i: usize) -> Point {
         let mut point = vec![0.0; self.vectors + 1];
         point[i] = 1.0;
@@ -69,7 +68,6 @@ impl Space {
         scaled
     }
 
-    /// The distance of two points.
     pub fn distance(&self, a: &Point, b: &Point) -> f64 {
         let difference = minus(a, b);
         self.form(&difference, &difference).max(0.0).sqrt()

@@ -11,7 +11,6 @@ use super::{Error, MAX_PEERS};
 /// Updates or points, each with the weight that it has among them.
 pub(super) type Group = Vec<(usize, f64)>;
 
-/// The weights of all updates.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Weights {
     /// Integers without a common divisor.
@@ -41,17 +40,14 @@ impl Weights {
         })
     }
 
-    /// Number of updates.
     pub fn len(&self) -> usize {
         self.each.len()
     }
 
-    /// The weight of update `i`.
     pub fn weight(&self, i: usize) -> f64 {
         self.each[i] as f64
     }
 
-    /// All weights.
     pub fn each(&self) -> impl Iterator<Item = f64> + '_ {
         self.each.iter().map(|weight| *weight as f64)
     }
@@ -76,7 +72,6 @@ impl Weights {
         self.each.iter().all(|weight| *weight == 1)
     }
 
-    /// All updates.
     pub fn all(&self) -> Group {
         self.each().enumerate().collect()
     }

@@ -153,7 +153,7 @@ impl<'a> BitReader<'a> {
 mod tests {
     use super::*;
 
-    /// Values for the Rice code with every parameter, near the limits of the words of this file.
+    /// Test values for every Rice parameter, near the word-size limits of this module.
     fn values() -> impl Iterator<Item = (u32, u32)> {
         let edges = [0, 1, 2, 31, 32, 33, 63, 64, 65, 97, 4095, 4096];
         (0..=12).flat_map(move |parameter| edges.map(|value| (value, parameter)))

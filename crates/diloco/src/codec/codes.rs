@@ -5,10 +5,10 @@ use super::CHUNK;
 /// Largest magnitude of a code. Any code times a power of two is exactly an f32.
 pub const MAX_CODE: i32 = (1 << 24) - 1;
 
-/// Smallest exponent of a chunk. So no value is subnormal.
+/// Smallest exponent of a chunk, chosen so that no value is subnormal.
 pub const MIN_EXPONENT: i32 = -126;
 
-/// Largest exponent of a chunk. So no value is infinite.
+/// Largest exponent of a chunk, chosen so that no value is infinite.
 pub const MAX_EXPONENT: i32 = 103;
 
 /// The codes of a block, chunk by chunk. It is reused for the next block to save allocations.
@@ -45,14 +45,13 @@ pub struct Chunk<'a> {
 /// The elements of a chunk that an update contains. A missing element does not count as zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support<'a> {
-    /// All.
+    /// Every element of the chunk.
     Dense,
     /// The elements at these positions of the chunk, ascending.
     Sparse(&'a [u16]),
 }
 
 impl Codes {
-    /// Removes all chunks.
     pub fn clear(&mut self) {
         self.spans.clear();
         self.positions.clear();
@@ -142,7 +141,8 @@ impl Codes {
         assert!(rest.is_empty(), "elements of a block");
     }
 
-    /// Subtracts the values from `out` and rounds each element once. The rest was not sent.
+    /// Subtracts the values from `out` and rounds each element once. What remains is the
+    /// compression error.
     ///
     /// # Panics
     /// If `out` does not have as many elements as the block.

@@ -8,7 +8,6 @@ use super::config::CodecKind;
 use super::error::{expect_length, read_exponent};
 use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
-/// The 4-bit codec: sign and exponent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct E3m0;
 

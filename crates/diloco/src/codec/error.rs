@@ -42,7 +42,6 @@ pub enum Error {
     /// A value to encode is infinite or NaN.
     #[error("the update has a value that is not finite, at element {element}")]
     NonFinite { element: usize },
-    /// Reading failed.
     #[error("the update cannot be read: {why}")]
     Io { kind: io::ErrorKind, why: String },
 }

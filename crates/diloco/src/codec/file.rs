@@ -12,7 +12,7 @@ use crate::files::{Storage, StoredFile};
 #[derive(Debug)]
 pub struct UpdateFile {
     path: PathBuf,
-    /// A file of another machine needs no descriptor, and stays open for its read-ahead.
+    /// A remote file needs no descriptor, so it stays open to keep its read-ahead buffer.
     remote: Option<StoredFile>,
     /// Whether every block has the maximum length, so that their positions need no reading.
     is_full: bool,
@@ -44,7 +44,6 @@ impl UpdateFile {
         })
     }
 
-    /// Its path.
     pub fn path(&self) -> &Path {
         &self.path
     }

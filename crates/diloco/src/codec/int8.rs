@@ -10,7 +10,6 @@ use super::config::CodecKind;
 use super::error::{expect_length, read_exponent};
 use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
-/// The 8-bit codec.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Int8;
 

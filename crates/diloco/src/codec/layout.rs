@@ -74,7 +74,6 @@ impl Layout {
         self.tensors.last().map_or(0, |tensor| tensor.range.end)
     }
 
-    /// The tensors.
     pub fn tensors(&self) -> &[TensorRange] {
         &self.tensors
     }

@@ -8,7 +8,6 @@ use super::config::CodecKind;
 use super::error::{expect_length, read_exponent};
 use super::{CHUNK, Codec, Codes, Error, MAX_EXPONENT, MIN_EXPONENT};
 
-/// The 1-bit codec.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sign;
 
@@ -22,7 +21,6 @@ pub struct SignBlock {
 /// A chunk of a [`SignBlock`].
 #[derive(Clone, Copy, Debug)]
 pub struct SignChunk<'a> {
-    /// Number of elements.
     pub elements: usize,
     /// Every element has the magnitude `2^exponent`. `None` if all are zero.
     pub exponent: Option<i32>,

@@ -12,13 +12,11 @@ use crate::{aggregate, codec};
 /// A cluster's update as received.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Received {
-    /// The sender.
     pub peer: PeerId,
     /// Its weight, in any unit: only proportions matter.
     pub weight: u64,
     /// Its agreed scale.
     pub scale: UpdateScale,
-    /// The update.
     pub bytes: Arc<[u8]>,
 }
 
@@ -29,11 +27,11 @@ pub struct AggregatedRound {
     pub aggregate: Vec<f32>,
     /// The rule's statistics of the updates that count.
     pub outcome: AggregationStats,
-    /// Those that do not count, and why.
+    /// The rejected updates, with the reasons.
     pub rejected: Vec<(PeerId, Rejection)>,
 }
 
-/// Why an update does not count.
+/// Why an update was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// It is malformed, or belongs to another round.

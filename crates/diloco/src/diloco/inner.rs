@@ -42,7 +42,7 @@ pub trait InnerTrainer {
 pub struct RankPlace {
     /// This rank, from 0.
     pub rank: usize,
-    /// Their number.
+    /// The number of ranks.
     pub ranks: usize,
 }
 

@@ -13,7 +13,6 @@ use crate::validation::ValidationErrors;
 pub struct Settings {
     /// Inner steps of a round (H).
     pub inner_steps: u64,
-    /// The outer optimizer.
     pub optimizer: Optimizer,
     /// Outer learning rate (eta).
     pub lr: f64,
@@ -218,7 +217,7 @@ mod tests {
             },
             4,
         );
-        let wrong = wrong.expect_err("all of it is wrong");
+        let wrong = wrong.expect_err("every setting is invalid");
         assert_eq!(wrong.iter().len(), 5, "{wrong:?}");
         assert!(wrong.iter().all(|w| w.key.starts_with("outer.")), "{wrong:?}");
         let overlap = |tau| settings(|c| c.overlap_steps = tau, 4);

@@ -19,7 +19,7 @@ struct Subproblem<'a> {
 }
 
 impl<'a> Subproblem<'a> {
-    /// The one that has the rows and the query heads of a window of the output.
+    /// The attention problem that covers the rows and query heads of a window of the output.
     fn from_output(plan: &'a Plan, window: &Window) -> Self {
         let groups = covering(&window.columns, plan.dims.heads_width() / plan.dims.kv_heads);
         Self { plan, sequences: covering(&window.rows, plan.train.seq_len), groups }

@@ -15,7 +15,7 @@ pub struct Disputed {
     pub(super) level: Level,
     /// What the next answer divides: stages, cells, operations or tiles.
     pub(super) range: Range<usize>,
-    /// These three are known from the next level on.
+    /// These three are set once the dispute has descended past their level.
     pub(super) stage: usize,
     pub(super) cell: usize,
     pub(super) operation: usize,
@@ -58,7 +58,7 @@ impl Disputed {
             stage: 0,
             cell: 0,
             operation: 0,
-            // A span starts from nothing, and ends in its receipt.
+            // A span starts from the empty state, and ends in its receipt.
             before: state_hash(&vec![EMPTY; program.slots()]),
             claimed: program.final_hash(program.claim()),
             outputs: Vec::new(),

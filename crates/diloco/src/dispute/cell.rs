@@ -40,7 +40,6 @@ pub(super) struct Operation<'a> {
 
 type Compute<'a> = dyn Fn(&mut dyn Operands, &Window) -> Result<Tensor, Error> + 'a;
 
-/// An operand.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Value {
     pub source: Source,

@@ -8,7 +8,7 @@ use crate::{files, history};
 /// Why a fraud proof does not hold, or a move cannot be computed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The file is something else.
+    /// The file is not a fraud proof.
     #[error("it is not a fraud proof of this version of neuroshard")]
     NotAProof,
     /// The proof does not convict the author, for this reason.
@@ -23,7 +23,6 @@ pub enum Error {
     /// The caller has cancelled the computation.
     #[error("cancelled")]
     Cancelled,
-    /// A kernel failed.
     #[error(transparent)]
     Op(#[from] OpError),
     /// The outer weights cannot be derived.
@@ -41,7 +40,7 @@ impl Error {
     pub(super) const TRUNCATED: Self = Self::Invalid("an opening is missing or incomplete");
     pub(super) const TRAILING: Self = Self::Invalid("it has data that the judge does not need");
 
-    /// Whether every node rejects the proof alike. If not, the failure is this machine's.
+    /// Whether every node would reject the proof. If not, the failure is local to this machine.
     pub fn is_verdict(&self) -> bool {
         matches!(
             self,

@@ -27,7 +27,6 @@ pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// Names an operation of a [`TraceProgram`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OperationId {
-    /// The stage.
     pub stage: usize,
     /// The cell within the stage.
     pub cell: usize,
@@ -37,17 +36,15 @@ pub struct OperationId {
 
 /// The inputs of an [`Interpreter`].
 pub struct InterpreterSetup<'a> {
-    /// The program.
     pub program: &'a TraceProgram,
     /// The device. It needs memory for the operands of one operation.
     pub kernels: Arc<dyn Kernels>,
-    /// The training data.
     pub loader: &'a Loader,
     /// The closed rounds from `snapshot` on.
     pub history: &'a History,
     /// The snapshot from which the outer weights derive; 0: the initial state.
     pub snapshot: u64,
-    /// Sees the output of every operation. It may cancel, or alter it as a faulty machine would.
+    /// Called with the output of every operation. It may cancel, or corrupt it to simulate a fault.
     pub inspect: &'a mut dyn FnMut(OperationId, &mut Tensor) -> Result<(), Error>,
 }
 

@@ -1,5 +1,5 @@
 //! The operations that run a kernel. For a window, each runs the same kernel on the smallest
-//! problem that has it: by the arithmetic contract, an output does not depend on the others.
+//! problem that contains it: by the arithmetic contract, an output does not depend on the others.
 
 use std::sync::Arc;
 

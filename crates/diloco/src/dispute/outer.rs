@@ -22,7 +22,7 @@ use crate::train::LossSpikeDetector;
 #[derive(BorshSerialize, BorshDeserialize)]
 struct UpdateHash {
     hasher: Vec<u8>,
-    /// If not, there is no update.
+    /// False if a value was not finite; there is then no update.
     is_finite: bool,
 }
 
@@ -52,7 +52,7 @@ impl Cell<'_> {
         });
     }
 
-    /// Takes in the outer step before a round.
+    /// Applies the previous outer step to the local weights.
     pub(super) fn follow(&mut self, round: usize, tensor: usize) {
         let (outer, local) = (self.outer_weights(round, tensor), self.load(Slot::Weight(tensor)));
         let new = match self.program.span.settings.overlap_steps {

@@ -47,7 +47,6 @@ pub(super) struct Span {
 /// A place in the state. A number is the index of a tensor, unless stated otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Slot {
-    /// A weight.
     Weight(usize),
     /// Its first moment.
     FirstMoment(usize),
@@ -84,7 +83,7 @@ pub enum Slot {
 pub(super) struct StepSpec {
     /// The inner steps of the run before it.
     pub done: u64,
-    /// Those of its round.
+    /// The inner steps of its round before it.
     pub within_round: usize,
     pub batches: usize,
     /// The loader step of its first batch.
@@ -133,7 +132,6 @@ impl TraceProgram {
         Ok(Self { plan, span, tensors, weights, max_losses })
     }
 
-    /// The number of stages.
     pub fn stages(&self) -> usize {
         self.span.first_stages[self.span.rounds.len()]
     }
@@ -314,7 +312,6 @@ impl TraceProgram {
         self.weights.lm_head.unwrap_or(self.tensors.len())
     }
 
-    /// The number of slots.
     pub(super) fn slots(&self) -> usize {
         self.index(Slot::Stream(self.plan.dims.layers)) + 1
     }

@@ -80,7 +80,7 @@ impl FraudProof {
         (128 << 20) + 256 * longest.max(dims.width as u64) + 32 * (seq_len + 16) * qkv
     }
 
-    /// The file.
+    /// Serializes the proof as a file.
     pub fn to_bytes(&self) -> Vec<u8> {
         let Self { genesis, transcript, witness } = self.clone();
         let mut bytes = TAG.to_vec();
@@ -177,7 +177,7 @@ impl FraudProof {
     }
 }
 
-/// Refuses models that nobody trains, because a judge's tables grow with layers and parameters.
+/// Rejects implausibly large models, because a judge's tables grow with layers and parameters.
 fn check_size(sizes: &[Dims]) -> Result<(), Error> {
     // An upper bound, in a type that cannot overflow.
     let parameters = sizes.iter().map(|it| {

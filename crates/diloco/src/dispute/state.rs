@@ -27,7 +27,7 @@ struct Entry {
     format: Format,
     /// `None` if it is in the scratch directory.
     tensor: Option<Arc<Tensor>>,
-    /// Most values are overwritten before anybody asks for their hash.
+    /// Hashes are computed lazily: most values are overwritten before theirs is needed.
     root: OnceLock<Hash>,
 }
 
@@ -113,7 +113,7 @@ impl TraceState {
         self.slots.iter().enumerate().map(root).collect()
     }
 
-    /// The hash that names it in a dispute.
+    /// The state hash used in disputes.
     pub fn hash(&self) -> Result<Hash, Error> {
         Ok(state_hash(&self.roots()?))
     }

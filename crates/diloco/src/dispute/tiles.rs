@@ -25,11 +25,12 @@ impl Format {
         self.columns.div_ceil(self.tile[1])
     }
 
-    /// Whether any of `tiles` has a part of `window`.
+    /// Whether any of `tiles` overlaps `window`.
     fn touches(&self, tiles: &Range<usize>, window: &Window) -> bool {
         let (width, rows) = (self.tiles_per_row(), covering(&window.rows, self.tile[0]));
         let columns = covering(&window.columns, self.tile[1]);
-        // Of the rows of tiles that both have, only the first can miss for lying further left.
+        // Of the tile rows that both cover, only the first can miss the window by lying to its
+        // left.
         let first = rows.start.max(tiles.start / width);
         (first..rows.end.min(first + 2)).any(|row| {
             row * width + columns.start < tiles.end && tiles.start < row * width + columns.end

@@ -27,7 +27,6 @@ type Gathered = Option<Vec<f32>>;
 
 /// A trainer between two stages, with the state that its caller keeps.
 pub struct TrainerState<'a, E> {
-    /// This rank's trainer.
     pub trainer: &'a Trainer,
     /// Gathers the error-feedback residual of a tensor on a rank. Collective.
     pub read_residual: &'a dyn Fn(usize, usize) -> Result<Gathered, E>,
@@ -40,7 +39,7 @@ pub struct TrainerState<'a, E> {
 }
 
 impl<E: ReplayError> TrainerState<'_, E> {
-    /// The hash that names it in a dispute. Collective.
+    /// The state hash used in disputes. Collective.
     pub fn hash(&self, program: &TraceProgram) -> Result<Hash, E> {
         // The ranks take turns to receive a tensor, so that they hash in parallel.
         let (world, count) = (self.world(), program.lasting_tensors().count());

@@ -21,7 +21,6 @@ pub struct Turn<'a> {
 /// What a party must replay for a [`Turn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Nothing.
     Nothing,
     /// The hashes of the states after these numbers of stages, which ascend.
     Hashes(Vec<usize>),
@@ -32,9 +31,7 @@ pub enum Need {
 /// What a [`Need`] asks for.
 #[allow(clippy::large_enum_variant, reason = "there is one per move")]
 pub enum Replayed<'a> {
-    /// Nothing.
     Nothing,
-    /// The hashes.
     Hashes(Vec<Hash>),
     /// An interpreter with the state.
     State(Interpreter<'a>),
@@ -43,7 +40,6 @@ pub enum Replayed<'a> {
 /// A move, with the contents of its proof.
 #[derive(Debug)]
 pub enum NextMove {
-    /// The author's answer.
     Answer(Vec<Hash>),
     /// The first part of the answer that the challenger disputes.
     Select(u32),
@@ -61,7 +57,6 @@ impl<'a> Turn<'a> {
         Ok(Self { transcript, program, disputed, answer })
     }
 
-    /// What to replay.
     pub fn need(&self) -> Need {
         let is_malformed = self.answer.is_some_and(|answer| !self.disputed.is_consistent(answer));
         match self.disputed.stage() {

@@ -44,7 +44,8 @@ impl Format {
         Window::new(0..self.rows, 0..self.columns)
     }
 
-    /// Where a tile lies, as the end of a sentence. A record's bytes would tell a reader nothing.
+    /// Describes a tile's position, as the end of a sentence. Omitted for records, where it is
+    /// meaningless.
     pub fn describe(&self, tile: &Window) -> String {
         let span = |range: &Range<usize>| format!("{} to {}", range.start, range.end - 1);
         match (self.tile[0], self.rows) {
@@ -74,7 +75,7 @@ impl Window {
         [self.rows.len(), self.columns.len()]
     }
 
-    /// The elements that are in both. It may be empty.
+    /// The intersection, which may be empty.
     pub fn intersect(&self, other: &Self) -> Self {
         let both = |a: &Range<usize>, b: &Range<usize>| a.start.max(b.start)..a.end.min(b.end);
         Self::new(both(&self.rows, &other.rows), both(&self.columns, &other.columns))
@@ -162,7 +163,7 @@ pub(super) fn side_by_side(parts: &[&Tensor]) -> Tensor {
     out
 }
 
-/// Gives every NaN the same bits: the arithmetic contract does not fix their sign or payload.
+/// Canonicalizes NaNs: the arithmetic contract does not fix their sign or payload.
 pub(super) fn canonicalize_nans(tensor: &mut Tensor) {
     match tensor.dtype() {
         DType::F32 => {
@@ -181,7 +182,7 @@ pub(super) fn canonicalize_nans(tensor: &mut Tensor) {
 /// A record as a value of `format`, which has room for it.
 pub(super) fn encode_record(record: &impl BorshSerialize, format: &Format) -> Tensor {
     let mut out = Tensor::zeros(DType::U32, &[1, format.columns]);
-    // Only a record that derives from a false claim can be too long. It is then cut.
+    // Only a record that derives from a false claim can be too long. It is then truncated.
     _ = record.serialize(&mut bytes_mut(&mut out));
     out
 }

@@ -19,7 +19,6 @@ const ARITHMETICS: [(&str, Profile, TensorCore); ArithmeticId::COUNT] = [
     ("amx", Profile::Tc, TensorCore::Amx),
 ];
 
-/// The id of an arithmetic.
 pub fn arithmetic_id(numerics: &Numerics) -> ArithmeticId {
     let found = all().find(|(_, other)| other.precision() == numerics.precision());
     found.map_or_else(ArithmeticId::default, |(id, _)| id)

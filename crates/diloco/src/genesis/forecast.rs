@@ -21,7 +21,6 @@ const BYTES_PER_MEMBER: u64 = 2_000_000;
 /// The typical sizes of what a member transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TrafficForecast {
-    /// Number of members.
     pub members: u64,
     /// One member's update.
     pub update_bytes: u64,
@@ -52,8 +51,8 @@ impl TrafficForecast {
     }
 
     /// The rounds, of `compute_s` seconds plus transfers, that a joiner needs to download a
-    /// snapshot with the bandwidth that the updates leave, and half as many again. At most what the
-    /// ledger allows.
+    /// snapshot with the bandwidth that the updates leave, plus 50%. At most what the ledger
+    /// allows.
     pub fn snapshot_rounds(&self, bits_per_s: f64, compute_s: f64) -> u64 {
         let download_s = 8.0 * self.snapshot_bytes as f64 / bits_per_s;
         let rounds = (1.5 * download_s / compute_s).ceil() as u64;

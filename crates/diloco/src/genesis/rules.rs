@@ -58,7 +58,8 @@ impl Genesis {
     }
 
     /// With differential privacy, private members stop after `train.steps` inner steps. If the
-    /// others are no quorum, so must the run, or a missed round would leave it waiting forever.
+    /// others do not form a quorum, so must the run, or a missed round would leave it waiting
+    /// forever.
     fn max_rounds(&self) -> Option<u64> {
         let stake = |members: &mut dyn Iterator<Item = &GenesisMember>| {
             members.map(|member| member.stake).fold(0, u64::saturating_add)

@@ -27,7 +27,6 @@ pub struct UpdateFormat {
 }
 
 impl UpdateFormat {
-    /// The format of a federation's updates.
     pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
         let settings = genesis.outer_settings()?;
         let codec = genesis.codec.codec()?;
@@ -50,7 +49,6 @@ impl UpdateFormat {
         hasher.update(self.job.as_bytes()).finish()
     }
 
-    /// The number of sizes that the model can have.
     pub fn sizes(&self) -> usize {
         self.sizes.len()
     }
@@ -60,7 +58,6 @@ impl UpdateFormat {
         UpdateId { job: self.job, round, author }
     }
 
-    /// The model's dimensions.
     pub fn dims(&self, size: usize) -> &Dims {
         &self.of(size).0
     }

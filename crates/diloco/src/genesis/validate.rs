@@ -13,7 +13,6 @@ use crate::protocol::{
 use crate::validation::ValidationErrors;
 
 impl Genesis {
-    /// Checks the whole genesis file.
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         errors.merge(self.plan(Hash([0; 32])));
@@ -138,11 +137,11 @@ impl Genesis {
             self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0).min()?;
         let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent)
             / self.span_rounds().max(1);
-        // Nobody has asked for the default, and deposits soon lift the cap on it.
+        // The default was not chosen by the user, and deposits soon lift the cap on it.
         (percent > 0 && pay.0 > most && pay > Economy::default().round_pay).then(|| {
             format!(
                 "with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; \
-                 take less, or larger stakes (members.stake)",
+                 lower it, or raise the stakes (members.stake)",
                 Amount(most)
             )
         })

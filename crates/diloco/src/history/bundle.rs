@@ -22,19 +22,16 @@ use crate::files;
 use crate::plot::format_si;
 use crate::protocol::BlobRef;
 
-/// The index of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bundle {
     /// Sorted by name.
     files: Vec<BundleFile>,
 }
 
-/// A file of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct BundleFile {
     /// Its name, without a directory.
     pub name: String,
-    /// Its contents.
     pub blob: BlobRef,
 }
 
@@ -44,7 +41,7 @@ pub enum BundleState {
     /// No member has sent its index.
     #[default]
     Unseen,
-    /// The node has the first of so many bytes. With all of them, it is verifying.
+    /// The bytes downloaded so far, and the total. Once they are equal, the node is verifying.
     Fetching(u64, u64),
     /// It is unusable here, for this reason.
     Failed(String),
@@ -125,13 +122,13 @@ impl Bundle {
         }
     }
 
-    /// The index.
+    /// Serializes the index.
     pub fn to_bytes(&self) -> Vec<u8> {
         // Writing to memory cannot fail for this type.
         [&FORMAT[..], &borsh::to_vec(&self.files).unwrap_or_default()].concat()
     }
 
-    /// The bundle's name.
+    /// The hash and size of the index, which identify the bundle.
     pub fn id(&self) -> BlobRef {
         let index = self.to_bytes();
         BlobRef { hash: Hash(blake3::hash(&index).into()), size_bytes: index.len() as u64 }
@@ -143,14 +140,13 @@ impl Bundle {
         bundle.files.iter().find(|file| file.name == name).map(|file| file.blob)
     }
 
-    /// Its files.
     pub fn files(&self) -> &[BundleFile] {
         &self.files
     }
 }
 
 impl History {
-    /// Where the files of a bundle belong.
+    /// The directory for the files of a bundle.
     pub fn bundle_dir(&self, id: BlobRef) -> PathBuf {
         self.bundle_path(id, "")
     }
@@ -226,13 +222,13 @@ impl History {
         remove(&self.bundle_path(id, WANTED))
     }
 
-    /// How far the node has got with a bundle that is not here.
+    /// The download state of a bundle that is not here yet.
     pub fn bundle_state(&self, id: BlobRef) -> BundleState {
         let bytes = read(&self.bundle_path(id, STATE), 1 << 16).ok().flatten();
         bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
     }
 
-    /// Records that.
+    /// Records the download state of a bundle.
     pub fn set_bundle_state(&self, id: BlobRef, state: &BundleState) -> Result<(), Error> {
         let path = self.bundle_path(id, STATE);
         if *state == BundleState::Unseen {

@@ -44,12 +44,10 @@ impl History {
         dir.join(ROUNDS).is_dir()
     }
 
-    /// Its directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Its subdirectories.
     pub fn parts(&self) -> [PathBuf; 3] {
         [ROUNDS, UPDATES, SNAPSHOTS].map(|part| self.dir.join(part))
     }
@@ -167,7 +165,7 @@ impl History {
         remove(&self.snapshot_path(round))
     }
 
-    /// Where the snapshot before a round belongs.
+    /// The path of the snapshot before a round.
     pub fn snapshot_path(&self, round: u64) -> PathBuf {
         self.dir.join(SNAPSHOTS).join(format!("{round:012}"))
     }
@@ -180,12 +178,12 @@ impl History {
         }
     }
 
-    /// Where the update with this hash belongs.
+    /// The path of the update with this hash.
     pub fn update_path(&self, hash: Hash) -> PathBuf {
         self.dir.join(UPDATES).join(hash.to_string())
     }
 
-    /// Where the record of a round belongs.
+    /// The path of the record of a round.
     pub fn round_path(&self, round: u64) -> PathBuf {
         self.dir.join(ROUNDS).join(format!("{round:012}"))
     }

@@ -17,36 +17,20 @@ pub enum Error {
         "{} is missing; a node keeps old history only if it runs with `--archive`",
         .path.display()
     )]
-    Missing {
-        /// The file.
-        path: PathBuf,
-    },
+    Missing { path: PathBuf },
     /// A file of the history has the wrong contents.
     #[error(
         "{} is damaged: {what}; restart the node, which fetches it again, or in an archive replace \
          it with another member's copy",
         .path.display()
     )]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
-    },
+    Damaged { path: PathBuf, what: &'static str },
     /// A counted update cannot be decoded.
     #[error("{} is not a valid update", .path.display())]
-    InvalidUpdate {
-        /// The file.
-        path: PathBuf,
-        /// Why not.
-        source: codec::Error,
-    },
+    InvalidUpdate { path: PathBuf, source: codec::Error },
     /// A snapshot belongs to another federation.
     #[error("{} belongs to another federation than the genesis file", .path.display())]
-    OtherFederation {
-        /// The file.
-        path: PathBuf,
-    },
+    OtherFederation { path: PathBuf },
     /// A round does not continue the outer state.
     #[error("round {round} does not follow from the outer state before round {next}")]
     OutOfOrder {
@@ -60,7 +44,6 @@ pub enum Error {
     NoSuchWeights {
         /// Its index in the canonical order.
         tensor: usize,
-        /// The elements.
         range: std::ops::Range<usize>,
     },
     /// A rank's slice of the outer state does not fit in memory.

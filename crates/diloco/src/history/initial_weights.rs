@@ -39,7 +39,6 @@ pub fn write_initial_weights<E: From<files::Error>>(
     Ok(files::publish_file(&file, &files::draft_path(path), path)?)
 }
 
-/// The open file.
 pub(super) struct InitialWeights {
     path: PathBuf,
     file: StoredFile,

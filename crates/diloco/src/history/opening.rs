@@ -128,7 +128,7 @@ impl OuterOpening {
             }
             (Evidence::State { slabs, slices }, 1.., _) => {
                 let layout = place.layout;
-                // The layout, not the opening, says what each hash is a hash of.
+                // The layout, not the opening, determines what each hash covers.
                 let is_valid = slabs.len() == layout.slabs().len()
                     && slices.len() == place.slabs().count()
                     && combine_hashes(slabs) == state;

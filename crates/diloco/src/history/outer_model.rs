@@ -86,7 +86,6 @@ impl OuterModel {
         self.size
     }
 
-    /// Its dimensions.
     pub fn dims(&self) -> &Dims {
         self.setup.format.dims(self.size)
     }

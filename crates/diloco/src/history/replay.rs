@@ -208,7 +208,7 @@ impl CachedReplay {
 
     /// A slab after all rounds.
     pub fn slab(&mut self, index: usize) -> Result<&OuterState, Error> {
-        // After an error, `state` is no slab at all.
+        // After an error, `state` holds no valid slab.
         if self.cached.take() != Some(index) {
             self.replay.slab(index, &mut self.state, |_, _| ())?;
         }

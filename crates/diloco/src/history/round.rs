@@ -85,7 +85,7 @@ impl OpenRound {
         Ok(self.skipped.is_none())
     }
 
-    /// What the slabs so far have shown.
+    /// The statistics of the slabs aggregated so far.
     pub fn outcome(&self) -> OuterStep {
         let outvoted = outvoted(self.setup.aggregator.config().rule, &self.stats.peers);
         OuterStep { outvoted, skipped: self.skipped.clone() }

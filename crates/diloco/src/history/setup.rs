@@ -1,4 +1,4 @@
-//! What defines a federation's outer states.
+//! The parameters that define a federation's outer states.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::genesis::{Genesis, UpdateFormat};
 use crate::protocol::{BlobRef, ClosedRound};
 use crate::train::Plan;
 
-/// What defines a federation's outer states, without any weights. Clones are cheap.
+/// The parameters that define a federation's outer states, without any weights. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct OuterSetup {
     pub(super) settings: Settings,
@@ -42,7 +42,6 @@ impl OuterSetup {
         Arc::make_mut(&mut self.format).align_with_stages(size, stages);
     }
 
-    /// The format of updates.
     pub fn format(&self) -> &Arc<UpdateFormat> {
         &self.format
     }

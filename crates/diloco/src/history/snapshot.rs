@@ -33,7 +33,6 @@ pub struct SnapshotWriter {
     position: u64,
 }
 
-/// An open snapshot.
 #[derive(Debug)]
 pub(super) struct SnapshotFile {
     path: PathBuf,
@@ -62,7 +61,7 @@ impl SnapshotWriter {
         self.write(&checksum)
     }
 
-    /// Syncs the file and gives it its name.
+    /// Syncs the file and renames it into place.
     pub fn finish(self) -> Result<(), Error> {
         Ok(files::publish_file(&self.file, &files::draft_path(&self.path), &self.path)?)
     }
@@ -142,7 +141,7 @@ impl UpdateFormat {
     }
 }
 
-/// It covers the position, so that misplaced data does not pass.
+/// The checksum covers the position, so that misplaced data is detected.
 pub(super) fn checksum(position: u64, parts: &[&[f32]]) -> [u8; 4] {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&position.to_le_bytes());

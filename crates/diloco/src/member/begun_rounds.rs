@@ -46,17 +46,16 @@ impl BegunRounds {
         }
     }
 
-    /// The file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether there is none yet.
+    /// Whether no update has been recorded yet.
     pub fn is_empty(&self) -> bool {
         !self.path.exists()
     }
 
-    /// Whether `update` may be released for `round`. Records it durably before saying yes.
+    /// Whether `update` may be released for `round`. Records it durably before returning `true`.
     pub fn release(&self, round: u64, update: Hash) -> Result<bool, Error> {
         let last = self.last()?;
         let is_known = round == 0 || last.is_some();

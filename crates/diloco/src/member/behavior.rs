@@ -36,7 +36,6 @@ pub struct OutgoingUpdate<'a> {
     pub cluster: &'a Cluster,
     /// Rank 0's slice of the outer weights.
     pub weights: &'a [f32],
-    /// Its receipt.
     pub receipt: Receipt,
     /// Its bytes, or `None` to publish nothing.
     pub bytes: Option<Vec<u8>>,

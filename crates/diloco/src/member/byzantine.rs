@@ -25,7 +25,6 @@ pub enum MemberAttack {
 }
 
 impl MemberAttack {
-    /// Its name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Update(kind) => kind.name(),
@@ -74,7 +73,6 @@ pub enum TrainingAttack {
 }
 
 impl TrainingAttack {
-    /// All of them.
     pub const ALL: [Self; 8] = [
         Self::FewerSteps,
         Self::SameBatch,
@@ -86,7 +84,6 @@ impl TrainingAttack {
         Self::SleepingAuditor,
     ];
 
-    /// Its name on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::FewerSteps => "fewer_steps",

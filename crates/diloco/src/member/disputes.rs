@@ -23,7 +23,8 @@ use crate::train::StopReasons;
 /// How the computation of a move has ended.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveOutcome {
-    /// With this action. Rank 0 also has the bytes of a fraud proof, if the action names one.
+    /// The move is this action. Rank 0 also has the bytes of a fraud proof, if the action names
+    /// one.
     Played(Action, Vec<u8>),
     /// No move is safe, for this reason.
     Withheld(String),
@@ -247,7 +248,8 @@ impl SpanEngine<'_> {
 }
 
 impl Replay<'_> {
-    /// For the last stage it goes on to the result, which tells an author whether it is bluffing.
+    /// In the last stage, continue to the result, which tells an author whether its receipt is
+    /// false.
     fn is_done(&self) -> bool {
         match &self.need {
             Need::Nothing => true,
@@ -276,5 +278,5 @@ fn withheld(error: &dyn std::error::Error) -> MoveOutcome {
     MoveOutcome::Withheld(error_chain::one_line(error))
 }
 
-/// How often the interpreter asks whether to go on, which reads the spool.
+/// How often the interpreter checks for cancellation, which reads the spool.
 const PROCEED_INTERVAL: Duration = Duration::from_secs(1);

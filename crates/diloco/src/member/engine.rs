@@ -2,7 +2,7 @@
 //!
 //! An auditor challenges a span that it cannot reproduce, so the two must be bitwise identical.
 //! [`SpanEngine`] therefore owns the order of everything that is computed. Its callers only supply
-//! inputs, and decide whether to go on.
+//! inputs, and decide whether to continue.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,15 +28,13 @@ use crate::{diloco, history, train};
 
 /// The inputs of a [`SpanEngine`].
 pub struct EngineSetup<'a> {
-    /// The federation.
     pub genesis: &'a Genesis,
-    /// What defines its outer states.
+    /// The parameters that define the federation's outer states.
     pub outer: OuterSetup,
     /// Its closed rounds and snapshots.
     pub history: History,
     /// Builds the trainers.
     pub jobs: &'a dyn JobSource,
-    /// All ranks.
     pub world: Arc<dyn Communicator>,
     /// This rank's stop request.
     pub stop: &'a StopSignal,
@@ -78,7 +76,7 @@ pub(super) struct RoundRun {
 
 /// What a call of [`SpanEngine::advance`] did.
 pub(super) enum Advance {
-    /// An inner step, which has gathered these stop requests.
+    /// It took an inner step, and gathered these stop requests.
     Stepped(StopReasons),
     /// Nothing: it must first [`SpanEngine::reach`] the round.
     NeedsOuterStep,
@@ -163,7 +161,7 @@ impl<'a> SpanEngine<'a> {
         self.outer.reach(snapshot..round, self.setup.stop)
     }
 
-    /// Sets up the trainer for a span, unless the previous one's will do. Collective.
+    /// Sets up the trainer for a span, unless the previous one can be reused. Collective.
     pub(super) fn prepare(
         &mut self,
         private_member: Option<PeerId>,
@@ -179,7 +177,7 @@ impl<'a> SpanEngine<'a> {
             self.read_history(plan.round, |it| bundles.try_for_each(|id| it.require_bundle(id)))?;
         }
         self.worker = None;
-        // Steps of another job say nothing about this one's.
+        // Step times of another job do not predict those of this one.
         self.setup.timeouts.forget_steps();
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
         let MemberJob { trainer, loader, private } =

@@ -13,10 +13,7 @@ use crate::{collective, diloco, dispute, files, spool, train};
 pub enum Error {
     /// An amendment has made the member private.
     #[error("this member trains on private text now; restart with --private-text {name}=DIR")]
-    BecamePrivate {
-        /// Its name.
-        name: String,
-    },
+    BecamePrivate { name: String },
     /// A private member or its auditor was given a different dataset or secret than before.
     #[error(
         "{}: it belongs to another text or another secret; a private member must keep both, \
@@ -29,12 +26,7 @@ pub enum Error {
     },
     /// A file that the trainer needs is damaged.
     #[error("{} is damaged: {what}", .path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
-    },
+    Damaged { path: PathBuf, what: &'static str },
     /// A file cannot be read or written.
     #[error(transparent)]
     Files(#[from] files::Error),
@@ -44,7 +36,6 @@ pub enum Error {
     /// The node's history lacks something, or is damaged. All ranks fail alike.
     #[error("cannot compute the outer state before round {round}: {cause}")]
     History {
-        /// The round.
         round: u64,
         /// Whether a file is absent, which may change.
         is_missing: bool,
@@ -52,9 +43,8 @@ pub enum Error {
         cause: String,
     },
     /// The history has no such span.
-    #[error("round {round} is no part of the span of {} from {}", .span.author, .span.first)]
+    #[error("round {round} is not in the span of {} from {}", .span.author, .span.first)]
     NoSuchSpan {
-        /// The span.
         span: SpanId,
         /// The round that should belong to it.
         round: u64,
@@ -77,7 +67,6 @@ pub enum Error {
     /// The ranks cannot communicate.
     #[error(transparent)]
     Collective(#[from] collective::Error),
-    /// A rank failed.
     #[error(transparent)]
     Rank(#[from] RankFailure),
 }

@@ -22,7 +22,6 @@ pub enum MemberEnding {
 /// Progress of a member's trainer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TrainingEvent {
-    /// A span begins.
     SpanStarted {
         /// Its first round.
         round: u64,
@@ -33,7 +32,7 @@ pub enum TrainingEvent {
     },
     /// A round for which this trainer has published an update is closed.
     Round(RoundReport),
-    /// The steps taken for this round were in vain, usually because it closed without them.
+    /// The steps taken for this round were wasted, usually because it closed without them.
     Abandoned(u64),
     /// The trainer's outer state before this round is not the agreed one, so it reloads.
     Reloading(u64),
@@ -42,7 +41,6 @@ pub enum TrainingEvent {
     LeftOut(u64),
     /// A private member has used up its privacy budget, and only audits from now on.
     BudgetSpent,
-    /// The model has grown.
     Grown {
         /// Its new number of parameters.
         parameters: u64,
@@ -53,22 +51,18 @@ pub enum TrainingEvent {
     Waiting(Duration),
     /// An audit is over.
     Audited {
-        /// The span.
         span: SpanId,
         /// The round after its last.
         end: u64,
         /// The result, or `None` if the span could not be replayed.
         finding: Option<AuditFinding>,
-        /// How long it took.
         time: Duration,
     },
     /// The member has taken its turn in a dispute.
     Moved {
-        /// The dispute.
         dispute: DisputeId,
         /// Its move, or `None` if that could not be computed.
         action: Option<Action>,
-        /// How long it took.
         time: Duration,
     },
     /// The last event, unless the trainer fails.
@@ -83,7 +77,6 @@ pub enum TrainingEvent {
 /// A member's part in a round.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RoundReport {
-    /// The round.
     pub round: u64,
     /// The inner steps of the run up to its update.
     pub step: u64,

@@ -10,7 +10,6 @@ use crate::train::{PrivateTraining, Trainer};
 pub struct JobSpec {
     /// How often the model has grown.
     pub size: u8,
-    /// The arithmetic.
     pub arithmetic: ArithmeticId,
     /// The span's author, if it is a private member.
     pub private_member: Option<PeerId>,
@@ -21,7 +20,6 @@ pub struct JobSpec {
 pub struct MemberJob<'a> {
     /// The inner trainer. Its weights are overwritten.
     pub trainer: Trainer,
-    /// The data.
     pub loader: Loader,
     /// DP-SGD, for a private member.
     pub private: Option<&'a PrivateTraining>,

@@ -11,7 +11,7 @@ use crate::train::StopReasons;
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "there is one per replay")]
 pub enum ReplayOutcome {
-    /// With a finding.
+    /// The replay reached a finding.
     Finished {
         /// What to testify.
         finding: AuditFinding,
@@ -24,7 +24,7 @@ pub enum ReplayOutcome {
         /// The receipt's round.
         round: u64,
     },
-    /// For these stop requests or, if there is none, because the caller has cancelled it.
+    /// The replay was stopped by these requests or, if there are none, cancelled by the caller.
     Interrupted(StopReasons),
 }
 

@@ -102,7 +102,7 @@ impl MemberTrainer<'_> {
         Ok(Some(work))
     }
 
-    /// Lets the others go on without this member, and says why once a minute.
+    /// Lets the others continue without this member, and logs the reason once a minute.
     fn await_dataset(&mut self, cause: &str) {
         self.announce(false);
         if self.now >= self.next_notice && self.engine.world().rank() == 0 {
@@ -266,7 +266,7 @@ impl MemberTrainer<'_> {
         Ok(true)
     }
 
-    /// Says why an update will wait. Others may still announce that they can replay it.
+    /// Logs why an update will wait. Others may still announce that they can replay it.
     fn warn_if_refused(&self, receipt: &Receipt) {
         let refused = self.order.as_ref().map(|order| order.refused_arithmetics);
         if self.engine.world().rank() == 0

@@ -20,7 +20,6 @@ use crate::train::StopReasons;
 pub struct MemberSetup<'a> {
     /// The connection to the member's node. A trainer's caller holds its lock.
     pub spool: &'a Spool,
-    /// The member.
     pub peer: PeerId,
     /// Whether it trains on private text.
     pub is_private: bool,
@@ -94,7 +93,7 @@ pub struct MemberTrainer<'a> {
     pub(super) last_plan: Option<RoundPlan>,
     /// The round and the snapshot of the last reload, which is not worth repeating.
     pub(super) reloaded: Option<(u64, u64)>,
-    /// When it may say again that it waits for a dataset.
+    /// When the next message about a missing dataset may be logged.
     pub(super) next_notice: Duration,
     /// The audits that have failed here, and when to try them again.
     pub(super) postponed: Vec<(AuditOrder, Duration)>,
@@ -132,7 +131,6 @@ impl From<Error> for Exit {
 }
 
 impl<'a> MemberTrainer<'a> {
-    /// A trainer that computes with `engine`.
     pub fn new(engine: SpanEngine<'a>, setup: MemberSetup<'a>) -> Self {
         let genesis = engine.setup.genesis;
         let round_s = genesis.federation.round_s.unwrap_or(0);

@@ -62,7 +62,7 @@ impl Chain {
         running.map_or(self.ledger.open_round(), |(span, _)| span.first)
     }
 
-    /// Closes the open round with these updates. `None` if they are no quorum.
+    /// Closes the open round with these updates. `None` if they do not form a quorum.
     pub fn close(&mut self, plan: &RoundPlan, updates: Vec<ValidUpdate>) -> Option<ClosedRound> {
         self.announce(plan.round, &updates);
         let (mut receipts, mut votes) = (Vec::new(), Vec::new());

@@ -16,7 +16,7 @@ pub enum Error {
     /// The inner training failed.
     #[error(transparent)]
     Train(#[from] train::Error),
-    /// The data failed.
+    /// The dataset cannot be read.
     #[error("cannot read the dataset")]
     Data(#[from] DataError),
     /// A real federation would wait forever in this round.

@@ -41,7 +41,6 @@ impl GridAxis {
         Ok(Self { keys, values: places })
     }
 
-    /// Number of points on the axis.
     pub fn len(&self) -> usize {
         self.values.len()
     }

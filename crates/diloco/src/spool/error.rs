@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use crate::{files, history};
 
-/// Why a spool cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Another trainer uses the spool.
@@ -13,7 +12,6 @@ pub enum Error {
         .path.display()
     )]
     InUse {
-        /// The directory.
         path: PathBuf,
         /// Which process, and where.
         owner: String,
@@ -25,7 +23,6 @@ pub enum Error {
         .path.display(), .path.display()
     )]
     OpenToOthers {
-        /// The directory.
         path: PathBuf,
         /// For `chmod`.
         change: &'static str,

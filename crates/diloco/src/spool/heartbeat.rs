@@ -71,7 +71,7 @@ impl Spool {
 }
 
 impl Heartbeat {
-    /// Says at once whether the other members should wait for this trainer's updates.
+    /// Tells the other members at once whether to wait for this trainer's updates.
     pub fn set_training(&self, is_training: bool) {
         // The thread ends only on drop.
         _ = self.changes.as_ref().map(|changes| changes.send(is_training));

@@ -37,7 +37,6 @@ pub struct PoolMachine {
 /// A model that does not fit in a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NextSize {
-    /// Its parameters.
     pub parameters: u64,
     /// The memory of the smallest further machine with which it would fit; 0 if a spare one is
     /// about to be placed. `None` if no machine would help: the leader is too small, or every

@@ -85,7 +85,7 @@ fn packed_signs_give_the_same_bits_as_their_codes() {
     }
 }
 
-/// The bits of all rules and both caps. They may change only with the version of the protocol.
+/// Golden hashes of all rules and both caps. They may change only with the protocol version.
 #[test]
 fn rules_keep_their_bits() {
     let layout = Layout::new([("a", CHUNK + 700), ("b", 3)]);

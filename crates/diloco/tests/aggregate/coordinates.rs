@@ -1,4 +1,4 @@
-//! Rules for single elements, with sparse updates.
+//! Coordinate-wise rules on sparse updates.
 
 use neuroshard_diloco::aggregate::{Rule, SupportCounts};
 use neuroshard_diloco::codec::{CHUNK, Codes, Layout};

@@ -77,7 +77,7 @@ impl Vector {
     }
 }
 
-/// Numbers in [-1, 1), reproducible.
+/// Reproducible numbers in [-1, 1).
 pub fn noise(seed: u64, elements: usize) -> Vec<f64> {
     let at = |index| Address { seed, purpose: Purpose::Test, step: 0, index };
     (0..elements).map(|i| 2.0 * at(i as u64).uniform_f64() - 1.0).collect()

@@ -67,7 +67,7 @@ fn sequences_of_the_genesis_dataset_are_opened() {
     (genesis.data.dir, genesis.federation.dataset) = (Some(dir), Some(manifest.dataset_hash()));
     let loader = loader(&genesis, &genesis.data);
     genesis.data.dir = None;
-    // More than an epoch, so every border between shards is met.
+    // More than an epoch, so every shard boundary is crossed.
     check(&genesis, &[], &loader, loader.num_train() / 6 + 2);
     assert_eq!(SequenceOpening::new(&synthetic, 0, 0).unwrap().verify(&genesis, &[], 0, 0), None);
     // The dataset's hash does not cover the width of a token.

@@ -26,7 +26,7 @@ pub use origin::{is_address, is_same_origin};
 /// Bounds for the requests of a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Concurrent requests. More wait.
+    /// The maximum number of concurrent requests. Further ones wait.
     pub connections: usize,
     /// Deadline for a request and its response.
     pub duration: Duration,
@@ -68,7 +68,7 @@ where
                     drop(slot);
                 });
             }
-            // Such as too many open files.
+            // For example, too many open files.
             Err(error) => {
                 tracing::debug!("a request failed: {error}");
                 sleep(ACCEPT_PAUSE).await;

@@ -68,7 +68,7 @@ pub fn check_trainer_access(dir: &Path) -> Result<(), Error> {
 }
 
 fn change_umask(change: impl FnOnce(Mode) -> Mode) {
-    // It can only be read by setting it.
+    // The umask can only be read by setting it.
     umask(change(umask(Mode::RWXG | Mode::RWXO)));
 }
 

@@ -32,7 +32,6 @@ pub struct Contact {
 /// A contact with the signature of its node.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct SignedContact {
-    /// The signed contact.
     pub contact: Contact,
     signature: PeerSignature,
 }
@@ -44,7 +43,6 @@ impl SignedContact {
         Self { contact, signature }
     }
 
-    /// The signer.
     pub fn member(&self) -> PeerId {
         self.signature.signer
     }
@@ -122,12 +120,10 @@ impl AddressBook {
         self.invitees.extend(new.map(|it| (it.member(), it.clone())));
     }
 
-    /// All contacts.
     pub fn all(&self) -> Vec<SignedContact> {
         self.contacts.values().cloned().collect()
     }
 
-    /// A node's contact.
     pub fn contact(&self, id: &PeerId) -> Option<&Contact> {
         self.contacts.get(id).or(self.invitees.get(id)).map(|signed| &signed.contact)
     }

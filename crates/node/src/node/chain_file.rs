@@ -33,12 +33,7 @@ pub enum ChainFileError {
     File(#[from] files::Error),
     /// It is malformed or truncated.
     #[error("{}: {what}; export it again", .path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: &'static str,
-    },
+    Damaged { path: PathBuf, what: &'static str },
     /// Its first ledger is damaged.
     #[error(transparent)]
     Ledger(#[from] SnapshotError),

@@ -19,14 +19,10 @@ const NEW_DIR: &str = "wait until the others have completed a few more rounds, t
 pub enum Error {
     /// Another process uses the directory.
     #[error("{} is in use: another node is running in this directory", .path.display())]
-    InUse {
-        /// The file.
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// Another node holds the directory's lock.
     #[error("{path} is in use: another node is running in this directory, as {owner}")]
     Locked {
-        /// The directory.
         path: PathBuf,
         /// Its process and host.
         owner: String,
@@ -37,7 +33,6 @@ pub enum Error {
          trainer as that user, or see docs/INSTALL.md#share-a-member-with-colleagues"
     )]
     NotShared {
-        /// The node's directory.
         path: PathBuf,
         /// Its owner's user ID.
         user: u32,
@@ -45,7 +40,7 @@ pub enum Error {
     /// A resource limit leaves too few threads.
     #[error("a node needs {needed} threads, but {spare} are left; {THREAD_REMEDY}")]
     TooFewThreads {
-        /// The minimum.
+        /// The minimum number of threads.
         needed: usize,
         /// How many can still be started.
         spare: usize,
@@ -56,7 +51,6 @@ pub enum Error {
     /// A node that has run before has lost its key.
     #[error("{} is missing: the key of {member}; restore it from your backup", .path.display())]
     KeyMissing {
-        /// The file.
         path: PathBuf,
         /// Its public key.
         member: PeerId,
@@ -68,7 +62,6 @@ pub enum Error {
         .path.display()
     )]
     GenesisChanged {
-        /// The directory.
         path: PathBuf,
         /// The original hash.
         federation: Hash,
@@ -79,10 +72,7 @@ pub enum Error {
          and start with `--join FILE` and a new --dir. Keep this directory: its key may own \
          NEURO"
     )]
-    NotMember {
-        /// The key.
-        id: PeerId,
-    },
+    NotMember { id: PeerId },
     /// The node missed the block that ended its membership.
     #[error(
         "this member left or was ejected while its node was offline; to rejoin, ask for an \
@@ -94,12 +84,7 @@ pub enum Error {
     OldProgram(Refusal),
     /// This member was convicted of fraud.
     #[error("this member was slashed and ejected: {offence}, in round {round}")]
-    Ejected {
-        /// The offence.
-        offence: Offence,
-        /// The round.
-        round: u64,
-    },
+    Ejected { offence: Offence, round: u64 },
     /// The command needs a running node.
     #[error(
         "the node is not running; start it first. Without a node, sign with --sign, and let a \
@@ -108,10 +93,7 @@ pub enum Error {
     NotRunning,
     /// A transaction was rejected.
     #[error("rejected, and nothing has changed: {reason}")]
-    Refused {
-        /// The cause.
-        reason: String,
-    },
+    Refused { reason: String },
     /// The node did not respond to a command.
     #[error(
         "the node has not responded for {seconds} s; without a quorum no block is committed, and \
@@ -138,16 +120,11 @@ pub enum Error {
     Store {
         /// The failed operation.
         doing: &'static str,
-        /// The cause.
         source: Box<redb::Error>,
     },
     /// A file of the node is corrupt.
     #[error("the node's database is corrupt; {NEW_DIR}")]
-    Damaged {
-        /// What is wrong.
-        source: io::Error,
-    },
-    /// The saved ledger is damaged.
+    Damaged { source: io::Error },
     #[error("the saved ledger cannot be read; {NEW_DIR}")]
     Ledger(#[from] SnapshotError),
     /// A stored block does not follow the one before.
@@ -175,7 +152,6 @@ pub enum Error {
          its memory"
     )]
     Diverged {
-        /// The round.
         round: u64,
         /// Hash of what this node computed.
         own: Hash,

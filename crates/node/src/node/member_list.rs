@@ -23,14 +23,10 @@ pub struct MemberList {
     pub invited: BTreeMap<PeerId, Option<String>>,
 }
 
-/// A member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedMember {
-    /// Its key.
     pub key: PeerId,
-    /// Its name.
     pub name: String,
-    /// Its stake.
     pub stake: u64,
     /// Whether it votes.
     pub is_validator: bool,

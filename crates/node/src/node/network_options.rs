@@ -62,7 +62,7 @@ impl BindAddress {
 }
 
 impl NetworkOptions {
-    /// Those of the last successful start in `dir`.
+    /// Loads the options of the last successful start in `dir`.
     pub fn read(dir: &Path) -> Result<Self, Error> {
         let path = dir.join(FILE);
         let options = toml::from_slice(&files::read(&path)?.unwrap_or_default());
@@ -83,7 +83,7 @@ impl NetworkOptions {
         let [udp, tcp] = [false, true].map(|is_relay| port(is_relay).map(NodeAddress::port));
         let listen = self.listen.unwrap_or_default();
         let listen = listen.or(Ipv6Addr::UNSPECIFIED.into(), udp.unwrap_or(DEFAULT_PORT));
-        // Who advertises a relay runs one.
+        // A node that advertises a relay must run one.
         let relay = self.relay.or(tcp.map(|_| BindAddress::default()));
         let relay = relay.map(|relay| relay.or(listen.ip(), tcp.unwrap_or(listen.port())));
         p2p::Config { advertised, relay, ..p2p::Config::new(federation, listen) }

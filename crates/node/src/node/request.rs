@@ -43,7 +43,6 @@ pub enum NodeRequest {
 }
 
 impl NodeRequest {
-    /// Its bytes.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }

@@ -34,8 +34,8 @@ pub(super) struct CloseReason {
 }
 
 impl CloseReason {
-    /// This node stops.
-    pub(super) const SHUTDOWN: Self = Self { code: 0, text: "the node stops" };
+    /// This node is shutting down.
+    pub(super) const SHUTDOWN: Self = Self { code: 0, text: "the node is shutting down" };
     /// The peer is not a member, or no longer one.
     pub(super) const NOT_A_MEMBER: Self = Self { code: 403, text: "not a member" };
     /// It sent a message above the limit.

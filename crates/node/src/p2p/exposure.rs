@@ -17,7 +17,7 @@ pub(super) struct Exposure {
     advertised: Vec<NodeAddress>,
     /// The TCP port, if this node runs a relay.
     relay: Option<SocketAddr>,
-    /// They end when this is dropped.
+    /// Aborted when this is dropped.
     _tasks: JoinSet<()>,
 }
 

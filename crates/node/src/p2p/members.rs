@@ -47,7 +47,7 @@ pub(super) struct Members {
 #[derive(Debug)]
 struct Member {
     peer: Arc<Peer>,
-    /// They end when this is dropped.
+    /// Aborted when this is dropped.
     _tasks: JoinSet<()>,
 }
 
@@ -98,7 +98,7 @@ impl Members {
         }
     }
 
-    /// Removes all, because this node stops.
+    /// Removes all, because this node is shutting down.
     pub(super) fn clear(&self) {
         for member in std::mem::take(&mut *lock(&self.members)).into_values() {
             member.peer.close(&CloseReason::SHUTDOWN);

@@ -91,9 +91,7 @@ pub enum StartError {
     Listen {
         /// UDP or TCP.
         protocol: &'static str,
-        /// The address.
         address: SocketAddr,
-        /// The reason.
         reason: String,
     },
     /// The TLS library rejects the settings.
@@ -130,7 +128,6 @@ pub enum SendError {
     /// The message is too large.
     #[error("a message of {bytes} bytes is above the limit of {limit}")]
     TooLarge {
-        /// Its size.
         bytes: usize,
         /// [`Config::max_message_bytes`].
         limit: usize,

@@ -20,9 +20,8 @@ use crate::crypto::PeerId;
 /// A member as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
-    /// The way that packets take. Absent if the peer is not connected.
+    /// The network path. Absent if the peer is not connected.
     pub route: Option<Route>,
-    /// Round-trip time.
     pub round_trip: Option<Duration>,
     /// Since when it is connected.
     pub connected_since: Option<SystemTime>,
@@ -38,7 +37,7 @@ pub struct PeerInfo {
     pub last_error: Option<String>,
 }
 
-/// The way that packets take to a member.
+/// The network path to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Route {
     /// Over UDP to this address.

@@ -46,10 +46,7 @@ pub enum RequestError {
     NoResponse(String),
     /// The response exceeds the caller's limit.
     #[error("its response exceeds {limit} bytes")]
-    TooLong {
-        /// The limit.
-        limit: usize,
-    },
+    TooLong { limit: usize },
 }
 
 #[derive(Debug)]
@@ -167,7 +164,7 @@ const STRANGERS_AT_ONCE: usize = 4;
 /// Deadline for a request and its response.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(300);
 const MAX_STRANGER_RESPONSE_TIME: Duration = Duration::from_secs(20);
-/// A node that reads nothing for this time gets no more.
+/// The timeout for a peer that stops reading the response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the next part of a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,4 +1,4 @@
-//! The ways to other nodes: their UDP addresses, and the relays that members run.
+//! The routes to other nodes: their UDP addresses, and the relays that members run.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -84,7 +84,7 @@ impl Routes {
         }
     }
 
-    /// Every way to a node. The QUIC handshake tries them at once.
+    /// Every route to a node. The QUIC handshake tries them concurrently.
     pub(super) async fn locate(&self, id: EndpointId) -> EndpointAddr {
         let (node, mut direct, mut relays) = (PeerId(*id.as_bytes()), Vec::new(), Vec::new());
         for (other, (remote, _)) in lock(&self.nodes).iter() {
@@ -130,8 +130,8 @@ impl Routes {
             let (mut relays, started) = (remote.relays(), Instant::now());
             let is_announced = !relays.is_empty();
             if !is_announced {
-                // Without UDP, the news that it runs a relay cannot arrive. So try the default
-                // port of one.
+                // Without UDP, the announcement of its relay cannot arrive, so try the default
+                // relay port.
                 relays.extend(lock(&remote.addresses).iter().map(|it| it.relay_at(it.port())));
             }
             match self.dialer.connect(&self.resolver, id, &relays).await {

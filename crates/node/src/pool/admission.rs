@@ -184,7 +184,7 @@ async fn measured(
 /// for the same reason can still tell that from a consequence.
 pub(super) const GRACE: Duration = Duration::from_secs(1);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(70);
-/// With the leader.
+/// Including the leader.
 const MAX_MACHINES: usize = 64;
 const MAX_NAME_CHARS: usize = 40;
 const UNINVITED: &str = "its invitation is not for this pool; ask the pool's operator for one";

@@ -22,7 +22,7 @@ pub(super) fn keep_backups(
     while let Ok(first) = requests.recv() {
         let source = requests.try_iter().last().unwrap_or(first);
         if RunDir::new(dir).config().exists() {
-            tracing::warn!("no backups: somebody has trained in {}; move it away", dir.display());
+            tracing::warn!("no backups: {} was used for training; move it away", dir.display());
             continue;
         }
         match copy_checkpoint(storage, &source, &RunDir::new(dir).checkpoints()) {

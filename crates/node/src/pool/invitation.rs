@@ -1,4 +1,4 @@
-//! The word with which a machine joins a pool.
+//! The invitation token with which a machine joins a pool.
 
 use std::fmt;
 use std::path::Path;
@@ -16,7 +16,6 @@ use crate::p2p::PeerAddress;
 /// of machines, as long as the leader keeps its key.
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct PoolInvitation {
-    /// The leader.
     pub leader: PeerAddress,
     pub(super) token: Hash,
 }
@@ -63,7 +62,7 @@ impl fmt::Display for PoolInvitation {
     }
 }
 
-/// Without the secret.
+/// Omits the secret.
 impl fmt::Debug for PoolInvitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PoolInvitation({})", self.leader.peer)

@@ -97,7 +97,7 @@ impl Leader {
         Ok(Self { shared, own, runtime, _lock })
     }
 
-    /// What admits a machine.
+    /// The invitation with which machines join.
     pub fn invitation(&self) -> &PoolInvitation {
         &self.shared.invitation
     }
@@ -192,7 +192,8 @@ impl Leader {
         }
     }
 
-    /// Has the longest-serving machine that is willing copy this checkpoint, in the background.
+    /// Asks the longest-serving machine that accepts backups to copy this checkpoint, in the
+    /// background.
     pub fn request_backup(&self, checkpoint: &Path) {
         let roster = lock(&self.shared.roster);
         let keeper = roster.machines.iter().find(|it| it.candidate.offer.keeps_backup);

@@ -1,4 +1,5 @@
-//! A machine that has joined a pool: it follows the leader's commands, and outlasts its restarts.
+//! A machine that has joined a pool: it follows the leader's commands, and survives the leader's
+//! restarts.
 
 use std::io;
 use std::net::Ipv6Addr;
@@ -30,13 +31,12 @@ use crate::train::StopSignal;
 /// A machine's part in a pool.
 #[derive(Clone)]
 pub struct Machine {
-    /// The pool.
     pub invitation: PoolInvitation,
-    /// What the machine brings.
+    /// The resources that the machine offers.
     pub offer: Offer,
     /// Where it keeps copies of runs, in a directory for each pool.
     pub backups: PathBuf,
-    /// A request makes it leave, after its formation has stopped in good order.
+    /// On a stop request, the machine leaves once its formation has stopped cleanly.
     pub stop: StopSignal,
     /// Receives its events.
     pub observer: PoolObserver,
@@ -119,7 +119,7 @@ impl Machine {
         }
     }
 
-    /// Shows the invitation, and waits to be admitted.
+    /// Presents the invitation, and waits to be admitted.
     async fn connect(&self, port: &Port) -> Result<(Channel, SecureStream), ChannelEnd> {
         let (offer, addresses) = (self.offer.clone(), port.network.address().addresses);
         let opening = Opening::Join { token: self.invitation.token, offer, addresses };

@@ -74,7 +74,7 @@ impl Port {
                 incoming = self.network.accept() => {
                     let Some(incoming) = incoming else { return };
                     let opened = async { Some(read_opening(incoming.await?).await) };
-                    // The oldest gives way, so that idle connections lock nobody out.
+                    // Evict the oldest handshake, so that idle connections lock nobody out.
                     pending.retain(|task| !task.is_finished());
                     pending.push_back(handshakes.spawn(timeout(PEER_TIMEOUT, opened)));
                     let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
@@ -123,7 +123,7 @@ async fn read_opening(channel: Channel) -> io::Result<Opened> {
     read.map(|(opening, stream)| Opened { channel, stream, opening })
 }
 
-/// Connections that have not shown an invitation yet.
+/// Connections that have not presented an invitation yet.
 const MAX_HANDSHAKES: usize = 128;
 const FILE_THREADS: usize = 8;
 const LAST_WORDS: Duration = Duration::from_secs(1);

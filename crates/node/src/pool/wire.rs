@@ -14,7 +14,7 @@ use crate::p2p::Channel;
 use crate::parallel::{MachineProfile, MemoryBudget};
 use crate::protocol::ArithmeticSet;
 
-/// What a machine brings to a pool.
+/// The resources that a machine offers to a pool.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Offer {
     /// A name for logs.
@@ -41,7 +41,7 @@ pub struct StageFailure {
 /// The origin of a [`StageFailure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureOrigin {
-    /// A lost or stalled machine, a connection, or a file of the leader. A new attempt will tell.
+    /// A lost or stalled machine, a connection, or a file of the leader. A retry may succeed.
     Network,
     /// This rank, which would fail again.
     Own,

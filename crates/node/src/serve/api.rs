@@ -45,7 +45,6 @@ pub struct Api {
 }
 
 impl Api {
-    /// Creates the handler.
     pub fn new(model: Arc<ServedModel>, engine: Engine, options: ServerOptions) -> Self {
         let ServerOptions { max_completions, access, billing, charge_all, key, .. } = options;
         Self { model, engine, max_completions, access, billing, charge_all, key: key.map(Arc::new) }

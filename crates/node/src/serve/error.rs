@@ -64,7 +64,6 @@ pub enum Error {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
-    /// The HTTP status.
     pub status: StatusCode,
     /// What is wrong, and what to do.
     pub message: String,
@@ -86,7 +85,6 @@ impl ApiError {
         Self { field: Some(field.to_owned()), ..Self::new(StatusCode::BAD_REQUEST, message) }
     }
 
-    /// Sets the error code.
     pub(super) fn with_code(self, code: &'static str) -> Self {
         Self { code: Some(code), ..self }
     }

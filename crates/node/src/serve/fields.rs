@@ -25,7 +25,7 @@ pub fn read_generation_config(json: &[u8]) -> Result<Option<Sampling>, ApiError>
     Ok((fields.unread.len() < count).then_some(sampling))
 }
 
-/// The fields of a JSON object, which are removed as they are read. A null is no field.
+/// The fields of a JSON object, which are removed as they are read. A null counts as absent.
 pub struct Fields {
     unread: Map<String, Value>,
     /// The names that were asked for.
@@ -258,7 +258,7 @@ impl Fields {
     /// The number of completions per prompt.
     pub fn choices_per_prompt(&mut self) -> Result<u64, ApiError> {
         let count = self.integer("n", 1..=MAX_CHOICES_PER_PROMPT)?.unwrap_or(1);
-        // The best n of n are all of them.
+        // `best_of` equal to `n` selects every completion.
         self.unread.retain(|name, value| name != "best_of" || *value != count);
         Ok(count.cast_unsigned())
     }

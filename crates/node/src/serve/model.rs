@@ -13,9 +13,7 @@ pub struct ServedModel {
     pub name: String,
     /// See [`ModelIdentity::hash`].
     pub hash: Hash,
-    /// The device.
     pub kernels: Arc<dyn Kernels>,
-    /// The weights.
     pub packed: PackedModel,
     /// Converts text to tokens and back.
     pub codec: TextCodec,
@@ -66,7 +64,6 @@ impl ServedModel {
 pub struct ModelIdentity<'a> {
     /// The profile. The hash begins with its version of docs/ARITHMETIC.md.
     pub precision: Precision,
-    /// The architecture.
     pub dims: &'a Dims,
     /// The Merkle root of the weights, as in a run's segment receipts.
     pub weights: Hash,

@@ -16,7 +16,6 @@ pub struct CompletionReceipt {
     pub version: u32,
     /// The hash of the model; see [`super::ModelIdentity`].
     pub model: Hash,
-    /// The sampling parameters.
     pub sampling: Sampling,
     /// What is added to the logits of some tokens.
     #[serde(default, skip_serializing_if = "LogitBias::is_empty")]
@@ -26,7 +25,6 @@ pub struct CompletionReceipt {
     pub logprobs: Option<usize>,
     /// The maximum number of tokens per completion.
     pub max_tokens: usize,
-    /// The stop strings.
     pub stop: Vec<String>,
     /// Whether the text begins with the prompt.
     pub echo: bool,
@@ -43,7 +41,6 @@ pub struct CompletionReceipt {
 pub struct ChoiceReceipt {
     /// The sampling seed: draw i is at (seed, `Sampling`, step 0, index i) of `rng`.
     pub seed: u64,
-    /// The prompt.
     pub prompt_tokens: Vec<u32>,
     /// The completion, without its stop token.
     pub output_tokens: Vec<u32>,

@@ -50,14 +50,11 @@ impl ShownChoice {
     }
 }
 
-/// Token counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// In the prompts. A prompt with several completions counts once.
+    /// The prompt tokens. A prompt with several completions counts once.
     pub prompt_tokens: usize,
-    /// In the completions.
     pub completion_tokens: usize,
-    /// Both.
     pub total_tokens: usize,
 }
 
@@ -133,7 +130,7 @@ impl SavedCompletion {
     }
 }
 
-/// The data of the server-sent events that a client reads. None if `text` is no stream.
+/// The data of the server-sent events that a client reads. None if `text` is not a stream.
 fn stream_events(text: &str) -> Result<Vec<&str>, Error> {
     // By the SSE standard, a carriage return alone also ends a line.
     let lines = text.trim_start_matches('\u{feff}').split(['\r', '\n']);
@@ -161,7 +158,7 @@ fn choice_text(choice: &Value, is_stream: bool) -> Result<(&'static str, &str), 
         _ if !role.is_null() && role != "assistant" => Err(Error::Ambiguous("another role".into())),
         Value::String(text) => Ok((field, text)),
         Value::Null if choice[field].is_object() => Ok((field, "")),
-        _ => Err(Error::Ambiguous(format!("a `{field}` that is no text"))),
+        _ => Err(Error::Ambiguous(format!("a `{field}` that is not text"))),
     }
 }
 

@@ -83,7 +83,7 @@ async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) -> Duration {
     start.elapsed()
 }
 
-/// Bytes without a pattern.
+/// Pseudorandom bytes.
 fn blob(bytes: usize) -> Vec<u8> {
     let mut state = bytes as u64;
     let next = || {
@@ -168,7 +168,10 @@ async fn five_nodes_exchange_messages_and_a_blob() {
     let leaving = nodes.remove(0);
     leaving.network.shutdown().await.unwrap();
     wait_until("the others know", || nodes[0].peer(ids[0]).route.is_none()).await;
-    assert_eq!(nodes[0].peer(ids[0]).last_error.unwrap(), "closed by the peer: the node stops");
+    assert_eq!(
+        nodes[0].peer(ids[0]).last_error.unwrap(),
+        "closed by the peer: the node is shutting down"
+    );
 }
 
 /// A node that can die silently.
@@ -304,7 +307,7 @@ async fn holders_that_send_wrong_bytes_are_named() {
     let hash = honest.add_blob(&bytes).await;
     let size = bytes.len() as u64;
 
-    // Alone, they are named, and nothing wrong is kept.
+    // As the only holders, they are reported, and no invalid bytes are kept.
     let failed = node.network.fetch(hash, size, &holders[1..]).await.unwrap_err();
     let FetchError::Unavailable { missing_bytes, report } = failed else { panic!("{failed}") };
     assert_eq!(missing_bytes, size);
@@ -450,7 +453,7 @@ async fn large_messages_are_refused_and_unread_ones_dropped() {
     _ = stream.write_all(&vec![0; 200_000]).await;
     assert_eq!(refusal(&connection).await, "message too large");
 
-    // Nobody reads at a: b drops the oldest messages, and the last one arrives in the end.
+    // Node a does not read: b drops the oldest messages, and the last one eventually arrives.
     wait_until("connected", || b.peer(a.id).route.is_some()).await;
     for i in 0..100u8 {
         b.network.send(a.id, vec![i; 100_000]).unwrap();
@@ -485,7 +488,7 @@ async fn a_restarted_node_continues_a_fetch() {
     let members = [holder.network.address(), node.address()];
     holder.network.set_members(&members);
     node.set_members(&members);
-    // It ends as soon as a part is there.
+    // Stop it as soon as a part has arrived.
     let has_part = async {
         while !node.blobs().missing_bytes(hash).is_some_and(|m| (1..size).contains(&m)) {
             sleep(Duration::from_millis(1)).await;
@@ -504,7 +507,7 @@ async fn a_restarted_node_continues_a_fetch() {
     let members = [holder.network.address(), node.address()];
     holder.network.set_members(&members);
     node.set_members(&members);
-    // A receipt that names the same hash with another size must not cost the part that is here.
+    // A receipt with the same hash and another size must not discard the partial download.
     assert!(node.fetch(hash, 1, &[holder.id]).await.is_err());
     let report = node.fetch(hash, size, &[holder.id]).await.unwrap();
     node.blobs().remove_partial(hash, 1).unwrap();

@@ -114,7 +114,6 @@ pub enum Effect {
     /// Only then may it delete the log, and it must not start this height again. Nothing follows
     /// until the next height starts.
     Decided {
-        /// The block.
         block: Block,
         /// The proof for other nodes; see [`verify_certificate`].
         certificate: Vec<u8>,
@@ -157,14 +156,10 @@ pub enum ConsensusError {
     },
     /// There is no validator with stake, one occurs twice, or all stake is 2^62 or more.
     #[error("the validators of height {height} are not valid")]
-    Validators {
-        /// The height.
-        height: u64,
-    },
+    Validators { height: u64 },
     /// An entry of the log cannot be read.
     #[error("entry {index} of the consensus log at height {height} is corrupt; restore the log")]
     Log {
-        /// The height.
         height: u64,
         /// The entry, from 0.
         index: usize,
@@ -172,7 +167,6 @@ pub enum ConsensusError {
     /// The consensus engine stopped. For example, it would vote differently than the log says.
     #[error("the consensus engine stopped at height {height}: {reason}")]
     Engine {
-        /// The height.
         height: u64,
         /// The engine's error.
         reason: String,
@@ -182,17 +176,11 @@ pub enum ConsensusError {
         "another node uses this node's key: it voted for block {height}; stop both, and restart \
          only one"
     )]
-    KeyInUse {
-        /// The height.
-        height: u64,
-    },
+    KeyInUse { height: u64 },
     /// The other validators have decided a block that this node rejects.
     #[error(
         "the validators committed a block at height {height} that this program rejects; install \
          the program version that they run"
     )]
-    DecisionRefused {
-        /// The height.
-        height: u64,
-    },
+    DecisionRefused { height: u64 },
 }

@@ -21,21 +21,19 @@ pub struct Vote {
 /// The steps of a consensus round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum VoteStep {
-    /// "I propose this block."
+    /// The proposer proposes the block.
     Propose {
         /// The earlier round in which more than two thirds of the stake prevoted the block.
         valid_round: Option<u32>,
     },
-    /// "This block is valid."
+    /// The validator considers the block valid.
     Prevote,
-    /// "More than two thirds of the stake say that this block is valid."
+    /// The validator has seen prevotes for the block from more than two thirds of the stake.
     Precommit,
 }
 
-/// A vote with its signature.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct SignedVote {
-    /// The vote.
     pub vote: Vote,
     /// The signature of the validator.
     pub signature: PeerSignature,

@@ -29,14 +29,12 @@ pub struct Supply {
     pub staked: u64,
     /// Pending rewards and unbonding stake.
     pub escrowed: u64,
-    /// Burnt.
     pub burnt: u64,
 }
 
 /// The funds associated with a member, in atoms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberFunds {
-    /// Its stake.
     pub stake: u64,
     /// Its deposit and vested stake: what it has earned or paid in.
     pub own_stake: u64,
@@ -77,7 +75,6 @@ impl Ledger {
         self.accounts.iter().map(|(key, account)| (PeerId(*key), account))
     }
 
-    /// The NEURO supply.
     pub fn supply(&self) -> Supply {
         // The snapshot may not be verified yet.
         let sum = |atoms: &mut dyn Iterator<Item = u64>| atoms.fold(0, u64::saturating_add);

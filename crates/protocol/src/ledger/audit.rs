@@ -10,14 +10,12 @@ use crate::protocol::{
     AuditFinding, BlobRef, DisputeId, Offence, Quorum, SpanId, Testimony, WorkResult,
 };
 
-/// A member's conviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Conviction {
     /// The convicted member.
     pub member: PeerId,
     /// The round that it concerns, or for a double vote the one that was open.
     pub round: u64,
-    /// The offence.
     pub offence: Offence,
     /// The fraud proof that has convicted it, if one has.
     pub proof: Option<BlobRef>,
@@ -177,7 +175,6 @@ impl Ledger {
         if is_trained { Offence::FalseUpdate } else { Offence::FalseTraining }
     }
 
-    /// Records a conviction.
     pub(super) fn convict(&mut self, conviction: Conviction, events: &mut Vec<LedgerEvent>) {
         if self.convictions.len() >= MAX_CONVICTIONS {
             self.convictions.remove(0);

@@ -27,7 +27,6 @@ impl Ledger {
         self.spans.values().flat_map(|span| span.disputes.values())
     }
 
-    /// An open dispute.
     pub fn dispute(&self, id: &DisputeId) -> Option<&DisputeRecord> {
         self.spans.get(&id.span)?.disputes.values().find(|dispute| dispute.id == *id)
     }

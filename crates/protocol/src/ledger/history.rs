@@ -14,7 +14,6 @@ use crate::protocol::{BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePositi
 /// A closed round, the open one, or the one after it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct RoundRecord {
-    /// Its parameters.
     pub plan: RoundPlan,
     /// Its outcome, once it has closed.
     pub closed: Option<ClosedRound>,

@@ -28,7 +28,6 @@ pub enum MemberStanding {
     Leaving,
 }
 
-/// A member.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct MemberRecord {
     /// Its voting stake, in atoms.
@@ -51,7 +50,6 @@ pub struct MemberRecord {
     pub standing: MemberStanding,
     /// Its index, which survives a change of key.
     pub seat: u32,
-    /// Its trainer.
     pub trainer: TrainerRecord,
     /// Its updates are refused before this round, because it is suspended.
     pub counts_from: u64,
@@ -92,7 +90,7 @@ pub struct TrainerRecord {
     pub allowed_batches: u16,
     /// The largest model size that it can train, judging by its last accepted update.
     pub shown_size: u8,
-    /// Rounds that waited for it in vain, less those that it has delivered since.
+    /// The rounds that it has missed while they waited for it, minus those delivered since.
     pub(super) misses: u32,
     /// No round before this one waits for it.
     pub(super) awaited_from: u64,

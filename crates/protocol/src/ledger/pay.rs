@@ -26,20 +26,11 @@ pub enum PayReason {
         round: u64,
     },
     /// Serving updates to others.
-    Data {
-        /// Their round.
-        round: u64,
-    },
+    Data { round: u64 },
     /// Contributing a dataset on which a span has trained.
-    Dataset {
-        /// The span.
-        span: SpanId,
-    },
+    Dataset { span: SpanId },
     /// An audit of another member's span.
-    Audit {
-        /// The span.
-        span: SpanId,
-    },
+    Audit { span: SpanId },
     /// Winning a dispute, or reporting a double vote.
     Reward {
         /// The convicted member.
@@ -48,7 +39,7 @@ pub enum PayReason {
 }
 
 impl PayReason {
-    /// In words.
+    /// A description for display.
     pub fn words(self) -> String {
         match self {
             Self::Training { first, end } => {

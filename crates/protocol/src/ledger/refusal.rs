@@ -51,7 +51,7 @@ pub enum Refusal {
         height: u64,
         /// Number of its transactions.
         count: usize,
-        /// Its size.
+        /// Its size in bytes.
         bytes: usize,
     },
     /// This program is too old for the block.
@@ -68,11 +68,9 @@ pub enum Refusal {
     /// A transaction is not acceptable.
     #[error("transaction {transaction} of {member}: {reason}")]
     Transaction {
-        /// Its identity.
         transaction: Hash,
         /// Who signed it.
         member: PeerId,
-        /// What is wrong.
         reason: RefusalReason,
     },
 }
@@ -114,7 +112,6 @@ pub enum RefusalReason {
     TooEarly {
         /// A round or a block.
         what: &'static str,
-        /// Its number.
         number: u64,
         /// The number that would be accepted.
         now: u64,
@@ -124,7 +121,6 @@ pub enum RefusalReason {
     TooLate {
         /// A round or a block.
         what: &'static str,
-        /// Its number.
         number: u64,
         /// The number that would be accepted.
         now: u64,
@@ -153,7 +149,6 @@ pub enum RefusalReason {
     /// The update is too large.
     #[error("the update has {bytes} bytes; at most {max} are allowed")]
     UpdateSize {
-        /// Its size.
         bytes: u64,
         /// The largest allowed size.
         max: u64,
@@ -161,7 +156,6 @@ pub enum RefusalReason {
     /// The receipt claims or asks for too many batches, or for none.
     #[error("the receipt names {batches} batches per step; 1 to {max} are allowed")]
     Batches {
-        /// Their number.
         batches: u16,
         /// The largest allowed number.
         max: u16,

@@ -224,7 +224,7 @@ impl Ledger {
         })
     }
 
-    /// Records what the trainers have delivered. One that keeps a round waiting in vain is not
+    /// Records what the trainers have delivered. One that misses a round that waited for it is not
     /// waited for again until it has announced itself anew, with exponential backoff.
     fn note_trainers(&mut self, closed: &ClosedRound, missing: &[(PeerId, MissingPart)]) {
         for (id, _) in missing {

@@ -17,16 +17,10 @@ const VERSION: u32 = 16;
 pub enum SnapshotError {
     /// It is longer than any ledger.
     #[error("the snapshot has {bytes} bytes; at most {MAX_SNAPSHOT_BYTES} are allowed")]
-    Size {
-        /// Its size.
-        bytes: usize,
-    },
+    Size { bytes: usize },
     /// Another version wrote it.
     #[error("the snapshot has version {found}; this program reads version {VERSION}")]
-    Version {
-        /// Its version.
-        found: u32,
-    },
+    Version { found: u32 },
     /// It is damaged.
     #[error("the snapshot is corrupt: {0}")]
     Malformed(String),

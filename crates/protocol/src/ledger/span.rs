@@ -41,9 +41,7 @@ pub struct SpanRecord {
     pub seat: u32,
     /// The round after its last.
     pub end: u64,
-    /// Its arithmetic.
     pub arithmetic: ArithmeticId,
-    /// Its phase.
     pub phase: SpanPhase,
     /// Whether another member could replay it when it began. If not, it is neither drawn nor paid.
     pub is_audited: bool,
@@ -70,7 +68,6 @@ pub struct SpanRecord {
     pub(super) is_from_newcomer: bool,
 }
 
-/// An open draw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct DrawRecord {
     /// The audit epoch at which it expires, unless its auditor is in a dispute about the span.
@@ -370,8 +367,8 @@ impl Ledger {
         }
     }
 
-    /// Whether the outer states before these rounds are agreed, or never will be because more
-    /// than two thirds of the stake have moved on by two snapshots. A third would not do: the
+    /// Whether the outer states before these rounds are agreed, or never will be because more than
+    /// two thirds of the stake have moved on by two snapshots. A third would not suffice: the
     /// coalition and one fast node could then hide a wrong state from the rest.
     pub(super) fn has_agreed_states(&self, first: u64, end: u64) -> bool {
         let unagreed = (first..end).rfind(|round| self.agreed_state(*round).is_none());

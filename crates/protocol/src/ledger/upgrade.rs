@@ -13,7 +13,6 @@ pub const UPGRADE_NOTICE: u64 = 1000;
 /// A switch to another rules version at a given block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct RulesUpgrade {
-    /// The version.
     pub version: u32,
     /// The block at which it activates.
     pub block: u64,

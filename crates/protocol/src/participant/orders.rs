@@ -50,7 +50,6 @@ pub struct TrainerOffer {
 /// Identifies an update. The same bytes are valid for only one round and author.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UpdateKey {
-    /// The round.
     pub round: u64,
     /// The author of the receipt.
     pub author: PeerId,
@@ -149,20 +148,17 @@ pub struct TrainingOrder {
 pub struct WorkAssignment {
     /// Steps, model size and learning rates.
     pub plan: RoundPlan,
-    /// Its data.
     pub data: DataShare,
 }
 
 /// A span to replay. The closed rounds `snapshot..end` have everything else.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditOrder {
-    /// The span.
     pub span: SpanId,
     /// The round after its last.
     pub end: u64,
     /// The snapshot from which to reach its start; 0: the initial state.
     pub snapshot: u64,
-    /// Its arithmetic.
     pub arithmetic: ArithmeticId,
     /// A dispute about it in which this member is to move. Without one, it is to testify.
     pub dispute: Option<Transcript>,

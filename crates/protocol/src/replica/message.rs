@@ -16,7 +16,6 @@ pub(super) enum Message {
     Consensus {
         /// Height of the block that it is about.
         height: u64,
-        /// The message.
         message: Vec<u8>,
     },
     /// Transactions for the next blocks.
@@ -28,23 +27,20 @@ pub(super) enum Message {
         /// Height of the first block.
         height: u64,
     },
-    /// A decided block and the proof of it.
+    /// A decided block with its commit certificate.
     Decided {
-        /// The block.
         block: Block,
-        /// The proof.
+        /// Its commit certificate.
         certificate: Vec<u8>,
     },
     /// A request to relay a message.
     Forward {
-        /// The receiver.
         to: PeerId,
         /// A whole message, which must authenticate its author.
         message: Vec<u8>,
     },
     /// A starting member requests the others' heights.
     Challenge {
-        /// The member.
         from: PeerId,
         /// Random bytes.
         challenge: Hash,
@@ -57,10 +53,7 @@ pub(super) enum Message {
         signature: PeerSignature,
     },
     /// The sender could not relay a message, because it is not connected to this member.
-    Separated {
-        /// The member.
-        from: PeerId,
-    },
+    Separated { from: PeerId },
 }
 
 impl Message {

@@ -67,9 +67,7 @@ pub enum ReplicaEffect {
     Forward {
         /// Whose message it is, or who asked for it.
         from: PeerId,
-        /// The receiver.
         to: PeerId,
-        /// The message.
         message: Vec<u8>,
     },
     /// Call [`Replica::timer`] after this time. Setting a timer again resets it.
@@ -84,7 +82,6 @@ pub enum ReplicaEffect {
     Sync,
     /// Store a decided block and its certificate on disk. Then delete the log.
     Store {
-        /// The block.
         block: Block,
         /// Its commit certificate.
         certificate: Vec<u8>,
@@ -102,10 +99,9 @@ pub enum ReplicaEffect {
     Happened(LedgerEvent),
 }
 
-/// A timer of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReplicaTimer {
-    /// Of the consensus engine.
+    /// A timer of the consensus engine.
     Consensus(consensus::Timer),
     /// The next block may begin.
     NextBlock,
@@ -282,7 +278,6 @@ impl<O: Consensus> Replica<O> {
         self.is_deciding
     }
 
-    /// This member's identity.
     pub fn id(&self) -> PeerId {
         self.key.public_key()
     }

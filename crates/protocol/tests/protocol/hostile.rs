@@ -17,7 +17,7 @@ pub fn replica(member: usize) -> Replica<Tendermint> {
     let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
     let pace = Pace::default();
     let mut replica = Replica::new(key, consensus, ledger, Some(0), pace);
-    replica.start(Duration::ZERO, &[]).expect("it can begin");
+    replica.start(Duration::ZERO, &[]).expect("the replica starts");
     replica
 }
 
@@ -25,7 +25,8 @@ pub fn replica(member: usize) -> Replica<Tendermint> {
 /// output must be bounded.
 pub fn message(replica: &mut Replica<Tendermint>, bytes: &[u8]) {
     let now = Duration::from_secs(1);
-    let effects = replica.receive(now, key(1).public_key(), bytes).expect("no bytes stop a node");
+    let effects =
+        replica.receive(now, key(1).public_key(), bytes).expect("no input may stop a node");
     let bytes_of = |effect: &ReplicaEffect| match effect {
         ReplicaEffect::Broadcast(message)
         | ReplicaEffect::Send(_, message)

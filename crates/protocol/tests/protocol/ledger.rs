@@ -17,7 +17,7 @@ fn blocks(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Vec<Action
     proptest::collection::vec(actions, count)
 }
 
-/// Mostly sensible statements, because nonsense alone never gets far.
+/// Mostly plausible statements, because purely random ones are almost always refused.
 fn statement(f: &Federation, (member, what, number): Action) -> Option<Statement> {
     let (height, own, other) = (f.height(), f.id(member), f.id(number % 9));
     let amount = Amount([1, 700, u64::MAX][number % 3]);

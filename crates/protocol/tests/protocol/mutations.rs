@@ -11,7 +11,7 @@ use crate::federation::{ALL, Federation, rules};
 use crate::sweep::{cases, seed};
 use crate::{frozen, hostile};
 
-/// Bytes are changed, left out, repeated or appended, one to four times.
+/// Bytes are changed, deleted, repeated or appended, one to four times.
 pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {
     for _ in 0..=choose(4) {
         let (length, place) = (bytes.len(), choose(bytes.len() + 1));
@@ -20,7 +20,7 @@ pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {
             1 => bytes.insert(place, choose(256) as u8),
             2 if place < length => drop(bytes.remove(place)),
             3 => bytes.extend_from_within(place..length.min(place + choose(40))),
-            // Such as a length prefix.
+            // For example, a length prefix.
             4 if place < length => bytes[place] = [0, 1, 127, 128, 255][choose(5)],
             _ if place < length => bytes[place] ^= 1 << choose(8),
             _ => {}
@@ -28,7 +28,7 @@ pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {
     }
 }
 
-/// Draws one of this many things.
+/// Returns a function that draws a random index below its argument.
 fn chooser() -> impl FnMut(usize) -> usize {
     let mut random = Address { seed: seed(), purpose: Purpose::Test, step: 0, index: 0 };
     move |among| {
@@ -57,7 +57,7 @@ fn a_changed_receipt_is_no_receipt() {
             whole += 1;
         }
     }
-    println!("{decoded} could be read, and {whole} were what they had been");
+    println!("{decoded} were decoded, and {whole} were unchanged");
     // Nobody can sign for another member.
     let forged = Transaction::new(
         &SigningKey::from_secret(&[99; 32]),
@@ -122,11 +122,11 @@ fn what_can_be_read_has_one_encoding() {
         "transaction" => check::<Transaction>(bytes),
         "block" => check::<Block>(bytes),
         "ledger" => check::<CertifiedLedger>(bytes),
-        // Behind the kind of the message, its height and its length.
+        // Skip the message's kind, height and length.
         _ => bytes.get(13..).and_then(vote_of).is_some(),
     };
     let read = mutants(cases(100_000_000, 100_000)).filter(is_read).count();
-    println!("{read} could be read");
+    println!("{read} were decoded");
     assert!(read > 0);
 }
 
@@ -136,7 +136,7 @@ fn mutated_messages_and_ledgers_are_refused() {
     let mut replica = hostile::replica(0);
     for (case, (name, bytes)) in mutants(cases(1_000_000, 5000)).enumerate() {
         if case % 1000 == 0 {
-            // Some messages are as they were, and decide the block that all others are about.
+            // Some messages are unmodified, and decide the block that all others refer to.
             replica = hostile::replica(0);
         }
         hostile::message(&mut replica, &bytes);

@@ -20,7 +20,6 @@ use crate::node;
 use crate::node::ChainFile;
 use crate::protocol::{Amount, Block, LedgerEvent, Payload};
 
-/// Arguments of `ledger history`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The directory of a node; it may be running.
@@ -37,7 +36,6 @@ pub struct Args {
     json: bool,
 }
 
-/// Arguments of `ledger export`.
 #[derive(Debug, clap::Args)]
 pub struct ExportArgs {
     /// The directory of a node; it may be running.
@@ -48,7 +46,6 @@ pub struct ExportArgs {
     out: PathBuf,
 }
 
-/// Arguments of `ledger verify`.
 #[derive(Debug, clap::Args)]
 pub struct ChainCheckArgs {
     /// A file written by `ledger export`.
@@ -70,7 +67,6 @@ struct Entry {
     owner: Option<PeerId>,
 }
 
-/// Runs `ledger history`.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut scratch = None;
     let (path, names) = match (&args.chain, &args.dir) {
@@ -181,7 +177,6 @@ impl Entry {
     }
 }
 
-/// Runs `ledger export`.
 pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     if args.out.exists() {
         return Err(format!("{} already exists", args.out.display()).into());
@@ -200,7 +195,6 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     Ok(CommandStatus::Done)
 }
 
-/// Runs `ledger verify`.
 pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut chain = ChainFile::open(&args.file)?;
     let genesis = match &args.genesis {

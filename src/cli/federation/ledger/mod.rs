@@ -17,7 +17,6 @@ use crate::crypto::{PeerId, SigningKey};
 use crate::genesis::Genesis;
 use crate::node::{MemberList, short_id};
 
-/// What to do with the ledger.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Show the NEURO supply, the reward schedule, each member's funds, and unpaid spans.
@@ -50,7 +49,6 @@ pub enum Command {
     Verify(history::ChainCheckArgs),
 }
 
-/// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Show(args) => show::run(args, out),
@@ -99,7 +97,7 @@ impl Names {
     pub fn find(&self, text: &str) -> Result<PeerId, Failure> {
         let mut named = self.0.iter().filter(|(_, name)| name == text).map(|(key, _)| *key);
         match (named.next(), named.next(), text.parse()) {
-            // A member can call itself after the key of another.
+            // A member could use another member's key as its name.
             (_, _, Ok(key)) | (Some(key), None, _) => Ok(key),
             (Some(_), Some(_), _) => {
                 Err(format!("two members have the name {text}; write a key").into())

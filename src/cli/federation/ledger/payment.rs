@@ -32,7 +32,6 @@ pub struct SigningArgs {
     at: Option<String>,
 }
 
-/// Arguments of `ledger transfer`.
 #[derive(Debug, clap::Args)]
 pub struct TransferArgs {
     #[command(flatten)]
@@ -61,7 +60,6 @@ pub struct StakeArgs {
     member: Option<String>,
 }
 
-/// Arguments of `ledger owner`.
 #[derive(Debug, clap::Args)]
 pub struct OwnerArgs {
     #[command(flatten)]
@@ -77,7 +75,6 @@ pub struct OwnerArgs {
     new: bool,
 }
 
-/// Arguments of `ledger replace-key`.
 #[derive(Debug, clap::Args)]
 pub struct KeyArgs {
     #[command(flatten)]
@@ -90,7 +87,6 @@ pub struct KeyArgs {
     member: Option<String>,
 }
 
-/// Arguments of `ledger leave`.
 #[derive(Debug, clap::Args)]
 pub struct LeaveArgs {
     /// The directory of a running node.
@@ -98,7 +94,6 @@ pub struct LeaveArgs {
     dir: PathBuf,
 }
 
-/// Arguments of `ledger customer-key`.
 #[derive(Debug, clap::Args)]
 pub struct CustomerKeyArgs {
     /// The directory with your account's key.
@@ -112,7 +107,6 @@ pub struct CustomerKeyArgs {
     days: u64,
 }
 
-/// Arguments of `ledger submit`.
 #[derive(Debug, clap::Args)]
 pub struct SubmitArgs {
     /// The directory of a running node.
@@ -159,7 +153,6 @@ impl SigningArgs {
     }
 }
 
-/// Runs `ledger transfer`.
 pub fn transfer(args: &TransferArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let to = Names::read(&args.signing.dir).find(&args.to)?;
     if args.signing.sign.is_none() && !args.new {
@@ -183,19 +176,16 @@ fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
     .into())
 }
 
-/// Runs `ledger stake`.
 pub fn stake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (member, amount) = (args.signing.member(args.member.as_ref())?, args.amount);
     args.signing.send(|height| Payload::Stake { member, amount, height }, out)
 }
 
-/// Runs `ledger unstake`.
 pub fn unstake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (member, amount) = (args.signing.member(args.member.as_ref())?, args.amount);
     args.signing.send(|height| Payload::Unstake { member, amount, height }, out)
 }
 
-/// Runs `ledger owner`.
 pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let owner = Names::read(&args.signing.dir).find(&args.owner)?;
     if args.signing.sign.is_none() && !args.new {
@@ -205,7 +195,6 @@ pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     args.signing.send(|height| Payload::SetOwner { member, owner, height }, out)
 }
 
-/// Runs `ledger replace-key`.
 pub fn replace_key(args: &KeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (signing, key) = (&args.signing, SigningKey::load(&args.new_key)?);
     let owner = signing_key(&signing.dir, signing.key.as_ref())?.public_key();
@@ -217,7 +206,6 @@ pub fn replace_key(args: &KeyArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     signing.send(|height| Payload::replace_key(owner, member, &key, federation, height), out)
 }
 
-/// Runs `ledger leave`.
 pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let key = signing_key(&args.dir, None)?;
     sign_and_submit(&args.dir, &key, |height| Payload::Leave { height }, out)?;
@@ -228,7 +216,6 @@ pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
     Ok(CommandStatus::Done)
 }
 
-/// Runs `ledger customer-key`.
 pub fn customer_key(args: &CustomerKeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let seller = Names::read(&args.dir).find(&args.seller)?;
     let expires = node::unix_time().saturating_add(args.days.saturating_mul(24 * 3600));
@@ -237,7 +224,6 @@ pub fn customer_key(args: &CustomerKeyArgs, out: &mut Stdout) -> Result<CommandS
     Ok(CommandStatus::Done)
 }
 
-/// Runs `ledger submit`.
 pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let shown = args.file.display();
     let bytes = fs::read(&args.file).map_err(|error| format!("{shown}: {error}"))?;

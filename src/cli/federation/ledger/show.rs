@@ -10,7 +10,6 @@ use crate::cli::{CommandStatus, Failure};
 use crate::node::{self, FundsStatus};
 use crate::protocol::{Amount, Ledger, RulesUpgrade};
 
-/// Arguments of `ledger show`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The directory of a node; it may be running.
@@ -21,7 +20,6 @@ pub struct Args {
     json: bool,
 }
 
-/// Arguments of `ledger balance`.
 #[derive(Debug, clap::Args)]
 pub struct BalanceArgs {
     /// The directory of a node; it may be running.
@@ -32,7 +30,6 @@ pub struct BalanceArgs {
     key: Option<String>,
 }
 
-/// Runs `ledger show`.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (ledger, names) = (node::read_ledger(&args.dir)?, Names::read(&args.dir));
     if args.json {
@@ -93,7 +90,6 @@ fn print_funds(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), F
     Ok(())
 }
 
-/// Runs `ledger balance`.
 pub fn balance(args: &BalanceArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let key = match &args.key {
         Some(text) => Names::read(&args.dir).find(text)?,

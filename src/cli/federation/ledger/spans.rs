@@ -11,7 +11,6 @@ use crate::cli::{CommandStatus, Failure};
 use crate::node::{self, OpenAudit};
 use crate::protocol::{Amount, Ledger, Payload, SpanId, SpanPhase, SpanRecord, Window};
 
-/// Arguments of `ledger draw`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A span can be drawn from its end until its draw window closes (federation.draw_window_s). This
@@ -30,7 +29,6 @@ pub struct DrawArgs {
     round: Option<u64>,
 }
 
-/// Runs `ledger draw`.
 pub fn draw(args: &DrawArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (author, name) = (Names::read(&args.dir).find(&args.author)?, &args.author);
     let (key, mut ledger) = (signing_key(&args.dir, None)?, node::read_ledger(&args.dir)?);

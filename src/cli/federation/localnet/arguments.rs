@@ -21,7 +21,6 @@ use crate::member::MemberAttack;
 use crate::node::{KEY_FILE, load_or_create_key};
 use crate::parallel::{self, RankMemory, RankPosition};
 
-/// Arguments of `localnet`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:

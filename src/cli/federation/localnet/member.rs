@@ -18,9 +18,7 @@ use crate::node::access::STATE;
 
 /// A member of the federation. Dropping it ends its processes.
 pub struct Member {
-    /// The name in the genesis file.
     pub name: String,
-    /// Its key.
     pub id: PeerId,
     /// The directory of its node.
     pub dir: PathBuf,
@@ -91,8 +89,8 @@ impl Member {
         self.node.restart_at.is_none()
     }
 
-    /// Restarts the processes that were killed or stopped, after a pause. Fails if one has failed
-    /// by itself, because it would only fail again.
+    /// Restarts the processes that were killed or stopped, after a pause. Fails if one has exited
+    /// with an error, because it would only fail again.
     pub fn supervise(&mut self, out: &mut Stdout) -> Result<(), Failure> {
         let name = &self.name;
         let shows =
@@ -197,7 +195,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended.
+        // It may have exited already.
         _ = self.child.kill();
         _ = self.child.wait();
     }

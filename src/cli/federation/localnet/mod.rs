@@ -27,7 +27,6 @@ use outcome::Outcome;
 use pools::Pools;
 use progress::RoundPrinter;
 
-/// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
     let stop = StopSignal::with_signal_handlers()?;
@@ -113,8 +112,8 @@ fn start_member(
     Member::start(member, dir, &node, &trainer)
 }
 
-/// The indices of the members that were not ejected, according to the first one's node in `dir`.
-/// An ejected member's node rejects to start; the first one's is started anyway, to report that.
+/// The indices of the members that were not ejected, according to the first one's node in `dir`. An
+/// ejected member's node refuses to start; the first one's is started anyway, to report that.
 fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
     let status = NodeStatus::read(dir);
     let is_ejected = |key| status.as_ref().is_some_and(|status| status.is_ejected(key));
@@ -149,7 +148,7 @@ fn watch(
             member.supervise(out)?;
             pools.iter().try_for_each(|pools| pools.extend(member, times.started, out))?;
         }
-        // Any node can tell what happens, so the first one that is running does.
+        // Every node sees the same events, so use the first one that is running.
         let mut remaining = members.iter().filter(|member| is_member(member));
         let observed = remaining.clone().find_map(|it| Some((it, it.status(times.started)?)));
         let Some((observer, status)) = observed else { continue };
@@ -159,7 +158,7 @@ fn watch(
         let mut is_over = status.phase == NodePhase::Finished
             && remaining.all(|member| member.status(times.started).is_some_and(is_finished));
         if Instant::now() >= times.end {
-            // Training goes on, so only the spans that have ended by now are waited for.
+            // Training continues, so wait only for the spans that have already ended.
             let last_round = *last_round.get_or_insert(status.round);
             is_over |= status.phase != NodePhase::Auditing
                 && status.audits.open.iter().all(|audit| audit.end > last_round);

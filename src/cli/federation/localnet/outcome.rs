@@ -15,7 +15,6 @@ use crate::job::federation::AgreedModel;
 use crate::node::{ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, round_amount};
 use crate::train::{Evaluation, StopSignal};
 
-/// The result of a run.
 pub struct Outcome {
     /// Rounds that all members have completed.
     rounds: u64,
@@ -124,7 +123,7 @@ impl Outcome {
             _ => "weights        THE MEMBERS DO NOT AGREE".to_owned(),
         })?;
         if json {
-            // In one line, for programs that read only the last one.
+            // A single line, for scripts that read only the last one.
             out.line(self.json(agree))?;
         } else {
             let run = run.display().to_string();

@@ -12,7 +12,7 @@ use crate::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
 use crate::plot::{format_bytes, format_si};
 use crate::pool::NETWORK_BYTES;
 
-/// The pools of all members. Their machines are alike.
+/// The pools of all members. Their machines are identical.
 pub struct Pools {
     /// The memory of each machine: just enough to train the initial model alone.
     pub limit_bytes: u64,

@@ -54,7 +54,7 @@ impl PoolLeader {
         Ok(Self { leader: leader.map_err(FederationError::from)?, local, stop: stop.clone() })
     }
 
-    /// What admits a machine.
+    /// The invitation with which machines join.
     pub fn invitation(&self) -> &PoolInvitation {
         self.leader.invitation()
     }
@@ -140,7 +140,7 @@ impl PoolLeader {
         let is_own = own.origin == FailureOrigin::Own && !is_outgrown;
         failures.push((placed[0].clone(), own));
         let first = |origin| failures.iter().find(|(_, failure)| failure.origin == origin);
-        // Whatever else has failed may have done so because of the network.
+        // Any other failure may have been caused by the network.
         let (machine, StageFailure { message, .. }) =
             match (first(FailureOrigin::Network), first(FailureOrigin::Own)) {
                 (None, _) if is_own => return Err(error),

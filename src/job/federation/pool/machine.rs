@@ -21,14 +21,14 @@ use crate::pool::{
 use crate::train::StopSignal;
 use crate::{backend, collective};
 
-/// What an operator gives to a pool.
+/// The resources that an operator contributes to a pool.
 #[derive(Clone, Debug, Default)]
 pub struct MachineOptions {
     /// A name for logs. Default: the host name.
     pub name: Option<String>,
     /// The most memory to use, in bytes: the GPU's if there is one. Default: what is free.
     pub memory_bytes: Option<u64>,
-    /// The device.
+    /// The device to compute on, as in the `[device]` table.
     pub device: backend::Config,
 }
 
@@ -160,5 +160,5 @@ fn matmul_flops(kernels: &dyn Kernels, precision: Precision) -> Result<f64, crat
 const MEASURE_TIME: Duration = Duration::from_millis(200);
 /// A whole step reaches about this share of a matmul's FLOP/s.
 const TRAINING_SHARE: f64 = 0.7;
-/// What a machine offers whose free memory is unknown, unless its operator says.
+/// The memory offered if the free memory is unknown and the operator sets no limit.
 const UNKNOWN_BYTES: u64 = 4 << 30;

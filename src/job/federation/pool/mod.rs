@@ -24,7 +24,7 @@ use crate::job::start::StateSource;
 /// What the ranks of a formation compute. Its paths are the leader's.
 #[derive(Serialize, Deserialize)]
 pub struct Task {
-    /// With nothing left to derive.
+    /// The fully resolved settings.
     config: RunConfig,
     /// [`RunConfig::given`].
     given: BTreeSet<String>,

@@ -53,7 +53,7 @@ impl PoolLeader {
                 }
                 observer(event);
             })?;
-            // Otherwise a machine has come or is leaving.
+            // Otherwise a machine has joined or is leaving.
             let is_over = outcome.ending == RunEnding::Finished || self.stop.is_requested();
             Ok(is_over.then_some(outcome))
         })?;

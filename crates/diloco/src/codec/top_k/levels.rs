@@ -6,7 +6,6 @@
 
 use super::super::{MAX_EXPONENT, MIN_EXPONENT};
 
-/// The levels of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Levels {
     pub(super) low: u16,

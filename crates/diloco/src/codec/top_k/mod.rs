@@ -26,7 +26,7 @@ pub(super) struct TopK {
 }
 
 /// An element is not sent if its magnitude is smaller than the largest of its chunk by more than
-/// this many powers of two. So the codes of both levels fit.
+/// this many powers of two, so that the codes of both levels fit.
 const BINADES: u32 = 16;
 
 /// Bits of a level.

@@ -53,7 +53,6 @@ impl AttackKind {
         Self::Wire,
     ];
 
-    /// The name in a scenario file.
     pub fn name(self) -> &'static str {
         match self {
             Self::SignFlip => "sign_flip",

@@ -80,6 +80,5 @@ pub enum AttackerOutput {
     Dense(Vec<f32>),
     /// These bytes instead of an update.
     Bytes(Vec<u8>),
-    /// Nothing at all.
     Nothing,
 }

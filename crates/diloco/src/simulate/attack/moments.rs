@@ -40,7 +40,6 @@ pub(super) fn narrow(x: f64) -> f32 {
     if x.is_nan() { 0.0 } else { x.clamp(f64::from(f32::MIN), f64::from(f32::MAX)) as f32 }
 }
 
-/// Number of elements in a block.
 const BLOCK: usize = 4096;
 
 #[cfg(test)]

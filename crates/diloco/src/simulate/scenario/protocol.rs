@@ -33,7 +33,6 @@ impl Default for ProtocolConfig {
 }
 
 impl ProtocolConfig {
-    /// Errors in the table.
     pub(super) fn validate(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         if let Some(f) = self.byzantine_fraction {

@@ -7,7 +7,7 @@ use crate::parallel;
 use crate::protocol::MAX_ROUND_STEPS;
 use crate::validation::ValidationErrors;
 
-/// All errors.
+/// Returns every validation error.
 pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {
     let mut errors = ValidationErrors::new();
     errors.require(scenario.scenario.seed < 1 << 63, "scenario.seed", "must be below 2^63");

@@ -64,7 +64,7 @@ fn at_random_places_top_k_takes_less_than_15_hundredths_of_a_bit() {
         let bits = bits(CodecKind::TopK, &mut values);
         println!("top_k, k = 64, {name}: {bits:.4} bits an element");
         assert!(bits <= 0.15, "{name}: {bits}");
-        assert!(bits > 0.13, "{name}: {bits}, less than what random places need");
+        assert!(bits > 0.13, "{name}: {bits}, below the entropy of random positions");
     }
 }
 

@@ -32,10 +32,7 @@ pub enum AdmissionProgress {
         next_block: u64,
     },
     /// Uninvited: the newcomer must wait.
-    Postponed {
-        /// The reason.
-        reason: String,
-    },
+    Postponed { reason: String },
     /// Members with more than a third of the stake must invite it.
     Waiting {
         /// Stake of the inviting members.
@@ -48,13 +45,11 @@ pub enum AdmissionProgress {
 /// Why a member rejects a newcomer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum AdmissionRefusal {
-    /// No such invitation.
     #[error("the member does not know this invitation; ask for a new one")]
     Unknown,
-    /// The invitation has expired.
     #[error("the invitation expired {} minutes ago; ask for a new one", .seconds / 60)]
     Expired {
-        /// Since when.
+        /// Seconds since it expired.
         seconds: u64,
     },
     /// Another node has used the invitation.

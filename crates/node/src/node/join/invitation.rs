@@ -32,7 +32,7 @@ pub struct Invitation {
     pub addresses: Vec<NodeAddress>,
     /// Relays of other members, through which it can be reached too.
     pub relays: Vec<PeerAddress>,
-    /// What those relays ask for.
+    /// The credential that those relays require.
     pub pass: RelayPass,
 }
 

@@ -83,12 +83,7 @@ pub enum JoinError {
          addresses are private, it needs --advertise; if UDP is blocked, a member needs --relay",
         NodeAddress::list(.addresses)
     )]
-    Unreachable {
-        /// Its addresses.
-        addresses: Vec<NodeAddress>,
-        /// The cause.
-        source: RequestError,
-    },
+    Unreachable { addresses: Vec<NodeAddress>, source: RequestError },
     /// No member has a known address.
     #[error(
         "the genesis file has no address of a member; ask one for its `HOST:PORT`, and add it \

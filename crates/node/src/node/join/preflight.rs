@@ -12,11 +12,11 @@ use crate::protocol::StorageBounds;
 
 /// The result of one check, with what was found and the remedy.
 pub enum Readiness {
-    /// It works.
+    /// The check passed.
     Good(String),
-    /// It works, but not well.
+    /// The node will work, but poorly.
     Poor(String, &'static str),
-    /// It cannot work.
+    /// The node cannot work.
     Bad(String, &'static str),
 }
 

@@ -142,7 +142,8 @@ impl Node {
         if connected.is_empty() || now < self.membership.asked + pause {
             return;
         }
-        // Only its inviter knows a newcomer, but one that does not must not get all turns.
+        // Only its inviter knows a newcomer's contact. Alternate with the other members, so that an
+        // unresponsive inviter cannot take every turn.
         let turn = self.membership.questions;
         let peer = match inviters.is_empty() || turn % 2 == 1 {
             true => connected.iter().nth(turn % connected.len()),

@@ -45,7 +45,7 @@ pub(super) struct Bundles {
 enum Phase {
     Running(AbortHandle),
     Ready,
-    /// At this time.
+    /// The last attempt failed at this time.
     Failed(Duration),
 }
 

@@ -29,7 +29,7 @@ impl Node {
         }
         self.local.looked = now;
         let dir = request_dir(&self.dir);
-        // Nobody has asked yet.
+        // No request has been made yet.
         let Ok(names) = files::list_names(&dir) else { return Ok(()) };
         for name in names.iter().filter(|name| name.parse::<Hash>().is_ok()) {
             let path = dir.join(name);

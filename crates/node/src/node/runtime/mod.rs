@@ -68,9 +68,8 @@ pub(super) use state_sync::{SyncedLedger, fetch_ledger};
 pub struct NodeSetup {
     /// The node's directory, which must exist.
     pub dir: PathBuf,
-    /// The federation.
     pub genesis: Genesis,
-    /// What defines its outer states.
+    /// The parameters that define the federation's outer states.
     pub outer: OuterSetup,
     /// The CPU kernels that check fraud proofs.
     pub cpu: Arc<dyn Kernels>,
@@ -169,7 +168,7 @@ struct Node {
     outer: OuterWorker,
     /// `None` while it runs in the background.
     spool_reader: Option<SpoolReader>,
-    /// The same.
+    /// `None` while it runs in the background.
     spool_writer: Option<SpoolWriter>,
     /// How many blobs were found damaged or missing since the start.
     lost_blobs: u64,

@@ -86,7 +86,7 @@ impl Node {
         Ok(())
     }
 
-    /// One wrong state may be a bit flip. Computing the same one again cannot be.
+    /// One wrong state may be a bit flip, but the same wrong state twice is not.
     fn check_divergence(&mut self) -> Result<(), Error> {
         let ledger = self.replica.ledger();
         let mut wrong = BTreeSet::new();

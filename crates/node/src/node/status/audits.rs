@@ -36,7 +36,6 @@ pub struct AuditsStatus {
 /// A span with an open draw or a dispute.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenAudit {
-    /// The span.
     pub span: SpanId,
     /// The round after its last.
     pub end: u64,
@@ -54,7 +53,6 @@ pub struct OpenAudit {
 /// A dispute between the author of a span and a challenger.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenDispute {
-    /// The challenger.
     pub challenger: PeerId,
     /// The moves of both parties so far.
     pub moves: usize,
@@ -78,13 +76,10 @@ pub struct AuditLogEntry {
 /// A member's conviction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConvictionStatus {
-    /// Its key.
     pub id: PeerId,
-    /// Its name.
     pub name: String,
     /// The round that it is about.
     pub round: u64,
-    /// The offence.
     pub offence: Offence,
     /// What it has lost, if this node has seen it.
     pub lost: Amount,
@@ -118,7 +113,7 @@ impl ConvictionStatus {
         Self { id, name, round, offence, lost, proof_hash, proof }
     }
 
-    /// The conviction and its consequences, in words.
+    /// Describes the conviction and its consequences.
     pub fn line(&self) -> String {
         let Self { round, offence, lost, .. } = self;
         let lost = match lost.0 {
@@ -158,7 +153,7 @@ impl OpenAudit {
         audits.collect()
     }
 
-    /// Its state in words. `name` gives the names of members.
+    /// Describes its state. `name` gives the names of members.
     pub fn state(&self, name: impl Fn(&PeerId) -> String) -> String {
         let parts = [
             ("challenged by", &self.challenging),
@@ -199,7 +194,7 @@ impl OpenDispute {
 }
 
 impl AuditsStatus {
-    /// Brings the spans up to date.
+    /// Updates the spans from the ledger.
     pub(super) fn follow(&mut self, ledger: &Ledger, orders: &Orders) {
         self.own_pending = orders.audits.len();
         self.due_moves = orders.audits.iter().filter(|it| it.dispute.is_some()).count();

@@ -239,7 +239,7 @@ mod tests {
             median_loss(&ClosedRound { plan, grows: false, byzantine_weight: 0, updates })
         };
         assert_eq!(shown(&[(3.0, 1), (1e30, 1), (2.0, 1)]), Some(3.0));
-        // Identities do not count, only their stake.
+        // Only stake counts, not the number of identities.
         assert_eq!(shown(&[(0.0, 1), (0.0, 1), (0.0, 0), (3.0, 3)]), Some(3.0));
         assert_eq!(shown(&[(f32::NAN, 5), (2.0, 1)]), Some(2.0));
         assert_eq!(shown(&[(f32::INFINITY, 1)]), None);

@@ -15,7 +15,7 @@ use crate::plot::{format_duration, format_si};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeHealth {
-    /// The node does its part. Training may still be waiting for trainers.
+    /// The node is working. Training may still be waiting for trainers.
     Healthy,
     /// It runs, but cannot take part, or the federation is stuck.
     Unhealthy,
@@ -247,5 +247,5 @@ fn firewall_command(port: u16) -> Option<String> {
 
 const ABSTAINING: &str = "its files were lost, so it waits until it cannot vote twice; if the \
     chain stays halted, --vote-at-once takes that risk";
-/// A node that has written nothing for this long hangs.
+/// A node that has written nothing for this long is considered hung.
 const SILENCE_SECONDS: u64 = 15;

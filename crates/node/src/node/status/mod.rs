@@ -42,19 +42,14 @@ pub struct NodeStatus {
     pub started: u64,
     /// The identity of the federation.
     pub federation: Hash,
-    /// Its name.
     pub federation_name: String,
-    /// The model's current size and shape, in words.
+    /// A description of the model's current size and shape.
     pub model: String,
-    /// The node's process.
     pub process: NodeProcess,
-    /// The member.
     pub member: PeerId,
-    /// The dashboard's address.
     pub page: Option<SocketAddr>,
     /// The UDP port that other members connect to.
     pub port: u16,
-    /// Its current phase.
     pub phase: NodePhase,
     /// Whether this member's trainer is alive.
     pub has_trainer: bool,
@@ -71,7 +66,7 @@ pub struct NodeStatus {
     pub round: u64,
     /// Why it has not closed yet.
     pub wait: RoundWait,
-    /// For how long it should have been closing, once that is far longer than usual.
+    /// How long it has been expected to close, once that is far longer than usual.
     pub stalled_seconds: Option<u64>,
     /// The members with a running trainer that it waits for, and what is missing from each.
     pub missing: Vec<(PeerId, String)>,
@@ -130,9 +125,9 @@ pub enum RoundWait {
 /// An amendment that is open for votes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProposalStatus {
-    /// What `node vote` takes.
+    /// The ID to pass to `node vote`.
     pub id: String,
-    /// What it would change, in words.
+    /// A description of its changes.
     pub changes: String,
     /// The members that back it.
     pub backers: Vec<PeerId>,
@@ -178,11 +173,9 @@ pub enum NodePhase {
 /// A member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its key.
     pub id: PeerId,
-    /// Its name.
     pub name: String,
-    /// Whether it votes, in words.
+    /// A description of its standing, such as whether it votes.
     pub standing: String,
     /// Its share of the voting stake, from 0 to 1.
     pub stake_share: f64,
@@ -231,7 +224,6 @@ pub struct OwnContribution {
 /// A closed round.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RoundStatus {
-    /// Its number.
     pub round: u64,
     /// When this node saw it close.
     pub time: u64,
@@ -263,7 +255,6 @@ pub struct RoundStatus {
 /// What a trainer did for a round.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OwnWork {
-    /// Training tokens.
     pub tokens: u64,
     /// Batches per inner step.
     pub batches_per_step: u64,

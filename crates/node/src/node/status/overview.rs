@@ -1,4 +1,4 @@
-//! The status in words, shared by the dashboard and `node status`.
+//! The human-readable status, shared by the dashboard and `node status`.
 
 use std::fmt::Display;
 
@@ -10,7 +10,6 @@ use crate::protocol::{ATOMS_PER_NEURO, Amount};
 /// Facts under a heading.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Topic {
-    /// The heading.
     pub title: &'static str,
     /// The facts, the most important one first.
     pub facts: Vec<Fact>,
@@ -19,7 +18,6 @@ pub struct Topic {
 /// One line of the status.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Fact {
-    /// Its label.
     pub name: String,
     /// Its value, in few words.
     pub value: String,
@@ -36,12 +34,12 @@ pub struct Fact {
 /// Whether a fact needs the operator's attention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// No.
+    /// No attention is needed.
     #[default]
     Good,
     /// Something is waiting, which is normal.
     Waiting,
-    /// Somebody should have a look.
+    /// The operator should investigate.
     Warning,
     /// Something is broken.
     Critical,
@@ -87,7 +85,7 @@ impl Fact {
 }
 
 impl NodeStatus {
-    /// The whole status in words, most important first. `now` is Unix time.
+    /// The human-readable status, most important first. `now` is Unix time.
     pub fn topics(&self, commands: &StartCommands, now: u64) -> Vec<Topic> {
         let (is_alive, mut node) = (self.is_alive(now), vec![self.state(commands, now)]);
         node.extend(is_alive.then(|| self.trainer(commands)));

@@ -1,4 +1,4 @@
-//! The status of the member's pool in words.
+//! The human-readable status of the member's pool.
 
 use super::NodeStatus;
 use super::overview::{Fact, Severity, Topic};

@@ -62,7 +62,7 @@ pub(crate) struct Reporter {
     rounds: VecDeque<RoundStatus>,
     /// Updates that this node rejects, by round.
     refused: BTreeMap<u64, Vec<(PeerId, String)>>,
-    /// The trainer's work for pending rounds, and when it was handed in.
+    /// The trainer's work for pending rounds, and when it was submitted.
     trained: BTreeMap<u64, (OwnWork, Instant)>,
     audits: AuditsStatus,
     /// What convictions have cost, by member and round.

@@ -1,4 +1,4 @@
-//! Tests of the status in words, its health and its log.
+//! Tests of the human-readable status, the health check and the log.
 
 use super::log::StatusLog;
 use super::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::crypto::PeerId;
 
-/// Times what should not take long. `now` is always the time since the node started.
+/// Detects stalled blocks and rounds. `now` is always the time since the node started.
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
     /// The height after which a block is being decided, and since when.

@@ -39,7 +39,7 @@ impl DownloadRate {
         self.at = self.at.max(now);
     }
 
-    /// How long a range may take before its holder is to blame: three times as long as all
+    /// How long a range may take before its holder counts as slow: three times as long as all
     /// requested ranges need at the peak rate.
     pub(super) fn patience(&self) -> Duration {
         let seconds = self.requested_bytes as f64 / self.peak.max(SLOWEST_RATE);
@@ -83,7 +83,7 @@ mod tests {
             }
             lock(&meter).patience().as_secs_f64().round() as u64
         };
-        // A trickle does not make the node more patient.
+        // A trickle does not extend the timeout.
         assert_eq!([100, 1_000_000, 10_000_000, 100].map(patience_at), [120, 30, 3, 3]);
         drop(range);
         assert_eq!(lock(&meter).patience(), MIN_PATIENCE);

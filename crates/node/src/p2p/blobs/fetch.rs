@@ -36,7 +36,6 @@ pub enum FetchError {
     /// The blob is too large.
     #[error("a blob of {bytes} bytes is above the limit of {limit}")]
     TooLarge {
-        /// Its size.
         bytes: u64,
         /// The limit for this node.
         limit: u64,
@@ -47,7 +46,7 @@ pub enum FetchError {
     /// A range could not be written.
     #[error("cannot write a fetched range")]
     Write(#[source] io::Error),
-    /// No holder sends the rest.
+    /// No holder can send the remaining ranges.
     #[error("{missing_bytes} bytes are missing, and none of the holders sends them")]
     Unavailable {
         /// What is missing.
@@ -55,8 +54,8 @@ pub enum FetchError {
         /// What each holder sent.
         report: FetchReport,
     },
-    /// A task of the fetch has ended without a result, because the node stops.
-    #[error("the node stops")]
+    /// A task of the fetch has ended without a result, because the node is shutting down.
+    #[error("the node is shutting down")]
     Stopped,
 }
 
@@ -91,7 +90,7 @@ pub(in crate::p2p) async fn fetch(
     if store.size_bytes(hash) == Some(size_bytes) {
         return Ok(FetchReport::default());
     }
-    // There is nothing to fetch of an empty blob, so there would be nothing to verify.
+    // An empty blob has no ranges to fetch, so nothing would be verified.
     if size_bytes == 0 && hash.0 != *blake3::hash(b"").as_bytes() {
         return Err(FetchError::Unavailable { missing_bytes: 0, report: FetchReport::default() });
     }
@@ -131,7 +130,7 @@ pub(in crate::p2p) async fn fetch(
 }
 
 impl Fetch {
-    /// Asks the holders until all ranges are there.
+    /// Requests ranges from the holders until the blob is complete.
     async fn run(self: &Arc<Self>, holders: Vec<Arc<Peer>>) -> Result<(), FetchError> {
         let mut spares = self.in_own_order(holders);
         let mut sources = JoinSet::new();

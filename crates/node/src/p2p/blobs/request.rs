@@ -13,7 +13,6 @@ use crate::crypto::{GROUP_BYTES, Hash};
 /// A request for a range of a blob.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct RangeRequest {
-    /// The blob.
     pub hash: Hash,
     /// Its size, which must match the holder's.
     pub size_bytes: u64,

@@ -30,7 +30,7 @@ pub(super) enum Next {
     Request(Range<u64>),
     /// It waits: others were asked for all missing ranges.
     Wait,
-    /// All ranges are there.
+    /// All ranges have arrived.
     Complete,
 }
 

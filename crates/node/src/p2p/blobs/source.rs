@@ -31,7 +31,7 @@ enum End {
     Wrong(String),
 }
 
-/// Fetches ranges until the blob is complete or the holder is of no use.
+/// Fetches ranges until the blob is complete or the holder fails.
 pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
     let mut failures = 0;
     while failures < MAX_FAILURES {
@@ -185,7 +185,7 @@ async fn request(
     }
 }
 
-/// A range that brings no byte for this time is given up. On a congested link, repeated loss of one
+/// A range times out after this long without a byte. On a congested link, repeated loss of one
 /// packet stalls a stream for seconds; a second request covers a holder that has really stopped.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A blob up to this size is fetched over the connection for messages.

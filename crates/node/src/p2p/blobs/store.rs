@@ -45,7 +45,7 @@ type FetchKey = (Hash, u64);
 impl BlobStore {
     /// Opens or creates the store.
     pub fn open(dir: &Path) -> Result<Self, Error> {
-        // Others who may read the node's directory have no business here.
+        // Other users who can read the node's directory must not access the store.
         crate::files::create_dir(dir, 0o700)?;
         let (mut sizes, mut partial) = (BTreeMap::new(), BTreeSet::new());
         for name in files::list_names(dir)? {

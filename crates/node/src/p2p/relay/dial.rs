@@ -139,7 +139,7 @@ pub async fn read_proxy_response(stream: &mut (impl AsyncRead + Unpin)) -> io::R
     let status = String::from_utf8_lossy(&head).split_whitespace().nth(1).map(str::parse::<u16>);
     let refusal = match status {
         Some(Ok(200..300)) => return Ok(()),
-        Some(Ok(407)) => "the proxy wants a valid user and password in that URL (407)".to_owned(),
+        Some(Ok(407)) => "the proxy needs a valid user and password in that URL (407)".to_owned(),
         Some(Ok(403)) => "the proxy forbids this host or port (403)".to_owned(),
         Some(Ok(status)) => format!("the proxy answers {status}"),
         _ => "that is not an HTTP proxy".to_owned(),

@@ -54,13 +54,13 @@ pub(in crate::p2p) async fn serve(
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => {
-                    // The oldest gives way, so that idle connections lock nobody out.
+                    // Evict the oldest handshake, so that idle connections lock nobody out.
                     pending.retain(|task| !task.is_finished());
                     pending.push_back(handshakes.spawn(handshake(stream)));
                     let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
                     pending.drain(..excess).for_each(|task| task.abort());
                 }
-                // Such as too many open files.
+                // For example, too many open files.
                 Err(_) => sleep(ACCEPT_PAUSE).await,
             },
             Some(ended) = handshakes.join_next() => if let Ok(Ok(Ok((id, pass, stream)))) = ended {

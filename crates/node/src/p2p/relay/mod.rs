@@ -47,7 +47,7 @@ impl RelayPass {
         Self { expires, signature: PeerSignature::new(key, Domain::RelayPass, &signed) }
     }
 
-    /// Reads the first frame of a link. A pass that is not valid in this federation is none.
+    /// Reads the first frame of a link. A pass that is invalid in this federation is ignored.
     pub async fn read(
         stream: &mut (impl AsyncRead + Unpin),
         federation: Hash,

@@ -20,7 +20,7 @@ use super::switch::Packet;
 use crate::crypto::PeerId;
 use crate::p2p::lock;
 
-/// The way to `node` through the relay of `relay`, which may be either end.
+/// The path to `node` through the relay of `relay`, which may be either end.
 #[derive(Clone, Copy, Debug)]
 pub struct RelayPath {
     pub relay: PeerId,

@@ -16,7 +16,8 @@ use super::{
 };
 use crate::network::Random;
 
-/// One of four validators runs twice. Two others see one face, the last one sees the other.
+/// One of four validators runs as twins. Two of the others see one twin, and the last sees the
+/// other.
 #[test]
 fn a_validator_with_two_faces_is_convicted() {
     use Behaviour::*;
@@ -52,7 +53,7 @@ fn a_double_vote_is_logged_and_passed_on_once() {
     let (attacker, witness) = ((proposer + 1) % 4, (proposer + 2) % 4);
     let from = key(attacker).public_key();
 
-    // One face has seen the proposal, the other waits in vain.
+    // One twin has seen the proposal, and the other times out.
     let for_block =
         start(attacker).0.receive(key(proposer).public_key(), &proposal, &mut AnyBlock(1));
     let for_block = broadcast(&for_block.unwrap(), true).unwrap();

@@ -17,7 +17,7 @@ struct Outcome {
     messages: u64,
 }
 
-/// Draws the behaviours: in half of the runs as many twins as the federation must bear.
+/// Draws the behaviors: in half of the runs, as many twins as the federation must tolerate.
 fn draw_behaviours(random: &mut Random, count: usize) -> Vec<Behaviour> {
     let mut behaviours = vec![Behaviour::Honest; count];
     if random.chance(0.5) {
@@ -42,7 +42,7 @@ fn inject_faults(network: &mut Federation, validators: usize) {
     for _ in 0..12 {
         match random.below(4) {
             0 | 1 => {
-                // Some are away. Of the two faces of a twin, everybody sees one.
+                // Some validators are offline. Each validator sees only one of a pair of twins.
                 let away: Vec<bool> = (0..machines).map(|_| random.chance(0.15)).collect();
                 network.set_links(|a, b| {
                     let is_face = a >= validators || b >= validators;
@@ -68,7 +68,7 @@ fn run_with_faults(seed: u64, validators: usize) -> Outcome {
     (0..network.machines.len()).for_each(|node| network.set_crash(node, None));
     let healed = network.now;
     let goal = lengths(&network).1 + 5;
-    assert!(run_to(&mut network, goal, 10 * MINUTE), "no progress after the storm");
+    assert!(run_to(&mut network, goal, 10 * MINUTE), "no progress after the faults ended");
     let convicted = check(&network).len();
     let healed_after = network.now - healed;
     Outcome { crashes: network.crashes, convicted, healed_after, messages: network.messages }
@@ -91,7 +91,7 @@ fn random_faults_cause_no_fork_or_double_vote() {
     assert_eq!(
         run_with_faults(first, 4),
         run_with_faults(first, 4),
-        "a seed does not repeat its run"
+        "a seed does not reproduce its run"
     );
 }
 

@@ -1,4 +1,4 @@
-//! Validators agree on blocks, whatever happens to them.
+//! Validators agree on blocks under any faults.
 
 mod attacks;
 mod fault_injection;
@@ -26,24 +26,24 @@ fn four_validators_agree_and_stop_without_a_quorum() {
     network.conditions.duplicates = 0.1;
     assert!(run_to(&mut network, 20, MINUTE));
     check(&network);
-    // Each block costs a validator about one wait for the disk before each of its two votes.
+    // Each block costs a validator about one disk sync before each of its two votes.
     let syncs = network.machines[0].notes.syncs;
     assert!(syncs <= 3 * 21, "{syncs} syncs for 20 blocks");
 
-    // One of four may be away.
+    // One of four may be offline.
     network.set_links(|a, b| a != 3 && b != 3);
     let length = lengths(&network).1;
     network.run_for(MINUTE);
     assert!(lengths(&network).1 > length + 10);
 
-    // Two may not.
+    // With two offline, nothing is decided.
     network.set_links(|a, b| a < 2 && b < 2);
     network.run_for(Duration::from_secs(2));
     let length = lengths(&network).1;
     network.run_for(MINUTE);
     assert_eq!(lengths(&network).1, length);
 
-    // All come back, and fetch what they have missed.
+    // All return, and fetch the blocks that they missed.
     network.set_links(|_, _| true);
     assert!(run_to(&mut network, length + 5, MINUTE));
     check(&network);
@@ -95,7 +95,7 @@ fn refused_blocks_cost_a_round_and_never_get_in() {
     assert!(chain.iter().all(|(block, _)| block.ledger.0[31] == 0));
 }
 
-/// Builds empty blocks on nothing, and accepts all.
+/// Builds empty blocks without a parent, and accepts every block.
 struct AnyBlock(u64);
 
 impl Application for AnyBlock {

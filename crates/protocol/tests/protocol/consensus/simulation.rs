@@ -1,4 +1,4 @@
-//! Validators in a network, and what must always hold for them.
+//! Validators in a simulated network, and their invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -50,12 +50,12 @@ pub struct Validator {
 #[derive(Default)]
 pub struct Disk {
     log: Vec<Vec<u8>>,
-    /// Entries of the log that no crash can take away.
+    /// The synced log entries, which survive any crash.
     synced: usize,
     pub chain: Vec<(Block, Vec<u8>)>,
 }
 
-/// What a test wants to know. Crashes do not matter.
+/// Observations for the test. They survive crashes.
 #[derive(Default)]
 pub struct Notes {
     /// Everything that the validator signed and sent: what, in which height, round and step.
@@ -94,9 +94,9 @@ impl Application for Blocks {
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Packet {
     Consensus(Vec<u8>),
-    /// "I have so many blocks."
+    /// Announces the sender's chain length.
     Length(u64),
-    /// "Give me the block of this height."
+    /// Requests the block of this height.
     Request(u64),
     Decided(Block, Vec<u8>),
 }
@@ -152,8 +152,8 @@ impl Validator {
     fn effects(&mut self, effects: Result<Vec<Effect>, ConsensusError>) -> Vec<ValidatorEffect> {
         match effects {
             Ok(effects) => effects.into_iter().map(ValidatorEffect::Consensus).collect(),
-            // The log of a twin contradicts itself if it has seen votes of the other. An attacker
-            // does not care.
+            // A twin's log contradicts itself if it has seen the other twin's votes. An attacker
+            // ignores that.
             Err(_) if !self.is_honest() => {
                 self.disk.log.clear();
                 self.disk.synced = 0;

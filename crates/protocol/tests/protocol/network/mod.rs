@@ -14,7 +14,7 @@ use neuroshard_base::crypto::PeerId;
 
 pub use random::Random;
 
-/// What the network drives.
+/// A node under simulation.
 pub trait Machine {
     type Timer: Copy + Ord;
     type Effect;
@@ -26,7 +26,7 @@ pub trait Machine {
     fn timer(&mut self, now: Duration, timer: Self::Timer) -> Vec<Self::Effect>;
     /// Executes an effect, on its own disk or through requests to the network.
     fn perform(&mut self, effect: Self::Effect) -> Vec<Request<Self::Timer>>;
-    /// Loses everything but the disk, and there a random part of what was not synced.
+    /// Loses all state but the disk, and a random part of the unsynced writes.
     fn crash(&mut self, random: &mut Random);
 }
 
@@ -37,7 +37,7 @@ pub enum Request<Timer> {
     Send(PeerId, Vec<u8>),
     SetTimer(Timer, Duration),
     CancelTimer(Timer),
-    /// The machine waits for its disk. What it does next happens later.
+    /// The machine blocks on its disk, which delays its next effects.
     WaitForDisk,
 }
 
@@ -49,12 +49,12 @@ pub struct Conditions {
     pub loss: f64,
     pub duplicates: f64,
     pub corruption: f64,
-    /// The longest time that a disk takes.
+    /// The maximum disk latency.
     pub disk: Duration,
 }
 
 impl Conditions {
-    /// A few milliseconds, and nothing is lost.
+    /// A latency of a few milliseconds, and no loss.
     pub fn good() -> Self {
         let delay = Duration::from_millis(5)..Duration::from_millis(50);
         Self { delay, loss: 0.0, duplicates: 0.0, corruption: 0.0, disk: Duration::ZERO }
@@ -79,7 +79,7 @@ pub struct Network<M: Machine> {
 struct Node<Timer> {
     id: PeerId,
     running: bool,
-    /// Events for an earlier life are void.
+    /// Events from before the last restart are ignored.
     life: u64,
     /// The event that each timer waits for.
     timers: BTreeMap<Timer, u64>,
@@ -87,7 +87,7 @@ struct Node<Timer> {
     effects_left: Option<u64>,
     /// Whom it can send to.
     links: Vec<bool>,
-    /// Until then it waits for its disk.
+    /// It blocks on its disk until this time.
     busy_until: Duration,
 }
 
@@ -141,12 +141,12 @@ impl<M: Machine> Network<M> {
         }
     }
 
-    /// Lets a machine crash after this many more effects; with `None`, not any more.
+    /// Makes a machine crash after this many more effects; `None` cancels that.
     pub fn set_crash(&mut self, node: usize, effects: Option<u64>) {
         self.nodes[node].effects_left = effects;
     }
 
-    /// Lets a machine do something of its own accord, if it runs.
+    /// Runs a local action on a machine, if it is running.
     pub fn act(&mut self, node: usize, body: impl FnOnce(&mut M, Duration) -> Vec<M::Effect>) {
         if self.nodes[node].running {
             let effects = body(&mut self.machines[node], self.now);
@@ -195,7 +195,7 @@ impl<M: Machine> Network<M> {
                 self.perform(node, effects);
             }
             Event::Deliver { from, to, life, message } => {
-                // Connections end with a process, and what is on its way with them.
+                // A crash closes the machine's connections, and drops the messages in flight.
                 let node = &self.nodes[to];
                 if node.running && node.life == life && self.nodes[from].links[to] {
                     let effects =
@@ -277,7 +277,7 @@ impl<M: Machine> Network<M> {
         }
     }
 
-    /// Ends the life of a machine. It starts again within some seconds.
+    /// Crashes a machine. It restarts within a few seconds.
     fn crash(&mut self, node: usize) {
         self.crashes += 1;
         let state = &mut self.nodes[node];

@@ -67,7 +67,7 @@ fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
             return now - SECOND;
         }
     }
-    panic!("it never has the blocks");
+    panic!("block sync did not finish");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
     let ledger: &Ledger = &ledgers[1];
     let mut replica = replica(0, ledger.clone());
     let attacker = replica_id(1, ledger);
-    // The attacker fills its room, also with some that are as long as a block.
+    // The attacker fills its mempool quota, also with some statements as long as a block.
     let far = |round, bytes: usize| {
         let receipts = vec![Hash([0xff; 32]); bytes / 32];
         sign(1, Payload::Held { round, receipts, received: Vec::new(), scales: Vec::new() })
@@ -191,6 +191,6 @@ fn no_bytes_of_a_member_stop_the_others() {
         }
     }
     let next = network.machines[0].ledger().unwrap().open_round() + 3;
-    assert!(run_to(&mut network, next, 60 * SECOND), "they stand still");
+    assert!(run_to(&mut network, next, 60 * SECOND), "the honest members made no progress");
     check(&network);
 }

@@ -80,14 +80,14 @@ fn a_member_passes_on_only_what_the_sender_has_signed() {
             let connected = BTreeSet::from([ids[1]]);
             for (to, wrapped) in member.forward(SECOND, &message, &connected) {
                 assert_eq!(to, ids[1]);
-                // Once, and as it is.
+                // Forwarded once, and unchanged.
                 let sent = forwarder.receive(SECOND, member.id(), &wrapped).unwrap();
                 let [ReplicaEffect::Forward { from, message: inner, .. }] = &sent[..] else {
                     panic!("{sent:?}")
                 };
                 assert_eq!((*from, inner), (member.id(), &message));
                 passed += 1;
-                // Nobody can bring a vote of another member, nor wrap twice.
+                // Nobody can forward another member's vote, or wrap a message twice.
                 let attacker = ids[if sender == 0 { 2 } else { 0 }];
                 refused +=
                     usize::from(forwarder.receive(SECOND, attacker, &wrapped).unwrap().is_empty());

@@ -47,9 +47,9 @@ pub struct Member {
     timers: BTreeSet<ReplicaTimer>,
     random: Random,
     pub events: Vec<LedgerEvent>,
-    /// Messages of others, the first ones of its life.
+    /// The first messages that it received from others.
     pub heard: Vec<Vec<u8>>,
-    /// Whether the next crash takes away its disk, and from where on it votes then.
+    /// Whether the next crash destroys its disk, and the height from which it then votes.
     pub loses_disk: Option<Option<u64>>,
 }
 
@@ -57,14 +57,14 @@ pub struct Member {
 #[derive(Default)]
 pub struct Disk {
     log: Vec<Vec<u8>>,
-    /// The log entries that no crash can take away.
+    /// The synced log entries, which survive any crash.
     synced: usize,
     pub chain: Vec<(Block, Vec<u8>)>,
     pub votes_from: Option<u64>,
     pub inventory: Inventory,
 }
 
-/// Work that takes time.
+/// A background task.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Task {
     FetchUpdate(UpdateKey),

@@ -185,7 +185,7 @@ fn a_wrong_state_and_a_partitioned_member_change_nothing() {
     let ahead = ledger(&network, 1).open_round();
     assert!(ahead > ledger(&network, 0).open_round() + 5);
     (1..7).for_each(|other| network.set_link(0, other, true));
-    assert!(run_to(&mut network, ahead + 6, 120 * SECOND), "it does not come back");
+    assert!(run_to(&mut network, ahead + 6, 120 * SECOND), "the member did not recover");
     check(&network);
     let differs = |event: &LedgerEvent| matches!(event, LedgerEvent::OuterStateDiffers { .. });
     assert!(network.machines[1].events.iter().any(differs));
@@ -221,8 +221,8 @@ fn a_member_without_its_files_does_not_vote_twice_and_one_that_does_is_slashed()
     assert!((0..200).any(|seed| lose_a_disk(seed, Some(0))));
 }
 
-/// No block can be decided without it, so it cannot sit out four of them. Nor can it take the
-/// others' word that it has not voted.
+/// No block can be decided without it, so it cannot abstain for four. Nor can it trust the others
+/// that it has not voted.
 #[test]
 fn a_member_of_three_that_lost_its_directory_votes_only_when_its_operator_says_so() {
     let mut network = federation(0, &[HONEST; 3]);
@@ -365,5 +365,5 @@ fn random_faults_never_stop_or_split_a_federation() {
         median_and_longest(|run| run.next_block)
     );
     println!("until all members count again: {:?}", median_and_longest(|run| run.all_count));
-    assert_eq!(inject_faults(first), inject_faults(first), "a seed does not repeat its run");
+    assert_eq!(inject_faults(first), inject_faults(first), "a seed does not reproduce its run");
 }

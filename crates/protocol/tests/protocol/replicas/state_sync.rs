@@ -49,7 +49,7 @@ fn only_a_ledger_that_known_members_have_signed_is_believed() {
     rules.outer_state = Hash([5; 32]);
     assert_eq!(good.verify(&rules, &trusted), Err(CertifiedLedgerError::Rules));
 
-    // Members that the node does not know can sign what they like. One of four is too few.
+    // Unknown members can sign anything. One known member of four is too few.
     let stranger = |index| neuroshard_protocol::Member {
         id: PeerId::from_index(index),
         stake: trusted[0].stake,

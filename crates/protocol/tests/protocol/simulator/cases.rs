@@ -1,5 +1,5 @@
-//! The attacks that broke the first version of the protocol, and other scenarios with a name. Every
-//! run checks all invariants too.
+//! The attacks that broke the first version of the protocol, and other named scenarios. Every run
+//! checks all invariants too.
 
 use neuroshard_protocol::{ByzantineFraction, LedgerEvent, Offence, PayReason};
 

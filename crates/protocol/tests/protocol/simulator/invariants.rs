@@ -150,7 +150,7 @@ impl Checker {
                     let is_ignored = world.honest_validators().any(|it| it.index == node.index)
                         && !world.truth.replays[span].is_correct()
                         && now > able_from.max(drawn_at) + 4 * scenario.max_delay + 60 * SECOND;
-                    assert!(!is_ignored, "I2: node {} found {span:?} false in vain", node.index);
+                    assert!(!is_ignored, "I2: node {} disproved {span:?} to no effect", node.index);
                 }
                 _ => {}
             }
@@ -552,7 +552,11 @@ fn check_supply(ledger: &Ledger) {
         members.map(|it| it.stake + it.deposit + it.unlocking.map_or(0, |it| it.amount)).sum();
     let escrow: u64 = ledger.spans().values().map(|span| span.pay).sum();
     let supply = ledger.supply();
-    assert_eq!(supply.minted, accounts + members + escrow + supply.burnt, "I5: atoms went astray");
+    assert_eq!(
+        supply.minted,
+        accounts + members + escrow + supply.burnt,
+        "I5: the supply is not conserved"
+    );
 }
 
 /// **I6 (ledger).** The ledger is within [`StorageBounds::worst`]: recent history is at most

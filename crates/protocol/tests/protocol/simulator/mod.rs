@@ -33,14 +33,14 @@ use world::{Coverage, World};
 static IS_TRACING: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NEUROSHARD_SIMULATOR_TRACE").is_some());
 
-/// What a search must have seen, or it has checked little.
+/// The events that a search must cover to be meaningful.
 const EXPECTED: &str = "attestations, expired draws, chain halted, departures, \
     growths, snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
     convicted: FalseTraining, convicted: FalseUpdate, convicted: FalseChallenge, \
     convicted: AbandonedDraw, fault: lost disk, fault: node crash, fault: preemption, \
     standing: Invited, standing: Newcomer, amendments, rollbacks, Author defaults, \
     Challenger defaults";
-/// What a long search must have seen too.
+/// Further events that a long search must cover.
 const EXPECTED_RARELY: &str = "reinstatements, convicted: WrongState, \
     convicted: DoubleVote, fault: replaced key, fault: honest member leaves, stake vested, \
     newcomers promoted";

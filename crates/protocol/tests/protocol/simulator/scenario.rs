@@ -333,7 +333,7 @@ impl Scenario {
             self.members.push(MemberSetup { admission: Admission::Newcomer, ..setup });
         }
         if random.chance(0.2) {
-            // An honest private member names only auditors that deserve its trust.
+            // An honest private member names only trustworthy auditors.
             let private = random.below(founders as u64) as usize;
             let is_trusted =
                 |index: &usize| self.members[*index].is_honest || !self.members[private].is_honest;

@@ -16,7 +16,7 @@ pub fn digest(value: &impl BorshSerialize) -> Hash {
     Hash::digest(Domain::Ledger, &borsh::to_vec(value).unwrap())
 }
 
-/// A trainer's weights and optimizer state within a span. Only who computed it knows it.
+/// A trainer's weights and optimizer state within a span. Only a party that computed it knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InnerState(pub Hash);
 
@@ -55,7 +55,7 @@ impl Replay {
     }
 }
 
-/// Everything that has really happened. Unlike the ledger, it forgets nothing.
+/// The ground truth. Unlike the ledger, it is never pruned.
 pub struct Truth {
     rules: Rules,
     pub closed: Vec<ClosedRound>,

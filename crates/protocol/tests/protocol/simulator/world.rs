@@ -77,7 +77,8 @@ impl World {
             world.links.advance(world.now, &mut world.nodes, &world.truth);
             let Some((before, events)) = world.produce_block() else { continue };
             if world.has_lost_honest_supermajority() {
-                // By work that was paid, or the check fails. Nothing is promised from here on.
+                // The coalition got there by paid work, or the check fails. No invariant applies
+                // from here on.
                 checker.check_votes(&world, &before, &events);
                 world.count("coalition earned a third");
                 return world;

@@ -1,4 +1,4 @@
-//! The status as HTML. Every text that others chose is escaped.
+//! Renders the status as HTML. All untrusted text is escaped.
 
 use std::fmt::Write;
 

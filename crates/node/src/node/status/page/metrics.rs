@@ -48,7 +48,7 @@ pub(super) fn render(status: &NodeStatus) -> String {
     out.0
 }
 
-/// Adds what alerts need. All of it is 0 while a healthy federation trains.
+/// Adds the metrics for alerts, which are all 0 while a healthy federation trains.
 fn add_health(out: &mut Metrics, status: &NodeStatus) {
     let is_over = status.wait == RoundWait::Nothing;
     let offline = status.others().filter(|member| !is_over && status.is_offline(member)).count();

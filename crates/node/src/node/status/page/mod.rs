@@ -36,7 +36,6 @@ impl PageServer {
         Ok(Self { listener, address, commands })
     }
 
-    /// The bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -59,7 +58,7 @@ impl PageServer {
     }
 }
 
-/// Concurrent requests. More wait.
+/// The maximum number of concurrent requests. Further ones wait.
 const MAX_CONNECTIONS: usize = 32;
 /// Deadline for a request and its response.
 const MAX_DURATION: Duration = Duration::from_secs(60);

@@ -23,7 +23,6 @@ pub(super) struct Site {
 type HttpResponse = Response<Full<Bytes>>;
 
 impl Site {
-    /// Routes a request.
     pub fn respond(&self, request: &Request<Incoming>) -> HttpResponse {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         // Against DNS rebinding: another site could point its own name here and read everything.
