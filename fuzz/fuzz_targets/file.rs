@@ -17,7 +17,9 @@ static TARGET: LazyLock<(&Format, PathBuf)> = LazyLock::new(|| {
     let root = PathBuf::from(env::var("FUZZ_DIR").expect("FUZZ_DIR"));
     write_examples(&root);
     let Ok(path) = env::var("FUZZ_FORMAT") else {
-        FORMATS.iter().for_each(|format| println!("{}", format.path));
+        for format in &FORMATS {
+            println!("{}", format.path);
+        }
         process::exit(0)
     };
     // libFuzzer's hook would also abort on the panics of libraries that our readers catch.

@@ -131,7 +131,9 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
 fn member_flags(args: &Args) -> Result<Vec<String>, Failure> {
     let Some(dir) = &args.node else { return Ok(Vec::new()) };
     let mut flags = vec!["--node".to_owned(), std::path::absolute(dir)?.display().to_string()];
-    flags.extend(args.audits_only.then(|| "--audits-only".to_owned()));
+    if args.audits_only {
+        flags.push("--audits-only".to_owned());
+    }
     flags.extend(args.idle.map(|seconds| format!("--idle={seconds}")));
     flags.extend(args.private_text.iter().flat_map(|text| ["--private-text".into(), text.clone()]));
     Ok(flags)

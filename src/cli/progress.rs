@@ -144,7 +144,9 @@ impl ProgressPrinter {
 
 impl Drop for ProgressPrinter {
     fn drop(&mut self) {
-        self.bar.iter().for_each(ProgressBar::finish_and_clear);
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
     }
 }
 

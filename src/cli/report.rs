@@ -26,7 +26,9 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    args.dirs.iter().try_for_each(|dir| check_directory(dir))?;
+    for dir in &args.dirs {
+        check_directory(dir)?;
+    }
     let html = report::render_html(&args.dirs, &args.title)?;
     if args.out.is_dir() {
         return Err(format!(

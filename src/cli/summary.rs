@@ -213,7 +213,9 @@ pub fn print_ranks(ranks: &RankMesh, out: &mut Stdout) -> Result<(), Failure> {
             mesh.shards(),
             mesh.world().describe()
         ))?;
-        bindings.iter().take(MAX_LISTED).try_for_each(|line| out.line(format_args!("  {line}")))?;
+        for line in bindings.iter().take(MAX_LISTED) {
+            out.line(format_args!("  {line}"))?;
+        }
     }
     if count > MAX_LISTED {
         out.line(format_args!("  … and {} more", count - MAX_LISTED))?;

@@ -176,7 +176,9 @@ impl Printer<'_> {
                 printed
             }
             JobEvent::Train(event) => {
-                self.progress.iter_mut().for_each(|progress| progress.observe(&event));
+                if let Some(progress) = &mut self.progress {
+                    progress.observe(&event);
+                }
                 Ok(())
             }
             JobEvent::Grown { step, plateau, before, config } => {

@@ -89,9 +89,13 @@ impl Document {
     /// As [`Self::parse`], overlaid by `overrides` (`section.key=value`).
     pub fn with_overrides(place: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
         let (mut document, mut top) = (Self::parse(place, text)?, Self::parse("--set", "")?);
-        overrides.iter().for_each(|set| top.set(set));
+        for set in overrides.iter() {
+            top.set(set);
+        }
         document.yield_to(&top);
-        overrides.iter().for_each(|set| document.set(set));
+        for set in overrides.iter() {
+            document.set(set);
+        }
         Ok(document)
     }
 
@@ -243,7 +247,9 @@ fn insert(table: &mut Value, path: &str, value: Value) {
     }
     let Value::Table(keys) = table else { return };
     match path.split_once('.') {
-        None => drop(keys.insert(path.to_owned(), value)),
+        None => {
+            keys.insert(path.to_owned(), value);
+        }
         Some((key, rest)) => {
             let inner = keys.entry(key).or_insert_with(|| Value::Table(Table::new()));
             insert(inner, rest, value);

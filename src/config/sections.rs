@@ -90,7 +90,9 @@ pub fn validate(
         let path = if key.is_empty() { name.to_owned() } else { format!("{name}.{key}") };
         match (outcome, keys) {
             (Err(why), _) => diagnostics.push(document.diagnostic(&path, why)),
-            (Ok(value), Value::Table(keys)) => drop(keys.insert(key.to_owned(), value)),
+            (Ok(value), Value::Table(keys)) => {
+                keys.insert(key.to_owned(), value);
+            }
             (Ok(_), _) => {}
         }
     }

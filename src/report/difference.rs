@@ -24,11 +24,15 @@ fn add(key: &str, value: &Value, depth: usize, out: &mut FlatSettings) {
     let below = |name: &str| format!("{key}.{name}");
     match value {
         Value::Table(table) if depth < MAX_DEPTH => {
-            table.iter().for_each(|(name, value)| add(&below(name), value, depth + 1, out));
+            for (name, value) in table.iter() {
+                add(&below(name), value, depth + 1, out);
+            }
         }
         Value::Array(all) if depth < MAX_DEPTH && all.iter().any(Value::is_table) => {
             let numbered = all.iter().enumerate();
-            numbered.for_each(|(i, value)| add(&below(&i.to_string()), value, depth + 1, out));
+            for (i, value) in numbered {
+                add(&below(&i.to_string()), value, depth + 1, out);
+            }
         }
         Value::String(text) => {
             out.insert(key.to_owned(), text.clone());

@@ -57,7 +57,9 @@ pub(super) fn names(dirs: &[PathBuf]) -> Vec<String> {
     loop {
         let names: Vec<_> = paths.iter().zip(&parts).map(|(path, n)| ending(path, *n)).collect();
         let mut count = BTreeMap::new();
-        names.iter().for_each(|name| *count.entry(name.as_str()).or_insert(0) += 1);
+        for name in names.iter() {
+            *count.entry(name.as_str()).or_insert(0) += 1;
+        }
         let mut is_clear = true;
         for ((name, path), n) in names.iter().zip(&paths).zip(&mut parts) {
             if count[name.as_str()] > 1 && *n < path.components().count() {

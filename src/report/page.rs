@@ -66,7 +66,9 @@ impl Page {
     /// Figures (rendered HTML), side by side if they fit.
     pub fn figures(&mut self, figures: &[String]) {
         self.body.push_str("<div class=\"charts\">\n");
-        figures.iter().for_each(|figure| self.body.push_str(figure));
+        for figure in figures.iter() {
+            self.body.push_str(figure);
+        }
         self.body.push_str("</div>\n");
     }
 

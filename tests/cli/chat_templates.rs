@@ -187,7 +187,8 @@ fn headers_that_depend_on_the_turn_are_masked() {
 #[test]
 fn role_markers_that_are_not_special_cannot_be_forged_either() {
     let mut json = read_json(golden("tokenizer.json"));
-    (2..4).for_each(|id| json["added_tokens"][id]["special"] = false.into());
+    json["added_tokens"][2]["special"] = false.into();
+    json["added_tokens"][3]["special"] = false.into();
     let tokenizer = Tokenizer::load(&golden("tokenizer.json")).unwrap();
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("tokenizer.json");

@@ -70,7 +70,9 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     train(dir, &["r"], &[]).ok();
     let mut model = Model::open(dir.join("r")).unwrap();
     let (documents, mut tokens) = ([texts("turnip", 4), texts("turnip", 1)].concat(), vec![0]);
-    documents.iter().for_each(|it| tokens.extend(model.encode(it).unwrap().iter().chain(&[0])));
+    for it in documents.iter() {
+        tokens.extend(model.encode(it).unwrap().iter().chain(&[0]));
+    }
     let (count, bytes) = (tokens.len() - 1, documents.concat().len());
     // A partial last sequence, none, one of a single token, and a text shorter than a sequence.
     for seq_len in [16, count, count - 1, count + 5] {
@@ -180,7 +182,9 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
     let splits = [[train, more].concat(), validation.to_vec(), test.to_vec()];
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("dev/my-test");
-    splits.iter().flatten().for_each(|name| write(&root.join(name), name));
+    for name in splits.iter().flatten() {
+        write(&root.join(name), name);
+    }
     let options = Options { vocab_size: 257, block_tokens: Some(2), ..Options::default() };
     let found = |inputs: &[_], out| -> Vec<_> {
         let manifest = prepare(inputs, &temp.path().join(out), &options, &|_| {}).unwrap();

@@ -49,7 +49,9 @@ impl Site {
         if let Some(user) = user {
             command.uid(user).gid(user - user % 10);
         }
-        self.lock_errno.into_iter().for_each(|errno| disable_locks(&mut command, errno));
+        if let Some(errno) = self.lock_errno {
+            disable_locks(&mut command, errno);
+        }
         _ = fs::remove_file(self.temp.path().join(log));
         Process::start(&self.temp.path().join(log), command)
     }

@@ -34,7 +34,9 @@ fn every_source_has_its_share_its_epochs_and_its_proofs() {
     let dataset = Arc::new(Dataset::open(&config, 0).unwrap());
     let (loader, mut read) = (Loader::new(dataset.clone(), 7, 16, 4).unwrap(), [vec![], vec![]]);
     for step in 0..600 {
-        (0..4).map(|i| loader.source_at(step, i).unwrap()).for_each(|(s, i)| read[s].push(i));
+        for (s, i) in (0..4).map(|i| loader.source_at(step, i).unwrap()) {
+            read[s].push(i);
+        }
         assert_eq!([read[0].len(), read[1].len()], [3, 1].map(|n| n * (step as usize + 1)));
     }
     for (source, read) in dataset.sources().iter().zip(&mut read) {

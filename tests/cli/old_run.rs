@@ -55,7 +55,9 @@ fn copy(from: &Path, to: &Path) {
         let target = to.join(path.file_name().unwrap());
         match path.is_dir() {
             true => copy(&path, &target),
-            false => drop(fs::copy(&path, &target).unwrap()),
+            false => {
+                fs::copy(&path, &target).unwrap();
+            }
         }
     }
 }

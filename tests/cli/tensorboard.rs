@@ -139,7 +139,9 @@ fn shown(dir: &Path) -> BTreeMap<String, BTreeMap<u64, f32>> {
         assert!(events[1].is_start && events.iter().all(|e| e.wall_time > 1.7e9));
         for event in events {
             if event.is_start {
-                shown.values_mut().for_each(|line| line.retain(|step, _| *step < event.step));
+                for line in shown.values_mut() {
+                    line.retain(|step, _| *step < event.step);
+                }
             }
             for (tag, x) in event.scalars {
                 assert!(

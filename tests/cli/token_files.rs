@@ -37,7 +37,9 @@ impl Base {
     /// Writes `files` into a directory, and prepares the one `named`, or all for "".
     fn prepare(&self, files: &[(&str, &[u8])], named: &str) -> Result<Manifest, String> {
         let (dir, out) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-        files.iter().for_each(|(name, bytes)| fs::write(dir.path().join(name), bytes).unwrap());
+        for (name, bytes) in files.iter() {
+            fs::write(dir.path().join(name), bytes).unwrap();
+        }
         let tokenizer = Some(self.dir.path().join("text/tokenizer.json"));
         let options = Options { tokenizer, block_tokens: Some(4), ..Options::default() };
         let prepared =

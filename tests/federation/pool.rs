@@ -175,7 +175,9 @@ fn a_run_survives_the_loss_of_the_leaders_disk() {
     // A leader that starts over must not displace the later backup.
     let later = path_for_step(&copy.join("checkpoints"), 99_999);
     fs::rename(path_for_step(&copy.join("checkpoints"), step), &later).unwrap();
-    ["leader", "a"].into_iter().for_each(|it| fs::write(pool.path(it, "log"), "").unwrap());
+    for it in ["leader", "a"] {
+        fs::write(pool.path(it, "log"), "").unwrap();
+    }
     let again = (pool.lead("--config run.toml"), ["a", "b"].map(|it| pool.join(it)));
     pool.wait("a", "copied step", 1);
     drop(again);

@@ -88,7 +88,9 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
         report.print_archive(&history, out)?;
         let spans = rank.agree(args.matching(&archive, &genesis))?;
         if args.list {
-            spans.iter().try_for_each(|span| report.add(span, None, out))?;
+            for span in spans.iter() {
+                report.add(span, None, out)?;
+            }
             return report.finish(out);
         }
         let audit = ArchiveAudit::open(&genesis, &history, &config, &args.private_text, rank)?;

@@ -83,7 +83,9 @@ pub fn with_text(
             weight,
             contributor,
         }),
-        (Some(index), 0) => _ = sources.remove(index),
+        (Some(index), 0) => {
+            sources.remove(index);
+        }
         (Some(index), _) => sources[index].weight = weight,
     }
     check_mixture(&history, &sources)?;

@@ -146,7 +146,8 @@ impl<'a> MemberPrinter<'a> {
     fn cause(&mut self) -> String {
         let Some(status) = NodeStatus::read(self.dir) else { return "the node is starting".into() };
         // The node's host may have another clock, so only an unchanged status shows that it hangs.
-        let is_silent = self.status_time.replace(status.time) == Some(status.time);
+        let is_silent = self.status_time == Some(status.time);
+        self.status_time = Some(status.time);
         let now = if is_silent { u64::MAX } else { status.time };
         format!("the node's phase is {}", status.state(&StartCommands::default(), now).text())
     }

@@ -213,7 +213,9 @@ fn compare(
             }
         }
         for (round, record) in ledger.rounds() {
-            cancelled.extend(record.is_cancelled.then_some(*round));
+            if record.is_cancelled {
+                cancelled.insert(*round);
+            }
             if let Some((agreed, slot)) = record.agreed_snapshot().zip(snapshots.get_mut(round)) {
                 *slot = Some(agreed);
             }

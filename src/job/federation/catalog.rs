@@ -165,7 +165,9 @@ impl<'a> JobCatalog<'a> {
         for size in 0..sizes {
             let spec =
                 JobSpec { size: size as u8, arithmetic: self.arithmetic, private_member: None };
-            _ = self.place(spec).map(|(_, placed)| outer.align_with_stages(size, &placed.stages));
+            if let Ok((_, placed)) = self.place(spec) {
+                outer.align_with_stages(size, &placed.stages);
+            }
         }
         let setup = EngineSetup { genesis, outer, history, jobs: self, world, stop, timeouts };
         Ok(SpanEngine::new(setup)?)

@@ -141,7 +141,9 @@ impl InitialModel {
         if let Source::Run(saved, _) = &self.source {
             train::keep_context(&mut kept, train::context_length(saved)?, genesis.train.seq_len);
         }
-        kept.iter().try_for_each(|file| staged.write(&file.name, &file.bytes))?;
+        for file in kept.iter() {
+            staged.write(&file.name, &file.bytes)?;
+        }
         let names = Vec::from_iter(kept.into_iter().map(|file| file.name));
         genesis.federation.model_files = (!names.is_empty()).then(|| add(names)).transpose()?;
         Ok(())

@@ -122,7 +122,9 @@ impl MemberRun {
             if !stop.is_empty() {
                 return Ok(Err(MemberEnding::Stopped(stop)));
             }
-            notice.take().into_iter().for_each(&mut *report);
+            if let Some(event) = notice.take() {
+                report(event);
+            }
             sleep(POLL_PERIOD);
         }
     }

@@ -124,7 +124,9 @@ impl SelfTest {
         let lines = self.fallbacks().map(|op| format!("{op}\n"));
         let text =
             if self.has_passed() { lines.collect::<String>() + PASSED } else { self.to_string() };
-        _ = path.parent().map(fs::create_dir_all);
+        if let Some(dir) = path.parent() {
+            _ = fs::create_dir_all(dir);
+        }
         _ = files::replace(path, text.as_bytes());
     }
 }
@@ -139,8 +141,12 @@ impl fmt::Display for SelfTest {
                 (false, false) => "FAILED",
             };
             writeln!(f, "{op:<14} {verdict}")?;
-            mismatches.iter().try_for_each(|mismatch| writeln!(f, "  {mismatch}"))?;
-            error.iter().try_for_each(|error| writeln!(f, "  could not run: {error}"))?;
+            for mismatch in mismatches.iter() {
+                writeln!(f, "  {mismatch}")?;
+            }
+            if let Some(error) = &error {
+                writeln!(f, "  could not run: {error}")?;
+            }
         }
         let can = if self.has_passed() { "can" } else { "cannot" };
         writeln!(f, "\nthis GPU {can} train")

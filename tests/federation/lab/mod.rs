@@ -111,7 +111,9 @@ struct Lab {
 
 impl Lab {
     fn new(sites: &[Site]) -> Self {
-        sites.iter().for_each(|site| fs::create_dir(site.name).unwrap());
+        for site in sites.iter() {
+            fs::create_dir(site.name).unwrap();
+        }
         Self { sites: sites.to_vec(), processes: RefCell::default(), states: RefCell::default() }
     }
 

@@ -87,10 +87,14 @@ impl Scenario {
         println!("{}", create_genesis(&MEMBERS, &settings, &options));
         for site in MEMBERS {
             let mut node = vec!["node", "--dir", "member", "--genesis", GENESIS];
-            node.extend((site == BERN).then_some("--archive"));
+            if site == BERN {
+                node.push("--archive");
+            }
             self.lab.start(site, Node, &node);
         }
-        MEMBERS.iter().for_each(|site| _ = self.lab.status(*site));
+        for site in &MEMBERS {
+            self.lab.status(*site);
+        }
     }
 
     fn contributions(&self) {

@@ -80,7 +80,9 @@ fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
     assert_eq!(fs::metadata(&invitation).unwrap().mode() & 0o777, 0o600);
     let newcomer = federation.add_dir();
     federation.start_newcomer(newcomer, &invitation);
-    (0..2).for_each(|index| federation.start_trainer(index));
+    for index in 0..2 {
+        federation.start_trainer(index);
+    }
     federation.wait_until_counted(newcomer);
 
     contribute_text(&federation);

@@ -17,7 +17,9 @@ fn exits(args: &[&str], code: i32, words: &[&str]) -> String {
     let (text, errors) = (String::from_utf8(output.stdout).unwrap(), output.stderr);
     let all = format!("{text}{}", String::from_utf8_lossy(&errors));
     assert_eq!(output.status.code(), Some(code), "{args:?}: {all}");
-    words.iter().for_each(|word| assert!(all.contains(word), "{args:?}: no `{word}` in: {all}"));
+    for word in words {
+        assert!(all.contains(word), "{args:?}: no `{word}` in: {all}");
+    }
     text
 }
 
@@ -65,7 +67,9 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
     ];
     let mut federation = Federation::with(21, 3, &sets);
     federation.start_node_with(0, &["--archive"]);
-    (1..3).for_each(|index| federation.start_node(index));
+    for index in 1..3 {
+        federation.start_node(index);
+    }
     federation.start_trainer(2);
     federation.start_attacker(0, &AMX);
     federation.start_attacker(1, &["--lie=same_batch"]);
@@ -126,7 +130,9 @@ fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
 
     // Only the chain tells a forged receipt from a false one.
     let mut forged = closed.clone();
-    forged.updates.iter_mut().for_each(|update| update.receipt.result.losses[0] ^= 1);
+    for update in &mut forged.updates {
+        update.receipt.result.losses[0] ^= 1;
+    }
     history.add_round(&forged, |hash| Some(history.update_path(hash))).unwrap();
     audit(&["--round=5"], 1, &["NOT VERIFIED", "in round 4, step 5 has the loss"]);
     audit(&["--round=5", "--chain", chain], 2, &["rounds/000000000004 contradicts the chain"]);

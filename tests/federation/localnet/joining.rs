@@ -168,7 +168,9 @@ fn a_node_that_misses_the_end_of_its_membership_stops() {
         federation.nodes[index] = None;
         federation.start_node(index);
     }
-    (0..3).for_each(|index| federation.wait_for_rounds(index, 1));
+    for index in 0..3 {
+        federation.wait_for_rounds(index, 1);
+    }
     federation.start_node(3);
     federation.wait("it hears of it", |this| this.logs().contains("while its node was offline"));
     assert_eq!(federation.nodes[3].take().unwrap().0.wait().unwrap().code(), Some(1));

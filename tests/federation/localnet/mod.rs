@@ -147,7 +147,9 @@ impl Federation {
 
     fn stop_all(&mut self) {
         let all = || self.nodes.iter().chain(&self.trainers).flatten();
-        all().for_each(|process| process.signal(Signal::TERM));
+        for process in all() {
+            process.signal(Signal::TERM);
+        }
         for process in self.nodes.iter_mut().chain(&mut self.trainers) {
             let mut process = process.take().unwrap();
             let status = process.0.wait().unwrap();
@@ -247,7 +249,9 @@ fn killed_frozen_and_stopped_members_go_on() {
     let sets = ["federation.audit_percent=100", "optim.kind=muon", "codec.kind=sign"];
     let mut federation = Federation::with(0, 4, &sets);
     federation.start_all();
-    (0..4).for_each(|index| federation.wait_for_rounds(index, 1));
+    for index in 0..4 {
+        federation.wait_for_rounds(index, 1);
+    }
 
     // The others continue without a node that was killed, and it catches up.
     federation.nodes[0] = None;
@@ -270,15 +274,21 @@ fn killed_frozen_and_stopped_members_go_on() {
     federation.wait_until_counted(2);
 
     // All nodes lose power at once.
-    federation.nodes.iter_mut().for_each(|node| *node = None);
-    (0..4).for_each(|index| federation.start_node(index));
-    (0..4).for_each(|index| federation.wait_for_rounds(index, 3));
+    federation.nodes.fill_with(|| None);
+    for index in 0..4 {
+        federation.start_node(index);
+    }
+    for index in 0..4 {
+        federation.wait_for_rounds(index, 3);
+    }
 
     // After a full shutdown, all members resume from the same state.
     federation.stop_all();
     let before = federation.check_agreement();
     federation.start_all();
-    (0..4).for_each(|index| federation.wait_until_counted(index));
+    for index in 0..4 {
+        federation.wait_until_counted(index);
+    }
     let after = federation.check_agreement();
     assert!(before.iter().all(|(round, state)| after.get(round) == Some(state)));
     let status = NodeStatus::read(&federation.path(0)).unwrap();
@@ -289,8 +299,12 @@ fn killed_frozen_and_stopped_members_go_on() {
 #[test]
 fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
     let mut federation = Federation::with(6, 4, &["federation.audit_percent=1"]);
-    (0..4).for_each(|index| federation.start_node(index));
-    (0..3).for_each(|index| federation.start_trainer(index));
+    for index in 0..4 {
+        federation.start_node(index);
+    }
+    for index in 0..3 {
+        federation.start_trainer(index);
+    }
     federation.start_attacker(3, &["--lie", "fewer_steps"]);
     let status = |this: &Federation, index| NodeStatus::read(&this.path(index));
     // The lottery would rarely draw it, so a suspicious member buys a draw.
@@ -314,7 +328,9 @@ fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
         let is_kept = |proof: &KeptProof| Path::new(&proof.path).exists();
         (0..3).all(|index| this.shows(index, |it| it.convictions[0].proof.iter().any(is_kept)))
     });
-    (0..3).for_each(|index| federation.wait_for_rounds(index, 2));
+    for index in 0..3 {
+        federation.wait_for_rounds(index, 2);
+    }
     federation.check_agreement();
     // Its own node reports this too, and does not restart.
     federation.wait("the liar knows", |this| {
@@ -328,8 +344,12 @@ fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
 #[test]
 fn a_false_accuser_loses_its_bond() {
     let mut federation = Federation::with(12, 3, &["federation.audit_percent=100"]);
-    (0..3).for_each(|index| federation.start_node(index));
-    (0..2).for_each(|index| federation.start_trainer(index));
+    for index in 0..3 {
+        federation.start_node(index);
+    }
+    for index in 0..2 {
+        federation.start_trainer(index);
+    }
     federation.start_attacker(2, &["--lie", "false_accusation"]);
     federation.wait("a verdict", |this| this.shows(0, |status| !status.convictions.is_empty()));
     for conviction in NodeStatus::read(&federation.path(0)).unwrap().convictions {
@@ -356,7 +376,9 @@ fn without_half_of_the_members_nothing_is_decided() {
 
     federation.start_node(2);
     federation.start_node(3);
-    (0..4).for_each(|index| federation.wait_for_rounds(index, 3));
+    for index in 0..4 {
+        federation.wait_for_rounds(index, 3);
+    }
     federation.wait_until_counted(0);
     federation.check_agreement();
 }
@@ -390,7 +412,9 @@ fn a_node_refuses_what_is_not_its_own() {
 #[test]
 fn a_wait_is_shown_for_the_round_that_caused_it() {
     let mut federation = Federation::with(24, 2, &["federation.slowest_round_s=100"]);
-    (0..2).for_each(|index| federation.start_node(index));
+    for index in 0..2 {
+        federation.start_node(index);
+    }
     federation.start_trainer(0);
     federation.wait("the round waits", |this| this.shows(0, |it| it.wait == RoundWait::Stragglers));
     sleep(Duration::from_secs(2));

@@ -51,7 +51,9 @@ impl Federation {
 #[test]
 fn the_log_and_the_health_check_tell_what_stops_the_training() {
     let mut federation = Federation::new(90, 2);
-    (0..2).for_each(|index| federation.start_node(index));
+    for index in 0..2 {
+        federation.start_node(index);
+    }
     federation.wait_for_status(0, "waiting for trainers");
     federation.wait_for_status(0, "dashboard: http://127.0.0.1:");
 
@@ -147,10 +149,14 @@ const FAULTS: &[(&str, &str, &str)] = &[
 #[ignore = "needs promtool: scripts/test-alerts.sh"]
 fn alerts_are_silent_when_healthy_and_each_fires_in_its_fault() {
     let mut federation = Federation::new(92, 2);
-    (0..2).for_each(|index| federation.start_node(index));
+    for index in 0..2 {
+        federation.start_node(index);
+    }
     federation.wait_for_status(0, "waiting for trainers");
     let queued = federation.get("/metrics");
-    (0..2).for_each(|index| federation.start_trainer(index));
+    for index in 0..2 {
+        federation.start_trainer(index);
+    }
     federation.wait_for_rounds(0, 4);
     let mut healthy = String::new();
     while !healthy.contains("\nneuroshard_remaining_seconds ") {

@@ -71,7 +71,9 @@ fn a_pool_is_a_member_like_any_other() {
         "train.seq_len=4",
     ];
     let mut federation = Federation::with(25, 2, &sets);
-    (0..2).for_each(|index| federation.start_node(index));
+    for index in 0..2 {
+        federation.start_node(index);
+    }
     federation.start_attacker(0, &["--pool", "--listen=127.0.0.1:0", "--name=leader", MEMORY]);
     federation.start_trainer(1);
     let log = |this: &Federation, index| {

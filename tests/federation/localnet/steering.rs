@@ -40,8 +40,12 @@ impl Federation {
 fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     let sets = ["federation.audit_percent=100", "outer.inner_steps=4", "outer.overlap_steps=2"];
     let mut federation = Federation::with(60, 2, &sets);
-    (0..2).for_each(|index| federation.start_node_with(index, &["--archive"]));
-    (0..2).for_each(|index| federation.start_trainer(index));
+    for index in 0..2 {
+        federation.start_node_with(index, &["--archive"]);
+    }
+    for index in 0..2 {
+        federation.start_trainer(index);
+    }
     federation.wait_for_rounds(0, 5);
     let propose = ["node", "propose", "--dir", &federation.dir(0)];
     for (change, words) in [
@@ -59,7 +63,9 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     federation.amend(&["--set=optim.lr=0.0005", "--set=outer.inner_steps=2"]);
     federation.wait_for_rounds(0, 5);
     federation.amend(&["--rollback=1000000"]);
-    (0..2).for_each(|index| federation.wait_until_counted(index));
+    for index in 0..2 {
+        federation.wait_until_counted(index);
+    }
 
     // After a divergence there are no trainers. A tiny rate then shows that both changes apply.
     federation.wait_for_rounds(0, 6);
@@ -74,7 +80,9 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     assert_ne!(restored, before);
     let listed = ok(&["node", "vote", "--dir", &federation.dir(1)]);
     assert!(listed.contains("optim.lr = 1e-12\n  "), "{listed}");
-    (0..2).for_each(|index| federation.start_trainer(index));
+    for index in 0..2 {
+        federation.start_trainer(index);
+    }
     federation.wait_for_rounds(0, 6);
     // A round that closes while the archive is read is not missing.
     for _ in 0..4 {

@@ -147,7 +147,9 @@ fn training_that_truly_diverges_is_a_difference() {
     assert_eq!(member.wait("a failure", || trainer[0].0.try_wait().unwrap()).code(), Some(1));
     // A Byzantine member claims a result anyway.
     let other = Member::new(&[]);
-    let mut update = (other.start_ranks(1, &[]), other.update()).1;
+    let other_trainer = other.start_ranks(1, &[]);
+    let mut update = other.update();
+    drop(other_trainer);
     update.receipt.outer_state = member.model.hash();
     let layout = &member.model.partition().layout;
     let (codec, id) =

@@ -350,7 +350,9 @@ impl Member {
 
 /// Sends a signal to all ranks, and returns their exit codes.
 fn stop(mut ranks: Vec<Process>, signal: Signal) -> Vec<Option<i32>> {
-    ranks.iter().for_each(|rank| rank.signal(signal));
+    for rank in ranks.iter() {
+        rank.signal(signal);
+    }
     ranks.iter_mut().map(|rank| rank.0.wait().unwrap().code()).collect()
 }
 

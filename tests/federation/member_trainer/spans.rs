@@ -76,10 +76,14 @@ fn a_round_that_closes_without_the_trainer_ends_its_span() {
     member.wait_for_words("its update did not count");
     // It falls far behind, and the node prunes the rounds that it has missed.
     member.update();
-    (0..6).for_each(|_| member.close_quietly(None));
+    for _ in 0..6 {
+        member.close_quietly(None);
+    }
     member.take_snapshot();
     let history = member.spool.history().clone();
-    (5..11).for_each(|round| history.remove_round(round).unwrap());
+    for round in 5..11 {
+        history.remove_round(round).unwrap();
+    }
     member.order(|_| ());
     member.round(2);
     drop(trainer);

@@ -16,7 +16,9 @@ pub fn apply(text: &str, switch: &mut Switch) -> Result<String, String> {
     let words: Vec<&str> = text.split_whitespace().collect();
     match words.as_slice() {
         ["set", "all", settings @ ..] => {
-            switch.ports.iter_mut().try_for_each(|port| set(port, settings))?;
+            for port in &mut switch.ports {
+                set(port, settings)?;
+            }
         }
         ["set", name, settings @ ..] => {
             let port = find(switch, name)?;
@@ -36,7 +38,9 @@ pub fn apply(text: &str, switch: &mut Switch) -> Result<String, String> {
         }
         ["heal"] => {
             switch.blocked.clear();
-            switch.ports.iter_mut().for_each(|port| port.cut = false);
+            for port in &mut switch.ports {
+                port.cut = false;
+            }
         }
         ["firewall", name, open_port @ ..] if open_port.len() < 2 => {
             let port = find(switch, name)?;

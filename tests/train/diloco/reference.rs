@@ -17,7 +17,9 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64
     let mut momentum = vec![0.0; outer.len()];
     for first in (0..steps).step_by(span as usize) {
         let mut trainers: Vec<Trainer> = (0..peers).map(|_| job.trainer()).collect();
-        trainers.iter_mut().for_each(|trainer| trainer.write_weights(&outer).unwrap());
+        for trainer in trainers.iter_mut() {
+            trainer.write_weights(&outer).unwrap();
+        }
         let mut residuals = vec![vec![0.0; outer.len()]; peers];
         let (mut sent, last) = (None, steps.min(first + span));
         for step in first + 1..=last {
@@ -38,7 +40,9 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64
             }
             if let Some((_, mean)) = sent.take_if(|(at, _)| *at == step || step == last) {
                 outer_step(settings, &mean, &mut outer, &mut momentum);
-                trainers.iter_mut().for_each(|trainer| follow(settings, trainer, &outer));
+                for trainer in trainers.iter_mut() {
+                    follow(settings, trainer, &outer);
+                }
             }
         }
     }

@@ -163,7 +163,9 @@ fn no_strategy_saves_a_false_author() {
         |hashes, _| _ = hashes.remove(0),
         |hashes, random| {
             let count = hashes.len() - 1;
-            hashes[..count].iter_mut().for_each(|hash| hash.0[random.below(32)] ^= 1);
+            for hash in hashes[..count].iter_mut() {
+                hash.0[random.below(32)] ^= 1;
+            }
         },
     ];
     for (turn, lie) in (0..4).flat_map(|turn| lies.map(|lie| (turn, lie))) {

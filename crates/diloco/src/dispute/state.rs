@@ -38,7 +38,9 @@ impl TraceState {
     /// The state before the first stage. Values over a megabyte are kept in `scratch`, if given: a
     /// directory that this creates, and removes when it is dropped.
     pub fn new(program: &TraceProgram, scratch: Option<PathBuf>) -> Result<Self, Error> {
-        scratch.iter().try_for_each(|dir| files::create_dir(dir, 0o700))?;
+        if let Some(dir) = &scratch {
+            files::create_dir(dir, 0o700)?;
+        }
         Ok(Self { slots: (0..program.slots()).map(|_| None).collect(), scratch })
     }
 
@@ -125,7 +127,9 @@ impl TraceState {
 
 impl Drop for TraceState {
     fn drop(&mut self) {
-        self.scratch.iter().for_each(|dir| _ = fs::remove_dir_all(dir));
+        if let Some(dir) = &self.scratch {
+            _ = fs::remove_dir_all(dir);
+        }
     }
 }
 

@@ -83,7 +83,9 @@ pub(super) fn open(value: &Tensor, format: &Format, window: &Window, out: &mut V
             out.extend(subtree_hash(value, format, tiles).0);
         } else if tiles.len() == 1 {
             let rows = row_bytes(format.dtype, format.columns, &format.tile_window(tiles.start));
-            rows.for_each(|row| out.extend(&bytes(value)[row]));
+            for row in rows {
+                out.extend(&bytes(value)[row]);
+            }
         } else {
             let (left, right) = children(&tiles);
             pending.extend([right, left]);

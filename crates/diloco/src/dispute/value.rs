@@ -141,7 +141,9 @@ pub(super) fn copy_overlap(to: &mut Tensor, at: &Window, from: &[u8], held: &Win
         row_bytes(dtype, of.columns.len(), &both.relative_to(of.rows.start, of.columns.start))
     };
     let to = bytes_mut(to);
-    rows(at).zip(rows(held)).for_each(|(at, held)| to[at].copy_from_slice(&from[held]));
+    for (at, held) in rows(at).zip(rows(held)) {
+        to[at].copy_from_slice(&from[held]);
+    }
 }
 
 /// The part `wanted` of a value, from a tensor of any shape with the elements of `held`.

@@ -259,7 +259,9 @@ impl Genesis {
         // Without a dataset hash, only the presence of a path tells text from synthetic data.
         let is_significant = self.data.dir.is_some() && self.federation.dataset.is_none();
         genesis.data.dir = is_significant.then(|| "data".into());
-        genesis.members.iter_mut().for_each(|member| member.addresses.clear());
+        for member in &mut genesis.members {
+            member.addresses.clear();
+        }
         genesis
     }
 

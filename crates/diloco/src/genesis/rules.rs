@@ -143,7 +143,9 @@ mod tests {
         assert_eq!((first.total_batches, genesis.rounds()), (900, 10));
         assert_eq!((first.max_batches, first.round_ms, first.max_rounds), (1, 0, None));
         let mut private = genesis.clone();
-        private.members.iter_mut().for_each(|member| member.private = true);
+        for member in &mut private.members {
+            member.private = true;
+        }
         assert_eq!(rules(&private).max_rounds, None);
         private.privacy.epsilon = Some(8.0);
         assert_eq!(rules(&private).max_rounds, Some(10));

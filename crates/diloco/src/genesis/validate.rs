@@ -163,7 +163,9 @@ mod tests {
         genesis.economy.round_pay.0 += 1;
         let errors = genesis.validate().unwrap_err().to_string();
         assert!(errors.contains("a round pays 0.001 at most"), "{errors}");
-        genesis.members.iter_mut().for_each(|member| member.stake = 2);
+        for member in &mut genesis.members {
+            member.stake = 2;
+        }
         assert_eq!(genesis.validate(), Ok(()));
     }
 

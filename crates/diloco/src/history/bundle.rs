@@ -173,8 +173,10 @@ impl History {
         let path = self.bundle_dir(id).join(INDEX_FILE);
         verify_blob(&path, id)?;
         let bundle = Bundle::parse(&read(&path, Bundle::MAX_INDEX_BYTES)?.unwrap_or_default())?;
-        let mut small = bundle.files.iter().filter(|file| !file.is_bulk());
-        small.try_for_each(|file| verify_blob(&path.with_file_name(&file.name), file.blob))?;
+        let small = bundle.files.iter().filter(|file| !file.is_bulk());
+        for file in small {
+            verify_blob(&path.with_file_name(&file.name), file.blob)?;
+        }
         Ok(bundle)
     }
 

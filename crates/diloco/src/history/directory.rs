@@ -35,7 +35,9 @@ impl History {
     /// Opens or creates the history in `dir`.
     pub fn create(dir: &Path) -> Result<Self, Error> {
         let history = Self::new(dir);
-        history.parts().iter().try_for_each(|part| files::create_dir(part, 0o755))?;
+        for part in history.parts().iter() {
+            files::create_dir(part, 0o755)?;
+        }
         Ok(history)
     }
 

@@ -75,7 +75,9 @@ impl OuterSetup {
         let writer = out.map(|path| SnapshotWriter::create(self, path, replay.next(), replay.size));
         let mut writer = writer.transpose()?;
         replay.stream(writer.as_mut(), inputs.rounds.is_empty(), &mut states)?;
-        writer.map(SnapshotWriter::finish).transpose()?;
+        if let Some(writer) = writer {
+            writer.finish()?;
+        }
         Ok(states)
     }
 }
@@ -190,9 +192,13 @@ impl Replay {
                 };
                 hasher.update(slab_hash(weights).as_bytes());
             })?;
-            writer.as_mut().map(|writer| writer.add(&slab)).transpose()?;
+            if let Some(writer) = &mut writer {
+                writer.add(&slab)?;
+            }
         }
-        states.hashes.extend(has_base.then(|| setup.state_hash(self.first, before.finish())));
+        if has_base {
+            states.hashes.push(setup.state_hash(self.first, before.finish()));
+        }
         for (round, hasher) in self.rounds.iter().zip(after) {
             states.hashes.push(hasher.finish());
             states.steps.push(round.outcome());

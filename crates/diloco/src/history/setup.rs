@@ -68,6 +68,8 @@ pub(super) fn slab_hash(weights: &[f32]) -> Hash {
 /// The hash of a state from those of its slabs.
 pub(super) fn combine_hashes(slabs: &[Hash]) -> Hash {
     let mut hasher = Hasher::new(Domain::OuterState);
-    slabs.iter().for_each(|hash| _ = hasher.update(hash.as_bytes()));
+    for hash in slabs.iter() {
+        hasher.update(hash.as_bytes());
+    }
     hasher.finish()
 }

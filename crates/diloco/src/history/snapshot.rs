@@ -145,7 +145,9 @@ impl UpdateFormat {
 pub(super) fn checksum(position: u64, parts: &[&[f32]]) -> [u8; 4] {
     let mut crc = crc32fast::Hasher::new();
     crc.update(&position.to_le_bytes());
-    parts.iter().for_each(|part| crc.update(bytemuck::cast_slice(part)));
+    for part in parts.iter() {
+        crc.update(bytemuck::cast_slice(part));
+    }
     crc.finalize().to_le_bytes()
 }
 

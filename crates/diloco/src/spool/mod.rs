@@ -143,7 +143,9 @@ impl Spool {
     fn read_orders<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         self.refresh(&self.dir);
         let orders = read_json(&self.dir.join(name))?;
-        self.history.parts().iter().for_each(|dir| self.refresh(dir));
+        for dir in self.history.parts().iter() {
+            self.refresh(dir);
+        }
         Ok(orders)
     }
 

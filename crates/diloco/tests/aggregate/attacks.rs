@@ -39,7 +39,9 @@ fn attackers_do_not_leave_the_honest_spread() {
     for (name, attack) in attacks {
         for places in [[0, 1, 2], [13, 14, 15], [2, 7, 11]] {
             let mut vectors = dense(&layout, &values);
-            places.iter().enumerate().for_each(|(i, &at)| vectors.insert(at, attack(i, &layout)));
+            for (i, &at) in places.iter().enumerate() {
+                vectors.insert(at, attack(i, &layout));
+            }
             for config in all_cases(f as u64) {
                 // The mean has no protection, and the filtered mean relies on clipping.
                 let is_bare = config.rule == Rule::Mean

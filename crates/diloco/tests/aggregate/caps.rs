@@ -87,7 +87,9 @@ fn largest(norms: &[f64]) -> f64 {
 fn a_spike_in_a_4096_by_4096_matrix_is_capped() {
     for kind in [CodecKind::Sign, CodecKind::TopK] {
         let mut round = Round::new(kind, 4096);
-        (0..3).for_each(|own| round.push(own, |_| 1.0));
+        for own in 0..3 {
+            round.push(own, |_| 1.0);
+        }
         let honest = largest(&round.norms(0));
         round.push(0, |row| if row == 7 { 32.0 } else { 1.0 });
         let moved = largest(&round.aggregate(Config::default()));
@@ -103,7 +105,9 @@ fn a_spike_in_a_4096_by_4096_matrix_is_capped() {
 #[test]
 fn rescaling_does_not_undo_the_cap() {
     let mut round = Round::new(CodecKind::Sign, 4096);
-    (0..2).for_each(|own| round.push(own, |_| 1.0));
+    for own in 0..2 {
+        round.push(own, |_| 1.0);
+    }
     round.push(0, |row| if row == 7 { 1.0 } else { 1e-4 });
     // The mean gives the attacker its full third.
     let mean = Config { clip: Clip::Equal, ..Config::plain_mean() };

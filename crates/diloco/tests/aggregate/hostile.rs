@@ -65,7 +65,9 @@ fn what_cannot_be_decoded_is_named_and_the_first_of_several() {
         (0..3)
             .map(|_| {
                 let mut codes = Codes::default();
-                (0..BLOCK / CHUNK).for_each(|_| codes.push_sparse(CHUNK, 0, [(7, 1)]));
+                for _ in 0..BLOCK / CHUNK {
+                    codes.push_sparse(CHUNK, 0, [(7, 1)]);
+                }
                 codes
             })
             .collect(),

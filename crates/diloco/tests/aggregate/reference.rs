@@ -187,8 +187,12 @@ fn every_rule_is_the_rule_it_is_named_after_in_each_tensor() {
 fn caps_follow_their_formula() {
     let layout = Layout::new([("a", 8 * CHUNK + 50)]);
     let mut values = honest(&layout, 5, 3);
-    values.iter_mut().for_each(|v| v[CHUNK..2 * CHUNK].iter_mut().for_each(|x| *x *= 0.01));
-    values.iter_mut().for_each(|v| v[..CHUNK].iter_mut().for_each(|x| *x *= 1.5));
+    for v in values.iter_mut() {
+        v[CHUNK..2 * CHUNK].iter_mut().for_each(|x| *x *= 0.01);
+    }
+    for v in values.iter_mut() {
+        v[..CHUNK].iter_mut().for_each(|x| *x *= 1.5);
+    }
     for (attacker, chunk) in [(1, 0..CHUNK), (1, 8 * CHUNK..8 * CHUNK + 50), (3, CHUNK..2 * CHUNK)]
     {
         values[attacker][chunk].iter_mut().for_each(|x| *x = 5.0 * x.signum());
@@ -270,7 +274,7 @@ fn krum_sees_what_an_inexact_gram_matrix_cannot() {
     // nearest to the others.
     let moved = |count: usize, first: usize| {
         let mut v = base.clone();
-        (first..first + count).for_each(|k| v[k] += 1.0);
+        v[first..first + count].iter_mut().for_each(|x| *x += 1.0);
         v
     };
     let values: Vectors =

@@ -71,7 +71,9 @@ impl Watched {
         let (mut values, seed, step) = (vec![0.0; layout.elements()], member as u64, key.round);
         fill_normal(Address { seed, purpose: Purpose::Test, step, index: 0 }, 1.0, &mut values);
         values[..64].iter_mut().for_each(|x| *x += 2.0);
-        values[64..].iter_mut().filter(|_| member == 3).for_each(|x| *x += self.drift);
+        if member == 3 {
+            values[64..].iter_mut().for_each(|x| *x += self.drift);
+        }
         let codec = codec::Config { kind: self.kind, k: 64 }.codec().unwrap();
         let id = UpdateId { job: GENESIS, round: step, author: key.author };
         let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap();

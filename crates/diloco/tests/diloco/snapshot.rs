@@ -194,7 +194,9 @@ impl Run {
 #[test]
 fn a_node_and_any_ranks_reach_the_state_of_plain_loops() {
     let mut run = Run::new(64, |it| it.codec.kind = CodecKind::TopK);
-    (0..5).for_each(|_| run.close(false));
+    for _ in 0..5 {
+        run.close(false);
+    }
     run.check();
 }
 
@@ -203,7 +205,9 @@ fn a_tensor_of_several_slabs_grows_in_the_middle_of_a_pass() {
     let mut run = Run::new(SLAB / 96 + 50, |genesis| {
         (genesis.federation.max_growths, genesis.federation.round_s) = (Some(2), Some(60));
     });
-    [false, true, true, false].into_iter().for_each(|grows| run.close(grows));
+    for grows in [false, true, true, false] {
+        run.close(grows);
+    }
     run.check();
 }
 
@@ -237,7 +241,9 @@ fn any_range_of_a_grown_weight_is_that_of_the_whole() {
 #[test]
 fn damage_names_its_file_and_leaves_no_snapshot() {
     let mut run = Run::new(64, |_| ());
-    (0..2).for_each(|_| run.close(false));
+    for _ in 0..2 {
+        run.close(false);
+    }
     run.stream(0, 1).unwrap();
     let update = run.history.update_path(run.rounds[1].updates[1].receipt.result.update.hash);
     for path in [run.snapshot(1), update] {
@@ -300,7 +306,9 @@ fn check_openings(
 #[test]
 fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
     let mut run = Run::new(67, |it| it.codec.kind = CodecKind::TopK);
-    (0..3).for_each(|_| run.close(false));
+    for _ in 0..3 {
+        run.close(false);
+    }
     run.stream(0, 1).unwrap();
     // A rollback names an old file as a later snapshot.
     run.history.add_snapshot(7, &run.snapshot(1)).unwrap();

@@ -129,7 +129,9 @@ mod tests {
     fn many_short_flows_do_not_evict_a_large_proposal() {
         let queue = MessageQueue::new(16_000);
         queue.push(Origin::Own, Arc::new(vec![0; 1000]));
-        (0..21).for_each(|i| queue.push(Origin::Member(PeerId([i; 32])), Arc::new(vec![1; 900])));
+        for i in 0..21 {
+            queue.push(Origin::Member(PeerId([i; 32])), Arc::new(vec![1; 900]));
+        }
         assert!(queue.dropped() > 0);
         assert!(std::iter::from_fn(|| queue.pop()).any(|message| message[0] == 0));
     }
@@ -152,10 +154,14 @@ mod tests {
     fn a_flood_evicts_nothing_of_others_and_gets_at_most_half_of_the_link() {
         for (size, burst) in [(1, 1), (1, 500), (900, 1), (900, 50), (5000, 9)] {
             let queue = MessageQueue::new(20_000);
-            (0..10).for_each(|_| queue.push(HONEST, Arc::new(vec![0; 436])));
+            for _ in 0..10 {
+                queue.push(HONEST, Arc::new(vec![0; 436]));
+            }
             let mut sent = [0; 2];
             while sent[0] < 5000 {
-                (0..burst).for_each(|_| queue.push(ATTACKER, Arc::new(vec![1; size])));
+                for _ in 0..burst {
+                    queue.push(ATTACKER, Arc::new(vec![1; size]));
+                }
                 let message = queue.pop().unwrap();
                 sent[usize::from(message[0])] += cost(&message);
                 assert!(sent[1] <= sent[0] + 500, "bursts of {burst} x {size} bytes: {sent:?}");

@@ -107,7 +107,9 @@ impl Shared {
         code.close(&channel, &reason);
         let is_own = |entry: &mut Entry| entry.channel.is_same(&channel);
         let removed = lock(&self.roster).machines.extract_if(.., is_own).next();
-        removed.iter().for_each(|entry| self.note_loss(entry));
+        for entry in removed.iter() {
+            self.note_loss(entry);
+        }
         if is_refused {
             (self.observer)(PoolEvent::Refused(format!("{name}: {reason}")));
         } else if removed.is_some() {
@@ -132,7 +134,11 @@ impl Shared {
 
     fn note_loss(&self, entry: &Entry) {
         let link = self.port.link().filter(|link| link.has_stage(entry.candidate.id));
-        link.filter(|_| entry.is_busy).inspect(|link| link.close());
+        if entry.is_busy
+            && let Some(link) = link
+        {
+            link.close();
+        }
         self.changed.notify_all();
     }
 

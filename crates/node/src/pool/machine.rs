@@ -97,7 +97,8 @@ impl Machine {
                 _ if self.stop.is_requested() => break Ok(MachineEnding::Stopped),
                 _ => {}
             }
-            if last_reason.replace(end.reason.clone()).is_none_or(|last| last != end.reason) {
+            if last_reason.as_ref() != Some(&end.reason) {
+                last_reason = Some(end.reason.clone());
                 let addresses = NodeAddress::list(&leader.addresses);
                 (self.observer)(PoolEvent::Reconnecting(format!("{addresses}: {}", end.reason)));
             }

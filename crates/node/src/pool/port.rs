@@ -43,7 +43,11 @@ impl Port {
 
     /// Closes the link of the current formation, and accepts connections for `next`.
     pub fn replace_link(&self, next: Option<Arc<PoolLink>>) {
-        std::mem::replace(&mut *lock(&self.link), next).inspect(|old| old.close());
+        let mut link = lock(&self.link);
+        if let Some(old) = link.take() {
+            old.close();
+        }
+        *link = next;
     }
 
     /// The link of the current formation.
@@ -71,23 +75,25 @@ impl Port {
         let (mut handshakes, mut pending) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
         loop {
             tokio::select! {
-                incoming = self.network.accept() => {
-                    let Some(incoming) = incoming else { return };
-                    let opened = async { Some(read_opening(incoming.await?).await) };
-                    // Evict the oldest handshake, so that idle connections lock nobody out.
-                    pending.retain(|task| !task.is_finished());
-                    pending.push_back(handshakes.spawn(timeout(PEER_TIMEOUT, opened)));
-                    let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
-                    pending.drain(..excess).for_each(|task| task.abort());
-                }
-                Some(ended) = handshakes.join_next() => match ended {
-                    Ok(Ok(Some(Ok(opened)))) => self.route(opened, &handle),
-                    Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::InvalidData => {
-                        refused(error.to_string());
-                    }
-                    _ => {}
-                },
+                            incoming = self.network.accept() => {
+                                let Some(incoming) = incoming else { return };
+                                let opened = async { Some(read_opening(incoming.await?).await) };
+                                // Evict the oldest handshake, so that idle connections lock nobody out.
+                                pending.retain(|task| !task.is_finished());
+                                pending.push_back(handshakes.spawn(timeout(PEER_TIMEOUT, opened)));
+                                let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
+            for task in pending.drain(..excess) {
+            task.abort();
             }
+                            }
+                            Some(ended) = handshakes.join_next() => match ended {
+                                Ok(Ok(Some(Ok(opened)))) => self.route(opened, &handle),
+                                Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::InvalidData => {
+                                    refused(error.to_string());
+                                }
+                                _ => {}
+                            },
+                        }
         }
     }
 

@@ -157,7 +157,9 @@ fn messages_of_any_length_arrive_in_order_and_an_oversized_one_ends_the_formatio
         let (world, pipeline) = formation.connect().unwrap();
         assert!(pipeline.latencies_s[0] > 0.0);
         let sent = lengths.map(|length| world.send(1, 5, message(length)));
-        sent.into_iter().for_each(|request| _ = request.wait(TIMEOUT).unwrap());
+        for request in sent {
+            request.wait(TIMEOUT).unwrap();
+        }
         world.barrier().unwrap();
         _ = world.send(1, 5, vec![0; MEMORY_BYTES as usize + 1]).wait(TIMEOUT);
         assert!(world.barrier().is_err());
@@ -180,8 +182,12 @@ fn a_machine_reaches_only_the_files_that_the_leader_serves() {
     let (done, open) = (served.join("00000001"), unfinished_path(&served, "00000002"));
     let bytes: Vec<u8> = (0..5 * PIECE_BYTES + 9).map(|i| (i % 251) as u8).collect();
     let secrets = [dir.path().join("key"), dir.path().join("served-key"), served.join("../key")];
-    [&done, &open].into_iter().for_each(|dir| fs::create_dir_all(dir).unwrap());
-    secrets.iter().for_each(|path| fs::write(path, "secret").unwrap());
+    for dir in [&done, &open] {
+        fs::create_dir_all(dir).unwrap();
+    }
+    for path in secrets.iter() {
+        fs::write(path, "secret").unwrap();
+    }
     let (done, open) = (done.join("weights"), open.join("weights"));
     fs::write(&done, &bytes).and_then(|()| fs::write(&open, vec![0; bytes.len()])).unwrap();
     let access = FileAccess { readable: vec![served.clone()], checkpoints: Some(served.clone()) };

@@ -135,7 +135,9 @@ impl Fields {
             Some(Value::Array(mut pairs)) => {
                 // `false` bans a token.
                 let biases = pairs.iter_mut().filter_map(|pair| pair.get_mut(1));
-                biases.filter(|bias| **bias == false).for_each(|bias| *bias = (-100).into());
+                for bias in biases.filter(|bias| **bias == false) {
+                    *bias = (-100).into();
+                }
                 serde_json::from_value::<Vec<_>>(pairs.into()).map(LogitBias::from_iter)
             }
             Some(map) => serde_json::from_value(map),

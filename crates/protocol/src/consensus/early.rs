@@ -64,7 +64,9 @@ mod tests {
     #[test]
     fn a_forwarded_flood_leaves_room_for_the_forwarders_own_messages() {
         let (forwarder, mut early) = (PeerId([1; 32]), EarlyMessages::default());
-        (0..99).for_each(|_| early.keep(forwarder, true, 1, 2, &[1; MAX_MESSAGE_BYTES / 32]));
+        for _ in 0..99 {
+            early.keep(forwarder, true, 1, 2, &[1; MAX_MESSAGE_BYTES / 32]);
+        }
         let own = vec![0; MAX_MESSAGE_BYTES];
         early.keep(forwarder, false, 1, 2, &own);
         let taken = early.take(2);

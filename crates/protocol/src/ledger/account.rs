@@ -142,7 +142,9 @@ impl Ledger {
             if member.is_leaving() && oldest.is_none() {
                 free.push((member.owner, member.take_own(member.withdrawable())));
                 // Locked funds keep the record, so that an amendment can still release them.
-                gone.extend((member.own_stake() == 0).then_some((*id, member.granted)));
+                if member.own_stake() == 0 {
+                    gone.push((*id, member.granted));
+                }
             }
         }
         for (owner, amount) in free {

@@ -132,7 +132,9 @@ impl Ledger {
             member.ok_or(RefusalReason::UnknownMember(*id))
         };
         let seat = validator(id)?.seat;
-        auditors.iter().try_for_each(|auditor| validator(auditor).map(|_| ()))?;
+        for auditor in auditors.iter() {
+            validator(auditor)?;
+        }
         // Its spans are judged by the rules under which they began.
         let has_work = self.pending.updates.contains_key(&self.current_key(id)?)
             || self.spans.values().any(|it| it.seat == seat);
@@ -202,7 +204,9 @@ impl Ledger {
             self.rules.set_byzantine_fraction(fraction);
             self.progress.byzantine_fraction = fraction;
         }
-        amendment.stakes.iter().for_each(|member| self.grant(*member));
+        for member in &amendment.stakes {
+            self.grant(*member);
+        }
         if let Some(member) = amendment.remove.and_then(|id| self.named_mut(id)) {
             member.wants_to_leave = true;
             self.begin_leaving(events);

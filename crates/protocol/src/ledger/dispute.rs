@@ -200,7 +200,9 @@ impl Ledger {
         turns.sort_unstable();
         let mut busy = Seats::new();
         for (_, _, id) in turns.into_iter().filter(|(_, seat, _)| !busy.insert(*seat)) {
-            self.dispute_mut(&id).into_iter().for_each(DisputeRecord::pause);
+            if let Some(dispute) = self.dispute_mut(&id) {
+                dispute.pause();
+            }
         }
     }
 

@@ -89,8 +89,12 @@ impl Ledger {
         }
         self.pending.late.remove(&seat);
         self.pending.traffic.remove(&seat);
-        self.rounds.values_mut().for_each(|round| round.forget(seat));
-        Window::ALL.into_iter().for_each(|window| _ = self.clock_mut(window).ticked.remove(&seat));
+        for round in self.rounds.values_mut() {
+            round.forget(seat);
+        }
+        for window in Window::ALL {
+            self.clock_mut(window).ticked.remove(&seat);
+        }
         let unlocking = member.unlocking.map_or(0, |unlocking| unlocking.amount);
         let own = self.spans.extract_if(.., |_, span| span.seat == seat);
         let escrow = own.fold(unlocking, |sum, (_, span)| sum.saturating_add(span.pay));
@@ -98,7 +102,9 @@ impl Ledger {
             span.draws.remove(&seat);
             span.findings.remove(&seat);
             span.disputes.remove(&seat);
-            span.disputes.values_mut().for_each(|dispute| _ = dispute.verdicts.remove(&seat));
+            for dispute in span.disputes.values_mut() {
+                dispute.verdicts.remove(&seat);
+            }
             span.attested.retain(|auditor| *auditor != seat);
         }
         Some((member, escrow))

@@ -305,7 +305,9 @@ impl Ledger {
         } else if let Some(closed) = self.closed(round) {
             let updates = closed.updates.iter().filter(|it| it.receipt.outer_state != agreed);
             wrong.extend(updates.map(|update| update.member));
-            wrong.iter().for_each(|author| self.void_span(author, round, events));
+            for author in wrong.iter() {
+                self.void_span(author, round, events);
+            }
         }
         let differs = |member| LedgerEvent::OuterStateDiffers { round, member };
         events.extend(wrong.into_iter().map(differs));

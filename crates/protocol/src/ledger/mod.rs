@@ -149,7 +149,9 @@ impl Ledger {
         };
         ledger.raise_byzantine_fraction();
         let founders = ledger.validators().len() as u64;
-        (0..2).for_each(|number| ledger.plan_round(number, founders));
+        for number in 0..2 {
+            ledger.plan_round(number, founders);
+        }
         ledger
     }
 

@@ -70,7 +70,9 @@ impl Ledger {
     /// Adds the newly agreed snapshots, and thins out those that have left the history.
     pub(super) fn rotate_restore_points(&mut self) {
         // An attacker can withdraw its own vote, or void a proposal that names it by leaving.
-        self.backed_rollbacks().into_iter().for_each(|target| self.pin_snapshot(target));
+        for target in self.backed_rollbacks() {
+            self.pin_snapshot(target);
+        }
         let mut points = std::mem::take(&mut self.governance.restore_points);
         points.extend(self.rounds.iter().filter_map(|(round, record)| {
             let (snapshot, state) = (record.agreed_snapshot()?, record.agreed_state()?);
@@ -113,6 +115,8 @@ impl Ledger {
         self.plan_round(open.saturating_add(1), batches_per_step);
         self.rounds.entry(open).and_modify(|record| record.restore(point));
         events.push(LedgerEvent::RolledBack { cancelled, to });
-        events.extend(self.is_finished().then_some(LedgerEvent::Finished));
+        if self.is_finished() {
+            events.push(LedgerEvent::Finished);
+        }
     }
 }

@@ -269,7 +269,9 @@ impl Ledger {
     pub(super) fn end_all_spans(&mut self) {
         let running = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Running);
         let running: Vec<_> = running.map(|(id, _)| *id).collect();
-        running.iter().for_each(|id| self.open_draw_window(id));
+        for id in running.iter() {
+            self.open_draw_window(id);
+        }
     }
 
     /// Ends the running span of a member that will not extend it.

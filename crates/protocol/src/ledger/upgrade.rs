@@ -74,7 +74,9 @@ impl Ledger {
         });
         if let Some(upgrade) = agreed {
             self.upgrade = Some(upgrade);
-            self.members.values_mut().for_each(|member| member.upgrade = None);
+            for member in self.members.values_mut() {
+                member.upgrade = None;
+            }
             events.push(LedgerEvent::UpgradeAgreed(upgrade));
         }
     }

@@ -46,5 +46,7 @@ pub(super) fn order_replays(seat: u32, storage: &Storage, orders: &mut Orders) {
             && ledger.may_audit(id, span)
     }));
     due.sort_by_key(|(_, record)| !record.awaits_vote());
-    due.into_iter().for_each(|(span, _)| storage.order_audit(*span, None, orders));
+    for (span, _) in due {
+        storage.order_audit(*span, None, orders);
+    }
 }

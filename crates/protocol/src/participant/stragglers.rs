@@ -47,7 +47,9 @@ impl StragglerTimer {
         }
         let missing = ledger.missing();
         self.awaited.retain(|id, _| missing.iter().any(|(other, _)| other == id));
-        missing.iter().for_each(|(id, _)| _ = self.awaited.entry(*id).or_insert(now));
+        for (id, _) in missing.iter() {
+            self.awaited.entry(*id).or_insert(now);
+        }
         if !ledger.has_quorum() {
             self.quorum_at = None;
             return None;
@@ -81,7 +83,9 @@ impl StragglerTimer {
         let steps = ledger.rounds().get(&ledger.open_round()).map(|it| it.plan.steps);
         let steps = steps.and_then(|steps| u32::try_from(steps).ok());
         if let Some((old, new)) = std::mem::replace(&mut self.inner_steps, steps).zip(steps) {
-            self.recent.values_mut().for_each(|it| it.time = it.time.saturating_mul(new) / old);
+            for it in self.recent.values_mut() {
+                it.time = it.time.saturating_mul(new) / old;
+            }
         }
         self.recent.retain(|id, _| ledger.members().contains_key(id));
         (self.round, self.quorum_at) = (ledger.open_round(), None);

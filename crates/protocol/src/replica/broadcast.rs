@@ -20,7 +20,9 @@ impl<O: Consensus> Replica<O> {
         let message = |part: &[Transaction]| Message::Transactions(part.to_vec()).encode();
         let mut effects: Vec<_> =
             new.chunks(MAX_OF_MEMBER).map(message).map(ReplicaEffect::Broadcast).collect();
-        new.into_iter().for_each(|transaction| self.chain.add(transaction, now));
+        for transaction in new {
+            self.chain.add(transaction, now);
+        }
         effects.extend(self.continue_chain(now)?);
         Ok(effects)
     }

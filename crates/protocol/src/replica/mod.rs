@@ -184,7 +184,9 @@ impl<O: Consensus> Replica<O> {
                 self.receive_vote(now, from, height, &message)
             }
             Message::Transactions(transactions) => {
-                transactions.into_iter().for_each(|transaction| self.chain.add(transaction, now));
+                for transaction in transactions {
+                    self.chain.add(transaction, now);
+                }
                 self.continue_chain(now)
             }
             Message::Height(height) => {

@@ -46,7 +46,9 @@ impl Game {
                 _ => self.f.lottery_draw(m, span),
             });
             self.f.offer(draws.collect::<Vec<_>>());
-            members.iter().for_each(|&m| self.audit(m, author, span));
+            for &m in members.iter() {
+                self.audit(m, author, span);
+            }
             loop {
                 let Some(dispute) = self.f.ledger.disputes().next().map(|it| it.id) else { break };
                 // An author that has trained replays its span to defend it.
@@ -88,12 +90,16 @@ fn play(agents: [Agent; 7]) -> [i64; 7] {
     for seed in 0..cases(20, 1) as u64 {
         let mut rules = rules(agents.len());
         // The least stake at which a span is paid in full.
-        rules.members.iter_mut().for_each(|member| member.stake = 20_000);
+        for member in &mut rules.members {
+            member.stake = 20_000;
+        }
         rules.invited_stake = Some(20_000);
         let mut f = Federation { seed, ..Federation::new(&rules) };
         f.variants[LAST] = u8::from(agents[LAST] == Agent::Lazy);
         let mut game = Game { f, agents, worked: [0; 7] };
-        (0..40).for_each(|_| game.play_span());
+        for _ in 0..40 {
+            game.play_span();
+        }
         for (member, profit) in profits.iter_mut().enumerate() {
             let f = &game.f;
             let granted = if f.is_member(member) { f.member(member).granted } else { 0 };

@@ -317,7 +317,9 @@ fn moves_cannot_be_replayed_or_made_by_others_or_in_another_game() {
     }
     let moved = Move { dispute: other, ..first.clone() };
     assert_eq!(examine(&f, 5, &moved), Err(MoveError::Stale.into()));
-    (0..2).for_each(|_| _ = f.block(f.next_move(&id)));
+    for _ in 0..2 {
+        f.block(f.next_move(&id));
+    }
     assert_eq!(examine(&f, 5, &first), Err(MoveError::Stale.into()));
     f.settle(&id);
     assert_eq!(examine(&f, 0, &moved), Err(RefusalReason::UnknownDispute));

@@ -51,12 +51,16 @@ fn nothing_is_paid_without_audits_or_beyond_the_maximum_supply() {
     f.train_to(4, &ALL);
     assert_eq!(f.ledger.supply().minted, 4 * STAKE);
     let mut rules = Rules { audit_percent: 100, is_open: true, ..rules(4) };
-    rules.members.iter_mut().for_each(|member| member.stake = (1 << 60) - 1);
+    for member in &mut rules.members {
+        member.stake = (1 << 60) - 1;
+    }
     let most = Amount(u64::MAX);
     rules.economy = Economy { round_pay: most, vote_pay: most, data_price: most, ..rules.economy };
     let mut f = Federation::new(&rules);
     f.train_to(12, &ALL);
-    Window::ALL.into_iter().for_each(|window| f.pass(window));
+    for window in Window::ALL {
+        f.pass(window);
+    }
     assert_eq!(f.ledger.supply().minted, MAX_SUPPLY);
 }
 

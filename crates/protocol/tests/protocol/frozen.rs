@@ -124,7 +124,9 @@ fn written() -> String {
         .extend([decided_message(block.clone(), certificate.clone()), separated_message(f.id(2))]);
     messages.sort();
     messages.dedup();
-    messages.into_iter().for_each(|message| add("message", message));
+    for message in messages {
+        add("message", message);
+    }
     add("block", borsh::to_vec(&block).unwrap());
     let snapshot = f.ledger.to_snapshot();
     add("ledger", borsh::to_vec(&CertifiedLedger { snapshot, block, certificate }).unwrap());

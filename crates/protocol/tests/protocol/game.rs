@@ -68,7 +68,9 @@ fn each_move_and_the_verdict_have_two_full_windows() {
     for action in [answer(2), Action::Select(0), answer(2), Action::Prove(snapshot(1))] {
         let party = game.mover();
         assert_eq!(run_out(&mut game.clone()), (party, MOVE_TICKS + 1));
-        (0..MOVE_TICKS).for_each(|_| assert_eq!(game.tick(), None));
+        for _ in 0..MOVE_TICKS {
+            assert_eq!(game.tick(), None);
+        }
         game.pause();
         assert_eq!((game.tick(), game.ticks_left(party)), (None, 1));
         step(&mut game, party, action).unwrap();

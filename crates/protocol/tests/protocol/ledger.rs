@@ -76,7 +76,9 @@ fn honest(f: &Federation, members: &[usize]) -> Vec<Statement> {
     let mut all = Vec::new();
     for &m in members {
         all.extend([f.receipt(m), f.held(m), f.snapshot(m, f.open() / 4 * 4)]);
-        all.extend(members.iter().all(is_ready).then(|| f.late(m)));
+        if members.iter().all(is_ready) {
+            all.push(f.late(m));
+        }
         all.push((m, Payload::Tick { window: Window::Draw, epoch: f.ledger.epoch(Window::Draw) }));
         for id in f.ledger.disputes().map(|dispute| &dispute.id) {
             all.extend(

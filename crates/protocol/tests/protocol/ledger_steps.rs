@@ -60,7 +60,11 @@ fn waiting_consumes_nothing() {
     f.each(&[0, 1], Federation::receipt);
     f.close();
     let before = (f.ledger.rounds().clone(), f.ledger.pending().clone());
-    (0..50).for_each(|_| Window::ALL.into_iter().for_each(|window| f.tick(window, 1)));
+    for _ in 0..50 {
+        for window in Window::ALL {
+            f.tick(window, 1);
+        }
+    }
     assert_eq!((f.ledger.rounds(), f.ledger.pending()), (&before.0, &before.1));
     assert_eq!((f.ledger.counted_batches(), f.validators().len()), (0, 4));
     f.round(&[2]);
@@ -80,7 +84,9 @@ fn a_straggler_costs_one_wait_and_then_exponentially_fewer() {
     let mut awaited = Vec::new();
     while f.open() < 200 {
         f.offer([announce(&f, 3)]);
-        awaited.extend((f.ledger.missing().len() == 4).then_some(f.open()));
+        if f.ledger.missing().len() == 4 {
+            awaited.push(f.open());
+        }
         f.round(&[0, 1, 2]);
         f.tick(Window::Draw, 1);
     }

@@ -115,8 +115,9 @@ fn mutants(count: usize) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
 #[test]
 fn what_can_be_read_has_one_encoding() {
     fn check<T: BorshSerialize + BorshDeserialize>(bytes: &[u8]) -> bool {
-        let read = borsh::from_slice::<T>(bytes);
-        read.inspect(|value| assert_eq!(borsh::to_vec(value).unwrap(), bytes)).is_ok()
+        let Ok(value) = borsh::from_slice::<T>(bytes) else { return false };
+        assert_eq!(borsh::to_vec(&value).unwrap(), bytes);
+        true
     }
     let is_read = |(name, bytes): &(&str, Vec<u8>)| match name.split('.').next().unwrap() {
         "transaction" => check::<Transaction>(bytes),

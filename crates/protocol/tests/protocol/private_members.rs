@@ -47,7 +47,9 @@ fn more_than_two_thirds_of_its_auditors_convict_a_private_member() {
 #[test]
 fn private_work_is_paid_only_with_auditors_and_never_votes() {
     let mut f = federation(&[0], 0);
-    Window::ALL.into_iter().for_each(|window| f.pass(window));
+    for window in Window::ALL {
+        f.pass(window);
+    }
     assert_eq!(ALL.map(|m| f.paid(m)), [2000, 2000, 0, 2000]);
     assert_eq!(ALL.map(|m| f.member(m).stake - STAKE), [2000, 2000, 0, 0]);
 }
@@ -64,7 +66,9 @@ fn keys_that_the_genesis_file_names_stay() {
 fn the_key_of_a_former_private_member_exempts_no_other_seat_from_audits() {
     let mut f = federation(&[0], 0);
     f.block([(2, Payload::Leave { height: f.height() })]);
-    Window::ALL.into_iter().for_each(|window| f.pass(window));
+    for window in Window::ALL {
+        f.pass(window);
+    }
     assert_eq!(f.examine(&f.replace_key(1, 1, 2)), Err(RefusalReason::FixedKey(f.id(2))));
 }
 

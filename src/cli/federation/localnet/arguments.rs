@@ -110,7 +110,9 @@ impl Args {
                 words.extend([flag.to_owned(), choice]);
             }
         }
-        words.extend(self.pool.then(|| "--pool".to_owned()));
+        if self.pool {
+            words.push("--pool".to_owned());
+        }
         words.extend(self.private_text.iter().map(PrivateText::argument));
         command_line(words)
     }

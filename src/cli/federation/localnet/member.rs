@@ -148,7 +148,9 @@ impl Member {
         let mut processes: Vec<_> = members.into_iter().flat_map(processes).collect();
         // The PID of an exited process may have been reused.
         processes.retain_mut(Process::is_running);
-        processes.iter().for_each(|it| _ = kill_process(Pid::from_child(&it.child), Signal::TERM));
+        for it in processes.iter() {
+            _ = kill_process(Pid::from_child(&it.child), Signal::TERM);
+        }
         let end = Instant::now() + STOP_TIMEOUT;
         while !processes.is_empty() && Instant::now() < end {
             sleep(Duration::from_millis(20));

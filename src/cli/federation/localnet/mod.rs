@@ -146,14 +146,18 @@ fn watch(
         let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_ejected(member.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
             member.supervise(out)?;
-            pools.iter().try_for_each(|pools| pools.extend(member, times.started, out))?;
+            if let Some(pools) = &pools {
+                pools.extend(member, times.started, out)?;
+            }
         }
         // Every node sees the same events, so use the first one that is running.
         let mut remaining = members.iter().filter(|member| is_member(member));
         let observed = remaining.clone().find_map(|it| Some((it, it.status(times.started)?)));
         let Some((observer, status)) = observed else { continue };
         printer.print(&status, out)?;
-        pools.iter_mut().for_each(|pools| pools.observe(&status));
+        if let Some(pools) = &mut pools {
+            pools.observe(&status);
+        }
         let is_finished = |status: NodeStatus| status.phase == NodePhase::Finished;
         let mut is_over = status.phase == NodePhase::Finished
             && remaining.all(|member| member.status(times.started).is_some_and(is_finished));

@@ -112,7 +112,9 @@ impl Outcome {
                 found.loss
             ))?;
         }
-        self.pools.iter().try_for_each(|pools| pools.print(self.model.job.plan().dims, out))?;
+        if let Some(pools) = &self.pools {
+            pools.print(self.model.job.plan().dims, out)?;
+        }
         self.print_members(out)?;
         let n = known.len();
         out.line(match (hash, agree) {
@@ -131,7 +133,9 @@ impl Outcome {
             let verify = |proof: &KeptProof| command_line(["audit", "verify", &proof.path]);
             let mut commands = vec![("generate text", command_line(["generate", &run]))];
             commands.extend(proof.map(|proof| ("check the proof", verify(proof))));
-            commands.extend((!self.is_finished).then_some(("resume training", resume)));
+            if !self.is_finished {
+                commands.push(("resume training", resume));
+            }
             next_commands(out, &commands)?;
         }
         Ok(if agree { CommandStatus::Done } else { CommandStatus::Failed })

@@ -46,7 +46,9 @@ impl RoundPrinter {
         let stepped = status.rounds.iter().filter(|done| done.outer_state.is_some());
         for done in stepped.filter(|done| done.round >= first) {
             self.next_rejections = done.round + 1;
-            done.refused.iter().for_each(|it| rejected.entry(it).or_default().push(done.round));
+            for it in &done.refused {
+                rejected.entry(it).or_default().push(done.round);
+            }
         }
         for ((id, why), rounds) in rejected {
             out.line(format_args!("rejected    {} in rounds {rounds:?}: {why}", status.name(id)))?;

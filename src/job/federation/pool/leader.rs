@@ -189,7 +189,9 @@ impl Demand {
     fn publish(&self, machines: &[Candidate], placed: &[Candidate], size: usize) -> String {
         let status = self.sizes.status(machines, placed, size);
         // The trainer's own writes report a broken file system.
-        _ = self.spool.as_ref().map(|spool| spool.write_pool_status(Some(&status)));
+        if let Some(spool) = &self.spool {
+            _ = spool.write_pool_status(Some(&status));
+        }
         describe(&status)
     }
 }

@@ -121,7 +121,9 @@ impl Newcomer {
         let runtime = new_runtime()?;
         let (network, _) = runtime.block_on(Network::start(config, &key, blobs))?;
         let relays = entrance.invitation.iter().flat_map(|known| &known.relays);
-        relays.chain(&entrance.members).for_each(|member| network.add_addresses(member));
+        for member in relays.chain(&entrance.members) {
+            network.add_addresses(member);
+        }
         let (dir, asked) = (dir.to_owned(), Cell::new(0));
         Ok(Self { dir, key, entrance, asked, network, runtime })
     }

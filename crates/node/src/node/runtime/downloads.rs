@@ -76,7 +76,9 @@ impl Node {
         let ordered: Vec<_> = updates.chain(snapshots).chain(self.wanted_proofs()).collect();
         let is_ordered = BTreeSet::from_iter(&ordered);
         let cancelled = self.downloads.running.extract_if(.., |it, _| !is_ordered.contains(it));
-        cancelled.for_each(|(_, task)| task.abort());
+        for (_, task) in cancelled {
+            task.abort();
+        }
         for download in ordered {
             if !self.downloads.running.contains_key(&download) {
                 let task = match download {
@@ -147,7 +149,9 @@ impl Node {
                 let (ledger, scales) = (self.replica.ledger(), &mut self.inventory.scales);
                 let scale = self.drift.observe(ledger, key, sample);
                 scales.retain(|key, _| key.round >= ledger.open_round());
-                scales.extend((scale < UpdateScale::FULL).then_some((key, scale)));
+                if scale < UpdateScale::FULL {
+                    scales.insert(key, scale);
+                }
                 StoredUpdate::Valid(senders)
             }
             Err(why) => {

@@ -21,7 +21,9 @@ pub(super) async fn claim_key(
     own: PeerId,
 ) -> Result<Arc<Network>, Error> {
     let network = Arc::new(network);
-    ledger.members().keys().for_each(|member| network.add_addresses(&book.address(*member)));
+    for member in ledger.members().keys() {
+        network.add_addresses(&book.address(*member));
+    }
     let is_connected = |address| {
         let network = network.clone();
         async move {

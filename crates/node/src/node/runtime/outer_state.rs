@@ -124,8 +124,11 @@ impl Node {
             }
             OuterProgress::Lost(blob, why) => {
                 // Fetching it again has not helped. A missing file may just have been pruned.
-                if !why.is_missing() && self.outer.unreadable.replace(blob) == Some(blob) {
-                    return Err(why.into());
+                if !why.is_missing() {
+                    if self.outer.unreadable == Some(blob) {
+                        return Err(why.into());
+                    }
+                    self.outer.unreadable = Some(blob);
                 }
                 let state = if why.is_missing() { "missing" } else { "damaged" };
                 let path = self.network.blobs().path_of(blob.hash);
@@ -163,7 +166,9 @@ impl OuterJob {
         let snapshot = &self.snapshot.map_or_else(|| self.initial.clone(), locate);
         let inputs = ReplayInputs { first, snapshot, rounds: &self.rounds, locate };
         let Some(draft) = draft else {
-            self.stored.iter().try_for_each(|blob| verify_blob(&locate(*blob), *blob))?;
+            for blob in &self.stored {
+                verify_blob(&locate(*blob), *blob)?;
+            }
             let state = match first {
                 0 => self.setup.format().initial_state(),
                 _ => self.setup.stream(inputs, None)?.hashes[0],

@@ -162,7 +162,9 @@ mod tests {
         let mut log = CurveLog::open(dir.path());
         (1..=5000).for_each(|number| log.add(&step(number)));
         log.add(&MetricsRecord::Eval(EvalRecord { step: 4990, loss: 3.0, ..Default::default() }));
-        (0..2).for_each(|_| log.annotate(4000, "rollback".into()));
+        for _ in 0..2 {
+            log.annotate(4000, "rollback".into());
+        }
         drop(log);
         let file = File::options().append(true).open(dir.path().join("metrics.jsonl"));
         file.unwrap().write_all(b"{\"kind\":\"step\",\"st").unwrap();

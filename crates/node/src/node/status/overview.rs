@@ -88,7 +88,9 @@ impl NodeStatus {
     /// The human-readable status, most important first. `now` is Unix time.
     pub fn topics(&self, commands: &StartCommands, now: u64) -> Vec<Topic> {
         let (is_alive, mut node) = (self.is_alive(now), vec![self.state(commands, now)]);
-        node.extend(is_alive.then(|| self.trainer(commands)));
+        if is_alive {
+            node.push(self.trainer(commands));
+        }
         node.extend(self.proposals.iter().map(|it| self.proposal(it, commands)));
         let members = self.members.iter().map(|member| self.member_state(member)).collect();
         let title = if is_alive { "Members" } else { "Members, as last seen" };

@@ -167,7 +167,9 @@ impl Reporter {
                 ..Default::default()
             }));
         }
-        records.iter().for_each(|record| self.curves.add(record));
+        for record in records.iter() {
+            self.curves.add(record);
+        }
     }
 
     /// An update that this node does not hold, and why.
@@ -325,7 +327,9 @@ impl Reporter {
         }
         self.written_at = Instant::now();
         let status = self.status(view, end);
-        self.log.lines(&status, &self.commands).iter().for_each(|line| (self.report)(line));
+        for line in self.log.lines(&status, &self.commands).iter() {
+            (self.report)(line);
+        }
         let written = status.write(&self.dir);
         self.latest.send_replace(Some(Arc::new(status)));
         written

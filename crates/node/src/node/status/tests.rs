@@ -63,7 +63,9 @@ fn members_and_disputes_are_shown() {
     assert_eq!(fact(&status, "david").text(), "offline (the peer is silent)");
     assert_eq!(fact(&status, "<!-- sections -->").value, "connected, update rejected");
     // Two nodes without open ports.
-    status.members.iter_mut().for_each(|it| (it.reached_us, it.received_bytes) = (None, 0));
+    for it in &mut status.members {
+        (it.reached_us, it.received_bytes) = (None, 0);
+    }
     assert_eq!(fact(&status, "david").severity, Severity::Waiting);
 
     let (span, challenging) = (SpanId { first: 0, author: id(4) }, vec![id(3)]);

@@ -111,7 +111,9 @@ impl CustomSender for Switch {
     ) -> Poll<io::Result<()>> {
         if let Some(path) = RelayPath::from_address(to) {
             let size = transmit.segment_size.unwrap_or(transmit.contents.len());
-            transmit.contents.chunks(size.max(1)).for_each(|packet| self.send(path, packet));
+            for packet in transmit.contents.chunks(size.max(1)) {
+                self.send(path, packet);
+            }
         }
         Poll::Ready(Ok(()))
     }

@@ -65,7 +65,9 @@ fn run_with_faults(seed: u64, validators: usize) -> Outcome {
     inject_faults(&mut network, validators);
     network.set_links(|_, _| true);
     network.conditions = Conditions::good();
-    (0..network.machines.len()).for_each(|node| network.set_crash(node, None));
+    for node in 0..network.machines.len() {
+        network.set_crash(node, None);
+    }
     let healed = network.now;
     let goal = lengths(&network).1 + 5;
     assert!(run_to(&mut network, goal, 10 * MINUTE), "no progress after the faults ended");

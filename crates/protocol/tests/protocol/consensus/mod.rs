@@ -73,7 +73,9 @@ fn stake_counts_from_the_height_where_it_changes() {
 fn a_plain_majority_decides_if_the_federation_wants_that() {
     for (quorum, decides) in [(Quorum::TwoThirds, false), (Quorum::Majority, true)] {
         let mut network = honest(8, 3);
-        network.machines.iter_mut().for_each(|validator| validator.quorum = quorum);
+        for validator in &mut network.machines {
+            validator.quorum = quorum;
+        }
         network.set_links(|a, _| a != 2);
         network.run_for(MINUTE);
         assert_eq!(lengths(&network).1 > 5, decides);

@@ -137,7 +137,9 @@ impl<M: Machine> Network<M> {
     /// Connects only the machines for which `connected` is true, and only with each other.
     pub fn set_links(&mut self, mut connected: impl FnMut(usize, usize) -> bool) {
         for a in 0..self.nodes.len() {
-            (0..a).for_each(|b| self.set_link(a, b, connected(a, b)));
+            for b in 0..a {
+                self.set_link(a, b, connected(a, b));
+            }
         }
     }
 
@@ -233,12 +235,16 @@ impl<M: Machine> Network<M> {
                 let others: Vec<usize> = (0..self.nodes.len())
                     .filter(|&to| self.nodes[to].id != self.nodes[node].id)
                     .collect();
-                others.into_iter().for_each(|to| self.send(node, to, &message));
+                for to in others {
+                    self.send(node, to, &message);
+                }
             }
             Request::Send(peer, message) => {
                 let faces: Vec<usize> =
                     (0..self.nodes.len()).filter(|&to| self.nodes[to].id == peer).collect();
-                faces.into_iter().for_each(|to| self.send(node, to, &message));
+                for to in faces {
+                    self.send(node, to, &message);
+                }
             }
             Request::SetTimer(timer, after) => {
                 let life = self.nodes[node].life;

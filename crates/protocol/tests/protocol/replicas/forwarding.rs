@@ -28,7 +28,9 @@ fn time_without_one(has_all_links: bool) -> Duration {
         separate(&mut network, 2, 3);
     }
     assert!(run_to(&mut network, 3, 60 * SECOND));
-    (1..4).for_each(|other| separate(&mut network, 0, other));
+    for other in 1..4 {
+        separate(&mut network, 0, other);
+    }
     let died = network.now;
     let passed = |m: &Member| m.ledger().is_some_and(|ledger| ledger.open_round() >= 13);
     // Without relays, they stall.
@@ -47,7 +49,11 @@ fn members_without_a_connection_hear_each_other() {
 #[test]
 fn one_member_that_all_others_reach_is_enough() {
     let mut network = federation(5, &[HONEST; 7]);
-    (1..7).for_each(|a| (1..a).for_each(|b| separate(&mut network, a, b)));
+    for a in 1..7 {
+        for b in 1..a {
+            separate(&mut network, a, b);
+        }
+    }
     assert!(run_to(&mut network, 10, 60 * SECOND), "at {:?}", network.now);
     println!("ten rounds in {:?}", network.now);
     check(&network);

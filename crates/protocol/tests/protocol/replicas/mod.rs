@@ -82,7 +82,9 @@ fn check(network: &Network<Member>) {
             let own = ledger.convictions().iter().find(|it| it.member == member.id());
             assert!(!is_honest || own.is_none(), "{own:?}");
         }
-        member.ledger().inspect(|ledger| check_supply(ledger));
+        if let Some(ledger) = member.ledger() {
+            check_supply(ledger);
+        }
     }
 }
 
@@ -180,11 +182,15 @@ fn a_wrong_state_and_a_partitioned_member_change_nothing() {
     let faulty = Habits { has_wrong_state: true, ..HONEST };
     let mut network = federation(3, &[HONEST, HONEST, HONEST, HONEST, HONEST, HONEST, faulty]);
     assert!(run_to(&mut network, 3, 60 * SECOND));
-    (1..7).for_each(|other| network.set_link(0, other, false));
+    for other in 1..7 {
+        network.set_link(0, other, false);
+    }
     network.run_for(90 * SECOND);
     let ahead = ledger(&network, 1).open_round();
     assert!(ahead > ledger(&network, 0).open_round() + 5);
-    (1..7).for_each(|other| network.set_link(0, other, true));
+    for other in 1..7 {
+        network.set_link(0, other, true);
+    }
     assert!(run_to(&mut network, ahead + 6, 120 * SECOND), "the member did not recover");
     check(&network);
     let differs = |event: &LedgerEvent| matches!(event, LedgerEvent::OuterStateDiffers { .. });
@@ -198,11 +204,15 @@ fn a_wrong_state_and_a_partitioned_member_change_nothing() {
 fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> bool {
     let mut network = federation(seed, &[HONEST; 4]);
     assert!(run_to(&mut network, 2, 60 * SECOND));
-    (0..3).for_each(|other| network.set_link(3, other, false));
+    for other in 0..3 {
+        network.set_link(3, other, false);
+    }
     network.machines[0].loses_disk = Some(votes_from);
     network.set_crash(0, Some(20 + seed % 40));
     network.run_for(30 * SECOND);
-    (0..3).for_each(|other| network.set_link(3, other, true));
+    for other in 0..3 {
+        network.set_link(3, other, true);
+    }
     let next = ledger(&network, 1).open_round() + 3;
     let goes_on = |network: &Network<Member>| ledger(network, 1).open_round() >= next;
     assert!(
@@ -296,7 +306,9 @@ fn inject_faults(seed: u64) -> FaultRun {
     }
     network.set_links(|_, _| true);
     network.conditions = Conditions::good();
-    (0..5).for_each(|member| network.set_crash(member, None));
+    for member in 0..5 {
+        network.set_crash(member, None);
+    }
 
     let (healed, height) = (network.now, height(&network));
     let progress = |network: &Network<Member>| self::height(network) > height;
@@ -314,8 +326,12 @@ fn inject_faults(seed: u64) -> FaultRun {
     }
     let first = network.machines.iter().filter_map(Member::ledger).map(Ledger::open_round).max();
     // All trainers are repaired.
-    network.machines.iter_mut().for_each(|member| member.habits = HONEST);
-    network.machines.iter_mut().for_each(|member| member.disk.inventory.receipt = None);
+    for member in &mut network.machines {
+        member.habits = HONEST;
+    }
+    for member in &mut network.machines {
+        member.disk.inventory.receipt = None;
+    }
     let all_count = |member: &Member| {
         member
             .ledger()
@@ -343,7 +359,9 @@ fn describe(network: &Network<Member>) -> String {
 /// The first four members invite somebody.
 fn invite(network: &mut Network<Member>, newcomer: PeerId) {
     let invite = |height| Payload::Invite { member: newcomer, height };
-    (0..4).for_each(|node| network.act(node, |member, now| member.state(now, invite)));
+    for node in 0..4 {
+        network.act(node, |member, now| member.state(now, invite));
+    }
 }
 
 fn height(network: &Network<Member>) -> u64 {

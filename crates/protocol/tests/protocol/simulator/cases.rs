@@ -71,7 +71,9 @@ fn false_findings_do_not_exclude_an_honest_auditor() {
 #[test]
 fn a_quarter_of_the_stake_cannot_move_the_model_while_two_trainers_are_queued() {
     let mut scenario = attack(Strategy { habits: vec![Move::Late], ..always(&[Lie::Update]) });
-    (1..3).for_each(|node| scenario.members[node].first_wait = Some(DAY));
+    for node in 1..3 {
+        scenario.members[node].first_wait = Some(DAY);
+    }
     let world = World::run(scenario);
     assert!(world.time_of(LedgerEvent::RoundClosed { round: 0 }) > DAY);
     assert!(world.counted(ATTACKER) > 0);
@@ -95,7 +97,9 @@ fn no_tactic_saves_a_cheater_or_harms_an_honest_author() {
     for tactic in Tactic::ALL {
         let (tactics, habits) = (vec![tactic], vec![Move::Draw, Move::Challenge]);
         let mut scenario = Scenario::new(&[25, 25, 20, 15, 15]);
-        (3..5).for_each(|node| scenario.members[node].is_honest = false);
+        for node in 3..5 {
+            scenario.members[node].is_honest = false;
+        }
         scenario.strategy = Strategy { tactics, habits, ..always(&[Lie::Training]) };
         let world = World::run(scenario);
         for node in 3..5 {
@@ -141,7 +145,9 @@ fn claimed_batches_do_not_take_over_the_ledger() {
 #[test]
 fn every_update_counts_on_slow_links() {
     let mut scenario = Scenario::new(&[1; 4]);
-    scenario.members.iter_mut().for_each(|member| member.mbit = 2.0);
+    for member in &mut scenario.members {
+        member.mbit = 2.0;
+    }
     // A member that audits sits out some rounds.
     scenario.rules.audit_percent = 0;
     // Three updates of 125 MB take 25 minutes, and a round is planned to compute three times that.
@@ -201,7 +207,9 @@ fn audits_end_on_slow_links_without_a_transfer_of_state() {
     let mut scenario = attack(always(&[Lie::Update]));
     // An update of 7B parameters at 0.145 bits takes 100 s, and an outer state twelve hours.
     (scenario.parameters, scenario.rules.max_update_bytes) = (7_000_000_000, 127_000_000);
-    scenario.members.iter_mut().for_each(|member| member.mbit = 10.0);
+    for member in &mut scenario.members {
+        member.mbit = 10.0;
+    }
     let world = World::run(scenario);
     assert_eq!(world.offences(ATTACKER), [Offence::FalseUpdate]);
     assert_eq!(world.links.transferred_snapshots, 0);
@@ -221,7 +229,9 @@ fn a_slow_disk_costs_an_honest_member_no_pay() {
 #[test]
 fn queued_jobs_use_up_no_rounds() {
     let mut scenario = Scenario::new(&[1; 4]);
-    scenario.members.iter_mut().for_each(|member| member.first_wait = Some(3 * DAY));
+    for member in &mut scenario.members {
+        member.first_wait = Some(3 * DAY);
+    }
     scenario.rules.audit_percent = 2;
     let world = World::run(scenario);
     assert_eq!(world.truth.closed[0].plan.schedule.batches_before, 0);
@@ -234,7 +244,9 @@ fn a_private_members_auditors_can_neither_slash_nor_tie_up_an_honest_one() {
     // The honest auditor has less than a third of the auditors' stake, then more.
     for honest in [10, 20] {
         let mut scenario = Scenario::new(&[30, 30, honest, 25, 5]);
-        (3..5).for_each(|node| scenario.members[node].is_honest = false);
+        for node in 3..5 {
+            scenario.members[node].is_honest = false;
+        }
 
         scenario.strategy.habits = vec![Move::LateChallenge];
         scenario.strategy.silences = vec![Move::Attest];

@@ -348,7 +348,8 @@ impl Checker {
                 let recent: u64 = recent.map(|(_, stake)| stake).sum();
                 assert!(5 * recent <= world.ledger.all_stake(), "I5: newcomers got {recent} atoms");
             } else {
-                let is_due = record.vested_at.replace(now).is_none_or(|at| now >= at + window);
+                let is_due = record.vested_at.is_none_or(|at| now >= at + window);
+                record.vested_at = Some(now);
                 assert!(is_due && gain <= old.stake / 10, "I5: node {node} gained stake too fast");
             }
         }
@@ -358,7 +359,9 @@ impl Checker {
     /// [`StorageBounds::worst`] allows for `max_members`.
     pub fn check_nodes(&self, world: &World) {
         let bounds = StorageBounds::worst(&world.scenario.rules, world.nodes.len() as u64);
-        world.nodes.iter().filter(|node| node.is_honest).for_each(|it| check_storage(it, bounds));
+        for it in world.nodes.iter().filter(|node| node.is_honest) {
+            check_storage(it, bounds);
+        }
     }
 
     /// **I6 (at rest).** Once no audit is open, nodes and ledger are within
@@ -371,7 +374,9 @@ impl Checker {
                 StorageBounds::usual(&world.scenario.widest_rules(), world.nodes.len() as u64);
             // The last snapshot of a run may follow closely on a regular one.
             let bounds = StorageBounds { snapshots: bounds.snapshots + 1, ..bounds };
-            world.honest_validators().for_each(|node| check_storage(node, bounds));
+            for node in world.honest_validators() {
+                check_storage(node, bounds);
+            }
             assert!(ledger_bytes(ledger) <= bounds.ledger_bytes, "I6: the ledger stays large");
         }
     }

@@ -120,7 +120,9 @@ impl Links {
             }
         }
         let downloads = nodes.iter_mut().flat_map(|node| &mut node.downloads);
-        downloads.for_each(|download| (download.source, download.rate) = (None, 0.0));
+        for download in downloads {
+            (download.source, download.rate) = (None, 0.0);
+        }
         let mut soonest = f64::INFINITY;
         for &(to, slot, from, share) in &transfers {
             let parallel = transfers.iter().filter(|transfer| transfer.0 == to).count();

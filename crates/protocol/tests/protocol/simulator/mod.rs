@@ -51,7 +51,9 @@ const MAX_VIOLATIONS: u32 = 20;
 fn random_federations_keep_the_invariants() {
     let (first, count) = (sweep::seed(), sweep::cases(2000, 30) as u64);
     let coverage = search(first..first + count);
-    coverage.iter().for_each(|(what, count)| println!("{count:>10} {what}"));
+    for (what, count) in coverage.iter() {
+        println!("{count:>10} {what}");
+    }
     if count >= 2000 {
         check_coverage(&coverage, EXPECTED);
         check_coverage(&coverage, EXPECTED_RARELY);
@@ -130,7 +132,9 @@ fn search(seeds: Range<u64>) -> Coverage {
         }
         match catch_unwind(|| World::run(scenario).coverage) {
             Ok(counts) => {
-                counts.into_iter().for_each(|(what, n)| *coverage.entry(what).or_default() += n);
+                for (what, n) in counts {
+                    *coverage.entry(what).or_default() += n;
+                }
             }
             Err(panic) => {
                 println!("seed {seed}: {}", panic.downcast_ref::<String>().map_or("", |it| it));

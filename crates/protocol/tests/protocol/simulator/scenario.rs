@@ -310,7 +310,9 @@ impl Scenario {
             rules.growth =
                 GrowthRules { sizes: [1, 2, 4].map(size).into(), rounds: 1, last_batches };
             rules.max_batches = 4096;
-            self.members.iter_mut().for_each(|member| member.speed *= 4.0);
+            for member in &mut self.members {
+                member.speed *= 4.0;
+            }
         }
     }
 

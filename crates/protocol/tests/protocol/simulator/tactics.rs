@@ -57,7 +57,9 @@ impl Tactic {
             _ => {
                 let proof = bisection::proof(&transcript);
                 let proof = pick(random, &[proof, BlobRef { hash: digest(&proof), ..proof }]);
-                node.proofs.extend(random.chance(0.7).then_some(proof));
+                if random.chance(0.7) {
+                    node.proofs.insert(proof);
+                }
                 Action::Prove(proof)
             }
         };

@@ -147,7 +147,9 @@ impl Truth {
     /// Takes the outer step of a round, and replays its updates.
     pub fn close(&mut self, closed: &ClosedRound) {
         let before = self.states[self.closed.len()];
-        closed.updates.iter().for_each(|update| self.replay(closed, update, before));
+        for update in &closed.updates {
+            self.replay(closed, update, before);
+        }
         let counted: Vec<_> =
             closed.counted().map(|it| (it.weight, it.receipt.result.update)).collect();
         self.states.push(digest(&(before, counted, closed.byzantine_weight, closed.grows)));

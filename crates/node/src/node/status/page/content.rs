@@ -44,15 +44,21 @@ pub(super) fn sections(
     );
     out.push_str("<section id=\"notices\"><dl>");
     let problems = [state, status.trainer(commands)].into_iter();
-    problems.filter(|it| it.severity > Severity::Good).for_each(|it| add_fact(&mut out, &it));
-    status.proposals.iter().for_each(|it| add_fact(&mut out, &status.proposal(it, commands)));
+    for it in problems.filter(|it| it.severity > Severity::Good) {
+        add_fact(&mut out, &it);
+    }
+    for it in &status.proposals {
+        add_fact(&mut out, &status.proposal(it, commands));
+    }
     let _ = write!(
         out,
         "</dl></section>\n<section id=\"summary\"><progress aria-label=\"progress\" \
          value=\"{:.4}\"></progress><dl>",
         status.progress()
     );
-    status.summary().iter().for_each(|fact| add_fact(&mut out, fact));
+    for fact in status.summary().iter() {
+        add_fact(&mut out, fact);
+    }
     out.push_str("</dl></section>\n<section id=\"charts\">");
     out.extend(charts.iter().map(Chart::figure));
     // The table is focusable, so that arrow keys scroll it.
@@ -61,7 +67,9 @@ pub(super) fn sections(
          aria-label=\"Members\" tabindex=\"0\"><table><thead><tr><th>member</th><th>state</th>\
          <th>recent updates</th><th>stake</th><th>arithmetic</th><th>latency</th></tr></thead>\n",
     );
-    status.members.iter().for_each(|member| add_member(&mut out, status, member));
+    for member in &status.members {
+        add_member(&mut out, status, member);
+    }
     out.push_str(
         "</table></div><p class=\"key\"><i class=\"good\"></i> counted <i class=\"critical\"></i> \
          rejected <i></i> no update</p></section>\n",
@@ -70,7 +78,9 @@ pub(super) fn sections(
     let topics = [status.audit_topic(), status.own_topic(), status.reward_topic()];
     for (Topic { title, facts }, id) in topics.into_iter().zip(["audits", "own", "rewards"]) {
         let _ = writeln!(out, "<section id=\"{id}\"><h2>{title}</h2><dl>");
-        facts.iter().for_each(|fact| add_fact(&mut out, fact));
+        for fact in facts.iter() {
+            add_fact(&mut out, fact);
+        }
         out.push_str("</dl></section>\n");
     }
     out
@@ -146,7 +156,9 @@ fn add_pool(out: &mut String, status: &NodeStatus) {
                  width=\"{held}\" height=\"1\"/></svg>{value} <small>{detail}</small></dd></div>"
             );
         }
-        pool::capacity(pool).iter().for_each(|fact| add_fact(out, fact));
+        for fact in pool::capacity(pool).iter() {
+            add_fact(out, fact);
+        }
         out.push_str("</dl>");
     }
     out.push_str("</section>\n");

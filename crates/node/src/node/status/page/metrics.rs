@@ -84,7 +84,9 @@ fn add_training(out: &mut Metrics, status: &NodeStatus) {
         ("tokens_per_second", "Recent throughput of all members.", status.throughput()),
         ("remaining_seconds", "Estimated time to the end of the run.", status.seconds_left()),
     ] {
-        value.into_iter().for_each(|value| out.add(name, "gauge", help, value));
+        if let Some(value) = value {
+            out.add(name, "gauge", help, value);
+        }
     }
     out.head("source_heldout_loss", "gauge", "The same for each dataset of a mixture.");
     for (source, loss) in heldout.into_iter().flat_map(|it| &it.sources) {
