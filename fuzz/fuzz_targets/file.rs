@@ -17,7 +17,7 @@ static TARGET: LazyLock<(&Format, PathBuf)> = LazyLock::new(|| {
     let root = PathBuf::from(env::var("FUZZ_DIR").expect("FUZZ_DIR"));
     write_examples(&root);
     let Ok(path) = env::var("FUZZ_FORMAT") else {
-        for format in &FORMATS {
+        for format in FORMATS {
             println!("{}", format.path);
         }
         process::exit(0)

@@ -32,6 +32,7 @@ pub struct RoundLimits {
     pub lr_sum: f64,
 }
 
+/// An aggregation rule.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
@@ -56,6 +57,7 @@ pub enum Rule {
     CenteredClipping,
 }
 
+/// A norm clipping method.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Clip {

@@ -107,7 +107,7 @@ impl Shared {
         code.close(&channel, &reason);
         let is_own = |entry: &mut Entry| entry.channel.is_same(&channel);
         let removed = lock(&self.roster).machines.extract_if(.., is_own).next();
-        for entry in removed.iter() {
+        if let Some(entry) = &removed {
             self.note_loss(entry);
         }
         if is_refused {

@@ -75,25 +75,25 @@ impl Port {
         let (mut handshakes, mut pending) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
         loop {
             tokio::select! {
-                            incoming = self.network.accept() => {
-                                let Some(incoming) = incoming else { return };
-                                let opened = async { Some(read_opening(incoming.await?).await) };
-                                // Evict the oldest handshake, so that idle connections lock nobody out.
-                                pending.retain(|task| !task.is_finished());
-                                pending.push_back(handshakes.spawn(timeout(PEER_TIMEOUT, opened)));
-                                let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
-            for task in pending.drain(..excess) {
-            task.abort();
+                incoming = self.network.accept() => {
+                    let Some(incoming) = incoming else { return };
+                    let opened = async { Some(read_opening(incoming.await?).await) };
+                    // Evict the oldest handshake, so that idle connections lock nobody out.
+                    pending.retain(|task| !task.is_finished());
+                    pending.push_back(handshakes.spawn(timeout(PEER_TIMEOUT, opened)));
+                    let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
+                    for task in pending.drain(..excess) {
+                        task.abort();
+                    }
+                }
+                Some(ended) = handshakes.join_next() => match ended {
+                    Ok(Ok(Some(Ok(opened)))) => self.route(opened, &handle),
+                    Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::InvalidData => {
+                        refused(error.to_string());
+                    }
+                    _ => {}
+                },
             }
-                            }
-                            Some(ended) = handshakes.join_next() => match ended {
-                                Ok(Ok(Some(Ok(opened)))) => self.route(opened, &handle),
-                                Ok(Ok(Some(Err(error)))) if error.kind() == io::ErrorKind::InvalidData => {
-                                    refused(error.to_string());
-                                }
-                                _ => {}
-                            },
-                        }
         }
     }
 

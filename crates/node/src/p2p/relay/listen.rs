@@ -52,25 +52,25 @@ pub(in crate::p2p) async fn serve(
     };
     loop {
         tokio::select! {
-                    accepted = listener.accept() => match accepted {
-                        Ok((stream, _)) => {
-                            // Evict the oldest handshake, so that idle connections lock nobody out.
-                            pending.retain(|task| !task.is_finished());
-                            pending.push_back(handshakes.spawn(handshake(stream)));
-                            let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
-        for task in pending.drain(..excess) {
-        task.abort();
-        }
-                        }
-                        // For example, too many open files.
-                        Err(_) => sleep(ACCEPT_PAUSE).await,
-                    },
-                    Some(ended) = handshakes.join_next() => if let Ok(Ok(Ok((id, pass, stream)))) = ended {
-                        let switch = switch.clone();
-                        links.spawn(async move { switch.run_client(id, pass, stream).await });
-                    },
-                    Some(_) = links.join_next() => {}
+            accepted = listener.accept() => match accepted {
+                Ok((stream, _)) => {
+                    // Evict the oldest handshake, so that idle connections lock nobody out.
+                    pending.retain(|task| !task.is_finished());
+                    pending.push_back(handshakes.spawn(handshake(stream)));
+                    let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
+                    for task in pending.drain(..excess) {
+                        task.abort();
+                    }
                 }
+                // For example, too many open files.
+                Err(_) => sleep(ACCEPT_PAUSE).await,
+            },
+            Some(ended) = handshakes.join_next() => if let Ok(Ok(Ok((id, pass, stream)))) = ended {
+                let switch = switch.clone();
+                links.spawn(async move { switch.run_client(id, pass, stream).await });
+            },
+            Some(_) = links.join_next() => {}
+        }
     }
 }
 
