@@ -1,5 +1,6 @@
-//! Any bytes as a foreign file or message. `FUZZ_FORMAT` names the format, and `FUZZ_DIR` a scratch
-//! directory. Without a format, this writes the valid examples there and lists them.
+//! Parses arbitrary bytes as an untrusted file or message. `FUZZ_FORMAT` names the format, and
+//! `FUZZ_DIR` a scratch directory. Without a format, this writes the valid examples there and lists
+//! them.
 #![no_main]
 
 #[path = "../../tests/formats/hostile/formats/mod.rs"]
@@ -16,7 +17,9 @@ static TARGET: LazyLock<(&Format, PathBuf)> = LazyLock::new(|| {
     let root = PathBuf::from(env::var("FUZZ_DIR").expect("FUZZ_DIR"));
     write_examples(&root);
     let Ok(path) = env::var("FUZZ_FORMAT") else {
-        FORMATS.iter().for_each(|format| println!("{}", format.path));
+        for format in FORMATS {
+            println!("{}", format.path);
+        }
         process::exit(0)
     };
     // libFuzzer's hook would also abort on the panics of libraries that our readers catch.

@@ -213,7 +213,9 @@ pub fn print_ranks(ranks: &RankMesh, out: &mut Stdout) -> Result<(), Failure> {
             mesh.shards(),
             mesh.world().describe()
         ))?;
-        bindings.iter().take(MAX_LISTED).try_for_each(|line| out.line(format_args!("  {line}")))?;
+        for line in bindings.iter().take(MAX_LISTED) {
+            out.line(format_args!("  {line}"))?;
+        }
     }
     if count > MAX_LISTED {
         out.line(format_args!("  … and {} more", count - MAX_LISTED))?;
@@ -303,7 +305,7 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
     next_commands(out, &commands)
 }
 
-/// Prints some text of the model, if this rank has all of it.
+/// Prints a text sample, if this rank holds the whole model.
 fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Result<(), Failure> {
     let lines = sample_lines(trainer, dataset)?;
     if !lines.is_empty() {

@@ -70,7 +70,9 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     train(dir, &["r"], &[]).ok();
     let mut model = Model::open(dir.join("r")).unwrap();
     let (documents, mut tokens) = ([texts("turnip", 4), texts("turnip", 1)].concat(), vec![0]);
-    documents.iter().for_each(|it| tokens.extend(model.encode(it).unwrap().iter().chain(&[0])));
+    for it in documents.iter() {
+        tokens.extend(model.encode(it).unwrap().iter().chain(&[0]));
+    }
     let (count, bytes) = (tokens.len() - 1, documents.concat().len());
     // A partial last sequence, none, one of a single token, and a text shorter than a sequence.
     for seq_len in [16, count, count - 1, count + 5] {
@@ -89,7 +91,8 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     assert_eq!(eval(dir, &["--split=test"])["loss"], test["loss"]);
     assert_eq!(eval(dir, &[])["loss"], eval(dir, &["--data=set/dev.jsonl"])["loss"]);
 
-    // Without validation files: the splits add up to all, but for what is named as left out.
+    // Without validation files, the splits add up to the whole, except for what is reported as left
+    // out.
     let blocks = ["--out=plain", "--tokenizer=data/tokenizer.json", "--block-tokens=20"];
     let prepare = ["data", "prepare", "set/dev.jsonl", "--heldout-one-in=2"];
     assert!(
@@ -157,7 +160,8 @@ fn held_out_files_train_neither_model_nor_tokenizer() {
     assert_eq!((mixed.split.validation_tokens, mixed.split.test_tokens), (0, 0));
     assert_ne!(mixed.tokenizer, corpus.manifest().tokenizer);
 
-    // The root covers the boundaries and each file's split, and the dataset hash the former.
+    // The root covers the boundaries and each file's split; the dataset hash covers only the
+    // boundaries.
     let mut moved = corpus.manifest().clone();
     moved.split.test_tokens -= 1;
     assert_ne!(moved.compute_root(), moved.root);
@@ -178,7 +182,9 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
     let splits = [[train, more].concat(), validation.to_vec(), test.to_vec()];
     let temp = tempfile::tempdir().unwrap();
     let root = temp.path().join("dev/my-test");
-    splits.iter().flatten().for_each(|name| write(&root.join(name), name));
+    for name in splits.iter().flatten() {
+        write(&root.join(name), name);
+    }
     let options = Options { vocab_size: 257, block_tokens: Some(2), ..Options::default() };
     let found = |inputs: &[_], out| -> Vec<_> {
         let manifest = prepare(inputs, &temp.path().join(out), &options, &|_| {}).unwrap();

@@ -89,10 +89,14 @@ impl Scenario {
         println!("{}", create_genesis(&MEMBERS, &settings, &options));
         for site in MEMBERS {
             let mut node = vec!["node", "--dir", "member", "--genesis", GENESIS];
-            node.extend((site == BERN).then_some("--archive"));
+            if site == BERN {
+                node.push("--archive");
+            }
             self.lab.start(site, Node, &node);
         }
-        MEMBERS.iter().for_each(|site| _ = self.lab.status(*site));
+        for site in &MEMBERS {
+            self.lab.status(*site);
+        }
     }
 
     fn contributions(&self) {
@@ -271,13 +275,13 @@ impl Scenario {
         let Ok(browser) = env::var("SCREENSHOT") else { return };
         let page = self.lab.status(site).page.unwrap();
         let command = format!("{browser} --screenshot=../{name}.png http://{page}");
-        // A missing picture is not worth the run.
+        // A failed screenshot must not fail the run.
         if !site.output(&Vec::from_iter(command.split_whitespace())).status.success() {
             println!("SKIPPED screenshot: {name}.png, because this failed: {command}");
         }
     }
 
-    /// The seconds that anything may take on an idle machine.
+    /// The timeout in seconds on an idle machine.
     fn patience(&self) -> u64 {
         90 + self.total.as_secs() / 8
     }

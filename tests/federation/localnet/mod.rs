@@ -25,7 +25,7 @@ use neuroshard::node::{KeptProof, NodePhase, NodeStatus, RoundWait};
 use neuroshard::protocol::{ATOMS_PER_NEURO, Offence};
 use rustix::process::Signal;
 
-/// A model with some thousand weights, and rounds below a second.
+/// A model with a few thousand weights, and rounds below a second.
 pub const SMALL: &[&str] = &[
     "model.width=24",
     "model.layers=1",
@@ -147,7 +147,9 @@ impl Federation {
 
     fn stop_all(&mut self) {
         let all = || self.nodes.iter().chain(&self.trainers).flatten();
-        all().for_each(|process| process.signal(Signal::TERM));
+        for process in all() {
+            process.signal(Signal::TERM);
+        }
         for process in self.nodes.iter_mut().chain(&mut self.trainers) {
             let mut process = process.take().unwrap();
             let status = process.0.wait().unwrap();
@@ -161,7 +163,7 @@ impl Federation {
         NodeStatus::read(&self.path(index)).is_some_and(is_so)
     }
 
-    /// The first round that is not done by a node.
+    /// The first round that a node has not completed.
     fn next(&self, index: usize) -> u64 {
         NodeStatus::read(&self.path(index)).map_or(0, |status| status.next_round)
     }
@@ -176,7 +178,7 @@ impl Federation {
         }
     }
 
-    /// Waits until a node has done `more` further rounds.
+    /// Waits until a node has completed `more` further rounds.
     #[track_caller]
     fn wait_for_rounds(&self, index: usize, more: u64) {
         let end = self.next(index) + more;
@@ -247,7 +249,9 @@ fn killed_frozen_and_stopped_members_go_on() {
     let sets = ["federation.audit_percent=100", "optim.kind=muon", "codec.kind=sign"];
     let mut federation = Federation::with(0, 4, &sets);
     federation.start_all();
-    (0..4).for_each(|index| federation.wait_for_rounds(index, 1));
+    for index in 0..4 {
+        federation.wait_for_rounds(index, 1);
+    }
 
     // The others continue without a node that was killed, and it catches up.
     federation.nodes[0] = None;
@@ -255,7 +259,7 @@ fn killed_frozen_and_stopped_members_go_on() {
     federation.start_node(0);
     federation.wait_until_counted(0);
 
-    // Without a trainer and with a node that hangs, half the stake is no quorum.
+    // With one trainer missing and one node hung, half the stake is not a quorum.
     federation.trainers[1] = None;
     federation.nodes[2].as_ref().unwrap().signal(Signal::STOP);
     federation.wait("the round waits", |this| {
@@ -270,15 +274,21 @@ fn killed_frozen_and_stopped_members_go_on() {
     federation.wait_until_counted(2);
 
     // All nodes lose power at once.
-    federation.nodes.iter_mut().for_each(|node| *node = None);
-    (0..4).for_each(|index| federation.start_node(index));
-    (0..4).for_each(|index| federation.wait_for_rounds(index, 3));
+    federation.nodes.fill_with(|| None);
+    for index in 0..4 {
+        federation.start_node(index);
+    }
+    for index in 0..4 {
+        federation.wait_for_rounds(index, 3);
+    }
 
-    // After a stop of everything, all continue from the same state.
+    // After a full shutdown, all members resume from the same state.
     federation.stop_all();
     let before = federation.check_agreement();
     federation.start_all();
-    (0..4).for_each(|index| federation.wait_until_counted(index));
+    for index in 0..4 {
+        federation.wait_until_counted(index);
+    }
     let after = federation.check_agreement();
     assert!(before.iter().all(|(round, state)| after.get(round) == Some(state)));
     let status = NodeStatus::read(&federation.path(0)).unwrap();
@@ -289,8 +299,12 @@ fn killed_frozen_and_stopped_members_go_on() {
 #[test]
 fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
     let mut federation = Federation::with(6, 4, &["federation.audit_percent=1"]);
-    (0..4).for_each(|index| federation.start_node(index));
-    (0..3).for_each(|index| federation.start_trainer(index));
+    for index in 0..4 {
+        federation.start_node(index);
+    }
+    for index in 0..3 {
+        federation.start_trainer(index);
+    }
     federation.start_attacker(3, &["--lie", "fewer_steps"]);
     let status = |this: &Federation, index| NodeStatus::read(&this.path(index));
     // The lottery would rarely draw it, so a suspicious member buys a draw.
@@ -314,7 +328,9 @@ fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
         let is_kept = |proof: &KeptProof| Path::new(&proof.path).exists();
         (0..3).all(|index| this.shows(index, |it| it.convictions[0].proof.iter().any(is_kept)))
     });
-    (0..3).for_each(|index| federation.wait_for_rounds(index, 2));
+    for index in 0..3 {
+        federation.wait_for_rounds(index, 2);
+    }
     federation.check_agreement();
     // Its own node reports this too, and does not restart.
     federation.wait("the liar knows", |this| {
@@ -328,8 +344,12 @@ fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
 #[test]
 fn a_false_accuser_loses_its_bond() {
     let mut federation = Federation::with(12, 3, &["federation.audit_percent=100"]);
-    (0..3).for_each(|index| federation.start_node(index));
-    (0..2).for_each(|index| federation.start_trainer(index));
+    for index in 0..3 {
+        federation.start_node(index);
+    }
+    for index in 0..2 {
+        federation.start_trainer(index);
+    }
     federation.start_attacker(2, &["--lie", "false_accusation"]);
     federation.wait("a verdict", |this| this.shows(0, |status| !status.convictions.is_empty()));
     for conviction in NodeStatus::read(&federation.path(0)).unwrap().convictions {
@@ -350,13 +370,15 @@ fn without_half_of_the_members_nothing_is_decided() {
         (status.time, status.height)
     });
     let (time, _) = height(&federation);
-    // What was decided when they went may still arrive.
+    // Blocks that were decided before they stopped may still arrive.
     federation.wait("a newer status", |this| height(this).0 >= time + 4);
     assert!(federation.next(0) <= begin + 1, "two of four members decided without the others");
 
     federation.start_node(2);
     federation.start_node(3);
-    (0..4).for_each(|index| federation.wait_for_rounds(index, 3));
+    for index in 0..4 {
+        federation.wait_for_rounds(index, 3);
+    }
     federation.wait_until_counted(0);
     federation.check_agreement();
 }
@@ -370,7 +392,7 @@ fn a_node_refuses_what_is_not_its_own() {
     let stranger = federation.path(1).display().to_string();
     refused(&["node", "--dir", &stranger, "--genesis", &genesis], "has no member with the key");
 
-    // A member alone is a federation too.
+    // A single member is a valid federation.
     federation.start_node(0);
     federation.wait("the node runs", |this| this.path(0).join("status.json").exists());
     federation.start_trainer(0);
@@ -390,7 +412,9 @@ fn a_node_refuses_what_is_not_its_own() {
 #[test]
 fn a_wait_is_shown_for_the_round_that_caused_it() {
     let mut federation = Federation::with(24, 2, &["federation.slowest_round_s=100"]);
-    (0..2).for_each(|index| federation.start_node(index));
+    for index in 0..2 {
+        federation.start_node(index);
+    }
     federation.start_trainer(0);
     federation.wait("the round waits", |this| this.shows(0, |it| it.wait == RoundWait::Stragglers));
     sleep(Duration::from_secs(2));

@@ -27,7 +27,7 @@ struct Entry {
     format: Format,
     /// `None` if it is in the scratch directory.
     tensor: Option<Arc<Tensor>>,
-    /// Most values are overwritten before anybody asks for their hash.
+    /// Hashes are computed lazily: most values are overwritten before theirs is needed.
     root: OnceLock<Hash>,
 }
 
@@ -38,7 +38,9 @@ impl TraceState {
     /// The state before the first stage. Values over a megabyte are kept in `scratch`, if given: a
     /// directory that this creates, and removes when it is dropped.
     pub fn new(program: &TraceProgram, scratch: Option<PathBuf>) -> Result<Self, Error> {
-        scratch.iter().try_for_each(|dir| files::create_dir(dir, 0o700))?;
+        if let Some(dir) = &scratch {
+            files::create_dir(dir, 0o700)?;
+        }
         Ok(Self { slots: (0..program.slots()).map(|_| None).collect(), scratch })
     }
 
@@ -113,7 +115,7 @@ impl TraceState {
         self.slots.iter().enumerate().map(root).collect()
     }
 
-    /// The hash that names it in a dispute.
+    /// The state hash used in disputes.
     pub fn hash(&self) -> Result<Hash, Error> {
         Ok(state_hash(&self.roots()?))
     }
@@ -125,7 +127,9 @@ impl TraceState {
 
 impl Drop for TraceState {
     fn drop(&mut self) {
-        self.scratch.iter().for_each(|dir| _ = fs::remove_dir_all(dir));
+        if let Some(dir) = &self.scratch {
+            _ = fs::remove_dir_all(dir);
+        }
     }
 }
 

@@ -44,7 +44,8 @@ impl Format {
         Window::new(0..self.rows, 0..self.columns)
     }
 
-    /// Where a tile lies, as the end of a sentence. A record's bytes would tell a reader nothing.
+    /// Describes a tile's position, as the end of a sentence. Omitted for records, where it is
+    /// meaningless.
     pub fn describe(&self, tile: &Window) -> String {
         let span = |range: &Range<usize>| format!("{} to {}", range.start, range.end - 1);
         match (self.tile[0], self.rows) {
@@ -74,7 +75,7 @@ impl Window {
         [self.rows.len(), self.columns.len()]
     }
 
-    /// The elements that are in both. It may be empty.
+    /// The intersection, which may be empty.
     pub fn intersect(&self, other: &Self) -> Self {
         let both = |a: &Range<usize>, b: &Range<usize>| a.start.max(b.start)..a.end.min(b.end);
         Self::new(both(&self.rows, &other.rows), both(&self.columns, &other.columns))
@@ -140,7 +141,9 @@ pub(super) fn copy_overlap(to: &mut Tensor, at: &Window, from: &[u8], held: &Win
         row_bytes(dtype, of.columns.len(), &both.relative_to(of.rows.start, of.columns.start))
     };
     let to = bytes_mut(to);
-    rows(at).zip(rows(held)).for_each(|(at, held)| to[at].copy_from_slice(&from[held]));
+    for (at, held) in rows(at).zip(rows(held)) {
+        to[at].copy_from_slice(&from[held]);
+    }
 }
 
 /// The part `wanted` of a value, from a tensor of any shape with the elements of `held`.
@@ -162,7 +165,7 @@ pub(super) fn side_by_side(parts: &[&Tensor]) -> Tensor {
     out
 }
 
-/// Gives every NaN the same bits: the arithmetic contract does not fix their sign or payload.
+/// Canonicalizes NaNs: the arithmetic contract does not fix their sign or payload.
 pub(super) fn canonicalize_nans(tensor: &mut Tensor) {
     match tensor.dtype() {
         DType::F32 => {
@@ -181,7 +184,7 @@ pub(super) fn canonicalize_nans(tensor: &mut Tensor) {
 /// A record as a value of `format`, which has room for it.
 pub(super) fn encode_record(record: &impl BorshSerialize, format: &Format) -> Tensor {
     let mut out = Tensor::zeros(DType::U32, &[1, format.columns]);
-    // Only a record that derives from a false claim can be too long. It is then cut.
+    // Only a record that derives from a false claim can be too long. It is then truncated.
     _ = record.serialize(&mut bytes_mut(&mut out));
     out
 }

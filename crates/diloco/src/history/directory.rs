@@ -35,7 +35,9 @@ impl History {
     /// Opens or creates the history in `dir`.
     pub fn create(dir: &Path) -> Result<Self, Error> {
         let history = Self::new(dir);
-        history.parts().iter().try_for_each(|part| files::create_dir(part, 0o755))?;
+        for part in history.parts().iter() {
+            files::create_dir(part, 0o755)?;
+        }
         Ok(history)
     }
 
@@ -44,12 +46,10 @@ impl History {
         dir.join(ROUNDS).is_dir()
     }
 
-    /// Its directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Its subdirectories.
     pub fn parts(&self) -> [PathBuf; 3] {
         [ROUNDS, UPDATES, SNAPSHOTS].map(|part| self.dir.join(part))
     }
@@ -167,7 +167,7 @@ impl History {
         remove(&self.snapshot_path(round))
     }
 
-    /// Where the snapshot before a round belongs.
+    /// The path of the snapshot before a round.
     pub fn snapshot_path(&self, round: u64) -> PathBuf {
         self.dir.join(SNAPSHOTS).join(format!("{round:012}"))
     }
@@ -180,12 +180,12 @@ impl History {
         }
     }
 
-    /// Where the update with this hash belongs.
+    /// The path of the update with this hash.
     pub fn update_path(&self, hash: Hash) -> PathBuf {
         self.dir.join(UPDATES).join(hash.to_string())
     }
 
-    /// Where the record of a round belongs.
+    /// The path of the record of a round.
     pub fn round_path(&self, round: u64) -> PathBuf {
         self.dir.join(ROUNDS).join(format!("{round:012}"))
     }

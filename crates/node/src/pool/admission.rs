@@ -107,7 +107,9 @@ impl Shared {
         code.close(&channel, &reason);
         let is_own = |entry: &mut Entry| entry.channel.is_same(&channel);
         let removed = lock(&self.roster).machines.extract_if(.., is_own).next();
-        removed.iter().for_each(|entry| self.note_loss(entry));
+        if let Some(entry) = &removed {
+            self.note_loss(entry);
+        }
         if is_refused {
             (self.observer)(PoolEvent::Refused(format!("{name}: {reason}")));
         } else if removed.is_some() {
@@ -132,7 +134,11 @@ impl Shared {
 
     fn note_loss(&self, entry: &Entry) {
         let link = self.port.link().filter(|link| link.has_stage(entry.candidate.id));
-        link.filter(|_| entry.is_busy).inspect(|link| link.close());
+        if entry.is_busy
+            && let Some(link) = link
+        {
+            link.close();
+        }
         self.changed.notify_all();
     }
 
@@ -184,7 +190,7 @@ async fn measured(
 /// for the same reason can still tell that from a consequence.
 pub(super) const GRACE: Duration = Duration::from_secs(1);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(70);
-/// With the leader.
+/// Including the leader.
 const MAX_MACHINES: usize = 64;
 const MAX_NAME_CHARS: usize = 40;
 const UNINVITED: &str = "its invitation is not for this pool; ask the pool's operator for one";

@@ -43,7 +43,11 @@ impl Port {
 
     /// Closes the link of the current formation, and accepts connections for `next`.
     pub fn replace_link(&self, next: Option<Arc<PoolLink>>) {
-        std::mem::replace(&mut *lock(&self.link), next).inspect(|old| old.close());
+        let mut link = lock(&self.link);
+        if let Some(old) = link.take() {
+            old.close();
+        }
+        *link = next;
     }
 
     /// The link of the current formation.
@@ -74,11 +78,13 @@ impl Port {
                 incoming = self.network.accept() => {
                     let Some(incoming) = incoming else { return };
                     let opened = async { Some(read_opening(incoming.await?).await) };
-                    // The oldest gives way, so that idle connections lock nobody out.
+                    // Evict the oldest handshake, so that idle connections lock nobody out.
                     pending.retain(|task| !task.is_finished());
                     pending.push_back(handshakes.spawn(timeout(PEER_TIMEOUT, opened)));
                     let excess = pending.len().saturating_sub(MAX_HANDSHAKES);
-                    pending.drain(..excess).for_each(|task| task.abort());
+                    for task in pending.drain(..excess) {
+                        task.abort();
+                    }
                 }
                 Some(ended) = handshakes.join_next() => match ended {
                     Ok(Ok(Some(Ok(opened)))) => self.route(opened, &handle),
@@ -123,7 +129,7 @@ async fn read_opening(channel: Channel) -> io::Result<Opened> {
     read.map(|(opening, stream)| Opened { channel, stream, opening })
 }
 
-/// Connections that have not shown an invitation yet.
+/// Connections that have not presented an invitation yet.
 const MAX_HANDSHAKES: usize = 128;
 const FILE_THREADS: usize = 8;
 const LAST_WORDS: Duration = Duration::from_secs(1);

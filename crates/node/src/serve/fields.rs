@@ -25,7 +25,7 @@ pub fn read_generation_config(json: &[u8]) -> Result<Option<Sampling>, ApiError>
     Ok((fields.unread.len() < count).then_some(sampling))
 }
 
-/// The fields of a JSON object, which are removed as they are read. A null is no field.
+/// The fields of a JSON object, which are removed as they are read. A null counts as absent.
 pub struct Fields {
     unread: Map<String, Value>,
     /// The names that were asked for.
@@ -135,7 +135,9 @@ impl Fields {
             Some(Value::Array(mut pairs)) => {
                 // `false` bans a token.
                 let biases = pairs.iter_mut().filter_map(|pair| pair.get_mut(1));
-                biases.filter(|bias| **bias == false).for_each(|bias| *bias = (-100).into());
+                for bias in biases.filter(|bias| **bias == false) {
+                    *bias = (-100).into();
+                }
                 serde_json::from_value::<Vec<_>>(pairs.into()).map(LogitBias::from_iter)
             }
             Some(map) => serde_json::from_value(map),
@@ -258,7 +260,7 @@ impl Fields {
     /// The number of completions per prompt.
     pub fn choices_per_prompt(&mut self) -> Result<u64, ApiError> {
         let count = self.integer("n", 1..=MAX_CHOICES_PER_PROMPT)?.unwrap_or(1);
-        // The best n of n are all of them.
+        // `best_of` equal to `n` selects every completion.
         self.unread.retain(|name, value| name != "best_of" || *value != count);
         Ok(count.cast_unsigned())
     }

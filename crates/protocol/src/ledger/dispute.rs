@@ -27,7 +27,6 @@ impl Ledger {
         self.spans.values().flat_map(|span| span.disputes.values())
     }
 
-    /// An open dispute.
     pub fn dispute(&self, id: &DisputeId) -> Option<&DisputeRecord> {
         self.spans.get(&id.span)?.disputes.values().find(|dispute| dispute.id == *id)
     }
@@ -201,7 +200,9 @@ impl Ledger {
         turns.sort_unstable();
         let mut busy = Seats::new();
         for (_, _, id) in turns.into_iter().filter(|(_, seat, _)| !busy.insert(*seat)) {
-            self.dispute_mut(&id).into_iter().for_each(DisputeRecord::pause);
+            if let Some(dispute) = self.dispute_mut(&id) {
+                dispute.pause();
+            }
         }
     }
 

@@ -41,9 +41,7 @@ pub struct SpanRecord {
     pub seat: u32,
     /// The round after its last.
     pub end: u64,
-    /// Its arithmetic.
     pub arithmetic: ArithmeticId,
-    /// Its phase.
     pub phase: SpanPhase,
     /// Whether another member could replay it when it began. If not, it is neither drawn nor paid.
     pub is_audited: bool,
@@ -70,7 +68,6 @@ pub struct SpanRecord {
     pub(super) is_from_newcomer: bool,
 }
 
-/// An open draw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct DrawRecord {
     /// The audit epoch at which it expires, unless its auditor is in a dispute about the span.
@@ -272,7 +269,9 @@ impl Ledger {
     pub(super) fn end_all_spans(&mut self) {
         let running = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Running);
         let running: Vec<_> = running.map(|(id, _)| *id).collect();
-        running.iter().for_each(|id| self.open_draw_window(id));
+        for id in running.iter() {
+            self.open_draw_window(id);
+        }
     }
 
     /// Ends the running span of a member that will not extend it.
@@ -370,8 +369,8 @@ impl Ledger {
         }
     }
 
-    /// Whether the outer states before these rounds are agreed, or never will be because more
-    /// than two thirds of the stake have moved on by two snapshots. A third would not do: the
+    /// Whether the outer states before these rounds are agreed, or never will be because more than
+    /// two thirds of the stake have moved on by two snapshots. A third would not suffice: the
     /// coalition and one fast node could then hide a wrong state from the rest.
     pub(super) fn has_agreed_states(&self, first: u64, end: u64) -> bool {
         let unagreed = (first..end).rfind(|round| self.agreed_state(*round).is_none());

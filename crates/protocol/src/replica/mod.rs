@@ -67,9 +67,7 @@ pub enum ReplicaEffect {
     Forward {
         /// Whose message it is, or who asked for it.
         from: PeerId,
-        /// The receiver.
         to: PeerId,
-        /// The message.
         message: Vec<u8>,
     },
     /// Call [`Replica::timer`] after this time. Setting a timer again resets it.
@@ -84,7 +82,6 @@ pub enum ReplicaEffect {
     Sync,
     /// Store a decided block and its certificate on disk. Then delete the log.
     Store {
-        /// The block.
         block: Block,
         /// Its commit certificate.
         certificate: Vec<u8>,
@@ -102,10 +99,9 @@ pub enum ReplicaEffect {
     Happened(LedgerEvent),
 }
 
-/// A timer of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReplicaTimer {
-    /// Of the consensus engine.
+    /// A timer of the consensus engine.
     Consensus(consensus::Timer),
     /// The next block may begin.
     NextBlock,
@@ -188,7 +184,9 @@ impl<O: Consensus> Replica<O> {
                 self.receive_vote(now, from, height, &message)
             }
             Message::Transactions(transactions) => {
-                transactions.into_iter().for_each(|transaction| self.chain.add(transaction, now));
+                for transaction in transactions {
+                    self.chain.add(transaction, now);
+                }
                 self.continue_chain(now)
             }
             Message::Height(height) => {
@@ -282,7 +280,6 @@ impl<O: Consensus> Replica<O> {
         self.is_deciding
     }
 
-    /// This member's identity.
     pub fn id(&self) -> PeerId {
         self.key.public_key()
     }

@@ -17,7 +17,7 @@ fn blocks(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Vec<Action
     proptest::collection::vec(actions, count)
 }
 
-/// Mostly sensible statements, because nonsense alone never gets far.
+/// Mostly plausible statements, because purely random ones are almost always refused.
 fn statement(f: &Federation, (member, what, number): Action) -> Option<Statement> {
     let (height, own, other) = (f.height(), f.id(member), f.id(number % 9));
     let amount = Amount([1, 700, u64::MAX][number % 3]);
@@ -76,7 +76,9 @@ fn honest(f: &Federation, members: &[usize]) -> Vec<Statement> {
     let mut all = Vec::new();
     for &m in members {
         all.extend([f.receipt(m), f.held(m), f.snapshot(m, f.open() / 4 * 4)]);
-        all.extend(members.iter().all(is_ready).then(|| f.late(m)));
+        if members.iter().all(is_ready) {
+            all.push(f.late(m));
+        }
         all.push((m, Payload::Tick { window: Window::Draw, epoch: f.ledger.epoch(Window::Draw) }));
         for id in f.ledger.disputes().map(|dispute| &dispute.id) {
             all.extend(

@@ -21,7 +21,6 @@ use crate::member::MemberAttack;
 use crate::node::{KEY_FILE, load_or_create_key};
 use crate::parallel::{self, RankMemory, RankPosition};
 
-/// Arguments of `localnet`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Example:
@@ -111,7 +110,9 @@ impl Args {
                 words.extend([flag.to_owned(), choice]);
             }
         }
-        words.extend(self.pool.then(|| "--pool".to_owned()));
+        if self.pool {
+            words.push("--pool".to_owned());
+        }
         words.extend(self.private_text.iter().map(PrivateText::argument));
         command_line(words)
     }

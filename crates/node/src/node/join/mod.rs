@@ -83,12 +83,7 @@ pub enum JoinError {
          addresses are private, it needs --advertise; if UDP is blocked, a member needs --relay",
         NodeAddress::list(.addresses)
     )]
-    Unreachable {
-        /// Its addresses.
-        addresses: Vec<NodeAddress>,
-        /// The cause.
-        source: RequestError,
-    },
+    Unreachable { addresses: Vec<NodeAddress>, source: RequestError },
     /// No member has a known address.
     #[error(
         "the genesis file has no address of a member; ask one for its `HOST:PORT`, and add it \
@@ -126,7 +121,9 @@ impl Newcomer {
         let runtime = new_runtime()?;
         let (network, _) = runtime.block_on(Network::start(config, &key, blobs))?;
         let relays = entrance.invitation.iter().flat_map(|known| &known.relays);
-        relays.chain(&entrance.members).for_each(|member| network.add_addresses(member));
+        for member in relays.chain(&entrance.members) {
+            network.add_addresses(member);
+        }
         let (dir, asked) = (dir.to_owned(), Cell::new(0));
         Ok(Self { dir, key, entrance, asked, network, runtime })
     }

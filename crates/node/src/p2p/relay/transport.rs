@@ -20,7 +20,7 @@ use super::switch::Packet;
 use crate::crypto::PeerId;
 use crate::p2p::lock;
 
-/// The way to `node` through the relay of `relay`, which may be either end.
+/// The path to `node` through the relay of `relay`, which may be either end.
 #[derive(Clone, Copy, Debug)]
 pub struct RelayPath {
     pub relay: PeerId,
@@ -111,7 +111,9 @@ impl CustomSender for Switch {
     ) -> Poll<io::Result<()>> {
         if let Some(path) = RelayPath::from_address(to) {
             let size = transmit.segment_size.unwrap_or(transmit.contents.len());
-            transmit.contents.chunks(size.max(1)).for_each(|packet| self.send(path, packet));
+            for packet in transmit.contents.chunks(size.max(1)) {
+                self.send(path, packet);
+            }
         }
         Poll::Ready(Ok(()))
     }

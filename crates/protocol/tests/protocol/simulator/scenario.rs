@@ -310,7 +310,9 @@ impl Scenario {
             rules.growth =
                 GrowthRules { sizes: [1, 2, 4].map(size).into(), rounds: 1, last_batches };
             rules.max_batches = 4096;
-            self.members.iter_mut().for_each(|member| member.speed *= 4.0);
+            for member in &mut self.members {
+                member.speed *= 4.0;
+            }
         }
     }
 
@@ -333,7 +335,7 @@ impl Scenario {
             self.members.push(MemberSetup { admission: Admission::Newcomer, ..setup });
         }
         if random.chance(0.2) {
-            // An honest private member names only auditors that deserve its trust.
+            // An honest private member names only trustworthy auditors.
             let private = random.below(founders as u64) as usize;
             let is_trusted =
                 |index: &usize| self.members[*index].is_honest || !self.members[private].is_honest;

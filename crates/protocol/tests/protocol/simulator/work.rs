@@ -16,7 +16,7 @@ pub fn digest(value: &impl BorshSerialize) -> Hash {
     Hash::digest(Domain::Ledger, &borsh::to_vec(value).unwrap())
 }
 
-/// A trainer's weights and optimizer state within a span. Only who computed it knows it.
+/// A trainer's weights and optimizer state within a span. Only a party that computed it knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InnerState(pub Hash);
 
@@ -55,7 +55,7 @@ impl Replay {
     }
 }
 
-/// Everything that has really happened. Unlike the ledger, it forgets nothing.
+/// The ground truth. Unlike the ledger, it is never pruned.
 pub struct Truth {
     rules: Rules,
     pub closed: Vec<ClosedRound>,
@@ -147,7 +147,9 @@ impl Truth {
     /// Takes the outer step of a round, and replays its updates.
     pub fn close(&mut self, closed: &ClosedRound) {
         let before = self.states[self.closed.len()];
-        closed.updates.iter().for_each(|update| self.replay(closed, update, before));
+        for update in &closed.updates {
+            self.replay(closed, update, before);
+        }
         let counted: Vec<_> =
             closed.counted().map(|it| (it.weight, it.receipt.result.update)).collect();
         self.states.push(digest(&(before, counted, closed.byzantine_weight, closed.grows)));

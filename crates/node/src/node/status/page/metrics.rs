@@ -48,7 +48,7 @@ pub(super) fn render(status: &NodeStatus) -> String {
     out.0
 }
 
-/// Adds what alerts need. All of it is 0 while a healthy federation trains.
+/// Adds the metrics for alerts, which are all 0 while a healthy federation trains.
 fn add_health(out: &mut Metrics, status: &NodeStatus) {
     let is_over = status.wait == RoundWait::Nothing;
     let offline = status.others().filter(|member| !is_over && status.is_offline(member)).count();
@@ -84,7 +84,9 @@ fn add_training(out: &mut Metrics, status: &NodeStatus) {
         ("tokens_per_second", "Recent throughput of all members.", status.throughput()),
         ("remaining_seconds", "Estimated time to the end of the run.", status.seconds_left()),
     ] {
-        value.into_iter().for_each(|value| out.add(name, "gauge", help, value));
+        if let Some(value) = value {
+            out.add(name, "gauge", help, value);
+        }
     }
     out.head("source_heldout_loss", "gauge", "The same for each dataset of a mixture.");
     for (source, loss) in heldout.into_iter().flat_map(|it| &it.sources) {
