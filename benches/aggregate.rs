@@ -10,14 +10,14 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput};
-use neuroshard::aggregate::{
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::rng::{Address, Purpose, fill_normal};
+use neuroshard_diloco::aggregate::{
     Aggregator, Clip, Config, Contribution, Input, Mix, RoundLimits, Rule,
 };
-use neuroshard::codec;
-use neuroshard::codec::{BLOCK, Codec, Codes, Layout, Update, UpdateId, encode};
-use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::protocol::UpdateScale;
-use neuroshard::rng::{Address, Purpose, fill_normal};
+use neuroshard_diloco::codec;
+use neuroshard_diloco::codec::{BLOCK, Codec, Codes, Layout, Update, UpdateId, encode};
+use neuroshard_protocol::UpdateScale;
 
 /// An update that repeats a few blocks.
 struct Repeated<'a> {

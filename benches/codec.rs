@@ -6,9 +6,9 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group};
-use neuroshard::codec::{BLOCK, CodecKind, Codes, Config, Layout, Update, UpdateId, encode};
-use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::rng::{Address, Purpose, fill_normal};
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::rng::{Address, Purpose, fill_normal};
+use neuroshard_diloco::codec::{BLOCK, CodecKind, Codes, Config, Layout, Update, UpdateId, encode};
 
 /// 16 MiB of f32: more than the L2 cache.
 const BLOCKS: usize = 16;

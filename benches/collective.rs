@@ -15,8 +15,8 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard::collective::mpi::Mpi;
-use neuroshard::collective::{
+use neuroshard_train::collective::mpi::Mpi;
+use neuroshard_train::collective::{
     Communicator, Link, Partition, is_rank_zero, new_group, thread_ranks,
 };
 use unix_link::UnixLink;

@@ -11,8 +11,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use neuroshard::crypto::{ByteTree, Hash, merkle};
-use neuroshard::data::{Config, Corpus, Dataset, Options, Subset, Tokenizer, check_proof, prepare};
+use neuroshard_base::crypto::{ByteTree, Hash, merkle};
+use neuroshard_data::{Config, Corpus, Dataset, Options, Subset, Tokenizer, check_proof, prepare};
 
 fn by_turns(runs: usize, mut a: impl FnMut(), mut b: impl FnMut()) -> (f64, f64) {
     let time = |f: &mut dyn FnMut()| {

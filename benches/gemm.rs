@@ -8,10 +8,10 @@ use std::time::Instant;
 
 use gemmkit::{GemmScalar, MatMut, MatRef, Parallelism};
 use half::bf16;
-use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::ops::{Precision, matmul};
-use neuroshard::rng::{Address, Purpose, fill_normal};
-use neuroshard::tensor::{View, ViewMut};
+use neuroshard_base::rng::{Address, Purpose, fill_normal};
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::{Precision, matmul};
+use neuroshard_kernels::tensor::{View, ViewMut};
 
 /// `[N, I, O]` of `ffn_in` and `ffn_out` in `nano`, `tiny` and `125m`, for 1,024 tokens.
 const SHAPES: [[usize; 3]; 6] = [

@@ -1,8 +1,8 @@
 //! Transfer replay throughput, which bounds `ledger verify`.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
-use neuroshard::crypto::{Hash, SigningKey};
-use neuroshard::protocol::{
+use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_protocol::{
     ATOMS_PER_NEURO, Amount, ArithmeticId, BlobRef, Block, ByzantineFraction, Economy, GrowthRules,
     Ledger, Member, Payload, Quorum, Receipt, Rules, Transaction, WorkResult,
 };

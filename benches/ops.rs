@@ -6,10 +6,10 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::bench::{Bound, Case, Selection};
-use neuroshard::model::Config;
-use neuroshard::ops::{Precision, TensorCore};
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_train::bench::{Bound, Case, Selection};
+use neuroshard_train::model::Config;
 
 /// Shapes of these presets, for a micro-batch of this many tokens.
 fn selection() -> Selection {

@@ -5,14 +5,15 @@
 use std::sync::Arc;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
-use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::crypto::Hash;
-use neuroshard::data::Batch;
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{
+use neuroshard_base::crypto::Hash;
+use neuroshard_data as data;
+use neuroshard_data::Batch;
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{
     Numerics, Plan, PlanSections, PrivacyConfig, Profile, StopReasons, Trainer,
 };
-use neuroshard::{collective, data, model, optim, parallel, train};
+use neuroshard_train::{collective, model, optim, parallel, train};
 
 /// Preset, sequences, tokens in a sequence: as in docs/results/cpu-performance.md. Each
 /// batch is one micro-batch.

@@ -1,5 +1,5 @@
 // The emulator as a library with a C interface: memory, transfers and launches. Only
-// tests/cuda/emulator.rs uses it and declares the same functions.
+// crates/kernels/tests/cuda/emulator.rs uses it and declares the same functions.
 //
 // Device memory is memory of the process. Each allocation has exactly the requested size. A launch
 // can be recorded; see trace.h. One launch runs at a time.

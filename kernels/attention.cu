@@ -1,5 +1,5 @@
 // Causal attention of the profiles `f32` and `bf16` with plain FMAs: docs/reference/arithmetic.md,
-// section 7. Launcher: src/backend/cuda/attention/plain.rs. It exists to check results on a GPU;
+// section 7. Launcher: crates/kernels/src/backend/cuda/attention/plain.rs. It exists to check results on a GPU;
 // tensor cores give other bits.
 //
 // One warp per query (forward, dq) or per key (dk, dv). For the scores, its lanes divide the 128

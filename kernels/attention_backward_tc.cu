@@ -1,6 +1,6 @@
 // Gradients of causal attention with grouped queries, on tensor cores with mma.sync: the `tc`
 // profile (docs/reference/arithmetic.md, 16.7; algorithm 2 of Dao 2023, arXiv:2307.08691, without
-// atomics). Launcher: src/backend/cuda/attention/backward.rs.
+// atomics). Launcher: crates/kernels/src/backend/cuda/attention/backward.rs.
 //
 // There are three kernels. `delta` computes the row sums of dout * out. In `keys`, a block owns 128
 // keys of one key/value head and loops over the queries of all heads of its group, so dk and dv

@@ -1,6 +1,6 @@
 // Gradients of causal attention on Hopper with TMA, warp groups and wgmma: the `tc` profile
 // (docs/reference/arithmetic.md, 16.7; warp specialization: Shah et al. 2024, arXiv:2407.08608).
-// Launcher: src/backend/cuda/attention/backward.rs. attention_backward_tc.cu gives the same bits,
+// Launcher: crates/kernels/src/backend/cuda/attention/backward.rs. attention_backward_tc.cu gives the same bits,
 // and also computes `deltas`.
 //
 // In `keys`, a block owns 128 keys of a key/value head and loops over the queries of its group, 64

@@ -1,6 +1,6 @@
 // Causal attention with grouped queries, forward, on tensor cores with mma.sync: the `tc` profile
 // (docs/reference/arithmetic.md, 16.7; online softmax: Dao 2023, arXiv:2307.08691, algorithm 1).
-// Launcher: src/backend/cuda/attention/tensor_cores.rs.
+// Launcher: crates/kernels/src/backend/cuda/attention/tensor_cores.rs.
 //
 // A thread block of four warps owns 64 queries of one head. Each warp has 16 of them, with all sums
 // in registers. The block loops over tiles of 128 keys and values. It loads the values of a tile

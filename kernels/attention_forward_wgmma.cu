@@ -1,6 +1,6 @@
 // Causal attention, forward, on Hopper with TMA, warp groups and wgmma: the `tc` profile
 // (docs/reference/arithmetic.md, 16.7; warp specialization: Shah et al. 2024, arXiv:2407.08608).
-// Launcher: src/backend/cuda/attention/tensor_cores.rs. attention_forward_tc.cu gives the same
+// Launcher: crates/kernels/src/backend/cuda/attention/tensor_cores.rs. attention_forward_tc.cu gives the same
 // bits.
 //
 // A block owns 128 queries of one head. One warp group loads tiles of 128 keys and values. Two

@@ -1,7 +1,7 @@
 // Measures a device's peak multiply-add throughput: independent chains in registers, with no memory
 // traffic.
 //
-// Launcher: src/backend/cuda/ceiling.rs. The result is stored only if it has a value that cannot
+// Launcher: crates/kernels/src/backend/cuda/ceiling.rs. The result is stored only if it has a value that cannot
 // occur. So the compiler must keep the computation, but nothing is written.
 
 #include "tensor_core.cuh"

@@ -1,6 +1,6 @@
 // Softmax and cross-entropy in one kernel: losses, and gradients that overwrite the logits. f32
 // (docs/reference/arithmetic.md, section 9) and bf16 (16.6). Launcher:
-// src/backend/cuda/cross_entropy.rs.
+// crates/kernels/src/backend/cuda/cross_entropy.rs.
 //
 // One block per row: one warp in f32 (128 partials), eight in bf16 (2,048 partials). A thread reads
 // and writes only its own elements. So it can keep them in shared memory without a barrier

@@ -1,6 +1,6 @@
 // BLAKE3 of device memory (BLAKE3 paper, O'Connor et al. 2020, sections 2.1 to 2.4; mode
 // derive_key). It computes the chaining values of subtrees of 128 chunks (128 KiB), so a tensor can
-// be hashed without a copy to the host. Launcher: src/backend/cuda/digest.rs.
+// be hashed without a copy to the host. Launcher: crates/kernels/src/backend/cuda/digest.rs.
 
 #include <stdint.h>
 

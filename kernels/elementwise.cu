@@ -1,5 +1,5 @@
-// Fill, add, round, and search for NaN or infinity. Definition: src/ops/elementwise.rs; launcher:
-// src/backend/cuda/elementwise.rs. The driver does the copies. Each thread handles 16 bytes of the
+// Fill, add, round, and search for NaN or infinity. Definition: crates/kernels/src/ops/elementwise.rs; launcher:
+// crates/kernels/src/backend/cuda/elementwise.rs. The driver does the copies. Each thread handles 16 bytes of the
 // wider tensor. `_any` is for tensors that are not aligned to 16 bytes.
 
 #include "rows.cuh"

@@ -1,5 +1,5 @@
 // Matrix products of the `tc` profile on tensor cores with mma.sync: docs/reference/arithmetic.md,
-// 16.4. Launcher: src/backend/cuda/matmul.rs. This version runs on all supported GPUs and in the
+// 16.4. Launcher: crates/kernels/src/backend/cuda/matmul.rs. This version runs on all supported GPUs and in the
 // emulator.
 //
 //   forward           out(M,N)  = bf(A(M,K) . B(N,K)^T)       both operands run along k

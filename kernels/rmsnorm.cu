@@ -1,5 +1,5 @@
 // RMSNorm, plain and fused with the residual. f32 (docs/reference/arithmetic.md, section 5) and
-// bf16 (16.5). Launcher: src/backend/cuda/rmsnorm.rs. One warp per row.
+// bf16 (16.5). Launcher: crates/kernels/src/backend/cuda/rmsnorm.rs. One warp per row.
 
 #include "rows.cuh"
 #include "tensor_core.cuh"

@@ -1,5 +1,5 @@
 // Rotary position embedding, in place on packed rows. f32 (docs/reference/arithmetic.md, section 6)
-// and bf16 (16.6). Launcher: src/backend/cuda/rope.rs. One thread per pair (i, i + D/2) of a head.
+// and bf16 (16.6). Launcher: crates/kernels/src/backend/cuda/rope.rs. One thread per pair (i, i + D/2) of a head.
 
 #include "exact.cuh"
 

@@ -1,5 +1,5 @@
 // SwiGLU over rows [F gate | F up]; f32 (docs/reference/arithmetic.md, section 8) and bf16 (16.6).
-// Launcher: src/backend/cuda/swiglu.rs. One thread per run of 16 bytes, or per element (`_any`).
+// Launcher: crates/kernels/src/backend/cuda/swiglu.rs. One thread per run of 16 bytes, or per element (`_any`).
 
 #include "rows.cuh"
 

@@ -46,29 +46,3 @@ pub mod config;
 pub mod job;
 mod launch;
 pub mod report;
-
-// SHIMS
-#[allow(unused_imports)]
-pub use neuroshard_base::{
-    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
-};
-#[allow(unused_imports)]
-pub use neuroshard_data as data;
-#[allow(unused_imports)]
-#[cfg(feature = "federation")]
-pub use neuroshard_diloco::{
-    aggregate, codec, diloco, dispute, genesis, history, member, simulate, spool,
-};
-#[allow(unused_imports)]
-pub use neuroshard_kernels::{backend, ops, tensor};
-pub use neuroshard_node::{http, serve};
-#[cfg(feature = "federation")]
-pub use neuroshard_node::{node, p2p, pool};
-#[allow(unused_imports)]
-#[cfg(feature = "federation")]
-pub use neuroshard_protocol as protocol;
-#[allow(unused_imports)]
-pub use neuroshard_train::{
-    audit, bench, checkpoint, collective, export, model, optim, parallel, privacy, train,
-};
-// END SHIMS

@@ -10,10 +10,10 @@ mod style;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use neuroshard::ops::TensorCore;
-use neuroshard::ops::attention::{KEY_TILE, QUERY_TILE};
-use neuroshard::ops::digest::SUBTREE_BYTES;
-use neuroshard::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
+use neuroshard_kernels::ops::TensorCore;
+use neuroshard_kernels::ops::attention::{KEY_TILE, QUERY_TILE};
+use neuroshard_kernels::ops::digest::SUBTREE_BYTES;
+use neuroshard_kernels::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
 /// Where `unsafe` may stand.
 const UNSAFE: &[&str] = &[

@@ -6,15 +6,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::checkpoint;
-use neuroshard::checkpoint::{
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::tensor::{Shape, View, ViewMut};
+use neuroshard_train::checkpoint;
+use neuroshard_train::checkpoint::{
     BackgroundWriter, Contents, Progress, SavedCheckpoint, TensorSlice, TensorSliceMut, TensorSpec,
 };
-use neuroshard::collective::{Communicator, thread_ranks};
-use neuroshard::crypto::{Domain, Hash};
-use neuroshard::parallel::parts_of;
-use neuroshard::tensor::{Shape, View, ViewMut};
+use neuroshard_train::collective::{Communicator, thread_ranks};
+use neuroshard_train::parallel::parts_of;
 use rayon::prelude::*;
 use rustix::fs::{Advice, fadvise};
 
@@ -235,7 +235,7 @@ fn copy(state: &State, threads: usize) -> f64 {
 
 /// How long `start` takes. Training waits only for this part of a save.
 fn stop(state: &State, dir: &Path, threads: usize) -> f64 {
-    let comm = neuroshard::collective::single_rank();
+    let comm = neuroshard_train::collective::single_rank();
     let mut background = BackgroundWriter::new(&dir.join("background"), 1, comm.clone()).unwrap();
     let contents = state.contents(1, comm.as_ref());
     background.reserve(&contents.slices);

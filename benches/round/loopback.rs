@@ -3,9 +3,9 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use neuroshard::crypto::{Hash, SigningKey};
-use neuroshard::p2p::{BlobStore, Config, Network};
-use neuroshard::protocol::BlobRef;
+use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_node::p2p::{BlobStore, Config, Network};
+use neuroshard_protocol::BlobRef;
 
 /// Fetches `blobs` from one store into another over QUIC. Both ends run here, so this costs as much
 /// as a node's downloads and its share of the uploads.

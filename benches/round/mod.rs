@@ -8,7 +8,7 @@ mod phases;
 
 use clap::Parser;
 use neuroshard::config::{ScenarioFile, load_new_genesis};
-use neuroshard::crypto::PeerId;
+use neuroshard_base::crypto::PeerId;
 use phases::{OverheadBench, PhaseCost, ProcessCosts};
 
 #[derive(Parser)]

@@ -9,25 +9,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::time::{ClockId, clock_gettime};
-
-use super::loopback::transfer_on_loopback;
-use neuroshard::aggregate::DriftSampler;
-use neuroshard::codec::{self, SLAB};
-use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterState, RankPlace};
-use neuroshard::genesis::{Genesis, NodeFootprint};
-use neuroshard::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
-use neuroshard::member::JobFailure;
-use neuroshard::model::Dims;
-use neuroshard::p2p::BlobStore;
-use neuroshard::protocol::{
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::rng::{Address, Purpose, fill_normal};
+use neuroshard_diloco::aggregate::DriftSampler;
+use neuroshard_diloco::codec::{self, SLAB};
+use neuroshard_diloco::diloco::{Cluster, ClusterSetup, InnerTrainer, OuterState, RankPlace};
+use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
+use neuroshard_diloco::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
+use neuroshard_diloco::member::JobFailure;
+use neuroshard_diloco::spool::{Spool, UpdateWork};
+use neuroshard_node::p2p::BlobStore;
+use neuroshard_protocol::{
     AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, SpanId,
     UpdateScale, WorkResult,
 };
-use neuroshard::rng::{Address, Purpose, fill_normal};
-use neuroshard::spool::{Spool, UpdateWork};
-use neuroshard::train::{self, WeightRange, peak_resident_bytes};
+use neuroshard_train::model::Dims;
+use neuroshard_train::train::{self, WeightRange, peak_resident_bytes};
+use rustix::time::{ClockId, clock_gettime};
+
+use super::loopback::transfer_on_loopback;
 
 /// The cost of one phase, per round.
 #[derive(Clone, Debug)]

@@ -10,9 +10,9 @@ mod hostile;
 use std::cell::RefCell;
 
 use libfuzzer_sys::fuzz_target;
-use neuroshard::protocol::CertifiedLedger;
-use neuroshard::protocol::consensus::Tendermint;
-use neuroshard::protocol::replica::Replica;
+use neuroshard_protocol::CertifiedLedger;
+use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::replica::Replica;
 
 thread_local! {
     /// The state left by earlier messages is part of the attack surface.

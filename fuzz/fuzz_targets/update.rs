@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use libfuzzer_sys::fuzz_target;
-use neuroshard::codec::{Codec, Codes, encode};
+use neuroshard_diloco::codec::{Codec, Codes, encode};
 
 thread_local! {
     /// Headers cached by codec parameters: building one dominates the run time.

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints the exact values of tests/train/privacy.rs and src/privacy/moments.rs, by integration.
+"""Prints the exact values of crates/train/tests/trainer/privacy.rs and crates/train/src/privacy/moments.rs, by integration.
 
 Needs mpmath and numpy (pip install mpmath numpy). Takes some minutes.
 """

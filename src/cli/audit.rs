@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_train::audit::receipts_file;
 use serde_json::json;
 
 use super::output::Stdout;
 use super::progress::SlowNotice;
 use super::receipt::uncovered;
 use super::{CommandStatus, Failure, ranks};
-use crate::audit::receipts_file;
-use crate::crypto::Hash;
 use crate::job::{Audit, AuditOptions, AuditReport, Finding, Rank, Segments};
 
 #[derive(Debug, clap::Args)]

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard_train::train::{Parent, PrivacyStatement};
+use neuroshard_train::{checkpoint, collective};
 use serde_json::json;
 
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure, logits};
-use crate::checkpoint::{SavedCheckpoint, TensorGroup};
 use crate::job::{checkpoints_of, find_checkpoint};
-use crate::train::{Parent, PrivacyStatement};
-use crate::{checkpoint, collective};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

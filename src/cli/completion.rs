@@ -5,13 +5,13 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use neuroshard_node::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 use serde_json::json;
 
 use super::device::DeviceArgs;
 use super::output::{Stdout, printable};
 use super::{CommandStatus, Failure};
 use crate::job::{MAX_TOKENS, Model};
-use crate::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
+
 use super::Failure;
-use crate::ops::Kernels;
-use crate::{backend, job};
+use crate::job;
 
 /// The device flags of commands without a config file.
 #[derive(Clone, Debug, clap::Args)]

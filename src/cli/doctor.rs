@@ -4,19 +4,21 @@
 use std::fmt;
 use std::sync::Arc;
 
+use neuroshard_kernels::backend;
+use neuroshard_kernels::backend::cpu::SimdLevel;
+use neuroshard_kernels::backend::cuda::device::CudaError;
+use neuroshard_kernels::backend::cuda::driver::Gpu;
+use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
+use neuroshard_train::collective::{mpi, nccl};
+use neuroshard_train::parallel;
+use neuroshard_train::parallel::{RankMemory, RankPosition};
+
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure, device, machine};
-use crate::backend::cpu::SimdLevel;
-use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::driver::Gpu;
-use crate::backend::cuda::{Cuda, driver, embedded};
-use crate::collective::{mpi, nccl};
 use crate::config::RunConfig;
 use crate::job::SelfTest;
-use crate::parallel::{RankMemory, RankPosition};
-use crate::{backend, parallel};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

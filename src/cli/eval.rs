@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::plot::format_duration;
 use serde_json::json;
 
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr, printable};
 use super::{CommandStatus, Failure};
 use crate::job::{EvalOptions, EvalReport, Evaluation, MaxBadRecords, NamedSplit};
-use crate::plot::format_duration;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::ScratchDir;
+use neuroshard_train::export;
+use neuroshard_train::export::{ExportDtype, ExportSummary};
+
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::export;
-use crate::export::{ExportDtype, ExportSummary};
-use crate::files::ScratchDir;
 use crate::job::{ExportedTokenizer, Model};
 use crate::launch::quote;
 
@@ -108,7 +109,7 @@ fn print_directory(
 /// lasts as long as the returned directory. That is not in /tmp, which is often too small.
 fn open_model(path: &Path) -> Result<(Model, String, Option<ScratchDir>), Failure> {
     #[cfg(feature = "federation")]
-    if crate::metrics::RunDir::new(path).is_member() {
+    if neuroshard_base::metrics::RunDir::new(path).is_member() {
         let scratch = ScratchDir::create_in(path)?;
         let run = scratch.path().join("run");
         let rounds = super::federation::write_model(path, &run)?;

@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use neuroshard_data::{ChatMessage, ChatTemplate, TextCodec};
 use serde_json::json;
 
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
-use crate::data::{ChatMessage, ChatTemplate, TextCodec};
 use crate::job::{Completion, GenerateOptions, MAX_TOKENS, Model, ModelError, Sampling};
 
 #[derive(Debug, clap::Args)]

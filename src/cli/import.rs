@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::metrics::RunDir;
+use neuroshard_train::checkpoint;
+
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::checkpoint;
 use crate::job::{Import, ImportSummary};
-use crate::metrics::RunDir;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = AFTER_HELP)]

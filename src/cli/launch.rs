@@ -2,17 +2,19 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::metrics::RunDir;
+use neuroshard_kernels::backend::DeviceKind;
+use neuroshard_kernels::backend::cuda::embedded;
+use neuroshard_kernels::ops::TensorCore;
+use neuroshard_train::parallel;
+
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::settings::key_of;
 use super::{CommandStatus, Failure};
-use crate::backend::DeviceKind;
-use crate::backend::cuda::embedded;
 use crate::config::RunConfig;
 use crate::launch::{JobArray, SlurmJob};
-use crate::metrics::RunDir;
-use crate::ops::TensorCore;
-use crate::{job, launch, parallel};
+use crate::{job, launch};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::{panic, process};
 
+use neuroshard_base::limits::{THREAD_REMEDY, default_threads, wanted_threads};
+use neuroshard_kernels::backend::malloc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::SIGXFSZ;
 
 use super::FAILED;
 use super::output::print_to_stderr;
-use crate::backend::malloc;
-use crate::limits::{THREAD_REMEDY, default_threads, wanted_threads};
 
 /// Call this before starting threads. Every step is optional, so failures are ignored.
 pub fn adapt() {

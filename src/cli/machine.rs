@@ -2,12 +2,13 @@
 
 use std::fs;
 
-use crate::backend::cpu::SimdLevel;
-use crate::bench::{Bound, Ceilings, Effort};
-use crate::collective::{format_list, numa_nodes};
-use crate::ops::Precision;
-use crate::plot::format_si;
-use crate::{backend, parallel};
+use neuroshard_base::plot::format_si;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::backend::cpu::SimdLevel;
+use neuroshard_kernels::ops::Precision;
+use neuroshard_train::bench::{Bound, Ceilings, Effort};
+use neuroshard_train::collective::{format_list, numa_nodes};
+use neuroshard_train::parallel;
 
 /// The lines about the machine, each with a heading and a text.
 pub fn describe() -> Vec<(&'static str, String)> {

@@ -46,10 +46,10 @@ use std::error::Error;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-
-use crate::{collective, error_chain};
 #[cfg(feature = "federation")]
 use federation::member_config;
+use neuroshard_base::error_chain;
+use neuroshard_train::collective;
 use output::Stdout;
 use warnings::LastLine;
 
@@ -175,7 +175,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 /// Runs the command line of this process.
 pub fn run() -> ExitCode {
-    if crate::data::run_template_worker() {
+    if neuroshard_data::run_template_worker() {
         return ExitCode::SUCCESS;
     }
     let matches = help::grouped(Cli::command()).try_get_matches();
@@ -276,8 +276,8 @@ fn error_text(error: &(dyn Error + 'static)) -> String {
 /// Formats an error, with a remedy if the operating system has refused something.
 fn error_lines(error: &(dyn Error + 'static)) -> String {
     let text = error_text(error);
-    let remedy =
-        crate::limits::remedy(&text).map_or(String::new(), |remedy| format!("  {remedy}\n"));
+    let remedy = neuroshard_base::limits::remedy(&text)
+        .map_or(String::new(), |remedy| format!("  {remedy}\n"));
     format!("error: {text}\n{remedy}")
 }
 

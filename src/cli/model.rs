@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::{Domain, Hasher};
+use neuroshard_train::model::{ActivationMode, PRESETS, Params};
+use neuroshard_train::parallel::{RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::train::Plan;
+
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::crypto::{Domain, Hasher};
 use crate::job::warn_of_amx;
-use crate::model::{ActivationMode, PRESETS, Params};
-use crate::parallel::{RankMemory, RankPosition, TrainingJob};
-use crate::train::Plan;
 
 /// Arguments of `model`, which `plan` shares.
 #[derive(Debug, clap::Args)]

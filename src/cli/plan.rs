@@ -4,6 +4,14 @@
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
+use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_kernels::backend::DeviceKind;
+use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_train::parallel;
+use neuroshard_train::parallel::{
+    FastestPlacement, MachineSpeeds, MemoryBudget, Zero, find_fastest,
+};
+use neuroshard_train::train::{Numerics, Profile};
 use serde_json::json;
 
 use super::model::job_from_config;
@@ -11,14 +19,9 @@ use super::next::{command_line, next_commands};
 use super::output::Stdout;
 use super::values::{parse_size, positive};
 use super::{CommandStatus, Failure, device};
-use crate::backend::DeviceKind;
 use crate::config::RunConfig;
+use crate::job;
 use crate::job::{REFERENCE_SLOWDOWN, measure_rank_speed, ranks_on_a_device};
-use crate::ops::{Kernels, TensorCore};
-use crate::parallel::{FastestPlacement, MachineSpeeds, MemoryBudget, Zero, find_fastest};
-use crate::plot::{format_duration, format_si};
-use crate::train::{Numerics, Profile};
-use crate::{job, parallel};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
@@ -311,7 +314,7 @@ fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
         job.micro_batch_sequences,
         job.precision.name(),
     ))?;
-    let recompute = if job.activation_mode == crate::model::ActivationMode::Recomputed {
+    let recompute = if job.activation_mode == neuroshard_train::model::ActivationMode::Recomputed {
         "recomputed"
     } else {
         "stored"
@@ -410,7 +413,7 @@ fn as_json(choice: &FastestPlacement, machine: &MachineSpeeds) -> serde_json::Va
         "stages": input.stages,
         "data_ranks": input.dp_size(),
         "zero": u8::from(job.zero),
-        "recompute": job.activation_mode == crate::model::ActivationMode::Recomputed,
+        "recompute": job.activation_mode == neuroshard_train::model::ActivationMode::Recomputed,
         "profile": job.precision.name(),
         "shards": job.shards,
         "micro_batch_sequences": job.micro_batch_sequences,

@@ -1,11 +1,11 @@
 //! `neuroshard privacy`: the differential privacy accountant.
 
 use clap::Subcommand;
+use neuroshard_train::privacy;
+use neuroshard_train::privacy::{Accountant, DpSgd, Error};
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::privacy;
-use crate::privacy::{Accountant, DpSgd, Error};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

@@ -6,16 +6,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use neuroshard_base::plot::format_duration;
+use neuroshard_data::Dataset;
+use neuroshard_train::collective;
+use neuroshard_train::train::{Observer, TrainEvent, Trainer};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 use super::output::print_to_stderr;
 use super::summary;
-use crate::collective;
-use crate::data::Dataset;
 use crate::job::Job;
-use crate::plot::format_duration;
-use crate::train::{Observer, TrainEvent, Trainer};
 
 #[derive(Debug)]
 pub struct ProgressPrinter {

@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use neuroshard_train::collective;
+
 use super::output::{Stdout, print_to_stderr};
 use super::progress::SlowNotice;
 use super::{CommandStatus, FAILED, Failure, error_lines};
+use crate::job;
 use crate::job::{Blame, Rank};
-use crate::{collective, job};
 
 /// Runs `body` on `threads` ranks in this process if given, else as this process's rank of the job
 /// that a launcher started, whose ranks meet in `dir`. Only rank 0 gets `out`.

@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_train::audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
+use neuroshard_train::train::{Parent, Receipts};
 
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::audit::{CheckpointStatus, Mismatch, SavedStates, read_receipts};
-use crate::crypto::Hash;
-use crate::metrics::RunDir;
-use crate::train::{Parent, Receipts};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::files;
+
 use super::next::next_commands;
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
 use crate::job::check_directory;
 use crate::launch::quote;
-use crate::{files, report};
+use crate::report;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -2,13 +2,14 @@
 
 use std::net::SocketAddr;
 
+use neuroshard_node::http;
+use neuroshard_node::serve::{AccessPolicy, Server, ServerOptions, parse_origin};
+use neuroshard_train::train::StopSignal;
+
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
-use crate::http;
 use crate::job::{MAX_TOKENS, free_bytes};
-use crate::serve::{AccessPolicy, Server, ServerOptions, parse_origin};
-use crate::train::StopSignal;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]

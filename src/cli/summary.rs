@@ -3,22 +3,23 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
+use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
+use neuroshard_data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, TextCodec};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_train::model::{Dims, PackedModel};
+use neuroshard_train::parallel::{Placement, RankMemory, RankPosition, TrainingJob};
+use neuroshard_train::train::{Plan, PrivacyConfig, Trainer};
+
 use super::Failure;
 use super::model::job_from_config;
 use super::next::{command_line, next_commands};
 use super::output::Stdout;
-use crate::backend;
 use crate::config::RunConfig;
-use crate::data::{ChatMessage, ChatTemplate, Dataset, Loader, Manifest, TextCodec};
 use crate::job::{
     GenerateOptions, Job, JobOutcome, PeakMemory, RankMesh, RunEnding, StopReasons, free_name,
     generate_tokens,
 };
-use crate::metrics::{RunDir, SourceEvalRecord};
-use crate::model::{Dims, PackedModel};
-use crate::ops::{Precision, TensorCore};
-use crate::parallel::{Placement, RankMemory, RankPosition, TrainingJob};
-use crate::train::{Plan, PrivacyConfig, Trainer};
 
 /// Prints the sizes of a model before and after it grows.
 pub fn print_growth(then: &Dims, config: &RunConfig, out: &mut Stdout) -> Result<(), Failure> {

@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use neuroshard_train::collective;
+use neuroshard_train::train::Observer;
+
 use super::output::Stdout;
 use super::progress::{ProgressPrinter, SlowNotice};
 use super::{CommandStatus, Failure, ranks, summary};
-use crate::collective;
 use crate::job::{Job, JobConfig, JobEvent, JobOptions, ResumeMode, StopSignal};
-use crate::train::Observer;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

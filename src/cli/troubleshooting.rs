@@ -3,10 +3,13 @@
 use std::error::Error;
 use std::iter;
 
-use crate::data::DataError;
-use crate::ops::OpError;
-use crate::parallel::DoesNotFit;
-use crate::{backend, checkpoint, collective, job, train};
+use neuroshard_data::DataError;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::OpError;
+use neuroshard_train::parallel::DoesNotFit;
+use neuroshard_train::{checkpoint, collective, train};
+
+use crate::job;
 
 /// The section about `error` or one of its causes, if there is one.
 pub fn section(error: &(dyn Error + 'static)) -> Option<&'static str> {

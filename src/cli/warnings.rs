@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{env, fmt, io};
 
+use neuroshard_train::collective;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
@@ -16,7 +17,6 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::output::Stderr;
 use super::progress::utc_time;
-use crate::collective;
 
 /// The state of the terminal's last line when a warning arrives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,14 +1,16 @@
 //! Defaults of a new run that are derived from its dataset and world size. They are saved in the
 //! run's `config.toml`, so they stay fixed when it resumes.
 
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data as data;
+use neuroshard_kernels::backend::DeviceKind;
+use neuroshard_kernels::ops::TensorCore;
+use neuroshard_train::parallel::can_divide_shards;
+use neuroshard_train::privacy::DpSgd;
+use neuroshard_train::train::Profile;
+use neuroshard_train::{privacy, train};
+
 use super::RunConfig;
-use crate::backend::DeviceKind;
-use crate::ops::TensorCore;
-use crate::parallel::can_divide_shards;
-use crate::privacy::DpSgd;
-use crate::train::Profile;
-use crate::validation::ValidationErrors;
-use crate::{data, privacy, train};
 
 impl RunConfig {
     /// Sets the model's vocabulary size to that of the prepared dataset.

@@ -1,11 +1,14 @@
 //! Loads genesis files: the settings that a federation agrees on before it starts.
 
+use neuroshard_data as data;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::{aggregate, codec, diloco, genesis};
+use neuroshard_protocol::Economy;
+use neuroshard_train::{model, optim, parallel, train};
+
 use super::Error;
 use super::scenario::ScenarioFile;
 use super::sections::{Section, list_section, section};
-use crate::genesis::Genesis;
-use crate::protocol::Economy;
-use crate::{aggregate, codec, data, diloco, genesis, model, optim, parallel, train};
 
 /// The tables of a genesis file.
 pub(super) const GENESIS_SECTIONS: &[Section] = &[

@@ -19,25 +19,26 @@ mod reference;
 mod scenario;
 mod sections;
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use document::Document;
 pub use document::changes;
 pub use error::{Diagnostic, Error};
 #[cfg(feature = "federation")]
 pub use genesis::load_genesis;
+use neuroshard_base::metrics;
+use neuroshard_data as data;
+use neuroshard_kernels::backend;
+use neuroshard_train::{model, optim, parallel, train};
 #[cfg(feature = "federation")]
 pub use new_genesis::{load_new_genesis, load_untuned_genesis};
+use open_settings::{FROM_SCRATCH_KEYS, OpenSettings, OptimizerDefaults};
 pub use reference::reference;
 #[cfg(feature = "federation")]
 pub use scenario::{ScenarioFile, load_scenario};
 pub use sections::settings_named;
-
-use std::collections::BTreeSet;
-use std::path::Path;
-
 use serde::{Deserialize, Serialize};
-
-use crate::{backend, data, metrics, model, optim, parallel, train};
-use document::Document;
-use open_settings::{FROM_SCRATCH_KEYS, OpenSettings, OptimizerDefaults};
 
 /// The settings of a run: `[run] [model] [data] [numerics] [device] [parallel] [train] [optim]
 /// [growth] [privacy] [metrics]`.

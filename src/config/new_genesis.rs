@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_diloco::codec::CodecKind;
+use neuroshard_diloco::diloco::Settings;
+use neuroshard_diloco::genesis::{Genesis, MIN_OVERLAP_ROUND};
+use neuroshard_train::optim;
+use neuroshard_train::optim::{InnerOptimizer, Schedule, best_batch_tokens};
+
 use super::Error;
 use super::genesis::GENESIS_SECTIONS;
 use super::open_settings::{MAX_TOKENS, batch_sequences_near};
 use super::scenario::ScenarioFile;
-use crate::codec::CodecKind;
-use crate::diloco::Settings;
-use crate::genesis::{Genesis, MIN_OVERLAP_ROUND};
-use crate::optim;
-use crate::optim::{InnerOptimizer, Schedule, best_batch_tokens};
 
 /// Like [`load_genesis`](super::load_genesis), for a new federation: unset keys are tuned to its
 /// job.

@@ -2,13 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_train::model::Dims;
+use neuroshard_train::optim::{
+    Schedule, best_batch_tokens, is_short_run, suits_query_key_lr_factor,
+};
+use neuroshard_train::train;
+use neuroshard_train::train::MAX_STEPS;
+
 use super::RunConfig;
 use super::document::Document;
-use crate::model::Dims;
-use crate::optim::{Schedule, best_batch_tokens, is_short_run, suits_query_key_lr_factor};
-use crate::train;
-use crate::train::MAX_STEPS;
-use crate::validation::ValidationErrors;
 
 /// The inputs of derived settings, kept to derive them again when the world size changes the batch.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -168,10 +171,11 @@ pub(super) const MAX_TOKENS: f64 = 1e15;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_train::optim;
+    use neuroshard_train::optim::InnerOptimizer;
+
     use super::super::Error;
     use super::*;
-    use crate::optim;
-    use crate::optim::InnerOptimizer;
 
     fn new_run(sets: &[&str]) -> Result<RunConfig, Error> {
         let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();

@@ -3,14 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data as data;
+use neuroshard_diloco::simulate::Scenario;
+use neuroshard_diloco::{aggregate, codec, diloco, simulate};
+use neuroshard_train::{model, optim, parallel, train};
 use serde::de::DeserializeOwned;
 
 use super::document::Document;
 use super::sections::{Section, list_section, section, validate};
 use super::{Error, read};
-use crate::simulate::Scenario;
-use crate::validation::ValidationErrors;
-use crate::{aggregate, codec, data, diloco, model, optim, parallel, simulate, train};
 
 /// The tables of a scenario file.
 pub(super) const SCENARIO_SECTIONS: &[Section] = &[

@@ -2,6 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::metrics;
+use neuroshard_base::nearest::nearest;
+use neuroshard_data as data;
+use neuroshard_kernels::backend;
+use neuroshard_train::{model, optim, parallel, train};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema};
 use serde::de::DeserializeOwned;
@@ -10,8 +15,6 @@ use toml::{Table, Value};
 use super::Diagnostic;
 use super::document::{Document, Entry, ValueOrigin, first_line};
 use super::fields::field_names;
-use crate::nearest::nearest;
-use crate::{backend, data, metrics, model, optim, parallel, train};
 
 pub struct Section {
     name: &'static str,

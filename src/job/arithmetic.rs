@@ -1,14 +1,15 @@
 //! The arithmetic of a new run whose settings choose none: the `tc` profile if all ranks have the
 //! same tensor cores (those of a GPU, or AMX), else `bf16`.
 
+use neuroshard_kernels::backend::DeviceKind;
+use neuroshard_kernels::backend::cpu::SimdLevel;
+use neuroshard_kernels::backend::cuda::{Cuda, MAX_HEAD, TC_HEAD_DIMS};
+use neuroshard_kernels::ops::{Kernels, Precision, TensorCore};
+use neuroshard_train::train;
+use neuroshard_train::train::Plan;
+
 use super::{Error, Rank};
-use crate::backend::DeviceKind;
-use crate::backend::cpu::SimdLevel;
-use crate::backend::cuda::{Cuda, MAX_HEAD, TC_HEAD_DIMS};
 use crate::config::RunConfig;
-use crate::ops::{Kernels, Precision, TensorCore};
-use crate::train;
-use crate::train::Plan;
 
 /// The tensor core that all ranks have, if any. This rank computes on `kernels`. Collective.
 pub fn native_tensor_core(rank: &Rank, kernels: &dyn Kernels) -> Result<Option<TensorCore>, Error> {

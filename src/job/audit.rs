@@ -6,18 +6,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs};
 
-use super::{Error, Rank, check_device, place_layers, plan_for};
-use crate::audit::{
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::audit::{
     ChosenSegments, FalseCheckpoint, Mismatch, SavedStates, SegmentAudit, Segments,
 };
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{Parent, Plan, Receipts, StopReasons, Trainer};
+use neuroshard_train::{audit, parallel, train};
+
+use super::{Error, Rank, check_device, place_layers, plan_for};
 use crate::config::RunConfig;
-use crate::crypto::Hash;
-use crate::data::{Batch, Dataset, Loader};
-use crate::metrics::RunDir;
-use crate::ops::Kernels;
-use crate::parallel::Mesh;
-use crate::train::{Parent, Plan, Receipts, StopReasons, Trainer};
-use crate::{audit, backend, files, parallel, train};
 
 /// An audit of a run that was trained with receipts, ready to [`replay`](Self::replay).
 #[derive(Debug)]

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use neuroshard_base::limits;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::ops::Kernels;
+
 use super::self_test;
-use crate::backend::cuda::Cuda;
-use crate::ops::Kernels;
-use crate::{backend, limits};
 
 /// Opens the device that `config` names. A GPU must pass its self-test. Hashing uses the same
 /// number of threads.

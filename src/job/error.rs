@@ -4,13 +4,17 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use neuroshard_base::files;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::DataError;
+use neuroshard_kernels::backend;
+use neuroshard_train::collective::RankFailure;
+use neuroshard_train::parallel::DoesNotFit;
+use neuroshard_train::{audit, checkpoint, collective, train};
+
 use super::ModelError;
 use super::model::did_you_mean;
-use crate::collective::RankFailure;
-use crate::data::DataError;
-use crate::parallel::DoesNotFit;
-use crate::validation::ValidationErrors;
-use crate::{audit, backend, checkpoint, collective, config, files, train};
+use crate::config;
 
 /// Why a job could not be opened, trained or audited. Messages name the file, setting or rank at
 /// fault, and the remedy.
@@ -91,7 +95,7 @@ pub enum Error {
     File(#[from] files::Error),
     /// An output directory is occupied or cannot be written.
     #[error(transparent)]
-    Export(#[from] crate::export::Error),
+    Export(#[from] neuroshard_train::export::Error),
     /// The model does not fit in the memory of the ranks.
     #[error(transparent)]
     OutOfMemory(#[from] Box<DoesNotFit>),

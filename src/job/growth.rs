@@ -1,15 +1,16 @@
 //! Model growth in a run: checks that the settings allow it, and grows the latest checkpoint.
 
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Dataset;
+use neuroshard_train::checkpoint::{Manifest, SavedCheckpoint};
+use neuroshard_train::model::Dims;
+use neuroshard_train::optim::Schedule;
+use neuroshard_train::train::{GrowthConfig, Parent};
+use neuroshard_train::{checkpoint, train};
+
 use super::start::Start;
 use super::{Error, plan_for};
-use crate::checkpoint::{Manifest, SavedCheckpoint};
 use crate::config::RunConfig;
-use crate::data::Dataset;
-use crate::metrics::RunDir;
-use crate::model::Dims;
-use crate::optim::Schedule;
-use crate::train::{GrowthConfig, Parent};
-use crate::{checkpoint, train};
 
 /// Whether the run of a checkpoint has already done the planned `growth`.
 pub fn has_grown(manifest: &Manifest, growth: &GrowthConfig) -> bool {

@@ -5,15 +5,16 @@
 
 use std::path::Path;
 
+use neuroshard_data::Dataset;
+use neuroshard_train::checkpoint::Manifest;
+use neuroshard_train::model::Dims;
+use neuroshard_train::optim::Schedule;
+use neuroshard_train::train;
+use neuroshard_train::train::{Parent, PrivacyStatement};
+
 use super::model::run_of;
 use super::{Error, JobConfig};
-use crate::checkpoint::Manifest;
 use crate::config::RunConfig;
-use crate::data::Dataset;
-use crate::model::Dims;
-use crate::optim::Schedule;
-use crate::train;
-use crate::train::{Parent, PrivacyStatement};
 
 /// The settings of a run that starts from a checkpoint.
 pub(super) struct Inherited {

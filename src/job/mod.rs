@@ -45,6 +45,18 @@ pub(crate) use model::{
     ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory, checkpoints_of,
     find_checkpoint, free_bytes, generate_tokens,
 };
+pub use neuroshard_base::crypto::Hash;
+pub use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
+pub use neuroshard_base::validation::{InvalidSetting, ValidationErrors};
+pub use neuroshard_data::{MaxBadRecords, NamedSplit};
+pub use neuroshard_kernels::backend::{Config as DeviceConfig, DeviceKind};
+pub use neuroshard_train::audit::{
+    Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments,
+};
+pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
+pub use neuroshard_train::train::{
+    Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
+};
 pub use ranks::Rank;
 pub(crate) use ranks::{PeakMemory, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
@@ -56,17 +68,7 @@ pub(crate) use speed::{measure_rank_speed, ranks_on_a_device};
 pub(crate) use start::free_name;
 pub use train::{Job, JobEvent, JobOptions, JobOutcome};
 
-pub use crate::audit::{Error as AuditError, FalseCheckpoint, Mismatch, SegmentAudit, Segments};
-pub use crate::backend::{Config as DeviceConfig, DeviceKind};
 pub use crate::config::{Error as ConfigError, RunConfig};
-pub use crate::crypto::Hash;
-pub use crate::data::{MaxBadRecords, NamedSplit};
-pub use crate::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
-pub use crate::model::{DecodingRequest, Dims, Sampling};
-pub use crate::train::{
-    Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
-};
-pub use crate::validation::{InvalidSetting, ValidationErrors};
 
 /// A command of this program, as the user invoked it, with every word quoted for the shell.
 pub(crate) fn command_line<W: AsRef<str>>(words: impl IntoIterator<Item = W>) -> String {

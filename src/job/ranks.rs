@@ -5,21 +5,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Error, open_device};
-use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::driver::{GpuInfo, detect_gpus};
-use crate::backend::{DeviceKind, Unavailable};
-use crate::collective::{
+use neuroshard_base::crypto::{Domain, Hash, hash_file};
+use neuroshard_base::limits;
+use neuroshard_data::Dataset;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::backend::cuda::device::CudaError;
+use neuroshard_kernels::backend::cuda::driver::{GpuInfo, detect_gpus};
+use neuroshard_kernels::backend::{DeviceKind, Unavailable};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::collective::{
     BindPreference, Binding, Communicator, ConnectedRanks, CpuAssignment, Oversubscription,
     StartOptions,
 };
+use neuroshard_train::parallel::{HostState, Mesh, Pipeline, Placement, TrainingJob};
+use neuroshard_train::train::Plan;
+use neuroshard_train::{collective, train};
+
+use super::{Error, open_device};
 use crate::config::RunConfig;
-use crate::crypto::{Domain, Hash, hash_file};
-use crate::data::Dataset;
-use crate::ops::Kernels;
-use crate::parallel::{HostState, Mesh, Pipeline, Placement, TrainingJob};
-use crate::train::Plan;
-use crate::{backend, collective, limits, train};
 
 /// One rank of a job. The default is a job with a single rank.
 ///

@@ -4,15 +4,17 @@ use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_train::model::{Dims, Growth};
+use neuroshard_train::{checkpoint, model, train};
+
 use super::growth::{check_growth, check_growth_is_ahead, has_grown};
 use super::inherit::{Inherited, derived_comment};
 use super::model::{explain, run_of, similar_run};
 use super::start::{FirstState, Start, newest_checkpoint};
 use super::{BEGAN_FROM, Error};
 use crate::config::RunConfig;
-use crate::metrics::RunDir;
-use crate::model::{Dims, Growth};
-use crate::{checkpoint, files, model, train};
 
 /// Which run a [`Job`](super::Job) trains, and with which settings: the arguments of
 /// `neuroshard train`. docs/reference/configuration.md lists all settings.

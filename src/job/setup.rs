@@ -2,15 +2,18 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use neuroshard_data::{Corpus, Dataset, TOKENIZER_CONFIG};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::export::GENERATION_CONFIG;
+use neuroshard_train::parallel;
+use neuroshard_train::parallel::{
+    HostState, MemoryBudget, Mesh, Placement, PlacementInput, TrainingJob,
+};
+use neuroshard_train::train::Plan;
+
 use super::{Error, TOKENIZER_FILE};
-use crate::checkpoint::Attachment;
 use crate::config::RunConfig;
-use crate::data::{Corpus, Dataset, TOKENIZER_CONFIG};
-use crate::export::GENERATION_CONFIG;
-use crate::ops::Kernels;
-use crate::parallel;
-use crate::parallel::{HostState, MemoryBudget, Mesh, Placement, PlacementInput, TrainingJob};
-use crate::train::Plan;
 
 /// The plan of a run with `config` on `dataset`.
 pub fn plan_for(config: &RunConfig, dataset: &Dataset) -> Result<Plan, Error> {

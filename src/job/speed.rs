@@ -3,15 +3,17 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use neuroshard_base::crypto::{Domain, Hasher};
+use neuroshard_data as data;
+use neuroshard_data::Batch;
+use neuroshard_kernels::backend::cuda::driver;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::bench::{Bound, Ceilings, Effort};
+use neuroshard_train::parallel::{Mesh, StageCosts};
+use neuroshard_train::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
+use neuroshard_train::{collective, model, optim, parallel, train};
+
 use super::Error;
-use crate::backend::cuda::driver;
-use crate::bench::{Bound, Ceilings, Effort};
-use crate::crypto::{Domain, Hasher};
-use crate::data::Batch;
-use crate::ops::Kernels;
-use crate::parallel::{Mesh, StageCosts};
-use crate::train::{Numerics, Plan, PlanSections, PrivacyConfig, StopReasons, Trainer};
-use crate::{collective, data, model, optim, parallel, train};
 
 /// The throughput of each rank if all of them run on this machine.
 #[derive(Clone, Copy, Debug, PartialEq)]

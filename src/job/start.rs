@@ -3,18 +3,19 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Dataset;
+use neuroshard_train::checkpoint::Manifest;
+use neuroshard_train::model::Dims;
+use neuroshard_train::train::{Parent, Plan, PrivacyStatement, StartMode};
+use neuroshard_train::{checkpoint, train};
 use serde::{Deserialize, Serialize};
 
 use super::inherit::NOT_FROM_PARENT;
 use super::model::{checkpoints_of, explain, run_of};
 use super::{Error, JobConfig, TOKENIZER_FILE, command_line, plan_for};
-use crate::checkpoint::Manifest;
+use crate::config;
 use crate::config::RunConfig;
-use crate::data::Dataset;
-use crate::metrics::RunDir;
-use crate::model::Dims;
-use crate::train::{Parent, Plan, PrivacyStatement, StartMode};
-use crate::{checkpoint, config, train};
 
 /// What a run starts with.
 #[derive(Clone, Debug)]

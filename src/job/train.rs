@@ -4,6 +4,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::Storage;
+use neuroshard_base::metrics::{RunDir, SourceEvalRecord};
+use neuroshard_data::{
+    Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
+};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::model::Dims;
+use neuroshard_train::parallel::{HostState, Placement};
+use neuroshard_train::train::{
+    Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal,
+    TrainEvent, Trainer,
+};
+use neuroshard_train::{collective, train};
+
 use super::growth::grow_checkpoint;
 use super::model::check_tokenizer_of;
 use super::ranks::{PeakMemory, RankDevice};
@@ -14,20 +29,6 @@ use super::{
     warn_of_reference_profile,
 };
 use crate::config::RunConfig;
-use crate::crypto::Hash;
-use crate::data::{
-    Corpus, Dataset, Loader, PASSAGE, RepeatedText, ValidationSet, open_validation_sets,
-};
-use crate::files::Storage;
-use crate::metrics::{RunDir, SourceEvalRecord};
-use crate::model::Dims;
-use crate::ops::Kernels;
-use crate::parallel::{HostState, Placement};
-use crate::train::{
-    Evaluation, LossTrend, Plan, RunEnding, RunOutcome, RunSetup, StopReasons, StopSignal,
-    TrainEvent, Trainer,
-};
-use crate::{collective, train};
 
 /// One rank's part of a run, ready to [`train`](Self::train).
 ///

@@ -3,11 +3,11 @@
 mod quote;
 mod slurm;
 
-pub use quote::quote;
-pub use slurm::{JobArray, SlurmJob, render_script};
-
 use std::io;
 use std::process::ExitStatus;
+
+pub use quote::quote;
+pub use slurm::{JobArray, SlurmJob, render_script};
 
 /// Why a job could not be written or submitted.
 #[derive(Debug, thiserror::Error)]

@@ -5,11 +5,12 @@
 
 use std::ops::Range;
 
+use neuroshard_base::metrics::StepRecord;
+use neuroshard_base::plot::format_number;
+
 use super::difference;
 use super::difference::FlatSettings;
 use super::steps::Steps;
-use crate::metrics::StepRecord;
-use crate::plot::format_number;
 
 /// Returns all findings for a run with these `settings`, most severe first.
 pub(super) fn diagnose(steps: &Steps, settings: &FlatSettings) -> Vec<String> {

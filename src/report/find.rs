@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use neuroshard_base::metrics::RunDir;
+
 use super::Error;
-use crate::metrics::RunDir;
 
 /// Appends the runs in `path`: itself, or those in its subdirectories, sorted by name. Fails if
 /// there is none.

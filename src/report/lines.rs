@@ -87,8 +87,9 @@ const MAX_LINE_BYTES: usize = 64 << 20;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde::Deserialize;
+
+    use super::*;
 
     #[derive(Debug, Deserialize, PartialEq)]
     struct Row {

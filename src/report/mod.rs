@@ -15,10 +15,9 @@ mod run_table;
 mod steps;
 mod training;
 
-pub use error::Error;
-
 use std::path::PathBuf;
 
+pub use error::Error;
 use page::Page;
 use training::TrainingRun;
 

@@ -2,8 +2,8 @@
 
 use std::fmt::Write;
 
-use crate::plot;
-use crate::plot::escape_html;
+use neuroshard_base::plot;
+use neuroshard_base::plot::escape_html;
 
 /// A page under construction.
 #[derive(Debug)]

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_base::metrics::{EvalRecord, StepRecord};
+use neuroshard_base::plot::{format_duration, format_number, format_si};
+
 use super::difference;
 use super::page::{Cell, Page};
 use super::training::TrainingRun;
-use crate::metrics::{EvalRecord, StepRecord};
-use crate::plot::{format_duration, format_number, format_si};
 
 /// A column: its heading, and the value of each run if it is known.
 struct Column {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use neuroshard_base::metrics::{EvalRecord, MetricsRecord, StepRecord};
+
 use super::Error;
 use super::lines::JsonLines;
-use crate::metrics::{EvalRecord, MetricsRecord, StepRecord};
 
 /// The metrics of a run, indexed by tokens and by time.
 #[derive(Debug, Default)]

@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_base::metrics::{EvalRecord, RunDir, StepRecord};
+use neuroshard_base::plot::{Axis, Chart, Scale, Series};
 use rayon::prelude::*;
 use toml::Table;
 
@@ -10,8 +12,6 @@ use super::difference::FlatSettings;
 use super::page::Page;
 use super::steps::Steps;
 use super::{Error, diagnosis, difference, run_table};
-use crate::metrics::{EvalRecord, RunDir, StepRecord};
-use crate::plot::{Axis, Chart, Scale, Series};
 
 /// A run directory.
 #[derive(Debug)]

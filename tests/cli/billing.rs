@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use neuroshard::job::Model;
-use neuroshard::serve::{AccessPolicy, ApiError, Billing, Charge, Server, ServerOptions};
+use neuroshard_node::serve::{AccessPolicy, ApiError, Billing, Charge, Server, ServerOptions};
 use serde_json::{Value, json};
 
 /// Returns the billed amounts of each request.

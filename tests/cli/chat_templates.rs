@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use neuroshard::data::{ChatMessage, ChatTemplate, Corpus, DataError, TextCodec, Tokenizer};
+use neuroshard_data::{ChatMessage, ChatTemplate, Corpus, DataError, TextCodec, Tokenizer};
 use serde_json::{Value, json};
 
 use crate::serve::Server;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::data::{Corpus, Dataset, MASKED, Manifest};
+use neuroshard_data::{Corpus, Dataset, MASKED, Manifest};
 use serde_json::{Value, json};
 
 use crate::chat_data::{messages, prepare_chats, turns, write_records};

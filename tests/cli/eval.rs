@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::data::{
+use neuroshard::job::Model;
+use neuroshard_data::{
     Corpus, Dataset, Manifest, NamedSplit, Options, Subset, check_proof, prepare,
 };
-use neuroshard::job::Model;
 use serde_json::{Value, json};
 
 use crate::process::{metrics, state_hash};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use neuroshard::config::RunConfig;
 use neuroshard::job::Model;
-use neuroshard::optim::InnerOptimizer;
+use neuroshard_train::optim::InnerOptimizer;
 
 use crate::chat_data::prepare_chats;
 use crate::process::{losses, metrics};

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use neuroshard::data::{Config, Dataset, Loader, Subset, WeightedDir, check_proof};
+use neuroshard_data::{Config, Dataset, Loader, Subset, WeightedDir, check_proof};
 
 use crate::process::state_hash;
 use crate::starts::{prepare, run_in, train_args};

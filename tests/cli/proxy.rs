@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
-use neuroshard::crypto::{PeerId, SigningKey};
-use neuroshard::http;
-use neuroshard::p2p::StreamListener;
-use neuroshard::serve::federation::CustomerKey;
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_node::http;
+use neuroshard_node::p2p::StreamListener;
+use neuroshard_node::serve::federation::CustomerKey;
 use serde_json::{Value, json};
 
 use crate::process::{neuroshard, train};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard::data::{Manifest, NamedSplit, Options, ShardEntry, Tokenizer, prepare};
+use neuroshard_data::{Manifest, NamedSplit, Options, ShardEntry, Tokenizer, prepare};
 use tempfile::TempDir;
 
 use crate::starts::run_in;

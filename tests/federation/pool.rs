@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use neuroshard::checkpoint::{Manifest, list_steps, path_for_step};
+use neuroshard_train::checkpoint::{Manifest, list_steps, path_for_step};
 use rustix::process::Signal;
 use tempfile::TempDir;
 

@@ -3,11 +3,13 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::crypto::{Domain, Hash};
-use neuroshard::export::{self, Contents, Error, ExportDtype, HfConfig, HfDir, KeptFile, Weight};
-use neuroshard::model::{Config, Dims, RopeScaling};
-use neuroshard::ops::Precision;
-use neuroshard::serve::ModelIdentity;
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_kernels::ops::Precision;
+use neuroshard_node::serve::ModelIdentity;
+use neuroshard_train::export::{
+    self, Contents, Error, ExportDtype, HfConfig, HfDir, KeptFile, Weight,
+};
+use neuroshard_train::model::{Config, Dims, RopeScaling};
 use safetensors::SafeTensors;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -4,15 +4,18 @@ use std::env;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use neuroshard::backend::cuda::Cuda;
-use neuroshard::backend::cuda::device::{CudaDevice, CudaError, DeviceAddress, Launch, Memory};
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::Hash;
-use neuroshard::data::{Dataset, Loader};
-use neuroshard::ops::{Kernels, TensorCore};
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{Plan, StopReasons, Trainer};
-use neuroshard::{backend, error_chain};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::error_chain;
+use neuroshard_data::{Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::backend::cuda::device::{
+    CudaDevice, CudaError, DeviceAddress, Launch, Memory,
+};
+use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{Plan, StopReasons, Trainer};
 
 use crate::devices::each_device;
 

@@ -4,19 +4,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use neuroshard::config::RunConfig;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::{Dataset, Loader};
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::collective::Communicator;
+use neuroshard_train::model::{KvCache, NewTokens, PackedModel};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{
+    Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal,
+};
+use neuroshard_train::{checkpoint, collective, train};
+
 use crate::fake_device::{FakeDevice, FakeDeviceGroup};
 use crate::run_metrics::metrics;
-use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::collective::Communicator;
-use neuroshard::config::RunConfig;
-use neuroshard::crypto::Hash;
-use neuroshard::data::{Dataset, Loader};
-use neuroshard::metrics::RunDir;
-use neuroshard::model::{KvCache, NewTokens, PackedModel};
-use neuroshard::ops::Kernels;
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{Error, Plan, RunOutcome, RunSetup, SilentObserver, StartMode, StopSignal};
-use neuroshard::{checkpoint, collective, train};
 
 /// A model that trains in milliseconds; its tables have several blocks and subtrees of a
 /// hash, so that slices cut them.

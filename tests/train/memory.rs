@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::fake_device::FakeDevice;
-use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::collective::single_rank;
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::Hash;
-use neuroshard::data::Dataset;
-use neuroshard::ops::{Precision, TensorCore};
-use neuroshard::optim::{NewtonSchulz, Orthogonalizer};
-use neuroshard::parallel::{Mesh, RankMemory, RankPosition};
-use neuroshard::train::{Plan, StopReasons, Trainer};
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::Dataset;
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::{Precision, TensorCore};
+use neuroshard_train::collective::single_rank;
+use neuroshard_train::optim::{NewtonSchulz, Orthogonalizer};
+use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
+use neuroshard_train::train::{Plan, StopReasons, Trainer};
+
+use crate::fake_device::FakeDevice;
 
 /// Its blocks are large compared to the activations of a sequence.
 const MICRO: &str = "

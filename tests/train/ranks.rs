@@ -6,18 +6,20 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::run_metrics::metrics;
-use neuroshard::collective::Communicator;
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::Hash;
-use neuroshard::data::{Dataset, Loader};
-use neuroshard::metrics::RunDir;
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::{Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_train::collective::Communicator;
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{
     Error, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode, StopReasons,
     StopSignal,
 };
-use neuroshard::{backend, checkpoint, collective, train};
+use neuroshard_train::{checkpoint, collective, train};
+
+use crate::run_metrics::metrics;
 
 /// A model with odd dimensions that trains in milliseconds; eight sequences per step.
 const MICRO: &str = r#"

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use neuroshard::backend;
 use neuroshard::config::{ScenarioFile, load_scenario};
-use neuroshard::simulate::attack::AttackKind;
-use neuroshard::simulate::{Record, SimulationOutcome, simulate};
+use neuroshard_diloco::simulate::attack::AttackKind;
+use neuroshard_diloco::simulate::{Record, SimulationOutcome, simulate};
+use neuroshard_kernels::backend;
 
 /// Three honest clusters and a sign flipper, for 20 rounds of 5 steps. The first loss is 4.18.
 const SCENARIO: &str = include_str!("../../docs/scenarios/attack.toml");

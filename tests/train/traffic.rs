@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use neuroshard::backend;
-use neuroshard::collective::{self, Link, Request};
 use neuroshard::config::RunConfig;
-use neuroshard::data::{Dataset, Loader};
-use neuroshard::parallel::{Forecast, MachineSpeeds, Mesh, Placement, PlacementInput, place};
-use neuroshard::train::{Plan, StopReasons, Trainer};
+use neuroshard_data::{Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_train::collective::{self, Link, Request};
+use neuroshard_train::parallel::{Forecast, MachineSpeeds, Mesh, Placement, PlacementInput, place};
+use neuroshard_train::train::{Plan, StopReasons, Trainer};
 
 /// A link that counts its bytes.
 #[derive(Debug)]

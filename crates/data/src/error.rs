@@ -4,10 +4,9 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::KeyError;
+use neuroshard_base::files;
 use thiserror::Error;
-
-use crate::crypto::KeyError;
-use crate::files;
 
 /// A failure to prepare, open or read data.
 #[derive(Debug, Error)]

@@ -38,9 +38,3 @@ pub use synthetic::SyntheticLanguage;
 pub use tokenization::end_token::{SETTINGS_FILES, TOKENIZER_CONFIG};
 pub use tokenization::text_codec::{TextCodec, TextStream};
 pub use tokenization::tokenizer::{END_OF_TEXT, Tokenizer};
-
-// SHIMS
-use crate as data;
-#[allow(unused_imports)]
-use neuroshard_base::{address, crypto, error_chain, files, limits, metrics, nearest, plot, rng};
-// END SHIMS

@@ -15,20 +15,3 @@ pub mod history;
 pub mod member;
 pub mod simulate;
 pub mod spool;
-
-// SHIMS
-#[allow(unused_imports)]
-use neuroshard_base::{
-    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
-};
-#[allow(unused_imports)]
-use neuroshard_data as data;
-#[allow(unused_imports)]
-use neuroshard_kernels::{backend, ops, tensor};
-#[allow(unused_imports)]
-use neuroshard_protocol as protocol;
-#[allow(unused_imports)]
-use neuroshard_train::{
-    audit, bench, checkpoint, collective, export, model, optim, parallel, privacy, train,
-};
-// END SHIMS

@@ -9,10 +9,3 @@
 pub mod backend;
 pub mod ops;
 pub mod tensor;
-
-// SHIMS
-#[allow(unused_imports)]
-use neuroshard_base::{
-    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
-};
-// END SHIMS

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
@@ -11,7 +12,6 @@ use super::{
     Amount, BlobRef, ByzantineFraction, Economy, GrowthRules, Ledger, MAX_REPLAY_FACTOR, Member,
     Rules,
 };
-use crate::crypto::{Domain, Hash, PeerId};
 
 /// The maximum number of datasets in a mixture.
 pub const MAX_SOURCES: usize = 64;

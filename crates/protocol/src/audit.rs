@@ -3,11 +3,11 @@
 use std::fmt;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use serde::{Deserialize, Serialize};
 
 use super::WorkResult;
 use super::transaction::encode;
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 
 /// Identifies a span: consecutive accepted rounds of one member, which start from the outer
 /// weights with zero optimizer state.

@@ -1,10 +1,10 @@
 //! A block: transactions in consensus order.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash};
 
 use super::Transaction;
 use super::transaction::encode;
-use crate::crypto::{Domain, Hash};
 
 /// The maximum number of transactions in a block.
 pub const MAX_TRANSACTIONS: usize = 1024;

@@ -1,10 +1,11 @@
 //! How much a node stores, as a function of the rules.
 
+use neuroshard_base::crypto::Hash;
+
 use super::{
     MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_CHALLENGES, MAX_DISPUTES, MAX_OPEN_DRAWS, Rules,
     SHARED_DISPUTES,
 };
-use crate::crypto::Hash;
 
 /// What one node stores. Multiply by the size of an update and of a snapshot to get its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,11 +9,11 @@
 use std::io;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature};
 use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
 use super::{BlobRef, DataShare, Payload, Receipt, RoundPlan, SpanId, Transaction};
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature};
 
 /// The most hashes in an answer. A power of two.
 pub const MAX_ANSWER_HASHES: usize = 2048;

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerSignature};
 use thiserror::Error;
 
 use super::{
     Action, BlobRef, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
 };
-use crate::crypto::{Hash, PeerSignature};
 
 /// The time for each move, and for the verdict on a proof, in ticks of the audit clock. A move may
 /// need a replay, and may have to wait for another, so this is two audit windows.

@@ -62,11 +62,3 @@ pub use rules::{
     MAX_ROUND_STEPS, MAX_SPAN_ROUNDS, MAX_STAKE, Member, ModelSize, Rules, RulesError,
 };
 pub use transaction::{Payload, Transaction};
-
-// SHIMS
-use crate as protocol;
-#[allow(unused_imports)]
-use neuroshard_base::{
-    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
-};
-// END SHIMS

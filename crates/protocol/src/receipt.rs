@@ -2,10 +2,10 @@
 //! of the outcome. Together with the dataset, this is all that a replay needs.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
 use super::{DataSource, LearningRate, MAX_ROUND_STEPS};
-use crate::crypto::{Hash, PeerId};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
 #[derive(

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerId};
 use thiserror::Error;
 
 use super::{ArithmeticId, DataSource, Economy, LearningRate, MAX_REWARD_PERCENT, Quorum};
-use crate::crypto::{Hash, PeerId};
 
 /// The maximum number of members that any federation can have.
 pub const MAX_MEMBERS: u32 = 1024;

@@ -1,13 +1,13 @@
 //! Transactions: the signed statements of members and accounts.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 
 use super::consensus::convict;
 use super::{
     Amendment, Amount, ArithmeticSet, BlobRef, DisputeId, Move, Receipt, RulesUpgrade, SpanId,
     Testimony, UpdateScale, Window,
 };
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 
 /// The content of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -16,14 +16,3 @@ pub mod optim;
 pub mod parallel;
 pub mod privacy;
 pub mod train;
-
-// SHIMS
-#[allow(unused_imports)]
-use neuroshard_base::{
-    address, crypto, error_chain, files, limits, metrics, nearest, plot, rng, validation,
-};
-#[allow(unused_imports)]
-use neuroshard_data as data;
-#[allow(unused_imports)]
-use neuroshard_kernels::{backend, ops, tensor};
-// END SHIMS

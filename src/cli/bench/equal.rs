@@ -1,7 +1,8 @@
 //! `neuroshard bench equal`: checks that kernels are bitwise deterministic and match the CPU.
 
+use neuroshard_train::bench::equal::{BitComparison, check};
+
 use super::{Common, Selection, open_reference, shapes};
-use crate::bench::equal::{BitComparison, check};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
 

@@ -4,17 +4,17 @@ use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
+use neuroshard_kernels::backend::DeviceKind;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::bench::{
+    BenchRow, Case, CeilingKind, Ceilings, Effort, Failed, MeasuredOn, Selection, measure,
+};
 use serde::Serialize;
 
 use super::sweep::SweepOutcome;
 use super::{Common, models, shapes, sweep};
-use crate::backend::DeviceKind;
-use crate::bench::{
-    BenchRow, Case, CeilingKind, Ceilings, Effort, Failed, MeasuredOn, Selection, measure,
-};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
-use crate::ops::Kernels;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -8,13 +8,15 @@ mod tensor_core;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::bench::Selection;
+use neuroshard_train::model;
+use neuroshard_train::train::{Numerics, Profile};
+
 use super::output::Stdout;
 use super::{CommandStatus, Failure};
-use crate::bench::Selection;
 use crate::config::RunConfig;
-use crate::ops::{Kernels, Precision};
-use crate::train::{Numerics, Profile};
-use crate::{backend, model};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {

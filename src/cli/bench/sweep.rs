@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
-use crate::backend;
-use crate::backend::tuning::{LAUNCH_PARAMS, Launches, Tuning};
-use crate::bench::sweep::sweep;
-use crate::bench::{Case, Effort};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::backend::tuning::{LAUNCH_PARAMS, Launches, Tuning};
+use neuroshard_train::bench::sweep::sweep;
+use neuroshard_train::bench::{Case, Effort};
+
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 

@@ -2,12 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_train::bench::tensor_core::compare;
+use neuroshard_train::train::{Numerics, Profile};
+
 use super::{Settings, open_reference};
-use crate::bench::tensor_core::compare;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
-use crate::ops::Precision;
-use crate::train::{Numerics, Profile};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

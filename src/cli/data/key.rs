@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::SigningKey;
+
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
-use crate::crypto::SigningKey;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -8,13 +8,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
+use neuroshard_data as data;
+use neuroshard_data::{
+    Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage,
+};
+use neuroshard_train::train;
 
 use super::super::next::{command_line, next_commands};
 use super::super::output::{Stdout, print_to_stderr, printable};
 use super::super::{CommandStatus, Failure};
 use super::bar::bytes_bar;
-use crate::data::{Manifest, MaxBadRecords, NamedSplit, Options, PrepareProgress, PrepareStage};
-use crate::{data, train};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]

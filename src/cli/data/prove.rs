@@ -5,12 +5,12 @@ use std::io::Read;
 use std::path::PathBuf;
 
 use clap::ArgAction;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_data::{Corpus, DataError, MASKED, MAX_PROOF_BYTES, Subset, check_proof};
 
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
-use crate::crypto::Hash;
-use crate::data::{Corpus, DataError, MASKED, MAX_PROOF_BYTES, Subset, check_proof};
-use crate::files;
 
 #[derive(Debug, clap::Args)]
 pub struct ProveArgs {

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_data::{Corpus, InputEntry, Manifest};
+
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
-use crate::data::{Corpus, InputEntry, Manifest};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

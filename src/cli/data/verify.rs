@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_data::Corpus;
+
 use super::super::output::Stdout;
 use super::super::{CommandStatus, Failure};
 use super::bar::bytes_bar;
-use crate::crypto::{Hash, PeerId};
-use crate::data::Corpus;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use neuroshard_diloco::genesis::{Genesis, arithmetic_name};
+use neuroshard_diloco::history::History;
 use serde_json::json;
 
 use super::genesis;
@@ -12,8 +14,6 @@ use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
-use crate::genesis::{Genesis, arithmetic_name};
-use crate::history::History;
 use crate::job;
 use crate::job::federation::{
     Archive, ArchiveAudit, ArchivedSpan, PrivateText, SpanVerdict, federation_settings,

@@ -4,17 +4,18 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_data::{Manifest, Options};
+use neuroshard_diloco::history::BundleState;
+use neuroshard_node::node::{NodeStatus, unix_time};
+use neuroshard_protocol::{BlobRef, DataSource};
+
 use super::node::genesis_of;
 use crate::cli::Failure;
 use crate::cli::data::prepare::prepare;
 use crate::cli::output::Stdout;
-use crate::crypto::PeerId;
-use crate::data::{Manifest, Options};
-use crate::files;
-use crate::history::BundleState;
 use crate::job::federation::{add_dataset, check_mixture, node_history};
-use crate::node::{NodeStatus, unix_time};
-use crate::protocol::{BlobRef, DataSource};
 
 /// A prepared dataset. If it was prepared here, it is removed on drop.
 pub struct PreparedText {
@@ -124,7 +125,7 @@ fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
         }
         if shown.elapsed() >= PROGRESS_INTERVAL {
             if !NodeStatus::read(dir).is_some_and(|status| status.is_alive(unix_time())) {
-                return Err(crate::node::Error::NotRunning.into());
+                return Err(neuroshard_node::node::Error::NotRunning.into());
             }
             out.line(format_args!("  {state}"))?;
             shown = Instant::now();

@@ -3,6 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_data::{Dataset, Manifest};
+use neuroshard_diloco::genesis::{Admission, Genesis, GenesisMember};
+use neuroshard_protocol::ByzantineFraction;
+use neuroshard_train::model::Dims;
+use neuroshard_train::parallel::{RankMemory, RankPosition, TrainingJob};
 
 use super::genesis_inputs::{FounderArgs, GivenSettings};
 use super::genesis_plan;
@@ -11,14 +19,6 @@ use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
-use crate::crypto::PeerId;
-use crate::data::{Dataset, Manifest};
-use crate::files;
-use crate::genesis::{Admission, Genesis, GenesisMember};
-use crate::model::Dims;
-use crate::parallel::{RankMemory, RankPosition, TrainingJob};
-use crate::plot::{format_duration, format_si};
-use crate::protocol::ByzantineFraction;
 
 /// What to do with a genesis file.
 #[derive(Debug, Subcommand)]

@@ -2,16 +2,17 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_data::{Manifest, Options};
+use neuroshard_diloco::genesis::{Genesis, is_plain_name};
+use neuroshard_diloco::spool::Spool;
+use neuroshard_node::node::{SPOOL, load_or_create_key};
+use neuroshard_train::model::Dims;
+
 use super::datasets::PreparedText;
 use super::node;
 use crate::cli::Failure;
 use crate::config::{RunConfig, ScenarioFile};
-use crate::data::{Manifest, Options};
-use crate::genesis::{Genesis, is_plain_name};
 use crate::job::federation::{InitialModel, node_history, set_dataset};
-use crate::model::Dims;
-use crate::node::{SPOOL, load_or_create_key};
-use crate::spool::Spool;
 
 #[derive(Debug, clap::Args)]
 pub struct FounderArgs {

@@ -2,19 +2,21 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_diloco::aggregate::MAX_PEERS;
+use neuroshard_diloco::genesis::{
+    Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat,
+};
+use neuroshard_protocol::{Rules, StorageBounds};
 use serde::Serialize;
 use serde_json::json;
 
 use super::genesis::with_members;
-use crate::aggregate::MAX_PEERS;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::values::positive;
 use crate::config::{ScenarioFile, load_new_genesis};
-use crate::crypto::{Hash, PeerId};
-use crate::genesis::{Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat};
-use crate::plot::{format_duration, format_si};
-use crate::protocol::{Rules, StorageBounds};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -1,10 +1,11 @@
 //! The flags of `genesis new` that describe the slowest member.
 
+use neuroshard_base::plot::format_duration;
+use neuroshard_diloco::genesis::{Genesis, RoundTimes, fit_rounds};
+
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::values::positive;
-use crate::genesis::{Genesis, RoundTimes, fit_rounds};
-use crate::plot::format_duration;
 
 /// The bandwidth and throughput of the slowest member.
 #[derive(Clone, Copy, Debug, clap::Args)]

@@ -8,24 +8,25 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use super::node;
-use super::node::set_genesis;
-use super::node_status::log_line;
-use crate::address::NodeAddress;
-use crate::cli::Failure;
-use crate::cli::output::{Stdout, print_to_stderr};
-use crate::config::{ScenarioFile, load_genesis};
-use crate::crypto::{Hash, PeerId};
-use crate::error_chain::one_line;
-use crate::files;
-use crate::genesis::{Admission, Genesis, UpdateFormat, is_plain_name};
-use crate::job::federation::FederatedJob;
-use crate::node::{
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
+use neuroshard_diloco::genesis::{Admission, Genesis, UpdateFormat, is_plain_name};
+use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, Entrance, Invitation, KEY_FILE, NetworkOptions, Newcomer,
     Readiness, Welcome, load_or_create_key, short_id,
 };
-use crate::protocol::Amount;
-use crate::train::StopSignal;
+use neuroshard_protocol::Amount;
+use neuroshard_train::train::StopSignal;
+
+use super::node;
+use super::node::set_genesis;
+use super::node_status::log_line;
+use crate::cli::Failure;
+use crate::cli::output::{Stdout, print_to_stderr};
+use crate::config::{ScenarioFile, load_genesis};
+use crate::job::federation::FederatedJob;
 
 /// A newcomer's options.
 pub struct Choices<'a> {
@@ -152,7 +153,7 @@ pub fn invite(dir: &Path, hours: u64, only_for: Option<PeerId>) -> Result<String
         return Err(AdmissionRefusal::Closed.into());
     }
     let key = load_or_create_key(dir)?;
-    let invitation = crate::node::invite(dir, &genesis, &key, hours, only_for)?;
+    let invitation = neuroshard_node::node::invite(dir, &genesis, &key, hours, only_for)?;
     let relays = invitation.relays.iter().flat_map(|relay| &relay.addresses);
     if invitation.addresses.iter().chain(relays).all(NodeAddress::is_private) {
         print_to_stderr(format_args!(

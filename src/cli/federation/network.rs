@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use crate::address::NodeAddress;
+use neuroshard_base::address::NodeAddress;
+use neuroshard_node::node::{BindAddress, NetworkOptions};
+use neuroshard_node::p2p;
+
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::node::{BindAddress, NetworkOptions};
-use crate::p2p;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Network (remembered for later starts)")]

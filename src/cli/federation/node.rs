@@ -6,22 +6,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Subcommand;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_diloco::genesis::{Admission, Genesis};
+use neuroshard_diloco::history::OuterSetup;
+use neuroshard_node::node;
+use neuroshard_node::node::{MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands};
+use neuroshard_protocol::replica::Pace;
+use neuroshard_train::train::StopSignal;
 
 use super::network::{NetworkArgs, print_ports};
 use super::{genesis, join, node_status, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::crypto::PeerId;
-use crate::genesis::{Admission, Genesis};
-use crate::history::OuterSetup;
 use crate::job::federation::{
     AgreedModel, FederatedJob, node_history, verifier_kernels, with_local_data,
 };
-use crate::node::{MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands};
-use crate::protocol::replica::Pace;
-use crate::train::StopSignal;
-use crate::{files, node};
 
 /// Arguments of `node`.
 #[derive(Debug, clap::Args)]

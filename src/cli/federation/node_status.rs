@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use neuroshard_base::plot::format_duration;
+use neuroshard_node::node::{NodeHealth, NodeStatus, Severity, unix_time};
+
 use super::node::{genesis_of, start_commands};
 use crate::cli::output::{Stdout, is_broken_pipe, printable};
 use crate::cli::progress::utc_time;
 use crate::cli::{CommandStatus, Failure};
-use crate::node::{NodeHealth, NodeStatus, Severity, unix_time};
-use crate::plot::format_duration;
 
 /// The end of `node status --help`.
 pub const EXIT_CODES: &str = "\

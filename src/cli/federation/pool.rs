@@ -4,17 +4,18 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::address::NodeAddress;
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::plot::format_si;
+use neuroshard_node::node::{BindAddress, NetworkOptions};
+use neuroshard_node::pool::{MachineEnding, PoolEvent, PoolInvitation};
+
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::values::parse_size;
 use crate::cli::{CommandStatus, Failure};
 use crate::config::RunConfig;
-use crate::crypto::Hash;
 use crate::job::federation::{LocalMachine, MachineOptions, PoolLeader};
 use crate::job::{DeviceConfig, StopSignal, command_line};
-use crate::node::{BindAddress, NetworkOptions};
-use crate::plot::format_si;
-use crate::pool::{MachineEnding, PoolEvent, PoolInvitation};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {

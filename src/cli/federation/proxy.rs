@@ -3,15 +3,16 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::SigningKey;
+use neuroshard_node::http;
+use neuroshard_node::node::KEY_FILE;
+use neuroshard_node::p2p::PeerAddress;
+use neuroshard_node::serve::federation::Proxy;
+use neuroshard_node::serve::{AccessPolicy, parse_origin};
+use neuroshard_train::train::StopSignal;
+
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{CommandStatus, Failure};
-use crate::crypto::SigningKey;
-use crate::http;
-use crate::node::KEY_FILE;
-use crate::p2p::PeerAddress;
-use crate::serve::federation::Proxy;
-use crate::serve::{AccessPolicy, parse_origin};
-use crate::train::StopSignal;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]

@@ -4,14 +4,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::SigningKey;
+use neuroshard_node::node::{self, KEY_FILE};
+use neuroshard_node::p2p::PeerAddress;
+use neuroshard_node::serve::federation::{EncryptedServer, FindPayments, Sales};
+use neuroshard_node::serve::{Server, ServerOptions};
+use neuroshard_protocol::Amount;
+
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::crypto::SigningKey;
-use crate::node::{self, KEY_FILE};
-use crate::p2p::PeerAddress;
-use crate::protocol::Amount;
-use crate::serve::federation::{EncryptedServer, FindPayments, Sales};
-use crate::serve::{Server, ServerOptions};
 
 #[derive(Debug, clap::Args)]
 pub struct ServeArgs {

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use neuroshard_diloco::simulate::{GridAxis, Record, Scenario, expand, simulate};
+
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device, error_text};
 use crate::config::{ScenarioFile, load_scenario};
-use crate::simulate::{GridAxis, Record, Scenario, expand, simulate};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]

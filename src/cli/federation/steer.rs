@@ -3,20 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::datasets;
-use super::ledger::{Names, sign_and_submit, signing_key};
-use super::node::genesis_of;
-use crate::aggregate::Clip;
-use crate::cli::next::{command_line, next_commands};
-use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure};
-use crate::crypto::PeerId;
-use crate::job::federation::node_history;
-use crate::node;
-use crate::protocol::{
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::aggregate::Clip;
+use neuroshard_node::node;
+use neuroshard_protocol::{
     Amendment, Amount, ByzantineFraction, LearningRate, Ledger, Member, Payload, Proposal,
     RulesUpgrade, TrainingChanges,
 };
+
+use super::datasets;
+use super::ledger::{Names, sign_and_submit, signing_key};
+use super::node::genesis_of;
+use crate::cli::next::{command_line, next_commands};
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure};
+use crate::job::federation::node_history;
 
 /// Arguments of `node propose`.
 #[derive(Debug, clap::Args)]

@@ -5,19 +5,21 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::member::{MemberAttack, MemberEnding, TrainerRole};
+use neuroshard_node::node::KEY_FILE;
+use neuroshard_node::node::access::{self, AUDITOR, STATE};
+use neuroshard_train::collective;
+use neuroshard_train::train::{StopSignal, all_reduce_or};
+
 use super::node::{genesis_of, has_genesis};
 use super::train_report::MemberPrinter;
 use crate::cli::output::Stdout;
 use crate::cli::train::Args;
 use crate::cli::{CommandStatus, Failure, error_text, ranks};
 use crate::config::RunConfig;
-use crate::genesis::Genesis;
+use crate::job;
 use crate::job::federation::{MemberRun, PrivateText, default_idle, federation_settings};
-use crate::member::{MemberAttack, MemberEnding, TrainerRole};
-use crate::node::KEY_FILE;
-use crate::node::access::{self, AUDITOR, STATE};
-use crate::train::{StopSignal, all_reduce_or};
-use crate::{collective, job};
 
 #[derive(Debug, clap::Args)]
 pub struct MemberArgs {

@@ -3,14 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
+use neuroshard_base::plot::format_duration;
+use neuroshard_diloco::genesis::{Genesis, arithmetic_name};
+use neuroshard_diloco::member::{RoundReport, TrainingEvent};
+use neuroshard_node::node::{NodeStatus, StartCommands, describe_batches};
+use neuroshard_protocol::{Action, ArithmeticId, AuditFinding, DisputeId};
+
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Failure, summary};
-use crate::genesis::{Genesis, arithmetic_name};
 use crate::job::federation::MemberEvent;
-use crate::member::{RoundReport, TrainingEvent};
-use crate::node::{NodeStatus, StartCommands, describe_batches};
-use crate::plot::format_duration;
-use crate::protocol::{Action, ArithmeticId, AuditFinding, DisputeId};
 
 /// Prints events, and adds up how the allocation was used.
 pub struct MemberPrinter<'a> {

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::error_chain::one_line;
 use serde_json::json;
 
 use super::genesis;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
-use crate::error_chain::one_line;
 use crate::job::federation::verify_proof_file;
 
 #[derive(Debug, clap::Args)]

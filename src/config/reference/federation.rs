@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_diloco::simulate::attack;
+
 use super::{contents, describe};
 use crate::config::genesis::GENESIS_SECTIONS;
 use crate::config::scenario::SCENARIO_SECTIONS;
 use crate::config::sections::{RUN_SECTIONS, Section, section};
-use crate::simulate::attack;
 
 /// Tables inside `[[clusters]]`, by their key.
 pub(super) const CLUSTER_SECTIONS: &[Section] = &[section::<attack::Config>("attack")];

@@ -8,11 +8,12 @@
 mod federation;
 mod key;
 
-use super::sections::{RUN_SECTIONS, Section};
-use crate::model;
-use crate::model::PRESETS;
-use crate::train::is_part_of_job;
 use key::{Key, described};
+use neuroshard_train::model;
+use neuroshard_train::model::PRESETS;
+use neuroshard_train::train::is_part_of_job;
+
+use super::sections::{RUN_SECTIONS, Section};
 
 /// The whole reference, in Markdown.
 pub fn reference() -> String {
@@ -187,13 +188,14 @@ They affect time, memory, paths or logging, and the result stays bitwise identic
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::{Domain, Hash};
+    use neuroshard_data::Dataset;
+    use neuroshard_train::train::{NOT_PART_OF_THE_JOB, Plan};
+
     use super::federation::CLUSTER_SECTIONS;
     use super::*;
     use crate::config::RunConfig;
     use crate::config::scenario::SCENARIO_SECTIONS;
-    use crate::crypto::{Domain, Hash};
-    use crate::data::Dataset;
-    use crate::train::{NOT_PART_OF_THE_JOB, Plan};
 
     /// All tables, with the names used in messages.
     fn tables() -> impl Iterator<Item = &'static Section> {

@@ -3,20 +3,22 @@
 use std::ops::Range;
 use std::path::Path;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Batch;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{History, OuterSetup};
+use neuroshard_diloco::spool::Spool;
+use neuroshard_kernels::backend;
+use neuroshard_node::node::SPOOL;
+use neuroshard_train::checkpoint::Attachment;
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
+use neuroshard_train::{export, model, train};
+
 use super::initial_model::model_files;
 use super::{FederatedJob, FederationError, federation_settings};
-use crate::checkpoint::Attachment;
-use crate::crypto::Hash;
-use crate::data::Batch;
-use crate::genesis::Genesis;
-use crate::history::{History, OuterSetup};
 use crate::job::{Error, attachments};
-use crate::metrics::RunDir;
-use crate::node::SPOOL;
-use crate::parallel::Mesh;
-use crate::spool::Spool;
-use crate::train::{EvalOutcome, Evaluation, StopSignal, Trainer};
-use crate::{backend, export, model, train};
 
 /// The history of the node in `dir`.
 pub fn node_history(dir: &Path) -> History {
@@ -122,7 +124,7 @@ impl AgreedModel {
         let staging = export::stage(out).map_err(FederationError::Export)?;
         let checkpoints = RunDir::new(staging.dir()).checkpoints();
         let mut files = attachments(&self.job.dataset);
-        crate::train::merge_attachments(&mut files, self.kept.clone());
+        neuroshard_train::train::merge_attachments(&mut files, self.kept.clone());
         self.trainer.write_checkpoint(&checkpoints, &config, &files)?;
         let written = staging.write("config.toml", config.as_bytes());
         let published = written.and_then(|()| staging.publish());

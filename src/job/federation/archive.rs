@@ -5,16 +5,16 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::{self, ScratchDir};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{self, History, WEIGHTS_FILE};
+use neuroshard_node::node::{self, ChainFile, NodeStatus};
+use neuroshard_protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, SpanId};
 use serde::{Deserialize, Serialize};
 
 use super::{FederationError, node_history, verify_chain};
-use crate::crypto::Hash;
-use crate::files::{self, ScratchDir};
-use crate::genesis::Genesis;
-use crate::history::{self, History, WEIGHTS_FILE};
 use crate::job::Error;
-use crate::node::{self, ChainFile, NodeStatus};
-use crate::protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, SpanId};
 
 /// What a history directory holds.
 #[derive(Clone, Debug, Serialize, Deserialize)]

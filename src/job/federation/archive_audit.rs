@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
+use neuroshard_base::crypto::{Domain, Hash, random_bytes};
+use neuroshard_base::files;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::History;
+use neuroshard_diloco::member::{JobSpec, ReplayOutcome, SpanEngine, from_rank_zero};
+use neuroshard_protocol::participant::AuditOrder;
+use neuroshard_protocol::{AuditFinding, WorkResult};
+use neuroshard_train::train::{StopSignal, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::catalog::JobCatalog;
 use super::{ArchivedSpan, PrivateText};
 use crate::config::RunConfig;
-use crate::crypto::{Domain, Hash, random_bytes};
-use crate::files;
-use crate::genesis::Genesis;
-use crate::history::History;
 use crate::job::{Error, Rank};
-use crate::member::{JobSpec, ReplayOutcome, SpanEngine, from_rank_zero};
-use crate::protocol::participant::AuditOrder;
-use crate::protocol::{AuditFinding, WorkResult};
-use crate::train::{StopSignal, Timeouts};
 
 /// The devices and datasets for replaying the spans of one archive.
 pub struct ArchiveAudit<'a> {
@@ -116,7 +116,7 @@ impl<'a> ArchiveAudit<'a> {
         let order = AuditOrder { span: id, end, snapshot, arithmetic, dispute: None };
         let outcome = match engine.replay(&order, &mut || true) {
             // Withholding one file must not hide the verdicts on other spans.
-            Err(crate::member::Error::History { cause, .. }) => {
+            Err(neuroshard_diloco::member::Error::History { cause, .. }) => {
                 return Ok(SpanVerdict::NotChecked(cause));
             }
             outcome => outcome?,

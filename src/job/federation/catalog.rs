@@ -5,28 +5,32 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Loader;
+use neuroshard_diloco::genesis::{
+    Genesis, arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics,
+};
+use neuroshard_diloco::history::{History, OuterSetup};
+use neuroshard_diloco::member::{
+    BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
+};
+use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_protocol::{ArithmeticId, ArithmeticSet, DataSource};
+use neuroshard_train::parallel::{HostState, MemoryBudget, Placement};
+use neuroshard_train::train;
+use neuroshard_train::train::{
+    Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer,
+};
+
 use super::private_text::{PrivateMembers, invalid};
 use super::{FederatedJob, FederationError, PrivateText, check_texts, with_local_data};
 use crate::config::RunConfig;
-use crate::crypto::PeerId;
-use crate::data::Loader;
-use crate::genesis::{
-    Genesis, arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics,
-};
-use crate::history::{History, OuterSetup};
 use crate::job::{
     Error, Rank, RankMesh, check_head_dim, memory_of_ranks, native_tensor_core, place_in_memory,
     warn_of_reference_profile,
 };
-use crate::member::{
-    BegunRounds, EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, SpanEngine,
-};
-use crate::metrics::RunDir;
-use crate::ops::{Kernels, TensorCore};
-use crate::parallel::{HostState, MemoryBudget, Placement};
-use crate::protocol::{ArithmeticId, ArithmeticSet, DataSource};
-use crate::train::{Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer};
-use crate::{files, train};
 
 /// The jobs that these ranks can compute.
 pub(super) struct JobCatalog<'a> {
@@ -291,9 +295,10 @@ const OWNER_ONLY: u32 = 0o700;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::SigningKey;
+
     use super::*;
     use crate::config::{ScenarioFile, load_genesis};
-    use crate::crypto::SigningKey;
     use crate::job::federation::federation_settings;
 
     /// Claiming more would let fraud in a size or an arithmetic outwait every audit.

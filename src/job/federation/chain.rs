@@ -1,10 +1,10 @@
 //! Verifies an exported chain against a genesis file.
 
-use crate::crypto::Hash;
-use crate::genesis::Genesis;
-use crate::node::{ChainFile, ChainFileError};
-use crate::protocol::consensus::verify_certificate;
-use crate::protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Refusal};
+use neuroshard_base::crypto::Hash;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node::{ChainFile, ChainFileError};
+use neuroshard_protocol::consensus::verify_certificate;
+use neuroshard_protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Refusal};
 
 /// Why a chain is not that of a federation.
 #[derive(Debug, thiserror::Error)]

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use neuroshard_data::{self as data, Dataset, Manifest};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{Bundle, History};
+use neuroshard_protocol::{BlobRef, DataSource};
+
 use super::{InitialModel, node_history};
-use crate::data::{self, Dataset, Manifest};
-use crate::genesis::Genesis;
-use crate::history::{Bundle, History};
 use crate::job::{Error, check_vocab};
-use crate::protocol::{BlobRef, DataSource};
 
 /// The bundle of the genesis dataset, if neither `history` nor `local` has that dataset.
 pub(super) fn missing_dataset(

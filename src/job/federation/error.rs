@@ -2,10 +2,13 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_diloco::{diloco, history, member, spool};
+use neuroshard_node::pool;
+use neuroshard_train::export;
+
 use super::ChainError;
-use crate::crypto::Hash;
 use crate::job::Error;
-use crate::{diloco, export, history, member, pool, spool};
 
 /// Why a member cannot train, or the agreed model cannot be used.
 #[derive(Debug, thiserror::Error)]

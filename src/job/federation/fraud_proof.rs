@@ -5,11 +5,12 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::crypto::Hash;
-use crate::dispute::{self, Fraud, FraudProof};
-use crate::genesis::Genesis;
-use crate::ops::Kernels;
-use crate::{backend, files};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_diloco::dispute::{self, Fraud, FraudProof};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
 
 /// Why a file does not prove fraud.
 #[derive(Debug, thiserror::Error)]

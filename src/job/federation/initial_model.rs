@@ -2,20 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::{self, StagedDir};
+use neuroshard_data::Dataset;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
+use neuroshard_protocol::BlobRef;
+use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
+use neuroshard_train::export::{CONFIG_FILE, HfDir};
+use neuroshard_train::model::{self, Dims};
+use neuroshard_train::train::{self, PrivacyStatement, expected_weights, saved_dims};
+
 use super::FederationError;
-use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use crate::config::RunConfig;
-use crate::data::Dataset;
-use crate::export::{CONFIG_FILE, HfDir};
-use crate::files::{self, StagedDir};
-use crate::genesis::Genesis;
-use crate::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
 use crate::job::inherit::{DERIVED, derived_keys};
 use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, TOKENIZER_FILE, find_checkpoint};
-use crate::model::{self, Dims};
-use crate::protocol::BlobRef;
-use crate::train::{self, PrivacyStatement, expected_weights, saved_dims};
 
 /// A run, a checkpoint or a Hugging Face directory.
 pub struct InitialModel {
@@ -113,7 +114,7 @@ impl InitialModel {
             }
             (Some(corpus), Some(path)) => (corpus, path),
         };
-        if corpus.tokenizer().extends(&crate::data::Tokenizer::load(&path)?) {
+        if corpus.tokenizer().extends(&neuroshard_data::Tokenizer::load(&path)?) {
             return Ok(());
         }
         Err(FederationError::OtherTokenizer(corpus.dir().to_owned(), path).into())

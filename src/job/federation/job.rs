@@ -3,17 +3,19 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::{Dataset, Loader, Manifest, WeightedDir};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::History;
+use neuroshard_kernels::backend;
+use neuroshard_protocol::DataSource;
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{Numerics, Plan, PrivateTraining, Profile, Trainer};
+use neuroshard_train::{model, train};
+
 use super::FederationError;
 use crate::config::RunConfig;
-use crate::crypto::Hash;
-use crate::data::{Dataset, Loader, Manifest, WeightedDir};
-use crate::genesis::Genesis;
-use crate::history::History;
 use crate::job::{Error, check_vocab, open_device, plan_for};
-use crate::parallel::Mesh;
-use crate::protocol::DataSource;
-use crate::train::{Numerics, Plan, PrivateTraining, Profile, Trainer};
-use crate::{backend, model, train};
 
 /// What the members of a federation train, on one dataset.
 pub struct FederatedJob {
@@ -96,7 +98,7 @@ impl FederatedJob {
     }
 
     /// Where its datasets are.
-    pub fn data(&self) -> &crate::data::Config {
+    pub fn data(&self) -> &neuroshard_data::Config {
         &self.config.data
     }
 
@@ -149,9 +151,10 @@ pub fn federation_settings(genesis: &Genesis, dir: &Path) -> RunConfig {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_diloco::genesis::arithmetic_numerics;
+    use neuroshard_protocol::ArithmeticId;
+
     use super::*;
-    use crate::genesis::arithmetic_numerics;
-    use crate::protocol::ArithmeticId;
 
     /// Otherwise a fraud proof could convict an honest member.
     #[test]

@@ -4,23 +4,24 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::genesis::{Genesis, arithmetic_id};
+use neuroshard_diloco::history::{BundleState, History};
+use neuroshard_diloco::member::{
+    Behavior, Byzantine, Honest, JobSpec, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
+    TrainerRole, TrainingEvent, from_rank_zero,
+};
+use neuroshard_diloco::spool::Spool;
+use neuroshard_node::node::{BLOBS, SPOOL};
+use neuroshard_protocol::{ArithmeticId, ArithmeticSet};
+use neuroshard_train::train::{StopSignal, Timeouts};
+
 use super::catalog::{JobCatalog, OwnMember};
 use super::datasets::missing_dataset;
 use super::private_text::{PrivateMembers, invalid};
 use super::{FederationError, PrivateText};
 use crate::config::RunConfig;
-use crate::crypto::PeerId;
-use crate::genesis::{Genesis, arithmetic_id};
-use crate::history::{BundleState, History};
 use crate::job::{Error, Rank, RankMesh, deadline};
-use crate::member::{
-    Behavior, Byzantine, Honest, JobSpec, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
-    TrainerRole, TrainingEvent, from_rank_zero,
-};
-use crate::node::{BLOBS, SPOOL};
-use crate::protocol::{ArithmeticId, ArithmeticSet};
-use crate::spool::Spool;
-use crate::train::{StopSignal, Timeouts};
 
 /// One invocation of a member's trainer or auditor job.
 #[derive(Clone)]

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+
 use super::FederationError;
-use crate::crypto::PeerId;
-use crate::genesis::{Genesis, GenesisMember};
 use crate::job::Error;
-use crate::metrics::RunDir;
 
 /// The private members, and the auditors of each.
 pub(super) type PrivateMembers = BTreeMap<PeerId, BTreeSet<PeerId>>;

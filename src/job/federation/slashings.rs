@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_diloco::dispute::FraudProof;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node::{ChainFile, ChainFileError};
+use neuroshard_protocol::{Conviction, DisputeId, Ledger, LedgerEvent};
+
 use super::fraud_proof::{FraudProofError, verify_proof};
-use crate::crypto::Hash;
-use crate::dispute::FraudProof;
-use crate::genesis::Genesis;
-use crate::node::{ChainFile, ChainFileError};
-use crate::protocol::{Conviction, DisputeId, Ledger, LedgerEvent};
 
 /// Why a slashing is not confirmed. The first field names the member and the round.
 #[derive(Debug, thiserror::Error)]

@@ -126,25 +126,25 @@ pub enum Error {
     // The rest are not `transparent`, which would hide the inner error from `source()`.
     /// The checkpoint is unreadable or damaged.
     #[error("{0}")]
-    Checkpoint(#[from] crate::checkpoint::Error),
+    Checkpoint(#[from] neuroshard_train::checkpoint::Error),
     /// The run config is invalid.
     #[error("{0}")]
     Config(#[from] crate::config::Error),
     /// The device is unavailable.
     #[error("{0}")]
-    Device(#[from] crate::backend::Unavailable),
+    Device(#[from] neuroshard_kernels::backend::Unavailable),
     /// The dataset or the tokenizer failed.
     #[error("{0}")]
-    Data(#[from] crate::data::DataError),
+    Data(#[from] neuroshard_data::DataError),
     /// A kernel failed, or the device ran out of memory.
     #[error("{0}")]
-    Op(#[from] crate::ops::OpError),
+    Op(#[from] neuroshard_kernels::ops::OpError),
     /// The forward pass failed.
     #[error("{0}")]
-    Forward(#[from] crate::model::ModelError),
+    Forward(#[from] neuroshard_train::model::ModelError),
     /// Evaluation failed, or the checkpoint describes no valid model.
     #[error("{0}")]
-    Train(#[from] crate::train::Error),
+    Train(#[from] neuroshard_train::train::Error),
 }
 
 fn data_dir_setting(dir: &Path) -> String {

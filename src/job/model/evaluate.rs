@@ -2,14 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Model, ModelError, check_tokenizer_of};
-use crate::data;
-use crate::data::{
+use neuroshard_base::metrics::SourceEvalRecord;
+use neuroshard_data as data;
+use neuroshard_data::{
     Batch, DataError, Dataset, EvalData, MASKED, MaxBadRecords, NamedSplit, TextCodec,
 };
-use crate::metrics::SourceEvalRecord;
-use crate::model::{MicroBatch, NeuroLlm};
-use crate::train::Evaluation;
+use neuroshard_train::model::{MicroBatch, NeuroLlm};
+use neuroshard_train::train::Evaluation;
+
+use super::{Model, ModelError, check_tokenizer_of};
 
 /// What [`Model::evaluate`] scores.
 #[derive(Clone, Debug, Default)]

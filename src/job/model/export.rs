@@ -2,13 +2,14 @@
 
 use std::path::Path;
 
-use super::{Model, ModelError};
-use crate::checkpoint::TensorGroup;
-use crate::data::TextCodec;
-use crate::export::{
+use neuroshard_data::TextCodec;
+use neuroshard_train::checkpoint::TensorGroup;
+use neuroshard_train::export::{
     ExportDtype, ExportSummary, GgufContents, TOKENIZER_FILE, TextFiles, Weight, write_gguf,
 };
-use crate::train::{ExportOptions, StopSignal, export_checkpoint};
+use neuroshard_train::train::{ExportOptions, StopSignal, export_checkpoint};
+
+use super::{Model, ModelError};
 
 /// Which tokenizer an export contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +42,7 @@ impl Model {
         let mut fill = |weight: &Weight, values: &mut [f32]| {
             Ok(self.checkpoint.read_tensor(TensorGroup::Weights, &weight.name, values)?)
         };
-        Ok(write_gguf(path, &contents, &mut fill).map_err(crate::train::Error::from)?)
+        Ok(write_gguf(path, &contents, &mut fill).map_err(neuroshard_train::train::Error::from)?)
     }
 
     /// Writes the model to `dir`, which must be empty or not exist, in safetensors files of at most

@@ -4,11 +4,12 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use neuroshard_data::{TextCodec, TextStream};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::model::{DecodingBatch, DecodingRequest, PackedModel, Sampling};
+use neuroshard_train::parallel::available_bytes;
+
 use super::{Model, ModelError, POSITION_BLOCK};
-use crate::data::{TextCodec, TextStream};
-use crate::model::{DecodingBatch, DecodingRequest, PackedModel, Sampling};
-use crate::ops::Kernels;
-use crate::parallel::available_bytes;
 
 /// How to generate a completion. For the defaults that a model recommends, as in
 /// `neuroshard generate`, see [`Model::generate_options`].
@@ -213,7 +214,7 @@ pub fn generate_tokens(
     request: DecodingRequest,
     stop_tokens: &[u32],
     mut each: impl FnMut(u32) -> ControlFlow<()>,
-) -> Result<Vec<u32>, crate::model::ModelError> {
+) -> Result<Vec<u32>, neuroshard_train::model::ModelError> {
     let mut batch = DecodingBatch::new(kernels, model, stop_tokens, free_bytes(kernels));
     if request.max_tokens > 0 {
         batch.add(0, request)?;

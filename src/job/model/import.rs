@@ -2,18 +2,19 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::checkpoint::{Attachment, Contents, Progress, TensorGroup, TensorSlice};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::{DataError, Dataset, Tokenizer};
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_train::checkpoint::{Attachment, Contents, Progress, TensorGroup, TensorSlice};
+use neuroshard_train::export::{HfDir, KeptFile, KeptFiles};
+use neuroshard_train::model::Dims;
+use neuroshard_train::train::{LossSpikeDetector, Plan, keep_context, state_table};
+use neuroshard_train::{checkpoint, collective, export, model};
+
 use crate::config::RunConfig;
-use crate::crypto::Hash;
-use crate::data::{DataError, Dataset, Tokenizer};
-use crate::export::{HfDir, KeptFile, KeptFiles};
 use crate::job::inherit::derived_comment;
 use crate::job::{BEGAN_FROM, Error, TOKENIZER_FILE, check_vocab, plan_for};
-use crate::metrics::RunDir;
-use crate::model::Dims;
-use crate::tensor::{DType, Tensor};
-use crate::train::{LossSpikeDetector, Plan, keep_context, state_table};
-use crate::{checkpoint, collective, export, model};
 
 /// What to import, and the settings for training it further.
 pub struct Import<'a> {

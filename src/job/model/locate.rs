@@ -3,11 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use neuroshard_base::metrics::RunDir;
+use neuroshard_base::nearest::nearest;
+use neuroshard_data as data;
+use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::{checkpoint, collective};
+
 use super::ModelError;
-use crate::checkpoint::SavedCheckpoint;
-use crate::metrics::RunDir;
-use crate::nearest::nearest;
-use crate::{checkpoint, collective, data};
 
 /// Opens the checkpoint `dir` or, if `dir` is a run directory, its latest complete checkpoint.
 pub fn find_checkpoint(dir: &Path) -> Result<SavedCheckpoint, ModelError> {

@@ -16,16 +16,6 @@ mod serve;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use super::open_device;
-use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
-use crate::config::RunConfig;
-use crate::data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
-use crate::export::{CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens};
-use crate::model::{Dims, NeuroLlm, PackedModel, Params};
-use crate::ops::Kernels;
-use crate::train::{context_length, expected_weights, saved_dims};
-use crate::{backend, checkpoint, collective};
-
 pub use error::Error as ModelError;
 pub use evaluate::{EvalObserver, EvalOptions, EvalReport};
 pub(crate) use export::ExportedTokenizer;
@@ -35,8 +25,21 @@ pub(crate) use import::{Import, ImportSummary};
 pub(crate) use locate::{
     check_directory, checkpoints_of, did_you_mean, explain, find_checkpoint, run_of, similar_run,
 };
+use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
+use neuroshard_train::export::{
+    CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens,
+};
+use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params};
+use neuroshard_train::train::{context_length, expected_weights, saved_dims};
+use neuroshard_train::{checkpoint, collective};
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
+
+use super::open_device;
+use crate::config::RunConfig;
 
 /// A trained model on a device, for inference.
 ///
@@ -180,7 +183,7 @@ impl Model {
             return Ok(TextCodec::Tokenizer(Box::new(Tokenizer::from_json(&path, json)?)));
         }
         let synthetic_seed = self.config.data.synthetic_seed;
-        let synthetic = crate::data::Config { synthetic_seed, ..Default::default() };
+        let synthetic = neuroshard_data::Config { synthetic_seed, ..Default::default() };
         self.check_data(&Dataset::open(&synthetic, self.dims.vocab)?)?;
         let language = SyntheticLanguage::new(self.dims.vocab, synthetic_seed)?;
         Ok(TextCodec::Synthetic(Box::new(language)))

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use neuroshard_data::{Dataset, Tokenizer};
+use neuroshard_train::checkpoint::SavedCheckpoint;
+use neuroshard_train::export::TOKENIZER_FILE;
+use neuroshard_train::model::MicroBatch;
+
 use super::{Model, ModelError};
-use crate::checkpoint::SavedCheckpoint;
 use crate::config::RunConfig;
-use crate::data::{Dataset, Tokenizer};
-use crate::export::TOKENIZER_FILE;
-use crate::model::MicroBatch;
 
 /// How likely a text is under a model.
 #[derive(Clone, Debug, PartialEq)]

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use neuroshard_node::serve::{ModelIdentity, ServedModel, read_generation_config};
+use neuroshard_train::model::Sampling;
+
 use super::{Model, ModelError, run_of};
-use crate::model::Sampling;
-use crate::serve::{ModelIdentity, ServedModel, read_generation_config};
 
 impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
@@ -33,7 +34,7 @@ impl Model {
 
     /// The sampling settings of the model's `generation_config.json`, if it has any.
     pub(super) fn recommended_sampling(&self) -> Result<Option<Sampling>, ModelError> {
-        let json = self.checkpoint.attachment(crate::export::GENERATION_CONFIG)?;
+        let json = self.checkpoint.attachment(neuroshard_train::export::GENERATION_CONFIG)?;
         let sampling = json.map_or(Ok(None), |json| read_generation_config(&json));
         sampling.map_err(|why| ModelError::GenerationConfig(self.path().to_owned(), why.message))
     }

@@ -1,11 +1,11 @@
 //! The cases of the self-test, which together launch every training kernel.
 
-use crate::backend::cuda::device::CudaError;
-use crate::backend::cuda::{CommStream, Cuda, InPlaceAdd};
-use crate::bench::{Case, CaseTensor, Fill, Selection, Traffic};
-use crate::model;
-use crate::ops::{Kernels, OpError, Precision, elementwise};
-use crate::tensor::Tensor;
+use neuroshard_kernels::backend::cuda::device::CudaError;
+use neuroshard_kernels::backend::cuda::{CommStream, Cuda, InPlaceAdd};
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::tensor::Tensor;
+use neuroshard_train::bench::{Case, CaseTensor, Fill, Selection, Traffic};
+use neuroshard_train::model;
 
 /// The cases of `op`, in the reference profiles and in `tc`.
 pub fn cases(op: &str, tc: Precision) -> Vec<Case> {

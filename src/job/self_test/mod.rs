@@ -9,13 +9,13 @@ mod cases;
 use std::path::PathBuf;
 use std::{env, fmt, fs};
 
-use crate::backend::cuda::{Cuda, driver, embedded};
-use crate::backend::{self, Unavailable};
-use crate::bench::equal::{BitComparison, check};
-use crate::bench::{OPERATIONS, tensor_core};
-use crate::crypto::{Domain, Hasher};
-use crate::files;
-use crate::ops::{Kernels, OpError, Precision};
+use neuroshard_base::crypto::{Domain, Hasher};
+use neuroshard_base::files;
+use neuroshard_kernels::backend::cuda::{Cuda, driver, embedded};
+use neuroshard_kernels::backend::{self, Unavailable};
+use neuroshard_kernels::ops::{Kernels, OpError, Precision};
+use neuroshard_train::bench::equal::{BitComparison, check};
+use neuroshard_train::bench::{OPERATIONS, tensor_core};
 
 /// The kernels of `gpu` that match the CPU's. Runs the self-test on `threads` threads unless its
 /// result is cached.

@@ -9,7 +9,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{env, io, thread};
 
-use neuroshard::crypto::PeerId;
+use neuroshard_base::crypto::PeerId;
 use rustix::process::Signal;
 
 use super::Role::{Node, Trainer};

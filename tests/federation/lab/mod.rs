@@ -15,8 +15,8 @@ use std::process::{Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::node::NodeStatus;
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_node::node::NodeStatus;
 use rustix::process::Signal;
 
 use crate::localnet::save_invitation;

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard::crypto::PeerId;
-use neuroshard::genesis::Genesis;
-use neuroshard::node::{NodePhase, NodeStatus};
-use neuroshard::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
-use neuroshard::pool::NETWORK_BYTES;
-use neuroshard::protocol::{ATOMS_PER_NEURO, Amount};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node::{NodePhase, NodeStatus};
+use neuroshard_node::pool::NETWORK_BYTES;
+use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
+use neuroshard_train::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
 use rustix::process::Signal;
 use serde::Deserialize;
 

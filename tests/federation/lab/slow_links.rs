@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::env;
 
-use neuroshard::history::History;
-use neuroshard::node::NodeStatus;
-use neuroshard::protocol::Offence;
+use neuroshard_diloco::history::History;
+use neuroshard_node::node::NodeStatus;
+use neuroshard_protocol::Offence;
 
 use super::Role::{Node, Trainer};
 use super::{GENESIS, Lab, Site, create_genesis, netlab, switch};

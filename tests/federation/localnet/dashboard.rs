@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, thread};
 
-use neuroshard::node::{NodeStatus, SPOOL};
-use neuroshard::spool::{NextSize, PoolMachine, PoolStatus, Spool};
+use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus, Spool};
+use neuroshard_node::node::{NodeStatus, SPOOL};
 
 use super::Federation;
 use crate::program::Process;

@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use neuroshard::data::{Manifest, Options, prepare};
-use neuroshard::history::{Bundle, BundleState};
-use neuroshard::node::NodeStatus;
+use neuroshard_data::{Manifest, Options, prepare};
+use neuroshard_diloco::history::{Bundle, BundleState};
+use neuroshard_node::node::NodeStatus;
 use serde_json::Value;
 
 use super::{Federation, Process, SHORT, ok, program, refused};
@@ -203,7 +203,7 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
     // A Byzantine member skips the checks of `node propose`.
     let hostile = Path::new(&hostile);
     let bundle = Bundle::from_dataset(hostile, &Manifest::load(hostile).unwrap()).unwrap();
-    let accept = |_: &Path| Ok::<_, neuroshard::history::Error>(());
+    let accept = |_: &Path| Ok::<_, neuroshard_diloco::history::Error>(());
     let id =
         federation.history(0).add_bundle(&bundle, |it| hostile.join(&it.name), accept).unwrap();
     history.request_bundle(id).unwrap();
@@ -236,7 +236,7 @@ fn a_contribution_cannot_bring_its_own_chat_settings() {
     make("a.txt", "more text", Some("text"), None);
     make("a.txt", "templated", Some("text"), Some("chatml"));
     make("a.jsonl", "chats", Some("templated"), None);
-    let mut genesis = neuroshard::genesis::Genesis::default();
+    let mut genesis = neuroshard_diloco::genesis::Genesis::default();
     genesis.train.seq_len = 64;
     for (contribution, original) in [("more text", "text"), ("chats", "templated")] {
         let check = || genesis.check_dataset(&path(contribution), Some(&path(original)));

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::history::History;
+use neuroshard_diloco::history::History;
 use serde_json::Value;
 
 use super::Federation;

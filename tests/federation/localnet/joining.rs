@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use neuroshard::history::History;
-use neuroshard::node::{MemberList, SPOOL};
+use neuroshard_diloco::history::History;
+use neuroshard_node::node::{MemberList, SPOOL};
 
 use super::{Federation, Process, ok, program, refused, save_invitation};
 
@@ -107,7 +107,7 @@ fn later_members_join_with_an_invitation_and_count() {
     };
     join(&first, "another node has used this invitation");
     join(&federation.invite_with(2, &["--hours", "0"]), "invitation expired");
-    let other_key = neuroshard::crypto::PeerId::from_index(1).to_string();
+    let other_key = neuroshard_base::crypto::PeerId::from_index(1).to_string();
     join(&federation.invite_with(2, &[&other_key]), "for another key");
     let save = |text: &str| save_invitation(federation.temp.path(), text);
     let mut text = fs::read_to_string(&second).unwrap();

@@ -19,11 +19,12 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::program::{Process, TIMEOUT, ok, program};
-use neuroshard::crypto::PeerId;
-use neuroshard::node::{KeptProof, NodePhase, NodeStatus, RoundWait};
-use neuroshard::protocol::{ATOMS_PER_NEURO, Offence};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_node::node::{KeptProof, NodePhase, NodeStatus, RoundWait};
+use neuroshard_protocol::{ATOMS_PER_NEURO, Offence};
 use rustix::process::Signal;
+
+use crate::program::{Process, TIMEOUT, ok, program};
 
 /// A model with a few thousand weights, and rounds below a second.
 pub const SMALL: &[&str] = &[

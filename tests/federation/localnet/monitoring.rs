@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
-use neuroshard::metrics::MetricsRecord;
-use neuroshard::node::{NodePhase, NodeStatus};
+use neuroshard_base::metrics::MetricsRecord;
+use neuroshard_node::node::{NodePhase, NodeStatus};
 use serde_json::{Value, json};
 
 use super::{Federation, refused};

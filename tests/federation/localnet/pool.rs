@@ -4,8 +4,8 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard::node::NodeStatus;
-use neuroshard::protocol::Offence;
+use neuroshard_node::node::NodeStatus;
+use neuroshard_protocol::Offence;
 use rustix::process::Signal;
 use serde_json::Value;
 

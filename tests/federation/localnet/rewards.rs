@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard::node::NodeStatus;
+use neuroshard_node::node::NodeStatus;
 
 use super::{Federation, ok, refused};
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard::node::read_ledger;
+use neuroshard_node::node::read_ledger;
 
 use super::{Federation, refused};
 use crate::program::{ok, program};

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use neuroshard::codec::encode;
-use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::protocol::participant::AuditOrder;
-use neuroshard::protocol::{
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_diloco::codec::encode;
+use neuroshard_protocol::participant::AuditOrder;
+use neuroshard_protocol::{
     Action, ArithmeticSet, AuditFinding, BlobRef, ClaimedRound, DisputeId, Testimony, Transcript,
     WorkResult,
 };

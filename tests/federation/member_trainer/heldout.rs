@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use neuroshard::metrics::{EvalRecord, MetricsRecord};
+use neuroshard_base::metrics::{EvalRecord, MetricsRecord};
 
 use crate::member_trainer::{Member, OVERLAP};
 

@@ -18,20 +18,21 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use crate::program::{Process, TIMEOUT, ok, program};
 use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard::crypto::PeerId;
-use neuroshard::data::Dataset;
-use neuroshard::diloco::{OuterState, RankPlace};
-use neuroshard::genesis::Genesis;
-use neuroshard::history::{OuterModel, OuterSetup, SnapshotWriter};
-use neuroshard::protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
-use neuroshard::protocol::{
+use neuroshard_base::crypto::PeerId;
+use neuroshard_data::Dataset;
+use neuroshard_diloco::diloco::{OuterState, RankPlace};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{OuterModel, OuterSetup, SnapshotWriter};
+use neuroshard_diloco::spool::{self, Spool};
+use neuroshard_protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
+use neuroshard_protocol::{
     AcceptedUpdate, AuditFinding, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition,
     SpanId, Testimony, UpdateScale,
 };
-use neuroshard::spool::{self, Spool};
 use rustix::process::Signal;
+
+use crate::program::{Process, TIMEOUT, ok, program};
 
 type SpooledUpdate = spool::SpooledUpdate<Vec<u8>>;
 

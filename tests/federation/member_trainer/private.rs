@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use neuroshard::protocol::AuditFinding;
-use neuroshard::protocol::participant::TrainingOrder;
+use neuroshard_protocol::AuditFinding;
+use neuroshard_protocol::participant::TrainingOrder;
 use rustix::process::Signal;
 
 use crate::member_trainer::{Member, ok, refused, stop};

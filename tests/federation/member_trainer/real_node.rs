@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use neuroshard::node::NodeStatus;
+use neuroshard_node::node::NodeStatus;
 use rustix::process::Signal;
 
 use crate::member_trainer::{Member, OVERLAP, slowdown, stop};

@@ -4,9 +4,9 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard::protocol::participant::AuditOrder;
-use neuroshard::protocol::{AuditFinding, Receipt};
-use neuroshard::spool::TrainerMonitor;
+use neuroshard_diloco::spool::TrainerMonitor;
+use neuroshard_protocol::participant::AuditOrder;
+use neuroshard_protocol::{AuditFinding, Receipt};
 use rustix::process::Signal;
 
 use crate::member_trainer::{ADAMW, BY_SPEED, GROWING, MUON, Member, OVERLAP, refused, stop};

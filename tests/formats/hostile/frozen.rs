@@ -8,14 +8,14 @@ use std::process::Command;
 use std::time::Instant;
 
 use borsh::BorshSerialize;
-use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::history::{History, ReplayInputs};
 use neuroshard::job::{ChainError, verify_chain};
-use neuroshard::node::{
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_diloco::history::{History, ReplayInputs};
+use neuroshard_diloco::spool::{Spool, TrainerMonitor};
+use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, Welcome,
 };
-use neuroshard::protocol::{BlobRef, Member};
-use neuroshard::spool::{Spool, TrainerMonitor};
+use neuroshard_protocol::{BlobRef, Member};
 
 use super::formats::federation::{GENESIS, SETUP};
 use super::formats::{GOLDEN, write_examples};

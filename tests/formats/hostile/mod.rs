@@ -5,7 +5,7 @@ mod frozen;
 
 use formats::network::receive_streams;
 use formats::{FORMATS, write_examples};
-use neuroshard::collective::Mailbox;
+use neuroshard_train::collective::Mailbox;
 
 /// A fuzzer that starts from an invalid file tests little more than the first check. Most
 /// examples are golden files, so a failure also means that a frozen format has changed.

@@ -1,7 +1,7 @@
 //! Which device and arithmetic a run selects, and what it reports about them. Most are dry runs,
 //! because their results do not matter.
 
-use neuroshard::backend::cuda::embedded;
+use neuroshard_kernels::backend::cuda::embedded;
 
 use super::{Host, Output, TRAIN};
 

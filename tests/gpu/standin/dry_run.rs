@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::{env, thread};
 
-use neuroshard::backend::cuda::Cuda;
-use neuroshard::backend::{self, DeviceKind};
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::{Domain, Hash};
-use neuroshard::data::Batch;
-use neuroshard::model::PRESETS;
-use neuroshard::ops::Kernels;
-use neuroshard::parallel::{Mesh, RankMemory, RankPosition};
-use neuroshard::train::{Plan, StopReasons, Trainer};
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_data::Batch;
+use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::backend::{self, DeviceKind};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::model::PRESETS;
+use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
+use neuroshard_train::train::{Plan, StopReasons, Trainer};
 
 use super::Host;
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use neuroshard::backend::cuda::embedded;
+use neuroshard_kernels::backend::cuda::embedded;
 
 /// A host with stand-in GPUs, and a working directory that has [`CONFIG`] as `run.toml`.
 struct Host {

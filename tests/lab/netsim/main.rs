@@ -25,7 +25,6 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Signal, set_parent_process_death_signal};
-
 use switch::Switch;
 
 fn main() -> ExitCode {

@@ -2,20 +2,21 @@
 
 use std::sync::Arc;
 
-use neuroshard::aggregate::{Aggregator, RoundLimits};
-use neuroshard::codec::Codec;
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::{Hash, PeerId};
-use neuroshard::data::{Dataset, Loader};
-use neuroshard::diloco::{
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_data::{Dataset, Loader};
+use neuroshard_diloco::aggregate::{Aggregator, RoundLimits};
+use neuroshard_diloco::codec::Codec;
+use neuroshard_diloco::diloco::{
     Cluster, ClusterSetup, InnerTrainer, OuterState, Received, Settings, StepAssignment,
     aggregate_round,
 };
-use neuroshard::ops::Kernels;
-use neuroshard::parallel::Mesh;
-use neuroshard::protocol::{SchedulePosition, SpanId, UpdateScale};
-use neuroshard::train::{Plan, StopReasons, Trainer};
-use neuroshard::{aggregate, backend, codec, diloco};
+use neuroshard_diloco::{aggregate, codec, diloco};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_protocol::{SchedulePosition, SpanId, UpdateScale};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{Plan, StopReasons, Trainer};
 
 use crate::stages::even_stages;
 

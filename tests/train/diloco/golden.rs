@@ -1,7 +1,7 @@
 //! Bits of outer steps, computed once by another program that rounds every operation by itself
 //! (docs/reference/arithmetic.md, section 17).
 
-use neuroshard::diloco::{Config, Optimizer, OuterState, Settings};
+use neuroshard_diloco::diloco::{Config, Optimizer, OuterState, Settings};
 
 use crate::diloco::federation::dense;
 

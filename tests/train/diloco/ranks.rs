@@ -2,10 +2,11 @@
 
 use std::thread;
 
-use neuroshard::checkpoint::TensorGroup;
-use neuroshard::diloco::weights_layout;
-use neuroshard::parallel::Mesh;
-use neuroshard::{codec, collective, diloco};
+use neuroshard_diloco::diloco::weights_layout;
+use neuroshard_diloco::{codec, diloco};
+use neuroshard_train::checkpoint::TensorGroup;
+use neuroshard_train::collective;
+use neuroshard_train::parallel::Mesh;
 
 use crate::diloco::federation::{Federation, Job, Work, averaging};
 

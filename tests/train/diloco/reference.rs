@@ -1,12 +1,12 @@
 //! DiLoCo with overlap as plain loops over flat vectors, for bitwise comparison.
 
-use neuroshard::aggregate::{Input, RoundLimits};
-use neuroshard::codec;
-use neuroshard::codec::{Codes, Update, UpdateId};
-use neuroshard::crypto::PeerId;
-use neuroshard::diloco::{Optimizer, Settings, weights_layout};
-use neuroshard::protocol::UpdateScale;
-use neuroshard::train::{SpanRate, StopReasons, Trainer};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::aggregate::{Input, RoundLimits};
+use neuroshard_diloco::codec;
+use neuroshard_diloco::codec::{Codes, Update, UpdateId};
+use neuroshard_diloco::diloco::{Optimizer, Settings, weights_layout};
+use neuroshard_protocol::UpdateScale;
+use neuroshard_train::train::{SpanRate, StopReasons, Trainer};
 
 use crate::diloco::federation::Job;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use neuroshard::aggregate::RoundLimits;
-use neuroshard::diloco::{Optimizer, Received, Rejection, aggregate_round};
-use neuroshard::train::StopReasons;
-use neuroshard::{codec, diloco};
+use neuroshard_diloco::aggregate::RoundLimits;
+use neuroshard_diloco::diloco::{Optimizer, Received, Rejection, aggregate_round};
+use neuroshard_diloco::{codec, diloco};
+use neuroshard_train::train::StopReasons;
 
 use crate::diloco::federation::{Federation, Job, averaging};
 use crate::diloco::reference;

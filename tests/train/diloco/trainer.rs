@@ -1,9 +1,9 @@
 //! A trainer's state as flat vectors.
 
-use neuroshard::collective;
-use neuroshard::diloco::{Partition, weights_layout};
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{StopReasons, Trainer, WeightRange};
+use neuroshard_diloco::diloco::{Partition, weights_layout};
+use neuroshard_train::collective;
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{StopReasons, Trainer, WeightRange};
 
 use crate::diloco::federation::Job;
 

@@ -1,7 +1,7 @@
 //! Whole games. The honest party has a real trainer, on any ranks.
 
-use neuroshard::dispute::FraudProof;
-use neuroshard::tensor::MemMut;
+use neuroshard_diloco::dispute::FraudProof;
+use neuroshard_kernels::tensor::MemMut;
 
 use super::*;
 use crate::fake_device::FakeDevice;
@@ -217,7 +217,7 @@ fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
 fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
     let (span, mut random) = (Span::small(VARIANTS[2], ArithmeticId(0), 0), Random(sweep::seed()));
     let mut transcript = span.transcript.clone();
-    for _ in 0..neuroshard::protocol::MAX_ANSWERS {
+    for _ in 0..neuroshard_protocol::MAX_ANSWERS {
         let hashes = answered(span.play(&transcript, LAYOUTS[3]));
         let index = random.below(hashes.len()) as u32;
         span.answer(&mut transcript, hashes);

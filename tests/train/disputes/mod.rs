@@ -4,35 +4,35 @@ mod games;
 mod program;
 mod proofs;
 
-use std::fs;
 use std::sync::Arc;
-use std::thread;
+use std::{fs, thread};
 
-use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard::crypto::{Hash, PeerId, SigningKey};
-use neuroshard::data::{Dataset, Loader};
-use neuroshard::diloco::{Cluster, ClusterSetup, StepAssignment};
-use neuroshard::dispute::{
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_data::{Dataset, Loader};
+use neuroshard_diloco::diloco;
+use neuroshard_diloco::diloco::{Cluster, ClusterSetup, StepAssignment};
+use neuroshard_diloco::dispute::{
     self, Interpreter, InterpreterSetup, Need, NextMove, OperationId, Replayed, TraceProgram,
     TraceState, Turn,
 };
-use neuroshard::genesis::Genesis;
-use neuroshard::history::{History, OuterSetup};
-use neuroshard::member::{
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{History, OuterSetup};
+use neuroshard_diloco::member::{
     EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, MoveOutcome, SpanEngine,
 };
-use neuroshard::ops::Kernels;
-use neuroshard::parallel::{Mesh, Zero};
-use neuroshard::protocol::participant::AuditOrder;
-use neuroshard::protocol::{
+use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::tensor::Tensor;
+use neuroshard_protocol::participant::AuditOrder;
+use neuroshard_protocol::{
     AcceptedUpdate, Action, ArithmeticId, BlobRef, ClaimedRound, ClosedRound, DataShare, DisputeId,
     LearningRate, Move, Payload, Receipt, RoundPlan, SchedulePosition, SpanId, Transaction,
     Transcript, UpdateScale, WorkResult,
 };
-use neuroshard::tensor::Tensor;
-use neuroshard::train::{StopReasons, StopSignal, Timeouts, Trainer};
-use neuroshard::{collective, diloco};
+use neuroshard_train::collective;
+use neuroshard_train::parallel::{Mesh, Zero};
+use neuroshard_train::train::{StopReasons, StopSignal, Timeouts, Trainer};
 
 /// Heads, sequences and widths straddle the tiles of 16.
 const RAGGED: &[&str] = &[
@@ -125,7 +125,7 @@ impl JobSource for Jobs<'_> {
     fn open(
         &self,
         spec: JobSpec,
-        _: &[neuroshard::protocol::DataSource],
+        _: &[neuroshard_protocol::DataSource],
     ) -> Result<MemberJob<'_>, JobFailure> {
         let mut plan = self.span.genesis.member_plan(spec.arithmetic, spec.size)?;
         (plan.parallel.zero, plan.parallel.stages) = (self.zero, self.mesh.stages());

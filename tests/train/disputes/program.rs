@@ -1,6 +1,6 @@
 //! The program computes what the trainer computes, and a judge can recompute any tile of it.
 
-use neuroshard::data::{Manifest, Options, prepare};
+use neuroshard_data::{Manifest, Options, prepare};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Damaged and forged proof files.
 
-use neuroshard::crypto::Domain;
-use neuroshard::dispute::FraudProof;
+use neuroshard_base::crypto::Domain;
+use neuroshard_diloco::dispute::FraudProof;
 
 use super::games::{PlantedFault, convict};
 use super::*;

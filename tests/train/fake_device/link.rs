@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use neuroshard::collective::{
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
+use neuroshard_train::collective::{
     Communicator, DeviceCommunicator, DeviceEvent, Error, PartitionedTensor,
 };
-use neuroshard::ops::{Kernels, elementwise};
-use neuroshard::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 
 /// The devices of a group of ranks.
 #[derive(Debug)]

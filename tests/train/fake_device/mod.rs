@@ -7,17 +7,18 @@
 
 mod link;
 
-pub use link::FakeDeviceGroup;
-
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use neuroshard::backend::cpu::Cpu;
-use neuroshard::ops::{
+pub use link::FakeDeviceGroup;
+use neuroshard_kernels::backend::cpu::Cpu;
+use neuroshard_kernels::ops::{
     Kernels, OpError, Precision, adamw, attention, cross_entropy, cut, digest, elementwise,
     embedding, matmul, norm, rmsnorm, rope, swiglu,
 };
-use neuroshard::tensor::{DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
+use neuroshard_kernels::tensor::{
+    DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut,
+};
 
 /// The device, and the bytes that it has allocated so far.
 #[derive(Debug)]

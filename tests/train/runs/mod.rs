@@ -7,20 +7,22 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::run_metrics::metrics;
-use neuroshard::backend::cpu::SimdLevel;
-use neuroshard::checkpoint::{SavedCheckpoint, TensorGroup};
-use neuroshard::collective::single_rank;
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::Hash;
-use neuroshard::data::Dataset;
-use neuroshard::metrics::RunDir;
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::Dataset;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::backend::cpu::SimdLevel;
+use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard_train::collective::single_rank;
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{
     Error, Observer, Parent, Plan, RunEnding, RunOutcome, RunSetup, SilentObserver, StartMode,
     StopReasons, StopSignal, TrainEvent,
 };
-use neuroshard::{backend, checkpoint, train};
+use neuroshard_train::{checkpoint, train};
+
+use crate::run_metrics::metrics;
 
 /// A model with odd dimensions that trains in milliseconds.
 const MICRO: &str = r#"

@@ -1,9 +1,9 @@
 //! Steps with a loss mask.
 
-use neuroshard::crypto::Hash;
-use neuroshard::data::Batch;
-use neuroshard::ops::cross_entropy::IGNORE_INDEX;
-use neuroshard::train::{StepOutcome, StopReasons, Trainer};
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::Batch;
+use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
+use neuroshard_train::train::{StepOutcome, StopReasons, Trainer};
 
 use super::{Case, TC, batch_of, case, on_mesh};
 

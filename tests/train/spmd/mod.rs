@@ -11,13 +11,14 @@ use std::sync::Arc;
 use std::thread;
 
 use neuroshard::config::RunConfig;
-use neuroshard::crypto::Hash;
-use neuroshard::data::{Batch, Dataset, Loader};
-use neuroshard::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
-use neuroshard::ops::{Precision, norm};
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
-use neuroshard::{backend, collective, model};
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::{Precision, norm};
+use neuroshard_train::model::{ActivationMode, Activations, Gradients, NeuroLlm, Params};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{Error, Plan, StepOutcome, StopReasons, Trainer};
+use neuroshard_train::{collective, model};
 
 use crate::stages::even_stages;
 

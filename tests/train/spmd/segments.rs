@@ -4,10 +4,10 @@
 use std::fs;
 use std::path::Path;
 
-use neuroshard::checkpoint;
-use neuroshard::crypto::Hash;
-use neuroshard::rng::{Address, Purpose};
-use neuroshard::train::StopReasons;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::rng::{Address, Purpose};
+use neuroshard_train::checkpoint;
+use neuroshard_train::train::StopReasons;
 
 use crate::spmd::{Case, batch_of, case, on_mesh};
 use crate::sweep::{cases, seed};

@@ -8,10 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::TOOLKIT;
-use crate::Result;
 use crate::process::{Run, cmd, read_file};
 use crate::test::build::Build;
-use crate::workspace;
+use crate::{Result, workspace};
 
 /// An instruction that every kernel of a family must contain.
 struct Required {

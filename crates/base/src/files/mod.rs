@@ -7,21 +7,20 @@ mod dir;
 mod lock;
 mod storage;
 
-pub use dir::{
-    ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
-    is_unfinished, list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir,
-    sync_dir, unfinished_path,
-};
-pub use lock::DirLock;
-pub use storage::{RemoteFiles, Storage, StoredFile};
-
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+pub use dir::{
+    ScratchDir, StagedDir, create_dir, follow_link, grant, is_group_shared, is_occupied,
+    is_unfinished, list_names, publish_dir, remove_dir, remove_unfinished, replace_dir, retire_dir,
+    sync_dir, unfinished_path,
+};
+pub use lock::DirLock;
 use rustix::fs::OFlags;
+pub use storage::{RemoteFiles, Storage, StoredFile};
 
 /// A failed file operation.
 #[derive(Debug, thiserror::Error)]

@@ -5,8 +5,8 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::{ChatTemplate, MAX_FILE_BYTES, read_variables, sample_chat};
-use crate::data::storage::shard::read_bounded;
-use crate::data::{DataError, Tokenizer};
+use crate::storage::shard::read_bounded;
+use crate::{DataError, Tokenizer};
 
 impl ChatTemplate {
     /// Attaches the template `choice`, which is `chatml` or a Jinja file, to the tokenizer from the

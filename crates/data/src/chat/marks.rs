@@ -11,8 +11,8 @@ use std::ops::Range;
 
 use serde_json::Value;
 
-use crate::data::tokenization::special_tokens::{AlsoSpecial, TokenSpan};
-use crate::data::{DataError, Tokenizer};
+use crate::tokenization::special_tokens::{AlsoSpecial, TokenSpan};
+use crate::{DataError, Tokenizer};
 
 /// The output of a template, with its marks resolved. All offsets are in bytes.
 #[derive(Debug, Default)]

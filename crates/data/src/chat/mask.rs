@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use super::marks::{self, Rendered};
 use super::{ChatMessage, ChatTemplate};
-use crate::data::DataError;
-use crate::data::tokenization::special_tokens::TokenSpan;
+use crate::DataError;
+use crate::tokenization::special_tokens::TokenSpan;
 
 /// The byte ranges of the assistant's turns in `rendered`, in order. `messages` are escaped.
 pub(super) fn assistant_spans(

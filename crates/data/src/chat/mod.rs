@@ -16,13 +16,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use marks::Rendered;
+use sandbox::Sandbox;
+pub use sandbox::run_template_worker;
 use serde_json::{Map, Value, json};
 
 use super::storage::shard::read_bounded;
 use super::{DataError, TOKENIZER_CONFIG, TextCodec, Tokenizer};
-use marks::Rendered;
-use sandbox::Sandbox;
-pub use sandbox::run_template_worker;
 
 /// A message of a chat.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -7,9 +7,8 @@ use std::fs::File;
 use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use super::megatron_index;
-use super::{Item, Visit};
-use crate::data::DataError;
+use super::{Item, Visit, megatron_index};
+use crate::DataError;
 
 /// The layout of a token file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::data::ChatMessage;
+use crate::ChatMessage;
 
 /// Why a record is not a chat that can be trained on.
 #[derive(Debug, thiserror::Error)]

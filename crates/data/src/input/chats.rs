@@ -3,7 +3,8 @@
 //! Both passes of a preparation tokenize, because only the template can detect a bad record.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use rayon::prelude::*;
 use serde_json::Value;
@@ -11,8 +12,8 @@ use serde_json::Value;
 use super::chat_record::{self, InvalidChat, LISTS};
 use super::json_field::{extract_field, parse_record};
 use super::{BadRecord, DEFAULT_FIELD, FileKind, Input, Item, Visit, json, parquet_file};
-use crate::data::storage::provenance::FilterEntry;
-use crate::data::{ChatTemplate, DataError, MASKED, Options, Tokenizer};
+use crate::storage::provenance::FilterEntry;
+use crate::{ChatTemplate, DataError, MASKED, Options, Tokenizer};
 
 /// Renders and tokenizes chats.
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use csv::{ByteRecord, ErrorKind, Position, ReaderBuilder};
 
 use super::{BadRecord, Missing, Visit, end_at_damage, read_start, visit_document};
-use crate::data::DataError;
+use crate::DataError;
 
 /// Finds the column and the delimiter in the header of a file that begins with `start`. The error
 /// lists the available columns.

@@ -11,7 +11,7 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use thiserror::Error;
 
 use super::Compression;
-use crate::data::DataError;
+use crate::DataError;
 
 /// Opens a file for reading its decompressed contents.
 pub fn open(path: &Path, compression: Compression) -> Result<Box<dyn Read + Send>, DataError> {
@@ -156,8 +156,9 @@ const BUFFER_BYTES: usize = 128 << 10;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+
+    use super::*;
 
     #[test]
     fn frames_follow_each_other_and_cuts_are_found() {

@@ -8,7 +8,7 @@ use super::chats::starts_with_chats;
 use super::csv_file::find_column;
 use super::megatron_index::MEGATRON_MAGIC;
 use super::{Compression, FileKind, NamedSplit, ReadOptions, decompress, encoding, json};
-use crate::data::DataError;
+use crate::DataError;
 
 /// The detected file type.
 #[derive(Clone, Debug, PartialEq, Eq)]

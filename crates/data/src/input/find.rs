@@ -10,8 +10,8 @@ use std::{fs, io};
 use super::bin::{TokenFormat, indexed_file};
 use super::detect::{Detected, FileEnding, detect};
 use super::{DEFAULT_FIELD, FileKind, Input, ReadOptions};
-use crate::data::DataError;
-use crate::data::storage::manifest::Manifest;
+use crate::DataError;
+use crate::storage::manifest::Manifest;
 
 /// The files for the paths that the user gave.
 #[derive(Debug, Default)]
@@ -320,7 +320,7 @@ fn describes_others(path: &Path) -> bool {
     stem.starts_with("readme") || names.contains(&stem)
 }
 
-/// Whether [`prepare`](crate::data::preparation::prepare()) created the directory.
+/// Whether [`prepare`](crate::preparation::prepare()) created the directory.
 pub fn is_prepared(dir: &Path) -> bool {
     [Manifest::FILE, Manifest::TOKENIZER_FILE].iter().all(|name| dir.join(name).is_file())
 }
@@ -348,9 +348,11 @@ const MAX_LISTED: usize = 10;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::symlink;
+
     use tempfile::TempDir;
+
+    use super::*;
 
     /// Creates files, and returns the names of those read and of those skipped.
     fn found(files: &[&str]) -> (Vec<String>, Vec<String>) {

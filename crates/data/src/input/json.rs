@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::json_field::extract_field;
 use super::{BadRecord, Visit, end_at_damage, read_start, visit_document};
-use crate::data::DataError;
+use crate::DataError;
 
 /// Reads the texts of `field`.
 pub fn read(

@@ -7,7 +7,7 @@ use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use super::bin::{DocumentEnds, TokenType};
-use crate::data::DataError;
+use crate::DataError;
 
 /// The first bytes of a Megatron index.
 pub const MEGATRON_MAGIC: &[u8] = b"MMIDIDX\0\0";

@@ -20,19 +20,19 @@ use std::io;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use super::preparation::text::Pieces;
-use super::storage::provenance::CHAT_SUFFIX;
-use super::{DataError, Tokenizer};
-use crate::nearest::nearest;
 use bin::TokenFormat;
-
 pub(super) use chats::ChatEncoder;
 pub(super) use decompress::is_damage;
 pub use find::is_prepared;
 pub(super) use find::{FoundInputs, Importance, PassedOver, find_inputs};
+use neuroshard_base::nearest::nearest;
 pub use split_names::NamedSplit;
 pub(super) use split_names::assign_splits;
 pub(super) use token_check::warn_of_foreign_tokens;
+
+use super::preparation::text::Pieces;
+use super::storage::provenance::CHAT_SUFFIX;
+use super::{DataError, Tokenizer};
 
 /// The format of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

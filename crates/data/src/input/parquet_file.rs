@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use super::packed_pages::PackedPages;
 use super::{BadRecord, Missing, Visit, visit_document};
-use crate::data::DataError;
+use crate::DataError;
 
 /// Reads the texts of `column`. A null is an empty text.
 pub fn read(path: &Path, column: &str, visit: Visit<'_>) -> Result<(), DataError> {

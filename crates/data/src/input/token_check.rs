@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::{FileKind, Input, Item, ReadOptions};
-use crate::data::{DataError, Tokenizer};
+use crate::{DataError, Tokenizer};
 
 /// Warns if the first tokens of a token file are not those that `tokenizer` gives for their text.
 /// IDs within the vocabulary prove little: any small numbers are.

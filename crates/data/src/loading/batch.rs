@@ -1,7 +1,8 @@
 //! The inputs and targets of some sequences.
 
-use crate::data::MASKED;
 use neuroshard_base::IGNORE_INDEX;
+
+use crate::MASKED;
 
 /// The tokens of some sequences.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

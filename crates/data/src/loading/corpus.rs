@@ -4,18 +4,18 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use neuroshard_base::files::{RemoteFiles, ScratchDir, Storage};
 use rayon::prelude::*;
 
-use crate::data::preparation::split::Split;
-use crate::data::storage::manifest::{Manifest, shard_path};
-use crate::data::storage::proof;
-use crate::data::storage::proof::Subset;
-use crate::data::storage::shard::{MASKED, Shard, decode_tokens};
-use crate::data::storage::shard_header::ShardHeader;
-use crate::data::tokenization::end_token;
-use crate::data::tokenization::tokenizer::Tokenizer;
-use crate::data::{DataError, TOKENIZER_CONFIG};
-use crate::files::{RemoteFiles, ScratchDir, Storage};
+use crate::preparation::split::Split;
+use crate::storage::manifest::{Manifest, shard_path};
+use crate::storage::proof;
+use crate::storage::proof::Subset;
+use crate::storage::shard::{MASKED, Shard, decode_tokens};
+use crate::storage::shard_header::ShardHeader;
+use crate::tokenization::end_token;
+use crate::tokenization::tokenizer::Tokenizer;
+use crate::{DataError, TOKENIZER_CONFIG};
 
 /// A prepared directory. Opening it checks headers and lengths. The tokens of a shard are checked
 /// when they are first read.
@@ -192,7 +192,7 @@ impl Corpus {
     }
 
     /// Proves that training or held-out sequence `index` of `seq_len` predictions belongs to the
-    /// dataset, for [`crate::data::check_proof`]. Verifies the data for the proof first.
+    /// dataset, for [`crate::check_proof`]. Verifies the data for the proof first.
     pub fn prove(&self, subset: Subset, index: u64, seq_len: u32) -> Result<Vec<u8>, DataError> {
         let fail =
             |reason: String| DataError::Manifest { path: self.dir.join(Manifest::FILE), reason };

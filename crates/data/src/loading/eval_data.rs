@@ -7,12 +7,12 @@
 use std::ops::Range;
 use std::path::Path;
 
-use crate::data::input::{
+use crate::input::{
     ChatEncoder, FoundInputs, Input, Item, ReadOptions, assign_splits, find_inputs,
     warn_of_foreign_tokens,
 };
-use crate::data::preparation::left_out::{LeftOut, MaxBadRecords, list_names};
-use crate::data::{ChatTemplate, Corpus, DataError, Dataset, NamedSplit, Options, Tokenizer};
+use crate::preparation::left_out::{LeftOut, MaxBadRecords, list_names};
+use crate::{ChatTemplate, Corpus, DataError, Dataset, NamedSplit, Options, Tokenizer};
 
 /// Text to score.
 #[derive(Debug)]

@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::Storage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::corpus::Corpus;
 use super::mixture::{MixtureSource, WeightedDir, interleave, mixture_hash, open_sources};
 use super::permutation::Permutation;
-use crate::crypto::Hash;
-use crate::data::synthetic::SyntheticLanguage;
-use crate::data::{Batch, DataError, Manifest};
-use crate::files::Storage;
+use crate::synthetic::SyntheticLanguage;
+use crate::{Batch, DataError, Manifest};
 
 /// `[data]`: the training dataset.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -212,7 +212,7 @@ impl Dataset {
         })
     }
 
-    /// Training sequence `index`: `seq_len + 1` tokens with their [`crate::data::MASKED`] flags.
+    /// Training sequence `index`: `seq_len + 1` tokens with their [`crate::MASKED`] flags.
     pub fn train_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_train_sequences(seq_len)?;
         if index >= count {
@@ -233,7 +233,7 @@ impl Dataset {
         Ok(tokens)
     }
 
-    /// Held-out sequence `index`: `seq_len + 1` tokens with their [`crate::data::MASKED`] flags.
+    /// Held-out sequence `index`: `seq_len + 1` tokens with their [`crate::MASKED`] flags.
     pub fn heldout_sequence(&self, index: u64, seq_len: usize) -> Result<Vec<u32>, DataError> {
         let count = self.num_heldout(seq_len)?;
         if index >= count {

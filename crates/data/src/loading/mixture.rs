@@ -7,12 +7,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::files::Storage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::{Domain, Hash, Hasher};
-use crate::data::{Corpus, DataError, Dataset};
-use crate::files::Storage;
+use crate::{Corpus, DataError, Dataset};
 
 /// An element of `data.mixture`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -13,7 +13,7 @@
 //! `2 sqrt(n) + 1` of the `a * a` values are too large, so on average `1 + 2 / sqrt(n)` passes are
 //! enough.
 
-use crate::rng::{Address, Purpose};
+use neuroshard_base::rng::{Address, Purpose};
 
 /// One permutation of `[0, n)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

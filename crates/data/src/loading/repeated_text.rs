@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use rayon::prelude::*;
 
 use super::loader::Dataset;
-use crate::data::{DataError, MASKED};
+use crate::{DataError, MASKED};
 
 /// Passages that occur in several training sequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

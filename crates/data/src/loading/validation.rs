@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::data::{Config, Corpus, DataError, Dataset};
+use crate::{Config, Corpus, DataError, Dataset};
 
 /// An element of `data.validation`.
 #[derive(Clone, Debug)]

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use crate::data::DataError;
-use crate::data::storage::shard::read_bounded;
+use crate::DataError;
+use crate::storage::shard::read_bounded;
 
 /// Licence and source of an input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

@@ -9,10 +9,10 @@ use rayon::prelude::*;
 use super::scan::{ContentsHasher, ScannedInput};
 use super::shard_writer::ShardWriter;
 use super::staging::{FinishedShard, Staging};
-use crate::data::input::{ChatEncoder, Input, Item, NamedSplit, ReadOptions};
-use crate::data::storage::manifest::{ShardEntry, shard_name, token_bytes};
-use crate::data::tokenization::tokenizer::Tokenizer;
-use crate::data::{DataError, MASKED};
+use crate::input::{ChatEncoder, Input, Item, NamedSplit, ReadOptions};
+use crate::storage::manifest::{ShardEntry, shard_name, token_bytes};
+use crate::tokenization::tokenizer::Tokenizer;
+use crate::{DataError, MASKED};
 
 /// The input and the options of the encoding.
 #[derive(Clone, Copy)]

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use crate::data::DataError;
-use crate::data::input::{BadRecord, Importance, PassedOver};
-use crate::data::storage::provenance::FilterEntry;
+use crate::DataError;
+use crate::input::{BadRecord, Importance, PassedOver};
+use crate::storage::provenance::FilterEntry;
 
 /// The parts of the inputs that were skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

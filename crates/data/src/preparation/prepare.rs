@@ -10,23 +10,24 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::{fs, thread};
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher, SigningKey};
+use neuroshard_base::files;
+
 use super::attribution::{Attribution, Attributions};
 use super::encode::{EncodeJob, Encoded, encode, read_kept_documents};
 use super::left_out::{LeftOut, MaxBadRecords};
 use super::scan::{ScannedInput, scan_inputs};
 use super::split::{Split, SplitRule};
 use super::staging::{FinishedShard, JournalHeader, PreviousWork, Staging};
-use crate::crypto::{Domain, Hash, Hasher, SigningKey};
-use crate::data::input::{
+use crate::input::{
     ChatEncoder, DEFAULT_FIELD, FoundInputs, Input, Item, NamedSplit, ReadOptions, assign_splits,
     find_inputs, warn_of_foreign_tokens,
 };
-use crate::data::storage::manifest::{Manifest, token_bytes};
-use crate::data::storage::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
-use crate::data::tokenization::end_token::TOKENIZER_CONFIG;
-use crate::data::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
-use crate::data::{ChatTemplate, DataError};
-use crate::files;
+use crate::storage::manifest::{Manifest, token_bytes};
+use crate::storage::provenance::{FilterEntry, InputEntry, Origin, provenance_hash};
+use crate::tokenization::end_token::TOKENIZER_CONFIG;
+use crate::tokenization::tokenizer::{MAX_VOCAB, MIN_VOCAB, Tokenizer};
+use crate::{ChatTemplate, DataError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {

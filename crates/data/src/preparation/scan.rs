@@ -6,12 +6,12 @@ use std::collections::HashSet;
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher, hash_file};
 use rayon::prelude::*;
 
 use super::left_out::LeftOut;
-use crate::crypto::{Domain, Hash, Hasher, hash_file};
-use crate::data::DataError;
-use crate::data::input::{BadRecord, FileKind, Input, Item, ReadOptions, is_damage};
+use crate::DataError;
+use crate::input::{BadRecord, FileKind, Input, Item, ReadOptions, is_damage};
 
 /// The result for one input.
 #[derive(Debug)]

@@ -5,10 +5,11 @@ use std::io;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
-use crate::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
-use crate::data::DataError;
-use crate::data::storage::shard_header::ShardHeader;
-use crate::files;
+use neuroshard_base::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
+use neuroshard_base::files;
+
+use crate::DataError;
+use crate::storage::shard_header::ShardHeader;
 
 /// Writes a shard under a temporary name. [`ShardWriter::finish`] renames it.
 pub(crate) struct ShardWriter {

@@ -17,10 +17,10 @@
 use std::iter;
 use std::ops::Range;
 
+use neuroshard_base::rng::{Address, Purpose};
 use serde::{Deserialize, Serialize};
 
-use crate::data::{DataError, NamedSplit};
-use crate::rng::{Address, Purpose};
+use crate::{DataError, NamedSplit};
 
 /// The rule in the manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,13 +9,13 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::{self, DirLock};
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::Hash;
-use crate::data::DataError;
-use crate::data::storage::manifest::{Manifest, ShardEntry, shard_name};
-use crate::data::storage::shard::{Shard, read_bounded};
-use crate::files::{self, DirLock};
+use crate::DataError;
+use crate::storage::manifest::{Manifest, ShardEntry, shard_name};
+use crate::storage::shard::{Shard, read_bounded};
 
 /// The directory, locked by this process.
 pub(crate) struct Staging {

@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use crate::data::DataError;
+use crate::DataError;
 
 /// The pieces of a text, which are encoded separately.
 ///

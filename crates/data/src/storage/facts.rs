@@ -1,8 +1,9 @@
 //! The metadata that a dataset's root hash covers besides its shards: enough to locate any
 //! sequence.
 
-use crate::crypto::{Domain, Hash, Hasher, merkle};
-use crate::data::preparation::split::SplitRule;
+use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
+
+use crate::preparation::split::SplitRule;
 
 /// The facts of a dataset. `docs/reference/datasets.md`, section 4, has their encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,16 +4,16 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
+use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
 use super::facts::{Facts, shard_leaf};
 use super::provenance::{CHAT_SUFFIX, FilterEntry, InputEntry, provenance_hash};
 use super::shard::read_bounded;
-use crate::crypto::{Domain, Hash, Hasher, PeerId, PeerSignature, SigningKey, merkle};
-use crate::data::DataError;
-use crate::data::preparation::split::{Split, SplitRule};
-use crate::data::tokenization::tokenizer::MAX_VOCAB;
-use crate::files;
+use crate::DataError;
+use crate::preparation::split::{Split, SplitRule};
+use crate::tokenization::tokenizer::MAX_VOCAB;
 
 /// The contents of `manifest.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ impl Manifest {
     /// The names of all files that may belong to the dataset.
     pub fn file_names(&self) -> impl Iterator<Item = &str> {
         let small = [Self::FILE, Self::TOKENIZER_FILE].into_iter();
-        let small = small.chain(crate::data::tokenization::end_token::SETTINGS_FILES);
+        let small = small.chain(crate::tokenization::end_token::SETTINGS_FILES);
         small.chain(self.shards.iter().map(|shard| shard.file.as_str()))
     }
 

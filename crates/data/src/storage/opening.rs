@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
+use neuroshard_base::crypto::{ByteSlice, ByteTree, Domain};
+
 use super::proof::{bytes_in_shard, decode_token, sequence_range};
-use crate::crypto::{ByteSlice, ByteTree, Domain};
-use crate::data::loading::loader::sample_at;
-use crate::data::loading::mixture::mixture_hash;
-use crate::data::{Corpus, DataError, Loader, Manifest, Subset};
+use crate::loading::loader::sample_at;
+use crate::loading::mixture::mixture_hash;
+use crate::{Corpus, DataError, Loader, Manifest, Subset};
 
 impl Loader {
     /// Its prepared datasets, in the order of the mixture. None for the synthetic language.

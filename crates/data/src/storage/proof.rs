@@ -5,13 +5,14 @@
 
 use std::ops::Range;
 
+use neuroshard_base::crypto::{ByteTree, Domain, Hash, merkle};
+
 use super::facts::{Facts, shard_leaf};
 use super::manifest::{MAX_SHARDS, MAX_TOKENS, token_bytes};
 use super::shard::MASKED;
-use crate::crypto::{ByteTree, Domain, Hash, merkle};
-use crate::data::loading::corpus::Corpus;
-use crate::data::preparation::split::Split;
-use crate::data::tokenization::tokenizer::MAX_VOCAB;
+use crate::loading::corpus::Corpus;
+use crate::preparation::split::Split;
+use crate::tokenization::tokenizer::MAX_VOCAB;
 
 /// The sequences that an index counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

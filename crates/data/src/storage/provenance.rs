@@ -1,10 +1,10 @@
 //! The provenance recorded in a manifest: the dataset's sources, and which documents were filtered
 //! out.
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::{Domain, Hash, Hasher};
-use crate::data::NamedSplit;
+use crate::NamedSplit;
 
 /// An input in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

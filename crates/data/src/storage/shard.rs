@@ -25,10 +25,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use memmap2::Mmap;
+use neuroshard_base::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
 
 use super::shard_header::ShardHeader;
-use crate::crypto::{ByteTree, Domain, GROUP_BYTES, Hash};
-use crate::data::DataError;
+use crate::DataError;
 
 /// The flag of a stored token that the model reads but does not learn to predict. Because it is
 /// part of the token, every hash and proof of the data covers it.

@@ -1,6 +1,6 @@
 //! The first 64 bytes of a token shard.
 
-use crate::crypto::{ByteTree, Hash};
+use neuroshard_base::crypto::{ByteTree, Hash};
 
 /// The contents of the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

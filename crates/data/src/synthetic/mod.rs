@@ -14,12 +14,13 @@ mod stories;
 mod vocabulary;
 mod words;
 
-use super::DataError;
-use crate::crypto::{Domain, Hash, Hasher};
-use crate::rng::{Address, Purpose};
 use entropy::Reader;
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::rng::{Address, Purpose};
 use program::Program;
 use vocabulary::Vocabulary;
+
+use super::DataError;
 
 /// The language of the stories.
 #[derive(Clone, Debug)]

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use tokenizers::Tokenizer;
 
 use super::tokenizer::Unusable;
-use crate::data::DataError;
-use crate::data::storage::shard::read_bounded;
+use crate::DataError;
+use crate::storage::shard::read_bounded;
 
 /// A config file next to a `tokenizer.json`: its name and its bytes.
 pub(crate) type SettingsFile = (&'static str, Vec<u8>);
@@ -90,7 +90,7 @@ pub const SETTINGS_FILES: [&str; 4] =
 /// The file that names a tokenizer's class and special tokens.
 pub const TOKENIZER_CONFIG: &str = "tokenizer_config.json";
 /// Names of the token in different tokenizers. The first one found is used.
-const NAMES: &[&str] = &[crate::data::END_OF_TEXT, "<|end_of_text|>", "<|eot_id|>", "</s>"];
+const NAMES: &[&str] = &[crate::END_OF_TEXT, "<|end_of_text|>", "<|eot_id|>", "</s>"];
 /// The letters in the names of others, such as `<｜end▁of▁sentence｜>`, `[EOS]` and `<EOT>`.
 const LETTERS: &[&str] = &["endoftext", "endofsentence", "endofdocument", "eos", "eod", "eot"];
 /// The largest known file of this kind has 1.2 MB. Parsing can take 75 times the size.

@@ -1,7 +1,8 @@
 //! Converts between text and a model's tokens, including incrementally during generation.
 
-use crate::crypto::Hash;
-use crate::data::{DataError, SyntheticLanguage, Tokenizer};
+use neuroshard_base::crypto::Hash;
+
+use crate::{DataError, SyntheticLanguage, Tokenizer};
 
 /// Converts text to tokens and back.
 #[derive(Debug)]

@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::crypto::{Domain, Hash};
 use rayon::prelude::*;
 use serde_json::Value;
 use tokenizers::{
@@ -14,11 +15,10 @@ use tokenizers::{
 };
 
 use super::special_tokens::{SpecialTokens, TokenSpan, leading_tokens, replace_rarest};
-use crate::crypto::{Domain, Hash};
-use crate::data::preparation::text::Pieces;
-use crate::data::storage::shard::read_bounded;
-use crate::data::tokenization::end_token;
-use crate::data::{ChatTemplate, DataError, MASKED};
+use crate::preparation::text::Pieces;
+use crate::storage::shard::read_bounded;
+use crate::tokenization::end_token;
+use crate::{ChatTemplate, DataError, MASKED};
 
 /// The token between documents.
 pub const END_OF_TEXT: &str = "<|endoftext|>";

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use neuroshard_base::crypto::{Domain, Hash};
 use tokenizers::models::bpe::{BPE, BpeTrainer};
 use tokenizers::pre_tokenizers::byte_level::ByteLevel;
 use tokenizers::{
@@ -10,9 +11,8 @@ use tokenizers::{
     Trainer,
 };
 
-use crate::crypto::{Domain, Hash};
-use crate::data::tokenization::end_token;
-use crate::data::{DataError, END_OF_TEXT, Tokenizer};
+use crate::tokenization::end_token;
+use crate::{DataError, END_OF_TEXT, Tokenizer};
 
 impl Tokenizer {
     /// Trains a byte-level BPE with at most `vocab_size` tokens on `pieces` of text. There are

@@ -9,11 +9,12 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::participant::UpdateKey;
+use neuroshard_protocol::{ClosedRound, Ledger, UpdateScale};
+
 use super::{Clip, Config};
 use crate::codec::{self, Layout, UpdateReader};
-use crate::crypto::Hash;
-use crate::protocol::participant::UpdateKey;
-use crate::protocol::{ClosedRound, Ledger, UpdateScale};
 
 /// Chooses the coordinates that one node watches. An attacker that knew them would avoid them.
 #[derive(Clone, Copy, Debug)]
@@ -295,9 +296,10 @@ const TOLERANCE: f64 = 1.1;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::PeerId;
+
     use super::*;
     use crate::codec::{CodecKind, SLAB, UpdateId};
-    use crate::crypto::PeerId;
 
     #[test]
     fn a_decoy_slab_does_not_hide_the_others() {

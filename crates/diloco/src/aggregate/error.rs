@@ -1,10 +1,10 @@
 //! Aggregation errors.
 
+use neuroshard_base::crypto::PeerId;
 use thiserror::Error;
 
 use super::MAX_PEERS;
 use crate::codec;
-use crate::crypto::PeerId;
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[allow(missing_docs, reason = "the messages describe the fields")]

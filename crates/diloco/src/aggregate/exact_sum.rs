@@ -124,8 +124,9 @@ pub(super) fn power_of_two(exponent: i32) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn sum(terms: &[(i64, i32)]) -> ExactSum {
         let mut sum = ExactSum::ZERO;

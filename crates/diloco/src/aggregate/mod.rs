@@ -37,11 +37,11 @@ pub use config::{Clip, Config, Mix, RoundLimits, Rule};
 pub use coordinate::SupportCounts;
 pub use drift::{DriftMonitor, DriftSampler, UpdateSample};
 pub use error::Error;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::UpdateScale;
 
 use crate::codec;
 use crate::codec::{Codes, SignBlock, Update};
-use crate::crypto::PeerId;
-use crate::protocol::UpdateScale;
 
 /// Maximum number of updates in one aggregate. Each thread's Gram matrix then takes 5 MB.
 pub const MAX_PEERS: usize = 256;

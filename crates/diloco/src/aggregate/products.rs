@@ -201,9 +201,10 @@ fn dot_narrow(a: &[i16], b: &[i16]) -> i32 {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::rng::{Address, Purpose};
+
     use super::*;
     use crate::codec::{Codes, MAX_CODE};
-    use crate::rng::{Address, Purpose};
 
     /// For every vector: how many elements it contains, and its largest code.
     type Shapes<'a> = &'a [(usize, i32)];

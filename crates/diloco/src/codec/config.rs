@@ -1,5 +1,6 @@
 //! The `[codec]` table.
 
+use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,6 @@ use super::int8::Int8;
 use super::sign::Sign;
 use super::top_k::TopK;
 use super::{CHUNK, Codec};
-use crate::validation::ValidationErrors;
 
 /// `[codec]`: how updates are compressed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

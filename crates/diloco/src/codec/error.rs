@@ -2,10 +2,10 @@
 
 use std::io;
 
+use neuroshard_base::crypto::Hash;
 use thiserror::Error;
 
 use super::{MAX_EXPONENT, MIN_EXPONENT};
-use crate::crypto::Hash;
 
 /// Why bytes are not a valid update.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

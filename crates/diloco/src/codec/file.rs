@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::{Storage, StoredFile};
+
 use super::update::{Source, check_header, check_length};
 use super::{Codec, Error, Layout, MAX_HEADER_BYTES, Slab, Update, UpdateId};
-use crate::files::{Storage, StoredFile};
 
 /// An update in a file, which must have been validated. It keeps no file open and only a few bytes
 /// per tensor, so that a node can read thousands of updates in one pass.

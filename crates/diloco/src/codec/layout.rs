@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 
 /// Elements in a chunk, which share one power of two. Only the last chunk of a tensor may be
 /// shorter.

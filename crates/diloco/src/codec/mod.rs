@@ -20,6 +20,8 @@ mod sign;
 mod top_k;
 mod update;
 
+use std::fmt;
+
 pub use codes::{Chunk, Codes, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT, Support};
 pub use config::{CodecKind, Config};
 pub use error::Error;
@@ -30,8 +32,6 @@ pub use sign::{SignBlock, SignChunk};
 pub use update::{
     MAX_HEADER_BYTES, Update, UpdateId, author_of, check_finite, encode, encode_slab, header,
 };
-
-use std::fmt;
 
 /// A codec for blocks of an update. The same values give the same bytes on every machine, thread
 /// and instruction set.

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::files::StoredFile;
 use rayon::prelude::*;
 
 use super::{BLOCK, Codec, Codes, Error, Layout, SignBlock};
-use crate::crypto::{Hash, PeerId};
-use crate::files::StoredFile;
 
 /// Identifies an update. Readers check it before anything else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

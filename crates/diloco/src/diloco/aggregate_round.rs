@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::UpdateScale;
+
 use super::Error;
 use crate::aggregate::{AggregationStats, Aggregator, Input, RoundLimits};
 use crate::codec::{Codec, Layout, Update, UpdateId};
-use crate::crypto::PeerId;
-use crate::protocol::UpdateScale;
 use crate::{aggregate, codec};
 
 /// A cluster's update as received.

@@ -1,6 +1,6 @@
 //! Which part of the data a cluster trains on.
 
-use crate::protocol::{DataShare, RoundPlan};
+use neuroshard_protocol::{DataShare, RoundPlan};
 
 /// Slot `peer` of the `peers` slots over which clusters divide the data loader's steps.
 ///

@@ -3,6 +3,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
+use neuroshard_data::Loader;
+use neuroshard_protocol::{SchedulePosition, SpanId};
+use neuroshard_train::train::{self, PrivateTraining, SpanRate, StepOutcome, StopReasons, Trainer};
 use rayon::prelude::*;
 
 use super::partition::SlabGroup;
@@ -10,10 +14,6 @@ use super::{
     Error, InnerTrainer, OuterState, Partition, RankPlace, Settings, StepAssignment, scheduled_lr,
 };
 use crate::codec::{self, BLOCK, Codec, UpdateId};
-use crate::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
-use crate::data::Loader;
-use crate::protocol::{SchedulePosition, SpanId};
-use crate::train::{self, PrivateTraining, SpanRate, StepOutcome, StopReasons, Trainer};
 
 /// A DiLoCo worker, without network or clock.
 ///

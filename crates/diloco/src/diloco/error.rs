@@ -1,6 +1,8 @@
 //! Why a round of the outer loop failed.
 
-use crate::{aggregate, train};
+use neuroshard_train::train;
+
+use crate::aggregate;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -1,8 +1,8 @@
 //! The trainer interface of the outer loop.
 
-use crate::model::Dims;
-use crate::train;
-use crate::train::{Trainer, WeightRange};
+use neuroshard_train::model::Dims;
+use neuroshard_train::train;
+use neuroshard_train::train::{Trainer, WeightRange};
 
 /// A trainer whose weights can be read and overwritten between steps.
 ///

@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
+use neuroshard_train::model::{Bucket, Dims, Params, TiedHead};
+use neuroshard_train::train::{self, WeightRange};
+
 use super::{InnerTrainer, RankPlace};
 use crate::codec::Layout;
-use crate::model::{Bucket, Dims, Params, TiedHead};
-use crate::train::{self, WeightRange};
 
 /// Assigns every rank a slice of consecutive slabs of a model's flat vector.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,7 +116,7 @@ mod tests {
 
     #[test]
     fn aligned_slices_hold_the_tensors_of_their_stages() {
-        let default = crate::model::Config::default().dims().expect("the default model");
+        let default = neuroshard_train::model::Config::default().dims().expect("the default model");
         let stages = [0..1, 1..5, 5..6];
         for tied in [false, true] {
             let dims = Dims { layers: 6, tied, ..default };

@@ -1,12 +1,12 @@
 //! The outer loop's settings, with defaults resolved.
 
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::{MAX_ROUND_STEPS, RoundPlan, SchedulePosition};
+use neuroshard_train::train::Plan;
 use serde::Serialize;
 
 use super::{Config, Optimizer};
 use crate::codec::{CHUNK, Codec, Codes, Support};
-use crate::protocol::{MAX_ROUND_STEPS, RoundPlan, SchedulePosition};
-use crate::train::Plan;
-use crate::validation::ValidationErrors;
 
 /// Validated settings of the outer loop. All clusters of a job must have the same.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -149,10 +149,11 @@ const MAX_INNER_STEPS: u64 = 1 << 32;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::Hash;
+    use neuroshard_train::train::PlanSections;
+
     use super::*;
     use crate::codec;
-    use crate::crypto::Hash;
-    use crate::train::PlanSections;
 
     fn settings(
         change: impl FnOnce(&mut Config),

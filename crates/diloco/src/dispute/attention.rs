@@ -3,13 +3,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use neuroshard_kernels::ops::attention::{self, Extents};
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_train::train::Plan;
+
 use super::Error;
 use super::cell::{Cell, Operands, Value};
 use super::kernels::run;
 use super::value::{Format, Window, covering, crop, scaled, shifted, side_by_side};
-use crate::ops::attention::{self, Extents};
-use crate::tensor::{DType, Tensor};
-use crate::train::Plan;
 
 /// Some sequences and key/value heads of a micro-batch.
 struct Subproblem<'a> {

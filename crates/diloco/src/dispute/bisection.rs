@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::{MAX_ANSWER_HASHES, Transcript};
+
 use super::program::TraceProgram;
 use super::state::{EMPTY, state_hash};
 use super::{Error, tiles};
-use crate::crypto::Hash;
-use crate::protocol::{MAX_ANSWER_HASHES, Transcript};
 
 /// The part of the computation that is in dispute.
 #[derive(Clone, Debug)]

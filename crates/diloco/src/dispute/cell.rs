@@ -8,6 +8,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::Batch;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::Error;
 use super::program::{Slot, TraceProgram};
@@ -16,10 +20,6 @@ use super::value::{
     Format, Window, bytes, canonicalize_nans, copy_overlap, crop, decode_record, encode_record,
     shifted, shifted_down,
 };
-use crate::crypto::Hash;
-use crate::data::Batch;
-use crate::ops::Kernels;
-use crate::tensor::{DType, Tensor};
 
 /// A cell, and its builder.
 pub(super) struct Cell<'a> {

@@ -1,9 +1,11 @@
 //! Dispute errors.
 
-use crate::data::DataError;
-use crate::ops::OpError;
-use crate::validation::ValidationErrors;
-use crate::{files, history};
+use neuroshard_base::files;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::DataError;
+use neuroshard_kernels::ops::OpError;
+
+use crate::history;
 
 /// Why a fraud proof does not hold, or a move cannot be computed.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use borsh::BorshSerialize;
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::{Batch, Loader};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::tensor::Tensor;
 
 use super::bisection::{Disputed, Level};
 use super::cell::{Cell, Operands, Operation, Source, Value};
@@ -14,12 +18,8 @@ use super::proof::Judge;
 use super::state::{TraceState, state_hash};
 use super::value::{Window, crop, encode_record};
 use super::{Error, tiles};
-use crate::crypto::Hash;
-use crate::data::{Batch, Loader};
 use crate::genesis::Genesis;
 use crate::history::{History, OuterReader, SequenceOpening};
-use crate::ops::Kernels;
-use crate::tensor::Tensor;
 
 /// How long the other ranks wait for rank 0, which interprets a whole step by itself.
 pub const INTERPRETER_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);

@@ -3,17 +3,20 @@
 
 use std::sync::Arc;
 
-use super::Error;
-use super::cell::{Cell, Operands, Value};
-use super::value::{Format, Window, bytes, copy_overlap, covering, crop, scaled};
-use super::value::{shifted, shifted_down, side_by_side};
-use crate::model::rotary_tables;
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{
     Kernels, OpError, cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope,
     swiglu,
 };
-use crate::tensor::{DType, Tensor, View, ViewMut};
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+use neuroshard_train::model::rotary_tables;
+
+use super::Error;
+use super::cell::{Cell, Operands, Value};
+use super::value::{
+    Format, Window, bytes, copy_overlap, covering, crop, scaled, shifted, shifted_down,
+    side_by_side,
+};
 
 /// Runs a kernel on host tensors, which a GPU first receives. `outputs` have their initial values.
 pub(super) fn run<const I: usize, const O: usize>(

@@ -2,16 +2,16 @@
 //! gradients (docs/reference/arithmetic.md, section 15).
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_data::Batch;
+use neuroshard_kernels::ops::cross_entropy::IGNORE_INDEX;
+use neuroshard_kernels::ops::rope::Direction;
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_train::model::{BlockParams, TC_LOGIT_ROWS, compute_dtype};
 
 use super::cell::{Axis, Cell, Value};
 use super::kernels::Norm;
 use super::program::Slot;
 use super::value::{Format, Window, scaled};
-use crate::data::Batch;
-use crate::model::{BlockParams, TC_LOGIT_ROWS, compute_dtype};
-use crate::ops::cross_entropy::IGNORE_INDEX;
-use crate::ops::rope::Direction;
-use crate::tensor::{DType, Tensor};
 
 /// The place of a micro-batch in its step.
 #[derive(Clone, Copy, Debug)]

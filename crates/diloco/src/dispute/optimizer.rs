@@ -2,6 +2,13 @@
 //! update, and AdamW or Muon (docs/reference/arithmetic.md, section 11).
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, ResumableHasher};
+use neuroshard_kernels::ops::norm;
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_train::model::BlockMatrix;
+use neuroshard_train::optim::{self, GradNorm, MuonStep};
+use neuroshard_train::parallel::tree_sum;
+use neuroshard_train::train::{LossSpikeDetector, Plan, SpikeDecision, WeightSteps};
 
 use super::Error;
 use super::cell::{Axis, Cell, Operands, Value};
@@ -9,13 +16,6 @@ use super::kernels::run;
 use super::model::{LossSums, canonical_bits};
 use super::program::{Slot, StepSpec};
 use super::value::{Window, bytes};
-use crate::crypto::{Domain, ResumableHasher};
-use crate::model::BlockMatrix;
-use crate::ops::norm;
-use crate::optim::{self, GradNorm, MuonStep};
-use crate::parallel::tree_sum;
-use crate::tensor::{DType, Tensor};
-use crate::train::{LossSpikeDetector, Plan, SpikeDecision, WeightSteps};
 
 /// The scalar state that lasts from step to step.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]

@@ -5,6 +5,10 @@
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{ResumableHasher, SigningKey};
+use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_protocol::{BlobRef, WorkResult};
+use neuroshard_train::train::LossSpikeDetector;
 use rayon::prelude::*;
 
 use super::Error;
@@ -13,11 +17,7 @@ use super::optimizer::{SpanProgress, key_hasher};
 use super::program::Slot;
 use super::value::{Format, Window, bytes, bytes_mut, covering, crop, scaled, shifted_down};
 use crate::codec::{self, BLOCK, Codec};
-use crate::crypto::{ResumableHasher, SigningKey};
 use crate::diloco::execution_hasher;
-use crate::protocol::{BlobRef, WorkResult};
-use crate::tensor::{DType, Tensor};
-use crate::train::LossSpikeDetector;
 
 /// The bytes of an update so far.
 #[derive(BorshSerialize, BorshDeserialize)]

@@ -3,18 +3,19 @@
 //! It follows from the settings and the ledger's assignments alone, so a trace is the same on
 //! any ranks and devices. Cells are built on demand: a step can have billions.
 
+use neuroshard_base::crypto::{Hash, ResumableHasher};
+use neuroshard_kernels::tensor::DType;
+use neuroshard_protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
+use neuroshard_train::model::Params;
+use neuroshard_train::train::{Plan, SpanRate};
+
 use super::Error;
 use super::cell::Cell;
 use super::model::{MicroBatchCell, MicroBatchIndex};
 use super::value::Format;
-use crate::crypto::{Hash, ResumableHasher};
 use crate::diloco::{Settings, StepAssignment, scheduled_lr};
 use crate::genesis::Genesis;
 use crate::history::OuterSetup;
-use crate::model::Params;
-use crate::protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
-use crate::tensor::DType;
-use crate::train::{Plan, SpanRate};
 
 /// The computation that a dispute is about: a span up to the challenged receipt.
 ///

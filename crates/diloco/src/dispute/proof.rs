@@ -8,20 +8,20 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerId};
+use neuroshard_data::Batch;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::tensor::Tensor;
+use neuroshard_protocol::{ClaimedRound, Transcript, WorkResult};
+use neuroshard_train::model::Dims;
 
 use super::bisection::Disputed;
 use super::cell::{Operands, Operation, Source, Value};
 use super::state::state_hash;
 use super::value::{Window, bytes, decode_record};
 use super::{Error, TraceProgram, tiles};
-use crate::crypto::{Domain, Hash, PeerId};
-use crate::data::Batch;
 use crate::genesis::Genesis;
 use crate::history::{OuterOpening, SequenceOpening};
-use crate::model::Dims;
-use crate::ops::Kernels;
-use crate::protocol::{ClaimedRound, Transcript, WorkResult};
-use crate::tensor::Tensor;
 
 /// A self-contained proof that the author of a span signed a false claim.
 #[derive(Clone, Debug)]

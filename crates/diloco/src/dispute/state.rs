@@ -5,14 +5,15 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::files;
+use neuroshard_kernels::tensor::Tensor;
+use neuroshard_protocol::WorkResult;
+
 use super::optimizer::SpanProgress;
 use super::program::{Slot, TraceProgram};
 use super::value::{Format, bytes, bytes_mut, encode_record};
 use super::{Error, tiles};
-use crate::crypto::{Domain, Hash};
-use crate::files;
-use crate::protocol::WorkResult;
-use crate::tensor::Tensor;
 
 /// The values in the slots of a [`TraceProgram`].
 #[derive(Debug)]

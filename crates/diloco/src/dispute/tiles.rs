@@ -5,10 +5,11 @@
 
 use std::ops::Range;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::tensor::Tensor;
+
 use super::Error;
 use super::value::{Format, Window, bytes, copy_overlap, covering, row_bytes};
-use crate::crypto::Hash;
-use crate::tensor::Tensor;
 
 impl Format {
     pub(super) fn tiles(&self) -> usize {
@@ -155,9 +156,10 @@ const PARALLEL_TILES: usize = 256;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_kernels::tensor::DType;
+
     use super::*;
     use crate::dispute::value::crop;
-    use crate::tensor::DType;
 
     #[test]
     fn every_window_opens_and_no_byte_of_an_opening_is_free() {

@@ -1,13 +1,14 @@
 //! Reads the state between two stages from a trainer on any ranks.
 
-use super::{Error, Slot, SpanProgress, TraceProgram, TraceState};
-use crate::checkpoint::TensorGroup;
-use crate::collective::{
+use neuroshard_base::crypto::Hash;
+use neuroshard_train::checkpoint::TensorGroup;
+use neuroshard_train::collective::{
     Communicator, Error as CommError, RankFailure, merge_outcomes, run_on_rank_zero,
 };
-use crate::crypto::Hash;
-use crate::parallel::available_bytes;
-use crate::train::{self, Trainer};
+use neuroshard_train::parallel::available_bytes;
+use neuroshard_train::train::{self, Trainer};
+
+use super::{Error, Slot, SpanProgress, TraceProgram, TraceState};
 
 /// The error type of a caller that replays on several ranks.
 pub trait ReplayError:

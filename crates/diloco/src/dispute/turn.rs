@@ -1,12 +1,13 @@
 //! A party's move, from the transcript and from its own replay.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::Transcript;
+
 use super::bisection::Disputed;
 use super::cell::Operands;
 use super::proof::Witness;
 use super::{Error, FraudProof, Interpreter, TraceProgram};
-use crate::crypto::Hash;
 use crate::genesis::Genesis;
-use crate::protocol::Transcript;
 
 /// The next move of a dispute, for whichever party is to make it.
 #[derive(Debug)]

@@ -3,9 +3,9 @@
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_kernels::tensor::{DType, MemMut, Tensor};
 
 use super::Error;
-use crate::tensor::{DType, MemMut, Tensor};
 
 /// The type and shape of a value, which also fix its division into tiles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

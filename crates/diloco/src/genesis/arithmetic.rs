@@ -3,12 +3,13 @@
 //! Updates are bytes and the outer step is the same everywhere, so each member can train in the
 //! arithmetic that its hardware computes natively. An audit replays a span in its author's.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_protocol::{ArithmeticId, ArithmeticSet};
+use neuroshard_train::train::{self, Numerics, Plan, PlanSections, Profile};
+
 use super::Genesis;
-use crate::crypto::Hash;
-use crate::ops::{Kernels, TensorCore};
-use crate::protocol::{ArithmeticId, ArithmeticSet};
-use crate::train::{self, Numerics, Plan, PlanSections, Profile};
-use crate::validation::ValidationErrors;
 
 /// Indexed by id. Receipts name these, so entries may only be appended.
 const ARITHMETICS: [(&str, Profile, TensorCore); ArithmeticId::COUNT] = [

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
+use neuroshard_protocol::DataSource;
+
 use super::Genesis;
-use crate::data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
-use crate::protocol::DataSource;
 
 impl Genesis {
     /// The genesis dataset as a part of a mixture. It counts as the first founder's.

@@ -1,7 +1,8 @@
 //! Fits the rounds, spans and snapshots of a new federation to its slowest member.
 
+use neuroshard_base::validation::ValidationErrors;
+
 use super::{Genesis, MIN_OVERLAP_ROUND, RoundTimes, TrafficForecast};
-use crate::validation::ValidationErrors;
 
 /// The settings for a member with this bandwidth and throughput, as `key=value`. `load` returns the
 /// genesis file with such settings above the user's.

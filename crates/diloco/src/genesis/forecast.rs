@@ -1,14 +1,14 @@
 //! Estimates what a federation's nodes send and store.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::rng::{Address, Purpose, fill_normal};
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::{MAX_SPAN_ROUNDS, StorageBounds};
+use neuroshard_train::parallel::{HostState, TrainingJob};
 use serde::Serialize;
 
 use super::Genesis;
 use crate::codec::{BLOCK, Codec, Codes};
-use crate::crypto::Hash;
-use crate::parallel::{HostState, TrainingJob};
-use crate::protocol::{MAX_SPAN_ROUNDS, StorageBounds};
-use crate::rng::{Address, Purpose, fill_normal};
-use crate::validation::ValidationErrors;
 
 /// The latency of a round's blocks, measured with four members on one machine (protocol 1).
 const BLOCKS_S: f64 = 0.7;

@@ -1,9 +1,10 @@
 //! The sequence of model sizes through which a federation can grow (Dynamic Layer Pool).
 
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::{GrowthRules, MAX_MODEL_SIZES, ModelSize};
+use neuroshard_train::model::{self, Dims};
+
 use super::Genesis;
-use crate::model::{self, Dims};
-use crate::protocol::{GrowthRules, MAX_MODEL_SIZES, ModelSize};
-use crate::validation::ValidationErrors;
 
 impl Genesis {
     /// How often the model may grow.

@@ -14,18 +14,19 @@ mod validate;
 pub use arithmetic::{arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
 pub use fit_rounds::fit_rounds;
 pub use forecast::{NodeFootprint, TrafficForecast};
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Domain, Hash, PeerId};
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data as data;
+use neuroshard_protocol::{BlobRef, Economy};
+use neuroshard_train::train::Plan;
+use neuroshard_train::{checkpoint, model, optim, parallel, train};
 pub use round_times::{MIN_OVERLAP_ROUND, RoundTimes};
-pub use update_format::UpdateFormat;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+pub use update_format::UpdateFormat;
 
-use crate::address::NodeAddress;
-use crate::crypto::{Domain, Hash, PeerId};
-use crate::protocol::{BlobRef, Economy};
-use crate::train::Plan;
-use crate::validation::ValidationErrors;
-use crate::{aggregate, checkpoint, codec, data, diloco, model, optim, parallel, train};
+use crate::{aggregate, codec, diloco};
 
 /// The contents of a genesis file. Its hash is the identity of the federation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::validation::ValidationErrors;
+
 use super::{Admission, Genesis, GenesisMember};
-use crate::crypto::PeerId;
-use crate::validation::ValidationErrors;
 
 impl Genesis {
     /// The key of the member with this name.

@@ -1,8 +1,9 @@
 //! Predicts where a member's time goes in a round, and fits rounds and spans to that
 //! (docs/reference/cost-model.md, section 5).
 
+use neuroshard_base::validation::ValidationErrors;
+
 use super::{Genesis, TrafficForecast};
-use crate::validation::ValidationErrors;
 
 /// In shorter rounds, which have no outer momentum, overlap costs too much loss
 /// (docs/results/diloco-loss.md).

@@ -1,10 +1,11 @@
 //! Derives the ledger's rules from a genesis file.
 
-use super::{Admission, Genesis, GenesisMember};
-use crate::crypto::Hash;
-use crate::protocol::{
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::{
     ATOMS_PER_NEURO, ByzantineFraction, MAX_BATCHES, MAX_REPLAY_FACTOR, Member, Quorum, Rules,
 };
+
+use super::{Admission, Genesis, GenesisMember};
 
 impl Genesis {
     /// The ledger's rules. `outer_state` is the hash of the initial outer state, and

@@ -4,14 +4,15 @@ use std::io::Read;
 use std::ops::Range;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId};
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_train::model::{Dims, Initialization, fill_initial_weight};
+
 use super::Genesis;
 use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
 use crate::codec::{Codec, Layout, UpdateId, UpdateReader};
-use crate::crypto::{Domain, Hash, Hasher, PeerId};
 use crate::diloco::Partition;
-use crate::model::{Dims, Initialization, fill_initial_weight};
-use crate::validation::ValidationErrors;
 
 /// The format of updates. A model's *size* is the number of times it has grown.
 #[derive(Clone, Debug)]

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use super::{Genesis, GenesisMember, NO_KEY};
-use crate::address::NodeAddress;
-use crate::aggregate::{Clip, MAX_PEERS};
-use crate::crypto::Hash;
-use crate::genesis::is_plain_name;
-use crate::protocol::{
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::{
     ATOMS_PER_NEURO, Amount, ByzantineFraction, Economy, MAX_SPAN_ROUNDS, MAX_STAKE,
 };
-use crate::validation::ValidationErrors;
+
+use super::{Genesis, GenesisMember, NO_KEY};
+use crate::aggregate::{Clip, MAX_PEERS};
+use crate::genesis::is_plain_name;
 
 impl Genesis {
     pub fn validate(&self) -> Result<(), ValidationErrors> {
@@ -150,8 +151,9 @@ impl Genesis {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::PeerId;
+
     use super::*;
-    use crate::crypto::PeerId;
     use crate::genesis::tests::genesis;
 
     #[test]

@@ -12,15 +12,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_base::plot::format_si;
+use neuroshard_data::{Manifest, TOKENIZER_CONFIG};
+use neuroshard_protocol::BlobRef;
 use serde::{Deserialize, Serialize};
 
 use super::directory::{link, read, remove};
 use super::{Error, History, WEIGHTS_FILE, verify_blob};
-use crate::crypto::Hash;
-use crate::data::{Manifest, TOKENIZER_CONFIG};
-use crate::files;
-use crate::plot::format_si;
-use crate::protocol::BlobRef;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bundle {

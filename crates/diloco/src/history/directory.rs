@@ -5,12 +5,13 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::{self, Storage};
+use neuroshard_protocol::{BlobRef, ClosedRound};
+
 use super::replay::Replay;
 use super::{Error, OuterModel, OuterSetup, ReplayInputs};
-use crate::crypto::Hash;
 use crate::diloco::RankPlace;
-use crate::files::{self, Storage};
-use crate::protocol::{BlobRef, ClosedRound};
 
 /// A directory with `rounds/N`, `updates/HASH` and `snapshots/N`. One node writes it, while any
 /// number of processes read it. A round's record exists only while all its updates do.

@@ -3,8 +3,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::validation::ValidationErrors;
-use crate::{codec, files};
+use neuroshard_base::files;
+use neuroshard_base::validation::ValidationErrors;
+
+use crate::codec;
 
 /// A failure to read the history, or to advance the outer state.
 #[derive(Debug, thiserror::Error)]

@@ -9,11 +9,12 @@ use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::{self, Storage, StoredFile};
+use neuroshard_train::model::Dims;
+use neuroshard_train::train::expected_weights;
+
 use super::Error;
 use super::snapshot::checksum;
-use crate::files::{self, Storage, StoredFile};
-use crate::model::Dims;
-use crate::train::expected_weights;
 
 /// The name of the file in its bundle.
 pub const WEIGHTS_FILE: &str = "weights.f32";
@@ -125,8 +126,9 @@ mod tests {
     use std::fs::File;
     use std::os::unix::fs::FileExt;
 
+    use neuroshard_train::model;
+
     use super::*;
-    use crate::model;
 
     #[test]
     fn any_range_reads_back_and_damage_is_noticed() {

@@ -4,15 +4,15 @@ use std::fs::File;
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{ByteSlice, ByteTree, Domain, Hash};
+use neuroshard_train::model::fill_initial_weight;
 
 use super::initial_weights::StoredRange;
 use super::replay::CachedReplay;
 use super::setup::{combine_hashes, slab_hash};
 use super::{Bundle, Error, History, OuterSetup, WEIGHTS_FILE};
 use crate::codec::Layout;
-use crate::crypto::{ByteSlice, ByteTree, Domain, Hash};
 use crate::diloco::RankPlace;
-use crate::model::fill_initial_weight;
 
 /// The outer weights before a round. It derives slabs on demand, and keeps only the last.
 pub struct OuterReader {

@@ -1,16 +1,16 @@
 //! One rank's slice of the DiLoCo outer state, in memory.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::ClosedRound;
+use neuroshard_train::model::Dims;
+use neuroshard_train::parallel::available_bytes;
 use serde::{Deserialize, Serialize};
 
 use super::replay::Replay;
 use super::round::{Locate, OpenRound};
 use super::setup::{combine_hashes, slab_hash};
 use super::{Error, OuterSetup};
-use crate::crypto::Hash;
 use crate::diloco::{OuterState, Partition, RankPlace};
-use crate::model::Dims;
-use crate::parallel::available_bytes;
-use crate::protocol::ClosedRound;
 
 /// A rank's slice of the outer weights and momentum, before a round. Nothing here
 /// communicates: the ranks only have to combine their [`SlabHashes`].

@@ -3,16 +3,17 @@
 use std::ops::Range;
 use std::path::Path;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::ClosedRound;
+use neuroshard_train::model::{GrownState, Growth, fill_initial_weight};
+
 use super::initial_weights::InitialWeights;
 use super::round::{Locate, OpenRound};
 use super::setup::slab_hash;
 use super::snapshot::SnapshotFile;
 use super::{Error, OuterSetup, OuterStep, SnapshotWriter};
-use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::{OuterState, RankPlace};
-use crate::model::{GrownState, Growth, fill_initial_weight};
-use crate::protocol::ClosedRound;
-use crate::validation::ValidationErrors;
 
 /// The files from which an outer state follows.
 #[derive(Clone, Copy)]

@@ -2,13 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound};
+
 use super::{Error, OuterSetup};
 use crate::aggregate::{self, AggregationStats, Input, RoundLimits, Rule, UpdateStats};
+use crate::codec;
 use crate::codec::{Slab, UpdateFile};
-use crate::crypto::PeerId;
 use crate::diloco::RankPlace;
-use crate::protocol::{AcceptedUpdate, BlobRef, ClosedRound};
-use crate::{codec, files};
 
 /// Finds the file of an update.
 pub(super) type Locate<'a> = &'a (dyn Fn(BlobRef) -> PathBuf + Sync);

@@ -3,13 +3,13 @@
 use std::fs;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::ByteSlice;
+use neuroshard_data::{self as data, Batch, Corpus, DataError, Dataset, Loader, Manifest};
+use neuroshard_protocol::{BlobRef, DataSource};
 
 use super::Bundle;
 use super::bundle::INDEX_FILE;
-use crate::crypto::ByteSlice;
-use crate::data::{self, Batch, Corpus, DataError, Dataset, Loader, Manifest};
 use crate::genesis::Genesis;
-use crate::protocol::{BlobRef, DataSource};
 
 /// Proves which tokens a public member reads at a place of a step's batch.
 ///

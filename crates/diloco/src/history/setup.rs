@@ -3,14 +3,15 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::files::Storage;
+use neuroshard_protocol::{BlobRef, ClosedRound};
+use neuroshard_train::train::Plan;
+
 use super::Error;
 use crate::aggregate::{Aggregator, RoundLimits};
-use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::{Settings, lr_sum};
-use crate::files::Storage;
 use crate::genesis::{Genesis, UpdateFormat};
-use crate::protocol::{BlobRef, ClosedRound};
-use crate::train::Plan;
 
 /// The parameters that define a federation's outer states, without any weights. Clones are cheap.
 #[derive(Clone, Debug)]

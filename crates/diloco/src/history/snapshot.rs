@@ -10,11 +10,11 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::{self, StoredFile};
 
 use super::{Error, OuterSetup};
-use crate::crypto::Hash;
 use crate::diloco::OuterState;
-use crate::files::{self, StoredFile};
 use crate::genesis::UpdateFormat;
 
 #[derive(BorshSerialize, BorshDeserialize)]

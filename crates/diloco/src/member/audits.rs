@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use neuroshard_base::error_chain;
+use neuroshard_protocol::participant::AuditOrder;
+use neuroshard_protocol::{AuditFinding, Move, Testimony, Transcript};
+
 use super::trainer::{Exit, Report};
 use super::{Error, MemberTrainer, MoveOutcome, ReplayOutcome, TrainingEvent, from_rank_zero};
-use crate::error_chain;
-use crate::protocol::participant::AuditOrder;
-use crate::protocol::{AuditFinding, Move, Testimony, Transcript};
 use crate::spool::Spool;
 
 impl MemberTrainer<'_> {

@@ -10,11 +10,11 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
-use crate::crypto::Hash;
-use crate::files;
 
 /// The rounds for which a private member has released an update. Only the last one matters.
 #[derive(Clone, Debug)]

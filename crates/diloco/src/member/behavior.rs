@@ -1,8 +1,9 @@
 //! The only points at which a trainer can deviate from the protocol.
 
+use neuroshard_protocol::{Receipt, RoundPlan, Transcript};
+
 use super::{Error, MoveOutcome, ReplayOutcome};
 use crate::diloco::Cluster;
-use crate::protocol::{Receipt, RoundPlan, Transcript};
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do
 /// nothing, and audit replay never calls them.

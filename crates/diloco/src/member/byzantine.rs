@@ -7,12 +7,13 @@ use std::str::FromStr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_protocol::{Action, AuditFinding, Receipt, RoundPlan, Transcript};
+
 use super::engine::blob_ref;
 use super::{Behavior, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
-use crate::crypto::{PeerId, SigningKey};
 use crate::diloco::{Cluster, StepAssignment};
 use crate::genesis::Genesis;
-use crate::protocol::{Action, AuditFinding, Receipt, RoundPlan, Transcript};
 use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
 
 /// An attack by a member, as `--lie` names it.

@@ -6,19 +6,19 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::error_chain;
+use neuroshard_protocol::participant::{AuditOrder, WorkAssignment};
+use neuroshard_protocol::{Action, ClaimedRound, Transcript, WorkResult};
+use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::engine::{Advance, RoundRun, blob_ref};
 use super::{Error, Honest, SpanEngine, from_rank_zero};
-use crate::crypto::Hash;
 use crate::dispute::{
     self, INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Need, NextMove, Replayed,
     TraceProgram, TraceState, TrainerState, Turn,
 };
-use crate::error_chain;
-use crate::protocol::participant::{AuditOrder, WorkAssignment};
-use crate::protocol::{Action, ClaimedRound, Transcript, WorkResult};
-use crate::train::StopReasons;
 
 /// How the computation of a move has ended.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

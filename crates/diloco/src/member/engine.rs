@@ -7,6 +7,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId};
+use neuroshard_data::Loader;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_protocol::participant::WorkAssignment;
+use neuroshard_protocol::{ArithmeticId, BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
+use neuroshard_train::collective::Communicator;
+use neuroshard_train::train;
+use neuroshard_train::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -14,17 +22,10 @@ use super::outer_state::{HistoryFailure, ShardedOuterState};
 use super::rank_zero::concatenate;
 use super::{Behavior, Error, JobSource, JobSpec, MemberJob, from_rank_zero};
 use crate::codec::Codec;
-use crate::collective::Communicator;
-use crate::crypto::{Domain, Hash, Hasher, PeerId};
-use crate::data::Loader;
 use crate::diloco::{Cluster, ClusterSetup, OuterState, RankPlace, Settings, StepAssignment};
 use crate::genesis::Genesis;
 use crate::history::{History, OuterSetup};
-use crate::ops::Kernels;
-use crate::protocol::participant::WorkAssignment;
-use crate::protocol::{ArithmeticId, BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
-use crate::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
-use crate::{diloco, history, train};
+use crate::{diloco, history};
 
 /// The inputs of a [`SpanEngine`].
 pub struct EngineSetup<'a> {

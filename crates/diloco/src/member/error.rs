@@ -2,11 +2,14 @@
 
 use std::path::PathBuf;
 
+use neuroshard_base::files;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::SpanId;
+use neuroshard_train::collective::{RankError, RankFailure};
+use neuroshard_train::{collective, train};
+
 use super::JobFailure;
-use crate::collective::{RankError, RankFailure};
-use crate::protocol::SpanId;
-use crate::validation::ValidationErrors;
-use crate::{collective, diloco, dispute, files, spool, train};
+use crate::{diloco, dispute, spool};
 
 /// Why a member's trainer stops.
 #[derive(Debug, thiserror::Error)]

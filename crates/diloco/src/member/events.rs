@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::metrics::EvalRecord;
-use crate::protocol::{Action, AuditFinding, DisputeId, SpanId};
-use crate::train::StopReasons;
+use neuroshard_base::metrics::EvalRecord;
+use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
+use neuroshard_train::train::StopReasons;
 
 /// Why a member's trainer has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

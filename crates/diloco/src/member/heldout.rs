@@ -5,10 +5,11 @@
 
 use std::time::{Duration, Instant};
 
+use neuroshard_base::metrics::{EvalRecord, MetricsRecord, SourceEvalRecord};
+use neuroshard_train::train::{EvalOutcome, evaluate_sources};
+
 use super::trainer::{Exit, Report};
 use super::{Error, MemberTrainer, SpanEngine, TrainingEvent, from_rank_zero};
-use crate::metrics::{EvalRecord, MetricsRecord, SourceEvalRecord};
-use crate::train::{EvalOutcome, evaluate_sources};
 
 impl MemberTrainer<'_> {
     /// Whether evaluations have taken at most 2% of the time, so that a span may start with one.

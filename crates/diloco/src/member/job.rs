@@ -1,9 +1,9 @@
 //! What a member's trainer can compute: its own spans and those of the members that it audits.
 
-use crate::crypto::PeerId;
-use crate::data::Loader;
-use crate::protocol::{ArithmeticId, DataSource};
-use crate::train::{PrivateTraining, Trainer};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_data::Loader;
+use neuroshard_protocol::{ArithmeticId, DataSource};
+use neuroshard_train::train::{PrivateTraining, Trainer};
 
 /// Everything about a span that determines its trainer and its dataset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

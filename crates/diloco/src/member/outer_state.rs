@@ -5,16 +5,16 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::error_chain;
+use neuroshard_train::collective::Communicator;
+use neuroshard_train::train::StopSignal;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::rank_zero::from_all_ranks;
-use crate::collective::Communicator;
-use crate::crypto::Hash;
 use crate::diloco::{OuterState, RankPlace};
-use crate::error_chain;
 use crate::history::{self, History, OuterModel, OuterSetup, SlabHashes};
-use crate::train::StopSignal;
 
 /// This rank's slice of the outer state, and the hash of all of it.
 pub(super) struct ShardedOuterState {

@@ -1,10 +1,10 @@
 //! Decisions that rank 0 makes for all ranks, and results that it collects from them.
 
+use neuroshard_train::collective::{Communicator, Wire, merge_outcomes, run_on_rank_zero};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Error;
-use crate::collective::{Communicator, Wire, merge_outcomes, run_on_rank_zero};
 
 /// Runs `read` on rank 0, however long it takes, and returns its small result on every rank.
 /// Collective.

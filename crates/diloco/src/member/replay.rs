@@ -1,11 +1,12 @@
 //! Audit replay: recomputes a span from the public history, and compares it with its receipts.
 
+use neuroshard_base::crypto::SigningKey;
+use neuroshard_protocol::participant::{AuditOrder, WorkAssignment};
+use neuroshard_protocol::{AuditFinding, Receipt, SpanId};
+use neuroshard_train::train::StopReasons;
+
 use super::engine::Advance;
 use super::{Error, Honest, SpanEngine, from_rank_zero};
-use crate::crypto::SigningKey;
-use crate::protocol::participant::{AuditOrder, WorkAssignment};
-use crate::protocol::{AuditFinding, Receipt, SpanId};
-use crate::train::StopReasons;
 
 /// How a replay has ended.
 #[derive(Debug)]

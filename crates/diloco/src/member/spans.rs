@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_protocol::participant::{TrainingOrder, WorkAssignment};
+use neuroshard_protocol::{Receipt, SpanId, WorkResult};
+
 use super::engine::{Advance, RoundRun};
 use super::trainer::{Exit, Outstanding, Report};
 use super::{Error, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero};
-use crate::crypto::{Domain, Hash, Hasher};
 use crate::genesis::arithmetic_name;
-use crate::protocol::participant::{TrainingOrder, WorkAssignment};
-use crate::protocol::{Receipt, SpanId, WorkResult};
 use crate::spool::UpdateWork;
 
 impl MemberTrainer<'_> {

@@ -3,6 +3,10 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::participant::{AuditOrder, TrainerOffer, TrainingOrder};
+use neuroshard_protocol::{ArithmeticId, ArithmeticSet, Receipt, RoundPlan};
+use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::batch_choice::BatchChoice;
@@ -10,11 +14,7 @@ use super::{
     BegunRounds, Behavior, Error, MemberEnding, RoundReport, SpanEngine, TrainingEvent,
     from_rank_zero,
 };
-use crate::crypto::PeerId;
-use crate::protocol::participant::{AuditOrder, TrainerOffer, TrainingOrder};
-use crate::protocol::{ArithmeticId, ArithmeticSet, Receipt, RoundPlan};
 use crate::spool::{Heartbeat, Spool};
-use crate::train::StopReasons;
 
 /// The inputs of a [`MemberTrainer`].
 pub struct MemberSetup<'a> {

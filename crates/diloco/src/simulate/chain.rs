@@ -3,14 +3,15 @@
 //!
 //! Audits are off, and nothing here reads hashes, losses or keys, so those are placeholders.
 
-use super::Scenario;
-use crate::aggregate::{DriftMonitor, UpdateSample};
-use crate::crypto::PeerId;
-use crate::protocol::participant::UpdateKey;
-use crate::protocol::{
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::participant::UpdateKey;
+use neuroshard_protocol::{
     ArithmeticId, BlobRef, ClosedRound, Ledger, MemberRecord, Payload, Receipt, RoundPlan,
     UpdateScale, WorkResult,
 };
+
+use super::Scenario;
+use crate::aggregate::{DriftMonitor, UpdateSample};
 
 /// The ledger, and the state of the clusters' nodes.
 #[derive(Debug)]

@@ -1,8 +1,10 @@
 //! Simulation errors.
 
-use crate::data::DataError;
-use crate::validation::ValidationErrors;
-use crate::{diloco, train};
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::DataError;
+use neuroshard_train::train;
+
+use crate::diloco;
 
 /// Why a simulation has no final loss.
 #[derive(Debug, thiserror::Error)]

@@ -4,18 +4,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_protocol::{ClosedRound, RoundPlan, SpanId};
+use neuroshard_train::train::{StopReasons, Trainer};
+
 use super::attack::{Attack, AttackerOutput, AttackerView, KnownUpdate};
 use super::chain::{self, Chain, ValidUpdate};
 use super::run::{InnerSetup, Record, SimulationOutcome};
 use super::{Error, Scenario};
 use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
-use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::{
     self, Cluster, ClusterSetup, OuterState, Partition, Received, Settings, StepAssignment,
 };
-use crate::protocol::{ClosedRound, RoundPlan, SpanId};
-use crate::train::{StopReasons, Trainer};
 
 /// Encoded updates, by cluster.
 type Updates = BTreeMap<usize, Vec<u8>>;

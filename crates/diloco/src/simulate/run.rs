@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_kernels::ops::{self, Kernels};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{self, EvalOutcome, Plan, StopReasons, StopSignal, Trainer};
+
 use super::round::Simulation;
 use super::{Error, Scenario};
-use crate::crypto::Hash;
-use crate::data::{Batch, Dataset, Loader};
-use crate::ops::{self, Kernels};
-use crate::parallel::Mesh;
-use crate::train::{self, EvalOutcome, Plan, StopReasons, StopSignal, Trainer};
-use crate::validation::ValidationErrors;
 
 /// The result of one round.
 #[derive(Clone, Debug, PartialEq)]

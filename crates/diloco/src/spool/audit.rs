@@ -3,12 +3,12 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::{self, DirLock};
+use neuroshard_protocol::participant::AuditOrder;
+use neuroshard_protocol::{SpanId, Testimony};
 use serde::de::DeserializeOwned;
 
 use super::{AUDITS, Error, MAX_JSON_BYTES, Spool, read_json, write_json};
-use crate::files::{self, DirLock};
-use crate::protocol::participant::AuditOrder;
-use crate::protocol::{SpanId, Testimony};
 
 /// An audit that no other process works on. Dropping it, or exiting, releases it.
 #[derive(Debug)]

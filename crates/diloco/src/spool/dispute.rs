@@ -3,9 +3,10 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 
+use neuroshard_base::files;
+use neuroshard_protocol::{Action, ArithmeticSet, DisputeId, Move};
+
 use super::{AUDITS, Error, Spool, open, read_json, write_json};
-use crate::files;
-use crate::protocol::{Action, ArithmeticSet, DisputeId, Move};
 
 impl Spool {
     /// Lists the arithmetics of the open disputes in which the member is a party, whoever is to
@@ -91,10 +92,11 @@ const PROOF: &str = "proof";
 mod tests {
     use std::io::read_to_string;
 
+    use neuroshard_base::crypto::{Hash, PeerId};
+    use neuroshard_protocol::participant::AuditOrder;
+    use neuroshard_protocol::{ArithmeticId, BlobRef, SpanId, Transcript};
+
     use super::*;
-    use crate::crypto::{Hash, PeerId};
-    use crate::protocol::participant::AuditOrder;
-    use crate::protocol::{ArithmeticId, BlobRef, SpanId, Transcript};
 
     const SPAN: SpanId = SpanId { first: 4, author: PeerId([7; 32]) };
 

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::{files, history};
+use neuroshard_base::files;
+
+use crate::history;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -10,12 +10,12 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::files;
+use neuroshard_protocol::ArithmeticSet;
+use neuroshard_protocol::participant::TrainerOffer;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, Spool, read_json, write_json};
-use crate::files;
-use crate::protocol::ArithmeticSet;
-use crate::protocol::participant::TrainerOffer;
 
 /// A thread that beats until this is dropped, however long a training step takes.
 #[derive(Debug)]

@@ -12,12 +12,6 @@ mod heartbeat;
 mod pool;
 mod update;
 
-pub use audit::ClaimedAudit;
-pub use error::Error;
-pub use heartbeat::{Heartbeat, TrainerMonitor};
-pub use pool::{NextSize, PoolMachine, PoolStatus};
-pub use update::{SpooledUpdate, UpdateWork};
-
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Read;
@@ -26,15 +20,20 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+pub use audit::ClaimedAudit;
+pub use error::Error;
+pub use heartbeat::{Heartbeat, TrainerMonitor};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_base::files::{DirLock, Storage};
+use neuroshard_base::metrics::MetricsRecord;
+use neuroshard_protocol::participant::TrainingOrder;
+pub use pool::{NextSize, PoolMachine, PoolStatus};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+pub use update::{SpooledUpdate, UpdateWork};
 
-use crate::crypto::PeerId;
-use crate::files;
-use crate::files::{DirLock, Storage};
 use crate::history::History;
-use crate::metrics::MetricsRecord;
-use crate::protocol::participant::TrainingOrder;
 
 /// A handle to a spool directory.
 #[derive(Clone, Debug)]
@@ -213,10 +212,11 @@ const MAX_JSON_BYTES: u64 = 1 << 24;
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use neuroshard_base::crypto::Hash;
+    use neuroshard_protocol::participant::{AuditOrder, TrainerOffer};
+    use neuroshard_protocol::{ArithmeticId, ArithmeticSet, AuditFinding, SpanId, Testimony};
+
     use super::*;
-    use crate::crypto::Hash;
-    use crate::protocol::participant::{AuditOrder, TrainerOffer};
-    use crate::protocol::{ArithmeticId, ArithmeticSet, AuditFinding, SpanId, Testimony};
 
     #[test]
     fn an_audit_is_claimed_once_and_ends_with_its_testimony() {

@@ -5,10 +5,10 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::files;
+use neuroshard_protocol::Receipt;
 
 use super::{Error, Spool, open};
-use crate::files;
-use crate::protocol::Receipt;
 
 /// How a trainer has spent its time since its previous update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -12,15 +12,14 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-
-use tuning::{Launches, Tuning};
-
-use crate::ops::Kernels;
 use cuda::device::CudaError;
 use cuda::driver::{Gpu, GpuInfo, detect_gpus, is_gpu_present, usable_gpu};
 use cuda::graphs::GraphDevice;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tuning::{Launches, Tuning};
+
+use crate::ops::Kernels;
 
 /// `[device]`: the compute device. These settings affect speed, never results.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -6,9 +6,8 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_base::crypto::{Domain, Hash};
 use serde::{Deserialize, Serialize};
-
-use crate::crypto::{Domain, Hash};
 
 /// The content of a tuning file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

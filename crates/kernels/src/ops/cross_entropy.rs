@@ -11,10 +11,10 @@
 //! type of the logits. A row whose target is [`IGNORE_INDEX`] has the loss +0 and gradients of +0,
 //! whatever its logits.
 
+pub use neuroshard_base::IGNORE_INDEX;
+
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_matrix, expect_shape};
 use crate::tensor::{DType, View, ViewMut};
-
-pub use neuroshard_base::IGNORE_INDEX;
 
 /// Arguments of [`forward`].
 #[derive(Debug)]

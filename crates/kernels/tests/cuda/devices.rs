@@ -3,12 +3,13 @@
 use std::env;
 use std::sync::{Arc, OnceLock};
 
-use crate::emulator::{Emulator, ThreadOrder};
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::CudaDevice;
 use neuroshard_kernels::backend::cuda::driver::Gpu;
 use neuroshard_kernels::backend::cuda::graphs::GraphDevice;
 use neuroshard_kernels::ops::TensorCore;
+
+use crate::emulator::{Emulator, ThreadOrder};
 
 /// Calls `test` with the kernels and the name of each available CUDA device.
 pub fn each_device(test: impl Fn(&Cuda, &str)) {

@@ -1,15 +1,12 @@
 //! Copies between host and device, and invalid arguments.
 
-use neuroshard_kernels::ops::OpError;
-use neuroshard_kernels::ops::elementwise::*;
-use neuroshard_kernels::tensor::DType;
-
 use half::bf16;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::ops;
-use neuroshard_kernels::ops::Kernels;
-use neuroshard_kernels::tensor::{Element, Tensor, View, ViewMut};
+use neuroshard_kernels::ops::elementwise::*;
+use neuroshard_kernels::ops::{Kernels, OpError};
+use neuroshard_kernels::tensor::{DType, Element, Tensor, View, ViewMut};
 
 use crate::case::{SHAPES, paint};
 use crate::each_device;

@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::emulator::{Emulator, ThreadOrder};
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::backend::cuda::Cuda;
 use neuroshard_kernels::backend::cuda::device::{
@@ -13,6 +12,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, Precision, TensorCore, attention
 use neuroshard_kernels::tensor::DType;
 
 use crate::case::{Device, smooth};
+use crate::emulator::{Emulator, ThreadOrder};
 
 #[test]
 fn on_the_emulator_they_give_the_cpus_bits() {

@@ -8,13 +8,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use neuroshard_base::files::{self, DirLock};
+use neuroshard_base::limits;
+use neuroshard_diloco::spool::Spool;
 use rustix::fs::{Access, Mode, access};
 use rustix::process::umask;
 
 use super::{Error, SPOOL};
-use crate::files::{self, DirLock};
-use crate::limits;
-use crate::spool::Spool;
 
 /// Keeps a umask of 002 from letting the group approve newcomers or modify the chain.
 pub fn deny_writes_by_others() {

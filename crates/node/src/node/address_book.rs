@@ -7,16 +7,16 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
+use neuroshard_base::files;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember, is_plain_name};
+use neuroshard_protocol::Ledger;
 
 use super::Error;
 use super::request::encode;
 use super::status::short_id;
-use crate::address::NodeAddress;
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
-use crate::files;
-use crate::genesis::{Genesis, GenesisMember, is_plain_name};
 use crate::p2p::PeerAddress;
-use crate::protocol::Ledger;
 
 /// A node's self-description.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -7,13 +7,13 @@ use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_protocol::{Block, Ledger, MAX_BLOCK_BYTES, MAX_SNAPSHOT_BYTES, SnapshotError};
 
 use super::Error;
 use super::runtime::PROOFS;
 use super::store::StoredChain;
-use crate::crypto::Hash;
-use crate::files;
-use crate::protocol::{Block, Ledger, MAX_BLOCK_BYTES, MAX_SNAPSHOT_BYTES, SnapshotError};
 
 /// A reader for an exported chain.
 pub struct ChainFile {

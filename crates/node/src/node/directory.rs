@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_base::files;
+
 use super::{Error, NodeStatus, vote_at_once};
-use crate::crypto::{Hash, SigningKey};
-use crate::files;
 
 /// The file with the secret key.
 pub const KEY_FILE: &str = "key";

@@ -3,12 +3,14 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::crypto::{Hash, KeyError, PeerId};
-use crate::limits::THREAD_REMEDY;
+use neuroshard_base::crypto::{Hash, KeyError, PeerId};
+use neuroshard_base::files;
+use neuroshard_base::limits::THREAD_REMEDY;
+use neuroshard_diloco::{history, spool};
+use neuroshard_protocol::consensus::ConsensusError;
+use neuroshard_protocol::{Offence, Refusal, SnapshotError};
+
 use crate::p2p::StartError;
-use crate::protocol::consensus::ConsensusError;
-use crate::protocol::{Offence, Refusal, SnapshotError};
-use crate::{files, history, spool};
 
 /// The remedy for a lost directory. Voting immediately could contradict forgotten votes.
 const NEW_DIR: &str = "wait until the others have completed a few more rounds, then start with \

@@ -9,15 +9,15 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, random_bytes};
+use neuroshard_base::files::{self, DirLock};
+use neuroshard_protocol::{Ledger, Refusal, RefusalReason, Transaction};
 
 use super::Error;
 use super::chain_file::write_chain;
 use super::request::encode;
 use super::runtime::database;
 use super::store::{Store, decode};
-use crate::crypto::{Hash, random_bytes};
-use crate::files::{self, DirLock};
-use crate::protocol::{Ledger, Refusal, RefusalReason, Transaction};
 
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum LocalRequest {

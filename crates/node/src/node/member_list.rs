@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_protocol::{Ledger, Member, MemberStanding};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::address_book::AddressBook;
-use crate::address::NodeAddress;
-use crate::crypto::PeerId;
-use crate::files;
-use crate::protocol::{Ledger, Member, MemberStanding};
 
 /// The members after a block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

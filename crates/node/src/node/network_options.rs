@@ -5,12 +5,13 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
-use crate::address::NodeAddress;
-use crate::crypto::Hash;
-use crate::{files, p2p};
+use crate::p2p;
 
 /// What the operator has chosen. The rest follows from the genesis file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,16 +1,16 @@
 //! Requests between nodes, over [`Network::ask`](crate::p2p::Network::ask).
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::Transaction;
 
 use super::address_book::SignedContact;
-use crate::crypto::Hash;
 use crate::p2p::MAX_REQUEST_BYTES;
-use crate::protocol::Transaction;
 
 /// A request, and what the response contains.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum NodeRequest {
-    /// The ledger, as a [`CertifiedLedger`](crate::protocol::CertifiedLedger). For members.
+    /// The ledger, as a [`CertifiedLedger`](neuroshard_protocol::CertifiedLedger). For members.
     Ledger,
     /// Names and addresses, as a list of [`SignedContact`]. For members.
     Contacts,
@@ -23,7 +23,7 @@ pub enum NodeRequest {
     /// Admission without an invitation. The response is an
     /// [`AdmissionProgress`](super::AdmissionProgress) or a refusal.
     JoinOpenly {
-        /// [`Payload::Join`](crate::protocol::Payload::Join), signed by the requester.
+        /// [`Payload::Join`](neuroshard_protocol::Payload::Join), signed by the requester.
         join: Box<Transaction>,
         /// The requester's contact.
         contact: SignedContact,

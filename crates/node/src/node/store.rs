@@ -8,13 +8,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use borsh::BorshDeserialize;
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::{Block, CertifiedLedger, Ledger};
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::Error;
 use super::database_file::open_database;
 use super::request::encode;
-use crate::crypto::Hash;
-use crate::protocol::{Block, CertifiedLedger, Ledger};
 
 /// Blocks with their certificates, by height.
 const BLOCKS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("blocks");
@@ -42,7 +42,7 @@ pub struct Restored {
     pub ledger: Ledger,
     /// The log of the next height.
     pub log: Vec<Vec<u8>>,
-    /// See [`Replica::new`](crate::protocol::replica::Replica::new).
+    /// See [`Replica::new`](neuroshard_protocol::replica::Replica::new).
     pub votes_from: Option<u64>,
 }
 
@@ -293,9 +293,10 @@ const KEPT_BLOCKS: u64 = 8192;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::SigningKey;
+    use neuroshard_protocol::{ArithmeticId, Economy, GrowthRules, Member, Quorum, Rules};
+
     use super::*;
-    use crate::crypto::SigningKey;
-    use crate::protocol::{ArithmeticId, Economy, GrowthRules, Member, Quorum, Rules};
 
     fn first() -> Ledger {
         let id = SigningKey::from_secret(&[1; 32]).public_key();

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use iroh::endpoint::{Connection, ConnectionError, VarInt};
 use iroh::{Endpoint, TransportAddr};
+use neuroshard_base::crypto::{PeerId, SigningKey};
 use tokio::io::join;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -21,7 +22,6 @@ use super::peer::{describe, path_in_use, printable};
 use super::relay::{LinkTls, RelayDialer, RelayTransport, Switch};
 use super::routes::Routes;
 use super::{Config, PeerAddress, RequestError, SecureStream, StartError, streams};
-use crate::crypto::{PeerId, SigningKey};
 
 /// A port that accepts [`Channel`]s from anyone, and opens them.
 #[derive(Debug)]

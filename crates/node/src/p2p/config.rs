@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::Hash;
 use tokio::sync::mpsc;
 
 use super::{IncomingRequest, RelayPass};
-use crate::address::NodeAddress;
-use crate::crypto::Hash;
 
 /// How a node takes part in the network.
 #[derive(Clone, Debug)]

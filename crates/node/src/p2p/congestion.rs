@@ -77,6 +77,7 @@ mod tests {
     use std::net::{IpAddr, Ipv4Addr, SocketAddr};
     use std::num::NonZero;
 
+    use neuroshard_base::crypto::SigningKey;
     use noq_proto::crypto::rustls::{QuicClientConfig, QuicServerConfig};
     use noq_proto::{
         ClientConfig, Connection, DatagramEvent, Dir, Endpoint, FourTuple, ServerConfig,
@@ -84,7 +85,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::crypto::SigningKey;
     use crate::p2p::relay::LinkTls;
 
     #[test]

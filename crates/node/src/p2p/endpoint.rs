@@ -10,6 +10,7 @@ use iroh::endpoint::{
     QuicTransportConfig, VarInt, presets,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, RelayMode, SecretKey};
+use neuroshard_base::crypto::{Hash, SigningKey};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{self, sign};
@@ -17,7 +18,6 @@ use tokio_rustls::rustls::{self, sign};
 use super::congestion::BbrFactory;
 use super::relay::{PreferDirect, RelayTransport};
 use super::{Config, StartError, lock};
-use crate::crypto::{Hash, SigningKey};
 
 /// Names of the protocols in [`protocol_name`].
 pub(super) const MESSAGE_PROTOCOL: &str = "messages";

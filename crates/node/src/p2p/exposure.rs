@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use iroh::Endpoint;
+use neuroshard_base::address::NodeAddress;
 use tokio::task::JoinSet;
 
 use super::relay::{self, LinkTls};
 use super::routes::Routes;
 use super::{Config, StartError};
-use crate::address::NodeAddress;
 
 #[derive(Debug)]
 pub(super) struct Exposure {

@@ -6,6 +6,8 @@ use std::sync::{Arc, Mutex};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use iroh::EndpointId;
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -13,8 +15,6 @@ use super::endpoint::{CloseReason, Gate};
 use super::messages::{Messages, keep_connected, send_queued};
 use super::routes::Routes;
 use super::{Peer, lock};
-use crate::address::NodeAddress;
-use crate::crypto::PeerId;
 
 /// A member and where it can be reached.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

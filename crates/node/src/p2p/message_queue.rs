@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
+use neuroshard_base::crypto::PeerId;
 use tokio::sync::Notify;
 
 use super::lock;
-use crate::crypto::PeerId;
 
 /// A byte-bounded queue with one flow per origin, so that a peer whose messages this node forwards
 /// cannot crowd out the others. Flows share the link by self-clocked fair queuing (Golestani 1994).

@@ -14,6 +14,8 @@ use iroh::endpoint::{
     RecvStream, WriteError,
 };
 use iroh::protocol::{AcceptError, ProtocolHandler};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -23,8 +25,6 @@ use super::blobs::BlobProvider;
 use super::endpoint::{CloseReason, STREAMS, message_timeout, transport};
 use super::members::Members;
 use super::peer::describe;
-use crate::crypto::PeerId;
-use crate::error_chain::one_line;
 
 /// What the tasks of all members share.
 #[derive(Debug)]

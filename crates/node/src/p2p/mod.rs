@@ -35,35 +35,32 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use iroh::Endpoint;
-use iroh::protocol::Router;
-use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-
-use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::error_chain::one_line;
-
+use blobs::{BlobHandler, BlobProvider};
 pub use blobs::{BlobStore, FetchError, FetchReport, RangeRequest, SMALL_BLOB_BYTES, VerifiedFile};
 pub use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
-pub use members::PeerAddress;
-pub use peer::{PeerInfo, Route};
-pub use relay::{RelayPass, Switch, read_proxy_response};
-pub use requests::{IncomingRequest, MAX_REQUEST_BYTES, RequestError};
-pub use streams::{SecureStream, StreamConnector, StreamListener};
-
-use blobs::{BlobHandler, BlobProvider};
 use endpoint::{
     BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
 };
 use exposure::Exposure;
+use iroh::Endpoint;
+use iroh::protocol::Router;
 use members::Members;
+pub use members::PeerAddress;
 use message_queue::Origin;
 use messages::{MessageHandler, Messages};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::error_chain::one_line;
 use peer::Peer;
+pub use peer::{PeerInfo, Route};
 use relay::{LinkTls, RelayDialer, RelayTransport};
+pub use relay::{RelayPass, Switch, read_proxy_response};
 use requests::RequestHandler;
+pub use requests::{IncomingRequest, MAX_REQUEST_BYTES, RequestError};
 use routes::Routes;
+pub use streams::{SecureStream, StreamConnector, StreamListener};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
 
 /// The node's connections to the other members.
 ///

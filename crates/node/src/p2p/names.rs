@@ -6,11 +6,11 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
+use neuroshard_base::address::NodeAddress;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::lock;
-use crate::address::NodeAddress;
 
 /// Resolves names with the system's resolver, anew for every call.
 ///

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use iroh::endpoint::{Connection, ConnectionError, WeakConnectionHandle};
 use iroh::{EndpointAddr, EndpointId, TransportAddr};
+use neuroshard_base::crypto::PeerId;
 use tokio::sync::{Semaphore, watch};
 
 use super::endpoint::CloseReason;
@@ -15,7 +16,6 @@ use super::lock;
 use super::message_queue::MessageQueue;
 use super::relay::RelayPath;
 use super::routes::Routes;
-use crate::crypto::PeerId;
 
 /// A member as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,6 +9,8 @@ use std::time::Duration;
 use iroh::Endpoint;
 use iroh::endpoint::{Connection, VarInt};
 use iroh::protocol::{AcceptError, ProtocolHandler};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -18,8 +20,6 @@ use super::members::Members;
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::describe;
 use super::routes::Routes;
-use crate::crypto::PeerId;
-use crate::error_chain::one_line;
 
 /// The maximum size of a request.
 pub const MAX_REQUEST_BYTES: usize = 4096;

@@ -5,6 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use iroh::{EndpointAddr, EndpointId, TransportAddr};
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -13,9 +16,6 @@ use tokio::time::{Instant, sleep};
 use super::names::Resolver;
 use super::relay::{RelayDialer, RelayPath, Switch};
 use super::{PeerAddress, lock};
-use crate::address::NodeAddress;
-use crate::crypto::PeerId;
-use crate::error_chain::one_line;
 
 /// The addresses of other nodes. Keeps a link to each that runs a relay.
 #[derive(Debug)]

@@ -11,6 +11,9 @@ use iroh::endpoint::{
     RecvStream, SendStream,
 };
 use iroh::{Endpoint, EndpointAddr, EndpointId, TransportAddr};
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_base::error_chain::one_line;
 use tokio::io::{Join, join};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -19,9 +22,6 @@ use super::endpoint::{bind_to, builder, transport};
 use super::messages::CONNECT_TIMEOUT;
 use super::names::Resolver;
 use super::{PeerAddress, RequestError, StartError, peer};
-use crate::address::NodeAddress;
-use crate::crypto::{PeerId, SigningKey};
-use crate::error_chain::one_line;
 
 /// An end-to-end encrypted, bidirectional byte stream.
 pub type SecureStream = Join<RecvStream, SendStream>;

@@ -4,6 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
 use tokio::io::AsyncRead;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
@@ -13,8 +15,6 @@ use super::leader::{Entry, Shared};
 use super::port::Opened;
 use super::wire::{self, Close, Command, MAX_BYTES, MachineReport, Opening};
 use super::{Candidate, Offer, PoolEvent, StageFailure, file_service, lock};
-use crate::address::NodeAddress;
-use crate::crypto::PeerId;
 use crate::p2p::{Channel, PeerAddress, SecureStream};
 
 /// Admits machines until the port is closed.

@@ -4,12 +4,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Receiver;
 
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files::{self, StagedDir, Storage};
+use neuroshard_base::metrics::RunDir;
+use neuroshard_train::checkpoint::{self, FILES, Manifest, SavedCheckpoint};
+use neuroshard_train::collective::single_rank;
+
 use super::{PoolEvent, PoolObserver};
-use crate::checkpoint::{self, FILES, Manifest, SavedCheckpoint};
-use crate::collective::single_rank;
-use crate::error_chain::one_line;
-use crate::files::{self, StagedDir, Storage};
-use crate::metrics::RunDir;
 
 /// Copies the checkpoints in `requests` into the run directory `dir`, until the channel ends. If
 /// they come faster than that, it skips to the newest.

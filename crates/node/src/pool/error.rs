@@ -2,8 +2,11 @@
 
 use std::io;
 
-use crate::crypto::KeyError;
-use crate::{collective, files, p2p};
+use neuroshard_base::crypto::KeyError;
+use neuroshard_base::files;
+use neuroshard_train::collective;
+
+use crate::p2p;
 
 /// Why a machine cannot lead or join a pool.
 #[derive(Debug, thiserror::Error)]

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use neuroshard_base::files::{self, RemoteFiles};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::runtime::Handle;
@@ -15,7 +16,6 @@ use tokio::task::{JoinSet, spawn_blocking};
 use super::link::PIECE_BYTES;
 use super::lock;
 use super::wire::{self, Close, MAX_BYTES};
-use crate::files::{self, RemoteFiles};
 use crate::p2p::Channel;
 
 /// The files that the leader serves.

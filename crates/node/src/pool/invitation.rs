@@ -5,11 +5,11 @@ use std::path::Path;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Domain, Hash, SigningKey};
+use neuroshard_base::files::Storage;
 
 use super::Error;
-use crate::address::NodeAddress;
-use crate::crypto::{Domain, Hash, SigningKey};
-use crate::files::Storage;
 use crate::p2p::PeerAddress;
 
 /// The leader's key and addresses, and the secret that admits a machine. It is valid for any number

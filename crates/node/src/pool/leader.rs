@@ -5,6 +5,10 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey, random_bytes};
+use neuroshard_base::files::{self, DirLock, Storage};
+use neuroshard_train::parallel::MachineProfile;
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, timeout_at};
@@ -16,11 +20,7 @@ use super::{
     Error, FailureOrigin, FileAccess, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation,
     PoolObserver, StageFailure, admission, lock,
 };
-use crate::address::NodeAddress;
-use crate::crypto::{Hash, PeerId, SigningKey, random_bytes};
-use crate::files::{self, DirLock, Storage};
 use crate::p2p::{self, Channel};
-use crate::parallel::MachineProfile;
 
 /// The machine that admits the others, serves the files, and is rank 0 of every formation.
 pub struct Leader {

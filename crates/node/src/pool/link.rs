@@ -10,6 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files::Storage;
+use neuroshard_train::collective::{
+    self, Communicator, Completer, Link, Mailbox, Request, StallWatch,
+};
+use neuroshard_train::parallel::Pipeline;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -20,12 +27,7 @@ use super::file_service::LeaderFileError;
 use super::port::Port;
 use super::wire::{self, Assignment, Close, MAX_BYTES, Opening};
 use super::{Error, FailureOrigin, PEER_TIMEOUT, StageFailure, lock};
-use crate::collective::{self, Communicator, Completer, Link, Mailbox, Request, StallWatch};
-use crate::crypto::PeerId;
-use crate::error_chain::one_line;
-use crate::files::Storage;
 use crate::p2p::{Channel, PeerAddress};
-use crate::parallel::Pipeline;
 
 /// One machine's part in a pipeline of some of the pool's machines.
 #[derive(Debug)]

@@ -8,6 +8,10 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_base::files::Storage;
+use neuroshard_train::train::StopSignal;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::{Handle, Runtime};
 use tokio::time::{sleep, timeout};
@@ -22,11 +26,7 @@ use super::{
     Error, Formation, Offer, PEER_TIMEOUT, PoolEvent, PoolInvitation, PoolObserver, StageFailure,
     backup,
 };
-use crate::address::NodeAddress;
-use crate::crypto::{Hash, SigningKey};
-use crate::files::Storage;
 use crate::p2p::{self, Channel, ChannelEnd, PeerAddress, SecureStream};
-use crate::train::StopSignal;
 
 /// A machine's part in a pool.
 #[derive(Clone)]

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use neuroshard_base::crypto::SigningKey;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
@@ -12,7 +13,6 @@ use tokio::time::timeout;
 use super::link::PoolLink;
 use super::wire::{self, Close, MAX_BYTES, Opening, Version};
 use super::{Error, PEER_TIMEOUT, lock};
-use crate::crypto::SigningKey;
 use crate::p2p::{self, Channel, ChannelNetwork, PeerAddress, SecureStream};
 
 /// What the tasks of a machine share.

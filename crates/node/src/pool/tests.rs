@@ -7,6 +7,10 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 use std::{fs, thread};
 
+use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_base::files::unfinished_path;
+use neuroshard_protocol::ArithmeticSet;
+use neuroshard_train::train::StopSignal;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Runtime;
@@ -15,11 +19,7 @@ use super::link::PIECE_BYTES;
 use super::port::Port;
 use super::wire::{Close, MAX_BYTES, Opening, Version};
 use super::*;
-use crate::crypto::{Hash, SigningKey};
-use crate::files::unfinished_path;
 use crate::p2p::{self, ChannelEnd};
-use crate::protocol::ArithmeticSet;
-use crate::train::StopSignal;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const MEMORY_BYTES: u64 = 8 << 20;

@@ -3,16 +3,16 @@
 use std::io;
 use std::path::PathBuf;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_protocol::ArithmeticSet;
+use neuroshard_train::checkpoint::ARITHMETIC;
+use neuroshard_train::parallel::{MachineProfile, MemoryBudget};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::address::NodeAddress;
-use crate::checkpoint::ARITHMETIC;
-use crate::crypto::{Hash, PeerId};
 use crate::p2p::Channel;
-use crate::parallel::{MachineProfile, MemoryBudget};
-use crate::protocol::ArithmeticSet;
 
 /// The resources that a machine offers to a pool.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

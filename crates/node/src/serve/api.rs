@@ -9,6 +9,7 @@ use hyper::header::{
     ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, FORWARDED, HeaderValue, RETRY_AFTER,
 };
 use hyper::{Method, Request, Response, StatusCode};
+use neuroshard_base::crypto::SigningKey;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -17,7 +18,6 @@ use super::engine::Engine;
 use super::request::{ApiEndpoint, CompletionRequest, check_name};
 use super::response::{CompletionResponse, ResponseBody};
 use super::{AccessPolicy, ApiError, ServedModel, ServerOptions};
-use crate::crypto::SigningKey;
 use crate::http::ClientAddress;
 
 /// Bills completions to the client that an API key identifies.

@@ -3,7 +3,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use crate::data::{DataError, TextCodec, TextStream};
+use neuroshard_data::{DataError, TextCodec, TextStream};
 
 /// Why a completion ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,8 +89,9 @@ impl CompletionText {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_data::SyntheticLanguage;
+
     use super::*;
-    use crate::data::SyntheticLanguage;
 
     /// The chunks that a client receives, and whether a stop string ended the text.
     fn parts(stop: &[&str], pieces: &[&str]) -> (Vec<String>, bool) {

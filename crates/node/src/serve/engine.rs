@@ -5,13 +5,13 @@ use std::sync::{Arc, mpsc};
 use std::{io, mem, thread};
 
 use hyper::StatusCode;
+use neuroshard_train::model::{DecodingBatch, DecodingRequest, ModelError, TokenLogprobs};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::completion_text::{CompletionText, FinishReason};
 use super::request::CompletionRequest;
 use super::{ApiError, ServedModel};
-use crate::model::{DecodingBatch, DecodingRequest, ModelError, TokenLogprobs};
 
 /// A handle to the decoding thread, which exits when this is dropped.
 pub struct Engine {

@@ -1,12 +1,12 @@
 //! API errors in OpenAI's format, and the errors of verifying a completion.
 
 use hyper::StatusCode;
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::DataError;
+use neuroshard_train::model::ModelError;
 use serde_json::{Value, json};
 
 use super::CompletionReceipt;
-use crate::crypto::Hash;
-use crate::data::DataError;
-use crate::model::ModelError;
 
 /// Why a completion cannot be verified.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +100,7 @@ impl ApiError {
 
     /// An internal server error.
     pub(super) fn internal(error: &(dyn std::error::Error + 'static)) -> Self {
-        let message = crate::error_chain::one_line(error);
+        let message = neuroshard_base::error_chain::one_line(error);
         tracing::warn!("a request failed: {message}");
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }

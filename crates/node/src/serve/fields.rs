@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use hyper::StatusCode;
+use neuroshard_data::{ChatMessage, ChatTemplate, TextCodec};
+use neuroshard_train::model::{LogitBias, Sampling};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -11,8 +13,6 @@ use serde_json::{Map, Value};
 use super::messages::read_message;
 use super::unsupported::is_unsupported;
 use super::{ApiError, ServedModel};
-use crate::data::{ChatMessage, ChatTemplate, TextCodec};
-use crate::model::{LogitBias, Sampling};
 
 /// The sampling settings of a `generation_config.json`, or `None` if it has none.
 pub fn read_generation_config(json: &[u8]) -> Result<Option<Sampling>, ApiError> {

@@ -1,11 +1,11 @@
 //! Formats the `logprobs` of a choice as OpenAI does.
 
+use neuroshard_data::{DataError, TextCodec};
+use neuroshard_train::model::TokenLogprobs;
 use serde_json::{Map, Value, json};
 
 use super::ServedModel;
 use super::request::ApiEndpoint;
-use crate::data::{DataError, TextCodec};
-use crate::model::TokenLogprobs;
 
 /// Formats the scores of one choice, all at once or in consecutive chunks.
 pub struct LogprobsWriter {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_data::ChatMessage;
 use serde_json::{Map, Value, json};
 
 use super::ApiError;
 use super::unsupported::is_empty;
-use crate::data::ChatMessage;
 
 /// Reads the message with index `i`. The names of the fields that are not used go to `ignored`.
 pub fn read_message(

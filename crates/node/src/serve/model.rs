@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::crypto::{Domain, Hash, Hasher};
-use crate::data::{ChatMessage, ChatTemplate, DataError, TextCodec};
-use crate::model::{Dims, PackedModel, Sampling};
-use crate::ops::{Kernels, Precision};
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_data::{ChatMessage, ChatTemplate, DataError, TextCodec};
+use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::model::{Dims, PackedModel, Sampling};
 
 /// A model that is ready to serve.
 pub struct ServedModel {

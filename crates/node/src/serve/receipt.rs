@@ -2,10 +2,9 @@
 
 use std::sync::Arc;
 
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
+use neuroshard_train::model::{DecodingRequest, LogitBias, Sampling};
 use serde::{Deserialize, Serialize};
-
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
-use crate::model::{DecodingRequest, LogitBias, Sampling};
 
 /// The `neuroshard` field of a response: everything that determines its text. A setting that is not
 /// used is omitted, so adding one does not invalidate older signatures.

@@ -10,6 +10,9 @@ use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use hyper::body::{Body, Bytes, Frame, SizeHint};
+use neuroshard_base::crypto::SigningKey;
+use neuroshard_data::DataError;
+use neuroshard_train::model::TokenLogprobs;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -19,9 +22,6 @@ use super::engine::{CompletionEvent, CompletionEvents, engine_failed};
 use super::logprobs::LogprobsWriter;
 use super::request::{ApiEndpoint, CompletionRequest};
 use super::{ApiError, ChoiceReceipt, ServedModel, Usage};
-use crate::crypto::SigningKey;
-use crate::data::DataError;
-use crate::model::TokenLogprobs;
 
 /// A response in progress.
 pub struct CompletionResponse {

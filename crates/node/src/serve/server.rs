@@ -5,13 +5,13 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_base::crypto::SigningKey;
 use tokio::runtime::Runtime;
 use tokio::time::sleep;
 
 use super::api::Api;
 use super::engine::Engine;
 use super::{AccessPolicy, Billing, ServedModel};
-use crate::crypto::SigningKey;
 use crate::http;
 use crate::http::Limits;
 

@@ -3,6 +3,8 @@
 //! All tokens are known, so they are processed many at a time, as in prefill. The logits are
 //! bitwise identical to those of token-by-token decoding (docs/reference/arithmetic.md, section 7).
 
+use neuroshard_kernels::ops::run_in_pool;
+use neuroshard_train::model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
 use rayon::prelude::*;
 use serde::Serialize;
 use serde_json::Value;
@@ -10,8 +12,6 @@ use serde_json::Value;
 use super::completion_text::{CompletionText, FinishReason, StopStrings};
 use super::logprobs::LogprobsWriter;
 use super::{Error, SavedCompletion, ServedModel, ShownChoice, Usage};
-use crate::model::{DecodingRequest, KvCache, NewTokens, TokenLogprobs};
-use crate::ops::run_in_pool;
 
 /// Where a completion differs from its replay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -5,14 +5,14 @@ use core_types::{
     CommitCertificate, NilOrVal, RoundCertificate, RoundCertificateType, ThresholdParam,
     ThresholdParams, VoteType,
 };
+use neuroshard_base::crypto::{Hash, PeerId, PeerSignature};
 use thiserror::Error;
 
 use super::context::{Context, ValidatorSet, round_number};
 use super::proposal::{EngineVote, SignedEngineVote, signed_vote};
 use super::{SignedVote, Vote, VoteStep};
-use crate::crypto::{Hash, PeerId, PeerSignature};
-use crate::protocol::transaction::encode;
-use crate::protocol::{Block, Member, Quorum};
+use crate::transaction::encode;
+use crate::{Block, Member, Quorum};
 
 type EngineError = core_types::CertificateError<Context>;
 

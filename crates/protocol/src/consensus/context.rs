@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use core_types::{LinearTimeouts, NilOrVal, Round, SigningScheme, VoteType};
+use neuroshard_base::crypto::{Hash, PeerId, Signature};
+use neuroshard_base::rng;
+use neuroshard_base::rng::Purpose;
 
 use super::proposal::{EngineProposal, EngineVote, ProposedBlock};
-use crate::crypto::{Hash, PeerId, Signature};
-use crate::protocol::Member;
-use crate::rng;
-use crate::rng::Purpose;
+use crate::Member;
 
 #[derive(Clone, Debug)]
 pub(super) struct Context;

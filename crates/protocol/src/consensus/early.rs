@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::crypto::PeerId;
+
 use super::MAX_MESSAGE_BYTES;
-use crate::crypto::PeerId;
 
 /// How far ahead a message may be. A node that is further behind fetches decided blocks.
 const MAX_HEIGHTS_AHEAD: u64 = 2;

@@ -4,10 +4,10 @@
 //! than a third of the stake.
 
 use borsh::BorshDeserialize;
+use neuroshard_base::crypto::{Hash, PeerId};
 
 use super::SignedVote;
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::transaction::encode;
+use crate::transaction::encode;
 
 /// Encodes two conflicting votes as evidence.
 pub(super) fn new_evidence(first: &SignedVote, second: &SignedVote) -> Vec<u8> {

@@ -9,6 +9,7 @@ use core_consensus::{
     SignedConsensusMsg,
 };
 use core_types::{CommitCertificate, LinearTimeouts, Round, SignedMessage, Timeout};
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, Signature, SigningKey};
 
 use super::certificate::{precommits, verify_round, verify_votes};
 use super::context::{Context, ValidatorSet};
@@ -17,9 +18,8 @@ use super::log::LogEntry;
 use super::message::Message;
 use super::proposal::{SignedEngineProposal, SignedEngineVote, signed_proposal, signed_vote};
 use super::{Effect, SignedVote, Timer, pace_factor};
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, Signature, SigningKey};
-use crate::protocol::Quorum;
-use crate::protocol::transaction::encode;
+use crate::Quorum;
+use crate::transaction::encode;
 
 /// Serves the engine's requests and collects effects for the node.
 pub(super) struct Host {

@@ -3,12 +3,12 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use core_consensus::{Input, ProposedValue};
 use core_types::{PolkaCertificate, Round, Timeout, TimeoutKind, ValueOrigin};
+use neuroshard_base::crypto::PeerId;
 
 use super::context::{Context, round_number};
 use super::proposal::{SignedEngineProposal, SignedEngineVote};
 use super::{Timer, TimerKind};
-use crate::crypto::PeerId;
-use crate::protocol::transaction::encode;
+use crate::transaction::encode;
 
 /// An input of the engine that must survive a crash.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]

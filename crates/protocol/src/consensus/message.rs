@@ -2,13 +2,13 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use core_types::{PolkaCertificate, Round, RoundCertificate};
+use neuroshard_base::crypto::PeerId;
 
 use super::SignedVote;
 use super::context::Context;
 use super::proposal::{SignedEngineProposal, SignedEngineVote, signed_proposal, signed_vote};
-use crate::crypto::PeerId;
-use crate::protocol::MAX_BLOCK_BYTES;
-use crate::protocol::transaction::encode;
+use crate::MAX_BLOCK_BYTES;
+use crate::transaction::encode;
 
 /// The maximum message size: a block and its proposal.
 pub const MAX_MESSAGE_BYTES: usize = MAX_BLOCK_BYTES + 1024;

@@ -21,17 +21,16 @@ mod vote;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use thiserror::Error;
-
-use super::{Block, Member};
-use crate::crypto::PeerId;
-
 pub(super) use certificate::signers;
 pub use certificate::{CertificateError, verify_certificate};
 pub use evidence::convict;
 pub use message::{MAX_MESSAGE_BYTES, vote_of};
+use neuroshard_base::crypto::PeerId;
 pub use tendermint::Tendermint;
+use thiserror::Error;
 pub use vote::{SignedVote, Vote, VoteStep};
+
+use super::{Block, Member};
 
 /// Agreement on the next block.
 ///

@@ -5,11 +5,11 @@ use std::{cmp, io};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use core_types::{NilOrVal, Round, SignedExtension, SignedMessage, VoteType};
+use neuroshard_base::crypto::{Hash, PeerSignature};
 
 use super::context::{Context, Height, ValidatorAddress, round_number};
 use super::{SignedVote, Vote, VoteStep};
-use crate::crypto::{Hash, PeerSignature};
-use crate::protocol::Block;
+use crate::Block;
 
 /// A proposal with the signature of the proposer.
 pub(super) type SignedEngineProposal = SignedMessage<Context, EngineProposal>;

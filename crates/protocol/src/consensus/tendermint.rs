@@ -10,6 +10,7 @@ use core_consensus::{
     ThresholdParams, ValuePayload, process,
 };
 use core_types::{ThresholdParam, Validity, ValueOrigin, VoteExtensionPolicy};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 
 use super::certificate::encode_certificate;
 use super::context::{Context, Height, ValidatorAddress, ValidatorSet};
@@ -19,8 +20,7 @@ use super::log::LogEntry;
 use super::message::Message;
 use super::proposal::{ProposedBlock, SignedEngineProposal};
 use super::{Application, Consensus, ConsensusError, Effect, Timer, verify_certificate};
-use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::protocol::{Block, Member, Quorum};
+use crate::{Block, Member, Quorum};
 
 /// A validator, or a node that only follows.
 pub struct Tendermint {

@@ -1,9 +1,9 @@
 //! Prevotes and precommits.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerSignature, SigningKey};
 
-use crate::crypto::{Domain, Hash, PeerSignature, SigningKey};
-use crate::protocol::transaction::encode;
+use crate::transaction::encode;
 
 /// A vote about a block. A proposal is the proposer's vote in the first step of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

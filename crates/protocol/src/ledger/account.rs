@@ -1,10 +1,10 @@
 //! Accounts and the NEURO supply.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::PeerId;
 
 use super::{Ledger, LedgerEvent, MemberRecord};
-use crate::crypto::PeerId;
-use crate::protocol::MAX_SUPPLY;
+use crate::MAX_SUPPLY;
 
 /// The maximum number of accounts.
 pub const MAX_ACCOUNTS: usize = 1 << 18;

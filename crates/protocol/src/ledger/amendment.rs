@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use neuroshard_base::crypto::PeerId;
+
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason};
-use crate::crypto::PeerId;
-use crate::protocol::{
+use crate::{
     Amendment, BlobRef, DataSource, MAX_SOURCES, MAX_STAKE, Member, Rules, TrainingChanges,
 };
 

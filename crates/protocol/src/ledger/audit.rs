@@ -1,14 +1,12 @@
 //! Attestations, challenges, the vote on a private member's span, and convictions.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::PeerId;
 
 use super::member::Seats;
 use super::pay::Winners;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanRecord, Window};
-use crate::crypto::PeerId;
-use crate::protocol::{
-    AuditFinding, BlobRef, DisputeId, Offence, Quorum, SpanId, Testimony, WorkResult,
-};
+use crate::{AuditFinding, BlobRef, DisputeId, Offence, Quorum, SpanId, Testimony, WorkResult};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Conviction {

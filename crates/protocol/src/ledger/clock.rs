@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::member::Seats;
 use super::{Ledger, MemberStanding, RefusalReason, SpanPhase};
-use crate::protocol::Rules;
+use crate::Rules;
 
 /// A period that a span must outlast before it is paid.
 #[derive(

@@ -4,11 +4,12 @@
 //! convicts only the author. It refutes an answer, and an author can answer falsely about a correct
 //! span, so slashing the attestors would let it take honest members down with it.
 
+use neuroshard_base::crypto::PeerSignature;
+
 use super::member::Seats;
 use super::pay::Winners;
 use super::{Conviction, Ledger, LedgerEvent, RefusalReason, SpanRecord};
-use crate::crypto::PeerSignature;
-use crate::protocol::{
+use crate::{
     Action, AuditFinding, BlobRef, ClaimedRound, DisputeId, DisputeRecord, Move, MoveError,
     Offence, Party, SpanId, Transcript,
 };

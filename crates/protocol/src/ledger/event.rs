@@ -1,8 +1,9 @@
 //! Events that applying a block emits.
 
+use neuroshard_base::crypto::{Hash, PeerId};
+
 use super::{Conviction, MemberStanding, PayReason, RulesUpgrade};
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{BlobRef, DisputeId, Party, SpanId};
+use crate::{BlobRef, DisputeId, Party, SpanId};
 
 /// An event for the node or its dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

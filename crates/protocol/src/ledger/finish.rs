@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::crypto::PeerId;
+
 use super::pay::Winners;
 use super::{Conviction, Ledger, LedgerEvent, MemberRecord, MemberStanding, Window};
-use crate::crypto::PeerId;
-use crate::protocol::{ByzantineFraction, Member, Offence};
+use crate::{ByzantineFraction, Member, Offence};
 
 impl Ledger {
     /// Ends a block: decides everything that its transactions have made true.

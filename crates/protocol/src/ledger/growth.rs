@@ -4,7 +4,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 
 use super::pay::share;
 use super::{Ledger, LedgerEvent};
-use crate::protocol::{ByzantineFraction, ClosedRound, Receipt};
+use crate::{ByzantineFraction, ClosedRound, Receipt};
 
 /// How the model has grown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

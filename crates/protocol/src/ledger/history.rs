@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerId};
 
 use super::member::ValueVotes;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, RestorePoint, SpanPhase};
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, WorkResult};
+use crate::{BlobRef, ClosedRound, DataShare, RoundPlan, SchedulePosition, WorkResult};
 
 /// A closed round, the open one, or the one after it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

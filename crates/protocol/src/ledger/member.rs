@@ -3,12 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::PeerId;
 
 use super::Ledger;
-use crate::crypto::PeerId;
-use crate::protocol::{
-    Amendment, ArithmeticSet, MAX_MEMBERS, MAX_TRANSACTIONS, Member, Rules, RulesUpgrade,
-};
+use crate::{Amendment, ArithmeticSet, MAX_MEMBERS, MAX_TRANSACTIONS, Member, Rules, RulesUpgrade};
 
 /// A bond is this fraction of a member's collateral.
 const BOND_DIVISOR: u64 = 10;

@@ -42,21 +42,25 @@ mod upgrade;
 
 use std::collections::BTreeMap;
 
-use borsh::{BorshDeserialize, BorshSerialize};
-
 pub use account::{Account, MemberFunds, Supply};
 pub use amendment::Proposal;
 pub use audit::Conviction;
+use borsh::{BorshDeserialize, BorshSerialize};
+use clock::Clock;
 pub use clock::Window;
 pub use dispute::{MAX_CHALLENGES, MAX_DISPUTES, SHARED_DISPUTES};
 pub use event::LedgerEvent;
 pub use growth::ModelGrowths;
 pub use history::RoundRecord;
 pub use member::{MemberRecord, MemberStanding};
+use neuroshard_base::crypto::{Hash, MerkleMap, PeerId};
 pub use pay::PayReason;
+use payment::PaymentTotal;
 pub use probation::NewcomerLimit;
 pub use refusal::{Refusal, RefusalReason};
+use rollback::Governance;
 pub use rollback::RestorePoint;
+use round::OpenRound;
 pub use round::{MissingPart, PendingUpdate};
 pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
 pub use span::{DrawRecord, MAX_OPEN_DRAWS, SpanPhase, SpanRecord};
@@ -68,11 +72,6 @@ use super::{
     Block, ByzantineFraction, Economy, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Rules, SpanId,
     Transaction,
 };
-use crate::crypto::{Hash, MerkleMap, PeerId};
-use clock::Clock;
-use payment::PaymentTotal;
-use rollback::Governance;
-use round::OpenRound;
 
 /// The state that all members share, after a block.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

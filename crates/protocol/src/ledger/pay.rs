@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::PeerId;
 
 use super::member::Seats;
 use super::traffic::{UpdateTraffic, bandwidth_cost, bandwidth_shares};
 use super::{Conviction, Ledger, LedgerEvent, MemberRecord, SpanRecord};
-use crate::crypto::PeerId;
-use crate::protocol::{ATOMS_PER_NEURO, ClosedRound, Economy, MAX_REWARD_PERCENT, SpanId};
+use crate::{ATOMS_PER_NEURO, ClosedRound, Economy, MAX_REWARD_PERCENT, SpanId};
 
 /// The reason for a reward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

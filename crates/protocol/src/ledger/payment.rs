@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerId};
 
 use super::account::MAX_ACCOUNTS;
 use super::member::Unlocking;
 use super::{Ledger, MemberRecord, RefusalReason};
-use crate::crypto::{Domain, Hash, PeerId};
-use crate::protocol::{Amount, Payload};
+use crate::{Amount, Payload};
 
 /// The sum of a key's transfers to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -2,10 +2,10 @@
 //! vests into voting stake at a bounded rate.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::PeerId;
 
 use super::{Ledger, LedgerEvent, MemberRecord, MemberStanding, RefusalReason, Window};
-use crate::crypto::PeerId;
-use crate::protocol::{MAX_STAKE, Member};
+use crate::{MAX_STAKE, Member};
 
 /// When the next newcomer may join or be promoted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

@@ -2,10 +2,10 @@
 
 use std::cmp::Ordering;
 
+use neuroshard_base::crypto::{Hash, PeerId};
 use thiserror::Error;
 
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{
+use crate::{
     Amount, MAX_BLOCK_BYTES, MAX_OPEN_DRAWS, MAX_TRANSACTIONS, MoveError, RULES_VERSION,
     RulesError, Transaction,
 };

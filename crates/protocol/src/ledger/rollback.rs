@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::Hash;
 
 use super::{Ledger, LedgerEvent, Window};
-use crate::crypto::Hash;
-use crate::protocol::{Amendment, BlobRef, TrainingChanges};
+use crate::{Amendment, BlobRef, TrainingChanges};
 
 /// An agreed snapshot that nodes keep, and to which an amendment can roll back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

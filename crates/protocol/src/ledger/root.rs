@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use borsh::BorshSerialize;
+use neuroshard_base::crypto::{Domain, Hash, merkle};
 
 use super::Ledger;
-use crate::crypto::{Domain, Hash, merkle};
-use crate::protocol::transaction::encode;
+use crate::transaction::encode;
 
 impl Ledger {
     /// The hash of the ledger: of its short values, and of a hash or Merkle root of each longer

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerId};
 
 use super::member::Seats;
 use super::traffic::UpdateTraffic;
 use super::{Ledger, LedgerEvent, MemberRecord, RefusalReason, SpanPhase};
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{
+use crate::{
     AcceptedUpdate, ArithmeticId, ByzantineFraction, ClosedRound, Receipt, SpanId, UpdateScale,
 };
 

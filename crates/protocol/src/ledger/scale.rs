@@ -1,8 +1,9 @@
 //! The holders' votes on the scale of an update, which limits its author's drift.
 
+use neuroshard_base::crypto::{Hash, PeerId};
+
 use super::{Ledger, MemberRecord, PendingUpdate, RefusalReason};
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{ByzantineFraction, UpdateScale};
+use crate::{ByzantineFraction, UpdateScale};
 
 /// Checks that the votes of a `Held` are ascending, and about its own `receipts`.
 pub(super) fn examine_votes(

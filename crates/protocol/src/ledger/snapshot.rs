@@ -1,11 +1,11 @@
 //! Ledger snapshots, for restarts and state sync.
 
 use borsh::BorshDeserialize;
+use neuroshard_base::crypto::Hash;
 use thiserror::Error;
 
 use super::Ledger;
-use crate::crypto::Hash;
-use crate::protocol::transaction::encode;
+use crate::transaction::encode;
 
 /// The largest accepted snapshot.
 pub const MAX_SNAPSHOT_BYTES: usize = 128 << 20;

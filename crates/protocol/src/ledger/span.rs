@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerId, VrfProof};
 
 use super::pay::{Winners, share};
 use super::{Conviction, Ledger, LedgerEvent, MemberRecord, RefusalReason, Window};
-use crate::crypto::{Hash, PeerId, VrfProof};
-use crate::protocol::transaction::encode;
-use crate::protocol::{
+use crate::transaction::encode;
+use crate::{
     ArithmeticId, AuditFinding, AuditLot, ClosedRound, DisputeRecord, Offence, Quorum, SpanId,
 };
 

@@ -2,11 +2,12 @@
 //!
 //! Nothing is decided here. So the order of transactions matters only where one refers to another.
 
+use neuroshard_base::crypto::{PeerId, PeerSignature};
+
 use super::scale::examine_votes;
 use super::{DrawRecord, Ledger, LedgerEvent, MemberRecord, MemberStanding, RefusalReason, Window};
-use crate::crypto::{PeerId, PeerSignature};
-use crate::protocol::transaction::transaction_id;
-use crate::protocol::{Amendment, MAX_STAKE, Payload, Transaction};
+use crate::transaction::transaction_id;
+use crate::{Amendment, MAX_STAKE, Payload, Transaction};
 
 impl Ledger {
     /// Whether the next block may have this statement by `id`. Verifies no signature.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerId};
 
 use super::pay::share;
 use super::{Ledger, MemberRecord, PendingUpdate, RefusalReason};
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::Economy;
+use crate::Economy;
 
 /// Updates that a member has fetched from others, and sent to them, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

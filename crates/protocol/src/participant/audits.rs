@@ -2,7 +2,7 @@
 
 use super::storage::Storage;
 use super::{Orders, ProofOrder};
-use crate::protocol::Payload;
+use crate::Payload;
 
 /// Orders a move in each dispute that waits for this member, the oldest first, because only
 /// its clock runs. Returns the moves that its trainer has computed.

@@ -16,15 +16,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
     AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainerOffer,
     TrainingOrder, UpdateKey, WorkAssignment,
 };
-
-use super::{ArithmeticId, Ledger, MemberRecord, MemberStanding, Payload, SpanId, Window};
-use crate::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use storage::Storage;
 pub use stragglers::StragglerTimer;
+
+use super::{ArithmeticId, Ledger, MemberRecord, MemberStanding, Payload, SpanId, Window};
 
 /// The protocol logic of an honest node.
 #[derive(Debug)]

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::{
+use crate::{
     AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, DisputeId, Move, Payload,
     Receipt, RoundPlan, SpanId, Testimony, Transcript, UpdateScale,
 };

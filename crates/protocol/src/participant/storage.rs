@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 
+use neuroshard_base::crypto::PeerId;
+
 use super::{AuditOrder, Inventory, Orders, OuterOrder, StoredUpdate, UpdateKey};
-use crate::crypto::PeerId;
-use crate::protocol::{Ledger, SpanId, SpanRecord, Transcript};
+use crate::{Ledger, SpanId, SpanRecord, Transcript};
 
 /// A node's files, seen against the ledger.
 pub(super) struct Storage<'a> {

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::crypto::PeerId;
-use crate::protocol::Ledger;
+use neuroshard_base::crypto::PeerId;
+
+use crate::Ledger;
 
 /// Measures on the local clock how long each member takes, from the moment it is awaited until
 /// enough nodes hold its update: compute plus transfer, but no time in a batch queue.

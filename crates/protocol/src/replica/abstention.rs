@@ -13,9 +13,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::crypto::PeerId;
-use crate::protocol::Ledger;
-use crate::protocol::consensus::{ConsensusError, signers};
+use neuroshard_base::crypto::PeerId;
+
+use crate::Ledger;
+use crate::consensus::{ConsensusError, signers};
 
 /// The height from which a member votes.
 #[derive(Debug)]

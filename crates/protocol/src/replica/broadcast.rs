@@ -7,8 +7,8 @@ use super::chain::Chain;
 use super::mempool::MAX_OF_MEMBER;
 use super::message::Message;
 use super::{Outcome, Replica, ReplicaEffect, ReplicaTimer};
-use crate::protocol::consensus::{Consensus, convict};
-use crate::protocol::{MemberStanding, Payload, Transaction};
+use crate::consensus::{Consensus, convict};
+use crate::{MemberStanding, Payload, Transaction};
 
 impl<O: Consensus> Replica<O> {
     /// Adds transactions to the mempool and broadcasts them.

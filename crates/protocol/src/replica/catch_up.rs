@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
+
 use super::message::Message;
 use super::{Outcome, Replica, ReplicaEffect};
-use crate::crypto::PeerId;
-use crate::protocol::Block;
-use crate::protocol::consensus::Consensus;
-use crate::protocol::transaction::encode;
+use crate::Block;
+use crate::consensus::Consensus;
+use crate::transaction::encode;
 
 #[derive(Default)]
 pub(super) struct CatchUp {

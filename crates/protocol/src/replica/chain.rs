@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
+
 use super::mempool::Mempool;
-use crate::crypto::PeerId;
-use crate::protocol::consensus::Application;
-use crate::protocol::{Block, Ledger, LedgerEvent, Refusal, Transaction};
+use crate::consensus::Application;
+use crate::{Block, Ledger, LedgerEvent, Refusal, Transaction};
 
 /// The state after the last block, and the transactions for the next.
 pub(super) struct Chain {

@@ -4,11 +4,12 @@
 //! replayed messages. It sends a fresh random challenge, which the others sign with their height,
 //! so anyone may relay the response.
 
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature};
+
 use super::message::Message;
 use super::{Replica, ReplicaEffect};
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature};
-use crate::protocol::consensus::Consensus;
-use crate::protocol::transaction::encode;
+use crate::consensus::Consensus;
+use crate::transaction::encode;
 
 impl<O: Consensus> Replica<O> {
     /// Sets this start's challenge, which must be unpredictable. Without one, the replica learns

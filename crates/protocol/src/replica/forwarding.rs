@@ -7,10 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
+
 use super::message::Message;
 use super::{Replica, ReplicaEffect};
-use crate::crypto::PeerId;
-use crate::protocol::consensus::{Consensus, vote_of};
+use crate::consensus::{Consensus, vote_of};
 
 #[derive(Default)]
 pub(super) struct Forwarding {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::crypto::{Hash, PeerId};
-use crate::protocol::transaction::encode;
-use crate::protocol::{Ledger, MAX_BLOCK_BYTES, Payload, Transaction};
+use neuroshard_base::crypto::{Hash, PeerId};
+
+use crate::transaction::encode;
+use crate::{Ledger, MAX_BLOCK_BYTES, Payload, Transaction};
 
 /// The maximum transactions per member, and per message. An honest member has a few per round in
 /// flight.
@@ -124,9 +125,10 @@ impl Mempool {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::SigningKey;
+
     use super::*;
-    use crate::crypto::SigningKey;
-    use crate::protocol::Amount;
+    use crate::Amount;
 
     #[test]
     fn a_waiting_transaction_does_not_vouch_for_another_signature() {

@@ -1,11 +1,11 @@
 //! Messages between replicas.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Hash, PeerId, PeerSignature};
 
 use super::mempool::MAX_OF_MEMBER;
-use crate::crypto::{Hash, PeerId, PeerSignature};
-use crate::protocol::transaction::encode;
-use crate::protocol::{Block, MAX_BLOCK_BYTES, Transaction};
+use crate::transaction::encode;
+use crate::{Block, MAX_BLOCK_BYTES, Transaction};
 
 /// The largest message: a block with the signatures of all validators, and some room.
 pub const MAX_MESSAGE_BYTES: usize = 2 * MAX_BLOCK_BYTES;

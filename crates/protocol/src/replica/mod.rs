@@ -24,9 +24,6 @@ mod message;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::consensus::{Consensus, ConsensusError};
-use super::{Block, Ledger, LedgerEvent, Payload, Transaction, consensus};
-use crate::crypto::{Hash, PeerId, SigningKey};
 use abstention::Abstention;
 use catch_up::CatchUp;
 use chain::Chain;
@@ -34,6 +31,10 @@ use forwarding::Forwarding;
 pub use forwarding::separated_message;
 use message::Message;
 pub use message::{MAX_MESSAGE_BYTES, decided_message};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+
+use super::consensus::{Consensus, ConsensusError};
+use super::{Block, Ledger, LedgerEvent, Payload, Transaction, consensus};
 
 /// A replica's timing parameters, which may differ between members. They are multiplied by the
 /// ledger's [`pace_factor`](Ledger::pace_factor).

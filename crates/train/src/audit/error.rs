@@ -2,8 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::crypto::Hash;
-use crate::{files, train};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+
+use crate::train;
 
 /// Why a run could not be audited. A mismatch is a result, not an error.
 #[derive(Debug, thiserror::Error)]

@@ -8,17 +8,15 @@ mod error;
 mod saved_states;
 mod segments;
 
-pub use error::Error;
-pub use saved_states::CheckpointStatus;
-pub use saved_states::{FalseCheckpoint, SavedStates};
-pub use segments::{ChosenSegments, read_receipts, receipts_file};
-pub use segments::{ReplayStart, Segments};
-
 use std::fmt;
 use std::ops::{ControlFlow, RangeInclusive};
 
+pub use error::Error;
+use neuroshard_data::{Batch, Loader};
+pub use saved_states::{CheckpointStatus, FalseCheckpoint, SavedStates};
+pub use segments::{ChosenSegments, ReplayStart, Segments, read_receipts, receipts_file};
+
 use crate::checkpoint::StateRoots;
-use crate::data::{Batch, Loader};
 use crate::train;
 use crate::train::{Receipts, StepOutcome, Trainer};
 

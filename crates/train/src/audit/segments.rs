@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::RunDir;
+
 use super::Error;
-use crate::crypto::Hash;
-use crate::metrics::RunDir;
 use crate::train::{Parent, Receipts};
 use crate::{checkpoint, train};
 

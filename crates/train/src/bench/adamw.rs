@@ -1,12 +1,13 @@
 //! AdamW over all tensors of a model. It reads four arrays and writes three, and also writes the
 //! bf16 copy that matmuls read.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::adamw::{Scalars, Tensors, update};
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, read_written, written};
 use super::{Case, Fill, Selection};
 use crate::model::Params;
-use crate::ops::Precision;
-use crate::ops::adamw::{Scalars, Tensors, update};
-use crate::tensor::DType;
 
 const SCALARS: Scalars = Scalars {
     grad_scale: 0.7,

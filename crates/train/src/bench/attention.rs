@@ -1,12 +1,13 @@
 //! Causal attention with grouped queries. Forward needs half of `4·B·H·T²·D` FLOPs (scores and
 //! values), backward 2.5 times as many (scores, dp, dv, dk, dq).
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::attention::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, written};
 use super::{Case, Selection};
 use crate::model::Dims;
-use crate::ops::Precision;
-use crate::ops::attention::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let [b, t] = selection.sequences();

@@ -3,10 +3,9 @@
 use std::fmt;
 
 use half::bf16;
-
-use crate::crypto::{Domain, Hash, Hasher};
-use crate::ops::{Kernels, OpError, Precision, elementwise};
-use crate::tensor::{DType, HostBuffer, Shape, Tensor};
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::tensor::{DType, HostBuffer, Shape, Tensor};
 
 /// Calls the operation once with the tensors of the case.
 type Call = Box<dyn Fn(&dyn Kernels, &mut [Tensor]) -> Result<(), OpError>>;

@@ -1,10 +1,11 @@
 //! Cross-entropy: losses, and gradients that overwrite the logits.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::cross_entropy::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, read_written, written};
 use super::{Case, Fill, Selection};
-use crate::ops::Precision;
-use crate::ops::cross_entropy::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();

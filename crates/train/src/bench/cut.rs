@@ -1,8 +1,9 @@
 //! The rounding of the residual stream at a cut.
 
+use neuroshard_kernels::ops::cut::round;
+
 use super::case::read_written;
 use super::{Case, Selection};
-use crate::ops::cut::round;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();

@@ -1,10 +1,11 @@
 //! BLAKE3 subtrees. This only reads memory.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::digest::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::read;
 use super::{Case, Selection};
-use crate::ops::Precision;
-use crate::ops::digest::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     // Only master weights and moments are hashed, and they are f32 in every profile.

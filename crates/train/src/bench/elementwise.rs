@@ -1,10 +1,11 @@
 //! Fill, copy, add, the two conversions, and the search for NaN or infinity.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::elementwise::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, read_written, written};
 use super::{Case, Selection};
-use crate::ops::Precision;
-use crate::ops::elementwise::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let model_extents = |width| vec![("", [selection.tokens * width])];

@@ -1,11 +1,12 @@
 //! Rows of the embedding, and their gradients. Each row of the table counts only once, however many
 //! tokens use it.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::embedding::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, written};
 use super::{Case, Fill, Selection};
-use crate::ops::Precision;
-use crate::ops::embedding::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();

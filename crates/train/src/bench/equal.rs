@@ -1,8 +1,9 @@
 //! Checks that an operation is bitwise deterministic, across runs and across devices.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::ops::{Kernels, OpError};
+
 use super::Case;
-use crate::crypto::Hash;
-use crate::ops::{Kernels, OpError};
 
 /// The result for one case.
 #[derive(Clone, Debug, PartialEq, Eq)]

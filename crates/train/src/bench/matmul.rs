@@ -1,11 +1,12 @@
 //! Matmuls in their three layouts, at the shapes of a model's layers.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::matmul::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, written};
 use super::{Case, Selection};
 use crate::model::Dims;
-use crate::ops::Precision;
-use crate::ops::matmul::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let n = selection.tokens;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::{Bound, Case};
-use crate::ops::{Kernels, OpError, elementwise};
-use crate::tensor::{DType, Tensor};
 
 /// How much time measurements take.
 #[derive(Clone, Copy, Debug)]

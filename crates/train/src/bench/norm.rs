@@ -1,10 +1,11 @@
 //! The sum of squares of all tensors of a model. This only reads memory.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::norm::{block_count, block_sums};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::case::read;
 use super::{Case, Selection, adamw};
-use crate::ops::Precision;
-use crate::ops::norm::{block_count, block_sums};
-use crate::tensor::{DType, Tensor};
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     // Gradients are f32 in every profile.

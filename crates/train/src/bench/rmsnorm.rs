@@ -1,10 +1,11 @@
 //! RMSNorm: plain, fused with the residual, and backward.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::rmsnorm::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, read_written, written};
 use super::{Case, Fill, Selection};
-use crate::ops::Precision;
-use crate::ops::rmsnorm::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();

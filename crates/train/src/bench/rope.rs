@@ -1,11 +1,12 @@
 //! Rotary position embedding for the query and key heads of packed rows.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::rope::*;
+use neuroshard_kernels::tensor::DType;
+
 use super::case::{read, read_written};
 use super::{Case, Fill, Selection};
 use crate::model::Dims;
-use crate::ops::Precision;
-use crate::ops::rope::*;
-use crate::tensor::DType;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let [b, t] = selection.sequences();

@@ -1,11 +1,12 @@
 //! Selects cases by operation, profile and shape. Shapes come from models or from the user.
 
+use neuroshard_kernels::ops::{Precision, TensorCore};
+
 use super::{
     Case, adamw, attention, cross_entropy, cut, digest, elementwise, embedding, matmul, norm,
     rmsnorm, rope, swiglu,
 };
 use crate::model::Dims;
-use crate::ops::{Precision, TensorCore};
 
 #[derive(Clone, Debug, Default)]
 pub struct Selection {

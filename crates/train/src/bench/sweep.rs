@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::ops::{Kernels, OpError};
+
 use super::{Case, Ceilings, Effort, measure};
-use crate::crypto::Hash;
-use crate::ops::{Kernels, OpError};
 
 /// The result for one parameter.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,9 +1,10 @@
 //! SwiGLU.
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::ops::swiglu::*;
+
 use super::case::{read, written};
 use super::{Case, Selection};
-use crate::ops::Precision;
-use crate::ops::swiglu::*;
 
 pub(super) fn cases(selection: &Selection) -> Vec<Case> {
     let mut cases = Vec::new();

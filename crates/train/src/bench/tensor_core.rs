@@ -6,11 +6,10 @@
 //! the definition.
 
 use half::bf16;
-
-use crate::ops::matmul::*;
-use crate::ops::{Kernels, OpError, Precision, TensorCore, elementwise};
-use crate::rng::{Address, Purpose};
-use crate::tensor::{DType, HostBuffer, Tensor};
+use neuroshard_base::rng::{Address, Purpose};
+use neuroshard_kernels::ops::matmul::*;
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, TensorCore, elementwise};
+use neuroshard_kernels::tensor::{DType, HostBuffer, Tensor};
 
 /// A class of inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

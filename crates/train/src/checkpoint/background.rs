@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 use rayon::prelude::*;
 
 use super::slice::view_of;
 use super::{Contents, Error, TensorGroup, TensorSlice, dir, write};
 use crate::collective::{Communicator, run_on_rank_zero};
-use crate::crypto::Hash;
-use crate::ops::{Kernels, elementwise};
-use crate::tensor::{DType, HostBuffer, Mem, MemMut, Shape, View, ViewMut};
 
 /// Writes checkpoints on a background thread, from a copy of this rank's slices and over its own
 /// communicator. At most one is in flight. All ranks call the same methods in the same order.

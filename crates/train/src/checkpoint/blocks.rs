@@ -2,12 +2,12 @@
 
 use std::fs::File;
 
+use neuroshard_base::files::StoredFile;
 use rayon::prelude::*;
 
 use super::Error;
 use super::span::Span;
 use super::subtree::{HashPiece, Tree};
-use crate::files::StoredFile;
 
 /// A span whose bytes are in a file.
 pub(super) trait FileBacked: Span {
@@ -101,12 +101,13 @@ const BATCH_BYTES: u64 = 16 << 20;
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use super::super::SLICE_ELEMENTS;
     use super::super::digest::hash_bytes;
     use super::super::span::FileSpan;
     use super::super::subtree::Duplicates;
     use super::*;
-    use std::io::Write;
 
     #[test]
     fn batches_do_not_show_in_hashes() {

@@ -10,15 +10,15 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::files::StoredFile;
+use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
 use super::span::{FileSpan, ZeroSpan};
 use super::subtree::{Duplicates, Tree};
 use super::{Error, TensorSlice, TensorSpec, slice};
 use crate::collective::Communicator;
-use crate::crypto::{Domain, Hash, Hasher};
-use crate::files::StoredFile;
-use crate::ops::Kernels;
 
 /// The state of a run apart from its tensors.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,8 +122,9 @@ pub const ARITHMETIC: u32 = 1;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::io::Write;
+
+    use super::*;
 
     #[test]
     fn zeros_hash_as_their_bytes() {

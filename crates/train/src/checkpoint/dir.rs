@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files;
+
 use super::{Error, SavedCheckpoint};
 use crate::collective::{Communicator, run_on_rank_zero};
-use crate::files;
 
 /// The result of [`find_latest`].
 #[derive(Debug)]

@@ -3,9 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files;
+use neuroshard_kernels::ops::OpError;
+
+use crate::collective;
 use crate::collective::RankFailure;
-use crate::ops::OpError;
-use crate::{collective, files};
 
 /// Why a checkpoint could not be written or read.
 #[derive(Debug, thiserror::Error)]

@@ -52,8 +52,9 @@ const EVERY_BYTES: u64 = 32 << 20;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::io::Write;
+
+    use super::*;
 
     #[test]
     fn what_is_written_and_what_fails_comes_out() {

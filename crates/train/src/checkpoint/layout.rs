@@ -69,9 +69,10 @@ impl CheckpointLayout {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::tensor::Shape;
+    use neuroshard_kernels::tensor::Shape;
     use safetensors::tensor::TensorView;
+
+    use super::*;
 
     #[test]
     fn heads_are_those_of_the_library() {

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::Storage;
 use serde::{Deserialize, Serialize};
 
 use super::digest::ARITHMETIC;
 use super::seal::{UNSEALED, is_seal_valid, seal};
 use super::{Error, Progress, TensorGroup};
-use crate::crypto::Hash;
-use crate::files::Storage;
 
 /// The value of the `format` field.
 pub const FORMAT: &str = "neuroshard checkpoint";

@@ -34,13 +34,12 @@ pub use digest::{ARITHMETIC, Progress, ZeroHashes, hash_bytes, hash_range, state
 pub use dir::{Latest, find_latest, list_steps, path_for_step, remove_old, remove_unfinished};
 pub use error::Error;
 pub use manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 pub use read::SavedCheckpoint;
 pub use roots::{StateRoots, state_roots};
 pub use seal::{UNSEALED, is_seal_valid, seal};
 pub use write::{Attachment, Contents, write};
-
-use crate::crypto::Hash;
-use crate::tensor::{Shape, View, ViewMut};
 
 /// The files of a checkpoint without attachments: the manifest, the weights, and both moments.
 pub const FILES: [&str; 3] = [manifest::FILE, "weights.safetensors", "optimizer.safetensors"];

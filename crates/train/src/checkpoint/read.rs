@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files::{Storage, StoredFile};
+use neuroshard_kernels::tensor::Shape;
+
 use super::manifest::{FileEntry, Manifest, TensorEntry};
 use super::{Attachment, Error, NamedShape, TensorGroup, TensorSpec, digest};
 use crate::collective::{Communicator, agree_after_io, run_on_rank_zero};
-use crate::files::{Storage, StoredFile};
-use crate::tensor::Shape;
 
 /// A checkpoint on disk whose manifest and file layout are verified, but not yet its tensors.
 #[derive(Debug)]

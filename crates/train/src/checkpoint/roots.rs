@@ -1,13 +1,13 @@
 //! The state roots in receipts: one hash per part of the training state, so that a mismatch can be
 //! located and the weights can be compared alone.
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher, merkle};
+use neuroshard_kernels::ops::Kernels;
 use serde::{Deserialize, Serialize};
 
 use super::digest::{ARITHMETIC, tensor_hashes};
 use super::{Error, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::Communicator;
-use crate::crypto::{Domain, Hash, Hasher, merkle};
-use crate::ops::Kernels;
 
 /// One hash for each part of a training state. It does not depend on the machine or the ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

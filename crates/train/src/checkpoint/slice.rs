@@ -3,6 +3,9 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::ops::{Kernels, digest, elementwise};
+use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, Shape, View};
 use rayon::prelude::*;
 
 use super::digest::hash_bytes;
@@ -10,9 +13,6 @@ use super::span::MemorySpan;
 use super::subtree::{Duplicates, HashPiece, MergeError, Tree};
 use super::{Error, SLICE_ELEMENTS, TensorGroup, TensorSlice, TensorSpec};
 use crate::collective::{Communicator, merge_outcomes};
-use crate::crypto::Hash;
-use crate::ops::{Kernels, digest, elementwise};
-use crate::tensor::{DType, HostBuffer, Mem, Shape, View};
 
 /// The stored tensors of a table, by name.
 pub(super) struct Index<'a> {

@@ -5,9 +5,10 @@
 use std::cell::RefCell;
 use std::io;
 
+use neuroshard_base::files::StoredFile;
+
 use super::blocks::FileBacked;
 use super::flush::Flush;
-use crate::files::StoredFile;
 
 /// A run of consecutive bytes.
 pub(super) trait Span: Sized + Send {

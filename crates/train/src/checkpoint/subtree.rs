@@ -8,10 +8,10 @@ use std::io;
 use std::ops::Range;
 
 use blake3::hazmat::left_subtree_len;
+use neuroshard_base::crypto::{ByteTree, Domain, Hash};
 use rayon::prelude::*;
 
 use super::span::Span;
-use crate::crypto::{ByteTree, Domain, Hash};
 
 /// A subtree over a byte range of a tensor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,5 +1,9 @@
 //! Reading and verifying the tensors of a checkpoint, by all ranks together.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::Tensor;
+
 use super::blocks::{self, Block, FileBacked};
 use super::slice::{self, Index};
 use super::span::{FileSpan, ReadSpan};
@@ -8,9 +12,6 @@ use super::{
     Error, SLICE_ELEMENTS, SavedCheckpoint, TensorGroup, TensorSliceMut, TensorSpec, digest,
 };
 use crate::collective::Communicator;
-use crate::crypto::Hash;
-use crate::ops::{Kernels, elementwise};
-use crate::tensor::Tensor;
 
 impl SavedCheckpoint {
     /// Reads this rank's `targets`, which are in the memory of `kernels`, and verifies them: whole

@@ -6,6 +6,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::{self, Storage};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
@@ -17,8 +19,6 @@ use super::span::WriteSpan;
 use super::subtree::{Duplicates, HashPiece, Tree};
 use super::{Error, Progress, TensorSlice, TensorSpec, dir, manifest, slice};
 use crate::collective::{Communicator, run_on_rank_zero};
-use crate::crypto::Hash;
-use crate::files::{self, Storage};
 
 #[derive(Debug)]
 pub struct Contents<'a> {

@@ -4,8 +4,9 @@
 //! before they continue, or they would wait for a rank that never arrives. [`agree`] is the one
 //! mechanism for this.
 
+use neuroshard_base::error_chain;
+
 use super::{Communicator, Error, host_name, merge_outcomes};
-use crate::error_chain;
 
 /// Returns `mine` if every rank succeeded, and an error on all ranks otherwise. Collective.
 pub fn agree<T, E: RankError>(comm: &dyn Communicator, mine: Result<T, E>) -> Result<T, E> {

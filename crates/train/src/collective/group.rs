@@ -5,11 +5,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use neuroshard_base::files::Storage;
+
 use super::call::{Call, Operation};
 use super::group_link::World;
 use super::transport::{GroupTransport, Tags};
 use super::{Communicator, Error, Link, Partition, Request};
-use crate::files::Storage;
 
 /// Creates one group of all ranks of `link`. Collective. `hosts[r]` is the host of rank r: equal
 /// numbers mean the same host. Errors name ranks by their numbers in `link`, also in split groups.

@@ -44,6 +44,10 @@ mod topology;
 mod transport;
 mod tree;
 
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
 pub use bind::{BindPreference, Binding, CpuAssignment, Oversubscription, bind};
 pub use channels::thread_links;
 pub use comm_thread::{CommThread, PendingResult};
@@ -55,9 +59,9 @@ pub use error::Error;
 use failure::first_failure;
 pub use failure::{RankError, RankFailure, agree, agree_after_io};
 pub use group::new_group;
-pub use hosts::Hosts;
-pub use hosts::host_name;
+pub use hosts::{Hosts, host_name};
 pub use mailbox::Mailbox;
+use neuroshard_base::files::Storage;
 pub use open_mpi::{open_mpi_kill_timeout, skip_kill_timeout, skip_kill_timeout_at_exit};
 pub use outcome::{Wire, merge_outcomes, run_on_rank_zero};
 pub use parts::Partition;
@@ -65,12 +69,6 @@ pub use request::{Completer, Request, StallWatch};
 pub use start::{ConnectedRanks, StartOptions, is_rank_zero, start};
 pub use threads::{single_rank, thread_ranks};
 pub use topology::{format_list, numa_nodes};
-
-use std::fmt::Debug;
-use std::sync::Arc;
-use std::time::Duration;
-
-use crate::files::Storage;
 
 /// The handle of one rank on its group. Every rank must call the same methods in the same order
 /// with the same sizes. If a rank does not, or does not respond before the timeout, the error names

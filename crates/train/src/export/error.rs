@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::{error, io};
 
-use crate::files;
+use neuroshard_base::files;
 
 /// Why a directory could not be written or read.
 #[derive(Debug, thiserror::Error)]

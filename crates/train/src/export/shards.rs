@@ -134,11 +134,12 @@ const MAX_TENSOR_BYTES: usize = 1 << 45;
 
 #[cfg(test)]
 mod tests {
+    use safetensors::SafeTensors;
+    use safetensors::tensor::TensorView;
+
     use super::*;
     use crate::export::tensors::tests::DIMS;
     use crate::export::weights;
-    use safetensors::SafeTensors;
-    use safetensors::tensor::TensorView;
 
     #[test]
     fn a_file_is_that_of_the_library() {

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::slice;
 
+use neuroshard_data::{SyntheticLanguage, Tokenizer};
 use serde_json::{Value, json};
-
-use crate::data::{SyntheticLanguage, Tokenizer};
 
 /// The tokenizer files of a Hugging Face directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

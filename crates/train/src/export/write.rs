@@ -5,6 +5,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use neuroshard_base::files::{self, StagedDir};
+use neuroshard_data::TOKENIZER_CONFIG;
 use safetensors::Dtype;
 
 use super::config::{CONFIG_FILE, HfConfig};
@@ -13,8 +15,6 @@ use super::shards::{INDEX_FILE, ShardLayout};
 use super::tensors::{HfTensor, Weight, weights};
 use super::tokenizer::{GENERATION_CONFIG, TOKENIZER_FILE, generation_config, tokenizer_config};
 use super::{Error, ExportDtype};
-use crate::data::TOKENIZER_CONFIG;
-use crate::files::{self, StagedDir};
 
 /// The contents of the directory, except for the weights.
 #[derive(Debug)]

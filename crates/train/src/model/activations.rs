@@ -5,10 +5,11 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::{Kernels, OpError, Precision};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::config::Dims;
 use super::qkv::{QkNormActivations, QkvScratch};
-use crate::ops::{Kernels, OpError, Precision};
-use crate::tensor::{DType, Tensor};
 
 /// The activations of one block.
 #[derive(Debug)]

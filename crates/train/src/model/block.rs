@@ -1,14 +1,15 @@
 //! One transformer block: forward, and backward as its mirror image. Steps have the same numbers in
 //! both.
 
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{OpError, attention, matmul, rmsnorm, rope, swiglu};
+use neuroshard_kernels::tensor::Tensor;
+
 use super::activations::{BackwardScratch, BlockActivations};
 use super::params::BlockParams;
 use super::pass::Pass;
 use super::qkv::QkvScratch;
 use super::{ModelError, WithContext};
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{OpError, attention, matmul, rmsnorm, rope, swiglu};
-use crate::tensor::Tensor;
 
 /// Runs a block from its normalized input up to SwiGLU. This computes all activations that backward
 /// needs.

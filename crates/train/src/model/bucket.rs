@@ -6,11 +6,12 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::config::Dims;
 use super::head::HeadParams;
 use super::params::{BlockParams, Params, is_embedding, is_norm};
-use crate::ops::{Kernels, OpError, elementwise};
-use crate::tensor::{DType, Tensor};
 
 /// One value per weight of a bucket.
 #[derive(Clone, Debug, PartialEq)]

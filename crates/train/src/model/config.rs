@@ -1,10 +1,10 @@
 //! The model's sizes: presets, and the table `[model]` of a config file.
 
+use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::rope_scaling::RopeScaling;
-use crate::validation::ValidationErrors;
 
 /// `[model]`: the architecture, as a preset, explicit sizes, or a preset with overrides.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

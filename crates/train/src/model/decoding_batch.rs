@@ -7,13 +7,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use neuroshard_base::rng::{Address, Purpose};
+use neuroshard_kernels::ops::{Kernels, run_in_pool};
 use rayon::prelude::*;
 
 use super::{
     KvCache, LogitBias, ModelError, NewTokens, PackedModel, Sampling, TokenLogprobs, sample_token,
 };
-use crate::ops::{Kernels, run_in_pool};
-use crate::rng::{Address, Purpose};
 
 /// A prompt to complete.
 #[derive(Clone, Debug, Default)]

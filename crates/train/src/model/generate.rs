@@ -3,15 +3,16 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::matmul::PackedWeight;
+use neuroshard_kernels::ops::{
+    Kernels, OpError, attention, elementwise, embedding, matmul, rmsnorm, rope, run_in_pool, swiglu,
+};
+use neuroshard_kernels::tensor::{DType, Tensor, View};
+
 use super::head::to_host;
 use super::packed::PackedModel;
 use super::qkv::{QkNormActivations, QkvScratch};
 use super::{ModelError, WithContext};
-use crate::ops::matmul::PackedWeight;
-use crate::ops::{
-    Kernels, OpError, attention, elementwise, embedding, matmul, rmsnorm, rope, run_in_pool, swiglu,
-};
-use crate::tensor::{DType, Tensor, View};
 
 /// The KV cache of one sequence.
 #[derive(Debug)]

@@ -19,12 +19,12 @@
 use std::convert::Infallible;
 use std::ops::Range;
 
+use neuroshard_base::rng;
+use neuroshard_base::validation::ValidationErrors;
 use rayon::prelude::*;
 
 use super::config::Dims;
 use super::params::{INIT_STD, Params, is_norm, is_vector};
-use crate::rng;
-use crate::validation::ValidationErrors;
 
 /// A growth step: a pure function of the old weights, both shapes and the seed.
 #[derive(Clone, Copy, Debug, PartialEq)]

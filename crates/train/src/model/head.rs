@@ -3,13 +3,13 @@
 use std::ops::Range;
 
 use half::bf16;
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{Kernels, OpError, cross_entropy, elementwise, matmul, rmsnorm};
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::activations::{HeadScratch, MicroBatchActivations, Scratch};
 use super::pass::Pass;
 use super::{ModelError, WithContext};
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{Kernels, OpError, cross_entropy, elementwise, matmul, rmsnorm};
-use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The weights of the head, or their gradients.
 #[derive(Clone, Copy, Debug)]

@@ -3,9 +3,10 @@
 //! Weights are counted in elements, activations in bytes, both as u128 so that no config can
 //! overflow them. `parallel::RankMemory` determines which parts a rank stores.
 
+use neuroshard_kernels::ops::Precision;
+
 use super::activations::logit_rows;
 use super::config::Dims;
-use crate::ops::Precision;
 
 /// Elements of the tensors that store a model's weights. Gradients and moments have the same sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]

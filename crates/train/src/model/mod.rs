@@ -35,6 +35,7 @@ pub use head::HeadParams;
 pub use logprobs::TokenLogprobs;
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
+use neuroshard_kernels::ops::OpError;
 pub use packed::PackedModel;
 pub use params::{
     BlockMatrix, BlockParams, Initialization, MatrixWeight, Params, compute_dtype,
@@ -45,8 +46,6 @@ pub use pass::{ModelContext, Pass, rotary_tables};
 pub use qkv::{QkNormActivations, QkvScratch};
 pub use rope_scaling::RopeScaling;
 pub use sampling::{LogitBias, Sampling, sample_token};
-
-use crate::ops::OpError;
 
 /// Errors of the model.
 #[derive(Debug, thiserror::Error)]

@@ -1,14 +1,15 @@
 //! The whole model on one device.
 
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::activations::ActivationMode;
 use super::config::Dims;
 use super::head::HeadParams;
 use super::params::{Params, to_compute_dtype};
 use super::pass::ModelContext;
 use super::{Activations, ModelError, WithContext};
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{Kernels, Precision, elementwise};
-use crate::tensor::{DType, Tensor};
 
 /// The weights on a device, and the other data that forward needs.
 #[derive(Debug)]

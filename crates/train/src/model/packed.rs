@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use neuroshard_kernels::ops::matmul::PackedWeight;
+use neuroshard_kernels::ops::{Kernels, matmul};
+use neuroshard_kernels::tensor::Tensor;
+
 use super::neurollm::NeuroLlm;
 use super::params::BlockParams;
 use super::pass::ModelContext;
 use super::qkv::QkvWeights;
 use super::{ModelError, WithContext};
-use crate::ops::matmul::PackedWeight;
-use crate::ops::{Kernels, matmul};
-use crate::tensor::Tensor;
 
 /// A model whose weights are packed for matmuls of few rows. Any number of sequences can use it.
 #[derive(Debug)]

@@ -7,10 +7,11 @@
 
 use std::ops::Range;
 
+use neuroshard_base::rng;
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::config::Dims;
-use crate::ops::{Kernels, OpError, Precision, elementwise};
-use crate::rng;
-use crate::tensor::{DType, Tensor};
 
 macro_rules! weights {
     ($(#[$doc:meta])* $name:ident($m:ident) {

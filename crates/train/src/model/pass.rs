@@ -6,16 +6,17 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{
+    Kernels, OpError, Precision, attention, cut, elementwise, embedding, rmsnorm, rope,
+};
+use neuroshard_kernels::tensor::{Tensor, View};
+
 use super::activations::{MicroBatchActivations, Scratch};
 use super::config::Dims;
 use super::neurollm::MicroBatch;
 use super::params::BlockParams;
 use super::{ModelError, WithContext, block};
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{
-    Kernels, OpError, Precision, attention, cut, elementwise, embedding, rmsnorm, rope,
-};
-use crate::tensor::{Tensor, View};
 
 /// The sizes of a model, its profile, and its rotary tables.
 #[derive(Debug)]

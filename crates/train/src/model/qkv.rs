@@ -6,11 +6,14 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{
+    Kernels, OpError, Precision, elementwise, embedding, matmul, rmsnorm,
+};
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+
 use super::config::Dims;
 use super::params::BlockParams;
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{Kernels, OpError, Precision, elementwise, embedding, matmul, rmsnorm};
-use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The optional weights of a block; see [`BlockParams`].
 #[derive(Clone, Copy, Debug)]

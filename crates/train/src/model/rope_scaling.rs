@@ -1,9 +1,9 @@
 //! RoPE scaling: lowers the rotary frequencies, so that a model reads longer sequences.
 
+use neuroshard_base::validation::ValidationErrors;
 use serde::{Deserialize, Serialize};
 
 use super::config::Dims;
-use crate::validation::ValidationErrors;
 
 /// How the rotary frequencies are scaled. Serialized as `rope_scaling` of transformers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]

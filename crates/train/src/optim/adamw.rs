@@ -1,9 +1,10 @@
 //! One step of the inner optimizer.
 
+use neuroshard_kernels::ops::{Kernels, OpError, adamw};
+use neuroshard_kernels::tensor::{View, ViewMut};
+
 use super::Config;
 use crate::model::is_vector;
-use crate::ops::{Kernels, OpError, adamw};
-use crate::tensor::{View, ViewMut};
 
 /// The scalars of one AdamW step. They can be applied to all weights, in parts of any size.
 #[derive(Clone, Copy, Debug, PartialEq)]

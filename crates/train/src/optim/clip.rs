@@ -1,6 +1,6 @@
 //! Clipping by the global norm (Pascanu et al. 2013, arXiv:1211.5063, algorithm 1).
 
-use crate::ops::norm;
+use neuroshard_kernels::ops::norm;
 
 /// The square root of the sum of squares of all gradients.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -10,12 +10,10 @@ pub use adamw::AdamWStep;
 pub use clip::{GradNorm, clip_scale};
 pub use defaults::{TrainingExtent, best_batch_tokens, is_short_run, suits_query_key_lr_factor};
 pub use muon::{MuonStep, NewtonSchulz, Orthogonalizer, norms};
+use neuroshard_base::validation::ValidationErrors;
 pub use schedule::{Schedule, new_layer_factor};
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-
-use crate::validation::ValidationErrors;
 
 /// `[optim]`: the optimizer and its learning rate.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

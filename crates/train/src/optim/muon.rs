@@ -7,10 +7,11 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, adamw, elementwise, matmul, norm};
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+
 use super::Config;
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{Kernels, OpError, Precision, adamw, elementwise, matmul, norm};
-use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// The scalars of one step of Muon. Its two parts are [`Self::update_momentum`] and
 /// [`Self::update_weights`]. In between, [`Orthogonalizer`] needs whole matrices.

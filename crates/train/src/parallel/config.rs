@@ -1,10 +1,10 @@
 //! The `[parallel]` table of a config file.
 
+use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::collective::DeviceTransport;
-use crate::validation::ValidationErrors;
 
 /// `[parallel]`: data parallelism, ZeRO and pipeline parallelism. Only `shards` affects results.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -4,6 +4,7 @@
 //! at the same speed, a transfer takes its latency plus its bytes over the bandwidth, and nothing
 //! else costs time.
 
+use neuroshard_kernels::tensor::DType;
 use serde::Serialize;
 
 use super::config::Zero;
@@ -11,7 +12,6 @@ use super::matrices::{muon_flops, muon_traffic};
 use super::memory::{Buckets, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
 use crate::model::ActivationMode;
-use crate::tensor::DType;
 
 /// Speeds of the machines that execute a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use neuroshard_kernels::ops::{Precision, cut};
+use neuroshard_kernels::tensor::DType;
 use serde::Serialize;
 
 use super::config::Zero;
@@ -10,9 +12,7 @@ use super::pipeline::micro_batches_ahead;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
 use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
-use crate::ops::{Precision, cut};
 use crate::optim::InnerOptimizer;
-use crate::tensor::DType;
 
 /// What determines the memory of a run, for any number of ranks.
 #[derive(Clone, Debug, PartialEq)]

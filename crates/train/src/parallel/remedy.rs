@@ -2,13 +2,14 @@
 
 use std::fmt;
 
+use neuroshard_base::plot::format_bytes;
+use neuroshard_kernels::ops::Precision;
+
 use super::budget::MemoryBudget;
 use super::config::Zero;
 use super::memory::{RankMemory, TrainingJob};
 use super::placement::{Placement, PlacementInput};
 use crate::model::ActivationMode;
-use crate::ops::Precision;
-use crate::plot::format_bytes;
 
 /// The error for a job that does not fit its ranks.
 #[derive(Clone, Debug, PartialEq)]

@@ -2,10 +2,11 @@
 
 use std::fmt;
 
+use neuroshard_base::plot::format_bytes;
+
 use super::budget::MemoryBudget;
 use super::memory::RankMemory;
 use super::placement::Placement;
-use crate::plot::format_bytes;
 
 impl Placement {
     /// Whether any stage computes on GPUs, whose memory is separate from their hosts'.

@@ -3,11 +3,13 @@
 use std::io;
 use std::path::PathBuf;
 
+use neuroshard_base::files;
+use neuroshard_data::DataError;
+use neuroshard_kernels::ops::OpError;
+
 use crate::collective::RankFailure;
-use crate::data::DataError;
 use crate::model::ModelError;
-use crate::ops::OpError;
-use crate::{checkpoint, collective, export, files};
+use crate::{checkpoint, collective, export};
 
 /// A failure of training. Existing checkpoints stay intact.
 #[derive(Debug, thiserror::Error)]

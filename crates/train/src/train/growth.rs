@@ -2,15 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::persistence::resume::{expected_weights, saved_dims, state_table};
 use super::{Error, LossSpikeDetector, Plan};
 use crate::checkpoint::{
     Attachment, Contents, Progress, SavedCheckpoint, TensorGroup, TensorSlice, TensorSpec,
 };
 use crate::collective::single_rank;
-use crate::crypto::Hash;
 use crate::model::{Dims, GrownState, Growth, Params};
-use crate::tensor::{DType, Tensor};
 use crate::{checkpoint, parallel};
 
 /// Writes the state of `saved`, the plan's parent, grown to the model of `plan`, into the directory

@@ -10,9 +10,10 @@ use std::io::BufReader;
 use std::ops::Range;
 use std::path::Path;
 
+use neuroshard_base::metrics::{MetricsRecord, read_json_line};
+
 use super::{Error, GrowthConfig, Plan};
 use crate::collective::{Communicator, agree};
-use crate::metrics::{MetricsRecord, read_json_line};
 
 /// The losses of a run until now.
 #[derive(Clone, Debug)]
@@ -112,10 +113,11 @@ const MAX_LINE_BYTES: u64 = 1 << 16;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::error_chain;
+    use neuroshard_base::metrics::{StepLog, StepRecord};
+
     use super::*;
     use crate::collective::single_rank;
-    use crate::error_chain;
-    use crate::metrics::{StepLog, StepRecord};
 
     fn trend() -> LossTrend {
         let sums = [f64::NAN, f64::NAN, 0.0];

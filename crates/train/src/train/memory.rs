@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use crate::ops::Kernels;
+use neuroshard_kernels::ops::Kernels;
 
 /// Samples periodically, since a query takes longer than a small step.
 #[derive(Debug)]

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
+
 use super::Trainer;
-use crate::crypto::Hash;
-use crate::metrics::{EvalRecord, SourceEvalRecord, StepRecord};
 
 /// An event of the training loop.
 #[derive(Clone, Copy, Debug)]

@@ -5,6 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::DirLock;
+use neuroshard_base::metrics;
+use neuroshard_base::metrics::{EvalRecord, EventFile, MetricsRecord, RunDir, StepLog, StepRecord};
+use neuroshard_data::Batch;
+
 use super::communication::timeouts::Timeouts;
 use super::memory::MemoryGauge;
 use super::observer::{Observer, TrainEvent};
@@ -18,13 +24,9 @@ use super::private::{PrivacyStatement, PrivateTraining, open_private};
 use super::settings::setup::{RunSetup, StartMode};
 use super::step::StepOutcome;
 use super::{Error, LossTrend, StopReasons, Trainer, check_equal, growth};
+use crate::checkpoint;
 use crate::checkpoint::SavedCheckpoint;
 use crate::collective::{Communicator, agree};
-use crate::crypto::Hash;
-use crate::data::Batch;
-use crate::files::DirLock;
-use crate::metrics::{EvalRecord, EventFile, MetricsRecord, RunDir, StepLog, StepRecord};
-use crate::{checkpoint, metrics};
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,15 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::{Batch, DataError};
+use neuroshard_kernels::ops;
+
 use super::communication::step_reduction::StepTotals;
 use super::optimizer::loss_spike::SpikeDecision;
 use super::optimizer::update::WeightSteps;
 use super::passes::non_finite::find_non_finite;
 use super::{Error, SpanRate, StopReasons, Trainer};
-use crate::crypto::Hash;
-use crate::data::{Batch, DataError};
+use crate::optim;
 use crate::optim::GradNorm;
-use crate::{ops, optim};
 
 impl Trainer {
     /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and

@@ -6,6 +6,11 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::Batch;
+use neuroshard_kernels::ops;
+use neuroshard_kernels::ops::{Kernels, elementwise};
+
 use super::communication::comm::Comm;
 use super::communication::step_reduction::StepReduction;
 use super::optimizer::loss_spike::LossSpikeDetector;
@@ -17,12 +22,9 @@ use super::persistence::resume;
 use super::schedule::Schedule;
 use super::{Error, Plan, SpanRate};
 use crate::checkpoint::{SavedCheckpoint, TensorGroup, TensorSpec};
-use crate::crypto::Hash;
-use crate::data::Batch;
+use crate::collective;
 use crate::model::{NeuroLlm, Params};
-use crate::ops::{Kernels, elementwise};
 use crate::parallel::{Mesh, RankPosition, ZeroLayout};
-use crate::{collective, ops};
 
 /// This rank's training state and buffers.
 #[derive(Debug)]

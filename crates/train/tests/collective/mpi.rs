@@ -3,8 +3,6 @@
 //!
 //! A job of this program exits with 0, or with the code in its argument.
 
-use crate::{cases, link_cases};
-
 use std::sync::Arc;
 use std::time::Duration;
 use std::{env, process};
@@ -13,6 +11,8 @@ use neuroshard_train::collective::mpi::Mpi;
 use neuroshard_train::collective::{
     BindPreference, Binding, Link, Oversubscription, StartOptions, bind, new_group,
 };
+
+use crate::{cases, link_cases};
 
 pub fn main() {
     let mode = env::var("NEUROSHARD_TEST_MODE").unwrap_or_else(|_| "cases".into());

@@ -1,7 +1,5 @@
 //! Ranks over sockets: threads of this process, and processes that are killed.
 
-use crate::{cases, link_cases};
-
 use std::io::Write;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
@@ -12,6 +10,8 @@ use std::{env, thread};
 
 use neuroshard_train::collective::socket::{Endpoint, Rendezvous, Socket};
 use neuroshard_train::collective::{Error, Link, new_group};
+
+use crate::{cases, link_cases};
 
 /// Longer than a busy machine needs.
 const LONG: Duration = Duration::from_secs(60);

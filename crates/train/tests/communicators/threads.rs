@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::cases::{self, Case};
 use neuroshard_train::collective::{
     Communicator, Error, new_group, single_rank, thread_links, thread_ranks,
 };
+
+use crate::cases::{self, Case};
 
 /// Runs `body` on every rank. If one panics, the test fails.
 fn run(name: &str, ranks: Vec<Arc<dyn Communicator>>, body: Case) {

@@ -4,6 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files::ScratchDir;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node;
+use neuroshard_node::node::ChainFile;
+use neuroshard_protocol::{Amount, Block, LedgerEvent, Payload};
 use serde_json::json;
 
 use super::Names;
@@ -12,13 +18,7 @@ use crate::cli::federation::node::genesis_of;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis};
-use crate::crypto::PeerId;
-use crate::files::ScratchDir;
-use crate::genesis::Genesis;
 use crate::job::federation::{ChainError, Slashings, verify_chain};
-use crate::node;
-use crate::node::ChainFile;
-use crate::protocol::{Amount, Block, LedgerEvent, Payload};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -8,14 +8,13 @@ mod spans;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node::{MemberList, short_id};
 pub(super) use payment::sign_and_submit;
 
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::crypto::{PeerId, SigningKey};
-use crate::genesis::Genesis;
-use crate::node::{MemberList, short_id};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
@@ -112,7 +111,7 @@ impl Names {
 
 /// The key in a file, or that of the node in `dir`.
 pub(super) fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
-    let own = dir.join(crate::node::KEY_FILE);
+    let own = dir.join(neuroshard_node::node::KEY_FILE);
     Ok(SigningKey::load(file.unwrap_or(&own))?)
 }
 

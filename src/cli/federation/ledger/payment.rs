@@ -5,14 +5,16 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::files;
+use neuroshard_node::node;
+use neuroshard_node::serve::federation::CustomerKey;
+use neuroshard_protocol::{Amount, Payload, Transaction};
+
 use super::{Names, signing_key};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::protocol::{Amount, Payload, Transaction};
-use crate::serve::federation::CustomerKey;
-use crate::{files, node};
 
 /// The signing key and the node to submit to.
 #[derive(Debug, clap::Args)]

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use neuroshard_node::node::{self, FundsStatus};
+use neuroshard_protocol::{Amount, Ledger, RulesUpgrade};
 use serde_json::json;
 
 use super::{Names, signing_key, spans};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::node::{self, FundsStatus};
-use crate::protocol::{Amount, Ledger, RulesUpgrade};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use neuroshard_node::node::{self, OpenAudit};
+use neuroshard_protocol::{Amount, Ledger, Payload, SpanId, SpanPhase, SpanRecord, Window};
 use serde_json::json;
 
 use super::payment::sign_and_submit;
 use super::{Names, signing_key};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::node::{self, OpenAudit};
-use crate::protocol::{Amount, Ledger, Payload, SpanId, SpanPhase, SpanRecord, Window};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

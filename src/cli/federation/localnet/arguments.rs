@@ -4,22 +4,22 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use clap::builder::RangedU64ValueParser;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::files;
+use neuroshard_data::Manifest;
+use neuroshard_diloco::codec::SLAB;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+use neuroshard_diloco::member::MemberAttack;
+use neuroshard_node::node::{KEY_FILE, load_or_create_key};
+use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
 use crate::cli::Failure;
 use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::values::positive;
-use crate::codec::SLAB;
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
-use crate::crypto::PeerId;
-use crate::data::Manifest;
-use crate::files;
-use crate::genesis::{Genesis, GenesisMember};
 use crate::job::federation::{FederatedJob, PrivateText};
-use crate::member::MemberAttack;
-use crate::node::{KEY_FILE, load_or_create_key};
-use crate::parallel::{self, RankMemory, RankPosition};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -7,14 +7,14 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::genesis::GenesisMember;
+use neuroshard_node::node::NodeStatus;
+use neuroshard_node::node::access::STATE;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::output::Stdout;
 use crate::cli::{Failure, STOPPED};
-use crate::crypto::PeerId;
-use crate::genesis::GenesisMember;
-use crate::node::NodeStatus;
-use crate::node::access::STATE;
 
 /// A member of the federation. Dropping it ends its processes.
 pub struct Member {

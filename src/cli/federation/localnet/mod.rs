@@ -6,26 +6,26 @@ mod outcome;
 mod pools;
 mod progress;
 
-pub use arguments::Args;
-
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::{genesis, node};
-use crate::cli::output::Stdout;
-use crate::cli::{CommandStatus, Failure, summary};
-use crate::genesis::Genesis;
-use crate::job::federation::{AgreedModel, PrivateText, check_texts};
-use crate::member::MemberAttack;
-use crate::node::{NodePhase, NodeStatus, unix_time};
-use crate::plot::format_bytes;
-use crate::protocol::ByzantineFraction;
-use crate::train::StopSignal;
+pub use arguments::Args;
 use member::{Member, machine_arguments};
+use neuroshard_base::plot::format_bytes;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::member::MemberAttack;
+use neuroshard_node::node::{NodePhase, NodeStatus, unix_time};
+use neuroshard_protocol::ByzantineFraction;
+use neuroshard_train::train::StopSignal;
 use outcome::Outcome;
 use pools::Pools;
 use progress::RoundPrinter;
+
+use super::{genesis, node};
+use crate::cli::output::Stdout;
+use crate::cli::{CommandStatus, Failure, summary};
+use crate::job::federation::{AgreedModel, PrivateText, check_texts};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_node::node::{
+    ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, round_amount,
+};
+use neuroshard_train::train::{Evaluation, StopSignal};
 use serde_json::json;
 
 use super::pools::Pools;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary};
-use crate::crypto::Hash;
-use crate::files;
 use crate::job::federation::AgreedModel;
-use crate::node::{ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, round_amount};
-use crate::train::{Evaluation, StopSignal};
 
 pub struct Outcome {
     /// Rounds that all members have completed.

@@ -1,16 +1,16 @@
 //! `localnet --pool`: adds machines to the members' pools, and records how the model grows.
 
+use neuroshard_base::plot::{format_bytes, format_si};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node::NodeStatus;
+use neuroshard_node::pool::NETWORK_BYTES;
+use neuroshard_train::model::Dims;
+use neuroshard_train::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
 use serde_json::{Value, json};
 
 use super::member::Member;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::genesis::Genesis;
-use crate::model::Dims;
-use crate::node::NodeStatus;
-use crate::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
-use crate::plot::{format_bytes, format_si};
-use crate::pool::NETWORK_BYTES;
 
 /// The pools of all members. Their machines are identical.
 pub struct Pools {
@@ -136,11 +136,11 @@ const LIMIT_GRANULARITY_BYTES: u64 = 64 << 10;
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use neuroshard_train::parallel::{PlacementInput, place};
 
     use super::*;
     use crate::cli::federation::Command::Localnet;
     use crate::cli::{Cli, Command};
-    use crate::parallel::{PlacementInput, place};
 
     #[test]
     fn each_default_size_needs_one_more_machine() {

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_node::node::NodeStatus;
+
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
-use crate::crypto::Hash;
-use crate::node::NodeStatus;
 
 /// Remembers what has been printed. The statuses may come from different nodes.
 #[derive(Default)]

@@ -6,20 +6,21 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::error_chain::one_line;
+use neuroshard_diloco::genesis::arithmetic_name;
+use neuroshard_diloco::spool::Spool;
+use neuroshard_node::p2p;
+use neuroshard_node::pool::{
+    Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver, StageFailure,
+};
+use neuroshard_protocol::ArithmeticId;
+use neuroshard_train::train::StopSignal;
+
 use super::Task;
 use super::machine::{LocalMachine, failure};
 use super::sizes::{ModelSizes, describe, ids};
-use crate::error_chain::one_line;
-use crate::genesis::arithmetic_name;
 use crate::job::federation::FederationError;
 use crate::job::{Error, Rank};
-use crate::p2p;
-use crate::pool::{
-    Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver, StageFailure,
-};
-use crate::protocol::ArithmeticId;
-use crate::spool::Spool;
-use crate::train::StopSignal;
 
 /// The first machine of a pool, which has the files and directs the others.
 pub struct PoolLeader {

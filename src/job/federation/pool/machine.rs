@@ -4,22 +4,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_diloco::genesis::replayable_arithmetics;
+use neuroshard_diloco::member::TrainerRole;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::{Kernels, Precision, TensorCore, matmul};
+use neuroshard_node::pool::{
+    Formation, Machine, MachineEnding, NETWORK_BYTES, Offer, PoolInvitation, PoolObserver,
+    StageFailure,
+};
+use neuroshard_train::collective;
+use neuroshard_train::parallel::{MemoryBudget, available_bytes};
+use neuroshard_train::train::StopSignal;
+
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::genesis::replayable_arithmetics;
 use crate::job::federation::{FederationError, MemberRun};
 use crate::job::ranks::PoolSeat;
 use crate::job::start::Start;
 use crate::job::{Blame, Error, Job, JobOptions, Rank, native_tensor_core};
-use crate::member::TrainerRole;
-use crate::ops::{Kernels, Precision, TensorCore, matmul};
-use crate::parallel::{MemoryBudget, available_bytes};
-use crate::pool::{
-    Formation, Machine, MachineEnding, NETWORK_BYTES, Offer, PoolInvitation, PoolObserver,
-    StageFailure,
-};
-use crate::train::StopSignal;
-use crate::{backend, collective};
 
 /// The resources that an operator contributes to a pool.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +66,8 @@ impl LocalMachine {
         let offer = Offer {
             name: options.name.clone().unwrap_or_else(collective::host_name),
             budget,
-            flops_per_s: TRAINING_SHARE * flops_per_s.map_err(crate::train::Error::from)?,
+            flops_per_s: TRAINING_SHARE
+                * flops_per_s.map_err(neuroshard_train::train::Error::from)?,
             arithmetics: replayable_arithmetics(kernels.as_ref()),
             keeps_backup: false,
         };
@@ -142,7 +145,10 @@ fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Erro
 }
 
 /// The FLOP/s of the fastest of a few square matmuls.
-fn matmul_flops(kernels: &dyn Kernels, precision: Precision) -> Result<f64, crate::ops::OpError> {
+fn matmul_flops(
+    kernels: &dyn Kernels,
+    precision: Precision,
+) -> Result<f64, neuroshard_kernels::ops::OpError> {
     let size = if kernels.is_gpu() { 4096 } else { 384 };
     let matrix = || kernels.zeros(precision.activation_dtype(), &[size, size]);
     let (mut out, inp, weight) = (matrix()?, matrix()?, matrix()?);

@@ -8,17 +8,16 @@ mod machine;
 mod sizes;
 mod workloads;
 
-pub use leader::PoolLeader;
-pub use machine::{LocalMachine, MachineOptions};
-
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use leader::PoolLeader;
+pub use machine::{LocalMachine, MachineOptions};
+use neuroshard_diloco::genesis::Genesis;
 use serde::{Deserialize, Serialize};
 
 use crate::config::RunConfig;
-use crate::genesis::Genesis;
 use crate::job::start::StateSource;
 
 /// What the ranks of a formation compute. Its paths are the leader's.

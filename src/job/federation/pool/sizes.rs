@@ -1,10 +1,10 @@
 //! Which of a pool's machines train which of the model's sizes.
 
-use crate::crypto::PeerId;
-use crate::parallel::{MachineProfile, Pipeline, TrainingJob};
-use crate::plot::format_si;
-use crate::pool::{Candidate, NETWORK_BYTES};
-use crate::spool::{NextSize, PoolMachine, PoolStatus};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::plot::format_si;
+use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
+use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
+use neuroshard_train::parallel::{MachineProfile, Pipeline, TrainingJob};
 
 /// For each size that the model may have, from the initial one on, the jobs that a pool must fit to
 /// train and to audit it. The first of each is the pool's own.

@@ -3,12 +3,22 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use neuroshard_base::metrics::RunDir;
+use neuroshard_base::plot::format_bytes;
+use neuroshard_data::Manifest;
+use neuroshard_diloco::genesis::arithmetic_id;
+use neuroshard_diloco::member::{MemberEnding, TrainerRole};
+use neuroshard_diloco::spool::Spool;
+use neuroshard_kernels::ops::TensorCore;
+use neuroshard_node::node::SPOOL;
+use neuroshard_node::pool::FileAccess;
+use neuroshard_train::parallel::{HostState, TrainingJob, Zero};
+use neuroshard_train::train::{RunEnding, TrainEvent};
+
 use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
-use crate::data::Manifest;
-use crate::genesis::arithmetic_id;
 use crate::job::federation::{FederatedJob, MemberEvent, MemberRun, with_local_data};
 use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
@@ -17,15 +27,6 @@ use crate::job::{
     Error, Job, JobConfig, JobEvent, JobOptions, JobOutcome, Rank, ResumeMode, check_device,
     choose_arithmetic,
 };
-use crate::member::{MemberEnding, TrainerRole};
-use crate::metrics::RunDir;
-use crate::node::SPOOL;
-use crate::ops::TensorCore;
-use crate::parallel::{HostState, TrainingJob, Zero};
-use crate::plot::format_bytes;
-use crate::pool::FileAccess;
-use crate::spool::Spool;
-use crate::train::{RunEnding, TrainEvent};
 
 impl PoolLeader {
     /// Trains a run as [`Job`] does, and resumes it from its last checkpoint whenever the machines

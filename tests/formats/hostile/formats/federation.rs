@@ -4,13 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use neuroshard::crypto::{Hash, SigningKey};
-use neuroshard::dispute::{FraudProof, TraceProgram, Turn};
-use neuroshard::genesis::Genesis;
-use neuroshard::history::{History, OuterSetup, ReplayInputs};
 use neuroshard::job::{ChainError, verify_chain};
-use neuroshard::node::ChainFile;
-use neuroshard::protocol::{
+use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_diloco::dispute::{FraudProof, TraceProgram, Turn};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::{History, OuterSetup, ReplayInputs};
+use neuroshard_node::node::ChainFile;
+use neuroshard_protocol::{
     Action, Block, CertifiedLedger, Ledger, Move, Payload, Rules, Transaction,
 };
 

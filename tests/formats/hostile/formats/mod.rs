@@ -9,22 +9,22 @@ use std::fs;
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
-use neuroshard::backend;
-use neuroshard::checkpoint::{SavedCheckpoint, UNSEALED, seal};
-use neuroshard::collective::single_rank;
 use neuroshard::config::{ScenarioFile, load_genesis};
-use neuroshard::crypto::{Domain, Hash};
-use neuroshard::data::{
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_data::{
     ChatMessage, ChatTemplate, Corpus, DataError, EvalData, MaxBadRecords, Subset, Tokenizer,
     check_proof,
 };
-use neuroshard::dispute::FraudProof;
-use neuroshard::export::HfDir;
-use neuroshard::genesis::Genesis;
-use neuroshard::history::Bundle;
-use neuroshard::ops::Kernels;
-use neuroshard::pool::wire;
-use neuroshard::train::Receipts;
+use neuroshard_diloco::dispute::FraudProof;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::Bundle;
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_node::pool::wire;
+use neuroshard_train::checkpoint::{SavedCheckpoint, UNSEALED, seal};
+use neuroshard_train::collective::single_rank;
+use neuroshard_train::export::HfDir;
+use neuroshard_train::train::Receipts;
 
 type Outcome<T = ()> = Result<T, Box<dyn std::error::Error>>;
 

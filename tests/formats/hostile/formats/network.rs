@@ -7,18 +7,18 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard::address::NodeAddress;
-use neuroshard::collective::Mailbox;
-use neuroshard::collective::socket::handshake::{Hello, Reply};
-use neuroshard::crypto::PeerId;
 use neuroshard::job::{Model, PoolTask};
-use neuroshard::node::{
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, Invitation, NodeRequest, Readiness, SignedContact, Welcome,
 };
-use neuroshard::p2p::{RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response};
-use neuroshard::pool::{self, FileAccess, FileFailure, PoolInvitation, wire};
-use neuroshard::serve::federation::{CustomerKey, ServerDescription};
-use neuroshard::serve::{self, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel};
+use neuroshard_node::p2p::{RangeRequest, RelayPass, Switch, VerifiedFile, read_proxy_response};
+use neuroshard_node::pool::{self, FileAccess, FileFailure, PoolInvitation, wire};
+use neuroshard_node::serve::federation::{CustomerKey, ServerDescription};
+use neuroshard_node::serve::{self, ApiEndpoint, CompletionRequest, SavedCompletion, ServedModel};
+use neuroshard_train::collective::Mailbox;
+use neuroshard_train::collective::socket::handshake::{Hello, Reply};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};

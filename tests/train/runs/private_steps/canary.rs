@@ -5,9 +5,9 @@
 
 use std::thread;
 
-use neuroshard::data::Batch;
-use neuroshard::privacy::least_noise;
-use neuroshard::train::{PoissonSampler, PrivacySecret, PrivateBatch, StopReasons};
+use neuroshard_data::Batch;
+use neuroshard_train::privacy::least_noise;
+use neuroshard_train::train::{PoissonSampler, PrivacySecret, PrivateBatch, StopReasons};
 
 use super::Job;
 

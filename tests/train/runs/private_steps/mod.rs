@@ -4,13 +4,15 @@ mod canary;
 
 use std::sync::Arc;
 
-use neuroshard::backend;
-use neuroshard::checkpoint::{SavedCheckpoint, TensorGroup};
-use neuroshard::data::{Batch, Dataset, Loader};
-use neuroshard::model::Params;
-use neuroshard::ops::Kernels;
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{Plan, PoissonSampler, PrivacySecret, PrivateBatch, StopReasons, Trainer};
+use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup};
+use neuroshard_train::model::Params;
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{
+    Plan, PoissonSampler, PrivacySecret, PrivateBatch, StopReasons, Trainer,
+};
 
 use crate::runs::config;
 

@@ -5,11 +5,12 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use neuroshard::audit::{Mismatch, ReplayStart, SegmentAudit};
-use neuroshard::data::{Batch, Dataset, Loader};
-use neuroshard::parallel::Mesh;
-use neuroshard::train::{Plan, Receipts, SegmentReceipt, StartMode, StopReasons, Trainer};
-use neuroshard::{audit, backend};
+use neuroshard_data::{Batch, Dataset, Loader};
+use neuroshard_kernels::backend;
+use neuroshard_train::audit;
+use neuroshard_train::audit::{Mismatch, ReplayStart, SegmentAudit};
+use neuroshard_train::parallel::Mesh;
+use neuroshard_train::train::{Plan, Receipts, SegmentReceipt, StartMode, StopReasons, Trainer};
 
 use crate::runs::{config, run};
 

@@ -9,12 +9,13 @@ mod distances;
 mod levels;
 mod select;
 
-use super::bits::{BitReader, BitWriter};
-use super::config::CodecKind;
-use super::{CHUNK, Codec, Codes, Error};
 use distances::{Code, DistanceCounts};
 use levels::{LEAST, Levels, MAX_LEVEL, MIN_LEVEL};
 use select::Selector;
+
+use super::bits::{BitReader, BitWriter};
+use super::config::CodecKind;
+use super::{CHUNK, Codec, Codes, Error};
 
 /// The codec that sends the `k` largest elements of every chunk.
 #[derive(Clone, Copy, Debug)]

@@ -135,10 +135,11 @@ fn largest_cosine(updates: &[&[f32]]) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::rng::{Address, Purpose, fill_normal};
+
     use super::super::testing::TestRound;
     use super::super::{AttackKind, Config};
     use super::*;
-    use crate::rng::{Address, Purpose, fill_normal};
 
     #[test]
     fn the_update_is_as_close_as_an_honest_one_and_mostly_payload() {

@@ -1,5 +1,6 @@
 //! The `attack` table of a group of Byzantine clusters.
 
+use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,6 @@ use super::replay::Replay;
 use super::spike::Spike;
 use super::stateless::Stateless;
 use super::{Attack, AttackKind};
-use crate::validation::ValidationErrors;
 
 /// The behaviour of a group of Byzantine clusters. docs/reference/simulated-attacks.md has formulas
 /// and sources. Setting a key that the attack does not use is an error.

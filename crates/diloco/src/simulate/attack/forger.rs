@@ -5,11 +5,12 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
+use neuroshard_protocol::UpdateScale;
+
 use super::{Attack, AttackKind, AttackerOutput, AttackerView, Config, KnownUpdate};
 use crate::codec;
 use crate::codec::{Codec, Layout, Update, UpdateId};
 use crate::diloco::Received;
-use crate::protocol::UpdateScale;
 
 /// Replaces a member's updates with those of an attack.
 pub struct UpdateForger {
@@ -88,9 +89,10 @@ pub fn updates_in(dir: &Path, codec: &dyn Codec, layout: &Layout, id: &UpdateId)
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::{Hash, PeerId};
+
     use super::*;
     use crate::codec::CodecKind;
-    use crate::crypto::{Hash, PeerId};
 
     #[test]
     fn every_attack_forges_and_a_copy_gets_the_attackers_name() {

@@ -24,9 +24,9 @@ pub use camouflage::AttackPayload;
 pub use config::Config;
 pub use forger::{UpdateForger, updates_in};
 pub use kind::AttackKind;
+use neuroshard_base::rng::{Address, Purpose};
 
 use crate::codec::Layout;
-use crate::rng::{Address, Purpose};
 
 /// The behaviour of a group of attackers, including its state from earlier rounds.
 pub trait Attack: Send {

@@ -1,7 +1,8 @@
 //! Attacks in which each attacker needs only one update of the current round.
 
+use neuroshard_base::rng;
+
 use super::{Attack, AttackerOutput, AttackerView, KnownUpdate, moments};
-use crate::rng;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Stateless {

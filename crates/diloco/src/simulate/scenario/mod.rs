@@ -3,15 +3,16 @@
 mod protocol;
 mod validate;
 
+use neuroshard_base::crypto::{Domain, Hash};
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data as data;
+use neuroshard_train::{model, optim, parallel, train};
 pub use protocol::ProtocolConfig;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::attack;
-use crate::crypto::{Domain, Hash};
-use crate::validation::ValidationErrors;
-use crate::{aggregate, codec, data, diloco, model, optim, parallel, train};
+use crate::{aggregate, codec, diloco};
 
 /// The contents of a scenario file. docs/reference/configuration.md has every field;
 /// docs/how-to/simulate-a-federation.md is the guide.

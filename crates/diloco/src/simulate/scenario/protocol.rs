@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::{
+    ATOMS_PER_NEURO, ArithmeticId, ByzantineFraction, Economy, GrowthRules, MAX_MEMBERS, Member,
+    Quorum, Rules,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Scenario;
-use crate::crypto::PeerId;
-use crate::protocol::{
-    ATOMS_PER_NEURO, ArithmeticId, ByzantineFraction, Economy, GrowthRules, MAX_MEMBERS, Member,
-    Quorum, Rules,
-};
-use crate::validation::ValidationErrors;
 
 /// `[protocol]`: the keys of a genesis file's `[federation]` table that affect training.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

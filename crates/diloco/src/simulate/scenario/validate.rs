@@ -1,11 +1,12 @@
 //! Validates a scenario, collecting all errors at once.
 
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_protocol::MAX_ROUND_STEPS;
+use neuroshard_train::parallel;
+
 use super::Scenario;
 use crate::aggregate::MAX_PEERS;
 use crate::diloco::Settings;
-use crate::parallel;
-use crate::protocol::MAX_ROUND_STEPS;
-use crate::validation::ValidationErrors;
 
 /// Returns every validation error.
 pub(super) fn all(scenario: &Scenario) -> Result<(), ValidationErrors> {

@@ -32,11 +32,11 @@ mod split;
 mod swiglu;
 pub mod tc;
 
-pub use level::SimdLevel;
-
 use std::sync::Arc;
 
-use crate::limits;
+pub use level::SimdLevel;
+use neuroshard_base::limits;
+
 use crate::ops::{Kernels, OpError, Precision, host_slice, host_slice_mut};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 

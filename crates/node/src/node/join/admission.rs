@@ -1,9 +1,9 @@
 //! The admission handshake: a newcomer's requests and a member's responses.
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_protocol::Member;
 
 use crate::node::address_book::SignedContact;
-use crate::protocol::Member;
 
 /// What a newcomer needs before it joins. It trusts only what its invitation or genesis file
 /// commits to.

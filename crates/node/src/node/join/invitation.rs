@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, random_bytes};
+use neuroshard_base::files;
+use neuroshard_protocol::Member;
 
-use crate::address::NodeAddress;
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, random_bytes};
-use crate::files;
 use crate::node::Error;
 use crate::node::request::encode;
 use crate::p2p::{PeerAddress, RelayPass};
-use crate::protocol::Member;
 
 /// The contents of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

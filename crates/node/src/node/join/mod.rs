@@ -14,7 +14,13 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
+use admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 use borsh::BorshDeserialize;
+use invitation::{Invitation, hash_validators};
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+use neuroshard_protocol::{Ledger, Payload, Rules, Transaction};
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};
@@ -23,13 +29,7 @@ use super::runtime::{BLOBS, CONTACTS, SyncedLedger, database, fetch_ledger, new_
 use super::status::unix_time;
 use super::store::Store;
 use super::{Error, NetworkOptions};
-use crate::address::NodeAddress;
-use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::genesis::{Genesis, GenesisMember};
 use crate::p2p::{BlobStore, Network, PeerAddress, RequestError, StartError};
-use crate::protocol::{Ledger, Payload, Rules, Transaction};
-use admission::{AdmissionProgress, AdmissionRefusal, Welcome};
-use invitation::{Invitation, hash_validators};
 
 /// What a newcomer knows of a federation before it joins.
 #[derive(Clone, Debug, PartialEq, Eq)]

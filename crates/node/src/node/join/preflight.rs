@@ -4,11 +4,12 @@
 use std::io;
 use std::path::Path;
 
-use crate::crypto::Hash;
-use crate::files::free_bytes;
-use crate::genesis::{Genesis, NodeFootprint, UpdateFormat};
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::free_bytes;
+use neuroshard_diloco::genesis::{Genesis, NodeFootprint, UpdateFormat};
+use neuroshard_protocol::StorageBounds;
+
 use crate::node::unix_time;
-use crate::protocol::StorageBounds;
 
 /// The result of one check, with what was found and the remedy.
 pub enum Readiness {

@@ -5,18 +5,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::files;
+use neuroshard_diloco::genesis::{Admission, Genesis};
+use neuroshard_protocol::{
+    MAX_MEMBERS, MemberStanding, Payload, Refusal, RefusalReason, Transaction,
+};
+
 use super::{Done, Node};
-use crate::address::NodeAddress;
-use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::files;
-use crate::genesis::{Admission, Genesis};
 use crate::node::address_book::{AddressBook, Contact, SignedContact};
 use crate::node::join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 use crate::node::join::invitation::{InvitationRecord, Invitations, MAX_RELAYS, hash_validators};
 use crate::node::request::NodeRequest;
 use crate::node::{Error, Invitation, MemberList, unix_time};
 use crate::p2p::{PeerAddress, RelayPass};
-use crate::protocol::{MAX_MEMBERS, MemberStanding, Payload, Refusal, RefusalReason, Transaction};
 
 /// Membership state: members, their contacts and pending newcomers.
 #[derive(Debug)]

@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::time::Duration;
 
+use neuroshard_base::files;
+use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
+use neuroshard_diloco::codec;
+use neuroshard_diloco::genesis::UpdateFormat;
+use neuroshard_diloco::history::verify_blob;
+use neuroshard_protocol::BlobRef;
+use neuroshard_protocol::participant::{StoredUpdate, UpdateKey};
+
 use super::{Done, Node};
-use crate::aggregate::{DriftSampler, UpdateSample};
-use crate::genesis::UpdateFormat;
-use crate::history::verify_blob;
 use crate::node::Error;
 use crate::p2p::BlobStore;
-use crate::protocol::BlobRef;
-use crate::protocol::participant::{StoredUpdate, UpdateKey};
-use crate::{codec, files};
 
 /// The state of the garbage collector.
 #[derive(Debug, Default)]

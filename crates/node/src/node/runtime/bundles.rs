@@ -8,10 +8,18 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files::{self, free_bytes};
+use neuroshard_base::plot::format_si;
+use neuroshard_data::{DataError, Manifest};
+use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
+use neuroshard_diloco::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
+use neuroshard_protocol::BlobRef;
 use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
@@ -19,16 +27,9 @@ use tokio::time::sleep;
 use super::disk_budget::within_disk;
 use super::downloads::{MAX_SNAPSHOT_PAUSE, fetch};
 use super::{Done, Node, Report};
-use crate::data::{DataError, Manifest};
-use crate::error_chain::one_line;
-use crate::files::{self, free_bytes};
-use crate::genesis::{Genesis, UpdateFormat};
-use crate::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
 use crate::node::Error;
 use crate::node::join::preflight::needed_disk_bytes;
 use crate::p2p::Network;
-use crate::plot::format_si;
-use crate::protocol::BlobRef;
 
 /// The bundles that this node has or wants.
 pub(super) struct Bundles {
@@ -400,8 +401,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::Hash;
+
     use super::*;
-    use crate::crypto::Hash;
 
     #[test]
     fn only_bulk_files_on_the_same_file_system_need_no_space() {

@@ -8,20 +8,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_diloco::aggregate::UpdateSample;
+use neuroshard_diloco::codec;
+use neuroshard_protocol::participant::{StoredUpdate, UpdateKey};
+use neuroshard_protocol::{BlobRef, DisputeId, UpdateScale};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
 use super::blobs::check_update;
 use super::{Done, Node};
-use crate::aggregate::UpdateSample;
-use crate::codec;
-use crate::crypto::PeerId;
-use crate::error_chain::one_line;
 use crate::node::Error;
 use crate::p2p::{FetchError, Network};
-use crate::protocol::participant::{StoredUpdate, UpdateKey};
-use crate::protocol::{BlobRef, DisputeId, UpdateScale};
 
 /// The running downloads.
 #[derive(Debug)]

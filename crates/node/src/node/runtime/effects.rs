@@ -1,9 +1,12 @@
 //! Executes the replica's effects.
 
+use neuroshard_protocol::replica::{
+    ReplicaEffect, ReplicaTimer, decided_message, separated_message,
+};
+use neuroshard_protocol::{Conviction, LedgerEvent, MemberStanding, Offence, RulesUpgrade};
+
 use super::Node;
 use crate::node::Error;
-use crate::protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message, separated_message};
-use crate::protocol::{Conviction, LedgerEvent, MemberStanding, Offence, RulesUpgrade};
 
 impl Node {
     /// Executes the effects in order.

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::Ledger;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::poll::is_confirmed;
-use crate::crypto::PeerId;
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::p2p::Network;
-use crate::protocol::Ledger;
 
 /// Checks that no other node with this key is connected to the members. Unresponsive members are
 /// ignored, and a few attackers cannot block the start. Shuts the network down again on failure.

@@ -4,14 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files;
+use neuroshard_protocol::{Block, RefusalReason, Transaction};
+
 use super::Node;
-use crate::crypto::Hash;
-use crate::files;
 use crate::node::Error;
 use crate::node::chain_file::write_chain;
 use crate::node::local_request::{LocalRequest, SubmitResponse, request_dir, response_path};
 use crate::node::request::encode;
-use crate::protocol::{Block, RefusalReason, Transaction};
 
 #[derive(Debug, Default)]
 pub(super) struct LocalRequests {

@@ -32,29 +32,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
-use tokio::time::sleep;
-
-use super::status::reporter::{NodeView, Reporter};
-use super::store::Store;
-use super::{Error, NetworkOptions, PageServer, StartCommands};
-use crate::aggregate::{DriftMonitor, DriftSampler};
-use crate::crypto::{Hash, PeerId, SigningKey};
-use crate::genesis::{Genesis, GenesisMember, UpdateFormat};
-use crate::history::OuterSetup;
-use crate::ops::Kernels;
-use crate::p2p::{self, IncomingRequest, Network};
-use crate::protocol::consensus::Tendermint;
-use crate::protocol::participant::{Inventory, Orders, Participant};
-use crate::protocol::replica::{Pace, Replica, ReplicaTimer};
-use crate::spool::{PoolStatus, Spool};
 use admission::Membership;
 pub use admission::{accept_newcomer, invite};
 use blobs::BlobCollector;
 use bundles::Bundles;
 use downloads::Downloads;
 use local_requests::LocalRequests;
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler};
+use neuroshard_diloco::genesis::{Genesis, GenesisMember, UpdateFormat};
+use neuroshard_diloco::history::OuterSetup;
+use neuroshard_diloco::spool::{PoolStatus, Spool};
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::participant::{Inventory, Orders, Participant};
+use neuroshard_protocol::replica::{Pace, Replica, ReplicaTimer};
 use outer_state::OuterWorker;
 pub(super) use proofs::PROOFS;
 use proofs::Proofs;
@@ -63,6 +55,14 @@ use spool_reader::SpoolReader;
 use spool_writer::SpoolWriter;
 use state_sync::StateSync;
 pub(super) use state_sync::{SyncedLedger, fetch_ledger};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::status::reporter::{NodeView, Reporter};
+use super::store::Store;
+use super::{Error, NetworkOptions, PageServer, StartCommands};
+use crate::p2p::{self, IncomingRequest, Network};
 
 /// The inputs of [`run`].
 pub struct NodeSetup {

@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_diloco::genesis::NodeFootprint;
+use neuroshard_diloco::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_blob};
+use neuroshard_protocol::participant::OuterOrder;
+use neuroshard_protocol::{BlobRef, ClosedRound};
+
 use super::{Done, Node};
-use crate::crypto::Hash;
-use crate::genesis::NodeFootprint;
-use crate::history::{self, OuterSetup, ReplayInputs, StreamedStates, verify_blob};
 use crate::node::Error;
 use crate::p2p::BlobStore;
-use crate::protocol::participant::OuterOrder;
-use crate::protocol::{BlobRef, ClosedRound};
 
 /// The work on the outer state, one job at a time.
 #[derive(Debug)]

@@ -1,11 +1,11 @@
 //! A yes-or-no poll of the validators.
 
+use neuroshard_base::crypto::{PeerId, random_bytes};
+use neuroshard_protocol::Ledger;
 use tokio::task::JoinSet;
 
-use crate::crypto::{PeerId, random_bytes};
 use crate::node::address_book::AddressBook;
 use crate::p2p::PeerAddress;
-use crate::protocol::Ledger;
 
 /// Polls the validators but `own`. True if those that confirm include an honest one.
 ///

@@ -7,21 +7,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
+use neuroshard_diloco::dispute::{self, Fraud, FraudProof};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_protocol::participant::ProofOrder;
+use neuroshard_protocol::{Action, ArithmeticId, BlobRef, DisputeId, Transcript};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
 
 use super::downloads::{Download, MAX_SNAPSHOT_PAUSE, MAX_UPDATE_PAUSE, fetch};
 use super::{Done, Node};
-use crate::dispute::{self, Fraud, FraudProof};
-use crate::error_chain::one_line;
-use crate::files;
-use crate::genesis::Genesis;
 use crate::node::{Error, KeptProof};
-use crate::ops::Kernels;
 use crate::p2p::{BlobStore, Network};
-use crate::protocol::participant::ProofOrder;
-use crate::protocol::{Action, ArithmeticId, BlobRef, DisputeId, Transcript};
 
 /// The directory with the proofs of all convictions, in the directory of a node.
 pub const PROOFS: &str = "proofs";

@@ -3,18 +3,19 @@
 
 use std::collections::BTreeSet;
 
+use neuroshard_diloco::aggregate::UpdateSample;
+use neuroshard_diloco::codec;
+use neuroshard_diloco::dispute::Fraud;
+use neuroshard_protocol::participant::UpdateKey;
+use neuroshard_protocol::{BlobRef, DisputeId};
+
 use super::downloads::Senders;
 use super::outer_state::OuterProgress;
 use super::proofs::Rejection;
 use super::spool_reader::{SpoolNews, SpoolReader};
 use super::spool_writer::SpoolWriter;
 use super::{Node, SyncedLedger};
-use crate::aggregate::UpdateSample;
-use crate::codec;
-use crate::dispute::Fraud;
 use crate::node::{Error, KeptProof, SignedContact};
-use crate::protocol::participant::UpdateKey;
-use crate::protocol::{BlobRef, DisputeId};
 
 /// The result of a background task.
 pub(super) enum Done {

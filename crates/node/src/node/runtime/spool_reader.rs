@@ -8,18 +8,19 @@ use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::metrics::MetricsRecord;
+use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
+use neuroshard_diloco::codec;
+use neuroshard_diloco::genesis::UpdateFormat;
+use neuroshard_diloco::spool::{PoolStatus, Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
+use neuroshard_protocol::participant::{TrainerOffer, UpdateKey};
+use neuroshard_protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
+
 use super::blobs::check_update;
 use super::{Done, Node};
-use crate::aggregate::{DriftSampler, UpdateSample};
-use crate::codec;
-use crate::crypto::PeerId;
-use crate::genesis::UpdateFormat;
-use crate::metrics::MetricsRecord;
 use crate::node::Error;
 use crate::p2p::BlobStore;
-use crate::protocol::participant::{TrainerOffer, UpdateKey};
-use crate::protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Testimony};
-use crate::spool::{PoolStatus, Spool, SpooledUpdate, TrainerMonitor, UpdateWork};
 
 /// The state between polls.
 #[derive(Debug)]

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use neuroshard_diloco::spool::Spool;
+use neuroshard_protocol::participant::{AuditOrder, TrainingOrder};
+use neuroshard_protocol::{ArithmeticId, BlobRef, ClosedRound, DisputeId, SpanId};
+
 use super::{Done, Node};
 use crate::node::Error;
 use crate::p2p::BlobStore;
-use crate::protocol::participant::{AuditOrder, TrainingOrder};
-use crate::protocol::{ArithmeticId, BlobRef, ClosedRound, DisputeId, SpanId};
-use crate::spool::Spool;
 
 /// Knows what it has written. After a restart it writes everything again, which repairs damage.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ struct SpoolContents {
     /// The rounds that rollbacks have cancelled, which have no record.
     cancelled: BTreeSet<u64>,
     snapshots: BTreeMap<u64, BlobRef>,
-    /// [`Ledger::history_start`](crate::protocol::Ledger::history_start).
+    /// [`Ledger::history_start`](neuroshard_protocol::Ledger::history_start).
     start: u64,
     /// How many blobs the node has found damaged or missing.
     lost_blobs: u64,

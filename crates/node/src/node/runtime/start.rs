@@ -3,6 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, random_bytes};
+use neuroshard_base::files;
+use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler};
+use neuroshard_diloco::spool::Spool;
+use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::participant::Participant;
+use neuroshard_protocol::replica::{Pace, Replica};
+use neuroshard_protocol::{Conviction, Ledger, MemberRecord, Rules};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -11,20 +19,12 @@ use super::{
     BLOBS, CONTACTS, Downloads, Membership, Node, NodeSetup, OuterWorker, Report, SPOOL,
     SpoolReader, SpoolWriter, database,
 };
-use crate::aggregate::{DriftMonitor, DriftSampler};
-use crate::crypto::{Domain, Hash, PeerId, SigningKey, random_bytes};
-use crate::files;
 use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::join::invitation::Invitations;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::{Restored, Store};
 use crate::p2p::{BlobStore, Network};
-use crate::protocol::consensus::Tendermint;
-use crate::protocol::participant::Participant;
-use crate::protocol::replica::{Pace, Replica};
-use crate::protocol::{Conviction, Ledger, MemberRecord, Rules};
-use crate::spool::Spool;
 
 impl Node {
     /// Opens everything and starts the replica.

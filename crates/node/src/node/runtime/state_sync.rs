@@ -6,12 +6,13 @@
 
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::{CertifiedLedger, Ledger, MAX_SNAPSHOT_BYTES, Member, Rules};
+
 use super::{Done, Node};
-use crate::crypto::PeerId;
 use crate::node::Error;
 use crate::node::request::{NodeRequest, encode};
 use crate::p2p::{IncomingRequest, Network, PeerAddress};
-use crate::protocol::{CertifiedLedger, Ledger, MAX_SNAPSHOT_BYTES, Member, Rules};
 
 #[derive(Debug, Default)]
 pub(super) struct StateSync {

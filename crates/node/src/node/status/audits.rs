@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
-use super::overview::round_amount;
-use crate::crypto::{Hash, PeerId};
-use crate::plot::format_duration;
-use crate::protocol::participant::Orders;
-use crate::protocol::{
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::plot::format_duration;
+use neuroshard_protocol::participant::Orders;
+use neuroshard_protocol::{
     Amount, AuditFinding, BlobRef, Conviction, DisputeId, DisputeRecord, Ledger, LedgerEvent,
     Offence, Party, SpanId, SpanPhase, Window,
 };
+use serde::{Deserialize, Serialize};
+
+use super::overview::round_amount;
 
 /// The state of all audits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

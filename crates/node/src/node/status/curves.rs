@@ -6,11 +6,10 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::metrics::{EventFile, MetricsRecord, RunDir, StepLog};
+use neuroshard_base::plot::DownsampledSeries;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::metrics::{EventFile, MetricsRecord, RunDir, StepLog};
-use crate::plot::DownsampledSeries;
 
 /// The TensorBoard tags of the curves.
 pub(super) const TRAINING_LOSS: &str = "train/loss";
@@ -152,8 +151,9 @@ const MAX_ANNOTATIONS: usize = 16;
 mod tests {
     use std::io::Write;
 
+    use neuroshard_base::metrics::{EvalRecord, StepRecord};
+
     use super::*;
-    use crate::metrics::{EvalRecord, StepRecord};
 
     #[test]
     fn a_long_run_fits_in_memory_and_survives_a_kill() {

@@ -1,7 +1,8 @@
 //! A status for tests.
 
+use neuroshard_diloco::spool::{NextSize, PoolMachine};
+
 use super::*;
-use crate::spool::{NextSize, PoolMachine};
 
 /// A test status: four members with hostile names after three rounds, one of them disconnected and
 /// one Byzantine.

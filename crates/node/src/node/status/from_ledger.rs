@@ -1,13 +1,14 @@
 //! The parts of a status that follow from the ledger alone.
 
-use super::overview::round_amount;
-use super::{FundsStatus, MemberStatus, ProposalStatus, RoundStatus, RoundWait};
-use crate::crypto::PeerId;
-use crate::genesis::arithmetic_name;
-use crate::protocol::{
+use neuroshard_base::crypto::PeerId;
+use neuroshard_diloco::genesis::arithmetic_name;
+use neuroshard_protocol::{
     Amount, ByzantineFraction, ClosedRound, Ledger, MemberRecord, MemberStanding, MissingPart,
     Receipt,
 };
+
+use super::overview::round_amount;
+use super::{FundsStatus, MemberStatus, ProposalStatus, RoundStatus, RoundWait};
 
 impl RoundWait {
     /// What the ledger's open round waits for.
@@ -189,11 +190,12 @@ fn standing(ledger: &Ledger, member: &MemberRecord) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::crypto::Hash;
-    use crate::protocol::{
+    use neuroshard_base::crypto::Hash;
+    use neuroshard_protocol::{
         AcceptedUpdate, ArithmeticId, BlobRef, DataShare, RoundPlan, SchedulePosition, WorkResult,
     };
+
+    use super::*;
 
     fn update(loss: f32, weight: u64) -> AcceptedUpdate {
         let (update, losses) =
@@ -212,7 +214,7 @@ mod tests {
         AcceptedUpdate {
             member: PeerId::from_index(0),
             weight,
-            scale: crate::protocol::UpdateScale::FULL,
+            scale: neuroshard_protocol::UpdateScale::FULL,
             data,
             receipt,
         }

@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::Path;
 
+use neuroshard_base::plot::{format_duration, format_si};
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::overview::list;
 use crate::node::{Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, StartCommands};
-use crate::plot::{format_duration, format_si};
 
 /// The verdict of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::crypto::PeerId;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::plot::format_duration;
+
 use crate::node::{Fact, NodePhase, NodeStatus, Severity, StartCommands};
-use crate::plot::format_duration;
 
 /// What has been logged so far.
 #[derive(Debug, Default)]

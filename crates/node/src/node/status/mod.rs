@@ -19,19 +19,19 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use serde::{Deserialize, Serialize};
-
-use super::Error;
-use crate::crypto::{Hash, PeerId};
-use crate::files;
-use crate::metrics::StepRecord;
-use crate::protocol::Amount;
-use crate::spool::PoolStatus;
 use audits::{AuditsStatus, ConvictionStatus};
 use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
 use health::NodeProcess;
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::files;
+use neuroshard_base::metrics::StepRecord;
+use neuroshard_diloco::spool::PoolStatus;
+use neuroshard_protocol::Amount;
+use serde::{Deserialize, Serialize};
+
+use super::Error;
 
 /// A node's status, stored in `status.json`. Times are Unix seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -2,10 +2,11 @@
 
 use std::fmt::Display;
 
+use neuroshard_base::plot::{format_duration, format_number, format_si};
+use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
+
 use crate::node::{FundsStatus, NodePhase, NodeStatus, ProposalStatus, RoundStatus, RoundWait};
 use crate::p2p::SMALL_BLOB_BYTES;
-use crate::plot::{format_duration, format_number, format_si};
-use crate::protocol::{ATOMS_PER_NEURO, Amount};
 
 /// Facts under a heading.
 #[derive(Clone, Debug, PartialEq)]

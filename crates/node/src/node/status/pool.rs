@@ -1,9 +1,10 @@
 //! The human-readable status of the member's pool.
 
+use neuroshard_base::plot::{format_bytes, format_si};
+use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
+
 use super::NodeStatus;
 use super::overview::{Fact, Severity, Topic};
-use crate::plot::{format_bytes, format_si};
-use crate::spool::{NextSize, PoolMachine, PoolStatus};
 
 impl NodeStatus {
     /// The pool's machines and capacity, if the trainer is a pool.

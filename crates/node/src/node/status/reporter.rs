@@ -6,6 +6,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::metrics::{MetricsRecord, StepRecord};
+use neuroshard_base::plot::format_si;
+use neuroshard_diloco::diloco::scheduled_lr;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::OuterStep;
+use neuroshard_diloco::spool::{PoolStatus, UpdateWork};
+use neuroshard_protocol::consensus::Tendermint;
+use neuroshard_protocol::participant::{Inventory, Orders};
+use neuroshard_protocol::replica::Replica;
+use neuroshard_protocol::{
+    BlobRef, Conviction, Ledger, LedgerEvent, MAX_MEMBERS, Offence, PayReason, Receipt,
+};
+use neuroshard_train::model::Dims;
+use neuroshard_train::train::Plan;
 use tokio::sync::watch;
 
 use super::curves::CurveLog;
@@ -15,28 +31,12 @@ use super::log::StatusLog;
 use super::overview::MeanRound;
 use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
-use crate::crypto::{Hash, PeerId};
-use crate::diloco::scheduled_lr;
-use crate::error_chain::one_line;
-use crate::genesis::Genesis;
-use crate::history::OuterStep;
-use crate::metrics::{MetricsRecord, StepRecord};
-use crate::model::Dims;
 use crate::node::{
     AuditsStatus, ConvictionStatus, Error, FundsStatus, KeptProof, MemberStatus, NodePhase,
     NodeStatus, OwnContribution, OwnWork, PageServer, ProposalStatus, Report, RoundStatus,
     RoundWait, StartCommands,
 };
 use crate::p2p::Network;
-use crate::plot::format_si;
-use crate::protocol::consensus::Tendermint;
-use crate::protocol::participant::{Inventory, Orders};
-use crate::protocol::replica::Replica;
-use crate::protocol::{
-    BlobRef, Conviction, Ledger, LedgerEvent, MAX_MEMBERS, Offence, PayReason, Receipt,
-};
-use crate::spool::{PoolStatus, UpdateWork};
-use crate::train::Plan;
 
 pub(crate) struct Reporter {
     dir: PathBuf,

@@ -1,9 +1,10 @@
 //! Tests of the human-readable status, the health check and the log.
 
+use neuroshard_protocol::SpanId;
+
 use super::log::StatusLog;
 use super::*;
 use crate::node::{Fact, NodeHealth, OpenAudit, OpenDispute, Severity, StartCommands};
-use crate::protocol::SpanId;
 
 const NOW: u64 = 1_000_004;
 const NO_TRAINERS: RoundWait =

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::crypto::PeerId;
+use neuroshard_base::crypto::PeerId;
 
 /// Detects stalled blocks and rounds. `now` is always the time since the node started.
 #[derive(Debug, Default)]

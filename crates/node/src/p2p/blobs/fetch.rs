@@ -6,6 +6,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::files;
 use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
@@ -16,8 +18,6 @@ use super::provide::BlobProvider;
 use super::schedule::Schedule;
 use super::source::fetch_from;
 use super::verified::DecodeFailure;
-use crate::crypto::{Hash, PeerId};
-use crate::files;
 use crate::p2p::{Peer, lock};
 
 /// The result of a fetch, by holder.

@@ -19,14 +19,13 @@ mod store;
 mod upload_limit;
 mod verified;
 
+pub(super) use fetch::fetch;
 pub use fetch::{FetchError, FetchReport};
+pub(super) use provide::{BlobHandler, BlobProvider};
 pub use request::RangeRequest;
 pub use source::SMALL_BLOB_BYTES;
 pub use store::BlobStore;
 pub use verified::VerifiedFile;
-
-pub(super) use fetch::fetch;
-pub(super) use provide::{BlobHandler, BlobProvider};
 
 /// Bytes of a range that is requested and verified as a whole.
 const RANGE_BYTES: u64 = 1 << 20;

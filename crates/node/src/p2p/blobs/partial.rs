@@ -4,10 +4,11 @@ use std::fs::{File, OpenOptions};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::Error;
+
 use super::RANGE_BYTES;
 use super::verified::{VerifiedFile, tree_of};
-use crate::crypto::Hash;
-use crate::files::Error;
 
 /// The files of a blob that is being fetched. There is no index: the hash tree shows which bytes on
 /// disk are valid, so a crash costs only unsynced data.

@@ -6,9 +6,9 @@
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{GROUP_BYTES, Hash};
 
 use super::RANGE_BYTES;
-use crate::crypto::{GROUP_BYTES, Hash};
 
 /// A request for a range of a blob.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

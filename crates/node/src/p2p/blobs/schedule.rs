@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
 use tokio::time::Instant;
-
-use crate::crypto::PeerId;
 
 /// The missing ranges, and the holders assigned to them.
 #[derive(Debug)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use iroh::endpoint::Connection;
+use neuroshard_base::error_chain::one_line;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -13,7 +14,6 @@ use super::fetch::Fetch;
 use super::request::{RangeRequest, RangeStatus};
 use super::schedule::Next;
 use super::verified::{DecodeFailure, encoded_bytes};
-use crate::error_chain::one_line;
 use crate::p2p::messages::CONNECT_TIMEOUT;
 use crate::p2p::peer::{RANGES_IN_FLIGHT, is_open};
 use crate::p2p::{Peer, lock};

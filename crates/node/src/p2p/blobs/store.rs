@@ -15,12 +15,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bao_tree::io::outboard::PreOrderOutboard;
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::files::{self, Error};
 use tokio::sync::Notify;
 
 use super::partial::PartialBlob;
 use super::verified::{VerifiedFile, tree_of};
-use crate::crypto::Hash;
-use crate::files::{self, Error};
 use crate::p2p::lock;
 
 /// A directory of blobs, for one process. Its methods block, so async tasks must use
@@ -46,7 +46,7 @@ impl BlobStore {
     /// Opens or creates the store.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         // Other users who can read the node's directory must not access the store.
-        crate::files::create_dir(dir, 0o700)?;
+        neuroshard_base::files::create_dir(dir, 0o700)?;
         let (mut sizes, mut partial) = (BTreeMap::new(), BTreeSet::new());
         for name in files::list_names(dir)? {
             let path = dir.join(&name);

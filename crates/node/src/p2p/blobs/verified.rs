@@ -9,8 +9,7 @@ use bao_tree::io::sync::{decode_ranges, encode_ranges_validated};
 use bao_tree::io::{DecodeError, EncodeError};
 use bao_tree::iter::BaoChunk;
 use bao_tree::{BaoTree, BlockSize, ChunkNum, ChunkRanges};
-
-use crate::crypto::{GROUP_BYTES, Hash};
+use neuroshard_base::crypto::{GROUP_BYTES, Hash};
 
 /// A complete or partial blob, and the inner nodes of its hash tree.
 #[derive(Debug)]
@@ -93,4 +92,4 @@ fn chunks(range: &Range<u64>) -> ChunkRanges {
     ChunkRanges::from(ChunkNum::full_chunks(range.start)..ChunkNum::chunks(range.end))
 }
 
-const CHUNKS_PER_GROUP: u64 = GROUP_BYTES / crate::crypto::CHUNK_BYTES;
+const CHUNKS_PER_GROUP: u64 = GROUP_BYTES / neuroshard_base::crypto::CHUNK_BYTES;

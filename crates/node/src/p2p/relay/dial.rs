@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 
 use hyper::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::{HANDSHAKE_TIMEOUT, LinkTls, RelayPass};
-use crate::address::NodeAddress;
-use crate::crypto::PeerId;
 use crate::p2p::names::Resolver;
 
 /// Opens links to relays.

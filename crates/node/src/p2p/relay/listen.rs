@@ -6,12 +6,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_base::crypto::Hash;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::{HANDSHAKE_TIMEOUT, LinkTls, RelayPass, Switch};
-use crate::crypto::Hash;
 
 /// Opens the port. `[::]` means IPv4 and IPv6, or only IPv4 on a host without IPv6.
 pub(in crate::p2p) fn bind(address: SocketAddr) -> io::Result<TcpListener> {

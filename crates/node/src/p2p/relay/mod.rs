@@ -19,18 +19,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, split};
-use tokio::time::timeout;
-
-use super::message_queue::MessageQueue;
-use crate::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
-
 pub(super) use dial::RelayDialer;
 pub use dial::read_proxy_response;
 pub(super) use listen::{bind, serve};
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 pub use switch::Switch;
 pub(super) use tls::LinkTls;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, split};
+use tokio::time::timeout;
 pub(super) use transport::{PreferDirect, RelayPath, RelayTransport};
+
+use super::message_queue::MessageQueue;
 
 /// Lets an invitee reach its inviter through the relay of another member.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]

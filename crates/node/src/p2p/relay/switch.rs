@@ -6,11 +6,11 @@ use std::io;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
+use neuroshard_base::crypto::PeerId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{QUEUE_BYTES, RelayPass, RelayPath, frame, run_link};
-use crate::crypto::PeerId;
 use crate::p2p::lock;
 use crate::p2p::message_queue::{MessageQueue, Origin};
 
@@ -208,8 +208,9 @@ const WAITING_PACKETS: usize = 256;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::{Hash, SigningKey};
+
     use super::*;
-    use crate::crypto::{Hash, SigningKey};
 
     fn key(number: u8) -> SigningKey {
         SigningKey::from_secret(&[number; 32])

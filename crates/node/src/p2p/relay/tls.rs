@@ -4,6 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::{PeerId, SigningKey};
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::AlwaysResolvesClientRawPublicKeys;
 use tokio_rustls::rustls::client::danger::{
@@ -23,7 +24,6 @@ use tokio_rustls::rustls::{
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use crate::crypto::{PeerId, SigningKey};
 use crate::p2p::endpoint::{crypto_provider, tls_signer};
 
 /// The TLS settings of both ends of a link.

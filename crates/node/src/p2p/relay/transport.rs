@@ -12,12 +12,12 @@ use iroh::endpoint::transports::{
 };
 use iroh_base::CustomAddr;
 use n0_watcher::{Direct, Watchable};
+use neuroshard_base::crypto::PeerId;
 use noq_udp::RecvMeta;
 use tokio::sync::mpsc;
 
 use super::Switch;
 use super::switch::Packet;
-use crate::crypto::PeerId;
 use crate::p2p::lock;
 
 /// The path to `node` through the relay of `relay`, which may be either end.

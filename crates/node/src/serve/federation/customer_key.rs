@@ -3,8 +3,8 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 use hyper::StatusCode;
+use neuroshard_base::crypto::{Domain, PeerId, PeerSignature, SigningKey};
 
-use crate::crypto::{Domain, PeerId, PeerSignature, SigningKey};
 use crate::serve::ApiError;
 
 /// A bearer token for spending what one account has prepaid to one seller, and nothing else.

@@ -7,19 +7,18 @@ mod customer_key;
 mod proxy;
 mod sales;
 
-pub use customer_key::CustomerKey;
-pub use proxy::{Proxy, ServerDescription};
-pub use sales::{FindPayments, Sales, SalesError};
-
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
+pub use customer_key::CustomerKey;
+use neuroshard_base::crypto::SigningKey;
+pub use proxy::{Proxy, ServerDescription};
+pub use sales::{FindPayments, Sales, SalesError};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::server::{LIMITS, SHUTDOWN_TIMEOUT, Server};
-use crate::crypto::SigningKey;
 use crate::http;
 use crate::p2p::{PeerAddress, SecureStream, StreamListener};
 

@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use hyper::StatusCode;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
+use neuroshard_base::files::DirLock;
+use neuroshard_protocol::Amount;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::CustomerKey;
-use crate::crypto::PeerId;
-use crate::error_chain::one_line;
-use crate::files;
-use crate::files::DirLock;
-use crate::protocol::Amount;
 use crate::serve::{ApiError, Billing, Charge};
 
 /// Reads from the ledger what each key has paid the seller so far, in atoms.
@@ -227,8 +227,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    use neuroshard_base::crypto::SigningKey;
+
     use super::*;
-    use crate::crypto::SigningKey;
 
     #[test]
     fn only_what_was_paid_can_be_used_also_after_a_restart() {

@@ -11,7 +11,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
-
 pub use random::Random;
 
 /// A node under simulation.

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use member::{Habits, Member};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{
     GrowthRules, Ledger, LedgerEvent, MemberRecord, ModelSize, Offence, Payload, Rules,
@@ -17,7 +18,6 @@ use neuroshard_protocol::{
 use crate::federation::{check_supply, key, rules};
 use crate::network::{Conditions, Network, Random};
 use crate::sweep;
-use member::{Habits, Member};
 
 const SECOND: Duration = Duration::from_secs(1);
 const HONEST: Habits =

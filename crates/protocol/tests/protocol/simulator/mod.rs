@@ -26,9 +26,10 @@ use std::panic::catch_unwind;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use crate::sweep;
 use scenario::Scenario;
 use world::{Coverage, World};
+
+use crate::sweep;
 
 static IS_TRACING: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NEUROSHARD_SIMULATOR_TRACE").is_some());

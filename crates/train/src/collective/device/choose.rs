@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::ops::Kernels;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{DeviceCommunicator, new_device_group};
-use crate::backend::cuda::Cuda;
 use crate::collective::{Communicator, Error, RankFailure, first_failure, nccl};
-use crate::ops::Kernels;
 
 /// How ranks exchange tensors that are in device memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

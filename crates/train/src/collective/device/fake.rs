@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::{DeviceCommunicator, DeviceLink, SendRecv, new_device_group};
-use crate::backend::cuda::Cuda;
-use crate::backend::cuda::device::{
+use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::backend::cuda::device::{
     Arg, CudaDevice, CudaError, DeviceAddress, Event, Launch, Memory, Stream,
 };
+use neuroshard_kernels::ops::Kernels;
+
+use super::{DeviceCommunicator, DeviceLink, SendRecv, new_device_group};
 use crate::collective::{Communicator, Error, thread_ranks};
-use crate::ops::Kernels;
 
 /// A rank with a device.
 #[derive(Debug)]

@@ -4,12 +4,13 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::backend::cuda::{CommStream, Cuda};
+use neuroshard_kernels::tensor::DType;
+
 use super::tree::{self, DeviceTensor, failed};
 use super::{DeviceCommunicator, DeviceEvent, DeviceLink, PartitionedTensor};
-use crate::backend::cuda::{CommStream, Cuda};
 use crate::collective::call::{Call, Operation};
 use crate::collective::{Communicator, Error};
-use crate::tensor::DType;
 
 /// Collectives of the ranks of `comm` over `link`. The tensors are on the device of `cuda`.
 /// Collective. `name` is this rank's number in errors.

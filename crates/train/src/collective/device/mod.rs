@@ -18,14 +18,14 @@ mod group;
 mod tests;
 mod tree;
 
-pub use choose::{DeviceConnection, DeviceTransport, connect_devices};
-pub use group::new_device_group;
-
 use std::fmt::Debug;
 
+pub use choose::{DeviceConnection, DeviceTransport, connect_devices};
+pub use group::new_device_group;
+use neuroshard_kernels::backend::cuda::device::{CudaDevice, DeviceAddress, Event};
+use neuroshard_kernels::tensor::ViewMut;
+
 use super::{Error, Partition};
-use crate::backend::cuda::device::{CudaDevice, DeviceAddress, Event};
-use crate::tensor::ViewMut;
 
 /// The handle of one rank on the collectives in device memory. Every rank must call the same
 /// methods in the same order with the same sizes. A call returns when its result is ready.

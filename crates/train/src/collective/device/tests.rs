@@ -3,12 +3,13 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use neuroshard_kernels::backend::cuda::Cuda;
+use neuroshard_kernels::ops::elementwise;
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+
 use super::fake::{FakeLink, FakeRank, FakeStream, on_devices};
 use super::{PartitionedTensor, new_device_group};
-use crate::backend::cuda::Cuda;
 use crate::collective::{Error, Partition, thread_ranks};
-use crate::ops::elementwise;
-use crate::tensor::{DType, Tensor, View, ViewMut};
 
 /// Values whose sum changes with the order.
 fn term(rank: usize, i: usize) -> f32 {
@@ -21,14 +22,17 @@ impl FakeRank {
         (0..len).map(|i| term(self.comm.rank(), i)).collect()
     }
 
-    fn upload<E: crate::tensor::Element>(&self, data: &[E]) -> Tensor {
+    fn upload<E: neuroshard_kernels::tensor::Element>(&self, data: &[E]) -> Tensor {
         let k = self.kernels.as_ref();
         let mut tensor = k.zeros(E::DTYPE, &[data.len()]).unwrap();
         elementwise::copy(k, tensor.view_mut(), View::from_slice(data, &[data.len()])).unwrap();
         tensor
     }
 
-    fn download<E: crate::tensor::Element + Default>(&self, tensor: &Tensor) -> Vec<E> {
+    fn download<E: neuroshard_kernels::tensor::Element + Default>(
+        &self,
+        tensor: &Tensor,
+    ) -> Vec<E> {
         let mut data = vec![E::default(); tensor.shape().len()];
         let view = ViewMut::from_slice(&mut data, &tensor.shape());
         elementwise::copy(self.kernels.as_ref(), view, tensor.view()).unwrap();

@@ -10,11 +10,12 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::backend::cuda::device::DeviceAddress;
+use neuroshard_kernels::backend::cuda::{CommStream, InPlaceAdd};
+use neuroshard_kernels::ops::OpError;
+
 use super::{DeviceLink, DeviceRange, SendRecv};
-use crate::backend::cuda::device::DeviceAddress;
-use crate::backend::cuda::{CommStream, InPlaceAdd};
 use crate::collective::Error;
-use crate::ops::OpError;
 
 /// The start address of a tensor, and the byte range of every rank's part.
 #[derive(Clone, Debug)]

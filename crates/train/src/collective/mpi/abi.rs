@@ -10,9 +10,9 @@ use std::ffi::{c_int, c_void};
 use std::fmt;
 
 use libloading::os::unix::Library;
+use neuroshard_kernels::backend::dynamic_library::MissingSymbol;
 
 use super::library::Api;
-use crate::backend::dynamic_library::MissingSymbol;
 
 /// A handle of MPI: a communicator, a type, a request.
 pub type Handle = usize;

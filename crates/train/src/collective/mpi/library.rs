@@ -6,11 +6,11 @@ use std::path::Path;
 use std::{env, ptr};
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW};
+use neuroshard_kernels::backend::dynamic_library::{MissingSymbol, library_calls};
 
 use super::abi::{Abi, Constants, Handle};
 use super::calls::Calls;
 use super::error::{MpiError, read_text};
-use crate::backend::dynamic_library::{MissingSymbol, library_calls};
 use crate::collective::launcher::{self, Launcher};
 
 // All handles are passed as `usize`; see abi.rs.

@@ -25,12 +25,13 @@ use std::thread::{self, JoinHandle, ThreadId};
 use std::time::{Duration, Instant};
 use std::{env, fmt, process};
 
-use super::request::LARGEST_TAG;
-use super::{Error, Link, Request};
-use crate::collective::{launcher, panics};
 use calls::Calls;
 use library::Loaded;
 use owner::{Message, MpiCommand, Owner};
+
+use super::request::LARGEST_TAG;
+use super::{Error, Link, Request};
+use crate::collective::{launcher, panics};
 
 /// The MPI library that a job would use here: name, version, file and family. Does not start MPI.
 pub fn probe() -> Result<String, Error> {

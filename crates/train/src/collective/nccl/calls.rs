@@ -2,7 +2,7 @@
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 
-use crate::backend::dynamic_library::library_calls;
+use neuroshard_kernels::backend::dynamic_library::library_calls;
 
 /// An `ncclComm_t`.
 pub(super) type Comm = *mut c_void;

@@ -6,10 +6,11 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::backend::cuda::device::CudaDevice;
+
 use super::calls::{Comm, Config, IN_PROGRESS, Id, SUCCESS, UINT8};
 use super::error::Error;
 use super::library::{Library, pointer};
-use crate::backend::cuda::device::CudaDevice;
 use crate::collective::device::SendRecv;
 
 pub(super) struct NcclCommunicator {

@@ -1,7 +1,8 @@
 //! NCCL errors.
 
+use neuroshard_kernels::backend::dynamic_library::LoadError;
+
 use super::library::{LIBRARY_VARIABLE, Version};
-use crate::backend::dynamic_library::LoadError;
 use crate::collective;
 use crate::collective::error::list;
 

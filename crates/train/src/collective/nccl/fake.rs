@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use neuroshard_kernels::backend::cuda::device::{CudaDevice, DeviceAddress, Stream};
+
 use super::calls::{Calls, Comm, Config, IN_PROGRESS, Id, SUCCESS};
-use crate::backend::cuda::device::{CudaDevice, DeviceAddress, Stream};
 use crate::collective::device::fake::FakeStream;
 
 /// The behavior of communicators that this thread creates from now on.

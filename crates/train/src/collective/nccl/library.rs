@@ -3,10 +3,11 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::fmt;
 
+pub use neuroshard_kernels::backend::dynamic_library::Version;
+use neuroshard_kernels::backend::dynamic_library::{LibrarySpec, LoadError};
+
 use super::calls::{Calls, Comm, IN_PROGRESS, SUCCESS};
 use super::error::Error;
-pub use crate::backend::dynamic_library::Version;
-use crate::backend::dynamic_library::{LibrarySpec, LoadError};
 
 /// The loaded NCCL library.
 #[derive(Clone)]

@@ -18,20 +18,19 @@ mod library;
 #[cfg(test)]
 mod tests;
 
-pub use error::Error;
-pub use library::{LIBRARY_VARIABLE, Library, Version};
-
 use std::env;
 use std::sync::Arc;
 use std::time::Duration;
 
 use communicator::NcclCommunicator;
+pub use error::Error;
 use gpu_location::GpuLocation;
+pub use library::{LIBRARY_VARIABLE, Library, Version};
+use neuroshard_kernels::backend::cuda::device::CudaDevice;
 
 use super::Communicator;
 use super::device::{DeviceLink, SendRecv};
 use super::failure::agree_as;
-use crate::backend::cuda::device::CudaDevice;
 
 /// The NCCL that would be used here, or why there is none. Needs no GPU.
 pub fn probe() -> Result<Library, Error> {

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use neuroshard_kernels::backend::cuda::device::{CudaDevice, DeviceAddress};
+use neuroshard_kernels::backend::dynamic_library::LoadError;
+
 use super::communicator::NcclCommunicator;
 use super::fake::{BEHAVIOR, FakeBehavior, calls, fake_gpu, was_called};
 use super::library::{Library, Version};
 use super::{Error, link_with_loader};
-use crate::backend::cuda::device::{CudaDevice, DeviceAddress};
-use crate::backend::dynamic_library::LoadError;
 use crate::collective::device::{DeviceLink, DeviceRange, SendRecv};
 use crate::collective::{Communicator, thread_ranks};
 

@@ -12,13 +12,13 @@ mod system;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use barrier::HostBarrier;
+pub(super) use region::Address;
+use region::{Creator, Layout, Region};
+
 use super::call::Call;
 use super::group_link::World;
 use super::{Error, sum};
-use barrier::HostBarrier;
-use region::{Creator, Layout, Region};
-
-pub(super) use region::Address;
 
 /// The ranks of one host, with the memory that they share.
 #[derive(Debug)]

@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fmt, process, thread};
 
+use peer::PeerConnection;
+pub use rendezvous::{Endpoint, Rendezvous};
+
 use super::mailbox::Mailbox;
 use super::{Error, Link, Request};
-use peer::PeerConnection;
-
-pub use rendezvous::{Endpoint, Rendezvous};
 
 /// One rank's connections to all ranks of the job. Dropping it first writes all sent messages.
 pub struct Socket {

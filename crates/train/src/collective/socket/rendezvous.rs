@@ -5,12 +5,12 @@ use std::io::Read;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::files;
 use serde::{Deserialize, Serialize};
 
 use super::handshake::Token;
 use crate::collective::Error;
 use crate::collective::hosts::host_name;
-use crate::files;
 
 /// The rendezvous point.
 #[derive(Clone, Debug, PartialEq, Eq)]

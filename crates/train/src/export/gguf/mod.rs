@@ -10,14 +10,15 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
+use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
+use neuroshard_base::files;
+use neuroshard_data::{ChatTemplate, Tokenizer};
+
 use super::model_type::ModelType;
 use super::tensors::{HfTensor, weights};
 use super::write::{WeightSource, for_each_tensor};
 use super::{Error, ExportDtype, ExportSummary};
-use crate::data::{ChatTemplate, Tokenizer};
-use crate::files;
 use crate::model::{Dims, RopeScaling};
-use format::{ALIGNMENT, Metadata, TensorInfo, type_codes};
 
 /// The contents of a GGUF file, except for the weights.
 #[derive(Debug)]

@@ -8,14 +8,15 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::tensor::{HostBuffer, Mem, MemMut, Shape, Tensor, View, ViewMut};
+
 use crate::collective;
 use crate::collective::{
     CommThread, Communicator, DeviceCommunicator, DeviceEvent, PartitionedTensor, PendingResult,
 };
 use crate::model::Bucket;
-use crate::ops::{Kernels, OpError, elementwise};
 use crate::parallel::{Mesh, Zero, ZeroLayout, parts_of};
-use crate::tensor::{HostBuffer, Mem, MemMut, Shape, Tensor, View, ViewMut};
 use crate::train::Error;
 
 /// Reduces and gathers buckets over the stage's data-parallel ranks, on its own thread.

@@ -6,10 +6,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use neuroshard_kernels::ops::{Kernels, OpError, cut, elementwise};
+use neuroshard_kernels::tensor::{HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
+
 use crate::collective::{Communicator, Request};
-use crate::ops::{Kernels, OpError, cut, elementwise};
 use crate::parallel::Mesh;
-use crate::tensor::{HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 use crate::train::Error;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

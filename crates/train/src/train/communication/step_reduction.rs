@@ -7,8 +7,9 @@
 
 use std::ops::Range;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+
 use crate::collective::Communicator;
-use crate::crypto::{Domain, Hash, Hasher};
 use crate::model::{Bucket, Dims, TiedHead};
 use crate::optim::GradNorm;
 use crate::parallel::{BLOCK_ELEMENTS, parts_of, tree_sum};

@@ -3,10 +3,11 @@
 
 use std::collections::VecDeque;
 
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor};
+
 use super::bucket_comm::{BucketComm, PendingBucket};
 use crate::model::Bucket;
-use crate::ops::{Kernels, elementwise};
-use crate::tensor::{DType, Tensor};
 use crate::train::Error;
 use crate::train::optimizer::state::State;
 

@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::elementwise;
+use neuroshard_kernels::tensor::{View, ViewMut};
+
 use crate::checkpoint::TensorGroup;
 use crate::model::{Bucket, Params, TiedHead};
-use crate::ops::elementwise;
 use crate::parallel::{Zero, ZeroLayout};
-use crate::tensor::{View, ViewMut};
 use crate::train::{Error, Trainer};
 
 /// Consecutive elements of a weight, and the rank that reads or writes them.

@@ -8,10 +8,11 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::elementwise;
+use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
+
 use super::state::{Rounding, State};
 use crate::model::{Bucket, Dims, Params, TiedHead};
-use crate::ops::elementwise;
-use crate::tensor::{Tensor, View, ViewMut};
 use crate::train::{Error, LossSpikeDetector, Trainer};
 
 impl Trainer {

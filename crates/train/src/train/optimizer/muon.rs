@@ -5,13 +5,14 @@
 //! directions, each orthogonalizes some of the matrices, and each gets back the part that it
 //! updates. ZeRO-0 needs no all-gather, and a single rank no communication.
 
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
+
 use super::state::{State, slice_mut};
 use super::update::{WeightSlice, WeightSteps};
 use crate::model::{BlockMatrix, BlockParams, Bucket, is_block_matrix};
-use crate::ops::{Kernels, OpError, elementwise};
 use crate::optim::{InnerOptimizer, Orthogonalizer};
 use crate::parallel::{Zero, ZeroLayout};
-use crate::tensor::{DType, Tensor, ViewMut};
 use crate::train::communication::bucket_comm::BucketComm;
 use crate::train::passes::gradients::GradAccumulator;
 use crate::train::{Error, Plan};

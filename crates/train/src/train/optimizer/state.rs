@@ -2,11 +2,12 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+
 use super::muon::MuonMemory;
 use crate::model::{Bucket, Dims, HeadParams, TiedHead, compute_dtype, fill_initial_weight};
-use crate::ops::{Kernels, OpError, Precision, elementwise};
 use crate::parallel::ZeroLayout;
-use crate::tensor::{DType, Tensor, View, ViewMut};
 use crate::train::communication::bucket_comm::BucketComm;
 use crate::train::{Error, Plan};
 

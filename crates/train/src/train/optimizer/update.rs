@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+
 use super::state::{Rounding, State, slice, slice_mut};
 use crate::model::{Bucket, Growth, is_block_matrix, is_embedding};
-use crate::ops::Kernels;
 use crate::optim;
 use crate::optim::{AdamWStep, InnerOptimizer, MuonStep};
 use crate::parallel::{Zero, ZeroLayout};
-use crate::tensor::{DType, Tensor, View, ViewMut};
 use crate::train::communication::bucket_comm::PendingBucket;
 use crate::train::communication::comm::Comm;
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};

@@ -1,8 +1,9 @@
 //! Loss on held-out sequences.
 
+use neuroshard_base::metrics::SourceEvalRecord;
+use neuroshard_data::{Batch, Loader};
+
 use crate::collective::Communicator;
-use crate::data::{Batch, Loader};
-use crate::metrics::SourceEvalRecord;
 use crate::parallel::Mesh;
 use crate::train::Error;
 use crate::train::settings::setup::RunSetup;

@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
+use neuroshard_kernels::ops::matmul::AccumulatorInit;
+use neuroshard_kernels::ops::{Kernels, elementwise, norm};
+use neuroshard_kernels::tensor::{DType, Mem, Tensor, ViewMut};
+
 use crate::model::{Bucket, Dims, TiedHead};
-use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{Kernels, elementwise, norm};
 use crate::parallel::{Mesh, TreeSum, Wave, Zero, ZeroLayout, tree_values};
-use crate::tensor::{DType, Mem, Tensor, ViewMut};
 use crate::train::communication::bucket_comm::{BucketComm, PendingBucket};
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
 use crate::train::optimizer::state::{State, held_shape, slice, slice_mut};

@@ -2,11 +2,12 @@
 //!
 //! Like inference, they ignore cuts.
 
-use crate::data::Batch;
+use neuroshard_data::Batch;
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
+
 use crate::model;
 use crate::model::{ActivationMode, ActivationSpec, MicroBatchActivations, ModelContext, Scratch};
-use crate::ops::{Kernels, elementwise};
-use crate::tensor::{Tensor, View, ViewMut};
 use crate::train::communication::comm::Comm;
 use crate::train::communication::pipeline_peers::MessageKind;
 use crate::train::optimizer::state::{StageLayout, State};

@@ -4,16 +4,17 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use neuroshard_data::Batch;
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
+
 use super::gradients::{GradAccumulator, MicroBatches};
-use crate::data::Batch;
 use crate::model;
 use crate::model::{
     ActivationMode, ActivationSpec, Bucket, Dims, HeadParams, MicroBatchActivations, ModelContext,
     Scratch,
 };
-use crate::ops::{Kernels, OpError, elementwise};
 use crate::parallel::Wave;
-use crate::tensor::{DType, Tensor, ViewMut};
 use crate::train::communication::pipeline_peers::Boundary;
 use crate::train::optimizer::state::State;
 use crate::train::{Error, Plan};

@@ -1,9 +1,9 @@
 //! Files that are carried from checkpoint to checkpoint, including those of an imported model.
 
+use neuroshard_data::{CHAT_TEMPLATE, TOKENIZER_CONFIG};
 use serde_json::{Map, Value};
 
 use crate::checkpoint::{Attachment, SavedCheckpoint};
-use crate::data::{CHAT_TEMPLATE, TOKENIZER_CONFIG};
 use crate::export::{CONFIG_FILE, GENERATION_CONFIG, TOKENIZER_FILE, end_tokens, trained_context};
 use crate::train::Error;
 

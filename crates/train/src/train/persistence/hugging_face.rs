@@ -6,16 +6,18 @@
 use std::path::{Path, PathBuf};
 use std::thread::{Builder, JoinHandle};
 
+use neuroshard_base::{error_chain, files};
+use neuroshard_data::Dataset;
+
 use super::resume::{expected_weights, saved_dims};
 use crate::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
-use crate::data::Dataset;
+use crate::export;
 use crate::export::{Contents, ExportDtype, ExportSummary, HfConfig, KeptFile, TextFiles, Weight};
 use crate::model::Dims;
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::setup::RunSetup;
 use crate::train::signals::StopSignal;
 use crate::train::{Config, Error, context_length};
-use crate::{error_chain, export, files};
 
 /// What an export needs besides the checkpoint.
 #[derive(Clone, Debug)]

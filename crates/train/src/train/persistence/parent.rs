@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::crypto::Hash;
+
 use crate::checkpoint::Manifest;
-use crate::crypto::Hash;
 use crate::model::{Dims, Growth};
 use crate::train::Plan;
 

@@ -10,13 +10,13 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_base::metrics::{StepLog, read_json_line};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{ARITHMETIC, StateRoots};
 use crate::collective::agree;
-use crate::crypto::{Domain, Hash, Hasher};
-use crate::metrics::{StepLog, read_json_line};
 use crate::train::observer::{Observer, TrainEvent};
 use crate::train::settings::identity::hash_settings;
 use crate::train::{Error, Plan, RunSetup, Trainer};

@@ -3,16 +3,17 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{HostBuffer, Shape};
+
 use crate::checkpoint;
 use crate::checkpoint::{
     Contents, NamedShape, Progress, SavedCheckpoint, StateRoots, TensorGroup, TensorSlice,
     TensorSliceMut, TensorSpec, ZeroHashes,
 };
-use crate::crypto::{Domain, Hash, Hasher};
 use crate::model::{Bucket, Dims, Params, TiedHead};
-use crate::ops::{Kernels, elementwise};
 use crate::parallel::ZeroLayout;
-use crate::tensor::{HostBuffer, Shape};
 use crate::train::optimizer::state::{Rounding, State, slice};
 use crate::train::{Error, Plan, Trainer};
 

@@ -1,6 +1,7 @@
 //! The files that rank 0 writes about a run's steps.
 
-use crate::metrics::{DeviceRecord, EventFile, StepLog};
+use neuroshard_base::metrics::{DeviceRecord, EventFile, StepLog};
+
 use crate::train::{Error, RunSetup};
 
 /// Writes the settings, and opens the metrics log truncated to step `done`, on rank 0.

@@ -1,10 +1,10 @@
 //! Per-sequence gradient clipping, which bounds what one sequence adds to a step.
 
+use neuroshard_kernels::ops::{Kernels, norm};
+use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
 use rayon::prelude::*;
 
 use crate::model::Bucket;
-use crate::ops::{Kernels, norm};
-use crate::tensor::{Tensor, View, ViewMut};
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
 use crate::train::{Error, Plan};
 

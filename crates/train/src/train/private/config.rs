@@ -1,11 +1,11 @@
 //! `[privacy]`: the differential privacy settings.
 
+use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::UpdateNoise;
 use crate::train;
-use crate::validation::ValidationErrors;
 
 /// `[privacy]`: differentially private run (DP-SGD), with one sequence as the unit of privacy.
 /// docs/how-to/differential-privacy.md states the guarantee. Off unless `epsilon` or `noise` is

@@ -1,9 +1,10 @@
 //! Gradient accumulation in a private step: each sequence's gradient is clipped before it is added.
 
+use neuroshard_kernels::ops::elementwise;
+use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
+
 use super::{Clipping, ClippingPass, PrivacySecret};
 use crate::model::Bucket;
-use crate::ops::elementwise;
-use crate::tensor::{DType, Tensor, ViewMut};
 use crate::train::Error;
 use crate::train::communication::bucket_comm::BucketComm;
 use crate::train::passes::gradients::GradAccumulator;

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use neuroshard_base::crypto::{Hash, random_bytes};
+use neuroshard_base::files;
+
 use super::PrivacySecret;
 use crate::collective::{Communicator, agree};
-use crate::crypto::{Hash, random_bytes};
-use crate::files;
 use crate::train::Error;
 
 impl PrivacySecret {

@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
+use neuroshard_data::{Batch, DataError, Loader, MASKED};
+use neuroshard_kernels::ops;
+
 use super::{Clipping, ClippingPass, PoissonSampler, PrivacySecret};
-use crate::data::{Batch, DataError, Loader, MASKED};
-use crate::ops;
 use crate::parallel::Mesh;
 use crate::train::passes::gradients::MicroBatches;
 use crate::train::schedule::Schedule;

@@ -1,8 +1,9 @@
 //! The steps of a private run, given its secret.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_data::Loader;
+
 use super::{PoissonSampler, PrivacySecret, PrivacyStatement, PrivateBatch, UpdateNoise};
-use crate::crypto::Hash;
-use crate::data::Loader;
 use crate::privacy;
 use crate::privacy::DpSgd;
 use crate::train::{Error, Plan, StepOutcome, StopReasons, Trainer};

@@ -4,11 +4,12 @@
 //! buffer (ZeRO-2). A bucket's weights serve all micro-batches at once, so they are gathered only
 //! twice per step (ZeRO-3). The cost: activations are kept for all of the rank's micro-batches.
 
+use neuroshard_data::Batch;
+
 use super::super::Error;
 use super::super::communication::comm::Comm;
 use super::super::optimizer::state::State;
 use super::super::passes::model_stage::ModelStage;
-use crate::data::Batch;
 
 /// All micro-batches through this stage.
 pub(super) fn forward_backward(

@@ -3,11 +3,12 @@
 
 use std::ops::Range;
 
+use neuroshard_data::Batch;
+
 use super::super::Error;
 use super::super::communication::comm::Comm;
 use super::super::optimizer::state::State;
 use super::super::passes::model_stage::ModelStage;
-use crate::data::Batch;
 
 /// Runs all micro-batches, `wave` at a time, without a pipeline.
 pub(super) fn forward_backward(

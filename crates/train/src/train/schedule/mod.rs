@@ -17,11 +17,12 @@ mod breadth_first;
 mod depth_first;
 mod pipeline;
 
+use neuroshard_data::Batch;
+
 use super::communication::comm::Comm;
 use super::optimizer::state::State;
 use super::passes::model_stage::ModelStage;
 use super::{Error, Plan};
-use crate::data::Batch;
 use crate::parallel::{Mesh, Wave, Zero, micro_batches_ahead};
 
 /// The order of a step's passes.

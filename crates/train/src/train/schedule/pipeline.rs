@@ -13,12 +13,13 @@
 //! however many a step has. Over slow links it runs further ahead, so that it has work while its
 //! micro-batches travel ([`crate::parallel::TrainingJob::pipeline_slack`]).
 
+use neuroshard_data::Batch;
+
 use super::super::Error;
 use super::super::communication::comm::Comm;
 use super::super::optimizer::state::State;
 use super::super::passes::model_stage::ModelStage;
 use super::depth_first::{backward, forward};
-use crate::data::Batch;
 
 /// All micro-batches through this stage, which runs `ahead` forward passes first.
 pub(super) fn forward_backward(

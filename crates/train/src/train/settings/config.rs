@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use neuroshard_kernels::ops::{Precision, TensorCore};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::model::Dims;
-use crate::ops::{Precision, TensorCore};
 use crate::optim::TrainingExtent;
 use crate::parallel::DEFAULT_SHARDS;
 

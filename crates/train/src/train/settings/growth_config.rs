@@ -1,11 +1,11 @@
 //! `[growth]`: when a run's model grows, and to what size.
 
+use neuroshard_base::validation::ValidationErrors;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{Dims, Growth};
 use crate::optim::Schedule;
-use crate::validation::ValidationErrors;
 use crate::{model, optim};
 
 /// `[growth]`: grows the model during the run. docs/how-to/grow-a-model.md describes what is

@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use serde_json::{Value, json};
 
 use super::config::Profile;
 use super::plan::PlanSections;
-use crate::crypto::{Domain, Hash, Hasher};
 use crate::model::Dims;
 
 /// Keys that cannot affect results, and why. They may change when a run resumes.

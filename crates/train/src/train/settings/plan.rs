@@ -5,17 +5,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::validation::ValidationErrors;
+use neuroshard_data as data;
+use neuroshard_data::{DataError, Dataset, Loader};
+use neuroshard_kernels::ops::Precision;
 use serde::Serialize;
 
 use super::config::{Config, Numerics, Profile, Run};
 use super::identity::{differing_settings, hash_settings, job_settings};
-use crate::crypto::Hash;
-use crate::data::{DataError, Dataset, Loader};
 use crate::model::{Dims, Growth};
-use crate::ops::Precision;
 use crate::train::{Parent, PrivacyConfig};
-use crate::validation::ValidationErrors;
-use crate::{data, model, optim, parallel};
+use crate::{model, optim, parallel};
 
 /// The tables of a config file that decide the run. The fields have the names of the tables.
 #[derive(Clone, Copy, Debug, Serialize)]

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
+use neuroshard_base::metrics;
+use neuroshard_base::metrics::RunDir;
+use neuroshard_data::{Loader, ValidationSet};
+use neuroshard_kernels::ops::Kernels;
+
 use crate::checkpoint::Attachment;
-use crate::data::{Loader, ValidationSet};
-use crate::metrics;
-use crate::metrics::RunDir;
-use crate::ops::Kernels;
 use crate::parallel::Mesh;
 use crate::train::signals::StopSignal;
 use crate::train::{LossTrend, Plan};

@@ -5,8 +5,9 @@
 //! `(out, in)` is used as `y = x · wᵀ`. Gradients are called `d` + name. The accuracy is that of
 //! f64, about 1e-15.
 
-use neuroshard_train::model::{BlockParams, Dims, Params, RopeScaling};
 use std::ops::{Index, IndexMut, Range};
+
+use neuroshard_train::model::{BlockParams, Dims, Params, RopeScaling};
 
 /// Rows of numbers; a vector is one row.
 #[derive(Clone, Debug)]

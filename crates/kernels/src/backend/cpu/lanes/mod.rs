@@ -16,14 +16,13 @@ mod portable;
 pub use avx2::Avx2;
 #[cfg(target_arch = "x86_64")]
 pub use avx512::Avx512;
+use half::bf16;
 #[cfg(target_arch = "aarch64")]
 pub use neon::Neon;
 #[cfg(target_arch = "aarch64")]
 pub(in crate::backend::cpu) use neon::each_half;
 pub use portable::Portable;
 pub(in crate::backend::cpu) use portable::each_lane;
-
-use half::bf16;
 
 /// A vector of f32 lanes of one instruction set.
 ///

@@ -27,15 +27,16 @@ mod symmetric;
 
 use std::sync::Arc;
 
+use gemm::{Gemm, RightFactor};
+use pack::Operand;
+use packed::{Panels, packed_lines};
+
 use super::tc;
 use crate::ops::matmul::{
     AccumulatorInit, BackwardInput, BackwardWeight, Forward, ForwardPacked, Kernel, PackedElements,
 };
 use crate::ops::{OpError, Precision, expect_shape, host_slice, host_slice_mut};
 use crate::tensor::{DType, Tensor, View};
-use gemm::{Gemm, RightFactor};
-use pack::Operand;
-use packed::{Panels, packed_lines};
 
 impl Kernel for super::Cpu {
     fn matmul_forward(&self, args: Forward<'_>) -> Result<(), OpError> {

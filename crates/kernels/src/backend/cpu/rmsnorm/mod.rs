@@ -5,6 +5,8 @@ mod chain;
 mod forward;
 mod groups;
 
+use backward::Rows;
+use forward::{normalize_rows, normalize_sums};
 use half::bf16;
 
 use super::Cpu;
@@ -16,8 +18,6 @@ use super::split::should_stream;
 use crate::ops::rmsnorm::{Backward, Forward, ForwardResidual, Kernel};
 use crate::ops::{OpError, host_slice, host_slice_mut};
 use crate::tensor::DType;
-use backward::Rows;
-use forward::{normalize_rows, normalize_sums};
 
 impl Kernel for Cpu {
     fn rmsnorm_forward(&self, args: Forward<'_>) -> Result<(), OpError> {

@@ -25,11 +25,11 @@ pub mod sum;
 mod tests;
 
 pub(super) use burst::Burst;
+use gemm::{Gemm, Operand, Output};
 
 use super::Cpu;
 use crate::ops::matmul::{AccumulatorInit, BackwardInput, BackwardWeight, Forward};
 use crate::ops::{OpError, TensorCore, host_slice, host_slice_mut};
-use gemm::{Gemm, Operand, Output};
 
 /// `out = bf(chain from +0)`, with bf16 operands.
 pub(super) fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpError> {

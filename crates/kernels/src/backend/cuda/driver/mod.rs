@@ -17,18 +17,17 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use context::Context;
 use cudarc::driver::result::stream::StreamKind;
 use cudarc::driver::{result, sys};
-
 pub use detect::{GpuInfo, detect_gpus, is_gpu_present, usable_gpu};
+use error::lock;
+use graph::Graph;
+use staging::StagingBuffers;
 
 use super::device::{
     CudaDevice, CudaError, DeviceAddress, Event, GraphId, Launch, Matrix, Memory, Stream, Work,
 };
-use context::Context;
-use error::lock;
-use graph::Graph;
-use staging::StagingBuffers;
 
 /// A GPU with one stream.
 #[derive(Debug)]

@@ -2,13 +2,14 @@
 
 use std::fmt::Write;
 
+use neuroshard_base::plot;
+use neuroshard_base::plot::{Axis, Chart, Scale, Series, escape_html};
+
 use crate::node::status::curves::{
     Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
 };
 use crate::node::status::pool;
 use crate::node::{Fact, MemberStatus, NodeStatus, Severity, StartCommands, Topic};
-use crate::plot;
-use crate::plot::{Axis, Chart, Scale, Series, escape_html};
 
 /// Refreshes the page.
 pub(super) const SCRIPT: &str = include_str!("page.js");
@@ -200,10 +201,11 @@ const CHART_POINTS: usize = 200;
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::plot::DownsampledSeries;
+
     use super::*;
     use crate::node::status::curves::Annotation;
     use crate::node::status::example;
-    use crate::plot::DownsampledSeries;
 
     #[test]
     fn names_and_reasons_are_text() {

@@ -2,8 +2,9 @@
 
 use std::fmt::{Display, Write};
 
+use neuroshard_train::train::resident_bytes;
+
 use crate::node::{MemberStatus, NodePhase, NodeStatus, RoundWait};
-use crate::train::resident_bytes;
 
 /// The metrics with their help texts.
 pub(super) fn render(status: &NodeStatus) -> String {

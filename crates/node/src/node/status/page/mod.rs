@@ -14,13 +14,13 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use routes::Site;
 use tokio::sync::watch;
 
 use super::curves::Curves;
 use crate::http;
 use crate::http::Limits;
 use crate::node::{NodeStatus, StartCommands};
-use routes::Site;
 
 /// A node's dashboard server.
 pub struct PageServer {

@@ -11,8 +11,7 @@ use crate::backend::cpu::level::{SimdLevel, at_level};
 use crate::backend::cpu::matmul::prefetch::Prefetcher;
 use crate::backend::cpu::scratch::Scratch;
 use crate::backend::cpu::shared_matrix::SharedMatrix;
-use crate::backend::cpu::split::fence;
-use crate::backend::cpu::split::parallel_for;
+use crate::backend::cpu::split::{fence, parallel_for};
 use crate::backend::cpu::tc::fma_chains::one_nan;
 use crate::backend::cpu::tc::gemm::{Gemm, Output, words};
 
