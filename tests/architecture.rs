@@ -227,7 +227,7 @@ fn files_stay_short() {
 }
 
 #[test]
-fn names_say_something() {
+fn names_are_descriptive() {
     for path in in_all_crates("src") {
         for part in path.components() {
             let part = part.as_os_str().to_str().unwrap();
@@ -263,7 +263,7 @@ fn old_names_stay_out() {
 }
 
 #[test]
-fn public_types_have_names_of_their_own() {
+fn public_type_names_are_unique() {
     let mut files = std::collections::BTreeMap::<String, Vec<String>>::new();
     for path in in_all_crates("src") {
         for line in read(&path).lines().filter(|line| line.trim_start().starts_with("pub ")) {
@@ -321,7 +321,7 @@ fn kernels_have_the_constants_of_the_contract() {
 
 /// Errors name sections of docs/how-to/troubleshooting.md.
 #[test]
-fn sections_that_errors_name_exist() {
+fn doc_sections_cited_by_errors_exist() {
     const PAGE: &str = "docs/how-to/troubleshooting.md";
     let page = read(Path::new(PAGE));
     let headings = page.lines().filter_map(|line| line.strip_prefix("## "));
@@ -340,7 +340,7 @@ fn sections_that_errors_name_exist() {
 
 /// SECURITY.md names a test or a file for each claim.
 #[test]
-fn tests_that_security_claims_name_exist() {
+fn tests_cited_by_security_claims_exist() {
     let page = read(Path::new("SECURITY.md"));
     let code: String = ["src", "tests"]
         .iter()

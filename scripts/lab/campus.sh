@@ -8,4 +8,4 @@ cd "$(dirname "$0")/../.."
 
 require network firewalls || exit 0
 lab_programs
-NETLAB_SECS=900 tests/lab/netlab.sh 5 tests/lab/scenario.sh lab::campus::every_network_lets_a_member_in
+NETLAB_SECS=900 tests/lab/netlab.sh 5 tests/lab/scenario.sh lab::campus::members_join_from_every_kind_of_network

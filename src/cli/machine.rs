@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_processor_has_a_name_where_the_kernel_tells() {
+    fn cpu_name_is_read_from_cpuinfo() {
         let text = "processor\t: 0\nmodel name\t: AMD EPYC 9654 96-Core Processor\n";
         assert_eq!(name_in(text), Some("AMD EPYC 9654 96-Core Processor"));
         assert_eq!(name_in("processor : 0\nBogoMIPS : 50\n"), None);

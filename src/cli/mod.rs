@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_do_not_control_the_terminal() {
+    fn errors_cannot_inject_terminal_escapes() {
         let error = std::io::Error::other("no model \u{1b}[2J\u{9b}2J;\n\tname another");
         assert_eq!(error_text(&error), "no model \u{fffd}[2J\u{fffd}2J;\n\tname another");
     }

@@ -268,7 +268,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_that_mpirun_would_kill_too_soon_gets_advice() {
+    fn a_short_mpirun_kill_timeout_gets_advice() {
         let second = Duration::from_secs(1);
         assert_eq!(kill_timeout_advice(second, 0.5, 1 << 20), None);
         assert_eq!(kill_timeout_advice(60 * second, 10.0, 5 << 30), None);

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn causes_decide_the_section() {
+    fn error_causes_select_the_troubleshooting_section() {
         let lost = collective::Error::Lost { rank: 1 };
         let error: Box<dyn Error + Send + Sync> =
             train::Error::Exchange { step: 3, source: lost }.into();

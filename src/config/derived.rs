@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn shards_follow_from_ranks_only_where_they_must() {
+    fn shards_are_derived_from_ranks_only_when_required() {
         for ranks in [1, 2, 4, 8] {
             assert_eq!(fitted(&[], ranks), (0, 16), "{ranks}");
         }

@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_of_the_file() {
+    fn field_names_match_the_config_file() {
         assert_eq!(field_names::<Sample>(), ["one", "zwei"]);
         assert!(field_names::<u32>().is_empty());
     }

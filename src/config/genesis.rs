@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sections_are_those_of_a_genesis_file() {
+    fn sections_match_the_genesis_file() {
         assert_fields_of::<Genesis>(GENESIS_SECTIONS);
     }
 

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_run_has_an_optimizer_that_suits_it() {
+    fn a_new_run_gets_a_suitable_default_optimizer() {
         let lr = |sets: &[&str]| new_run(sets).unwrap().optim.lr;
         let optim = new_run(&[]).unwrap().optim;
         assert_eq!((optim.kind, optim.schedule), (InnerOptimizer::Muon, Schedule::Linear));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn scales_are_for_new_models_that_they_suit() {
+    fn default_scales_apply_only_to_suitable_new_models() {
         let scales = |optim: optim::Config| {
             (optim.embedding_scale, optim.embedding_lr_factor(), optim.query_key_lr_factor)
         };
@@ -282,14 +282,14 @@ mod tests {
     }
 
     #[test]
-    fn a_model_that_is_to_grow_keeps_its_learning_rate_until_late() {
+    fn a_growing_model_decays_its_learning_rate_late() {
         for sets in [&["growth.at_step=100", "growth.to_layers=8"][..], &["optim.decay_steps=9"]] {
             assert_eq!(new_run(sets).unwrap().optim.schedule, Schedule::Wsd, "{sets:?}");
         }
     }
 
     #[test]
-    fn second_moments_remember_more_steps_if_these_are_small() {
+    fn small_batches_get_a_larger_beta2() {
         for (sets, beta2) in [
             (&["train.batch_sequences=16"][..], 0.999),
             (&["train.batch_sequences=256"], 0.9938),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_run_keeps_means_the_same_in_a_new_run() {
+    fn a_saved_config_resolves_to_the_same_settings() {
         for kind in ["adamw", "muon"] {
             let first = new_run(&[&format!("optim.kind={kind}"), "train.tokens=2e6"]).unwrap();
             let file = tempfile::NamedTempFile::new().unwrap();
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_decide_the_steps_and_a_batch_that_is_not_set() {
+    fn a_token_budget_sets_the_steps_and_the_default_batch() {
         let of = |sets: &[&str]| {
             new_run(sets)
                 .map(|run| (run.train.steps, run.train.batch_sequences))

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn sections_are_those_of_a_scenario() {
+    fn sections_match_the_scenario_file() {
         assert_fields_of::<Scenario>(SCENARIO_SECTIONS);
     }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn of_parallel_only_shards_are_taken() {
+    fn shards_is_the_only_parallel_key_accepted() {
         let text = "[[clusters]]\n[parallel]\nshards = 2\n";
         assert_eq!(of(text, &[]).expect("valid").parallel.shards, 2);
         for set in ["parallel.stages=2", "parallel.zero=3", "parallel.bind=false"] {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn every_error_names_its_place() {
+    fn every_error_names_its_location() {
         let text = "[[clusters]]\ncuont = 3\n[aggregate]\nrule = \"meen\"\n[flavour]\nx = 1\n\
                     [[model]]\nlayers = 1\n";
         let overrides = ["clusters.4.count=2", "outer.inner_steps=0", "protocol.span_steps=0"];

@@ -271,12 +271,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sections_are_those_of_the_run_file() {
+    fn sections_match_the_run_file() {
         assert_fields_of::<RunConfig>(RUN_SECTIONS);
     }
 
     #[test]
-    fn unknown_words_come_with_the_nearest_known_one() {
+    fn unknown_keys_suggest_the_nearest_known_one() {
         let of = |message: &str| with_nearest(message.to_owned());
         let message = of("unknown variant `krumm`, expected one of `mean`, `krum`");
         assert!(message.ends_with("`krum`?"));

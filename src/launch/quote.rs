@@ -15,7 +15,7 @@ mod tests {
     use super::quote;
 
     #[test]
-    fn a_shell_reads_back_what_was_quoted() {
+    fn quoting_round_trips_through_a_shell() {
         let words = [
             "plain",
             "",

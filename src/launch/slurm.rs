@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_slurm() {
+    fn time_limits_use_slurm_formats() {
         for good in ["30", "30:00", "12:00:00", "2-00", "2-12:30", "2-12:30:15"] {
             assert_eq!(time(good).unwrap(), good);
         }

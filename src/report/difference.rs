@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_named() {
+    fn only_differing_settings_are_listed() {
         let a = of("[run]\nseed = 1\ndir = \"x\"\n[[c]]\nn = 2\n[[c]]\nn = 3\n");
         let b = of("[run]\nseed = 2\ndir = \"x\"\n[[c]]\nn = 2\n[[c]]\nn = 4\nk.z = true\n");
         let keys = varying(&[&a, &b]);

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_found_by_name_and_nothing_is_an_error() {
+    fn runs_are_found_in_name_order_and_finding_none_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         for run in ["b/run", "a", ".old"] {
             fs::create_dir_all(dir.path().join(run)).unwrap();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_told_apart_and_taken_once() {
+    fn runs_get_distinct_labels_and_are_deduplicated() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         for name in ["x/run", "y/run", "y/other"] {

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn good_lines_are_read_around_bad_ones() {
+    fn malformed_lines_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.jsonl");
         std::fs::write(&path, "{\"x\":1}\n\n{\"x\":2,\"y\":[3]}\r\nno\n{\"x\":3}\n{\"x\":")
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_across_pieces_are_whole() {
+    fn lines_spanning_read_buffers_are_reassembled() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.jsonl");
         let filler = "z".repeat(1 << 20);

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_whole_asks_for_nothing_and_lets_nothing_through() {
+    fn a_page_is_self_contained_and_escapes_its_input() {
         let evil = "<img src=x onerror=alert(1)>\"'&";
         let mut page = Page::new(evil);
         page.heading(evil);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn long_files_and_many_warnings_are_cut() {
+    fn long_files_and_many_warnings_are_truncated() {
         let mut page = Page::new("t");
         page.file("long", &"ä".repeat(MAX_FILE_BYTES));
         page.warnings(&vec!["w".to_owned(); MAX_WARNINGS + 5]);

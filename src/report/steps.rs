@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_add_up_and_what_is_unknown_is_passed_over() {
+    fn times_accumulate_and_unknown_records_are_skipped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("metrics.jsonl");
         let text = "\

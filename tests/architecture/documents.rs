@@ -213,7 +213,7 @@ fn every_markdown_file_is_reachable_from_the_readme() {
 
 /// A second implementation would connect with the documented version.
 #[test]
-fn the_version_of_the_network_is_that_of_the_code() {
+fn the_documented_network_version_matches_the_code() {
     let code = read(Path::new("crates/node/src/p2p/endpoint.rs"));
     let version = code.split("const VERSION: u32 = ").nth(1).and_then(|rest| rest.split_once(';'));
     let version = version.expect("the constant has another name").0;

@@ -15,7 +15,7 @@ fn train_with(arithmetic: &str, dir: &Path, args: &[&str], sets: &[&str]) -> Ran
 }
 
 #[test]
-fn a_new_run_takes_amx_and_keeps_it_on_other_machines() {
+fn a_new_run_selects_amx_and_keeps_it_on_other_machines() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let first = train_with("amx", dir, &["chosen", "--ranks", "2"], &["train.stop_after=3"]).ok();
@@ -40,7 +40,7 @@ fn a_new_run_takes_amx_and_keeps_it_on_other_machines() {
 }
 
 #[test]
-fn a_run_that_has_an_arithmetic_keeps_it() {
+fn an_existing_run_keeps_its_arithmetic() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     train_with("bf16", dir, &["old"], &["train.stop_after=2"]).ok();

@@ -5,7 +5,7 @@ use std::fs;
 use crate::process::{neuroshard, small_run};
 
 #[test]
-fn a_stranger_checks_a_training() {
+fn a_third_party_audits_a_run() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let sets = ["train.steps=25", "train.checkpoint_every=10", "train.eval_every=0"];

@@ -5,7 +5,7 @@ use std::fs;
 use crate::process::{neuroshard, small_run, train};
 
 #[test]
-fn all_errors_come_at_once() {
+fn all_errors_are_reported_at_once() {
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("run.toml");
     let text = "[model]\nheads = 5\nkv_heads = 3\nwdith = 192\n[train]\nsteps = 0\n\
@@ -27,7 +27,7 @@ fn all_errors_come_at_once() {
 }
 
 #[test]
-fn each_wrong_value_is_named() {
+fn each_invalid_value_is_reported() {
     let temp = tempfile::tempdir().unwrap();
     for (set, words) in [
         ("model.preset=nan0", &["model.preset", "nano"][..]),
@@ -65,7 +65,7 @@ fn each_wrong_value_is_named() {
 }
 
 #[test]
-fn broken_toml_is_shown_by_line() {
+fn toml_syntax_errors_show_their_line() {
     let temp = tempfile::tempdir().unwrap();
     let file = temp.path().join("run.toml");
     for (text, words) in [
@@ -83,7 +83,7 @@ fn broken_toml_is_shown_by_line() {
 }
 
 #[test]
-fn a_command_line_that_makes_no_sense_exits_with_2() {
+fn usage_errors_exit_with_2() {
     for args in
         [&["trian"][..], &["train", "--stes", "4"], &["checkpoint", "logits"], &["eval"], &[]]
     {
@@ -101,7 +101,7 @@ fn a_former_command_names_its_replacement() {
 }
 
 #[test]
-fn a_loss_that_is_no_number_names_place_and_remedy() {
+fn a_non_finite_loss_reports_the_step_and_a_remedy() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let sets = ["optim.lr=1e30", "optim.warmup_steps=0", "train.checkpoint_every=1"];
@@ -115,7 +115,7 @@ fn a_loss_that_is_no_number_names_place_and_remedy() {
 
 /// An untrusted run may ship a library and name it as its device, as older versions allowed.
 #[test]
-fn a_run_of_somebody_else_runs_no_code() {
+fn an_untrusted_run_cannot_execute_code() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=1"]).ok();

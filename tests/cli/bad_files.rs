@@ -29,7 +29,7 @@ fn flip(path: &Path, at: usize) {
 }
 
 #[test]
-fn texts_that_are_none_are_named() {
+fn missing_empty_and_binary_inputs_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let (file, out) = (temp.path().join("a.txt"), temp.path().join("out"));
     prepare(&temp.path().join("none.txt"), &out).refused(1, &["none.txt"]);
@@ -47,7 +47,7 @@ fn texts_that_are_none_are_named() {
 }
 
 #[test]
-fn damaged_data_is_found_before_training() {
+fn corrupt_data_is_detected_before_training() {
     let temp = tempfile::tempdir().unwrap();
     let (file, data) = (temp.path().join("a.txt"), temp.path().join("data"));
     fs::write(&file, text()).unwrap();
@@ -74,7 +74,7 @@ fn damaged_data_is_found_before_training() {
 }
 
 #[test]
-fn damaged_checkpoints_are_named_and_never_used() {
+fn corrupt_checkpoints_are_reported_and_never_used() {
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=3"]).ok();

@@ -5,7 +5,7 @@ use std::fs;
 use crate::process::neuroshard;
 
 #[test]
-fn kernels_are_measured_into_a_table_and_lines_of_json() {
+fn kernel_benchmarks_print_a_table_and_json_lines() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name).display().to_string();
     let json = file("rows.jsonl");
@@ -29,7 +29,7 @@ fn kernels_are_measured_into_a_table_and_lines_of_json() {
 }
 
 #[test]
-fn mistakes_are_refused_with_what_would_do() {
+fn invalid_arguments_are_rejected_with_the_valid_choices() {
     let refused = |args: &[&str], words: &[&str]| {
         neuroshard(&[&["bench", "kernels", "--quick"], args].concat()).refused(1, words);
     };

@@ -48,7 +48,7 @@ fn rendered(i: usize) -> String {
 }
 
 #[test]
-fn every_layout_gives_whole_chats_in_which_only_the_answers_count() {
+fn every_layout_yields_whole_chats_with_loss_only_on_replies() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);
@@ -99,7 +99,7 @@ fn every_layout_gives_whole_chats_in_which_only_the_answers_count() {
 }
 
 #[test]
-fn bad_and_long_chats_are_named() {
+fn malformed_and_overlong_chats_are_reported() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_chats(dir);

@@ -28,7 +28,7 @@ fn a_run_dir_matches_the_guide() {
 }
 
 #[test]
-fn what_a_machine_decides_never_shows_in_the_state() {
+fn machine_settings_do_not_change_the_state_hash() {
     let temp = tempfile::tempdir().unwrap();
     for profile in ["numerics.profile=f32", "numerics.profile=bf16"] {
         let mut hashes = Vec::new();
@@ -101,7 +101,7 @@ fn the_commands_succeed(profile: &str) {
 }
 
 #[test]
-fn doctor_looks_at_everything_and_says_what_lacks_cost() {
+fn doctor_checks_everything_and_explains_missing_features() {
     let ran = neuroshard(&["doctor"]).ok();
     assert!(ran.stdout.starts_with("ready: trains on "), "{}", ran.stdout);
     assert!(ran.stdout.contains("\nnext:\n"), "{}", ran.stdout);
@@ -138,13 +138,13 @@ fn every_preset_is_described() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_failure() {
+fn a_broken_pipe_is_not_an_error() {
     let ran = shell("\"$PROGRAM\" model --preset 7b | head -1", &[]);
     assert!(ran.stdout.contains("7b") && ran.stderr.is_empty(), "{ran:?}");
 }
 
 #[test]
-fn predicted_memory_is_what_is_used() {
+fn predicted_memory_matches_actual_use() {
     let used_and_predicted = |sets: &[&str]| {
         let temp = tempfile::tempdir().unwrap();
         let dir = format!("run.dir={}", temp.path().join("run").display());

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use crate::process::{neuroshard, train};
 
 #[test]
-fn the_reference_is_the_one_in_the_docs() {
+fn the_reference_in_the_docs_is_up_to_date() {
     let printed = neuroshard(&["config", "reference"]).ok().stdout;
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/configuration.md");
     let kept = fs::read_to_string(path).unwrap_or_default();
@@ -22,7 +22,7 @@ fn the_reference_is_the_one_in_the_docs() {
 }
 
 #[test]
-fn the_settings_in_force_are_those_that_a_run_keeps() {
+fn shown_settings_match_those_saved_with_a_run() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=2", "optim.lr=3e-4"]).ok();
@@ -46,7 +46,7 @@ fn the_settings_in_force_are_those_that_a_run_keeps() {
 }
 
 #[test]
-fn the_example_of_the_reference_is_a_run_file() {
+fn the_example_in_the_reference_is_a_valid_run_file() {
     let text = neuroshard(&["config", "reference"]).ok().stdout;
     let example = text.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let temp = tempfile::tempdir().unwrap();
@@ -93,7 +93,7 @@ fn named(text: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn guides_name_no_key_that_is_not_there() {
+fn guides_mention_only_existing_keys() {
     let tables = keys();
     assert!(tables["train"].contains("steps") && tables["clusters.attack"].contains("payload"));
     let root = PathBuf::from(env!("CARGO_MANIFEST_DIR"));

@@ -59,7 +59,7 @@ fn kill_midway(args: &[String], partial: &std::path::Path) {
 }
 
 #[test]
-fn a_killed_preparation_goes_on_to_the_same_root() {
+fn a_killed_preparation_resumes_to_the_same_root() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     let text: String = (0..60_000u64)
@@ -119,7 +119,7 @@ fn a_killed_preparation_goes_on_to_the_same_root() {
 }
 
 #[test]
-fn keys_are_made_once_and_sign_datasets() {
+fn keys_are_generated_once_and_sign_datasets() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("a.txt"), text()).unwrap();

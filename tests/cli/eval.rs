@@ -207,7 +207,7 @@ fn splits_are_recognized_by_whole_words_within_the_given_directory() {
 }
 
 #[test]
-fn validation_sets_are_reported_alike_on_any_ranks_and_change_no_bit() {
+fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare_set(dir);

@@ -12,7 +12,7 @@ fn new_genesis(dir: &Path, file: &str, member: &str) -> Ran {
 }
 
 #[test]
-fn a_wrong_member_is_told_with_its_remedy() {
+fn an_invalid_member_is_rejected_with_a_remedy() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let key = run_in(dir, &["node", "key", "--dir", "bern"]).ok().stdout;
@@ -128,7 +128,7 @@ fn defaults_adapt_to_explicit_settings() {
 }
 
 #[test]
-fn a_node_that_has_not_run_is_told_how_to_start() {
+fn a_node_that_never_ran_explains_how_to_start_it() {
     let temp = tempfile::tempdir().unwrap();
     let words = ["nope has no node", "neuroshard node --dir nope --genesis FILE"];
     run_in(temp.path(), &["node", "status", "--dir", "nope"]).refused(1, &words);

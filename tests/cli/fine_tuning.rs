@@ -53,7 +53,7 @@ fn an_import_passes_on_only_the_settings_that_were_chosen() {
 }
 
 #[test]
-fn a_trained_model_is_fine_tuned_with_a_schedule_of_its_own() {
+fn fine_tuning_uses_its_own_schedule() {
     let temp = pretrained(&["optim.lr=0.05"]);
     let dir = temp.path();
     let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=4"];

@@ -15,7 +15,7 @@ fn whole_again(dir: &Path, sets: &[&str], want: &str) {
 }
 
 #[test]
-fn a_limit_on_file_size_is_an_error_like_any_other() {
+fn a_file_size_limit_is_an_ordinary_error() {
     let temp = tempfile::tempdir().unwrap();
     let (whole, dir) = (temp.path().join("whole"), temp.path().join("limited"));
     let sets = ["train.checkpoint_every=10"];

@@ -5,7 +5,7 @@ use std::fs;
 use crate::process::{neuroshard, train};
 
 #[test]
-fn several_texts_are_those_that_each_is_alone() {
+fn batched_generation_matches_single_prompts() {
     let temp = tempfile::tempdir().unwrap();
     let (run, prompts) = (temp.path().join("run"), temp.path().join("prompts.txt"));
     train(&run, &["train.steps=5"]).ok();

@@ -36,7 +36,7 @@ fn a_grown_run_keeps_its_outputs_and_continues_learning() {
 }
 
 #[test]
-fn a_run_grows_on_its_way_and_can_be_interrupted() {
+fn a_run_grows_mid_training_and_can_be_interrupted() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let all = ["optim.schedule=constant", "growth.at_step=3", "growth.to_layers=2"];
@@ -67,7 +67,7 @@ fn a_run_grows_on_its_way_and_can_be_interrupted() {
 }
 
 #[test]
-fn a_run_with_muon_grows_to_the_same_bits() {
+fn growth_with_muon_is_bitwise_deterministic() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let all = [
@@ -90,7 +90,7 @@ fn a_run_with_muon_grows_to_the_same_bits() {
 }
 
 #[test]
-fn a_run_grows_when_its_loss_is_flat() {
+fn a_run_grows_when_its_loss_plateaus() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let constant = ["train.steps=12", "optim.schedule=constant", "optim.warmup_steps=1"];
@@ -145,7 +145,7 @@ fn a_model_that_grows_leaves_the_linear_schedule() {
 }
 
 #[test]
-fn a_growth_that_cannot_be_is_refused_before_anything_is_written() {
+fn invalid_growth_is_refused_before_anything_is_written() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["r"], &["model.layers=2"])).ok();

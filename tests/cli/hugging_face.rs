@@ -27,7 +27,7 @@ fn says(run: &Path, prompt: &str) -> (String, String) {
 }
 
 #[test]
-fn a_run_comes_back_to_the_bit() {
+fn export_and_import_round_trip_bitwise() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name);
     let text = |path: &Path| path.to_str().unwrap().to_owned();

@@ -102,7 +102,7 @@ fn model_metadata_round_trips() {
 }
 
 #[test]
-fn a_chat_model_stops_at_each_of_its_ends() {
+fn a_chat_model_stops_at_every_eos_token() {
     let model = Model::new();
     let generate = |run: &str| {
         let args =
@@ -117,7 +117,7 @@ fn a_chat_model_stops_at_each_of_its_ends() {
 }
 
 #[test]
-fn special_tokens_need_no_rows() {
+fn special_tokens_need_no_embedding_rows() {
     let model = Model::new();
     model.add_token("[PAD]", true);
     let ran = model.import("padded", &[]).ok();
@@ -142,7 +142,7 @@ fn special_tokens_need_no_rows() {
 }
 
 #[test]
-fn documents_end_with_the_token_that_the_files_name() {
+fn documents_end_with_the_configured_eos_token() {
     let model = Model::new();
     let (text, hf) = (model.at("text.txt"), model.at("hf"));
     let original = fs::read_to_string(format!("{hf}/tokenizer.json")).unwrap();
@@ -180,7 +180,7 @@ fn documents_end_with_the_token_that_the_files_name() {
 }
 
 #[test]
-fn dirs_are_written_during_a_run() {
+fn exports_are_written_during_a_run() {
     let temp = tempfile::tempdir().unwrap();
     let (run, again) = (temp.path().join("run"), temp.path().join("again"));
     let sets = ["train.steps=8", "train.export_every=3", "train.keep_exports=2"];

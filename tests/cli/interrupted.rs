@@ -25,7 +25,7 @@ fn wait_until(what: &str, ready: impl Fn() -> bool) {
 }
 
 #[test]
-fn signals_write_a_checkpoint_and_resume_goes_on_bit_for_bit() {
+fn signals_write_a_checkpoint_and_resume_is_bitwise_identical() {
     let temp = tempfile::tempdir().unwrap();
     let whole = temp.path().join("whole");
     train(&whole, &LONG).ok();
@@ -103,7 +103,7 @@ fn a_closed_terminal_does_not_lose_the_run() {
 }
 
 #[test]
-fn with_nohup_it_goes_on() {
+fn training_continues_under_nohup() {
     let temp = tempfile::tempdir().unwrap();
     let mut command = with_hang_up("--ignore-signal=HUP", temp.path());
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
@@ -115,7 +115,7 @@ fn with_nohup_it_goes_on() {
 
 /// As under Open MPI's `mpirun`, which sends SIGCONT, and SIGTERM after its kill timeout.
 #[test]
-fn mpirun_that_begins_to_end_its_ranks_is_enough() {
+fn sigcont_from_mpirun_stops_the_run_cleanly() {
     let temp = tempfile::tempdir().unwrap();
     let rank = [("OMPI_COMM_WORLD_RANK", "0"), ("OMPI_COMM_WORLD_SIZE", "1")];
     let mut command = with_hang_up("--default-signal=HUP", temp.path());
@@ -128,7 +128,7 @@ fn mpirun_that_begins_to_end_its_ranks_is_enough() {
 }
 
 #[test]
-fn killed_at_any_moment_it_ends_at_the_same_bits() {
+fn resuming_after_a_kill_at_any_moment_is_bitwise_identical() {
     let temp = tempfile::tempdir().unwrap();
     // Every step writes a checkpoint, so most kills happen while one is written.
     let sets = ["train.steps=400", "train.checkpoint_every=1", "train.keep_checkpoints=2"];

@@ -92,7 +92,7 @@ fn newest(dir: &Path) -> u64 {
 }
 
 #[test]
-fn kills_change_nothing() {
+fn killed_ranks_do_not_change_the_result() {
     let wanted = sweep::cases(50, 12);
     let temp = tempfile::tempdir().unwrap();
     let whole = temp.path().join("whole");

@@ -43,7 +43,7 @@ fn ranks_arguments(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn the_script_runs_what_was_asked_for_word_by_word() {
+fn the_script_passes_arguments_verbatim() {
     let temp = tempfile::tempdir().unwrap();
     let config = temp.path().join("it's $HOME; `a` run.toml");
     fs::write(&config, "[run]\ndir = \"runs/one $x\"\n[train]\nsteps = 7\n").unwrap();
@@ -148,7 +148,7 @@ fn train_sbatch_takes_a_run_directory_and_resumes_a_run_without_checkpoints() {
 }
 
 #[test]
-fn the_script_does_what_the_shipped_one_does() {
+fn the_generated_script_matches_the_shipped_one() {
     let ran = neuroshard(&["launch", "slurm", "--nodes", "1", "--dry-run"]).ok();
     let body = |script: &str| script[script.find("# ---- What runs.").unwrap()..].to_owned();
     assert_eq!(body(&ran.stdout), body(&fs::read_to_string("slurm/train.sbatch").unwrap()));
@@ -186,7 +186,7 @@ fn exit_codes_and_restarts_decide_what_a_job_does() {
 }
 
 #[test]
-fn arrays_take_one_line_of_a_file_each() {
+fn each_array_task_takes_one_line_of_a_file() {
     let temp = tempfile::tempdir().unwrap();
     let sweep = temp.path().join("a sweep.txt");
     fs::write(&sweep, "optim.lr=1e-3 train.steps=4\noptim.lr=3e-4\n").unwrap();
@@ -205,7 +205,7 @@ fn arrays_take_one_line_of_a_file_each() {
 }
 
 #[test]
-fn what_cannot_run_is_refused_before_it_is_queued() {
+fn invalid_jobs_are_refused_before_submission() {
     let launch = |args: &[&str]| neuroshard(&[&["launch", "slurm", "--dry-run"], args].concat());
     let batch = ["--set", "train.batch_sequences=16"];
     launch(&[&["--nodes", "3"][..], &batch].concat())
@@ -236,7 +236,7 @@ fn what_cannot_run_is_refused_before_it_is_queued() {
 }
 
 #[test]
-fn submitting_prints_the_jobs_number_or_says_why_not() {
+fn submitting_prints_the_job_id_or_the_error() {
     let temp = tempfile::tempdir().unwrap();
     let submit = |path: String| {
         let mut command = Command::new(PROGRAM);

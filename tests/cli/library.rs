@@ -23,7 +23,7 @@ fn open(config: &JobConfig) -> Result<Job, Error> {
 }
 
 #[test]
-fn a_job_writes_what_the_program_writes() {
+fn the_library_and_the_cli_write_the_same_files() {
     let temp = tempfile::tempdir().unwrap();
     let [program, library, threads] =
         ["program", "library", "threads"].map(|d| temp.path().join(d));

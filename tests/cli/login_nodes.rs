@@ -179,7 +179,7 @@ fn colleagues_train_in_a_shared_directory_but_get_no_key() {
 }
 
 #[test]
-fn few_threads_on_many_cores_shrink_the_pools_or_give_a_remedy() {
+fn a_thread_limit_shrinks_the_thread_pools_or_gives_a_remedy() {
     let Some(site) = Site::for_group(61_020, "022") else { return };
     let run = |limit: u32, command: &str, code, phrase| {
         let script = format!("rm -rf run; ulimit -u {limit}; RAYON_NUM_THREADS=256 exec {command}");
@@ -197,7 +197,7 @@ fn few_threads_on_many_cores_shrink_the_pools_or_give_a_remedy() {
 }
 
 #[test]
-fn limits_on_files_and_addresses_are_raised_met_or_named() {
+fn file_and_address_space_limits_are_raised_met_or_reported() {
     let site = Site::new();
     let train = |limit: &str| format!("ulimit {limit}; exec $N train $SMALL --set train.steps=2");
     site.run(None, &format!("{} a", train("-Sn 5")), 0, "state hash");
@@ -208,7 +208,7 @@ fn limits_on_files_and_addresses_are_raised_met_or_named() {
 }
 
 #[test]
-fn the_shell_of_an_interactive_step_is_told_why_nothing_happens() {
+fn an_interactive_step_explains_why_it_waits() {
     let site = Site::new();
     let step = "SLURM_JOB_ID=1 SLURM_STEP_ID=0 SLURM_PROCID=0 SLURM_STEP_NUM_TASKS=4";
     let train = format!("{step} exec $N train $SMALL --set train.steps=2");

@@ -39,7 +39,7 @@ fn a_wrong_dir_is_distinguished_from_a_damaged_one() {
 }
 
 #[test]
-fn a_model_of_the_stories_does_not_read_the_tokens_of_other_data() {
+fn a_model_of_the_stories_rejects_data_from_another_tokenizer() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -51,7 +51,7 @@ fn a_model_of_the_stories_does_not_read_the_tokens_of_other_data() {
 }
 
 #[test]
-fn data_that_were_replaced_are_not_taken_for_those_of_the_training() {
+fn replaced_data_is_not_mistaken_for_the_training_data() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -66,7 +66,7 @@ fn data_that_were_replaced_are_not_taken_for_those_of_the_training() {
 }
 
 #[test]
-fn a_model_without_its_tokenizer_does_not_speak_another_language() {
+fn a_model_without_a_tokenizer_rejects_other_tokenizers() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -96,7 +96,7 @@ fn a_model_without_its_tokenizer_does_not_speak_another_language() {
 }
 
 #[test]
-fn a_lower_learning_rate_is_one_setting() {
+fn lowering_the_learning_rate_takes_one_setting() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["r"], &[])).ok();
@@ -106,7 +106,7 @@ fn a_lower_learning_rate_is_one_setting() {
 }
 
 #[test]
-fn streams_names_that_are_no_text_and_unknown_flags_are_refused_with_a_remedy() {
+fn streams_non_utf8_paths_and_unknown_flags_are_refused_with_a_remedy() {
     let temp = tempfile::tempdir().unwrap();
     let out = temp.path().join("data");
     for name in ["-", "/dev/stdin"] {

@@ -98,7 +98,7 @@ fn muon_runs_of_both_versions_continue_and_pass_their_audit() {
 }
 
 #[test]
-fn jobs_have_the_hash_that_they_had() {
+fn job_hashes_are_stable() {
     let temp = tempfile::tempdir().unwrap();
     let (config, data) = (format!("{RUN}/config.toml"), data());
     for (i, (sets, hash)) in JOBS.into_iter().enumerate() {

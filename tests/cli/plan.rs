@@ -41,7 +41,7 @@ fn every_preset_is_planned_before_anything_is_allocated() {
 }
 
 #[test]
-fn a_plan_names_every_class_and_cost() {
+fn a_plan_lists_every_memory_class_and_cost() {
     let args = ["plan", "--ranks", "4", "--stages", "2", "--zero", "1", "--memory", "1GiB,512MiB"];
     let ran = neuroshard(&args).ok();
     for word in [
@@ -70,7 +70,7 @@ fn a_plan_names_every_class_and_cost() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_the_table() {
+fn a_job_that_does_not_fit_is_refused_with_the_memory_table() {
     let ran = neuroshard(&["plan", "--preset", "70b", "--ranks", "8", "--memory", "24GiB"]);
     let words = ["does not fit", "short by", "moments (f32)", "every rank needs"];
     ran.refused(1, &words);
@@ -90,7 +90,7 @@ fn the_checkpoint_copy_counts_against_the_host_of_a_gpu() {
 }
 
 #[test]
-fn a_remedy_that_changes_the_bits_says_so() {
+fn a_remedy_that_changes_results_says_so() {
     let plan = "plan --preset 125m --ranks 1 --memory 6GiB --micro-batch 16 \
                 --set train.seq_len=1024 \
                 --set parallel.shards=1 --set numerics.profile=tc";
@@ -99,7 +99,7 @@ fn a_remedy_that_changes_the_bits_says_so() {
 }
 
 #[test]
-fn requests_that_cannot_be_are_refused_exactly() {
+fn impossible_requests_get_precise_errors() {
     for (args, words) in [
         (&["--ranks", "2", "--memory", "lots"][..], &["--memory lots", "24GiB"][..]),
         (&["--ranks", "2", "--memory", "24"], &["--memory 24", "24GiB"]),
@@ -126,7 +126,7 @@ fn requests_that_cannot_be_are_refused_exactly() {
 }
 
 #[test]
-fn without_arguments_it_is_about_this_machine() {
+fn without_arguments_it_plans_for_this_machine() {
     let ran = neuroshard(&["plan"]).ok();
     for word in ["machine     this one: ", "FLOP/s in training", "run         300 steps", "next:"] {
         assert!(ran.stdout.contains(word), "no {word} in:\n{}", ran.stdout);

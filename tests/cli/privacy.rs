@@ -20,7 +20,7 @@ fn assert_same_end_on_ranks(dir: &Path, sets: &[&str], ranks: &[&str]) {
 }
 
 #[test]
-fn a_private_run_has_the_same_bits_on_any_ranks_and_keeps_its_secret() {
+fn a_private_run_is_rank_independent_and_keeps_its_secret() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let sets = ["privacy.epsilon=8", "privacy.clip=0.5", "train.stop_after=2"];
@@ -60,7 +60,7 @@ fn a_private_run_has_the_same_bits_on_any_ranks_and_keeps_its_secret() {
 }
 
 #[test]
-fn a_private_run_may_have_muon() {
+fn a_private_run_can_use_muon() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let sets = ["privacy.noise=1", "optim.kind=muon", "train.stop_after=2"];
@@ -68,7 +68,7 @@ fn a_private_run_may_have_muon() {
 }
 
 #[test]
-fn what_would_reveal_more_is_refused() {
+fn settings_that_would_leak_more_are_refused() {
     let temp = tempfile::tempdir().unwrap();
     run_in(temp.path(), &train_args(&["public"], &[])).ok();
     let private = ["--set", "train.steps=12", "--set", "privacy.epsilon=1"];

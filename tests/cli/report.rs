@@ -75,7 +75,7 @@ fn diagnosis(
 }
 
 #[test]
-fn what_looks_wrong_in_a_curve_is_said_with_its_reason() {
+fn anomalies_in_a_curve_are_reported_with_a_reason() {
     let falling = |done: f64| 2.0 + 4.0 / (1.0 + 10.0 * done);
     let decayed = |done: f64| 1e-3 * (1.0 - done);
     let usual = move |done: f64| (falling(done), decayed(done), "");
@@ -129,7 +129,7 @@ fn training_runs_are_compared() {
 }
 
 #[test]
-fn the_losses_are_a_picture_of_their_own() {
+fn losses_can_be_written_as_a_standalone_chart() {
     let dir = tempfile::tempdir().unwrap();
     training(dir.path(), "a", 3000);
     let svg = report::render_loss_svg(&[dir.path().to_owned()], "a <b>").unwrap();
@@ -138,7 +138,7 @@ fn the_losses_are_a_picture_of_their_own() {
 }
 
 #[test]
-fn tables_begin_with_the_losses_and_name_what_is_common() {
+fn tables_start_with_the_losses_and_list_shared_settings() {
     let dir = tempfile::tempdir().unwrap();
     for (name, seq_len, rate) in [("a", 16, 1), ("b", 16, 2)] {
         training(dir.path(), name, 20);
@@ -160,7 +160,7 @@ fn tables_begin_with_the_losses_and_name_what_is_common() {
 }
 
 #[test]
-fn nothing_from_a_file_becomes_markup() {
+fn file_contents_are_escaped() {
     let dir = tempfile::tempdir().unwrap();
     let run = dir.path().join("run <b>&\"' x");
     fs::create_dir_all(&run).unwrap();

@@ -198,7 +198,7 @@ fn completions_match_generate_and_can_be_verified() {
 }
 
 #[test]
-fn bad_requests_get_errors_and_hurt_nobody() {
+fn bad_requests_get_errors_and_do_not_affect_others() {
     let temp = tempfile::tempdir().unwrap();
     let run = temp.path().join("run");
     train(&run, &["train.steps=2"]).ok();

@@ -86,7 +86,7 @@ fn streamed(stream: &str, name: &str) -> Value {
 }
 
 #[test]
-fn logprobs_are_those_of_the_forward_pass_and_are_audited() {
+fn logprobs_match_the_forward_pass_and_are_audited() {
     let fixture = Fixture::new();
     let server = Server::start(&fixture.run, &["--context", "80"]);
     let mut model = Model::open(&fixture.run).unwrap();

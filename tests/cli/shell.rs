@@ -55,7 +55,7 @@ fn bash_completes_commands_flags_and_values() {
 }
 
 #[test]
-fn every_shell_is_served() {
+fn every_shell_has_completions() {
     for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
         let script = neuroshard(&["completions", shell]).ok().stdout;
         for word in ["neuroshard", "simulate", "tensor-core", "micro-batch", "reference"] {

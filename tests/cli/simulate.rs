@@ -11,7 +11,7 @@ fn simulate(arguments: &str) -> Ran {
 }
 
 #[test]
-fn a_sweep_has_the_results_of_single_runs() {
+fn a_sweep_matches_individual_runs() {
     let sweep = simulate("--grid aggregate.rule=mean,krum --seeds 1,2").ok().stdout;
     let single = simulate("--set aggregate.rule=krum --set scenario.seed=2").ok().stdout;
     assert_eq!((sweep.lines().count(), single.matches("counted 4").count()), (4, 2));

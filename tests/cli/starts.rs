@@ -40,7 +40,7 @@ pub fn prepare(dir: &Path, name: &str, words: &[&str]) {
 }
 
 #[test]
-fn resume_needs_a_run_and_names_the_nearest() {
+fn resume_needs_a_run_and_suggests_the_nearest() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     run_in(dir, &train_args(&["runs/books"], &[])).ok();
@@ -111,7 +111,7 @@ fn a_run_resumes_from_any_dir_and_after_a_move() {
 }
 
 #[test]
-fn longer_training_is_a_new_run_by_the_command_that_the_refusal_names() {
+fn extending_a_run_is_refused_with_a_command_that_works() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     let constant = ["optim.schedule=constant", "optim.warmup_steps=2"];
@@ -170,7 +170,7 @@ fn a_new_run_from_another_takes_other_data_and_settings_but_no_smaller_model() {
 }
 
 #[test]
-fn the_vocabulary_is_that_of_the_data() {
+fn the_vocabulary_size_comes_from_the_data() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -236,7 +236,7 @@ fn a_new_run_with_another_optimizer_chooses_its_learning_rate() {
 }
 
 #[test]
-fn a_run_is_named_without_a_flag() {
+fn the_run_is_a_positional_argument() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=2"]).ok();

@@ -21,7 +21,7 @@ fn purged_checkpoints_are_not_replaced_by_random_weights() {
 }
 
 #[test]
-fn advice_keeps_what_was_edited_in_a_run() {
+fn suggested_commands_keep_edits_to_a_run() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, config) = (temp.path(), temp.path().join("r/config.toml"));
     run_in(dir, &train_args(&["r"], &["train.steps=2"])).ok();
@@ -32,7 +32,7 @@ fn advice_keeps_what_was_edited_in_a_run() {
 }
 
 #[test]
-fn files_of_other_programs_mean_what_they_meant_there() {
+fn files_from_other_programs_keep_their_meaning() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     prepare(dir, "data", &["one", "two", "three"]);
@@ -57,7 +57,7 @@ fn files_of_other_programs_mean_what_they_meant_there() {
 }
 
 #[test]
-fn links_lead_to_the_scratch_space() {
+fn symlinks_to_scratch_space_are_followed() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     for name in ["data", "hf"] {
@@ -77,7 +77,7 @@ fn links_lead_to_the_scratch_space() {
 }
 
 #[test]
-fn a_tilde_is_the_home_and_a_limit_on_addresses_is_one_on_memory() {
+fn tilde_expands_to_home_and_ulimit_v_limits_memory() {
     let shown =
         shell("HOME=/home/anna \"$PROGRAM\" config show --set run.dir=~/r", &[]).ok().stdout;
     assert!(shown.contains("\"/home/anna/r\""), "{shown}");

@@ -162,7 +162,7 @@ const SETS: [&str; 4] = [
 ];
 
 #[test]
-fn event_files_say_what_the_metrics_say_also_after_a_resume() {
+fn event_files_match_the_metrics_across_a_resume() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     train(&dir, &[&SETS[..], &["train.stop_after=30"]].concat()).ok();
@@ -196,7 +196,7 @@ fn event_files_say_what_the_metrics_say_also_after_a_resume() {
 }
 
 #[test]
-fn one_rank_writes_and_only_if_it_is_asked() {
+fn only_one_rank_writes_and_only_when_enabled() {
     let temp = tempfile::tempdir().unwrap();
     let plain = temp.path().join("plain");
     train(&plain, &[]).ok();

@@ -66,7 +66,7 @@ fn megatron_index(code: u8, width: usize, lengths: &[i64], boundaries: &[i64]) -
 }
 
 #[test]
-fn every_format_gives_the_shards_of_its_text() {
+fn every_format_yields_the_same_shards_as_its_text() {
     let base = Base::new();
     let check = |files: &[(&str, &[u8])], named: &str| {
         let manifest = base.prepare(files, named).unwrap();
@@ -98,7 +98,7 @@ fn every_format_gives_the_shards_of_its_text() {
 }
 
 #[test]
-fn faults_of_an_index_are_named() {
+fn a_malformed_index_is_reported() {
     let base = Base::new();
     let (data, index) =
         (bytes(&base.stream(), 2), megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3]));
@@ -128,7 +128,7 @@ fn faults_of_an_index_are_named() {
 }
 
 #[test]
-fn a_headerless_file_that_is_not_tokens_is_refused_or_warned_of() {
+fn a_headerless_non_token_file_gets_an_error_or_a_warning() {
     let base = Base::new();
     let long = bytes(&base.stream().repeat(1000), 2);
     for (file, words) in [

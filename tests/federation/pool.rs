@@ -126,7 +126,7 @@ fn newest(run: &Path) -> Manifest {
 }
 
 #[test]
-fn machines_come_and_go_and_the_result_is_that_of_one_machine() {
+fn machines_join_and_leave_and_the_result_matches_one_machine() {
     let pool = Pool::new();
     let leader = pool.lead("--config run.toml");
     let a = pool.join("a");

@@ -67,7 +67,7 @@ fn equivalent_configs_are_the_same_model() {
 }
 
 #[test]
-fn unsupported_features_are_refused_by_file_key_and_value() {
+fn unsupported_features_are_rejected_by_file_key_and_value() {
     let rope = |parameters: Value| json!({ "rope_parameters": parameters });
     let window = |key: &str, value: Value| {
         json!({"use_sliding_window": true, "sliding_window": 16,
@@ -134,7 +134,7 @@ fn exported(dims: Dims, kept: &[KeptFile]) -> Value {
 }
 
 #[test]
-fn an_export_has_the_architecture_that_transformers_wrote() {
+fn export_keeps_the_architecture_from_transformers() {
     for name in ["llama3", "linear", "qwen2", "qwen3"] {
         let temp = changed(name, &json!({}));
         let (original, dir) = (config_of(temp.path()), HfDir::open(temp.path()).unwrap());
@@ -155,7 +155,7 @@ fn an_export_has_the_architecture_that_transformers_wrote() {
 }
 
 #[test]
-fn a_tied_table_may_be_stored_twice_or_as_the_head() {
+fn tied_embedding_may_be_stored_twice_or_as_the_head() {
     const TABLE: &str = "model.embed_tokens.weight";
     let table = |names: &[&str]| {
         let temp = changed("qwen3", &json!({}));

@@ -91,22 +91,22 @@ fn trains_as_the_cpu(profile: &str) {
 }
 
 #[test]
-fn steps_in_f32_are_those_of_the_cpu() {
+fn f32_steps_match_cpu() {
     trains_as_the_cpu("f32");
 }
 
 #[test]
-fn steps_in_bf16_are_those_of_the_cpu() {
+fn bf16_steps_match_cpu() {
     trains_as_the_cpu("bf16");
 }
 
 #[test]
-fn steps_in_tc_are_those_of_the_cpu() {
+fn tc_steps_match_cpu() {
     trains_as_the_cpu("tc");
 }
 
 #[test]
-fn a_muon_step_is_that_of_the_cpu() {
+fn muon_step_matches_cpu() {
     each_device(|cuda, device_name| {
         let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
         let sets = ["numerics.profile=tc", &core, "optim.kind=muon", "model.layers=1"];
@@ -117,7 +117,7 @@ fn a_muon_step_is_that_of_the_cpu() {
 }
 
 #[test]
-fn steps_of_qwens_are_those_of_the_cpu() {
+fn qwen_steps_match_cpu() {
     each_device(|cuda, device_name| {
         let core = format!("numerics.tensor_core={}", cuda.tensor_core().name());
         let is_full = env::var_os("NEUROSHARD_TEST_FULL").is_some();
@@ -195,7 +195,7 @@ impl CudaDevice for UploadCounter {
 
 /// A device has only one kind of tensor core. A job for the other kind is an error.
 #[test]
-fn the_tensor_cores_of_another_kind_are_rejected() {
+fn mismatched_tensor_core_is_rejected() {
     each_device(|cuda, device_name| {
         let other = match cuda.tensor_core() {
             TensorCore::Ampere => "hopper",

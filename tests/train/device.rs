@@ -159,17 +159,17 @@ fn check(profile: &str) {
 }
 
 #[test]
-fn f32_on_a_device_leaves_the_hosts_files() {
+fn f32_device_run_matches_the_host() {
     check("numerics.profile=f32");
 }
 
 #[test]
-fn bf16_on_a_device_leaves_the_hosts_files() {
+fn bf16_device_run_matches_the_host() {
     check("numerics.profile=bf16");
 }
 
 #[test]
-fn tc_on_a_device_leaves_the_hosts_files() {
+fn tc_device_run_matches_the_host() {
     check("numerics.profile=tc");
 }
 
@@ -183,7 +183,7 @@ fn cuts_are_packed_from_a_device() {
 }
 
 #[test]
-fn models_tied_over_stages_train_on_a_device() {
+fn tied_embeddings_across_stages_train_on_a_device() {
     let temp = tempfile::tempdir().unwrap();
     let (host, dir) = (temp.path().join("host"), temp.path().join("device"));
     for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
@@ -196,7 +196,7 @@ fn models_tied_over_stages_train_on_a_device() {
 }
 
 #[test]
-fn devices_that_exchange_among_themselves_leave_the_hosts_files() {
+fn device_collectives_match_the_host() {
     let temp = tempfile::tempdir().unwrap();
     for profile in ["numerics.profile=bf16", "numerics.profile=f32"] {
         let host = temp.path().join(profile);
@@ -218,7 +218,7 @@ fn devices_that_exchange_among_themselves_leave_the_hosts_files() {
 }
 
 #[test]
-fn a_model_on_a_device_gives_the_hosts_logits() {
+fn device_logits_match_the_host() {
     let temp = tempfile::tempdir().unwrap();
     let logits = |device: Device, dir: &str, profile: &str| {
         let dir = temp.path().join(dir).join(profile);
@@ -249,7 +249,7 @@ fn a_model_on_a_device_gives_the_hosts_logits() {
 
 /// NaN is located on the device too.
 #[test]
-fn a_value_that_is_no_number_is_located_on_a_device() {
+fn non_finite_value_is_located_on_a_device() {
     let temp = tempfile::tempdir().unwrap();
     let sets = ["optim.lr=1e30", "optim.warmup_steps=0"];
     let place = |device: Device, dir: &str| {

@@ -53,7 +53,7 @@ fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
 }
 
 #[test]
-fn waves_stay_within_their_buffers_and_change_no_bit() {
+fn waves_fit_their_buffers_and_are_bitwise_identical() {
     let mut waves = Vec::new();
     for (shards, batch, seq_len, optimizer) in [
         (8, 8, 4, "muon"),
@@ -80,7 +80,7 @@ fn waves_stay_within_their_buffers_and_change_no_bit() {
 }
 
 #[test]
-fn muon_allocates_what_it_announces() {
+fn muon_allocations_match_its_estimate() {
     let shapes = [[6, 13], [13, 6], [8, 8], [1, 5], [37, 24], [48, 72]];
     let tensor_cores = [TensorCore::Hopper, TensorCore::Amx].map(Precision::Tc);
     for precision in [Precision::F32, Precision::Bf16].into_iter().chain(tensor_cores) {

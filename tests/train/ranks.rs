@@ -152,12 +152,12 @@ fn assert_ranks_leave_no_trace(job: &[&str], start: StartMode) {
 }
 
 #[test]
-fn ranks_leave_no_trace_in_what_a_run_leaves_behind() {
+fn run_outputs_are_independent_of_rank_count() {
     assert_ranks_leave_no_trace(&[], StartMode::New);
 }
 
 #[test]
-fn ranks_leave_no_trace_in_private_runs() {
+fn private_runs_are_independent_of_rank_count() {
     // Only runs that begin together have the same secret.
     let private = ["privacy.noise=0.5", "train.guard_deviations=0"];
     assert_ranks_leave_no_trace(&private, StartMode::Resume);
@@ -166,7 +166,7 @@ fn ranks_leave_no_trace_in_private_runs() {
 }
 
 #[test]
-fn ranks_leave_no_trace_in_matrices_that_muon_moves() {
+fn muon_runs_are_independent_of_rank_count() {
     let temp = tempfile::tempdir().unwrap();
     let muon = ["optim.kind=muon", "optim.lr=4e-3", "train.steps=4", "train.eval_every=0"];
     for (profile, others) in [
@@ -198,7 +198,7 @@ fn ranks_leave_no_trace_in_matrices_that_muon_moves() {
 }
 
 #[test]
-fn another_number_of_ranks_resumes_to_the_bit() {
+fn resume_on_another_rank_count_is_bitwise_identical() {
     for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
         let temp = tempfile::tempdir().unwrap();
         let want = hash(&run(1, &temp.path().join("one"), &[profile], StartMode::New));
@@ -213,7 +213,7 @@ fn another_number_of_ranks_resumes_to_the_bit() {
 }
 
 #[test]
-fn a_wish_of_any_rank_stops_all_within_a_step() {
+fn stop_request_on_any_rank_stops_all_within_a_step() {
     let temp = tempfile::tempdir().unwrap();
     for asker in 0..4 {
         let dir = temp.path().join(asker.to_string());
@@ -234,7 +234,7 @@ fn a_wish_of_any_rank_stops_all_within_a_step() {
 }
 
 #[test]
-fn the_wall_clock_of_any_rank_stops_all() {
+fn time_limit_on_any_rank_stops_all() {
     let temp = tempfile::tempdir().unwrap();
     let soon = Instant::now() + Duration::from_millis(10);
     let ending = |rank: usize| (StopSignal::new(), (rank == 1).then_some(soon));
@@ -246,7 +246,7 @@ fn the_wall_clock_of_any_rank_stops_all() {
 }
 
 #[test]
-fn ranks_that_do_not_fit_are_refused_alike() {
+fn invalid_rank_count_is_rejected_on_all_ranks() {
     let temp = tempfile::tempdir().unwrap();
     for (ranks, sets, words) in [
         (3, &[][..], ["3 ranks", "8 shards"]),
@@ -263,7 +263,7 @@ fn ranks_that_do_not_fit_are_refused_alike() {
 }
 
 #[test]
-fn a_failure_of_one_is_told_once() {
+fn rank_failure_is_reported_once() {
     let outcomes = std::thread::scope(|scope| {
         let ranks = collective::thread_ranks(4).into_iter().map(|world| {
             scope.spawn(move || {
@@ -291,7 +291,7 @@ fn a_failure_of_one_is_told_once() {
 }
 
 #[test]
-fn the_odd_rank_is_named() {
+fn disagreeing_rank_is_identified() {
     for (odd, others) in [(0, "3 others"), (2, "3 others")] {
         std::thread::scope(|scope| {
             for world in collective::thread_ranks(4) {
@@ -309,7 +309,7 @@ fn the_odd_rank_is_named() {
 }
 
 #[test]
-fn a_rank_whose_weights_differ_is_named_before_they_are_saved() {
+fn diverged_rank_is_identified_before_saving() {
     let temp = tempfile::tempdir().unwrap();
     let sets = ["parallel.zero=0", "parallel.compare_every=2", "train.eval_every=0"];
     let outcomes: Vec<_> = std::thread::scope(|scope| {

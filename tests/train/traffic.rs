@@ -113,7 +113,7 @@ fn counted(sets: &[&str], ranks: usize) -> Vec<u64> {
 }
 
 #[test]
-fn a_step_sends_what_the_plan_says() {
+fn step_traffic_matches_the_plan() {
     for (ranks, sets) in [
         (2, &["parallel.zero=0"][..]),
         (4, &["parallel.zero=0"]),
@@ -152,6 +152,6 @@ fn stages_that_meet_at_a_cut_send_nine_bits_per_element() {
 }
 
 #[test]
-fn a_rank_alone_sends_nothing() {
+fn single_rank_sends_nothing() {
     assert_eq!(counted(&["parallel.zero=3"], 1), [0]);
 }

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_both_families_round_trip() {
+    fn host_names_ipv4_and_ipv6_round_trip() {
         for text in ["a.example.org:1", "n1:65535", "10.0.0.1:7", "[2001:db8::7]:4919", "a.b.:1"] {
             for text in [text.to_owned(), format!("tcp://{text}")] {
                 let address: NodeAddress = text.parse().unwrap();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_and_hostile_texts_are_refused() {
+    fn unreachable_and_malformed_addresses_are_rejected() {
         let long = format!("{}:1", ["a"; 128].join("."));
         let ports = ["host", "host:", ":1", "host:0", "host:65536", "::1:4919", "udp://host:1"];
         let hosts = ["0.0.0.0:1", "[::]:1", "10.0.0.256:1", "a..b:1", "a\r\nb:1", "a@b:1", &long];

@@ -31,7 +31,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_said_twice() {
+    fn repeated_causes_are_printed_once() {
         let chain = ["no space", "cannot write a: no space", "step 3"];
         let error =
             chain.into_iter().fold(None, |source, text| Some(Box::new(Link { text, source })));

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_are_exact_in_both_directions() {
+    fn amounts_format_and_parse_exactly() {
         for (text, atoms) in [
             ("0", 0),
             ("0.000000001", 1),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn fraud_costs_twice_what_it_brings() {
+    fn fraud_costs_twice_its_gain() {
         assert_eq!(Economy::most_pay(1000, 2), 10);
         assert_eq!(Economy::least_stake(10, 2), Some(1000));
         assert_eq!((Economy::most_pay(u64::MAX, 0), Economy::least_stake(1, 0)), (0, None));

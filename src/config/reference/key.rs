@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn types_defaults_and_docs_become_words() {
+    fn types_defaults_and_docs_are_rendered_as_text() {
         let settings = SchemaSettings::draft2020_12().with(|s| s.inline_subschemas = true);
         let schema = settings.into_generator().into_root_schema_for::<Sample>().to_value();
         let key = |name: &str| Key::from_schema(&schema["properties"][name]);

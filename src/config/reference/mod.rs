@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_is_told_in_full() {
+    fn every_key_is_fully_documented() {
         for section in tables() {
             let schema = section.schema().to_value();
             let known: Vec<_> = schema["properties"].as_object().expect("keys").keys().collect();
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_decides_results_is_marked() {
+    fn keys_that_affect_results_are_marked() {
         let text = reference();
         let row = |key: &str| {
             let row = text.lines().find(|line| line.starts_with(&format!("| `{key}` |")));

@@ -158,7 +158,7 @@ mod tests {
 
     /// Otherwise a fraud proof could convict an honest member.
     #[test]
-    fn a_members_own_settings_leave_its_plan_that_of_the_genesis() {
+    fn local_settings_do_not_change_the_genesis_plan() {
         let mut genesis = Genesis::default();
         (genesis.federation.max_growths, genesis.train.batch_sequences) = (Some(1), 192);
         let mut config = federation_settings(&genesis, Path::new("member"));

@@ -31,7 +31,7 @@ const RESTART: &[&str] = &["node", "--dir", "member"];
 
 #[test]
 #[ignore = "needs the network lab: scripts/lab/campus.sh"]
-fn every_network_lets_a_member_in() {
+fn members_join_from_every_kind_of_network() {
     let lab = &Lab::new(&[BERN, JENA, BASEL, GRAZ, LINZ]);
     lab.step("a founder is known by name, and runs a relay", || found(lab));
     lab.step("a small login node with only outgoing TCP 443 joins and trains", || tcp_only(lab));

@@ -124,7 +124,7 @@ fn later_members_join_with_an_invitation_and_count() {
 }
 
 #[test]
-fn a_node_that_was_away_for_long_comes_back_by_itself() {
+fn a_node_catches_up_after_a_long_absence() {
     let mut federation = Federation::with(4, 4, AUTOMATIC);
     federation.start_all();
     federation.wait_for_rounds(3, 1);

@@ -245,7 +245,7 @@ fn refused(args: &[&str], words: &str) {
 }
 
 #[test]
-fn killed_frozen_and_stopped_members_go_on() {
+fn killed_frozen_and_stopped_members_recover() {
     // Audit every span, to notice a crash that makes a member look Byzantine.
     let sets = ["federation.audit_percent=100", "optim.kind=muon", "codec.kind=sign"];
     let mut federation = Federation::with(0, 4, &sets);
@@ -298,7 +298,7 @@ fn killed_frozen_and_stopped_members_go_on() {
 }
 
 #[test]
-fn a_member_that_trains_less_than_it_says_is_ejected_and_the_others_go_on() {
+fn a_lazy_member_is_ejected_and_the_others_continue() {
     let mut federation = Federation::with(6, 4, &["federation.audit_percent=1"]);
     for index in 0..4 {
         federation.start_node(index);
@@ -385,7 +385,7 @@ fn without_half_of_the_members_nothing_is_decided() {
 }
 
 #[test]
-fn a_node_refuses_what_is_not_its_own() {
+fn a_node_refuses_foreign_directories_and_genesis_files() {
     let mut federation = Federation::new(2, 1);
     let (dir, genesis) = (federation.dir(0), federation.genesis());
     let empty = federation.temp.path().join("empty").display().to_string();
@@ -427,7 +427,7 @@ fn a_wait_is_shown_for_the_round_that_caused_it() {
 }
 
 #[test]
-fn the_restart_ramp_fits_a_short_span_or_is_warned_of() {
+fn the_restart_ramp_fits_a_short_span_or_warns() {
     let federation = Federation::new(23, 1);
     let (path, text) = (federation.genesis(), fs::read_to_string(federation.genesis()).unwrap());
     let warnings =

@@ -49,7 +49,7 @@ impl Federation {
 }
 
 #[test]
-fn the_log_and_the_health_check_tell_what_stops_the_training() {
+fn the_log_and_the_health_check_report_why_training_stalls() {
     let mut federation = Federation::new(90, 2);
     for index in 0..2 {
         federation.start_node(index);

@@ -60,7 +60,7 @@ const MEMORY: &str = "--memory=57.5MiB";
 
 /// A pool audits an ordinary member and is audited by it, loses a machine, and wins a dispute.
 #[test]
-fn a_pool_is_a_member_like_any_other() {
+fn a_pool_acts_as_an_ordinary_member() {
     let sets = [
         "federation.audit_percent=100",
         "model.width=96",

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::{Process, SHORT, SMALL, TIMEOUT, program};
 
 #[test]
-fn localnet_carries_on_when_a_member_is_killed() {
+fn localnet_continues_when_a_member_is_killed() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, log) = (temp.path().join("f"), temp.path().join("localnet.log"));
     let mut localnet = program(&["localnet", "--liars=0", "--minutes=10", "--dir"]);

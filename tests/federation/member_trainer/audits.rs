@@ -34,7 +34,7 @@ fn challenge(testimony: Option<Testimony>, lie: &str) -> (u64, WorkResult) {
 }
 
 #[test]
-fn every_lie_is_found_at_its_first_round() {
+fn every_lie_is_detected_in_its_first_round() {
     let federation = Member::new(&[ADAMW, "codec.kind=top_k", "outer.overlap_steps=1"]);
     let honest = trained(&federation, &[], 2);
     // The attack, where it first shows, and whether the attacker still took the right steps there.
@@ -141,7 +141,7 @@ fn a_wrong_state_or_a_damaged_history_gives_no_testimony() {
 }
 
 #[test]
-fn training_that_truly_diverges_is_a_difference() {
+fn a_diverged_replay_is_reported_as_a_mismatch() {
     let mut member = Member::new(&[ADAMW, "optim.lr=1e30", "optim.warmup_steps=0"]);
     let mut trainer = member.start_ranks(2, &[]);
     assert_eq!(member.wait("a failure", || trainer[0].0.try_wait().unwrap()).code(), Some(1));

@@ -16,7 +16,7 @@ impl Member {
 }
 
 #[test]
-fn the_heldout_loss_is_that_of_the_outer_weights_on_any_ranks_and_changes_no_bit() {
+fn the_heldout_loss_uses_the_outer_weights_and_does_not_affect_training() {
     let first = Member::new(&[OVERLAP, &["train.eval_sequences=3"]].concat());
     let layouts: [(_, &[&str]); 3] =
         [(1, &[]), (2, &["parallel.zero=3"]), (2, &["parallel.stages=2"])];
@@ -36,7 +36,7 @@ fn the_heldout_loss_is_that_of_the_outer_weights_on_any_ranks_and_changes_no_bit
 }
 
 #[test]
-fn evaluations_take_a_fiftieth_of_the_time_at_most() {
+fn evaluations_take_at_most_two_percent_of_the_time() {
     let mut member = Member::new(&["train.eval_sequences=64", "federation.span_steps=3"]);
     let (begun, _trainer) = (Instant::now(), member.start_ranks(1, &[]));
     member.update();

@@ -368,7 +368,7 @@ fn refused(mut command: Command, words: &str) {
 
 #[test]
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
-fn a_gpu_member_trains_restarts_grows_and_audits_with_the_bits_of_a_cpu() {
+fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
     let sets = [GROWING, BY_SPEED, "outer.inner_steps=1", "parallel.shards=2", "model.layers=1"];
     let sets = [&sets[..], &["model.heads=1", "model.head_dim=32"]].concat();
     let mut gpu = Member { grows_with: Some(1), ..Member::new(&sets) };

@@ -32,7 +32,7 @@ fn rounds_overlap_with_training_through_a_real_node() {
 }
 
 #[test]
-fn the_model_of_a_real_node_grows_and_both_go_on_after_a_restart() {
+fn the_model_of_a_real_node_grows_and_training_resumes_after_a_restart() {
     let sets = [
         "outer.inner_steps=2",
         &format!("federation.round_s={}", 2 * slowdown()),
@@ -56,7 +56,7 @@ fn the_model_of_a_real_node_grows_and_both_go_on_after_a_restart() {
 }
 
 #[test]
-fn a_node_alone_outlives_a_kill_and_rebuilds_what_is_damaged() {
+fn a_single_node_survives_a_kill_and_rebuilds_corrupt_files() {
     let member = Member::new(&["federation.snapshot_rounds=2", "federation.draw_window_s=3600"]);
     let history = member.spool.history();
     let newest = || history.snapshots().unwrap().pop();

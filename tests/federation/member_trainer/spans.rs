@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use crate::member_trainer::{ADAMW, BY_SPEED, GROWING, MUON, Member, OVERLAP, refused, stop};
 
 #[test]
-fn spans_have_the_same_bits_on_any_ranks_and_replay_reproduces_them() {
+fn spans_are_rank_independent_and_replay_reproduces_them() {
     let overlapping =
         [OVERLAP, &[MUON, BY_SPEED, "codec.kind=top_k", "parallel.shards=4"]].concat();
     let growing = [GROWING, ADAMW, BY_SPEED, "parallel.shards=4"];
@@ -176,7 +176,7 @@ fn a_trainer_says_why_its_arithmetic_is_refused() {
 }
 
 #[test]
-fn a_trainer_ends_with_its_membership() {
+fn a_trainer_exits_when_its_membership_ends() {
     let member = Member::new(&[]);
     let mut trainer = member.start_ranks(2, &[]);
     member.update();
@@ -185,7 +185,7 @@ fn a_trainer_ends_with_its_membership() {
 }
 
 #[test]
-fn a_member_decides_only_what_changes_no_result() {
+fn a_member_cannot_override_settings_that_affect_results() {
     let member = Member::new(&[]);
     refused(member.command(&["optim.lr=0.5"]), "optim.lr was");
     let _trainer = member.start_ranks(1, &[]);

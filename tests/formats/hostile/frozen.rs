@@ -30,7 +30,7 @@ fn encode_messages(messages: &[impl BorshSerialize]) -> Vec<u8> {
 
 /// A round trip would not notice that two variants or fields were swapped.
 #[test]
-fn requests_and_responses_keep_their_bytes() {
+fn request_and_response_encodings_are_stable() {
     use AdmissionProgress::{Joining, Postponed, Waiting};
     use AdmissionRefusal::*;
 
@@ -72,7 +72,7 @@ fn a_snapshot_and_two_rounds_give_the_next_snapshot() {
 }
 
 #[test]
-fn chains_transactions_and_bundles_keep_their_bytes() {
+fn chain_transaction_and_bundle_encodings_are_stable() {
     let root = tempfile::tempdir().unwrap();
     write_examples(root.path());
     assert!(fs::read(root.path().join("peer/bundle")).unwrap() == golden("pretrained/bundle"));
@@ -99,7 +99,7 @@ fn chains_transactions_and_bundles_keep_their_bytes() {
 
 /// A queued trainer may be from an older release than its node.
 #[test]
-fn a_spool_keeps_its_bytes() {
+fn spool_format_is_stable() {
     let root = tempfile::tempdir().unwrap();
     write_examples(root.path());
     let [old, new] = ["spool", "new"].map(|name| Spool::open(&root.path().join(name)).unwrap());

@@ -10,7 +10,7 @@ fn train_dry(host: &Host, arguments: &str) -> Output {
 }
 
 #[test]
-fn a_new_run_takes_the_tensor_cores_and_a_reference_profile_warns() {
+fn new_run_defaults_to_tensor_cores_and_reference_profile_warns() {
     let Some(host) = Host::new("a100", 1) else { return };
     let (fast, slow) = ("A100, profile tc (ampere)", "about 60 times slower");
     train_dry(&host, "new").expect(0, &[fast, "chosen for these GPUs"]).without("warning");
@@ -22,7 +22,7 @@ fn a_new_run_takes_the_tensor_cores_and_a_reference_profile_warns() {
 }
 
 #[test]
-fn what_the_gpu_cannot_compute_is_refused_before_the_run_exists() {
+fn unsupported_arithmetic_is_rejected_before_the_run_is_created() {
     let Some(host) = Host::new("a100", 1) else { return };
     for (set, phrases) in [
         ("model.head_dim=96", ["model.head_dim: 96", "32, 64 and 128"]),
@@ -40,7 +40,7 @@ fn what_the_gpu_cannot_compute_is_refused_before_the_run_exists() {
 }
 
 #[test]
-fn an_audit_takes_the_cpu_for_the_arithmetic_of_another_gpu() {
+fn audit_falls_back_to_cpu_for_another_gpus_arithmetic() {
     let Some(host) = Host::new("a100", 1) else { return };
     let hopper = "--set device.kind=cpu --set numerics.profile=tc";
     host.run(&format!("{TRAIN} run --receipts {hopper}")).expect(0, &[]);
@@ -50,7 +50,7 @@ fn an_audit_takes_the_cpu_for_the_arithmetic_of_another_gpu() {
 }
 
 #[test]
-fn auto_says_why_it_leaves_a_gpu_unused() {
+fn auto_explains_why_a_gpu_is_unused() {
     let major: u32 = embedded::COMPILER.split('.').next().unwrap().parse().unwrap_or(0);
     let old_driver = format!("STANDIN_DRIVER={}", (1000 * major).saturating_sub(920));
     for (model, variable, arguments, why) in [
@@ -85,7 +85,7 @@ fn the_oldest_driver_of_the_compilers_major_version_is_enough() {
 }
 
 #[test]
-fn plan_forecasts_with_the_profile_that_train_would_take() {
+fn plan_forecasts_with_the_default_profile_of_train() {
     let Some(host) = Host::new("a100", 1) else { return };
     let plan = |more| host.run(&format!("STANDIN_DRY=1 neuroshard plan {more}"));
     let here = plan("--config run.toml --flops 1 --memory-bandwidth 1");

@@ -17,7 +17,7 @@ use neuroshard_train::train::{Plan, StopReasons, Trainer};
 use super::Host;
 
 #[test]
-fn every_preset_keeps_the_limits_of_every_gpu() {
+fn every_preset_fits_the_launch_limits_of_every_gpu() {
     // The driver is loaded once per process.
     let (program, test) = (env::current_exe().unwrap(), "standin::dry_run::on_this_gpu");
     let script = &format!("STANDIN_DRY=1 {program:?} --ignored --exact {test}");

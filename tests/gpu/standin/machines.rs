@@ -24,20 +24,20 @@ fn run_documented(machine: &str, host: &Host, core: &str, shorter: &[&str]) {
 }
 
 #[test]
-fn eight_h100s_have_the_hash_of_the_cpu() {
+fn eight_h100s_match_the_cpu_hash() {
     let Some(host) = Host::new("h100", 8) else { return };
     run_documented("8 H100s", &host, "hopper", &["train.steps=1", "optim.kind=adamw"]);
 }
 
 #[test]
-fn four_a100s_have_the_hash_of_the_cpu() {
+fn four_a100s_match_the_cpu_hash() {
     let Some(host) = Host::new("a100", 4) else { return };
     let shorter = ["train.steps=2", "train.batch_sequences=4", "optim.kind=adamw"];
     run_documented("4 A100s", &host, "ampere", &shorter);
 }
 
 #[test]
-fn a_single_gpu_has_the_hash_of_the_cpu() {
+fn single_gpu_matches_the_cpu_hash() {
     let all = [("4090", "ampere"), ("5090", "hopper"), ("b200", "hopper"), ("h100", "hopper")];
     for &(model, core) in &all[..if is_full_run() { all.len() } else { 1 }] {
         let Some(host) = Host::new(model, 1) else { return };
@@ -47,7 +47,7 @@ fn a_single_gpu_has_the_hash_of_the_cpu() {
 
 /// Each rank is a process that sees only its own GPU, as under `srun --gpus-per-task=1`.
 #[test]
-fn ranks_that_see_one_gpu_each_train_and_a_missing_stream_wait_shows() {
+fn ranks_with_one_visible_gpu_train_and_a_missing_stream_wait_is_detected() {
     let Some(host) = Host::new("a100", 2) else { return };
     let sets = "--set train.steps=1 --set train.batch_sequences=2 --set optim.kind=adamw";
     let train = |name: &str, variable: &str| {

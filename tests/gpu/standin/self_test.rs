@@ -50,7 +50,7 @@ fn a_faulty_kernel_without_a_fallback_stops_the_run_with_a_report() {
 }
 
 #[test]
-fn a_full_gpu_is_not_taken_for_a_faulty_one() {
+fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
     let Some(host) = Host::new("a100", 1) else { return };
     let phrases = ["self-test could not run", "cannot allocate", "nvidia-smi"];
     let ran = host.run(&format!("STANDIN_MEMORY=1000 {TRAIN} run {TESTED}"));

@@ -23,7 +23,7 @@ const ROWS: [(Optimizer, [u32; 6]); 3] = [
 ];
 
 #[test]
-fn outer_steps_have_their_golden_bits() {
+fn outer_steps_match_their_golden_hashes() {
     for (optimizer, weights) in ROWS {
         let momentum = Some(if optimizer == Optimizer::Sgd { 0.0 } else { 0.9 });
         let config =

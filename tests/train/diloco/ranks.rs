@@ -30,7 +30,7 @@ fn on_ranks(job: &Job, ranks: usize) -> Vec<Vec<Vec<Work>>> {
 }
 
 #[test]
-fn ranks_stages_and_zero_levels_change_no_bit() {
+fn results_are_independent_of_ranks_stages_and_zero_levels() {
     for model in [
         ["model.tied=true", "optim.kind=muon", "model.qk_norm=true"],
         ["model.tied=false", "optim.kind=adamw", "model.qkv_bias=true"],

@@ -11,7 +11,7 @@ use crate::diloco::federation::{Federation, Job, averaging};
 use crate::diloco::reference;
 
 #[test]
-fn plain_and_overlapped_spans_are_the_reference_to_the_bit() {
+fn plain_and_overlapped_spans_match_the_reference_bitwise() {
     let (lr, momentum) = (Some(0.7), Some(0.9));
     let plain = diloco::Config { lr, momentum, restart_ramp_steps: 4, ..averaging(6) };
     let heavy = diloco::Config { optimizer: Some(Optimizer::HeavyBall), ..plain.clone() };
@@ -36,7 +36,7 @@ fn plain_and_overlapped_spans_are_the_reference_to_the_bit() {
 }
 
 #[test]
-fn a_span_depends_on_nothing_that_its_cluster_did_before() {
+fn a_span_is_independent_of_its_clusters_earlier_work() {
     let mut job = Job::new(&[]);
     let sparse = codec::Config { kind: codec::CodecKind::TopK, ..Default::default() };
     job.codec = sparse.codec().unwrap().into();
@@ -84,7 +84,7 @@ fn clusters_learn_across_restarts_with_every_codec() {
 }
 
 #[test]
-fn alone_with_averaging_it_is_plain_training_to_rounding() {
+fn one_cluster_with_averaging_matches_plain_training_up_to_rounding() {
     // `outer - (outer - local)` is not `local`: the difference is rounded, and the codec rounds it
     // to 24 bits below the largest of its chunk. Seeds and data are the same, so all else is.
     let job = Job::new(&["numerics.profile=f32"]);
@@ -103,7 +103,7 @@ fn alone_with_averaging_it_is_plain_training_to_rounding() {
 }
 
 #[test]
-fn aggregation_ignores_order_and_names_the_updates_that_do_not_count() {
+fn aggregation_ignores_order_and_reports_excluded_updates() {
     let job = Job::new(&[]);
     let mut federation = Federation::new(&job, &averaging(2), 3);
     let [a, b, c] = [0, 1, 2].map(|i| federation.train(i, 0).update);

@@ -8,7 +8,7 @@ use neuroshard_train::train::{StopReasons, Trainer, WeightRange};
 use crate::diloco::federation::Job;
 
 #[test]
-fn weights_come_back_as_they_were_written() {
+fn weights_round_trip() {
     for sets in [
         &["numerics.profile=f32"][..],
         &["numerics.profile=bf16", "model.tied=true"],
@@ -39,7 +39,7 @@ fn weights_come_back_as_they_were_written() {
 }
 
 #[test]
-fn a_step_on_several_batches_is_that_of_a_larger_batch_up_to_rounding() {
+fn a_step_on_several_batches_matches_a_larger_batch_up_to_rounding() {
     for (tied, batches) in [(false, 2), (true, 5)] {
         let job = |sequences: u64| {
             let batch = format!("train.batch_sequences={sequences}");
@@ -58,7 +58,7 @@ fn a_step_on_several_batches_is_that_of_a_larger_batch_up_to_rounding() {
 }
 
 #[test]
-fn steps_that_are_skipped_move_the_schedule_only() {
+fn skipped_steps_advance_only_the_schedule() {
     let job = Job::new(&[]);
     let mut trainer = job.trainer();
     let before = trainer.replica_hash().unwrap();

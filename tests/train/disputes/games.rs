@@ -150,7 +150,7 @@ fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
 }
 
 #[test]
-fn no_strategy_saves_a_false_author() {
+fn no_strategy_saves_a_dishonest_author() {
     let (span, mut random) = (Span::small(VARIANTS[1], ArithmeticId(0), 1), Random(7));
     // A fault in a weight gradient, which has several tiles.
     let fault = PlantedFault { at: OperationId { stage: 2, cell: 3, operation: 9 }, byte: 2002 };
@@ -258,7 +258,7 @@ fn long_steps_and_large_tensors_take_more_answers() {
 }
 
 #[test]
-fn a_gpu_gives_the_answers_of_a_cpu() {
+fn gpu_and_cpu_give_the_same_answers() {
     let (span, mut random) = (Span::small(VARIANTS[0], ArithmeticId(4), 0), Random(3));
     let mut transcript = span.transcript.clone();
     let gpu = || Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into())) as _;

@@ -58,7 +58,7 @@ fn no_mutated_proof_is_accepted() {
 }
 
 #[test]
-fn a_proof_names_whoever_has_signed_it() {
+fn a_proof_identifies_its_signer() {
     let mut span = Span::small(VARIANTS[0], ArithmeticId(0), 0);
     span.key = SigningKey::from_secret(&[6; 32]);
     let mut transcript = span.transcript.clone();

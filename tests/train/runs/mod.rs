@@ -146,7 +146,7 @@ const OTHER_MACHINE: &[&str] =
     &["train.micro_batch_sequences=3", "device.level=portable", "device.threads=2"];
 
 #[test]
-fn micro_batch_level_threads_and_recompute_do_not_show() {
+fn results_are_independent_of_micro_batch_level_threads_and_recompute() {
     let levels = other_levels();
     for profile in ["numerics.profile=f32", "numerics.profile=bf16"] {
         let base = fresh(&[profile]);
@@ -169,7 +169,7 @@ fn micro_batch_level_threads_and_recompute_do_not_show() {
 }
 
 #[test]
-fn level_threads_and_recompute_do_not_show_in_tc() {
+fn tc_results_are_independent_of_level_threads_and_recompute() {
     // A shard has three sequences.
     let profile = ["numerics.profile=tc", "train.seq_len=17", "train.micro_batch_sequences=3"];
     let (base, levels) = (fresh(&profile), other_levels());
@@ -184,7 +184,7 @@ fn level_threads_and_recompute_do_not_show_in_tc() {
 }
 
 #[test]
-fn a_run_in_tc_resumes_with_its_micro_batch_only() {
+fn tc_resume_requires_the_same_micro_batch() {
     let temp = tempfile::tempdir().unwrap();
     let (whole, cut) = (temp.path().join("whole"), temp.path().join("cut"));
     let sets = ["numerics.profile=tc", "model.tied=true"];
@@ -202,7 +202,7 @@ fn a_run_in_tc_resumes_with_its_micro_batch_only() {
 }
 
 #[test]
-fn what_decides_the_numbers_shows() {
+fn numeric_settings_change_the_result() {
     let base = fresh(&[]);
     for set in ["run.seed=2", "optim.lr=2e-3", "train.seq_len=16", "data.synthetic_seed=2"] {
         assert_ne!(fresh(&[set]), base, "{set}");
@@ -210,7 +210,7 @@ fn what_decides_the_numbers_shows() {
 }
 
 #[test]
-fn a_resumed_run_is_the_uninterrupted_one() {
+fn resumed_run_matches_an_uninterrupted_run() {
     let temp = tempfile::tempdir().unwrap();
     let (whole, cut) = (temp.path().join("whole"), temp.path().join("cut"));
     let sets = ["model.tied=true"];
@@ -232,7 +232,7 @@ fn a_resumed_run_is_the_uninterrupted_one() {
 
 /// With a checkpoint in between on another machine, and any settings that do not affect results.
 #[test]
-fn a_run_with_muon_is_always_the_same() {
+fn muon_runs_are_deterministic() {
     let temp = tempfile::tempdir().unwrap();
     let cut = temp.path().join("cut");
     let muon = ["optim.kind=muon", "optim.lr=4e-3", "numerics.profile=f32"];
@@ -261,7 +261,7 @@ fn a_run_with_muon_is_always_the_same() {
 
 /// The first step has the same gradients whatever the rates are.
 #[test]
-fn scales_change_their_own_weights_only() {
+fn lr_factors_affect_only_their_own_weights() {
     let temp = tempfile::tempdir().unwrap();
     let after_a_step = |sets: &[&str], name: &str, len: usize| {
         let dir = tempfile::tempdir_in(temp.path()).unwrap();
@@ -305,7 +305,7 @@ fn scales_change_their_own_weights_only() {
 /// The first step of AdamW moves no weight by more than the learning rate. With the moments of a
 /// different optimizer, it would.
 #[test]
-fn another_optimizer_begins_without_moments() {
+fn switching_optimizer_resets_the_moments() {
     let temp = tempfile::tempdir().unwrap();
     let common = ["optim.schedule=constant", "optim.weight_decay=0", "optim.warmup_steps=0"];
     for (then, now, moved) in
@@ -356,7 +356,7 @@ fn an_occupied_dir_is_rejected() {
 }
 
 #[test]
-fn another_plan_is_refused_by_name() {
+fn resume_with_changed_settings_names_the_difference() {
     let temp = tempfile::tempdir().unwrap();
     run(temp.path(), &["train.stop_after=2"], StartMode::New).unwrap();
     let before = fs::read(temp.path().join("config.toml")).unwrap();
@@ -395,7 +395,7 @@ impl Observer for StopAfter {
 }
 
 #[test]
-fn asked_to_stop_it_saves_and_goes_on_later() {
+fn stop_request_saves_a_resumable_checkpoint() {
     let want = fresh(&[]);
     for left in 0..8 {
         let temp = tempfile::tempdir().unwrap();
@@ -414,7 +414,7 @@ fn asked_to_stop_it_saves_and_goes_on_later() {
 }
 
 #[test]
-fn a_loss_that_is_no_number_ends_the_run_by_name() {
+fn non_finite_loss_ends_the_run_with_its_location() {
     let temp = tempfile::tempdir().unwrap();
     let sets = ["optim.lr=1e30", "optim.warmup_steps=0", "train.checkpoint_every=1"];
     let error = run(temp.path(), &sets, StartMode::New).unwrap_err();
@@ -430,7 +430,7 @@ fn a_loss_that_is_no_number_ends_the_run_by_name() {
 }
 
 #[test]
-fn damaged_checkpoints_are_passed_over_and_told() {
+fn corrupt_checkpoints_are_skipped_and_reported() {
     let temp = tempfile::tempdir().unwrap();
     let sets = ["train.checkpoint_every=4", "train.keep_checkpoints=0"];
     let want = run(temp.path(), &sets, StartMode::New).unwrap().state_hash;
@@ -455,7 +455,7 @@ fn damaged_checkpoints_are_passed_over_and_told() {
 }
 
 #[test]
-fn the_guard_leaves_out_what_it_says() {
+fn spike_guard_skips_the_steps_it_reports() {
     let temp = tempfile::tempdir().unwrap();
     // A threshold that ordinary noise exceeds occasionally.
     let sets = ["train.guard_deviations=0.9", "train.guard_after=3"];

@@ -168,7 +168,7 @@ fn models() -> impl Iterator<Item = [&'static str; 2]> {
 const TC: &str = "numerics.profile=tc";
 
 #[test]
-fn data_ranks_do_not_show() {
+fn results_are_independent_of_data_parallelism() {
     for (nth, [profile, head]) in models().enumerate() {
         let want = one_rank(&[profile, head]);
         for (zero, ranks) in [(0, 2), (1, 2), (0, 4), (1, 4), (1, 8)] {
@@ -182,7 +182,7 @@ fn data_ranks_do_not_show() {
 }
 
 #[test]
-fn divided_gradients_and_weights_do_not_show() {
+fn results_are_independent_of_zero_stage() {
     for (nth, [profile, head]) in models().enumerate() {
         let want = one_rank(&[profile, head]);
         for (zero, ranks) in [(2, 1), (3, 1), (2, 2), (3, 2), (3, 4), (2, 8), (3, 8)] {
@@ -195,7 +195,7 @@ fn divided_gradients_and_weights_do_not_show() {
 }
 
 #[test]
-fn ranks_do_not_show_in_a_qwen() {
+fn qwen_results_are_independent_of_rank_count() {
     for (architecture, profile, optimizer) in [
         ("model.qkv_bias=true", TC, "optim.kind=adamw"),
         ("model.qkv_bias=true", "numerics.profile=f32", "optim.kind=muon"),
@@ -211,7 +211,7 @@ fn ranks_do_not_show_in_a_qwen() {
 }
 
 #[test]
-fn micro_batches_in_flight_do_not_show() {
+fn results_are_independent_of_micro_batches_in_flight() {
     let sets = ["model.cut_every=1", "train.batch_sequences=8", "train.micro_batch_sequences=1"];
     let want = one_rank(&sets);
     // Some stages run further ahead, all do, and all run every forward pass first.
@@ -221,7 +221,7 @@ fn micro_batches_in_flight_do_not_show() {
 }
 
 #[test]
-fn stages_on_and_off_cuts_do_not_show() {
+fn results_are_independent_of_stage_alignment_with_cuts() {
     let profiles = ["numerics.profile=f32", "numerics.profile=bf16", TC];
     let cuts = ["model.cut_every=1", "model.cut_every=2", "model.cut_every=2"];
     for (profile, cuts) in profiles.into_iter().zip(cuts) {
@@ -253,7 +253,7 @@ fn evaluation_ignores_cuts() {
 }
 
 #[test]
-fn stages_do_not_show() {
+fn results_are_independent_of_pipeline_stages() {
     for (nth, [profile, head]) in models().enumerate() {
         let want = one_rank(&[profile, head]);
         for (ranks, stages) in [(1, 2), (1, 3), (2, 2)] {
@@ -269,7 +269,7 @@ fn stages_do_not_show() {
 }
 
 #[test]
-fn micro_batches_threads_levels_and_recompute_do_not_show_on_many_ranks() {
+fn multi_rank_results_are_independent_of_micro_batch_threads_level_and_recompute() {
     let want = one_rank(&[]);
     for (ranks, stages) in [(1, 1), (2, 1), (2, 2)] {
         for (zero, sets) in [
@@ -284,7 +284,7 @@ fn micro_batches_threads_levels_and_recompute_do_not_show_on_many_ranks() {
 }
 
 #[test]
-fn threads_levels_and_recompute_do_not_show_in_tc_but_micro_batches_do() {
+fn tc_results_depend_on_micro_batch_but_not_threads_level_or_recompute() {
     let sets = [TC, "train.micro_batch_sequences=2"];
     let want = one_rank(&sets);
     assert_ne!(one_rank(&[TC]).state, want.state, "a sum per micro-batch");
@@ -351,7 +351,7 @@ fn by_definition(sets: &[&str]) -> (f64, f64) {
 }
 
 #[test]
-fn a_step_is_a_chain_per_shard_and_the_tree_over_them() {
+fn step_sums_sequentially_per_shard_then_by_tree() {
     for [profile, head] in models() {
         for shards in ["parallel.shards=1", "parallel.shards=2", "parallel.shards=8"] {
             let sets = [profile, head, shards];
@@ -364,7 +364,7 @@ fn a_step_is_a_chain_per_shard_and_the_tree_over_them() {
 }
 
 #[test]
-fn shards_decide_the_bits_and_ranks_must_divide_them() {
+fn shard_count_determines_results_and_ranks_must_divide_it() {
     let hash = |shards: usize, ranks| {
         let shards = format!("parallel.shards={shards}");
         train(&case(ranks, 1, &[&shards])).remove(0).state
@@ -379,7 +379,7 @@ fn shards_decide_the_bits_and_ranks_must_divide_them() {
 }
 
 #[test]
-fn a_value_that_is_no_number_ends_all_ranks_alike() {
+fn non_finite_value_gives_all_ranks_the_same_error() {
     let sets = ["optim.lr=1e30", "optim.warmup_steps=0"];
     let places = |ranks, stages, zero: &str| {
         let case = case(ranks, stages, &[&sets[..], &[zero]].concat());
@@ -409,7 +409,7 @@ fn a_value_that_is_no_number_ends_all_ranks_alike() {
 }
 
 #[test]
-fn stages_that_are_no_division_of_the_layers_are_refused() {
+fn stages_that_do_not_partition_the_layers_are_rejected() {
     let (config, plan, _) = plan_of(&case(1, 2, &[]));
     for wrong in [[0..1, 2..3], [0..2, 1..3], [0..3, 3..3], [0..2, 2..4]] {
         let world = collective::thread_ranks(2);

@@ -33,7 +33,7 @@ fn segments(case: &Case, from: Option<&Path>, to: Option<&Path>, steps: u64) -> 
 }
 
 #[test]
-fn no_machine_and_no_stop_shows_in_any_segment() {
+fn segments_are_independent_of_machine_and_restarts() {
     let (jobs, seed) = (cases(1000, 1), seed());
     let mut random = Address { seed, purpose: Purpose::Test, step: 0, index: 0 };
     let mut choose = |among: u64| {

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_prove_themselves_and_nothing_else() {
+    fn slice_proofs_verify_only_their_slice() {
         let tree = ByteTree::new(Domain::TokenShard);
         for &len in LENGTHS {
             let bytes = bytes(len);
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_that_are_none_are_refused() {
+    fn invalid_slices_are_rejected() {
         let tree = ByteTree::new(Domain::TokenShard);
         for slice in [0..0, 0..1025, 1..1024, 1024..4096, 0..u64::MAX, u64::MAX - 1..u64::MAX] {
             assert_eq!(tree.slice_root(3000, &slice, &[0; 1024], &[]), None, "{slice:?}");

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_refused() {
+    fn malformed_text_is_rejected() {
         let good = Hash::digest(Domain::Dataset, b"abc").to_string();
         for bad in ["", "00", &good[1..], &format!("{good}0"), &good.to_uppercase(), "é"] {
             assert_eq!(bad.parse::<Hash>(), Err(HashParseError), "{bad}");
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn domains_differ_and_streams_equal_wholes() {
+    fn domains_are_separated_and_streaming_matches_one_shot() {
         let bytes: Vec<u8> = (0..300_000u32).map(|i| (i % 251) as u8).collect();
         let whole = Hash::digest(Domain::TokenShard, &bytes);
         assert_ne!(whole, Hash::digest(Domain::Tokenizer, &bytes));

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn every_leaf_is_proved_and_no_other() {
+    fn proofs_verify_only_their_leaf() {
         for n in 1..40 {
             let leaves = leaves(n);
             let root = root(&leaves).unwrap();
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_from_outside_do_no_harm() {
+    fn untrusted_indices_do_not_panic() {
         let hash = hash_leaf(b"");
         assert_eq!(root_from_path(hash, 0, 0, &[]), None);
         assert_eq!(root_from_path(hash, 5, 5, &[]), None);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn leaves_are_no_nodes() {
+    fn leaves_and_nodes_are_domain_separated() {
         let pair = leaves(2);
         let both = [pair[0].0, pair[1].0].concat();
         assert_ne!(root(&pair), Some(hash_leaf(&both)));

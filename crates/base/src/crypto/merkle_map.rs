@@ -233,7 +233,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn it_is_a_map_whose_root_depends_only_on_its_entries(
+        fn behaves_as_a_map_with_a_history_independent_root(
             changes in proptest::collection::vec((0..1024u16, 0..3u8), 0..80)
         ) {
             let (mut map, mut plain) = (MerkleMap::default(), BTreeMap::new());
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_bytes_are_refused() {
+    fn malformed_bytes_are_rejected() {
         let mut map = MerkleMap::default();
         for number in 0..9u16 {
             map.insert(key(number), number);

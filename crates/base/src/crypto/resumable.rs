@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_split_with_saved_states_gives_the_hash_of_the_whole() {
+    fn resuming_at_any_split_gives_the_same_hash() {
         let input: Vec<u8> = (0..40_000u32).map(|i| (i % 251) as u8).collect();
         for len in [0, 1, 64, 1023, 1024, 1025, 2048, 2049, 3072, 7169, 8192, 32_768, 40_000] {
             let (input, domain) = (&input[..len], Domain::ExecutionKey);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn any_bytes_are_a_state() {
+    fn arbitrary_bytes_load_as_a_state() {
         let lengths = (0..64).flat_map(|bit| [1u64 << bit, (1 << bit) + 1, u64::MAX >> bit]);
         for (len, bytes) in lengths.zip([0, 3, 8, 1500, 5000].into_iter().cycle()) {
             let state = len.to_le_bytes().repeat(1000);

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signatures_hold_for_what_was_signed_alone() {
+    fn signatures_verify_only_the_signed_message() {
         let key = SigningKey::from_secret(&[7; 32]);
         let signed = PeerSignature::new(&key, Domain::SignedDataset, b"payload");
         assert!(signed.verify(Domain::SignedDataset, b"payload"));

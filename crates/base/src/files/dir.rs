@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dir_is_complete_or_absent() {
+    fn dir_creation_is_atomic() {
         let temp = tempfile::tempdir().unwrap();
         let out = temp.path().join("model");
         assert!(!is_occupied(&out).unwrap());
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn scratch_dirs_differ_and_do_not_stay() {
+    fn scratch_dirs_are_unique_and_removed() {
         let all = [0; 3].map(|_| ScratchDir::create().unwrap());
         let paths = all.each_ref().map(|dir| dir.path().to_owned());
         assert!(paths[0] != paths[1] && paths[1] != paths[2] && paths.iter().all(|p| p.is_dir()));
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn dirs_are_replaced_and_what_a_crash_left_is_removed() {
+    fn dirs_are_replaced_and_crash_leftovers_removed() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, path) = (temp.path(), temp.path().join("7"));
         for text in ["old", "new"] {

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_have_put_in_the_way_gets_nothing() {
+    fn planted_symlinks_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("a"), dir.path().join("other"));
         fs::write(&other, "precious").unwrap();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_replaced_and_nothing_else_is_left() {
+    fn files_are_replaced_without_leftovers() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         assert_eq!(read(&path).unwrap(), None);

@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_written_as_ever_and_read_again() {
+    fn line_format_is_stable_and_round_trips() {
         let step = StepRecord {
             step: 3,
             loss: 1.5,

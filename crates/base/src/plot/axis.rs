@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_round_and_told_apart() {
+    fn ticks_are_round_and_distinct() {
         assert_eq!(ticks(Scale::Linear, &[0.0, 10.0]), ["0", "2", "4", "6", "8", "10"]);
         assert_eq!(ticks(Scale::Linear, &[3.1, 3.9]), ["3.2", "3.4", "3.6", "3.8"]);
         assert_eq!(ticks(Scale::Linear, &[0.0, 2e6]), ["0", "0.5 M", "1 M", "1.5 M", "2 M"]);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn places_lie_between_the_ends() {
+    fn positions_lie_within_the_range() {
         for (scale, middle) in [(Scale::Linear, 500.5), (Scale::LogIfPositive, 1000f64.sqrt())] {
             let range = AxisRange::from_values(scale, [1.0, 1000.0].into_iter());
             let at = |x| range.position(x).expect("a place");
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_values_are_seen_by_their_ratios() {
+    fn wide_ranges_use_a_log_scale() {
         let of =
             |values: &[f64]| AxisRange::from_values(Scale::Auto, values.iter().copied()).is_log;
         assert!(!of(&[3.0, 4.0, 11.0]));

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn few_points_stay_as_they_are() {
+    fn short_series_are_unchanged() {
         let points = [[0.0, 1.0], [0.0, 2.0], [1.0, f64::NAN], [5.0, f64::INFINITY]];
         let found = buckets(&points, &range(&points), 10);
         assert_eq!(found.len(), 4);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn many_points_keep_their_extremes_and_their_mean() {
+    fn bucketing_preserves_extremes_and_mean() {
         let mut points: Vec<[f64; 2]> =
             (0..100_000).map(|i| [f64::from(i), f64::from(i % 10)]).collect();
         points[50_000][1] = 1e6;

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_drawn_where_its_points_are() {
+    fn line_passes_through_its_points() {
         let svg = chart(vec![series("a", vec![[0.0, 0.0], [1.0, 1.0]])]).figure();
         // There is a margin on all sides: 2% of 0 to 1 is 1/52 of the range.
         let (left, right) = (LEFT + PLOT_WIDTH / 52.0, LEFT + PLOT_WIDTH * 51.0 / 52.0);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_empty_or_alone_is_told() {
+    fn labels_empty_and_single_point_series() {
         for series_list in
             [vec![], vec![series("a", vec![])], vec![series("a", vec![[1.0, f64::NAN]])]]
         {
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_million_points_are_few_in_the_picture() {
+    fn a_million_points_are_downsampled() {
         let points: Vec<[f64; 2]> =
             (0..1_000_000).map(|i| [f64::from(i), f64::from(i % 997)]).collect();
         let svg = chart(vec![series("a", points.clone()), series("b", points)]).figure();

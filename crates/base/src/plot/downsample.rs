@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_stay_and_many_become_means() {
+    fn short_series_are_kept_and_long_ones_averaged() {
         let mut line = DownsampledSeries::default();
         line.push(1.0, 5.0);
         line.push(2.0, f64::NAN);

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_as_many_digits_as_they_need() {
+    fn numbers_are_formatted_with_enough_digits() {
         for (x, expected) in [
             (0.0, "0 B"),
             (-0.0, "0 B"),
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_read_well() {
+    fn durations_are_human_readable() {
         for (seconds, expected) in [
             (0.0, "0 s"),
             (5.24, "5.24 s"),

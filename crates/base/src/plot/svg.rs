@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_escapes() {
+    fn markup_is_escaped() {
         let evil = "</text><script>alert('x' & \"y\")</script>\u{0}\u{1b}";
         let safe = escape_html(evil);
         assert!(!safe.contains(['<', '>', '"', '\'', '\u{0}', '\u{1b}']));

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn filling_equals_numbers_one_by_one_at_any_offset() {
+    fn fill_matches_scalar_draws_at_any_offset() {
         for first in [0, 1, 4095, (1 << 40) + 1] {
             let mut out = vec![f32::NAN; 2 * CHUNK + 3];
             fill_normal(STREAM.with_index(first), 1.0, &mut out);
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn filling_has_the_bits_of_libm_at_any_scale() {
+    fn fill_matches_libm_bitwise_at_any_scale() {
         for (std, first) in [(0.02, 0), (1.0, 7), (-3e38, 1), (1e-42, 2), (0.0, u64::MAX - 99)] {
             let mut out = vec![f32::NAN; 1 << 18];
             fill_normal(STREAM.with_index(first), std, &mut out);
@@ -184,13 +184,13 @@ mod tests {
 
     /// Golden: initial weights depend on these bits.
     #[test]
-    fn normals_are_fixed() {
+    fn normals_match_golden_values() {
         let bits: Vec<_> = (0..4).map(|i| STREAM.with_index(i).normal_f32().to_bits()).collect();
         assert_eq!(bits, GOLDEN_NORMALS);
     }
 
     #[test]
-    fn below_is_in_range_and_even() {
+    fn below_is_in_range_and_uniform() {
         let n = 10;
         let mut counts = [0u32; 10];
         for i in 0..100_000 {

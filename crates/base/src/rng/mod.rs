@@ -94,7 +94,7 @@ mod tests {
     const BASE: Address = Address { seed: 1, purpose: Purpose::Test, step: 2, index: 3 };
 
     #[test]
-    fn every_part_of_the_address_counts() {
+    fn every_address_field_changes_the_output() {
         let parts = [
             BASE,
             Address { seed: 1 << 32, ..BASE },

@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn speech_in_a_plain_tsv_joins_no_rows() {
+    fn quotes_in_plain_tsv_do_not_join_rows() {
         let (texts, _) = read_all(b"id\ttext\n1\t\"Come\n2\tin,\"\n3\t\"No,\" he said\n");
         assert_eq!(texts, ["\"Come", "in,\"", "\"No,\" he said"]);
         assert_eq!(read_all(b"id\ttext\n1\t\"a\n9\n2\tb\" c\n").0, ["\"a", "b\" c"]);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tsv_of_one_column_keeps_commas_and_speech() {
+    fn single_column_tsv_keeps_commas_and_quotes() {
         let texts = |bytes| read_file("x.TSV.gz", bytes).0;
         assert_eq!(texts(b"text\n\"Come\na\n"), ["\"Come", "a"]);
         assert_eq!(
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_cannot_be_read_are_named() {
+    fn malformed_rows_are_reported() {
         let (texts, bad) = read_all(b"id,text\n1,a\n2,b, c\n3,caf\xe9\n4,d\n5\n");
         assert_eq!((&texts.concat()[..], &bad[..]), ("ad", &[3, 4, 6][..]));
         // Some bytes of the row were read with the one before.
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_column_that_is_missing_comes_with_the_nearest() {
+    fn missing_column_suggests_the_nearest_name() {
         let error = find_column(b"id;Text;url\n1;a;b", "text").unwrap_err().to_string();
         assert!(error.contains("\"id\", \"Text\"") && error.contains("mean \"Text\"?"), "{error}");
         assert!(find_column(b"", "text").is_err());

@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_follow_each_other_and_cuts_are_found() {
+    fn concatenated_frames_decode_and_truncation_is_detected() {
         let text: Vec<u8> =
             (0..300_000u32).flat_map(|i| (i / 7).to_string().into_bytes()).collect();
         let (a, b) = text.split_at(text.len() / 3);

@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn contents_count_more_than_names() {
+    fn contents_take_precedence_over_file_names() {
         let check = |name: &str, bytes: &[u8], kind: FileKind| {
             assert_eq!(detected(name, bytes), Detected::Data(kind, Compression::Plain), "{name}");
         };
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_data_is_named() {
+    fn non_data_files_are_identified() {
         let check = |name: &str, bytes: &[u8], want: &str| match detected(name, bytes) {
             Detected::Data(..) => panic!("{name} is data"),
             Detected::Other(what) | Detected::WithoutText(what) | Detected::Damaged(what) => {

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_say_the_encoding_and_are_no_text() {
+    fn byte_order_marks_select_the_encoding_and_are_stripped() {
         // A chunk boundary falls within a surrogate pair.
         let text = format!("a{}", "é\u{1f600}日".repeat(20_000));
         let units: Vec<u16> = text.encode_utf16().collect();

@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_describes_the_data_is_passed_over() {
+    fn metadata_files_are_skipped() {
         let check = |files: &[&str], read: &[&str]| {
             let (inputs, passed_over) = found(files);
             assert_eq!(inputs, read);
@@ -418,7 +418,7 @@ mod tests {
 
     /// A wrong field must not leave the README as the only data.
     #[test]
-    fn data_without_the_field_is_an_error_and_not_its_readme() {
+    fn missing_field_is_an_error_without_readme_fallback() {
         let dir = TempDir::new().unwrap();
         let root = dir.path().join("in");
         fs::create_dir(&root).unwrap();
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cache_of_hugging_face_is_read_by_its_names() {
+    fn hugging_face_cache_is_read_by_link_name() {
         let dir = TempDir::new().unwrap();
         let root = dir.path().join("in");
         for name in ["blobs", "refs", "snapshots/1"] {

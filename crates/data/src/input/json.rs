@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_come_out_as_they_went_in() {
+    fn texts_round_trip() {
         let long = "word ".repeat(50_000);
         let lines = format!(
             "{{\"id\": [1, {{}}], \"text\": \"a\\u00e9\\n\\ud83d\\ude00\"}}\r\n\n  \n\
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn every_arrangement_and_line_end_is_read() {
+    fn all_layouts_and_line_endings_are_read() {
         let want = ["a, [b", "c\"}", ""];
         let records =
             [r#"{"text": "a, [b", "x": [{}]}"#, r#"{"text": "c\"}"}"#, r#"{"text": null}"#];
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn records_that_cannot_be_read_are_named_and_the_next_is_read() {
+    fn malformed_records_are_reported_and_skipped() {
         let check = |bytes: &[u8], want: &str, number: u64| {
             let (texts, bad) = read_all(bytes).unwrap();
             assert_eq!(texts.concat(), "good", "{}", bytes.escape_ascii());
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quote_that_is_missing_does_not_hide_the_rest() {
+    fn missing_quote_does_not_swallow_later_records() {
         let rest = "{\"text\": \"good\"},\n".repeat(50);
         let (texts, bad) = read_all(format!("[\n{{\"text\": \"a}},\n{rest}]").as_bytes()).unwrap();
         let loses_rest = bad.iter().any(|bad| bad.loses_rest && bad.number == 2);
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_too_long_is_left_out_alone() {
+    fn only_the_overlong_line_is_skipped() {
         let long = "a".repeat(MAX_RECORD_BYTES as usize);
         let (texts, bad) =
             read_all(format!("{{\"text\": \"{long}\"}}\n{{\"text\": \"b\"}}").as_bytes()).unwrap();

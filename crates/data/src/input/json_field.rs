@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_python_writes_is_read() {
+    fn python_json_output_is_parsed() {
         let text = |record: &str| extract_field(record, "text").unwrap();
         assert_eq!(text(r#"{"a": NaN, "b": [-Infinity, {"c": Infinity}], "text": "x"}"#), "x");
         // Inside strings these are ordinary words, and a missing text is not a text.
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_may_be_within_another() {
+    fn nested_fields_are_found() {
         let text = |record: &str| extract_field(record, "meta.body.text");
         assert_eq!(
             text(r#"{"text": "a", "meta": {"id": 1, "body": {"text": "b"}}}"#).unwrap(),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_say_what_is_wrong() {
+    fn errors_describe_the_problem() {
         let check = |record: &str, want: &str| {
             let error = extract_field(record, "text").unwrap_err().to_string();
             assert!(error.contains(want), "{record}: {error}");

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_page_does_not_become_a_huge_one() {
+    fn page_decompression_bombs_are_rejected() {
         let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
         packed.write_all(&vec![0; 1 << 20]).unwrap();
         let packed = packed.finish().unwrap();

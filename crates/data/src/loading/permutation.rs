@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_element_stands_once() {
+    fn every_element_appears_once() {
         for n in (1..70).chain([255, 256, 257, 1000, 4096, 10_007]) {
             for epoch in 0..3 {
                 let permutation = Permutation::new(n, 9, epoch);
@@ -95,7 +95,7 @@ mod tests {
 
     /// The first element of small permutations, over many epochs: all are about equally frequent.
     #[test]
-    fn small_orders_are_even() {
+    fn small_permutations_are_uniform() {
         for n in 2..9 {
             let epochs = 8000;
             let mut counts = vec![0; n as usize];
@@ -111,7 +111,7 @@ mod tests {
 
     /// Neighbours in the corpus are usually not neighbours in the order.
     #[test]
-    fn large_orders_look_random() {
+    fn large_permutations_look_random() {
         let n = 1 << 20;
         let permutation = Permutation::new(n, 1, 0);
         let near = (0..100_000u64)
@@ -126,7 +126,7 @@ mod tests {
     /// Golden values, from a Python implementation of the definition above. Runs depend on the
     /// order of the data, so it must not change.
     #[test]
-    fn orders_are_fixed() {
+    fn permutations_match_golden_values() {
         let at = |n, seed, epoch| {
             let permutation = Permutation::new(n, seed, epoch);
             [0, 1, 2, n - 1].map(|p| permutation.get(p).unwrap())

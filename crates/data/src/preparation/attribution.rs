@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_closest_statement_counts() {
+    fn most_specific_attribution_wins() {
         let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("info.toml");
         let load = |text: &str| {

@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_numbers_or_shares() {
+    fn limits_parse_as_counts_or_percentages() {
         let parse = |text: &str| text.parse::<MaxBadRecords>();
         assert_eq!(parse("0"), Ok(MaxBadRecords::Count(0)));
         assert_eq!(parse("1%"), Ok(MaxBadRecords::PerMillion(10_000)));

@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_end_before_white_space_and_join_to_the_text() {
+    fn pieces_split_before_whitespace_and_concatenate_to_the_text() {
         for word in ["word ", "Wörter über Wörter\n\n", "a1 , \r\n b ", "日本語 "] {
             let text = word.repeat(300_000 / word.len());
             let all = pieces(text.as_bytes()).unwrap();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn text_without_white_space_is_cut_between_characters() {
+    fn text_without_whitespace_splits_at_char_boundaries() {
         let text = "語".repeat(800_000);
         let all = pieces(text.as_bytes()).unwrap();
         assert_eq!(all.concat(), text);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_found_at_their_offset() {
+    fn errors_report_their_offset() {
         let mut text = "some words ".repeat(20_000).into_bytes();
         let at = 150_000;
         text[at] = 0;

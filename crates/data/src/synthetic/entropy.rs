@@ -153,7 +153,7 @@ mod tests {
     /// If two runs of the program can write the same story, the entropy of the choices is not that
     /// of the text.
     #[test]
-    fn every_choice_can_be_read_from_the_text() {
+    fn every_choice_is_recoverable_from_the_text() {
         for vocab_size in [64, 130, 4096] {
             let language = SyntheticLanguage::new(vocab_size, 1).unwrap();
             let mut reader = Reader::new(&language.program);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn surprise_of_long_texts_is_the_entropy() {
+    fn surprisal_of_long_texts_matches_the_entropy() {
         for vocab_size in [64, 4096] {
             let language = SyntheticLanguage::new(vocab_size, 9).unwrap();
             let mut tokens = vec![0; 400_000];

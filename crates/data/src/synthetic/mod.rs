@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_sequences_begin_long_ones() {
+    fn short_sequences_are_prefixes_of_long_ones() {
         let language = SyntheticLanguage::new(4096, 1).unwrap();
         let (mut short, mut long) = (vec![0; 33], vec![0; 2048]);
         language.sequence(7, &mut short);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn text_reads_and_comes_back() {
+    fn text_is_readable_and_round_trips() {
         let language = SyntheticLanguage::new(4096, 1).unwrap();
         let mut tokens = vec![0; 20_000];
         language.sequence(1, &mut tokens);
@@ -191,7 +191,7 @@ mod tests {
 
     /// Golden values: results depend on the default language. After a change, raise [`VERSION`].
     #[test]
-    fn default_language_is_fixed() {
+    fn default_language_matches_golden_values() {
         let language = SyntheticLanguage::new(4096, 1).unwrap();
         let mut tokens = vec![0; 16];
         language.sequence(0, &mut tokens);

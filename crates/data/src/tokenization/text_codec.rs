@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_writes_what_all_tokens_say() {
+    fn streaming_decode_matches_full_decode() {
         let language = SyntheticLanguage::new(4096, 1).unwrap();
         let mut tokens = vec![0; 1000];
         language.sequence(3, &mut tokens);

@@ -427,7 +427,7 @@ mod tests {
 
     /// The crate's decoders panic on unexpected values.
     #[test]
-    fn damage_is_an_error_wherever_it_is() {
+    fn corruption_anywhere_is_an_error() {
         let text = ["some words, ".repeat(9)];
         let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
         let json = trained.json();
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_that_the_crate_believes_are_rejected() {
+    fn unchecked_precompiled_charsmaps_are_rejected() {
         let text = ["some words, ".repeat(9)];
         let trained = Tokenizer::train(Path::new("t"), 270, text.into_iter(), 1, || {}).unwrap();
         let mut whole: Value = serde_json::from_slice(trained.json()).unwrap();

@@ -67,7 +67,7 @@ fn read_all(dir: &Path) -> Result<(), DataError> {
 }
 
 #[test]
-fn prepared_text_comes_back() {
+fn prepared_text_round_trips() {
     let (dir, out, manifest) = prepared();
     assert_eq!(Manifest::load(&out).unwrap(), manifest);
     let names: Vec<_> = manifest.inputs.iter().map(|i| i.name.as_str()).collect();
@@ -108,7 +108,7 @@ fn preparing_twice_gives_the_same_bytes() {
 }
 
 #[test]
-fn a_loaded_tokenizer_is_used_as_it_is() {
+fn loaded_tokenizer_is_used_unchanged() {
     let (dir, out, manifest) = prepared();
     let path = out.join("tokenizer.json");
     let again = dir.path().join("again");
@@ -118,7 +118,7 @@ fn a_loaded_tokenizer_is_used_as_it_is() {
 }
 
 #[test]
-fn special_tokens_in_a_text_are_text() {
+fn special_tokens_in_input_are_encoded_as_plain_text() {
     let (_dir, out, _) = prepared();
     let tokenizer = Tokenizer::load(&out.join("tokenizer.json")).unwrap();
     let nasty = "a<|endoftext|>b";
@@ -142,7 +142,7 @@ fn encoding_in_pieces_equals_encoding_whole() {
 }
 
 #[test]
-fn each_sequence_comes_once_an_epoch_and_never_held_out() {
+fn each_training_sequence_appears_once_per_epoch_and_is_never_held_out() {
     let (_dir, out, _) = prepared();
     let dataset = open(&out).unwrap();
     let loader = Loader::new(dataset.clone(), 5, 16, 3).unwrap();
@@ -180,7 +180,7 @@ fn each_sequence_comes_once_an_epoch_and_never_held_out() {
 }
 
 #[test]
-fn sequences_longer_than_blocks_are_refused() {
+fn sequences_longer_than_blocks_are_rejected() {
     let (_dir, out, _) = prepared();
     let dataset = open(&out).unwrap();
     assert!(Loader::new(dataset.clone(), 1, 64, 1).is_ok());
@@ -256,7 +256,7 @@ fn refused(name: &str, bytes: &[u8], want: &str) {
 }
 
 #[test]
-fn faulty_texts_are_refused_before_anything_is_written() {
+fn invalid_texts_are_rejected_before_anything_is_written() {
     refused("binary.txt", b"abc\0\0\0def", "NUL bytes starting at offset 3");
     refused("latin1.txt", b"caf\xe9 au lait", "not UTF-8: invalid byte at offset 3");
     refused("cut.txt", b"caf\xc3", "not UTF-8: invalid byte at offset 3");
@@ -267,7 +267,7 @@ fn faulty_texts_are_refused_before_anything_is_written() {
 }
 
 #[test]
-fn impossible_inputs_and_outputs_are_refused() {
+fn impossible_inputs_and_outputs_are_rejected() {
     let dir = TempDir::new().unwrap();
     let path = |name: &str| dir.path().join(name);
     fs::write(path("a.txt"), text(1, 300)).unwrap();
@@ -374,7 +374,7 @@ fn tokens_outside_the_vocabulary_are_found() {
 }
 
 #[test]
-fn hostile_manifests_are_refused() {
+fn hostile_manifests_are_rejected() {
     let (_dir, out, manifest) = prepared();
     let path = out.join(Manifest::FILE);
     let good: serde_json::Value = serde_json::to_value(&manifest).unwrap();
@@ -419,7 +419,7 @@ fn hostile_manifests_are_refused() {
 }
 
 #[test]
-fn changed_or_unfit_tokenizers_are_refused() {
+fn modified_or_incompatible_tokenizers_are_rejected() {
     let (dir, out, _) = prepared();
     let path = out.join("tokenizer.json");
     let good = fs::read_to_string(&path).unwrap();
@@ -446,14 +446,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn below_is_below(n in 1u64.., seed: u64, index: u64) {
+    fn below_stays_under_its_bound(n in 1u64.., seed: u64, index: u64) {
         let address = Address { seed, purpose: Purpose::Test, step: 0, index };
         prop_assert!(address.below(n) < n);
     }
 
     #[test]
     /// Includes tokens that occur in no story.
-    fn words_of_the_language_come_back(
+    fn synthetic_words_round_trip(
         seed: u64, tokens in prop::collection::vec(0u32..5000, 0..50),
     ) {
         let config = Config { synthetic_seed: seed, ..Config::default() };
@@ -464,7 +464,7 @@ proptest! {
 
     /// Any bytes as a shard or a manifest give an error, never a panic.
     #[test]
-    fn arbitrary_files_are_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_files_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("x.tokens");
         fs::write(&path, &bytes).unwrap();
@@ -475,7 +475,7 @@ proptest! {
     }
 
     #[test]
-    fn every_text_comes_back(text in "\\PC{0,200}") {
+    fn every_text_round_trips(text in "\\PC{0,200}") {
         use std::sync::LazyLock;
         static TOKENIZER: LazyLock<Tokenizer> = LazyLock::new(|| {
             let (_dir, out, _) = prepared();

@@ -153,7 +153,7 @@ impl Base {
 }
 
 #[test]
-fn every_form_gives_the_same_shards() {
+fn every_input_format_gives_the_same_shards() {
     let base = Base::new();
     let documents = documents();
     let lines = lines(&documents);
@@ -183,7 +183,7 @@ fn every_form_gives_the_same_shards() {
 
 /// Written by pyarrow 26 (tests/golden/README.md): `text` has "row 0 " * 0, "row 1 " * 1 and so on.
 #[test]
-fn pages_of_zstd_are_read() {
+fn zstd_parquet_pages_are_read() {
     let base = Base::new();
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden");
     let texts: Vec<_> = (0..400).map(|i| format!("row {i} ").repeat(i % 40)).collect();
@@ -198,7 +198,7 @@ fn pages_of_zstd_are_read() {
 }
 
 #[test]
-fn copies_and_empty_documents_are_left_out_and_counted() {
+fn duplicate_and_empty_documents_are_skipped_and_counted() {
     let base = Base::new();
     let documents = documents();
     let mut distinct = Vec::new();
@@ -234,7 +234,7 @@ fn copies_and_empty_documents_are_left_out_and_counted() {
 }
 
 #[test]
-fn threads_do_not_show() {
+fn output_is_independent_of_thread_count() {
     let base = Base::new();
     table(
         &base.path("d.parquet"),
@@ -253,7 +253,7 @@ fn threads_do_not_show() {
 }
 
 #[test]
-fn faulty_inputs_are_named() {
+fn invalid_inputs_are_reported() {
     let base = Base::new();
     let good = lines(&documents());
     let check = |name: &str, bytes: &[u8], words: &[&str]| {
@@ -292,7 +292,7 @@ fn faulty_inputs_are_named() {
 
 /// The same documents, as C4, Dolma, Spark, pandas, Windows and a browser store them.
 #[test]
-fn files_are_known_by_their_contents() {
+fn file_types_are_detected_from_contents() {
     let base = Base::new();
     let documents = documents();
     let lines = lines(&documents);
@@ -327,7 +327,7 @@ fn files_are_known_by_their_contents() {
 
 /// Text files with any extension give the same tokens, and byte order marks are stripped.
 #[test]
-fn texts_are_read_whatever_their_ending() {
+fn text_files_are_read_regardless_of_extension() {
     let base = Base::new();
     let text = documents().join("\n");
     let want = base.prepare_dir(&[("a.txt", text.as_bytes())]).unwrap().0;
@@ -346,7 +346,7 @@ fn texts_are_read_whatever_their_ending() {
 }
 
 #[test]
-fn what_is_no_data_is_passed_over_and_listed() {
+fn non_data_files_are_skipped_and_listed() {
     let base = Base::new();
     let lines = lines(&documents());
     let data = ("part-0.jsonl", &lines[..]);
@@ -374,7 +374,7 @@ fn what_is_no_data_is_passed_over_and_listed() {
 }
 
 #[test]
-fn records_that_cannot_be_read_are_counted_up_to_a_limit() {
+fn malformed_records_are_counted_up_to_a_limit() {
     let base = Base::new();
     let good = lines(&documents());
     let bad = b"{\"text\": \"caf\xe9\"}\n{\"txt\": 1}\n{\"text\": [\"a\"]}\n{\"text\": \"cut o";
@@ -415,7 +415,7 @@ fn records_that_cannot_be_read_are_counted_up_to_a_limit() {
 
 /// The records of a truncated download are used only on request.
 #[test]
-fn records_before_damage_can_be_used() {
+fn records_before_corruption_are_usable() {
     let base = Base::new();
     let documents = documents();
     let all = lines(&documents);
@@ -466,7 +466,7 @@ fn long_runs_without_spaces_take_linear_time() {
 
 /// Tables are parsed by a large crate: after any bit flip, the file is either read or rejected.
 #[test]
-fn tables_with_a_wrong_bit_are_read_or_refused() {
+fn parquet_bit_flips_never_panic() {
     let base = Base::new();
     let few: Vec<_> = documents().into_iter().skip(60).take(30).collect();
     for (k, (compression, version)) in [
@@ -511,7 +511,7 @@ fn tables_with_a_wrong_bit_are_read_or_refused() {
 const FLIPS: usize = 60;
 
 #[test]
-fn a_length_that_meets_an_assertion_inside_the_crate_is_an_error() {
+fn length_that_trips_a_parquet_assertion_is_an_error() {
     let base = Base::new();
     let texts = ["first ".repeat(20), "second ".repeat(20)];
     let path = base.path("t.parquet");
@@ -535,7 +535,7 @@ fn token_file(tokens: &[u16]) -> Vec<u8> {
 }
 
 #[test]
-fn token_files_are_taken_as_they_are() {
+fn token_files_are_imported_unchanged() {
     let base = Base::new();
     let corpus = Corpus::open(&base.path("base")).unwrap();
     let mut tokens = Vec::new();
@@ -567,7 +567,7 @@ fn token_files_are_taken_as_they_are() {
 }
 
 #[test]
-fn statements_and_signatures_are_in_the_manifest() {
+fn attributions_and_signatures_are_in_the_manifest() {
     let base = Base::new();
     fs::write(base.path("info.toml"), "[\"a.jsonl\"]\nsource = \"made up\"\n").unwrap();
     let key = SigningKey::create(&base.path("key")).unwrap();

@@ -125,7 +125,7 @@ fn downgrade(dir: &Path) {
 }
 
 #[test]
-fn dirs_of_version_1_give_the_same_sequences() {
+fn version_1_datasets_give_the_same_sequences() {
     let (_dir, out) = prepared();
     let open = || {
         let config = Config { dir: Some(out.clone()), ..Config::default() };
@@ -151,7 +151,7 @@ fn dirs_of_version_1_give_the_same_sequences() {
 }
 
 #[test]
-fn a_shard_of_another_place_is_refused() {
+fn swapped_shards_are_rejected() {
     let (_dir, out) = prepared();
     let [a, b] = ["shard-000000.tokens", "shard-000001.tokens"].map(|name| out.join(name));
     let [first, second] = [&a, &b].map(|path| fs::read(path).unwrap());
@@ -165,7 +165,7 @@ fn a_shard_of_another_place_is_refused() {
 /// In a large shard only the groups read are hashed, and a changed group is rejected before use. A
 /// small shard is rejected as a whole.
 #[test]
-fn training_meets_changes_when_it_touches_them() {
+fn loader_detects_corruption_on_first_access() {
     let change = |out: &Path, at: usize| {
         let shard = out.join("shard-000000.tokens");
         let mut bytes = fs::read(&shard).unwrap();
@@ -195,7 +195,7 @@ fn training_meets_changes_when_it_touches_them() {
 }
 
 #[test]
-fn the_root_says_which_dataset_it_is() {
+fn root_identifies_the_dataset() {
     let (_dir, out) = prepared();
     let manifest = Manifest::load(&out).unwrap();
     let root = manifest.root.unwrap();
@@ -209,7 +209,7 @@ fn the_root_says_which_dataset_it_is() {
 
 /// Sequences at the ends of the dataset and across shards have valid proofs.
 #[test]
-fn sequences_prove_themselves_against_the_root() {
+fn sequence_proofs_verify_against_the_root() {
     let (_dir, out) = prepared();
     let corpus = Corpus::open(&out).unwrap();
     let config = Config { dir: Some(out), ..Config::default() };
@@ -240,7 +240,7 @@ fn sequences_prove_themselves_against_the_root() {
 
 /// Shards so small that a sequence extends over many of them.
 #[test]
-fn sequences_across_many_shards_prove_themselves() {
+fn proofs_of_sequences_spanning_shards_verify() {
     let dir = TempDir::new().unwrap();
     let input = dir.path().join("a.txt");
     fs::write(&input, text(5, 9000)).unwrap();
@@ -263,7 +263,7 @@ fn sequences_across_many_shards_prove_themselves() {
 
 /// Every bit of a proof matters, only its own length is accepted, and no change causes a panic.
 #[test]
-fn hostile_proofs_are_refused() {
+fn hostile_proofs_are_rejected() {
     let (_dir, out) = prepared();
     let corpus = Corpus::open(&out).unwrap();
     let root = corpus.manifest().root.unwrap();
@@ -367,7 +367,7 @@ fn golden_manifest() -> Manifest {
 
 /// The results of a Python program that follows docs/reference/datasets.md.
 #[test]
-fn roots_and_signatures_are_those_of_the_document() {
+fn roots_and_signatures_match_the_specification() {
     for line in golden("shard") {
         let [width, count] = [&line[1], &line[2]].map(|n| n.parse::<u64>().unwrap());
         let hash = shard_hash(&token_bytes(0, count, width as usize));
@@ -385,7 +385,7 @@ fn roots_and_signatures_are_those_of_the_document() {
 /// The script's proof for the first 1024 predictions of block 4, which are in two shards. It proves
 /// exactly one index among the training and held-out sequences.
 #[test]
-fn proofs_are_those_of_the_document() {
+fn proofs_match_the_specification() {
     let body = from_hex(&golden("proof-body")[0][1]);
     let facts = from_hex(&golden("facts")[0][1]);
     let root = golden_manifest().compute_root().unwrap();
@@ -407,7 +407,7 @@ fn proofs_are_those_of_the_document() {
 }
 
 #[test]
-fn samples_are_those_of_the_document() {
+fn samples_match_the_specification() {
     for line in golden("sample") {
         let n: Vec<u64> = line[1..].iter().map(|n| n.parse().unwrap()).collect();
         let [seed, sequences, members, inner_steps, batch, shards, first] =
@@ -438,7 +438,7 @@ proptest! {
 
     /// Every field that users write changes the root.
     #[test]
-    fn edited_manifests_have_another_root(
+    fn editing_the_manifest_changes_the_root(
         name in ".{0,20}", licence in ".{0,20}", source in ".{0,20}",
     ) {
         use std::sync::LazyLock;
@@ -455,7 +455,7 @@ proptest! {
 
     /// Arbitrary bytes, with or without a proof prefix, are rejected without a panic.
     #[test]
-    fn arbitrary_bytes_prove_nothing(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_bytes_are_not_a_valid_proof(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         prop_assert!(check_proof(&bytes).is_err());
         let begun = [&b"NSPROOF\x01"[..], &bytes].concat();
         prop_assert!(check_proof(&begun).is_err());

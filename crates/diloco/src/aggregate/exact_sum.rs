@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cancels_leaves_what_was_small() {
+    fn cancellation_preserves_small_terms() {
         let huge = [(i64::MAX, ExactSum::HIGHEST), (i64::MIN, ExactSum::HIGHEST)];
         let mut terms = huge.to_vec();
         terms.extend([(1, ExactSum::HIGHEST), (-3, ExactSum::LOWEST)]);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn single_terms_come_back() {
+    fn single_terms_round_trip() {
         for exponent in ExactSum::LOWEST..=ExactSum::HIGHEST {
             for value in [1, -1, (1 << 53) - 1, -(1 << 52), i64::MIN, 12345] {
                 let expected = value as f64 * power_of_two(exponent);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn carries_wait_without_loss() {
+    fn deferred_carries_do_not_overflow() {
         let mut sum = ExactSum { pending: MAX_PENDING - 3, ..ExactSum::ZERO };
         for _ in 0..10 {
             sum.add(-1, -252);
@@ -186,7 +186,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn order_and_division_do_not_show(
+        fn sum_is_independent_of_order_and_partition(
             terms in prop::collection::vec((any::<i64>(), -252i32..=206), 0..40),
             cut in 0usize..40,
         ) {

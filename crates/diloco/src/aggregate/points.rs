@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clipping_is_to_the_norm_it_names() {
+    fn clipping_scales_to_the_given_norm() {
         let norms = [1.0, 8.0, 2.0, 4.0, 0.0];
         let clip_factors = |clip, norms: &[f64], f| {
             let weights = Weights::new(&vec![1; norms.len()], f).expect("weights");

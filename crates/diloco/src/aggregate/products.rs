@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_gives_the_same_integers() {
+    fn all_product_paths_give_the_same_integers() {
         let large = MAX_CODE;
         let cases: &[(Shapes<'_>, usize, usize, &str)] = &[
             (&[(64, 3); 9], CHUNK, 0, "sparse, far apart"),

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_one_counts_in_part() {
+    fn the_last_selected_update_gets_a_partial_weight() {
         let w = weights(&[2, 3, 4], 0);
         assert_eq!(w.first(&[2, 0, 1], 5), [(2, 4.0), (0, 1.0)]);
         assert_eq!(w.first(&[2, 0, 1], 4), [(2, 4.0)]);

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn bits_come_back_and_end_where_they_end() {
+    fn bits_round_trip_and_reads_stop_at_the_end() {
         let mut bytes = Vec::new();
         let mut bits = BitWriter::new(&mut bytes);
         for (i, (value, parameter)) in values().enumerate() {
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_the_end_is_rejected() {
+    fn trailing_data_is_rejected() {
         let finish = |bytes: &[u8], count| {
             let mut bits = BitReader::new(bytes);
             bits.take(count).expect("bits");
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_has_its_bound() {
+    fn rice_codes_above_the_bound_are_rejected() {
         let mut bytes = Vec::new();
         let mut bits = BitWriter::new(&mut bytes);
         bits.rice(100, 2);

@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_come_back_as_they_were_pushed() {
+    fn chunks_round_trip() {
         let mut codes = Codes::default();
         codes.push_dense(-3, [1, -2, 3]);
         codes.push_sparse(5, MAX_EXPONENT, [(1, MAX_CODE), (4, -1)]);

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_gives_its_codec_or_says_what_is_wrong() {
+    fn config_table_yields_a_codec_or_an_error() {
         let codec = |text: &str| toml::from_str::<Config>(text).expect("a table").codec();
         for (kind, number) in
             [("f32", 0), ("bf16", 1), ("int8", 2), ("e3m0", 3), ("sign", 4), ("top_k", 5)]

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_cover_all_and_straddle_no_tensor() {
+    fn blocks_cover_every_element_and_straddle_no_tensor() {
         let sizes = [0, 1, CHUNK, BLOCK - 1, BLOCK, BLOCK + 1, 3 * BLOCK + 7];
         let layout = Layout::new(sizes.iter().enumerate().map(|(i, &n)| (format!("w{i}"), n)));
         assert_eq!(layout.elements(), sizes.iter().sum::<usize>());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_identity_is_of_names_lengths_and_order() {
+    fn layout_id_depends_on_names_lengths_and_order() {
         let of = |tensors: &[(&str, usize)]| Layout::new(tensors.iter().copied()).hash();
         let hash = of(&[("a", 3), ("b", 5)]);
         for other in [&[("b", 5), ("a", 3)][..], &[("a", 5), ("b", 3)], &[("ab", 8)], &[("a", 3)]] {

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_open_is_as_published() {
+    fn unset_settings_take_the_published_defaults() {
         let of = |steps, peers| {
             let s = settings(|c| c.inner_steps = steps, peers).expect("valid");
             (s.optimizer, s.lr, s.momentum)
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_wins() {
+    fn explicit_settings_override_defaults() {
         let s = settings(|c| c.momentum = Some(0.0), 4).expect("valid");
         assert_eq!((s.optimizer, s.lr), (Optimizer::Sgd, 0.6));
         let s = settings(|c| c.optimizer = Some(Optimizer::Sgd), 4).expect("valid");

@@ -162,7 +162,7 @@ mod tests {
     use crate::dispute::value::crop;
 
     #[test]
-    fn every_window_opens_and_no_byte_of_an_opening_is_free() {
+    fn every_window_opens_and_any_changed_byte_is_rejected() {
         // One tile, ragged edges in both directions, a vector.
         for [rows, columns] in [[3, 5], [35, 50], [1, 70]] {
             let format = Format::matrix(DType::U32, rows, columns);

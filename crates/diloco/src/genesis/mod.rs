@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_addresses_may_change_and_nothing_else() {
+    fn only_names_and_addresses_may_change() {
         let (first, mut moved, mut other) = (genesis(), genesis(), genesis());
         moved.members[0].addresses = vec!["10.0.0.1:1".into()];
         moved.federation.name = "renamed".into();

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_private_members_lack_is_named() {
+    fn missing_settings_of_private_members_are_reported() {
         type Change = fn(&mut Genesis);
         let changes: [(&str, Change); 9] = [
             ("privacy.update_noise: must be", |g| g.privacy.update_noise = Some(1e300)),

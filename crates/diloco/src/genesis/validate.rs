@@ -157,7 +157,7 @@ mod tests {
     use crate::genesis::tests::genesis;
 
     #[test]
-    fn pay_that_would_make_fraud_worthwhile_is_named() {
+    fn pay_that_would_make_fraud_profitable_is_rejected() {
         let mut genesis = genesis();
         genesis.federation.span_steps = 10 * genesis.outer.inner_steps;
         genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 1000);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_the_protocol_cannot_honour_are_named() {
+    fn settings_that_the_protocol_cannot_honor_are_rejected() {
         type Change = fn(&mut Genesis);
         let changes: [(&str, Change); 9] = [
             ("federation.span_steps: 0", |g| g.federation.span_steps = 0),

@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_appears_only_if_it_is_accepted_and_forgery_is_noticed() {
+    fn a_bundle_appears_only_if_accepted_and_forgery_is_detected() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, history) = (temp.path(), History::new(&temp.path().join("history")));
         fs::write(dir.join("a.json"), "true").unwrap();

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_range_reads_back_and_damage_is_noticed() {
+    fn any_range_reads_back_and_corruption_is_detected() {
         // An embedding of two chunks and a part.
         let config = model::Config { layers: Some(1), vocab: Some(700), ..Default::default() };
         let (dims, temp) = (config.dims().unwrap(), tempfile::tempdir().unwrap());

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn small_changes_of_the_speed_change_nothing() {
+    fn small_speed_changes_keep_the_choice() {
         for (fitting, before, chosen) in [
             (3.0, 1, 3),
             (2.9, 3, 3),

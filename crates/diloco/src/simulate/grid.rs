@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grid_is_every_combination() {
+    fn a_grid_is_the_cartesian_product_of_its_axes() {
         let all = points(&["a.b=1,2", "c.d=x, y"]);
         assert_eq!(all, ["a.b=1 c.d=x", "a.b=1 c.d=y", "a.b=2 c.d=x", "a.b=2 c.d=y"]);
         assert_eq!(points(&[]), [""]);
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_axis_is_rejected() {
+    fn malformed_axes_are_rejected() {
         for text in ["a.b", "ab=1", "a.b+cd=1:2", "a.b+c.d=1", "a.b+c.d=1:2:3", "a.b=1,,2", "a.b="]
         {
             let error = GridAxis::parse(text).unwrap_err().to_string();

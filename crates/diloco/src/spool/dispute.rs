@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn each_turn_of_each_dispute_is_an_order_of_its_own() {
+    fn each_turn_of_each_dispute_is_a_separate_order() {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::open(dir.path()).unwrap();
         let orders = [turn(1, vec![]), turn(2, vec![])];

@@ -21,7 +21,7 @@ type Attack<'a> = &'a dyn Fn(usize, &Layout) -> Vector;
 const LARGE: i32 = 76;
 
 #[test]
-fn attackers_do_not_leave_the_honest_spread() {
+fn the_aggregate_stays_within_the_honest_spread() {
     let layout = Layout::new([("a", 60)]);
     let (n, f) = (16, 3);
     let values = honest(&layout, n - f, 400);
@@ -63,7 +63,7 @@ fn attackers_do_not_leave_the_honest_spread() {
 /// "A little is enough" (Baruch et al. 2019, arXiv:1902.06156) and inner product manipulation (Xie
 /// et al. 2019, arXiv:1903.03936), with a search over their strength.
 #[test]
-fn omniscient_attackers_do_not_leave_the_honest_spread() {
+fn the_aggregate_stays_within_the_honest_spread_under_omniscient_attack() {
     let layout = Layout::new([("a", 60)]);
     let values = honest(&layout, 11, 400);
     let centre = mean(&values.iter().collect::<Vec<_>>());
@@ -85,7 +85,7 @@ fn omniscient_attackers_do_not_leave_the_honest_spread() {
 /// Updates with few common elements are far from each other. A short update is near to all of them,
 /// and is mixed into everything, unless distances compare only directions.
 #[test]
-fn short_attackers_are_nobodys_neighbours() {
+fn small_norm_attackers_are_not_nearest_neighbors() {
     let layout = Layout::new([("a", 600)]);
     // The norms are about 24. The mean of many updates would have 2.4 in the direction of each.
     let signal: Vec<f64> = (0..600).map(|k| if k % 3 == 0 { 0.25 } else { -0.25 }).collect();
@@ -115,7 +115,7 @@ fn short_attackers_are_nobodys_neighbours() {
 /// Honest updates with cosines of 0.15. Whatever the attackers add to a copy of the honest mean,
 /// they get at most their share of the weight, and all honest updates still count.
 #[test]
-fn the_filtered_mean_keeps_the_honest_and_drops_what_disagrees() {
+fn the_filtered_mean_keeps_honest_updates_and_drops_outliers() {
     let layout = Layout::new([("a", 10_000)]);
     let mix = |a: &[f64], share: f64, seed: u64| -> Vec<f64> {
         a.iter().zip(noise(seed, a.len())).map(|(a, own)| share * a + own).collect()
@@ -143,7 +143,7 @@ fn the_filtered_mean_keeps_the_honest_and_drops_what_disagrees() {
 
 /// Negative control: the plain mean must fail where the other rules hold.
 #[test]
-fn one_attacker_owns_the_mean() {
+fn one_attacker_controls_the_plain_mean() {
     let layout = Layout::new([("a", 60)]);
     let mut vectors = dense(&layout, &honest(&layout, 15, 400));
     vectors.push(attacker(&layout, LARGE, |_| MAX_CODE));

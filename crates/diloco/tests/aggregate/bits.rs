@@ -29,7 +29,7 @@ fn bits(values: &[f32]) -> Vec<u32> {
 }
 
 #[test]
-fn neither_order_nor_threads_nor_shards_show() {
+fn results_are_independent_of_order_threads_and_shards() {
     let layout = layout();
     let vectors = mixed(&layout);
     let inputs = inputs(&vectors);
@@ -90,7 +90,7 @@ fn packed_signs_give_the_same_bits_as_their_codes() {
 /// Golden results of all rules and both caps. They may change only with the version of the
 /// protocol.
 #[test]
-fn rules_keep_their_bits() {
+fn rules_match_their_golden_hashes() {
     let layout = Layout::new([("a", CHUNK + 700), ("b", 3)]);
     let mut values = honest(&layout, 9, 11);
     for x in &mut values[2][CHUNK..] {
@@ -112,7 +112,7 @@ fn rules_keep_their_bits() {
 
 /// Scaling by a power of two changes only exponents, so it must scale the result exactly.
 #[test]
-fn scale_goes_through() {
+fn rules_are_scale_equivariant() {
     let layout = Layout::new([("a", 600)]);
     let values = honest(&layout, 9, 8);
     for config in all_cases(2) {
@@ -128,7 +128,7 @@ fn scale_goes_through() {
 
 /// Without clipping, a part that all updates share is also in the aggregate.
 #[test]
-fn translation_goes_through() {
+fn rules_are_translation_equivariant() {
     let layout = Layout::new([("a", 50)]);
     let values = honest(&layout, 9, 18);
     let offset = noise(99, 50);
@@ -152,7 +152,7 @@ fn translation_goes_through() {
 
 /// The assignment of updates to peers changes only roundings.
 #[test]
-fn names_do_not_matter() {
+fn rules_are_permutation_invariant_up_to_rounding() {
     let layout = Layout::new([("a", 50)]);
     let values = honest(&layout, 9, 28);
     let mut rotated = values.clone();

@@ -16,7 +16,7 @@ fn one_chunk(push: impl FnOnce(&mut Codes)) -> Vector {
 
 /// All peers send the same unusual update. No rule may divide by zero.
 #[test]
-fn crowds_of_one_kind_are_aggregated() {
+fn identical_degenerate_updates_are_aggregated() {
     let elements = 70;
     let layout = Layout::new([("a", elements)]);
     let kinds: [(&str, Vector); 6] = [
@@ -59,7 +59,7 @@ fn crowds_of_one_kind_are_aggregated() {
 }
 
 #[test]
-fn what_cannot_be_decoded_is_named_and_the_first_of_several() {
+fn the_first_undecodable_update_is_reported() {
     let layout = Layout::new([("a", 3 * BLOCK)]);
     let sparse = Vector::of_blocks(
         (0..3)
@@ -85,7 +85,7 @@ fn what_cannot_be_decoded_is_named_and_the_first_of_several() {
 }
 
 #[test]
-fn updates_of_another_shape_are_named() {
+fn updates_of_another_shape_are_rejected() {
     let layout = Layout::new([("a", CHUNK + 10)]);
     let mut vectors = dense(&layout, &honest(&layout, 5, 9));
     for (lengths, what) in [
@@ -103,7 +103,7 @@ fn updates_of_another_shape_are_named() {
 }
 
 #[test]
-fn a_peer_counts_once_and_too_few_are_too_few() {
+fn duplicate_peers_and_missing_quorums_are_rejected() {
     let layout = Layout::new([("a", 10)]);
     let vectors = dense(&layout, &honest(&layout, 5, 9));
     let mut inputs = inputs(&vectors);
@@ -134,7 +134,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
     /// For any updates the result is a finite aggregate (checked in `try_run`) or an overflow.
     #[test]
-    fn nothing_makes_a_nan(vectors in prop::collection::vec(update(), 1..10)) {
+    fn no_input_produces_a_nan(vectors in prop::collection::vec(update(), 1..10)) {
         let layout = Layout::new([("a", 12)]);
         for case in (0..=(vectors.len() as u64 - 1) / 2).flat_map(all_cases) {
             match case.try_run(&layout, &inputs(&vectors)) {

@@ -70,7 +70,7 @@ fn climb(config: &Case, f: usize, seed: u64, steps: u64) -> f64 {
 }
 
 #[test]
-fn every_rule_keeps_its_kappa() {
+fn every_rule_meets_its_kappa_bound() {
     for f in [1, 2, 3] {
         let r = f as f64 / (N - 2 * f) as f64;
         let mixing = 8.0 * f as f64 / (N - f) as f64;

@@ -171,7 +171,7 @@ fn assert_near(found: &[f32], expected: &[f64], tolerance: f64) {
 }
 
 #[test]
-fn every_rule_is_the_rule_it_is_named_after_in_each_tensor() {
+fn every_rule_matches_its_reference_in_each_tensor() {
     let layout = Layout::new([("a", 300), ("b", 31)]);
     let mut values = updates(&layout);
     // An outlier in one tensor only.
@@ -230,7 +230,7 @@ fn caps_follow_their_formula() {
 }
 
 #[test]
-fn statistics_are_those_of_the_updates_and_the_aggregate() {
+fn statistics_match_the_updates_and_the_aggregate() {
     let layout = Layout::new([("a", 700), ("b", 31)]);
     let vectors = dense(&layout, &updates(&layout));
     for case in all_cases(3) {
@@ -262,7 +262,7 @@ fn without_byzantine_weight_every_rule_is_the_weighted_mean() {
 
 /// The examples of byzfl's own tests (LPD-EPFL/byzfl at 69bd1ac), and a triangle's Fermat point.
 #[test]
-fn published_values() {
+fn results_match_published_values() {
     let run = |rule, values: &[[f64; 3]]| {
         let layout = Layout::new([("a", 3)]);
         let values: Vectors = values.iter().map(|v| v.to_vec()).collect();
@@ -277,7 +277,7 @@ fn published_values() {
 
 /// Vectors of 2^30 units with distances of one unit. A Gram matrix in f64 cannot distinguish them.
 #[test]
-fn krum_sees_what_an_inexact_gram_matrix_cannot() {
+fn krum_resolves_distances_that_an_inexact_gram_matrix_cannot() {
     let elements = 4096;
     let layout = Layout::new([("a", elements)]);
     let base: Vec<f64> = super::updates::noise(3, elements)

@@ -51,7 +51,7 @@ fn every_rule_agrees_with_f64_on_copies() {
 
 /// With clipping, and with sparse updates, against the same rule on copies.
 #[test]
-fn a_weight_is_a_number_of_copies() {
+fn a_weight_is_equivalent_to_that_many_copies() {
     let layout = Layout::new([("a", CHUNK + 7)]);
     let values = honest(&layout, 9, 40);
     let sparse = |(i, v): (usize, &Vec<f64>)| match i % 3 {
@@ -70,7 +70,7 @@ fn a_weight_is_a_number_of_copies() {
 }
 
 #[test]
-fn only_proportions_count_and_equal_weights_are_none() {
+fn only_weight_ratios_matter() {
     let layout = Layout::new([("a", 200)]);
     let vectors = dense(&layout, &honest(&layout, 9, 3));
     for config in all_cases(2) {
@@ -93,7 +93,7 @@ fn only_proportions_count_and_equal_weights_are_none() {
 
 /// Many Sybil identities with less than a third of the weight cannot control the model.
 #[test]
-fn a_crowd_of_small_attackers_weighs_little() {
+fn many_small_attackers_have_little_weight() {
     let layout = Layout::new([("a", 60)]);
     let values = honest(&layout, 5, 400);
     let centre = mean(&values.iter().collect::<Vec<_>>());
@@ -132,7 +132,7 @@ fn huge_weights_with_a_narrow_majority() {
 }
 
 #[test]
-fn an_update_without_weight_is_left_out() {
+fn zero_weight_update_is_ignored() {
     let layout = Layout::new([("a", 20)]);
     let mut vectors = dense(&layout, &honest(&layout, 5, 9));
     let (four, _) = aggregate(&Case::new(Rule::default(), 1), &layout, &vectors[..4]);

@@ -192,7 +192,7 @@ impl Run {
 }
 
 #[test]
-fn a_node_and_any_ranks_reach_the_state_of_plain_loops() {
+fn a_node_and_any_ranks_reach_the_reference_state() {
     let mut run = Run::new(64, |it| it.codec.kind = CodecKind::TopK);
     for _ in 0..5 {
         run.close(false);
@@ -212,7 +212,7 @@ fn a_tensor_of_several_slabs_grows_in_the_middle_of_a_pass() {
 }
 
 #[test]
-fn any_range_of_a_grown_weight_is_that_of_the_whole() {
+fn any_range_of_a_grown_weight_matches_the_whole_tensor() {
     let from = model::Dims {
         layers: 1,
         width: 8,
@@ -239,7 +239,7 @@ fn any_range_of_a_grown_weight_is_that_of_the_whole() {
 }
 
 #[test]
-fn damage_names_its_file_and_leaves_no_snapshot() {
+fn corruption_is_reported_with_its_file_and_leaves_no_snapshot() {
     let mut run = Run::new(64, |_| ());
     for _ in 0..2 {
         run.close(false);

@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_written() {
+    fn tuning_file_round_trips() {
         let text = tuning().to_toml().unwrap();
         assert_eq!(Tuning::from_toml(&text).unwrap(), tuning());
         assert_ne!(tuning().hash(), Tuning { launch: Launches::default(), ..tuning() }.hash());
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_among_the_values_and_devices_have_names() {
+    fn defaults_are_valid_and_devices_match_by_name() {
         for param in LAUNCH_PARAMS {
             let default = Launches::default().get(param.key).unwrap();
             assert!(param.values.contains(&default), "{param:?}");

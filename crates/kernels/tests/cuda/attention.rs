@@ -17,7 +17,7 @@ const TENSOR_CORES: &[[usize; 5]] = &[
 ];
 
 #[test]
-fn plain_attention_is_the_same() {
+fn plain_attention_matches_cpu() {
     for profile in [Profile::F32, Profile::Bf16] {
         for &extents in PLAIN {
             check(profile, extents);
@@ -26,7 +26,7 @@ fn plain_attention_is_the_same() {
 }
 
 #[test]
-fn attention_on_tensor_cores_is_the_same() {
+fn tensor_core_attention_matches_cpu() {
     for &e in TENSOR_CORES {
         check(Profile::Tc, e);
     }
@@ -67,7 +67,7 @@ fn check(profile: Profile, [sequences, seq_len, heads, kv_heads, head_dim]: [usi
 }
 
 #[test]
-fn appending_is_the_same() {
+fn cache_append_matches_cpu() {
     // No token; a row with only keys and values; odd rows; a row with more elements than threads.
     for [n, row, width] in [[0, 8, 4], [1, 6, 6], [5, 9, 3], [3, 903, 602]] {
         for t in [DType::F32, DType::Bf16] {
@@ -84,7 +84,7 @@ fn appending_is_the_same() {
 }
 
 #[test]
-fn decoding_is_the_same() {
+fn decoding_matches_cpu() {
     for profile in [Profile::F32, Profile::Bf16, Profile::Tc] {
         let (first_position, new, heads, kv_heads, head_dim) = (130, 3, 6, 2, 32);
         let extents = Extents { sequences: 1, seq_len: new, heads, kv_heads, head_dim };

@@ -29,14 +29,14 @@ fn copies<E: Element + PartialEq>(make: impl Fn(usize) -> E) {
 }
 
 #[test]
-fn copies_of_every_type() {
+fn copy_supports_every_dtype() {
     copies(|i| i as f32 * 1e-3);
     copies(|i| bf16::from_f32(i as f32));
     copies(|i| i as u32);
 }
 
 #[test]
-fn ranges_of_rows_are_copied_alone() {
+fn row_range_copy_leaves_other_rows_unchanged() {
     each_device(|cuda, name| {
         let data = paint(5 * 7, 31);
         let mut table = upload(cuda, &[9.0f32; 35], &[5, 7]);
@@ -49,7 +49,7 @@ fn ranges_of_rows_are_copied_alone() {
 }
 
 #[test]
-fn other_memory_and_other_types_are_rejected() {
+fn wrong_device_or_dtype_is_rejected() {
     each_device(|cuda, name| {
         let (want, got) = (DType::F32, DType::U32);
         let mut tokens = cuda.zeros(DType::U32, &[4]).unwrap();

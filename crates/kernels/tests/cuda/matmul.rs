@@ -22,7 +22,7 @@ const SHAPES: &[(usize, usize, usize)] = &[
 const PROFILES: [Profile; 3] = [Profile::F32, Profile::Bf16, Profile::Tc];
 
 #[test]
-fn matmuls_are_the_same() {
+fn matmuls_match_cpu() {
     for profile in PROFILES {
         for &(n, i, o) in SHAPES {
             same(&format!("matmul {profile:?} {n} x {i} x {o}"), |device| {
@@ -76,7 +76,7 @@ fn matmuls_are_the_same() {
 }
 
 #[test]
-fn tensor_core_sums_are_those_of_an_independent_model() {
+fn tensor_core_sums_match_an_independent_model() {
     each_device(|cuda, _| check_matmuls(cuda, cuda.tensor_core(), 128));
 }
 

@@ -9,7 +9,7 @@ const DTYPES: [DType; 2] = [DType::F32, DType::Bf16];
 const EPS: f32 = 1e-5;
 
 #[test]
-fn rmsnorm_forward_is_the_same() {
+fn rmsnorm_forward_matches_cpu() {
     for (dtype, &(n, c)) in cases(SHAPES) {
         same(&format!("rmsnorm forward {dtype:?} {n} x {c}"), |device| {
             let inp = device.put(dtype, &[n, c], &paint(n * c, 1009));
@@ -48,7 +48,7 @@ fn rmsnorm_forward_is_the_same() {
 }
 
 #[test]
-fn rmsnorm_backward_is_the_same() {
+fn rmsnorm_backward_matches_cpu() {
     // The last shape is too wide for sums in shared memory.
     let wide: Vec<_> = SHAPES.iter().copied().chain([(130, 3328)]).collect();
     for (dtype, &(n, c)) in cases(&wide) {
@@ -74,7 +74,7 @@ fn rmsnorm_backward_is_the_same() {
 }
 
 #[test]
-fn rope_is_the_same() {
+fn rope_matches_cpu() {
     for dtype in DTYPES {
         // Sequences, tokens, heads to rotate, heads in a row, head width.
         for (b, t, heads, all, d) in [(1, 1, 1, 1, 2), (2, 5, 4, 6, 6), (3, 7, 2, 3, 32)] {
@@ -108,7 +108,7 @@ fn rope_is_the_same() {
 }
 
 #[test]
-fn swiglu_is_the_same() {
+fn swiglu_matches_cpu() {
     for (dtype, &(n, f)) in cases(SHAPES) {
         same(&format!("swiglu {dtype:?} {n} x {f}"), |device| {
             let large: Vec<_> = paint(n * 2 * f, 1009).iter().map(|x| x * 90.0).collect();
@@ -127,7 +127,7 @@ fn swiglu_is_the_same() {
 }
 
 #[test]
-fn cut_is_the_same() {
+fn cut_matches_cpu() {
     for (dtype, &(n, c)) in cases(SHAPES) {
         // Also scales around the smallest one, and subnormals.
         for factor in [90.0, 8e-31, 1e-38] {
@@ -146,7 +146,7 @@ fn cut_is_the_same() {
 }
 
 #[test]
-fn embedding_is_the_same() {
+fn embedding_matches_cpu() {
     // Tokens, vocabulary, columns. Some tokens are frequent, and some cases have more tokens than a
     // block collects at once.
     for (n, v, c) in [(1, 1, 1), (40, 7, 5), (300, 400, 3), (1500, 3, 4), (64, 11, 300)] {
@@ -177,7 +177,7 @@ fn embedding_is_the_same() {
 }
 
 #[test]
-fn cross_entropy_is_the_same() {
+fn cross_entropy_matches_cpu() {
     // The second to last does not fit into shared memory in bf16.
     let shapes = [(1, 1), (3, 7), (2, 128), (3, 129), (2, 2048), (2, 2056), (1, 51_208), (2, 4097)];
     for (dtype, &(n, v)) in cases(&shapes) {

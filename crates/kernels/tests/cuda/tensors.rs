@@ -10,7 +10,7 @@ use crate::case::{paint, same};
 const LENGTHS: [usize; 6] = [1, 4095, 4096, 4097, 0, 9001];
 
 #[test]
-fn adamw_of_many_tensors_is_the_same() {
+fn multi_tensor_adamw_matches_cpu() {
     let scalars = adamw::Scalars {
         grad_scale: 0.7,
         beta1: 0.9,
@@ -55,7 +55,7 @@ fn adamw_of_many_tensors_is_the_same() {
 }
 
 #[test]
-fn block_sums_of_many_tensors_are_the_same() {
+fn multi_tensor_block_sums_match_cpu() {
     same("block sums", |device| {
         let tensors: Vec<_> =
             LENGTHS.iter().map(|&n| device.put(DType::F32, &[n], &paint(n, 1009))).collect();
@@ -67,7 +67,7 @@ fn block_sums_of_many_tensors_are_the_same() {
 }
 
 #[test]
-fn elementwise_operations_are_the_same() {
+fn elementwise_operations_match_cpu() {
     for n in [0, 1, 7, 8, 9, 300, 4097] {
         same(&format!("elementwise of {n}"), |device| {
             let mut outputs = Vec::new();
@@ -95,7 +95,7 @@ fn elementwise_operations_are_the_same() {
 }
 
 #[test]
-fn what_is_no_number_is_found_where_it_is_first() {
+fn first_non_finite_element_is_found() {
     // `Some(0)` comes first, because race detectors check only the first launches of a kernel.
     for bad in [Some(0), None, Some(4098), Some(4999)] {
         same(&format!("a NaN at {bad:?}"), |device| {
@@ -118,7 +118,7 @@ fn what_is_no_number_is_found_where_it_is_first() {
 }
 
 #[test]
-fn subtrees_of_a_hash_are_the_same() {
+fn hash_subtrees_match_cpu() {
     let bytes = 2 * digest::SUBTREE_BYTES;
     same("digest", |device| {
         let inp = device.put(DType::F32, &[bytes / 4], &paint(bytes / 4, 1009));

@@ -15,7 +15,7 @@ use crate::case::{Device, smooth};
 use crate::emulator::{Emulator, ThreadOrder};
 
 #[test]
-fn on_the_emulator_they_give_the_cpus_bits() {
+fn emulated_wgmma_attention_matches_cpu() {
     // Sequences, tokens, query heads, key/value heads, head width.
     let shapes = [
         [2, 17, 3, 1, 64],  // groups of three heads, less than a tile

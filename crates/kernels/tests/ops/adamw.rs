@@ -59,7 +59,7 @@ fn run(cpu: &Cpu, state: &mut State, grad: &[f32]) -> Result<(), OpError> {
 }
 
 #[test]
-fn steps_keep_the_contract() {
+fn steps_match_the_contract() {
     for n in SHAPES.iter().map(|(rows, columns)| rows * columns) {
         let (before, grad) = start(n);
         let mut want = before.clone();
@@ -77,7 +77,7 @@ fn steps_keep_the_contract() {
 }
 
 #[test]
-fn a_step_is_that_of_the_paper() {
+fn step_matches_the_paper() {
     let n = 1031;
     let ([param, m, v], grad) = start(n);
     let mut state = [param.clone(), m.clone(), v.clone()];
@@ -102,7 +102,7 @@ fn a_step_is_that_of_the_paper() {
 
 /// NaN, infinities and subnormals in any argument affect only their own element.
 #[test]
-fn special_values_keep_the_contract() {
+fn special_values_match_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MAX, 1e-45, -1e-39, 0.0];
     let n = 4 * specials.len() + 40;
     let (mut before, mut grad) = start(n);
@@ -128,7 +128,7 @@ fn special_values_keep_the_contract() {
 /// Tensors of all lengths in one call. Every second one has a copy, and every third one does not
 /// decay.
 #[test]
-fn many_tensors_move_as_each_alone() {
+fn multi_tensor_update_matches_single_updates() {
     let lens: Vec<usize> = SHAPES.iter().map(|(rows, columns)| rows * columns).collect();
     let starts: Vec<_> = lens.iter().map(|&n| start(n)).collect();
     let decay = |i: usize| if i.is_multiple_of(3) { 1.0 } else { DECAY };

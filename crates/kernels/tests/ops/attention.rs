@@ -245,7 +245,7 @@ fn assert_formulas(what: &str, got: &Results, exact: &[Vec<f64>; 3], precision: 
 }
 
 #[test]
-fn attention_keeps_the_contract() {
+fn attention_matches_the_contract() {
     for &extents in EXTENTS {
         let inputs = Inputs::new(extents, 8.0);
         let exact = inputs.naive_f64();
@@ -263,7 +263,7 @@ fn attention_keeps_the_contract() {
 /// Very different scores: some exponentials are zero, or a later tile scales the earlier sums to
 /// zero.
 #[test]
-fn far_scores_keep_it() {
+fn extreme_scores_match_the_contract() {
     let inputs = Inputs::new(extents([1, 300, 2, 1, 8]), 3000.0);
     for precision in PRECISIONS {
         let want = inputs.naive(precision);
@@ -276,7 +276,7 @@ fn far_scores_keep_it() {
 
 /// Compares the gradients in f64, which other tests use, with central differences.
 #[test]
-fn the_reference_gradient_is_one() {
+fn reference_gradient_matches_finite_differences() {
     let mut inputs = Inputs::new(extents([2, 5, 4, 2, 4]), 2.0);
     let [_, _, dqkv] = inputs.naive_f64();
     let step = 2f32.powi(-10);
@@ -298,7 +298,7 @@ fn the_reference_gradient_is_one() {
 }
 
 #[test]
-fn decoding_gives_the_bits_of_forward() {
+fn decoding_matches_forward_bitwise() {
     for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
         let inputs = Inputs::new(extents, 8.0);
         let Extents { seq_len, heads, kv_heads, head_dim, .. } = extents;
@@ -341,7 +341,7 @@ fn decoding_gives_the_bits_of_forward() {
 }
 
 #[test]
-fn later_tokens_change_nothing() {
+fn attention_is_causal() {
     let extents = extents([1, 200, 3, 1, 16]);
     let (inputs, mut changed) = (Inputs::new(extents, 8.0), Inputs::new(extents, 8.0));
     let from = 131;
@@ -360,7 +360,7 @@ fn later_tokens_change_nothing() {
 
 /// Inputs must be finite. If one is not, all rows that use it must have NaN.
 #[test]
-fn numbers_that_are_none_show() {
+fn nans_propagate() {
     let extents = extents([1, 150, 1, 1, 16]);
     for (head, precision) in (0..3).flat_map(|head| PRECISIONS.map(|p| (head, p))) {
         let mut inputs = Inputs::new(extents, 8.0);

@@ -89,7 +89,7 @@ fn scalars(lanes: &[Lane]) -> Vec<f32> {
 
 /// Counts lanes whose result would change with another order or without flushing.
 #[test]
-fn the_lanes_reach_every_case() {
+fn test_vectors_cover_every_case() {
     for kind in KINDS {
         let lanes = lanes(kind);
         let count = |f: &dyn Fn(&Lane) -> bool| lanes.iter().filter(|lane| f(lane)).count();
@@ -135,7 +135,7 @@ fn the_instruction_is_two_fmas_odd_element_first() {
 
 #[test]
 #[cfg(target_arch = "x86_64")]
-fn fmas_that_flush_are_the_same() {
+fn flushing_fmas_match_the_instruction() {
     if !std::is_x86_feature_detected!("fma") {
         skipped("FMA with FTZ and DAZ", "this CPU has no FMA");
         return;
@@ -171,7 +171,7 @@ fn same(what: &str, lanes: &[Lane], got: &[f32]) {
 
 /// A matmul with two rows. Its outputs are lanes, each with its own factors and accumulator.
 #[test]
-fn every_level_multiplies_so() {
+fn matmul_matches_the_instruction_at_every_level() {
     const O: usize = 257;
     const I: usize = 259;
     for kind in KINDS {

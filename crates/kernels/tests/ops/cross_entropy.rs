@@ -66,7 +66,7 @@ fn run_backward<E: Element>(
 }
 
 #[test]
-fn both_forms_keep_the_contract() {
+fn both_forms_match_the_contract() {
     for &(n, v) in SHAPES.iter().chain(&[(5, 4999), (3, 32_000)]) {
         let (logits, targets) = inputs(n, v);
         let (want, want_gradient) = naive(&logits, &targets, v);
@@ -110,7 +110,7 @@ fn naive_bf16(logits: &[bf16], targets: &[u32], v: usize) -> (Vec<f32>, Vec<f32>
 }
 
 #[test]
-fn bf16_keeps_its_contract() {
+fn bf16_matches_the_contract() {
     let turns = [(3, 2047), (2, 2048), (3, 2049), (2, 4096 + 40), (3, 32_000)];
     for &(n, v) in SHAPES.iter().chain(&turns) {
         let (logits, targets) = inputs(n, v);
@@ -192,7 +192,7 @@ fn types_are_checked() {
 }
 
 #[test]
-fn numbers_that_are_none_show_in_the_loss() {
+fn nans_propagate_to_the_loss() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     for (bad, at) in [(f32::NAN, 0), (f32::NAN, 299), (f32::INFINITY, 130)] {
         let (mut logits, targets) = inputs(1, 300);

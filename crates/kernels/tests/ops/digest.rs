@@ -39,7 +39,7 @@ fn subtrees_make_up_the_hash() {
 }
 
 #[test]
-fn bytes_that_are_no_subtrees_are_rejected() {
+fn invalid_subtree_ranges_are_rejected() {
     each_cpu(|cpu, _| {
         let numbers = vec![0.0f32; SUBTREE_BYTES / 4];
         let key = hash_derive_key_context(CONTEXT);

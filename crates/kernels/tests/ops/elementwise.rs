@@ -72,7 +72,7 @@ fn copies<E: Element + PartialEq + std::fmt::Debug>(make: impl Fn(usize) -> E) {
 }
 
 #[test]
-fn copies_of_every_type() {
+fn copy_supports_every_dtype() {
     copies(|i| i as f32 * 1e-3);
     copies(|i| bf16::from_f32(i as f32));
     copies(|i| i as u32);
@@ -146,7 +146,7 @@ fn round_and_widen() {
 }
 
 #[test]
-fn the_first_number_that_is_none_is_found() {
+fn first_non_finite_f32_is_found() {
     for n in lens().filter(|&n| n > 0) {
         let mut x = paint_wild(n, 251, f32::MAX);
         each_cpu(|cpu, name| {
@@ -164,7 +164,7 @@ fn the_first_number_that_is_none_is_found() {
 }
 
 #[test]
-fn the_first_bf16_that_is_no_number_is_found() {
+fn first_non_finite_bf16_is_found() {
     for n in lens().filter(|&n| n > 0) {
         let mut x = narrow(&paint_wild(n, 251, 3e38));
         for (at, bad) in [(n - 1, bf16::NAN), (n / 2, bf16::INFINITY), (0, bf16::NEG_INFINITY)] {

@@ -131,7 +131,7 @@ pub fn assert_outputs(what: &str, got: &Outputs, want: &Outputs) {
 
 /// Only half is computed if both operands are the same memory.
 #[test]
-fn a_matrix_times_itself_has_the_bits_of_the_matmul_with_a_copy() {
+fn symmetric_matmul_matches_general_matmul_bitwise() {
     for [n, k] in [[1, 5], [16, 16], [33, 7], [75, 515], [96, 96], [1100, 3]] {
         let x = paint_wild(n * k, 251, 1e3);
         let matmuls = |cpu: &Cpu, precision, other: &[f32]| -> Outputs {
@@ -164,7 +164,7 @@ fn a_matrix_times_itself_has_the_bits_of_the_matmul_with_a_copy() {
 }
 
 #[test]
-fn matmuls_keep_the_contract() {
+fn matmuls_match_the_contract() {
     for &extents in EXTENTS {
         let inputs = Inputs::<f32>::new(extents, 1e3);
         for precision in PRECISIONS {
@@ -183,7 +183,7 @@ fn matmuls_keep_the_contract() {
 }
 
 #[test]
-fn matmuls_larger_than_any_block_keep_it() {
+fn matmuls_larger_than_any_block_match_the_contract() {
     for (&extents, precision) in LARGE.iter().flat_map(|e| PRECISIONS.map(|p| (e, p))) {
         let inputs = Inputs::<f32>::new(extents, 10.0);
         let mut first: Option<Outputs> = None;
@@ -216,7 +216,7 @@ fn matmuls_larger_than_any_block_keep_it() {
 /// NaN with different payloads, infinities, zero times infinity, numbers that round to infinity in
 /// bf16, and subnormals.
 #[test]
-fn special_values_keep_it() {
+fn special_values_match_the_contract() {
     let specials =
         [0x7f80_0001, 0xffff_ffff, 0x7f80_0000, 0xff80_0000, 0x7f7f_ffff, 1, 0x807f_ffff]
             .map(f32::from_bits);
@@ -246,7 +246,7 @@ fn special_values_keep_it() {
 
 /// The CPU's own conversion to bf16 would read them as zero.
 #[test]
-fn subnormal_numbers_that_round_to_a_normal_one_count() {
+fn subnormals_that_round_up_to_normal_are_not_flushed() {
     let mut inputs = Inputs::<f32>::new([35, 37, 39], 1.0);
     let near_normal =
         |i: usize| f32::from_bits([0x007f_7fff, 0x007f_8000, 0x807f_ffff][i * i % 7 % 3]);
@@ -265,7 +265,7 @@ fn subnormal_numbers_that_round_to_a_normal_one_count() {
 }
 
 #[test]
-fn a_weight_gradient_in_two_halves_is_that_of_the_whole() {
+fn weight_gradient_accumulates_across_halves() {
     let [n, i, o] = [46, 67, 35];
     let inputs = Inputs::<f32>::new([n, i, o], 1e3);
     for precision in PRECISIONS {

@@ -48,7 +48,7 @@ fn assert_same(cpu: &Cpu, name: &str, [i, o]: [usize; 2], (inp, weight): (&[f32]
 }
 
 #[test]
-fn packed_weights_give_the_bits_of_plain_ones() {
+fn packed_weights_match_unpacked_bitwise() {
     for &[i, o] in WEIGHTS {
         let (inp, weight) = (paint_wild(40 * i, 251, 1e3), paint_wild(o * i, 241, 1e3));
         each_cpu(|cpu, name| assert_same(cpu, name, [i, o], (&inp, &weight)));
@@ -57,7 +57,7 @@ fn packed_weights_give_the_bits_of_plain_ones() {
 
 /// NaN, infinities, values that overflow bf16, and subnormals.
 #[test]
-fn special_values_too() {
+fn packed_special_values_match_unpacked() {
     let [i, o] = [35, 37];
     for special in [0x7f80_0001, 0x7f80_0000, 0x7f7f_ffff, 1, 0x807f_ffff].map(f32::from_bits) {
         let (mut inp, mut weight) = (paint(40 * i, 251), paint(o * i, 241));

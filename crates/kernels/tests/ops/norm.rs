@@ -11,7 +11,7 @@ fn naive(before: f64, x: &[f32]) -> f64 {
 }
 
 #[test]
-fn sums_keep_the_contract() {
+fn sums_match_the_contract() {
     let lens = SHAPES.iter().map(|(rows, columns)| rows * columns);
     for n in lens.chain([BLOCK - 1, BLOCK, BLOCK + 1, 20 * BLOCK, 41 * BLOCK + 17]) {
         let x = paint_wild(n, 251, 1e5);
@@ -26,7 +26,7 @@ fn sums_keep_the_contract() {
 }
 
 #[test]
-fn a_sum_continues_that_of_the_blocks_before() {
+fn sum_continues_from_earlier_blocks() {
     let x = paint(5 * BLOCK + 100, 257);
     let view = View::from_slice(&x, &[x.len()]);
     each_cpu(|cpu, name| {
@@ -37,7 +37,7 @@ fn a_sum_continues_that_of_the_blocks_before() {
 }
 
 #[test]
-fn sums_of_many_tensors_are_those_of_each() {
+fn multi_tensor_sums_match_single_sums() {
     let lens = [5, 0, 2 * BLOCK + 1, 40 * BLOCK, 768, 1, 3 * BLOCK - 1];
     let tensors: Vec<_> = lens.iter().map(|&n| paint(n, 251)).collect();
     let views: Vec<_> = tensors.iter().map(|x| View::from_slice(x, &[x.len()])).collect();
@@ -54,7 +54,7 @@ fn sums_of_many_tensors_are_those_of_each() {
 }
 
 #[test]
-fn infinities_show() {
+fn infinities_propagate() {
     each_cpu(|cpu, name| {
         let mut x = paint(100_000, 257);
         let sum = |x: &[f32]| sum_squares(cpu, 0.0, View::from_slice(x, &[x.len()])).unwrap();
@@ -69,7 +69,7 @@ fn infinities_show() {
 }
 
 #[test]
-fn only_numbers_of_the_right_type_are_summed() {
+fn wrong_dtype_is_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (what, want, got) = ("norm::block_sums tensors", DType::F32, DType::U32);
     let result = sum_squares(&cpu, 0.0, View::from_slice(&[1u32; 6], &[6]));

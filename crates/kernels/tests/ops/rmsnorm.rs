@@ -70,7 +70,7 @@ pub fn run_residual<E: Number>(
 }
 
 #[test]
-fn forward_keeps_the_contract() {
+fn forward_matches_the_contract() {
     for &(n, c) in SHAPES {
         for largest in [1.0, 1e12] {
             let (inp, weight) = (paint_wild(n * c, 251, largest), paint(c, 241));
@@ -86,7 +86,7 @@ fn forward_keeps_the_contract() {
 }
 
 #[test]
-fn forward_residual_is_an_addition_and_forward() {
+fn forward_residual_equals_add_then_forward() {
     for &(n, c) in SHAPES {
         let (inp, residual) = (paint_wild(n * c, 251, 1e9), paint_wild(n * c, 257, 1e9));
         let weight = paint(c, 241);
@@ -177,7 +177,7 @@ impl Inputs<f32> {
 }
 
 #[test]
-fn backward_keeps_the_contract() {
+fn backward_matches_the_contract() {
     for &(n, c) in SHAPES {
         let inputs = Inputs::new(n, c, rstd_of);
         let (want, want_weight) = inputs.naive(c);
@@ -193,7 +193,7 @@ fn backward_keeps_the_contract() {
 }
 
 #[test]
-fn backward_in_two_halves_is_backward() {
+fn backward_accumulates_across_halves() {
     let (n, c) = (60, 515);
     let inputs = Inputs::new(n, c, rstd_of);
     let (whole, whole_weight) = inputs.run(&Cpu::new(SimdLevel::best(), 2).unwrap(), n, c);
@@ -265,7 +265,7 @@ fn wrong_shapes_are_rejected() {
 
 /// Special values affect only their own row, as in the formulas.
 #[test]
-fn special_values_keep_the_contract() {
+fn special_values_match_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MAX, 1e-45, 0.0];
     let (n, c) = (2 * specials.len(), 133);
     let (mut inp, weight) = (paint(n * c, 251), paint(c, 241));

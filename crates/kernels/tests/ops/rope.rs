@@ -95,7 +95,7 @@ impl Shape {
 }
 
 #[test]
-fn rotations_keep_the_contract() {
+fn rotations_match_the_contract() {
     for shape in ROPE_SHAPES {
         let [x, cos, sin] = shape.inputs();
         for direction in [Direction::Forward, Direction::Inverse] {
@@ -147,7 +147,7 @@ fn bf16_is_widened_and_rounded() {
 }
 
 #[test]
-fn the_inverse_undoes_it() {
+fn inverse_undoes_the_rotation() {
     let shape = shape([2, 33, 3, 32, 8, 5]);
     let [x, cos, sin] = shape.inputs();
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();

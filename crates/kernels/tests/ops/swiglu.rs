@@ -41,7 +41,7 @@ fn naive_backward(dout: &[f32], inp: &[f32], f: usize) -> Vec<f32> {
 }
 
 #[test]
-fn forward_keeps_the_contract() {
+fn forward_matches_the_contract() {
     for &(n, f) in SHAPES {
         let (inp, _) = inputs(n, f);
         let want = naive_forward(&inp, f);
@@ -64,7 +64,7 @@ fn forward_keeps_the_contract() {
 }
 
 #[test]
-fn backward_keeps_the_contract() {
+fn backward_matches_the_contract() {
     for &(n, f) in SHAPES {
         let (inp, dout) = inputs(n, f);
         let want = naive_backward(&dout, &inp, f);
@@ -117,7 +117,7 @@ fn bf16_is_widened_and_rounded() {
 }
 
 #[test]
-fn types_that_differ_are_rejected() {
+fn mismatched_dtypes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let (mut out, inp) = (nans(6), narrow(&paint(12, 7)));
     let inp = View::from_slice(&inp, &[3, 4]);
@@ -135,7 +135,7 @@ fn types_that_differ_are_rejected() {
 }
 
 #[test]
-fn special_values_keep_the_contract() {
+fn special_values_match_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MAX, 1e-45, -1e-39, 0.0, -0.0];
     let (n, f) = (1, specials.len().pow(2));
     let gates = (0..f).map(|i| specials[i / specials.len()]);

@@ -213,7 +213,7 @@ fn assert_formulas(what: &str, got: &Results, x: &Inputs) {
 }
 
 #[test]
-fn attention_keeps_the_contract() {
+fn attention_matches_the_contract() {
     for (i, &extents) in EXTENTS.iter().enumerate() {
         let inputs = inputs(extents, 8.0);
         // The reference takes seconds, so the other kinds of tensor cores are tested only with
@@ -232,7 +232,7 @@ fn attention_keeps_the_contract() {
 /// Very different scores: tiny probabilities, products that are too small for the vector code, and
 /// later tiles that scale the earlier sums to zero.
 #[test]
-fn far_scores_keep_it() {
+fn extreme_scores_match_the_contract() {
     let inputs = inputs(extents([1, 150, 2, 1, 6]), 3000.0);
     for core in CORES {
         let want = naive(&inputs, core);
@@ -244,7 +244,7 @@ fn far_scores_keep_it() {
 }
 
 #[test]
-fn decoding_gives_the_bits_of_forward() {
+fn decoding_matches_forward_bitwise() {
     let core = TensorCore::Hopper;
     for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
         let inputs = inputs(extents, 8.0);
@@ -290,7 +290,7 @@ fn decoding_gives_the_bits_of_forward() {
 
 /// Inputs must be finite. If one is not, all rows that use it must have NaN.
 #[test]
-fn numbers_that_are_none_show() {
+fn nans_propagate() {
     for head in 0..3 {
         let mut inputs = inputs(extents([1, 150, 1, 1, 16]), 8.0);
         let at = inputs.packed(0, 140, head) + 5;

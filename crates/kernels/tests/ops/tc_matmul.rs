@@ -72,7 +72,7 @@ impl Inputs<bf16> {
 }
 
 #[test]
-fn matmuls_keep_the_contract() {
+fn matmuls_match_the_contract() {
     for (i, &extents) in EXTENTS.iter().enumerate() {
         let inputs = Inputs::<bf16>::new(extents, 1e3);
         let start = if i % 2 == 0 { AccumulatorInit::Existing } else { AccumulatorInit::Zero };
@@ -95,7 +95,7 @@ fn matmuls_keep_the_contract() {
 /// Exponents with such a large range that the vector code must compute some outputs in integers:
 /// products below 2^-101 or above 2^90, subnormal and infinite sums.
 #[test]
-fn wide_exponents_keep_it() {
+fn wide_exponents_match_the_contract() {
     let extents = [18, 70, 37];
     for (low, high) in [(1e-22f32, 1e-14f32), (1e-36, 1e36), (1e16, 1e19), (1e-38, 1e-5)] {
         let mut inputs = Inputs::<bf16>::new(extents, 1.0);
@@ -117,7 +117,7 @@ fn wide_exponents_keep_it() {
 }
 
 #[test]
-fn matmuls_larger_than_any_block_keep_it() {
+fn matmuls_larger_than_any_block_match_the_contract() {
     for (&extents, core) in LARGE.iter().flat_map(|e| CORES.map(|core| (e, core))) {
         let inputs = Inputs::<bf16>::new(extents, 10.0);
         let mut first: Option<Outputs> = None;
@@ -144,7 +144,7 @@ fn matmuls_larger_than_any_block_keep_it() {
 
 /// One thread has so many columns that it computes them in several parts, and three threads do not.
 #[test]
-fn wide_outputs_keep_it() {
+fn wide_outputs_match_the_contract() {
     let inputs = Inputs::<bf16>::new([1024, 3, 8400], 10.0);
     let (core, start) = (TensorCore::Amx, AccumulatorInit::Zero);
     let run =
@@ -161,7 +161,7 @@ fn wide_outputs_keep_it() {
 
 /// NaN and infinities, also next to zeros, and numbers that overflow.
 #[test]
-fn special_values_keep_it() {
+fn special_values_match_the_contract() {
     for special in [0x7f81, 0x7f80, 0xff80, 0x7f7f, 0x0001].map(bf16::from_bits) {
         let mut inputs = Inputs::<bf16>::new([9, 35, 21], 1.0);
         let arrays = [&mut inputs.inp, &mut inputs.weight, &mut inputs.dout];
@@ -183,7 +183,7 @@ fn special_values_keep_it() {
 /// The kinds of tensor cores must give different results, and all must differ from a chain of FMAs.
 /// Otherwise the other tests would not detect a wrong one.
 #[test]
-fn cores_differ() {
+fn tensor_core_models_differ() {
     let inputs = Inputs::<bf16>::new([128, 16, 8], 1.0);
     let [hopper, ampere, amx] =
         CORES.map(|core| inputs.all_naive(core, AccumulatorInit::Zero)[2].clone());

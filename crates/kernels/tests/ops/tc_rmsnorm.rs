@@ -31,7 +31,7 @@ fn naive(inp: &[f32], weight: &[f32]) -> (Vec<f32>, Vec<f32>) {
 }
 
 #[test]
-fn forward_keeps_the_contract() {
+fn forward_matches_the_contract() {
     for (n, c) in shapes() {
         for largest in [1.0, 1e12] {
             let (inp, weight) = (narrow(&paint_wild(n * c, 251, largest)), paint(c, 241));
@@ -47,7 +47,7 @@ fn forward_keeps_the_contract() {
 }
 
 #[test]
-fn forward_residual_rounds_the_sum_before_all_else() {
+fn forward_residual_rounds_the_sum_first() {
     for (n, c) in shapes() {
         let (inp, residual) = (paint_wild(n * c, 251, 1e9), paint_wild(n * c, 257, 1e9));
         let (inp, residual, weight) = (narrow(&inp), narrow(&residual), paint(c, 241));
@@ -101,7 +101,7 @@ impl Inputs<bf16> {
 }
 
 #[test]
-fn backward_keeps_the_contract() {
+fn backward_matches_the_contract() {
     for (n, c) in shapes() {
         let inputs = Inputs::new(n, c, rstd_of);
         let (want, want_weight) = inputs.naive(c);
@@ -118,7 +118,7 @@ fn backward_keeps_the_contract() {
 
 /// Special values affect only their own row, as in the formulas.
 #[test]
-fn special_values_keep_the_contract() {
+fn special_values_match_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, 3.38e38, 1e-40, 0.0];
     let (n, c) = (2 * specials.len(), 261);
     let mut inputs = Inputs::new(n, c, rstd_of);

@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_can_be_pointed_here_are_no_addresses() {
+    fn rebindable_host_names_are_not_addresses() {
         for host in ["127.0.0.1:4920", "127.0.0.1", "localhost:1", "LOCALHOST", "[::1]:4920"] {
             assert!(is_address(host), "{host}");
         }
@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn other_sites_do_not_make_it_work() {
+    fn cross_origin_requests_are_rejected() {
         let from = |origin: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(ORIGIN, HeaderValue::from_static(origin));

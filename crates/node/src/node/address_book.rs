@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_gets_the_name_of_a_first_member() {
+    fn names_of_founding_members_are_reserved() {
         let (dir, key) = (tempfile::tempdir().unwrap(), SigningKey::from_secret(&[1; 32]));
         let jena = GenesisMember { name: "jena".into(), ..GenesisMember::default() };
         let genesis = Genesis { members: vec![jena.clone()], ..Genesis::default() };
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_newer_contacts_with_a_signature_are_taken() {
+    fn only_newer_signed_contacts_are_accepted() {
         let dir = tempfile::tempdir().unwrap();
         let (path, genesis) = (dir.path().join("contacts"), Genesis::default());
         let key = SigningKey::from_secret(&[1; 32]);

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_is_found_again() {
+    fn synced_data_survives_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut ledger) = (dir.path().join("chain"), first());
         let (mut store, _) = Store::load(&path, &ledger).unwrap();
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adopted_ledger_can_be_passed_on() {
+    fn an_adopted_ledger_can_be_served_to_peers() {
         let (dir, mut ledger) = (tempfile::tempdir().unwrap(), first());
         let load = |name| Store::load(&dir.path().join(name), &first()).unwrap().0;
         let (mut ahead, mut behind) = (load("ahead"), load("behind"));

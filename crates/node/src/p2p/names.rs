@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_follows_its_host_and_outlasts_a_failing_resolver() {
+    async fn names_are_resolved_again_and_survive_a_failing_resolver() {
         static CALLS: AtomicU8 = AtomicU8::new(0);
         let look_up = |_: &str| match CALLS.fetch_add(1, Ordering::Relaxed) {
             call @ 0..2 => vec![IpAddr::from([10, 0, 0, call])],

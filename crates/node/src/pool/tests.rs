@@ -85,7 +85,7 @@ impl Drop for OnDrop {
 }
 
 #[test]
-fn every_typo_in_an_invitation_is_noticed() {
+fn every_typo_in_an_invitation_is_detected() {
     let (leader, _, dir) = leader();
     let (text, file) = (leader.invitation().to_string(), dir.path().join("invitation"));
     for word in [&text, file.to_str().unwrap()] {
@@ -102,7 +102,7 @@ fn every_typo_in_an_invitation_is_noticed() {
 }
 
 #[test]
-fn an_uninvited_machine_is_told_so() {
+fn an_uninvited_machine_is_refused_with_a_reason() {
     let (leader, events, _dir) = leader();
     let forged = PoolInvitation { token: Hash([7; 32]), ..leader.invitation().clone() };
     let error = machine(&forged).run(&mut |_| unreachable!()).unwrap_err().to_string();
@@ -112,7 +112,7 @@ fn an_uninvited_machine_is_told_so() {
 }
 
 #[test]
-fn bad_first_messages_get_a_reason() {
+fn bad_first_messages_are_refused_with_a_reason() {
     let (leader, _, _dir) = leader();
     let (runtime, port) = stranger(leader.invitation());
     let framed = |text: Vec<u8>| [(text.len() as u32).to_le_bytes().to_vec(), text].concat();

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_string_never_shows_not_even_its_beginning() {
+    fn neither_a_stop_string_nor_its_prefix_is_emitted() {
         let expect = |stop: &[&str], pieces: &[&str], want: &[&str], stopped: bool| {
             let (got, ended) = parts(stop, pieces);
             assert_eq!(

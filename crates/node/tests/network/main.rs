@@ -127,7 +127,7 @@ async fn refusal(connection: &Connection) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn five_nodes_exchange_messages_and_a_blob() {
+async fn five_nodes_transfer_messages_and_a_blob() {
     let mut nodes = Vec::new();
     for number in 1..=5 {
         nodes.push(Node::start(number).await);
@@ -290,7 +290,7 @@ async fn misbehave(endpoint: Endpoint, data: Arc<Vec<u8>>, attack: Attack) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holders_that_send_wrong_bytes_are_named() {
+async fn holders_that_send_wrong_bytes_are_reported() {
     let bytes = Arc::new(blob(6 * MIB));
     let (honest, node) = (Node::start(1).await, Node::start(2).await);
     let mut members = vec![honest.network.address(), node.network.address()];
@@ -368,7 +368,7 @@ async fn only_members_are_connected() {
 }
 
 #[tokio::test]
-async fn a_taken_port_is_named() {
+async fn a_port_in_use_is_reported() {
     let node = Node::start(1).await;
     let port = node.network.address().addresses[0].socket().unwrap();
     let (dir, key) = (TempDir::new().unwrap(), SigningKey::from_secret(&[2; 32]));
@@ -404,7 +404,7 @@ async fn a_small_blob_comes_from_the_first_holder_without_a_handshake() {
 
 /// As behind a NAT: others have no address for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_cannot_be_reached_takes_part() {
+async fn a_node_behind_a_nat_takes_part() {
     let nodes = [Node::start(1).await, Node::start(2).await];
     let [hidden, mut other] = if nodes[0].id < nodes[1].id { nodes } else { swap(nodes) };
     let without_addresses = PeerAddress { addresses: vec![], ..hidden.network.address() };
@@ -417,7 +417,7 @@ async fn a_node_that_cannot_be_reached_takes_part() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_node_with_a_key_hears_of_the_first() {
+async fn a_second_node_with_the_same_key_detects_the_first() {
     let (asked, _requests) = mpsc::channel(1);
     let mut other = Node::start_with(2, |config| config.requests = Some(asked)).await;
     let (first, second) = (Node::start(1).await, Node::start(1).await);

@@ -44,7 +44,7 @@ fn relay_of(node: &Node) -> PeerAddress {
 
 /// With `--nocapture` and `NEUROSHARD_TEST_FULL=1`, this measures the throughput.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_and_blobs_take_a_relay_until_the_membership_ends() {
+async fn messages_and_blobs_use_a_relay_until_the_membership_ends() {
     if !has_ipv6() {
         return;
     }
@@ -81,7 +81,7 @@ async fn a_connection_moves_from_the_relay_to_udp() {
 
 /// Nothing can tell a node without UDP that another has started a relay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_host_name_is_tried_over_tcp() {
+async fn an_unresponsive_host_name_is_tried_over_tcp() {
     if !has_ipv6() {
         return;
     }
@@ -130,7 +130,7 @@ async fn a_relay_forwards_for_invitees_but_not_for_strangers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_causes_of_silence_are_named() {
+async fn connection_failures_are_diagnosed() {
     let (impostor, node) = (Node::start_with(1, run_relay).await, Node::start(2).await);
     let mut expected = relay_of(&impostor);
     expected.peer = SigningKey::from_secret(&[3; 32]).public_key();

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn four_blocks_pass_before_a_member_without_its_files_votes() {
+    fn a_member_that_lost_its_files_abstains_for_four_blocks() {
         let mut abstention = Abstention::new(None);
         assert_eq!((abstention.begin(1, false), abstention.votes(1)), (None, false));
         assert_eq!((abstention.begin(70, true), abstention.votes(70)), (Some(74), false));

@@ -131,7 +131,7 @@ mod tests {
     use crate::Amount;
 
     #[test]
-    fn a_waiting_transaction_does_not_vouch_for_another_signature() {
+    fn a_pending_transaction_does_not_vouch_for_another_signature() {
         let key = SigningKey::from_secret(&[1; 32]);
         let signed = Transaction::new(&key, Hash([1; 32]), Payload::Late { round: 0 });
         let mut mempool = Mempool::default();

@@ -111,7 +111,7 @@ fn play(agents: [Agent; 7]) -> [i64; 7] {
 }
 
 #[test]
-fn nobody_earns_more_than_by_honest_work() {
+fn no_strategy_earns_more_than_honest_work() {
     use Agent::{Friend, Griefer, Honest, Lazy, Nomad, Sleeper};
     let usual = play([Honest; 7]);
     assert!(usual[LAST] > 0);

@@ -20,7 +20,7 @@ fn assigned<const N: usize>(f: &mut Federation) -> [u16; N] {
 }
 
 #[test]
-fn no_batch_is_read_twice_and_none_is_left_out() {
+fn no_batch_is_read_twice_or_skipped() {
     let mut f = Federation::new(&Rules { inner_steps: 7, ..rules(4) });
     let (mut read, mut steps) = (BTreeSet::new(), 0);
     for round in 0..30 {
@@ -53,7 +53,7 @@ fn batches_double_after_each_full_span_up_to_what_others_can_replay() {
 }
 
 #[test]
-fn short_spans_double_nothing() {
+fn short_spans_do_not_double_the_batches() {
     let mut f = Federation::new(&rules(4));
     f.requested_batches[0] = 16;
     for round in 0..8 {
@@ -64,7 +64,7 @@ fn short_spans_double_nothing() {
 }
 
 #[test]
-fn a_joiner_inherits_no_batches_with_its_seat_and_soon_has_a_slot_of_its_own() {
+fn a_joiner_inherits_no_batches_with_its_seat_and_soon_gets_its_own_slot() {
     let mut f = Federation::new(&Rules { audit_percent: 0, ..rules(4) });
     f.requested_batches[3] = 2;
     f.train_to(4, &ALL);

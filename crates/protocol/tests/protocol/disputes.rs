@@ -510,7 +510,7 @@ fn a_challenge_may_name_an_empty_update() {
 }
 
 #[test]
-fn true_training_with_another_update_is_named_as_such() {
+fn honest_training_with_a_substituted_update_is_reported_as_such() {
     let mut f = Federation::new(&rules(4));
     f.round(&ALL);
     f.block([f.receipt_with(3, |receipt| receipt.result.update.hash = hash(1))]);

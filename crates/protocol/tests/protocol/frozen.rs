@@ -134,7 +134,7 @@ fn written() -> String {
 }
 
 #[test]
-fn messages_have_the_bytes_of_version_2() {
+fn messages_keep_their_version_2_encoding() {
     let (text, path) = (written(), concat!(env!("CARGO_TARGET_TMPDIR"), "/protocol.txt"));
     if text != GOLDEN {
         std::fs::write(path, text).unwrap();

@@ -44,7 +44,7 @@ fn a_false_claim_of_memory_cannot_leave_the_honest_members_below_quorum() {
 }
 
 #[test]
-fn the_members_must_have_done_as_much_work() {
+fn growth_requires_members_to_sustain_the_larger_workload() {
     let mut f = growing(u64::MAX);
     f.requested_batches[..2].fill(2);
     assert!(growths(&mut f, 6).is_empty());

@@ -189,7 +189,7 @@ fn a_state_is_agreed_by_more_than_a_third_and_other_receipts_can_be_replaced() {
 }
 
 #[test]
-fn a_wrong_state_that_comes_out_later_voids_the_span_and_then_suspends() {
+fn a_wrong_state_detected_later_voids_the_span_and_then_suspends() {
     let mut f = with_f(0, rules(4));
     for (round, counts_from) in [(0, 0), (4, 8 + 2), (12, 16 + 4)] {
         f.train_to(round + 1, &[0]);
@@ -258,7 +258,7 @@ fn a_full_history_delays_the_close_until_the_block_that_frees_it() {
 }
 
 #[test]
-fn a_clock_ticks_on_more_than_two_thirds() {
+fn a_clock_ticks_when_more_than_two_thirds_vote() {
     let mut f = Federation::new(&rules(6));
     let tick = |_: &Federation, m| (m, Payload::Tick { window: Window::Audit, epoch: 0 });
     assert_eq!(Window::ALL.map(|window| f.ledger.needs_tick(window)), [false; 2]);
@@ -314,7 +314,7 @@ fn weights_follow_stake() {
 }
 
 #[test]
-fn wrong_blocks_change_nothing_and_are_named() {
+fn invalid_blocks_are_rejected_with_a_reason_and_change_nothing() {
     let f = Federation::new(&rules(4));
     let good = f.ledger.next_block(&[f.sign(f.late(0)), f.sign(f.late(1))]);
     assert!(f.ledger.apply(&good).is_ok());
@@ -336,7 +336,7 @@ fn wrong_blocks_change_nothing_and_are_named() {
 }
 
 #[test]
-fn snapshots_fit_only_their_root() {
+fn snapshots_verify_only_against_their_root() {
     let mut f = Federation::new(&rules(4));
     f.train_to(2, &ALL);
     f.block([f.receipt(0), (0, Payload::Draw { span: f.span(1, 0), proof: None })]);

@@ -38,7 +38,7 @@ fn chooser() -> impl FnMut(usize) -> usize {
 }
 
 #[test]
-fn a_changed_receipt_is_no_receipt() {
+fn a_mutated_receipt_is_rejected() {
     let f = Federation::new(&rules(4));
     let receipts: Vec<_> = (0..4).map(|member| f.sign(f.receipt(member))).collect();
     let federation = rules(4).federation;
@@ -113,7 +113,7 @@ fn mutants(count: usize) -> impl Iterator<Item = (&'static str, Vec<u8>)> {
 
 /// Otherwise one statement would have two IDs. No signature is verified, so many cases are cheap.
 #[test]
-fn what_can_be_read_has_one_encoding() {
+fn every_decodable_value_has_one_encoding() {
     fn check<T: BorshSerialize + BorshDeserialize>(bytes: &[u8]) -> bool {
         let Ok(value) = borsh::from_slice::<T>(bytes) else { return false };
         assert_eq!(borsh::to_vec(&value).unwrap(), bytes);
@@ -149,7 +149,7 @@ fn mutated_messages_and_ledgers_are_refused() {
 
 /// A member can sign anything, so these pass the check of the signature.
 #[test]
-fn nothing_that_members_sign_breaks_the_ledger() {
+fn no_signed_transaction_breaks_the_ledger() {
     let mut rich = Federation::new(&rules(4));
     rich.train_to(24, &ALL);
     rich.pass(Window::Draw);

@@ -50,7 +50,7 @@ fn a_straggler_gets_twice_its_own_time_and_receipts_without_bytes_start_no_clock
 }
 
 #[test]
-fn an_unknown_member_stretches_a_round_by_a_bounded_factor_and_a_newcomer_hardly() {
+fn an_unknown_member_delays_a_round_by_a_bounded_factor_and_a_newcomer_barely() {
     for (straggler, wait) in [(3, 4 * 100), (NEWCOMER, 100 / 2)] {
         let (mut f, mut node) = (with_newcomer(), Node::new());
         f.block([replays(&f, straggler, 3)]);

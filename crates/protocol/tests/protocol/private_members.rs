@@ -55,7 +55,7 @@ fn private_work_is_paid_only_with_auditors_and_never_votes() {
 }
 
 #[test]
-fn keys_that_the_genesis_file_names_stay() {
+fn keys_named_in_the_genesis_file_cannot_be_replaced() {
     let f = federation(&[0], 0);
     let replace = |m| f.replace_key(m, m, 9);
     let expected = |m| if m == 1 { Ok(()) } else { Err(RefusalReason::FixedKey(f.id(m))) };

@@ -152,7 +152,7 @@ fn a_fraudulent_newcomer_is_slashed_and_joins_are_paused() {
 }
 
 #[test]
-fn newer_rules_hold_from_a_block_on_and_an_old_program_stops_before_it() {
+fn a_rules_upgrade_activates_at_its_block_and_old_versions_stop_before_it() {
     let mut f = Federation::new(&rules(4));
     let say = |f: &Federation, member: usize, version: u32, block: u64| {
         (member, Payload::Upgrade { upgrade: RulesUpgrade { version, block }, height: f.height() })

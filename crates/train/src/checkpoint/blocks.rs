@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_do_not_show_in_hashes() {
+    fn hashes_are_independent_of_batching() {
         let slice = SLICE_ELEMENTS as u64 * 4;
         // Longer than two batches with a tail, exactly one batch, small.
         let totals = [2 * BATCH_BYTES + 5 * slice + 4, BATCH_BYTES, slice - 4, 3 * slice];

@@ -127,14 +127,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zeros_hash_as_their_bytes() {
+    fn zero_hashes_match_hashed_zero_bytes() {
         for elements in [0, 1, 65_536, 65_537, 300_001] {
             assert_eq!(ZeroHashes::default().get(elements), hash_bytes(&vec![0; 4 * elements]));
         }
     }
 
     #[test]
-    fn ranges_of_files_hash_as_their_bytes() {
+    fn file_range_hashes_match_in_memory_hashes() {
         let bytes: Vec<u8> = (0..3_000_017u32).map(|i| (i * 31 % 251) as u8).collect();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&bytes).unwrap();

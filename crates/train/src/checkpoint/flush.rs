@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_and_what_fails_comes_out() {
+    fn results_and_errors_propagate() {
         let mut file = tempfile::tempfile().unwrap();
         let other = file.try_clone().unwrap();
         let write = |flush: &Flush| {

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heads_are_those_of_the_library() {
+    fn headers_match_the_safetensors_crate() {
         let shapes =
             [("model.b", vec![7, 5]), ("model.a", vec![3]), ("lm_head", vec![300, 3, 101])];
         let expected: Vec<_> = shapes.iter().map(|(n, s)| (n.to_string(), Shape::new(s))).collect();

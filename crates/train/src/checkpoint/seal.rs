@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sealed_text_holds_and_any_other_does_not() {
+    fn seal_detects_any_modification() {
         let sealed = seal(&format!("{{\"seal\": \"{UNSEALED}\", \"n\": 1}}"));
         let digits = &sealed[10..74];
         assert!(is_seal_valid(sealed.as_bytes(), digits));

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn however_bytes_are_cut_their_hash_is_the_same() {
+    fn hash_is_independent_of_byte_splits() {
         let tree = Tree::new();
         for len in [1, 1024, SLICE, SLICE + 1, 3 * SLICE, 64 * SLICE, 77 * SLICE + 13] {
             let (bytes, total) = (bytes(len), len as u64);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn holes_stay_and_copies_are_told_from_overlaps() {
+    fn gaps_are_kept_and_duplicates_differ_from_overlaps() {
         let tree = Tree::new();
         let bytes = bytes(8 * SLICE);
         let totals = [bytes.len() as u64];

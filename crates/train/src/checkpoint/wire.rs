@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_arrive_as_they_were_sent() {
+    fn pieces_round_trip() {
         let piece = HashPiece { tensor: 7, offset: 1 << 40, len: 16 << 10, value: [9; 32] };
         let bytes = vec![piece, piece].encode();
         assert_eq!(Vec::decode(&bytes), Some(vec![piece, piece]));

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_travel() {
+    fn requests_round_trip() {
         let limited = CpuRequest { quota: 3, ..request([1], 2) };
         for request in [request([0, 7, 8, 1023], 5), request([], 0), limited] {
             assert_eq!(CpuRequest::parse(&request.record()), request);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_launchers_binding_stays() {
+    fn launcher_binding_is_preserved() {
         let bound = lines(&[request([0], 0), request([5, 6], 0)], Binding::Bind);
         let want = "rank 1 on host n1: cores 5-6 (NUMA node 1), bound by the launcher, 2 threads";
         assert_eq!(bound[1], want);
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn all_ranks_are_told_the_same() {
+    fn all_ranks_get_the_same_outcome() {
         for (rank, result) in bound(1, Oversubscription::Allow).into_iter().enumerate() {
             let CpuAssignment { line, threads } = result.unwrap();
             assert_eq!(threads, 1);

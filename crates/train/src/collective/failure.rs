@@ -135,7 +135,7 @@ mod tests {
     use crate::collective::thread_ranks;
 
     #[test]
-    fn all_ranks_know_the_first_failure() {
+    fn first_failure_reaches_all_ranks() {
         std::thread::scope(|scope| {
             for comm in thread_ranks(4) {
                 scope.spawn(move || {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn long_texts_are_cut_between_characters() {
+    fn long_messages_are_truncated_at_char_boundaries() {
         let cause = "ü".repeat(MAX_BYTES);
         let failure = RankFailure { rank: 7, host: "höst".into(), cause: cause.clone() };
         let bytes = failure.to_bytes();

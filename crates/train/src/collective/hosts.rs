@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_its_name_boot_and_shared_memory() {
+    fn host_identity_includes_name_boot_id_and_shared_memory() {
         let identity = |name: &str, boot: &str, inode| Identity {
             name: name.into(),
             boot: boot.into(),

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn launchers_are_told_by_their_variables() {
+    fn launchers_are_detected_from_the_environment() {
         let cases: [(&[(&str, &str)], _); 6] = [
             (&[], None),
             (&[("OMPI_COMM_WORLD_SIZE", "2"), ("PMIX_RANK", "0")], Some(Launcher::OpenMpi)),
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn places_come_from_launchers_and_from_steps_of_several_tasks() {
+    fn ranks_come_from_launchers_or_multi_task_slurm_steps() {
         fn found(variables: &[(&str, &str)]) -> Option<(usize, usize)> {
             launched_process(&with(variables)).map(|p| (p.rank, p.size))
         }

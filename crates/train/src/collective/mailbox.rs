@@ -125,7 +125,7 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[test]
-    fn messages_meet_receives_in_order_whichever_comes_first() {
+    fn messages_match_receives_in_fifo_order() {
         let mailbox = Mailbox::new(3);
         let early = mailbox.receive(1, 2);
         mailbox.deliver(2, vec![9]);
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_outlives_the_peer_and_the_rest_is_lost() {
+    fn received_messages_survive_disconnect() {
         let mailbox = Mailbox::new(3);
         let vain = mailbox.receive(1, 2);
         mailbox.deliver(2, vec![9]);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_box_waits_until_something_is_wanted() {
+    fn full_mailbox_blocks_until_a_receive_is_posted() {
         let mailbox = Mailbox::new(0);
         mailbox.deliver(1, vec![0; MAX_UNWANTED_BYTES + 1]);
         std::thread::scope(|scope| {

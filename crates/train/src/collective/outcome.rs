@@ -226,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outcomes_arrive_as_they_were_sent() {
+    fn outcomes_round_trip() {
         let failure = RankFailure { rank: 3, host: "höst".into(), cause: "a: b, no space".into() };
         let outcomes = [
             Outcome::Done(vec![7, 1 << 40]),

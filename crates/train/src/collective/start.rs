@@ -211,7 +211,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_transport_is_chosen_by_what_is_there() {
+    fn transport_is_chosen_from_the_environment() {
         assert_eq!(chosen(&[]).unwrap(), Choice::Single);
         let open_mpi = [("OMPI_COMM_WORLD_RANK", "1"), ("OMPI_COMM_WORLD_SIZE", "2")];
         assert_eq!(chosen(&open_mpi).unwrap(), Choice::Mpi);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn slurm_steps_without_mpi_meet_by_a_file_of_their_attempt() {
+    fn slurm_steps_without_mpi_use_a_rendezvous_file_per_attempt() {
         let endpoint = || Endpoint::File("/runs/a/rendezvous".into());
         assert_eq!(chosen(&STEP).unwrap(), socket(endpoint(), Some("77.1.0"), 2, 4));
         let again = [&STEP[..], &[("SLURM_RESTART_COUNT", "3")]].concat();
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_named_rendezvous_wins() {
+    fn explicit_rendezvous_takes_precedence() {
         let tcp = ("NEUROSHARD_RENDEZVOUS", "tcp://n1:4000");
         let (rank, ranks) = (("NEUROSHARD_RANK", "1"), ("NEUROSHARD_RANKS", "2"));
         let endpoint = || Endpoint::Address("n1:4000".into());
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_rendezvous_is_rejected() {
+    fn incomplete_rendezvous_settings_are_rejected() {
         let tcp = ("NEUROSHARD_RENDEZVOUS", "tcp://n1:4000");
         let (rank, ranks) = (("NEUROSHARD_RANK", "2"), ("NEUROSHARD_RANKS", "2"));
         let cases: [(&[(&str, &str)], &str); 5] = [

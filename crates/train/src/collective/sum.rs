@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_follow_the_tree_to_the_bit() {
+    fn sums_follow_the_tree_bitwise() {
         for n in 1..=17 {
             for len in [0, 1, 7, BLOCK, 2 * BLOCK + 3] {
                 let term = |r: usize, i: usize| {

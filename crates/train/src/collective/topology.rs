@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_read_and_written() {
+    fn cpu_lists_round_trip() {
         for (text, cpus) in [("0-3,8", vec![0, 1, 2, 3, 8]), ("", vec![]), ("5", vec![5])] {
             assert_eq!(parse_list(text), Some(cpus.clone()));
             assert_eq!(format_list(&cpus), text);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_processors_of_a_core_stay_together_while_there_are_enough_cores() {
+    fn smt_siblings_stay_together_while_cores_suffice() {
         let host = host(8, 2, 2);
         assert_eq!(host.nodes_of(&[0, 4]), [0]);
         assert_eq!(shares(&host, 2), ["0-1,4-5", "2-3,6-7"]);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_unequal_size_are_cut_as_one() {
+    fn unequal_numa_nodes_are_partitioned_as_one() {
         let nodes = [(0, vec![0, 1, 2, 3]), (1, vec![4, 5])];
         let host = CpuTopology::new(&[0, 1, 2, 3, 4, 5], &nodes, |cpu| vec![cpu]);
         assert_eq!(shares(&host, 2), ["0-2", "3-5"]);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn this_host_has_the_allowed_processors_once() {
+    fn host_topology_lists_each_allowed_cpu_once() {
         let allowed = [0];
         let here = CpuTopology::detect(&allowed);
         assert_eq!(here.share(0, 1), Some(vec![0]));

@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn config_round_trips() {
         for (tied, norm_eps, rope_base, eos_token) in [
             (false, 1e-5, 1e4, None),
             (true, 1e-6, 5e5, Some(0)),
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_weights_do_not_decide_comes_from_the_original() {
+    fn keys_unrelated_to_weights_come_from_the_original() {
         let original = r#"{"model_type": "mistral", "architectures": ["MistralForCausalLM"],
             "eos_token_id": [7, 8], "bos_token_id": null, "max_position_embeddings": 500,
             "vocab_size": 9, "torch_dtype": "float16", "sliding_window": 500, "new": {"a": 1}}"#;
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_of_transformers() {
+    fn defaults_match_transformers() {
         let text = r#"{"model_type": "llama", "hidden_size": 12, "num_attention_heads": 3,
             "num_hidden_layers": 1, "intermediate_size": 8, "vocab_size": 5, "rope_theta": null}"#;
         let HfConfig { dims, positions, eos_token } = read(text).unwrap();

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_believed_only_where_it_fits() {
+    fn inconsistent_headers_are_rejected() {
         let a = r#""a":{"dtype":"F32","shape":[2],"data_offsets":[0,8]}"#;
         let good = format!("{{{a}}}");
         let len = good.len() as u64;
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_names_files_beside_it() {
+    fn index_may_only_name_sibling_files() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("index.json");
         let read = |text: &str| {

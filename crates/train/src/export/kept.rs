@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptions_are_kept_and_nothing_that_runs() {
+    fn metadata_is_kept_and_code_is_not() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path();
         for name in ["config.json", "chat_template.jinja", "LICENSE", "merges.txt", "manifest.json"]
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn links_bring_only_files_of_the_same_model() {
+    fn symlinks_resolve_only_within_the_same_model() {
         let temp = tempfile::tempdir().unwrap();
         let (cache, secret) = (temp.path().join("model"), temp.path().join("secret"));
         let dir = cache.join("snapshots/1");

@@ -142,7 +142,7 @@ mod tests {
     use crate::export::weights;
 
     #[test]
-    fn a_file_is_that_of_the_library() {
+    fn file_matches_the_safetensors_crate() {
         let all = weights(&DIMS);
         let shards = ShardLayout::new(&all, Dtype::BF16, u64::MAX).unwrap();
         assert_eq!((shards.files.len(), &shards.files[0].name[..]), (1, SINGLE_FILE));
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_as_small_as_asked_and_have_every_tensor_once() {
+    fn shards_respect_the_size_limit_and_hold_each_tensor_once() {
         let all = weights(&DIMS);
         // The embedding table has 37 x 20 elements, more than the limit.
         let shards = ShardLayout::new(&all, Dtype::F32, 2000).unwrap();

@@ -103,7 +103,7 @@ pub(super) mod tests {
     };
 
     #[test]
-    fn parts_have_all_elements_of_their_weight() {
+    fn parts_cover_their_weight() {
         for tied in [false, true] {
             let dims = Dims { tied, ..DIMS };
             let all = weights(&dims);

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chat_models_may_have_many_ends() {
+    fn chat_models_may_have_several_eos_tokens() {
         for (text, want) in [
             (r#"{"eos_token_id": [7, 8, -1]}"#, &[7, 8][..]),
             (r#"{"eos_token_id": 7}"#, &[7]),
@@ -149,7 +149,7 @@ mod tests {
     /// The `tokenizers` library, which transformers uses, must give the same results with this file
     /// as the language itself.
     #[test]
-    fn the_library_reads_and_writes_the_synthetic_language() {
+    fn tokenizers_crate_round_trips_the_synthetic_language() {
         let vocab = 700;
         let language = SyntheticLanguage::new(vocab, 1).unwrap();
         let json = synthetic_tokenizer(&language, vocab);

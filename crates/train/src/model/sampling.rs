@@ -317,12 +317,12 @@ mod tests {
     }
 
     #[test]
-    fn greedy_takes_the_first_of_the_best() {
+    fn greedy_breaks_ties_by_lowest_index() {
         assert_eq!(with(0.0, 0, 1.0, 0.9), 1);
     }
 
     #[test]
-    fn ranks_are_in_the_total_order() {
+    fn ranking_follows_the_total_order() {
         let logits = [f32::NAN, f32::INFINITY, 2.0, 1e-40, 0.0, -0.0, -1e-40, -2.0, -f32::NAN];
         let ranks: Vec<u64> = logits.iter().map(|&logit| rank(logit, 7)).collect();
         assert!(ranks.is_sorted_by(|a, b| a < b));
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_walks_the_ranks() {
+    fn uniform_value_selects_tokens_in_rank_order() {
         assert_eq!(with(1.0, 0, 1.0, 0.0), 1);
         assert_eq!(with(1.0, 0, 1.0, 0.5), 3);
         assert_eq!(with(1.0, 0, 1.0, 0.999_999), 0);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn leaving_out_unlikely_tokens_changes_no_choice() {
+    fn pruning_unlikely_tokens_does_not_change_the_sample() {
         let mut quick = 0;
         for i in 0..3000 {
             let logits = many_logits(i);
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_approximate_total_keeps_its_bound() {
+    fn approximate_total_is_within_its_error_bound() {
         for (i, temperature) in [0.01, 0.1, 0.5, 1.0, 7.0, 100.0].into_iter().enumerate() {
             let logits = many_logits(i as u32);
             let best = largest(&logits);
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_left_to_the_exact_choice() {
+    fn non_finite_logits_fall_back_to_exact_sampling() {
         let sampling = Sampling { top_p: 0.9, ..Sampling::default() };
         for special in [f32::NAN, -f32::NAN, f32::INFINITY] {
             assert_eq!(sample_likely(&[1.0, special, 2.0], sampling, 0.5), None);

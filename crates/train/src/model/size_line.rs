@@ -39,7 +39,7 @@ mod tests {
     use crate::model::Config;
 
     #[test]
-    fn the_line_leads_from_a_million_weights_past_all_presets() {
+    fn sizes_range_from_a_million_weights_past_all_presets() {
         let config = |preset: &str| Config { preset: Some(preset.into()), ..Config::default() };
         for preset in ["nano", "125m"] {
             let mut dims = Dims { vocab: 256, ..config(preset).dims().unwrap() };

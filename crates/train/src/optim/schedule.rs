@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn each_course_ends_where_it_should() {
+    fn each_schedule_ends_at_its_final_rate() {
         assert!((config(Schedule::Cosine).learning_rate(55, 100) - 0.55).abs() < 1e-12);
         assert!((config(Schedule::Cosine).learning_rate(100, 100) - 0.1).abs() < 1e-12);
         assert_eq!(config(Schedule::Wsd).learning_rate(79, 100), 1.0);

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_both_versions_are_found_with_their_ancestors() {
+    fn cgroups_v1_and_v2_are_found_with_their_ancestors() {
         let two = dirs_in("0::/system.slice/slurm/job_7\n");
         let paths: Vec<_> = two.iter().map(|(path, _)| path.as_str()).collect();
         let root = "/sys/fs/cgroup";
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_groups_cache_is_no_use() {
+    fn cgroup_page_cache_counts_as_available() {
         let stat = "anon 500\ninactive_file 200\nactive_file 100\n";
         assert_eq!(left_in("1000\n", "700\n", stat), Some(500));
         assert_eq!(left_in("1000\n", "1400\n", ""), Some(0));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_of_a_host_share_it() {
+    fn ranks_on_one_host_share_its_memory() {
         let (a, b) = (&b"a"[..], &b"b"[..]);
         let ranks = [(a, 900), (a, 1000), (b, 400), (a, 950)];
         assert_eq!(shares(&ranks), [300, 300, 400, 300]);

@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_are_the_tree() {
+    fn both_forms_follow_the_tree() {
         for n in 1..70 {
             let leaves: Vec<f64> = (0..n).map(leaf).collect();
             let want = by_levels(leaves.clone()).to_bits();
@@ -126,14 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_is_another_sum() {
+    fn tree_sum_differs_from_sequential_sum() {
         let leaves = [1e16, 1.0, -1e16, 1.0];
         assert_eq!(leaves.iter().sum::<f64>(), 1.0);
         assert_eq!(tree_sum(&leaves), 0.0);
     }
 
     #[test]
-    fn what_a_step_that_failed_has_left_is_given_back() {
+    fn buffers_of_a_failed_step_are_released() {
         let (mut tree, mut used) = (TreeSum::default(), Vec::new());
         let add = |left: &mut f64, right: &f64| {
             *left += right;

@@ -96,7 +96,7 @@ mod tests {
 
     /// Renyi divergences by scripts/golden/make_privacy.py.
     #[test]
-    fn moments_are_exact_for_whole_and_other_orders() {
+    fn moments_are_exact_for_integer_and_fractional_orders() {
         for (rate, noise, alpha, divergence) in [
             (0.01, 1.0, 2.0, 1.7181342207454793e-4),
             (0.01, 1.0, 8.0, 8.936439076060318e-4),

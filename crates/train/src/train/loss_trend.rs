@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_is_flat_from_the_second_window_on_until_the_rate_falls() {
+    fn plateau_is_reported_from_the_second_window_until_lr_decay() {
         assert_eq!(flat_after([1.0; 20].into_iter()), [8, 11, 14]);
         // The loss falls by 5% per window, and by 20%.
         let falling = |factor: f64| (0..20).map(move |step| factor.powf(f64::from(step) / 3.0));
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interruption_changes_no_bit() {
+    fn resume_is_bitwise_identical() {
         let dir = tempfile::tempdir().unwrap();
         let (path, world) = (dir.path().join("metrics.jsonl"), single_rank());
         let mut log = StepLog::create(&path).unwrap();

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_is_somewhere() {
+    fn resident_memory_is_plausible() {
         assert!(resident_bytes().is_none_or(|bytes| bytes > 1 << 20));
     }
 }

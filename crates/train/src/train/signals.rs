@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_of_many_ranks_are_united() {
+    fn stop_reasons_are_merged_across_ranks() {
         let (quiet, asked, late) = (StopSignal::new(), StopSignal::new(), StopSignal::new());
         asked.request();
         late.request_for_time_limit();

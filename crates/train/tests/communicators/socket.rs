@@ -58,7 +58,7 @@ fn run(name: &str, links: &[Arc<Socket>], body: impl Fn(&Arc<Socket>) + Sync) {
 }
 
 #[test]
-fn sockets_keep_the_contract_of_links() {
+fn sockets_satisfy_the_link_contract() {
     for ranks in [1, 2, 3, 4] {
         let links = met(&Endpoint::Address(free_address()), ranks);
         for (name, case) in link_cases::ALL {
@@ -68,7 +68,7 @@ fn sockets_keep_the_contract_of_links() {
 }
 
 #[test]
-fn groups_over_sockets_keep_the_contract_of_communicators() {
+fn socket_groups_satisfy_the_communicator_contract() {
     for ranks in [2, 4] {
         let dir = tempfile::tempdir().unwrap();
         let links = met(&Endpoint::File(dir.path().join("meet")), ranks);
@@ -84,7 +84,7 @@ fn groups_over_sockets_keep_the_contract_of_communicators() {
 }
 
 #[test]
-fn missing_ranks_are_named_to_all_who_came() {
+fn missing_ranks_are_reported_to_all_that_joined() {
     let dir = tempfile::tempdir().unwrap();
     let endpoints = [Endpoint::Address(free_address()), Endpoint::File(dir.path().join("meet"))];
     for endpoint in endpoints {
@@ -98,7 +98,7 @@ fn missing_ranks_are_named_to_all_who_came() {
 }
 
 #[test]
-fn a_missing_first_rank_is_named_with_the_place() {
+fn missing_rank_0_is_reported_with_the_endpoint() {
     let address = free_address();
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("meet");
@@ -113,7 +113,7 @@ fn a_missing_first_rank_is_named_with_the_place() {
 }
 
 #[test]
-fn a_dead_file_of_an_earlier_attempt_is_said_to_be_one() {
+fn stale_rendezvous_file_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let endpoint = Endpoint::File(dir.path().join("meet"));
     let rendezvous = at(&endpoint, 1, 2);
@@ -141,7 +141,7 @@ fn a_file_of_another_job_stops_every_rank() {
 }
 
 #[test]
-fn strangers_are_rejected_and_the_job_continues() {
+fn unauthenticated_peers_are_rejected_and_the_job_continues() {
     let address = free_address();
     let endpoint = Endpoint::Address(address.clone());
     thread::scope(|scope| {
@@ -201,7 +201,7 @@ fn a_second_process_of_the_same_rank_is_rejected() {
 }
 
 #[test]
-fn a_rank_that_ends_is_lost_to_the_others_at_once() {
+fn rank_exit_is_detected_immediately() {
     let mut links = met(&Endpoint::Address(free_address()), 3);
     let waiting = links[0].receive(2, 5, 10);
     drop(links[2].send(0, 6, vec![1, 2, 3]));
@@ -292,7 +292,7 @@ fn a_panic_ends_every_process() {
 }
 
 #[test]
-fn a_killed_process_is_named_by_the_others() {
+fn killed_process_is_reported_by_the_other_ranks() {
     let dir = tempfile::tempdir().unwrap();
     let mut children = processes("wait", dir.path());
     let mut last = children.pop().unwrap();

@@ -35,14 +35,14 @@ fn apart(ranks: usize) -> Vec<Arc<dyn Communicator>> {
 }
 
 #[test]
-fn a_single_rank_keeps_the_contract() {
+fn single_rank_satisfies_the_contract() {
     for (name, case) in cases::ALL {
         run(name, vec![single_rank()], *case);
     }
 }
 
 #[test]
-fn threads_keep_the_contract() {
+fn threads_satisfy_the_contract() {
     for ranks in [1, 2, 3, 4, 8] {
         for (name, case) in cases::ALL {
             run(name, thread_ranks(ranks), *case);
@@ -51,7 +51,7 @@ fn threads_keep_the_contract() {
 }
 
 #[test]
-fn ranks_apart_keep_the_contract() {
+fn ranks_without_shared_memory_satisfy_the_contract() {
     for ranks in [2, 3, 4, 5, 8] {
         for (name, case) in cases::ALL {
             run(name, apart(ranks), *case);
@@ -71,7 +71,7 @@ const LAYOUTS: &[&[u64]] = &[
 ];
 
 #[test]
-fn ranks_on_several_hosts_keep_the_contract() {
+fn ranks_on_several_hosts_satisfy_the_contract() {
     for hosts in LAYOUTS {
         for (name, case) in cases::ALL {
             run(&format!("{name} on {hosts:?}"), on_hosts(hosts), *case);
@@ -80,7 +80,7 @@ fn ranks_on_several_hosts_keep_the_contract() {
 }
 
 #[test]
-fn failures_are_named() {
+fn failures_are_reported() {
     for (name, case) in cases::FAILURES {
         // All at the same time, because ranks mostly wait here.
         std::thread::scope(|scope| {
@@ -114,7 +114,7 @@ fn a_lost_rank_is_named(ranks: Vec<Arc<dyn Communicator>>) {
 }
 
 #[test]
-fn lost_ranks_are_named() {
+fn lost_ranks_are_reported() {
     for ranks in [2, 3, 4, 8] {
         a_lost_rank_is_named(thread_ranks(ranks));
         a_lost_rank_is_named(apart(ranks));

@@ -82,7 +82,7 @@ fn unknown_operations_and_shapes_are_rejected() {
 }
 
 #[test]
-fn ragged_shapes_give_equal_bits_on_two_levels() {
+fn ragged_shapes_match_bitwise_on_two_levels() {
     let (best, portable) = (cpu(SimdLevel::best()), cpu(SimdLevel::PORTABLE));
     for case in Selection::ragged(PLAIN.into()).cases().unwrap() {
         let verdict = check(&best, Some(&portable), &case, 2).unwrap();
@@ -104,7 +104,7 @@ fn planted(value: impl Fn(&dyn Kernels) -> f32 + 'static) -> Case {
 }
 
 #[test]
-fn a_run_with_other_bits_is_found() {
+fn nondeterministic_run_is_detected() {
     let (best, calls) = (cpu(SimdLevel::best()), Cell::new(0));
     let case = planted(move |_| {
         calls.set(calls.get() + 1);
@@ -114,7 +114,7 @@ fn a_run_with_other_bits_is_found() {
 }
 
 #[test]
-fn a_device_with_other_bits_is_found() {
+fn device_mismatch_is_detected() {
     let (one, two) =
         (Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), Cpu::new(SimdLevel::PORTABLE, 2).unwrap());
     let case = planted(|kernels| if kernels.describe().contains("2 threads") { 0.0 } else { -0.0 });
@@ -136,7 +136,7 @@ fn of_threads(threads: usize) -> Arc<dyn Kernels> {
 }
 
 #[test]
-fn a_sweep_chooses_among_equals_and_finds_others() {
+fn sweep_picks_among_matching_variants_and_reports_mismatches() {
     let case = one("swiglu", "forward", &[7, 40]);
     let choice = sweep(&[&case], &[1, 2], 1, &of_threads, &Effort::QUICK).unwrap();
     assert_eq!(choice.times.iter().map(|(value, _)| *value).collect::<Vec<_>>(), [1, 2]);
@@ -147,7 +147,7 @@ fn a_sweep_chooses_among_equals_and_finds_others() {
 }
 
 #[test]
-fn random_matmuls_follow_the_model_and_another_core_does_not() {
+fn random_matmuls_match_only_their_own_tensor_core_model() {
     let (best, portable) = (cpu(SimdLevel::best()), cpu(SimdLevel::PORTABLE));
     let (hopper, ampere) = (TensorCore::Hopper, TensorCore::Ampere);
     for core in [hopper, ampere, TensorCore::Amx] {

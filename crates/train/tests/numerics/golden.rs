@@ -156,7 +156,7 @@ fn check(llama: &Llama, level: SimdLevel, precision: Precision, activation_mode:
 }
 
 #[test]
-fn hugging_face_llamas_give_the_same() {
+fn llamas_match_transformers() {
     for name in LLAMAS {
         let llama = llama(name);
         for level in [SimdLevel::PORTABLE, SimdLevel::best()] {
@@ -170,7 +170,7 @@ fn hugging_face_llamas_give_the_same() {
 
 /// The two independent references agree: f64 and PyTorch.
 #[test]
-fn hugging_face_llamas_give_the_references() {
+fn llama_golden_files_match_the_reference() {
     for name in LLAMAS {
         let Llama { dims, seq_len, weights, tokens, targets, logits, losses, grads, .. } =
             llama(name);
@@ -190,7 +190,7 @@ fn hugging_face_llamas_give_the_references() {
 
 /// A directory written by transformers itself: f16, tied, in several files.
 #[test]
-fn a_transformers_model_gives_its_logits() {
+fn imported_model_matches_transformers_logits() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/hf-folder");
     let opened = HfDir::open(&dir).unwrap();
     let dims = opened.model().dims;
@@ -203,7 +203,7 @@ fn a_transformers_model_gives_its_logits() {
 /// Directories written by transformers, with random biases and norms, and more tokens than the
 /// original context of the RoPE scaling.
 #[test]
-fn other_architectures_give_the_logits_of_transformers() {
+fn other_architectures_match_transformers_logits() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/golden/hf-architectures");
     for name in ["llama3", "linear", "qwen2", "qwen3"] {
         check_logits(&dir.join(name));
@@ -232,7 +232,7 @@ fn check_logits(dir: &Path) {
 
 /// The sums of GPUs are those of an independent model, and those of AMX are exact fractions.
 #[test]
-fn tensor_core_sums_are_the_files() {
+fn tensor_core_sums_match_the_golden_files() {
     for core in [TensorCore::Hopper, TensorCore::Ampere, TensorCore::Amx] {
         for GoldenSum { line, start, a, b, want } in golden_sums(core) {
             let got = sum::chain(core, start, &a, &b).to_bits();

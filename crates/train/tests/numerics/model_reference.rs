@@ -207,7 +207,7 @@ fn tc_matches_the_reference() {
 
 /// The reference's own backward: central differences of its loss, some weights of every tensor.
 #[test]
-fn the_reference_matches_differences_of_its_loss() {
+fn reference_gradients_match_finite_differences() {
     let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
     for (i, case) in CASES.iter().chain(QWENS).enumerate() {
         let tied = i % 2 == 1;

@@ -165,7 +165,7 @@ fn singular_values(matrix: &Matrix) -> Vec<f64> {
 }
 
 #[test]
-fn orthogonal_matrices_keep_the_contract() {
+fn orthogonalization_matches_the_contract() {
     for (nth, shape) in MATRICES.into_iter().enumerate() {
         let matrix = Matrix::random(shape, nth as u64);
         for (iteration, steps, precision) in variants() {
@@ -179,7 +179,7 @@ fn orthogonal_matrices_keep_the_contract() {
 }
 
 #[test]
-fn directions_keep_their_planes_and_lose_their_lengths() {
+fn orthogonalization_keeps_singular_vectors_and_equalizes_values() {
     let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
     for shape in [[37, 24], [24, 37], [48, 72], [40, 40]] {
         let matrix = Matrix::random(shape, 7);
@@ -240,7 +240,7 @@ fn matrices_of_rank_one_stay_bounded() {
 }
 
 #[test]
-fn nothing_becomes_of_zeros() {
+fn zero_matrix_stays_zero() {
     let zeros = Matrix { columns: 7, x: vec![0.0; 35] };
     for (iteration, _, precision) in variants() {
         each_cpu(|cpu, _| assert_eq!(orthogonalize(cpu, &zeros, iteration, precision), zeros.x));
@@ -253,7 +253,7 @@ fn view(x: &mut [f32]) -> ViewMut<'_> {
 }
 
 #[test]
-fn momentum_and_weights_keep_the_contract() {
+fn momentum_and_weights_match_the_contract() {
     let (lr, scale) = (4e-3, 0.7f32);
     let step = MuonStep::new(&Config::default(), lr, scale);
     let n = 301;

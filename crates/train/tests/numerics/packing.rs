@@ -78,11 +78,11 @@ fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usiz
 }
 
 #[test]
-fn what_matmuls_pack_is_what_the_plan_says() {
+fn packing_memory_matches_the_plan() {
     // The counter is global, so the test runs in a process where nothing else allocates.
     if env::var_os(ALONE).is_none() {
         let mut alone = Command::new(env::current_exe().unwrap());
-        alone.args(["--exact", "packing::what_matmuls_pack_is_what_the_plan_says"]);
+        alone.args(["--exact", "packing::packing_memory_matches_the_plan"]);
         let output = alone.env(ALONE, "1").output().unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
         assert!(output.status.success() && report.contains(" 1 passed"), "{report}");

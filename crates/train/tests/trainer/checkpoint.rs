@@ -95,7 +95,7 @@ impl State {
 }
 
 #[test]
-fn what_was_written_comes_back() {
+fn checkpoint_round_trips() {
     let dir = tempfile::tempdir().unwrap();
     let state = State::at(12);
     let (path, hash) = state.write(dir.path());
@@ -156,7 +156,7 @@ fn files(path: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn truncated_files_are_refused() {
+fn truncated_files_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
     for file in files(&path) {
@@ -181,7 +181,7 @@ fn truncated_files_are_refused() {
 }
 
 #[test]
-fn flipped_bits_are_refused() {
+fn flipped_bits_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
     for file in files(&path) {
@@ -210,7 +210,7 @@ fn forge(path: &Path, from: &str, to: &str) {
 }
 
 #[test]
-fn forged_manifests_are_refused() {
+fn forged_manifests_are_rejected() {
     let huge = "[\n        4611686018427387904,\n        4611686018427387904\n      ]";
     let hash = "1".repeat(64);
     let one_more = format!(
@@ -248,7 +248,7 @@ fn forged_manifests_are_refused() {
 }
 
 #[test]
-fn zeros_that_are_not_stored_count_like_stored_ones() {
+fn omitted_zero_tensors_hash_like_stored_ones() {
     let mut state = State::at(3);
     let row = table().len() - 2;
     state.tensors[row].2.host_mut::<f32>().fill(0.0);
@@ -291,7 +291,7 @@ fn zeros_that_are_not_stored_count_like_stored_ones() {
 }
 
 #[test]
-fn another_version_is_named() {
+fn unsupported_version_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
     forge(&path, "\"version\": 1", "\"version\": 3");
@@ -300,7 +300,7 @@ fn another_version_is_named() {
 }
 
 #[test]
-fn hostile_headers_take_no_memory() {
+fn malicious_headers_do_not_exhaust_memory() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
     let file = path.join("weights.safetensors");
@@ -314,7 +314,7 @@ fn hostile_headers_take_no_memory() {
 }
 
 #[test]
-fn another_model_is_refused_before_reading() {
+fn model_mismatch_is_rejected_before_reading() {
     let dir = tempfile::tempdir().unwrap();
     let (path, _) = State::at(3).write(dir.path());
     let saved = SavedCheckpoint::open(&path).unwrap();
@@ -331,7 +331,7 @@ fn another_model_is_refused_before_reading() {
 }
 
 #[test]
-fn the_latest_whole_one_is_found() {
+fn latest_complete_checkpoint_is_found() {
     let dir = tempfile::tempdir().unwrap();
     assert!(
         checkpoint::find_latest(&dir.path().join("none"), single_rank().as_ref())
@@ -415,7 +415,7 @@ fn a_full_disk_loses_nothing() {
 }
 
 #[test]
-fn every_part_of_the_state_shows_in_its_hash() {
+fn state_hash_covers_every_part_of_the_state() {
     let progress = Progress { step: 3, next_sequence: 12, seed: 1, guard: vec![7] };
     let data = [1.0f32, 2.0, 3.0, 4.0];
     let hash = |progress: &Progress, tensors: &[(&str, &[usize])]| {

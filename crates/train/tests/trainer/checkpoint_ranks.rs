@@ -162,7 +162,7 @@ fn names(dir: &Path) -> BTreeSet<String> {
 }
 
 #[test]
-fn any_ranks_write_the_same_bytes() {
+fn files_are_independent_of_rank_count() {
     let (state, dir) = (State::at(12), tempfile::tempdir().unwrap());
     let mut first = None;
     for way in WAYS {
@@ -185,7 +185,7 @@ fn any_ranks_write_the_same_bytes() {
 
 /// The format is frozen: hashes of the state and of its files, as version 1 writes them.
 #[test]
-fn the_format_stays() {
+fn format_is_stable() {
     let dir = tempfile::tempdir().unwrap();
     let (path, hash) = State::at(12).write(dir.path(), Way { ranks: 2, stages: 1 });
     let mut found = vec![("state".to_owned(), hash.to_string())];
@@ -234,7 +234,7 @@ fn read(path: &Path, state: &State, way: Way) {
 }
 
 #[test]
-fn any_ranks_read_what_any_wrote() {
+fn checkpoints_load_on_any_rank_count() {
     let (state, dir) = (State::at(12), tempfile::tempdir().unwrap());
     for writers in [WAYS[0], WAYS[3], WAYS[5], WAYS[7]] {
         let (path, hash) = state.write(dir.path(), writers);
@@ -267,7 +267,7 @@ fn refused(outcomes: Vec<Result<(PathBuf, Hash), Error>>) -> String {
 }
 
 #[test]
-fn a_dir_that_one_rank_does_not_share_is_named() {
+fn unshared_directory_is_reported() {
     let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let way = Way { ranks: 4, stages: 1 };
     State::at(1).write(ours.path(), way);
@@ -300,7 +300,7 @@ fn a_dir_that_one_rank_does_not_share_is_named() {
 }
 
 #[test]
-fn a_rank_that_fails_fails_all_alike() {
+fn one_rank_failure_gives_all_ranks_the_same_error() {
     let dir = tempfile::tempdir().unwrap();
     let way = Way { ranks: 4, stages: 1 };
     State::at(1).write(dir.path(), way);
@@ -331,7 +331,7 @@ fn a_rank_that_fails_fails_all_alike() {
 }
 
 #[test]
-fn a_rank_that_is_gone_keeps_nobody_waiting() {
+fn lost_rank_does_not_block_the_others() {
     let dir = tempfile::tempdir().unwrap();
     for gone in 0..4 {
         let way = Way { ranks: 4, stages: 1 };
@@ -354,7 +354,7 @@ fn a_rank_that_is_gone_keeps_nobody_waiting() {
 
 /// A small tmpfs simulates a full disk; mounting one requires root.
 #[test]
-fn a_full_disk_is_told_to_all() {
+fn full_disk_is_reported_to_all_ranks() {
     let dir = tempfile::tempdir().unwrap();
     let mounted = std::process::Command::new("mount")
         .args(["-t", "tmpfs", "-o", "size=5m", "tmpfs"])
@@ -379,7 +379,7 @@ fn a_full_disk_is_told_to_all() {
 }
 
 #[test]
-fn damage_is_named_and_the_older_one_taken() {
+fn corruption_is_reported_and_an_older_checkpoint_is_used() {
     let way = Way { ranks: 3, stages: 3 };
     type Damage = fn(&Path);
     let flip: Damage = |file| {
@@ -415,7 +415,7 @@ fn damage_is_named_and_the_older_one_taken() {
 }
 
 #[test]
-fn slices_of_damaged_tensors_are_refused_by_all() {
+fn slices_of_damaged_tensors_are_rejected_by_all() {
     let dir = tempfile::tempdir().unwrap();
     let way = Way { ranks: 4, stages: 1 };
     let (path, _) = State::at(5).write(dir.path(), way);
@@ -440,7 +440,7 @@ fn slices_of_damaged_tensors_are_refused_by_all() {
 }
 
 #[test]
-fn training_goes_on_while_it_is_written() {
+fn training_continues_during_a_background_write() {
     let dir = tempfile::tempdir().unwrap();
     let way = Way { ranks: 2, stages: 1 };
     on(2, |comm| {
@@ -471,7 +471,7 @@ fn training_goes_on_while_it_is_written() {
 }
 
 #[test]
-fn failures_in_the_background_reach_all_ranks_alike() {
+fn background_failures_reach_all_ranks() {
     let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let way = Way { ranks: 2, stages: 1 };
     let text = same(on(2, |comm| {
@@ -493,7 +493,7 @@ fn failures_in_the_background_reach_all_ranks_alike() {
 }
 
 #[test]
-fn who_leaves_waits_for_the_writer() {
+fn drop_waits_for_the_background_writer() {
     let dir = tempfile::tempdir().unwrap();
     let way = Way { ranks: 2, stages: 1 };
     on(2, |comm| {
@@ -516,7 +516,7 @@ fn write_until_killed() {
 }
 
 #[test]
-fn writers_that_are_killed_leave_whole_checkpoints() {
+fn killed_writers_leave_only_complete_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
     let mut interrupted = 0;
     for kill in 0..12 {

@@ -82,7 +82,7 @@ fn check(dims: Dims, dtype: ExportDtype, max_file_bytes: u64) -> usize {
 }
 
 #[test]
-fn weights_come_back_bit_by_bit() {
+fn weights_round_trip_bitwise() {
     for dims in [UNTIED, TIED] {
         for dtype in [ExportDtype::F32, ExportDtype::Bf16] {
             assert_eq!(check(dims, dtype, u64::MAX), 1);
@@ -95,7 +95,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     /// With any dimensions and any file size.
     #[test]
-    fn weights_of_any_extents_come_back(
+    fn weights_of_any_shape_round_trip(
         (width, layers, groups, kv_heads) in (1usize..9, 1usize..3, 1usize..4, 1usize..4),
         (half, ffn, vocab, tied) in (1usize..4, 1usize..9, 1usize..9, any::<bool>()),
         (max_file_bytes, f32) in (1u64..2000, any::<bool>()),
@@ -206,7 +206,7 @@ const SINGLE: &str = "model.safetensors";
 const INDEX: &str = "model.safetensors.index.json";
 
 #[test]
-fn other_models_are_refused() {
+fn unsupported_models_are_rejected() {
     let config = |from: &'static str, to: &'static str| {
         move |dir: &Path| replace(dir, "config.json", from, to)
     };
@@ -236,7 +236,7 @@ fn other_models_are_refused() {
 }
 
 #[test]
-fn missing_and_foreign_tensors_are_refused() {
+fn missing_and_unexpected_tensors_are_rejected() {
     // The head is missing: the tensor has another name with the same length.
     let head = |dir: &Path| replace(dir, SINGLE, "lm_head.weight", "lm_tail.weight");
     refused(ONE, head, &["tensor lm_head.weight is missing", "tie_word_embeddings to true"]);
@@ -248,7 +248,7 @@ fn missing_and_foreign_tensors_are_refused() {
 }
 
 #[test]
-fn damaged_files_are_refused() {
+fn damaged_files_are_rejected() {
     let cut = |dir: &Path| {
         let bytes = std::fs::read(dir.join(SINGLE)).unwrap();
         std::fs::write(dir.join(SINGLE), &bytes[..bytes.len() - 3]).unwrap();
@@ -329,7 +329,7 @@ fn pickles_are_never_read() {
 /// Any damage to configuration, head or index gives an error or changes nothing. It never causes a
 /// panic.
 #[test]
-fn damage_never_panics() {
+fn corrupt_files_never_panic() {
     let temp = tempfile::tempdir().unwrap();
     let dims = Dims { layers: 1, ..TIED };
     let mut refusals = 0;

@@ -79,7 +79,7 @@ fn the_missing_memory_is_exactly_enough() {
 }
 
 #[test]
-fn the_predictions_for_gaming_gpus_are_those_of_the_planner() {
+fn gaming_gpu_predictions_match_the_planner() {
     let job = |name| TrainingJob {
         batch_sequences: 512,
         seq_len: 2048,

@@ -97,7 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn placements_are_whole_fit_and_cannot_be_faster(
+    fn placements_are_complete_feasible_and_optimal(
         job in jobs(),
         stages in 1usize..=4,
         dp_size in prop_oneof![Just(1usize), Just(2), Just(4)],
@@ -147,7 +147,7 @@ proptest! {
     }
 
     #[test]
-    fn a_layer_more_never_takes_less_memory(job in jobs(), stages in 1usize..=4) {
+    fn memory_is_monotonic_in_layers(job in jobs(), stages in 1usize..=4) {
         for stage in 0..stages {
             let total = |layers: usize| {
                 let place = RankPosition { stages, stage, layers, dp_size: 2 };
@@ -203,7 +203,7 @@ fn uneven_memory_gives_uneven_stages() {
 }
 
 #[test]
-fn the_memory_of_a_stage_is_the_least_of_its_ranks() {
+fn stage_memory_is_the_minimum_over_its_ranks() {
     let job = TrainingJob { shards: 2, ..job(dims(4, 64, false)) };
     let place_of = RankPosition { stages: 2, stage: 1, layers: 1, dp_size: 2 };
     let small = RankMemory::predict(&job, &place_of).total();
@@ -214,7 +214,7 @@ fn the_memory_of_a_stage_is_the_least_of_its_ranks() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_a_table_and_what_would_help() {
+fn oversized_model_is_rejected_with_a_table_and_suggestions() {
     let mut job = TrainingJob { shards: 1, batch_sequences: 8, ..job(preset("1b")) };
     let refuse = |job: &TrainingJob, ranks: usize, bytes: u64| {
         let input = PlacementInput::new(job.clone(), 1, vec![bytes; ranks]).unwrap();
@@ -248,7 +248,7 @@ fn several_batches_need_a_second_copy_of_the_gradients() {
 }
 
 #[test]
-fn sizes_that_cannot_be_are_refused() {
+fn invalid_sizes_are_rejected() {
     for (stages, ranks, word) in [
         (0, 4, "not within 1..=6"),
         (7, 7, "not within 1..=6"),
@@ -264,7 +264,7 @@ fn sizes_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn state_is_what_the_model_has() {
+fn state_estimate_matches_the_model() {
     for tied in [false, true] {
         let mut job = job(dims(6, 4096, tied));
         let bytes = 4 * job.dims.parameters();
@@ -310,7 +310,7 @@ fn state_is_what_the_model_has() {
 }
 
 #[test]
-fn rounded_weights_are_those_that_passes_read() {
+fn rounded_weight_estimate_matches_the_model() {
     for tied in [false, true] {
         let dims = dims(6, 4096, tied);
         let tc = TrainingJob { precision: Precision::Tc(TensorCore::Hopper), ..job(dims) };
@@ -339,7 +339,7 @@ fn rounded_weights_are_those_that_passes_read() {
 }
 
 #[test]
-fn activations_are_those_that_a_stage_allocates() {
+fn activation_estimate_matches_allocations() {
     let kernels = backend::select(&backend::Config::cpu()).unwrap();
     let bytes = |tensor: &Tensor| tensor.size_bytes() as u64;
     let of_block = |acts: &BlockActivations| {
@@ -409,7 +409,7 @@ fn activations_are_those_that_a_stage_allocates() {
 }
 
 #[test]
-fn generation_needs_weights_and_keys_and_values() {
+fn inference_memory_is_weights_plus_kv_cache() {
     let dims = dims(6, 4096, false);
     let need = RankMemory::predict_generation(&dims, Precision::F32, 256);
     assert_eq!(need.weights, 4 * dims.parameters());
@@ -421,7 +421,7 @@ fn generation_needs_weights_and_keys_and_values() {
 }
 
 #[test]
-fn ranks_of_a_host_share_what_it_has_left() {
+fn ranks_share_the_available_host_memory() {
     let memory_of = |gib: &[f64], devices: [Option<&'static str>; 4]| {
         let config = Config { memory_gib: gib.to_vec(), stages: 2, ..Config::default() };
         let ranks = collective::thread_ranks(4).into_iter().zip(devices).map(|(world, device)| {
@@ -453,7 +453,7 @@ fn ranks_of_a_host_share_what_it_has_left() {
 }
 
 #[test]
-fn a_gpu_and_its_host_are_checked_apart() {
+fn gpu_and_host_memory_are_checked_separately() {
     let job = TrainingJob { shards: 2, ..job(preset("1b")) };
     let need = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
     let (device, host) = (need.total() - need.checkpoint, 12 * job.dims.parameters());
@@ -472,7 +472,7 @@ fn a_gpu_and_its_host_are_checked_apart() {
 }
 
 #[test]
-fn micro_batches_under_way_are_those_of_the_schedule() {
+fn micro_batches_in_flight_match_the_schedule() {
     let slots = |zero: Zero, stages: usize, stage: usize, dp_size: usize| {
         let job = TrainingJob { zero, ..job(dims(6, 64, false)) };
         job.micro_batches_in_flight(&RankPosition { stages, stage, layers: 1, dp_size })
@@ -487,7 +487,7 @@ fn micro_batches_under_way_are_those_of_the_schedule() {
 }
 
 #[test]
-fn extents_of_any_size_overflow_nothing() {
+fn huge_dimensions_do_not_overflow() {
     let most = Some(1 << 20);
     let model = model::Config {
         width: most,
@@ -535,7 +535,7 @@ fn forecast(job: &TrainingJob, stages: usize, ranks: usize, machine: &MachineSpe
 }
 
 #[test]
-fn flops_are_those_of_the_model() {
+fn flop_estimate_matches_the_model() {
     let job = job(preset("tiny"));
     let costs = StageCosts::from_job(&job);
     let look_up = 2 * job.dims.width as u128;
@@ -554,7 +554,7 @@ fn flops_are_those_of_the_model() {
 }
 
 #[test]
-fn an_even_pipeline_has_the_bubble_of_the_books() {
+fn balanced_pipeline_has_the_textbook_bubble() {
     // With one token in the vocabulary, embedding and head cost almost nothing, so all stages are
     // equal.
     let mut job = TrainingJob { shards: 1, ..job(dims(8, 1, false)) };
@@ -584,7 +584,7 @@ fn layer_by_layer_stages_hardly_overlap() {
 }
 
 #[test]
-fn bytes_are_those_of_recursive_halving() {
+fn traffic_matches_recursive_halving() {
     let mut job = job(dims(6, 4096, false));
     let all = 4 * job.dims.parameters();
     let sent = |job: &TrainingJob, stages: usize, ranks: usize| {
@@ -613,7 +613,7 @@ fn bytes_are_those_of_recursive_halving() {
 }
 
 #[test]
-fn muon_needs_what_it_exchanges_and_multiplies() {
+fn muon_memory_covers_communication_and_matmul_buffers() {
     // Both stages have four blocks.
     let adamw = job(dims(8, 1, false));
     let block = WeightSizes::new(&adamw.dims).block.iter().sum::<u128>() as u64;
@@ -640,7 +640,7 @@ fn muon_needs_what_it_exchanges_and_multiplies() {
 }
 
 #[test]
-fn private_steps_hold_one_gradient_more() {
+fn private_steps_hold_one_extra_gradient() {
     let usual = job(dims(8, 1, false));
     let memory = |job: &TrainingJob| {
         RankMemory::predict(
@@ -653,7 +653,7 @@ fn private_steps_hold_one_gradient_more() {
 }
 
 #[test]
-fn the_work_of_muon_is_shared() {
+fn muon_work_is_split_across_ranks() {
     let dims = preset("1b");
     for ranks in [2, 4, 64] {
         let mut flops = vec![0; ranks];
@@ -669,7 +669,7 @@ fn the_work_of_muon_is_shared() {
 }
 
 #[test]
-fn the_fastest_is_at_least_as_fast_as_any() {
+fn chosen_layout_is_the_fastest() {
     let job = TrainingJob { shards: 16, ..job(preset("350m")) };
     let memory = vec![6u64 << 30; 16];
     let (stages, zeros) = ([1, 2, 4, 8, 16], Zero::ALL);

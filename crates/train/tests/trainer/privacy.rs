@@ -69,7 +69,7 @@ fn epsilon_grows_with_steps_and_rate_and_falls_with_noise_and_delta() {
 }
 
 #[test]
-fn the_smallest_noise_has_the_epsilon_that_was_asked_for() {
+fn calibrated_noise_meets_the_target_epsilon() {
     for (rate, steps, target, delta) in [(2e-4, 5000, 2.0, 1e-9), (1.0, 100, 8.0, 1e-5)] {
         let noise = least_noise(rate, steps, target, delta).unwrap();
         let reached = bound(rate, noise, steps, delta);
@@ -99,7 +99,7 @@ fn extreme_runs_have_a_result() {
 }
 
 #[test]
-fn wrong_numbers_are_refused() {
+fn invalid_parameters_are_rejected() {
     for rate in [-0.1, 1.1, f64::NAN] {
         assert!(matches!(DpSgd::new(rate, 1.0, 1), Err(Error::SamplingRate(_))), "{rate}");
     }
@@ -118,7 +118,7 @@ fn wrong_numbers_are_refused() {
 
 /// Others verify these numbers, so they must be bitwise deterministic.
 #[test]
-fn the_bits_are_the_same_on_every_machine() {
+fn accountant_is_bitwise_deterministic() {
     let training = DpSgd::new(0.01, 1.0, 1000).unwrap();
     let bound = epsilon(&training, 1e-5).unwrap();
     assert_eq!(

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_take_the_place_of_a_key() {
+    fn a_name_cannot_impersonate_a_key() {
         let [victim, attacker] = [1, 2].map(|it| SigningKey::from_secret(&[it; 32]).public_key());
         let names = Names(vec![(attacker, victim.to_string())]);
         assert_eq!(names.find(&victim.to_string()).ok(), Some(victim));

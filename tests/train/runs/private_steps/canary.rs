@@ -83,7 +83,7 @@ fn measured_epsilon(sets: &[&str]) -> f64 {
 }
 
 #[test]
-fn a_private_training_does_not_remember_a_canary_and_another_one_does() {
+fn only_non_private_training_memorizes_a_canary() {
     let plain = ["optim.lr=0.02", "optim.warmup_steps=0", "train.batch_sequences=4"];
     let remembered =
         measured_epsilon(&[&plain[..], &["privacy.noise=1e-6", "privacy.clip=100"]].concat());

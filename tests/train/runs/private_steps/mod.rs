@@ -112,7 +112,7 @@ fn a_private_step_adds_the_clipped_gradients_of_all_sequences() {
 }
 
 #[test]
-fn the_noise_is_as_large_as_promised_also_without_sequences() {
+fn noise_has_the_configured_scale_even_for_empty_batches() {
     let sets = ["privacy.noise=3", "privacy.clip=0.5", "train.guard_deviations=0"];
     let (mut trainer, loader) = trainer(&sets);
     let sampler = PoissonSampler::new(SECRET, loader.num_train(), 1);

@@ -91,7 +91,7 @@ fn receipts_do_not_depend_on_the_machine_or_on_interruptions() {
 }
 
 #[test]
-fn every_segment_is_equal_when_it_is_computed_again() {
+fn every_segment_matches_on_replay() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
@@ -142,7 +142,7 @@ fn a_forgery_is_found_in_its_segment() {
 
 /// One step in twelve rereads the previous batch: a plausible state, but not this run's.
 #[test]
-fn one_false_step_is_found() {
+fn single_forged_step_is_detected() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     run(&dir, &SETS, StartMode::New).unwrap();
@@ -178,7 +178,7 @@ fn one_false_step_is_found() {
 
 /// After any byte is changed, the file is rejected or has the same meaning.
 #[test]
-fn changed_files_are_refused() {
+fn changed_files_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, changed) = (temp.path().join("run"), temp.path().join("changed"));
     run(&dir, &[&SETS[..], &["train.stop_after=6"]].concat(), StartMode::New).unwrap();

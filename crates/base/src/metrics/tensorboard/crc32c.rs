@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_examples_of_rfc_3720() {
+    fn matches_rfc_3720_examples() {
         let ascending: Vec<u8> = (0..32).collect();
         for (bytes, crc) in [
             (&[0; 32][..], 0x8a91_36aa),

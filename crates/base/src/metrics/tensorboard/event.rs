@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_those_of_the_wire_format() {
+    fn encoding_matches_the_wire_format() {
         // 300 is the example of the encoding's own documentation: 0xac 0x02.
         let start = start(1.0, 300);
         assert_eq!(start[..9], [0x09, 0, 0, 0, 0, 0, 0, 0xf0, 0x3f]);

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_files_have_later_names() {
+    fn file_names_sort_chronologically() {
         let dir = tempfile::tempdir().unwrap();
         let far = format!("{PREFIX}9000000000.other.1");
         for other in [&far[..], "events.out.tfevents.short", "metrics.jsonl"] {

@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classes_divide_the_distances() {
+    fn classes_partition_the_distances() {
         let mut last = class(0);
         assert_eq!(last, (0, 0));
         for distance in 1..CHUNK as u32 {
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn huffman_codes_are_whole_and_short() {
+    fn huffman_codes_are_complete_and_short() {
         let cost = |counts: &[u32; CLASSES], lengths: &[u8; CLASSES]| -> f64 {
             counts.iter().zip(lengths).map(|(&n, &l)| f64::from(n) * f64::from(l)).sum()
         };
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn distances_come_back() {
+    fn distances_round_trip() {
         let mut counts = DistanceCounts::default();
         let distances: Vec<u32> = (0..CHUNK as u32).chain([0; 9000]).chain([7; 90]).collect();
         distances.iter().for_each(|&d| counts.add(d, 5));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn few_distances_have_the_rice_code() {
+    fn few_distances_use_the_rice_code() {
         let mut counts = DistanceCounts::default();
         (0..10).for_each(|_| counts.add(40, 5));
         assert_eq!(counts.code(5), Code::Rice);

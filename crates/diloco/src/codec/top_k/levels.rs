@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn integers_are_the_levels() {
+    fn integer_codes_represent_the_levels_exactly() {
         for low in MIN_LEVEL..=MAX_LEVEL {
             for high in (low..=MAX_LEVEL.min(low + 8 * 17)).step_by(5) {
                 let (exponent, codes) = Levels { low, high }.integers();
@@ -109,7 +109,7 @@ mod tests {
 
     /// Compares with every pair of levels near the magnitudes.
     #[test]
-    fn no_other_levels_are_much_better() {
+    fn chosen_levels_are_nearly_optimal() {
         let mut noise = 7u32;
         for round in 0..200 {
             let n = 1 + round % 9;
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn extremes_keep_to_the_bounds() {
+    fn extreme_values_stay_within_bounds() {
         let largest = f32::MAX.to_bits();
         assert_eq!(Levels::fit(&[largest; 3]), Levels { low: MAX_LEVEL, high: MAX_LEVEL });
         assert_eq!(Levels::fit(&[LEAST]), Levels { low: MIN_LEVEL, high: MIN_LEVEL });

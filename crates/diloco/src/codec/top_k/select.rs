@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_are_found_and_ties_go_to_the_first() {
+    fn selects_the_largest_and_breaks_ties_by_index() {
         let mut selector = Selector::default();
         let mut noise = 1u32;
         let mut next = move || {

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_withheld_comes_at_once() {
+    fn withheld_updates_are_released_in_one_burst() {
         let strength = Some(2.0);
         let config = Config { rounds: Some(3), strength, ..Config::from_kind(AttackKind::Burst) };
         let mut attack = config.attack();

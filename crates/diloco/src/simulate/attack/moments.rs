@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moments_are_those_of_plain_loops() {
+    fn moments_match_a_naive_computation() {
         for elements in [0, 1, 5, BLOCK - 1, BLOCK, 2 * BLOCK + 3] {
             let of = |k: usize| (0..elements).map(|i| ((i * k) % 17) as f32 - 7.5).collect();
             let updates: Vec<Vec<f32>> = [1, 3, 5].map(of).to_vec();
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_f32_can_hold_is_made_finite() {
+    fn values_beyond_the_f32_range_are_made_finite() {
         assert_eq!(narrow(1e300), f32::MAX);
         assert_eq!(narrow(f64::NEG_INFINITY), f32::MIN);
         assert_eq!(narrow(f64::NAN), 0.0);

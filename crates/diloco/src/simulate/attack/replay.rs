@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_updates_come_again_in_order() {
+    fn old_updates_are_replayed_in_order() {
         let mut attack =
             Config { rounds: Some(3), ..Config::from_kind(AttackKind::StaleReplay) }.attack();
         for round in 0..9u64 {

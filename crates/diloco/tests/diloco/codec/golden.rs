@@ -73,7 +73,7 @@ fn check_update(codec_name: &str, k: usize, tensors: &str, values: &[f32], expec
 }
 
 #[test]
-fn another_implementation_makes_the_same_bytes() {
+fn an_independent_implementation_produces_the_same_bytes() {
     let mut counts = [0; 2];
     for line in include_str!("../../../../../tests/golden/updates.txt")
         .lines()

@@ -56,7 +56,7 @@ fn bytes_of(state: &mut u32) -> [u8; 3] {
 }
 
 #[test]
-fn levels_are_as_far_apart_as_an_encoder_makes_them_and_no_further() {
+fn level_spacing_is_limited_to_what_an_encoder_produces() {
     let all_elements = hostile::codec([65, 0, 0]);
     // Found by libFuzzer.
     assert!(!hostile::block(all_elements.as_ref(), 7, &[46, 144, 255, 255, 255, 255, 2, 48]));

@@ -43,7 +43,7 @@ fn uniform(seed: u64, index: usize) -> f64 {
 /// The positions of the largest values are uniformly random. No code needs less than 0.1149 bits
 /// for them.
 #[test]
-fn at_random_places_top_k_takes_less_than_15_hundredths_of_a_bit() {
+fn top_k_at_random_positions_takes_under_0_15_bits_per_weight() {
     let n = layout().elements();
     let gaussian = (0..n).map(|i| normal(1, i) * 1e-3).collect();
     let laplacian = (0..n).map(|i| {
@@ -70,7 +70,7 @@ fn at_random_places_top_k_takes_less_than_15_hundredths_of_a_bit() {
 
 /// As in real updates of weights, some of the 192 columns and rows have larger values.
 #[test]
-fn at_clustered_places_it_takes_less() {
+fn top_k_at_clustered_positions_takes_fewer_bits() {
     let n = layout().elements();
     let size =
         |i: usize| (3.0 * uniform(5, i % 192).powi(8) + 2.0 * uniform(6, i / 192).powi(8)).exp();
@@ -81,7 +81,7 @@ fn at_clustered_places_it_takes_less() {
 }
 
 #[test]
-fn dense_codecs_take_what_the_specification_says() {
+fn dense_codec_sizes_match_the_specification() {
     let expected = [
         (CodecKind::F32, 32.0),
         (CodecKind::Bf16, 16.0),

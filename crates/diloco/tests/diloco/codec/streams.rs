@@ -21,7 +21,7 @@ fn values(layout: &Layout) -> Vec<f32> {
 }
 
 #[test]
-fn an_update_comes_back_and_leaves_its_residual() {
+fn an_update_round_trips_and_leaves_its_residual() {
     let layout = Layout::new([("a", 5), ("b", BLOCK + 3), ("c", 0), ("d", 1)]);
     let values = values(&layout);
     for kind in KINDS {
@@ -41,7 +41,7 @@ fn an_update_comes_back_and_leaves_its_residual() {
 }
 
 #[test]
-fn neither_threads_nor_streams_show_in_the_bytes() {
+fn bytes_are_independent_of_threads_and_streaming() {
     let layout = Layout::new([("a", 3 * BLOCK + 1), ("b", 70), ("c", 2 * BLOCK)]);
     let values = values(&layout);
     let on = |threads: usize| {
@@ -66,7 +66,7 @@ fn neither_threads_nor_streams_show_in_the_bytes() {
 }
 
 #[test]
-fn a_file_gives_its_slabs_in_any_order() {
+fn slabs_of_a_file_can_be_read_in_any_order() {
     let layout = Layout::new([("a", 70), ("b", SLAB + BLOCK + 9), ("c", 0), ("d", 5000)]);
     let file = tempfile::NamedTempFile::new().unwrap();
     for kind in [CodecKind::TopK, CodecKind::Sign] {
@@ -100,7 +100,7 @@ impl io::Read for Endless {
 }
 
 #[test]
-fn a_stream_takes_no_more_than_it_must() {
+fn a_stream_reads_no_more_than_it_needs() {
     let layout = Layout::new([("a", 3 * BLOCK)]);
     let (codec, mut values) = (codec(CodecKind::TopK, 64), values(&layout));
     let bytes = encode(codec.as_ref(), &layout, &UPDATE_ID, &mut values).unwrap();
@@ -171,7 +171,7 @@ fn every_field_of_a_header_has_its_own_error() {
 }
 
 #[test]
-fn what_is_not_finite_is_refused_with_its_place() {
+fn non_finite_values_are_rejected_with_their_position() {
     let layout = Layout::new([("a", 10), ("b", 5000)]);
     for bad in [f32::NAN, -f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
         for place in [0, 9, 10, 4106, 5009] {

@@ -5,7 +5,7 @@ include!(concat!(env!("OUT_DIR"), "/kernels/embedded.rs"));
 #[cfg(test)]
 mod tests {
     #[test]
-    fn fatbins_are_aligned_as_in_programs_of_nvcc() {
+    fn fatbins_have_nvcc_alignment() {
         if super::FATBINS.is_empty() {
             println!("SKIPPED no-kernels: built without kernels (scripts/setup-cuda.sh)");
         }

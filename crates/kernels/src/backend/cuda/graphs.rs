@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_again_is_a_graph_and_does_the_same() {
+    fn repeated_batches_replay_as_graphs() {
         let (plain, behind) = (CallLog::default(), Arc::new(CallLog::default()));
         let graphs = GraphDevice::new(behind.clone());
         // The second kind of step comes twice, the third once.
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_given_back_and_events_are_recorded_after_what_uses_it() {
+    fn frees_and_events_flush_pending_work_first() {
         let behind = Arc::new(CallLog::default());
         let graphs = GraphDevice::new(behind.clone());
         graphs.clear(DeviceAddress(8), 8).unwrap();
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_launch_is_reported_even_if_memory_is_freed_first() {
+    fn failed_launch_is_reported_after_a_free() {
         let graphs = GraphDevice::new(Arc::new(CallLog::default()));
         let (grid, block) = ([1; 3], [32, 1, 1]);
         graphs
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_that_do_not_come_again_are_forgotten() {
+    fn batches_that_do_not_repeat_are_evicted() {
         let behind = Arc::new(CallLog::default());
         let graphs = GraphDevice::new(behind.clone());
         for first in 0..2 * MAX_KNOWN_BATCHES as u32 {

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_change_of_the_text_is_noticed() {
+    fn any_change_to_the_text_is_detected() {
         let key = SigningKey::from_secret(&[3; 32]);
         let invitation = Invitation {
             federation: Hash([1; 32]),

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_time_in_which_progress_is_due_counts() {
+    fn only_time_while_progress_is_due_counts() {
         let (mut watchdog, seconds) = (Watchdog::default(), Duration::from_secs);
         let mut stall = |round, now| watchdog.stall(round, Some(seconds(100)), seconds(now));
         // The trainers are queued for a day in the middle of round 3.

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_follows_the_load_and_the_peak_rate() {
+    fn stall_timeout_follows_the_load_and_the_peak_rate() {
         let mut now = Instant::now();
         let meter = Mutex::new(DownloadRate::new(now));
         let range = RangeInFlight::new(&meter, 10_000_000);

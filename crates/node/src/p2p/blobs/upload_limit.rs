@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_rate_is_kept() {
+    async fn uploads_respect_the_rate_limit() {
         let limit = UploadLimit::new(NonZeroU64::new(1_000_000));
         let started = Instant::now();
         for _ in 0..20 {

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn invented_senders_take_a_bounded_number_of_paths() {
+    fn spoofed_senders_occupy_a_bounded_number_of_paths() {
         let (relay, mut links) = (key(1).public_key(), Links::default());
         let senders = (0..2000_u32).map(|it| PeerId(*blake3::hash(&it.to_le_bytes()).as_bytes()));
         let seen: BTreeSet<_> =

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_for_one_seller_and_some_time() {
+    fn a_key_is_bound_to_one_seller_and_expires() {
         let payer = SigningKey::from_secret(&[1; 32]);
         let (seller, other) = (PeerId::from_index(1), PeerId::from_index(2));
         let text = CustomerKey::new(&payer, seller, 100).to_text();

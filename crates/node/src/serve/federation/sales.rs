@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_was_paid_can_be_used_also_after_a_restart() {
+    fn usage_is_limited_to_payments_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let (payer, seller) = (SigningKey::from_secret(&[1; 32]), PeerId::from_index(1));
         let key = CustomerKey::new(&payer, seller, u64::MAX).to_text();

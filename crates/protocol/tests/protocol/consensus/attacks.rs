@@ -19,7 +19,7 @@ use crate::network::Random;
 /// One of four validators runs as twins. Two of the others see one twin, and the last sees the
 /// other.
 #[test]
-fn a_validator_with_two_faces_is_convicted() {
+fn an_equivocating_validator_is_convicted() {
     use Behaviour::*;
     let mut network = federation(4, equal_stake(4), &[Twin, Honest, Honest, Honest]);
     network.set_link(0, 3, false);
@@ -31,7 +31,7 @@ fn a_validator_with_two_faces_is_convicted() {
 
 /// Otherwise an attacker could fill the logs with one double vote, and it would circulate forever.
 #[test]
-fn a_double_vote_is_logged_and_passed_on_once() {
+fn a_double_vote_is_logged_and_forwarded_once() {
     let four = members(&[1; 4]);
     let start = |index: usize| {
         let mut validator = Tendermint::new(key(index), FEDERATION, Quorum::TwoThirds);
@@ -74,7 +74,7 @@ fn a_double_vote_is_logged_and_passed_on_once() {
 }
 
 #[test]
-fn only_two_contradicting_votes_convict() {
+fn only_two_conflicting_votes_convict() {
     let vote = Vote { height: 3, round: 1, step: VoteStep::Prevote, block: Some(Hash([1; 32])) };
     let other = Vote { block: None, ..vote };
     let sign = |index: usize, vote| SignedVote::new(&key(index), FEDERATION, vote);
@@ -126,7 +126,7 @@ fn certificates_need_two_thirds_of_the_stake() {
 
 /// A validator ignores random bytes, corrupt messages and messages for later heights.
 #[test]
-fn no_bytes_stop_a_validator() {
+fn arbitrary_bytes_cannot_stop_a_validator() {
     let four = members(&[1; 4]);
     let mut messages = Vec::new();
     for index in 0..4 {

@@ -70,7 +70,7 @@ fn stake_counts_from_the_height_where_it_changes() {
 
 /// Without Byzantine faults, two of three validators may decide.
 #[test]
-fn a_plain_majority_decides_if_the_federation_wants_that() {
+fn a_simple_majority_decides_if_configured() {
     for (quorum, decides) in [(Quorum::TwoThirds, false), (Quorum::Majority, true)] {
         let mut network = honest(8, 3);
         for validator in &mut network.machines {
@@ -87,7 +87,7 @@ fn a_plain_majority_decides_if_the_federation_wants_that() {
 }
 
 #[test]
-fn refused_blocks_cost_a_round_and_never_get_in() {
+fn invalid_blocks_cost_a_round_and_are_never_committed() {
     use Behaviour::*;
     let behaviours = [Honest, Honest, InvalidBlocks, Honest];
     let mut network = federation(3, equal_stake(4), &behaviours);
@@ -135,7 +135,7 @@ fn one_validator_decides_at_once() {
 
 /// A node may start a height only once others have proposed, so it buffers their messages.
 #[test]
-fn messages_from_before_the_start_count() {
+fn messages_received_before_the_start_count() {
     let four = members(&[1; 4]);
     let new = |index| Tendermint::new(key(index), FEDERATION, Quorum::TwoThirds);
     let votes = |effects: Vec<Effect>| {

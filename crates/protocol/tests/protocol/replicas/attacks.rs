@@ -110,7 +110,7 @@ fn one_member_alone_is_not_believed_to_be_far_ahead() {
 }
 
 #[test]
-fn statements_about_a_far_future_take_little_room_and_stop_no_repeats() {
+fn far_future_statements_take_bounded_space_and_do_not_block_retransmission() {
     let (_, ledgers) = history();
     let ledger: &Ledger = &ledgers[1];
     let mut replica = replica(0, ledger.clone());
@@ -174,7 +174,7 @@ fn blocks_are_not_read_for_every_request() {
 
 /// A member replays the others' messages, mutated or not, to try to stall or split them.
 #[test]
-fn no_bytes_of_a_member_stop_the_others() {
+fn arbitrary_bytes_from_a_member_cannot_stop_the_others() {
     let mut network = federation(7, &[HONEST; 4]);
     assert!(run_to(&mut network, 3, 60 * SECOND));
     let (attacker, mut random) = (network.machines[3].id(), Random::new(sweep::seed()));

@@ -40,14 +40,14 @@ fn time_without_one(has_all_links: bool) -> Duration {
 }
 
 #[test]
-fn members_without_a_connection_hear_each_other() {
+fn members_without_a_direct_connection_communicate_by_forwarding() {
     let (all_links, one_missing) = (time_without_one(true), time_without_one(false));
     println!("ten rounds: {all_links:?}, without a link {one_missing:?}");
     assert!(one_missing < all_links * 3 / 2);
 }
 
 #[test]
-fn one_member_that_all_others_reach_is_enough() {
+fn one_member_reachable_by_all_suffices() {
     let mut network = federation(5, &[HONEST; 7]);
     for a in 1..7 {
         for b in 1..a {
@@ -60,7 +60,7 @@ fn one_member_that_all_others_reach_is_enough() {
 }
 
 #[test]
-fn a_member_passes_on_only_what_the_sender_has_signed() {
+fn a_member_forwards_only_messages_signed_by_the_sender() {
     let network = {
         let mut network = federation(6, &[HONEST; 4]);
         assert!(run_to(&mut network, 1, 60 * SECOND));

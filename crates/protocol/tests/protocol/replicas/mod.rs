@@ -125,7 +125,7 @@ fn slow_blocks_of_a_large_federation_cause_no_message_storm() {
 }
 
 #[test]
-fn a_finished_run_pays_everything_and_falls_silent() {
+fn a_finished_run_pays_everything_and_stops_sending() {
     let rules = Rules { total_batches: 4 * 2 * 5, audit_percent: 100, ..rules(4) };
     let mut network = federation_with(rules, 1, &[HONEST; 4]);
     network.run_for(60 * SECOND);
@@ -369,7 +369,7 @@ fn height(network: &Network<Member>) -> u64 {
 }
 
 #[test]
-fn random_faults_never_stop_or_split_a_federation() {
+fn random_faults_never_halt_or_fork_a_federation() {
     let first = sweep::seed();
     let runs: Vec<_> = (first..first + sweep::cases(1000, 8) as u64).map(inject_faults).collect();
     let median_and_longest = |time: fn(&FaultRun) -> Duration| {

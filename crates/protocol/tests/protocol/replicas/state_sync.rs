@@ -26,7 +26,7 @@ pub fn history() -> (Chain, Vec<Ledger>) {
 }
 
 #[test]
-fn only_a_ledger_that_known_members_have_signed_is_believed() {
+fn only_a_ledger_signed_by_known_members_is_trusted() {
     let (chain, ledgers) = history();
     let (rules, trusted) = (ledgers[0].rules(), ledgers[0].validators());
     let last = chain.len() - 1;
@@ -68,7 +68,7 @@ pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
 }
 
 #[test]
-fn a_replica_goes_on_from_a_later_ledger() {
+fn a_replica_resumes_from_a_later_ledger() {
     let (chain, ledgers) = history();
     let last = ledgers.len() - 1;
     let (mut ahead, mut behind) =

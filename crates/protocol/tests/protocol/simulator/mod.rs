@@ -74,7 +74,7 @@ fn a_departure_completes_a_tally_without_another_block() {
 
 /// A node that runs ahead of a halted chain must still be able to name its older states.
 #[test]
-fn a_wrong_state_is_found_out_after_a_halt() {
+fn a_wrong_state_is_detected_after_a_halt() {
     search(18_626..18_627);
 }
 
@@ -98,7 +98,7 @@ fn a_reinstated_author_continues_its_span() {
 }
 
 #[test]
-fn a_seed_repeats_its_run() {
+fn a_seed_reproduces_its_run() {
     let run = || World::run(Scenario::random(1));
     let (first, second) = (run(), run());
     assert_eq!((first.ledger, first.events), (second.ledger, second.events));

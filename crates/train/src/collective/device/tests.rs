@@ -61,7 +61,7 @@ fn bits(data: &[f32]) -> Vec<u32> {
 }
 
 #[test]
-fn sums_have_the_bits_of_sums_in_host_memory() {
+fn device_sums_match_host_sums_bitwise() {
     for ranks in [1, 2, 4, 8] {
         on_devices(ranks, |rank| {
             let parts = divisions(ranks);
@@ -114,7 +114,7 @@ fn parts_of_any_type_are_gathered() {
 }
 
 #[test]
-fn what_is_computed_after_the_moment_takes_no_part() {
+fn all_reduce_waits_only_for_its_event() {
     on_devices(2, |rank| {
         let mut first = rank.upload(&[1.0f32; 8]);
         let after = rank.devices.record_event().unwrap();
@@ -128,7 +128,7 @@ fn what_is_computed_after_the_moment_takes_no_part() {
 }
 
 #[test]
-fn another_call_is_out_of_step_and_named() {
+fn mismatched_calls_are_reported() {
     on_devices(4, |rank| {
         let len = if rank.comm.rank() == 2 { 65 } else { 64 };
         let mut data = rank.upload(&vec![1.0f32; len]);
@@ -145,7 +145,7 @@ fn another_call_is_out_of_step_and_named() {
 }
 
 #[test]
-fn a_rank_that_does_not_come_is_named_before_any_device_waits_for_it() {
+fn missing_rank_is_reported_before_any_device_blocks() {
     on_devices(4, |rank| {
         rank.comm.set_timeout(Duration::from_millis(300));
         rank.comm.barrier().unwrap();
@@ -162,7 +162,7 @@ fn a_rank_that_does_not_come_is_named_before_any_device_waits_for_it() {
 }
 
 #[test]
-fn a_failure_of_the_link_ends_the_group() {
+fn link_failure_ends_the_group() {
     on_devices(2, |rank| {
         rank.link.loses.store(true, Ordering::Relaxed);
         let mut data = rank.upload(&[1.0f32; 64]);
@@ -177,7 +177,7 @@ fn a_failure_of_the_link_ends_the_group() {
 }
 
 #[test]
-fn own_mistakes_are_rejected_and_the_group_lives_on() {
+fn invalid_arguments_leave_the_group_usable() {
     on_devices(2, |rank| {
         let after = rank.devices.record_event().unwrap();
         let mut data = rank.upload(&[1.0f32; 64]);
@@ -198,7 +198,7 @@ fn own_mistakes_are_rejected_and_the_group_lives_on() {
 }
 
 #[test]
-fn numbers_of_ranks_that_make_no_tree_are_rejected() {
+fn rank_counts_without_a_reduction_tree_are_rejected() {
     std::thread::scope(|scope| {
         for comm in thread_ranks(3) {
             scope.spawn(move || {

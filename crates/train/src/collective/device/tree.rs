@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_arrives_is_aligned_and_does_not_overlap() {
+    fn receive_buffers_are_aligned_and_disjoint() {
         let (places, bytes) = aligned_ranges(&[span(0, 4), span(0, 256), span(0, 260)]);
         assert_eq!((places, bytes), (vec![0..4, 256..512, 512..772], 1024));
         assert_eq!(aligned_ranges(&[]), (vec![], 0));

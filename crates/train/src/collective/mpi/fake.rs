@@ -188,7 +188,7 @@ fn messages_larger_than_a_call_arrive_whole() {
 }
 
 #[test]
-fn lengths_that_differ_are_errors() {
+fn length_mismatch_is_an_error() {
     let (_world, a, b) = pair();
     for (sent, wanted, says) in [(3, 4, "but has 3"), (4, 3, "but has more"), (0, 1, "but has 0")] {
         let receive = b.receive(0, wanted);
@@ -201,7 +201,7 @@ fn lengths_that_differ_are_errors() {
 }
 
 #[test]
-fn the_librarys_words_come_back_and_the_owner_continues() {
+fn mpi_errors_propagate_and_the_owner_thread_continues() {
     let world = Arc::default();
     let (a, b) = (Rank::start(&world, 0, Some("no route")), Rank::start(&world, 1, None));
     let error = a.send(1, &[1; 20]).wait(LONG).unwrap_err().to_string();
@@ -212,7 +212,7 @@ fn the_librarys_words_come_back_and_the_owner_continues() {
 }
 
 #[test]
-fn who_waits_for_a_rank_that_said_goodbye_learns_of_it() {
+fn receive_from_a_departed_rank_fails() {
     let (world, mut a, mut b) = pair();
     let before = a.receive(1, 1);
     drop(b.send(0, &[9]));

@@ -114,7 +114,7 @@ mod tests {
     const NEW: Version = Version(2, 30, 3);
 
     #[test]
-    fn places_travel_as_they_are() {
+    fn gpu_locations_round_trip() {
         let mine = location(12, "0d2e8bf0-7a44-4b5e-a9a6-5a1d9f6ec9a4", "0000:1b:00.0", NEW);
         assert_eq!(GpuLocation::parse(&mine.record()), Ok(mine));
         assert!(matches!(GpuLocation::parse(&[0; LOCATION_BYTES]), Err(Error::Ranks(_))));
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gpu_each_needs_nothing() {
+    fn one_gpu_per_rank_needs_no_settings() {
         // The same address on another host is another GPU.
         let old = Version(2, 18, 3);
         let apart =
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_gpu_wants_a_new_nccl_and_the_settings() {
+    fn shared_gpu_requires_recent_nccl_and_settings() {
         let shared = |version| [location(4, "a", "1", version), location(5, "a", "1", version)];
         let with = |set: &'static [(&str, &str)]| {
             move |name: &str| {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn other_versions_are_named() {
+    fn version_mismatch_is_reported() {
         let mixed = [location(0, "a", "1", NEW), location(1, "a", "2", Version(2, 32, 3))];
         let error = max_ctas(&mixed, &|_| None).unwrap_err();
         assert!(

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_read_as_nccl_writes_them() {
+    fn versions_are_formatted_like_nccl() {
         assert_eq!(Version::from_code(23_203), Version(2, 32, 3));
         assert_eq!(Version::from_code(21_800), Version(2, 18, 0));
         assert_eq!(Version::from_code(2_804), Version(2, 8, 4));

@@ -54,7 +54,7 @@ fn on_ranks(
 }
 
 #[test]
-fn bytes_go_from_device_to_device() {
+fn device_to_device_transfer_works() {
     on_ranks(
         |rank| rank.to_string(),
         |comm, gpu, link| {
@@ -78,7 +78,7 @@ fn bytes_go_from_device_to_device() {
 }
 
 #[test]
-fn who_is_never_ready_is_not_waited_for() {
+fn init_times_out() {
     let error = alone(FakeBehavior::NeverReady).unwrap_err();
     assert!(matches!(error, Error::TimedOut { call: "ncclCommInitRankConfig", .. }), "{error}");
     assert!(was_called("abort") && !was_called("finalize"));
@@ -96,7 +96,7 @@ fn a_rejected_send_ends_its_group_and_reports_why() {
 }
 
 #[test]
-fn a_later_failure_shows_and_ends_in_abort() {
+fn async_error_is_reported_and_aborts() {
     let communicator = alone(FakeBehavior::FailsLater).unwrap();
     let gpu = fake_gpu(vec![0; 64], "0");
     let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
@@ -111,13 +111,13 @@ fn a_later_failure_shows_and_ends_in_abort() {
 }
 
 #[test]
-fn a_finalize_that_fails_is_followed_by_abort() {
+fn failed_finalize_aborts() {
     drop(alone(FakeBehavior::FinalizeFails).unwrap());
     assert!(was_called("finalize") && was_called("abort") && !was_called("destroy"));
 }
 
 #[test]
-fn what_one_rank_lacks_all_are_told() {
+fn load_failure_on_one_rank_reaches_all() {
     std::thread::scope(|scope| {
         for comm in thread_ranks(2) {
             scope.spawn(move || {
@@ -139,7 +139,7 @@ fn what_one_rank_lacks_all_are_told() {
 }
 
 #[test]
-fn two_ranks_on_one_gpu_are_told_what_to_set() {
+fn shared_gpu_error_names_the_settings() {
     on_ranks(
         |_| "0000:1b:00.0".into(),
         |_, _, link| {

@@ -318,7 +318,7 @@ mod tests {
     use crate::collective::thread_links;
 
     #[test]
-    fn a_sum_that_lacks_somebody_is_rejected() {
+    fn sum_with_a_missing_rank_is_rejected() {
         let link = thread_links(2).remove(0);
         let world = Arc::new(World::new(link, vec![0; 2]));
         let (first, address, _held) = SharedMemoryGroup::create(world.clone(), vec![0, 1]).unwrap();

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_tables_are_read() {
+    fn kernel_address_tables_are_parsed() {
         let trie = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.77.0.0\n        \
                     /24 link UNICAST\n     \
                     |-- 10.77.0.1\n        /32 host LOCAL\n     \

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn garbage_is_rejected_without_allocating_what_it_says() {
+    fn garbage_is_rejected_without_allocating_its_claimed_size() {
         let hello = Hello { token: [7; 16], rank: 3, ranks: 4, addresses: String::new() };
         let bytes_of = |change: fn(&mut Vec<u8>)| {
             let mut bytes = start();

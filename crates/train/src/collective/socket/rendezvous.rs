@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_parsed() {
+    fn endpoints_are_parsed() {
         let tcp = Endpoint::Address("n1:4000".into());
         assert_eq!(Endpoint::parse("tcp://n1:4000"), Some(tcp));
         assert_eq!(Endpoint::parse("file:///a/b"), Some(Endpoint::File("/a/b".into())));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_name_has_the_job_and_its_attempt() {
+    fn file_name_includes_job_and_attempt() {
         let file = of_job("77.0.2").file(Path::new("/r/meet"));
         assert_eq!(file, Path::new("/r/meet-77.0.2"));
         assert_eq!(of_job("../x").file(Path::new("/r/meet")), Path::new("/r/meet-.._x"));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_rank_0_publishes_is_found() {
+    fn addresses_published_by_rank_0_are_found() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/meet");
         let job = of_job("1");
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_no_rendezvous_are_rejected() {
+    fn malformed_rendezvous_files_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("meet");
         let cases = [

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn time_is_up_while_a_checkpoint_still_fits() {
+    fn time_limit_leaves_room_for_a_checkpoint() {
         let in_seconds = |s| Some(Instant::now() + Duration::from_secs(s));
         assert!(!Timeouts::new(in_seconds(60)).is_time_up());
         assert!(Timeouts::new(in_seconds(1)).is_time_up());

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spike_is_left_out_and_forgotten() {
+    fn spike_is_skipped_and_not_recorded() {
         let mut guard = LossSpikeDetector::new(6.0, 20);
         for i in 0..50 {
             assert_eq!(guard.judge(wave(i), 1.0), SpikeDecision::Apply);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn off_and_untrusted_guards_let_everything_pass() {
+    fn disabled_or_warming_up_guard_skips_nothing() {
         let mut off = LossSpikeDetector::new(0.0, 0);
         let mut young = LossSpikeDetector::new(3.0, 100);
         for i in 0..50 {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_remembers_survives() {
+    fn guard_state_round_trips() {
         let mut guard = LossSpikeDetector::new(6.0, 20);
         for i in 0..30 {
             guard.judge(wave(i), wave(i * 3));

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_noise_of_an_element_depends_on_its_place_alone() {
+    fn noise_depends_only_on_element_position() {
         let secret = PrivacySecret([3; 32]);
         let len = 3 * CHUNK + 77;
         let mut whole = vec![0.0; len];

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_sequence_comes_with_the_same_probability_and_by_itself() {
+    fn sequences_are_sampled_independently_with_equal_probability() {
         let (sequences, batch, steps) = (400, 20, 20_000);
         let sampler = PoissonSampler::new(PrivacySecret([7; 32]), sequences, batch);
         let mut counts = vec![0u32; sequences as usize];
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn all_sequences_are_drawn_if_the_batch_has_all() {
+    fn full_batch_samples_every_sequence() {
         let sampler = PoissonSampler::new(PrivacySecret([1; 32]), 9, 9);
         assert_eq!(sampler.draw(4), (0..9).collect::<Vec<_>>());
         assert!(PoissonSampler::new(PrivacySecret([1; 32]), 0, 9).draw(4).is_empty());

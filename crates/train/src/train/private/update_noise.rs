@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn only_long_updates_are_scaled_down() {
+    fn only_updates_above_the_clip_norm_are_scaled() {
         assert_eq!(applied(0.0, 1, 0.004), [0.004; 10_000]);
         for element in [0.005, 0.3, 1e30] {
             let clipped = applied(0.0, 1, element);
@@ -93,7 +93,7 @@ mod tests {
     /// Together these rounds are one Gaussian mechanism whose noise equals its sensitivity. Balle
     /// and Wang 2018, theorem 8, gives 4.37718 for it.
     #[test]
-    fn epsilon_is_that_of_a_replaced_text() {
+    fn epsilon_uses_replacement_adjacency() {
         let epsilon = UpdateNoise { clip: 3.0, noise: 20.0 }.epsilon(100, 1e-5).unwrap();
         assert!((4.3771..4.38).contains(&epsilon), "{epsilon}");
     }

@@ -188,13 +188,13 @@ mod tests {
     }
 
     #[test]
-    fn the_arithmetic_is_part_of_the_job_from_its_second_version_on() {
+    fn arithmetic_version_is_hashed_from_version_2_on() {
         assert!(!is_covered("arithmetic", "1", Profile::F32));
         assert!(is_covered("arithmetic", "2", Profile::F32));
     }
 
     #[test]
-    fn a_key_that_a_checkpoint_lacks_has_the_value_of_its_time() {
+    fn key_missing_from_a_checkpoint_takes_its_historical_default() {
         let settings = |pairs: &[(&str, &str)]| {
             pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
         };

@@ -63,7 +63,7 @@ fn targets(from: &Dims) -> Vec<(&'static str, Dims)> {
 }
 
 #[test]
-fn growth_does_not_change_a_bit_of_the_losses() {
+fn growth_preserves_losses_bitwise() {
     for tied in [false, true] {
         let from = small(tied);
         for precision in [Precision::F32, Precision::Bf16] {
@@ -79,7 +79,7 @@ fn growth_does_not_change_a_bit_of_the_losses() {
 }
 
 #[test]
-fn qwens_grow_without_changing_a_bit() {
+fn qwen_growth_preserves_losses_bitwise() {
     // With this epsilon, a wider model's would change the outputs of QK-norm a lot.
     for from in qwens(Dims { layers: 1, norm_eps: 0.1, ..small(true) }) {
         let norm_eps = Growth::norm_eps(&from, 128);
@@ -189,7 +189,7 @@ fn moments_stay_with_their_weights() {
 }
 
 #[test]
-fn impossible_growths_are_refused_with_their_keys() {
+fn impossible_growths_are_rejected_with_their_keys() {
     let from = small(false);
     let cases = [
         (Dims { layers: 2, ..from }, "model.layers: 2 is less than 3"),

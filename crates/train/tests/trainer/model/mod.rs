@@ -107,7 +107,7 @@ fn assert_same(what: &str, a: &(Vec<f32>, Gradients), b: &(Vec<f32>, Gradients))
 }
 
 #[test]
-fn gradients_match_differences_of_the_loss() {
+fn gradients_match_finite_differences() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for tied in [false, true] {
         let mut model = model(&cpu, &dims(tied), Precision::F32);
@@ -136,7 +136,7 @@ fn gradients_match_differences_of_the_loss() {
 }
 
 #[test]
-fn micro_batches_recompute_levels_and_threads_leave_no_trace() {
+fn results_are_independent_of_micro_batch_recompute_level_and_threads() {
     for precision in [Precision::F32, Precision::Bf16, TC] {
         for tied in [false, true] {
             let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
@@ -176,7 +176,7 @@ fn qwens_are_bitwise_identical_in_micro_batches_recomputed_and_decoded() {
 }
 
 #[test]
-fn optional_weights_start_neutral_and_change_no_other() {
+fn optional_weights_start_neutral_and_leave_others_unchanged() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let initial = |dims: &Dims| {
         let params = Params::random(&cpu, dims, 7).unwrap();
@@ -219,7 +219,7 @@ fn evaluates_as_it_trains(precision: Precision) {
 }
 
 #[test]
-fn cached_logits_are_those_of_the_whole_sequence() {
+fn cached_logits_match_the_full_forward_pass() {
     let [ampere, amx] = [TensorCore::Ampere, TensorCore::Amx].map(Precision::Tc);
     for precision in [Precision::F32, Precision::Bf16, TC, ampere, amx] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
@@ -256,7 +256,7 @@ fn decodes_as_the_whole(cpu: &Cpu, model: NeuroLlm) {
 
 /// Sequences join and leave the batch, wait for memory, and have long prompts.
 #[test]
-fn texts_of_a_batch_become_what_they_are_alone() {
+fn batched_generation_matches_single_sequences() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let params = Params::random(&cpu, &dims(true), 7).unwrap();
     let model = NeuroLlm::new(&cpu, dims(true), Precision::F32, params, 700).unwrap();
@@ -305,7 +305,7 @@ fn bits(x: &[f32]) -> Vec<u32> {
 }
 
 #[test]
-fn sequences_that_come_and_go_have_the_logits_that_they_have_alone() {
+fn continuous_batching_matches_single_sequence_logits() {
     for precision in [Precision::F32, Precision::Bf16, TC] {
         let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
         let alone = model(&cpu, &dims(true), precision);
@@ -352,7 +352,7 @@ fn come_and_go(cpu: &Cpu, model: &PackedModel, want: &[Vec<f32>]) {
 }
 
 #[test]
-fn a_duplicate_goes_on_as_the_sequence_itself() {
+fn duplicated_sequence_continues_like_the_original() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     for precision in [Precision::Bf16, TC] {
         let model = PackedModel::new(&cpu, model(&cpu, &dims(false), precision)).unwrap();
@@ -379,7 +379,7 @@ fn a_duplicate_goes_on_as_the_sequence_itself() {
 
 /// Prompts with more tokens than are computed at a time.
 #[test]
-fn long_prompts_are_divided() {
+fn long_prompts_are_chunked() {
     let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
     let params = Params::random(&cpu, &dims(true), 7).unwrap();
     let long = NeuroLlm::new(&cpu, dims(true), Precision::F32, params, 2500).unwrap();

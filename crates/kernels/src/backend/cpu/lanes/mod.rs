@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn bf16_is_that_of_half_at_every_level() {
+    fn bf16_conversion_matches_half_at_every_level() {
         // Ties, subnormals, infinities, NaN with payloads, and the next numbers above and below.
         let upper =
             (0..=0xffffu32).step_by(3).chain([0x7f80, 0x7f7f, 0xff80, 0x7fc0, 0, 1, 0x8000]);

@@ -108,7 +108,7 @@ unsafe fn multiply<V: TensorCoreLanes>(
 
 /// Values typical of a model, with increasingly wide exponent ranges, then tiny and huge ones.
 #[test]
-fn chains_are_those_of_the_integers_at_every_level() {
+fn chains_match_the_integer_model_at_every_level() {
     let mut numbers = Numbers(0x2545_f491_4f6c_dd1d);
     let vectorized = [(118, 130), (90, 150), (0, 150), (60, 90)];
     let in_integers = [(60, 190), (0, 254), (30, 70), (0, 3), (180, 254)];
@@ -131,7 +131,7 @@ fn chains_are_those_of_the_integers_at_every_level() {
 /// A zero times a large factor must not coarsen the unit of a small sum, on either side of the
 /// bound above which factors are summed in integers.
 #[test]
-fn zeros_beside_large_factors_do_not_count() {
+fn zero_times_large_factor_does_not_affect_alignment() {
     let mut numbers = Numbers(0x9e37_79b9_7f4a_7c15);
     for field in 148..156 {
         let (k, large) = (16, bf16::from_bits(field << 7));
@@ -149,7 +149,7 @@ fn zeros_beside_large_factors_do_not_count() {
 
 /// Sums of the largest terms exceed 31 bits.
 #[test]
-fn the_largest_sums_are_right() {
+fn largest_sums_are_correct() {
     let (large, k) = (bf16::from_bits(0x3fff), 32);
     for start in [0x3fff_ffff, 0x407f_ffff, 0xbfff_ffff, 0].map(f32::from_bits) {
         for sign in [large, -large] {
@@ -161,7 +161,7 @@ fn the_largest_sums_are_right() {
 
 /// An infinity or NaN anywhere, also next to zeros.
 #[test]
-fn numbers_that_are_none_are_those_of_the_integers() {
+fn non_finite_values_match_the_integer_model() {
     let mut numbers = Numbers(88172645463325252);
     for special in [f32::INFINITY, f32::NEG_INFINITY, f32::NAN] {
         for place in 0..3 {

@@ -208,7 +208,7 @@ mod tests {
     use crate::node::status::example;
 
     #[test]
-    fn names_and_reasons_are_text() {
+    fn names_and_reasons_are_escaped() {
         let commands = StartCommands { node: "\"><script>".into(), ..Default::default() };
         let (mut curves, mut loss) = (Curves::default(), DownsampledSeries::default());
         loss.push(1.0, 2.0);

@@ -184,7 +184,7 @@ mod tests {
     use crate::node::status::example;
 
     #[test]
-    fn the_format_is_valid_and_has_every_series_that_is_deployed() {
+    fn the_format_is_valid_and_has_every_deployed_series() {
         let text = render(&example());
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let (name, value) = line.rsplit_once(' ').unwrap();

@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_requests_get_nothing_and_end_nothing() {
+    fn hostile_requests_are_rejected_and_the_server_survives() {
         let commands = StartCommands::default();
         let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands).unwrap();
         let (address, (tell, status)) = (page.address(), watch::channel(None));

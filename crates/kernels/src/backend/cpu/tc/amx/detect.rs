@@ -109,7 +109,7 @@ mod tests {
 
     /// A bug in the self-check would silently disable AMX on every CPU.
     #[test]
-    fn right_tiles_pass_the_comparison() {
+    fn self_check_accepts_correct_tiles() {
         let mut levels = SimdLevel::available();
         levels.retain(|&level| has_tiles(level));
         if levels.is_empty() {
