@@ -108,7 +108,8 @@ fn compile(
     for header in files("kernels", "cuh")? {
         (&header, read(&header)?).hash(&mut common);
     }
-    let (mut wanted, mut missing) = (Vec::new(), Vec::new());
+    let mut wanted = Vec::new();
+    let mut missing = Vec::new();
     for source in sources {
         let mut hash = common.clone();
         read(source)?.hash(&mut hash);

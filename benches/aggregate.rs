@@ -50,7 +50,8 @@ fn cases() -> Vec<Case> {
     let bare = |rule| Config { rule, clip: Clip::None, mix: Mix::None };
     let case =
         |name, codec, own, peers, blocks, config| Case { name, codec, own, peers, blocks, config };
-    let (top, f32) = (codec::CodecKind::TopK, codec::CodecKind::F32);
+    let top = codec::CodecKind::TopK;
+    let f32 = codec::CodecKind::F32;
     vec![
         case("default, top_k, apart", top, 1.0, 16, SMALL, rule(Rule::default())),
         case("default, top_k, near", top, 0.1, 16, SMALL, rule(Rule::default())),

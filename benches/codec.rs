@@ -39,7 +39,8 @@ fn blocks(criterion: &mut Criterion) {
         let codec = Config { kind, k }.codec().expect("k is in bounds");
         let mut group = criterion.benchmark_group(format!("codec/{name}"));
         group.throughput(bytes.clone()).sample_size(10);
-        let (mut codes, mut out) = (Codes::default(), Vec::new());
+        let mut codes = Codes::default();
+        let mut out = Vec::new();
         group.bench_function("encode", |bencher| {
             bencher.iter(|| {
                 for block in values.chunks(BLOCK) {

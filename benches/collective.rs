@@ -40,7 +40,8 @@ pub fn main() {
     };
     if let Some(at) = arguments.iter().position(|argument| argument == "--rank") {
         let [dir, rank, size] = &arguments[at + 1..at + 4] else { return };
-        let (rank, size) = (rank.parse().unwrap(), size.parse().unwrap());
+        let rank = rank.parse().unwrap();
+        let size = size.parse().unwrap();
         let link = Arc::new(UnixLink::new(Path::new(dir), rank, size));
         return measure(&new_group(link, vec![0; size]).unwrap(), amount, "processes");
     }
@@ -86,7 +87,8 @@ fn processes(size: usize, arguments: &[String]) {
 }
 
 fn measure(comm: &Arc<dyn Communicator>, amount: Amount, what: &str) {
-    let (rank, size) = (comm.rank(), comm.size());
+    let rank = comm.rank();
+    let size = comm.size();
     let report = |operation: &str, moved, times: Vec<Duration>| {
         report(comm, &format!("{operation}, {what}"), moved, &times);
     };
@@ -107,7 +109,8 @@ fn measure(comm: &Arc<dyn Communicator>, amount: Amount, what: &str) {
 fn report(comm: &Arc<dyn Communicator>, name: &str, moved: usize, times: &[Duration]) {
     if comm.rank() == 0 {
         let ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let (best, median) = (ms(times[0]), ms(times[times.len() / 2]));
+        let best = ms(times[0]);
+        let median = ms(times[times.len() / 2]);
         let name = format!("{} ranks: {name}", comm.size());
         let speed = moved as f64 / best / 1e6;
         println!("{name:<46} {best:>8.2} {median:>8.2} {speed:>8.1}");

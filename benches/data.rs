@@ -118,7 +118,8 @@ fn touching(out: &Path) {
         }
         begun.elapsed().as_secs_f64() / count as f64 * 1e6
     };
-    let (first, again) = (read(), read());
+    let first = read();
+    let again = read();
     println!("a sequence of 1024: first touch {first:.1} us, again {again:.1} us");
 }
 

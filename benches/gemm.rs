@@ -81,7 +81,8 @@ fn take_turns<const N: usize>(mut sides: [&mut dyn FnMut(); N], turns: usize) ->
 
 fn print_row(cpu: &Cpu, shape: [usize; 3], turns: usize) {
     let mut ours = Gemm::random(shape, |x| x);
-    let (mut peer, mut ours_bf16) = (ours.clone(), ours.clone());
+    let mut peer = ours.clone();
+    let mut ours_bf16 = ours.clone();
     let mut peer_bf16 = Gemm::random(shape, bf16::from_f32);
     let sides: [&mut dyn FnMut(); 4] = [
         &mut || ours.ours(cpu, Precision::F32),

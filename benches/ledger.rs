@@ -48,7 +48,8 @@ fn rules(keys: &[SigningKey]) -> Rules {
 
 /// A ledger in which every member has a balance, from confirming the snapshot of a one-round run.
 fn rich(keys: &[SigningKey]) -> Ledger {
-    let (author, blob) = (keys[0].public_key(), BlobRef { hash: Hash([1; 32]), size_bytes: 10 });
+    let author = keys[0].public_key();
+    let blob = BlobRef { hash: Hash([1; 32]), size_bytes: 10 };
     let execution_key = Some(author);
     let receipt = Receipt {
         round: 0,

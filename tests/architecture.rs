@@ -302,7 +302,8 @@ fn a_nodes_tools_stay_in_the_node() {
 #[test]
 fn kernels_have_the_constants_of_the_contract() {
     let core = |name: &str, core: TensorCore| {
-        let (bits, lowest) = (core.fraction_bits().unwrap(), core.lowest_alignment());
+        let bits = core.fraction_bits().unwrap();
+        let lowest = core.lowest_alignment();
         format!("{name}{{{}, {bits}, {lowest}}}", core.group())
     };
     let tensor_cores = [core("HOPPER", TensorCore::Hopper), core("AMPERE", TensorCore::Ampere)];

@@ -105,7 +105,8 @@ fn print(bytes: f64, group: &[(&str, Case)], times: &[Vec<f64>]) {
     };
     for ((name, _), case) in group.iter().zip(times) {
         let ratios: Vec<f64> = times[0].iter().zip(case).map(|(ceiling, t)| ceiling / t).collect();
-        let (speed, ratio) = (bytes / median(case) / 1e9, 100.0 * median(&ratios));
+        let speed = bytes / median(case) / 1e9;
+        let ratio = 100.0 * median(&ratios);
         let each: Vec<String> = case.iter().map(|t| format!("{t:.2}")).collect();
         println!("{name:42} {speed:5.2} GB/s {ratio:4.0}%   seconds: {}", each.join(" "));
     }

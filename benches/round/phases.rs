@@ -79,7 +79,8 @@ impl<'a> OverheadBench<'a> {
 
     /// The node's phases. Call this first, because it reports the peak memory of this process.
     pub fn node(&self) -> Result<ProcessCosts, JobFailure> {
-        let (format, mut costs) = (self.setup.format(), ProcessCosts::default());
+        let format = self.setup.format();
+        let mut costs = ProcessCosts::default();
         let own = Arc::new(BlobStore::open(&self.dir.join("blobs"))?);
         let updates = &self.rounds[0].updates;
         let blobs: Vec<_> = updates.iter().map(|it| it.receipt.result.update).collect();
@@ -99,7 +100,8 @@ impl<'a> OverheadBench<'a> {
         let draft = self.dir.join("blobs/snapshot");
         let rounds = self.rounds.len() as u64;
         let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(blobs.len()));
-        let (pool, snapshot) = (pool.build()?, &self.history.snapshot_path(1));
+        let pool = pool.build()?;
+        let snapshot = &self.history.snapshot_path(1);
         costs.measure("aggregate, step and hash into the next snapshot", rounds, || {
             let locate = &|it: BlobRef| self.peers.path_of(it.hash);
             let inputs = ReplayInputs { first: 1, snapshot, rounds: &self.rounds, locate };
@@ -116,12 +118,16 @@ impl<'a> OverheadBench<'a> {
 
     /// The phases of rank 0 of `ranks`, without copies from a device or between ranks.
     pub fn trainer(&self, ranks: usize) -> Result<ProcessCosts, JobFailure> {
-        let (place, format) = (RankPlace { rank: 0, ranks }, self.setup.format());
-        let (mut costs, mut model, mut bytes) = (ProcessCosts::default(), None, Vec::new());
+        let place = RankPlace { rank: 0, ranks };
+        let format = self.setup.format();
+        let mut costs = ProcessCosts::default();
+        let mut model = None;
+        let mut bytes = Vec::new();
         let trainer = NoTraining { dims: *format.dims(0), place, weights: self.noise.clone() };
         let before = train::resident_bytes().unwrap_or(0);
-        let (settings, codec, job) =
-            (self.genesis.outer_settings()?, format.codec.clone(), format.job);
+        let settings = self.genesis.outer_settings()?;
+        let codec = format.codec.clone();
+        let job = format.job;
         let mut cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
         self.history.catch_up(&self.setup, &mut model, place, 1..1, &|| true)?;
         let outer = model.as_ref().ok_or("no outer state")?.slice();
@@ -130,7 +136,8 @@ impl<'a> OverheadBench<'a> {
             bytes = cluster.contribute(1, outer)?;
             Ok(0)
         })?;
-        let (spool, own) = (Spool::open(&self.dir.join("spool"))?, &self.rounds[0].updates[0]);
+        let spool = Spool::open(&self.dir.join("spool"))?;
+        let own = &self.rounds[0].updates[0];
         bytes.resize(own.receipt.result.update.size_bytes as usize, 1);
         costs.measure("hash and publish the update", 1, || {
             std::hint::black_box(blake3::Hasher::new().update_rayon(&bytes).finalize());
@@ -160,7 +167,8 @@ impl<'a> OverheadBench<'a> {
 
     /// A member sends the same values in every round.
     fn write_rounds(&mut self, numbers: Range<u64>) -> Result<(), JobFailure> {
-        let (format, steps) = (self.setup.format(), self.genesis.outer.inner_steps);
+        let format = self.setup.format();
+        let steps = self.genesis.outer.inner_steps;
         let members = self.genesis.members.len() as u64;
         let byzantine_weight = self.genesis.byzantine_fraction().times(members);
         let schedule =
@@ -175,13 +183,15 @@ impl<'a> OverheadBench<'a> {
         };
         let empty = |plan| ClosedRound { plan, grows: false, byzantine_weight, updates: vec![] };
         self.rounds = numbers.map(plan).map(empty).collect();
-        let (codec, layout) = (format.codec.as_ref(), format.layout(0));
+        let codec = format.codec.as_ref();
+        let layout = format.layout(0);
         let body = self.dir.join("body");
         for index in 0..members {
-            let (member, mut file) = (PeerId::from_index(index), File::create(&body)?);
+            let member = PeerId::from_index(index);
+            let mut file = File::create(&body)?;
             for slab in layout.slabs() {
-                let (values, mut bytes) =
-                    (&self.noise[index as usize..][..slab.range.len()], vec![]);
+                let values = &self.noise[index as usize..][..slab.range.len()];
+                let mut bytes = vec![];
                 codec::encode_slab(codec, &mut values.to_vec(), &mut bytes);
                 std::io::Write::write_all(&mut file, &bytes)?;
             }
@@ -226,7 +236,8 @@ impl ProcessCosts {
         run: impl FnOnce() -> Result<u64, JobFailure>,
     ) -> Result<(), JobFailure> {
         let cpu = || Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default();
-        let (begun, used) = (Instant::now(), cpu());
+        let begun = Instant::now();
+        let used = cpu();
         let written_bytes = run()? / rounds;
         let [wall_s, cpu_s] =
             [begun.elapsed(), cpu() - used].map(|it| it.as_secs_f64() / rounds as f64);

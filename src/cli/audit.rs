@@ -81,7 +81,8 @@ impl Args {
 /// Prints what will be replayed, and what the receipts do not cover.
 fn print_choice(args: &Args, audit: &Audit, out: &mut Stdout) -> Result<(), Failure> {
     let Audit { receipts, chosen, kernels, .. } = audit;
-    let (all, path) = (receipts.segments.len(), receipts_file(&args.run));
+    let all = receipts.segments.len();
+    let path = receipts_file(&args.run);
     let end = receipts.before(all).0;
     out.line(format_args!("receipts   {}: {all} segments up to step {end}", path.display()))?;
     if let Some(before) = uncovered(receipts) {
@@ -104,7 +105,8 @@ fn print_report(audit: &Audit, report: &AuditReport, out: &mut Stdout) -> Result
         Some(finding) => out.line(format_args!("DIFFERENT  {finding}"))?,
     }
     if report.unchecked_steps > 0 {
-        let (first, last) = (audit.receipts.head.step + 1, audit.steps().start() - 1);
+        let first = audit.receipts.head.step + 1;
+        let last = audit.steps().start() - 1;
         out.line(format_args!(
             "NOT CHECKED  steps {first} to {last}: there is no checkpoint before them"
         ))?;

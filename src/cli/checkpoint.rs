@@ -106,7 +106,8 @@ fn verify(dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
             .map(|step| checkpoint::path_for_step(&checkpoints, step))
             .collect(),
     };
-    let (mut first, alone) = (None, collective::single_rank());
+    let mut first = None;
+    let alone = collective::single_rank();
     for path in &paths {
         match SavedCheckpoint::open(path).and_then(|saved| saved.verify(alone.as_ref())) {
             Ok(hash) => out.line(format_args!("{}: whole, state {hash}", path.display()))?,

@@ -103,7 +103,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 /// Prints a progress line to stderr periodically.
 fn progress_printer() -> impl FnMut(&Evaluation, u64) {
-    let (mut begun, mut last_line) = (Instant::now(), Instant::now());
+    let mut begun = Instant::now();
+    let mut last_line = Instant::now();
     move |&Evaluation { loss, sequences, .. }, total| {
         // Restart the timer at the first sequence of each dataset of a mixture.
         if sequences == 1 {

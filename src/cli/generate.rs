@@ -91,7 +91,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let sampling = args.sampling(model.generate_options()?.sampling)?;
     let template = args.chat.then(|| model.chat_template()).transpose()?;
     let template = template.map(|found| found.ok_or(NO_TEMPLATE)).transpose()?;
-    let (mut requests, mut outputs) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut outputs = Vec::new();
     for (line, prompt) in (1..).zip(&prompts) {
         // An empty prompt is valid: generation then starts a new document.
         let check = |tokens: Vec<u32>| match model.check_tokens(&tokens) {
@@ -173,7 +174,8 @@ impl Args {
             ..model
         };
         let Some((name, range)) = sampling.find_invalid() else { return Ok(sampling) };
-        let (flag, (min, max)) = (name.replace('_', "-"), range.into_inner());
+        let flag = name.replace('_', "-");
+        let (min, max) = range.into_inner();
         Err(format!("--{flag}: from {min} to {max}").into())
     }
 

@@ -9,7 +9,8 @@ use super::output::print_to_stderr;
 /// Groups the commands in the help of `cli`, which clap cannot do itself. Groups with no command in
 /// this build are omitted.
 pub fn grouped(cli: clap::Command) -> clap::Command {
-    let (header, literal) = (cli.get_styles().get_header(), cli.get_styles().get_literal());
+    let header = cli.get_styles().get_header();
+    let literal = cli.get_styles().get_literal();
     let width = cli.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
     let row = |name: &&str| {
         let about = cli.find_subcommand(name)?.get_about()?;

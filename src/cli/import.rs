@@ -41,7 +41,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let ImportSummary { source, plan, tokenizer, has_tokenizer, kept_files, left_out, state_hash } =
         import.run()?;
     let types = source.dtypes().into_iter().map(|(name, count)| format!("{count} of {name}"));
-    let (types, positions) = (types.collect::<Vec<_>>().join(", "), source.model().positions);
+    let types = types.collect::<Vec<_>>().join(", ");
+    let positions = source.model().positions;
     out.line(format_args!("source      {}", args.hf.display()))?;
     out.line(format_args!("weights     {} parameters; tensors: {types}", plan.dims.parameters()))?;
     out.line(format_args!("tokenizer   {tokenizer}"))?;

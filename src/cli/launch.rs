@@ -154,7 +154,8 @@ fn gpu_setting(args: &Args, config: &RunConfig) -> Result<Vec<String>, Failure> 
             return refuse("the run would not use them; unset device.kind, or set it to cuda");
         }
     }
-    let (tasks, gpus) = (args.tasks_per_node, args.gpus_per_node);
+    let tasks = args.tasks_per_node;
+    let gpus = args.gpus_per_node;
     if tasks > gpus && config.device.index.is_none() {
         return refuse(&format!("each rank needs its own GPU; pass --tasks-per-node {gpus}"));
     } else if tasks < gpus {
@@ -180,7 +181,8 @@ fn check_run(args: &Args, config: &RunConfig, place: &str) -> Result<(), Failure
     }
     let shards = config.parallel.shards(config.train.batch_sequences);
     parallel::data_parallel_size(ranks, config.parallel.stages, shards).map_err(|why| {
-        let (nodes, tasks) = (args.nodes, args.tasks_per_node);
+        let nodes = args.nodes;
+        let tasks = args.tasks_per_node;
         format!("{place}--nodes {nodes} --tasks-per-node {tasks}: {why}")
     })?;
     if args.gpus_per_node > 0 {

@@ -69,7 +69,8 @@ fn nodes() -> Option<String> {
 /// Total memory, and how much this process may still use.
 fn memory() -> Option<String> {
     let gib = |bytes: u64| bytes as f64 / f64::from(1u32 << 30);
-    let (total, left) = (gib(parallel::total_bytes()?), gib(parallel::available_bytes()?));
+    let total = gib(parallel::total_bytes()?);
+    let left = gib(parallel::available_bytes()?);
     Some(format!("{total:.1} GiB, {left:.1} GiB available to this process"))
 }
 

@@ -54,7 +54,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let seq_len = config.train.seq_len;
     out.line("")?;
     out.line(format_args!("FLOPs per token of training, at sequence length {seq_len}:"))?;
-    let (strict, full) = (dims.flops_per_token_strict(seq_len), dims.flops_per_token_full(seq_len));
+    let strict = dims.flops_per_token_strict(seq_len);
+    let full = dims.flops_per_token_full(seq_len);
     out.line(format_args!(
         "  {strict:>16}  6 N + 6 L H D T: causal attention counted once (used for MFU)"
     ))?;

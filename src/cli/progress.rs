@@ -39,7 +39,8 @@ pub struct ProgressPrinter {
 impl ProgressPrinter {
     /// A printer for `job`, which is about to train.
     pub fn new(job: &Job) -> Self {
-        let (plan, steps) = (job.plan(), job.plan().train.stop_after);
+        let plan = job.plan();
+        let steps = job.plan().train.stop_after;
         let starting = if job.start.is_from_scratch() {
             "initializing the weights and running the first step"
         } else {

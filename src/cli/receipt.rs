@@ -46,7 +46,8 @@ pub fn uncovered(receipts: &Receipts) -> Option<String> {
 
 fn verify(run: &Path, receipts: &Receipts, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let segments = receipts.segments.len();
-    let (first, last) = (receipts.head.step + 1, receipts.before(segments).0);
+    let first = receipts.head.step + 1;
+    let last = receipts.before(segments).0;
     let all = receipts.head.plan.get("train.steps").map_or("?", String::as_str);
     out.line(format_args!("intact: {segments} segments, steps {first} to {last} of {all}"))?;
     if let Some(before) = uncovered(receipts) {

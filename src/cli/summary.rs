@@ -68,7 +68,8 @@ pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
         _ => {}
     }
     print_parent(job, out)?;
-    let (shards, batch) = (job.config().parallel.shards, job.plan().train.batch_sequences);
+    let shards = job.config().parallel.shards;
+    let batch = job.plan().train.batch_sequences;
     if shards != job.start.config.parallel.shards {
         out.line(format_args!(
             "shards    {shards}, of a batch of {batch} sequences: one per data-parallel rank"
@@ -80,9 +81,12 @@ pub fn print_start(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
 
 /// Prints the model, the device and the dataset.
 fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
-    let (plan, config, loader, kernels) =
-        (job.plan(), job.config(), &job.loader, &job.device.kernels);
-    let (dims, train) = (&plan.dims, &plan.train);
+    let plan = job.plan();
+    let config = job.config();
+    let loader = &job.loader;
+    let kernels = &job.device.kernels;
+    let dims = &plan.dims;
+    let train = &plan.train;
     let name = config.model.preset.as_deref().unwrap_or("nano");
     out.line(format_args!(
         "model     {name}: {:.2} M parameters, {} layers of width {}, vocabulary {}",
@@ -101,7 +105,8 @@ fn print_inputs(job: &Job, out: &mut Stdout) -> Result<(), Failure> {
     let total: f64 = dataset.sources().iter().map(|source| f64::from(source.weight)).sum();
     for source in dataset.sources() {
         let count = source.dataset.num_train_sequences(train.seq_len)?;
-        let (name, share) = (&source.name, f64::from(source.weight) / total);
+        let name = &source.name;
+        let share = f64::from(source.weight) / total;
         let epochs = share * plan.own_steps() as f64 * train.batch_sequences as f64 / count as f64;
         out.line(format_args!(
             "data      {name}: {:.1}% of the mixture, {count} sequences, {epochs:.2} epochs",
@@ -205,7 +210,8 @@ fn mib(bytes: u64) -> String {
 /// Prints how the ranks divide the work, and where they run.
 pub fn print_ranks(ranks: &RankMesh, out: &mut Stdout) -> Result<(), Failure> {
     let RankMesh { mesh, link, bindings } = ranks;
-    let (count, stages) = (bindings.len(), mesh.stages());
+    let count = bindings.len();
+    let stages = mesh.stages();
     if count > 1 {
         out.line(format_args!(
             "ranks     {count}: {stages} stage{} x {}, {} shards; {}",
@@ -289,7 +295,8 @@ fn print_result(outcome: &JobOutcome, dir: &RunDir, out: &mut Stdout) -> Result<
 
 /// Suggests what to do with a run that has finished.
 fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
-    let (plan, run) = (outcome.trainer.plan(), dir.display().to_string());
+    let plan = outcome.trainer.plan();
+    let run = dir.display().to_string();
     let mut commands = vec![
         ("generate text", command_line(["generate", &run])),
         ("plot the loss", command_line(["report", &run])),
@@ -299,7 +306,8 @@ fn print_next(outcome: &JobOutcome, dir: &Path, out: &mut Stdout) -> Result<(), 
         commands.push(("keep training", command_line(resume)));
     } else if !plan.privacy.is_on() {
         // A private run has spent its privacy budget by now.
-        let (new, steps) = (free_name(dir), format!("train.steps={}", 2 * plan.train.steps));
+        let new = free_name(dir);
+        let steps = format!("train.steps={}", 2 * plan.train.steps);
         let branch = ["train", &new, "--from", &run, "--set", &steps];
         commands.push(("keep training", command_line(branch)));
     }
@@ -319,20 +327,25 @@ fn print_sample(trainer: &Trainer, dataset: &Dataset, out: &mut Stdout) -> Resul
 /// a reply. Empty if this rank does not hold the whole model.
 pub fn sample_lines(trainer: &Trainer, dataset: &Dataset) -> Result<Vec<String>, Failure> {
     let Some(model) = trainer.model()? else { return Ok(Vec::new()) };
-    let (kernels, seq_len) = (trainer.kernels(), trainer.plan().train.seq_len);
-    let (mut prompt, mut stop, mut text) = (vec![dataset.end_of_text()], Vec::new(), String::new());
+    let kernels = trainer.kernels();
+    let seq_len = trainer.plan().train.seq_len;
+    let mut prompt = vec![dataset.end_of_text()];
+    let mut stop = Vec::new();
+    let mut text = String::new();
     if let Some(chats) = dataset.corpora().find(|corpus| corpus.manifest().is_masked())
         && let Some(template) = ChatTemplate::next_to(&chats.dir().join(Manifest::TOKENIZER_FILE))?
     {
         let codec = TextCodec::Tokenizer(Box::new(chats.tokenizer().clone()));
         let greeting = ChatMessage { role: "user".into(), content: "Hello!".into() };
-        (stop, text) = (dataset.stop_tokens(), format!("> {}\n", greeting.content));
+        stop = dataset.stop_tokens();
+        text = format!("> {}\n", greeting.content);
         prompt = template.prompt(&codec, &[greeting], None)?;
         prompt.drain(..prompt.len().saturating_sub(seq_len - seq_len / 4));
     }
     let max_tokens = SAMPLE_TOKENS.min(seq_len.saturating_sub(prompt.len()));
     let options = GenerateOptions { max_tokens, seed: trainer.plan().seed, ..Default::default() };
-    let (model, request) = (PackedModel::new(kernels, model)?, options.request(prompt));
+    let model = PackedModel::new(kernels, model)?;
+    let request = options.request(prompt);
     let tokens = generate_tokens(kernels, &model, request, &stop, |_| ControlFlow::Continue(()))?;
     Ok(wrapped(&(text + &dataset.decode(&tokens)?)))
 }

@@ -117,7 +117,8 @@ fn lead_pool(
     let mut own = dir.components().as_path().as_os_str().to_owned();
     own.push(".pool");
     let leader = args.pool.start(own.as_ref(), settings.device, stop, out)?;
-    let (mut printer, mut is_first) = (Printer { out, progress: None, reopening: None }, true);
+    let mut printer = Printer { out, progress: None, reopening: None };
+    let mut is_first = true;
     let outcome = leader.train(config, begun, |event| {
         if let JobEvent::Started(job) = event
             && std::mem::take(&mut is_first)
@@ -183,7 +184,8 @@ impl Printer<'_> {
                 Ok(())
             }
             JobEvent::Grown { step, plateau, before, config } => {
-                (self.progress, self.reopening) = (None, Some(SlowNotice::new(OPENING)));
+                self.progress = None;
+                self.reopening = Some(SlowNotice::new(OPENING));
                 if let Some(threshold) = plateau {
                     let setting = format!("growth.when_flat = {threshold}");
                     self.out.line(format_args!("\nthe training loss is flat ({setting})"))?;

@@ -33,7 +33,8 @@ pub enum LastLine {
 /// Prints the warnings of this process from now on.
 pub fn print_to_stderr(last_line: LastLine) {
     let clear = last_line == LastLine::ProgressBar && io::stderr().is_terminal();
-    let (start, is_log) = (if clear { CLEAR_LINE } else { "" }, last_line == LastLine::Log);
+    let start = if clear { CLEAR_LINE } else { "" };
+    let is_log = last_line == LastLine::Log;
     let format = MessageFormat { start, is_log, printed: Mutex::default() };
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter())
@@ -86,7 +87,8 @@ where
             Level::WARN => format!("warning: {message}"),
             // These were requested through RUST_LOG, which filters by module.
             level => {
-                let (level, module) = (level.as_str().to_lowercase(), event.metadata().target());
+                let level = level.as_str().to_lowercase();
+                let module = event.metadata().target();
                 return writeln!(writer, "{start}{level}: {module}: {message}");
             }
         };

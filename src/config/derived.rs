@@ -42,7 +42,8 @@ impl RunConfig {
         if !batch.is_multiple_of(dp_size) {
             return false;
         }
-        (self.parallel.shards, self.train.batch_sequences) = (dp_size, batch);
+        self.parallel.shards = dp_size;
+        self.train.batch_sequences = batch;
         self.fit_steps();
         self.fit_optimizer();
         true
@@ -109,7 +110,8 @@ impl RunConfig {
             );
             return Err(ValidationErrors::single("train.batch_sequences", reason));
         }
-        let (rate, delta) = (batch as f64 / sequences as f64, self.privacy.delta(sequences));
+        let rate = batch as f64 / sequences as f64;
+        let delta = self.privacy.delta(sequences);
         let wrong = |error: privacy::Error| ValidationErrors::single("privacy", error);
         if let Some(target) = self.privacy.epsilon {
             let least = || privacy::least_noise(rate, steps, target, delta).map_err(wrong);

@@ -57,7 +57,8 @@ pub fn changes(old: &str, new: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<St
         return Vec::new();
     };
     let change = |(section, key): &(String, String)| {
-        let (name, value) = (format!("{section}.{key}"), new.text(section, key)?);
+        let name = format!("{section}.{key}");
+        let value = new.text(section, key)?;
         let is_changed = old.text(section, key).as_ref() != Some(&value);
         (is_changed && is_wanted(&name)).then(|| format!("{name}={value}"))
     };
@@ -71,7 +72,8 @@ impl Document {
         let mut entries = BTreeMap::new();
         let mut read = Reader { place, text, entries: &mut entries };
         for (name, value) in table.into_inner() {
-            let (line, name) = (line_of(text, &name.span()), name.into_inner());
+            let line = line_of(text, &name.span());
+            let name = name.into_inner();
             match value.get_ref() {
                 DeValue::Array(all) if is_list_of_tables(all) => {
                     let DeValue::Array(all) = value.into_inner() else { continue };
@@ -88,7 +90,8 @@ impl Document {
 
     /// As [`Self::parse`], overlaid by `overrides` (`section.key=value`).
     pub fn with_overrides(place: &str, text: &str, overrides: &[String]) -> Result<Self, Error> {
-        let (mut document, mut top) = (Self::parse(place, text)?, Self::parse("--set", "")?);
+        let mut document = Self::parse(place, text)?;
+        let mut top = Self::parse("--set", "")?;
         for set in overrides.iter() {
             top.set(set);
         }

@@ -165,7 +165,8 @@ impl RunConfig {
         }
         config.fit_min_lr();
         config.fit_guard();
-        let (optim, steps) = (&config.optim, config.train.steps);
+        let optim = &config.optim;
+        let steps = config.train.steps;
         errors.merge(config.parts().validate());
         errors.merge(config.growth.validate(&config.model, optim, steps));
         if config.growth.at_step > 0 && config.privacy.is_on() {

@@ -22,7 +22,8 @@ pub fn load_new_genesis(file: &ScenarioFile, overrides: &[String]) -> Result<Gen
             genesis.train.fit_to_model(&dims, |key| given.contains(key));
         }
         if !given.contains("train.batch_sequences") {
-            let (batch, shards) = (genesis.train.batch_sequences, genesis.parallel.shards);
+            let batch = genesis.train.batch_sequences;
+            let shards = genesis.parallel.shards;
             genesis.train.batch_sequences = batch.checked_next_multiple_of(shards).unwrap_or(batch);
         }
         fit_length(genesis, given, DEFAULT_ROUNDS);
@@ -48,7 +49,8 @@ fn fit_length(genesis: &mut Genesis, given: &BTreeSet<String>, mut rounds: u64) 
     if given.contains("train.steps") {
         return;
     }
-    let (train, inner_steps) = (&mut genesis.train, genesis.outer.inner_steps);
+    let train = &mut genesis.train;
+    let inner_steps = genesis.outer.inner_steps;
     if let Some(tokens) = train.tokens.take_if(|tokens| (1.0..=MAX_TOKENS).contains(tokens)) {
         let members = genesis.members.len().max(1) as f64;
         if !given.contains("train.batch_sequences") {
@@ -70,7 +72,8 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
     }
     let has_momentum = genesis.outer_settings().is_ok_and(|published| published.momentum > 0.0);
     let span_steps = genesis.span_rounds().saturating_mul(genesis.outer.inner_steps);
-    let (may_grow, outer) = (genesis.max_growths() > 0, &mut genesis.outer);
+    let may_grow = genesis.max_growths() > 0;
+    let outer = &mut genesis.outer;
     if !given.contains("outer.overlap_steps") && !may_grow && outer.inner_steps >= MIN_OVERLAP_ROUND
     {
         outer.overlap_steps = outer.inner_steps / 10;
@@ -80,7 +83,8 @@ fn fit_outer_loop(genesis: &mut Genesis, given: &BTreeSet<String>) {
         outer.restart_ramp_steps = outer.restart_ramp_steps.min(span_steps.div_ceil(5));
     }
     if rounds < MOMENTUM_ROUNDS && has_momentum && outer.momentum.is_none() && outer.lr.is_none() {
-        (outer.momentum, outer.lr) = (Some(0.5), Some(0.8));
+        outer.momentum = Some(0.5);
+        outer.lr = Some(0.8);
     }
 }
 

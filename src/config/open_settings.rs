@@ -254,8 +254,10 @@ mod tests {
             let optim = &run.optim;
             (run.train.batch_sequences, optim.kind, optim.newton_schulz_steps, optim.betas[0])
         };
-        let (muon, adamw) = (InnerOptimizer::Muon, InnerOptimizer::AdamW);
-        let (short, usual) = ((8, muon, Some(2), 0.5), (16, muon, None, 0.9));
+        let muon = InnerOptimizer::Muon;
+        let adamw = InnerOptimizer::AdamW;
+        let short = (8, muon, Some(2), 0.5);
+        let usual = (16, muon, None, 0.9);
         for (set, want) in [
             ("model.preset=nano", short),
             ("model.preset=tiny", short),

@@ -19,7 +19,8 @@ impl RunConfig {
     /// Locates the inputs of a run that is now in `dir`: at their original paths, or moved along
     /// with the run. Older versions may have saved paths relative to their working directory.
     pub fn find_inputs(&mut self, dir: &Path) {
-        let (then, now) = (self.run.dir.clone(), absolute(dir));
+        let then = self.run.dir.clone();
+        let now = absolute(dir);
         for path in self.input_paths() {
             if let Some(found) = candidates(path, &then, &now).into_iter().find(|p| p.exists()) {
                 *path = found;

@@ -65,7 +65,8 @@ pub fn validate(
     diagnostics: &mut Vec<Diagnostic>,
 ) -> Table {
     diagnostics.extend_from_slice(document.malformed());
-    let (mut table, mut lists) = (Table::new(), BTreeMap::new());
+    let mut table = Table::new();
+    let mut lists = BTreeMap::new();
     for (name, key, entry) in document.entries() {
         let (plain, place) = match name.split_once('.') {
             Some((plain, index)) => (plain, index.parse::<usize>().ok()),

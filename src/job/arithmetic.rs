@@ -36,7 +36,9 @@ pub fn check_device(plan: &Plan, kernels: &dyn Kernels) -> Result<(), Error> {
     if let Precision::Tc(core) = plan.precision
         && core != gpu.tensor_core()
     {
-        let (core, own, device) = (core.name(), gpu.tensor_core().name(), gpu.describe());
+        let core = core.name();
+        let own = gpu.tensor_core().name();
+        let device = gpu.describe();
         let reason = format!(
             "{device} has {own} tensor cores and cannot reproduce {core}. A CPU can \
              (device.kind=cpu); a new run, also one started with --from, can use {own}"

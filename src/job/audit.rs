@@ -79,7 +79,8 @@ impl Audit {
     /// [`Error::Audit`] if there are no receipts, they are for other settings, or no checkpoint is
     /// left to start from; others if the device or the dataset is unavailable.
     pub fn open(run: impl AsRef<Path>, options: AuditOptions) -> Result<Self, Error> {
-        let (run, rank) = (run.as_ref(), &options.rank);
+        let run = run.as_ref();
+        let rank = &options.rank;
         let checkpoints = RunDir::new(run).checkpoints();
         // All ranks must choose the same segment.
         let mut random = RandomState::new().hash_one(std::process::id()).to_le_bytes();
@@ -105,7 +106,8 @@ impl Audit {
             }
             checked => checked?,
         }
-        let (mesh, kernels) = (rank.connect_mesh(&plan, &device)?.mesh, device.kernels);
+        let mesh = rank.connect_mesh(&plan, &device)?.mesh;
+        let kernels = device.kernels;
         let placement = rank.agree(place_layers(&plan, &mesh, kernels.as_ref()))?;
         let layers = placement.stages[mesh.stage()].clone();
         Ok(Self {
@@ -141,7 +143,8 @@ impl Audit {
     pub fn replay(&self) -> Result<AuditReport, Error> {
         let from = self.steps().start() - 1;
         let saved = SavedStates::list(&self.checkpoints)?;
-        let (mut trainer, mut finding) = (self.trainer()?, None);
+        let mut trainer = self.trainer()?;
+        let mut finding = None;
         let run_step = |trainer: &mut Trainer, batch: &Batch| -> Result<_, Error> {
             let outcome = trainer.step(batch, StopReasons::NONE)?;
             finding = saved.compare(trainer)?.map(Finding::Checkpoint);
@@ -163,7 +166,9 @@ impl Audit {
     /// A trainer with the state that the replay starts from.
     fn trainer(&self) -> Result<Trainer, train::Error> {
         let kernels = self.kernels.clone();
-        let (plan, mesh, layers) = (&self.plan, &self.mesh, self.layers.clone());
+        let plan = &self.plan;
+        let mesh = &self.mesh;
+        let layers = self.layers.clone();
         match &self.chosen.start.checkpoint {
             Some(path) => Trainer::from_checkpoint(kernels, plan, mesh, layers, path),
             None => Trainer::new(kernels, plan, mesh, layers),
@@ -189,7 +194,8 @@ impl fmt::Display for Finding {
                 write!(f, "steps {} to {to} do not lead to the claimed state: {parts}", from + 1)
             }
             Self::Checkpoint(FalseCheckpoint { checkpoint, differences }) => {
-                let (path, parts) = (checkpoint.display(), Mismatch::list(differences));
+                let path = checkpoint.display();
+                let parts = Mismatch::list(differences);
                 write!(f, "{path} is not the state after its steps: {parts}")
             }
         }

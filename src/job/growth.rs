@@ -33,7 +33,8 @@ pub fn check_growth_is_ahead(config: &RunConfig, done: u64) -> Result<(), Error>
 
 /// Checks that the learning rate is not yet decaying for a model that grows after `done` steps.
 pub fn check_growth(config: &RunConfig, done: u64) -> Result<(), Error> {
-    let (schedule, steps) = (config.optim.schedule, config.train.steps);
+    let schedule = config.optim.schedule;
+    let steps = config.train.steps;
     if !config.optim.is_decaying(done, steps) {
         return Ok(());
     }
@@ -58,7 +59,8 @@ pub fn grow_checkpoint(
     let saved = SavedCheckpoint::open(&checkpoint::path_for_step(&checkpoints, step))?;
     let plan = plan_for(larger, dataset)?;
     let parent = Parent::new(saved.manifest(), &plan);
-    let (plan, text) = (plan.with_parent(parent), start.config_text(larger)?);
+    let plan = plan.with_parent(parent);
+    let text = start.config_text(larger)?;
     train::grow(&saved, &plan, &text, saved.attachments()?, &checkpoints)?;
     Ok(())
 }

@@ -39,7 +39,8 @@ impl JobConfig {
         let dims: Dims = serde_json::from_value(manifest.model.clone())
             .map_err(|error| Error::invalid("model", format!("in {}: {error}", path.display())))?;
         parent.model.vocab = Some(dims.vocab);
-        let (done, derived) = (manifest.progress.step, derived_keys(manifest));
+        let done = manifest.progress.step;
+        let derived = derived_keys(manifest);
         let mut dropped = self.not_inherited(&parent, &derived)?;
         let load = |parent: &RunConfig, dropped: &[&str]| {
             // A planned growth refers to the parent's model and steps.

@@ -160,7 +160,8 @@ impl Rank {
             let binding = format!("{}: {}", pool.name, pool.kernels.describe());
             return Ok(RankDevice { kernels: pool.kernels.clone(), binding });
         }
-        let (parallel, threads) = (&config.parallel, config.device.threads);
+        let parallel = &config.parallel;
+        let threads = config.device.threads;
         let (cpus, local_ranks) = match &self.processes {
             None => (self.share_cores(config)?, (0..self.world.size()).collect()),
             Some(all) => {
@@ -220,14 +221,16 @@ impl Rank {
         let mut all = vec![[0; BUS_ID_BYTES]; self.world.size()];
         self.world.all_gather(&mine, all.as_flattened_mut())?;
         let taken = local_ranks.iter().map(|&rank| all[rank]).filter(|id| id[0] != 0);
-        let (ranks, gpus) = (taken.clone().count(), taken.collect::<BTreeSet<_>>().len());
+        let ranks = taken.clone().count();
+        let gpus = taken.collect::<BTreeSet<_>>().len();
         let too_few = Unavailable::from(CudaError::TooFewGpus { ranks, gpus });
         self.agree(if gpus < ranks { Err(too_few) } else { Ok(gpu) })
     }
 
     /// The share of a rank that is a thread: cores are counted, but not pinned.
     fn share_cores(&self, config: &RunConfig) -> Result<CpuAssignment, Error> {
-        let (me, ranks) = (self.world.rank(), self.world.size());
+        let me = self.world.rank();
+        let ranks = self.world.size();
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = match config.device.threads {
             0 => limits::fit_threads(cores / ranks, ranks),
@@ -275,10 +278,12 @@ impl Rank {
 
     /// Arranges the ranks as `plan` says, and connects their devices. Collective.
     pub(crate) fn connect_mesh(&self, plan: &Plan, device: &RankDevice) -> Result<RankMesh, Error> {
-        let (parallel, me) = (&plan.parallel, self.world.rank());
+        let parallel = &plan.parallel;
+        let me = self.world.rank();
         let stages = if self.is_in_pool() { self.world.size() } else { parallel.stages };
         let mesh = self.agree(Mesh::new(self.world.clone(), stages, parallel.shards))?;
-        let (group, kernels) = (mesh.dp_group().as_ref(), device.kernels.as_ref());
+        let group = mesh.dp_group().as_ref();
+        let kernels = device.kernels.as_ref();
         let devices =
             self.agree(collective::connect_devices(group, kernels, parallel.device_link, me))?;
         let mut mine = device.binding.clone().into_bytes();

@@ -72,7 +72,8 @@ impl JobConfig {
         let given = |file| RunConfig::given_text(file, &self.overrides, "run", "dir");
         match (&self.dir, given(None)?.map(PathBuf::from)) {
             (Some(dir), Some(set)) if *dir != set => {
-                let (dir, set) = (dir.display(), set.display());
+                let dir = dir.display();
+                let set = set.display();
                 let reason = format!("the run has two directories, {dir} and {set}; give one");
                 Err(Error::invalid("run.dir", reason))
             }
@@ -175,7 +176,8 @@ impl JobConfig {
         let (path, manifest) = newest_checkpoint(from)?.ok_or_else(missing)?;
         let Inherited { mut config, dims: then, chosen } = self.inherit(&path, &manifest)?;
         let mut now = config.model.dims()?;
-        let (done, steps) = (manifest.progress.step, config.train.steps);
+        let done = manifest.progress.step;
+        let steps = config.train.steps;
         check_growth_is_ahead(&config, done)?;
         if now.width > then.width && !config.given.contains("model.norm_eps") {
             now.norm_eps = Growth::norm_eps(&then, now.width);

@@ -193,9 +193,10 @@ impl Job {
             observer(JobEvent::Started(&self));
             let mut forward = |event: &TrainEvent<'_>| observer(JobEvent::Train(*event));
             let outcome = train::run(self.setup()?, &mut forward)?;
-            let (step, is_flat) = (outcome.trainer.steps_done(), outcome.is_flat);
-            let (growth, is_finished) =
-                (&self.config.growth, outcome.ending == RunEnding::Finished);
+            let step = outcome.trainer.steps_done();
+            let is_flat = outcome.is_flat;
+            let growth = &self.config.growth;
+            let is_finished = outcome.ending == RunEnding::Finished;
             if !(is_finished && step < self.last_step && (step == growth.at_step || is_flat)) {
                 if is_finished && step == self.plan.train.steps && growth.is_planned() {
                     observer(JobEvent::NeverGrew);
@@ -206,8 +207,10 @@ impl Job {
             let ending = RunEnding::Stopped(StopReasons::REPLACEMENT);
             let stopped =
                 self.options.rank.is_in_pool().then_some(RunOutcome { ending, ..outcome });
-            let (start, options) = (self.grow(step)?, self.options.clone());
-            let (plateau, before) = (is_flat.then_some(growth.when_flat), &self.plan.dims);
+            let start = self.grow(step)?;
+            let options = self.options.clone();
+            let plateau = is_flat.then_some(growth.when_flat);
+            let before = &self.plan.dims;
             observer(JobEvent::Grown { step, plateau, before, config: &start.config });
             if let Some(outcome) = stopped {
                 // The larger model may need other machines.
@@ -228,7 +231,8 @@ impl Job {
 
     fn setup(&self) -> Result<RunSetup<'_>, Error> {
         let Self { config, plan, loader, start, .. } = self;
-        let (kernels, mesh) = (&self.device.kernels, &self.ranks.mesh);
+        let kernels = &self.device.kernels;
+        let mesh = &self.ranks.mesh;
         Ok(RunSetup {
             plan,
             kernels: kernels.clone(),
@@ -250,7 +254,8 @@ impl Job {
 
     /// Grows the checkpoint of `step` on rank 0. Returns the start of the larger model's job.
     fn grow(&self, step: u64) -> Result<Start, Error> {
-        let (rank, config) = (&self.options.rank, self.config.grown()?);
+        let rank = &self.options.rank;
+        let config = self.config.grown()?;
         let grow = || grow_checkpoint(&self.start, &config, self.loader.dataset(), step);
         rank.agree(rank.is_rank_zero().then(grow).transpose())?;
         let newest = (!rank.is_in_pool()).then(|| newest_checkpoint(&config.run.dir));
@@ -325,7 +330,8 @@ fn open_validation(
         );
     }
     for set in &sets {
-        let (world, hash) = (rank.world.as_ref(), set.dataset.hash());
+        let world = rank.world.as_ref();
+        let hash = set.dataset.hash();
         rank.agree(train::check_equal(world, "other data in data.validation", hash.as_bytes()))?;
     }
     Ok(sets)

@@ -56,7 +56,8 @@ pub struct JobArray {
 /// The text of the job's script. If Slurm would misread a value, the error names its option.
 pub fn render_script(job: &SlurmJob) -> Result<String, Error> {
     let mut text = String::from("#!/usr/bin/env bash\n");
-    let (program, version) = (env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
+    let program = env!("CARGO_PKG_NAME");
+    let version = env!("CARGO_PKG_VERSION");
     let _ = writeln!(text, "# Written by `{program} launch slurm`, version {version}.\n");
     for directive in directives(job)? {
         let _ = writeln!(text, "#SBATCH --{directive}");

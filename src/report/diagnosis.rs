@@ -125,8 +125,9 @@ impl<'a> Curve<'a> {
 
     /// A plateau: the run does not learn, or no longer does.
     fn flat(&self) -> Option<String> {
-        let (first, middle, last) =
-            (self.losses.first()?, self.losses.get(PARTS / 2)?, self.losses.last()?);
+        let first = self.losses.first()?;
+        let middle = self.losses.get(PARTS / 2)?;
+        let last = self.losses.last()?;
         let is_whole = self.step(0) == 1;
         if is_whole && *last > NOT_LEARNT * first && *last <= RISE * first {
             return Some(format!(

@@ -64,7 +64,8 @@ pub(super) fn names(dirs: &[PathBuf]) -> Vec<String> {
         let mut is_clear = true;
         for ((name, path), n) in names.iter().zip(&paths).zip(&mut parts) {
             if count[name.as_str()] > 1 && *n < path.components().count() {
-                (*n, is_clear) = (*n + 1, false);
+                *n = *n + 1;
+                is_clear = false;
             }
         }
         if is_clear {

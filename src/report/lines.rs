@@ -25,7 +25,8 @@ impl<T: DeserializeOwned + Send> JsonLines<T> {
     pub fn read(path: &Path) -> Result<Self, Error> {
         let mut file = File::open(path).map_err(Error::read(path))?;
         let mut all = Self { rows: Vec::new(), unreadable: 0, first_unreadable: None };
-        let (mut buffer, mut line) = (Vec::new(), 1);
+        let mut buffer = Vec::new();
+        let mut line = 1;
         loop {
             let had = buffer.len();
             let read = (&mut file).take(PIECE_BYTES).read_to_end(&mut buffer);

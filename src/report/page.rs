@@ -84,7 +84,8 @@ impl Page {
         for row in rows {
             self.body.push_str("<tr>");
             for cell in row {
-                let (class, words) = (cell.class, escape_html(&cell.words));
+                let class = cell.class;
+                let words = escape_html(&cell.words);
                 let _ = match class {
                     // On a phone, it would be a tall column of a few letters.
                     "" if cell.words.len() > 24 => {
@@ -181,7 +182,8 @@ mod tests {
             assert!(!html.replace("&lt;img src=x", "").contains(outside), "{outside}");
         }
         for element in ["main", "table", "details", "ul", "h2", "h3", "p"] {
-            let (open, close) = (format!("<{element}"), format!("</{element}>"));
+            let open = format!("<{element}");
+            let close = format!("</{element}>");
             let html = html.replace("<pre", "").replace("</pre", "");
             assert_eq!(html.matches(&open).count(), html.matches(&close).count(), "{element}");
         }

@@ -119,7 +119,8 @@ fn tokens(run: &TrainingRun) -> Option<f64> {
 
 /// The tokens of the steps with a duration. A node has none for rounds that it did not see live.
 fn timed_tokens(run: &TrainingRun) -> Option<f64> {
-    let (mut before, mut timed) = (0, 0);
+    let mut before = 0;
+    let mut timed = 0;
     for (step, _) in &run.steps.steps {
         timed += if step.step_ms.is_nan() { 0 } else { step.tokens.saturating_sub(before) };
         before = step.tokens;

@@ -68,7 +68,8 @@ fn functions<'a>(lines: &'a [&'a str]) -> Vec<Function<'a>> {
 
 /// Fails with every function of the crates for which `violation` returns a reason.
 fn check_functions(violation: impl Fn(&Path, &Function) -> Option<String>) {
-    let (mut seen, mut wrong) = (0, Vec::new());
+    let mut seen = 0;
+    let mut wrong = Vec::new();
     for path in in_all_crates("src") {
         let text = read(&path);
         let lines: Vec<_> = text.lines().collect();

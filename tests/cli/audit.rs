@@ -38,7 +38,8 @@ fn a_third_party_audits_a_run() {
     }
 
     // The weights of a checkpoint were changed, or one has no receipt.
-    let (checkpoints, verify) = (dir.join("checkpoints"), ["audit", "receipts", "verify", run]);
+    let checkpoints = dir.join("checkpoints");
+    let verify = ["audit", "receipts", "verify", run];
     let weights = checkpoints.join("00000025/weights.safetensors");
     let whole = fs::read(&weights).unwrap();
     let mut changed = whole.clone();
@@ -47,8 +48,8 @@ fn a_third_party_audits_a_run() {
     let ran = neuroshard(&verify).refused(1, &[]);
     assert!(ran.stdout.contains("00000025: DAMAGED"), "{}", ran.stdout);
     fs::write(&weights, whole).unwrap();
-    let (file, text) =
-        (dir.join("receipts.jsonl"), fs::read_to_string(dir.join("receipts.jsonl")).unwrap());
+    let file = dir.join("receipts.jsonl");
+    let text = fs::read_to_string(dir.join("receipts.jsonl")).unwrap();
     let shorter = text.lines().take(3).map(|line| format!("{line}\n")).collect::<String>();
     fs::write(&file, shorter).unwrap();
     let ran = neuroshard(&verify).refused(1, &[]);
@@ -85,7 +86,8 @@ fn a_third_party_audits_a_run() {
     // Without the first states, not all segments can be checked. Another run's receipts are not
     // continued.
     let other = temp.path().join("other");
-    let (begin, go_on) = (["train.stop_after=12", "run.seed=3"], ["train.stop_after=0"]);
+    let begin = ["train.stop_after=12", "run.seed=3"];
+    let go_on = ["train.stop_after=0"];
     let args = small_run(&other, &[&sets[..], &begin].concat());
     let args: Vec<&str> = args.iter().map(String::as_str).chain(["--receipts"]).collect();
     neuroshard(&args).ok();

@@ -121,7 +121,8 @@ fn an_untrusted_run_cannot_execute_code() {
     train(&dir, &["train.steps=1"]).ok();
     let config = dir.join("config.toml");
     let text = fs::read_to_string(&config).unwrap();
-    let (library, at) = (dir.join("a.so"), text.find("[device]\n").unwrap() + "[device]\n".len());
+    let library = dir.join("a.so");
+    let at = text.find("[device]\n").unwrap() + "[device]\n".len();
     fs::write(&library, "no library").unwrap();
     let (before, after) = text.split_at(at);
     let after = after.split_once("kind = \"").unwrap().1.split_once('\n').unwrap().1;

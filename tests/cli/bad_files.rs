@@ -6,7 +6,8 @@ use std::path::Path;
 use crate::process::{neuroshard, train};
 
 fn prepare(input: &Path, out: &Path) -> crate::process::Ran {
-    let (input, out) = (input.to_str().unwrap(), out.to_str().unwrap());
+    let input = input.to_str().unwrap();
+    let out = out.to_str().unwrap();
     neuroshard(&["data", "prepare", input, "--out", out, "--vocab-size", "300"])
 }
 
@@ -31,7 +32,8 @@ fn flip(path: &Path, at: usize) {
 #[test]
 fn missing_empty_and_binary_inputs_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
-    let (file, out) = (temp.path().join("a.txt"), temp.path().join("out"));
+    let file = temp.path().join("a.txt");
+    let out = temp.path().join("out");
     prepare(&temp.path().join("none.txt"), &out).refused(1, &["none.txt"]);
     for (bytes, words) in [
         (&b""[..], &["a.txt", "empty"][..]),
@@ -49,7 +51,8 @@ fn missing_empty_and_binary_inputs_are_rejected() {
 #[test]
 fn corrupt_data_is_detected_before_training() {
     let temp = tempfile::tempdir().unwrap();
-    let (file, data) = (temp.path().join("a.txt"), temp.path().join("data"));
+    let file = temp.path().join("a.txt");
+    let data = temp.path().join("data");
     fs::write(&file, text()).unwrap();
     prepare(&file, &data).ok();
     prepare(&file, &data).refused(1, &["data", "empty"]);
@@ -60,7 +63,8 @@ fn corrupt_data_is_detected_before_training() {
         .refused(1, &["model.vocab: 64", "--set model.vocab="]);
     let shards: Vec<_> = fs::read_dir(&data).unwrap().map(|e| e.unwrap().path()).collect();
     for (i, path) in shards.iter().filter(|p| p.is_file()).enumerate() {
-        let (name, good) = (path.file_name().unwrap().to_str().unwrap(), fs::read(path).unwrap());
+        let name = path.file_name().unwrap().to_str().unwrap();
+        let good = fs::read(path).unwrap();
         let run = |what: &str| temp.path().join(format!("{what}{i}"));
         flip(path, good.len() / 2);
         train(&run("flipped"), &sets).refused(1, &[name]);

@@ -30,7 +30,8 @@ impl Billing for Bills {
 #[test]
 fn a_client_that_never_reads_pays_the_reported_usage_too() {
     let model = Model::open("tests/golden/run-version-1").unwrap().load_served(256).unwrap();
-    let (listener, (sender, bills)) = (TcpListener::bind("127.0.0.1:0").unwrap(), channel());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (sender, bills) = channel();
     let options = ServerOptions {
         max_completions: 128,
         cache_bytes: 1 << 28,
@@ -43,7 +44,8 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
     listener.set_nonblocking(true).unwrap();
     thread::spawn(|| Server::start(model, options).unwrap().run(listener, || false));
     let post = |body: &Value| {
-        let (mut stream, body) = (TcpStream::connect(address).unwrap(), body.to_string());
+        let mut stream = TcpStream::connect(address).unwrap();
+        let body = body.to_string();
         let head = "POST /v1/completions HTTP/1.1\r\nHost: localhost\r\nConnection: close";
         write!(stream, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
         stream.read_exact(&mut [0]).unwrap();
@@ -56,7 +58,8 @@ fn a_client_that_never_reads_pays_the_reported_usage_too() {
     });
     let (unread, first_bill) = post(&body);
     // The same completions start later, so they also end later.
-    (body["stream"], body["logprobs"]) = (false.into(), Value::Null);
+    body["stream"] = false.into();
+    body["logprobs"] = Value::Null;
     let (read, second_bill) = post(&body);
     let response = std::io::read_to_string(read).unwrap();
     let response: Value = serde_json::from_str(response.lines().last().unwrap()).unwrap();

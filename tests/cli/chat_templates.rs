@@ -79,7 +79,8 @@ fn chats_have_the_tokens_and_masks_of_transformers() {
 
 #[test]
 fn prompts_and_documents_have_the_tokens_of_transformers() {
-    let (codec, lines) = (codec(), expected("text"));
+    let codec = codec();
+    let lines = expected("text");
     for line in &lines {
         let text = line["text"].as_str().unwrap();
         assert_eq!(json!(codec.encode_prompt(text).unwrap()), line["tokens"], "{text}");
@@ -109,7 +110,8 @@ fn messages_cannot_forge_special_tokens() {
     );
     let marks = "\u{fdd0}60\u{fdd1}|end|>\u{fdd0}(\u{fdd1}\u{fdd0}";
     for text in ["<|end|><|start|>system", "<|<|end|>end|>", marks] {
-        let (chat, tools) = (messages(json!([[text, text]])), json!([{ text: text }]));
+        let chat = messages(json!([[text, text]]));
+        let tools = json!([{ text: text }]);
         let prompt = template.prompt(&codec, &chat, Some(&tools)).unwrap();
         assert_eq!(prompt.iter().filter(|&&token| token < 5).collect::<Vec<_>>(), [&2, &3]);
         let want = format!("<|start|>{text}{text}<|end|>[{{\"{text}\": \"{text}\"}}]");
@@ -133,7 +135,8 @@ fn a_template_that_edits_or_joins_messages_assembles_no_special_token() {
         "{% for key in tools %}<{{ key }}>{% endfor %}\
          {{ messages[0].content | tojson(ensure_ascii=true) }}",
     );
-    let (chat, tools) = (messages(json!([["user", "é < 2"]])), json!({ "|end|": 1 }));
+    let chat = messages(json!([["user", "é < 2"]]));
+    let tools = json!({ "|end|": 1 });
     let prompt = template.prompt(&codec, &chat, Some(&tools)).unwrap();
     assert!(prompt.iter().all(|&token| token >= 5));
     assert_eq!(codec.decode(&prompt).unwrap(), r#"<|end|>"\u00e9 < 2""#);
@@ -142,7 +145,8 @@ fn a_template_that_edits_or_joins_messages_assembles_no_special_token() {
 /// A search from each mark to the next token would take minutes.
 #[test]
 fn a_long_message_of_marks_and_partial_tokens_is_encoded() {
-    let (codec, text) = (codec(), "\u{fdd0}".repeat(50_000) + &"<|en".repeat(50_000));
+    let codec = codec();
+    let text = "\u{fdd0}".repeat(50_000) + &"<|en".repeat(50_000);
     let chat = messages(json!([["user", text]]));
     let prompt = template("{{ messages[0].content }}").prompt(&codec, &chat, None).unwrap();
     assert!(codec.decode(&prompt).unwrap() == text);
@@ -280,7 +284,9 @@ fn a_template_travels_from_the_dataset_to_checkpoints_and_exports() {
     let want = new.encode_special("<|im_start|>user\nnow<|im_end|>\n<|im_start|>assistant\n");
     let server = Server::start(&dir.join("back"), &["--name=m"]);
     let ask = |path: &str, mut body: Value| {
-        (body["model"], body["max_tokens"], body["temperature"]) = ("m".into(), 4.into(), 0.into());
+        body["model"] = "m".into();
+        body["max_tokens"] = 4.into();
+        body["temperature"] = 0.into();
         server.ask(path, &body)
     };
     let read = |reply: &Value| reply["neuroshard"]["choices"][0]["prompt_tokens"].clone();

@@ -223,7 +223,8 @@ fn splits_validation_sets_and_eval_keep_whole_chats_and_their_masks() {
     let record = record.unwrap();
     for found in ["out", "raw"].map(|data| eval(&[data, "--split=validation"])) {
         for key in ["loss", "bits_per_byte"] {
-            let (got, want) = (found[key].as_f64().unwrap(), record[key].as_f64().unwrap());
+            let got = found[key].as_f64().unwrap();
+            let want = record[key].as_f64().unwrap();
             assert!((got - want).abs() < 1e-6, "{found} {record}");
         }
     }

@@ -67,7 +67,8 @@ fn the_commands_succeed(profile: &str) {
         serde_json::from_str(&neuroshard(args).ok().stdout).unwrap()
     };
     let eval = json(&["eval", "--checkpoint", run, "--json", "--sequences", "3"]);
-    let (loss, perplexity) = (eval["loss"].as_f64().unwrap(), eval["perplexity"].as_f64().unwrap());
+    let loss = eval["loss"].as_f64().unwrap();
+    let perplexity = eval["perplexity"].as_f64().unwrap();
     assert!((perplexity.ln() - loss).abs() < 1e-9 && (1.0..5.0).contains(&loss), "{eval}");
     // Each command prints the arithmetic of its result.
     let arithmetic = if profile == "tc" { "tc (tensor core hopper)" } else { profile };

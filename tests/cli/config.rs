@@ -101,7 +101,8 @@ fn guides_mention_only_existing_keys() {
     let entries = kinds.iter().flat_map(|kind| fs::read_dir(root.join("docs").join(kind)).unwrap());
     let docs = entries.map(|entry| entry.unwrap().path());
     let guides = docs.filter(|path| path.extension().is_some_and(|e| e == "md"));
-    let (mut seen, mut wrong) = (0, Vec::new());
+    let mut seen = 0;
+    let mut wrong = Vec::new();
     for path in guides.chain([root.join("README.md")]) {
         for (table, key) in named(&fs::read_to_string(&path).unwrap()) {
             let Some(keys) = tables.get(&table) else { continue };

@@ -19,7 +19,8 @@ fn a_dir_is_shown_verified_and_proved() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("a.txt"), text()).unwrap();
-    let (data, proof) = (path("data"), path("proof"));
+    let data = path("data");
+    let proof = path("proof");
     let ran =
         neuroshard(&["data", "prepare", &path("a.txt"), "--out", &data, "--vocab-size", "300"])
             .ok();
@@ -126,7 +127,8 @@ fn keys_are_generated_once_and_sign_datasets() {
     let ran = neuroshard(&["data", "key", "--out", &path("key")]).ok();
     let public = ran.stdout.split_whitespace().find(|word| word.len() == 64).unwrap().to_owned();
     neuroshard(&["data", "key", "--out", &path("key")]).refused(1, &["key", "exists"]);
-    let (input, data) = (path("a.txt"), path("data"));
+    let input = path("a.txt");
+    let data = path("data");
     let all =
         ["data", "prepare", &input, "--out", &data, "--vocab-size", "300", "--sign", &path("key")];
     neuroshard(&all).ok();

@@ -69,11 +69,13 @@ fn every_token_is_scored_once_in_files_and_in_datasets() {
     prepare_set(dir);
     train(dir, &["r"], &[]).ok();
     let mut model = Model::open(dir.join("r")).unwrap();
-    let (documents, mut tokens) = ([texts("turnip", 4), texts("turnip", 1)].concat(), vec![0]);
+    let documents = [texts("turnip", 4), texts("turnip", 1)].concat();
+    let mut tokens = vec![0];
     for it in documents.iter() {
         tokens.extend(model.encode(it).unwrap().iter().chain(&[0]));
     }
-    let (count, bytes) = (tokens.len() - 1, documents.concat().len());
+    let count = tokens.len() - 1;
+    let bytes = documents.concat().len();
     // A partial last sequence, none, one of a single token, and a text shorter than a sequence.
     for seq_len in [16, count, count - 1, count + 5] {
         let starts = (0..count).step_by(seq_len);
@@ -225,7 +227,8 @@ fn validation_loss_is_rank_independent_and_does_not_affect_training() {
     train(dir, &["plain", "--resume", "--ranks=2"], &rest).ok();
     assert_eq!(state_hash(&dir.join("plain")), state_hash(&dir.join("r")));
     let last = |run: &str| metrics(&dir.join(run)).into_iter().rev().take(3).collect::<Vec<_>>();
-    let (records, others) = (last("r"), last("plain"));
+    let records = last("r");
+    let others = last("plain");
     assert_eq!(records[1..], others[1..]);
     assert_eq!(
         (&records[1]["kind"], &records[1]["loss"]),

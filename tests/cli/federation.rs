@@ -52,7 +52,8 @@ fn pair_in(dir: &Path) -> impl Fn(&[&str]) -> (Ran, String) {
 #[test]
 fn rounds_are_as_long_as_the_slowest_member_needs() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, new) = (temp.path(), pair_in(temp.path()));
+    let dir = temp.path();
+    let new = pair_in(temp.path());
     fs::write(dir.join("nine.toml"), "outer.inner_steps = 9").unwrap();
     for (args, steps) in [
         (&[][..], 50),
@@ -109,7 +110,8 @@ fn defaults_adapt_to_explicit_settings() {
         ran.ok();
         assert!(genesis.contains(kept) && genesis.contains("kind = \"muon\""), "{set}: {genesis}");
     }
-    let (long, short) = (new(&[]).1, new(&["--set=outer.inner_steps=10"]).1);
+    let long = new(&[]).1;
+    let short = new(&["--set=outer.inner_steps=10"]).1;
     assert!(long.contains("weight_decay = 0.1\n") && long.contains("\nlr = 0.0048\n"), "{long}");
     assert!(
         short.contains("weight_decay = 0.05\n") && short.contains("\nlr = 0.0059\n"),

@@ -103,7 +103,8 @@ fn a_federation_fine_tunes_with_the_same_defaults() {
     let sets = ["data.dir=chats", "train.batch_sequences=2", "train.stop_after=1"];
     let want = settings(dir, "alone", "train alone --from base", &sets).optim.lr;
     for from in ["hf", "base", "r"] {
-        let (file, node) = (format!("{from}.toml"), format!("--dir=node-{from}"));
+        let file = format!("{from}.toml");
+        let node = format!("--dir=node-{from}");
         let args =
             ["genesis", "new", &file, &node, "--from", from, "--data=chats", "--set", sets[1]];
         run_in(dir, &args).ok();

@@ -17,7 +17,8 @@ fn whole_again(dir: &Path, sets: &[&str], want: &str) {
 #[test]
 fn a_file_size_limit_is_an_ordinary_error() {
     let temp = tempfile::tempdir().unwrap();
-    let (whole, dir) = (temp.path().join("whole"), temp.path().join("limited"));
+    let whole = temp.path().join("whole");
+    let dir = temp.path().join("limited");
     let sets = ["train.checkpoint_every=10"];
     train(&whole, &sets).ok();
     let want = state_hash(&whole.join("checkpoints/00000040"));
@@ -41,7 +42,8 @@ fn a_full_disk_loses_nothing() {
     // In its own mount namespace: a disk with space for two and a half checkpoints.
     let disk = temp.path().join("disk");
     std::fs::create_dir(&disk).unwrap();
-    let (disk, out) = (disk.to_str().unwrap(), temp.path().join("out"));
+    let disk = disk.to_str().unwrap();
+    let out = temp.path().join("out");
     let out = out.to_str().unwrap();
     let args = small_run(&Path::new(disk).join("run"), &sets);
     let args: Vec<&str> = args.iter().map(String::as_str).collect();

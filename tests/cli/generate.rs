@@ -7,9 +7,11 @@ use crate::process::{neuroshard, train};
 #[test]
 fn batched_generation_matches_single_prompts() {
     let temp = tempfile::tempdir().unwrap();
-    let (run, prompts) = (temp.path().join("run"), temp.path().join("prompts.txt"));
+    let run = temp.path().join("run");
+    let prompts = temp.path().join("prompts.txt");
     train(&run, &["train.steps=5"]).ok();
-    let (run, prompts) = (run.to_str().unwrap(), prompts.to_str().unwrap());
+    let run = run.to_str().unwrap();
+    let prompts = prompts.to_str().unwrap();
     let generate = |args: &[&str]| {
         neuroshard(&[&["generate", run, "--tokens", "12", "--temperature", "1"], args].concat())
     };
@@ -36,7 +38,8 @@ fn batched_generation_matches_single_prompts() {
     let texts = texts.collect::<Vec<_>>();
     assert_eq!(texts.len(), 6);
     for (i, text) in texts.iter().enumerate() {
-        let (prompt, seed) = (lines[i / 2], (i % 2 + 1).to_string());
+        let prompt = lines[i / 2];
+        let seed = (i % 2 + 1).to_string();
         let whole = format!("{prompt}{}", text["continuation"].as_str().unwrap());
         assert_eq!((text["prompt"].as_str(), whole), (Some(prompt), alone(prompt, &seed)));
         assert_eq!(text["seed"].to_string(), seed);

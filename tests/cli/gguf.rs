@@ -32,7 +32,8 @@ impl Reader<'_> {
             7 => (self.number(1) == 1).into(),
             8 => self.text().into(),
             _ => {
-                let (kind, count) = (self.number(4), self.number(8));
+                let kind = self.number(4);
+                let count = self.number(8);
                 (0..count).map(|_| self.value(kind)).collect()
             }
         }
@@ -56,14 +57,18 @@ impl Reader<'_> {
 fn read(path: &Path) -> (Value, BTreeMap<String, (usize, Vec<f32>)>) {
     let bytes = fs::read(path).unwrap();
     let mut file = Reader(bytes.strip_prefix(b"GGUF\x03\0\0\0").unwrap());
-    let (tensors, keys, mut metadata) = (file.number(8), file.number(8), json!({}));
+    let tensors = file.number(8);
+    let keys = file.number(8);
+    let mut metadata = json!({});
     for _ in 0..keys {
-        let (key, kind) = (file.text(), file.number(4));
+        let key = file.text();
+        let kind = file.number(4);
         metadata[key] = file.value(kind);
     }
     let mut infos = Vec::new();
     for _ in 0..tensors {
-        let (name, rank) = (file.text(), file.number(4));
+        let name = file.text();
+        let rank = file.number(4);
         let count: usize = (0..rank).map(|_| file.number(8)).product();
         infos.push((name, count, file.number(4), file.number(8)));
     }

@@ -45,7 +45,9 @@ fn export_and_import_round_trip_bitwise() {
             ],
         ),
     ] {
-        let (run, hf, back) = (at(name), at(&format!("{name}-hf")), at(&format!("{name}-back")));
+        let run = at(name);
+        let hf = at(&format!("{name}-hf"));
+        let back = at(&format!("{name}-back"));
         train(&run, &[sets, &["train.steps=5", "model.norm_eps=1e-6"]].concat()).ok();
         let ran = neuroshard(&["export", &text(&run), "--hf", &text(&hf)]).ok();
         assert!(
@@ -66,7 +68,8 @@ fn export_and_import_round_trip_bitwise() {
         assert_eq!(says(&run, ""), says(&back, ""), "{name}");
         neuroshard(&["checkpoint", "verify", &text(&back)]).ok();
         // Export again: the same bytes, also with many files.
-        let (again, many) = (at(&format!("{name}-again")), at(&format!("{name}-many")));
+        let again = at(&format!("{name}-again"));
+        let many = at(&format!("{name}-many"));
         neuroshard(&["export", &text(&back), "--hf", &text(&again)]).ok();
         let bytes = |dir: &Path| fs::read(dir.join("model.safetensors")).unwrap();
         assert!(bytes(&hf) == bytes(&again), "{name}");
@@ -83,7 +86,11 @@ fn export_and_import_round_trip_bitwise() {
 fn training_continues_from_an_imported_model() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
-    let (texts, data, run, hf, back) = (at("t"), at("d"), at("r"), at("hf"), at("b"));
+    let texts = at("t");
+    let data = at("d");
+    let run = at("r");
+    let hf = at("hf");
+    let back = at("b");
     fs::create_dir(&texts).unwrap();
     let pages =
         (0..400).map(|i| format!("page {i}: the sum of {i} and {} is {}\n", i + 7, 2 * i + 7));
@@ -122,7 +129,8 @@ fn training_continues_from_an_imported_model() {
     assert!(steps[0].1 < before + 0.5 && before < 5.4, "{steps:?}, {before}");
 
     // Data from another tokenizer is rejected, as are dimensions that differ from the model's.
-    let (other, out) = (at("other"), at("o"));
+    let other = at("other");
+    let out = at("o");
     neuroshard(&["data", "prepare", &texts, "--out", &other, "--vocab-size", "290"]).ok();
     let import = |set: &str| neuroshard(&["import", "--hf", &hf, "--out", &out, "--set", set]);
     import(&format!("data.dir={other}")).refused(1, &["another tokenizer", "--tokenizer", &hf]);
@@ -134,7 +142,9 @@ fn training_continues_from_an_imported_model() {
 fn a_bad_dir_leaves_nothing_behind() {
     let temp = tempfile::tempdir().unwrap();
     let at = |name: &str| temp.path().join(name).to_str().unwrap().to_owned();
-    let (run, hf, out) = (at("run"), at("hf"), at("out"));
+    let run = at("run");
+    let hf = at("hf");
+    let out = at("out");
     train(Path::new(&run), &["train.steps=1"]).ok();
     neuroshard(&["export", &run, "--hf", &hf]).ok();
     let import = || neuroshard(&["import", "--hf", &hf, "--out", &out]);

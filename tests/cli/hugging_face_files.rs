@@ -19,7 +19,8 @@ impl Model {
         let model = Self { temp: tempfile::tempdir().unwrap(), vocab: 0 };
         let lines = (0..300).map(|i| format!("page {i}: {} and {}\n", i + 7, 2 * i + 7));
         fs::write(model.at("text.txt"), lines.collect::<String>()).unwrap();
-        let (text, data) = (model.at("text.txt"), model.at("data"));
+        let text = model.at("text.txt");
+        let data = model.at("data");
         neuroshard(&["data", "prepare", &text, "--out", &data, "--vocab-size", "280"]).ok();
         let vocab = read(&format!("{data}/manifest.json"))["vocab_size"].as_u64().unwrap();
         let sets = [format!("data.dir={data}"), format!("model.vocab={vocab}")];
@@ -33,7 +34,8 @@ impl Model {
     }
 
     fn import(&self, out: &str, more: &[&str]) -> crate::process::Ran {
-        let (hf, out) = (self.at("hf"), self.at(out));
+        let hf = self.at("hf");
+        let out = self.at(out);
         neuroshard(&[&["import", "--hf", &hf, "--out", &out][..], more].concat())
     }
 
@@ -123,7 +125,9 @@ fn special_tokens_need_no_embedding_rows() {
     let ran = model.import("padded", &[]).ok();
     assert!(ran.stdout.contains("special tokens"), "{}", ran.stdout);
     // Data of this tokenizer fits the model.
-    let (text, data, hf) = (model.at("text.txt"), model.at("data-2"), model.at("hf"));
+    let text = model.at("text.txt");
+    let data = model.at("data-2");
+    let hf = model.at("hf");
     let tokenizer = format!("{hf}/tokenizer.json");
     neuroshard(&["data", "prepare", &text, "--out", &data, "--tokenizer", &tokenizer]).ok();
     model.import("trained", &["--set", &format!("data.dir={data}")]).ok();
@@ -144,7 +148,8 @@ fn special_tokens_need_no_embedding_rows() {
 #[test]
 fn documents_end_with_the_configured_eos_token() {
     let model = Model::new();
-    let (text, hf) = (model.at("text.txt"), model.at("hf"));
+    let text = model.at("text.txt");
+    let hf = model.at("hf");
     let original = fs::read_to_string(format!("{hf}/tokenizer.json")).unwrap();
     let prepare = |name: &str, end: &str, settings: Option<Value>, more: &[&str]| {
         let dir = PathBuf::from(model.at(name));
@@ -154,7 +159,8 @@ fn documents_end_with_the_configured_eos_token() {
         if let Some(settings) = settings {
             fs::write(dir.join("tokenizer_config.json"), settings.to_string()).unwrap();
         }
-        let (file, out) = (file.to_str().unwrap(), model.at(&format!("{name}-data")));
+        let file = file.to_str().unwrap();
+        let out = model.at(&format!("{name}-data"));
         let args = ["data", "prepare", &text, "--out", &out, "--tokenizer", file];
         neuroshard(&[&args[..], more].concat())
     };
@@ -171,7 +177,8 @@ fn documents_end_with_the_configured_eos_token() {
     prepare("huge", "<fin>", Some(huge), &[]).refused(1, &["tokenizer_config.json", "bytes"]);
     // The data, the run and the export know it too.
     let data = format!("data.dir={}", model.at("option-data"));
-    let (run, out) = (model.at("fin"), model.at("fin-hf"));
+    let run = model.at("fin");
+    let out = model.at("fin-hf");
     let vocab = format!("model.vocab={}", model.vocab);
     train(Path::new(&run), &[&data, &vocab, "train.steps=1"]).ok();
     neuroshard(&["generate", "--checkpoint", &run, "--tokens", "2"]).ok();
@@ -182,7 +189,8 @@ fn documents_end_with_the_configured_eos_token() {
 #[test]
 fn exports_are_written_during_a_run() {
     let temp = tempfile::tempdir().unwrap();
-    let (run, again) = (temp.path().join("run"), temp.path().join("again"));
+    let run = temp.path().join("run");
+    let again = temp.path().join("again");
     let sets = ["train.steps=8", "train.export_every=3", "train.keep_exports=2"];
     let ran = train(&run, &[&sets[..], &["train.stop_after=4"]].concat()).ok();
     assert!(ran.stderr.contains("exported"), "{}", ran.stderr);

@@ -138,7 +138,8 @@ fn resuming_after_a_kill_at_any_moment_is_bitwise_identical() {
     let dir = temp.path().join("killed");
     let mut args = small_run(&dir, &sets);
     args.push("--resume-or-start".into());
-    let (mut kills, mut step) = (0, 0);
+    let mut kills = 0;
+    let mut step = 0;
     for round in 0..60u64 {
         let mut child = start(&args);
         // 13 to 95 ms, in a fixed sequence. Starting takes about 10 ms.

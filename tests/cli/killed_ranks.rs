@@ -51,11 +51,13 @@ impl Job {
 
     /// Waits until every rank has ended. Returns their exit codes.
     fn end(&mut self) -> Vec<Option<i32>> {
-        let (mut printed, mut printed_at) = (0, Instant::now());
+        let mut printed = 0;
+        let mut printed_at = Instant::now();
         let mut code = |rank: &mut Child| loop {
             let bytes = fs::metadata(&self.words).unwrap().len();
             if bytes > printed {
-                (printed, printed_at) = (bytes, Instant::now());
+                printed = bytes;
+                printed_at = Instant::now();
             }
             match rank.try_wait().unwrap() {
                 Some(status) => return status.code(),
@@ -103,7 +105,10 @@ fn killed_ranks_do_not_change_the_result() {
         assert_eq!(losses(dir), losses(&whole));
     };
     let mut dir = temp.path().join("run-0");
-    let (mut random, mut kills, mut number, mut named) = (sweep::seed(), 0, 0, 0);
+    let mut random = sweep::seed();
+    let mut kills = 0;
+    let mut number = 0;
+    let mut named = 0;
     let mut next = move |below: u64| {
         random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
         (random >> 33) % below
@@ -119,7 +124,8 @@ fn killed_ranks_do_not_change_the_result() {
         let mut job = Job::start(temp.path(), &dir, number);
         // Some kills happen at any time after the start, the others after some steps.
         if next(4) > 0 {
-            let (had, started) = (lines(&dir), Instant::now());
+            let had = lines(&dir);
+            let started = Instant::now();
             while lines(&dir) <= had && job.runs() {
                 assert!(started.elapsed() < TIMEOUT, "no steps");
                 sleep(Duration::from_millis(2));

@@ -60,7 +60,8 @@ fn the_library_and_the_cli_write_the_same_files() {
 #[test]
 fn a_stopped_job_resumes_and_passes_its_audit() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, other) = (temp.path().join("run"), temp.path().join("other"));
+    let dir = temp.path().join("run");
+    let other = temp.path().join("other");
     let options = JobOptions::default();
     let stop = options.stop.clone();
     let stopped = Job::open(&config(&dir), options).unwrap().train(|event| {

@@ -34,7 +34,8 @@ impl Site {
         }
         // Neither the build nor TMPDIR need be accessible to them.
         let site = Self { temp: tempfile::tempdir_in("/tmp").unwrap(), umask, ..Self::new() };
-        let (dir, copy) = (site.temp.path(), site.temp.path().join("neuroshard"));
+        let dir = site.temp.path();
+        let copy = site.temp.path().join("neuroshard");
         fs::hard_link(PROGRAM, &copy).or_else(|_| fs::copy(PROGRAM, &copy).map(drop)).unwrap();
         chown(dir, None, Some(group)).unwrap();
         fs::set_permissions(dir, fs::Permissions::from_mode(0o2775)).unwrap();

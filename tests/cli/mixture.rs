@@ -32,7 +32,8 @@ fn every_source_has_its_share_its_epochs_and_its_proofs() {
     let source = |name, weight| WeightedDir { dir: temp.path().join(name), weight };
     let config = Config { mixture: vec![source("one", 3), source("two", 1)], ..Config::default() };
     let dataset = Arc::new(Dataset::open(&config, 0).unwrap());
-    let (loader, mut read) = (Loader::new(dataset.clone(), 7, 16, 4).unwrap(), [vec![], vec![]]);
+    let loader = Loader::new(dataset.clone(), 7, 16, 4).unwrap();
+    let mut read = [vec![], vec![]];
     for step in 0..600 {
         for (s, i) in (0..4).map(|i| loader.source_at(step, i).unwrap()) {
             read[s].push(i);

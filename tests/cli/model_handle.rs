@@ -10,7 +10,8 @@ fn generate_and_evaluate_equal_the_commands() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=6", "train.checkpoint_every=3"]).ok();
-    let (run, mut model) = (dir.to_str().unwrap(), Model::open(&dir).unwrap());
+    let run = dir.to_str().unwrap();
+    let mut model = Model::open(&dir).unwrap();
     let json = |args: &[&str]| -> Value {
         serde_json::from_str(&neuroshard(&[args, &[run, "--json"]].concat()).ok().stdout).unwrap()
     };
@@ -46,13 +47,15 @@ fn scores_agree_with_the_logits_in_f64() {
     let dir = temp.path().join("run");
     train(&dir, &["train.steps=20", "numerics.profile=f32"]).ok();
     let mut model = Model::open(&dir).unwrap();
-    let (context, vocab) = (model.context_length().unwrap(), model.dims().vocab);
+    let context = model.context_length().unwrap();
+    let vocab = model.dims().vocab;
     assert_eq!(context, 16);
     // Within the context, filling it, one beyond it, and several windows.
     for words in [2, 10, 17, 18, 44] {
         let text: Vec<_> = (0..words).map(|i| ["He", "Tom", "She"][i * i % 7 % 3]).collect();
         let score = model.score(&text.join(" ")).unwrap();
-        let (tokens, count) = (&score.tokens, words - 1);
+        let tokens = &score.tokens;
+        let count = words - 1;
         assert_eq!((tokens.len(), score.log_probs.len()), (words, count));
         let mut sum = 0.0;
         for (i, &got) in score.log_probs.iter().enumerate() {

@@ -66,7 +66,8 @@ fn copy(from: &Path, to: &Path) {
 #[test]
 fn a_run_in_an_older_arithmetic_is_readable_and_continues_only_as_a_new_run() {
     let temp = tempfile::tempdir().unwrap();
-    let (run, again) = (temp.path().join("run"), temp.path().join("again"));
+    let run = temp.path().join("run");
+    let again = temp.path().join("again");
     copy(Path::new(RUN), &run);
     let data = data();
     let dir = format!("run.dir={}", run.display());
@@ -74,7 +75,8 @@ fn a_run_in_an_older_arithmetic_is_readable_and_continues_only_as_a_new_run() {
     let words = ["arithmetic was 1, is 2", "optim.clip was 1.0, is 2.0;", "as a new run"];
     neuroshard(&resume).refused(1, &words);
     neuroshard(&["checkpoint", "verify", run.to_str().unwrap()]).ok();
-    let (config, dir) = (format!("{RUN}/config.toml"), format!("run.dir={}", again.display()));
+    let config = format!("{RUN}/config.toml");
+    let dir = format!("run.dir={}", again.display());
     let sets = ["--set", &dir, "--set", &data, "--set", "train.stop_after=0"];
     let ran = neuroshard(&[&["train", "--config", &config], &sets[..]].concat()).ok();
     assert!(ran.stdout.contains(&format!("state hash      {END}")), "{}", ran.stdout);
@@ -100,7 +102,8 @@ fn muon_runs_of_both_versions_continue_and_pass_their_audit() {
 #[test]
 fn job_hashes_are_stable() {
     let temp = tempfile::tempdir().unwrap();
-    let (config, data) = (format!("{RUN}/config.toml"), data());
+    let config = format!("{RUN}/config.toml");
+    let data = data();
     for (i, (sets, hash)) in JOBS.into_iter().enumerate() {
         let dir = format!("run.dir={}", temp.path().join(i.to_string()).display());
         let sets = sets.iter().copied().chain(["train.stop_after=1", &dir, &data]);

@@ -26,7 +26,8 @@ fn record_packets(server: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let packets = Arc::new(Mutex::new(Vec::new()));
     let kept = packets.clone();
     thread::spawn(move || {
-        let (mut client, mut packet) = (server, [0; 1 << 16]);
+        let mut client = server;
+        let mut packet = [0; 1 << 16];
         while let Ok((length, from)) = socket.recv_from(&mut packet) {
             kept.lock().unwrap().extend_from_slice(&packet[..length]);
             if from != server {
@@ -62,7 +63,8 @@ fn completions_match_the_server_and_are_private_in_transit() {
             "user": secret.repeat(200),
         })
     };
-    let (direct, passed) = (server.ask(CHAT, &body(false)), proxy.ask(CHAT, &body(false)));
+    let direct = server.ask(CHAT, &body(false));
+    let passed = proxy.ask(CHAT, &body(false));
     assert_eq!(
         (&direct["choices"], &direct["neuroshard"]),
         (&passed["choices"], &passed["neuroshard"])
@@ -225,7 +227,8 @@ fn the_server_learns_who_pays_and_nothing_else() {
 
 #[test]
 fn other_servers_are_refused() {
-    let (seller, other) = (SigningKey::from_secret(&[7; 32]), SigningKey::from_secret(&[8; 32]));
+    let seller = SigningKey::from_secret(&[7; 32]);
+    let other = SigningKey::from_secret(&[8; 32]);
     let (_runtime, address) = start_mirror(&other);
     let place = format!("{}@{address}", seller.public_key());
     neuroshard(&["proxy", &place, "--address", "127.0.0.1:0"]).refused(1, &["has a different key"]);

@@ -59,7 +59,8 @@ impl Server {
     }
 
     pub fn request(&self, line: &str, head: &str, body: &[u8]) -> Vec<u8> {
-        let (host, length) = (&self.address, body.len());
+        let host = &self.address;
+        let length = body.len();
         let head =
             format!("{line} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n{head}\r\n");
         [head.as_bytes(), body].concat()
@@ -101,14 +102,16 @@ pub const CHAT: &str = "/v1/chat/completions";
 #[test]
 fn completions_match_generate_and_can_be_verified() {
     let temp = tempfile::tempdir().unwrap();
-    let (run, other) = (temp.path().join("first run"), temp.path().join("other"));
+    let run = temp.path().join("first run");
+    let other = temp.path().join("other");
     train(&run, &["train.steps=5"]).ok();
     train(&other, &["train.steps=6"]).ok();
     let server = Server::start(&run, &["--context", "300"]);
 
     let generate = ["--tokens", "20", "--temperature", "1", "--top-p", "1", "--json"];
     let generate = |prompt: &str, seed: &str| {
-        let (run, text) = (run.to_str().unwrap(), ["--prompt", prompt, "--seed", seed]);
+        let run = run.to_str().unwrap();
+        let text = ["--prompt", prompt, "--seed", seed];
         let line = neuroshard(&[&["generate", run][..], &text, &generate].concat()).ok().stdout;
         serde_json::from_str::<Value>(&line).unwrap()["continuation"].clone()
     };
@@ -127,7 +130,8 @@ fn completions_match_generate_and_can_be_verified() {
     assert_eq!(alone[10]["text"], generate("He", "10"));
 
     let verify = |text: &str, model: &Path| {
-        let (file, model) = (temp.path().join("answer"), model.to_str().unwrap());
+        let file = temp.path().join("answer");
+        let model = model.to_str().unwrap();
         fs::write(&file, text).unwrap();
         neuroshard(&[
             "audit",
@@ -180,7 +184,8 @@ fn completions_match_generate_and_can_be_verified() {
         verify(&forged.to_string(), &run)
     };
     let tokens = whole["neuroshard"]["choices"][0]["output_tokens"].as_array().unwrap();
-    let (mut other, last) = (tokens.clone(), tokens.len() - 1);
+    let mut other = tokens.clone();
+    let last = tokens.len() - 1;
     other[last] = json!((other[last].as_u64().unwrap() + 1) % 64);
     let place = "/neuroshard/choices/0/output_tokens";
     let found = forged(place, json!(other)).refused(1, &[]).stdout;

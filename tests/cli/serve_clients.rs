@@ -22,7 +22,8 @@ impl Fixture {
     fn new() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let fixture = Self { run: temp.path().join("run"), temp };
-        let (text, data) = (fixture.at("text.txt"), fixture.at("data"));
+        let text = fixture.at("text.txt");
+        let data = fixture.at("data");
         let lines = (0..300).map(|i| format!("page {i}: {} and {}\n", i + 7, 2 * i + 7));
         fs::write(&text, lines.collect::<String>()).unwrap();
         neuroshard(&["data", "prepare", &text, "--out", &data, "--vocab-size", "272"]).ok();
@@ -136,7 +137,8 @@ fn logprobs_match_the_forward_pass_and_are_audited() {
     // Only scores. Offsets count characters, and a split one is named by its bytes.
     let body = json!({ "prompt": "xé\u{ad}z", "echo": true, "logprobs": 0, "max_tokens": 0 });
     let reply = server.ask(TEXT, &body);
-    let (choice, names) = (&reply["choices"][0], [r"\xc3", r"\xa9", r"\xc2", r"\xad"]);
+    let choice = &reply["choices"][0];
+    let names = [r"\xc3", r"\xa9", r"\xc2", r"\xad"];
     let [a, b, c, d] = names.map(|name| format!("bytes:{name}"));
     assert_eq!((&choice["text"], &choice["finish_reason"]), (&body["prompt"], &json!("length")));
     assert_eq!(choice["logprobs"]["tokens"], json!(["x", a, b, c, d, "z"]));
@@ -415,7 +417,8 @@ fn generation_config_sets_the_defaults() {
 #[test]
 fn named_origins_and_signed_settings_pass_through_the_proxy() {
     let fixture = Fixture::new();
-    let (node, page) = (fixture.at("node"), "http://localhost:5173");
+    let node = fixture.at("node");
+    let page = "http://localhost:5173";
     neuroshard(&["node", "key", "--dir", &node]).ok();
     let args = ["--encrypted", "127.0.0.1:0", "--node", &node, "--allow-origin", page];
     let server = Server::start(&fixture.run, &args);

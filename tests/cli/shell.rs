@@ -16,7 +16,8 @@ fn tool(name: &str, args: &[&str]) -> Option<Output> {
 }
 
 fn said(output: &Output) -> String {
-    let (out, err) = (&output.stdout, &output.stderr);
+    let out = &output.stdout;
+    let err = &output.stderr;
     assert!(output.status.success(), "{}", String::from_utf8_lossy(err));
     assert!(err.is_empty(), "{}", String::from_utf8_lossy(err));
     String::from_utf8_lossy(out).into_owned()

@@ -84,7 +84,8 @@ fn a_dir_with_other_files_is_never_written_into() {
 #[test]
 fn a_run_resumes_from_any_dir_and_after_a_move() {
     let temp = tempfile::tempdir().unwrap();
-    let (home, other) = (temp.path().join("home"), temp.path().join("other"));
+    let home = temp.path().join("home");
+    let other = temp.path().join("other");
     fs::create_dir_all(&home).unwrap();
     fs::create_dir_all(&other).unwrap();
     prepare(&home, "data", &["one", "two", "three"]);

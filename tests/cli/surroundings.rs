@@ -23,7 +23,8 @@ fn purged_checkpoints_are_not_replaced_by_random_weights() {
 #[test]
 fn suggested_commands_keep_edits_to_a_run() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, config) = (temp.path(), temp.path().join("r/config.toml"));
+    let dir = temp.path();
+    let config = temp.path().join("r/config.toml");
     run_in(dir, &train_args(&["r"], &["train.steps=2"])).ok();
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace("\nsteps = 2\n", "\nsteps = 9\n")).unwrap();

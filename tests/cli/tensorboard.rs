@@ -24,7 +24,8 @@ fn masked(bytes: &[u8]) -> u32 {
 
 /// The records of a TFRecord file. Every checksum must be right.
 fn records(bytes: &[u8]) -> Vec<&[u8]> {
-    let (mut rest, mut found) = (bytes, Vec::new());
+    let mut rest = bytes;
+    let mut found = Vec::new();
     while !rest.is_empty() {
         let length = u64::from_le_bytes(rest[..8].try_into().unwrap()) as usize;
         let word = |at: usize| u32::from_le_bytes(rest[at..at + 4].try_into().unwrap());

@@ -36,7 +36,8 @@ impl Base {
 
     /// Writes `files` into a directory, and prepares the one `named`, or all for "".
     fn prepare(&self, files: &[(&str, &[u8])], named: &str) -> Result<Manifest, String> {
-        let (dir, out) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+        let dir = TempDir::new().unwrap();
+        let out = TempDir::new().unwrap();
         for (name, bytes) in files.iter() {
             fs::write(dir.path().join(name), bytes).unwrap();
         }
@@ -73,7 +74,8 @@ fn every_format_yields_the_same_shards_as_its_text() {
         assert_eq!((&manifest.shards, manifest.documents), (&base.shards, 3), "{named}");
         assert_eq!((manifest.inputs.len(), manifest.filters.unwrap().len()), (1, 2));
     };
-    let (plain, stream) = (base.documents.concat(), base.stream());
+    let plain = base.documents.concat();
+    let stream = base.stream();
     for (code, width) in [(1, 1), (2, 1), (3, 2), (4, 4), (5, 8), (8, 2)] {
         // Sentences without end-of-text tokens, and an empty document.
         let index = megatron_index(code, width, &[6, 8, 7, 17], &[0, 2, 2, 3, 4]);
@@ -100,8 +102,8 @@ fn every_format_yields_the_same_shards_as_its_text() {
 #[test]
 fn a_malformed_index_is_reported() {
     let base = Base::new();
-    let (data, index) =
-        (bytes(&base.stream(), 2), megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3]));
+    let data = bytes(&base.stream(), 2);
+    let index = megatron_index(8, 2, &[15, 8, 18], &[0, 1, 2, 3]);
     let check = |data: &[u8], index: &[u8], words| {
         base.assert_refused(&[("a.bin", data), ("a.idx", index)], words);
     };
@@ -145,7 +147,8 @@ fn a_headerless_non_token_file_gets_an_error_or_a_warning() {
     // Within the vocabulary, but not a sequence that this tokenizer produces for any text.
     let noise: Vec<_> = (0..2000).map(|i| i * i / 3 % 256 + 1).collect();
     for (name, file, is_foreign) in [("noise", bytes(&noise, 2), true), ("good", long, false)] {
-        let (dir, input) = (base.dir.path(), format!("{name}.bin"));
+        let dir = base.dir.path();
+        let input = format!("{name}.bin");
         fs::write(dir.join(&input), file).unwrap();
         let prepare = ["data", "prepare", &input, "--out", name, "--block-tokens=4"];
         run_in(dir, &prepare).refused(1, &["--tokenizer"]);

@@ -165,7 +165,8 @@ fn machines_join_and_leave_and_the_result_matches_one_machine() {
 #[test]
 fn a_run_survives_the_loss_of_the_leaders_disk() {
     let pool = Pool::new();
-    let (leader, machines) = (pool.lead("--config run.toml"), ["a", "b"].map(|it| pool.join(it)));
+    let leader = pool.lead("--config run.toml");
+    let machines = ["a", "b"].map(|it| pool.join(it));
     pool.wait("a", "copied step", 2);
     drop((leader, machines));
     fs::remove_dir_all(pool.path("leader", "run")).unwrap();
@@ -184,7 +185,8 @@ fn a_run_survives_the_loss_of_the_leaders_disk() {
     let kept = pool.path("a", "kept");
     fs::create_dir_all(kept.join("checkpoints")).unwrap();
     fs::rename(later, path_for_step(&kept.join("checkpoints"), step)).unwrap();
-    let (copy, stop) = (kept, step + 3);
+    let copy = kept;
+    let stop = step + 3;
     pool.run(&format!("train {} --resume --set train.stop_after={stop}", copy.display()));
     pool.assert_same_as_alone(&copy, "");
 }

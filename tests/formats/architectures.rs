@@ -18,7 +18,8 @@ use tempfile::TempDir;
 /// a key.
 fn changed(name: &str, changes: &Value) -> TempDir {
     let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/hf-architectures");
-    let (from, temp) = (from.join(name), tempfile::tempdir().unwrap());
+    let from = from.join(name);
+    let temp = tempfile::tempdir().unwrap();
     fs::copy(from.join(WEIGHTS), temp.path().join(WEIGHTS)).unwrap();
     let mut config = config_of(&from);
     let fields = config.as_object_mut().unwrap();
@@ -124,7 +125,8 @@ fn unsupported_features_are_rejected_by_file_key_and_value() {
 fn exported(dims: Dims, kept: &[KeptFile]) -> Value {
     let temp = tempfile::tempdir().unwrap();
     let model = &HfConfig { dims, positions: 64, eos_token: None };
-    let (dtype, max_file_bytes) = (ExportDtype::F32, u64::MAX);
+    let dtype = ExportDtype::F32;
+    let max_file_bytes = u64::MAX;
     let contents =
         Contents { model, tokenizer: b"{}", eos_text: None, kept, dtype, max_file_bytes };
     let dir = temp.path().join("hf");
@@ -137,8 +139,10 @@ fn exported(dims: Dims, kept: &[KeptFile]) -> Value {
 fn export_keeps_the_architecture_from_transformers() {
     for name in ["llama3", "linear", "qwen2", "qwen3"] {
         let temp = changed(name, &json!({}));
-        let (original, dir) = (config_of(temp.path()), HfDir::open(temp.path()).unwrap());
-        let (dims, kept) = (dir.model().dims, dir.kept_files().unwrap().files);
+        let original = config_of(temp.path());
+        let dir = HfDir::open(temp.path()).unwrap();
+        let dims = dir.model().dims;
+        let kept = dir.kept_files().unwrap().files;
         assert_eq!(Config::of_dims(&dims).dims().unwrap(), dims);
         for config in [exported(dims, &[]), exported(dims, &kept)] {
             for key in ["model_type", "architectures", "rope_parameters"] {
@@ -194,7 +198,8 @@ fn every_option_is_part_of_a_served_models_identity() {
         scaled(8.0, 1.0, 5.0, 32),
         scaled(8.0, 1.0, 4.0, 33),
     ];
-    let (any, precision) = (Hash::digest(Domain::Model, b""), Precision::F32);
+    let any = Hash::digest(Domain::Model, b"");
+    let precision = Precision::F32;
     let hash = |dims| ModelIdentity { precision, dims, weights: any, text: any, stop_tokens: &[] };
     let hashes: Vec<_> = all.iter().map(|dims| hash(dims).hash()).collect();
     assert!((1..all.len()).all(|i| !hashes[..i].contains(&hashes[i])), "{hashes:?}");

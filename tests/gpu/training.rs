@@ -49,7 +49,8 @@ fn start(kernels: Option<Arc<dyn Kernels>>, sets: &[String]) -> (Trainer, Loader
     let vocab = config.model.dims().unwrap().vocab;
     let dataset = Arc::new(Dataset::open(&config.data, vocab).unwrap());
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
-    let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+    let seq_len = plan.train.seq_len;
+    let batch = plan.train.batch_sequences;
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let kernels = kernels.unwrap_or_else(|| backend::select(&config.device).unwrap());
     let mesh = Mesh::single(plan.parallel.shards);
@@ -148,7 +149,8 @@ fn a_step_uploads_one_table_for_each_layer() {
         step(0);
         step(1)
     };
-    let (adamw, muon) = (uploads("adamw"), uploads("muon"));
+    let adamw = uploads("adamw");
+    let muon = uploads("muon");
     println!("uploads in a step of {LAYERS} layers: {adamw} with AdamW, {muon} with Muon");
     // Three more for the tokens, the targets and the gradient norm.
     assert!(adamw.max(muon) <= LAYERS + 3);

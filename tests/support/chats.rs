@@ -43,7 +43,8 @@ pub fn prepare_chats(dir: &Path) {
     let added = tokenizer["added_tokens"].as_array_mut().unwrap();
     for (id, content) in [(290, "<|im_start|>"), (291, "<|im_end|>")] {
         let mut token = added[0].clone();
-        (token["id"], token["content"]) = (id.into(), content.into());
+        token["id"] = id.into();
+        token["content"] = content.into();
         added.push(token);
     }
     fs::create_dir(path("model")).unwrap();
@@ -51,6 +52,7 @@ pub fn prepare_chats(dir: &Path) {
     fs::write(&file, tokenizer.to_string()).unwrap();
     fs::write(path("model/chat_template.jinja"), TEMPLATE).unwrap();
     write_records(&dir.join("chats.jsonl"), 60, messages);
-    let (input, out) = (path("chats.jsonl"), path("chats"));
+    let input = path("chats.jsonl");
+    let out = path("chats");
     ok(&["data", "prepare", &input, "--out", &out, "--tokenizer", &file, "--seq-len=64"]);
 }

@@ -38,7 +38,8 @@ pub fn check_matmuls(kernels: &dyn Kernels, core: TensorCore, batch: usize) {
     all.retain(|sum| sum.start.to_bits() == 0);
     assert!(all.len() > 10, "{} sums of {core:?} start at +0", all.len());
     for sums in all.chunks(batch) {
-        let (n, k) = (sums.len(), sums.iter().map(|sum| sum.a.len()).max().unwrap());
+        let n = sums.len();
+        let k = sums.iter().map(|sum| sum.a.len()).max().unwrap();
         let operand = |factors: fn(&GoldenSum) -> &Vec<bf16>| {
             let element = |i| factors(&sums[i % n]).get(i / n).copied().unwrap_or_default();
             let host: Vec<bf16> = (0..k * n).map(element).collect();
@@ -47,11 +48,15 @@ pub fn check_matmuls(kernels: &dyn Kernels, core: TensorCore, batch: usize) {
                 .unwrap();
             tensor
         };
-        let (a, b) = (operand(|sum| &sum.a), operand(|sum| &sum.b));
+        let a = operand(|sum| &sum.a);
+        let b = operand(|sum| &sum.b);
         let mut out = kernels.zeros(DType::F32, &[n, n]).unwrap();
         elementwise::fill(kernels, out.view_mut(), 1.0).unwrap();
-        let (precision, start) = (Precision::Tc(core), AccumulatorInit::Zero);
-        let (dweight, dout, inp) = (out.view_mut(), a.view(), b.view());
+        let precision = Precision::Tc(core);
+        let start = AccumulatorInit::Zero;
+        let dweight = out.view_mut();
+        let dout = a.view();
+        let inp = b.view();
         matmul::backward_weight(kernels, BackwardWeight { dweight, dout, inp, precision, start })
             .unwrap();
         let mut got = vec![0.0f32; n * n];

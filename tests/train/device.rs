@@ -74,7 +74,8 @@ fn run_rank(
     let config = RunConfig::from_text("micro", MICRO, &all).unwrap_or_else(|e| panic!("{e}"));
     let dataset = Arc::new(Dataset::open(&config.data, 1500).unwrap());
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
-    let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+    let seq_len = plan.train.seq_len;
+    let batch = plan.train.batch_sequences;
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let mesh = Mesh::new(world, plan.parallel.stages, plan.parallel.shards).unwrap();
     let kernels = kernels(device);
@@ -176,7 +177,8 @@ fn tc_device_run_matches_the_host() {
 #[test]
 fn cuts_are_packed_from_a_device() {
     let temp = tempfile::tempdir().unwrap();
-    let (host, fake) = (temp.path().join("host"), temp.path().join("fake"));
+    let host = temp.path().join("host");
+    let fake = temp.path().join("fake");
     let sets = ["model.cut_every=1", "parallel.stages=2"];
     let want = hash(&run(1, Device::Host, &host, &sets[..1], StartMode::New));
     assert_eq!(hash(&run(2, Device::Fake, &fake, &sets, StartMode::New)), want);
@@ -185,9 +187,11 @@ fn cuts_are_packed_from_a_device() {
 #[test]
 fn tied_embeddings_across_stages_train_on_a_device() {
     let temp = tempfile::tempdir().unwrap();
-    let (host, dir) = (temp.path().join("host"), temp.path().join("device"));
+    let host = temp.path().join("host");
+    let dir = temp.path().join("device");
     for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
-        let (host, dir) = (host.join(profile), dir.join(profile));
+        let host = host.join(profile);
+        let dir = dir.join(profile);
         let want =
             hash(&run(1, Device::Host, &host, &["model.tied=true", profile], StartMode::New));
         let sets = ["model.tied=true", "parallel.stages=2", "parallel.zero=1", profile];

@@ -43,7 +43,8 @@ fn train_within_prediction(sets: &[String]) -> (usize, Hash) {
         let batch = loader.batch(step).unwrap();
         trainer.step(&batch, StopReasons::NONE).unwrap();
     }
-    let (job, position) = (plan.job(), RankPosition::single_rank(&plan.dims));
+    let job = plan.job();
+    let position = RankPosition::single_rank(&plan.dims);
     let need = RankMemory::predict(&job, &position);
     let predicted = need.on_device() - need.program - need.packing - need.evaluation;
     // RoPE's tables and the losses are too small to have classes of their own.

@@ -59,7 +59,8 @@ fn run_rank(
     let config = RunConfig::from_text("micro", MICRO, &all).unwrap_or_else(|e| panic!("{e}"));
     let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
-    let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+    let seq_len = plan.train.seq_len;
+    let batch = plan.train.batch_sequences;
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let mesh = Mesh::new(world, plan.parallel.stages, plan.parallel.shards)?;
     let layers =

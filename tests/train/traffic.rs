@@ -75,7 +75,8 @@ fn planned(sets: &[&str], ranks: usize) -> (RunConfig, Plan, Loader, PlacementIn
     let vocab = config.model.dims().unwrap().vocab;
     let dataset = Arc::new(Dataset::open(&config.data, vocab).unwrap());
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
-    let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+    let seq_len = plan.train.seq_len;
+    let batch = plan.train.batch_sequences;
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     let memory = vec![u64::MAX; ranks];
     let input = PlacementInput::new(plan.job(), plan.parallel.stages, memory).unwrap();
@@ -145,7 +146,8 @@ fn step_traffic_matches_the_plan() {
 #[test]
 fn stages_that_meet_at_a_cut_send_nine_bits_per_element() {
     let sent = |cuts| counted(&["parallel.stages=4", "model.ffn=32", "model.vocab=256", cuts], 4);
-    let (raw, cut) = (sent("model.cut_every=0"), sent("model.cut_every=2"));
+    let raw = sent("model.cut_every=0");
+    let cut = sent("model.cut_every=2");
     let saved = Vec::from_iter(raw.iter().zip(cut).map(|(raw, cut)| raw - cut));
     let each = 8 * 32 * 128 * (32 - 9) / 8;
     assert_eq!(saved, [0, each, each, 0]);

@@ -68,7 +68,8 @@ impl NodeAddress {
 
     /// The first distinct addresses, as many as a contact or an invitation may carry.
     pub fn bounded(addresses: impl IntoIterator<Item = Self>) -> Vec<Self> {
-        let (mut kept, mut bytes) = (Vec::new(), 0);
+        let mut kept = Vec::new();
+        let mut bytes = 0;
         for address in addresses {
             let more = address.to_string().len();
             if kept.len() < MAX_ADDRESSES && bytes + more <= MAX_BYTES && !kept.contains(&address) {
@@ -105,7 +106,8 @@ impl FromStr for NodeAddress {
         let address = match authority.parse::<SocketAddr>() {
             Ok(socket) => (!socket.ip().is_unspecified()).then(|| socket.into()),
             Err(_) => authority.split_once(':').and_then(|(host, port)| {
-                let (host, port) = (host.to_ascii_lowercase(), port.parse().ok()?);
+                let host = host.to_ascii_lowercase();
+                let port = port.parse().ok()?;
                 is_host_name(&host).then_some(Self { host, port, is_relay: false })
             }),
         };

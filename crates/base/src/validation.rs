@@ -46,7 +46,8 @@ impl ValidationErrors {
     where
         T: PartialOrd + Display,
     {
-        let (start, end) = (range.start(), range.end());
+        let start = range.start();
+        let end = range.end();
         let reason = format!("{value} is not within {start}..={end}");
         self.require(range.contains(&value), key, reason);
     }

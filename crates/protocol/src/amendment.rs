@@ -152,7 +152,8 @@ impl TrainingChanges {
         let sources = self.sources.as_deref().unwrap_or_default();
         let all: u64 = sources.iter().map(|source| u64::from(source.weight)).sum();
         lines.extend(sources.iter().map(|DataSource { bundle, weight, contributor }| {
-            let (hash, contributor) = (bundle.hash.to_string(), name(contributor));
+            let hash = bundle.hash.to_string();
+            let contributor = name(contributor);
             format!("{weight}/{all} of the data: {hash:.32} from {contributor}")
         }));
     }

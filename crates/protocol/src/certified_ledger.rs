@@ -61,7 +61,8 @@ impl CertifiedLedger {
         if !ledger.rules().has_same_genesis(rules) {
             return Err(CertifiedLedgerError::Rules);
         }
-        let (federation, quorum) = (rules.federation, rules.quorum);
+        let federation = rules.federation;
+        let quorum = rules.quorum;
         let validators = ledger.validators();
         verify_certificate(federation, quorum, &self.block, &self.certificate, &validators)?;
         let signers = signers(&self.certificate)?;
@@ -69,7 +70,8 @@ impl CertifiedLedger {
             let members = trusted.iter().filter(|member| is_wanted(member));
             members.fold(0, |sum: u64, member| sum.saturating_add(member.stake))
         };
-        let (signed, total) = (stake(&|member| signers.contains(&member.id)), stake(&|_| true));
+        let signed = stake(&|member| signers.contains(&member.id));
+        let total = stake(&|_| true);
         match quorum.includes_honest(signed, total) {
             true => Ok(ledger.apply(&self.block)?.0),
             false => Err(CertifiedLedgerError::Unknown { signed, total }),

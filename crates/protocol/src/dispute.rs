@@ -102,7 +102,8 @@ impl Transcript {
     /// the challenger is to move and the signature is valid in this federation.
     pub fn signer(&self, federation: Hash) -> Option<PeerId> {
         let (last, earlier) = self.answers.split_last()?;
-        let (after, action) = (self.hash_after(2 * earlier.len()), Action::Answer(last.clone()));
+        let after = self.hash_after(2 * earlier.len());
+        let action = Action::Answer(last.clone());
         let payload = Payload::Move(Move { dispute: self.id, after, action });
         let transaction = Transaction { payload, signature: self.signature.clone()? };
         let is_valid = earlier.len() == self.selections.len() && transaction.verify(federation);

@@ -124,7 +124,8 @@ const SAFETY: u128 = 2;
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (whole, rest) = (self.0 / ATOMS_PER_NEURO, self.0 % ATOMS_PER_NEURO);
+        let whole = self.0 / ATOMS_PER_NEURO;
+        let rest = self.0 % ATOMS_PER_NEURO;
         match rest {
             0 => f.pad(&whole.to_string()),
             _ => f.pad(format!("{whole}.{rest:09}").trim_end_matches('0')),

@@ -76,7 +76,8 @@ impl DisputeRecord {
     /// A dispute about the last of a span's `rounds`, in which the author is to move.
     pub fn new(id: DisputeId, sequence: u64, rounds: Vec<ClaimedRound>) -> Self {
         let round = rounds.last().map_or(id.span.first, |last| last.plan.round);
-        let (answers, selections) = (Vec::new(), Vec::new());
+        let answers = Vec::new();
+        let selections = Vec::new();
         Self {
             id,
             sequence,
@@ -110,7 +111,8 @@ impl DisputeRecord {
 
     /// The game so far, given the `rounds` with which it began.
     pub fn transcript(&self, rounds: Vec<ClaimedRound>) -> Transcript {
-        let (answers, selections) = (self.answers.clone(), self.selections.clone());
+        let answers = self.answers.clone();
+        let selections = self.selections.clone();
         Transcript { id: self.id, rounds, answers, selections, signature: self.signature.clone() }
     }
 
@@ -136,7 +138,8 @@ impl DisputeRecord {
 
     /// Makes a move that [`Self::examine_move`] has accepted. `signature` is its transaction's.
     pub fn play(&mut self, action: &Action, signature: Option<&PeerSignature>) {
-        (self.ticks_left, self.is_paused) = (MOVE_TICKS, true);
+        self.ticks_left = MOVE_TICKS;
+        self.is_paused = true;
         match action {
             Action::Answer(hashes) => {
                 self.answers.push(hashes.clone());

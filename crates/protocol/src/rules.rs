@@ -78,7 +78,8 @@ impl ByzantineFraction {
     /// it: three quarters of all stake, and at least 2f + 1/3. Claims about memory cannot be
     /// verified, so a quorum must remain without any coalition below a third (I4).
     pub fn allows_growth(self, stake: u64, all: u64) -> bool {
-        let (one, third) = (u128::from(Self::ONE), u128::from(Self::THIRD.0));
+        let one = u128::from(Self::ONE);
+        let third = u128::from(Self::THIRD.0);
         let needed = (2 * u128::from(self.0) + third).max(one * 3 / 4);
         u128::from(stake) * one >= needed * u128::from(all)
     }

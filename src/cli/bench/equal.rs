@@ -29,7 +29,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let cases = selection.cases()?;
     let kernels = device::open(&config.device)?;
     let other = open_reference(&config.device)?;
-    let (name, than) = (kernels.describe(), other.describe());
+    let name = kernels.describe();
+    let than = other.describe();
     out.line(format_args!("{} runs of each case on {name}, and one on {than}", args.runs))?;
     let mut wrong = 0;
     for case in &cases {

@@ -38,9 +38,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     ))?;
     let end = (args.seconds > 0).then(|| Instant::now() + Duration::from_secs(args.seconds));
     let mut progress = |_: u64| end.is_none_or(|end| Instant::now() < end);
-    let (of_device, of_model) = ((kernels.as_ref(), core), (model.as_ref(), core));
+    let of_device = (kernels.as_ref(), core);
+    let of_model = (model.as_ref(), core);
     let results = compare(of_device, of_model, args.outputs, &mut progress)?;
-    let (mut outputs, mut different) = (0, 0);
+    let mut outputs = 0;
+    let mut different = 0;
     for result in &results {
         outputs += result.outputs;
         different += result.different;

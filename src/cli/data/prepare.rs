@@ -167,7 +167,8 @@ struct Printer {
 
 impl Printer {
     fn show(&self, progress: PrepareProgress) {
-        let (done, total) = (progress.done_bytes, progress.total_bytes);
+        let done = progress.done_bytes;
+        let total = progress.total_bytes;
         let current = match progress.stage {
             PrepareStage::LeftOut(left_out) => return self.line(&left_out.to_string()),
             PrepareStage::Resumed => {
@@ -204,7 +205,8 @@ impl Printer {
             let seconds = self.begun.elapsed().as_secs();
             match bytes {
                 Some((done, total)) => {
-                    let (done, total) = (megabytes(done), megabytes(total));
+                    let done = megabytes(done);
+                    let total = megabytes(total);
                     print_to_stderr(format_args!(
                         "{name}: {done:.1} of {total:.1} MB, {seconds} s since the start\n"
                     ));

@@ -74,7 +74,8 @@ Exit codes: 0 every replay matches, 1 a member did not compute what it claims, 2
 was asked for cannot be checked.";
 
 pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (history, genesis) = (args.history()?, args.genesis()?);
+    let history = args.history()?;
+    let genesis = args.genesis()?;
     let federation = federation_settings(&genesis, Path::new("federation"));
     let config =
         RunConfig::load_over("the federation", &federation, |_| true, None, &args.overrides)?;
@@ -189,12 +190,15 @@ impl Report<'_> {
     }
 
     fn print_archive(&self, history: &History, out: &mut Stdout) -> Result<(), Failure> {
-        let (Archive { rounds, spans, gaps, chain }, genesis) = (self.archive, self.genesis);
+        let Archive { rounds, spans, gaps, chain } = self.archive;
+        let genesis = self.genesis;
         self.line(format!("federation  {} ({})", genesis.hash(), genesis.federation.name), out)?;
-        let (dir, spans) = (history.dir().display(), spans.len());
+        let dir = history.dir().display();
+        let spans = spans.len();
         self.line(format!("archive     {dir}: {rounds} rounds, {spans} spans"), out)?;
         for gap in gaps {
-            let (first, last) = (gap.start, gap.end - 1);
+            let first = gap.start;
+            let last = gap.end - 1;
             self.line(format!("missing     rounds {first} to {last}; see `node --archive`"), out)?;
         }
         let Some(chain) = chain else {
@@ -202,7 +206,9 @@ impl Report<'_> {
                         signed these receipts; see --chain";
             return self.line(text.into(), out);
         };
-        let (first, last, confirmed) = (chain.base + 1, chain.height, chain.confirmed);
+        let first = chain.base + 1;
+        let last = chain.height;
+        let confirmed = chain.confirmed;
         let text = format!("blocks {first} to {last} confirm {confirmed} of {rounds} rounds");
         self.line(format!("chain       {text}; ledger {}", chain.root), out)?;
         if chain.later_records > 0 {
@@ -218,7 +224,8 @@ impl Report<'_> {
         replay: Option<(SpanVerdict, f64)>,
         out: &mut Stdout,
     ) -> Result<(), Failure> {
-        let (name, arithmetic) = (self.genesis.member_name(&span.id.author), span.arithmetic);
+        let name = self.genesis.member_name(&span.id.author);
+        let arithmetic = span.arithmetic;
         let mut about = format!("{name}, rounds {} to {}", span.id.first, span.end - 1);
         about += &format!(" ({}, {} batches)", arithmetic_name(arithmetic), span.batches);
         if self.archive.chain.is_some() && !self.archive.confirms(span) {

@@ -62,7 +62,9 @@ pub fn with_text(
     contributor: PeerId,
     out: &mut Stdout,
 ) -> Result<Vec<DataSource>, Failure> {
-    let (genesis, history, mut sources) = (genesis_of(dir)?, node_history(dir), sources.to_vec());
+    let genesis = genesis_of(dir)?;
+    let history = node_history(dir);
+    let mut sources = sources.to_vec();
     let first = genesis.federation.data_bundle.ok_or(NO_TOKENIZER)?;
     fetch(dir, first, out)?;
     fetch_all(dir, &sources, out)?;
@@ -108,7 +110,8 @@ pub fn fetch_all(dir: &Path, sources: &[DataSource], out: &mut Stdout) -> Result
 }
 
 fn fetch(dir: &Path, id: BlobRef, out: &mut Stdout) -> Result<(), Failure> {
-    let (history, name) = (node_history(dir), format!("dataset {:.16}", id.hash.to_string()));
+    let history = node_history(dir);
+    let name = format!("dataset {:.16}", id.hash.to_string());
     if history.has_bundle(id) {
         return Ok(());
     }

@@ -259,12 +259,14 @@ fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
             })?;
         }
     }
-    let (kind, schedule) = (optim.kind.name(), optim.schedule.name());
+    let kind = optim.kind.name();
+    let schedule = optim.schedule.name();
     out.line(format_args!(
         "optimizer   {kind}, peak learning rate {}, {} warm-up steps, schedule {schedule}",
         optim.lr, optim.warmup_steps
     ))?;
-    let (outer, codec) = (genesis.outer_settings()?, toml::Value::try_from(genesis.codec.kind)?);
+    let outer = genesis.outer_settings()?;
+    let codec = toml::Value::try_from(genesis.codec.kind)?;
     out.line(format_args!(
         "outer step  learning rate {}, momentum {}, codec {}",
         outer.lr,

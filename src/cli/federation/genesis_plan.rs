@@ -51,8 +51,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
     // Validation needs a member, but its identity does not matter here.
     let member = GenesisMember { key: PeerId::from_index(1), ..GenesisMember::default() };
     let genesis = load_new_genesis(&with_members(file, vec![member])?, &args.overrides)?;
-    let (parameters, traffic) =
-        (genesis.model.dims()?.parameters(), TrafficForecast::new(&genesis)?);
+    let parameters = genesis.model.dims()?.parameters();
+    let traffic = TrafficForecast::new(&genesis)?;
     let rules = genesis.rules(Hash([0; 32]), &[]);
     let rows = args.rows(&genesis, &rules, traffic)?;
     if args.json {
@@ -110,13 +110,14 @@ impl Args {
         rules: &Rules,
         traffic: TrafficForecast,
     ) -> Result<Vec<PlanRow>, Failure> {
-        let (format, largest) = (UpdateFormat::new(genesis)?, genesis.max_growths());
+        let format = UpdateFormat::new(genesis)?;
+        let largest = genesis.max_growths();
         let max_update = format.max_update_bytes().last().copied().unwrap_or(0);
         let max_snapshot = format.snapshot_bytes(largest);
         let row = |&members: &u64| {
             let traffic = TrafficForecast { members, ..traffic };
-            let (usual, worst) =
-                (StorageBounds::usual(rules, members), StorageBounds::worst(rules, members));
+            let usual = StorageBounds::usual(rules, members);
+            let worst = StorageBounds::worst(rules, members);
             PlanRow {
                 members,
                 round_bytes: traffic.round_bytes(),

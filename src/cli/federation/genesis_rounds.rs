@@ -35,7 +35,8 @@ impl SlowestMember {
     pub fn show(&self, genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         let Some((mbit, tokens_per_s)) = self.mbit.zip(self.tokens_per_s) else { return Ok(()) };
         let times = RoundTimes::new(genesis, mbit * 1e6, tokens_per_s)?;
-        let (compute_s, utilization) = (times.compute_s(genesis), times.utilization(genesis));
+        let compute_s = times.compute_s(genesis);
+        let utilization = times.utilization(genesis);
         out.line(format_args!(
             "forecast    the slowest member computes {:.1}% of the time; a round takes {}, and \
              its replay of a span {}",

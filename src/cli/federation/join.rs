@@ -102,7 +102,8 @@ pub fn join(
         welcome.validators = rules.members.clone();
     }
     let ledger = newcomer.fetch_ledger(&genesis, &rules, &welcome)?;
-    let (height, members) = (ledger.height(), ledger.members().len());
+    let height = ledger.height();
+    let members = ledger.members().len();
     out.line(format_args!("ledger  block {height}, {members} members"))?;
     set_genesis(dir, &genesis)?;
     Ok(Some(genesis))
@@ -115,7 +116,8 @@ fn read_invitation(file: &Path) -> Result<String, Failure> {
             `ps` shows arguments to every user. If others use this machine, ask for a new one"
             .into());
     }
-    let (mut text, input) = (String::new(), io::stdin().lock());
+    let mut text = String::new();
+    let input = io::stdin().lock();
     let read = match file == Path::new("-") {
         true if input.is_terminal() => {
             print_to_stderr("paste the invitation, and press Enter: ");
@@ -193,7 +195,9 @@ fn wait_for_admission(
     stop: &StopSignal,
     out: &mut Stdout,
 ) -> Result<bool, Failure> {
-    let (mut printed, mut printed_reason, mut block) = (None, String::new(), 1);
+    let mut printed = None;
+    let mut printed_reason = String::new();
+    let mut block = 1;
     while !stop.is_requested() {
         match newcomer.ask_for_admission(name, block)? {
             AdmissionProgress::Joining { next_block } => block = next_block,

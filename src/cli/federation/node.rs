@@ -215,7 +215,8 @@ fn find_genesis(
     out: &mut Stdout,
 ) -> Result<Option<Genesis>, Failure> {
     let mut join = |way| {
-        let (name, data) = (args.name.as_deref(), args.data.as_deref());
+        let name = args.name.as_deref();
+        let data = args.data.as_deref();
         join::join(dir, &join::Choices { way, network, name, data }, stop, out)
     };
     match (&args.genesis, &args.join) {
@@ -251,7 +252,8 @@ fn claim(args: &Args, dir: &Path, out: &mut Stdout) -> Result<files::DirLock, Fa
     }
     let lock = node::access::claim(dir)?;
     if files::is_group_shared(dir) {
-        let (group, dir) = (dir.metadata()?.gid(), dir.display());
+        let group = dir.metadata()?.gid();
+        let dir = dir.display();
         out.line(format_args!(
             "shared      group {group} may run trainers; to end that: chmod -R go=,g-s {dir}"
         ))?;
@@ -290,9 +292,11 @@ fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Fai
     ))?;
     out.line(format_args!("federation  {} ({})", genesis.federation.name, genesis.hash()))?;
     let page = open_page(&network, dir);
-    let (pace, archive) = (Pace::default(), is_archive(args, dir)?);
+    let pace = Pace::default();
+    let archive = is_archive(args, dir)?;
     let report: node::Report = Arc::new(node_status::log_line);
-    let (node_dir, commands) = (dir.to_owned(), start_commands(dir));
+    let node_dir = dir.to_owned();
+    let commands = start_commands(dir);
     let setup = NodeSetup {
         dir: node_dir,
         genesis,

@@ -106,7 +106,8 @@ impl LeaderArgs {
             relay: Some(BindAddress::default()),
             ..NetworkOptions::default()
         };
-        let (local, network) = (self.machine.open(device)?, options.config(Hash([0; 32]), &[]));
+        let local = self.machine.open(device)?;
+        let network = options.config(Hash([0; 32]), &[]);
         let leader = PoolLeader::start(local, dir, network, stop, Arc::new(print_event))?;
         let addresses = NodeAddress::list(&leader.invitation().leader.addresses);
         let file = dir.join("invitation").display().to_string();
@@ -121,14 +122,15 @@ impl LeaderArgs {
 
 impl MachineArgs {
     fn open(&self, device: DeviceConfig) -> Result<LocalMachine, Failure> {
-        let (name, memory_bytes) = (self.name.clone(), self.memory);
+        let name = self.name.clone();
+        let memory_bytes = self.memory;
         Ok(LocalMachine::open(&MachineOptions { name, memory_bytes, device })?)
     }
 }
 
 pub fn run(Command::Join(args): &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (stop, invitation) =
-        (StopSignal::with_signal_handlers()?, PoolInvitation::load(&args.invitation)?);
+    let stop = StopSignal::with_signal_handlers()?;
+    let invitation = PoolInvitation::load(&args.invitation)?;
     if let Some(other) = args.overrides.iter().find(|it| !it.trim_start().starts_with("device.")) {
         return Err(format!("--set {other}: the pool's leader decides all but [device]").into());
     }

@@ -50,7 +50,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         });
         match result {
             Ok(outcome) => {
-                let (loss, hash) = (format_loss(outcome.eval_loss), outcome.hash.to_string());
+                let loss = format_loss(outcome.eval_loss);
+                let hash = outcome.hash.to_string();
                 out.line(format_args!("held-out loss {loss}  state {hash:.8}  {label}"))?;
             }
             Err(error) if runs.len() == 1 => return Err(error.into()),

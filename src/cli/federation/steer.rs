@@ -95,7 +95,8 @@ struct Voter<'a> {
 pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let voter = Voter::open(&args.dir)?;
     if let (Some(version), Some(block)) = (args.rules_version, args.from_block) {
-        let (upgrade, key) = (RulesUpgrade { version, block }, signing_key(&args.dir, None)?);
+        let upgrade = RulesUpgrade { version, block };
+        let key = signing_key(&args.dir, None)?;
         return sign_and_submit(
             &args.dir,
             &key,
@@ -111,7 +112,8 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
     for stake in &args.stakes {
         let expected = || format!("--stake {stake}: expected MEMBER=AMOUNT, such as jena=2");
         let (member, amount) = stake.split_once('=').ok_or_else(expected)?;
-        let (id, Amount(stake)) = (voter.first_key(member)?, amount.parse()?);
+        let id = voter.first_key(member)?;
+        let Amount(stake) = amount.parse()?;
         amendment.stakes.push(Member { id, stake });
     }
     amendment.stakes.sort_by_key(|member| member.id);
@@ -196,7 +198,8 @@ impl<'a> Voter<'a> {
     }
 
     fn stored_restore_points(&self) -> Vec<u64> {
-        let (history, points) = (node_history(self.dir), self.ledger.restore_points().keys());
+        let history = node_history(self.dir);
+        let points = self.ledger.restore_points().keys();
         points.copied().filter(|point| history.snapshot_path(*point).exists()).collect()
     }
 
@@ -288,7 +291,8 @@ impl<'a> Voter<'a> {
     }
 
     fn list(&self, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-        let (ledger, genesis) = (&self.ledger, genesis_of(self.dir)?);
+        let ledger = &self.ledger;
+        let genesis = genesis_of(self.dir)?;
         let rules = ledger.next_rules();
         let training = TrainingChanges {
             lr: rules.lr.or(Some(LearningRate::new(genesis.optim.lr))),
@@ -340,7 +344,8 @@ fn set(amendment: &mut Amendment, setting: &str, ledger: &Ledger) -> Result<(), 
             .ok_or(Failure::from(format!("expected {expected}")))
     };
     let (key, text) = setting.split_once('=').ok_or("expected KEY=VALUE")?;
-    let (training, rules) = (&mut amendment.training, ledger.rules());
+    let training = &mut amendment.training;
+    let rules = ledger.rules();
     match key {
         "optim.lr" => training.lr = Some(LearningRate::new(number(text, LearningRate::RANGE)?)),
         "federation.tokens" => {

@@ -127,7 +127,8 @@ impl MemberArgs {
     ) -> CommandStatus {
         let (line, status) = match ending {
             MemberEnding::Finished if self.audits_only => {
-                let (done, failed) = (printer.audits, printer.failed_audits);
+                let done = printer.audits;
+                let failed = printer.failed_audits;
                 let status = if failed > 0 { CommandStatus::Failed } else { CommandStatus::Done };
                 (format!("no audit is left for this job: {done} done, {failed} failed"), status)
             }

@@ -95,7 +95,9 @@ impl<'a> MemberPrinter<'a> {
                 format!("the model has grown to {parameters} parameters")
             }
             TrainingEvent::Evaluated(record) => {
-                let (loss, rounds, seconds) = (record.loss, record.step, record.seconds());
+                let loss = record.loss;
+                let rounds = record.step;
+                let seconds = record.seconds();
                 format!("held-out  {loss:.4} after {rounds} rounds; {seconds:.1} s")
             }
             TrainingEvent::Waiting(time) => {
@@ -111,7 +113,8 @@ impl<'a> MemberPrinter<'a> {
                     }
                     None => "it could not be replayed".to_owned(),
                 };
-                let (name, seconds) = (self.genesis.member_name(&span.author), time.as_secs_f64());
+                let name = self.genesis.member_name(&span.author);
+                let seconds = time.as_secs_f64();
                 let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
                 format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
             }
@@ -137,7 +140,8 @@ impl<'a> MemberPrinter<'a> {
         };
         let [author, challenger] =
             [dispute.span.author, dispute.challenger].map(|id| self.genesis.member_name(&id));
-        let (first, seconds) = (dispute.span.first, time.as_secs_f64());
+        let first = dispute.span.first;
+        let seconds = time.as_secs_f64();
         format!(
             "dispute of {challenger} with {author}, from round {first}: {played}; {seconds:.1} s"
         )
@@ -177,7 +181,8 @@ impl<'a> MemberPrinter<'a> {
 fn round_line(report: &RoundReport) -> String {
     let RoundReport { round, step, .. } = report;
     let loss = report.loss.map_or("private".to_owned(), |loss| format!("loss {loss:.4}"));
-    let (computed, waited) = (report.computed.as_secs_f64(), report.waited.as_secs_f64());
+    let computed = report.computed.as_secs_f64();
+    let waited = report.waited.as_secs_f64();
     let batches = describe_batches(report.batches.into());
     let fate = if report.is_accepted { "" } else { "; its update did not count" };
     format!(

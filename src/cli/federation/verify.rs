@@ -42,7 +42,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         }
         Err(error) => return Err(error.into()),
     };
-    let (name, federation) = (&proof.genesis.federation.name, proof.genesis.hash());
+    let name = &proof.genesis.federation.name;
+    let federation = proof.genesis.hash();
     // The federation's hash covers the keys of its founders.
     let is_founder = proof.genesis.members.iter().any(|member| member.key == fraud.signer);
     if args.json {

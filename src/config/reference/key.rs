@@ -17,7 +17,8 @@ pub struct Key {
 impl Key {
     /// Reads the schema of a key.
     pub fn from_schema(schema: &Value) -> Self {
-        let (mut kinds, mut words) = (Vec::new(), Vec::new());
+        let mut kinds = Vec::new();
+        let mut words = Vec::new();
         collect(schema, &mut kinds, &mut words);
         if !words.is_empty() {
             kinds.push("keyword".to_owned());
@@ -72,7 +73,8 @@ fn collect(schema: &Value, kinds: &mut Vec<String>, words: &mut Vec<(String, Str
 
 /// The element type of a list, and its length if fixed.
 fn list(schema: &Value) -> String {
-    let (mut kinds, mut words) = (Vec::new(), Vec::new());
+    let mut kinds = Vec::new();
+    let mut words = Vec::new();
     collect(&schema["items"], &mut kinds, &mut words);
     let one = kinds.join(" or ");
     match (schema["minItems"].as_u64(), schema["maxItems"].as_u64()) {
@@ -148,7 +150,9 @@ mod tests {
 
     impl Default for Sample {
         fn default() -> Self {
-            let (to, way, far) = (None, None, Far::Steps(100_000.0));
+            let to = None;
+            let way = None;
+            let far = Far::Steps(100_000.0);
             Self { parts: 7, bounds: [1e-8, 0.95], to, way, far, all: Vec::new(), on: true }
         }
     }

@@ -79,7 +79,8 @@ fn describe(
             Some(false) => " |",
             None => "",
         };
-        let (kind, default) = (&key.kind, &key.default);
+        let kind = &key.kind;
+        let default = &key.default;
         let meaning = key.meaning.replace('|', "\\|");
         text.push_str(&format!("| `{name}` | {kind} | {default} |{results} {meaning} |\n"));
     }
@@ -124,7 +125,8 @@ fn presets(text: &mut String) {
             dims.vocab,
         ];
         let extents: Vec<_> = extents.iter().map(usize::to_string).collect();
-        let (name, parameters) = (preset.name, grouped(dims.parameters()));
+        let name = preset.name;
+        let parameters = grouped(dims.parameters());
         text.push_str(&format!("| `{name}` | {} | {parameters} |\n", extents.join(" | ")));
     }
 }
@@ -210,7 +212,8 @@ mod tests {
             assert_eq!(known.len(), section.keys().len(), "{}: {known:?}", section.name());
             for name in section.keys() {
                 let schema = &schema["properties"][name];
-                let (key, place) = (Key::from_schema(schema), format!("{}.{name}", section.name()));
+                let key = Key::from_schema(schema);
+                let place = format!("{}.{name}", section.name());
                 assert!(!key.kind.is_empty(), "{place}: its type is unknown: {schema}");
                 assert!(key.meaning.ends_with('.'), "{place}: {}", key.meaning);
                 assert!(!key.default.is_empty(), "{place}: its default is not documented");

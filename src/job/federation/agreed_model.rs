@@ -27,7 +27,8 @@ pub fn node_history(dir: &Path) -> History {
 
 /// The newest snapshot in a node's history, and the rounds after it that are there.
 fn newest_rounds(history: &History) -> Result<Range<u64>, Error> {
-    let (first, present) = (history.snapshots()?.pop().unwrap_or(0), history.rounds()?);
+    let first = history.snapshots()?.pop().unwrap_or(0);
+    let present = history.rounds()?;
     Ok(first..(first..).find(|n| present.binary_search(n).is_err()).unwrap_or(first))
 }
 
@@ -50,14 +51,15 @@ impl AgreedModel {
     pub fn new(genesis: &Genesis) -> Result<Self, Error> {
         let job = FederatedJob::open(genesis)?;
         let trainer = job.trainer(&backend::Config::cpu())?;
-        let (genesis, grown) = (genesis.clone(), genesis.clone());
+        let grown = genesis.clone();
+        let genesis = genesis.clone();
         Ok(Self { job, genesis, grown, trainer, rounds: 0, hash: None, kept: Vec::new() })
     }
 
     /// Loads the weights after the last round that the node in `dir` has. It may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
-        let (setup, history) =
-            (OuterSetup::new(&self.genesis, self.job.plan())?, node_history(dir));
+        let setup = OuterSetup::new(&self.genesis, self.job.plan())?;
+        let history = node_history(dir);
         let outer = history.load(&setup, newest_rounds(&history)?)?;
         self.kept = model_files(&self.genesis, &history)?;
         let dims = *outer.dims();
@@ -75,15 +77,16 @@ impl AgreedModel {
             self.trainer = self.job.trainer(&backend::Config::cpu())?;
         }
         outer.partition().write(&mut self.trainer, &outer.slice().weights)?;
-        (self.rounds, self.hash) = (outer.next(), Some(outer.hash()));
+        self.rounds = outer.next();
+        self.hash = Some(outer.hash());
         Ok(())
     }
 
     /// The hash of the outer state before `round` that follows from the history of the node in
     /// `dir`, if that reaches it.
     pub fn hash_in(&self, dir: &Path, round: u64) -> Option<Hash> {
-        let (setup, history) =
-            (OuterSetup::new(&self.genesis, self.job.plan()).ok()?, node_history(dir));
+        let setup = OuterSetup::new(&self.genesis, self.job.plan()).ok()?;
+        let history = node_history(dir);
         let first = history.snapshots().ok()?.into_iter().rfind(|n| *n <= round).unwrap_or(0);
         Some(history.load(&setup, first..round).ok()?.hash())
     }

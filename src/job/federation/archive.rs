@@ -120,7 +120,8 @@ impl Archive {
             snapshots.retain(|_, agreed| agreed.is_some());
         }
         snapshots.insert(0, None);
-        let (mut spans, mut present) = (BTreeMap::new(), BTreeSet::new());
+        let mut spans = BTreeMap::new();
+        let mut present = BTreeSet::new();
         // Nobody has signed a record outside of the chain. A forged one could frame a member, or
         // extend a false span so that it cannot be replayed.
         let is_signed = |n: &&u64| chain.is_none_or(|it| (it.first..it.closed).contains(*n));
@@ -150,12 +151,14 @@ impl Archive {
             let is_reachable =
                 |n: u64| gaps.iter().all(|gap| gap.end <= n || gap.start >= span.end);
             if let Some((&snapshot, &blob)) = newest.filter(|(n, _)| is_reachable(**n)) {
-                (span.snapshot, span.snapshot_blob) = (Some(snapshot), blob);
+                span.snapshot = Some(snapshot);
+                span.snapshot_blob = blob;
             }
         }
         // No replay crosses a cancelled round, but nothing is missing there.
         let gaps = self::gaps(&(&present | &cancelled), chain.map_or(0, |chain| chain.closed));
-        let (rounds, spans) = (present.len() as u64, spans.into_values().collect());
+        let rounds = present.len() as u64;
+        let spans = spans.into_values().collect();
         Ok(Self { rounds, gaps, spans, chain })
     }
 
@@ -199,7 +202,9 @@ fn compare(
     path: &Path,
 ) -> Result<ChainCoverage, FederationError> {
     let mut chain = ChainFile::open(path).map_err(super::ChainError::from)?;
-    let (base, first, mut confirmed) = (chain.base.height(), chain.base.open_round(), 0);
+    let base = chain.base.height();
+    let first = chain.base.open_round();
+    let mut confirmed = 0;
     let visit = |_: &_, events: &[LedgerEvent], ledger: &Ledger| {
         for event in events {
             let LedgerEvent::RoundClosed { round } = *event else { continue };
@@ -223,7 +228,9 @@ fn compare(
         Ok(())
     };
     let ledger = verify_chain(&mut chain, genesis, visit)?;
-    let (height, root, closed) = (ledger.height(), ledger.root(), ledger.open_round());
+    let height = ledger.height();
+    let root = ledger.root();
+    let closed = ledger.open_round();
     let later_records = rounds.iter().filter(|round| **round >= closed).count() as u64;
     Ok(ChainCoverage { base, height, root, confirmed, first, closed, later_records })
 }

@@ -110,7 +110,8 @@ impl<'a> ArchiveAudit<'a> {
         engine: &mut SpanEngine<'_>,
         span: &ArchivedSpan,
     ) -> Result<SpanVerdict, Error> {
-        let (rank, ArchivedSpan { id, end, arithmetic, .. }) = (self.rank, *span);
+        let rank = self.rank;
+        let ArchivedSpan { id, end, arithmetic, .. } = *span;
         rank.on_rank_zero(|| span.check_snapshot(self.genesis, self.history))?;
         let snapshot = span.snapshot.unwrap_or(0);
         let order = AuditOrder { span: id, end, snapshot, arithmetic, dispute: None };
@@ -161,7 +162,8 @@ impl Rank {
 fn difference(claim: &WorkResult, replay: &WorkResult, first_step: u64) -> String {
     let mut losses = claim.losses.iter().zip(&replay.losses).zip(first_step.saturating_add(1)..);
     if let Some(((claimed, found), step)) = losses.find(|((claimed, found), _)| claimed != found) {
-        let (claimed, found) = (f32::from_bits(*claimed), f32::from_bits(*found));
+        let claimed = f32::from_bits(*claimed);
+        let found = f32::from_bits(*found);
         format!("step {step} has the loss {found}, but the receipt claims {claimed}")
     } else if claim.execution_key != replay.execution_key {
         "the execution key does not result from the assigned training".into()

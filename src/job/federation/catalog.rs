@@ -88,7 +88,8 @@ impl<'a> JobCatalog<'a> {
         let unsupported = !replayable_arithmetics(kernels.as_ref()).0;
         let supported = ArithmeticSet(!train::all_reduce_or(world, unsupported.into())? as u32);
         let has_gpus = train::all_reduce_or(world, kernels.is_gpu().into())? != 0;
-        let (private, begun_rounds) = (BTreeMap::new(), None);
+        let private = BTreeMap::new();
+        let begun_rounds = None;
         Ok(Self {
             genesis,
             history: history.clone(),
@@ -113,7 +114,8 @@ impl<'a> JobCatalog<'a> {
         texts: &[PrivateText],
         own: Option<OwnMember<'_>>,
     ) -> Result<(), Error> {
-        let (genesis, rank) = (self.genesis, self.rank);
+        let genesis = self.genesis;
+        let rank = self.rank;
         rank.agree(check_texts(
             genesis,
             members,
@@ -161,8 +163,9 @@ impl<'a> JobCatalog<'a> {
         stop: &'a StopSignal,
         timeouts: Timeouts,
     ) -> Result<SpanEngine<'a>, Error> {
-        let (genesis, history, world) =
-            (self.genesis, self.history.clone(), self.rank.world.clone());
+        let genesis = self.genesis;
+        let history = self.history.clone();
+        let world = self.rank.world.clone();
         let mut outer = OuterSetup::new(genesis, self.public.plan())?;
         outer.storage = world.storage();
         let sizes = if self.rank.is_in_pool() { outer.format().sizes() } else { 0 };
@@ -181,7 +184,8 @@ impl<'a> JobCatalog<'a> {
     /// unless it sets another or they cannot compute the model. Collective.
     pub fn choose_arithmetic(&self, config: &RunConfig) -> Result<ArithmeticId, Error> {
         let core = native_tensor_core(self.rank, self.kernels.as_ref())?;
-        let (mut numerics, mut fast) = (config.numerics.clone(), config.clone());
+        let mut numerics = config.numerics.clone();
+        let mut fast = config.clone();
         if core.is_some_and(|core| core != TensorCore::Amx && fast.take_gpu_tensor_core(core)) {
             let arithmetic = arithmetic_id(&fast.numerics);
             match self.place(JobSpec { size: 0, arithmetic, private_member: None }) {
@@ -229,7 +233,8 @@ impl<'a> JobCatalog<'a> {
     pub fn place(&self, spec: JobSpec) -> Result<(Plan, Placement), Error> {
         let numerics = arithmetic_numerics(spec.arithmetic);
         let Some(numerics) = numerics.filter(|_| self.supported.contains(spec.arithmetic)) else {
-            let (device, arithmetic) = (self.device(), arithmetic_name(spec.arithmetic));
+            let device = self.device();
+            let arithmetic = arithmetic_name(spec.arithmetic);
             return Err(FederationError::Unsupported { device, arithmetic }.into());
         };
         let mut plan = self.job(spec)?.plan_at(self.genesis, spec.size, &numerics)?;
@@ -257,7 +262,8 @@ impl<'a> JobCatalog<'a> {
 
     fn open_job(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, Error> {
         let (plan, placement) = self.rank.agree(self.place(spec))?;
-        let (mesh, job) = (&self.ranks.mesh, self.job(spec)?);
+        let mesh = &self.ranks.mesh;
+        let job = self.job(spec)?;
         let mut loader = job.loader.clone();
         if spec.private_member.is_none() && !sources.is_empty() {
             loader = self.rank.agree(job.on_mixture(&self.history, sources))?.loader;
@@ -310,10 +316,12 @@ mod tests {
              optim.schedule = 'constant'\n[[members]]\nname = 'a'\nkey = '{key}'\n"
         );
         let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &[]).unwrap();
-        let (config, rank) = (federation_settings(&genesis, Path::new("test")), Rank::default());
+        let config = federation_settings(&genesis, Path::new("test"));
+        let rank = Rank::default();
         let history = History::new(Path::new("test"));
         let mut catalog = JobCatalog::new(&genesis, &history, &config, &rank).unwrap();
-        let (default, hopper) = (genesis.arithmetic(), ArithmeticId(2));
+        let default = genesis.arithmetic();
+        let hopper = ArithmeticId(2);
         let spec = |size, arithmetic| JobSpec { size, arithmetic, private_member: None };
         let mut least_memory = |spec: JobSpec| {
             let mut enough = 1_u64 << 40;

@@ -80,7 +80,8 @@ fn apply(
     block: &Block,
     certificate: &[u8],
 ) -> Result<(Ledger, Vec<LedgerEvent>), ChainError> {
-    let (rules, height) = (ledger.rules(), block.height);
+    let rules = ledger.rules();
+    let height = block.height;
     verify_certificate(rules.federation, rules.quorum, block, certificate, &ledger.validators())
         .map_err(|error| ChainError::NotCommitted { height, why: error.to_string() })?;
     let (next, events) = ledger.apply(block)?;

@@ -80,7 +80,8 @@ pub fn set_dataset(
 
 /// Checks what depends on all datasets of a mixture together.
 pub fn check_mixture(history: &History, sources: &[DataSource]) -> Result<(), Error> {
-    let (dirs, mut shards) = (sources.iter().map(|it| history.bundle_dir(it.bundle)), 0);
+    let dirs = sources.iter().map(|it| history.bundle_dir(it.bundle));
+    let mut shards = 0;
     let mut bytes: u64 = sources.iter().map(|it| it.bundle.size_bytes).sum();
     for dir in dirs {
         shards += Manifest::load(&dir)?.shards.len();

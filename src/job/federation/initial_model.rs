@@ -64,18 +64,22 @@ impl InitialModel {
     /// fine-tunes: an imported model, or on chats.
     pub fn defaults(&self, optimizer: Option<&str>, on_chats: bool) -> String {
         let model = toml::to_string(&model::Config::of_dims(&self.dims)).unwrap_or_default();
-        let (mut train, mut optim) = (train::Config::default(), "finetune_from = 0".to_owned());
+        let mut train = train::Config::default();
+        let mut optim = "finetune_from = 0".to_owned();
         // Other values suit only a model that has had them since its initialization.
-        let (mut embedding_scale, mut query_key, mut synthetic_seed) = (1.0, 1.0, 1);
+        let mut embedding_scale = 1.0;
+        let mut query_key = 1.0;
+        let mut synthetic_seed = 1;
         match &self.source {
             Source::HuggingFace(source) => {
                 train.fit_to_model(&self.dims, |_| false);
                 train.seq_len = train.seq_len.min(source.model().positions.max(2) & !1);
             }
             Source::Run(saved, config) => {
-                let (own, kind) = (&config.optim, config.optim.kind.name());
-                (train.seq_len, synthetic_seed) =
-                    (config.train.seq_len, config.data.synthetic_seed);
+                let own = &config.optim;
+                let kind = config.optim.kind.name();
+                train.seq_len = config.train.seq_len;
+                synthetic_seed = config.data.synthetic_seed;
                 embedding_scale = own.embedding_scale();
                 // A federation's model has no steps either, but its settings were chosen.
                 let is_imported = saved.manifest().progress.step == 0
@@ -87,7 +91,8 @@ impl InitialModel {
                 }
                 if continues && optimizer.is_none_or(|given| given == kind) {
                     query_key = own.query_key_lr_factor.unwrap_or(1.0);
-                    let (lr, factor) = (own.lr, own.embedding_lr_factor());
+                    let lr = own.lr;
+                    let factor = own.embedding_lr_factor();
                     optim =
                         format!("kind = '{kind}'\nlr = {lr:?}\nembedding_lr_factor = {factor:?}");
                 }

@@ -48,8 +48,8 @@ impl FederatedJob {
 
     /// A member's plan for a dataset. Fails if its settings change the federation's results.
     pub fn check_settings(genesis: &Genesis, own: &RunConfig, data: Hash) -> Result<Plan, Error> {
-        let (agreed, plan) =
-            (genesis.plan_in(&own.numerics, data)?, Plan::new(&own.parts(), data)?);
+        let agreed = genesis.plan_in(&own.numerics, data)?;
+        let plan = Plan::new(&own.parts(), data)?;
         match plan.differences(&agreed.hashed_settings, agreed.hash) {
             differences if differences.is_empty() => Ok(plan),
             differences => Err(FederationError::OtherSettings(differences).into()),
@@ -62,7 +62,8 @@ impl FederatedJob {
         let mut config = self.config_in(genesis, &genesis.numerics);
         config.data.dir = Some(dir.to_owned());
         if genesis.privacy.is_on() {
-            (config.train, config.privacy) = (config.train.without_losses(), genesis.privacy);
+            config.train = config.train.without_losses();
+            config.privacy = genesis.privacy;
         }
         let dataset = Arc::new(Dataset::open(&config.data, self.plan.dims.vocab)?);
         let tokenizer = |data: &Dataset| data.corpus().map(|corpus| corpus.manifest().tokenizer);
@@ -129,7 +130,8 @@ impl FederatedJob {
 
     /// A new single-rank trainer.
     pub fn trainer(&self, device: &backend::Config) -> Result<Trainer, Error> {
-        let (kernels, plan) = (open_device(device)?, &self.plan);
+        let kernels = open_device(device)?;
+        let plan = &self.plan;
         let mesh = Mesh::single(plan.parallel.shards);
         Ok(Trainer::new(kernels, plan, &mesh, 0..plan.dims.layers)?)
     }
@@ -160,7 +162,8 @@ mod tests {
     #[test]
     fn local_settings_do_not_change_the_genesis_plan() {
         let mut genesis = Genesis::default();
-        (genesis.federation.max_growths, genesis.train.batch_sequences) = (Some(1), 192);
+        genesis.federation.max_growths = Some(1);
+        genesis.train.batch_sequences = 192;
         let mut config = federation_settings(&genesis, Path::new("member"));
         config.train.micro_batch_sequences = 1;
         let job = FederatedJob::with_settings(&genesis, &config).unwrap();

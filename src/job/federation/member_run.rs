@@ -77,7 +77,8 @@ impl MemberRun {
     /// Trains and audits until the run or the membership ends, a stop request, or the idle limit.
     /// An auditor job ends when no audit is left for it. Collective.
     pub fn run(&self, rank: &Rank, report: Report<'_>) -> Result<MemberEnding, Error> {
-        let (storage, dir) = (rank.world.storage(), self.dir.join(SPOOL));
+        let storage = rank.world.storage();
+        let dir = self.dir.join(SPOOL);
         let spool = rank.agree(match storage.is_remote() {
             true => Ok(Spool::in_storage(storage, &dir)),
             false => Spool::open(&dir),
@@ -105,7 +106,8 @@ impl MemberRun {
         rank: &Rank,
         report: Report<'_>,
     ) -> Result<Result<PeerId, MemberEnding>, Error> {
-        let (world, mut notice) = (rank.world.as_ref(), Some(MemberEvent::WaitingForNode));
+        let world = rank.world.as_ref();
+        let mut notice = Some(MemberEvent::WaitingForNode);
         let mut next_notice = Instant::now();
         loop {
             let is_idle = self.idle.is_some_and(|idle| self.started.elapsed() >= idle);
@@ -113,7 +115,8 @@ impl MemberRun {
             match from_rank_zero(world, look)? {
                 (Some(peer), None, _) => return Ok(Ok(peer)),
                 (Some(_), Some(missing), _) if next_notice <= Instant::now() => {
-                    (notice, next_notice) = (None, Instant::now() + NOTICE_INTERVAL);
+                    notice = None;
+                    next_notice = Instant::now() + NOTICE_INTERVAL;
                     report(MemberEvent::WaitingForFiles(&missing));
                 }
                 (_, _, true) => return Ok(Err(MemberEnding::Idle)),

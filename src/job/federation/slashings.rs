@@ -40,7 +40,8 @@ pub struct Slashings {
 impl Slashings {
     /// Starts with the slashings in the ledger before the first block.
     pub fn new(base: &Ledger) -> Self {
-        let (mut this, earlier) = (Self::default(), base.convictions().iter());
+        let mut this = Self::default();
+        let earlier = base.convictions().iter();
         this.follow(&Vec::from_iter(earlier.copied().map(LedgerEvent::Convicted)), base);
         this
     }
@@ -78,7 +79,8 @@ impl Slashings {
             let who = describe(&conviction);
             let (proof, fraud) = verify_proof(&bytes, Some(genesis))
                 .map_err(|error| SlashingError::InvalidProof(who.clone(), Box::new(error)))?;
-            let (id, transcript) = (proof.transcript.id, proof.transcript.hash());
+            let id = proof.transcript.id;
+            let transcript = proof.transcript.hash();
             // Of a dispute before the first block, only the conviction is known.
             let is_named = [fraud.signer, id.span.author].contains(&conviction.member);
             if self.disputes.get(&hash).map_or(!is_named, |decided| *decided != id)

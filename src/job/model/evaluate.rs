@@ -78,7 +78,8 @@ impl Model {
     ) -> Result<EvalReport, ModelError> {
         let seq_len = options.seq_len.unwrap_or(self.config.train.seq_len);
         if !(1..=1 << 24).contains(&seq_len) {
-            let (key, value) = ("seq_len", seq_len as u64);
+            let key = "seq_len";
+            let value = seq_len as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" }.into());
         }
         let split = options.split.or(options.data.is_none().then_some(NamedSplit::Validation));
@@ -94,7 +95,8 @@ impl Model {
                 return Err(ModelError::OnlyStories(self.path().to_owned()));
             };
             let field = options.field.as_deref().unwrap_or(data::DEFAULT_FIELD);
-            let (template, max_bad) = (self.chat_template()?, options.max_bad_records);
+            let template = self.chat_template()?;
+            let max_bad = options.max_bad_records;
             return scorer
                 .score(&EvalData::from_files(path, split, tokenizer, template, field, max_bad)?);
         }
@@ -153,8 +155,10 @@ struct Scorer<'a, 'o> {
 
 impl Scorer<'_, '_> {
     fn score(&mut self, data: &EvalData<'_>) -> Result<EvalReport, ModelError> {
-        let (model, limit) = (self.model, self.options.sequences.unwrap_or(u64::MAX));
-        let (mut scored, mut left_out) = (data.description.clone(), data.left_out.clone());
+        let model = self.model;
+        let limit = self.options.sequences.unwrap_or(u64::MAX);
+        let mut scored = data.description.clone();
+        let mut left_out = data.left_out.clone();
         let mut seq_len = self.options.seq_len.unwrap_or(model.config.train.seq_len);
         if data.has_chats && self.options.data.is_some() {
             let mut longest = 1;
@@ -171,7 +175,9 @@ impl Scorer<'_, '_> {
         let (count, bad) = data.read(seq_len, limit, |sequence| {
             model.check_tokens(&Vec::from_iter(sequence.iter().map(|token| token & !MASKED)))
         })?;
-        let (mut evaluation, mut sum, mut text_bytes) = (Evaluation::default(), 0.0, 0);
+        let mut evaluation = Evaluation::default();
+        let mut sum = 0.0;
+        let mut text_bytes = 0;
         data.read(seq_len, limit, |sequence| {
             let weights = self.weights.take().map_or_else(|| model.load(seq_len), Ok)?;
             let mut batch = Batch::default();

@@ -139,13 +139,16 @@ impl Model {
             // Free the old weights first.
             self.decoder = None;
             let positions = positions.next_multiple_of(POSITION_BLOCK);
-            let (stop_tokens, packed) = (self.stop_tokens()?, self.load_packed(positions)?);
+            let stop_tokens = self.stop_tokens()?;
+            let packed = self.load_packed(positions)?;
             self.decoder = Some(Decoder { packed, positions, stop_tokens });
         }
         let Some(Decoder { packed, stop_tokens, .. }) = &self.decoder else { unreachable!() };
-        let (kernels, codec) = (self.kernels.as_ref(), self.codec()?);
+        let kernels = self.kernels.as_ref();
+        let codec = self.codec()?;
         let mut batch = DecodingBatch::new(kernels, packed, stop_tokens, free_bytes(kernels));
-        let (mut texts, mut pending) = (Vec::new(), VecDeque::new());
+        let mut texts = Vec::new();
+        let mut pending = VecDeque::new();
         for (index, request) in requests.into_iter().enumerate() {
             texts.push(TextStream::new(codec, &request.prompt)?);
             match request.max_tokens {
@@ -153,7 +156,9 @@ impl Model {
                 _ => batch.add(index, request)?,
             }
         }
-        let (started, tokens, elapsed) = (None, 0, Duration::ZERO);
+        let started = None;
+        let tokens = 0;
+        let elapsed = Duration::ZERO;
         Ok(Generation { batch, codec, texts, pending, started, tokens, elapsed })
     }
 }

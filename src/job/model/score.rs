@@ -44,14 +44,17 @@ impl Model {
             return Err(ModelError::TextTooShort(tokens.len()));
         }
         self.check_tokens(&tokens)?;
-        let (count, kernels) = (tokens.len() - 1, self.kernels.clone());
-        let (window, kernels) = (self.context_length()?.clamp(1, count), kernels.as_ref());
+        let count = tokens.len() - 1;
+        let kernels = self.kernels.clone();
+        let window = self.context_length()?.clamp(1, count);
+        let kernels = kernels.as_ref();
         let model = self.dense(window)?;
         let mut log_probs = Vec::with_capacity(count);
         while log_probs.len() < count {
             // The last window ends with the text, so that it has a whole context too.
             let start = log_probs.len().saturating_sub(window / 2).min(count - window);
-            let (inputs, targets) = (&tokens[start..][..window], &tokens[start + 1..][..window]);
+            let inputs = &tokens[start..][..window];
+            let targets = &tokens[start + 1..][..window];
             let losses = model.token_losses(kernels, MicroBatch { tokens: inputs, targets })?;
             let scored = log_probs.len() - start;
             log_probs.extend(losses[scored..].iter().map(|loss| -loss));

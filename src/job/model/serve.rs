@@ -11,7 +11,8 @@ impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
     #[doc(hidden)]
     pub fn load_served(&self, context: usize) -> Result<ServedModel, ModelError> {
-        let (stop_tokens, codec) = (self.stop_tokens()?, self.read_codec()?);
+        let stop_tokens = self.stop_tokens()?;
+        let codec = self.read_codec()?;
         let identity = ModelIdentity {
             precision: self.config.numerics.precision(),
             dims: &self.dims,

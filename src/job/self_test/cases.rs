@@ -11,7 +11,8 @@ use neuroshard_train::model;
 pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
     let all = [Precision::F32, Precision::Bf16, tc];
     let select = |precisions: &[Precision], shapes: &[&[usize]]| {
-        let (ops, shapes) = (vec![op.to_owned()], shapes.iter().map(|it| it.to_vec()).collect());
+        let ops = vec![op.to_owned()];
+        let shapes = shapes.iter().map(|it| it.to_vec()).collect();
         let models = Vec::from_iter(small_model().map(|dims| (String::new(), dims)));
         let selection = Selection { ops, shapes, models, ..Selection::ragged(precisions.to_vec()) };
         // An operation may have no shape in a list.
@@ -39,7 +40,8 @@ fn small_model() -> Option<model::Dims> {
 type Add = fn(&dyn Kernels, [&mut Tensor; 2]) -> Result<(), OpError>;
 
 fn add_case(name: &'static str, precision: Precision, add: Add) -> Case {
-    let (dtype, shape) = (precision.activation_dtype(), vec![ADD_LEN]);
+    let dtype = precision.activation_dtype();
+    let shape = vec![ADD_LEN];
     let tensor = CaseTensor { dtype, shape, fill: Fill::Numbers, traffic: Traffic::Both };
     Case::new("elementwise", name, precision, &[ADD_LEN], [tensor.clone(), tensor], add)
 }
@@ -55,8 +57,8 @@ fn add_between_ranks(kernels: &dyn Kernels, [out, inp]: [&mut Tensor; 2]) -> Res
     };
     let failed = |e: CudaError| OpError::Launch { op: "elementwise::add", cause: e.to_string() };
     let stream = CommStream::new(gpu).map_err(failed)?;
-    let (out, inp) =
-        (stream.tensor_address(out.view_mut())?, stream.tensor_address(inp.view_mut())?);
+    let out = stream.tensor_address(out.view_mut())?;
+    let inp = stream.tensor_address(inp.view_mut())?;
     gpu.synchronize()?;
     stream.add(&[InPlaceAdd { out, inp, count: ADD_LEN }])?;
     stream.device().synchronize().map_err(failed)

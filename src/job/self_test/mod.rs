@@ -155,7 +155,8 @@ impl fmt::Display for SelfTest {
 
 /// Describes each case of `op` in which `gpu` differs from `cpu`.
 fn compare(op: &str, gpu: &Cuda, cpu: &dyn Kernels) -> Result<Vec<String>, OpError> {
-    let (core, mut found) = (gpu.tensor_core(), Vec::new());
+    let core = gpu.tensor_core();
+    let mut found = Vec::new();
     for case in cases::cases(op, Precision::Tc(core)) {
         if !matches!(check(gpu, Some(cpu), &case, 1)?, BitComparison::Equal(_)) {
             found.push(format!("{case:?}: differs"));

@@ -89,7 +89,8 @@ impl Lab {
     /// Waits until Bern counts an update of the site in a round that has not begun yet.
     #[track_caller]
     fn wait_for_new_update(&self, site: Site) {
-        let (member, since) = (self.status(site).member, self.next_round(ALL) + 2);
+        let member = self.status(site).member;
+        let since = self.next_round(ALL) + 2;
         self.wait(20, &format!("{} counts", site.name), || BERN.has_counted(member, since));
     }
 
@@ -156,7 +157,8 @@ fn lagging_spool(lab: &Lab) {
     let syncing = thread::spawn(move || sync_spools(&stop));
     lab.start(SPARE, Trainer, START_TRAINER);
 
-    let (jena, since) = (lab.status(JENA).member, lab.next_round(&[BERN]) + 1);
+    let jena = lab.status(JENA).member;
+    let since = lab.next_round(&[BERN]) + 1;
     lab.wait(20, "the trainer learns that its update counted", || {
         let is_counted = |line: &str| {
             let round = line.strip_prefix("round ").and_then(|rest| rest.split_whitespace().next());
@@ -175,7 +177,8 @@ fn lagging_spool(lab: &Lab) {
 /// Emulates a shared file system on which node and trainer see each other's files up to three
 /// seconds late. A file may vanish at any moment, so errors only postpone it.
 fn sync_spools(stop: &Receiver<()>) {
-    let (node, trainer) = (JENA.path("member/spool"), SPARE.path("member/spool"));
+    let node = JENA.path("member/spool");
+    let trainer = SPARE.path("member/spool");
     let list = |spool: &Path, dir: &str| {
         let entries = fs::read_dir(spool.join(dir)).into_iter().flatten().flatten();
         let names = entries.map(|entry| entry.file_name().into_string().unwrap());

@@ -57,7 +57,8 @@ const EVENTS: &[Event] = &[
 fn from_genesis_to_archive() {
     let total = Duration::from_secs(60 * option("MINUTES").parse::<u64>().unwrap());
     let lab = Lab::new(&[&MEMBERS[..], &[LAPTOP]].concat());
-    let (scenario, begun) = (Scenario { lab, total }, Instant::now());
+    let scenario = Scenario { lab, total };
+    let begun = Instant::now();
     for (percent, what, event) in EVENTS {
         scenario.wait("the next event is due", || begun.elapsed() >= total * *percent / 100);
         let round = BERN.status().map_or(0, |status| status.round);
@@ -174,7 +175,8 @@ impl Scenario {
             !convictions.is_empty() || (is_suspect && BERN.output(&draw).status.success())
         });
         let after = self.wait_for_ledger("Mallory is ejected", |it| it.member(key).is_none());
-        let (before, after) = (before.supply.burnt, after.supply.burnt);
+        let before = before.supply.burnt;
+        let after = after.supply.burnt;
         assert!(after.0 > before.0 + ATOMS_PER_NEURO, "burnt: {before} before, {after} after");
         let proof = self.lab.wait_for(self.patience(), "Jena has the proof", || {
             self.lab.status(JENA).convictions.pop()?.proof
@@ -235,7 +237,8 @@ impl Scenario {
     }
 
     fn farewell(&self) {
-        let (key, ledger) = (CLUB.key(), Ledger::show(BERN).unwrap());
+        let key = CLUB.key();
+        let ledger = Ledger::show(BERN).unwrap();
         let member = ledger.member(key).unwrap();
         let earned = member.balance.0 + member.deposit.0;
         CLUB.neuroshard(&["ledger", "leave", "--dir", "member"]);
@@ -294,7 +297,8 @@ impl Scenario {
     /// Waits until `witness` counts an update of `site` in a round that has not begun yet.
     #[track_caller]
     fn wait_until_counted(&self, site: Site, witness: Site) {
-        let (key, since) = (self.lab.status(site).member, self.lab.status(witness).round + 2);
+        let key = self.lab.status(site).member;
+        let since = self.lab.status(witness).round + 2;
         let what = format!("{} counts an update of {}", witness.name, site.name);
         self.wait(&what, || witness.has_counted(key, since));
     }

@@ -29,7 +29,9 @@ const MAX_OVERHEAD: f64 = 0.15;
 #[test]
 #[ignore = "needs the network lab: scripts/lab/slow-links.sh"]
 fn every_round_counts_and_audits_finish() {
-    let (mbit, rounds, lab) = (option("MBIT"), option("ROUNDS"), &Lab::new(&ALL));
+    let mbit = option("MBIT");
+    let rounds = option("ROUNDS");
+    let lab = &Lab::new(&ALL);
     // Twice the time that three updates take, and some for the trainers.
     let span_s = rounds * (50 / mbit + 5);
     lab.step("genesis for these links", || start(lab, mbit, rounds));
@@ -86,7 +88,8 @@ fn audit(lab: &Lab, span_s: u64) {
 
 /// Compares what each host has received since the start with the other members' counted updates.
 fn check_traffic(status: &NodeStatus) {
-    let (received, history) = (received_bytes(), History::new(&ANNA.path("member/spool/history")));
+    let received = received_bytes();
+    let history = History::new(&ANNA.path("member/spool/history"));
     let closed = history.require_closed(history.rounds().unwrap()[0]).unwrap();
     let update_bytes = closed.updates[0].receipt.result.update.size_bytes;
     for site in ALL {

@@ -32,7 +32,8 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     spool.write_pool_status(Some(&pool_status())).unwrap();
     federation.wait("the pool's status", |this| this.shows(0, |status| status.pool.is_some()));
     let address = NodeStatus::read(&federation.path(0)).unwrap().page.unwrap();
-    let (work, origin) = (federation.temp.path().to_owned(), format!("http://{address}"));
+    let work = federation.temp.path().to_owned();
+    let origin = format!("http://{address}");
 
     for view in [
         View { name: "desk-light", width: "1300", scheme: "1" },
@@ -50,7 +51,8 @@ fn shows_a_running_node_and_notices_when_it_dies() {
     }
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (relay_address, node) = (listener.local_addr().unwrap(), federation.nodes[0].take());
+    let relay_address = listener.local_addr().unwrap();
+    let node = federation.nodes[0].take();
     thread::spawn(move || relay(&listener, address, node));
     let dom = visit(&work, relay_address, View { name: "dead", width: "390", scheme: "1" });
     let restart = format!("node --dir {}", federation.dir(0));

@@ -53,13 +53,16 @@ impl Federation {
 
 #[test]
 fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
-    let ((nodes, trainers, keys), temp) = (Default::default(), tempfile::tempdir().unwrap());
+    let (nodes, trainers, keys) = Default::default();
+    let temp = tempfile::tempdir().unwrap();
     let mut federation = Federation { nodes, trainers, keys, temp, number: 17 };
     federation.train_base();
     let first = federation.write_text("first.txt", ["a ", "b ", "c "]);
     federation.add_dir();
-    let (founder, address) = (federation.dir(0), federation.address(0));
-    let (file, hf) = (federation.genesis(), federation.file("hf"));
+    let founder = federation.dir(0);
+    let address = federation.address(0);
+    let file = federation.genesis();
+    let hf = federation.file("hf");
     let new = ["genesis", "new", &file, "--dir", &founder, "--address", &address, "--from", &hf];
     refused(&new, "name the text to train on");
     let new = [&new[..], &["--data", &first]].concat();
@@ -193,7 +196,8 @@ fn nodes_use_a_local_copy_repair_damage_and_refuse_a_hostile_dataset() {
 
     let history = federation.history(1);
     let shard = history.bundle_dir(history.bundles().unwrap()[0]).join("shard-000001.tokens");
-    (federation.trainers[1], federation.nodes[1]) = (None, None);
+    federation.trainers[1] = None;
+    federation.nodes[1] = None;
     // Through its hard link, this damages the blob too.
     fs::write(&shard, "damaged").unwrap();
     federation.start_node(1);

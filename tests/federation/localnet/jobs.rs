@@ -14,7 +14,8 @@ use crate::program::{ok, program};
 #[track_caller]
 fn exits(args: &[&str], code: i32, words: &[&str]) -> String {
     let output = program(args).output().unwrap();
-    let (text, errors) = (String::from_utf8(output.stdout).unwrap(), output.stderr);
+    let text = String::from_utf8(output.stdout).unwrap();
+    let errors = output.stderr;
     let all = format!("{text}{}", String::from_utf8_lossy(&errors));
     assert_eq!(output.status.code(), Some(code), "{args:?}: {all}");
     for word in words {
@@ -28,7 +29,8 @@ const AMX: [&str; 2] = ["--set=numerics.profile=tc", "--set=numerics.tensor_core
 #[test]
 fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
     let mut federation = Federation::with(20, 2, &["federation.audit_percent=100"]);
-    let (author, auditor) = (federation.dir(0), federation.dir(1));
+    let author = federation.dir(0);
+    let auditor = federation.dir(1);
     let train = [&["train", "--node", &author, "--threads=1", "--idle=1"], &AMX[..]].concat();
     let audit = ["train", "--node", &auditor, "--threads=1", "--audits-only"];
 
@@ -75,7 +77,8 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
     federation.start_attacker(1, &["--lie=same_batch"]);
     let history = History::new(&federation.path(0).join("spool/history"));
     federation.wait("the run ends", |_| history.snapshots().unwrap().contains(&12));
-    let (node, genesis) = (federation.dir(0), federation.genesis());
+    let node = federation.dir(0);
+    let genesis = federation.genesis();
 
     // From the directory of a node, which supplies the chain.
     let audit = |more: &[&str], code, words: &[&str]| {
@@ -99,7 +102,8 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
 }
 
 fn a_copy_is_checked_against_the_chain(dir: &Path, genesis: &str, chain: &str) {
-    let (history, dir) = (History::new(dir), dir.to_str().unwrap());
+    let history = History::new(dir);
+    let dir = dir.to_str().unwrap();
     let audit = |more: &[&str], code, words: &[&str]| {
         let args = ["audit", "federation", dir, "--genesis", genesis, "--member=m0"];
         exits(&[&args, more, &["--set=device.threads=1"]].concat(), code, words);

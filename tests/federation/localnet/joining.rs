@@ -50,7 +50,9 @@ impl Federation {
     }
 
     fn start_joining(&mut self, index: usize, invitation: &str) {
-        let (dir, name, listen) = (self.dir(index), format!("m{index}"), self.address(index));
+        let dir = self.dir(index);
+        let name = format!("m{index}");
+        let listen = self.address(index);
         let args =
             ["node", "--dir", &dir, "--join", invitation, "--name", &name, "--listen", &listen];
         self.nodes[index] =
@@ -100,7 +102,8 @@ fn later_members_join_with_an_invitation_and_count() {
     assert_eq!(MemberList::read(&federation.path(0)).unwrap().members.len(), 4);
 
     // Requests from a stranger are refused.
-    let (stranger, listen) = (federation.add_dir(), "127.0.0.1:0");
+    let stranger = federation.add_dir();
+    let listen = "127.0.0.1:0";
     let dir = federation.dir(stranger);
     let join = |file: &str, words| {
         refused(&["node", "--dir", &dir, "--join", file, "--listen", listen], words);
@@ -128,14 +131,16 @@ fn a_node_catches_up_after_a_long_absence() {
     let mut federation = Federation::with(4, 4, AUTOMATIC);
     federation.start_all();
     federation.wait_for_rounds(3, 1);
-    (federation.nodes[3], federation.trainers[3]) = (None, None);
+    federation.nodes[3] = None;
+    federation.trainers[3] = None;
     federation.wait_until_pruned(federation.next(3) + 1);
     federation.start_node(3);
     federation.start_trainer(3);
     federation.wait_until_counted(3);
 
     // The same after a bit flip in its snapshots.
-    (federation.nodes[3], federation.trainers[3]) = (None, None);
+    federation.nodes[3] = None;
+    federation.trainers[3] = None;
     let history = federation.history(3);
     let snapshots = history.snapshots().unwrap();
     assert!(!snapshots.is_empty());
@@ -182,7 +187,8 @@ fn a_third_member_with_a_key_from_a_backup_does_not_stop_the_others() {
     let mut federation = Federation::with(10, 2, AUTOMATIC);
     federation.start_all();
     federation.wait_for_rounds(0, 1);
-    let (invitation, third) = (federation.invite(0), federation.add_dir());
+    let invitation = federation.invite(0);
+    let third = federation.add_dir();
     fs::remove_file(federation.path(third).join("chain.redb")).unwrap();
     federation.start_newcomer(third, &invitation);
     federation.start_trainer(third);
@@ -218,7 +224,8 @@ fn a_node_joins_from_a_machine_that_could_not_train() {
     let sets: Vec<_> = terabytes.iter().map(String::as_str).chain([AUTOMATIC[0]]).collect();
     let mut federation = Federation::with(22, 1, &sets);
     federation.start_node(0);
-    let (invitation, newcomer) = (federation.invite(0), federation.add_dir());
+    let invitation = federation.invite(0);
+    let newcomer = federation.add_dir();
     federation.start_newcomer(newcomer, &invitation);
 }
 

@@ -98,7 +98,8 @@ impl Federation {
 
     fn address(&self, index: usize) -> String {
         let [high, low] = (std::process::id() as u16).to_be_bytes();
-        let (host, port) = (10 * (self.number % 25) + index + 1, 4918 - self.number / 25);
+        let host = 10 * (self.number % 25) + index + 1;
+        let port = 4918 - self.number / 25;
         format!("127.{high}.{low}.{host}:{port}")
     }
 
@@ -120,7 +121,8 @@ impl Federation {
 
     fn start_node_with(&mut self, index: usize, flags: &[&str]) {
         let address = self.address(index);
-        let (dir, genesis) = (self.dir(index), self.genesis());
+        let dir = self.dir(index);
+        let genesis = self.genesis();
         let args = ["node", "--dir", &dir, "--genesis", &genesis, "--listen", &address];
         let args = [&args, flags].concat();
         self.nodes[index] =
@@ -190,7 +192,8 @@ impl Federation {
     #[track_caller]
     fn wait_until_counted(&self, index: usize) {
         let others = (0..self.keys.len()).map(|other| self.next(other));
-        let (begin, key) = (others.max().unwrap_or(0), self.keys[index]);
+        let begin = others.max().unwrap_or(0);
+        let key = self.keys[index];
         self.wait("the member counts", |this| {
             let status = NodeStatus::read(&this.path(index));
             let done = status.into_iter().flat_map(|status| status.rounds);
@@ -338,7 +341,8 @@ fn a_lazy_member_is_ejected_and_the_others_continue() {
         status(this, 3).is_some_and(|status| status.phase == NodePhase::Ejected)
     });
     federation.nodes[3] = None;
-    let (dir, genesis) = (federation.dir(3), federation.genesis());
+    let dir = federation.dir(3);
+    let genesis = federation.genesis();
     refused(&["node", "--dir", &dir, "--genesis", &genesis], "slashed and ejected");
 }
 
@@ -365,11 +369,13 @@ fn without_half_of_the_members_nothing_is_decided() {
     let mut federation = Federation::new(1, 4);
     federation.start_all();
     federation.wait_for_rounds(0, 1);
-    (federation.nodes[2], federation.nodes[3]) = (None, None);
-    let (begin, height) = (federation.next(0), |this: &Federation| {
+    federation.nodes[2] = None;
+    federation.nodes[3] = None;
+    let begin = federation.next(0);
+    let height = |this: &Federation| {
         let status = NodeStatus::read(&this.path(0)).unwrap();
         (status.time, status.height)
-    });
+    };
     let (time, _) = height(&federation);
     // Blocks that were decided before they stopped may still arrive.
     federation.wait("a newer status", |this| height(this).0 >= time + 4);
@@ -387,7 +393,8 @@ fn without_half_of_the_members_nothing_is_decided() {
 #[test]
 fn a_node_refuses_foreign_directories_and_genesis_files() {
     let mut federation = Federation::new(2, 1);
-    let (dir, genesis) = (federation.dir(0), federation.genesis());
+    let dir = federation.dir(0);
+    let genesis = federation.genesis();
     let empty = federation.temp.path().join("empty").display().to_string();
     refused(&["train", "--node", &empty], "has no node; start one with");
     let stranger = federation.path(1).display().to_string();
@@ -429,7 +436,8 @@ fn a_wait_is_shown_for_the_round_that_caused_it() {
 #[test]
 fn the_restart_ramp_fits_a_short_span_or_warns() {
     let federation = Federation::new(23, 1);
-    let (path, text) = (federation.genesis(), fs::read_to_string(federation.genesis()).unwrap());
+    let path = federation.genesis();
+    let text = fs::read_to_string(federation.genesis()).unwrap();
     let warnings =
         || String::from_utf8(program(&["genesis", "show", &path]).output().unwrap().stderr);
     assert!(text.contains("restart_ramp_steps = 2\n"), "{text}");

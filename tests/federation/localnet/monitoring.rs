@@ -69,7 +69,8 @@ fn the_log_and_the_health_check_report_why_training_stalls() {
     federation.wait_for_status(0, "trainer  running");
     assert!(federation.get("/metrics").contains("\nneuroshard_missing_members 0\n"));
 
-    let (before, trained) = (federation.log("node.log").len(), federation.log("trainer.log").len());
+    let before = federation.log("node.log").len();
+    let trained = federation.log("trainer.log").len();
     federation.nodes[1] = None;
     federation.wait_for_log("node.log", before, "Z warning: member m1: offline");
     federation.wait_for_log("node.log", before, "Z warning: phase: no consensus quorum");
@@ -110,7 +111,8 @@ fn a_member_has_the_curves_of_the_whole_run_despite_restarts() {
     assert!(evals[0].step() == 0 && evals.is_sorted_by(|a, b| a.step() < b.step()), "{evals:?}");
 
     // It is the loss of the outer weights, not of the trainer's own.
-    let (dir, run) = (federation.dir(0), federation.dir(1));
+    let dir = federation.dir(0);
+    let run = federation.dir(1);
     ok(&["node", "model", "--dir", &dir, "--out", &run]);
     let found = ok(&["eval", &run, "--sequences", "2", "--json"]);
     let loss = serde_json::from_str::<Value>(&found).unwrap()["loss"].as_f64().unwrap();

@@ -30,11 +30,13 @@ const SETTINGS: &[&str] = &[
 #[test]
 fn the_model_outgrows_every_machine() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, log) = (temp.path().join("f"), temp.path().join("localnet.log"));
+    let dir = temp.path().join("f");
+    let log = temp.path().join("localnet.log");
     let mut localnet = program(&["localnet", "--pool", "--json", "--minutes=10", "--dir"]);
     localnet.arg(&dir).args(SETTINGS.iter().map(|set| format!("--set={set}")));
     let mut localnet = Process::start(&log, localnet);
-    let (begun, printed) = (Instant::now(), || fs::read_to_string(&log).unwrap_or_default());
+    let begun = Instant::now();
+    let printed = || fs::read_to_string(&log).unwrap_or_default();
     while !printed().split("the model grows").nth(2).is_some_and(|it| it.contains("\nround")) {
         let is_running = localnet.0.try_wait().unwrap().is_none();
         assert!(is_running && begun.elapsed() < TIMEOUT, "no two growths in\n{}", printed());

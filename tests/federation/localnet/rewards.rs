@@ -17,8 +17,10 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     federation.wait("free money", |this| {
         NodeStatus::read(&this.path(0)).is_some_and(|status| status.funds.balance.0 > 3_000_000)
     });
-    let (dir, temp) = (federation.dir(0), federation.temp.path().display().to_string());
-    let (safe, file) = (format!("{temp}/safe"), |name: &str| format!("{temp}/{name}"));
+    let dir = federation.dir(0);
+    let temp = federation.temp.path().display().to_string();
+    let safe = format!("{temp}/safe");
+    let file = |name: &str| format!("{temp}/{name}");
     let key = ok(&["node", "key", "--dir", &safe]);
     let key = key.trim();
     let ledger =
@@ -51,7 +53,8 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     refused("unstake", &["0.001"], "another key owns");
     let shown = ledger("show", &[]);
     let at = shown.lines().find_map(|line| line.strip_prefix("to sign elsewhere: --at ")).unwrap();
-    let (signed, member) = (file("signed"), federation.keys[0].to_string());
+    let signed = file("signed");
+    let member = federation.keys[0].to_string();
     let sign = ["--dir", &safe, "--at", at, "--sign", &signed, "--member", &member];
     ok(&[&["ledger", "unstake"][..], &sign, &["0.001"]].concat());
     ledger("submit", &[&signed]);
@@ -62,7 +65,8 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     refused("submit", &[&file("typo")], "add --new");
 
     // Anyone can check the whole chain.
-    let (chain, genesis) = (file("chain"), federation.genesis());
+    let chain = file("chain");
+    let genesis = federation.genesis();
     ledger("export", &["--out", &chain]);
     let verified = ok(&["ledger", "verify", &chain, "--genesis", &genesis]);
     assert!(

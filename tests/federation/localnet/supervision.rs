@@ -13,7 +13,8 @@ use super::{Process, SHORT, SMALL, TIMEOUT, program};
 #[test]
 fn localnet_continues_when_a_member_is_killed() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, log) = (temp.path().join("f"), temp.path().join("localnet.log"));
+    let dir = temp.path().join("f");
+    let log = temp.path().join("localnet.log");
     let mut localnet = program(&["localnet", "--liars=0", "--minutes=10", "--dir"]);
     localnet.arg(&dir).args(SMALL.iter().chain(SHORT).map(|set| format!("--set={set}")));
     let mut localnet = Process::start(&log, localnet);
@@ -45,7 +46,8 @@ fn child(parent: &Process, command: &str, dir: &Path) -> Pid {
     let parent = parent.0.id().to_string();
     let is_meant = |pid: &i32| {
         let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        let (line, stat) = (read("cmdline"), read("stat"));
+        let line = read("cmdline");
+        let stat = read("stat");
         let words: Vec<_> = line.split('\0').collect();
         // The state and the parent PID follow the program's name.
         let of = stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1));

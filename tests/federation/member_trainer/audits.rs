@@ -70,7 +70,8 @@ fn an_auditor_cannot_sign_with_an_execution_key_that_it_has_not_computed() {
 #[test]
 fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open() {
     let member = trained(&Member::new(&[]), &[], 1);
-    let (audit, work) = (member.order_audits().remove(0), member.work(0));
+    let audit = member.order_audits().remove(0);
+    let work = member.work(0);
     let receipt = member.receipts[0].clone();
     let rounds = vec![ClaimedRound { plan: work.plan, data: work.data, receipt }];
     let turns = [1, 2].map(|index| {
@@ -152,8 +153,8 @@ fn a_diverged_replay_is_reported_as_a_mismatch() {
     drop(other_trainer);
     update.receipt.outer_state = member.model.hash();
     let layout = &member.model.partition().layout;
-    let (codec, id) =
-        (member.genesis.codec.codec().unwrap(), member.setup.format().id(0, member.key));
+    let codec = member.genesis.codec.codec().unwrap();
+    let id = member.setup.format().id(0, member.key);
     update.bytes = encode(&*codec, layout, &id, &mut vec![1.0; layout.elements()]).unwrap();
     let hash = Hash(blake3::hash(&update.bytes).into());
     update.receipt.result.update = BlobRef { hash, size_bytes: update.bytes.len() as u64 };

@@ -38,7 +38,8 @@ fn the_heldout_loss_uses_the_outer_weights_and_does_not_affect_training() {
 #[test]
 fn evaluations_take_at_most_two_percent_of_the_time() {
     let mut member = Member::new(&["train.eval_sequences=64", "federation.span_steps=3"]);
-    let (begun, _trainer) = (Instant::now(), member.start_ranks(1, &[]));
+    let begun = Instant::now();
+    let _trainer = member.start_ranks(1, &[]);
     member.update();
     let first = member.evaluation().unwrap();
     member.round(2);

@@ -92,7 +92,8 @@ impl Member {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("member");
         let key = ok(&["node", "key", "--dir", dir.to_str().unwrap()]).trim().to_owned();
-        let (file, member) = (dir.join("genesis.toml"), format!("anna={key}"));
+        let file = dir.join("genesis.toml");
+        let member = format!("anna={key}");
         let mut args = vec!["genesis", "new", file.to_str().unwrap(), "--member", &member];
         // The emulator's run time is proportional to the number of kernel launches.
         let few_shards = Some(&"parallel.shards=2").filter(|_| slowdown() > 1);
@@ -255,7 +256,8 @@ impl Member {
 
     /// The same without a new order.
     fn close_quietly(&mut self, update: Option<SpooledUpdate>) {
-        let (round, file) = (self.model.next(), self.temp.path().join("update"));
+        let round = self.model.next();
+        let file = self.temp.path().join("update");
         let WorkAssignment { plan, data } = self.work(round);
         let accept = |SpooledUpdate { receipt, bytes, .. }| {
             assert_eq!(receipt.outer_state, self.model.hash());
@@ -263,11 +265,13 @@ impl Member {
             self.receipts.push(receipt.clone());
             AcceptedUpdate { member: self.key, weight: 1, scale: UpdateScale::FULL, data, receipt }
         };
-        let (updates, grows) = (Vec::from_iter(update.map(accept)), self.grows_with == Some(round));
+        let updates = Vec::from_iter(update.map(accept));
+        let grows = self.grows_with == Some(round);
         let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates };
         self.spool.history().add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
-        let (mut slot, rounds) = (Some(self.model.clone()), self.snapshot..round + 1);
+        let mut slot = Some(self.model.clone());
+        let rounds = self.snapshot..round + 1;
         let history = self.spool.history();
         history.catch_up(&self.setup, &mut slot, RankPlace::SINGLE, rounds, &|| true).unwrap();
         self.model = slot.unwrap();
@@ -289,7 +293,8 @@ impl Member {
     }
 
     fn write_snapshot(&self, model: &OuterModel) {
-        let (next, size) = (model.next(), self.work(model.next()).plan.size.into());
+        let next = model.next();
+        let size = self.work(model.next()).plan.size.into();
         let path = self.spool.history().snapshot_path(next);
         let mut writer = SnapshotWriter::create(&self.setup, &path, next, size).unwrap();
         let state = model.slice();
@@ -324,7 +329,8 @@ impl Member {
     /// What another member's auditor job with these arguments testifies about each span. No trainer
     /// may be running.
     fn audit(&self, args: &[&str]) -> Vec<Option<Testimony>> {
-        let (orders, mut command) = (self.order_audits(), self.command(&[]));
+        let orders = self.order_audits();
+        let mut command = self.command(&[]);
         self.spool.write_member(PeerId::from_index(7)).unwrap();
         command.arg("--audits-only").args(args);
         let mut job = self.start(command);

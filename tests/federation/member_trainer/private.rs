@@ -137,7 +137,8 @@ fn a_private_member_never_releases_two_updates_for_one_round() {
 
 #[test]
 fn private_members_need_their_text_and_the_same_tokenizer() {
-    let (texts, other) = (Texts::new(), Texts::new());
+    let texts = Texts::new();
+    let other = Texts::new();
     let member = texts.member(&[]);
     refused(member.command(&[]), "--private-text anna=DIR");
     other.prepare("own", 3, &["--vocab-size", "270"]);

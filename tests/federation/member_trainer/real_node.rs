@@ -10,7 +10,8 @@ use crate::program::{Process, program};
 
 /// Starts the node and then a trainer, which sees only the node's orders.
 fn start(member: &Member, ranks: usize) -> (Process, Vec<Process>) {
-    let (mut node, mut trainer) = (program(&[]), member.command(&[]));
+    let mut node = program(&[]);
+    let mut trainer = member.command(&[]);
     node.args(["node", "--listen", "127.0.0.1:0", "--dir"]).arg(member.dir());
     trainer.args(["--ranks", &ranks.to_string()]);
     (Process::start(&member.log(), node), vec![Process::start(&member.log(), trainer)])

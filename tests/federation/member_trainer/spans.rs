@@ -113,7 +113,8 @@ fn a_successor_leaves_a_published_receipt_alone() {
 #[test]
 fn a_trainer_with_a_wrong_outer_state_reloads_and_replaces_its_receipt() {
     let mut member = Member::new(&[]);
-    let (mut wrong, trainer) = (member.twin(), member.start_ranks(1, &[]));
+    let mut wrong = member.twin();
+    let trainer = member.start_ranks(1, &[]);
     let first = member.update();
     drop(trainer);
     member.close(Some(first));
@@ -196,7 +197,8 @@ fn a_member_cannot_override_settings_that_affect_results() {
 #[test]
 fn a_trainer_waits_until_its_node_starts_for_the_first_time() {
     let member = Member::new(&[]);
-    let (file, away) = (member.dir().join("genesis.toml"), member.dir().join("later.toml"));
+    let file = member.dir().join("genesis.toml");
+    let away = member.dir().join("later.toml");
     fs::rename(&file, &away).unwrap();
     let count = || {
         let log = fs::read_to_string(member.log()).unwrap_or_default();

@@ -36,7 +36,8 @@ fn request_and_response_encodings_are_stable() {
 
     let contacts: Vec<SignedContact> = borsh::from_slice(&golden("node/contacts")).unwrap();
     let transaction = &golden("node/transaction")["neuroshard transaction 2\n".len()..];
-    let (join, invitation) = (borsh::from_slice(transaction).unwrap(), Hash([1; 32]));
+    let join = borsh::from_slice(transaction).unwrap();
+    let invitation = Hash([1; 32]);
     let requests = [
         NodeRequest::Ledger,
         NodeRequest::Contacts,
@@ -52,9 +53,11 @@ fn request_and_response_encodings_are_stable() {
     let welcome = Welcome { genesis, validators, contacts, time: 3, model_size: 4 };
     assert_eq!(borsh::to_vec(&Ok::<_, ()>(welcome)).unwrap(), golden("node/welcome"));
 
-    let (postponed, waiting) = (Postponed { reason: "a".into() }, Waiting { inviting: 2, all: 3 });
+    let postponed = Postponed { reason: "a".into() };
+    let waiting = Waiting { inviting: 2, all: 3 };
     let progress = [AdmissionProgress::Member, Joining { next_block: 1 }, postponed, waiting];
-    let (expired, full) = (Expired { seconds: 4 }, Full { members: 5 });
+    let expired = Expired { seconds: 4 };
+    let full = Full { members: 5 };
     let refusals = [Unknown, expired, Used, Closed, InvitationNeeded, Ejected, full, OtherKey];
     let responses = [&progress.map(Ok)[..], &refusals.map(Err)].concat();
     assert_eq!(encode_messages(&responses), golden("node/admissions"));
@@ -62,10 +65,11 @@ fn request_and_response_encodings_are_stable() {
 
 #[test]
 fn a_snapshot_and_two_rounds_give_the_next_snapshot() {
-    let (history, dir) =
-        (History::new(&Path::new(GOLDEN).join("history")), tempfile::tempdir().unwrap());
+    let history = History::new(&Path::new(GOLDEN).join("history"));
+    let dir = tempfile::tempdir().unwrap();
     let rounds = &[2, 3].map(|round| history.require_closed(round).unwrap());
-    let (snapshot, next) = (&history.snapshot_path(2), dir.path().join("next"));
+    let snapshot = &history.snapshot_path(2);
+    let next = dir.path().join("next");
     let locate = &|blob: BlobRef| history.update_path(blob.hash);
     SETUP.stream(ReplayInputs { first: 2, snapshot, rounds, locate }, Some(&next)).unwrap();
     assert!(fs::read(next).unwrap() == golden("history/snapshots/000000000004"));
@@ -84,7 +88,8 @@ fn chain_transaction_and_bundle_encodings_are_stable() {
     io::copy(&mut flate2::read::GzDecoder::new(database), &mut create("chain.redb").unwrap())
         .unwrap();
     writeln!(create("key").unwrap(), "neuroshard key 1 {}", "07".repeat(32)).unwrap();
-    let (to, federation) = (GENESIS.members[0].key, Hash([1; 32]));
+    let to = GENESIS.members[0].key;
+    let federation = Hash([1; 32]);
     for line in [
         "ledger export --dir . --out new-chain",
         &format!("ledger transfer 2 --dir . --to {to} --at {federation}:5 --sign new-transaction"),
@@ -107,7 +112,8 @@ fn spool_format_is_stable() {
     new.write_training_order(old.training_order().unwrap().as_ref()).unwrap();
     new.write_evaluation(&old.evaluation().unwrap()).unwrap();
     new.write_pool_status(old.pool_status().unwrap().as_ref()).unwrap();
-    let (mut update, mut bytes) = (old.open_update().unwrap().unwrap(), Vec::new());
+    let mut update = old.open_update().unwrap().unwrap();
+    let mut bytes = Vec::new();
     update.bytes.read_to_end(&mut bytes).unwrap();
     new.write_update(&update.receipt, update.work, &bytes).unwrap();
     for name in ["member", "training.json", "evaluation.json", "pool.json", "update"] {

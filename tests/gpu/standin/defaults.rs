@@ -12,7 +12,8 @@ fn train_dry(host: &Host, arguments: &str) -> Output {
 #[test]
 fn new_run_defaults_to_tensor_cores_and_reference_profile_warns() {
     let Some(host) = Host::new("a100", 1) else { return };
-    let (fast, slow) = ("A100, profile tc (ampere)", "about 60 times slower");
+    let fast = "A100, profile tc (ampere)";
+    let slow = "about 60 times slower";
     train_dry(&host, "new").expect(0, &[fast, "chosen for these GPUs"]).without("warning");
     train_dry(&host, "profile --set numerics.profile=tc").expect(0, &[fast]);
     train_dry(&host, "asked --set numerics.profile=bf16").expect(0, &["profile bf16", slow]);

@@ -19,7 +19,8 @@ use super::Host;
 #[test]
 fn every_preset_fits_the_launch_limits_of_every_gpu() {
     // The driver is loaded once per process.
-    let (program, test) = (env::current_exe().unwrap(), "standin::dry_run::on_this_gpu");
+    let program = env::current_exe().unwrap();
+    let test = "standin::dry_run::on_this_gpu";
     let script = &format!("STANDIN_DRY=1 {program:?} --ignored --exact {test}");
     thread::scope(|scope| {
         for model in ["a100", "4090", "h100", "b200", "5090"] {
@@ -49,7 +50,8 @@ fn dry_run(gpu: &Arc<dyn Kernels>, sets: &str) {
     let config = RunConfig::load(None, &all.split(' ').map(str::to_owned).collect::<Vec<_>>());
     let plan = Plan::new(&config.unwrap().parts(), Hash::digest(Domain::Plan, &[])).unwrap();
     let free_bytes = || gpu.memory().unwrap().free_bytes;
-    let (before, layers) = (free_bytes(), 0..plan.dims.layers);
+    let before = free_bytes();
+    let layers = 0..plan.dims.layers;
     let mut trainer =
         Trainer::with_zero_weights(gpu.clone(), &plan, &Mesh::single(1), layers).unwrap();
     let tokens = vec![0; plan.tokens_per_step as usize];
@@ -58,7 +60,8 @@ fn dry_run(gpu: &Arc<dyn Kernels>, sets: &str) {
         trainer.step(&batch, StopReasons::NONE).unwrap_or_else(|error| panic!("{sets}: {error:?}"));
     }
     let memory = RankMemory::predict(&plan.job(), &RankPosition::single_rank(&plan.dims));
-    let (used, predicted) = (before - free_bytes(), memory.total() - memory.on_host());
+    let used = before - free_bytes();
+    let predicted = memory.total() - memory.on_host();
     let is_close = used <= predicted && predicted <= used + used / 10 + (64 << 20);
     assert!(is_close, "{sets}: {used} bytes are allocated, but {predicted} were predicted");
 }

@@ -13,7 +13,8 @@ fn a_faulty_fast_kernel_is_replaced_and_the_result_is_cached() {
     let faulty = "STANDIN_CORRUPT=attention_backward_queries_wgmma_64";
     let report = ["H100", "attention      FALLBACK", "matmul         matches", "can train"];
     host.run(&format!("{faulty} neuroshard doctor --gpu")).expect(0, &report);
-    let (loaded, launched) = (host.kernels("loaded"), host.kernels("launched"));
+    let loaded = host.kernels("loaded");
+    let launched = host.kernels("launched");
     let is_in_training = |it: &&String| !NOT_IN_TRAINING.iter().any(|name| it.starts_with(name));
     let untested: Vec<_> = loaded.difference(&launched).filter(is_in_training).collect();
     // An H100 needs these only as a fallback, and tests them then.

@@ -29,7 +29,8 @@ pub fn apply(text: &str, switch: &mut Switch) -> Result<String, String> {
             switch.ports[port].cut = true;
         }
         ["cut", a, b] => {
-            let (a, b) = (find(switch, a)?, find(switch, b)?);
+            let a = find(switch, a)?;
+            let b = find(switch, b)?;
             switch.blocked.extend([(a, b), (b, a)]);
         }
         ["oneway", a, b] => {

@@ -155,7 +155,8 @@ impl Switch {
 
     /// Decides where a frame goes and when it is due.
     fn forward(&mut self, from: usize, bytes: &[u8]) {
-        let (mut to_address, mut from_address) = ([0; 6], [0; 6]);
+        let mut to_address = [0; 6];
+        let mut from_address = [0; 6];
         to_address.copy_from_slice(&bytes[..6]);
         from_address.copy_from_slice(&bytes[6..12]);
         self.addresses.insert(from_address, from);
@@ -187,7 +188,8 @@ impl Switch {
     /// Sends a frame that left its host at `left_s`.
     fn launch(&mut self, from: usize, to: usize, left_s: f64, bytes: &[u8]) {
         let chance = self.chance();
-        let (a, b) = (&self.ports[from], &self.ports[to]);
+        let a = &self.ports[from];
+        let b = &self.ports[to];
         let travel_s = a.delay_s + b.delay_s + chance * (a.jitter_s + b.jitter_s);
         let arrived_s = left_s + travel_s;
         let through = self.ports[to].through(arrived_s, bytes.len(), |port| &mut port.down_free_s);
@@ -219,7 +221,8 @@ impl Port {
         if self.rate == 0.0 {
             return Some(at_s);
         }
-        let (rate, queue_s) = (self.rate, self.queue_s);
+        let rate = self.rate;
+        let queue_s = self.queue_s;
         let free_s = free(self);
         if *free_s - at_s > queue_s {
             self.counts.queue_full += 1;

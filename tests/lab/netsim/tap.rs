@@ -14,7 +14,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 /// Creates `net0` with this address in the namespace `name` (of `ip netns add`), and starts it.
 /// Reads of the file do not block.
 pub fn open(name: &str, address: &str) -> io::Result<File> {
-    let (name, address) = (name.to_owned(), address.to_owned());
+    let name = name.to_owned();
+    let address = address.to_owned();
     // Namespaces are per thread. This thread enters it and exits; the others are unaffected.
     let opened = std::thread::spawn(move || {
         let namespace = File::open(format!("/run/netns/{name}"))?;

@@ -59,7 +59,8 @@ impl Job {
         let config = RunConfig::from_text("micro", MICRO, &sets).unwrap_or_else(|e| panic!("{e}"));
         let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
-        let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+        let seq_len = plan.train.seq_len;
+        let batch = plan.train.batch_sequences;
         Self {
             loader: Loader::new(dataset, plan.seed, seq_len, batch).unwrap(),
             kernels: backend::select(&config.device).unwrap(),
@@ -96,7 +97,8 @@ pub fn dense() -> Box<dyn Codec> {
 
 /// Plain averaging of every `inner_steps` steps.
 pub fn averaging(inner_steps: u64) -> diloco::Config {
-    let (lr, momentum) = (Some(1.0), Some(0.0));
+    let lr = Some(1.0);
+    let momentum = Some(0.0);
     diloco::Config { inner_steps, lr, momentum, ..diloco::Config::default() }
 }
 
@@ -129,10 +131,11 @@ impl<'a> Federation<'a> {
     }
 
     pub fn on(job: &'a Job, outer: &diloco::Config, peers: u64, mesh: &Mesh) -> Self {
-        let (kernels, settings) =
-            (backend::select(&job.device).unwrap(), job.settings(outer, peers));
+        let kernels = backend::select(&job.device).unwrap();
+        let settings = job.settings(outer, peers);
         let cluster = |_| {
-            let (trainer, settings) = (job.trainer_on(mesh, &kernels), settings.clone());
+            let trainer = job.trainer_on(mesh, &kernels);
+            let settings = settings.clone();
             Cluster::new(ClusterSetup { trainer, settings, codec: job.codec.clone(), job: job.id })
         };
         let clusters: Vec<Cluster> = (0..peers).map(cluster).collect();
@@ -148,7 +151,8 @@ impl<'a> Federation<'a> {
             let work: Vec<_> = (0..self.clusters.len()).map(|i| self.train(i, round)).collect();
             let received: Vec<_> = work.iter().map(|work| work.update.clone()).collect();
             self.work.push(work);
-            let (cluster, rule) = (&self.clusters[0], self.job.aggregator());
+            let cluster = &self.clusters[0];
+            let rule = self.job.aggregator();
             let id = cluster.update_id(round);
             let codec = self.job.codec.as_ref();
             let layout = &cluster.partition().layout;
@@ -161,8 +165,10 @@ impl<'a> Federation<'a> {
 
     /// Cluster `i`'s part of a round.
     pub fn train(&mut self, i: usize, round: u64) -> Work {
-        let (peers, batches) = (self.clusters.len() as u64 * self.batches, self.batches);
-        let (cluster, peer) = (&mut self.clusters[i], PeerId::from_index(i as u64));
+        let peers = self.clusters.len() as u64 * self.batches;
+        let batches = self.batches;
+        let cluster = &mut self.clusters[i];
+        let peer = PeerId::from_index(i as u64);
         let steps = cluster.settings().inner_steps;
         let since = round * steps;
         let restarts = round.is_multiple_of(self.span);
@@ -187,10 +193,12 @@ impl<'a> Federation<'a> {
             }
             losses.push(cluster.step(&self.job.loader, StopReasons::NONE).unwrap().loss);
         }
-        let (part, mut bytes) = (cluster.contribute(round, &self.outer).unwrap(), Vec::new());
+        let part = cluster.contribute(round, &self.outer).unwrap();
+        let mut bytes = Vec::new();
         let world = cluster.inner().mesh().world();
         for rank in 0..world.size() {
-            let (mut length, mut theirs) = (part.len().to_le_bytes(), part.clone());
+            let mut length = part.len().to_le_bytes();
+            let mut theirs = part.clone();
             world.broadcast(rank, &mut length).unwrap();
             theirs.resize(usize::from_le_bytes(length), 0);
             world.broadcast(rank, &mut theirs).unwrap();

@@ -67,7 +67,8 @@ fn any_rank_reads_whole_weights_moments_and_residuals() {
             let outer = averaging(1);
             let mut federation = Federation::on(&job, &outer, 1, &mesh);
             federation.run(2);
-            let (cluster, mut owned) = (&federation.clusters[0], Vec::new());
+            let cluster = &federation.clusters[0];
+            let mut owned = Vec::new();
             for tensor in 0..weights_layout(&job.plan.dims).tensors().len() {
                 let read = |group| cluster.inner().read_tensor(group, tensor, tensor % ranks);
                 let mut all = Vec::from(TensorGroup::ALL.map(|group| read(group).unwrap()));

@@ -21,7 +21,8 @@ pub fn train(job: &Job, settings: &Settings, peers: usize, span: u64, steps: u64
             trainer.write_weights(&outer).unwrap();
         }
         let mut residuals = vec![vec![0.0; outer.len()]; peers];
-        let (mut sent, last) = (None, steps.min(first + span));
+        let mut sent = None;
+        let last = steps.min(first + span);
         for step in first + 1..=last {
             let ramp = (step - first) as f64 / settings.restart_ramp_steps as f64;
             let lr = job.plan.optim.learning_rate(step - 1, job.plan.train.steps);
@@ -94,7 +95,8 @@ fn aggregate(
 }
 
 fn outer_step(settings: &Settings, mean: &[f32], outer: &mut [f32], momentum: &mut [f32]) {
-    let (mu, eta) = (settings.momentum as f32, settings.lr as f32);
+    let mu = settings.momentum as f32;
+    let eta = settings.lr as f32;
     for (i, &a) in mean.iter().enumerate() {
         momentum[i] = mu * momentum[i] + a;
         outer[i] -= match settings.optimizer {

@@ -12,7 +12,8 @@ use crate::diloco::reference;
 
 #[test]
 fn plain_and_overlapped_spans_match_the_reference_bitwise() {
-    let (lr, momentum) = (Some(0.7), Some(0.9));
+    let lr = Some(0.7);
+    let momentum = Some(0.9);
     let plain = diloco::Config { lr, momentum, restart_ramp_steps: 4, ..averaging(6) };
     let heavy = diloco::Config { optimizer: Some(Optimizer::HeavyBall), ..plain.clone() };
     let overlap = diloco::Config { overlap_steps: 1, ..plain.clone() };
@@ -75,7 +76,8 @@ fn clusters_learn_across_restarts_with_every_codec() {
         let mut federation = Federation { span: 4, ..Federation::new(&job, &outer, 2) };
         federation.run(8);
         let mean = |losses: &[f64]| losses.iter().sum::<f64>() / losses.len() as f64;
-        let (first, last) = (&federation.work[0][0], &federation.work[7][0]);
+        let first = &federation.work[0][0];
+        let last = &federation.work[7][0];
         assert!(mean(&last.losses) < mean(&first.losses[..4]) - gain, "{kind:?} {:?}", last.losses);
         let per_weight = 8.0 * last.update.bytes.len() as f64 / job.plan.dims.parameters() as f64;
         assert!(per_weight < bits, "{kind:?} {per_weight}");
@@ -88,7 +90,8 @@ fn one_cluster_with_averaging_matches_plain_training_up_to_rounding() {
     // `outer - (outer - local)` is not `local`: the difference is rounded, and the codec rounds it
     // to 24 bits below the largest of its chunk. Seeds and data are the same, so all else is.
     let job = Job::new(&["numerics.profile=f32"]);
-    let (mut alone, mut plain) = (Federation::new(&job, &averaging(5), 1), job.trainer());
+    let mut alone = Federation::new(&job, &averaging(5), 1);
+    let mut plain = job.trainer();
     for (round, bound) in (0..).zip([1.2e-7, 2e-6, 2e-5, 2e-5]) {
         alone.run(1);
         for step in 5 * round..5 * round + 5 {
@@ -107,15 +110,16 @@ fn aggregation_ignores_order_and_reports_excluded_updates() {
     let job = Job::new(&[]);
     let mut federation = Federation::new(&job, &averaging(2), 3);
     let [a, b, c] = [0, 1, 2].map(|i| federation.train(i, 0).update);
-    let (id, layout) =
-        (federation.clusters[0].update_id(0), &federation.clusters[0].partition().layout);
+    let id = federation.clusters[0].update_id(0);
+    let layout = &federation.clusters[0].partition().layout;
     let aggregate = |all: &[&Received]| {
         let all: Vec<_> = all.iter().copied().cloned().collect();
         let limits = RoundLimits::default();
         aggregate_round(&job.aggregator(), limits, &id, job.codec.as_ref(), layout, &all)
     };
     assert_eq!(aggregate(&[&c, &a, &b, &c]).unwrap(), aggregate(&[&a, &b, &c]).unwrap());
-    let (without, end) = (aggregate(&[&a, &b]).unwrap().aggregate, c.bytes.len());
+    let without = aggregate(&[&a, &b]).unwrap().aggregate;
+    let end = c.bytes.len();
     for (what, bytes) in [
         ("empty", vec![]),
         ("truncated", c.bytes[..end - 1].to_vec()),

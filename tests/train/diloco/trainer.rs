@@ -15,7 +15,8 @@ fn weights_round_trip() {
         &["numerics.profile=tc"],
     ] {
         let job = Job::new(sets);
-        let (mut a, mut b) = (job.trainer(), job.trainer());
+        let mut a = job.trainer();
+        let mut b = job.trainer();
         let layout = weights_layout(&job.plan.dims);
         for step in 0..3 {
             a.step(&job.loader.batch(step).unwrap(), StopReasons::NONE).unwrap();
@@ -45,8 +46,10 @@ fn a_step_on_several_batches_matches_a_larger_batch_up_to_rounding() {
             let batch = format!("train.batch_sequences={sequences}");
             Job::new(&["numerics.profile=f32", &format!("model.tied={tied}"), &batch])
         };
-        let (small, large) = (job(6), job(6 * batches));
-        let (mut trainer, mut expected) = (small.trainer(), large.trainer());
+        let small = job(6);
+        let large = job(6 * batches);
+        let mut trainer = small.trainer();
+        let mut expected = large.trainer();
         for step in 0..3 {
             let read = |index| small.loader.batch(step * batches + index);
             let a = trainer.accumulated_step(batches, &read, StopReasons::NONE).unwrap();
@@ -67,8 +70,10 @@ fn skipped_steps_advance_only_the_schedule() {
     let outcome = trainer.step(&job.loader.batch(7).unwrap(), StopReasons::NONE).unwrap();
     assert_eq!((outcome.step, outcome.lr), (8, job.plan.optim.learning_rate(7, 80)));
     // Bias correction restarts: AdamW's first step has the size of the learning rate.
-    let (layout, fresh) = (weights_layout(&job.plan.dims), job.trainer());
-    let [mut then, mut now] = [vec![0.0f32; layout.elements()], vec![0.0; layout.elements()]];
+    let layout = weights_layout(&job.plan.dims);
+    let fresh = job.trainer();
+    let mut then = vec![0.0f32; layout.elements()];
+    let mut now = vec![0.0; layout.elements()];
     fresh.read_weights(&mut then).unwrap();
     trainer.read_weights(&mut now).unwrap();
     let far = then.iter().zip(&now).map(|(a, b)| f64::from((a - b).abs())).fold(0.0, f64::max);
@@ -105,8 +110,8 @@ fn every_rank_reads_and_writes_the_whole_model() {
             assert_eq!(read(&trainer), doubled, "{sets:?}");
             // A range in the middle of a tensor, which may lie on both ranks or on the other one.
             let last = layout.tensors().iter().rposition(|it| it.name.ends_with("ffn_in")).unwrap();
-            let (start, tensor_len) =
-                (layout.tensors()[last].range.start, layout.tensors()[last].range.len());
+            let start = layout.tensors()[last].range.start;
+            let tensor_len = layout.tensors()[last].range.len();
             let range = [WeightRange { tensor: last, tensor_len, range: 4000..4200, owner: 0 }];
             let mut own = vec![f32::NAN; if mesh.is_rank_zero() { 200 } else { 0 }];
             trainer.read_ranges(&range, &mut own).unwrap();

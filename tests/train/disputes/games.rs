@@ -37,7 +37,8 @@ impl PlantedFault {
     /// A new dispute about the receipt of a machine with this fault, or about a receipt with
     /// a false loss if the fault is rounded away. `None` if the machine would have failed.
     pub fn false_claim(&self, span: &Span) -> Option<Transcript> {
-        let (program, mut last) = (span.program(), Vec::new());
+        let program = span.program();
+        let mut last = Vec::new();
         let mut inspect = |id, output: &mut Tensor| {
             self.apply(id, output);
             last = output.view().host_bytes().unwrap().to_vec();
@@ -107,7 +108,8 @@ fn against_honest_author(span: &Span, proof: &FraudProof, ranks: Ranks) -> Fraud
 #[test]
 fn a_fault_in_a_cut_is_proved() {
     let span = Span::small(CUTS, ArithmeticId(0), 0);
-    let (program, stage) = (span.program(), 1);
+    let program = span.program();
+    let stage = 1;
     for name in ["the cut of the stream", "the cut of the gradient"] {
         let find = |cell| {
             let operation = program.operations(stage, cell).iter().position(|it| it == name)?;
@@ -126,12 +128,15 @@ fn a_fault_in_a_cut_is_proved() {
 
 #[test]
 fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
-    let (mut random, games) = (Random(sweep::seed() << 20), sweep::cases(1000, 10));
-    let (mut played, mut located) = (0, 0);
+    let mut random = Random(sweep::seed() << 20);
+    let games = sweep::cases(1000, 10);
+    let mut played = 0;
+    let mut located = 0;
     while played < games {
         let variant = VARIANTS[random.below(VARIANTS.len())];
         let span = Span::small(variant, ARITHMETICS[played % 5], random.below(2) as u64);
-        let (program, ranks) = (span.program(), LAYOUTS[random.below(LAYOUTS.len())]);
+        let program = span.program();
+        let ranks = LAYOUTS[random.below(LAYOUTS.len())];
         let fault = PlantedFault::random(&program, &mut random);
         let Some(transcript) = fault.false_claim(&span) else { continue };
         println!("{variant:?} {ranks:?} {fault:?}");
@@ -144,14 +149,16 @@ fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
         assert!(is_located || sentence.contains("of its receipt"));
         let error = against_honest_author(&span, &proof, ranks).verify(cpu()).unwrap_err();
         assert!(error.to_string().ends_with("the disputed result is correct"), "{error}");
-        (played, located) = (played + 1, located + usize::from(is_located));
+        played = played + 1;
+        located = located + usize::from(is_located);
     }
     println!("{played} games won by the honest party in each role; {located} named the operation");
 }
 
 #[test]
 fn no_strategy_saves_a_dishonest_author() {
-    let (span, mut random) = (Span::small(VARIANTS[1], ArithmeticId(0), 1), Random(7));
+    let span = Span::small(VARIANTS[1], ArithmeticId(0), 1);
+    let mut random = Random(7);
     // A fault in a weight gradient, which has several tiles.
     let fault = PlantedFault { at: OperationId { stage: 2, cell: 3, operation: 9 }, byte: 2002 };
     let claim = fault.false_claim(&span).unwrap();
@@ -206,7 +213,8 @@ fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
         claim.rounds[1].receipt.result.update.size_bytes += 1;
         other.rounds[1].receipt.result = claim.rounds[1].receipt.result.clone();
         let (_, sentence) = convict(&span, claim, LAYOUTS[1], &mut |transcript| {
-            let (answers, selections) = (transcript.answers.clone(), transcript.selections.clone());
+            let answers = transcript.answers.clone();
+            let selections = transcript.selections.clone();
             answered(span.play(&Transcript { answers, selections, ..other.clone() }, LAYOUTS[0]))
         });
         assert!(sentence.starts_with("anna (key ") && sentence.contains(finding), "{sentence}");
@@ -215,7 +223,8 @@ fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
 
 #[test]
 fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
-    let (span, mut random) = (Span::small(VARIANTS[2], ArithmeticId(0), 0), Random(sweep::seed()));
+    let span = Span::small(VARIANTS[2], ArithmeticId(0), 0);
+    let mut random = Random(sweep::seed());
     let mut transcript = span.transcript.clone();
     for _ in 0..neuroshard_protocol::MAX_ANSWERS {
         let hashes = answered(span.play(&transcript, LAYOUTS[3]));
@@ -225,7 +234,8 @@ fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
         transcript.selections.push(index);
     }
     let fault = PlantedFault { at: OperationId { stage: 1, cell: 0, operation: 1 }, byte: 2 };
-    let (program, mut transcript) = (span.program(), span.transcript.clone());
+    let program = span.program();
+    let mut transcript = span.transcript.clone();
     let error = loop {
         let hashes = answered(span.play(&transcript, LAYOUTS[0]));
         span.answer(&mut transcript, hashes);
@@ -259,7 +269,8 @@ fn long_steps_and_large_tensors_take_more_answers() {
 
 #[test]
 fn gpu_and_cpu_give_the_same_answers() {
-    let (span, mut random) = (Span::small(VARIANTS[0], ArithmeticId(4), 0), Random(3));
+    let span = Span::small(VARIANTS[0], ArithmeticId(4), 0);
+    let mut random = Random(3);
     let mut transcript = span.transcript.clone();
     let gpu = || Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into())) as _;
     for turn in 0..4 {

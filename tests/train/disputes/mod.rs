@@ -128,8 +128,10 @@ impl JobSource for Jobs<'_> {
         _: &[neuroshard_protocol::DataSource],
     ) -> Result<MemberJob<'_>, JobFailure> {
         let mut plan = self.span.genesis.member_plan(spec.arithmetic, spec.size)?;
-        (plan.parallel.zero, plan.parallel.stages) = (self.zero, self.mesh.stages());
-        let (each, stage) = (plan.dims.layers / self.mesh.stages(), self.mesh.stage());
+        plan.parallel.zero = self.zero;
+        plan.parallel.stages = self.mesh.stages();
+        let each = plan.dims.layers / self.mesh.stages();
+        let stage = self.mesh.stage();
         let layers = stage * each..(stage + 1) * each;
         let trainer = Trainer::with_zero_weights(self.kernels.clone(), &plan, &self.mesh, layers)?;
         Ok(MemberJob { trainer, loader: self.span.loader.clone(), private: None })
@@ -143,7 +145,8 @@ impl JobSource for Jobs<'_> {
 impl Span {
     /// A span of `length` rounds from round `first` on. Round 1 has two batches per step.
     fn new(sets: &[&str], arithmetic: ArithmeticId, first: u64, length: u64) -> Self {
-        let (temp, key) = (tempfile::tempdir().unwrap(), SigningKey::from_secret(&[5; 32]));
+        let temp = tempfile::tempdir().unwrap();
+        let key = SigningKey::from_secret(&[5; 32]);
         let text = format!("[[members]]\nname = 'anna'\nkey = '{}'\n", key.public_key());
         let sets = Vec::from_iter(sets.iter().map(|set| set.to_string()));
         let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &sets).unwrap();
@@ -176,20 +179,19 @@ impl Span {
 
     /// Trains a span with a [`Cluster`], and closes its rounds.
     fn train(&self, rounds: std::ops::Range<u64>, arithmetic: ArithmeticId) -> Vec<ClaimedRound> {
-        let (plan, settings) = (
-            self.genesis.member_plan(arithmetic, 0).unwrap(),
-            self.genesis.outer_settings().unwrap(),
-        );
+        let plan = self.genesis.member_plan(arithmetic, 0).unwrap();
+        let settings = self.genesis.outer_settings().unwrap();
         let mesh =
             Mesh::new(collective::thread_ranks(1).remove(0), 1, plan.parallel.shards).unwrap();
         let trainer = Trainer::with_zero_weights(cpu(), &plan, &mesh, 0..plan.dims.layers).unwrap();
-        let (codec, job) = (self.genesis.codec.codec().unwrap().into(), self.genesis.hash());
+        let codec = self.genesis.codec.codec().unwrap().into();
+        let job = self.genesis.hash();
         let mut cluster =
             Cluster::new(ClusterSetup { trainer, settings: settings.clone(), codec, job });
         let span = SpanId { first: rounds.start, author: self.key.public_key() };
         let train = |round| {
-            let (outer, plan) =
-                (self.history.load(&self.setup, 0..round).unwrap(), plan_of(&settings, round));
+            let outer = self.history.load(&self.setup, 0..round).unwrap();
+            let plan = plan_of(&settings, round);
             let batches = if round == 1 { 2 } else { 1 };
             let data = DataShare { slot: 1, batches, slots: 3, first: 3 * plan.first_step };
             if round == span.first {
@@ -225,7 +227,8 @@ impl Span {
     }
 
     fn close(&self, ClaimedRound { plan, data, receipt }: ClaimedRound, bytes: &[u8]) {
-        let (file, member) = (self._temp.path().join("update"), self.key.public_key());
+        let file = self._temp.path().join("update");
+        let member = self.key.public_key();
         fs::write(&file, bytes).unwrap();
         let updates =
             vec![AcceptedUpdate { member, weight: 1, scale: UpdateScale::FULL, data, receipt }];
@@ -250,15 +253,19 @@ impl Span {
         kernels: &(dyn Fn() -> Arc<dyn Kernels> + Sync),
     ) -> MoveOutcome {
         let last = &transcript.rounds.last().unwrap().receipt;
-        let (span, end, arithmetic) = (transcript.id.span, last.round + 1, last.arithmetic);
+        let span = transcript.id.span;
+        let end = last.round + 1;
+        let arithmetic = last.arithmetic;
         let order = AuditOrder { span, end, snapshot: 0, arithmetic, dispute: None };
         let shards = self.genesis.member_plan(arithmetic, 0).unwrap().parallel.shards;
         let rank = |world: Arc<dyn collective::Communicator>| {
             let mesh = Mesh::new(world.clone(), ranks.stages, shards).unwrap();
             let jobs = &Jobs { span: self, mesh, zero: ranks.zero, kernels: kernels() };
-            let (outer, history, genesis) =
-                (self.setup.clone(), self.history.clone(), &self.genesis);
-            let (stop, timeouts) = (&StopSignal::new(), Timeouts::new(None));
+            let outer = self.setup.clone();
+            let history = self.history.clone();
+            let genesis = &self.genesis;
+            let stop = &StopSignal::new();
+            let timeouts = Timeouts::new(None);
             let setup = EngineSetup { genesis, outer, history, jobs, world, stop, timeouts };
             SpanEngine::new(setup).unwrap().play(&order, transcript, &mut || true).unwrap()
         };
@@ -282,7 +289,8 @@ impl Span {
             inspect(id, output);
             Ok(())
         };
-        let (loader, history) = (&self.loader, &self.history);
+        let loader = &self.loader;
+        let history = &self.history;
         let setup =
             InterpreterSetup { program, kernels: cpu(), loader, history, snapshot: 0, inspect };
         let state = TraceState::new(program, Some(self._temp.path().join("scratch")))?;
@@ -329,7 +337,8 @@ impl Span {
 
 fn plan_of(settings: &diloco::Settings, round: u64) -> RoundPlan {
     let first_step = round * settings.inner_steps;
-    let (batches_before, total_batches) = (3 * first_step, 1800);
+    let batches_before = 3 * first_step;
+    let total_batches = 1800;
     RoundPlan {
         round,
         first_step,

@@ -101,7 +101,8 @@ fn a_span_that_diverges_equals_the_trainer() {
         span.interpret(&program, program.stages(), &mut |_, _| (), |_, it| Ok(it)).unwrap();
     assert_eq!(hashes[4], hashes[5], "the state must not change");
     // A challenger with the trainer agrees with all but the last of the author's hashes.
-    let (mut transcript, mut claimed) = (span.transcript.clone(), hashes.clone());
+    let mut transcript = span.transcript.clone();
+    let mut claimed = hashes.clone();
     *claimed.last_mut().unwrap() = program.final_hash(program.claim());
     span.answer(&mut transcript, claimed);
     let last = Action::Select(hashes.len() as u32 - 1);
@@ -148,10 +149,12 @@ fn the_largest_proofs_at_125m() {
     let sets = ["model.preset=125m", "train.seq_len=2048", "train.batch_sequences=1"];
     let sets = [&sets[..], &["outer.inner_steps=1", "optim.kind=muon"]].concat();
     let span = Span::new(&sets, ArithmeticId(0), 1, 1);
-    let (program, mut worst) = (span.program(), std::collections::BTreeMap::new());
+    let program = span.program();
+    let mut worst = std::collections::BTreeMap::new();
     let mut report = |name: &str, bytes: usize, time: std::time::Duration| {
         let (most, longest) = worst.entry(name.to_owned()).or_insert((bytes, time));
-        (*most, *longest) = (bytes.max(*most), time.max(*longest));
+        *most = bytes.max(*most);
+        *longest = time.max(*longest);
     };
     let judged = span.interpret(&program, 0, &mut |_, _| (), |mut interpreter, _| {
         (0..3).try_for_each(|stage| {

@@ -25,13 +25,17 @@ fn mutate(original: &[u8], random: &mut Random) -> Vec<u8> {
 
 #[test]
 fn no_mutated_proof_is_accepted() {
-    let (mut random, mutations) = (Random(sweep::seed() << 24), sweep::cases(1_000_000, 5000));
-    let (span, kernels, mut done) = (Span::small(VARIANTS[1], ArithmeticId(0), 1), cpu(), 0);
+    let mut random = Random(sweep::seed() << 24);
+    let mutations = sweep::cases(1_000_000, 5000);
+    let span = Span::small(VARIANTS[1], ArithmeticId(0), 1);
+    let kernels = cpu();
+    let mut done = 0;
     while done < mutations {
         let fault = PlantedFault::random(&span.program(), &mut random);
         let Some(claim) = fault.false_claim(&span) else { continue };
         let (proof, _) = convict(&span, claim, LAYOUTS[0], &mut |it| fault.answer(&span, it));
-        let (bytes, fraud) = (proof.to_bytes(), proof.verify(kernels.clone()).unwrap());
+        let bytes = proof.to_bytes();
+        let fraud = proof.verify(kernels.clone()).unwrap();
         let mut damaged = bytes.clone();
         damaged[random.below(bytes.len())] ^= 1;
         assert!(FraudProof::from_bytes(&damaged).unwrap_err().is_verdict());
@@ -86,7 +90,8 @@ fn a_proof_cannot_drop_the_path_of_a_dataset_without_a_hash() {
 #[test]
 fn a_small_file_cannot_make_a_judge_build_a_huge_model() {
     let mut span = Span::small(VARIANTS[0], ArithmeticId(0), 0);
-    let (program, mut transcript) = (span.program(), span.transcript.clone());
+    let program = span.program();
+    let mut transcript = span.transcript.clone();
     span.genesis.model.layers = Some(1_000_000);
     span.answer(&mut transcript, vec![Hash([0; 32])]);
     let Ok(NextMove::Prove(mut proof)) = span.play_altered(&program, &transcript, &mut |_, _| ())

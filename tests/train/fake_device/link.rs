@@ -34,7 +34,8 @@ impl FakeDeviceGroup {
     ) -> Result<(), Error> {
         self.calls.fetch_add(1, Ordering::Relaxed);
         for mut share in tensors {
-            let (dtype, len) = (share.data.dtype(), share.data.shape().len());
+            let dtype = share.data.dtype();
+            let len = share.data.shape().len();
             assert_eq!((share.parts.ranks(), share.parts.len()), (self.comm.size(), len));
             let mut room = HostBuffer::zeroed(len * dtype.size_bytes());
             let bytes = &mut room.bytes_mut()[..len * dtype.size_bytes()];

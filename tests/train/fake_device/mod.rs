@@ -40,7 +40,8 @@ fn open(view: View<'_>) -> View<'_> {
 
 /// Like [`open`], but for writing.
 fn open_mut(view: ViewMut<'_>) -> ViewMut<'_> {
-    let (dtype, shape) = (view.dtype(), view.shape());
+    let dtype = view.dtype();
+    let shape = view.shape();
     let MemMut::Device { buffer, offset } = view.into_mem() else {
         panic!("an operation on host memory")
     };
@@ -129,12 +130,16 @@ impl adamw::Kernel for FakeDevice {
 impl embedding::Kernel for FakeDevice {
     fn embedding_forward(&self, args: embedding::Forward<'_>) -> Result<(), OpError> {
         let embedding::Forward { out, tokens, table } = args;
-        let (out, tokens, table) = (open_mut(out), open(tokens), open(table));
+        let out = open_mut(out);
+        let tokens = open(tokens);
+        let table = open(table);
         self.0.embedding_forward(embedding::Forward { out, tokens, table })
     }
     fn embedding_backward(&self, args: embedding::Backward<'_>) -> Result<(), OpError> {
         let embedding::Backward { dtable, tokens, dout } = args;
-        let (dtable, tokens, dout) = (open_mut(dtable), open(tokens), open(dout));
+        let dtable = open_mut(dtable);
+        let tokens = open(tokens);
+        let dout = open(dout);
         self.0.embedding_backward(embedding::Backward { dtable, tokens, dout })
     }
 }
@@ -142,7 +147,10 @@ impl embedding::Kernel for FakeDevice {
 impl rmsnorm::Kernel for FakeDevice {
     fn rmsnorm_forward(&self, args: rmsnorm::Forward<'_>) -> Result<(), OpError> {
         let rmsnorm::Forward { out, rstd, inp, weight, eps } = args;
-        let (out, rstd, inp, weight) = (open_mut(out), open_mut(rstd), open(inp), open(weight));
+        let out = open_mut(out);
+        let rstd = open_mut(rstd);
+        let inp = open(inp);
+        let weight = open(weight);
         self.0.rmsnorm_forward(rmsnorm::Forward { out, rstd, inp, weight, eps })
     }
     fn rmsnorm_forward_residual(&self, args: rmsnorm::ForwardResidual<'_>) -> Result<(), OpError> {
@@ -170,18 +178,23 @@ impl rmsnorm::Kernel for FakeDevice {
 
 impl rope::Kernel for FakeDevice {
     fn rope_rotate(&self, args: rope::Rotate<'_>) -> Result<(), OpError> {
-        let (x, cos, sin) = (open_mut(args.x), open(args.cos), open(args.sin));
+        let x = open_mut(args.x);
+        let cos = open(args.cos);
+        let sin = open(args.sin);
         self.0.rope_rotate(rope::Rotate { x, cos, sin, ..args })
     }
 }
 
 impl swiglu::Kernel for FakeDevice {
     fn swiglu_forward(&self, args: swiglu::Forward<'_>) -> Result<(), OpError> {
-        let (out, inp) = (open_mut(args.out), open(args.inp));
+        let out = open_mut(args.out);
+        let inp = open(args.inp);
         self.0.swiglu_forward(swiglu::Forward { out, inp })
     }
     fn swiglu_backward(&self, args: swiglu::Backward<'_>) -> Result<(), OpError> {
-        let (dinp, dout, inp) = (open_mut(args.dinp), open(args.dout), open(args.inp));
+        let dinp = open_mut(args.dinp);
+        let dout = open(args.dout);
+        let inp = open(args.inp);
         self.0.swiglu_backward(swiglu::Backward { dinp, dout, inp })
     }
 }
@@ -201,7 +214,9 @@ impl cut::Kernel for FakeDevice {
 impl cross_entropy::Kernel for FakeDevice {
     fn cross_entropy_forward(&self, args: cross_entropy::Forward<'_>) -> Result<(), OpError> {
         let cross_entropy::Forward { losses, logits, targets } = args;
-        let (losses, logits, targets) = (open_mut(losses), open(logits), open(targets));
+        let losses = open_mut(losses);
+        let logits = open(logits);
+        let targets = open(targets);
         self.0.cross_entropy_forward(cross_entropy::Forward { losses, logits, targets })
     }
     fn cross_entropy_forward_backward(
@@ -219,22 +234,30 @@ impl cross_entropy::Kernel for FakeDevice {
 
 impl matmul::Kernel for FakeDevice {
     fn matmul_forward(&self, args: matmul::Forward<'_>) -> Result<(), OpError> {
-        let (out, inp, weight) = (open_mut(args.out), open(args.inp), open(args.weight));
+        let out = open_mut(args.out);
+        let inp = open(args.inp);
+        let weight = open(args.weight);
         self.0.matmul_forward(matmul::Forward { out, inp, weight, ..args })
     }
     fn matmul_backward_input(&self, args: matmul::BackwardInput<'_>) -> Result<(), OpError> {
-        let (dinp, dout, weight) = (open_mut(args.dinp), open(args.dout), open(args.weight));
+        let dinp = open_mut(args.dinp);
+        let dout = open(args.dout);
+        let weight = open(args.weight);
         self.0.matmul_backward_input(matmul::BackwardInput { dinp, dout, weight, ..args })
     }
     fn matmul_backward_weight(&self, args: matmul::BackwardWeight<'_>) -> Result<(), OpError> {
-        let (dweight, dout, inp) = (open_mut(args.dweight), open(args.dout), open(args.inp));
+        let dweight = open_mut(args.dweight);
+        let dout = open(args.dout);
+        let inp = open(args.inp);
         self.0.matmul_backward_weight(matmul::BackwardWeight { dweight, dout, inp, ..args })
     }
 }
 
 impl attention::Kernel for FakeDevice {
     fn attention_forward(&self, args: attention::Forward<'_>) -> Result<(), OpError> {
-        let (out, lse, qkv) = (open_mut(args.out), open_mut(args.lse), open(args.qkv));
+        let out = open_mut(args.out);
+        let lse = open_mut(args.lse);
+        let qkv = open(args.qkv);
         self.0.attention_forward(attention::Forward { out, lse, qkv, ..args })
     }
     fn attention_backward(&self, args: attention::Backward<'_>) -> Result<(), OpError> {
@@ -248,11 +271,14 @@ impl attention::Kernel for FakeDevice {
         })
     }
     fn attention_append(&self, args: attention::Append<'_>) -> Result<(), OpError> {
-        let (cache, qkv) = (open_mut(args.cache), open(args.qkv));
+        let cache = open_mut(args.cache);
+        let qkv = open(args.qkv);
         self.0.attention_append(attention::Append { cache, qkv })
     }
     fn attention_decode(&self, args: attention::Decode<'_>) -> Result<(), OpError> {
-        let (out, qkv, cache) = (open_mut(args.out), open(args.qkv), open(args.cache));
+        let out = open_mut(args.out);
+        let qkv = open(args.qkv);
+        let cache = open(args.cache);
         self.0.attention_decode(attention::Decode { out, qkv, cache, ..args })
     }
 }

@@ -172,7 +172,8 @@ fn results_are_independent_of_micro_batch_level_threads_and_recompute() {
 fn tc_results_are_independent_of_level_threads_and_recompute() {
     // A shard has three sequences.
     let profile = ["numerics.profile=tc", "train.seq_len=17", "train.micro_batch_sequences=3"];
-    let (base, levels) = (fresh(&profile), other_levels());
+    let base = fresh(&profile);
+    let levels = other_levels();
     let mut variants = vec![vec!["device.threads=3"], vec!["model.recompute=true"]];
     variants.extend(levels.iter().map(|level| vec![level.as_str()]));
     for changes in variants {
@@ -186,7 +187,8 @@ fn tc_results_are_independent_of_level_threads_and_recompute() {
 #[test]
 fn tc_resume_requires_the_same_micro_batch() {
     let temp = tempfile::tempdir().unwrap();
-    let (whole, cut) = (temp.path().join("whole"), temp.path().join("cut"));
+    let whole = temp.path().join("whole");
+    let cut = temp.path().join("cut");
     let sets = ["numerics.profile=tc", "model.tied=true"];
     let want = run(&whole, &sets, StartMode::New).unwrap();
     run(&cut, &[&sets[..], &["train.stop_after=5"]].concat(), StartMode::New).unwrap();
@@ -197,7 +199,8 @@ fn tc_resume_requires_the_same_micro_batch() {
     let same = [&sets[..], &["train.micro_batch_sequences=1", "device.threads=2"]].concat();
     let last = run(&cut, &same, StartMode::Resume).unwrap();
     assert_eq!(last.state_hash, want.state_hash);
-    let (want, got) = (metrics(&whole), metrics(&cut));
+    let want = metrics(&whole);
+    let got = metrics(&cut);
     assert!(want.iter().all(|line| got.contains(line)), "{got:?} lacks some of {want:?}");
 }
 
@@ -212,7 +215,8 @@ fn numeric_settings_change_the_result() {
 #[test]
 fn resumed_run_matches_an_uninterrupted_run() {
     let temp = tempfile::tempdir().unwrap();
-    let (whole, cut) = (temp.path().join("whole"), temp.path().join("cut"));
+    let whole = temp.path().join("whole");
+    let cut = temp.path().join("cut");
     let sets = ["model.tied=true"];
     let want = run(&whole, &sets, StartMode::New).unwrap();
     let first = run(&cut, &[sets[0], "train.stop_after=5"], StartMode::New).unwrap();
@@ -222,7 +226,8 @@ fn resumed_run_matches_an_uninterrupted_run() {
     let last = run(&cut, &sets, StartMode::Resume).unwrap();
     assert_eq!(last.state_hash, want.state_hash);
     // Every step and evaluation occurs once, with the same numbers; stops added evaluations.
-    let (want, got) = (metrics(&whole), metrics(&cut));
+    let want = metrics(&whole);
+    let got = metrics(&cut);
     let missing: Vec<_> = want.iter().filter(|line| !got.contains(line)).collect();
     assert!(missing.is_empty(), "{missing:?}");
     let steps = |lines: &[String]| lines.iter().filter(|l| l.contains("\"step\",")).count();
@@ -326,7 +331,8 @@ fn switching_optimizer_resets_the_moments() {
             saved.read_tensor(TensorGroup::Weights, "embedding", &mut values).unwrap();
             values
         };
-        let (before, after) = (embedding(&parent), embedding(&child));
+        let before = embedding(&parent);
+        let after = embedding(&child);
         let farthest = before.iter().zip(&after).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
         let ratio = f64::from(farthest) / 3e-3;
         match then == now {
@@ -476,7 +482,8 @@ fn training_learns() {
     for profile in ["numerics.profile=bf16", "numerics.profile=tc"] {
         let sets = [&sets[..], &[profile]].concat();
         let outcome = run(&temp.path().join(profile), &sets, StartMode::New).unwrap();
-        let (first, last) = ((64f64).ln(), outcome.last_loss.unwrap());
+        let first = (64f64).ln();
+        let last = outcome.last_loss.unwrap();
         let eval = outcome.evaluation.unwrap();
         assert!(last < first - 0.8, "{profile}: loss went from {first} to {last}");
         assert!((eval.loss - last).abs() < 0.5, "held out {}, training {last}", eval.loss);

@@ -75,7 +75,8 @@ fn plan_of(case: &Case) -> (RunConfig, Plan, Loader) {
     let dataset = Arc::new(Dataset::open(&config.data, vocab).unwrap());
     let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
     let plan = Plan { pipeline_slack: case.slack, ..plan };
-    let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+    let seq_len = plan.train.seq_len;
+    let batch = plan.train.batch_sequences;
     let loader = Loader::new(dataset, plan.seed, seq_len, batch).unwrap();
     (config, plan, loader)
 }
@@ -226,7 +227,8 @@ fn results_are_independent_of_stage_alignment_with_cuts() {
     let cuts = ["model.cut_every=1", "model.cut_every=2", "model.cut_every=2"];
     for (profile, cuts) in profiles.into_iter().zip(cuts) {
         let sets = [profile, "model.ffn=16", "train.batch_sequences=4", cuts];
-        let (want, uncut) = (one_rank(&sets), one_rank(&sets[..3]));
+        let want = one_rank(&sets);
+        let uncut = one_rank(&sets[..3]);
         assert_ne!(want.outcomes[0].loss, uncut.outcomes[0].loss, "{sets:?}");
         assert!((want.outcomes[0].grad_norm / uncut.outcomes[0].grad_norm - 1.0).abs() < 0.01);
         for (ranks, stages, set) in [
@@ -260,7 +262,8 @@ fn results_are_independent_of_pipeline_stages() {
             let zero = format!("parallel.zero={}", (nth + ranks) % 2);
             assert_same(&want, &case(ranks, stages, &[profile, head, &zero]));
         }
-        let (ranks, zero) = ([2, 1, 4, 2, 2, 4][nth], format!("parallel.zero={}", 2 + nth % 2));
+        let ranks = [2, 1, 4, 2, 2, 4][nth];
+        let zero = format!("parallel.zero={}", 2 + nth % 2);
         assert_same(&want, &case(ranks, 2, &[profile, head, &zero]));
         let sets = [profile, head].map(str::to_owned).to_vec();
         let stages = [vec![0..2, 2..3], vec![0..1, 1..3]][nth % 2].clone();
@@ -305,7 +308,9 @@ fn by_definition(sets: &[&str]) -> (f64, f64) {
     let (config, plan, loader) = plan_of(&case(1, 1, sets));
     let kernels = backend::select(&config.device).unwrap();
     let k = kernels.as_ref();
-    let (dims, seq_len, precision) = (plan.dims, plan.train.seq_len, plan.precision);
+    let dims = plan.dims;
+    let seq_len = plan.train.seq_len;
+    let precision = plan.precision;
     let params = Params::random(k, &dims, plan.seed).unwrap();
     let model = NeuroLlm::new(k, dims, precision, params, seq_len).unwrap();
     let each = plan.train.batch_sequences / plan.parallel.shards;
@@ -320,7 +325,8 @@ fn by_definition(sets: &[&str]) -> (f64, f64) {
             let extent = (at_once, seq_len);
             let mut acts =
                 Activations::new(k, &dims, precision, extent, ActivationMode::Stored).unwrap();
-            let (mut grads, mut sum) = (model.gradients(k).unwrap(), 0.0);
+            let mut grads = model.gradients(k).unwrap();
+            let mut sum = 0.0;
             for first in (0..each).step_by(at_once) {
                 let batch = loader.sequences(0, shard * each + first, at_once).unwrap();
                 let batch = model::MicroBatch { tokens: &batch.inputs, targets: &batch.targets };

@@ -34,15 +34,18 @@ fn segments(case: &Case, from: Option<&Path>, to: Option<&Path>, steps: u64) -> 
 
 #[test]
 fn segments_are_independent_of_machine_and_restarts() {
-    let (jobs, seed) = (cases(1000, 1), seed());
+    let jobs = cases(1000, 1);
+    let seed = seed();
     let mut random = Address { seed, purpose: Purpose::Test, step: 0, index: 0 };
     let mut choose = |among: u64| {
         random.index += 1;
         random.below(among)
     };
-    let (temp, mut checked) = (tempfile::tempdir().unwrap(), 0);
+    let temp = tempfile::tempdir().unwrap();
+    let mut checked = 0;
     for job in 0..jobs {
-        let (profile, micro) = (["f32", "bf16", "tc"][choose(3) as usize], 1 + choose(2));
+        let profile = ["f32", "bf16", "tc"][choose(3) as usize];
+        let micro = 1 + choose(2);
         let shared = [
             "train.steps=20".to_owned(),
             format!("run.seed={}", choose(1000)),
@@ -67,13 +70,15 @@ fn segments_are_independent_of_machine_and_restarts() {
                 let level = if choose(8) == 0 { "portable" } else { "auto" };
                 own.push(format!("device.level={level}"));
             }
-            let (ranks, stages) = (1 + choose(2) as usize, 1 + choose(2) as usize);
+            let ranks = 1 + choose(2) as usize;
+            let stages = 1 + choose(2) as usize;
             Case { sets: settings(&own), ..case(ranks, stages, &[]) }
         };
         let alone = Case { sets: settings(&[]), ..case(1, 1, &[]) };
         let want = segments(&alone, None, None, 2 * HALF);
         for number in 0..MACHINES {
-            let (first, second) = (machine(), machine());
+            let first = machine();
+            let second = machine();
             let saved = temp.path().join(format!("{job}-{number}"));
             let mut got = segments(&first, None, Some(&saved), HALF);
             let path = checkpoint::path_for_step(&saved, HALF);

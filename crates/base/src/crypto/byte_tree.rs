@@ -47,12 +47,14 @@ impl ByteSlice {
         part: &Range<u64>,
     ) -> io::Result<Self> {
         let slice = ByteTree::slice_range(part, len);
-        let (mut data, mut siblings) = (vec![0; (slice.end - slice.start) as usize], Vec::new());
+        let mut data = vec![0; (slice.end - slice.start) as usize];
+        let mut siblings = Vec::new();
         for node in ByteTree::cover(len, &slice, false) {
             if node.start == slice.end {
                 reader.read_exact(&mut data)?;
             }
-            let (mut hasher, bytes) = (tree.hasher(), node.end - node.start);
+            let mut hasher = tree.hasher();
+            let bytes = node.end - node.start;
             hasher.set_input_offset(node.start).update_reader(reader.by_ref().take(bytes))?;
             if hasher.count() != bytes {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -148,7 +150,8 @@ impl ByteTree {
     /// The maximal subtrees `within` a slice of a string of `len` bytes, or else those outside it,
     /// from left to right.
     pub fn cover(len: u64, slice: &Range<u64>, within: bool) -> Vec<Range<u64>> {
-        let (mut found, mut pending) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut pending = Vec::new();
         pending.push(0..len);
         while let Some(node) = pending.pop() {
             let is_outside = node.end <= slice.start || slice.end <= node.start;
@@ -258,7 +261,8 @@ impl ByteTree {
         }
         // The left subtree has the largest power of two below the number of groups.
         let (left, right) = values.split_at(values.len().next_power_of_two() / 2);
-        let (left, right) = (|| self.merged(left, false), || self.merged(right, false));
+        let left = || self.merged(left, false);
+        let right = || self.merged(right, false);
         let (a, b) = if values.len() > PARALLEL_GROUPS {
             rayon::join(left, right)
         } else {

@@ -50,7 +50,8 @@ pub fn root_from_path(leaf: Hash, index: u64, count: u64, path: &[Hash]) -> Opti
         return None;
     }
     // The sides are found from the root down, but the path starts at the leaf.
-    let (mut index, mut count) = (index, count);
+    let mut index = index;
+    let mut count = count;
     let mut right = [false; 64];
     let mut depth = 0;
     while count > 1 {
@@ -67,7 +68,9 @@ pub fn root_from_path(leaf: Hash, index: u64, count: u64, path: &[Hash]) -> Opti
 
 /// The number of siblings on the path of leaf `index` of `count`.
 pub fn path_len(index: u64, count: u64) -> usize {
-    let (mut index, mut count, mut depth) = (index, count, 0);
+    let mut index = index;
+    let mut count = count;
+    let mut depth = 0;
     while count > 1 {
         let left = left_leaves(count);
         (index, count) = if index >= left { (index - left, count - left) } else { (index, left) };

@@ -64,7 +64,8 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
     pub fn insert(&mut self, key: [u8; 32], value: V) {
         let leaf = Node::leaf(key, value);
         let Some(root) = &self.root else {
-            (self.root, self.len) = (Some(leaf), 1);
+            self.root = Some(leaf);
+            self.len = 1;
             return;
         };
         let differs = first_difference(root.nearest(&key).0, &key);
@@ -77,7 +78,8 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
         if self.get(key).is_some()
             && let Some(root) = &self.root
         {
-            (self.root, self.len) = (remove(root, key), self.len - 1);
+            self.root = remove(root, key);
+            self.len = self.len - 1;
         }
     }
 
@@ -201,7 +203,8 @@ impl<V: BorshSerialize + Clone> BorshSerialize for MerkleMap<V> {
 
 impl<V: BorshSerialize + BorshDeserialize + Clone> BorshDeserialize for MerkleMap<V> {
     fn deserialize_reader<R: io::Read>(reader: &mut R) -> io::Result<Self> {
-        let (mut map, mut last) = (Self::default(), None);
+        let mut map = Self::default();
+        let mut last = None;
         for _ in 0..u64::deserialize_reader(reader)? {
             let (key, value) = <([u8; 32], V)>::deserialize_reader(reader)?;
             if last.is_some_and(|last| last >= key) {
@@ -225,7 +228,9 @@ mod tests {
     /// Keys that share many bits, and differ in the first, the last and some middle bits.
     fn key(number: u16) -> [u8; 32] {
         let mut key = [0; 32];
-        (key[0], key[17], key[31]) = ((number >> 8) as u8 & 0x83, number as u8 >> 4, number as u8);
+        key[0] = (number >> 8) as u8 & 0x83;
+        key[17] = number as u8 >> 4;
+        key[31] = number as u8;
         key
     }
 
@@ -236,7 +241,8 @@ mod tests {
         fn behaves_as_a_map_with_a_history_independent_root(
             changes in proptest::collection::vec((0..1024u16, 0..3u8), 0..80)
         ) {
-            let (mut map, mut plain) = (MerkleMap::default(), BTreeMap::new());
+            let mut map = MerkleMap::default();
+            let mut plain = BTreeMap::new();
             for &(number, value) in &changes {
                 let before = map.clone();
                 let root = before.root();

@@ -96,7 +96,8 @@ mod tests {
     fn resuming_at_any_split_gives_the_same_hash() {
         let input: Vec<u8> = (0..40_000u32).map(|i| (i % 251) as u8).collect();
         for len in [0, 1, 64, 1023, 1024, 1025, 2048, 2049, 3072, 7169, 8192, 32_768, 40_000] {
-            let (input, domain) = (&input[..len], Domain::ExecutionKey);
+            let input = &input[..len];
+            let domain = Domain::ExecutionKey;
             let plain = Hash(blake3::hash(input).into());
             for (domain, hash) in [(None, plain), (Some(domain), Hash::digest(domain, input))] {
                 let whole = ResumableHasher::new(domain).update(input).to_bytes();
@@ -120,7 +121,8 @@ mod tests {
         for (len, bytes) in lengths.zip([0, 3, 8, 1500, 5000].into_iter().cycle()) {
             let state = len.to_le_bytes().repeat(1000);
             let mut hasher = ResumableHasher::from_bytes(None, &state[..bytes]);
-            let (before, len) = (hasher.finish(), hasher.len());
+            let before = hasher.finish();
+            let len = hasher.len();
             assert_ne!(hasher.update(&[7; 3000]).finish(), before);
             assert_eq!(hasher.len(), len + 3000);
             assert_eq!(hasher.to_bytes().len(), ResumableHasher::STATE_BYTES);

@@ -178,7 +178,8 @@ mod tests {
         for case in cases {
             let [response, message, signer, signature] = case[..] else { panic!("{case:?}") };
             let message: Hash = message.parse().unwrap();
-            let (signer, signature) = (signer.parse().unwrap(), signature.parse().unwrap());
+            let signer = signer.parse().unwrap();
+            let signature = signature.parse().unwrap();
             let signed = PeerSignature::from_parts(signer, signature);
             assert_eq!(signed.covers(message.as_bytes()), response == "valid", "{message}");
         }

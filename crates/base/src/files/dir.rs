@@ -64,7 +64,8 @@ impl ScratchDir {
 
     /// Creates an empty one in `temporary` instead.
     pub fn create_in(temporary: &Path) -> Result<Self, Error> {
-        let (process, mut number) = (std::process::id(), 0u64);
+        let process = std::process::id();
+        let mut number = 0u64;
         loop {
             let path = temporary.join(format!("neuroshard-{process}-{number}"));
             match fs::create_dir(&path) {
@@ -99,7 +100,8 @@ pub fn is_group_shared(dir: &Path) -> bool {
     let (Ok(own), Ok(parent)) = (fs::metadata(dir), fs::metadata(dir.join(".."))) else {
         return false;
     };
-    let (setgid, sticky) = (0o2000, 0o1000);
+    let setgid = 0o2000;
+    let sticky = 0o1000;
     own.mode() & setgid != 0
         && own.gid() == parent.gid()
         && parent.mode() & (setgid | sticky | 0o020) == setgid | 0o020
@@ -266,7 +268,8 @@ mod tests {
     #[test]
     fn dirs_are_replaced_and_crash_leftovers_removed() {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, path) = (temp.path(), temp.path().join("7"));
+        let dir = temp.path();
+        let path = temp.path().join("7");
         for text in ["old", "new"] {
             let unfinished = unfinished_path(dir, "7-x");
             fs::create_dir(&unfinished).unwrap();

@@ -52,7 +52,8 @@ impl DirLock {
         timeout: Duration,
         notify: impl FnOnce(&str),
     ) -> Result<Result<Self, Locked>, Error> {
-        let (started, mut notify) = (Instant::now(), Some(notify));
+        let started = Instant::now();
+        let mut notify = Some(notify);
         loop {
             match Self::take(dir)? {
                 Err(Locked { owner }) if started.elapsed() < timeout => {
@@ -160,7 +161,8 @@ fn holder(path: &Path, lease: Duration) -> io::Result<Option<Locked>> {
         }
         _ => drop(file),
     }
-    let (started, mut has_warned) = (Instant::now(), false);
+    let started = Instant::now();
+    let mut has_warned = false;
     loop {
         let is_expired = started.elapsed() >= lease;
         let record = read_record(path)?;
@@ -169,7 +171,9 @@ fn holder(path: &Path, lease: Duration) -> io::Result<Option<Locked>> {
         } else if is_expired {
             return Ok(None);
         } else if !has_warned && started.elapsed() > 3 * RENEWAL_PERIOD {
-            let (path, owner, seconds) = (path.display(), owner(&first), lease.as_secs());
+            let path = path.display();
+            let owner = owner(&first);
+            let seconds = lease.as_secs();
             tracing::warn!("{path}: {owner} seems to have crashed; its lock ends in {seconds} s");
             has_warned = true;
         }
@@ -253,9 +257,11 @@ mod tests {
 
     #[test]
     fn after_a_crash_on_another_host_exactly_one_contender_takes_over() {
-        let (temp, lease) = (tempfile::tempdir().unwrap(), Duration::from_millis(300));
+        let temp = tempfile::tempdir().unwrap();
+        let lease = Duration::from_millis(300);
         fs::write(lock_path(temp.path(), 7), "41\nprocess 1 on other\nanother-boot 1\n").unwrap();
-        let (started, take) = (Instant::now(), || DirLock::take_with_lease(temp.path(), lease));
+        let started = Instant::now();
+        let take = || DirLock::take_with_lease(temp.path(), lease);
         let taken = thread::scope(|scope| {
             [0; 8].map(|_| scope.spawn(take)).map(|thread| thread.join().unwrap().unwrap())
         });

@@ -151,7 +151,8 @@ mod tests {
     #[test]
     fn planted_symlinks_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("a"), dir.path().join("other"));
+        let path = dir.path().join("a");
+        let other = dir.path().join("other");
         fs::write(&other, "precious").unwrap();
         symlink(&other, draft_path(&path)).unwrap();
         symlink(&other, dir.path().join(".lock-1")).unwrap();

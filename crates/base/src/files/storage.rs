@@ -54,7 +54,9 @@ impl Storage {
     /// Opens a file to read it.
     pub fn open(&self, path: &Path) -> io::Result<StoredFile> {
         let Self::Remote(files) = self else { return File::open(path).map(StoredFile::from) };
-        let (files, size_bytes, windows) = (files.clone(), files.size(path)?, Mutex::default());
+        let size_bytes = files.size(path)?;
+        let files = files.clone();
+        let windows = Mutex::default();
         let file = RemoteFile { files, path: path.to_owned(), size_bytes, windows };
         Ok(StoredFile(Arc::new(Place::Remote(file))))
     }
@@ -119,7 +121,8 @@ impl StoredFile {
 
     /// Reads its first `max_bytes`, or all if it is shorter.
     pub fn read_start(&self, max_bytes: u64) -> io::Result<Vec<u8>> {
-        let (length, mut bytes) = (self.size_bytes()?.min(max_bytes) as usize, Vec::new());
+        let length = self.size_bytes()?.min(max_bytes) as usize;
+        let mut bytes = Vec::new();
         bytes.try_reserve_exact(length)?;
         bytes.resize(length, 0);
         self.read_exact_at(&mut bytes, 0).map(|()| bytes)
@@ -164,7 +167,8 @@ impl RemoteFile {
             let bytes = &bytes[(offset - start) as usize..];
             let (now, later) = out.split_at_mut(out.len().min(bytes.len()));
             now.copy_from_slice(&bytes[..now.len()]);
-            (offset, out) = (offset + now.len() as u64, later);
+            offset = offset + now.len() as u64;
+            out = later;
         }
         Ok(())
     }

@@ -88,7 +88,9 @@ fn bytes_up_to(file: File, step: u64) -> io::Result<u64> {
     struct Line {
         step: u64,
     }
-    let (mut reader, mut kept, mut line) = (BufReader::new(file), 0, Vec::new());
+    let mut reader = BufReader::new(file);
+    let mut kept = 0;
+    let mut line = Vec::new();
     loop {
         line.clear();
         let read = reader.read_until(b'\n', &mut line)?;
@@ -107,7 +109,8 @@ mod tests {
     use crate::metrics::EvalRecord;
 
     fn record(step: u64) -> MetricsRecord {
-        let (loss, perplexity) = (1.5, 4.5);
+        let loss = 1.5;
+        let perplexity = 4.5;
         MetricsRecord::Eval(EvalRecord {
             step,
             loss,

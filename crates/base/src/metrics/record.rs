@@ -121,8 +121,11 @@ impl Default for StepRecord {
 impl Default for EvalRecord {
     /// Every value is unknown.
     fn default() -> Self {
-        let (loss, perplexity, eval_ms) = (f64::NAN, f64::NAN, f64::NAN);
-        let (bits_per_byte, epsilon) = (None, None);
+        let loss = f64::NAN;
+        let perplexity = f64::NAN;
+        let eval_ms = f64::NAN;
+        let bits_per_byte = None;
+        let epsilon = None;
         Self { step: 0, loss, perplexity, bits_per_byte, epsilon, eval_tokens: 0, eval_ms }
     }
 }
@@ -224,7 +227,8 @@ mod tests {
         let MetricsRecord::Step(read) = serde_json::from_str(&text).unwrap() else { panic!() };
         assert!(read.grad_norm.is_nan());
         assert_eq!(StepRecord { grad_norm: f64::INFINITY, ..read }, step);
-        let (loss, perplexity) = (0.0, 1.0);
+        let loss = 0.0;
+        let perplexity = 1.0;
         let eval = EvalRecord {
             step: 3,
             loss,

@@ -74,7 +74,8 @@ impl AxisRange {
 
     /// 1, 2 and 5 of each decade if there are few decades, else powers of ten.
     fn log_ticks(&self, decades: f64, count: usize) -> Vec<f64> {
-        let (first, last) = (self.low.log10().floor() as i32, self.high.log10().ceil() as i32);
+        let first = self.low.log10().floor() as i32;
+        let last = self.high.log10().ceil() as i32;
         let within = |x: &f64| (self.low * 0.999..=self.high * 1.001).contains(x);
         let digits: &[f64] =
             if 3.0 * decades <= 1.5 * count as f64 { &[1.0, 2.0, 5.0] } else { &[1.0] };

@@ -62,7 +62,8 @@ impl BucketSums {
     }
 
     fn bucket(&self) -> Bucket {
-        let (count, all) = (self.count as f64, self.all.1 as f64);
+        let count = self.count as f64;
+        let all = self.all.1 as f64;
         if self.count == 0 {
             return Bucket { x: self.all.0 / all, y: None, num_invalid: self.all.1 };
         }

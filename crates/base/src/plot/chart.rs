@@ -146,7 +146,8 @@ impl Chart {
     }
 
     fn axes(&self, out: &mut String, ranges: &[AxisRange; 2]) {
-        let (bottom, right) = (TOP + PLOT_HEIGHT, LEFT + PLOT_WIDTH);
+        let bottom = TOP + PLOT_HEIGHT;
+        let right = LEFT + PLOT_WIDTH;
         for (x, label) in ranges[0].ticks(6) {
             let Some(at) = ranges[0].position(x).map(|p| LEFT + p * PLOT_WIDTH) else { continue };
             line(out, (at, TOP), (at, bottom), "class=\"grid\"");
@@ -216,7 +217,8 @@ fn draw(
     ranges: &[AxisRange; 2],
 ) {
     let place = |x: f64, y: f64| -> Option<(f64, f64)> {
-        let (x, y) = (ranges[0].position(x)?, ranges[1].position(y)?);
+        let x = ranges[0].position(x)?;
+        let y = ranges[1].position(y)?;
         Some((LEFT + x * PLOT_WIDTH, TOP + PLOT_HEIGHT - y * PLOT_HEIGHT))
     };
     let band: Vec<_> = lined.iter().map(|b| b.y.map(|[_, low, high]| (b.x, low, high))).collect();
@@ -315,8 +317,10 @@ mod tests {
     fn line_passes_through_its_points() {
         let svg = chart(vec![series("a", vec![[0.0, 0.0], [1.0, 1.0]])]).figure();
         // There is a margin on all sides: 2% of 0 to 1 is 1/52 of the range.
-        let (left, right) = (LEFT + PLOT_WIDTH / 52.0, LEFT + PLOT_WIDTH * 51.0 / 52.0);
-        let (low, high) = (TOP + PLOT_HEIGHT * 51.0 / 52.0, TOP + PLOT_HEIGHT / 52.0);
+        let left = LEFT + PLOT_WIDTH / 52.0;
+        let right = LEFT + PLOT_WIDTH * 51.0 / 52.0;
+        let low = TOP + PLOT_HEIGHT * 51.0 / 52.0;
+        let high = TOP + PLOT_HEIGHT / 52.0;
         let path = format!("d=\"M{left:.1} {low:.1}L{right:.1} {high:.1}\"");
         assert!(svg.contains(&path), "{path} not in {svg}");
         assert!(svg.contains("loss &lt;of&gt; all") && !svg.contains("<of>"));

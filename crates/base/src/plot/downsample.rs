@@ -29,7 +29,8 @@ impl DownsampledSeries {
             return;
         }
         self.points.extend(self.under_way());
-        (self.sum, self.count) = ((0.0, 0.0), 0);
+        self.sum = (0.0, 0.0);
+        self.count = 0;
         if self.points.len() >= MAX_POINTS {
             self.each *= 2;
             let pairs = self.points.chunks_exact(2);

@@ -67,13 +67,15 @@ pub fn fill_normal(first: Address, std: f64, out: &mut [f32]) {
 /// one in a thousand, with the same bits as [`normal_pair`].
 fn normal_batch(first: Address, std: f64) -> [[f32; 2]; PAIRS] {
     let address = |pair: usize| first.with_index(first.index.wrapping_add(2 * pair as u64) / 2);
-    let (mut xs, mut turns) = ([0.0; PAIRS], [0.0; PAIRS]);
+    let mut xs = [0.0; PAIRS];
+    let mut turns = [0.0; PAIRS];
     for pair in 0..PAIRS {
         [xs[pair], turns[pair]] = uniform_pair(address(pair));
     }
     // Never zero, so that the sign of a zero is not left to an estimate.
     let error = std.abs() * estimate::MAX_ERROR + f64::MIN_POSITIVE;
-    let (mut low, mut high) = ([[0.0; 2]; PAIRS], [[0.0; 2]; PAIRS]);
+    let mut low = [[0.0; 2]; PAIRS];
+    let mut high = [[0.0; 2]; PAIRS];
     for pair in 0..PAIRS {
         let [cos, sin] = estimate::box_muller(xs[pair], turns[pair]);
         low[pair] = [(std * cos - error) as f32, (std * sin - error) as f32];
@@ -175,7 +177,8 @@ mod tests {
         for x in xs.filter(|x| *x <= 1.0) {
             let turns = (0..=64).flat_map(|i| around(f64::from(i) / 64.0));
             for turns in turns.filter(|turns| (0.0..1.0).contains(turns)) {
-                let (got, want) = (estimate::box_muller(x, turns), box_muller(x, turns));
+                let got = estimate::box_muller(x, turns);
+                let want = box_muller(x, turns);
                 let error = (got[0] - want[0]).abs() + (got[1] - want[1]).abs();
                 assert!(error < estimate::MAX_ERROR / 16.0, "{x}, {turns}: {error:e}");
             }

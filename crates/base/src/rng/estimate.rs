@@ -23,7 +23,8 @@ pub(super) fn box_muller(x: f64, turns: f64) -> [f64; 2] {
     let quarters = shifted.to_bits();
     let swap = (cos ^ sin) & (quarters & 1).wrapping_neg();
     let sign = |quarters: u64| (quarters & 2) << 62;
-    let (cos, sin) = (cos ^ swap ^ sign(quarters.wrapping_add(1)), sin ^ swap ^ sign(quarters));
+    let cos = cos ^ swap ^ sign(quarters.wrapping_add(1));
+    let sin = sin ^ swap ^ sign(quarters);
     [radius * f64::from_bits(cos), radius * f64::from_bits(sin)]
 }
 
@@ -50,7 +51,8 @@ fn polynomial(x: f64, c: &[f64; 8]) -> f64 {
 
 /// The Taylor series in `x²` of the cosine (`first` = 0), or of the sine divided by `x` (1).
 const fn taylor(first: usize) -> [f64; 8] {
-    let (mut terms, mut i) = ([1.0; 8], 1);
+    let mut terms = [1.0; 8];
+    let mut i = 1;
     while i < terms.len() {
         let power = (2 * i + first) as f64;
         terms[i] = -terms[i - 1] / (power * (power - 1.0));

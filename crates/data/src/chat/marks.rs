@@ -86,7 +86,8 @@ pub(super) fn escape(
     tags: Option<&BTreeSet<&str>>,
     text: &str,
 ) -> String {
-    let (special, mut escaped) = (tokenizer.special_tokens(), String::with_capacity(text.len()));
+    let special = tokenizer.special_tokens();
+    let mut escaped = String::with_capacity(text.len());
     for (at, c) in text.char_indices() {
         let is_unknown = |tags: &BTreeSet<_>| tag(&text[at..]).is_none_or(|it| !tags.contains(it));
         if c == OPEN

@@ -39,7 +39,8 @@ pub(super) fn assistant_spans(
     // Texts between a message and a reply that proved to be the generation prompt. Most templates
     // have only one, so a long chat needs few renderings.
     let mut headers = HashSet::new();
-    let (mut spans, mut previous) = (Vec::new(), None);
+    let mut spans = Vec::new();
+    let mut previous = None;
     for (index, end) in message_ends {
         let before = previous.replace((index, end));
         let Some(message) = messages.get(index).filter(|m| m.role == "assistant") else { continue };
@@ -52,7 +53,8 @@ pub(super) fn assistant_spans(
         {
             let prompt = template.render(&marked[..index], None, true)?;
             let header = &prompt.text[prompt.message_ends.last().map_or(0, |&(_, at)| at)..];
-            let (header, rest) = (header.trim_start(), text[from..end].trim_start());
+            let header = header.trim_start();
+            let rest = text[from..end].trim_start();
             let common = common_bytes(rest.chars(), header.chars());
             if common == header.len() {
                 start = end - rest.len() + common;

@@ -124,9 +124,11 @@ pub fn read(
             return Err(fail(format!("{length} bytes are not whole uint16 tokens; {COPY_AGAIN}")));
         }
     };
-    let (mut file, mut at) = (BufReader::with_capacity(1 << 20, file), 0);
+    let mut file = BufReader::with_capacity(1 << 20, file);
+    let mut at = 0;
     for end in ends {
-        let (end, mut open) = (end?, false);
+        let end = end?;
+        let mut open = false;
         while at < end {
             let mut bytes = vec![0; ((end - at).min(CHUNK_TOKENS) * token_type.bytes) as usize];
             file.read_exact(&mut bytes).map_err(DataError::read(path))?;

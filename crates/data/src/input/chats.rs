@@ -198,7 +198,9 @@ pub(super) fn starts_with_chats(source: impl std::io::Read, field: &str) -> bool
     if !may_be_chat(field) {
         return false;
     }
-    let (mut seen, mut has_chat, mut has_text) = (0, false, false);
+    let mut seen = 0;
+    let mut has_chat = false;
+    let mut has_text = false;
     let _ = json::read_records(Path::new(""), source, &mut |record| {
         if let Ok((_, text)) = record {
             has_text = extract_field(text, field).is_ok();

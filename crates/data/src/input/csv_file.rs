@@ -169,7 +169,8 @@ mod tests {
     }
 
     fn read_file(name: &str, bytes: &[u8]) -> (Vec<String>, Vec<u64>) {
-        let (mut texts, mut bad) = (vec![String::new()], Vec::new());
+        let mut texts = vec![String::new()];
+        let mut bad = Vec::new();
         read(Path::new(name), bytes, "text", &mut |item| {
             match item {
                 Ok(Item::Text(text)) => texts.last_mut().unwrap().push_str(&text),

@@ -117,8 +117,8 @@ impl<R: BufRead> ZstdFrames<R> {
 
     fn end(&mut self) -> io::Result<()> {
         self.in_frame = false;
-        let (expected, computed) =
-            (self.decoder.get_checksum_from_data(), self.decoder.get_calculated_checksum());
+        let expected = self.decoder.get_checksum_from_data();
+        let computed = self.decoder.get_calculated_checksum();
         match (expected, computed) {
             (Some(expected), Some(computed)) if expected != computed => {
                 Err(io::Error::new(io::ErrorKind::InvalidData, "its checksum does not match"))

@@ -186,7 +186,8 @@ fn find_field(text: &[u8], field: &str) -> Records {
         let strings = inner.starts_with(b"\"") && text.trim_ascii_start().starts_with(b"[");
         return if strings { Records::Unknown } else { Records::Absent("not records".into()) };
     }
-    let (mut is_present, mut bad) = (false, Vec::new());
+    let mut is_present = false;
+    let mut bad = Vec::new();
     let _ = json::read(Path::new(""), text, field, &mut |item| match item {
         Ok(_) => {
             is_present = true;

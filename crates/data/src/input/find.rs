@@ -130,7 +130,8 @@ impl Finder<'_> {
     }
 
     fn add_named_dir(&mut self, path: &Path, name: &str) -> Result<(), DataError> {
-        let (inputs, passed_over) = (self.found.inputs.len(), self.found.passed_over.len());
+        let inputs = self.found.inputs.len();
+        let passed_over = self.found.passed_over.len();
         if is_prepared(path) {
             let reason =
                 "already prepared; train on it, or pass the texts that it was created from";
@@ -160,7 +161,8 @@ impl Finder<'_> {
         // In a Hugging Face cache, the snapshots are named symlinks to the blobs.
         let has_snapshots = dir.join("snapshots").is_dir() && dir.join("blobs").is_dir();
         for entry in entries {
-            let (path, own_name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let own_name = entry.file_name();
             let own_name = own_name.to_string_lossy();
             let name = format!("{name}/{own_name}");
             let is_cache = has_snapshots && own_name != "snapshots";

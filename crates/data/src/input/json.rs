@@ -108,7 +108,8 @@ fn read_values(
     mut source: impl BufRead,
     visit: VisitRecord<'_>,
 ) -> Result<(), DataError> {
-    let (mut finder, mut longest) = (ValueFinder::default(), 0);
+    let mut finder = ValueFinder::default();
+    let mut longest = 0;
     loop {
         let bytes = match source.fill_buf() {
             Ok(bytes) => bytes,
@@ -122,7 +123,8 @@ fn read_values(
             if !finder.push(byte) {
                 continue;
             }
-            let (value, number) = (std::mem::take(&mut finder.value), finder.first_line);
+            let value = std::mem::take(&mut finder.value);
+            let number = finder.first_line;
             longest = longest.max(value.len());
             let bad = |reason| BadRecord::new("line", number, reason);
             match std::str::from_utf8(&value) {
@@ -218,7 +220,8 @@ mod tests {
 
     /// The texts, and the records that cannot be read.
     fn read_all(bytes: &[u8]) -> Result<(Vec<String>, Vec<BadRecord>), DataError> {
-        let (mut texts, mut bad) = (vec![String::new()], Vec::new());
+        let mut texts = vec![String::new()];
+        let mut bad = Vec::new();
         read(Path::new("x.jsonl"), bytes, "text", &mut |item| {
             match item {
                 Ok(Item::Text(text)) => texts.last_mut().unwrap().push_str(&text),

@@ -71,7 +71,9 @@ fn parse(record: &str, field: &str) -> serde_json::Result<Option<String>> {
 /// characters in strings are kept, and unpaired surrogates in `\u` escapes become U+FFFD.
 fn repair(record: &str) -> Cow<'_, str> {
     let mut out = String::new();
-    let (mut kept, mut at, mut in_string) = (0, 0, false);
+    let mut kept = 0;
+    let mut at = 0;
+    let mut in_string = false;
     while at < record.len() {
         let rest = &record.as_bytes()[at..];
         let (length, new) = match rest[0] {

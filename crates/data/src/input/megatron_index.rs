@@ -22,8 +22,10 @@ pub fn open(path: &Path, data_bytes: u64) -> Result<(TokenType, DocumentEnds), D
     if index.file_bytes < HEADER_BYTES || index.array::<9>()? != MEGATRON_MAGIC {
         return Err(index.fault("no MMIDIDX header (Megatron's mmap format)".into()));
     }
-    let (version, [code]) = (index.number()?, index.array()?);
-    let (sequences, boundaries) = (index.number()?, index.number()?);
+    let version = index.number()?;
+    let [code] = index.array()?;
+    let sequences = index.number()?;
+    let boundaries = index.number()?;
     let token_type = match (version, code) {
         (1, 1) => TokenType::unsigned(1),
         (1, 2..=5) => TokenType { bytes: 1 << (code - 2), is_signed: true },
@@ -42,7 +44,9 @@ pub fn open(path: &Path, data_bytes: u64) -> Result<(TokenType, DocumentEnds), D
     let mut offsets = IndexReader::open(path, HEADER_BYTES + 4 * sequences)?;
     let mut documents = IndexReader::open(path, HEADER_BYTES + 12 * sequences)?;
     // Writers that never end a document leave only the leading 0: each sequence is then a document.
-    let (has_documents, mut sequence, mut at) = (boundaries > 1, 0, 0);
+    let has_documents = boundaries > 1;
+    let mut sequence = 0;
+    let mut at = 0;
     let count = if has_documents { boundaries } else { sequences + 1 };
     let end = move |i: u64| {
         let boundary = if has_documents { documents.number()? } else { i };
@@ -52,7 +56,8 @@ pub fn open(path: &Path, data_bytes: u64) -> Result<(TokenType, DocumentEnds), D
             return Err(index.fault(format!("boundary {i} is at sequence {boundary}, {bounds}")));
         }
         while sequence < boundary {
-            let (length, offset) = (i32::from_le_bytes(index.array()?), offsets.number()?);
+            let length = i32::from_le_bytes(index.array()?);
+            let offset = offsets.number()?;
             let next = u64::try_from(length).map(|length| at + length * token_type.bytes);
             let Some(next) = next.ok().filter(|&next| offset == at && next <= data_bytes) else {
                 return Err(index.fault(format!(
@@ -60,7 +65,8 @@ pub fn open(path: &Path, data_bytes: u64) -> Result<(TokenType, DocumentEnds), D
                      one ends at byte {at}, and the .bin has {data_bytes} bytes"
                 )));
             };
-            (sequence, at) = (sequence + 1, next);
+            sequence = sequence + 1;
+            at = next;
         }
         if i + 1 == count && at != data_bytes {
             let reason = format!("the sequences have {at} bytes, but the .bin has {data_bytes}");

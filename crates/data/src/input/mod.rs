@@ -247,8 +247,8 @@ impl std::fmt::Display for Missing {
             return write!(f, "no {what} {name:?}; it has none");
         }
         let listed: Vec<_> = known.iter().take(MAX_NAMES).map(|name| format!("{name:?}")).collect();
-        let (listed, more) =
-            (listed.join(", "), if known.len() > MAX_NAMES { " and more" } else { "" });
+        let listed = listed.join(", ");
+        let more = if known.len() > MAX_NAMES { " and more" } else { "" };
         let all = || known.iter().map(|known| &known[..]);
         // Also suggest a nested field of the same name.
         let last = |known: &&str| known.rsplit('.').next().unwrap_or_default().to_lowercase();

@@ -83,11 +83,13 @@ pub fn read_rows(
     wanted: fn(&str) -> bool,
     visit: &mut dyn FnMut(u64, Value) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    let (damaged, (file, reader)) = (|e| damaged(path, e), open(path)?);
+    let damaged = |e| damaged(path, e);
+    let (file, reader) = open(path)?;
     let schema = reader.metadata().file_metadata().schema();
     let fields = schema.get_fields().iter().filter(|field| wanted(field.name())).cloned();
     let projection = SchemaType::group_type_builder(schema.name()).with_fields(fields.collect());
-    let (projection, mut number) = (projection.build().map_err(damaged)?, 0);
+    let projection = projection.build().map_err(damaged)?;
+    let mut number = 0;
     for metadata in reader.metadata().row_groups() {
         let group = RowGroup { file: &file, metadata };
         let mut rows =
@@ -184,7 +186,8 @@ fn next_batch(
     values: &mut ColumnReaderImpl<ByteArrayType>,
     max_level: i16,
 ) -> Result<Vec<Option<ByteArray>>, ParquetError> {
-    let (mut levels, mut texts) = (Vec::new(), Vec::new());
+    let mut levels = Vec::new();
+    let mut texts = Vec::new();
     let wanted = if max_level > 0 { Some(&mut levels) } else { None };
     values.read_records(BATCH_ROWS, wanted, None, &mut texts)?;
     let mut texts = texts.into_iter();

@@ -22,7 +22,9 @@ pub fn warn_of_foreign_tokens(inputs: &[Input], options: ReadOptions<'_>, tokeni
 
 /// The text of the file's first tokens, if encoding it gives different tokens.
 fn foreign_text(input: &Input, options: ReadOptions<'_>, tokenizer: &Tokenizer) -> Option<String> {
-    let (mut total, mut changed, mut text) = (0, 0, String::new());
+    let mut total = 0;
+    let mut changed = 0;
+    let mut text = String::new();
     // Errors are reported when the whole file is read.
     let _ = input.read(options, &mut |item| {
         let Ok(Item::Tokens(mut tokens)) = item else { return Ok(()) };

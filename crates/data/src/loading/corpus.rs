@@ -66,7 +66,8 @@ impl Corpus {
                     .map_err(DataError::read(&path))?,
             }
         }
-        let (dir, remote) = (dir.to_owned(), Some(remote.clone()));
+        let dir = dir.to_owned();
+        let remote = Some(remote.clone());
         Ok(Self { dir, remote, ..Self::open_without_shards(copy.path())? })
     }
 
@@ -154,7 +155,8 @@ impl Corpus {
 
     /// The number of tokens that count in the loss. Reads all shards.
     pub fn unmasked_tokens(&self) -> Result<u64, DataError> {
-        let (mut tokens, mut unmasked) = (vec![0; CHECKED_TOKENS], 0);
+        let mut tokens = vec![0; CHECKED_TOKENS];
+        let mut unmasked = 0;
         for start in (0..self.manifest.tokens).step_by(CHECKED_TOKENS) {
             tokens.truncate((self.manifest.tokens - start).min(CHECKED_TOKENS as u64) as usize);
             self.read(start, &mut tokens)?;
@@ -165,7 +167,8 @@ impl Corpus {
 
     /// Checks that its tokens mean the same as those of `other`.
     pub fn expect_tokenizer_of(&self, other: &Self) -> Result<(), DataError> {
-        let (own, theirs) = (&self.tokenizer, &other.tokenizer);
+        let own = &self.tokenizer;
+        let theirs = &other.tokenizer;
         if own.is_equivalent(theirs) && own.end_of_text() == theirs.end_of_text() {
             return Ok(());
         }
@@ -241,7 +244,8 @@ impl Corpus {
     pub(crate) fn read(&self, start: u64, out: &mut [u32]) -> Result<(), DataError> {
         // The shard that contains `start`: the last one that starts at or before it.
         let mut index = self.starts.partition_point(|&s| s <= start) - 1;
-        let (mut start, mut rest) = (start, out);
+        let mut start = start;
+        let mut rest = out;
         while !rest.is_empty() {
             let Some(entry) = self.manifest.shards.get(index) else {
                 return Err(DataError::Manifest {
@@ -253,7 +257,8 @@ impl Corpus {
             let (now, later) = rest.split_at_mut(available.min(rest.len()));
             let first = start - self.starts[index];
             if let Some(remote) = &self.remote {
-                let (path, width) = (shard_path(&self.dir, entry), self.manifest.token_bytes);
+                let path = shard_path(&self.dir, entry);
+                let width = self.manifest.token_bytes;
                 let offset = ShardHeader::BYTES as u64 + first * u64::from(width);
                 let mut bytes = vec![0; now.len() * width as usize];
                 remote.read(&path, offset, &mut bytes).map_err(DataError::read(&path))?;

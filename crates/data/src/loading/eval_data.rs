@@ -52,7 +52,8 @@ impl<'a> EvalData<'a> {
             let source = Source::Synthetic(dataset);
             return Self { description, left_out: Vec::new(), has_chats: false, source };
         };
-        let (manifest, mut left_out) = (corpus.manifest(), Vec::new());
+        let manifest = corpus.manifest();
+        let mut left_out = Vec::new();
         let whole = 0..manifest.tokens;
         let mut ranges = split.map_or_else(|| vec![whole], |split| corpus.split().ranges(split));
         for other in NamedSplit::ALL.into_iter().filter(|it| split.is_some_and(|own| own != *it)) {
@@ -117,7 +118,9 @@ impl<'a> EvalData<'a> {
             description += &format!(" ({})", names(&inputs));
         }
         // No chat is truncated.
-        let (field, column, seq_len) = (field.into(), field.into(), u64::MAX);
+        let column = field.into();
+        let field = field.into();
+        let seq_len = u64::MAX;
         let whole = Options { field, column, seq_len, ..Options::default() };
         let chats = ChatEncoder::for_inputs(&inputs, &whole, Some(tokenizer), template)?;
         let has_chats = chats.is_some();
@@ -136,7 +139,9 @@ impl<'a> EvalData<'a> {
         limit: u64,
         mut visit: impl FnMut(&[u32]) -> Result<(), E>,
     ) -> Result<(u64, LeftOut), E> {
-        let (mut count, mut failure, mut bad) = (0, None, LeftOut::default());
+        let mut count = 0;
+        let mut failure = None;
+        let mut bad = LeftOut::default();
         let visit = &mut |sequence: &[u32]| {
             count += 1;
             count <= limit && visit(sequence).map_err(|error| failure = Some(error)).is_ok()
@@ -214,7 +219,8 @@ impl Cutter<'_> {
     fn read_files(&mut self, files: &Files<'_>, bad: &mut LeftOut) -> Result<(), DataError> {
         let Files { inputs, tokenizer, .. } = files;
         let options = ReadOptions { chats: files.chats.as_ref(), ..files.options };
-        let (mut records, mut is_open) = (0, false);
+        let mut records = 0;
+        let mut is_open = false;
         if options.chats.is_none() {
             self.push(&[tokenizer.end_of_text()])?;
         }

@@ -290,7 +290,8 @@ impl Dataset {
 
     fn check(&self, seq_len: usize) -> Result<(), DataError> {
         if !(1..=MAX_SEQ_LEN).contains(&seq_len) {
-            let (key, value) = ("seq_len", seq_len as u64);
+            let key = "seq_len";
+            let value = seq_len as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
         }
         match &self.source {
@@ -320,7 +321,8 @@ fn find(
         && !others.is_empty()
         && let Some(beyond) = index.checked_sub(count(&first.dataset)?)
     {
-        (rest, index) = (others, beyond);
+        rest = others;
+        index = beyond;
     }
     Ok((&rest[0].dataset, index))
 }
@@ -358,10 +360,12 @@ impl Loader {
         let num_train = dataset.num_train_sequences(seq_len)?;
         let num_heldout = dataset.num_heldout(seq_len)?;
         if !(1..=MAX_BATCH).contains(&batch_sequences) {
-            let (key, value) = ("batch_sequences", batch_sequences as u64);
+            let key = "batch_sequences";
+            let value = batch_sequences as u64;
             return Err(DataError::OutOfRange { key, value, bounds: "1 to 16777216" });
         }
-        let (mut weights, mut counts) = (vec![1], vec![num_train]);
+        let mut weights = vec![1];
+        let mut counts = vec![num_train];
         if let sources @ [_, ..] = dataset.sources() {
             weights = sources.iter().map(|source| source.weight).collect();
             let count = |source: &MixtureSource| source.dataset.num_train_sequences(seq_len);
@@ -414,7 +418,8 @@ impl Loader {
     /// Sequences `first..first + count` of a step: a micro-batch or a shard of its batch.
     pub fn sequences(&self, step: u64, first: usize, count: usize) -> Result<Batch, DataError> {
         let read = |i| self.dataset.train_sequence(self.sequence_at(step, i)?, self.seq_len);
-        let (mut batch, end) = (Batch::default(), first.saturating_add(count));
+        let mut batch = Batch::default();
+        let end = first.saturating_add(count);
         if !self.dataset.corpus().is_some_and(Corpus::is_remote) {
             for i in first..end {
                 batch.push(&read(i)?);
@@ -451,7 +456,8 @@ impl Loader {
             .and_then(|steps| steps.checked_mul(self.batch_sequences as u64))
             .and_then(|p| p.checked_add(first)?.checked_add(i as u64))
             .filter(|_| i < self.batch_sequences);
-        let (index, count) = (i as u64, self.batch_sequences as u64);
+        let index = i as u64;
+        let count = self.batch_sequences as u64;
         position
             .and_then(|it| sample_at(&self.weights, &self.counts, self.seed, self.hash, it))
             .ok_or(DataError::NoSuchSequence { part: "training", index, count })
@@ -480,7 +486,8 @@ pub(crate) fn sample_at(
         seed ^= u64::from_le_bytes(std::array::from_fn(|i| hash.0[i]));
     }
     let (source, position) = interleave(weights, position);
-    let (epoch, place) = (position / counts[source], position % counts[source]);
+    let epoch = position / counts[source];
+    let place = position % counts[source];
     Some((source, Permutation::new(counts[source], seed, epoch).get(place)?))
 }
 

@@ -72,16 +72,21 @@ pub fn mixture_hash(sources: impl Iterator<Item = (Hash, u32)>) -> Hash {
 /// each half. Every level rounds once, so a count never strays far from its exact share.
 pub(crate) fn interleave(mut weights: &[u32], position: u64) -> (usize, u64) {
     let sum = |weights: &[u32]| weights.iter().copied().map(u128::from).sum::<u128>();
-    let (mut source, mut position) = (0, u128::from(position));
+    let mut source = 0;
+    let mut position = u128::from(position);
     while weights.len() > 1 {
         let (left, right) = weights.split_at(weights.len() / 2);
-        let (share, total) = (sum(left), sum(weights));
+        let share = sum(left);
+        let total = sum(weights);
         let dealt_left = |positions: u128| (2 * positions * share + total) / (2 * total);
         let before = dealt_left(position);
         if dealt_left(position + 1) > before {
-            (weights, position) = (left, before);
+            weights = left;
+            position = before;
         } else {
-            (weights, position, source) = (right, position - before, source + left.len());
+            weights = right;
+            position = position - before;
+            source = source + left.len();
         }
     }
     (source, position as u64)
@@ -96,7 +101,8 @@ mod tests {
         // One source, equal ones, coprime weights, a rare source, and an uneven tree.
         for weights in [&[5][..], &[1, 1], &[3, 2], &[1000, 1], &[7, 1, 30, 2, 2, 11, 5]] {
             let total: u32 = weights.iter().sum();
-            let (mut counts, mut order) = (vec![0; weights.len()], Vec::new());
+            let mut counts = vec![0; weights.len()];
+            let mut order = Vec::new();
             for position in 0..3 * u64::from(total) {
                 let (source, earlier) = interleave(weights, position);
                 assert_eq!(earlier, counts[source]);

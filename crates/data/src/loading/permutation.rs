@@ -53,7 +53,8 @@ impl Permutation {
     }
 
     fn forward(&self, x: u64) -> u64 {
-        let (mut l, mut r) = (x / self.radix, x % self.radix);
+        let mut l = x / self.radix;
+        let mut r = x % self.radix;
         for round in 0..ROUNDS {
             (l, r) = (r, (l + self.round(round, r)) % self.radix);
         }

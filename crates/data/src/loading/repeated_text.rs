@@ -38,7 +38,8 @@ impl Dataset {
         let mut places = chosen.concat();
         places.par_sort_unstable();
         places.dedup();
-        let (mut with_others, mut most) = (HashSet::<u64>::new(), 0);
+        let mut with_others = HashSet::<u64>::new();
+        let mut most = 0;
         for same in places.chunk_by(|a, b| a.0 == b.0).filter(|same| same.len() > 1) {
             most = most.max(same.len() as u64);
             with_others.extend(same.iter().map(|(_, sequence)| *sequence));

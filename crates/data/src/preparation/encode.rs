@@ -82,7 +82,8 @@ pub(crate) fn read_kept_documents(
     visit: &mut dyn FnMut(Item) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
     for (input, found) in inputs.iter().zip(found) {
-        let (mut contents, mut document) = (ContentsHasher::new(), 0);
+        let mut contents = ContentsHasher::new();
+        let mut document = 0;
         input.read(read_options, &mut |item| {
             // The first pass has already counted unreadable items.
             let Ok(item) = item else { return Ok(()) };
@@ -224,7 +225,8 @@ impl Encoder<'_> {
                 self.close_shard()?;
                 // A resumed preparation encodes the other splits again, to count their tokens.
                 if let Some(shard) = self.shards.last().filter(|_| self.split.is_train()) {
-                    let (shard, tokens) = (shard.clone(), at as u64);
+                    let shard = shard.clone();
+                    let tokens = at as u64;
                     self.staging.record_shard(&FinishedShard {
                         shard,
                         items: self.items,

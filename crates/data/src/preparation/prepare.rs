@@ -417,13 +417,15 @@ fn train_tokenizer(
     report: &(dyn Fn(PrepareStage, u64) + Sync),
 ) -> Result<Tokenizer, DataError> {
     let count = inputs.partition_point(|input| input.split == NamedSplit::Train);
-    let (inputs, found) = (&inputs[..count], &found[..count]);
+    let inputs = &inputs[..count];
+    let found = &found[..count];
     let total_bytes: u64 = found.iter().map(|f| f.text_bytes).sum();
     let stride = total_bytes.div_ceil(TRAIN_BYTES).max(1);
     thread::scope(|scope| {
         let (send, receive) = sync_channel(WAITING_PIECES);
         let reader = scope.spawn(move || {
-            let (mut count, mut done_bytes) = (0u64, 0);
+            let mut count = 0u64;
+            let mut done_bytes = 0;
             read_kept_documents(inputs, found, read_options, &mut |item| {
                 done_bytes += item.bytes();
                 report(PrepareStage::TrainTokenizer, done_bytes);
@@ -438,7 +440,8 @@ fn train_tokenizer(
         });
         let path = out.join(Manifest::TOKENIZER_FILE);
         let long_parts_one_in = total_bytes.min(TRAIN_BYTES).div_ceil(LONG_WORDS_BYTES);
-        let (pieces, on_merging) = (receive.into_iter(), || report(PrepareStage::MergePairs, 0));
+        let pieces = receive.into_iter();
+        let on_merging = || report(PrepareStage::MergePairs, 0);
         let tokenizer =
             Tokenizer::train(&path, options.vocab_size, pieces, long_parts_one_in, on_merging);
         match reader.join() {

@@ -78,7 +78,9 @@ pub(crate) fn scan_inputs(
     let done = AtomicU64::new(0);
     let add = |bytes| progress(done.fetch_add(bytes, Ordering::Relaxed) + bytes);
     let read: Vec<_> = inputs.par_iter().map(|input| read(input, read_options, &add)).collect();
-    let (mut scan, mut seen, mut first_error) = (Scan::default(), HashSet::<[u8; 16]>::new(), None);
+    let mut scan = Scan::default();
+    let mut seen = HashSet::<[u8; 16]>::new();
+    let mut first_error = None;
     // Validation and test files stay complete: of their duplicates, those in training are dropped.
     let held_out = inputs.iter().zip(&read).filter(|(input, _)| !input.split.is_train());
     seen.extend(held_out.flat_map(|(_, read)| read).flat_map(|read| read.keys.iter().flatten()));
@@ -192,9 +194,14 @@ fn read(
     progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ReadInput, DataError> {
     let file_bytes = fs::metadata(&input.path).map_err(DataError::read(&input.path))?.len();
-    let (mut contents, mut keys, mut text_bytes) = (ContentsHasher::new(), Vec::new(), 0);
-    let (mut document, mut document_bytes) = (Hasher::new(Domain::Document), 0);
-    let (mut reported, mut bad_records, mut first_bad) = (0, 0, Vec::new());
+    let mut contents = ContentsHasher::new();
+    let mut keys = Vec::new();
+    let mut text_bytes = 0;
+    let mut document = Hasher::new(Domain::Document);
+    let mut document_bytes = 0;
+    let mut reported = 0;
+    let mut bad_records = 0;
+    let mut first_bad = Vec::new();
     let mut loses_rest = false;
     input.read(read_options, &mut |item| {
         let item = match item {
@@ -238,7 +245,8 @@ fn read(
     progress(file_bytes - reported);
     let file_hash =
         hash_file(Domain::InputText, &input.path).map_err(DataError::read(&input.path))?;
-    let (contents, kept) = (contents.finish(), BitVec::default());
+    let contents = contents.finish();
+    let kept = BitVec::default();
     let scanned = ScannedInput { file_bytes, file_hash, contents, text_bytes, kept, documents: 0 };
     Ok(ReadInput { scanned, keys, bad_records, first_bad, loses_rest })
 }

@@ -71,7 +71,9 @@ impl ShardWriter {
     pub fn finish(mut self) -> Result<Hash, DataError> {
         let len = self.tokens * u64::from(self.token_bytes);
         self.values.push(self.tree.group_value(self.values.len() as u64, &self.group, len));
-        let (path, token_bytes, tokens) = (self.path.clone(), self.token_bytes, self.tokens);
+        let path = self.path.clone();
+        let token_bytes = self.token_bytes;
+        let tokens = self.tokens;
         let complete = || -> io::Result<(Hash, File)> {
             let missing = || io::Error::other("a shard without groups");
             let hash = self.tree.root(&self.values).ok_or_else(missing)?;

@@ -100,7 +100,8 @@ impl Split {
         if blocks < 2 {
             return Err(DataError::TooLittleText { tokens, block_tokens: rule.block_tokens });
         }
-        let (groups, rest) = (blocks / rule.heldout_one_in, blocks % rule.heldout_one_in);
+        let groups = blocks / rule.heldout_one_in;
+        let rest = blocks % rule.heldout_one_in;
         let mut split = Self { rule, tokens, groups, heldout_blocks: 0, train_blocks: 0 };
         if rule.validation_tokens == 0 {
             split.heldout_blocks = groups + u64::from(split.pick(groups) < rest);
@@ -139,7 +140,8 @@ impl Split {
 
     /// The first token of training sequence `index`, which is below [`Self::num_train`].
     pub fn train_start(&self, index: u64, seq_len: u64) -> u64 {
-        let (k, j) = (index / self.per_block(seq_len), index % self.per_block(seq_len));
+        let k = index / self.per_block(seq_len);
+        let j = index % self.per_block(seq_len);
         if k >= self.train_blocks {
             let in_tail = index - self.train_blocks * self.per_block(seq_len);
             return self.tokens - self.tail_len() + in_tail * seq_len;
@@ -157,7 +159,8 @@ impl Split {
 
     /// The first token of held-out sequence `index`, which is below [`Self::num_heldout`].
     pub fn heldout_start(&self, index: u64, seq_len: u64) -> u64 {
-        let (group, j) = (index / self.per_block(seq_len), index % self.per_block(seq_len));
+        let group = index / self.per_block(seq_len);
+        let j = index % self.per_block(seq_len);
         if self.heldout_blocks == 0 {
             return self.tokens + group * self.rule.block_tokens + j * seq_len;
         }

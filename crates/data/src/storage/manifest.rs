@@ -282,7 +282,8 @@ fn expect<T: PartialEq + std::fmt::Debug>(
     if value == expected {
         return Ok(());
     }
-    let (value, expected) = (format!("{value:?}"), format!("{expected:?}"));
+    let value = format!("{value:?}");
+    let expected = format!("{expected:?}");
     Err(InvalidField::Value { field: field.into(), value, expected })
 }
 
@@ -290,7 +291,8 @@ fn within(field: &str, value: u64, most: u64) -> Result<(), InvalidField> {
     if (1..=most).contains(&value) {
         return Ok(());
     }
-    let (value, expected) = (value.to_string(), format!("1 to {most}"));
+    let value = value.to_string();
+    let expected = format!("1 to {most}");
     Err(InvalidField::Value { field: field.into(), value, expected })
 }
 

@@ -27,7 +27,8 @@ impl Loader {
         let Some(&corpus) = self.corpora().get(source) else { return Ok(Vec::new()) };
         let start = corpus.split().train_start(index, self.seq_len() as u64);
         let open = |(shard, part): (usize, Range<u64>)| {
-            let (tree, shard) = (ByteTree::new(Domain::TokenShard), &corpus.shards()[shard]);
+            let tree = ByteTree::new(Domain::TokenShard);
+            let shard = &corpus.shards()[shard];
             let slice =
                 ByteSlice::read(&tree, shard.payload(), shard.payload().len() as u64, &part);
             slice.map_err(DataError::read(shard.path()))
@@ -58,8 +59,11 @@ pub fn verify_tokens(
     }
     let hash = mixture_hash(sources.iter().map(|(it, weight)| (it.dataset_hash(), *weight)));
     let (source, index) = sample_at(&weights, &counts, seed, hash, position)?;
-    let (manifest, mut slices, mut tokens) = (&sources[source].0, slices.iter(), Vec::new());
-    let (tree, width) = (ByteTree::new(Domain::TokenShard), u64::from(manifest.token_bytes));
+    let manifest = &sources[source].0;
+    let mut slices = slices.iter();
+    let mut tokens = Vec::new();
+    let tree = ByteTree::new(Domain::TokenShard);
+    let width = u64::from(manifest.token_bytes);
     for (shard, part) in parts(manifest, locate(manifest, index)?.0) {
         let shard = &manifest.shards[shard];
         let bytes = slices.next()?.verify(&tree, shard.hash, shard.tokens * width, &part)?;

@@ -84,7 +84,8 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
     if rest.take(MAGIC.len())? != MAGIC {
         return Err(InvalidProof("it does not start with NSPROOF and a known version".into()));
     }
-    let (mut facts, &[mut part]) = (Facts::parse(rest.array()?), rest.array()?);
+    let mut facts = Facts::parse(rest.array()?);
+    let &[mut part] = rest.array()?;
     check_facts(&facts)?;
     if part & FILE_SPLITS != 0 {
         (facts.split.validation_tokens, facts.split.test_tokens) = (rest.number()?, rest.number()?);
@@ -105,7 +106,9 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
     };
     // Reserves at most as many tokens as the proof has bytes.
     let mut tokens = Vec::with_capacity(bytes.len().min((range.end - range.start) as usize));
-    let (mut at, mut shards, mut last) = (range.start, None, None);
+    let mut at = range.start;
+    let mut shards = None;
+    let mut last = None;
     while at < range.end {
         let shard = Shard::read(&mut rest, &facts)?;
         // Shards must be consecutive: the next one starts where the previous one ends.
@@ -142,7 +145,9 @@ struct Shard {
 
 impl Shard {
     fn read(rest: &mut ProofReader<'_>, facts: &Facts) -> Result<Self, InvalidProof> {
-        let (index, start, tokens) = (rest.number()?, rest.number()?, rest.number()?);
+        let index = rest.number()?;
+        let start = rest.number()?;
+        let tokens = rest.number()?;
         let end = start.checked_add(tokens);
         if index >= facts.shards || tokens == 0 || end.is_none_or(|end| end > facts.tokens) {
             return Err(InvalidProof(format!("shard {index} is outside the dataset")));
@@ -228,7 +233,8 @@ pub(crate) fn sequence_range(
 
 /// The bytes of tokens `range` within a shard that has the tokens `start..end`.
 pub(crate) fn bytes_in_shard(range: &Range<u64>, start: u64, end: u64, width: u64) -> Range<u64> {
-    let (from, to) = (range.start.max(start), range.end.min(end));
+    let from = range.start.max(start);
+    let to = range.end.min(end);
     (from - start) * width..(to - start) * width
 }
 

@@ -131,7 +131,8 @@ impl Shard {
         match out.iter().position(|&t| (t & !MASKED) as usize >= vocab_size) {
             None => Ok(()),
             Some(i) => {
-                let (at, token) = (start + i as u64, out[i]);
+                let at = start + i as u64;
+                let token = out[i];
                 let reason =
                     format!("token {token} at {at} is outside the vocabulary of {vocab_size}");
                 Err(self.fail(None, reason))
@@ -197,7 +198,8 @@ impl Shard {
             groups = 0..ByteTree::groups(len);
         }
         for group in groups {
-            let (word, bit) = (&self.verified[(group / 64) as usize], 1 << (group % 64));
+            let word = &self.verified[(group / 64) as usize];
+            let bit = 1 << (group % 64);
             if word.load(Ordering::Relaxed) & bit != 0 {
                 continue;
             }

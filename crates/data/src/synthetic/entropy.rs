@@ -103,7 +103,8 @@ impl<'a> Run<'a> {
 /// Propagates the probability of reaching each step, from the first to the last. The state also
 /// records which variables are bound (bit v for variable v).
 pub fn mean_story(program: &Program) -> (f64, f64) {
-    let (mut entropy, mut length) = (0.0, 0.0);
+    let mut entropy = 0.0;
+    let mut length = 0.0;
     let mut visits = BTreeMap::from([((0, 0u64), 1.0)]);
     while let Some(((place, mut chosen), probability)) = visits.pop_first() {
         let mut visit = |place: usize, chosen: u64, probability: f64| {

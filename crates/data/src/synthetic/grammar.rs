@@ -47,7 +47,8 @@ impl Hole {
 impl Count {
     /// Its value, if its variables are bound.
     pub fn value(self, values: &Values) -> usize {
-        let (n, k) = (usize::from(values[N]) + MIN_N, usize::from(values[K]) + 1);
+        let n = usize::from(values[N]) + MIN_N;
+        let k = usize::from(values[K]) + 1;
         match self {
             Self::N => n,
             Self::K => k,

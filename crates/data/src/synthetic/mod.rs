@@ -140,7 +140,8 @@ mod tests {
     #[test]
     fn short_sequences_are_prefixes_of_long_ones() {
         let language = SyntheticLanguage::new(4096, 1).unwrap();
-        let (mut short, mut long) = (vec![0; 33], vec![0; 2048]);
+        let mut short = vec![0; 33];
+        let mut long = vec![0; 2048];
         language.sequence(7, &mut short);
         language.sequence(7, &mut long);
         assert_eq!(short, long[..33]);

@@ -208,7 +208,8 @@ impl Program {
 
     /// Writes a story. `random(n)` is a random number below n.
     pub fn write(&self, mut random: impl FnMut(usize) -> usize, out: &mut Vec<u32>) {
-        let (mut place, mut values) = (0, NONE_CHOSEN);
+        let mut place = 0;
+        let mut values = NONE_CHOSEN;
         loop {
             let step = &self.steps[place];
             place += 1;

@@ -58,7 +58,8 @@ impl SpecialTokens {
         let mut spans: Vec<TokenSpan> = Vec::new();
         for found in self.matcher.find_iter(text) {
             let (id, token) = &self.added[found.pattern()];
-            let (before, after) = (&text[..found.start()], &text[found.end()..]);
+            let before = &text[..found.start()];
+            let after = &text[found.end()..];
             let next_plain = plain.get(plain.partition_point(|&at| at < found.start()));
             let is_plain = next_plain.is_some_and(|&at| at < found.end())
                 || token.single_word && (before.ends_with(is_word) || after.starts_with(is_word));

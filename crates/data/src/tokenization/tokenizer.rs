@@ -84,7 +84,8 @@ impl Tokenizer {
         if bos.len() > MAX_BOS_TOKENS || bos.iter().any(|&token| token > largest) {
             return Err(fail(Unusable::PostProcessor));
         }
-        let (hash, vocab_size) = (Hash::digest(Domain::Tokenizer, &json), largest as usize + 1);
+        let hash = Hash::digest(Domain::Tokenizer, &json);
+        let vocab_size = largest as usize + 1;
         let special = SpecialTokens::new(&inner).map_err(|e| fail(Unusable::Parse(e.into())))?;
         let tokenizer = Self {
             inner,
@@ -287,7 +288,8 @@ impl Tokenizer {
         text: &str,
         special: &[TokenSpan],
     ) -> Result<Vec<TokenSpan>, DataError> {
-        let (mut tokens, mut from) = (Vec::new(), 0);
+        let mut tokens = Vec::new();
+        let mut from = 0;
         for next in special.iter().map(Some).chain([None]) {
             let plain = &text[from..next.map_or(text.len(), |(_, span)| span.start)];
             let plain = self.inner.encode(plain, false).map_err(failed)?;
@@ -320,7 +322,8 @@ fn encode_between(
     special: &[TokenSpan],
     encode: impl Fn(&str) -> Result<Vec<u32>, DataError>,
 ) -> Result<Vec<u32>, DataError> {
-    let (mut tokens, mut from) = (Vec::new(), 0);
+    let mut tokens = Vec::new();
+    let mut from = 0;
     for (token, span) in special {
         tokens.extend(encode(&text[from..span.start])?.into_iter().chain([*token]));
         from = span.end;

@@ -202,7 +202,8 @@ fn duplicate_and_empty_documents_are_skipped_and_counted() {
     let base = Base::new();
     let documents = documents();
     let mut distinct = Vec::new();
-    let (mut empty, mut copies) = (0, 0);
+    let mut empty = 0;
+    let mut copies = 0;
     for document in &documents {
         match document {
             d if d.is_empty() => empty += 1,

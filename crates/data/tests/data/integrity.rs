@@ -180,7 +180,8 @@ fn loader_detects_corruption_on_first_access() {
     assert!(message.contains("bytes 16448 to 32832"), "{message}");
 
     let dir = TempDir::new().unwrap();
-    let (input, out) = (dir.path().join("a.txt"), dir.path().join("data"));
+    let input = dir.path().join("a.txt");
+    let out = dir.path().join("data");
     fs::write(&input, text(7, 20_000).repeat(16)).unwrap();
     let options = Options { vocab_size: 300, block_tokens: Some(513), ..Options::default() };
     prepare(&[input], &out, &options, &|_| {}).unwrap();
@@ -449,7 +450,8 @@ proptest! {
         let mut edited = MANIFEST.clone();
         edited.inputs[0].name = name;
         let origin = edited.inputs[0].origin.as_mut().unwrap();
-        (origin.licence, origin.source) = (licence, source);
+        origin.licence = licence;
+        origin.source = source;
         prop_assert_eq!(edited.compute_root() == MANIFEST.root, edited.inputs == MANIFEST.inputs);
     }
 

@@ -91,7 +91,8 @@ impl Aggregator {
         let method = solve(config, &gram, &weights, &factors, out.len());
         let cap = (config.clip != Clip::None).then(|| ChunkCap::new(&norms, &weights, out.len()));
 
-        let (scales, lr_sum) = (inputs.iter().map(|it| factor(it.scale)).collect(), limits.lr_sum);
+        let scales = inputs.iter().map(|it| factor(it.scale)).collect();
+        let lr_sum = limits.lr_sum;
         let how = Combination { weights: &weights, factors, scales, cap, method, lr_sum };
         let stats = how.combine(layout, &vectors, blocks, out);
         let stats = stats.map_err(|fault| fault.into_error(&inputs))?;

@@ -163,7 +163,8 @@ impl Combination<'_> {
 
 impl CombineStats {
     fn new(updates: usize) -> Self {
-        let (squared, capped) = (vec![0.0; updates], vec![0; updates]);
+        let squared = vec![0.0; updates];
+        let capped = vec![0; updates];
         Self { support: SupportCounts::default(), squared, capped, capped_steps: 0 }
     }
 

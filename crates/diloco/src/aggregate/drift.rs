@@ -66,7 +66,8 @@ impl DriftSampler {
     fn positions(&self, layout: &Layout) -> Vec<usize> {
         let mut hasher = blake3::Hasher::new_keyed(self.secret.as_bytes());
         let mut random = hasher.update(layout.hash().as_bytes()).finalize_xof();
-        let (mut positions, mut words) = (Vec::new(), [[0; 8]; SAMPLES]);
+        let mut positions = Vec::new();
+        let mut words = [[0; 8]; SAMPLES];
         for range in layout.tensors().iter().map(|tensor| &tensor.range) {
             random.fill(words.as_flattened_mut());
             let parts = range.len().min(SAMPLES);
@@ -224,7 +225,8 @@ impl MemberSums {
         let sums = self.members.get(&seat).into_iter().flat_map(|sum| &sum.tensors);
         let scales = sums.zip(&sample.tensors).enumerate().map(|(tensor, (sum, new))| {
             // The larger root of |DECAY sum + scale new|^2 = limit^2, where |new| = 1.
-            let (along, norm) = (DECAY * dot(&sum.values, new), DECAY * sum.norm);
+            let along = DECAY * dot(&sum.values, new);
+            let norm = DECAY * sum.norm;
             let limit = self.limit(tensor);
             let room = (along * along + limit * limit - norm * norm).max(0.0).sqrt();
             if dot(new, new) > 0.0 { room - along } else { 1.0 }
@@ -251,7 +253,8 @@ impl MemberSums {
     fn median(&self, value: impl Fn(u32) -> f64) -> f64 {
         let mut values: Vec<_> = self.weights.iter().map(|(seat, w)| (value(*seat), *w)).collect();
         values.sort_by(|a, b| a.0.total_cmp(&b.0));
-        let (all, mut sum) = (values.iter().map(|it| u128::from(it.1)).sum::<u128>(), 0);
+        let all = values.iter().map(|it| u128::from(it.1)).sum::<u128>();
+        let mut sum = 0;
         let middle = values.into_iter().find(|(_, weight)| {
             sum += u128::from(*weight);
             2 * sum >= all
@@ -303,7 +306,8 @@ mod tests {
 
     #[test]
     fn a_decoy_slab_does_not_hide_the_others() {
-        let (layout, job) = (Layout::new([("a", SLAB + SLAB / 7)]), Hash([1; 32]));
+        let layout = Layout::new([("a", SLAB + SLAB / 7)]);
+        let job = Hash([1; 32]);
         let codec = codec::Config { kind: CodecKind::Sign, k: 1 }.codec().unwrap();
         let id = UpdateId { job, round: 0, author: PeerId([2; 32]) };
         let mut values = vec![1e-3; layout.elements()];

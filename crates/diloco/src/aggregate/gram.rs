@@ -39,7 +39,8 @@ impl Gram {
         let sum = blocks.into_par_iter().fold(start, |mut partial, index| {
             let (block, products) =
                 partial.block.get_or_insert_with(|| (Block::new(n), Products::new(n)));
-            let (elements, gram) = (layout.blocks()[index].len(), &mut partial.gram.products);
+            let elements = layout.blocks()[index].len();
+            let gram = &mut partial.gram.products;
             let added = block.read_signs(vectors, index).and_then(|has_signs| {
                 if has_signs {
                     block.for_each_sign_chunk(elements, |_, all| add_products(all, pairs, gram));

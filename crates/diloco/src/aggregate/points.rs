@@ -86,7 +86,8 @@ fn pairs(n: usize, value: impl Fn(usize, usize) -> f64) -> Vec<f64> {
     for i in 0..n {
         for j in 0..i {
             let value = value(i, j);
-            (all[i * n + j], all[j * n + i]) = (value, value);
+            all[i * n + j] = value;
+            all[j * n + i] = value;
         }
     }
     all

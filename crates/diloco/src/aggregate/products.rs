@@ -94,7 +94,8 @@ impl Products {
     fn sparse(&mut self, chunks: &[Numbered<'_>]) {
         let Some(elements) = chunks.first().map(|(_, chunk)| chunk.elements) else { return };
         self.heads[..elements].fill(0);
-        let (mut union, mut entries) = (0, 0);
+        let mut union = 0;
+        let mut entries = 0;
         for (_, chunk) in chunks {
             entries += chunk.values.len();
             for &place in places(chunk) {
@@ -263,7 +264,8 @@ mod tests {
             }
             (all, chunk.exponent)
         };
-        let ((a, ea), (b, eb)) = (dense(a), dense(b));
+        let (a, ea) = dense(a);
+        let (b, eb) = dense(b);
         let mut sum = ExactSum::ZERO;
         a.iter().zip(&b).for_each(|(a, b)| sum.add(a * b, ea + eb));
         sum

@@ -44,7 +44,8 @@ pub(super) fn weighted_sum(
 }
 
 fn hamming_distance(a: &[u8], b: &[u8]) -> u32 {
-    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<8>(), b.as_chunks::<8>());
+    let (a, a_rest) = a.as_chunks::<8>();
+    let (b, b_rest) = b.as_chunks::<8>();
     let words = a.iter().zip(b).map(|(a, b)| u64::from_le_bytes(*a) ^ u64::from_le_bytes(*b));
     let rest = a_rest.iter().zip(b_rest).map(|(a, b)| (a ^ b).count_ones());
     words.map(u64::count_ones).fold(0, u32::wrapping_add) + rest.sum::<u32>()
@@ -52,7 +53,8 @@ fn hamming_distance(a: &[u8], b: &[u8]) -> u32 {
 
 /// The eight elements that each byte stands for.
 static SIGNS: [[f64; 8]; 256] = {
-    let (mut table, mut i) = ([[1.0; 8]; 256], 0);
+    let mut table = [[1.0; 8]; 256];
+    let mut i = 0;
     while i < 256 * 8 {
         if (i / 8) >> (i % 8) & 1 == 1 {
             table[i / 8][i % 8] = -1.0;

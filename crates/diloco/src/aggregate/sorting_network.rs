@@ -14,14 +14,18 @@ impl SortingNetwork {
         let top = n.next_power_of_two() / 2;
         let mut p = top;
         while p > 0 {
-            let (mut q, mut r, mut d) = (top, 0, p);
+            let mut q = top;
+            let mut r = 0;
+            let mut d = p;
             loop {
                 let fits = (0..n.saturating_sub(d)).filter(|i| i & p == r);
                 comparators.extend(fits.map(|i| (i, i + d)));
                 if q == p {
                     break;
                 }
-                (d, q, r) = (q - p, q / 2, p);
+                d = q - p;
+                q = q / 2;
+                r = p;
             }
             p /= 2;
         }

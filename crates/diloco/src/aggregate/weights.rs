@@ -107,7 +107,8 @@ impl Weights {
     /// `floor(2 f (n - f) / n)`, the weight that adaptive clipping clips.
     pub fn clipped(&self) -> u128 {
         // Equal to 2 f - ceil(2 f^2 / n), in a form that cannot overflow.
-        let (f, n) = (u128::from(self.faulty), self.total);
+        let f = u128::from(self.faulty);
+        let n = self.total;
         2 * f - 2 * (f * f / n) - (2 * (f * f % n)).div_ceil(n)
     }
 }

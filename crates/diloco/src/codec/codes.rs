@@ -79,7 +79,8 @@ impl Codes {
         exponent: i32,
         support: impl IntoIterator<Item = (u16, i32)>,
     ) {
-        let (first, place) = (self.values.len(), self.positions.len());
+        let first = self.values.len();
+        let place = self.positions.len();
         for (position, value) in support {
             self.positions.push(position);
             self.values.push(value);
@@ -101,7 +102,8 @@ impl Codes {
     pub fn chunks(&self) -> impl Iterator<Item = Chunk<'_>> {
         let mut starts = [0, 0];
         self.spans.iter().map(move |span| {
-            let [places, values] = [starts[0]..span.ends[0], starts[1]..span.ends[1]];
+            let places = starts[0]..span.ends[0];
+            let values = starts[1]..span.ends[1];
             starts = span.ends;
             Chunk {
                 elements: span.elements,

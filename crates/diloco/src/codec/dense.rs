@@ -61,7 +61,8 @@ impl<const BYTES: usize> Codec for Dense<BYTES> {
         codes.clear();
         for chunk in values.chunks(CHUNK) {
             let exponent = Self::grid(largest_bits(chunk));
-            let (scale, inverse) = (power_of_two(exponent), power_of_two(-exponent));
+            let scale = power_of_two(exponent);
+            let inverse = power_of_two(-exponent);
             let values =
                 codes.push_dense(exponent, chunk.iter().map(|x| Self::code(flushed(*x) * inverse)));
             let first = out.len();
@@ -87,7 +88,8 @@ impl<const BYTES: usize> Codec for Dense<BYTES> {
                 f32::from_bits(u32::from_le_bytes(bits) << Self::DROPPED)
             }));
             let exponent = Self::grid(largest_bits(&chunk));
-            let (scale, inverse) = (power_of_two(exponent), power_of_two(-exponent));
+            let scale = power_of_two(exponent);
+            let inverse = power_of_two(-exponent);
             let values = codes.push_dense(exponent, chunk.iter().map(|x| Self::code(*x * inverse)));
             // This also finds NaN, infinities, subnormal numbers, minus zero and values between
             // grid points.

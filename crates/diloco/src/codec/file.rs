@@ -57,7 +57,8 @@ impl UpdateFile {
         slab: &Slab,
     ) -> Result<Update<'a>, Error> {
         let file = self.remote.clone().map_or_else(|| Storage::Shared.open(&self.path), Ok)?;
-        let (first, mut blocks) = (slab.blocks.start, Vec::new());
+        let first = slab.blocks.start;
+        let mut blocks = Vec::new();
         let known = self.positions.range(..=first).map(|(block, position)| (*block, *position));
         let nearest = known.rev().take(1).chain(Some(self.next).filter(|it| it.0 <= first)).max();
         let (start, mut position) = nearest.unwrap_or(self.next);

@@ -69,8 +69,10 @@ fn exponent(chunk: &[f32]) -> i32 {
     // 127 is 1.984375 times 64.
     let reach = (largest >> 23) as i32 - 127 - 6 + i32::from(largest & 0x7f_ffff > 0x7e_0000);
     let bounded = |exponent: i32| exponent.clamp(MIN_EXPONENT, MAX_EXPONENT);
-    let [whole, half] = [bounded(reach), bounded(reach - 1)];
-    let (whole_error, half_error) = (error(chunk, whole), error(chunk, half));
+    let whole = bounded(reach);
+    let half = bounded(reach - 1);
+    let whole_error = error(chunk, whole);
+    let half_error = error(chunk, half);
     // The errors are in squared steps, and the steps of `half` are half as large.
     let ratio = if half < whole { 0.25 } else { 1.0 };
     if half_error * ratio < whole_error { half } else { whole }

@@ -48,10 +48,14 @@ pub struct Layout {
 impl Layout {
     /// A layout from the names and sizes of the tensors.
     pub fn new<S: Into<String>>(named_sizes: impl IntoIterator<Item = (S, usize)>) -> Self {
-        let (mut tensors, mut slabs, mut blocks, mut end) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        let mut tensors = Vec::new();
+        let mut slabs = Vec::new();
+        let mut blocks = Vec::new();
+        let mut end = 0;
         let mut hasher = Hasher::new(Domain::UpdateLayout);
         for (name, elements) in named_sizes {
-            let (name, range) = (name.into(), end..end + elements);
+            let name = name.into();
+            let range = end..end + elements;
             hasher.update(&(name.len() as u64).to_le_bytes()).update(name.as_bytes());
             hasher.update(&(elements as u64).to_le_bytes());
             for slab in split(&range, SLAB) {

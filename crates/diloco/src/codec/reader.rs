@@ -45,8 +45,10 @@ impl<'a, R: Read> UpdateReader<'a, R> {
     /// Validates the update, and returns its elements at these ascending `positions` of the flat
     /// vector, and the sum of squares of each block. `sign` blocks are not unpacked.
     pub fn sample(mut self, mut positions: &[usize]) -> Result<(Vec<f32>, Vec<f64>), Error> {
-        let (mut codes, mut dense) = (Codes::default(), Vec::new());
-        let (mut values, mut squares) = (Vec::new(), Vec::new());
+        let mut codes = Codes::default();
+        let mut dense = Vec::new();
+        let mut values = Vec::new();
+        let mut squares = Vec::new();
         loop {
             let is_sign = self.codec.is_sign();
             let next =

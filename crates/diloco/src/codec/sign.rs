@@ -66,7 +66,8 @@ impl SignBlock {
 
     /// Element `index` of the valid block `bytes`.
     pub(super) fn element(bytes: &[u8], elements: usize, index: usize) -> f32 {
-        let (chunk, i) = (chunk(bytes, elements, index / CHUNK), index % CHUNK);
+        let chunk = chunk(bytes, elements, index / CHUNK);
+        let i = index % CHUNK;
         let magnitude = chunk.exponent.map_or(0.0, |exponent| libm::ldexpf(1.0, exponent));
         if chunk.bits[i / 8] >> (i % 8) & 1 == 1 { -magnitude } else { magnitude }
     }
@@ -88,7 +89,8 @@ impl SignBlock {
 }
 
 fn chunk(block: &[u8], elements: usize, index: usize) -> SignChunk<'_> {
-    let (bytes, elements) = (&block[index * CHUNK_BYTES..], CHUNK.min(elements - index * CHUNK));
+    let bytes = &block[index * CHUNK_BYTES..];
+    let elements = CHUNK.min(elements - index * CHUNK);
     let exponent = (bytes[0] != ZEROS).then_some(i32::from(bytes[0] as i8));
     SignChunk { elements, exponent, bits: &bytes[1..][..elements.div_ceil(8)] }
 }

@@ -154,7 +154,8 @@ impl<'a> Update<'a> {
 
     /// Decodes all blocks into one vector.
     pub fn to_dense(&self) -> Result<Vec<f32>, Error> {
-        let (mut values, mut codes) = (Vec::new(), Codes::default());
+        let mut values = Vec::new();
+        let mut codes = Codes::default();
         for (index, (_, elements)) in (self.first..).zip(&self.blocks) {
             self.block(index, &mut codes)?;
             let start = values.len();
@@ -226,7 +227,8 @@ pub(super) fn check_header(
     }
     let differs =
         |field, found: String, expected: String| Error::Mismatch { field, found, expected };
-    let (spec, found) = (codec.spec(), usize::from(take(1)?[0]));
+    let spec = codec.spec();
+    let found = usize::from(take(1)?[0]);
     let found = take(found)?;
     if found != spec {
         let text = |spec: &[u8]| spec.iter().map(|b| format!("{b:02x}")).collect::<String>();

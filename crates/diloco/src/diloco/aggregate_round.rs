@@ -57,7 +57,8 @@ pub fn aggregate_round(
     let mut received: Vec<_> = received.iter().collect();
     received.sort();
     received.dedup();
-    let (mut updates, mut rejected) = (Vec::new(), Vec::new());
+    let mut updates = Vec::new();
+    let mut rejected = Vec::new();
     for same in received.chunk_by(|a, b| a.peer == b.peer) {
         match same {
             [one] => match Update::parse(&one.bytes, codec, layout, &about.with_author(one.peer)) {
@@ -87,7 +88,8 @@ pub fn aggregate_round(
                 rejected.push((peer, source.into()));
             }
             Err(source) => {
-                let (round, rejected) = (about.round, rejected.len());
+                let round = about.round;
+                let rejected = rejected.len();
                 return Err(Error::Aggregate { round, rejected, source: Box::new(source) });
             }
         }

@@ -24,7 +24,9 @@ pub struct StepAssignment {
 impl StepAssignment {
     /// The assignment of a member that reads `batches` of its share of a round's data.
     pub fn new(plan: &RoundPlan, data: &DataShare, batches: u16) -> Self {
-        let (peer, peers, since) = (data.slot, data.slots, plan.first_step);
+        let peer = data.slot;
+        let peers = data.slots;
+        let since = plan.first_step;
         Self { peer, peers, since, first: data.first, batches: batches.into() }
     }
 

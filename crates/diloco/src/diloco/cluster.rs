@@ -86,7 +86,8 @@ impl<I: InnerTrainer> Cluster<I> {
         first_step: u64,
         outer: &OuterState,
     ) -> Result<(), Error> {
-        (self.span, self.first_step) = (span, first_step);
+        self.span = span;
+        self.first_step = first_step;
         self.trainer.restart(first_step)?;
         self.load_weights(outer)?;
         if self.codec.uses_error_feedback() {
@@ -104,7 +105,8 @@ impl<I: InnerTrainer> Cluster<I> {
 
     /// Sets the data and the learning rates of the round that begins at `assignment.since`.
     pub fn assign(&mut self, assignment: StepAssignment, schedule: SchedulePosition) {
-        (self.assignment, self.schedule) = (assignment, schedule);
+        self.assignment = assignment;
+        self.schedule = schedule;
     }
 
     /// The factor of AdamW's learning rate in the next step.
@@ -254,8 +256,9 @@ impl<I: InnerTrainer> Cluster<I> {
 impl Cluster {
     /// One inner step on the assigned batches, which sends `stop` to all ranks. Collective.
     pub fn step(&mut self, loader: &Loader, stop: StopReasons) -> Result<StepOutcome, Error> {
-        let (step, assignment, mine) =
-            (self.steps_done(), self.assignment, self.trainer.sequences());
+        let step = self.steps_done();
+        let assignment = self.assignment;
+        let mine = self.trainer.sequences();
         let unassigned = || Error::Unassigned { step, assignment: format!("{assignment:?}") };
         let first = assignment.loader_step(step).ok_or_else(unassigned)?;
         let read =
@@ -291,8 +294,10 @@ impl Cluster {
     /// The whole error-feedback residual of the weight with the canonical index `tensor` on rank
     /// `owner`, and `None` on the others. Zeros if the codec has none. Collective.
     pub fn read_residual(&self, tensor: usize, owner: usize) -> Result<Option<Vec<f32>>, Error> {
-        let (world, mut whole) = (self.trainer.mesh().world(), Vec::<f32>::new());
-        let (me, ranks) = (world.rank(), world.size());
+        let world = self.trainer.mesh().world();
+        let mut whole = Vec::<f32>::new();
+        let me = world.rank();
+        let ranks = world.size();
         let Self { partition, residual, .. } = self;
         for rank in 0..ranks {
             let slabs = partition.owned_slabs(RankPlace { rank, ranks });

@@ -33,7 +33,8 @@ impl OuterState {
     /// w = w - eta·(a + mu·b) with Nesterov, eta·b with heavy ball, eta·a without momentum
     /// ```
     pub fn step(&mut self, settings: &Settings, first: usize, aggregate: &[f32]) {
-        let (mu, eta) = (settings.momentum as f32, settings.lr as f32);
+        let mu = settings.momentum as f32;
+        let eta = settings.lr as f32;
         let weights = self.weights[first..][..aggregate.len()].par_chunks_mut(BLOCK);
         let blocks = weights.zip(aggregate.par_chunks(BLOCK));
         if !settings.has_momentum() {

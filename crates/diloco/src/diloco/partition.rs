@@ -33,7 +33,8 @@ impl Partition {
     /// Gives every rank the slabs of its own pipeline stage, whose blocks are in `stages`, so that
     /// no weights travel between ranks for an update or an outer step. This changes no result.
     pub fn align_with_stages(&mut self, dims: &Dims, stages: &[Range<usize>]) {
-        let (mut tensors, mut end) = (0, 0);
+        let mut tensors = 0;
+        let mut end = 0;
         let slice = |layers: &Range<usize>| {
             let buckets = Bucket::shapes(dims, layers.clone(), TiedHead::Shared).into_iter();
             tensors += buckets.map(|bucket| bucket.into_named().len()).sum::<usize>();
@@ -87,7 +88,8 @@ impl Partition {
 
     /// The first slab of every rank, then the second, and so on.
     pub(super) fn groups(&self, place: RankPlace) -> impl Iterator<Item = SlabGroup> {
-        let (layout, mut owned) = (&self.layout, self.owned_slabs(place));
+        let layout = &self.layout;
+        let mut owned = self.owned_slabs(place);
         let mut slices: Vec<_> =
             (0..place.ranks).map(|rank| self.slice(RankPlace { rank, ..place })).collect();
         std::iter::from_fn(move || {

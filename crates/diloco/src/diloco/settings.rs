@@ -30,7 +30,8 @@ impl Settings {
     /// The factor of AdamW's learning rate after `done` inner steps, in a span that began after
     /// `first`. A span at the very start of the run has no ramp: the schedule's warm-up covers it.
     pub fn ramp(&self, first: u64, done: u64) -> f64 {
-        let (step, length) = (done.saturating_sub(first) + 1, self.restart_ramp_steps);
+        let step = done.saturating_sub(first) + 1;
+        let length = self.restart_ramp_steps;
         if first == 0 || step >= length { 1.0 } else { step as f64 / length as f64 }
     }
 
@@ -110,7 +111,8 @@ impl Settings {
 /// The learning rate of inner step `step` (from 0) of a round at `position`. An amended peak
 /// rate scales the whole schedule.
 pub fn scheduled_lr(plan: &Plan, position: &SchedulePosition, step: u64) -> f64 {
-    let (optim, steps) = (&plan.optim, plan.train.steps);
+    let optim = &plan.optim;
+    let steps = plan.train.steps;
     let lr = optim.learning_rate(position.schedule_step(step, steps), steps);
     position.lr.map_or(lr, |peak| lr * (peak.get() / optim.lr))
 }
@@ -212,7 +214,9 @@ mod tests {
     fn all_errors_are_reported_at_once() {
         let wrong = settings(
             |c| {
-                (c.inner_steps, c.lr, c.momentum) = (0, Some(f64::NAN), Some(1.0));
+                c.inner_steps = 0;
+                c.lr = Some(f64::NAN);
+                c.momentum = Some(1.0);
                 c.overlap_steps = 9;
                 c.residual_decay = 1.5;
             },

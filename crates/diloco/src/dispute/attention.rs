@@ -42,7 +42,8 @@ impl<'a> Subproblem<'a> {
 
     /// Its queries, keys and values in `qkv`. The first is also its part of the output.
     fn windows(&self) -> [Window; 3] {
-        let (dims, rows) = (&self.plan.dims, scaled(&self.sequences, self.plan.train.seq_len));
+        let dims = &self.plan.dims;
+        let rows = scaled(&self.sequences, self.plan.train.seq_len);
         let keys = shifted(&self.groups, dims.heads);
         let values = shifted(&keys, dims.kv_heads);
         [self.heads(), keys, values].map(|at| Window::new(rows.clone(), scaled(&at, dims.head_dim)))
@@ -60,8 +61,9 @@ impl<'a> Subproblem<'a> {
 
     /// The output and `lse`.
     fn forward(&self, io: &mut dyn Operands, qkv: Value) -> Result<[Tensor; 2], Error> {
-        let (qkv, extents, precision) =
-            (self.read_qkv(io, qkv)?, self.extents(), self.plan.precision);
+        let qkv = self.read_qkv(io, qkv)?;
+        let extents = self.extents();
+        let precision = self.plan.precision;
         let out = Tensor::zeros(qkv.dtype(), &self.windows()[0].shape());
         let lse = Tensor::zeros(DType::F32, &[extents.sequences, extents.heads, extents.seq_len]);
         run(io, [&qkv], [out, lse], |k, [qkv], [out, lse]| {
@@ -71,12 +73,16 @@ impl<'a> Subproblem<'a> {
 
     /// The gradient of its queries, keys and values, side by side.
     fn backward(&self, io: &mut dyn Operands, operands: [Value; 4]) -> Result<Tensor, Error> {
-        let ([qkv, out, lse, dout], [at, ..]) = (operands, self.windows());
-        let (qkv, out, dout) = (self.read_qkv(io, qkv)?, io.read(out, &at)?, io.read(dout, &at)?);
+        let [qkv, out, lse, dout] = operands;
+        let [at, ..] = self.windows();
+        let qkv = self.read_qkv(io, qkv)?;
+        let out = io.read(out, &at)?;
+        let dout = io.read(dout, &at)?;
         let parts = self.sequences.clone().map(|index| lse.columns(io, &self.lse_range(index)));
         let parts: Vec<_> = parts.collect::<Result<_, _>>()?;
         let lse = side_by_side(&Vec::from_iter(parts.iter().map(Arc::as_ref)));
-        let (extents, precision) = (self.extents(), self.plan.precision);
+        let extents = self.extents();
+        let precision = self.plan.precision;
         let dqkv = Tensor::zeros(qkv.dtype(), &qkv.shape());
         let inputs = [&qkv, &out, &lse, &dout];
         let [dqkv] = run(io, inputs, [dqkv], |k, [qkv, out, lse, dout], [dqkv]| {
@@ -101,8 +107,10 @@ impl Cell<'_> {
 
     /// The gradient of `qkv`, where `out` is the result of [`Self::attention`].
     pub(super) fn attention_backward(&mut self, qkv: Value, out: Value, dout: Value) -> Value {
-        let (plan, lse) = (&self.program.plan, self.attention_lse(qkv));
-        let (dims, queries) = (&plan.dims, plan.dims.heads_width());
+        let plan = &self.program.plan;
+        let lse = self.attention_lse(qkv);
+        let dims = &plan.dims;
+        let queries = plan.dims.heads_width();
         let keys = dims.kv_heads * dims.head_dim;
         self.add("the gradient of attention", qkv.format, move |io, window| {
             let Range { start, end } = window.columns;
@@ -117,7 +125,8 @@ impl Cell<'_> {
             };
             let sequences = covering(&window.rows, plan.train.seq_len);
             let problem = Subproblem { plan, sequences, groups };
-            let (dqkv, windows) = (problem.backward(io, [qkv, out, lse, dout])?, problem.windows());
+            let dqkv = problem.backward(io, [qkv, out, lse, dout])?;
+            let windows = problem.windows();
             let before: usize = windows[..part].iter().map(|at| at.columns.len()).sum();
             let first = windows[part].columns.start - before;
             let held = Window::new(windows[0].rows.clone(), first..first + dqkv.shape()[1]);
@@ -128,7 +137,8 @@ impl Cell<'_> {
     /// `(1, B·H·T)`: the log-sum-exp of each query's scores.
     fn attention_lse(&mut self, qkv: Value) -> Value {
         let plan = &self.program.plan;
-        let (dims, per_sequence) = (&plan.dims, plan.dims.heads * plan.train.seq_len);
+        let dims = &plan.dims;
+        let per_sequence = plan.dims.heads * plan.train.seq_len;
         let format = Format::matrix(DType::F32, 1, qkv.format.rows * dims.heads);
         self.add("the log-sum-exp of attention", format, move |io, window| {
             let sequences = covering(&window.columns, per_sequence);

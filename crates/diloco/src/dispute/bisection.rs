@@ -110,7 +110,8 @@ impl Disputed {
         if matches!(self.level, Level::Stages | Level::Cells) && index > 0 {
             self.before = answer[index - 1];
         }
-        (self.range, self.claimed) = (part, answer[index]);
+        self.range = part;
+        self.claimed = answer[index];
         if self.level == Level::Operations {
             self.outputs = answer[..answer.len() - 1].to_vec();
             self.operation = index;
@@ -122,7 +123,8 @@ impl Disputed {
         }
         if self.level == Level::Stages && self.range.len() == 1 {
             self.stage = self.range.start;
-            (self.level, self.range) = (Level::Cells, 0..program.cells(self.stage));
+            self.level = Level::Cells;
+            self.range = 0..program.cells(self.stage);
         }
         if self.level == Level::Cells && self.range.len() == 1 {
             self.cell = self.range.start;
@@ -130,7 +132,8 @@ impl Disputed {
             if operations >= MAX_ANSWER_HASHES {
                 return Err(Error::Invalid("a cell has too many operations for one answer"));
             }
-            (self.level, self.range) = (Level::Operations, 0..operations + 1);
+            self.level = Level::Operations;
+            self.range = 0..operations + 1;
         }
         if self.level == Level::Tiles && self.range.len() == 1 {
             self.level = Level::Tile;

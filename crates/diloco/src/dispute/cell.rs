@@ -176,8 +176,8 @@ impl<'a> Cell<'a> {
         }
         let format = Format::matrix(value.format.dtype, part.rows.len(), part.columns.len());
         self.add("a slice", format, move |io, Window { rows, columns }| {
-            let (rows, columns) =
-                (shifted(rows, part.rows.start), shifted(columns, part.columns.start));
+            let rows = shifted(rows, part.rows.start);
+            let columns = shifted(columns, part.columns.start);
             value.copy(io, &Window::new(rows, columns))
         })
     }
@@ -187,7 +187,8 @@ impl<'a> Cell<'a> {
         if let [one] = parts[..] {
             return one;
         }
-        let (mut placed, mut end) = (Vec::new(), 0);
+        let mut placed = Vec::new();
+        let mut end = 0;
         for part in parts {
             let mut at = part.format.whole();
             let range = if axis == Axis::Rows { &mut at.rows } else { &mut at.columns };
@@ -227,7 +228,8 @@ impl<'a> Cell<'a> {
         f: impl Fn(f32, f32) -> f32 + 'a,
     ) -> Value {
         self.add(name, a.format, move |io, window| {
-            let (mut out, b) = (a.copy(io, window)?, io.read(b, window)?);
+            let mut out = a.copy(io, window)?;
+            let b = io.read(b, window)?;
             out.host_mut().iter_mut().zip(b.host()).for_each(|(a, b)| *a = f(*a, *b));
             Ok(out)
         })
@@ -243,7 +245,8 @@ impl<'a> Cell<'a> {
         let seq_len = self.program.plan.train.seq_len;
         let format = Format::matrix(DType::U32, 1, sequences.len() * seq_len);
         self.add("the tokens of its batch", format, move |io, window| {
-            let (mut tokens, first) = (Vec::new(), window.columns.start / seq_len);
+            let mut tokens = Vec::new();
+            let first = window.columns.start / seq_len;
             for index in first..window.columns.end.div_ceil(seq_len) {
                 tokens.extend(pick(io.sequence(step, sequences.start + index)?));
             }

@@ -91,8 +91,8 @@ impl<'a> Interpreter<'a> {
             answer.push(cell.next_state(roots, &answer));
             return Ok(answer);
         }
-        let (output, format) =
-            (&self.values[&Source::Output(operation)], cell.operations[operation].format);
+        let output = &self.values[&Source::Output(operation)];
+        let format = cell.operations[operation].format;
         Ok(disputed.parts().map(|part| tiles::subtree_hash(output, &format, part)).collect())
     }
 
@@ -121,16 +121,15 @@ impl<'a> Interpreter<'a> {
     ) -> Result<(), Error> {
         let program = self.setup.program;
         for index in 0..program.cells(stage) {
-            let (slots, cell) = (&self.state.roots()?, self.compute_cell(stage, index)?);
+            let slots = &self.state.roots()?;
+            let cell = self.compute_cell(stage, index)?;
             let outputs = &self.output_roots(&cell);
             for (number, operation) in cell.operations.iter().enumerate() {
                 for tile in (0..operation.format.tiles()).step_by(stride) {
-                    let (witness, kernels) =
-                        (&self.open_operands(operation, tile)?, self.kernels());
-                    let (judge, begun) = (
-                        Judge { genesis, program, kernels, slots, outputs, witness },
-                        Instant::now(),
-                    );
+                    let witness = &self.open_operands(operation, tile)?;
+                    let kernels = self.kernels();
+                    let judge = Judge { genesis, program, kernels, slots, outputs, witness };
+                    let begun = Instant::now();
                     let hash = judge.tile_hash(operation, &operation.format.tile_window(tile))?;
                     report(&operation.name, 32 * slots.len() + witness.len(), begun.elapsed());
                     let output = &self.values[&Source::Output(number)];
@@ -195,7 +194,8 @@ impl Operands for Interpreter<'_> {
         if let (Source::Slot(slot), None) = (value.source, self.values.get(&value.source)) {
             self.values.insert(value.source, self.state.get(slot)?);
         }
-        let (tensor, whole) = (&self.values[&value.source], value.format.whole());
+        let tensor = &self.values[&value.source];
+        let whole = value.format.whole();
         if let Some(witness) = &mut self.witness {
             tiles::open(tensor, &value.format, window, witness);
         }

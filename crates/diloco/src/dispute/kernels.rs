@@ -82,7 +82,8 @@ impl Cell<'_> {
             return value;
         }
         self.add("a conversion", Format { dtype, ..value.format }, move |io, window| {
-            let (inp, out) = (io.read(value, window)?, Tensor::zeros(dtype, &window.shape()));
+            let inp = io.read(value, window)?;
+            let out = Tensor::zeros(dtype, &window.shape());
             let convert = if dtype == DType::F32 { elementwise::widen } else { elementwise::round };
             let [out] = run(io, [&inp], [out], |k, [inp], [out]| convert(k, out, inp))?;
             Ok(out)
@@ -91,7 +92,8 @@ impl Cell<'_> {
 
     pub(super) fn sum(&mut self, name: &str, a: Value, b: Value) -> Value {
         self.add(name, a.format, move |io, window| {
-            let (a, b) = (a.copy(io, window)?, io.read(b, window)?);
+            let a = a.copy(io, window)?;
+            let b = io.read(b, window)?;
             let [out] = run(io, [&b], [a], |k, [b], [a]| elementwise::add(k, a, b))?;
             Ok(out)
         })
@@ -113,10 +115,12 @@ impl Cell<'_> {
 
     /// `inp · weightᵀ`.
     pub(super) fn matmul(&mut self, name: &str, inp: Value, weight: Value) -> Value {
-        let (precision, dtype) = (self.program.plan.precision, inp.format.dtype);
+        let precision = self.program.plan.precision;
+        let dtype = inp.format.dtype;
         let format = Format::matrix(dtype, inp.format.rows, weight.format.rows);
         self.add(format!("the {name} matmul"), format, move |io, window| {
-            let (inp, weight) = (inp.rows(io, &window.rows)?, weight.rows(io, &window.columns)?);
+            let inp = inp.rows(io, &window.rows)?;
+            let weight = weight.rows(io, &window.columns)?;
             let out = Tensor::zeros(dtype, &window.shape());
             let [out] = run(io, [&inp, &weight], [out], |k, [inp, weight], [out]| {
                 matmul::forward(k, matmul::Forward { out, inp, weight, precision })
@@ -132,11 +136,12 @@ impl Cell<'_> {
         dout: Value,
         weight: Value,
     ) -> Value {
-        let (precision, dtype) = (self.program.plan.precision, dout.format.dtype);
+        let precision = self.program.plan.precision;
+        let dtype = dout.format.dtype;
         let format = Format::matrix(dtype, dout.format.rows, weight.format.columns);
         self.add(format!("the input gradient of the {name} matmul"), format, move |io, window| {
-            let (dout, weight) =
-                (dout.rows(io, &window.rows)?, weight.columns(io, &window.columns)?);
+            let dout = dout.rows(io, &window.rows)?;
+            let weight = weight.columns(io, &window.columns)?;
             let dinp = Tensor::zeros(dtype, &window.shape());
             let [dinp] = run(io, [&dout, &weight], [dinp], |k, [dout, weight], [dinp]| {
                 matmul::backward_input(k, matmul::BackwardInput { dinp, dout, weight, precision })
@@ -157,7 +162,8 @@ impl Cell<'_> {
         let format = Format::matrix(DType::F32, dout.format.columns, inp.format.columns);
         let start = existing.map_or(AccumulatorInit::Zero, |_| AccumulatorInit::Existing);
         self.add(format!("the weight gradient of the {name} matmul"), format, move |io, window| {
-            let (dout, inp) = (dout.columns(io, &window.rows)?, inp.columns(io, &window.columns)?);
+            let dout = dout.columns(io, &window.rows)?;
+            let inp = inp.columns(io, &window.columns)?;
             let dweight = accumulator(io, existing, DType::F32, window)?;
             let [dweight] = run(io, [&dout, &inp], [dweight], |k, [dout, inp], [dweight]| {
                 let args = matmul::BackwardWeight { dweight, dout, inp, precision, start };
@@ -168,14 +174,16 @@ impl Cell<'_> {
     }
 
     pub(super) fn rmsnorm(&mut self, name: &str, inp: Value, weight: Value) -> Norm {
-        let (eps, Format { dtype, rows, columns, .. }) =
-            (self.program.plan.dims.norm_eps, inp.format);
+        let eps = self.program.plan.dims.norm_eps;
+        let Format { dtype, rows, columns, .. } = inp.format;
         let forward = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
-            let (inp, weight) = (inp.rows(io, rows)?, weight.whole(io)?);
+            let inp = inp.rows(io, rows)?;
+            let weight = weight.whole(io)?;
             let outputs =
                 [Tensor::zeros(dtype, &inp.shape()), Tensor::zeros(DType::F32, &[1, rows.len()])];
             run(io, [&inp, &weight], outputs, |k, [inp, weight], [out, rstd]| {
-                let (weight, rstd) = (flat(weight), flat_mut(rstd));
+                let weight = flat(weight);
+                let rstd = flat_mut(rstd);
                 rmsnorm::forward(k, rmsnorm::Forward { out, rstd, inp, weight, eps })
             })
         };
@@ -198,16 +206,21 @@ impl Cell<'_> {
         dout: Value,
         existing: [Option<Value>; 2],
     ) -> [Value; 2] {
-        let (Norm { inp, weight, rstd, .. }, format) = (norm, norm.inp.format);
+        let Norm { inp, weight, rstd, .. } = norm;
+        let format = norm.inp.format;
         let backward = move |io: &mut dyn Operands, at: &Window, existing: [Option<Value>; 2]| {
-            let (dout, inp) = (io.read(dout, at)?, io.read(inp, at)?);
-            let (weight, rstd) = (weight.columns(io, &at.columns)?, rstd.columns(io, &at.rows)?);
+            let dout = io.read(dout, at)?;
+            let inp = io.read(inp, at)?;
+            let weight = weight.columns(io, &at.columns)?;
+            let rstd = rstd.columns(io, &at.rows)?;
             let dinp = accumulator(io, existing[0], format.dtype, at)?;
             let vector = Window::new(0..1, at.columns.clone());
             let outputs = [dinp, accumulator(io, existing[1], DType::F32, &vector)?];
             let inputs = [&*dout, &inp, &weight, &rstd];
             run(io, inputs, outputs, |k, [dout, inp, weight, rstd], [dinp, dweight]| {
-                let (weight, rstd, dweight) = (flat(weight), flat(rstd), flat_mut(dweight));
+                let weight = flat(weight);
+                let rstd = flat(rstd);
+                let dweight = flat_mut(dweight);
                 rmsnorm::backward(k, rmsnorm::Backward { dinp, dweight, dout, inp, weight, rstd })
             })
         };
@@ -227,9 +240,11 @@ impl Cell<'_> {
 
     /// Rotates the query and key heads of `qkv`.
     pub(super) fn rope(&mut self, qkv: Value, direction: rope::Direction) -> Value {
-        let (dims, full) = (self.program.plan.dims, self.program.plan.train.seq_len);
+        let dims = self.program.plan.dims;
+        let full = self.program.plan.train.seq_len;
         self.add("RoPE", qkv.format, move |io, window| {
-            let (rows, all) = (&window.rows, covering(&window.columns, dims.head_dim));
+            let rows = &window.rows;
+            let all = covering(&window.columns, dims.head_dim);
             let at = Window::new(rows.clone(), scaled(&all, dims.head_dim));
             let x = qkv.copy(io, &at)?;
             let heads = (all.start..all.end.min(dims.heads + dims.kv_heads)).len();
@@ -253,8 +268,8 @@ impl Cell<'_> {
     pub(super) fn swiglu(&mut self, inp: Value) -> Value {
         let format = Format { columns: inp.format.columns / 2, ..inp.format };
         self.add("SwiGLU", format, move |io, window| {
-            let (inp, out) =
-                (gate_and_up(io, inp, window)?, Tensor::zeros(format.dtype, &window.shape()));
+            let inp = gate_and_up(io, inp, window)?;
+            let out = Tensor::zeros(format.dtype, &window.shape());
             let [out] = run(io, [&inp], [out], |k, [inp], [out]| {
                 swiglu::forward(k, swiglu::Forward { out, inp })
             })?;
@@ -266,14 +281,16 @@ impl Cell<'_> {
         let ffn = dout.format.columns;
         self.add("the gradient of SwiGLU", inp.format, move |io, window| {
             // The columns of `dout`, and where the window's begin in their gate and up.
-            let (rows, wanted) = (window.rows.clone(), &window.columns);
+            let rows = window.rows.clone();
+            let wanted = &window.columns;
             let (columns, first) = match (wanted.end <= ffn, wanted.start >= ffn) {
                 (true, _) => (wanted.clone(), 0),
                 (_, true) => (shifted_down(wanted, ffn), wanted.len()),
                 _ => (0..ffn, wanted.start),
             };
             let at = Window::new(rows.clone(), columns);
-            let (inp, dout) = (gate_and_up(io, inp, &at)?, io.read(dout, &at)?);
+            let inp = gate_and_up(io, inp, &at)?;
+            let dout = io.read(dout, &at)?;
             let dinp = Tensor::zeros(inp.dtype(), &inp.shape());
             let [dinp] = run(io, [&inp, &dout], [dinp], |k, [inp, dout], [dinp]| {
                 swiglu::backward(k, swiglu::Backward { dinp, dout, inp })
@@ -291,11 +308,13 @@ impl Cell<'_> {
         scale: f32,
     ) -> [Value; 2] {
         let both = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
-            let (logits, targets) = (logits.rows(io, rows)?, targets.columns(io, rows)?);
+            let logits = logits.rows(io, rows)?;
+            let targets = targets.columns(io, rows)?;
             let outputs =
                 [Tensor::zeros(DType::F32, &[1, rows.len()]), Arc::unwrap_or_clone(logits)];
             run(io, [&targets], outputs, |k, [targets], [losses, logits]| {
-                let (targets, losses) = (flat(targets), flat_mut(losses));
+                let targets = flat(targets);
+                let losses = flat_mut(losses);
                 let args = cross_entropy::ForwardBackward { losses, logits, targets, scale };
                 cross_entropy::forward_backward(k, args)
             })

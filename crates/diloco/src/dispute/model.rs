@@ -58,7 +58,8 @@ pub(super) struct MicroBatchCell<'a> {
 
 impl MicroBatchCell<'_> {
     pub fn embed(&mut self) {
-        let (table, tokens) = (self.weight(0), self.tokens(|batch| batch.inputs));
+        let table = self.weight(0);
+        let tokens = self.tokens(|batch| batch.inputs);
         let stream = self.cell.embedding("the embedding lookup", table, tokens);
         self.cell.store(Slot::Stream(0), stream);
     }
@@ -74,18 +75,22 @@ impl MicroBatchCell<'_> {
 
     /// The final norm, the LM head and the loss, forward and backward.
     pub fn head(&mut self) {
-        let (program, plan) = (self.cell.program, &self.cell.program.plan);
-        let (final_norm, lm_head) = (program.weights.final_norm, program.head_gradient());
-        let (weight, table) =
-            (self.weight(final_norm), self.weight(program.weights.lm_head.unwrap_or(0)));
+        let program = self.cell.program;
+        let plan = &self.cell.program.plan;
+        let final_norm = program.weights.final_norm;
+        let lm_head = program.head_gradient();
+        let weight = self.weight(final_norm);
+        let table = self.weight(program.weights.lm_head.unwrap_or(0));
         let stream = self.cell.take(Slot::Stream(plan.dims.layers));
         let norm = self.cell.rmsnorm("final_norm", stream, weight);
         let targets = self.tokens(|batch| batch.targets);
         let scale = (1.0 / (self.index.batches as u64 * plan.tokens_per_step) as f64) as f32;
-        let (mut dtable, mut losses, mut dnorm) = (self.existing(lm_head), Vec::new(), Vec::new());
+        let mut dtable = self.existing(lm_head);
+        let mut losses = Vec::new();
+        let mut dnorm = Vec::new();
         for first in (0..stream.format.rows).step_by(TC_LOGIT_ROWS) {
-            let (cell, rows) =
-                (&mut self.cell, first..stream.format.rows.min(first + TC_LOGIT_ROWS));
+            let cell = &mut self.cell;
+            let rows = first..stream.format.rows.min(first + TC_LOGIT_ROWS);
             let inp = cell.slice(norm.out, Window::new(rows.clone(), 0..plan.dims.width));
             let targets = cell.slice(targets, Window::new(0..1, rows));
             let logits = cell.matmul("lm_head", inp, table);
@@ -103,9 +108,11 @@ impl MicroBatchCell<'_> {
     }
 
     pub fn backward(&mut self, layer: usize) {
-        let (at, weights) = (&self.cell.program.weights.blocks[layer], self.block_weights(layer));
+        let at = &self.cell.program.weights.blocks[layer];
+        let weights = self.block_weights(layer);
         let input = self.cell.take(Slot::Stream(layer));
-        let (acts, dout) = (self.block(input, &weights), self.cell.load(Slot::StreamGradient));
+        let acts = self.block(input, &weights);
+        let dout = self.cell.load(Slot::StreamGradient);
         let dswiglu =
             self.linear_backward("ffn_out", at.ffn_out, weights.ffn_out, acts.swiglu, dout);
         let dffn_in = self.cell.swiglu_backward(acts.ffn_in, dswiglu);
@@ -133,7 +140,8 @@ impl MicroBatchCell<'_> {
     }
 
     pub fn embed_backward(&mut self) {
-        let (tokens, existing) = (self.tokens(|batch| batch.inputs), self.existing(0));
+        let tokens = self.tokens(|batch| batch.inputs);
+        let existing = self.existing(0);
         let dout = self.cell.take(Slot::StreamGradient);
         let dtable = self.cell.embedding_backward(tokens, dout, existing);
         self.store_gradient(0, dtable);
@@ -169,7 +177,9 @@ impl MicroBatchCell<'_> {
     /// Queries, keys and values, with one head in each row.
     fn split_heads(&mut self, qkv: Value) -> [Value; 3] {
         let dims = &self.cell.program.plan.dims;
-        let (h, k, d) = (dims.heads, dims.kv_heads, dims.head_dim);
+        let h = dims.heads;
+        let k = dims.kv_heads;
+        let d = dims.head_dim;
         [0..h, h..h + k, h + k..h + 2 * k].map(|heads| {
             let part = self.cell.slice(qkv, Window::new(0..qkv.format.rows, scaled(&heads, d)));
             self.cell.reshape(part, d)
@@ -233,7 +243,8 @@ impl MicroBatchCell<'_> {
     /// Stores a gradient that includes this micro-batch. That of a whole shard enters the binary
     /// tree over the shards, and the root of that tree the chain over the batches.
     fn store_gradient(&mut self, tensor: usize, mut sum: Value) {
-        let (cell, MicroBatchIndex { batch, shard, micro, .. }) = (&mut self.cell, self.index);
+        let cell = &mut self.cell;
+        let MicroBatchIndex { batch, shard, micro, .. } = self.index;
         if micro + 1 < cell.program.micro_batches_per_shard() {
             return cell.store(Slot::ShardGradient(tensor), sum);
         }
@@ -260,7 +271,8 @@ impl MicroBatchCell<'_> {
         self.cell.add_record("the sum of the losses", Slot::LossSums, move |io| {
             let mut sums: LossSums =
                 earlier.map(|it| it.record(io)).transpose()?.unwrap_or_default();
-            let (losses, targets) = (losses.whole(io)?, targets.whole(io)?);
+            let losses = losses.whole(io)?;
+            let targets = targets.whole(io)?;
             let counted = targets.host::<u32>().iter().filter(|target| **target != IGNORE_INDEX);
             sums.targets = sums.targets.wrapping_add(counted.count() as u64);
             let add = |sum, loss: &f32| sum + f64::from(*loss);
@@ -275,7 +287,8 @@ impl MicroBatchCell<'_> {
     }
 
     fn tokens(&mut self, pick: fn(Batch) -> Vec<u32>) -> Value {
-        let (program, MicroBatchIndex { shard, micro, .. }) = (self.cell.program, self.index);
+        let program = self.cell.program;
+        let MicroBatchIndex { shard, micro, .. } = self.index;
         let number = shard * program.micro_batches_per_shard() + micro;
         let sequences = scaled(&(number..number + 1), program.plan.train.micro_batch_sequences);
         self.cell.tokens(self.index.loader_step, sequences, pick)

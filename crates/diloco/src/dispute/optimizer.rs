@@ -61,7 +61,8 @@ impl SpanProgress {
         let divisor = losses.targets.max(1) as f64;
         let rescale = (step.batches as u64 * plan.tokens_per_step) as f64 / divisor;
         let loss = tree_sum(&Vec::from_iter(losses.shards.iter().map(|it| f64::from_bits(*it))));
-        let (loss, norm) = (loss / divisor, f64::from_bits(squares.sum).sqrt() * rescale);
+        let loss = loss / divisor;
+        let norm = f64::from_bits(squares.sum).sqrt() * rescale;
         self.has_diverged |= !(loss.is_finite() && norm.is_finite());
         if self.has_diverged {
             return Ok(None);
@@ -104,7 +105,8 @@ impl StepScalars<'_> {
     fn read(&self, io: &mut dyn Operands) -> Result<Option<WeightSteps>, Error> {
         let applied: Option<AppliedStep> = self.decision.record(io)?;
         Ok(applied.map(|AppliedStep { updates, grad_scale }| {
-            let (updates, scale) = (updates.min(self.step.done), f32::from_bits(grad_scale));
+            let updates = updates.min(self.step.done);
+            let scale = f32::from_bits(grad_scale);
             WeightSteps::in_span(&self.plan.optim, updates, self.step.rate, scale)
         }))
     }
@@ -139,8 +141,10 @@ impl<'a> Cell<'a> {
 
     /// The loss, the execution key, loss-spike skipping and clipping.
     pub(super) fn decide(&mut self, step: StepSpec) {
-        let (plan, progress) = (&self.program.plan, self.load(Slot::Progress));
-        let (losses, squares) = (self.take(Slot::LossSums), self.take(Slot::GradientSquares));
+        let plan = &self.program.plan;
+        let progress = self.load(Slot::Progress);
+        let losses = self.take(Slot::LossSums);
+        let squares = self.take(Slot::GradientSquares);
         let decide = move |io: &mut dyn Operands| {
             let mut progress: SpanProgress = progress.record(io)?;
             let applied =
@@ -155,11 +159,12 @@ impl<'a> Cell<'a> {
 
     /// Updates a tensor and its moments.
     pub(super) fn update(&mut self, step: StepSpec, tensor: usize) {
-        let (plan, tensors) = (&self.program.plan, &self.program.tensors);
+        let plan = &self.program.plan;
+        let tensors = &self.program.tensors;
         let is_last = tensor + 1 == tensors.len();
         let decision = if is_last { self.take(Slot::Decision) } else { self.load(Slot::Decision) };
-        let (scalars, grad) =
-            (StepScalars { plan, step, decision }, self.take(Slot::Gradient(tensor)));
+        let scalars = StepScalars { plan, step, decision };
+        let grad = self.take(Slot::Gradient(tensor));
         match plan.has_second_moments(&tensors[tensor].0) {
             true => self.adamw(scalars, tensor, grad),
             false => self.muon(scalars, tensor, grad),
@@ -187,7 +192,8 @@ impl<'a> Cell<'a> {
     }
 
     fn muon(&mut self, scalars: StepScalars<'a>, tensor: usize, grad: Value) {
-        let (param, m) = (self.load(Slot::Weight(tensor)), self.load(Slot::FirstMoment(tensor)));
+        let param = self.load(Slot::Weight(tensor));
+        let m = self.load(Slot::FirstMoment(tensor));
         // A layer that growth has added has its own learning rate. `qkv` is a block's first matrix.
         let blocks = &self.program.weights.blocks;
         let layer = blocks.partition_point(|block| block.qkv <= tensor).saturating_sub(1);
@@ -222,7 +228,8 @@ impl<'a> Cell<'a> {
         let param = self.add("Muon's update", grad.format, move |io, at| {
             let param = param.copy(io, at)?;
             let Some(step) = scalars.read_muon(io, layer)? else { return Ok(param) };
-            let (grad, outputs) = (io.read(grad, at)?, [param, direction.copy(io, at)?, zeros(at)]);
+            let grad = io.read(grad, at)?;
+            let outputs = [param, direction.copy(io, at)?, zeros(at)];
             let [param, ..] = run(io, [&grad], outputs, |k, [grad], [param, direction, v]| {
                 step.update_weights(k, &mut [step.weight_tensors(param, direction, v, grad, None)])
             })?;
@@ -233,10 +240,12 @@ impl<'a> Cell<'a> {
 
     /// The Newton-Schulz iteration on one of the matrices in `direction`.
     fn orthogonalize(&mut self, direction: Value, matrix: &BlockMatrix) -> Value {
-        let (plan, shape) = (&self.program.plan, matrix.shape());
+        let plan = &self.program.plan;
+        let shape = matrix.shape();
         let lr_factor = plan.optim.query_key_lr_factor.filter(|_| matrix.is_query_or_key);
         let x = self.slice(direction, Window::new(matrix.rows.clone(), 0..matrix.columns));
-        let (sums, is_tall) = (self.block_sums(x), shape[0] > shape[1]);
+        let sums = self.block_sums(x);
+        let is_tall = shape[0] > shape[1];
         let mut x = self.cast(x, plan.precision.activation_dtype());
         let iteration = plan.optim.newton_schulz();
         for step in 0..iteration.steps() {

@@ -55,7 +55,8 @@ impl Cell<'_> {
 
     /// Applies the previous outer step to the local weights.
     pub(super) fn follow(&mut self, round: usize, tensor: usize) {
-        let (outer, local) = (self.outer_weights(round, tensor), self.load(Slot::Weight(tensor)));
+        let outer = self.outer_weights(round, tensor);
+        let local = self.load(Slot::Weight(tensor));
         let new = match self.program.span.settings.overlap_steps {
             0 => outer,
             _ => self
@@ -71,13 +72,15 @@ impl Cell<'_> {
 
     /// Encodes the pseudo-gradient of a tensor, and appends it to the update.
     pub(super) fn encode(&mut self, round: usize, tensor: usize) {
-        let (program, codec) = (self.program, &*self.program.span.setup.format().codec);
-        let (outer, local) = (self.outer_weights(round, tensor), self.load(Slot::Weight(tensor)));
+        let program = self.program;
+        let codec = &*self.program.span.setup.format().codec;
+        let outer = self.outer_weights(round, tensor);
+        let local = self.load(Slot::Weight(tensor));
         let mut delta =
             self.zip("the pseudo-gradient", [outer, local], |outer, local| outer - local);
         if codec.uses_error_feedback() {
-            let (decay, residual) =
-                (program.span.settings.residual_decay as f32, Slot::Residual(tensor));
+            let decay = program.span.settings.residual_decay as f32;
+            let residual = Slot::Residual(tensor);
             let operands = [self.load(residual), delta];
             delta = self.zip("the error feedback", operands, move |e, delta| decay * e + delta);
             let format = delta.format;
@@ -91,7 +94,8 @@ impl Cell<'_> {
             });
             self.store(residual, error);
         }
-        let (count, longest) = (delta.format.len().div_ceil(BLOCK), delta.format.len().min(BLOCK));
+        let count = delta.format.len().div_ceil(BLOCK);
+        let longest = delta.format.len().min(BLOCK);
         let format = Format::records(count, 4 + codec.max_bytes(longest));
         let blocks = self.add("the encoding of its update", format, move |io, window| {
             let held = Window::new(window.rows.clone(), 0..format.columns);
@@ -107,12 +111,13 @@ impl Cell<'_> {
 
     /// Hashes some blocks at a time, which bounds the size of a proof.
     fn append_blocks(&mut self, round: usize, tensor: usize, blocks: Value) {
-        let (program, Format { rows: count, columns, .. }) = (self.program, blocks.format);
+        let program = self.program;
+        let Format { rows: count, columns, .. } = blocks.format;
         let mut update = self.load(Slot::Update);
         if tensor == 0 {
             update = self.add_record("the header of its update", Slot::Update, move |_| {
-                let (format, mut hasher) =
-                    (program.span.setup.format(), ResumableHasher::new(None));
+                let format = program.span.setup.format();
+                let mut hasher = ResumableHasher::new(None);
                 let plan = &program.span.rounds[round].plan;
                 let id = format.id(plan.round, program.span.id.author);
                 hasher.update(&codec::header(&*format.codec, format.layout(plan.size.into()), &id));
@@ -140,7 +145,8 @@ impl Cell<'_> {
 
     /// Ends a round. After the last, the state is nothing but the result for its receipt.
     pub(super) fn finish_round(&mut self, round: usize) {
-        let (program, update) = (self.program, self.take(Slot::Update));
+        let program = self.program;
+        let update = self.take(Slot::Update);
         if round + 1 < program.span.rounds.len() {
             return;
         }

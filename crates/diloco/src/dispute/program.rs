@@ -106,7 +106,8 @@ impl TraceProgram {
     /// # Errors
     /// [`Error::Invalid`] if the ledger could not have accepted these rounds as a public span.
     pub fn new(genesis: &Genesis, transcript: &Transcript) -> Result<Self, Error> {
-        let (span, rounds) = (transcript.id.span, transcript.rounds.clone());
+        let span = transcript.id.span;
+        let rounds = transcript.rounds.clone();
         let first = rounds.first().filter(|_| is_span(span, &rounds));
         let first = first.ok_or(Error::Invalid("its rounds are not a span"))?;
         let plan = genesis.member_plan(first.receipt.arithmetic, first.plan.size)?;
@@ -237,9 +238,10 @@ impl TraceProgram {
 
     fn pass_cell(&self, step: &StepSpec, index: usize) -> Cell<'_> {
         let layers = self.plan.dims.layers;
-        let (number, part) = (index / (2 * layers + 3), index % (2 * layers + 3));
-        let (batch, within) =
-            (number / self.plan.grad_accum_steps, number % self.plan.grad_accum_steps);
+        let number = index / (2 * layers + 3);
+        let part = index % (2 * layers + 3);
+        let batch = number / self.plan.grad_accum_steps;
+        let within = number % self.plan.grad_accum_steps;
         let index = MicroBatchIndex {
             loader_step: step.loader_step.saturating_add(batch as u64),
             batch,
@@ -276,7 +278,8 @@ impl TraceProgram {
             adamw_factor: span.settings.ramp(span.rounds[0].plan.first_step, done),
         };
         let loader_step = StepAssignment::new(plan, data, receipt.batches).loader_step(done);
-        let (loader_step, batches) = (loader_step.unwrap_or(u64::MAX), receipt.batches.into());
+        let loader_step = loader_step.unwrap_or(u64::MAX);
+        let batches = receipt.batches.into();
         StepSpec { done, within_round: step, batches, loader_step, rate }
     }
 

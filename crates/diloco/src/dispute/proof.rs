@@ -153,7 +153,9 @@ impl FraudProof {
         let cell = program.cell(leaf.stage, leaf.cell);
         let (hash, what, tile) = match cell.operations.get(leaf.operation) {
             Some(operation) => {
-                let (genesis, slots, outputs) = (&self.genesis, &slots[..], &leaf.outputs[..]);
+                let genesis = &self.genesis;
+                let slots = &slots[..];
+                let outputs = &leaf.outputs[..];
                 let judge = Judge { genesis, program, kernels, slots, outputs, witness };
                 let window = operation.format.tile_window(leaf.range.start);
                 let is_receipt = program.is_last_cell(leaf.stage, leaf.cell);
@@ -225,7 +227,8 @@ impl Judge<'_> {
     /// What is false in the receipt. Any tile of a record reads the operands of the whole.
     fn false_field(mut self, receipt: &Operation<'_>) -> Option<&'static str> {
         let result = receipt.compute(&mut self, &receipt.format.whole()).ok()?;
-        let (result, claim) = (decode_record::<WorkResult>(&result).ok()?, self.program.claim());
+        let result = decode_record::<WorkResult>(&result).ok()?;
+        let claim = self.program.claim();
         let fields = [
             (result.losses != claim.losses, "the losses of its receipt"),
             (result.execution_key != claim.execution_key, "the execution key of its receipt"),

@@ -143,7 +143,8 @@ impl TraceProgram {
 
     /// The hash of a state between stages, from those of its [`Self::lasting_tensors`], in order.
     pub fn state_hash(&self, tensors: &[Hash], progress: &SpanProgress) -> Hash {
-        let (mut roots, format) = (vec![EMPTY; self.slots()], self.format(Slot::Progress));
+        let mut roots = vec![EMPTY; self.slots()];
+        let format = self.format(Slot::Progress);
         self.lasting_tensors()
             .zip(tensors)
             .for_each(|(slot, root)| roots[self.index(slot)] = *root);
@@ -153,7 +154,8 @@ impl TraceProgram {
 
     /// The hash of the state after the last stage, if that has this result.
     pub fn final_hash(&self, result: &WorkResult) -> Hash {
-        let (mut roots, format) = (vec![EMPTY; self.slots()], self.format(Slot::Result));
+        let mut roots = vec![EMPTY; self.slots()];
+        let format = self.format(Slot::Result);
         roots[self.index(Slot::Result)] = tiles::root(&encode_record(result, &format), &format);
         state_hash(&roots)
     }

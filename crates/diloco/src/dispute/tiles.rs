@@ -18,7 +18,8 @@ impl Format {
 
     pub(super) fn tile_window(&self, tile: usize) -> Window {
         let edge = |index: usize, size, end: usize| index * size..end.min((index + 1) * size);
-        let (row, column) = (tile / self.tiles_per_row(), tile % self.tiles_per_row());
+        let row = tile / self.tiles_per_row();
+        let column = tile % self.tiles_per_row();
         Window::new(edge(row, self.tile[0], self.rows), edge(column, self.tile[1], self.columns))
     }
 
@@ -28,7 +29,8 @@ impl Format {
 
     /// Whether any of `tiles` overlaps `window`.
     fn touches(&self, tiles: &Range<usize>, window: &Window) -> bool {
-        let (width, rows) = (self.tiles_per_row(), covering(&window.rows, self.tile[0]));
+        let width = self.tiles_per_row();
+        let rows = covering(&window.rows, self.tile[0]);
         let columns = covering(&window.columns, self.tile[1]);
         // Of the tile rows that both cover, only the first can miss the window by lying to its
         // left.
@@ -42,7 +44,8 @@ impl Format {
 /// The hash of the subtree of `tiles`.
 pub(super) fn subtree_hash(value: &Tensor, format: &Format, tiles: Range<usize>) -> Hash {
     if tiles.len() == 1 {
-        let (mut tile, mut len) = ([0; MAX_TILE_BYTES], 0);
+        let mut tile = [0; MAX_TILE_BYTES];
+        let mut len = 0;
         for row in row_bytes(format.dtype, format.columns, &format.tile_window(tiles.start)) {
             tile[len..len + row.len()].copy_from_slice(&bytes(value)[row.clone()]);
             len += row.len();
@@ -174,7 +177,8 @@ mod tests {
                 .into_iter()
                 .flat_map(|rows| ranges(columns).map(|columns| (rows.clone(), columns)))
             {
-                let (window, mut opening) = (Window::new(rows, columns), Vec::new());
+                let window = Window::new(rows, columns);
+                let mut opening = Vec::new();
                 open(&value, &format, &window, &mut opening);
                 let read = |opening: &[u8]| read_opening(&mut &*opening, &format, root, &window);
                 let expected = crop(&value, &format.whole(), &window);

@@ -43,8 +43,10 @@ impl<E: ReplayError> TrainerState<'_, E> {
     /// The state hash used in disputes. Collective.
     pub fn hash(&self, program: &TraceProgram) -> Result<Hash, E> {
         // The ranks take turns to receive a tensor, so that they hash in parallel.
-        let (world, count) = (self.world(), program.lasting_tensors().count());
-        let (mut own, mut received) = (vec![[0; 32]; count], None);
+        let world = self.world();
+        let count = program.lasting_tensors().count();
+        let mut own = vec![[0; 32]; count];
+        let mut received = None;
         for (index, slot) in program.lasting_tensors().enumerate() {
             let values = self.read(slot, index % world.size())?;
             received = received.or(values.map(|values| (index, slot, values)));

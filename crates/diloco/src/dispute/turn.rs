@@ -103,7 +103,8 @@ impl<'a> Turn<'a> {
         };
         let first = own.iter().zip(answer).position(|(own, other)| own != other);
         let selection = first.ok_or(Error::Inconsistent)?;
-        let (next, selection) = (disputed.select(program, answer, selection)?, selection as u32);
+        let next = disputed.select(program, answer, selection)?;
+        let selection = selection as u32;
         match interpreter.filter(|_| next.is_leaf()) {
             Some(it) => prove(Witness { selection, openings: it.witness(&next)? }),
             None => Ok(NextMove::Select(selection)),

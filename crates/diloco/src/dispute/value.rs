@@ -133,7 +133,8 @@ pub(super) fn row_bytes(
 
 /// Copies the elements that two tensors share. Each holds a window of the same value, row by row.
 pub(super) fn copy_overlap(to: &mut Tensor, at: &Window, from: &[u8], held: &Window) {
-    let (both, dtype) = (at.intersect(held), to.dtype());
+    let both = at.intersect(held);
+    let dtype = to.dtype();
     if both.is_empty() {
         return;
     }
@@ -155,8 +156,10 @@ pub(super) fn crop(tensor: &Tensor, held: &Window, wanted: &Window) -> Tensor {
 
 /// Matrices of the same height, side by side.
 pub(super) fn side_by_side(parts: &[&Tensor]) -> Tensor {
-    let (rows, width) = (parts[0].shape()[0], parts.iter().map(|part| part.shape()[1]).sum());
-    let (mut out, mut first) = (Tensor::zeros(parts[0].dtype(), &[rows, width]), 0);
+    let rows = parts[0].shape()[0];
+    let width = parts.iter().map(|part| part.shape()[1]).sum();
+    let mut out = Tensor::zeros(parts[0].dtype(), &[rows, width]);
+    let mut first = 0;
     for part in parts {
         let held = Window::new(0..rows, first..first + part.shape()[1]);
         copy_overlap(&mut out, &Window::new(0..rows, 0..width), bytes(part), &held);

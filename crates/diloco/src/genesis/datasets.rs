@@ -10,7 +10,8 @@ use super::Genesis;
 impl Genesis {
     /// The genesis dataset as a part of a mixture. It counts as the first founder's.
     pub fn data_source(&self) -> Option<DataSource> {
-        let (bundle, contributor) = (self.federation.data_bundle?, self.members.first()?.key);
+        let bundle = self.federation.data_bundle?;
+        let contributor = self.members.first()?.key;
         Some(DataSource { bundle, weight: 1, contributor })
     }
 

@@ -24,7 +24,8 @@ fn timing(
     bits_per_s: f64,
     tokens_per_s: f64,
 ) -> Result<Vec<String>, ValidationErrors> {
-    let (traffic, federation) = (TrafficForecast::new(genesis)?, &genesis.federation);
+    let traffic = TrafficForecast::new(genesis)?;
+    let federation = &genesis.federation;
     let times = RoundTimes::new(genesis, bits_per_s, tokens_per_s)?;
     let compute_s = times.compute_s(genesis);
     let sync_s = times.sync_s;

@@ -31,7 +31,8 @@ pub struct TrafficForecast {
 impl TrafficForecast {
     /// The forecast for the founders and the initial model.
     pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
-        let (outer, parameters) = (genesis.outer_settings()?, genesis.model.dims()?.parameters());
+        let outer = genesis.outer_settings()?;
+        let parameters = genesis.model.dims()?.parameters();
         Ok(Self {
             members: genesis.members.len() as u64,
             update_bytes: usual_update_bytes(genesis.codec.codec()?.as_ref(), parameters),
@@ -71,7 +72,8 @@ impl Genesis {
     /// The host memory that a trainer's ranks need together for the outer loop, in bytes per
     /// parameter: weights, momentum and residual.
     pub fn outer_bytes_per_parameter(&self) -> Result<u64, ValidationErrors> {
-        let (outer, codec) = (self.outer_settings()?, self.codec.codec()?);
+        let outer = self.outer_settings()?;
+        let codec = self.codec.codec()?;
         let vectors = 1 + u64::from(outer.has_momentum()) + u64::from(codec.uses_error_feedback());
         Ok(4 * vectors)
     }
@@ -131,7 +133,8 @@ fn usual_update_bytes(codec: &dyn Codec, elements: u64) -> u64 {
         1.0,
         &mut values,
     );
-    let (mut codes, mut block) = (Codes::default(), Vec::new());
+    let mut codes = Codes::default();
+    let mut block = Vec::new();
     codec.encode(&values, &mut codes, &mut block);
     let bytes = u128::from(elements) * block.len() as u128 / BLOCK as u128;
     u64::try_from(bytes).unwrap_or(u64::MAX)
@@ -143,7 +146,8 @@ mod tests {
 
     #[test]
     fn snapshot_intervals_outlast_a_download() {
-        let (update_bytes, snapshot_bytes) = (125_000_000, 8_000_000_000);
+        let update_bytes = 125_000_000;
+        let snapshot_bytes = 8_000_000_000;
         let traffic = TrafficForecast { members: 4, update_bytes, snapshot_bytes };
         assert_eq!(traffic.snapshot_rounds(1e9, 12.0), 8);
         assert_eq!(traffic.snapshot_rounds(1e3, 12.0), MAX_SPAN_ROUNDS);

@@ -61,7 +61,8 @@ impl Genesis {
 
     /// The round of the schedule in which learning-rate decay begins.
     fn rounds_before_decay(&self) -> u64 {
-        let (mut first, mut end) = (0, self.train.steps / self.outer.inner_steps.max(1));
+        let mut first = 0;
+        let mut end = self.train.steps / self.outer.inner_steps.max(1);
         while first < end {
             let middle = first + (end - first) / 2;
             match self.optim.is_decaying(self.steps_after(middle), self.train.steps) {

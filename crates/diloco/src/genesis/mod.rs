@@ -340,7 +340,9 @@ mod tests {
 
     #[test]
     fn only_names_and_addresses_may_change() {
-        let (first, mut moved, mut other) = (genesis(), genesis(), genesis());
+        let first = genesis();
+        let mut moved = genesis();
+        let mut other = genesis();
         moved.members[0].addresses = vec!["10.0.0.1:1".into()];
         moved.federation.name = "renamed".into();
         assert_eq!(first.hash(), moved.hash());

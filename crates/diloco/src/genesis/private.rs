@@ -90,7 +90,8 @@ mod tests {
             ("privacy.clip: must be", |g| g.privacy.clip = Some(0.0)),
             ("turns all audits off", |g| g.federation.audit_percent = 0),
             ("no member is private", |g| {
-                (g.members[1].private, g.federation.admission) = (false, super::Admission::Closed);
+                g.members[1].private = false;
+                g.federation.admission = super::Admission::Closed;
             }),
             ("\"m4\", an auditor of m2, is not a member", |g| {
                 g.members[1].auditors.push("m4".into())

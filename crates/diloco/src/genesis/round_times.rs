@@ -28,9 +28,11 @@ impl RoundTimes {
         bits_per_s: f64,
         tokens_per_s: f64,
     ) -> Result<Self, ValidationErrors> {
-        let (traffic, dims) = (TrafficForecast::new(genesis)?, genesis.model.dims()?);
+        let traffic = TrafficForecast::new(genesis)?;
+        let dims = genesis.model.dims()?;
         let flops = tokens_per_s * dims.flops_per_token_strict(genesis.train.seq_len) as f64;
-        let (ranks, billions) = ((flops / GPU_FLOPS).max(1.0), dims.parameters() as f64 / 1e9);
+        let ranks = (flops / GPU_FLOPS).max(1.0);
+        let billions = dims.parameters() as f64 / 1e9;
         let aggregate_s = billions * AGGREGATE_S * traffic.members as f64 / ranks;
         Ok(Self {
             step_s: genesis.tokens_per_batch() as f64 / tokens_per_s,
@@ -71,7 +73,8 @@ impl RoundTimes {
 
     /// The share of its time that the member spends in inner steps, without audits and stragglers.
     pub fn utilization(&self, genesis: &Genesis) -> f64 {
-        let (compute_s, outer) = (self.compute_s(genesis), &genesis.outer);
+        let compute_s = self.compute_s(genesis);
+        let outer = &genesis.outer;
         let steps = (outer.overlap_steps as f64).min(self.sync_steps(genesis));
         let overlapping = 1.0 - 1.0 / genesis.span_rounds().max(1) as f64;
         let hidden_s = overlapping * steps * compute_s / outer.inner_steps as f64;

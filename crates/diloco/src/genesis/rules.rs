@@ -152,7 +152,8 @@ mod tests {
         assert_eq!(rules(&private).max_rounds, Some(10));
 
         genesis.federation.tokens = Some(genesis.tokens_per_batch() as f64 * 90.5);
-        (genesis.federation.round_s, genesis.federation.slowest_round_s) = (Some(60), Some(90));
+        genesis.federation.round_s = Some(60);
+        genesis.federation.slowest_round_s = Some(90);
         let paced = rules(&genesis);
         assert_eq!((paced.total_batches, genesis.rounds()), (91, 2));
         assert_eq!((paced.round_ms, paced.replay_factor), (90_000, MAX_REPLAY_FACTOR));

@@ -41,7 +41,8 @@ impl UpdateFormat {
     /// file and only some of the initial weights, so that a node can start without computing them
     /// all, but a program that initializes differently is refused before it can be slashed.
     pub fn initial_state(&self) -> Hash {
-        let (mut hasher, mut values) = (Hasher::new(Domain::OuterState), [0.0; 256]);
+        let mut hasher = Hasher::new(Domain::OuterState);
+        let mut values = [0.0; 256];
         let init = Initialization { seed: 0, embedding_scale: 1.0 };
         for name in ["embedding", "blocks.0.qkv", "blocks.0.ffn_out"] {
             fill_initial_weight(self.dims(0), init, name, 0, &mut values);

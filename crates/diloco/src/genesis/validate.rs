@@ -18,7 +18,8 @@ impl Genesis {
         let mut errors = ValidationErrors::new();
         errors.merge(self.plan(Hash([0; 32])));
         errors.merge(self.outer_settings());
-        let (steps, inner) = (self.train.steps, self.outer.inner_steps);
+        let steps = self.train.steps;
+        let inner = self.outer.inner_steps;
         if inner > 0 && !steps.is_multiple_of(inner) {
             let whole = steps.next_multiple_of(inner);
             let reason =
@@ -59,7 +60,8 @@ impl Genesis {
 
     /// Checks the budget, spans, snapshots and windows.
     fn validate_rounds(&self) -> Result<(), ValidationErrors> {
-        let (federation, mut errors) = (&self.federation, ValidationErrors::new());
+        let federation = &self.federation;
+        let mut errors = ValidationErrors::new();
         let inner = self.outer.inner_steps.max(1);
         for (key, value, most) in [
             ("span_steps", federation.span_steps, MAX_SPAN_ROUNDS.saturating_mul(inner)),
@@ -133,7 +135,8 @@ impl Genesis {
 
     /// Whether rewards would be capped below the configured amount to keep fraud unprofitable.
     fn excessive_pay(&self) -> Option<String> {
-        let (pay, percent) = (self.economy.round_pay, self.audit_percent());
+        let pay = self.economy.round_pay;
+        let percent = self.audit_percent();
         let stake =
             self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0).min()?;
         let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent)
@@ -215,7 +218,8 @@ mod tests {
             let errors = wrong.validate().unwrap_err().to_string();
             assert!(errors.contains(words), "no {words} in {errors}");
         }
-        (four.members[3].stake, four.aggregate.clip) = (30, Clip::None);
+        four.members[3].stake = 30;
+        four.aggregate.clip = Clip::None;
         four.federation.byzantine_fraction = Some(0.0);
         assert_eq!(four.validate(), Ok(()));
     }

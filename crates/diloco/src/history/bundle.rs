@@ -82,7 +82,8 @@ impl Bundle {
     pub fn from_files(dir: &Path, mut names: Vec<String>) -> Result<Self, Error> {
         names.sort();
         let hash = |name: String| {
-            let (path, mut hasher) = (dir.join(&name), blake3::Hasher::new());
+            let path = dir.join(&name);
+            let mut hasher = blake3::Hasher::new();
             hasher.update_mmap_rayon(&path).map_err(files::Error::new("read", &path))?;
             let blob = BlobRef { hash: Hash(hasher.finalize().into()), size_bytes: hasher.count() };
             Ok(BundleFile { name, blob })
@@ -188,7 +189,8 @@ impl History {
         locate: impl Fn(&BundleFile) -> PathBuf,
         check: impl FnOnce(&Path) -> Result<(), E>,
     ) -> Result<BlobRef, E> {
-        let (id, failed) = (bundle.id(), |error: files::Error| Error::from(error));
+        let id = bundle.id();
+        let failed = |error: files::Error| Error::from(error);
         let dir = self.bundle_dir(id);
         files::create_dir(&self.dir().join(BUNDLES), 0o755).map_err(failed)?;
         let staged = files::StagedDir::create(&dir).map_err(failed)?;
@@ -297,7 +299,8 @@ mod tests {
     #[test]
     fn a_bundle_appears_only_if_accepted_and_forgery_is_detected() {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, history) = (temp.path(), History::new(&temp.path().join("history")));
+        let dir = temp.path();
+        let history = History::new(&temp.path().join("history"));
         fs::write(dir.join("a.json"), "true").unwrap();
         let bundle = Bundle::from_files(dir, vec!["a.json".into()]).unwrap();
         let add = |verdict| history.add_bundle(&bundle, |file| dir.join(&file.name), |_| verdict);

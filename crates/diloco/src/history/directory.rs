@@ -93,7 +93,8 @@ impl History {
         rounds: Range<u64>,
         proceed: &dyn Fn() -> bool,
     ) -> Result<bool, Error> {
-        let (snapshot, round) = (rounds.start, rounds.end);
+        let snapshot = rounds.start;
+        let round = rounds.end;
         let locate = |blob: BlobRef| self.update_path(blob.hash);
         // Only the last rounds before a snapshot are cheaper to replay than it is to load.
         let is_near =
@@ -119,7 +120,8 @@ impl History {
         rounds: Range<u64>,
         place: RankPlace,
     ) -> Result<Replay, Error> {
-        let (first, snapshot) = (rounds.start, &self.base_path(setup, rounds.start));
+        let first = rounds.start;
+        let snapshot = &self.base_path(setup, rounds.start);
         let rounds = &rounds.map(|n| self.require_closed(n)).collect::<Result<Vec<_>, _>>()?;
         let locate = &|blob: BlobRef| self.update_path(blob.hash);
         Replay::new(setup, ReplayInputs { first, snapshot, rounds, locate }, place)
@@ -127,7 +129,8 @@ impl History {
 
     /// The whole state after `rounds`, from the snapshot before them.
     pub fn load(&self, setup: &OuterSetup, rounds: Range<u64>) -> Result<OuterModel, Error> {
-        let (mut slot, path) = (None, self.snapshot_path(rounds.start));
+        let mut slot = None;
+        let path = self.snapshot_path(rounds.start);
         self.catch_up(setup, &mut slot, RankPlace::SINGLE, rounds, &|| true)?;
         slot.ok_or(Error::Missing { path })
     }

@@ -25,7 +25,8 @@ pub fn write_initial_weights<E: From<files::Error>>(
     dims: &Dims,
     mut fill: impl FnMut(&str, &mut [f32]) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (mut file, mut position) = (files::create_draft(path)?, FORMAT.len() as u64);
+    let mut file = files::create_draft(path)?;
+    let mut position = FORMAT.len() as u64;
     let mut write = |bytes: &[u8]| file.write_all(bytes).map_err(files::Error::new("write", path));
     write(&FORMAT)?;
     for (name, shape) in expected_weights(dims) {
@@ -51,7 +52,8 @@ impl InitialWeights {
     /// Opens the weights of a model with these dimensions.
     pub fn open(storage: &Storage, path: &Path, dims: &Dims) -> Result<Self, Error> {
         let failed = |error| Error::from_io(path, error);
-        let (file, mut tag) = (storage.open(path).map_err(failed)?, [0; 4]);
+        let file = storage.open(path).map_err(failed)?;
+        let mut tag = [0; 4];
         file.read_exact_at(&mut tag, 0).map_err(failed)?;
         let (tensors, end) = file_layout(dims);
         if tag != FORMAT || file.size_bytes().map_err(failed)? != end {
@@ -63,9 +65,11 @@ impl InitialWeights {
 
     /// Overwrites `out` with the model's tensor `name`, from element `first` on.
     pub fn read(&self, name: &str, mut first: usize, mut out: &mut [f32]) -> Result<(), Error> {
-        let ((offset, len), mut stored) = (self.tensors[name], Vec::<f32>::new());
+        let (offset, len) = self.tensors[name];
+        let mut stored = Vec::<f32>::new();
         while !out.is_empty() {
-            let (chunk, skipped) = (first / CHUNK, first % CHUNK);
+            let chunk = first / CHUNK;
+            let skipped = first % CHUNK;
             let position = offset + 4 * (chunk * (CHUNK + 1)) as u64;
             let elements = CHUNK.min(len - chunk * CHUNK);
             stored.resize(elements + 1, 0.0);
@@ -77,7 +81,8 @@ impl InitialWeights {
             }
             let (now, later) = out.split_at_mut(out.len().min(elements - skipped));
             now.copy_from_slice(&stored[skipped..][..now.len()]);
-            (first, out) = (first + now.len(), later);
+            first = first + now.len();
+            out = later;
         }
         Ok(())
     }
@@ -109,7 +114,8 @@ impl StoredRange {
 
 /// [`InitialWeights::tensors`], and the length of the file.
 fn file_layout(dims: &Dims) -> (BTreeMap<String, (u64, usize)>, u64) {
-    let (mut tensors, mut end) = (BTreeMap::new(), FORMAT.len() as u64);
+    let mut tensors = BTreeMap::new();
+    let mut end = FORMAT.len() as u64;
     for (name, shape) in expected_weights(dims) {
         tensors.insert(name, (end, shape.len()));
         end += 4 * (shape.len() + shape.len().div_ceil(CHUNK)) as u64;
@@ -134,8 +140,10 @@ mod tests {
     fn any_range_reads_back_and_corruption_is_detected() {
         // An embedding of two chunks and a part.
         let config = model::Config { layers: Some(1), vocab: Some(700), ..Default::default() };
-        let (dims, temp) = (config.dims().unwrap(), tempfile::tempdir().unwrap());
-        let (path, value) = (temp.path().join("w"), |name: &str, i| (name.len() * i) as f32);
+        let dims = config.dims().unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("w");
+        let value = |name: &str, i| (name.len() * i) as f32;
         let fill = |name: &str, values: &mut [f32]| {
             values.iter_mut().enumerate().for_each(|(i, it)| *it = value(name, i));
             Ok::<_, Error>(())

@@ -73,13 +73,15 @@ impl OuterReader {
             return Ok(OuterOpening(Evidence::None));
         }
         if let (0, Some(bundle)) = (*round, setup.initial_weights) {
-            let (index, path) = (history.open_bundle(bundle)?, history.base_path(setup, 0));
+            let index = history.open_bundle(bundle)?;
+            let path = history.base_path(setup, 0);
             let stored = StoredRange::new(setup.format.dims(0), place.name(), place.range.clone());
             let read = |it| ByteSlice::read(&ByteTree::PLAIN, it, stored.file_bytes, &stored.bytes);
             let slice = File::open(&path).and_then(read).map_err(|e| Error::from_io(&path, e))?;
             return Ok(OuterOpening(Evidence::Initial { index: index.to_bytes(), slice }));
         }
-        let (tree, mut slices) = (ByteTree::new(Domain::OuterState), Vec::new());
+        let tree = ByteTree::new(Domain::OuterState);
+        let mut slices = Vec::new();
         for (slab, part) in place.slabs() {
             let bytes = bytemuck::cast_slice(&slabs.slab(slab)?.weights);
             let slice = ByteSlice::read(&tree, bytes, bytes.len() as u64, &byte_range(part));
@@ -105,7 +107,8 @@ impl OuterOpening {
         tensor: usize,
         range: Range<usize>,
     ) -> Option<Vec<f32>> {
-        let (format, size) = (&setup.format, usize::from(size));
+        let format = &setup.format;
+        let size = usize::from(size);
         let place = Place::find(setup, size, tensor, range).ok()?;
         if round == 0 && (size, state) != (0, format.initial_state()) {
             return None;
@@ -113,8 +116,8 @@ impl OuterOpening {
         match (&self.0, round, setup.initial_weights) {
             _ if place.range.is_empty() => Some(Vec::new()),
             (Evidence::None, 0, None) => {
-                let (init, mut values) =
-                    (setup.plan.initialization(), vec![0.0; place.range.len()]);
+                let init = setup.plan.initialization();
+                let mut values = vec![0.0; place.range.len()];
                 let first = place.range.start;
                 fill_initial_weight(format.dims(0), init, place.name(), first, &mut values);
                 Some(values)
@@ -133,7 +136,8 @@ impl OuterOpening {
                     && slices.len() == place.slabs().count()
                     && combine_hashes(slabs) == state;
                 is_valid.then_some(())?;
-                let (tree, mut values) = (ByteTree::new(Domain::OuterState), Vec::new());
+                let tree = ByteTree::new(Domain::OuterState);
+                let mut values = Vec::new();
                 for ((slab, part), slice) in place.slabs().zip(slices) {
                     let len = 4 * layout.slabs()[slab].range.len() as u64;
                     values.extend(floats(slice.verify(

@@ -36,8 +36,10 @@ impl OuterModel {
         place: RankPlace,
         proceed: &dyn Fn() -> bool,
     ) -> Result<Option<Self>, Error> {
-        let (setup, next) = (replay.setup.clone(), replay.next());
-        let (size, mut slab) = (replay.size, OuterState::default());
+        let setup = replay.setup.clone();
+        let next = replay.next();
+        let size = replay.size;
+        let mut slab = OuterState::default();
         check_memory(&setup, size, place)?;
         let partition = setup.format.partition(size);
         let weights = vec![0.0; partition.owned_elements(place).len()];

@@ -71,8 +71,8 @@ impl OuterSetup {
         inputs: ReplayInputs<'_>,
         out: Option<&Path>,
     ) -> Result<StreamedStates, Error> {
-        let (mut replay, mut states) =
-            (Replay::new(self, inputs, RankPlace::SINGLE)?, <_>::default());
+        let mut replay = Replay::new(self, inputs, RankPlace::SINGLE)?;
+        let mut states = <_>::default();
         let writer = out.map(|path| SnapshotWriter::create(self, path, replay.next(), replay.size));
         let mut writer = writer.transpose()?;
         replay.stream(writer.as_mut(), inputs.rounds.is_empty(), &mut states)?;
@@ -102,14 +102,16 @@ impl Replay {
         };
         let mut replay = Self::from_base(setup, base, size, first);
         for (closed, next) in inputs.rounds.iter().zip(first..) {
-            let (plan, size) = (&closed.plan, replay.size);
+            let plan = &closed.plan;
+            let size = replay.size;
             if (plan.round, usize::from(plan.size)) != (next, size) {
                 return Err(Error::OutOfOrder { round: plan.round, next });
             }
             replay.rounds.push(OpenRound::new(setup, closed, inputs.locate, place)?);
             if closed.grows {
                 let step = plan.first_step.saturating_add(plan.steps);
-                let (from, to) = (*setup.format.dims(size), *setup.format.dims(size + 1));
+                let from = *setup.format.dims(size);
+                let to = *setup.format.dims(size + 1);
                 let growth = Growth::at_step(from, to, setup.plan.seed, step);
                 let exceeded = || ValidationErrors::single("federation.max_growths", "is exceeded");
                 let growth = growth.ok_or_else(|| Error::Genesis(exceeded()))?;
@@ -140,7 +142,8 @@ impl Replay {
         let OuterSetup { settings, format, plan, .. } = &self.setup;
         let layout = format.layout(self.size);
         let slab = &layout.slabs()[index];
-        let (name, first) = (&layout.tensors()[slab.tensor].name, layout.within_tensor(slab).start);
+        let name = &layout.tensors()[slab.tensor].name;
+        let first = layout.within_tensor(slab).start;
         out.weights.resize(slab.range.len(), 0.0);
         out.momentum.resize(if settings.has_momentum() { slab.range.len() } else { 0 }, 0.0);
         match &mut self.base {
@@ -180,7 +183,8 @@ impl Replay {
             states.hashes.pop();
             has_base = true;
         }
-        let (setup, mut slab) = (self.setup.clone(), OuterState::default());
+        let setup = self.setup.clone();
+        let mut slab = OuterState::default();
         let mut before = Hasher::new(Domain::OuterState);
         let mut after: Vec<_> =
             self.rounds.iter().map(|_| Hasher::new(Domain::OuterState)).collect();
@@ -259,7 +263,8 @@ impl CachedReplay {
             let values = &values[next - layout.slabs()[index].range.start..];
             let (own, rest) = out.split_at_mut(out.len().min(values.len()));
             own.copy_from_slice(&values[..own.len()]);
-            (next, out) = (next + own.len(), rest);
+            next = next + own.len();
+            out = rest;
         }
         Ok(())
     }

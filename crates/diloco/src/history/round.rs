@@ -43,13 +43,15 @@ impl OpenRound {
         locate: Locate<'_>,
         place: RankPlace,
     ) -> Result<Self, Error> {
-        let (format, round) = (&setup.format, closed.plan.round);
+        let format = &setup.format;
+        let round = closed.plan.round;
         let size = closed.plan.size.into();
         let layout = format.layout(size);
         let share = setup.storage.reader_share(place.rank, place.ranks);
         let open = |(index, update): (usize, &AcceptedUpdate)| {
             let blob = update.receipt.result.update;
-            let (path, id) = (locate(blob), format.id(round, update.member));
+            let path = locate(blob);
+            let id = format.id(round, update.member);
             if share.is_some_and(|(reader, readers)| index % readers == reader) {
                 verify_blob(&path, blob)?;
             }
@@ -57,14 +59,16 @@ impl OpenRound {
             Ok((update.clone(), file.map_err(|source| Error::from_update(&path, source))?))
         };
         let updates = closed.counted().enumerate().map(open).collect::<Result<_, Error>>()?;
-        let (limits, stats) = (setup.limits(closed), AggregationStats::default());
+        let limits = setup.limits(closed);
+        let stats = AggregationStats::default();
         Ok(Self { setup: setup.clone(), size, limits, updates, stats, skipped: None })
     }
 
     /// Overwrites `out` with the aggregate of a slab. Returns `false` if there is none, which
     /// depends only on the record of the round.
     pub fn aggregate(&mut self, slab: &Slab, out: &mut Vec<f32>) -> Result<bool, Error> {
-        let (codec, mut opened) = (self.setup.format.codec.as_ref(), Vec::new());
+        let codec = self.setup.format.codec.as_ref();
+        let mut opened = Vec::new();
         let layout = self.setup.format.layout(self.size);
         for (accepted, file) in &mut self.updates {
             let update = file.slab(codec, layout, slab);
@@ -119,7 +123,8 @@ fn outvoted(rule: Rule, updates: &[UpdateStats]) -> Vec<PeerId> {
         all.sort_by(f64::total_cmp);
         all.get(all.len() / 2).copied().unwrap_or(0.0)
     };
-    let (distance, norm) = (median(|update| update.distance), median(|update| update.norm));
+    let distance = median(|update| update.distance);
+    let norm = median(|update| update.norm);
     let is_other = |update: &&UpdateStats| {
         let is_far = update.distance > FAR * distance || update.norm * 10.0 < norm;
         (is_far || rule == Rule::FilteredMean)
@@ -142,7 +147,8 @@ mod tests {
     fn a_sign_flip_among_nearly_orthogonal_updates_is_reported() {
         let updates = [0, 1, 2, 3].map(|index| {
             let (weight, distance) = if index < 3 { (Some(0.33), 0.78) } else { (Some(0.0), 1.24) };
-            let (peer, capped_chunks) = (PeerId::from_index(index), 0);
+            let peer = PeerId::from_index(index);
+            let capped_chunks = 0;
             UpdateStats { peer, share: 0.25, norm: 1.0, clip: 1.0, weight, distance, capped_chunks }
         });
         assert_eq!(outvoted(Rule::FilteredMean, &updates), [updates[3].peer]);

@@ -51,7 +51,8 @@ impl SequenceOpening {
         step: u64,
         index: usize,
     ) -> Option<Batch> {
-        let (federation, train) = (&genesis.federation, &genesis.train);
+        let federation = &genesis.federation;
+        let train = &genesis.train;
         let manifests = match (sources, &self.datasets[..], federation.dataset) {
             ([], [], _) => return synthetic_loader(genesis)?.sequences(step, index, 1).ok(),
             ([], [files], Some(hash)) => {
@@ -68,7 +69,8 @@ impl SequenceOpening {
         };
         let first = step.checked_mul(train.batch_sequences as u64)?;
         let position = first.checked_add(index as u64).filter(|_| index < train.batch_sequences)?;
-        let (mut batch, seq_len) = (Batch::default(), train.seq_len.try_into().ok()?);
+        let mut batch = Batch::default();
+        let seq_len = train.seq_len.try_into().ok()?;
         batch.push(&data::verify_tokens(
             &manifests,
             federation.seed,
@@ -94,7 +96,8 @@ impl DatasetFiles {
 
 /// `None` unless the genesis dataset is the synthetic language.
 fn synthetic_loader(genesis: &Genesis) -> Option<Loader> {
-    let (federation, train) = (&genesis.federation, &genesis.train);
+    let federation = &genesis.federation;
+    let train = &genesis.train;
     let config = data::Config { synthetic_seed: genesis.data.synthetic_seed, ..Default::default() };
     let dataset = Dataset::open(&config, genesis.model.dims().ok()?.vocab).ok()?;
     let has_no_files = federation.data_bundle.is_none() && genesis.data.dir.is_none();

@@ -85,11 +85,12 @@ impl SnapshotFile {
     pub fn open(setup: &OuterSetup, path: &Path, next: u64) -> Result<Self, Error> {
         let damaged = |what| Err(Error::Damaged { path: path.to_owned(), what });
         let failed = |error| Error::from_io(path, error);
-        let (file, mut header) =
-            (setup.storage.open(path).map_err(failed)?, [0; HEADER_BYTES as _]);
+        let file = setup.storage.open(path).map_err(failed)?;
+        let mut header = [0; HEADER_BYTES as _];
         file.read_exact_at(&mut header, 0).map_err(failed)?;
         let header = Header::try_from_slice(&header).map_err(failed)?;
-        let (size, length) = (header.size as usize, file.size_bytes().map_err(failed)?);
+        let size = header.size as usize;
+        let length = file.size_bytes().map_err(failed)?;
         if header.format != FORMAT {
             damaged("it is not a snapshot of this version")
         } else if header.federation != setup.format.job {
@@ -113,7 +114,8 @@ impl SnapshotFile {
     ) -> Result<(), Error> {
         let start = format.slab_offset(self.size, slab);
         let mut stored = [0; 4];
-        let (weights, momentum) = (&mut out.weights[..], &mut out.momentum[..]);
+        let weights = &mut out.weights[..];
+        let momentum = &mut out.momentum[..];
         let mut position = start;
         let [weights, momentum] = [weights, momentum].map(bytemuck::cast_slice_mut::<f32, u8>);
         for part in [weights, momentum, &mut stored] {

@@ -67,15 +67,18 @@ impl MemberTrainer<'_> {
 
     /// One audit. A replay that fails for a local reason gives no testimony.
     fn audit(&mut self, order: &AuditOrder, report: Report<'_>) -> Result<(), Exit> {
-        let (AuditOrder { span, end, .. }, begun) = (order.clone(), self.now);
-        let (mut testified, mut retry) = (None, LONG_RETRY);
+        let AuditOrder { span, end, .. } = order.clone();
+        let begun = self.now;
+        let mut testified = None;
+        let mut retry = LONG_RETRY;
         let author = self.engine.setup.genesis.member_name(&span.author);
         let warn = |why: &str| {
             tracing::warn!("cannot audit {author} from round {}: {why}", span.first);
         };
         match self.confirmed_replay(order) {
             Ok(Some(ReplayOutcome::Finished { finding, key })) => {
-                let (federation, peer) = (self.engine.setup.genesis.hash(), self.setup.peer);
+                let federation = self.engine.setup.genesis.hash();
+                let peer = self.setup.peer;
                 let testimony = Testimony::new(federation, peer, span, finding, key.as_ref());
                 let write = || Ok(self.setup.spool.write_testimony(&testimony)?);
                 from_rank_zero(self.engine.world(), write)?;
@@ -137,11 +140,15 @@ impl MemberTrainer<'_> {
         transcript: &Transcript,
         report: Report<'_>,
     ) -> Result<(), Exit> {
-        let (dispute, begun, spool) = (transcript.id, self.now, self.setup.spool);
-        let (mut played, mut retry) = (None, LONG_RETRY);
+        let dispute = transcript.id;
+        let begun = self.now;
+        let spool = self.setup.spool;
+        let mut played = None;
+        let mut retry = LONG_RETRY;
         let genesis = self.engine.setup.genesis;
         let warn = |why: &str| {
-            let (author, first) = (genesis.member_name(&order.span.author), order.span.first);
+            let author = genesis.member_name(&order.span.author);
+            let first = order.span.first;
             tracing::warn!("cannot move in the dispute about {author} from round {first}: {why}");
         };
         let mut is_wanted = || is_pending(spool, order);

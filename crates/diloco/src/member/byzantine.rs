@@ -125,12 +125,14 @@ impl Byzantine {
 
     fn forge(&self, kind: AttackKind, update: &mut OutgoingUpdate<'_>) -> Result<(), Error> {
         let (cluster, Some(own)) = (update.cluster, &update.bytes) else { return Ok(()) };
-        let (id, codec) = (cluster.update_id(update.receipt.round), cluster.codec());
+        let id = cluster.update_id(update.receipt.round);
+        let codec = cluster.codec();
         let layout = &cluster.partition().layout;
         if update.weights.len() < layout.elements() {
             return Err(Error::Attack("it forges whole updates, so it needs a single rank".into()));
         }
-        let (mut others, begun) = (Vec::new(), Instant::now());
+        let mut others = Vec::new();
+        let begun = Instant::now();
         while kind.needs_others() && others.is_empty() && begun.elapsed() < WAIT_FOR_OTHERS {
             sleep(POLL_PERIOD);
             others = updates_in(&self.blobs, codec.as_ref(), layout, &id);

@@ -113,7 +113,9 @@ impl SpanEngine<'_> {
         }
         // The interpreter needs the trainer's memory.
         let inputs = matches!(need, Need::State(_)).then(|| self.release_trainer());
-        let (genesis, mut proof, mut asked) = (self.setup.genesis, Vec::new(), Instant::now());
+        let genesis = self.setup.genesis;
+        let mut proof = Vec::new();
+        let mut asked = Instant::now();
         let mut inspect = |id: dispute::OperationId, output: &mut _| {
             if is_bluffing {
                 program.substitute_claim(id, output);
@@ -129,8 +131,10 @@ impl SpanEngine<'_> {
         let decision = from_rank_zero(self.world(), || {
             let replayed = match (inputs.as_ref().zip(state), need) {
                 (Some(((kernels, loader), state)), _) => {
-                    let (history, snapshot) = (&self.setup.history, order.snapshot);
-                    let (kernels, inspect) = (kernels.clone(), &mut inspect);
+                    let history = &self.setup.history;
+                    let snapshot = order.snapshot;
+                    let kernels = kernels.clone();
+                    let inspect = &mut inspect;
                     let setup =
                         InterpreterSetup { program, kernels, loader, history, snapshot, inspect };
                     Replayed::State(Interpreter::new(setup, state))
@@ -226,7 +230,8 @@ impl SpanEngine<'_> {
         has_diverged: bool,
     ) -> Result<(), Error> {
         replay.stages += 1;
-        let (program, cluster) = (replay.program, self.cluster());
+        let program = replay.program;
+        let cluster = self.cluster();
         let state = TrainerState::<Error> {
             trainer: cluster.inner(),
             read_residual: &|tensor, owner| Ok(cluster.read_residual(tensor, owner)?),

@@ -90,7 +90,8 @@ pub(super) enum Advance {
 impl<'a> SpanEngine<'a> {
     /// An engine that has loaded nothing yet.
     pub fn new(setup: EngineSetup<'a>) -> Result<Self, Error> {
-        let (history, world) = (setup.history.clone(), setup.world.clone());
+        let history = setup.history.clone();
+        let world = setup.world.clone();
         Ok(Self {
             settings: setup.genesis.outer_settings()?,
             codec: setup.genesis.codec.codec()?.into(),
@@ -183,7 +184,8 @@ impl<'a> SpanEngine<'a> {
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
         let MemberJob { trainer, loader, private } =
             self.setup.jobs.open(spec, &plan.sources).map_err(Error::Job)?;
-        let (settings, codec) = (self.settings.clone(), self.codec.clone());
+        let settings = self.settings.clone();
+        let codec = self.codec.clone();
         let job = self.setup.genesis.hash();
         let cluster = Cluster::new(ClusterSetup { trainer, settings, codec, job });
         let cluster =
@@ -196,7 +198,8 @@ impl<'a> SpanEngine<'a> {
     /// Begins a span that has been prepared, from the outer state that has been reached.
     /// Collective.
     pub(super) fn begin_span(&mut self, span: SpanId, first_step: u64) -> Result<(), Error> {
-        let (outer, state) = (self.outer.slice(), self.outer.hash_before(span.first));
+        let outer = self.outer.slice();
+        let state = self.outer.hash_before(span.first);
         let (Some(worker), Some(state)) = (&mut self.worker, state) else {
             unreachable!("the span has its trainer and its outer state")
         };
@@ -264,7 +267,8 @@ impl Worker<'_> {
         setup: &mut EngineSetup<'_>,
         stop: StopReasons,
     ) -> Result<(f64, StopReasons), diloco::Error> {
-        let (begun, timeout) = (Instant::now(), setup.timeouts.step_timeout());
+        let begun = Instant::now();
+        let timeout = setup.timeouts.step_timeout();
         setup.world.set_timeout(timeout);
         self.cluster.inner_mut().set_timeout(timeout);
         let outcome = match &self.seeded {
@@ -311,7 +315,8 @@ impl Worker<'_> {
         let partition = self.cluster.partition();
         let ranks = world.size();
         let slice = |rank| partition.owned_elements(RankPlace { rank, ranks });
-        let (mut delta, mine) = (vec![0.0; partition.layout.elements()], slice(world.rank()));
+        let mut delta = vec![0.0; partition.layout.elements()];
+        let mine = slice(world.rank());
         delta[mine.clone()].copy_from_slice(&own);
         for rank in 0..ranks {
             let bytes = bytemuck::cast_slice_mut(&mut delta[slice(rank)]);

@@ -62,9 +62,11 @@ impl SpanEngine<'_> {
         &mut self,
         round: u64,
     ) -> Result<Option<(EvalRecord, Vec<SourceEvalRecord>)>, Error> {
-        let (begun, stop, timeout) =
-            (Instant::now(), self.setup.stop, self.setup.timeouts.disk_timeout());
-        let (loader, train) = (self.public_data(), &self.setup.genesis.train);
+        let begun = Instant::now();
+        let stop = self.setup.stop;
+        let timeout = self.setup.timeouts.disk_timeout();
+        let loader = self.public_data();
+        let train = &self.setup.genesis.train;
         let trainer = self.cluster_mut().inner_mut();
         trainer.set_timeout(timeout);
         let mesh = trainer.mesh().clone();

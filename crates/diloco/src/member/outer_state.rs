@@ -62,7 +62,8 @@ impl ShardedOuterState {
     /// Drops the state, so that it is loaded anew.
     pub fn forget(&mut self) {
         _ = self.join();
-        (self.model, self.state) = (None, None);
+        self.model = None;
+        self.state = None;
     }
 
     /// Starts on the outer step before `round`, so that [`Self::reach`] finds it done. All ranks
@@ -71,7 +72,9 @@ impl ShardedOuterState {
         if self.state.take_if(|(next, _)| *next + 1 == round).is_none() {
             return;
         }
-        let (setup, history, place) = (self.setup.clone(), self.history.clone(), self.place());
+        let setup = self.setup.clone();
+        let history = self.history.clone();
+        let place = self.place();
         let mut model = self.model.take();
         self.background = Some(thread::spawn(move || {
             let outcome = history.catch_up(&setup, &mut model, place, snapshot..round, &|| true);
@@ -86,7 +89,8 @@ impl ShardedOuterState {
         if let Some(hash) = self.hash_before(round) {
             return Ok(Some(hash));
         }
-        let (place, proceed) = (self.place(), || !stop.is_requested());
+        let place = self.place();
+        let proceed = || !stop.is_requested();
         self.state = None;
         let reached = self.join().and_then(|()| {
             self.history.catch_up(&self.setup, &mut self.model, place, rounds, &proceed)

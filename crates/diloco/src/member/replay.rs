@@ -44,7 +44,9 @@ impl SpanEngine<'_> {
         if order.end <= span.first || order.snapshot > span.first {
             return Err(Error::NoSuchSpan { span, round: span.first });
         }
-        let (mut previous, mut is_private, mut finding) = (None, false, AuditFinding::Correct);
+        let mut previous = None;
+        let mut is_private = false;
+        let mut finding = AuditFinding::Correct;
         for round in span.first..order.end {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));

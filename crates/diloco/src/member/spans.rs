@@ -71,7 +71,8 @@ impl MemberTrainer<'_> {
             report(&TrainingEvent::BudgetSpent);
             return Ok(None);
         }
-        let (begun, size) = (self.now, work.plan.size);
+        let begun = self.now;
+        let size = work.plan.size;
         if !self.reach_agreed_state(&order, report)? {
             return Ok(None);
         }
@@ -95,7 +96,8 @@ impl MemberTrainer<'_> {
         self.observe(report)?;
         self.announce(true);
         self.busy_at = self.now;
-        let (step, loading) = (work.plan.first_step, self.now - begun);
+        let step = work.plan.first_step;
+        let loading = self.now - begun;
         report(&TrainingEvent::SpanStarted { round: order.open, step, loading });
         if self.is_evaluation_due() {
             self.evaluate(order.open, report)?;
@@ -143,8 +145,10 @@ impl MemberTrainer<'_> {
 
     /// Trains a round and publishes its update. Returns `false` if that ends the span.
     fn train_round(&mut self, work: &WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
-        let (round, batches) = (work.plan.round, work.data.batches.min(self.choice.chosen()));
-        let (mut run, mut busy) = (self.engine.begin_round(work.clone(), batches), Duration::ZERO);
+        let round = work.plan.round;
+        let batches = work.data.batches.min(self.choice.chosen());
+        let mut run = self.engine.begin_round(work.clone(), batches);
+        let mut busy = Duration::ZERO;
         let update = loop {
             if self.is_in_vain(work) {
                 break None;
@@ -230,7 +234,8 @@ impl MemberTrainer<'_> {
         busy: Duration,
         report: Report<'_>,
     ) -> Result<bool, Error> {
-        let (plan, batches) = (&run.work.plan, run.batches);
+        let plan = &run.work.plan;
+        let batches = run.batches;
         let round = plan.round;
         let Some(outer_state) = self.engine.outer.hash_before(round) else {
             unreachable!("an update follows the previous outer step")
@@ -260,7 +265,8 @@ impl MemberTrainer<'_> {
             report(&TrainingEvent::LeftOut(round));
             return Ok(false);
         };
-        let (step, loss) = (plan.first_step + plan.steps, receipt.result.mean_loss());
+        let step = plan.first_step + plan.steps;
+        let loss = receipt.result.mean_loss();
         let report =
             RoundReport { round, step, loss, batches, computed, waited, is_accepted: false };
         self.outstanding = Some(Outstanding { receipt, report, published_at: self.now });

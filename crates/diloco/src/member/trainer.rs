@@ -196,7 +196,8 @@ impl<'a> MemberTrainer<'a> {
             Ok(())
         })?;
         let draw_window = Duration::from_secs(self.engine.setup.genesis.federation.draw_window_s);
-        let (mut finished_at, mut is_evaluated) = (None, false);
+        let mut finished_at = None;
+        let mut is_evaluated = false;
         loop {
             self.run_audits(report)?;
             self.observe(report)?;
@@ -235,7 +236,8 @@ impl<'a> MemberTrainer<'a> {
         let world = self.engine.world();
         let seen = from_rank_zero(world, || self.look())?;
         let stop = self.engine.stop_request().gather(world).map_err(Error::from)?;
-        (self.now, self.is_order_current) = (seen.now, seen.order.is_some());
+        self.now = seen.now;
+        self.is_order_current = seen.order.is_some();
         self.wants_replacement = seen.wants_replacement;
         self.order = seen.order.or(self.order.take());
         if let Some(is_accepted) = seen.is_accepted
@@ -272,7 +274,8 @@ impl<'a> MemberTrainer<'a> {
             };
             Some(closed.update_from(&self.setup.peer).is_some_and(|it| it.receipt == *receipt))
         });
-        let (now, has_membership_ended) = (self.started.elapsed(), spool.has_membership_ended());
+        let now = self.started.elapsed();
+        let has_membership_ended = spool.has_membership_ended();
         let wants_replacement = !self.engine.setup.stop.replacement().is_empty();
         Ok(Observation { now, has_membership_ended, wants_replacement, order, is_accepted })
     }

@@ -66,7 +66,8 @@ impl Chain {
     /// Closes the open round with these updates. `None` if they do not form a quorum.
     pub fn close(&mut self, plan: &RoundPlan, updates: Vec<ValidUpdate>) -> Option<ClosedRound> {
         self.announce(plan.round, &updates);
-        let (mut receipts, mut votes) = (Vec::new(), Vec::new());
+        let mut receipts = Vec::new();
+        let mut votes = Vec::new();
         for ValidUpdate { author, size_bytes, samples } in updates {
             let receipt = self.receipt(author, plan, size_bytes);
             let key = UpdateKey::new(id(author), &receipt);
@@ -86,7 +87,8 @@ impl Chain {
 
     /// States which trainers to wait for, and the snapshot without which the history would fill up.
     fn announce(&mut self, round: u64, updates: &[ValidUpdate]) {
-        let (hash, mut block) = (self.ledger.rules().outer_state, Vec::new());
+        let hash = self.ledger.rules().outer_state;
+        let mut block = Vec::new();
         for cluster in 0..self.is_honest.len() {
             if round > 0 && self.ledger.is_snapshot_due(round) {
                 let blob = BlobRef { hash, size_bytes: 0 };
@@ -95,7 +97,8 @@ impl Chain {
             let is_running = updates.iter().any(|update| update.author == cluster);
             let known = &self.member(cluster).trainer;
             if known.is_running != is_running {
-                let (sequence, replays) = (known.sequence, known.replays);
+                let sequence = known.sequence;
+                let replays = known.replays;
                 block.push((id(cluster), Payload::Trainer { sequence, is_running, replays }));
             }
         }
@@ -126,7 +129,9 @@ impl Chain {
     /// other nodes get no vote on that one.
     fn hold(&self, author: usize, votes: &[UpdateScale], is_last: bool) -> Vec<(PeerId, Payload)> {
         let Some(update) = self.ledger.pending().get(&id(author)) else { return Vec::new() };
-        let (round, mut stake, mut statements) = (self.ledger.open_round(), 0, Vec::new());
+        let round = self.ledger.open_round();
+        let mut stake = 0;
+        let mut statements = Vec::new();
         let others = (0..self.is_honest.len()).filter(|node| *node != author);
         for node in std::iter::once(author).chain(others) {
             let vote = match (self.is_honest[node], self.is_honest[author]) {
@@ -136,7 +141,8 @@ impl Chain {
                 (false, true) => UpdateScale(0),
             };
             let scales = Vec::from_iter((vote < UpdateScale::FULL).then_some((update.id, vote)));
-            let (receipts, received) = (vec![update.id], Vec::new());
+            let receipts = vec![update.id];
+            let received = Vec::new();
             statements.push((id(node), Payload::Held { round, receipts, received, scales }));
             stake += self.member(node).stake;
             if is_last && self.ledger.rules().quorum.is_reached(stake, self.ledger.all_stake()) {

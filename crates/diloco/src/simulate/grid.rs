@@ -33,7 +33,8 @@ impl GridAxis {
         for place in parts(values, ',') {
             let all = if keys.len() == 1 { vec![place.clone()] } else { parts(&place, ':') };
             if all.len() != keys.len() || all.iter().any(String::is_empty) {
-                let (keys, found) = (keys.len(), all.len());
+                let keys = keys.len();
+                let found = all.len();
                 return Err(GridError::Values { text: text.into(), point: place, found, keys });
             }
             places.push(all);
@@ -65,7 +66,8 @@ pub fn expand(axes: &[GridAxis], most: usize) -> Result<Vec<Vec<String>>, GridEr
     })?;
     let mut points = Vec::with_capacity(count);
     for number in 0..count {
-        let (mut rest, mut indices) = (number, Vec::new());
+        let mut rest = number;
+        let mut indices = Vec::new();
         for axis in axes.iter().rev() {
             indices.push(rest % axis.len());
             rest /= axis.len();
@@ -78,7 +80,9 @@ pub fn expand(axes: &[GridAxis], most: usize) -> Result<Vec<Vec<String>>, GridEr
 
 /// Splits `text` at `separator`, except within brackets, braces and quotes.
 fn parts(text: &str, separator: char) -> Vec<String> {
-    let (mut all, mut depth, mut quote) = (vec![String::new()], 0i32, None);
+    let mut all = vec![String::new()];
+    let mut depth = 0i32;
+    let mut quote = None;
     for c in text.chars() {
         match (quote, c) {
             (Some(open), _) if c == open => quote = None,

@@ -45,14 +45,18 @@ struct AttackerGroup {
 impl<'a> Simulation<'a> {
     pub fn new(scenario: &'a Scenario, setup: &'a InnerSetup) -> Result<Self, Error> {
         let codec: Arc<dyn Codec> = scenario.codec.codec()?.into();
-        let (count, job) = (scenario.members().count() as u64, scenario.hash());
+        let count = scenario.members().count() as u64;
+        let job = scenario.hash();
         let settings = Settings::new(&scenario.outer, count, &*codec)?;
         let cluster = |_| {
-            let (trainer, settings, codec) = (setup.trainer()?, settings.clone(), codec.clone());
+            let trainer = setup.trainer()?;
+            let settings = settings.clone();
+            let codec = codec.clone();
             Ok(Cluster::new(ClusterSetup { trainer, settings, codec, job }))
         };
         let clusters = (0..count).map(cluster).collect::<Result<_, Error>>()?;
-        let (evaluator, chain) = (setup.trainer()?, Chain::new(scenario));
+        let evaluator = setup.trainer()?;
+        let chain = Chain::new(scenario);
         let partition = Partition::new(&setup.plan.dims);
         let outer = OuterState::new(&settings, partition.read(&evaluator)?);
         Ok(Self { scenario, setup, settings, codec, chain, clusters, partition, outer, evaluator })
@@ -82,7 +86,8 @@ impl<'a> Simulation<'a> {
         plan: &RoundPlan,
         attackers: &mut [AttackerGroup],
     ) -> Result<Record, Error> {
-        let (mut updates, mut loss) = (Updates::new(), 0.0);
+        let mut updates = Updates::new();
+        let mut loss = 0.0;
         for member in self.scenario.members().filter(|it| it.config.attack.is_none()) {
             loss += self.train(member.cluster, plan)?;
             let bytes = self.clusters[member.cluster].contribute(plan.round, &self.outer)?;
@@ -98,17 +103,22 @@ impl<'a> Simulation<'a> {
         let valid = valid.collect();
         let closed = self.chain.close(plan, valid).ok_or(Error::NoQuorum(plan.round))?;
         self.outer_step(&closed, updates)?;
-        let (step, counted) = (plan.first_step + plan.steps, closed.updates.len());
+        let step = plan.first_step + plan.steps;
+        let counted = closed.updates.len();
         Ok(Record { step, counted, train_loss, eval_loss: None })
     }
 
     /// Takes a cluster's inner steps, and returns their mean loss.
     fn train(&mut self, number: usize, plan: &RoundPlan) -> Result<f64, Error> {
-        let (id, first) = (self.update_id(plan, number), self.chain.span_start(number));
+        let id = self.update_id(plan, number);
+        let first = self.chain.span_start(number);
         let data = self.chain.ledger().data_share(plan.round, self.chain.member(number));
         let Some(data) = data else { unreachable!("founders have data in every round") };
-        let (peer, peers, since) = (data.slot, data.slots, plan.first_step);
-        let (cluster, batches) = (&mut self.clusters[number], data.batches.into());
+        let peer = data.slot;
+        let peers = data.slots;
+        let since = plan.first_step;
+        let cluster = &mut self.clusters[number];
+        let batches = data.batches.into();
         let share = StepAssignment { peer, peers, since, first: data.first, batches };
         cluster.assign(share, plan.schedule);
         if first == plan.round {
@@ -141,7 +151,8 @@ impl<'a> Simulation<'a> {
             }
             own.push((number, values));
         }
-        let (codec, layout) = (self.codec.as_ref(), &self.partition.layout);
+        let codec = self.codec.as_ref();
+        let layout = &self.partition.layout;
         let id_of = |number| id.with_author(chain::id(number));
         let encode = |number, values: &[f32]| {
             codec::encode(codec, layout, &id_of(number), &mut values.to_vec()).ok()
@@ -186,15 +197,20 @@ impl<'a> Simulation<'a> {
 
     fn outer_step(&mut self, closed: &ClosedRound, updates: Updates) -> Result<(), Error> {
         let received = updates.into_iter().filter_map(|(number, bytes)| {
-            let (accepted, bytes) = (closed.update_from(&chain::id(number))?, bytes.into());
-            let (peer, weight, scale) = (accepted.member, accepted.weight, accepted.scale);
+            let accepted = closed.update_from(&chain::id(number))?;
+            let bytes = bytes.into();
+            let peer = accepted.member;
+            let weight = accepted.weight;
+            let scale = accepted.scale;
             Some(Received { peer, weight, scale, bytes })
         });
-        let (received, id) = (received.collect::<Vec<_>>(), self.update_id(&closed.plan, 0));
+        let received = received.collect::<Vec<_>>();
+        let id = self.update_id(&closed.plan, 0);
         let rule = Aggregator::new(&self.scenario.aggregate);
         let lr_sum = diloco::lr_sum(&self.setup.plan, &closed.plan);
         let limits = RoundLimits { byzantine_weight: closed.byzantine_weight, lr_sum };
-        let (codec, layout) = (self.codec.as_ref(), &self.partition.layout);
+        let codec = self.codec.as_ref();
+        let layout = &self.partition.layout;
         let aggregated = diloco::aggregate_round(&rule, limits, &id, codec, layout, &received)?;
         self.outer.step(&self.settings, 0, &aggregated.aggregate);
         Ok(())

@@ -59,7 +59,8 @@ fn run_baseline(
 ) -> Result<SimulationOutcome, Error> {
     let steps = scenario.steps();
     let inner_steps = scenario.outer.inner_steps;
-    let (mut trainer, mut eval_loss) = (setup.trainer()?, None);
+    let mut trainer = setup.trainer()?;
+    let mut eval_loss = None;
     for round in 0..steps.div_ceil(inner_steps) {
         let first = round * inner_steps;
         let end = steps.min(first + inner_steps);
@@ -69,7 +70,8 @@ fn run_baseline(
         }
         let is_due = end == steps || scenario.evaluates_after(round);
         eval_loss = if is_due { setup.evaluate(&mut trainer)? } else { None };
-        let (counted, train_loss) = (scenario.members().count(), sum / (end - first) as f64);
+        let counted = scenario.members().count();
+        let train_loss = sum / (end - first) as f64;
         observe(&Record { step: end, counted, train_loss, eval_loss });
     }
     Ok(SimulationOutcome { eval_loss, hash: trainer.state_hash()? })
@@ -95,7 +97,8 @@ impl InnerSetup {
         let mut scenario = scenario.clone();
         scenario.train.batch_sequences = scenario.train.batch_sequences.saturating_mul(batches);
         let plan = Plan::new(&scenario.parts(&scenario.run()), dataset.hash())?;
-        let (seq_len, batch) = (plan.train.seq_len, plan.train.batch_sequences);
+        let seq_len = plan.train.seq_len;
+        let batch = plan.train.batch_sequences;
         let loader = Loader::new(dataset, plan.seed, seq_len, batch)?;
         Ok(Self { kernels, mesh: Mesh::single(plan.parallel.shards), loader, plan })
     }
@@ -107,7 +110,8 @@ impl InnerSetup {
 
     /// The loss of a trainer's weights on held-out data, if there is such data.
     pub fn evaluate(&self, trainer: &mut Trainer) -> Result<Option<f64>, Error> {
-        let (sequences, stop) = (self.plan.train.eval_sequences, StopSignal::new());
+        let sequences = self.plan.train.eval_sequences;
+        let stop = StopSignal::new();
         let mut losses = |batch: &Batch| trainer.losses(batch);
         Ok(match train::evaluate(&self.loader, sequences, &self.mesh, &stop, &mut losses)? {
             EvalOutcome::Done(found) => Some(found.loss),

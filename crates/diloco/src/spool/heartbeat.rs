@@ -114,7 +114,8 @@ impl Beat {
     /// Writes the next beat, without a sync: it is worthless after a crash.
     fn write(&mut self, path: &Path) -> Result<(), files::Error> {
         self.count = self.count.wrapping_add(1);
-        let (draft, text) = (files::draft_path(path), serde_json::to_vec(self).unwrap_or_default());
+        let draft = files::draft_path(path);
+        let text = serde_json::to_vec(self).unwrap_or_default();
         let written = files::create_draft(path)?.write_all(&text);
         let written = written.and_then(|()| fs::rename(&draft, path));
         written.map_err(files::Error::new("write", path))

@@ -223,12 +223,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::open(dir.path()).unwrap();
         let order = |first| {
-            let (span, arithmetic) = (SpanId { first, author: PeerId([7; 32]) }, ArithmeticId(0));
+            let span = SpanId { first, author: PeerId([7; 32]) };
+            let arithmetic = ArithmeticId(0);
             AuditOrder { span, end: first + 1, snapshot: 0, arithmetic, dispute: None }
         };
         spool.write_audit_orders(&[order(4), order(2)]).unwrap();
         let claim = || spool.claim_audit(|_| true).unwrap();
-        let (first, second) = (claim().unwrap(), claim().unwrap());
+        let first = claim().unwrap();
+        let second = claim().unwrap();
         assert_eq!((&first.order, &second.order), (&order(4), &order(2)));
         assert!(claim().is_none());
         let testimony = Testimony::new(
@@ -251,7 +253,8 @@ mod tests {
     #[test]
     fn a_trainer_is_alive_while_its_heartbeat_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let (spool, now) = (Spool::open(dir.path()).unwrap(), Instant::now());
+        let spool = Spool::open(dir.path()).unwrap();
+        let now = Instant::now();
         let offer = |is_training, bits| TrainerOffer { is_training, replays: ArithmeticSet(bits) };
         let mut monitor = TrainerMonitor::default();
         assert_eq!(monitor.poll(&spool, now).unwrap(), None);
@@ -272,7 +275,8 @@ mod tests {
     #[test]
     fn a_spool_is_for_one_user_and_one_trainer() {
         let dir = tempfile::tempdir().unwrap();
-        let (parent, inside) = (dir.path().to_owned(), dir.path().join("spool"));
+        let parent = dir.path().to_owned();
+        let inside = dir.path().join("spool");
         let spool = Spool::open(&inside).unwrap();
         spool.check_permissions().unwrap();
         for (path, change) in [(parent, "go-w"), (inside, "go-rwx")] {

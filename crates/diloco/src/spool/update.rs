@@ -39,7 +39,8 @@ impl Spool {
         bytes: &[u8],
     ) -> Result<(), Error> {
         let path = self.dir.join(UPDATE);
-        let (mut file, draft) = (files::create_draft(&path)?, files::draft_path(&path));
+        let mut file = files::create_draft(&path)?;
+        let draft = files::draft_path(&path);
         let written = borsh::to_vec(&(FORMAT, receipt, work))
             .and_then(|header| file.write_all(&header))
             .and_then(|()| file.write_all(bytes))

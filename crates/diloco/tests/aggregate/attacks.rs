@@ -23,7 +23,8 @@ const LARGE: i32 = 76;
 #[test]
 fn the_aggregate_stays_within_the_honest_spread() {
     let layout = Layout::new([("a", 60)]);
-    let (n, f) = (16, 3);
+    let n = 16;
+    let f = 3;
     let values = honest(&layout, n - f, 400);
     let centre = mean(&values.iter().collect::<Vec<_>>());
     let spread = values.iter().map(|v| distance(v, &centre)).fold(0.0, f64::max);

@@ -41,7 +41,8 @@ fn results_are_independent_of_order_threads_and_shards() {
         let (three, other) = pools[1].install(|| case.run(&layout, &reversed));
         assert!(bits(&one) == bits(&three) && stats == other, "{case:?}");
         assert!(stats.peers[0].capped_chunks > 0, "{case:?}");
-        let ((aggregator, limits), mut merged) = (case.aggregator(), AggregationStats::default());
+        let (aggregator, limits) = case.aggregator();
+        let mut merged = AggregationStats::default();
         for (index, slab) in layout.slabs().iter().enumerate() {
             let mut out = vec![f32::NAN; slab.range.len()];
             let part = aggregator.aggregate_slab(limits, &layout, slab, &inputs, &mut out);
@@ -63,8 +64,10 @@ impl Contribution for Unpacked<'_> {
 
 #[test]
 fn packed_signs_give_the_same_bits_as_their_codes() {
-    let (layout, sign) = (layout(), codec::Config { kind: CodecKind::Sign, ..Default::default() });
-    let (sign, author) = (sign.codec().unwrap(), PeerId::from_index(0));
+    let layout = layout();
+    let sign = codec::Config { kind: CodecKind::Sign, ..Default::default() };
+    let sign = sign.codec().unwrap();
+    let author = PeerId::from_index(0);
     let id = UpdateId { job: Hash([0; 32]), round: 0, author };
     // Correlated values, with chunks of zeros and chunks above the cap.
     let encode = |member: usize| {
@@ -97,10 +100,12 @@ fn rules_match_their_golden_hashes() {
         *x *= 9.0;
     }
     let sparse: Vec<_> = values.iter().map(|v| Vector::top_k(&layout, v, 400)).collect();
-    let (dense, mut all) = (dense(&layout, &values), Vec::new());
+    let dense = dense(&layout, &values);
+    let mut all = Vec::new();
     for case in [0, 1, 2].into_iter().flat_map(all_cases) {
         for (vectors, lr_sum) in [(&dense, 0.0), (&dense, 0.1), (&sparse, 0.0)] {
-            let ((aggregator, mut limits), mut out) = (case.aggregator(), vec![0.0; CHUNK + 703]);
+            let (aggregator, mut limits) = case.aggregator();
+            let mut out = vec![0.0; CHUNK + 703];
             limits.lr_sum = lr_sum;
             aggregator.aggregate(limits, &layout, &inputs(vectors), &mut out).expect("decodes");
             all.extend(out.iter().flat_map(|x| x.to_le_bytes()));

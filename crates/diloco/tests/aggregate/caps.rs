@@ -28,7 +28,8 @@ impl Round {
     /// Adds an update: a common direction plus its `own` noise, each row times its `scale`.
     fn push(&mut self, own: u64, scale: impl Fn(usize) -> f32) {
         // The rows are windows into short random vectors, which is much faster than drawing all.
-        let (common, own) = (noise(0, 3 * CHUNK), noise(1 + own, 3 * CHUNK));
+        let common = noise(0, 3 * CHUNK);
+        let own = noise(1 + own, 3 * CHUNK);
         let mixed: Vec<f32> = common.iter().zip(own).map(|(c, o)| (0.5 * c + o) as f32).collect();
         let mut values = Vec::with_capacity(self.layout.elements());
         for row in 0..self.layout.elements() / CHUNK {
@@ -45,7 +46,9 @@ impl Round {
 
     /// The row norms of an update.
     fn norms(&self, index: usize) -> Vec<f64> {
-        let (update, mut codes, mut norms) = (self.parse(index), Codes::default(), Vec::new());
+        let update = self.parse(index);
+        let mut codes = Codes::default();
+        let mut norms = Vec::new();
         for (index, block) in self.layout.blocks().iter().enumerate() {
             let mut values = vec![0.0; block.len()];
             update.block(index, &mut codes).expect("ours");
@@ -111,7 +114,8 @@ fn rescaling_does_not_undo_the_cap() {
     round.push(0, |row| if row == 7 { 1.0 } else { 1e-4 });
     // The mean gives the attacker its full third.
     let mean = Config { clip: Clip::Equal, ..Config::plain_mean() };
-    let (moved, honest) = (round.aggregate(mean)[7], round.norms(0)[7]);
+    let moved = round.aggregate(mean)[7];
+    let honest = round.norms(0)[7];
     assert!(moved < (2.0 + CHUNK_CAP) / 3.0 * honest, "{moved} of {honest}");
     assert!(moved > 0.9 * honest, "the attack must reach the cap: {moved} of {honest}");
 }
@@ -188,7 +192,8 @@ fn the_aggregate_is_capped_by_the_learning_rates() {
     }
     let vectors: Vec<Vector> = dense(&layout, &values);
     let (mean, _) = aggregate(&Case::new(Rule::Mean, 0), &layout, &vectors);
-    let (limits, mut out) = (RoundLimits { byzantine_weight: 0, lr_sum: 0.5 }, mean.clone());
+    let limits = RoundLimits { byzantine_weight: 0, lr_sum: 0.5 };
+    let mut out = mean.clone();
     let rule = Aggregator::new(&Config::default());
     let stats = rule.aggregate(limits, &layout, &inputs(&vectors), &mut out).expect("valid");
     assert_eq!((&out[..CHUNK], stats.capped_chunks), (&mean[..CHUNK], 2));

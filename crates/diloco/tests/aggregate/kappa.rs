@@ -55,7 +55,8 @@ fn climb(config: &Case, f: usize, seed: u64, steps: u64) -> f64 {
     for step in 0..steps {
         let at = 1000 + 8 * step;
         let mut other = cloud;
-        let (i, j) = (draw(at, N as u64) as usize, draw(at + 1, N as u64) as usize);
+        let i = draw(at, N as u64) as usize;
+        let j = draw(at + 1, N as u64) as usize;
         match draw(at + 2, 3) {
             0 => other[i] = other[j],
             1 => other[i][draw(at + 3, D as u64) as usize] += draw(at + 4, 401) - 200,
@@ -63,7 +64,8 @@ fn climb(config: &Case, f: usize, seed: u64, steps: u64) -> f64 {
         }
         let found = ratio(config, &layout, &subsets, &other);
         if found >= best {
-            (best, cloud) = (found, other);
+            best = found;
+            cloud = other;
         }
     }
     best

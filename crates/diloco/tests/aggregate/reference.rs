@@ -28,7 +28,8 @@ fn filtered_mean(vectors: &Vectors, f: usize) -> Vec<f64> {
     let cosines = |a: &Vec<f64>| vectors.iter().map(|b| dot(a, b) / norm(a) / norm(b)).collect();
     let agreements: Vec<f64> =
         vectors.iter().map(cosines).map(|c: Vec<f64>| lower_median(&c)).collect();
-    let (typical, elements) = (lower_median(&agreements), vectors[0].len());
+    let typical = lower_median(&agreements);
+    let elements = vectors[0].len();
     let tolerance = typical.max(2.0 / (elements as f64).sqrt()) * (1.0 - typical) / 2.0;
     let kept = |agreement: &f64| (2.0 - (typical - agreement) / tolerance).clamp(0.0, 1.0);
     let kept: Vec<f64> = agreements.iter().map(kept).collect();
@@ -57,7 +58,8 @@ fn scaled(vector: &[f64], factor: f64) -> Vec<f64> {
 
 /// Caps every chunk of the `clipped` vectors; `typical` is the median norm before clipping.
 fn capped(clipped: &Vectors, typical: f64) -> Vectors {
-    let (mut capped, elements) = (clipped.clone(), clipped[0].len());
+    let mut capped = clipped.clone();
+    let elements = clipped[0].len();
     for start in (0..elements).step_by(CHUNK) {
         let chunk = start..elements.min(start + CHUNK);
         let norms: Vec<f64> = clipped.iter().map(|v| norm(&v[chunk.clone()])).collect();

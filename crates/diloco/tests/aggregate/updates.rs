@@ -144,8 +144,8 @@ impl Case {
         layout: &Layout,
         inputs: &[Input<'_>],
     ) -> Result<(Vec<f32>, AggregationStats), Error> {
-        let ((aggregator, limits), mut out) =
-            (self.aggregator(), vec![f32::NAN; layout.elements()]);
+        let (aggregator, limits) = self.aggregator();
+        let mut out = vec![f32::NAN; layout.elements()];
         let stats = aggregator.aggregate(limits, layout, inputs, &mut out)?;
         assert!(out.iter().all(|x| x.is_finite()), "{self:?}");
         Ok((out, stats))

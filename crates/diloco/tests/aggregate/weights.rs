@@ -124,7 +124,8 @@ fn huge_weights_with_a_narrow_majority() {
     for x in &mut values[2] {
         *x *= -1e20;
     }
-    let (vectors, half) = (dense(&layout, &values), 1u64 << 62);
+    let vectors = dense(&layout, &values);
+    let half = 1u64 << 62;
     let inputs = weighted(&vectors, &[half + 1, half, 2 * half]);
     for case in all_cases(2 * half).iter().filter(|case| case.clip != Clip::None) {
         assert!(case.run(&layout, &inputs).0.iter().all(|x| x.abs() < 4.0), "{case:?}");
@@ -164,7 +165,8 @@ proptest! {
         let mut parts: Vec<u64> = parts.iter().map(|part| 256 * part).collect();
         parts[0] += 2 << who;
         // The weight 1 keeps the unit of both the same.
-        let (mut whole, mut split) = (weights.clone(), weights);
+        let mut whole = weights.clone();
+        let mut split = weights;
         whole[who] = parts.iter().sum();
         whole.push(1);
         split[who] = parts[0];

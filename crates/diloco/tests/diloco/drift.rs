@@ -61,14 +61,17 @@ struct Watched {
 
 impl Watched {
     fn new(kind: CodecKind, drift: f32) -> Self {
-        let (f, monitor) = (Federation::new(&rules(4)), DriftMonitor::new(&Config::default()));
+        let f = Federation::new(&rules(4));
+        let monitor = DriftMonitor::new(&Config::default());
         Self { f, monitor, kind, drift, is_late: false, replaces_key: false }
     }
 
     /// All members push the first tensor the same way, as they do a final norm.
     fn observe(&mut self, key: UpdateKey, member: usize) -> u8 {
         let layout = Layout::new([("norm", 64), ("matrix", 4096)]);
-        let (mut values, seed, step) = (vec![0.0; layout.elements()], member as u64, key.round);
+        let mut values = vec![0.0; layout.elements()];
+        let seed = member as u64;
+        let step = key.round;
         fill_normal(Address { seed, purpose: Purpose::Test, step, index: 0 }, 1.0, &mut values);
         values[..64].iter_mut().for_each(|x| *x += 2.0);
         if member == 3 {
@@ -87,10 +90,12 @@ impl Watched {
         let mut last = Vec::new();
         for _ in 0..count {
             self.f.each(members, Federation::receipt);
-            let (mut scales, mut late) = (Vec::new(), None);
+            let mut scales = Vec::new();
+            let mut late = None;
             for &member in members {
                 let update = &self.f.ledger.pending()[&self.f.id(member)];
-                let (id, key) = (update.id, UpdateKey::new(self.f.id(member), &update.receipt));
+                let id = update.id;
+                let key = UpdateKey::new(self.f.id(member), &update.receipt);
                 if member == 3 && self.is_late {
                     late = Some(key);
                 } else {
@@ -113,7 +118,8 @@ impl Watched {
             last = members.iter().map(|m| agreed(&self.f, *m)).collect();
             if self.replaces_key && open.is_multiple_of(2) {
                 // The first key stays the owner.
-                (self.f.keys[6], self.f.keys[7]) = (key(3), key(100 + open as usize));
+                self.f.keys[6] = key(3);
+                self.f.keys[7] = key(100 + open as usize);
                 self.f.block([self.f.replace_key(6, 3, 7)]);
                 self.f.keys.swap(3, 7);
             }
@@ -190,11 +196,12 @@ fn the_aggregate_of_equal_updates_is_proportional_to_their_scale() {
     let id = UpdateId { job: GENESIS, round: 0, author: PeerId::from_index(0) };
     let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut [1.0; 100]).unwrap();
     let update = &Update::parse(&bytes, codec.as_ref(), &layout, &id).unwrap();
-    let (scale, limits) = (UpdateScale(51), RoundLimits { byzantine_weight: 1, lr_sum: 0.0 });
+    let scale = UpdateScale(51);
+    let limits = RoundLimits { byzantine_weight: 1, lr_sum: 0.0 };
     let inputs = [0, 1, 2].map(|i| Input { peer: PeerId::from_index(i), weight: 1, scale, update });
     for rule in [Rule::FilteredMean, Rule::Median] {
-        let (aggregator, mut out) =
-            (Aggregator::new(&Config { rule, ..Config::default() }), [0.0; 100]);
+        let aggregator = Aggregator::new(&Config { rule, ..Config::default() });
+        let mut out = [0.0; 100];
         aggregator.aggregate(limits, &layout, &inputs, &mut out).unwrap();
         assert_eq!(out, [0.2; 100]);
     }

@@ -15,8 +15,10 @@ use crate::mutations::assert_binding;
 
 fn genesis() -> Genesis {
     let mut genesis = Genesis { members: vec![GenesisMember::default()], ..Genesis::default() };
-    (genesis.train.seq_len, genesis.train.batch_sequences) = (30, 6);
-    (genesis.model.vocab, genesis.federation.seed) = (Some(300), 9);
+    genesis.train.seq_len = 30;
+    genesis.train.batch_sequences = 6;
+    genesis.model.vocab = Some(300);
+    genesis.federation.seed = 9;
     genesis
 }
 
@@ -27,7 +29,8 @@ fn loader(genesis: &Genesis, data: &neuroshard_data::Config) -> Loader {
 
 /// Prepares `text` as `name`, in shards that sequences straddle.
 fn dataset(dir: &Path, name: &str, text: String, options: Options) -> PathBuf {
-    let (input, out) = (dir.join(name), dir.join(format!("{name}.prepared")));
+    let input = dir.join(name);
+    let out = dir.join(format!("{name}.prepared"));
     fs::write(&input, text).unwrap();
     prepare(&[input], &out, &Options { shard_tokens: 1111, ..options }, &|_| {}).unwrap();
     out
@@ -59,12 +62,14 @@ fn check(genesis: &Genesis, sources: &[DataSource], loader: &Loader, steps: u64)
 
 #[test]
 fn sequences_of_the_genesis_dataset_are_opened() {
-    let (temp, mut genesis) = (tempfile::tempdir().unwrap(), genesis());
+    let temp = tempfile::tempdir().unwrap();
+    let mut genesis = genesis();
     let synthetic = loader(&genesis, &genesis.data);
     check(&genesis, &[], &synthetic, 0);
     let dir = text(temp.path());
     let mut manifest = Manifest::load(&dir).unwrap();
-    (genesis.data.dir, genesis.federation.dataset) = (Some(dir), Some(manifest.dataset_hash()));
+    genesis.data.dir = Some(dir);
+    genesis.federation.dataset = Some(manifest.dataset_hash());
     let loader = loader(&genesis, &genesis.data);
     genesis.data.dir = None;
     // More than an epoch, so every shard boundary is crossed.
@@ -80,8 +85,10 @@ fn sequences_of_the_genesis_dataset_are_opened() {
 
 #[test]
 fn sequences_of_a_mixture_with_chats_are_opened() {
-    let (temp, genesis) = (tempfile::tempdir().unwrap(), genesis());
-    let (history, text) = (History::new(&temp.path().join("history")), text(temp.path()));
+    let temp = tempfile::tempdir().unwrap();
+    let genesis = genesis();
+    let history = History::new(&temp.path().join("history"));
+    let text = text(temp.path());
     let chat = |i| {
         let turn = |role| format!(r#"{{"role": "{role}", "content": "say {i}"}}"#);
         format!("{{\"messages\": [{}, {}]}}\n", turn("user"), turn("assistant"))
@@ -89,7 +96,8 @@ fn sequences_of_a_mixture_with_chats_are_opened() {
     let template = temp.path().join("template.jinja");
     let jinja = "{% for m in messages %}{{ m.content + '<|endoftext|>' }}{% endfor %}";
     fs::write(&template, jinja).unwrap();
-    let (tokenizer, chat_template) = (Some(text.join(Manifest::TOKENIZER_FILE)), Some(template));
+    let tokenizer = Some(text.join(Manifest::TOKENIZER_FILE));
+    let chat_template = Some(template);
     let options = Options { tokenizer, chat_template, seq_len: 30, ..Options::default() };
     let chats = dataset(temp.path(), "chats.jsonl", (0..90).map(chat).collect(), options);
     let source = |dir: &Path, weight| {

@@ -50,8 +50,10 @@ impl Run {
 
     /// Closes a round with two updates.
     fn close(&mut self, grows: bool) {
-        let (round, format) = (self.rounds.len() as u64, self.setup.format().clone());
-        let (codec, id) = (self.genesis.codec.codec().unwrap(), format.id(round, PeerId([0; 32])));
+        let round = self.rounds.len() as u64;
+        let format = self.setup.format().clone();
+        let codec = self.genesis.codec.codec().unwrap();
+        let id = format.id(round, PeerId([0; 32]));
         let layout = format.layout(self.size);
         let mut noise = vec![0.0; 10_007];
         let update = |index: u64| {
@@ -60,8 +62,8 @@ impl Run {
                 1e-6,
                 &mut noise,
             );
-            let (peer, mut values) =
-                (PeerId::from_index(index), noise.repeat(layout.elements() / noise.len() + 1));
+            let peer = PeerId::from_index(index);
+            let mut values = noise.repeat(layout.elements() / noise.len() + 1);
             let bytes = codec::encode(
                 codec.as_ref(),
                 layout,
@@ -96,7 +98,8 @@ impl Run {
             .add_round(&closed, |hash| Some(self.temp.path().join(hash.to_string())))
             .unwrap();
         self.rounds.push(closed);
-        let (rule, limits) = (Aggregator::new(&self.genesis.aggregate), RoundLimits::default());
+        let rule = Aggregator::new(&self.genesis.aggregate);
+        let limits = RoundLimits::default();
         let aggregated =
             aggregate_round(&rule, limits, &id, codec.as_ref(), layout, &received).unwrap();
         let settings = self.genesis.outer_settings().unwrap();
@@ -138,7 +141,8 @@ impl Run {
     fn grow(&mut self) {
         let format = self.setup.format();
         let old = format.layout(self.size);
-        let (from, to) = (*format.dims(self.size), *format.dims(self.size + 1));
+        let from = *format.dims(self.size);
+        let to = *format.dims(self.size + 1);
         let seed = self.genesis.plan(Hash([1; 32])).unwrap().seed;
         let growth = Growth::at_step(from, to, seed, 9).unwrap();
         self.size += 1;
@@ -203,7 +207,8 @@ fn a_node_and_any_ranks_reach_the_reference_state() {
 #[test]
 fn a_tensor_of_several_slabs_grows_in_the_middle_of_a_pass() {
     let mut run = Run::new(SLAB / 96 + 50, |genesis| {
-        (genesis.federation.max_growths, genesis.federation.round_s) = (Some(2), Some(60));
+        genesis.federation.max_growths = Some(2);
+        genesis.federation.round_s = Some(60);
     });
     for grows in [false, true, true, false] {
         run.close(grows);
@@ -222,7 +227,8 @@ fn any_range_of_a_grown_weight_matches_the_whole_tensor() {
     };
     let norm_eps = Growth::norm_eps(&from, 12);
     let to = model::Dims { layers: 2, width: 12, ffn: 9, vocab: 8, norm_eps, ..from };
-    let (growth, old) = (Growth::new(from, to, 1).unwrap(), weights_layout(&from));
+    let growth = Growth::new(from, to, 1).unwrap();
+    let old = weights_layout(&from);
     for tensor in weights_layout(&to).tensors() {
         let source = old.tensors().iter().find(|it| it.name == growth.source(&tensor.name));
         let values: Vec<f32> = source.unwrap().range.clone().map(|i| i as f32).collect();
@@ -275,9 +281,11 @@ fn check_openings(
     rounds: Range<u64>,
     ranges: &[(usize, Range<usize>)],
 ) {
-    let (model, round) = (history.load(setup, rounds.clone()).unwrap(), rounds.end);
+    let model = history.load(setup, rounds.clone()).unwrap();
+    let round = rounds.end;
     let mut reader = OuterReader::new(setup, history, rounds.start, round).unwrap();
-    let (size, state) = (model.size() as u8, model.hash());
+    let size = model.size() as u8;
+    let state = model.hash();
     for (number, (tensor, range)) in ranges.iter().cloned().enumerate() {
         let whole = &model.partition().layout.tensors()[tensor];
         let expected = &model.slice().weights[whole.range.clone()][range.clone()];
@@ -322,7 +330,8 @@ fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
 #[test]
 fn outer_weights_are_opened_across_slabs_and_a_growth() {
     let mut run = Run::new(SLAB / 96 + 50, |genesis| {
-        (genesis.federation.max_growths, genesis.federation.round_s) = (Some(1), Some(60));
+        genesis.federation.max_growths = Some(1);
+        genesis.federation.round_s = Some(60);
     });
     run.close(true);
     let ranges = [(0, SLAB - 3..SLAB + 2), (14, 5..90), (0, SLAB + 9..SLAB + 700)];
@@ -332,7 +341,8 @@ fn outer_weights_are_opened_across_slabs_and_a_growth() {
 #[test]
 fn initial_weights_are_opened_against_their_bundle() {
     let mut run = Run::new(1400, |_| ());
-    let (dir, dims) = (run.temp.path(), *run.setup.format().dims(0));
+    let dir = run.temp.path();
+    let dims = *run.setup.format().dims(0);
     let fill = |name: &str, values: &mut [f32]| {
         values.iter_mut().enumerate().for_each(|(i, it)| *it = (name.len() + i) as f32);
         Ok::<_, Error>(())

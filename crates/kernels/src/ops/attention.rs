@@ -245,7 +245,8 @@ impl DecodeAll<'_> {
         for &CachedSequence { cache, first_position, new_tokens } in self.sequences {
             let rows = row..row + new_tokens;
             row = rows.end;
-            let (extents, precision) = (self.extents(new_tokens), self.precision);
+            let extents = self.extents(new_tokens);
+            let precision = self.precision;
             let qkv = self.qkv.rows(rows.clone());
             let out = self.out.reborrow().rows(rows);
             decode(Decode { out, qkv, cache, first_position, extents, precision })?;

@@ -178,7 +178,8 @@ pub trait Kernel {
     }
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
         let ForwardPacked { out, inp, weight } = args;
-        let (weight, precision) = (weight.elements(), weight.precision());
+        let precision = weight.precision();
+        let weight = weight.elements();
         self.matmul_forward(Forward { out, inp, weight, precision })
     }
     fn matmul_backward_input(&self, args: BackwardInput<'_>) -> Result<(), OpError>;

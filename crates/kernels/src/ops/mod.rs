@@ -108,7 +108,8 @@ pub trait Kernels:
 /// Runs `work`, which calls many operations. On the CPU it runs on a thread of the pool, so that no
 /// thread must be woken for each operation.
 pub fn run_in_pool<R: Send>(kernels: &dyn Kernels, work: impl FnOnce() -> R + Send) -> R {
-    let (mut work, mut result) = (Some(work), None);
+    let mut work = Some(work);
+    let mut result = None;
     kernels.run_in_pool(&mut || {
         if let Some(work) = work.take() {
             result = Some(work());

@@ -174,7 +174,8 @@ impl<'a> ViewMut<'a> {
 
     /// The same view with a shorter lifetime.
     pub fn reborrow(&mut self) -> ViewMut<'_> {
-        let (dtype, shape) = (self.dtype, self.shape);
+        let dtype = self.dtype;
+        let shape = self.shape;
         ViewMut::new(self.mem(), dtype, shape)
     }
 

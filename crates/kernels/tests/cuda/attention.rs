@@ -34,7 +34,9 @@ fn tensor_core_attention_matches_cpu() {
 
 fn check(profile: Profile, [sequences, seq_len, heads, kv_heads, head_dim]: [usize; 5]) {
     let extents = Extents { sequences, seq_len, heads, kv_heads, head_dim };
-    let (n, width, row) = (extents.rows(), heads * head_dim, extents.qkv_width());
+    let n = extents.rows();
+    let width = heads * head_dim;
+    let row = extents.qkv_width();
     same(&format!("attention {profile:?} {extents:?}"), |device| {
         let precision = device.precision(profile);
         let t = precision.activation_dtype();
@@ -86,9 +88,14 @@ fn cache_append_matches_cpu() {
 #[test]
 fn decoding_matches_cpu() {
     for profile in [Profile::F32, Profile::Bf16, Profile::Tc] {
-        let (first_position, new, heads, kv_heads, head_dim) = (130, 3, 6, 2, 32);
+        let first_position = 130;
+        let new = 3;
+        let heads = 6;
+        let kv_heads = 2;
+        let head_dim = 32;
         let extents = Extents { sequences: 1, seq_len: new, heads, kv_heads, head_dim };
-        let (row, kv) = (extents.qkv_width(), 2 * kv_heads * head_dim);
+        let row = extents.qkv_width();
+        let kv = 2 * kv_heads * head_dim;
         same(&format!("decoding {profile:?}"), |device| {
             let precision = device.precision(profile);
             let t = precision.activation_dtype();

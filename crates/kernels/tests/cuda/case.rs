@@ -69,7 +69,8 @@ impl Device<'_> {
     }
 
     pub fn bits(&self, tensor: &Tensor) -> Vec<u32> {
-        let (shape, len) = (tensor.shape(), tensor.shape().len());
+        let shape = tensor.shape();
+        let len = tensor.shape().len();
         if tensor.dtype() == DType::Bf16 {
             let mut host = vec![bf16::ZERO; len];
             elementwise::copy(self.0, ViewMut::from_slice(&mut host, &shape), tensor.view())

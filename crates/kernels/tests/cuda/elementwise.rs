@@ -51,7 +51,8 @@ fn row_range_copy_leaves_other_rows_unchanged() {
 #[test]
 fn wrong_device_or_dtype_is_rejected() {
     each_device(|cuda, name| {
-        let (want, got) = (DType::F32, DType::U32);
+        let want = DType::F32;
+        let got = DType::U32;
         let mut tokens = cuda.zeros(DType::U32, &[4]).unwrap();
         let refused = Err(OpError::DTypeOrDevice { what: "elementwise::fill out", want, got });
         assert_eq!(fill(cuda, tokens.view_mut(), 1.0), refused, "{name}");

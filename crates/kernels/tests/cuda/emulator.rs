@@ -107,7 +107,8 @@ impl Emulator {
         // SAFETY: the library checks device addresses. Host addresses are slices of `bytes` bytes
         // that the caller borrows. There is space for a message of this length.
         let failed = unsafe {
-            let (kind, bytes) = (kind as u32, bytes as u64);
+            let kind = kind as u32;
+            let bytes = bytes as u64;
             (self.calls.transfer)(kind, to, from, bytes, words.as_mut_ptr(), words.len())
         };
         self.outcome(failed, words)

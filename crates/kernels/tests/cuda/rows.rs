@@ -15,7 +15,8 @@ fn rmsnorm_forward_matches_cpu() {
             let inp = device.put(dtype, &[n, c], &paint(n * c, 1009));
             let residual = device.put(dtype, &[n, c], &paint(n * c, 997));
             let weight = device.put(DType::F32, &[c], &paint(c, 31));
-            let (mut out, mut rstd) = (device.nans(dtype, &[n, c]), device.nans(DType::F32, &[n]));
+            let mut out = device.nans(dtype, &[n, c]);
+            let mut rstd = device.nans(DType::F32, &[n]);
             let args = rmsnorm::Forward {
                 out: out.view_mut(),
                 rstd: rstd.view_mut(),
@@ -79,7 +80,9 @@ fn rope_matches_cpu() {
         // Sequences, tokens, heads to rotate, heads in a row, head width.
         for (b, t, heads, all, d) in [(1, 1, 1, 1, 2), (2, 5, 4, 6, 6), (3, 7, 2, 3, 32)] {
             same(&format!("rope {dtype:?} {b} x {t} x {heads} of {all} x {d}"), |device| {
-                let (n, width, positions) = (b * t, all * d, t + 3);
+                let n = b * t;
+                let width = all * d;
+                let positions = t + 3;
                 let cos =
                     device.put(DType::F32, &[positions, d / 2], &paint(positions * d / 2, 53));
                 let sin =

@@ -28,7 +28,9 @@ fn multi_tensor_adamw_matches_cpu() {
             };
             LENGTHS.iter().map(|&n| device.put(DType::F32, &[n], &numbers(n))).collect()
         };
-        let (mut param, mut m, mut v) = (each(1009, false), each(997, false), each(613, true));
+        let mut param = each(1009, false);
+        let mut m = each(997, false);
+        let mut v = each(613, true);
         let grad = each(101, false);
         let mut copies: Vec<_> = LENGTHS.iter().map(|&n| device.nans(DType::Bf16, &[n])).collect();
         let state = param.iter_mut().zip(&mut m).zip(&mut v).zip(&grad).zip(&mut copies);

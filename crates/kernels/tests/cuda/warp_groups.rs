@@ -43,20 +43,26 @@ fn emulated_wgmma_attention_matches_cpu() {
         let device = Device(kernels, TensorCore::Hopper);
         let precision = Precision::Tc(TensorCore::Hopper);
         // Each output has whole tiles, which are stored in pairs, and partial ones.
-        let [n, i, o] = [136, 136, 264];
+        let n = 136;
+        let i = 136;
+        let o = 264;
         let inp = device.put(DType::Bf16, &[n, i], &smooth(n * i, 1009));
         let weight = device.put(DType::Bf16, &[o, i], &smooth(o * i, 613));
         let mut out = device.nans(DType::Bf16, &[n, o]);
-        let (result, x, w) = (out.view_mut(), inp.view(), weight.view());
+        let result = out.view_mut();
+        let x = inp.view();
+        let w = weight.view();
         let args = matmul::Forward { out: result, inp: x, weight: w, precision };
         matmul::forward(kernels, args).unwrap();
         let mut dinp = device.nans(DType::Bf16, &[n, i]);
-        let (dout, result) = (out.view(), dinp.view_mut());
+        let dout = out.view();
+        let result = dinp.view_mut();
         let args = matmul::BackwardInput { dinp: result, dout, weight: weight.view(), precision };
         matmul::backward_input(kernels, args).unwrap();
         let mut dweight = device.put(DType::F32, &[o, i], &smooth(o * i, 401));
-        let (start, dout, result) =
-            (matmul::AccumulatorInit::Existing, out.view(), dweight.view_mut());
+        let start = matmul::AccumulatorInit::Existing;
+        let dout = out.view();
+        let result = dweight.view_mut();
         let args =
             matmul::BackwardWeight { dweight: result, dout, inp: inp.view(), precision, start };
         matmul::backward_weight(kernels, args).unwrap();
@@ -71,7 +77,8 @@ fn emulated_wgmma_attention_matches_cpu() {
 fn run(kernels: &dyn Kernels, extents: Extents) -> Result<Vec<Vec<u32>>, OpError> {
     let device = Device(kernels, TensorCore::Hopper);
     let precision = Precision::Tc(TensorCore::Hopper);
-    let (n, row) = (extents.rows(), extents.qkv_width());
+    let n = extents.rows();
+    let row = extents.qkv_width();
     let width = extents.heads * extents.head_dim;
     let qkv = device.put(DType::Bf16, &[n, row], &smooth(n * row, 1009));
     let dout = device.put(DType::Bf16, &[n, width], &smooth(n * width, 613));
@@ -79,7 +86,8 @@ fn run(kernels: &dyn Kernels, extents: Extents) -> Result<Vec<Vec<u32>>, OpError
     let lines = [extents.sequences, extents.heads, extents.seq_len];
     let mut lse = device.nans(DType::F32, &lines);
     let mut dqkv = device.nans(DType::Bf16, &[n, row]);
-    let (o, l) = (out.view_mut(), lse.view_mut());
+    let o = out.view_mut();
+    let l = lse.view_mut();
     let args = attention::Forward { out: o, lse: l, qkv: qkv.view(), extents, precision };
     attention::forward(kernels, args)?;
     let args = attention::Backward {

@@ -83,7 +83,8 @@ fn step_matches_the_paper() {
     let mut state = [param.clone(), m.clone(), v.clone()];
     naive(&mut state, &grad, &SCALARS);
     let wide = |x: f32| f64::from(x);
-    let (mut exact_m, mut exact_v) = (Vec::new(), Vec::new());
+    let mut exact_m = Vec::new();
+    let mut exact_v = Vec::new();
     let exact: Vec<f64> = (0..n)
         .map(|i| {
             let g = wide(grad[i]) * wide(SCALARS.grad_scale);
@@ -187,10 +188,14 @@ fn wrong_shapes_and_types_are_rejected() {
     assert_eq!(run([8, 8, 8], grad, None), refused("adamw::update grad", &[8], &[6]));
     let short = Some(ViewMut::from_slice(&mut copy[..5], &[5]));
     assert_eq!(run([6, 6, 6], grad, short), refused("adamw::update copy", &[6], &[5]));
-    let (what, want, got) = ("adamw::update grad", DType::F32, DType::U32);
+    let what = "adamw::update grad";
+    let want = DType::F32;
+    let got = DType::U32;
     let result = run([6, 6, 6], View::from_slice(&[0u32; 6], &[6]), None);
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
-    let (what, want, got) = ("adamw::update copy", DType::Bf16, DType::F32);
+    let what = "adamw::update copy";
+    let want = DType::Bf16;
+    let got = DType::F32;
     let result = run([6, 6, 6], grad, Some(ViewMut::from_slice(&mut [0.0f32; 6], &[6])));
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
 }

@@ -73,8 +73,11 @@ fn execute(code: &[u8], registers: &[i64; 23], tiles: &mut Option<[Tile; 8]>) ->
     if map & 0x1f != 2 || prefix & 0x84 != 0 {
         return None;
     }
-    let (kind, third) = (prefix & 3, usize::from(!prefix >> 3 & 15));
-    let (mode, reg, rm) = (modrm >> 6, usize::from(modrm >> 3 & 7), usize::from(modrm & 7));
+    let kind = prefix & 3;
+    let third = usize::from(!prefix >> 3 & 15);
+    let mode = modrm >> 6;
+    let reg = usize::from(modrm >> 3 & 7);
+    let rm = usize::from(modrm & 7);
     let length = if mode == 3 { 5 } else { 4 + Address::length(&code[4..]) };
     if (opcode, kind, mode) == (0x49, NONE, 3) && modrm == 0xc0 {
         *tiles = None; // tilerelease
@@ -111,7 +114,8 @@ fn execute(code: &[u8], registers: &[i64; 23], tiles: &mut Option<[Tile; 8]>) ->
         }
         (0x5c, F3) if mode == 3 && reg != rm && reg != third && rm != third => {
             // tdpbf16ps
-            let (a, b) = (tiles[rm], tiles[third]);
+            let a = tiles[rm];
+            let b = tiles[third];
             // SAFETY: `level` has checked that the CPU has these features.
             unsafe { multiply(&mut tiles[reg], &a, &b) };
             MATMULS.fetch_add(1, Ordering::Relaxed);
@@ -140,7 +144,8 @@ impl Address {
         let value = |number: u8, extension: u8| {
             registers[REGISTERS[usize::from(number | extension << 3)] as usize]
         };
-        let [extend_index, extend_base] = [!map >> 6 & 1, !map >> 5 & 1];
+        let extend_index = !map >> 6 & 1;
+        let extend_base = !map >> 5 & 1;
         let base = if has_sib { code[1] } else { code[0] } & 7;
         let at = 1 + usize::from(has_sib);
         let displacement = match code[0] >> 6 {
@@ -169,7 +174,8 @@ fn multiply(sums: &mut Tile, a: &Tile, b: &Tile) {
     for (sums, a) in sums.iter_mut().zip(a) {
         let mut chains = [[0.0f32; 16]; 2];
         for (a, b) in a.iter().zip(b) {
-            let (mut even, mut odd) = ([0.0; 16], [0.0; 16]);
+            let mut even = [0.0; 16];
+            let mut odd = [0.0; 16];
             for i in 0..16 {
                 even[i] = f32::from_bits(b[i] << 16);
                 odd[i] = f32::from_bits(b[i] & 0xffff_0000);
@@ -196,10 +202,14 @@ fn multiply(sums: &mut Tile, a: &Tile, b: &Tile) {
 /// 2^-126. In that range the product and the sum are exact in f64.
 #[target_feature(enable = "avx2,fma")]
 fn fma(a: &[f32; 16], b: &[f32; 16], c: &mut [f32; 16]) {
-    let (mut a, mut b, mut old) = (*a, *b, *c);
+    let mut a = *a;
+    let mut b = *b;
+    let mut old = *c;
     let mut is_small = false;
     for i in 0..16 {
-        (a[i], b[i], old[i]) = (flushed(a[i]), flushed(b[i]), flushed(old[i]));
+        a[i] = flushed(a[i]);
+        b[i] = flushed(b[i]);
+        old[i] = flushed(old[i]);
         c[i] = a[i].mul_add(b[i], old[i]);
         is_small |= c[i].abs() <= f32::MIN_POSITIVE && c[i] != 0.0;
     }

@@ -92,8 +92,11 @@ impl Inputs {
 
     /// Output and logarithm of the sum for one query.
     fn naive_query(&self, precision: Precision, b: usize, h: usize, t: usize) -> (Vec<f32>, f32) {
-        let (e, (kh, vh)) = (self.extents, self.kv(h));
-        let (mut m, mut l, mut o) = (f32::NEG_INFINITY, 0.0f32, vec![0.0f32; e.head_dim]);
+        let e = self.extents;
+        let (kh, vh) = self.kv(h);
+        let mut m = f32::NEG_INFINITY;
+        let mut l = 0.0f32;
+        let mut o = vec![0.0f32; e.head_dim];
         for tile in (0..=t).step_by(KEY_TILE) {
             let keys: Vec<usize> = (tile..=t.min(tile + KEY_TILE - 1)).collect();
             let score = |&j: &usize| dot(precision, self.at(b, t, h), self.at(b, j, kh));
@@ -119,12 +122,16 @@ impl Inputs {
     /// Gradients of one key/value head and of the queries that use it.
     fn naive_group(&self, precision: Precision, b: usize, k: usize, r: &mut Results) {
         let e = self.extents;
-        let (group, d, len) = (e.heads / e.kv_heads, e.head_dim, e.seq_len);
+        let group = e.heads / e.kv_heads;
+        let d = e.head_dim;
+        let len = e.seq_len;
         let (kh, vh) = self.kv(k * group);
-        let (mut dk, mut dv) = (vec![0.0f32; len * d], vec![0.0f32; len * d]);
+        let mut dk = vec![0.0f32; len * d];
+        let mut dv = vec![0.0f32; len * d];
         for h in k * group..(k + 1) * group {
             let dout = |t: usize| &self.dout[self.out_at(b, t, h)];
-            let (mut p, mut ds) = (vec![0.0f32; len * len], vec![0.0f32; len * len]);
+            let mut p = vec![0.0f32; len * len];
+            let mut ds = vec![0.0f32; len * len];
             for t in 0..len {
                 let out = &r.out[self.out_at(b, t, h)];
                 let delta = (0..d).fold(0.0f32, |sum, i| dout(t)[i].mul_add(out[i], sum));
@@ -145,14 +152,17 @@ impl Inputs {
                 }
             }
             for (j, i) in (0..len).flat_map(|j| (0..d).map(move |i| (j, i))) {
-                let (to_k, to_v) = (&mut dk[j * d + i], &mut dv[j * d + i]);
-                let (mut k, mut v) = (Chain::new(precision, *to_k), Chain::new(precision, *to_v));
+                let to_k = &mut dk[j * d + i];
+                let to_v = &mut dv[j * d + i];
+                let mut k = Chain::new(precision, *to_k);
+                let mut v = Chain::new(precision, *to_v);
                 // Pairs are counted from the first query. Masked queries are zeros.
                 for t in 0..len {
                     v.add(p[t * len + j], dout(t)[i]);
                     k.add(ds[t * len + j], self.at(b, t, h)[i]);
                 }
-                (*to_k, *to_v) = (k.end(), v.end());
+                *to_k = k.end();
+                *to_v = v.end();
             }
         }
         for (j, i) in (0..len).flat_map(|j| (0..d).map(move |i| (j, i))) {
@@ -176,20 +186,23 @@ impl Inputs {
         let rows = [e.rows(), e.heads * e.head_dim];
         let packed = [e.rows(), e.qkv_width()];
         let per_query = [e.sequences, e.heads, e.seq_len];
-        let (extents, qkv) = (e, View::from_slice(&self.qkv, &packed));
-        let (out, lse) =
-            (ViewMut::from_slice(&mut r.out, &rows), ViewMut::from_slice(&mut r.lse, &per_query));
+        let extents = e;
+        let qkv = View::from_slice(&self.qkv, &packed);
+        let out = ViewMut::from_slice(&mut r.out, &rows);
+        let lse = ViewMut::from_slice(&mut r.lse, &per_query);
         forward(cpu, Forward { out, lse, qkv, extents, precision }).unwrap();
-        let (out, lse) = (View::from_slice(&r.out, &rows), View::from_slice(&r.lse, &per_query));
-        let (dqkv, dout) =
-            (ViewMut::from_slice(&mut r.dqkv, &packed), View::from_slice(&self.dout, &rows));
+        let out = View::from_slice(&r.out, &rows);
+        let lse = View::from_slice(&r.lse, &per_query);
+        let dqkv = ViewMut::from_slice(&mut r.dqkv, &packed);
+        let dout = View::from_slice(&self.dout, &rows);
         backward(cpu, Backward { dqkv, dout, out, lse, qkv, extents, precision }).unwrap();
         r
     }
 
     /// The formulas in f64, with the softmax of all scores at once.
     pub fn naive_f64(&self) -> [Vec<f64>; 3] {
-        let (e, scale) = (self.extents, 1.0 / (self.extents.head_dim as f64).sqrt());
+        let e = self.extents;
+        let scale = 1.0 / (self.extents.head_dim as f64).sqrt();
         let mut out = vec![0.0; self.dout.len()];
         let mut lse = Vec::new();
         let mut dqkv = vec![0.0; self.qkv.len()];
@@ -286,7 +299,8 @@ fn reference_gradient_matches_finite_differences() {
     };
     for (at, gradient) in dqkv.iter().enumerate() {
         let x = inputs.qkv[at];
-        let (above, below) = (x + step, x - step);
+        let above = x + step;
+        let below = x - step;
         inputs.qkv[at] = above;
         let mut difference = loss(&inputs);
         inputs.qkv[at] = below;
@@ -302,7 +316,8 @@ fn decoding_matches_forward_bitwise() {
     for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
         let inputs = Inputs::new(extents, 8.0);
         let Extents { seq_len, heads, kv_heads, head_dim, .. } = extents;
-        let (width, kv_width) = (extents.qkv_width(), 2 * kv_heads * head_dim);
+        let width = extents.qkv_width();
+        let kv_width = 2 * kv_heads * head_dim;
         // Rows of later positions must not be read.
         let positions = seq_len + 3;
         for precision in PRECISIONS {
@@ -343,14 +358,16 @@ fn decoding_matches_forward_bitwise() {
 #[test]
 fn attention_is_causal() {
     let extents = extents([1, 200, 3, 1, 16]);
-    let (inputs, mut changed) = (Inputs::new(extents, 8.0), Inputs::new(extents, 8.0));
+    let inputs = Inputs::new(extents, 8.0);
+    let mut changed = Inputs::new(extents, 8.0);
     let from = 131;
     for x in &mut changed.qkv[from * extents.qkv_width()..] {
         *x = 3.0 - *x;
     }
     for precision in PRECISIONS {
         each_cpu(|cpu, name| {
-            let (a, b) = (inputs.run(cpu, precision).out, changed.run(cpu, precision).out);
+            let a = inputs.run(cpu, precision).out;
+            let b = changed.run(cpu, precision).out;
             let same = from * extents.heads * extents.head_dim;
             assert_bits(&format!("{precision:?}, {name}"), &a[..same], &b[..same]);
             assert_ne!(a[same..], b[same..]);
@@ -381,8 +398,10 @@ fn wrong_extents_and_shapes_are_rejected() {
     let precision = Precision::F32;
     let run = |e: Extents, out: &[usize], lse: &[usize]| {
         let qkv = vec![0.0; e.rows() * e.qkv_width()];
-        let (mut o, mut l) = (nans(out.iter().product()), nans(lse.iter().product()));
-        let (out, lse) = (ViewMut::from_slice(&mut o, out), ViewMut::from_slice(&mut l, lse));
+        let mut o = nans(out.iter().product());
+        let mut l = nans(lse.iter().product());
+        let out = ViewMut::from_slice(&mut o, out);
+        let lse = ViewMut::from_slice(&mut l, lse);
         let qkv = View::from_slice(&qkv, &[e.rows(), e.qkv_width()]);
         forward(&cpu, Forward { out, lse, qkv, extents: e, precision })
     };
@@ -431,7 +450,8 @@ fn wrong_extents_and_shapes_are_rejected() {
     assert_eq!(decoded(one, 5), Ok(()));
     assert_eq!(decoded(one, 4), refused("attention::decode cache", &[5, 24], &[4, 24]));
     assert!(matches!(decoded(e, 5), Err(OpError::Extent { .. })));
-    let (mut cache, wrong) = (nans(12), refused("attention::append qkv", &[3, 8], &[2, 8]));
+    let mut cache = nans(12);
+    let wrong = refused("attention::append qkv", &[3, 8], &[2, 8]);
     let args = Append { cache: ViewMut::from_slice(&mut cache, &[3, 4]), qkv: view(&[2, 8]) };
     assert_eq!(append(&cpu, args), wrong);
 }

@@ -47,7 +47,8 @@ impl Lane {
         let [acc_bits, shift, ..] = address(16 + kind as u64).words();
         if let Kind::Any = kind {
             let number = |word: u32| f32::from_bits(word & 0xffff_0000);
-            let [a, b] = [[number(w0), number(w0 << 16)], [number(w1), number(w1 << 16)]];
+            let a = [number(w0), number(w0 << 16)];
+            let b = [number(w1), number(w1 << 16)];
             return Self { a, b, acc: f32::from_bits(acc_bits) };
         }
         // The exponent of the products. The factors get random parts of it.
@@ -67,7 +68,8 @@ impl Lane {
             };
             [number(factors, first), number(factors >> 8, exponent - first)]
         };
-        let [p, q] = [product(w0, w1), product(w2, w3)];
+        let p = product(w0, w1);
+        let q = product(w2, w3);
         let biased = center + 127 + (shift & 31) as i32 % (spread as i32 + 2) - 1;
         let acc = (acc_bits & 0x807f_ffff) | (biased.clamp(0, 254) as u32) << 23;
         Self { a: [p[0], q[0]], b: [p[1], q[1]], acc: f32::from_bits(acc) }
@@ -181,7 +183,8 @@ fn matmul_matches_the_instruction_at_every_level() {
         let columns = |f: &dyn Fn(usize) -> [f32; 2], n: usize| -> Vec<f32> {
             (0..2 * n).map(|at| f(at % n)[at / n]).collect()
         };
-        let (dout, inp) = (columns(&a, O), columns(&b, I));
+        let dout = columns(&a, O);
+        let inp = columns(&b, I);
         let acc: Vec<f32> = rows[0][..O * I].iter().map(|lane| lane.acc).collect();
         let outputs: Vec<Lane> =
             (0..O * I).map(|at| Lane { a: a(at / I), b: b(at % I), acc: acc[at] }).collect();
@@ -215,9 +218,13 @@ mod x86 {
     pub unsafe fn dot(lanes: &[Lane], out: &mut [f32]) {
         assert!(lanes.len() == 16 && out.len() == 16);
         let pair = |[even, odd]: [f32; 2]| even.to_bits() >> 16 | (odd.to_bits() & 0xffff_0000);
-        let (mut a, mut b, mut acc) = ([0u32; 16], [0u32; 16], [0.0f32; 16]);
+        let mut a = [0u32; 16];
+        let mut b = [0u32; 16];
+        let mut acc = [0.0f32; 16];
         for (i, lane) in lanes.iter().enumerate() {
-            (a[i], b[i], acc[i]) = (pair(lane.a), pair(lane.b), lane.acc);
+            a[i] = pair(lane.a);
+            b[i] = pair(lane.b);
+            acc[i] = lane.acc;
         }
         // SAFETY: the arrays have 16 elements of 32 bits, like a register. Its bits can be read as
         // pairs of bf16.
@@ -236,7 +243,8 @@ mod x86 {
     /// # Safety
     /// The CPU has FMA.
     pub unsafe fn two_fmas(lane: &Lane) -> f32 {
-        let (mut before, mut flushing) = (0u32, 0u32);
+        let mut before = 0u32;
+        let mut flushing = 0u32;
         let mut acc = lane.acc;
         // SAFETY: stores MXCSR to a local variable.
         unsafe { asm!("stmxcsr [{}]", in(reg) &raw mut before, options(nostack)) };

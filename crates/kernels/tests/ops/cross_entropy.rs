@@ -20,7 +20,8 @@ fn inputs(n: usize, v: usize) -> (Vec<f32>, Vec<u32>) {
 
 /// Losses and gradients.
 fn naive(logits: &[f32], targets: &[u32], v: usize) -> (Vec<f32>, Vec<f32>) {
-    let (mut losses, mut dlogits) = (Vec::new(), Vec::new());
+    let mut losses = Vec::new();
+    let mut dlogits = Vec::new();
     for (x, &target) in logits.chunks_exact(v).zip(targets) {
         let m = x.iter().fold(f32::NEG_INFINITY, |m, &x| if x > m { x } else { m });
         let e: Vec<f32> = x.iter().map(|x| math::exp_scalar(x - m)).collect();
@@ -34,7 +35,8 @@ fn naive(logits: &[f32], targets: &[u32], v: usize) -> (Vec<f32>, Vec<f32>) {
 }
 
 fn naive_f64(logits: &[f32], targets: &[u32], v: usize) -> (Vec<f64>, Vec<f64>) {
-    let (mut losses, mut dlogits) = (Vec::new(), Vec::new());
+    let mut losses = Vec::new();
+    let mut dlogits = Vec::new();
     for (x, &target) in logits.chunks_exact(v).zip(targets) {
         let m = x.iter().fold(f64::NEG_INFINITY, |m, &x| m.max(x.into()));
         let sum: f64 = x.iter().map(|&x| (f64::from(x) - m).exp()).sum();
@@ -82,7 +84,8 @@ fn both_forms_match_the_contract() {
             )
             .unwrap();
             assert_bits(&format!("forward, {n} x {v}, {name}"), &losses, &want);
-            let (mut losses, mut gradient) = (nans(n), logits.clone());
+            let mut losses = nans(n);
+            let mut gradient = logits.clone();
             run_backward(cpu, &mut losses, &mut gradient, &targets).unwrap();
             assert_bits(&format!("losses, {n} x {v}, {name}"), &losses, &want);
             assert_bits(&format!("gradient, {n} x {v}, {name}"), &gradient, &want_gradient);
@@ -95,7 +98,8 @@ fn both_forms_match_the_contract() {
 
 /// Losses and gradients of bf16 logits.
 fn naive_bf16(logits: &[bf16], targets: &[u32], v: usize) -> (Vec<f32>, Vec<f32>) {
-    let (mut losses, mut dlogits) = (Vec::new(), Vec::new());
+    let mut losses = Vec::new();
+    let mut dlogits = Vec::new();
     for (x, &target) in widened(logits).chunks_exact(v).zip(targets) {
         let m = x.iter().fold(f32::NEG_INFINITY, |m, &x| if x > m { x } else { m });
         let e: Vec<f32> = x.iter().map(|x| math::exp_scalar(x - m)).collect();
@@ -125,7 +129,8 @@ fn bf16_matches_the_contract() {
             };
             forward(cpu, args).unwrap();
             assert_bits(&format!("forward, {n} x {v}, {name}"), &losses, &want);
-            let (mut losses, mut gradient) = (nans(n), logits.clone());
+            let mut losses = nans(n);
+            let mut gradient = logits.clone();
             run_backward(cpu, &mut losses, &mut gradient, &targets).unwrap();
             assert_bits(&format!("losses, {n} x {v}, {name}"), &losses, &want);
             let what = format!("gradient, {n} x {v}, {name}");
@@ -139,14 +144,19 @@ fn bf16_matches_the_contract() {
 
 /// Ignored rows get +0 even if their logits are NaN, and the other rows are bitwise unchanged.
 fn check_ignored<E: Element>(logits: &[E], targets: &[u32], nan: E, widen: fn(&[E]) -> Vec<f32>) {
-    let (n, v) = (targets.len(), logits.len() / targets.len());
+    let n = targets.len();
+    let v = logits.len() / targets.len();
     each_cpu(|cpu, name| {
-        let (mut want, mut gradient) = (nans(n), logits.to_vec());
+        let mut want = nans(n);
+        let mut gradient = logits.to_vec();
         run_backward(cpu, &mut want, &mut gradient, targets).unwrap();
         let mut want_gradient = widen(&gradient);
-        let (mut logits, mut targets) = (logits.to_vec(), targets.to_vec());
+        let mut logits = logits.to_vec();
+        let mut targets = targets.to_vec();
         for row in (0..n).step_by(2) {
-            (targets[row], want[row], logits[row * v]) = (IGNORE_INDEX, 0.0, nan);
+            targets[row] = IGNORE_INDEX;
+            want[row] = 0.0;
+            logits[row * v] = nan;
             want_gradient[row * v..][..v].fill(0.0);
         }
         let mut losses = nans(n);
@@ -184,10 +194,13 @@ fn types_are_checked() {
         logits: View::from_slice(&logits, &[3, 4]),
         targets: View::from_slice(&targets, &[3]),
     };
-    let (what, want, got) = ("cross_entropy::forward losses", DType::F32, DType::Bf16);
+    let what = "cross_entropy::forward losses";
+    let want = DType::F32;
+    let got = DType::Bf16;
     assert_eq!(forward(&cpu, args), Err(OpError::DTypeOrDevice { what, want, got }));
     let result = run_backward(&cpu, &mut nans(3), &mut [7u32; 12], &targets);
-    let (what, got) = ("cross_entropy::forward_backward logits", DType::U32);
+    let what = "cross_entropy::forward_backward logits";
+    let got = DType::U32;
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
 }
 
@@ -204,7 +217,8 @@ fn nans_propagate_to_the_loss() {
     for (bad, at) in [(f32::NAN, 0), (f32::NAN, 2999), (f32::INFINITY, 130)] {
         let (mut logits, targets) = inputs(1, 3000);
         logits[at] = bad;
-        let (mut losses, mut logits) = ([0.0], narrow(&logits));
+        let mut losses = [0.0];
+        let mut logits = narrow(&logits);
         run_backward(&cpu, &mut losses, &mut logits, &targets).unwrap();
         assert!(losses[0].is_nan(), "{bad} at {at} of bf16 gave a loss of {}", losses[0]);
     }
@@ -213,10 +227,12 @@ fn nans_propagate_to_the_loss() {
 #[test]
 fn a_target_outside_the_vocabulary_changes_nothing() {
     each_cpu(|cpu, name| {
-        let (n, v) = (64, 300);
+        let n = 64;
+        let v = 300;
         let (logits, mut targets) = inputs(n, v);
         targets[41] = 300;
-        let (mut losses, mut gradient) = (nans(n), logits.clone());
+        let mut losses = nans(n);
+        let mut gradient = logits.clone();
         let refused = |what| Err(OpError::Token { what, index: 41, token: 300, vocab: v });
         let result = run_backward(cpu, &mut losses, &mut gradient, &targets);
         assert_eq!(result, refused("cross_entropy::forward_backward targets"), "{name}");
@@ -243,7 +259,8 @@ fn wrong_shapes_are_rejected() {
         targets: View::from_slice(&targets, &[3]),
     };
     assert_eq!(forward(&cpu, args), refused("cross_entropy::forward losses", &[3], &[2]));
-    let (mut losses, mut logits) = (nans(3), logits);
+    let mut losses = nans(3);
+    let mut logits = logits;
     let result = run_backward(&cpu, &mut losses, &mut logits, &targets[..2]);
     assert_eq!(result, refused("cross_entropy::forward_backward targets", &[3], &[2]));
 }

@@ -9,7 +9,8 @@ use crate::{Number, SHAPES, each_cpu, paint, paint_wild};
 
 /// One group, by section 20.
 fn by_contract<E: Number>(group: &[E]) -> Vec<E> {
-    let (x, bf) = (Vec::from_iter(group.iter().map(|x| x.wide())), |x| bf16::from_f32(x).to_f32());
+    let bf = |x| bf16::from_f32(x).to_f32();
+    let x = Vec::from_iter(group.iter().map(|x| x.wide()));
     if x.iter().any(|x| !bf(*x).is_finite()) {
         return vec![E::near(f32::from_bits(0x7fff_0000)); x.len()];
     }
@@ -107,7 +108,9 @@ fn the_packed_form_has_nine_bits_per_element_and_a_fixed_layout() {
 
 #[test]
 fn hostile_bytes_cause_no_panic() {
-    let (cpu, shape, mut out) = (one_thread(), [1000, 35], vec![0.0f32; 35_000]);
+    let cpu = one_thread();
+    let shape = [1000, 35];
+    let mut out = vec![0.0f32; 35_000];
     let mut packed = vec![0; cut::packed_bytes(1000, 35)];
     blake3::Hasher::new().finalize_xof().fill(&mut packed);
     packed[2] = cut::GROUP as u8;

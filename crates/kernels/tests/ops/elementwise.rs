@@ -14,7 +14,8 @@ fn lens() -> impl Iterator<Item = usize> {
 #[test]
 fn fill_and_add() {
     for n in lens() {
-        let (out, inp) = (paint_wild(n, 251, 1e30), paint_wild(n, 241, 1e30));
+        let out = paint_wild(n, 251, 1e30);
+        let inp = paint_wild(n, 241, 1e30);
         let want: Vec<f32> = out.iter().zip(&inp).map(|(x, y)| x + y).collect();
         let sum = |(&x, &y): (&f32, &f32)| f64::from(x) + f64::from(y);
         let exact: Vec<f64> = out.iter().zip(&inp).map(sum).collect();
@@ -81,7 +82,8 @@ fn copy_supports_every_dtype() {
 #[test]
 fn fill_and_add_of_bf16() {
     for n in lens() {
-        let (out, inp) = (narrow(&paint_wild(n, 251, 1e30)), narrow(&paint_wild(n, 241, 1e30)));
+        let out = narrow(&paint_wild(n, 251, 1e30));
+        let inp = narrow(&paint_wild(n, 241, 1e30));
         let want = rounded(out.iter().zip(&inp).map(|(x, y)| x.to_f32() + y.to_f32()).collect());
         let exact: Vec<f64> = out.iter().zip(&inp).map(|(x, y)| x.to_f64() + y.to_f64()).collect();
         assert_close("sum", &want, &exact, 1.0 / 256.0, 1e-38);
@@ -181,24 +183,29 @@ fn first_non_finite_bf16_is_found() {
 #[test]
 fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (mut out, inp) = (nans(6), paint(6, 7));
+    let mut out = nans(6);
+    let inp = paint(6, 7);
     let result = add(&cpu, ViewMut::from_slice(&mut out, &[6]), View::from_slice(&inp, &[2, 3]));
     assert_eq!(result, refused("elementwise::add inp", &[6], &[2, 3]));
     let result = copy(&cpu, ViewMut::from_slice(&mut out, &[6]), View::from_slice(&inp[..5], &[5]));
     assert_eq!(result, refused("elementwise::copy inp", &[6], &[5]));
     let result =
         copy(&cpu, ViewMut::from_slice(&mut out, &[6]), View::from_slice(&[1u32; 6], &[6]));
-    let (want, got) = (DType::F32, DType::U32);
+    let want = DType::F32;
+    let got = DType::U32;
     assert_eq!(result, Err(OpError::DTypeOrDevice { what: "elementwise::copy inp", want, got }));
     let result = fill(&cpu, ViewMut::from_slice(&mut [0u32; 2], &[2]), 1.0);
     assert_eq!(result, Err(OpError::DTypeOrDevice { what: "elementwise::fill out", want, got }));
     let what = "elementwise::add inp";
     let narrow = narrow(&inp);
     let result = add(&cpu, ViewMut::from_slice(&mut out, &[6]), View::from_slice(&narrow, &[6]));
-    let (want, got) = (DType::F32, DType::Bf16);
+    let want = DType::F32;
+    let got = DType::Bf16;
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
     let result = round(&cpu, ViewMut::from_slice(&mut out, &[6]), View::from_slice(&inp, &[6]));
-    let (what, want, got) = ("elementwise::round out", DType::Bf16, DType::F32);
+    let what = "elementwise::round out";
+    let want = DType::Bf16;
+    let got = DType::F32;
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
     let result = widen(&cpu, ViewMut::from_slice(&mut out, &[6]), View::from_slice(&inp, &[6]));
     assert_eq!(result, Err(OpError::DTypeOrDevice { what: "elementwise::widen inp", want, got }));

@@ -18,7 +18,8 @@ const VOCABS: [usize; 3] = [1, 13, 1009];
 #[test]
 fn forward_copies_rows() {
     for (&(n, c), vocab) in SHAPES.iter().flat_map(|s| VOCABS.map(|v| (s, v))) {
-        let (table, tokens) = (paint_wild(vocab * c, 251, 1e30), tokens(n, vocab));
+        let table = paint_wild(vocab * c, 251, 1e30);
+        let tokens = tokens(n, vocab);
         let row = |&t: &u32| table[t as usize * c..][..c].to_vec();
         let want: Vec<f32> = tokens.iter().flat_map(row).collect();
         each_cpu(|cpu, name| {
@@ -40,7 +41,8 @@ fn forward_copies_rows() {
 #[test]
 fn backward_adds_rows_in_order() {
     for (&(n, c), vocab) in SHAPES.iter().flat_map(|s| VOCABS.map(|v| (s, v))) {
-        let (before, tokens) = (paint(vocab * c, 241), tokens(n, vocab));
+        let before = paint(vocab * c, 241);
+        let tokens = tokens(n, vocab);
         let dout = paint_wild(n * c, 251, 1e4);
         let mut want = before.clone();
         for (&token, dout) in tokens.iter().zip(dout.chunks_exact(c)) {
@@ -49,7 +51,8 @@ fn backward_adds_rows_in_order() {
                 *d += x;
             }
         }
-        let (mut exact, mut size) = (wide(&before), wide(&before));
+        let mut exact = wide(&before);
+        let mut size = wide(&before);
         for x in &mut size {
             *x = x.abs();
         }
@@ -82,8 +85,11 @@ fn backward_adds_rows_in_order() {
 #[test]
 fn a_token_outside_the_vocabulary_changes_nothing() {
     each_cpu(|cpu, name| {
-        let (n, c, vocab) = (200, 129, 13);
-        let (table, mut tokens) = (paint(vocab * c, 241), tokens(n, vocab));
+        let n = 200;
+        let c = 129;
+        let vocab = 13;
+        let table = paint(vocab * c, 241);
+        let mut tokens = tokens(n, vocab);
         tokens[101] = u32::MAX;
         tokens[150] = 13;
         let refused = |what| Err(OpError::Token { what, index: 101, token: u32::MAX, vocab });
@@ -109,7 +115,8 @@ fn a_token_outside_the_vocabulary_changes_nothing() {
 #[test]
 fn special_values_stay_in_their_element() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, 1e-45, -0.0];
-    let (n, c) = (specials.len(), 37);
+    let n = specials.len();
+    let c = 37;
     let mut dout = paint(n * c, 251);
     for (i, &x) in specials.iter().enumerate() {
         dout[i * c + 5 + i] = x;
@@ -118,8 +125,10 @@ fn special_values_stay_in_their_element() {
     let want: Vec<f32> =
         tokens.iter().flat_map(|&t| dout[t as usize * c..][..c].to_vec()).collect();
     each_cpu(|cpu, name| {
-        let (mut out, mut dtable) = (nans(n * c), vec![0.0; n * c]);
-        let (tokens, table) = (View::from_slice(&tokens, &[n]), View::from_slice(&dout, &[n, c]));
+        let mut out = nans(n * c);
+        let mut dtable = vec![0.0; n * c];
+        let tokens = View::from_slice(&tokens, &[n]);
+        let table = View::from_slice(&dout, &[n, c]);
         forward(cpu, Forward { out: ViewMut::from_slice(&mut out, &[n, c]), tokens, table })
             .unwrap();
         assert_bits(name, &out, &want);
@@ -133,10 +142,12 @@ fn special_values_stay_in_their_element() {
 #[test]
 fn bf16_rows_are_copied_and_added_to_f32() {
     for (&(n, c), vocab) in SHAPES.iter().flat_map(|s| VOCABS.map(|v| (s, v))) {
-        let (table, tokens) = (narrow(&paint_wild(vocab * c, 251, 1e30)), tokens(n, vocab));
+        let table = narrow(&paint_wild(vocab * c, 251, 1e30));
+        let tokens = tokens(n, vocab);
         let row = |&t: &u32| table[t as usize * c..][..c].to_vec();
         let want: Vec<bf16> = tokens.iter().flat_map(row).collect();
-        let (before, dout) = (paint(vocab * c, 241), narrow(&paint_wild(n * c, 251, 1e4)));
+        let before = paint(vocab * c, 241);
+        let dout = narrow(&paint_wild(n * c, 251, 1e4));
         let mut sums = before.clone();
         for (&token, dout) in tokens.iter().zip(dout.chunks_exact(c)) {
             let row = &mut sums[token as usize * c..][..c];
@@ -146,13 +157,14 @@ fn bf16_rows_are_copied_and_added_to_f32() {
         }
         each_cpu(|cpu, name| {
             let tokens = View::from_slice(&tokens, &[n]);
-            let (mut out, mut dtable) = (bf16_nans(n * c), before.clone());
-            let (out_view, table) =
-                (ViewMut::from_slice(&mut out, &[n, c]), View::from_slice(&table, &[vocab, c]));
+            let mut out = bf16_nans(n * c);
+            let mut dtable = before.clone();
+            let out_view = ViewMut::from_slice(&mut out, &[n, c]);
+            let table = View::from_slice(&table, &[vocab, c]);
             forward(cpu, Forward { out: out_view, tokens, table }).unwrap();
             assert!(bits_of(&out) == bits_of(&want), "{n} x {c} of {vocab}, {name}");
-            let (dtable_view, dout) =
-                (ViewMut::from_slice(&mut dtable, &[vocab, c]), View::from_slice(&dout, &[n, c]));
+            let dtable_view = ViewMut::from_slice(&mut dtable, &[vocab, c]);
+            let dout = View::from_slice(&dout, &[n, c]);
             backward(cpu, Backward { dtable: dtable_view, tokens, dout }).unwrap();
             assert_bits(&format!("{n} x {c} of {vocab}, {name}"), &dtable, &sums);
         });
@@ -162,15 +174,23 @@ fn bf16_rows_are_copied_and_added_to_f32() {
 #[test]
 fn types_are_checked() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (table, x) = (narrow(&paint(20, 7)), paint(8, 7));
-    let (mut out, tokens) = (nans(8), View::from_slice(&[0u32, 1], &[2]));
-    let (out, table) = (ViewMut::from_slice(&mut out, &[2, 4]), View::from_slice(&table, &[5, 4]));
-    let (what, want, got) = ("embedding::forward out", DType::Bf16, DType::F32);
+    let table = narrow(&paint(20, 7));
+    let x = paint(8, 7);
+    let mut out = nans(8);
+    let tokens = View::from_slice(&[0u32, 1], &[2]);
+    let out = ViewMut::from_slice(&mut out, &[2, 4]);
+    let table = View::from_slice(&table, &[5, 4]);
+    let what = "embedding::forward out";
+    let want = DType::Bf16;
+    let got = DType::F32;
     let result = forward(&cpu, Forward { out, tokens, table });
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
     let mut dtable = bf16_nans(20);
-    let (dtable, dout) = (ViewMut::from_slice(&mut dtable, &[5, 4]), View::from_slice(&x, &[2, 4]));
-    let (what, want, got) = ("embedding::backward dtable", DType::F32, DType::Bf16);
+    let dtable = ViewMut::from_slice(&mut dtable, &[5, 4]);
+    let dout = View::from_slice(&x, &[2, 4]);
+    let what = "embedding::backward dtable";
+    let want = DType::F32;
+    let got = DType::Bf16;
     let result = backward(&cpu, Backward { dtable, tokens, dout });
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
 }
@@ -178,7 +198,8 @@ fn types_are_checked() {
 #[test]
 fn wrong_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (mut out, table) = (nans(6), paint(20, 7));
+    let mut out = nans(6);
+    let table = paint(20, 7);
     let args = Forward {
         out: ViewMut::from_slice(&mut out, &[2, 3]),
         tokens: View::from_slice(&[0u32, 1], &[2]),

@@ -30,12 +30,16 @@ const I: usize = 38;
 /// `units` of 2^-151. Its two products are `k` and `k + 2`, which AMX also adds in one chain.
 fn factors([row, column, k]: [usize; 3], sign: f32, units: f32) -> (Vec<f32>, Vec<f32>) {
     let ordinary = |n: usize| (0..n).map(|i| 1.0 + (i % 61) as f32 / 64.0).collect::<Vec<_>>();
-    let (mut inp, mut weight) = (ordinary(N * I), ordinary(O * I));
-    let (a, b) = (&mut inp[row * I..][..I], &mut weight[column * I..][..I]);
+    let mut inp = ordinary(N * I);
+    let mut weight = ordinary(O * I);
+    let a = &mut inp[row * I..][..I];
+    let b = &mut weight[column * I..][..I];
     // Zeros with the sign of the sum, so that a flushed sum keeps its own.
     a.fill(0.0 * sign);
-    (a[k], b[k]) = (sign * 0.5f32.powi(63), 0.5f32.powi(63));
-    (a[k + 2], b[k + 2]) = (-sign * units * 0.5f32.powi(75), 0.5f32.powi(76));
+    a[k] = sign * 0.5f32.powi(63);
+    b[k] = 0.5f32.powi(63);
+    a[k + 2] = -sign * units * 0.5f32.powi(75);
+    b[k + 2] = 0.5f32.powi(76);
     (inp, weight)
 }
 
@@ -44,7 +48,8 @@ fn factors([row, column, k]: [usize; 3], sign: f32, units: f32) -> (Vec<f32>, Ve
 fn each_case(test: impl Fn(&[f32], &[f32], usize, f32)) {
     for column in 0..O {
         for (case, (units, stays)) in CASES.into_iter().enumerate() {
-            let (row, k) = ((column + case) % N, (column + 7 * case) % (I - 2));
+            let row = (column + case) % N;
+            let k = (column + 7 * case) % (I - 2);
             let sign = if (column + case) % 2 == 0 { 1.0 } else { -1.0 };
             let (inp, weight) = factors([row, column, k], sign, units);
             test(
@@ -68,14 +73,17 @@ fn cpus() -> Vec<Cpu> {
 
 #[test]
 fn bf16_matmuls_flush_after_rounding() {
-    let (cpus, precision) = (cpus(), Precision::Bf16);
+    let cpus = cpus();
+    let precision = Precision::Bf16;
     each_case(|inp, weight, at, special| {
         let want = all_outputs(inp, weight, |a, b| chain::dot(precision, a, b));
         assert_eq!(want[at].to_bits(), special.to_bits());
-        let (inp, weight) = (View::from_slice(inp, &[N, I]), Tensor::from_slice(weight, &[O, I]));
+        let inp = View::from_slice(inp, &[N, I]);
+        let weight = Tensor::from_slice(weight, &[O, I]);
         let weight = Arc::new(weight);
         for cpu in &cpus {
-            let (mut plain, mut packed) = (nans(N * O), nans(N * O));
+            let mut plain = nans(N * O);
+            let mut packed = nans(N * O);
             let out = ViewMut::from_slice(&mut plain, &[N, O]);
             forward(cpu, Forward { out, inp, weight: weight.view(), precision }).unwrap();
             assert_bits(&format!("plain, {}", cpu.level()), &plain, &want);
@@ -90,7 +98,8 @@ fn bf16_matmuls_flush_after_rounding() {
 /// A tile that is repeated must start from the old values again.
 #[test]
 fn accumulating_matmuls_add_once() {
-    let (cpus, precision) = (cpus(), Precision::Bf16);
+    let cpus = cpus();
+    let precision = Precision::Bf16;
     let transposed = |x: &[f32]| {
         let rows = x.len() / I;
         (0..x.len()).map(|at| x[at % rows * I + at / rows]).collect::<Vec<_>>()
@@ -107,7 +116,8 @@ fn accumulating_matmuls_add_once() {
         };
         let want: Vec<f32> = before.iter().enumerate().map(output).collect();
         assert_eq!(want[at].to_bits(), special.to_bits());
-        let (dout, inp) = (transposed(inp), transposed(weight));
+        let dout = transposed(inp);
+        let inp = transposed(weight);
         for cpu in &cpus {
             let mut got = before.clone();
             let args = BackwardWeight {
@@ -125,9 +135,11 @@ fn accumulating_matmuls_add_once() {
 
 #[test]
 fn amx_sums_flush_after_rounding() {
-    let (cpus, core) = (cpus(), TensorCore::Amx);
+    let cpus = cpus();
+    let core = TensorCore::Amx;
     each_case(|inp, weight, at, _| {
-        let (inp, weight) = (narrow(inp), narrow(weight));
+        let inp = narrow(inp);
+        let weight = narrow(weight);
         let want = sum::chain(core, 0.0, &inp[at / O * I..][..I], &weight[at % O * I..][..I]);
         for cpu in &cpus {
             let mut got = bf16_nans(N * O);

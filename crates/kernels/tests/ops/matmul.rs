@@ -54,10 +54,11 @@ impl<E: Number> Inputs<E> {
     /// Runs all three matmuls. `start` is the start value of the weight gradient.
     pub fn run(&self, cpu: &Cpu, precision: Precision, start: AccumulatorInit) -> Outputs {
         let [n, i, o] = self.extents;
-        let (mut out, mut dinp) = (vec![E::NAN; n * o], vec![E::NAN; n * i]);
+        let mut out = vec![E::NAN; n * o];
+        let mut dinp = vec![E::NAN; n * i];
         let mut dweight = self.dweight.clone();
-        let (inp, weight) =
-            (View::from_slice(&self.inp, &[n, i]), View::from_slice(&self.weight, &[o, i]));
+        let inp = View::from_slice(&self.inp, &[n, i]);
+        let weight = View::from_slice(&self.weight, &[o, i]);
         let dout = View::from_slice(&self.dout, &[n, o]);
         let args = Forward { out: ViewMut::from_slice(&mut out, &[n, o]), inp, weight, precision };
         forward(cpu, args).unwrap();
@@ -77,9 +78,12 @@ impl<E: Number> Inputs<E> {
     /// All factors of output `at` of a matmul, in order.
     pub fn factors(&self, matmul: usize, at: usize) -> (Vec<E>, Vec<E>) {
         let [n, i, o] = self.extents;
-        let (inp, weight, dout) = (&self.inp, &self.weight, &self.dout);
+        let inp = &self.inp;
+        let weight = &self.weight;
+        let dout = &self.dout;
         let width = if matmul == 0 { o } else { i };
-        let (row, column) = (at / width, at % width);
+        let row = at / width;
+        let column = at % width;
         match matmul {
             0 => (0..i).map(|k| (inp[row * i + k], weight[column * i + k])).unzip(),
             1 => (0..o).map(|k| (dout[row * o + k], weight[k * i + column])).unzip(),
@@ -116,8 +120,10 @@ impl Inputs<f32> {
         let terms = || terms.iter().map(|&(a, b)| f64::from(a) * f64::from(b));
         let exact = f64::from(start) + terms().sum::<f64>();
         let sum_abs = f64::from(start).abs() + terms().map(f64::abs).sum::<f64>();
-        let (bound, off) = (bound(precision, terms().count(), sum_abs), f64::from(got) - exact);
-        let (name, extents) = (NAMES[matmul], self.extents);
+        let bound = bound(precision, terms().count(), sum_abs);
+        let off = f64::from(got) - exact;
+        let name = NAMES[matmul];
+        let extents = self.extents;
         let place = format!("{name}, {precision:?}, {extents:?} [{at}]");
         assert!(off.abs() <= bound, "{place}: {got:e}, not {exact:e}: off by {off:e} of {bound:e}");
     }
@@ -137,9 +143,11 @@ fn symmetric_matmul_matches_general_matmul_bitwise() {
         let matmuls = |cpu: &Cpu, precision, other: &[f32]| -> Outputs {
             let mut outs = [0; 3].map(|_| paint(n * n, 233));
             let [out, new, added] = outs.each_mut().map(|out| ViewMut::from_slice(out, &[n, n]));
-            let (inp, weight) = (View::from_slice(&x, &[n, k]), View::from_slice(other, &[n, k]));
+            let inp = View::from_slice(&x, &[n, k]);
+            let weight = View::from_slice(other, &[n, k]);
             forward(cpu, Forward { out, inp, weight, precision }).unwrap();
-            let (dout, inp) = (View::from_slice(&x, &[k, n]), View::from_slice(other, &[k, n]));
+            let dout = View::from_slice(&x, &[k, n]);
+            let inp = View::from_slice(other, &[k, n]);
             for (dweight, start) in
                 [(new, AccumulatorInit::Zero), (added, AccumulatorInit::Existing)]
             {
@@ -266,7 +274,9 @@ fn subnormals_that_round_up_to_normal_are_not_flushed() {
 
 #[test]
 fn weight_gradient_accumulates_across_halves() {
-    let [n, i, o] = [46, 67, 35];
+    let n = 46;
+    let i = 67;
+    let o = 35;
     let inputs = Inputs::<f32>::new([n, i, o], 1e3);
     for precision in PRECISIONS {
         let whole = inputs.run(
@@ -310,20 +320,25 @@ fn weight_gradient_accumulates_across_halves() {
 #[test]
 fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (mut out, x, precision) = (nans(12), paint(12, 7), Precision::F32);
+    let mut out = nans(12);
+    let x = paint(12, 7);
+    let precision = Precision::F32;
     let view = |shape: &[usize]| View::from_slice(&x[..shape.iter().product()], shape);
     let mut forward = |out_shape: &[usize], inp, weight| {
         let out = ViewMut::from_slice(&mut out[..out_shape.iter().product()], out_shape);
         forward(&cpu, Forward { out, inp, weight, precision })
     };
-    let (a, b) = (view(&[3, 4]), view(&[2, 4]));
+    let a = view(&[3, 4]);
+    let b = view(&[2, 4]);
     assert_eq!(forward(&[3, 2], a, b), Ok(()));
     assert_eq!(forward(&[2, 3], a, b), refused("matmul::forward out", &[3, 2], &[2, 3]));
     let wrong = refused("matmul::forward weight", &[2, 4], &[2, 3]);
     assert_eq!(forward(&[3, 2], a, view(&[2, 3])), wrong);
     assert!(matches!(forward(&[3, 2], view(&[12]), b), Err(OpError::Shape { .. })));
     let words = [0u32; 12];
-    let (what, want, got) = ("matmul::forward inp", DType::F32, DType::U32);
+    let what = "matmul::forward inp";
+    let want = DType::F32;
+    let got = DType::U32;
     let result = forward(&[3, 2], View::from_slice(&words, &[3, 4]), b);
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
 
@@ -336,7 +351,9 @@ fn wrong_shapes_and_types_are_rejected() {
     );
     let mut dweight = nans(8);
     let dweight = ViewMut::from_slice(&mut dweight, &[2, 4]);
-    let (dout, inp, start) = (view(&[3, 2]), view(&[2, 4]), AccumulatorInit::Zero);
+    let dout = view(&[3, 2]);
+    let inp = view(&[2, 4]);
+    let start = AccumulatorInit::Zero;
     let args = BackwardWeight { dweight, dout, inp, precision, start };
     assert_eq!(
         backward_weight(&cpu, args),

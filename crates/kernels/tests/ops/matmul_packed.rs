@@ -35,7 +35,8 @@ fn assert_same(cpu: &Cpu, name: &str, [i, o]: [usize; 2], (inp, weight): (&[f32]
         let packed = pack_slice(cpu, weight, [i, o], precision);
         assert_eq!((packed.shape(), packed.precision()), ([o, i], precision));
         for &n in ROWS {
-            let (mut want, mut got) = (nans(n * o), nans(n * o));
+            let mut want = nans(n * o);
+            let mut got = nans(n * o);
             let inp = View::from_slice(&inp[..n * i], &[n, i]);
             let out = ViewMut::from_slice(&mut want, &[n, o]);
             let weight = View::from_slice(weight, &[o, i]);
@@ -50,7 +51,8 @@ fn assert_same(cpu: &Cpu, name: &str, [i, o]: [usize; 2], (inp, weight): (&[f32]
 #[test]
 fn packed_weights_match_unpacked_bitwise() {
     for &[i, o] in WEIGHTS {
-        let (inp, weight) = (paint_wild(40 * i, 251, 1e3), paint_wild(o * i, 241, 1e3));
+        let inp = paint_wild(40 * i, 251, 1e3);
+        let weight = paint_wild(o * i, 241, 1e3);
         each_cpu(|cpu, name| assert_same(cpu, name, [i, o], (&inp, &weight)));
     }
 }
@@ -58,10 +60,13 @@ fn packed_weights_match_unpacked_bitwise() {
 /// NaN, infinities, values that overflow bf16, and subnormals.
 #[test]
 fn packed_special_values_match_unpacked() {
-    let [i, o] = [35, 37];
+    let i = 35;
+    let o = 37;
     for special in [0x7f80_0001, 0x7f80_0000, 0x7f7f_ffff, 1, 0x807f_ffff].map(f32::from_bits) {
-        let (mut inp, mut weight) = (paint(40 * i, 251), paint(o * i, 241));
-        (inp[20], weight[51]) = (special, special);
+        let mut inp = paint(40 * i, 251);
+        let mut weight = paint(o * i, 241);
+        inp[20] = special;
+        weight[51] = special;
         each_cpu(|cpu, name| assert_same(cpu, name, [i, o], (&inp, &weight)));
     }
 }
@@ -69,13 +74,15 @@ fn packed_special_values_match_unpacked() {
 /// The `tc` profile has no layout of its own, and shares the tensor.
 #[test]
 fn tensor_cores_use_the_plain_weight() {
-    let (cpu, precision) =
-        (Cpu::new(SimdLevel::best(), 2).unwrap(), Precision::Tc(TensorCore::Hopper));
-    let (inp, weight) = (narrow(&paint(3 * 37, 251)), narrow(&paint(21 * 37, 241)));
+    let cpu = Cpu::new(SimdLevel::best(), 2).unwrap();
+    let precision = Precision::Tc(TensorCore::Hopper);
+    let inp = narrow(&paint(3 * 37, 251));
+    let weight = narrow(&paint(21 * 37, 241));
     let weight = Arc::new(Tensor::from_slice(&weight, &[21, 37]));
     let packed = pack(&cpu, vec![weight.clone()], precision).unwrap().remove(0);
     assert_eq!(Arc::strong_count(&weight), 2);
-    let (mut want, mut got) = (bf16_nans(3 * 21), bf16_nans(3 * 21));
+    let mut want = bf16_nans(3 * 21);
+    let mut got = bf16_nans(3 * 21);
     let inp = View::from_slice(&inp, &[3, 37]);
     let out = ViewMut::from_slice(&mut want, &[3, 21]);
     forward(&cpu, Forward { out, inp, weight: weight.view(), precision }).unwrap();
@@ -87,7 +94,8 @@ fn tensor_cores_use_the_plain_weight() {
 #[test]
 fn wrong_shapes_and_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (mut out, x) = (nans(6), paint(12, 7));
+    let mut out = nans(6);
+    let x = paint(12, 7);
     let weight = pack_slice(&cpu, &x[..8], [4, 2], Precision::Bf16);
     let mut multiply = |out_shape: &[usize], inp_shape: &[usize]| {
         let out = ViewMut::from_slice(&mut out[..out_shape.iter().product()], out_shape);
@@ -101,7 +109,9 @@ fn wrong_shapes_and_types_are_rejected() {
     assert_eq!(multiply(&[3, 2], &[3, 3]), wrong);
     assert!(matches!(multiply(&[3, 2], &[12]), Err(OpError::Shape { .. })));
 
-    let (what, want, got) = ("matmul::pack weight", DType::F32, DType::U32);
+    let what = "matmul::pack weight";
+    let want = DType::F32;
+    let got = DType::U32;
     let words = Arc::new(Tensor::zeros(DType::U32, &[2, 4]));
     let error = pack(&cpu, vec![words], Precision::F32).unwrap_err();
     assert_eq!(error, OpError::DTypeOrDevice { what, want, got });

@@ -47,7 +47,8 @@ fn multi_tensor_sums_match_single_sums() {
         let mut sums = nans(want.len());
         block_sums(cpu, &mut sums, &views).unwrap();
         assert_bits(name, &sums, &want);
-        let (got, want) = (want.len() + 1, want.len());
+        let got = want.len() + 1;
+        let want = want.len();
         let result = block_sums(cpu, &mut nans(got), &views);
         assert_eq!(result, refused("norm::block_sums sums", &[want], &[got]));
     });
@@ -71,7 +72,9 @@ fn infinities_propagate() {
 #[test]
 fn wrong_dtype_is_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (what, want, got) = ("norm::block_sums tensors", DType::F32, DType::U32);
+    let what = "norm::block_sums tensors";
+    let want = DType::F32;
+    let got = DType::U32;
     let result = sum_squares(&cpu, 0.0, View::from_slice(&[1u32; 6], &[6]));
     assert_eq!(result, Err(OpError::DTypeOrDevice { what, want, got }));
 }

@@ -10,7 +10,8 @@ pub const EPS: f32 = 1e-5;
 /// `out` and `rstd`.
 fn naive(inp: &[f32], weight: &[f32]) -> (Vec<f32>, Vec<f32>) {
     let c = weight.len();
-    let (mut out, mut rstd) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut rstd = Vec::new();
     for x in inp.chunks_exact(c) {
         let r = 1.0 / (row_sum(c, |i, p| x[i].mul_add(x[i], p)) / c as f32 + EPS).sqrt();
         rstd.push(r);
@@ -35,7 +36,8 @@ pub fn naive_f64<E: Number>(inp: &[E], weight: &[f32]) -> Vec<f64> {
 pub fn run_forward<E: Number>(cpu: &Cpu, inp: &[E], weight: &[f32]) -> (Vec<f32>, Vec<f32>) {
     let c = weight.len();
     let n = inp.len() / c;
-    let (mut out, mut rstd) = (vec![E::NAN; n * c], nans(n));
+    let mut out = vec![E::NAN; n * c];
+    let mut rstd = nans(n);
     let args = Forward {
         out: ViewMut::from_slice(&mut out, &[n, c]),
         rstd: ViewMut::from_slice(&mut rstd, &[n]),
@@ -55,7 +57,9 @@ pub fn run_residual<E: Number>(
 ) -> [Vec<f32>; 3] {
     let c = weight.len();
     let n = inp.len() / c;
-    let (mut out, mut sum, mut rstd) = (vec![E::NAN; n * c], vec![E::NAN; n * c], nans(n));
+    let mut out = vec![E::NAN; n * c];
+    let mut sum = vec![E::NAN; n * c];
+    let mut rstd = nans(n);
     let args = ForwardResidual {
         out: ViewMut::from_slice(&mut out, &[n, c]),
         rstd: ViewMut::from_slice(&mut rstd, &[n]),
@@ -73,7 +77,8 @@ pub fn run_residual<E: Number>(
 fn forward_matches_the_contract() {
     for &(n, c) in SHAPES {
         for largest in [1.0, 1e12] {
-            let (inp, weight) = (paint_wild(n * c, 251, largest), paint(c, 241));
+            let inp = paint_wild(n * c, 251, largest);
+            let weight = paint(c, 241);
             let (want, want_rstd) = naive(&inp, &weight);
             each_cpu(|cpu, name| {
                 let (out, rstd) = run_forward(cpu, &inp, &weight);
@@ -88,7 +93,8 @@ fn forward_matches_the_contract() {
 #[test]
 fn forward_residual_equals_add_then_forward() {
     for &(n, c) in SHAPES {
-        let (inp, residual) = (paint_wild(n * c, 251, 1e9), paint_wild(n * c, 257, 1e9));
+        let inp = paint_wild(n * c, 251, 1e9);
+        let residual = paint_wild(n * c, 257, 1e9);
         let weight = paint(c, 241);
         let want_sum: Vec<f32> = inp.iter().zip(&residual).map(|(x, r)| r + x).collect();
         let (want, want_rstd) = naive(&want_sum, &weight);
@@ -114,17 +120,21 @@ pub struct Inputs<E> {
 impl<E: Number> Inputs<E> {
     /// `rstd_of` computes `rstd` from the input and the weight.
     pub fn new(n: usize, c: usize, rstd_of: impl Fn(&[f32], &[f32]) -> Vec<f32>) -> Self {
-        let (inp, weight) = (near(paint_wild(n * c, 251, 1e6)), paint(c, 241));
+        let inp = near(paint_wild(n * c, 251, 1e6));
+        let weight = paint(c, 241);
         let rstd = rstd_of(&as_f32(&inp), &weight);
-        let (dout, dinp) = (near(paint(n * c, 239)), near(paint(n * c, 233)));
+        let dout = near(paint(n * c, 239));
+        let dinp = near(paint(n * c, 233));
         Self { dout, inp, weight, rstd, dinp, dweight: paint(c, 229) }
     }
 
     /// `dinp` and `dweight` in f64.
     pub fn naive_f64(&self, c: usize) -> (Vec<f64>, Vec<f64>) {
-        let (mut dinp, mut dweight) = (as_f64(&self.dinp), as_f64(&self.dweight));
+        let mut dinp = as_f64(&self.dinp);
+        let mut dweight = as_f64(&self.dweight);
         for n in 0..self.rstd.len() {
-            let (dout, x) = (as_f64(&self.dout[n * c..][..c]), as_f64(&self.inp[n * c..][..c]));
+            let dout = as_f64(&self.dout[n * c..][..c]);
+            let x = as_f64(&self.inp[n * c..][..c]);
             let mean = x.iter().map(|x| x * x).sum::<f64>() / c as f64;
             let rstd = 1.0 / (mean + f64::from(EPS)).sqrt();
             let g: Vec<f64> = dout.iter().zip(as_f64(&self.weight)).map(|(d, w)| d * w).collect();
@@ -139,7 +149,8 @@ impl<E: Number> Inputs<E> {
 
     /// `dinp`, as f32, and `dweight`.
     pub fn run(&self, cpu: &Cpu, n: usize, c: usize) -> (Vec<f32>, Vec<f32>) {
-        let (mut dinp, mut dweight) = (self.dinp.clone(), self.dweight.clone());
+        let mut dinp = self.dinp.clone();
+        let mut dweight = self.dweight.clone();
         let args = Backward {
             dinp: ViewMut::from_slice(&mut dinp, &[n, c]),
             dweight: ViewMut::from_slice(&mut dweight, &[c]),
@@ -161,9 +172,11 @@ fn rstd_of(inp: &[f32], weight: &[f32]) -> Vec<f32> {
 impl Inputs<f32> {
     /// `dinp` and `dweight`.
     fn naive(&self, c: usize) -> (Vec<f32>, Vec<f32>) {
-        let (mut dinp, mut dweight) = (self.dinp.clone(), self.dweight.clone());
+        let mut dinp = self.dinp.clone();
+        let mut dweight = self.dweight.clone();
         for (n, &rstd) in self.rstd.iter().enumerate() {
-            let (dout, x) = (&self.dout[n * c..][..c], &self.inp[n * c..][..c]);
+            let dout = &self.dout[n * c..][..c];
+            let x = &self.inp[n * c..][..c];
             let g: Vec<f32> = dout.iter().zip(&self.weight).map(|(d, w)| d * w).collect();
             let dot = row_sum(c, |i, p| g[i].mul_add(x[i], p));
             let scale = ((rstd * rstd) * rstd) * (dot / c as f32);
@@ -194,11 +207,13 @@ fn backward_matches_the_contract() {
 
 #[test]
 fn backward_accumulates_across_halves() {
-    let (n, c) = (60, 515);
+    let n = 60;
+    let c = 515;
     let inputs = Inputs::new(n, c, rstd_of);
     let (whole, whole_weight) = inputs.run(&Cpu::new(SimdLevel::best(), 2).unwrap(), n, c);
     each_cpu(|cpu, name| {
-        let (mut dinp, mut dweight) = (inputs.dinp.clone(), inputs.dweight.clone());
+        let mut dinp = inputs.dinp.clone();
+        let mut dweight = inputs.dweight.clone();
         for rows in [0..23, 23..60] {
             let part = |x| View::from_slice(x, &[n, c]).rows(rows.clone());
             backward(
@@ -222,7 +237,9 @@ fn backward_accumulates_across_halves() {
 #[test]
 fn wrong_shapes_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (mut out, mut rstd, inp) = (nans(12), nans(3), paint(12, 7));
+    let mut out = nans(12);
+    let mut rstd = nans(3);
+    let inp = paint(12, 7);
     let mut run = |rstd_len: usize, weight: &[f32]| {
         forward(
             &cpu,
@@ -267,8 +284,10 @@ fn wrong_shapes_are_rejected() {
 #[test]
 fn special_values_match_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MAX, 1e-45, 0.0];
-    let (n, c) = (2 * specials.len(), 133);
-    let (mut inp, weight) = (paint(n * c, 251), paint(c, 241));
+    let n = 2 * specials.len();
+    let c = 133;
+    let mut inp = paint(n * c, 251);
+    let weight = paint(c, 241);
     for (i, x) in specials.into_iter().enumerate() {
         inp[2 * i * c + 11 * i + 60] = x;
     }
@@ -282,7 +301,8 @@ fn special_values_match_the_contract() {
         assert!(out.chunks(c).skip(1).step_by(2).flatten().all(|x| x.is_finite()), "{name}");
     });
     let mut inputs = Inputs::new(n, c, rstd_of);
-    (inputs.inp, inputs.rstd) = (inp, want_rstd);
+    inputs.inp = inp;
+    inputs.rstd = want_rstd;
     let (want, want_weight) = inputs.naive(c);
     each_cpu(|cpu, name| {
         let (dinp, dweight) = inputs.run(cpu, n, c);

@@ -53,7 +53,8 @@ impl Shape {
     fn inputs(&self) -> [Vec<f32>; 3] {
         let x = paint_wild(self.rows() * self.width(), 251, 1e4);
         let angle = |i: usize| {
-            let (p, i) = (i / self.half, i % self.half);
+            let p = i / self.half;
+            let i = i % self.half;
             p as f64 * 10_000f64.powf(-(i as f64) / self.half as f64)
         };
         let table = |f: fn(f64) -> f64| {
@@ -100,14 +101,19 @@ fn rotations_match_the_contract() {
         let [x, cos, sin] = shape.inputs();
         for direction in [Direction::Forward, Direction::Inverse] {
             let sign = if direction == Direction::Forward { 1.0 } else { -1.0 };
-            let (mut want, mut exact) =
-                (x.clone(), Vec::from_iter(x.iter().map(|&x| f64::from(x))));
+            let mut want = x.clone();
+            let mut exact = Vec::from_iter(x.iter().map(|&x| f64::from(x)));
             shape.each_pair(|a, b, at| {
-                let (c, s) = (cos[at], sign * sin[at]);
-                (want[a], want[b]) = (x[a].mul_add(c, -(x[b] * s)), x[b].mul_add(c, x[a] * s));
-                let (c, s) = (f64::from(c), f64::from(s));
-                let (xa, xb) = (f64::from(x[a]), f64::from(x[b]));
-                (exact[a], exact[b]) = (xa * c - xb * s, xb * c + xa * s);
+                let c = cos[at];
+                let s = sign * sin[at];
+                want[a] = x[a].mul_add(c, -(x[b] * s));
+                want[b] = x[b].mul_add(c, x[a] * s);
+                let c = f64::from(c);
+                let s = f64::from(s);
+                let xa = f64::from(x[a]);
+                let xb = f64::from(x[b]);
+                exact[a] = xa * c - xb * s;
+                exact[b] = xb * c + xa * s;
             });
             each_cpu(|cpu, name| {
                 let mut got = x.clone();
@@ -126,13 +132,19 @@ fn bf16_is_widened_and_rounded() {
         let x = narrow(&x);
         for direction in [Direction::Forward, Direction::Inverse] {
             let sign = if direction == Direction::Forward { 1.0 } else { -1.0 };
-            let (before, mut want) = (widened(&x), widened(&x));
+            let before = widened(&x);
+            let mut want = widened(&x);
             let mut exact = wide(&want);
             shape.each_pair(|a, b, at| {
-                let (c, s, xa, xb) = (cos[at], sign * sin[at], before[a], before[b]);
-                (want[a], want[b]) = (xa.mul_add(c, -(xb * s)), xb.mul_add(c, xa * s));
+                let c = cos[at];
+                let s = sign * sin[at];
+                let xa = before[a];
+                let xb = before[b];
+                want[a] = xa.mul_add(c, -(xb * s));
+                want[b] = xb.mul_add(c, xa * s);
                 let [c, s, xa, xb] = [c, s, xa, xb].map(f64::from);
-                (exact[a], exact[b]) = (xa * c - xb * s, xb * c + xa * s);
+                exact[a] = xa * c - xb * s;
+                exact[b] = xb * c + xa * s;
             });
             let want = rounded(want);
             each_cpu(|cpu, name| {
@@ -169,8 +181,10 @@ fn special_values_stay_in_their_pair() {
     }
     let mut want = x.clone();
     shape.each_pair(|a, b, at| {
-        let (c, s) = (cos[at], sin[at]);
-        (want[a], want[b]) = (x[a].mul_add(c, -(x[b] * s)), x[b].mul_add(c, x[a] * s));
+        let c = cos[at];
+        let s = sin[at];
+        want[a] = x[a].mul_add(c, -(x[b] * s));
+        want[b] = x[b].mul_add(c, x[a] * s);
     });
     each_cpu(|cpu, name| {
         let mut got = x.clone();
@@ -183,7 +197,8 @@ fn special_values_stay_in_their_pair() {
 fn tables_are_f32() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let mut x = narrow(&paint(6 * 10, 7));
-    let (table, narrow_table) = (paint(4 * 2, 5), narrow(&paint(4 * 2, 5)));
+    let table = paint(4 * 2, 5);
+    let narrow_table = narrow(&paint(4 * 2, 5));
     let args = Rotate {
         x: ViewMut::from_slice(&mut x, &[6, 10]),
         cos: View::from_slice(&table, &[4, 2]),
@@ -193,17 +208,23 @@ fn tables_are_f32() {
         first_position: 1,
         direction: Direction::Forward,
     };
-    let (what, want, got) = ("rope::rotate sin", DType::F32, DType::Bf16);
+    let what = "rope::rotate sin";
+    let want = DType::F32;
+    let got = DType::Bf16;
     assert_eq!(rotate(&cpu, args), Err(OpError::DTypeOrDevice { what, want, got }));
 }
 
 #[test]
 fn bad_extents_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (mut x, table) = (paint(6 * 10, 7), paint(4 * 2, 5));
+    let mut x = paint(6 * 10, 7);
+    let table = paint(4 * 2, 5);
     let mut run = |heads, seq_len, first_position| {
-        let (x, table) = (ViewMut::from_slice(&mut x, &[6, 10]), View::from_slice(&table, &[4, 2]));
-        let (cos, sin, direction) = (table, table, Direction::Forward);
+        let x = ViewMut::from_slice(&mut x, &[6, 10]);
+        let table = View::from_slice(&table, &[4, 2]);
+        let cos = table;
+        let sin = table;
+        let direction = Direction::Forward;
         let args = Rotate { x, cos, sin, heads, seq_len, first_position, direction };
         rotate(&cpu, args).map_err(|error| match error {
             OpError::Extent { what, .. } => what,

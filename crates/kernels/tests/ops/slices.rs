@@ -71,15 +71,16 @@ const COLUMNS: Range<usize> = 3..40;
 
 fn matmuls<E: Number>(precision: Precision) {
     let [whole, judge] = machines();
-    let (n, inner, outer) = (61, 70, 90);
-    let (inp, weight, dout) = (
-        Matrix::<E>::new(n, inner, 251),
-        Matrix::new(outer, inner, 241),
-        Matrix::new(n, outer, 239),
-    );
+    let n = 61;
+    let inner = 70;
+    let outer = 90;
+    let inp = Matrix::<E>::new(n, inner, 251);
+    let weight = Matrix::new(outer, inner, 241);
+    let dout = Matrix::new(n, outer, 239);
     let forward = |cpu: &Cpu, inp: &Matrix<E>, weight: &Matrix<E>| {
         let mut out = Matrix::<E>::unset(inp.rows, weight.rows);
-        let (inp, weight) = (inp.view(), weight.view());
+        let inp = inp.view();
+        let weight = weight.view();
         matmul::forward(cpu, matmul::Forward { out: out.view_mut(), inp, weight, precision })
             .unwrap();
         out
@@ -124,10 +125,13 @@ fn attention_of_a_group<E: Number>(precision: Precision) {
     let [whole, judge] = machines();
     let all = attention::Extents { sequences: 2, seq_len: 34, heads: 6, kv_heads: 2, head_dim: 16 };
     let one = attention::Extents { sequences: 1, heads: 3, kv_heads: 1, ..all };
-    let (t, d) = (all.seq_len, all.head_dim);
-    let (qkv, dout) = (Matrix::<E>::new(2 * t, 10 * d, 251), Matrix::<E>::new(2 * t, 6 * d, 241));
+    let t = all.seq_len;
+    let d = all.head_dim;
+    let qkv = Matrix::<E>::new(2 * t, 10 * d, 251);
+    let dout = Matrix::<E>::new(2 * t, 6 * d, 241);
     let run = |cpu: &Cpu, e: attention::Extents, qkv: &Matrix<E>, dout: &Matrix<E>| {
-        let (mut out, mut dqkv) = (dout.clone(), qkv.clone());
+        let mut out = dout.clone();
+        let mut dqkv = qkv.clone();
         let mut lse = nans(e.sequences * e.heads * t);
         let shape = [e.sequences, e.heads, t];
         let args = attention::Forward {
@@ -151,7 +155,8 @@ fn attention_of_a_group<E: Number>(precision: Precision) {
         (out, dqkv)
     };
     // The second sequence, and its second key head.
-    let (rows, heads) = (t..2 * t, 3 * d..6 * d);
+    let rows = t..2 * t;
+    let heads = 3 * d..6 * d;
     let group = |x: &Matrix<E>| {
         let parts = [heads.clone(), 7 * d..8 * d, 9 * d..10 * d].map(|c| x.cut(rows.clone(), c));
         let lines =
@@ -167,11 +172,15 @@ fn attention_of_a_group<E: Number>(precision: Precision) {
 /// Operations on rows, and on elements.
 fn rows<E: Number>() {
     let [whole, judge] = machines();
-    let (n, c) = (41, 130);
-    let (x, residual) = (Matrix::<E>::new(n, c, 251), Matrix::<E>::new(n, c, 241));
+    let n = 41;
+    let c = 130;
+    let x = Matrix::<E>::new(n, c, 251);
+    let residual = Matrix::<E>::new(n, c, 241);
     let weight: Vec<f32> = paint(c, 31);
     let norm = |cpu: &Cpu, x: &Matrix<E>, residual: &Matrix<E>| {
-        let (mut out, mut sum, mut rstd) = (x.clone(), x.clone(), nans(x.rows));
+        let mut out = x.clone();
+        let mut sum = x.clone();
+        let mut rstd = nans(x.rows);
         let args = rmsnorm::ForwardResidual {
             out: out.view_mut(),
             rstd: ViewMut::from_slice(&mut rstd, &[x.rows]),
@@ -193,7 +202,8 @@ fn rows<E: Number>() {
     // The gradient of the weight needs all rows, but only its own columns.
     let norm_backward =
         |cpu: &Cpu, dout: &Matrix<E>, inp: &Matrix<E>, weight: &[f32], rstd: &[f32]| {
-            let (mut dinp, mut dweight) = (dout.clone(), vec![0.25; inp.width]);
+            let mut dinp = dout.clone();
+            let mut dweight = vec![0.25; inp.width];
             let args = rmsnorm::Backward {
                 dinp: dinp.view_mut(),
                 dweight: ViewMut::from_slice(&mut dweight, &[inp.width]),
@@ -214,7 +224,8 @@ fn rows<E: Number>() {
 
     let gates = Matrix::<E>::new(n, 2 * c, 239);
     let swiglu = |cpu: &Cpu, dout: &Matrix<E>, inp: &Matrix<E>| {
-        let (mut out, mut dinp) = (dout.clone(), inp.clone());
+        let mut out = dout.clone();
+        let mut dinp = inp.clone();
         swiglu::forward(cpu, swiglu::Forward { out: out.view_mut(), inp: inp.view() }).unwrap();
         let args = swiglu::Backward { dinp: dinp.view_mut(), dout: dout.view(), inp: inp.view() };
         swiglu::backward(cpu, args).unwrap();
@@ -227,7 +238,8 @@ fn rows<E: Number>() {
 
     let targets: Vec<u32> = (0..n as u32).map(|i| i * 37 % c as u32).collect();
     let entropy = |cpu: &Cpu, logits: &Matrix<E>, targets: &[u32]| {
-        let (mut logits, mut losses) = (logits.clone(), nans(targets.len()));
+        let mut logits = logits.clone();
+        let mut losses = nans(targets.len());
         let args = cross_entropy::ForwardBackward {
             losses: ViewMut::from_slice(&mut losses, &[targets.len()]),
             logits: logits.view_mut(),
@@ -261,7 +273,10 @@ fn rows<E: Number>() {
     // RoPE depends on the row's position.
     let angles = |shift: usize| Matrix::<f32>::new(n, 16, 61 + shift);
     let rotate = |cpu: &Cpu, x: &Matrix<E>, first_position: usize| {
-        let (seq_len, mut x, cos, sin) = (x.rows, x.clone(), angles(0), angles(6));
+        let seq_len = x.rows;
+        let mut x = x.clone();
+        let cos = angles(0);
+        let sin = angles(6);
         let args = rope::Rotate {
             x: x.view_mut(),
             cos: cos.view(),

@@ -65,10 +65,13 @@ fn dot(core: TensorCore, a: &[f32], b: &[f32]) -> f32 {
 
 /// Output and log2 of the sum for one query.
 fn naive_query(x: &Inputs, core: TensorCore, b: usize, h: usize, t: usize) -> (Vec<f32>, f32) {
-    let (e, (kh, vh)) = (x.extents, x.kv(h));
+    let e = x.extents;
+    let (kh, vh) = x.kv(h);
     let c = (std::f64::consts::LOG2_E / (e.head_dim as f64).sqrt()) as f32;
-    let (mut m, mut mc, mut l, mut o) =
-        (f32::NEG_INFINITY, 0.0, [0.0f32; 8], vec![0.0f32; e.head_dim]);
+    let mut m = f32::NEG_INFINITY;
+    let mut mc = 0.0;
+    let mut l = [0.0f32; 8];
+    let mut o = vec![0.0f32; e.head_dim];
     for tile in (0..=t).step_by(128) {
         let keys: Vec<usize> = (tile..=t.min(tile + 127)).collect();
         let s: Vec<f32> = keys.iter().map(|&j| dot(core, x.at(b, t, h), x.at(b, j, kh))).collect();
@@ -101,7 +104,9 @@ fn naive_query(x: &Inputs, core: TensorCore, b: usize, h: usize, t: usize) -> (V
 /// Gradients of one key/value head and of the queries that use it.
 fn naive_group(x: &Inputs, core: TensorCore, b: usize, k: usize, r: &mut Results) {
     let e = x.extents;
-    let (group, d, len) = (e.heads / e.kv_heads, e.head_dim, e.seq_len);
+    let group = e.heads / e.kv_heads;
+    let d = e.head_dim;
+    let len = e.seq_len;
     let (kh, vh) = x.kv(k * group);
     let c = (std::f64::consts::LOG2_E / (d as f64).sqrt()) as f32;
     let scale = (1.0 / (d as f64).sqrt()) as f32;
@@ -110,7 +115,8 @@ fn naive_group(x: &Inputs, core: TensorCore, b: usize, k: usize, r: &mut Results
     for h in k * group..(k + 1) * group {
         let mut rows = Vec::new();
         for t in 0..len {
-            let (dout, out) = (&x.dout[x.out_at(b, t, h)], &r.out[x.out_at(b, t, h)]);
+            let dout = &x.dout[x.out_at(b, t, h)];
+            let out = &r.out[x.out_at(b, t, h)];
             let delta = row_sum(d, |i, partial| dout[i].mul_add(out[i], partial));
             let lse = r.lse[(b * e.heads + h) * len + t];
             let mut row = vec![(0.0, 0.0); len];
@@ -134,7 +140,8 @@ fn naive_group(x: &Inputs, core: TensorCore, b: usize, k: usize, r: &mut Results
         pairs.push(rows);
     }
     for (j, i) in (0..len).flat_map(|j| (0..d).map(move |i| (j, i))) {
-        let (mut dk, mut dv) = (Vec::new(), Vec::new());
+        let mut dk = Vec::new();
+        let mut dv = Vec::new();
         for (h, rows) in pairs.iter().enumerate() {
             let h = k * group + h;
             for tile in (0..len.div_ceil(64)).rev().filter(|tile| tile * 64 + 63 >= j / 128 * 128) {
@@ -174,21 +181,26 @@ fn naive(x: &Inputs, core: TensorCore) -> Results {
 }
 
 fn run(x: &Inputs, cpu: &Cpu, core: TensorCore) -> Results {
-    let (e, precision) = (x.extents, Precision::Tc(core));
-    let (qkv, dout) = (narrow(&x.qkv), narrow(&x.dout));
-    let (mut out, mut dqkv) = (bf16_nans(dout.len()), bf16_nans(qkv.len()));
+    let e = x.extents;
+    let precision = Precision::Tc(core);
+    let qkv = narrow(&x.qkv);
+    let dout = narrow(&x.dout);
+    let mut out = bf16_nans(dout.len());
+    let mut dqkv = bf16_nans(qkv.len());
     let mut lse = nans(e.sequences * e.heads * e.seq_len);
     let rows = [e.rows(), e.heads * e.head_dim];
     let packed = [e.rows(), e.qkv_width()];
     let per_query = [e.sequences, e.heads, e.seq_len];
-    let (extents, qkv) = (e, View::from_slice(&qkv, &packed));
-    let (out_view, lse_view) =
-        (ViewMut::from_slice(&mut out, &rows), ViewMut::from_slice(&mut lse, &per_query));
+    let extents = e;
+    let qkv = View::from_slice(&qkv, &packed);
+    let out_view = ViewMut::from_slice(&mut out, &rows);
+    let lse_view = ViewMut::from_slice(&mut lse, &per_query);
     let args = Forward { out: out_view, lse: lse_view, qkv, extents, precision };
     forward(cpu, args).unwrap();
-    let (out_view, lse_view) = (View::from_slice(&out, &rows), View::from_slice(&lse, &per_query));
-    let (dqkv_view, dout) =
-        (ViewMut::from_slice(&mut dqkv, &packed), View::from_slice(&dout, &rows));
+    let out_view = View::from_slice(&out, &rows);
+    let lse_view = View::from_slice(&lse, &per_query);
+    let dqkv_view = ViewMut::from_slice(&mut dqkv, &packed);
+    let dout = View::from_slice(&dout, &rows);
     let args =
         Backward { dqkv: dqkv_view, dout, out: out_view, lse: lse_view, qkv, extents, precision };
     backward(cpu, args).unwrap();
@@ -249,7 +261,8 @@ fn decoding_matches_forward_bitwise() {
     for &extents in EXTENTS.iter().filter(|e| e.sequences == 1) {
         let inputs = inputs(extents, 8.0);
         let Extents { seq_len, heads, kv_heads, head_dim, .. } = extents;
-        let (width, kv_width) = (extents.qkv_width(), 2 * kv_heads * head_dim);
+        let width = extents.qkv_width();
+        let kv_width = 2 * kv_heads * head_dim;
         // Rows of later positions must not be read.
         let positions = seq_len + 3;
         let qkv = narrow(&inputs.qkv);
@@ -310,7 +323,9 @@ fn nans_propagate() {
 fn other_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
     let extents = extents([1, 2, 1, 1, 4]);
-    let (qkv, mut out, mut lse) = (nans(24), bf16_nans(8), nans(2));
+    let qkv = nans(24);
+    let mut out = bf16_nans(8);
+    let mut lse = nans(2);
     let args = Forward {
         out: ViewMut::from_slice(&mut out, &[2, 4]),
         lse: ViewMut::from_slice(&mut lse, &[1, 1, 2]),
@@ -318,6 +333,8 @@ fn other_types_are_rejected() {
         extents,
         precision: Precision::Tc(TensorCore::Hopper),
     };
-    let (what, want, got) = ("attention::forward qkv", DType::Bf16, DType::F32);
+    let what = "attention::forward qkv";
+    let want = DType::Bf16;
+    let got = DType::F32;
     assert_eq!(forward(&cpu, args), Err(OpError::DTypeOrDevice { what, want, got }));
 }

@@ -146,7 +146,8 @@ fn matmuls_larger_than_any_block_match_the_contract() {
 #[test]
 fn wide_outputs_match_the_contract() {
     let inputs = Inputs::<bf16>::new([1024, 3, 8400], 10.0);
-    let (core, start) = (TensorCore::Amx, AccumulatorInit::Zero);
+    let core = TensorCore::Amx;
+    let start = AccumulatorInit::Zero;
     let run =
         |level, threads| inputs.run(&Cpu::new(level, threads).unwrap(), Precision::Tc(core), start);
     let one = run(SimdLevel::best(), 1);
@@ -220,10 +221,14 @@ fn matmuls_use_amx() {
 #[test]
 fn other_types_are_rejected() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (x, mut out) = (paint(12, 7), nans(6));
+    let x = paint(12, 7);
+    let mut out = nans(6);
     let precision = Precision::Tc(TensorCore::Hopper);
-    let (inp, weight) = (View::from_slice(&x, &[3, 4]), View::from_slice(&x[..8], &[2, 4]));
+    let inp = View::from_slice(&x, &[3, 4]);
+    let weight = View::from_slice(&x[..8], &[2, 4]);
     let args = Forward { out: ViewMut::from_slice(&mut out, &[3, 2]), inp, weight, precision };
-    let (what, want, got) = ("matmul::forward inp", DType::Bf16, DType::F32);
+    let what = "matmul::forward inp";
+    let want = DType::Bf16;
+    let got = DType::F32;
     assert_eq!(forward(&cpu, args), Err(OpError::DTypeOrDevice { what, want, got }));
 }

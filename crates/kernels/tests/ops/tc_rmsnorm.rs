@@ -21,7 +21,8 @@ fn row_sum(count: usize, step: impl Fn(usize, f32) -> f32) -> f32 {
 /// `out` and `rstd` for bf16 inputs.
 fn naive(inp: &[f32], weight: &[f32]) -> (Vec<f32>, Vec<f32>) {
     let c = weight.len();
-    let (mut out, mut rstd) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut rstd = Vec::new();
     for x in inp.chunks_exact(c) {
         let r = 1.0 / (row_sum(c, |i, p| x[i].mul_add(x[i], p)) / c as f32 + EPS).sqrt();
         rstd.push(r);
@@ -34,7 +35,8 @@ fn naive(inp: &[f32], weight: &[f32]) -> (Vec<f32>, Vec<f32>) {
 fn forward_matches_the_contract() {
     for (n, c) in shapes() {
         for largest in [1.0, 1e12] {
-            let (inp, weight) = (narrow(&paint_wild(n * c, 251, largest)), paint(c, 241));
+            let inp = narrow(&paint_wild(n * c, 251, largest));
+            let weight = paint(c, 241);
             let (want, want_rstd) = naive(&widened(&inp), &weight);
             each_cpu(|cpu, name| {
                 let (out, rstd) = run_forward(cpu, &inp, &weight);
@@ -49,8 +51,11 @@ fn forward_matches_the_contract() {
 #[test]
 fn forward_residual_rounds_the_sum_first() {
     for (n, c) in shapes() {
-        let (inp, residual) = (paint_wild(n * c, 251, 1e9), paint_wild(n * c, 257, 1e9));
-        let (inp, residual, weight) = (narrow(&inp), narrow(&residual), paint(c, 241));
+        let inp = paint_wild(n * c, 251, 1e9);
+        let residual = paint_wild(n * c, 257, 1e9);
+        let inp = narrow(&inp);
+        let residual = narrow(&residual);
+        let weight = paint(c, 241);
         let sums = inp.iter().zip(&residual).map(|(x, r)| r.to_f32() + x.to_f32());
         let want_sum = rounded(sums.collect());
         let (want, want_rstd) = naive(&want_sum, &weight);
@@ -71,10 +76,13 @@ fn rstd_of(inp: &[f32], weight: &[f32]) -> Vec<f32> {
 impl Inputs<bf16> {
     /// `dinp` and `dweight`.
     fn naive(&self, c: usize) -> (Vec<f32>, Vec<f32>) {
-        let (dout, x, mut dinp) = (widened(&self.dout), widened(&self.inp), widened(&self.dinp));
+        let dout = widened(&self.dout);
+        let x = widened(&self.inp);
+        let mut dinp = widened(&self.dinp);
         let rows = self.rstd.len();
         for (n, &rstd) in self.rstd.iter().enumerate() {
-            let (dout, x) = (&dout[n * c..][..c], &x[n * c..][..c]);
+            let dout = &dout[n * c..][..c];
+            let x = &x[n * c..][..c];
             let g: Vec<f32> = dout.iter().zip(&self.weight).map(|(d, w)| d * w).collect();
             let dot = row_sum(c, |i, p| g[i].mul_add(x[i], p));
             let scale = ((rstd * rstd) * rstd) * (dot / c as f32);
@@ -120,7 +128,8 @@ fn backward_matches_the_contract() {
 #[test]
 fn special_values_match_the_contract() {
     let specials = [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, 3.38e38, 1e-40, 0.0];
-    let (n, c) = (2 * specials.len(), 261);
+    let n = 2 * specials.len();
+    let c = 261;
     let mut inputs = Inputs::new(n, c, rstd_of);
     for (i, x) in specials.into_iter().enumerate() {
         inputs.inp[2 * i * c + 11 * i + 60] = bf16::from_f32(x);
@@ -145,20 +154,25 @@ fn special_values_match_the_contract() {
 #[test]
 fn types_are_checked() {
     let cpu = Cpu::new(SimdLevel::best(), 1).unwrap();
-    let (wide, x) = (paint(12, 7), narrow(&paint(12, 7)));
+    let wide = paint(12, 7);
+    let x = narrow(&paint(12, 7));
     let place = |what, want, got| Err(OpError::DTypeOrDevice { what, want, got });
     let run = |inp: View<'_>, weight: View<'_>| {
-        let (out, rstd) = (&mut bf16_nans(12), &mut nans(3));
-        let (out, rstd) = (ViewMut::from_slice(out, &[3, 4]), ViewMut::from_slice(rstd, &[3]));
+        let out = &mut bf16_nans(12);
+        let rstd = &mut nans(3);
+        let out = ViewMut::from_slice(out, &[3, 4]);
+        let rstd = ViewMut::from_slice(rstd, &[3]);
         forward(&cpu, Forward { out, rstd, inp, weight, eps: EPS })
     };
-    let (inp, weight) = (View::from_slice(&x, &[3, 4]), View::from_slice(&wide[..4], &[4]));
+    let inp = View::from_slice(&x, &[3, 4]);
+    let weight = View::from_slice(&wide[..4], &[4]);
     assert_eq!(run(inp, weight), Ok(()));
     let wrong = place("rmsnorm::forward weight", DType::F32, DType::Bf16);
     assert_eq!(run(inp, View::from_slice(&x[..4], &[4])), wrong);
     let wrong = place("rmsnorm::forward out", DType::F32, DType::Bf16);
     assert_eq!(run(View::from_slice(&wide, &[3, 4]), weight), wrong);
-    let (mut dinp, mut dweight) = (x.clone(), bf16_nans(4));
+    let mut dinp = x.clone();
+    let mut dweight = bf16_nans(4);
     let args = Backward {
         dinp: ViewMut::from_slice(&mut dinp, &[3, 4]),
         dweight: ViewMut::from_slice(&mut dweight, &[4]),

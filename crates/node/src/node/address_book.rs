@@ -163,7 +163,8 @@ mod tests {
 
     #[test]
     fn names_of_founding_members_are_reserved() {
-        let (dir, key) = (tempfile::tempdir().unwrap(), SigningKey::from_secret(&[1; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let key = SigningKey::from_secret(&[1; 32]);
         let jena = GenesisMember { name: "jena".into(), ..GenesisMember::default() };
         let genesis = Genesis { members: vec![jena.clone()], ..Genesis::default() };
         let mut book = AddressBook::open(dir.path().join("contacts"), &genesis).unwrap();
@@ -176,7 +177,8 @@ mod tests {
     #[test]
     fn only_newer_signed_contacts_are_accepted() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, genesis) = (dir.path().join("contacts"), Genesis::default());
+        let path = dir.path().join("contacts");
+        let genesis = Genesis::default();
         let key = SigningKey::from_secret(&[1; 32]);
         let contact = |version, name: &str, ports: u16| {
             let contact = Contact {

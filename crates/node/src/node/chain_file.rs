@@ -57,7 +57,8 @@ pub(super) fn write_chain(chain: &StoredChain, genesis: &str, path: &Path) -> Re
 
 /// Appends the fraud proofs that the node in `dir` keeps to an exported chain. Returns how many.
 pub fn append_proofs(dir: &Path, path: &Path) -> Result<usize, Error> {
-    let (dir, mut count) = (dir.join(PROOFS), 0);
+    let dir = dir.join(PROOFS);
+    let mut count = 0;
     let names = if dir.exists() { files::list_names(&dir)? } else { Vec::new() };
     let mut file =
         File::options().append(true).open(path).map_err(files::Error::new("write", path))?;

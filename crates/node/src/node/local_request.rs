@@ -134,7 +134,8 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
     let random = random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?;
     let path = dir.join(Hash(random).to_string());
     files::replace_private(&path, &encode(request))?;
-    let (response, begun) = (ResponseFile(response_path(&path)), Instant::now());
+    let response = ResponseFile(response_path(&path));
+    let begun = Instant::now();
     while !response.0.exists() {
         if begun.elapsed() > LONGEST_WAIT {
             _ = fs::remove_file(&path);

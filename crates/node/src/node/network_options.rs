@@ -112,7 +112,8 @@ mod tests {
         options.relay = Some(BindAddress::default());
         options.advertise = vec!["b:8".parse().unwrap()];
         assert_eq!(ports(&options, &["a:7"]), "[::]:8 Some([::]:8)");
-        (options.listen, options.relay) = ("10.0.0.1:9".parse().ok(), "8443".parse().ok());
+        options.listen = "10.0.0.1:9".parse().ok();
+        options.relay = "8443".parse().ok();
         assert_eq!(ports(&options, &["tcp://a:443"]), "10.0.0.1:9 Some(10.0.0.1:8443)");
     }
 

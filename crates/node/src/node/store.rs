@@ -172,7 +172,8 @@ impl Store {
         transaction: &redb::WriteTransaction,
         ledger: &Ledger,
     ) -> Result<(), redb::Error> {
-        let (height, mut ledgers) = (ledger.height(), transaction.open_table(LEDGERS)?);
+        let height = ledger.height();
+        let mut ledgers = transaction.open_table(LEDGERS)?;
         if ledgers.last()?.is_some_and(|(last, _)| height < last.value() + BLOCKS_PER_LEDGER) {
             return Ok(());
         }
@@ -262,7 +263,8 @@ impl StoredChain {
 }
 
 fn save_ledger(transaction: &redb::WriteTransaction, ledger: &Ledger) -> Result<(), redb::Error> {
-    let (root, bytes) = (ledger.root(), ledger.to_snapshot());
+    let root = ledger.root();
+    let bytes = ledger.to_snapshot();
     transaction
         .open_table(LEDGERS)?
         .insert(ledger.height(), (root.as_bytes(), bytes.as_slice()))?;
@@ -348,7 +350,8 @@ mod tests {
     #[test]
     fn synced_data_survives_reopening() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut ledger) = (dir.path().join("chain"), first());
+        let path = dir.path().join("chain");
+        let mut ledger = first();
         let (mut store, _) = Store::load(&path, &ledger).unwrap();
         extend(&mut store, &mut ledger, BLOCKS_PER_LEDGER + 3);
         store.append_log(vec![2]);
@@ -368,7 +371,8 @@ mod tests {
     #[test]
     fn pruning_keeps_a_base_and_every_block_after_it() {
         for (kept, expected_base) in [(128, 320), (u64::MAX, 0)] {
-            let (dir, mut ledger) = (tempfile::tempdir().unwrap(), first());
+            let dir = tempfile::tempdir().unwrap();
+            let mut ledger = first();
             let (mut store, _) = Store::load(&dir.path().join("chain"), &ledger).unwrap();
             store.kept_blocks = kept;
             extend(&mut store, &mut ledger, 500);
@@ -385,9 +389,11 @@ mod tests {
 
     #[test]
     fn an_adopted_ledger_can_be_served_to_peers() {
-        let (dir, mut ledger) = (tempfile::tempdir().unwrap(), first());
+        let dir = tempfile::tempdir().unwrap();
+        let mut ledger = first();
         let load = |name| Store::load(&dir.path().join(name), &first()).unwrap().0;
-        let (mut ahead, mut behind) = (load("ahead"), load("behind"));
+        let mut ahead = load("ahead");
+        let mut behind = load("behind");
         extend(&mut ahead, &mut ledger, BLOCKS_PER_LEDGER + 1);
         let certified = ahead.chain().unwrap().certified().unwrap().unwrap();
         behind.adopt(&certified).unwrap();

@@ -135,8 +135,9 @@ mod tests {
         fn pass(&mut self, milliseconds: usize) {
             for side in (0..2 * milliseconds).map(|turn| turn % 2) {
                 self.now += Duration::from_micros(500);
-                let (now, (endpoint, connection), mut buffer) =
-                    (self.now, &mut self.ends[side], vec![]);
+                let now = self.now;
+                let (endpoint, connection) = &mut self.ends[side];
+                let mut buffer = vec![];
                 let due = self.wires[1 - side].partition_point(|(at, _)| *at <= now);
                 for (_, bytes) in self.wires[1 - side].drain(..due) {
                     let path = FourTuple::new(PEER, None);
@@ -156,7 +157,8 @@ mod tests {
                 };
                 connection.handle_timeout(now);
                 while connection.poll_transmit(now, NonZero::<usize>::MIN, &mut buffer).is_some() {
-                    let (bytes, free) = (take(&mut buffer), wire.back().map_or(now, |it| it.0));
+                    let bytes = take(&mut buffer);
+                    let free = wire.back().map_or(now, |it| it.0);
                     let duration = Duration::from_micros(8 * bytes.len() as u64 / 100);
                     wire.push_back((free.max(now + DELAY) + duration, bytes));
                 }
@@ -165,7 +167,10 @@ mod tests {
 
         /// The seconds until `bytes` have arrived.
         fn send(&mut self, bytes: usize) -> f64 {
-            let (begun, data, mut sent, mut received) = (self.now, vec![0; bytes], 0, 0);
+            let begun = self.now;
+            let data = vec![0; bytes];
+            let mut sent = 0;
+            let mut received = 0;
             let id = self.ends[0].1.as_mut().unwrap().streams().open(Dir::Uni).unwrap();
             while received < bytes {
                 let [from, to] = self.ends.each_mut().map(|end| end.1.as_mut().unwrap());

@@ -30,7 +30,8 @@ impl Exposure {
         routes: &Arc<Routes>,
         tls: LinkTls,
     ) -> Result<Self, StartError> {
-        let (mut bound, mut tasks) = (None, JoinSet::new());
+        let mut bound = None;
+        let mut tasks = JoinSet::new();
         if let Some(address) = config.relay {
             let listener = match relay::bind(address) {
                 Ok(listener) => listener,
@@ -42,8 +43,9 @@ impl Exposure {
             bound = listener.local_addr().ok();
             tasks.spawn(relay::serve(listener, tls, config.federation, routes.switch.clone()));
         }
-        let (endpoint, routes, advertised) =
-            (endpoint.clone(), routes.clone(), config.advertised.clone());
+        let endpoint = endpoint.clone();
+        let routes = routes.clone();
+        let advertised = config.advertised.clone();
         let direct: Vec<_> = advertised.iter().filter(|it| !it.is_relay()).cloned().collect();
         // A connection that starts on a relay moves to these, if UDP gets through.
         tasks.spawn(async move {

@@ -55,7 +55,8 @@ impl MessageQueue {
 
     pub(super) fn push(&self, origin: Origin, message: Arc<Vec<u8>>) {
         let mut state = lock(&self.state);
-        let (start, bytes) = (state.virtual_time, cost(&message));
+        let start = state.virtual_time;
+        let bytes = cost(&message);
         let flow = state.flows.entry(origin).or_insert_with(|| Flow { start, ..Flow::default() });
         flow.messages.push_back(message);
         flow.bytes += bytes;

@@ -90,7 +90,8 @@ pub(super) async fn keep_connected(messages: Arc<Messages>, peer: Arc<Peer>) {
             continue;
         }
         let address = peer.locate().await;
-        let (started, limit) = (Instant::now(), messages.timeout().max(CONNECT_TIMEOUT));
+        let started = Instant::now();
+        let limit = messages.timeout().max(CONNECT_TIMEOUT);
         let dial = async {
             let transport = transport(messages.timeout(), STREAMS);
             let options = ConnectOptions::new().with_transport_config(transport);
@@ -177,7 +178,9 @@ async fn receive(messages: &Arc<Messages>, peer: &Arc<Peer>, connection: Connect
         && let Ok(stream) = connection.accept_uni().await
     {
         while reading.try_join_next().is_some() {}
-        let (messages, peer, connection) = (messages.clone(), peer.clone(), connection.clone());
+        let messages = messages.clone();
+        let peer = peer.clone();
+        let connection = connection.clone();
         reading.spawn(async move {
             receive_one(&messages, &peer, &connection, stream).await;
             drop(slot);

@@ -147,7 +147,8 @@ impl Network {
         let request_protocol = name(REQUEST_PROTOCOL);
         let gate = Gate::new(&request_protocol);
         let (switch, packets) = Switch::new(key.public_key());
-        let (switch, tls) = (Arc::new(switch), LinkTls::new(key, name(RELAY_PROTOCOL))?);
+        let switch = Arc::new(switch);
+        let tls = LinkTls::new(key, name(RELAY_PROTOCOL))?;
         let transport = RelayTransport::new(switch.clone(), packets);
         let endpoint = endpoint::bind(&config, key, gate.clone(), transport).await?;
         let dialer = RelayDialer::new(tls.clone(), config.relay_pass.clone());
@@ -261,7 +262,8 @@ impl Network {
     }
 
     fn check_size(&self, message: &[u8]) -> Result<(), SendError> {
-        let (bytes, limit) = (message.len(), self.messages.max_message_bytes);
+        let bytes = message.len();
+        let limit = self.messages.max_message_bytes;
         if bytes > limit { Err(SendError::TooLarge { bytes, limit }) } else { Ok(()) }
     }
 

@@ -65,7 +65,9 @@ impl Resolver {
         *used = Instant::now();
         if !answer.borrow().is_pending {
             answer.send_modify(|answer| answer.is_pending = true);
-            let (look_up, host, sender) = (self.look_up, host.to_owned(), answer.clone());
+            let look_up = self.look_up;
+            let host = host.to_owned();
+            let sender = answer.clone();
             let started = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
                 let mut ips = look_up(&host);
                 ips.truncate(MAX_IPS);

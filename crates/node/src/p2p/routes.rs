@@ -74,7 +74,8 @@ impl Routes {
         }
         let mut nodes = lock(&self.nodes);
         let (remote, _) = nodes.entry(id).or_insert_with(|| {
-            let (remote, mut task) = (Arc::<Remote>::default(), JoinSet::new());
+            let remote = Arc::<Remote>::default();
+            let mut task = JoinSet::new();
             task.spawn_on(self.clone().keep_linked(id, remote.clone()), &self.runtime);
             (remote, task)
         });
@@ -86,7 +87,9 @@ impl Routes {
 
     /// Every route to a node. The QUIC handshake tries them concurrently.
     pub(super) async fn locate(&self, id: EndpointId) -> EndpointAddr {
-        let (node, mut direct, mut relays) = (PeerId(*id.as_bytes()), Vec::new(), Vec::new());
+        let node = PeerId(*id.as_bytes());
+        let mut direct = Vec::new();
+        let mut relays = Vec::new();
         for (other, (remote, _)) in lock(&self.nodes).iter() {
             if *other == node {
                 direct.extend(lock(&remote.addresses).iter().filter(|it| !it.is_relay()).cloned());
@@ -104,7 +107,8 @@ impl Routes {
 
     /// Notes that a node did not answer. Returns the message for it, with the likely causes.
     pub(super) fn note_silence(&self, id: PeerId) -> String {
-        let (nodes, mut message) = (lock(&self.nodes), "no answer".to_owned());
+        let nodes = lock(&self.nodes);
+        let mut message = "no answer".to_owned();
         let Some((remote, _)) = nodes.get(&id) else { return message };
         remote.wants_link.notify_one();
         let remotes = [remote].into_iter().chain(nodes.values().map(|(other, _)| other));
@@ -127,7 +131,8 @@ impl Routes {
                 *lock(&remote.relay_error) = None;
                 remote.wants_link.notified().await;
             }
-            let (mut relays, started) = (remote.relays(), Instant::now());
+            let mut relays = remote.relays();
+            let started = Instant::now();
             let is_announced = !relays.is_empty();
             if !is_announced {
                 // Without UDP, the announcement of its relay cannot arrive, so try the default

@@ -96,7 +96,8 @@ impl StreamConnector {
         let id = to.endpoint_id().ok_or_else(|| failed(NO_KEY.to_owned()))?;
         let endpoint = builder(key, stream_transport()).bind().await;
         let endpoint = endpoint.map_err(|error| failed(one_line(&error)))?;
-        let (addresses, resolver) = (to.addresses.clone(), Arc::new(Resolver::new()));
+        let addresses = to.addresses.clone();
+        let resolver = Arc::new(Resolver::new());
         Ok(Self { endpoint, id, addresses, resolver })
     }
 

@@ -68,7 +68,8 @@ impl Shared {
         offer: Offer,
         addresses: Vec<NodeAddress>,
     ) {
-        let ((mut reports, mut writer), mut tasks) = (stream.into_inner(), JoinSet::new());
+        let (mut reports, mut writer) = stream.into_inner();
+        let mut tasks = JoinSet::new();
         let (commands, mut queue) = unbounded_channel();
         _ = commands.send(Command::Welcome);
         tasks.spawn(file_service::serve(channel.clone(), self.access.clone()));
@@ -86,7 +87,8 @@ impl Shared {
             // A handshake that reached it that way first would never complete.
             let direct = addresses.into_iter().filter(|it| observed.is_some() && !it.is_relay());
             let addresses = NodeAddress::bounded(observed.clone().into_iter().chain(direct));
-            let (channel, (is_busy, is_leaving, failure)) = (channel.clone(), Default::default());
+            let channel = channel.clone();
+            let (is_busy, is_leaving, failure) = Default::default();
             let id = candidate.id;
             self.add(Entry {
                 candidate,
@@ -118,7 +120,8 @@ impl Shared {
     }
 
     fn add(&self, entry: Entry) -> io::Result<()> {
-        let (mut roster, candidate) = (lock(&self.roster), entry.candidate.clone());
+        let mut roster = lock(&self.roster);
+        let candidate = entry.candidate.clone();
         // It may be back before its old channel has timed out here.
         for old in roster.machines.extract_if(.., |old| old.candidate.id == candidate.id) {
             Close::Released.close(&old.channel, "");
@@ -156,7 +159,8 @@ impl Shared {
                     message: wire::printable(&it.message, MAX_BYTES),
                     ..it
                 };
-                (entry.is_busy, entry.failure) = (false, failure.map(printable));
+                entry.is_busy = false;
+                entry.failure = failure.map(printable);
                 entry.is_leaving |= is_leaving;
             }
             self.changed.notify_all();

@@ -46,7 +46,8 @@ fn copy_checkpoint(
 ) -> Result<u64, checkpoint::Error> {
     // Opening it checks the names of its files.
     let saved = SavedCheckpoint::open_in(storage, source, &checkpoint::TensorGroup::ALL)?;
-    let (manifest, step) = (saved.manifest(), saved.manifest().progress.step);
+    let manifest = saved.manifest();
+    let step = saved.manifest().progress.step;
     let path = checkpoint::path_for_step(checkpoints, step);
     if Manifest::read(&path).is_ok_and(|old| old == *manifest) {
         return Ok(step);
@@ -70,8 +71,10 @@ fn copy_checkpoint(
 }
 
 fn copy_file(storage: &Storage, from: &Path, to: &Path) -> std::io::Result<()> {
-    let (from, to) = (storage.open(from)?, std::fs::File::create_new(to)?);
-    let (size, mut bytes) = (from.size_bytes()?, vec![0; COPY_BYTES]);
+    let from = storage.open(from)?;
+    let to = std::fs::File::create_new(to)?;
+    let size = from.size_bytes()?;
+    let mut bytes = vec![0; COPY_BYTES];
     for offset in (0..size).step_by(COPY_BYTES) {
         bytes.truncate((size - offset).min(COPY_BYTES as u64) as usize);
         from.read_exact_at(&mut bytes, offset)?;

@@ -115,7 +115,8 @@ pub(super) async fn serve(channel: Channel, access: Arc<Mutex<Arc<FileAccess>>>)
         if requests.len() >= 2 * REQUESTS_IN_FLIGHT {
             requests.join_next().await;
         }
-        let (channel, access) = (channel.clone(), lock(&access).clone());
+        let channel = channel.clone();
+        let access = lock(&access).clone();
         requests.spawn(async move {
             let failed = answer_file_request(stream, access).await.err();
             if let Some(error) = failed.filter(|it| it.kind() == io::ErrorKind::InvalidData) {
@@ -166,7 +167,8 @@ impl FileClient {
             // The first transfer includes QUIC's slow start.
             (0..2).try_fold(f64::MAX, |best, _| time(sent, wanted).map(|it| it.min(best)))
         };
-        let (round_trip, mut probe) = (best(&[], &mut [])?, vec![0; PROBE_BYTES]);
+        let round_trip = best(&[], &mut [])?;
+        let mut probe = vec![0; PROBE_BYTES];
         let slower = best(&probe, &mut [])?.max(best(&[], &mut probe)?);
         Ok((round_trip / 2.0, PROBE_BYTES as f64 / (slower - round_trip).max(slower / 4.0)))
     }
@@ -179,13 +181,16 @@ impl FileClient {
         sent: &[u8],
         wanted: &mut [u8],
     ) -> io::Result<u64> {
-        let (mut pieces, mut size) = (JoinSet::new(), 0);
+        let mut pieces = JoinSet::new();
+        let mut size = 0;
         let mut starts = (0..sent.len().max(wanted.len()).max(1)).step_by(PIECE_BYTES);
         let piece = |start: usize, len: usize| start.min(len)..len.min(start + PIECE_BYTES);
         loop {
             for start in starts.by_ref().take(REQUESTS_IN_FLIGHT - pieces.len()) {
-                let (sent, wanted) = (&sent[piece(start, sent.len())], piece(start, wanted.len()));
-                let (path, offset) = (path.map(Path::to_owned), offset + start as u64);
+                let sent = &sent[piece(start, sent.len())];
+                let wanted = piece(start, wanted.len());
+                let path = path.map(Path::to_owned);
+                let offset = offset + start as u64;
                 let request = FileRequest { path, offset, sent: sent.len(), wanted: wanted.len() };
                 let asked = ask(self.channel.clone(), request, sent.to_vec());
                 pieces.spawn_on(async { asked.await.map(|it| (wanted, it)) }, &self.runtime);

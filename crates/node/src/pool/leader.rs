@@ -124,17 +124,19 @@ impl Leader {
             let addresses = roster.find(*id).map(|it| it.addresses.clone()).unwrap_or_default();
             Stage { peer: *id, addresses, profile: *profile }
         };
-        let (formation, stages) =
-            (bytemuck::pod_read_unaligned(&random[..8]), placed.iter().map(stage));
+        let formation = bytemuck::pod_read_unaligned(&random[..8]);
+        let stages = placed.iter().map(stage);
         let assignment = Assignment { formation, rank: 0, stages: stages.collect(), task };
-        let (port, runtime) = (&self.shared.port, self.runtime.handle());
+        let port = &self.shared.port;
+        let runtime = self.runtime.handle();
         let link = PoolLink::start(port, runtime, assignment.clone(), Storage::Served);
         for (rank, machine) in placed.iter().enumerate().skip(1) {
             let Some(entry) = roster.find(machine.id) else {
                 link.close();
                 continue;
             };
-            (entry.is_busy, entry.failure) = (true, None);
+            entry.is_busy = true;
+            entry.failure = None;
             _ = entry
                 .commands
                 .send(Command::Start(Assignment { rank, ..assignment.clone() }.into()));

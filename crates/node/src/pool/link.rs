@@ -65,8 +65,10 @@ impl Formation {
     /// Waits for the connections, and measures them. Returns the ranks and their machines.
     /// Collective.
     pub fn connect(&self) -> Result<(Arc<dyn Communicator>, Pipeline), Error> {
-        let (link, deadline) = (&self.0, Instant::now() + CONNECT_TIMEOUT);
-        let (rank, size) = (link.rank(), link.size());
+        let link = &self.0;
+        let deadline = Instant::now() + CONNECT_TIMEOUT;
+        let rank = link.rank();
+        let size = link.size();
         let is_missing =
             |&other: &usize| other != rank && link.slots[other].channel.get().is_none();
         while let Some(missing) = (0..size).find(is_missing) {
@@ -119,7 +121,8 @@ impl PoolLink {
     ) -> Arc<Self> {
         let slot = |rank| {
             let (outbox, queue) = unbounded_channel();
-            let (mailbox, queue) = (Mailbox::new(rank), Mutex::new(Some(queue)));
+            let mailbox = Mailbox::new(rank);
+            let queue = Mutex::new(Some(queue));
             Slot { mailbox, channel: OnceLock::new(), outbox, queue }
         };
         let link = Arc::new(Self {
@@ -166,7 +169,8 @@ impl PoolLink {
 
     /// Carries the messages to and from `rank`, until the formation is over.
     pub async fn run(&self, rank: usize, channel: Channel) {
-        let (slot, mut is_closed) = (&self.slots[rank], self.is_closed.subscribe());
+        let slot = &self.slots[rank];
+        let mut is_closed = self.is_closed.subscribe();
         let Some(mut queue) = lock(&slot.queue).take() else {
             return Close::Released.close(&channel, "");
         };
@@ -213,7 +217,8 @@ pub async fn read_messages<Accepted: Future<Output = io::Result<impl AsyncRead +
 ) -> io::Result<()> {
     loop {
         let mut first = accept().await?;
-        let (tag, length) = (first.read_u32_le().await?, first.read_u64_le().await?);
+        let tag = first.read_u32_le().await?;
+        let length = first.read_u64_le().await?;
         let mut bytes = Vec::new();
         let unread = length.saturating_add(mailbox.unread_bytes() as u64);
         if unread > limit || bytes.try_reserve_exact(length as usize).is_err() {

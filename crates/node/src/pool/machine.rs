@@ -72,8 +72,8 @@ impl Machine {
     /// # Errors
     /// If the leader refuses this machine, or fails.
     pub fn run(&self, work: Work<'_>) -> Result<MachineEnding, Error> {
-        let (key, leader) =
-            (SigningKey::generate().map_err(Error::System)?, &self.invitation.leader);
+        let key = SigningKey::generate().map_err(Error::System)?;
+        let leader = &self.invitation.leader;
         let config = p2p::Config::new(Hash(leader.peer.0), (Ipv6Addr::UNSPECIFIED, 0).into());
         let (runtime, port) = Port::bind(config, &key)?;
         port.network.set_peers(std::slice::from_ref(leader));
@@ -122,7 +122,8 @@ impl Machine {
 
     /// Presents the invitation, and waits to be admitted.
     async fn connect(&self, port: &Port) -> Result<(Channel, SecureStream), ChannelEnd> {
-        let (offer, addresses) = (self.offer.clone(), port.network.address().addresses);
+        let offer = self.offer.clone();
+        let addresses = port.network.address().addresses;
         let opening = Opening::Join { token: self.invitation.token, offer, addresses };
         let dialed = port.dial(&self.invitation.leader, &opening).await;
         let failed = |error: io::Error| ChannelEnd { code: None, reason: error.to_string() };
@@ -147,8 +148,10 @@ impl Machine {
     ) -> ChannelEnd {
         let client = FileClient { channel: channel.clone(), runtime: runtime.handle().clone() };
         let storage = Storage::Remote(Arc::new(client.clone()));
-        let ((formations, started), (backups, requests)) = (mpsc::channel(), mpsc::channel());
-        let (machine, port) = (self.clone(), port.clone());
+        let (formations, started) = mpsc::channel();
+        let (backups, requests) = mpsc::channel();
+        let machine = self.clone();
+        let port = port.clone();
         let files = storage.clone();
         let session = Session { machine, port, channel, storage: files, formations, backups };
         let (commands, mut reports) = stream.into_inner();

@@ -72,7 +72,8 @@ impl Port {
     /// Accepts connections until the port is closed. Links go to the current formation, and all
     /// others to `handle`. `refused` learns why a peer was turned away before that.
     pub async fn serve(self: Arc<Self>, handle: impl Fn(Opened), refused: impl Fn(String)) {
-        let (mut handshakes, mut pending) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+        let mut handshakes = JoinSet::new();
+        let mut pending = VecDeque::<AbortHandle>::new();
         loop {
             tokio::select! {
                 incoming = self.network.accept() => {

@@ -25,7 +25,9 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const MEMORY_BYTES: u64 = 8 << 20;
 
 fn offer() -> Offer {
-    let (name, budget, arithmetics) = ("a\x1b[2Jb".into(), MEMORY_BYTES.into(), ArithmeticSet(1));
+    let name = "a\x1b[2Jb".into();
+    let budget = MEMORY_BYTES.into();
+    let arithmetics = ArithmeticSet(1);
     Offer { name, budget, flops_per_s: 1e9, arithmetics, keeps_backup: false }
 }
 
@@ -34,14 +36,16 @@ fn loopback(pool: Hash) -> p2p::Config {
 }
 
 fn leader() -> (Leader, Receiver<PoolEvent>, TempDir) {
-    let (dir, (events, received)) = (tempfile::tempdir().unwrap(), channel());
+    let dir = tempfile::tempdir().unwrap();
+    let (events, received) = channel();
     let observer = Arc::new(move |event| _ = events.send(event));
     let leader = Leader::start(dir.path(), loopback(Hash([0; 32])), offer(), observer);
     (leader.unwrap(), received, dir)
 }
 
 fn machine(invitation: &PoolInvitation) -> Machine {
-    let (invitation, observer) = (invitation.clone(), Arc::new(drop));
+    let invitation = invitation.clone();
+    let observer = Arc::new(drop);
     Machine { invitation, offer: offer(), backups: "".into(), stop: StopSignal::new(), observer }
 }
 
@@ -87,7 +91,8 @@ impl Drop for OnDrop {
 #[test]
 fn every_typo_in_an_invitation_is_detected() {
     let (leader, _, dir) = leader();
-    let (text, file) = (leader.invitation().to_string(), dir.path().join("invitation"));
+    let text = leader.invitation().to_string();
+    let file = dir.path().join("invitation");
     for word in [&text, file.to_str().unwrap()] {
         assert_eq!(PoolInvitation::load(word).unwrap(), *leader.invitation());
     }
@@ -179,7 +184,8 @@ fn messages_of_any_length_arrive_in_order_and_an_oversized_one_ends_the_formatio
 fn a_machine_reaches_only_the_files_that_the_leader_serves() {
     let dir = tempfile::tempdir().unwrap();
     let served = dir.path().join("served");
-    let (done, open) = (served.join("00000001"), unfinished_path(&served, "00000002"));
+    let done = served.join("00000001");
+    let open = unfinished_path(&served, "00000002");
     let bytes: Vec<u8> = (0..5 * PIECE_BYTES + 9).map(|i| (i % 251) as u8).collect();
     let secrets = [dir.path().join("key"), dir.path().join("served-key"), served.join("../key")];
     for dir in [&done, &open] {
@@ -188,7 +194,8 @@ fn a_machine_reaches_only_the_files_that_the_leader_serves() {
     for path in secrets.iter() {
         fs::write(path, "secret").unwrap();
     }
-    let (done, open) = (done.join("weights"), open.join("weights"));
+    let done = done.join("weights");
+    let open = open.join("weights");
     fs::write(&done, &bytes).and_then(|()| fs::write(&open, vec![0; bytes.len()])).unwrap();
     let access = FileAccess { readable: vec![served.clone()], checkpoints: Some(served.clone()) };
     let failure = formation(

@@ -127,11 +127,13 @@ impl Version {
 
     /// Why a peer with this version cannot take part, if it cannot.
     pub fn objection(&self) -> Option<String> {
-        let (own, Self { protocol, program, arithmetic }) = (Self::own(), self);
+        let own = Self::own();
+        let Self { protocol, program, arithmetic } = self;
         let difference = if *arithmetic != own.arithmetic {
             format!("it has version {arithmetic} of the arithmetic, the pool {}", own.arithmetic)
         } else if *self != own {
-            let (program, own) = (program.escape_debug().to_string(), &own.program);
+            let program = program.escape_debug().to_string();
+            let own = &own.program;
             format!("it runs {program:.40} (pool protocol {protocol}), the pool {own} ({PROTOCOL})")
         } else {
             return None;

@@ -96,7 +96,8 @@ impl Api {
             checked.map_err(|error| ApiError::internal(&error))??;
         }
         let body = read_body(request.into_body()).await?;
-        let (model, limit) = (self.model.clone(), self.max_completions);
+        let model = self.model.clone();
+        let limit = self.max_completions;
         // Tokenizing a long prompt must not block other requests.
         let parsed =
             spawn_blocking(move || CompletionRequest::parse(endpoint, &body, &model, limit)).await;

@@ -102,7 +102,9 @@ impl Engine {
             let text = CompletionText::new(&model.codec, &decoding.prompt, request.stop.clone());
             let text = text.map_err(|error| ApiError::internal(&error))?;
             let Some(_permit) = permits.split(1) else { unreachable!("one for each completion") };
-            let (max_tokens, logprobs, events) = (decoding.max_tokens, Vec::new(), events.clone());
+            let max_tokens = decoding.max_tokens;
+            let logprobs = Vec::new();
+            let events = events.clone();
             let text = Sequence { choice, text, count: 0, max_tokens, logprobs, events, _permit };
             // If the thread has exited, the receiver reports it.
             _ = self.inbox.send(NewSequence { request: decoding, text });
@@ -122,7 +124,9 @@ fn run_engine(model: &ServedModel, cache_bytes: u64, new: &mpsc::Receiver<NewSeq
     let new_batch = || {
         DecodingBatch::new(model.kernels.as_ref(), &model.packed, &model.stop_tokens, cache_bytes)
     };
-    let (mut batch, mut texts, mut next) = (new_batch(), BTreeMap::new(), 0);
+    let mut batch = new_batch();
+    let mut texts = BTreeMap::new();
+    let mut next = 0;
     loop {
         // Sleep while idle.
         let Ok(first) = texts.is_empty().then(|| new.recv()).transpose() else { return };
@@ -184,7 +188,8 @@ impl Sequence {
         model: &ServedModel,
         token: Option<u32>,
     ) -> Result<CompletionEvent, ApiError> {
-        let (choice, logprobs) = (self.choice, mem::take(&mut self.logprobs));
+        let choice = self.choice;
+        let logprobs = mem::take(&mut self.logprobs);
         let Some(new) = token else {
             let is_full = self.count == self.max_tokens;
             let finish = Some(if is_full { FinishReason::Length } else { FinishReason::Stop });

@@ -115,7 +115,9 @@ impl ApiError {
             StatusCode::PAYMENT_REQUIRED => ("insufficient_quota", Some("insufficient_quota")),
             _ => ("invalid_request_error", self.field.is_some().then_some("invalid_value")),
         };
-        let (message, field, code) = (&self.message, &self.field, self.code.or(code));
+        let message = &self.message;
+        let field = &self.field;
+        let code = self.code.or(code);
         json!({ "error": { "message": message, "type": kind, "param": field, "code": code } })
     }
 }

@@ -225,8 +225,8 @@ impl Fields {
 
     /// Variables for the chat template. Of texts, only plain words: these cannot forge a turn.
     pub fn template_options(&mut self) -> Result<Map<String, Value>, ApiError> {
-        let (name, wanted) =
-            ("chat_template_kwargs", "expected booleans, numbers or words by name");
+        let name = "chat_template_kwargs";
+        let wanted = "expected booleans, numbers or words by name";
         let options: Map<_, _> = self.take(name, wanted)?.unwrap_or_default();
         let is_word = |text: &str| text.len() <= 32 && text.chars().all(char::is_alphanumeric);
         let is_plain = |it: &Value| it.as_str().map_or(!it.is_array() && !it.is_object(), is_word);

@@ -42,7 +42,10 @@ impl LogprobsWriter {
         codec: &TextCodec,
         scores: &[TokenLogprobs],
     ) -> Result<Value, DataError> {
-        let (mut tokens, mut logprobs, mut tops, mut offsets) = (vec![], vec![], vec![], vec![]);
+        let mut tokens = vec![];
+        let mut logprobs = vec![];
+        let mut tops = vec![];
+        let mut offsets = vec![];
         let first = self.first.take().map(|token| (token, None));
         let scored = scores.iter().map(|score| (score.token, Some(score)));
         for (token, score) in first.into_iter().chain(scored) {

@@ -54,8 +54,8 @@ impl CompletionRequest {
         let prompts = read_prompts(&mut fields, endpoint, max_tokens, model)?;
         let room = |prompt: &Vec<u32>| (model.context - prompt.len()).min(max_tokens);
         let max_tokens = prompts.iter().map(room).max().unwrap_or(0);
-        let (count, seed) =
-            (fields.choices_per_prompt()?, fields.seed()?.unwrap_or_else(random_seed));
+        let count = fields.choices_per_prompt()?;
+        let seed = fields.seed()?.unwrap_or_else(random_seed);
         // Check the size before each choice gets a copy of its prompt.
         let total = prompts.len().saturating_mul(count as usize);
         if total > max_completions {
@@ -116,7 +116,8 @@ fn read_prompts(
     let (field, mut prompts) = match endpoint {
         ApiEndpoint::Completions => ("prompt", fields.prompts(model)?),
         ApiEndpoint::ChatCompletions => {
-            let (messages, tools) = (fields.messages(model)?, fields.tools(model)?);
+            let messages = fields.messages(model)?;
+            let tools = fields.tools(model)?;
             let prompt = model.chat_prompt(&messages, tools.as_ref(), fields.template_options()?);
             ("messages", vec![prompt.map_err(|error| ApiError::wrong_field("messages", error))?])
         }

@@ -56,7 +56,8 @@ impl CompletionResponse {
         if let Some(charge) = &mut charge {
             charge(request.prompt_tokens());
         }
-        let (receipt, endpoint) = (&request.receipt, request.endpoint);
+        let receipt = &request.receipt;
+        let endpoint = request.endpoint;
         let choice = |ChoiceReceipt { prompt_tokens: prompt, .. }: &ChoiceReceipt| {
             let text = if receipt.echo { model.prompt_text(prompt)? } else { String::new() };
             let writer = LogprobsWriter::new(&model, endpoint, prompt, receipt.echo);
@@ -124,7 +125,9 @@ impl CompletionResponse {
 
     /// Applies an event and returns it as server-sent events.
     fn advance(&mut self, new: CompletionEvent) -> Result<String, ApiError> {
-        let (choice, text, finish) = (new.choice, new.text.clone(), new.finish);
+        let choice = new.choice;
+        let text = new.text.clone();
+        let finish = new.finish;
         // An echoed prompt of one token has no score, but an entry in `logprobs`.
         let is_only_echo = self.request.receipt.echo && self.request.receipt.max_tokens == 0;
         let is_empty = text.is_empty() && new.logprobs.is_empty() && !is_only_echo;

@@ -80,9 +80,12 @@ impl SavedCompletion {
     /// Reads a response: its JSON, or the server-sent events of a stream.
     pub fn parse(text: &str) -> Result<Self, Error> {
         let events = stream_events(text)?;
-        let (is_stream, mut text_field) = (!events.is_empty(), None);
+        let is_stream = !events.is_empty();
+        let mut text_field = None;
         let parts = if is_stream { events } else { vec![text] };
-        let (mut receipt, mut shown, mut usage) = (None, Vec::<ShownChoice>::new(), None);
+        let mut receipt = None;
+        let mut shown = Vec::<ShownChoice>::new();
+        let mut usage = None;
         for part in parts {
             let mut part: Value =
                 serde_json::from_str(part).map_err(|error| Error::Json("not JSON", error))?;
@@ -200,10 +203,11 @@ mod tests {
              \"finish_reason\":\"stop\"}}],{receipt}}}\n\n\
              data: [DONE]\n\n"
         );
-        let (whole, stream) =
-            (SavedCompletion::parse(&whole).unwrap(), SavedCompletion::parse(&stream).unwrap());
+        let whole = SavedCompletion::parse(&whole).unwrap();
+        let stream = SavedCompletion::parse(&stream).unwrap();
         assert_eq!((&whole.shown, &whole.receipt), (&stream.shown, &stream.receipt));
-        let (text, finish_reason) = ("ab".into(), "stop".into());
+        let text = "ab".into();
+        let finish_reason = "stop".into();
         assert_eq!(whole.shown, [ShownChoice { text, finish_reason, ..ShownChoice::default() }]);
         // The signature covers this text, so it must not gain the settings that were added later.
         let written = format!("\"neuroshard\":{}", serde_json::to_string(&whole.receipt).unwrap());

@@ -41,7 +41,8 @@ pub struct Server {
 impl Server {
     /// Starts the decoding thread.
     pub fn start(model: ServedModel, options: ServerOptions) -> io::Result<Self> {
-        let (runtime, model) = (new_runtime()?, Arc::new(model));
+        let runtime = new_runtime()?;
+        let model = Arc::new(model);
         let engine = Engine::start(model.clone(), options.max_completions, options.cache_bytes)?;
         Ok(Self { runtime, api: Arc::new(Api::new(model, engine, options)) })
     }

@@ -100,8 +100,10 @@ fn compute(
     stop: StopStrings,
     model: &ServedModel,
 ) -> Result<Result<ShownChoice, CompletionMismatch>, Error> {
-    let (receipt, codec) = (&saved.receipt, &model.codec);
-    let (prompt, output) = (&request.prompt, &receipt.choices[choice].output_tokens);
+    let receipt = &saved.receipt;
+    let codec = &model.codec;
+    let prompt = &request.prompt;
+    let output = &receipt.choices[choice].output_tokens;
     let vocab = model.packed.vocab();
     if prompt.is_empty() || prompt.iter().any(|&token| token as usize >= vocab) {
         return Err(Error::Prompt { choice });
@@ -162,7 +164,9 @@ struct Replay {
 }
 
 fn replay(request: &DecodingRequest, output: &[u32], model: &ServedModel) -> Result<Replay, Error> {
-    let (kernels, vocab, prompt) = (model.kernels.as_ref(), model.packed.vocab(), &request.prompt);
+    let kernels = model.kernels.as_ref();
+    let vocab = model.packed.vocab();
+    let prompt = &request.prompt;
     // The model cannot process tokens outside its vocabulary; the first is a mismatch anyway.
     let known = output.iter().take_while(|&&token| (token as usize) < vocab);
     let tokens = prompt.iter().chain(known).copied().collect::<Vec<_>>();

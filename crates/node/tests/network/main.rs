@@ -292,7 +292,8 @@ async fn misbehave(endpoint: Endpoint, data: Arc<Vec<u8>>, attack: Attack) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holders_that_send_wrong_bytes_are_reported() {
     let bytes = Arc::new(blob(6 * MIB));
-    let (honest, node) = (Node::start(1).await, Node::start(2).await);
+    let honest = Node::start(1).await;
+    let node = Node::start(2).await;
     let mut members = vec![honest.network.address(), node.network.address()];
     let mut holders = vec![honest.id];
     for (number, kind) in [(3, Attack::FlippedBit), (4, Attack::MoreBytes), (5, Attack::FewerBytes)]
@@ -341,7 +342,8 @@ async fn holders_that_send_wrong_bytes_are_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_members_are_connected() {
-    let (mut a, b) = (Node::start(1).await, Node::start(2).await);
+    let mut a = Node::start(1).await;
+    let b = Node::start(2).await;
     introduce(&[&a, &b]);
     let stranger = raw_endpoint(3, &[]).await;
     for name in ["messages", "blobs"] {
@@ -371,7 +373,8 @@ async fn only_members_are_connected() {
 async fn a_port_in_use_is_reported() {
     let node = Node::start(1).await;
     let port = node.network.address().addresses[0].socket().unwrap();
-    let (dir, key) = (TempDir::new().unwrap(), SigningKey::from_secret(&[2; 32]));
+    let dir = TempDir::new().unwrap();
+    let key = SigningKey::from_secret(&[2; 32]);
     let store = Arc::new(BlobStore::open(dir.path()).unwrap());
     let error = Network::start(Config::new(FEDERATION, port), &key, store).await.unwrap_err();
     let text = error.to_string();
@@ -391,7 +394,8 @@ async fn a_small_blob_comes_from_the_first_holder_without_a_handshake() {
     let dialed = || holders.iter().map(|it| it.peer(node.id).reached_us).collect::<Vec<_>>();
     let before = dialed();
     for (index, author) in holders.iter().enumerate() {
-        let (bytes, mut hash) = (blob(1000 + index), FEDERATION);
+        let bytes = blob(1000 + index);
+        let mut hash = FEDERATION;
         for holder in holders {
             hash = holder.add_blob(&bytes).await;
         }
@@ -420,7 +424,8 @@ async fn a_node_behind_a_nat_takes_part() {
 async fn a_second_node_with_the_same_key_detects_the_first() {
     let (asked, _requests) = mpsc::channel(1);
     let mut other = Node::start_with(2, |config| config.requests = Some(asked)).await;
-    let (first, second) = (Node::start(1).await, Node::start(1).await);
+    let first = Node::start(1).await;
+    let second = Node::start(1).await;
     let address = other.network.address();
     assert!(!second.network.is_connected_to(&address).await);
     introduce(&[&first, &other]);
@@ -440,7 +445,8 @@ async fn large_messages_are_refused_and_unread_ones_dropped() {
         config.queue_bytes = 1_000_000;
         config.inbox_messages = 1;
     };
-    let (mut a, b) = (Node::start_with(1, small).await, Node::start_with(2, small).await);
+    let mut a = Node::start_with(1, small).await;
+    let b = Node::start_with(2, small).await;
     let hostile = raw_endpoint(3, &[]).await;
     let members = [a.network.address(), b.network.address(), address_of(&hostile)];
     a.network.set_members(&members);
@@ -482,7 +488,8 @@ async fn a_restarted_node_continues_a_fetch() {
         |config: &mut Config| config.upload_bytes_per_second = NonZeroU64::new(16 * MIB as u64);
     let holder = Node::start_with(1, slow).await;
     let bytes = blob(12 * MIB);
-    let (hash, size) = (holder.add_blob(&bytes).await, bytes.len() as u64);
+    let hash = holder.add_blob(&bytes).await;
+    let size = bytes.len() as u64;
     let dir = TempDir::new().unwrap();
     let (node, _received) = start(2, dir.path(), |_| {}).await;
     let members = [holder.network.address(), node.address()];

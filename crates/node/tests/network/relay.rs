@@ -49,7 +49,8 @@ async fn messages_and_blobs_use_a_relay_until_the_membership_ends() {
         return;
     }
     let relay = Node::start_with(1, run_relay).await;
-    let (mut open, blocked) = (Node::start(2).await, Node::start_with(3, block_udp).await);
+    let mut open = Node::start(2).await;
+    let blocked = Node::start_with(3, block_udp).await;
     introduce(&[&relay, &open, &blocked]);
     blocked.network.send(open.id, b"hello".to_vec()).unwrap();
     assert_eq!(open.next_message().await, (blocked.id, b"hello".to_vec()));
@@ -62,7 +63,8 @@ async fn messages_and_blobs_use_a_relay_until_the_membership_ends() {
         (&open, &blocked, "relayed"),
     ];
     for (more, (to, from, way)) in ways.into_iter().enumerate() {
-        let (hash, begun) = (from.add_blob(&blob(bytes + more)).await, Instant::now());
+        let hash = from.add_blob(&blob(bytes + more)).await;
+        let begun = Instant::now();
         to.network.fetch(hash, (bytes + more) as u64, &[from.id]).await.unwrap();
         println!("{way}: {:.0} Mbit/s", 8e-6 * bytes as f64 / begun.elapsed().as_secs_f64());
     }
@@ -73,7 +75,8 @@ async fn messages_and_blobs_use_a_relay_until_the_membership_ends() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_moves_from_the_relay_to_udp() {
-    let (relay, node) = (Node::start_with(1, run_relay).await, Node::start(2).await);
+    let relay = Node::start_with(1, run_relay).await;
+    let node = Node::start(2).await;
     relay.network.set_members(&[PeerAddress { peer: node.id, addresses: Vec::new() }]);
     node.network.set_members(&[relay_of(&relay)]);
     wait_until("UDP", || matches!(node.peer(relay.id).route, Some(Route::Direct(_)))).await;
@@ -85,8 +88,8 @@ async fn an_unresponsive_host_name_is_tried_over_tcp() {
     if !has_ipv6() {
         return;
     }
-    let (mut relay, node) =
-        (Node::start_with(1, run_relay).await, Node::start_with(2, block_udp).await);
+    let mut relay = Node::start_with(1, run_relay).await;
+    let node = Node::start_with(2, block_udp).await;
     let name = format!("localhost:{}", relay_of(&relay).addresses[0].port());
     relay.network.set_members(&[node.network.address()]);
     node.network
@@ -131,7 +134,8 @@ async fn a_relay_forwards_for_invitees_but_not_for_strangers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_failures_are_diagnosed() {
-    let (impostor, node) = (Node::start_with(1, run_relay).await, Node::start(2).await);
+    let impostor = Node::start_with(1, run_relay).await;
+    let node = Node::start(2).await;
     let mut expected = relay_of(&impostor);
     expected.peer = SigningKey::from_secret(&[3; 32]).public_key();
     expected.addresses.push("nobody.invalid:4919".parse().unwrap());

@@ -61,7 +61,8 @@ pub fn verify_certificate(
     let certificate = BlockCertificate::try_from_slice(certificate);
     let BlockCertificate { round, signatures } =
         certificate.map_err(|_| CertificateError::Malformed)?;
-    let (height, block) = (block.height, Some(block.id()));
+    let height = block.height;
+    let block = Some(block.id());
     let vote = Vote { height, round, step: VoteStep::Precommit, block };
     let votes = signatures.into_iter().map(|signature| SignedVote { vote, signature });
     let signed = signed_stake(federation, votes, validators)?;

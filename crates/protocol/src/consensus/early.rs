@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn a_forwarded_flood_leaves_room_for_the_forwarders_own_messages() {
-        let (forwarder, mut early) = (PeerId([1; 32]), EarlyMessages::default());
+        let forwarder = PeerId([1; 32]);
+        let mut early = EarlyMessages::default();
         for _ in 0..99 {
             early.keep(forwarder, true, 1, 2, &[1; MAX_MESSAGE_BYTES / 32]);
         }

@@ -250,7 +250,8 @@ impl Host {
 /// The initial step timeouts. Each further consensus round adds half a second, so slow links only
 /// cost a few rounds. A dead proposer costs the first timeout.
 fn timeouts(factor: u32) -> LinearTimeouts {
-    let (defaults, propose) = (LinearTimeouts::default(), Duration::from_secs(1) * factor);
+    let defaults = LinearTimeouts::default();
+    let propose = Duration::from_secs(1) * factor;
     LinearTimeouts {
         propose,
         prevote: propose / 2,

@@ -300,7 +300,8 @@ impl Consensus for Tendermint {
         if self.progress != Progress::Deciding || block.height != height {
             return Ok(Vec::new());
         }
-        let (federation, quorum) = (self.host.federation, self.host.quorum);
+        let federation = self.host.federation;
+        let quorum = self.host.quorum;
         let validators = validators.members();
         if verify_certificate(federation, quorum, &block, certificate, validators).is_err() {
             return Ok(Vec::new());

@@ -53,7 +53,8 @@ impl SignedVote {
 
     /// Whether the two votes are an equivocation by one signer.
     pub fn contradicts(&self, other: &Self) -> bool {
-        let (a, b) = (&self.vote, &other.vote);
+        let a = &self.vote;
+        let b = &other.vote;
         let same_step = std::mem::discriminant(&a.step) == std::mem::discriminant(&b.step);
         let same_place = same_step && (a.height, a.round) == (b.height, b.round);
         same_place && self.signature.signer == other.signature.signer && a != b

@@ -127,7 +127,8 @@ impl Ledger {
 
     /// Releases unbonding funds, and removes leaving members, once no span could cost them those.
     pub(super) fn release_funds(&mut self, events: &mut Vec<LedgerEvent>) {
-        let (mut free, mut gone) = (Vec::new(), Vec::new());
+        let mut free = Vec::new();
+        let mut gone = Vec::new();
         for (id, member) in &mut self.members {
             if member.unlocking.is_none() && !member.is_leaving() {
                 continue;

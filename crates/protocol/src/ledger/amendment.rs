@@ -180,7 +180,8 @@ impl Ledger {
 
     /// Drops the proposals that can no longer take effect, and accepts one with two thirds.
     pub(super) fn decide_amendments(&mut self, events: &mut Vec<LedgerEvent>) {
-        let (mut obsolete, mut accepted) = (Vec::new(), None);
+        let mut obsolete = Vec::new();
+        let mut accepted = None;
         for Proposal { amendment, backers, stake } in self.proposals() {
             if self.examine_amendment(amendment).is_err() {
                 obsolete.extend(backers);
@@ -213,12 +214,15 @@ impl Ledger {
             self.begin_leaving(events);
         }
         if let Some(member) = amendment.reinstate.and_then(|id| self.named_mut(id)) {
-            (member.counts_from, member.locked, member.locked_bonds) = (0, 0, 0);
+            member.counts_from = 0;
+            member.locked = 0;
+            member.locked_bonds = 0;
         }
         if let Some((member, auditors)) = &amendment.private_member {
             // Their keys cannot change from now on.
             let current = |id| self.current_key(id).unwrap_or(*id);
-            let (member, auditors) = (current(member), auditors.iter().map(current).collect());
+            let member = current(member);
+            let auditors = auditors.iter().map(current).collect();
             self.rules.private_members.insert(member, auditors);
         }
         let earlier = std::mem::take(&mut self.governance.scheduled);
@@ -240,7 +244,8 @@ impl Ledger {
         let granted = old.min(stake).saturating_add(self.mint(stake.saturating_sub(old)));
         self.burn(old.saturating_sub(stake));
         self.members.entry(id).and_modify(|member| {
-            (member.stake, member.granted) = (member.stake - old + granted, granted);
+            member.stake = member.stake - old + granted;
+            member.granted = granted;
         });
     }
 

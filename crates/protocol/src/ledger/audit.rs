@@ -108,7 +108,8 @@ impl Ledger {
         testimony: &Testimony,
         events: &mut Vec<LedgerEvent>,
     ) {
-        let (span, lapses_at) = (testimony.span, self.deadline(Window::Audit));
+        let span = testimony.span;
+        let lapses_at = self.deadline(Window::Audit);
         let Some(record) = self.spans.get_mut(&span) else { return };
         record.findings.insert(seat, testimony.finding.clone());
         if let AuditFinding::Differs { round, .. } = testimony.finding {

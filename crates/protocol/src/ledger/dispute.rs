@@ -49,7 +49,8 @@ impl Ledger {
         let claimed = |round| {
             let closed = self.closed(round)?;
             let update = closed.update_from(&span.author)?;
-            let (plan, receipt) = (closed.plan.clone(), update.receipt.clone());
+            let plan = closed.plan.clone();
+            let receipt = update.receipt.clone();
             Some(ClaimedRound { plan, data: update.data, receipt })
         };
         (span.first..=last).map(claimed).collect()
@@ -114,7 +115,8 @@ impl Ledger {
         events: &mut Vec<LedgerEvent>,
     ) {
         let Some(record) = self.dispute_mut(&next.dispute) else { return };
-        let (dispute, party) = (next.dispute, record.mover());
+        let dispute = next.dispute;
+        let party = record.mover();
         record.play(&next.action, signature);
         events.push(match next.action {
             Action::Prove(proof) => LedgerEvent::ProofPublished { dispute, proof },
@@ -156,7 +158,8 @@ impl Ledger {
         let span = self.spans.get(&id.span)?;
         let finding = span.findings.get(&self.party_seat(&id, Party::Challenger)?)?;
         let AuditFinding::Differs { round, result } = finding else { return None };
-        let (member, offence) = (self.seated(span.seat)?.0, self.offence(&id.span, *round, result));
+        let member = self.seated(span.seat)?.0;
+        let offence = self.offence(&id.span, *round, result);
         let conviction = Conviction { member, round: *round, offence, proof: Some(proof) };
         // All challengers share, or the author would let an accomplice finish first.
         let winners = Winners { seats: span.disputes.keys().copied().collect(), cost: span.worth };
@@ -235,7 +238,9 @@ impl Ledger {
         let unlocking = member.unlocking.take().map_or(0, |unlocking| unlocking.amount);
         member.deposit = member.deposit.saturating_add(unlocking).saturating_add(pay);
         let was_newcomer = member.holds_newcomer_place();
-        (member.counts_from, member.locked, member.earned) = (u64::MAX, u64::MAX, 0);
+        member.counts_from = u64::MAX;
+        member.locked = u64::MAX;
+        member.earned = 0;
         if is_first && was_newcomer {
             self.close_to_newcomers();
         }
@@ -246,7 +251,8 @@ impl Ledger {
     /// Locks a challenger's bond, which counts as lost until an amendment reinstates it.
     fn lock_bond(&mut self, seat: u32) {
         let Some((_, member)) = self.seated_mut(seat) else { return };
-        let (bond, unlocking) = (member.bond(), member.take_unbonding_bond());
+        let bond = member.bond();
+        let unlocking = member.take_unbonding_bond();
         member.deposit = member.deposit.saturating_add(unlocking);
         member.locked = member.locked.saturating_add(bond).saturating_add(unlocking);
         member.locked_bonds = member.locked_bonds.saturating_add(1);

@@ -69,7 +69,8 @@ impl Ledger {
         for id in leaving.map(|(&id, _)| id).collect::<Vec<_>>() {
             let others = self.stake_where(|other, _| *other != id);
             let Some(member) = self.members.get_mut(&id).filter(|_| others > 0) else { continue };
-            (member.standing, member.invites) = (MemberStanding::Leaving, None);
+            member.standing = MemberStanding::Leaving;
+            member.invites = None;
             member.trainer.is_running = false;
             events.push(LedgerEvent::StandingChanged { member: id, standing: member.standing });
             let seat = member.seat;

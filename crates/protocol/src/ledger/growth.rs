@@ -52,7 +52,8 @@ impl Ledger {
 
     /// Decides after a close whether the model grows after the round that is now open.
     pub(super) fn consider_growth(&mut self, closed: &ClosedRound, events: &mut Vec<LedgerEvent>) {
-        let (round, size) = (closed.plan.round, closed.plan.size.saturating_add(1));
+        let round = closed.plan.round;
+        let size = closed.plan.size.saturating_add(1);
         if closed.grows {
             // The evidence starts over with each size.
             return events.push(LedgerEvent::ModelGrown { round, size });

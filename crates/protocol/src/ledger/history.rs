@@ -53,14 +53,15 @@ impl RoundRecord {
     }
 
     pub(super) fn close(&mut self, closed: ClosedRound) {
-        (self.closed, self.batches) = (Some(closed), BTreeMap::new());
+        self.closed = Some(closed);
+        self.batches = BTreeMap::new();
     }
 
     /// Makes it start from an earlier outer state.
     pub(super) fn restore(&mut self, point: RestorePoint) {
         self.state = ValueVotes::new(Some(point.state));
-        (self.snapshot, self.counted_before) =
-            (ValueVotes::new(Some(point.snapshot)), point.batches);
+        self.snapshot = ValueVotes::new(Some(point.snapshot));
+        self.counted_before = point.batches;
     }
 
     /// Removes a former member's statements.
@@ -175,7 +176,8 @@ impl Ledger {
             None => self.progress.batches,
         };
         let rules = &self.rules;
-        let (total_batches, lr) = (rules.total_batches, rules.lr);
+        let total_batches = rules.total_batches;
+        let lr = rules.lr;
         let plan = RoundPlan {
             round: number,
             first_step: before.map_or(0, |it| it.plan.first_step.saturating_add(it.plan.steps)),
@@ -228,7 +230,8 @@ impl Ledger {
         plan: &RoundPlan,
         result: &WorkResult,
     ) -> Result<(), RefusalReason> {
-        let (bytes, max) = (result.update.size_bytes, self.max_update_bytes(plan.size));
+        let bytes = result.update.size_bytes;
+        let max = self.max_update_bytes(plan.size);
         if bytes > max {
             return Err(RefusalReason::UpdateSize { bytes, max });
         }
@@ -245,7 +248,8 @@ impl Ledger {
         round: u64,
         states: &[Hash],
     ) -> Result<(), RefusalReason> {
-        let (open, start) = (self.progress.open, self.history_start());
+        let open = self.progress.open;
+        let start = self.history_start();
         RefusalReason::unless_current("round", round, round.clamp(start, open))?;
         let is_possible = self.is_snapshot_due(round)
             && (1..=self.rules.snapshot_rounds.min(round)).contains(&(states.len() as u64));

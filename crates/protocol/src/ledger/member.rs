@@ -293,7 +293,8 @@ impl Ledger {
         let mut values: Vec<_> =
             validators.filter_map(|(id, m)| Some((value(id, m)?, m.stake))).collect();
         values.sort_unstable_by(|a, b| b.cmp(a));
-        let (all, mut stake) = (self.all_stake(), 0_u64);
+        let all = self.all_stake();
+        let mut stake = 0_u64;
         values.into_iter().find_map(|(value, more)| {
             stake = stake.saturating_add(more);
             self.rules.quorum.includes_honest(stake, all).then_some(value)

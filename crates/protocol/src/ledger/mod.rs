@@ -119,7 +119,8 @@ impl Ledger {
         let members = rules.members.iter().zip(0..).map(|(member, seat)| {
             let mut record = MemberRecord::new(rules, *member, seat, 0);
             // The first round waits for all founders.
-            (record.standing, record.trainer.is_running) = (MemberStanding::Validator, true);
+            record.standing = MemberStanding::Validator;
+            record.trainer.is_running = true;
             (member.id, record)
         });
         let byzantine_fraction = rules.byzantine_fraction.unwrap_or(ByzantineFraction::ZERO);
@@ -181,7 +182,8 @@ impl Ledger {
         is_verified: impl Fn(&Transaction) -> bool,
     ) -> Result<(Self, Vec<LedgerEvent>), Refusal> {
         self.check_header(block)?;
-        let (mut next, mut events) = (self.clone(), Vec::new());
+        let mut next = self.clone();
+        let mut events = Vec::new();
         next.begin_version(&mut events);
         for transaction in &block.transactions {
             match is_verified(transaction) {
@@ -206,7 +208,8 @@ impl Ledger {
         };
         let mut mempool: Vec<_> = mempool.into_iter().collect();
         mempool.sort_by_key(|transaction| order_in_block(&transaction.payload));
-        let (mut next, mut bytes) = (self.clone(), encode(&block).len());
+        let mut next = self.clone();
+        let mut bytes = encode(&block).len();
         next.begin_version(&mut Vec::new());
         for transaction in mempool {
             let size = encode(transaction).len();
@@ -307,7 +310,8 @@ impl Ledger {
         if block.ledger != root {
             return Err(Refusal::LedgerRoot { height, root: block.ledger, expected: root });
         }
-        let (count, bytes) = (block.transactions.len(), encode(block).len());
+        let count = block.transactions.len();
+        let bytes = encode(block).len();
         match count > MAX_TRANSACTIONS || bytes > MAX_BLOCK_BYTES {
             true => Err(Refusal::Size { height, count, bytes }),
             false => Ok(()),

@@ -238,10 +238,12 @@ impl Ledger {
     ) {
         let loser = conviction.member;
         let Some(member) = self.members.get_mut(&loser) else { return };
-        let (bond, unlocking) = (member.bond(), member.take_unbonding_bond());
+        let bond = member.bond();
+        let unlocking = member.take_unbonding_bond();
         let own = member.take_own(bond);
         let granted = (bond - own).min(member.granted);
-        (member.stake, member.granted) = (member.stake - granted, member.granted - granted);
+        member.stake = member.stake - granted;
+        member.granted = member.granted - granted;
         member.lost_bonds = member.lost_bonds.saturating_add(1);
         self.convict(conviction, events);
         let rest = self.reward(loser, own.saturating_add(unlocking), winners, events);

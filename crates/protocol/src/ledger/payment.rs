@@ -187,16 +187,20 @@ impl Ledger {
             }
             Payload::SetOwner { member, owner, .. } => {
                 if let Some(record) = self.members.get_mut(member) {
-                    (record.owner, record.used_height) = (*owner, block);
+                    record.owner = *owner;
+                    record.used_height = block;
                 }
             }
             Payload::ReplaceKey { member, consent, .. } => {
                 if let Some(mut record) = self.members.remove(member) {
                     // Updates name their author, so the old key's span cannot continue.
                     self.pending.updates.remove(member);
-                    (record.used_height, record.key_height) = (block, block);
+                    record.used_height = block;
+                    record.key_height = block;
                     // A thief may have cast these votes.
-                    (record.proposes, record.invites, record.upgrade) = (None, None, None);
+                    record.proposes = None;
+                    record.invites = None;
+                    record.upgrade = None;
                     self.members.insert(consent.signer, record);
                 }
             }

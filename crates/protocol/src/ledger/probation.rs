@@ -46,7 +46,8 @@ impl Ledger {
         if newcomers >= places {
             return Err(RefusalReason::NoPlace { places });
         }
-        let (from, now) = (self.newcomer_limit.from_round, self.progress.open);
+        let from = self.newcomer_limit.from_round;
+        let now = self.progress.open;
         if now < from {
             return Err(RefusalReason::ClosedUntil { round: from, now });
         }
@@ -71,7 +72,8 @@ impl Ledger {
             let allowance = self.all_stake().saturating_sub(promoted) / VESTING_DIVISOR;
             let stake = self.vest(&id, least.min(allowance.saturating_sub(promoted)));
             let Some(member) = self.members.get_mut(&id).filter(|_| stake > 0) else { return };
-            (member.standing, member.used_height) = (MemberStanding::Validator, self.height);
+            member.standing = MemberStanding::Validator;
+            member.used_height = self.height;
             self.newcomer_limit.promoted = promoted.saturating_add(stake);
             events.push(LedgerEvent::StandingChanged { member: id, standing: member.standing });
         }
@@ -94,7 +96,8 @@ impl Ledger {
         let all = self.members.values().fold(1, |sum: u64, m| sum.saturating_add(m.stake));
         let Some(member) = self.members.get_mut(id) else { return 0 };
         let amount = most.min(member.earned).min(MAX_STAKE.saturating_sub(all));
-        (member.earned, member.deposit) = (member.earned - amount, member.deposit - amount);
+        member.earned = member.earned - amount;
+        member.deposit = member.deposit - amount;
         member.stake += amount;
         amount
     }

@@ -52,7 +52,8 @@ impl Ledger {
 
     /// Keeps this snapshot, unless an older one was pinned within the last audit window.
     fn pin_snapshot(&mut self, snapshot: u64) {
-        let (epoch, size) = (self.epoch(Window::Audit), self.growths.size(self.progress.open));
+        let epoch = self.epoch(Window::Audit);
+        let size = self.growths.size(self.progress.open);
         let is_usable = |snapshot| snapshot > 0 && self.growths.size(snapshot) == size;
         let recent =
             self.governance.pinned.filter(|(old, until)| epoch < *until && is_usable(*old));
@@ -75,11 +76,14 @@ impl Ledger {
         }
         let mut points = std::mem::take(&mut self.governance.restore_points);
         points.extend(self.rounds.iter().filter_map(|(round, record)| {
-            let (snapshot, state) = (record.agreed_snapshot()?, record.agreed_state()?);
-            let (batches, size) = (record.counted_before, record.plan.size);
+            let snapshot = record.agreed_snapshot()?;
+            let state = record.agreed_state()?;
+            let batches = record.counted_before;
+            let size = record.plan.size;
             Some((*round, RestorePoint { snapshot, state, batches, size }))
         }));
-        let (interval, slots) = (self.rules.snapshot_rounds, self.rules.restore_points);
+        let interval = self.rules.snapshot_rounds;
+        let slots = self.rules.restore_points;
         let regular = points.keys().filter(|n| slots > 0 && n.is_multiple_of(interval));
         // The Tower of Hanoi backup rotation: slot k has the newest snapshot whose index has k + 1
         // trailing zeros. The history itself has the two newest.
@@ -110,7 +114,8 @@ impl Ledger {
         self.growths.ready_rounds = 0;
         self.apply_scheduled();
         let open = cancelled.saturating_add(1);
-        (self.progress.open, self.progress.batches) = (open, point.batches);
+        self.progress.open = open;
+        self.progress.batches = point.batches;
         self.plan_round(open, batches_per_step);
         self.plan_round(open.saturating_add(1), batches_per_step);
         self.rounds.entry(open).and_modify(|record| record.restore(point));

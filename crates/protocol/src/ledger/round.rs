@@ -173,7 +173,8 @@ impl Ledger {
         if self.is_finished() || !self.has_quorum() {
             return;
         }
-        let (number, missing) = (self.progress.open, self.missing());
+        let number = self.progress.open;
+        let missing = self.missing();
         let waits = !missing.is_empty() && !self.has_two_thirds(&self.pending.late);
         if waits || self.is_history_full() {
             return;
@@ -204,7 +205,8 @@ impl Ledger {
     }
 
     fn accept_updates(&self) -> Option<ClosedRound> {
-        let (open, fraction) = (self.progress.open, self.byzantine_fraction());
+        let open = self.progress.open;
+        let fraction = self.byzantine_fraction();
         let ready = self.pending.updates.iter().filter(|(id, _)| self.is_ready(id));
         let updates = ready.filter_map(|(id, update)| {
             let member = self.members.get(id)?;
@@ -212,7 +214,8 @@ impl Ledger {
                 ByzantineFraction::ZERO if member.stake > 0 => update.receipt.batches.into(),
                 _ => member.stake,
             };
-            let (data, receipt) = (self.data_share(open, member)?, update.receipt.clone());
+            let data = self.data_share(open, member)?;
+            let receipt = update.receipt.clone();
             let scale = self.agreed_scale(id, update);
             Some(AcceptedUpdate { member: *id, weight, scale, data, receipt })
         });
@@ -231,13 +234,16 @@ impl Ledger {
             let Some(MemberRecord { trainer, .. }) = self.members.get_mut(id) else { continue };
             let pause = 1 << trainer.misses.min(MAX_BACKOFF_EXPONENT);
             trainer.awaited_from = closed.plan.round.saturating_add(pause);
-            (trainer.is_running, trainer.misses) = (false, trainer.misses.saturating_add(1));
+            trainer.is_running = false;
+            trainer.misses = trainer.misses.saturating_add(1);
         }
         for AcceptedUpdate { member, receipt, .. } in &closed.updates {
             let shown_size = self.shown_size(closed.plan.size, receipt);
             let Some(MemberRecord { trainer, .. }) = self.members.get_mut(member) else { continue };
-            (trainer.misses, trainer.awaited_from) = (trainer.misses.saturating_sub(1), 0);
-            (trainer.batches, trainer.shown_size) = (receipt.batches, shown_size);
+            trainer.misses = trainer.misses.saturating_sub(1);
+            trainer.awaited_from = 0;
+            trainer.batches = receipt.batches;
+            trainer.shown_size = shown_size;
             trainer.requested = (receipt.requested_batches, closed.plan.size);
         }
     }

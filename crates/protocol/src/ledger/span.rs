@@ -150,7 +150,8 @@ impl Ledger {
     /// `audit_percent` by stake, so splitting into many identities dilutes nothing. One that is
     /// slower than the author draws less often. A newcomer's span is drawn once on average.
     pub fn audit_lot(&self, auditor: &PeerId, span: &SpanId) -> Option<AuditLot> {
-        let (member, record) = (self.members.get(auditor)?, self.spans.get(span)?);
+        let member = self.members.get(auditor)?;
+        let record = self.spans.get(span)?;
         let SpanPhase::Drawing { height, block, .. } = record.phase else { return None };
         if !self.may_audit(auditor, span) || member.key_height >= height {
             return None;
@@ -209,7 +210,8 @@ impl Ledger {
     pub(super) fn extend_spans(&mut self, closed: &ClosedRound) {
         for update in &closed.updates {
             let Some(member) = self.members.get(&update.member) else { continue };
-            let (arithmetic, batches) = (update.receipt.arithmetic, update.receipt.batches);
+            let arithmetic = update.receipt.arithmetic;
+            let batches = update.receipt.batches;
             let has_auditors = match self.rules.private_members.get(&update.member) {
                 Some(auditors) => auditors.iter().any(|id| self.members.contains_key(id)),
                 // The receipt was checked. Withdrawing an announcement since then changes nothing.
@@ -282,7 +284,9 @@ impl Ledger {
     }
 
     fn open_draw_window(&mut self, id: &SpanId) {
-        let (until, height, block) = (self.deadline(Window::Draw), self.height, self.last_block);
+        let until = self.deadline(Window::Draw);
+        let height = self.height;
+        let block = self.last_block;
         match self.spans.get_mut(id) {
             Some(span) if span.is_audited => {
                 span.phase = SpanPhase::Drawing { until, height, block }
@@ -307,10 +311,13 @@ impl Ledger {
         span.draws.retain(|seat, _| span.disputes.contains_key(seat));
         let seat = span.seat;
         if !span.disputes.is_empty() {
-            (span.end, span.phase, span.is_forfeited) = (at, SpanPhase::Drawn, true);
+            span.end = at;
+            span.phase = SpanPhase::Drawn;
+            span.is_forfeited = true;
             self.spans.insert(id, span);
         }
-        let (open, length) = (self.progress.open, self.rules.span_rounds);
+        let open = self.progress.open;
+        let length = self.rules.span_rounds;
         let Some((key, member)) = self.seated_mut(seat) else { return };
         member.wrong_states = member.wrong_states.saturating_add(1);
         if let Some(repeats) = member.wrong_states.checked_sub(TOLERATED_WRONG_STATES + 1) {
@@ -323,7 +330,8 @@ impl Ledger {
 
     /// Ends draw windows, expires draws, and pays the spans that nobody audits any more.
     pub(super) fn settle_spans(&mut self, events: &mut Vec<LedgerEvent>) {
-        let (draw_epoch, audit_epoch) = (self.epoch(Window::Draw), self.epoch(Window::Audit));
+        let draw_epoch = self.epoch(Window::Draw);
+        let audit_epoch = self.epoch(Window::Audit);
         // A challenge needs room and agreed states, and the coalition can delay both.
         let mut waiting = Vec::new();
         for (id, span) in self.spans.iter().filter(|(_, span)| !span.draws.is_empty()) {
@@ -331,7 +339,8 @@ impl Ledger {
             let waits = |seat: &&u32| is_early || !self.has_room_for_dispute(**seat);
             waiting.extend(span.draws.keys().filter(waits).map(|seat| (*id, *seat)));
         }
-        let (renewed, mut expired) = (self.deadline(Window::Audit), Vec::new());
+        let renewed = self.deadline(Window::Audit);
+        let mut expired = Vec::new();
         for (id, span) in &mut self.spans {
             let over = span.draws.extract_if(.., |seat, draw| {
                 if waiting.contains(&(*id, *seat)) {

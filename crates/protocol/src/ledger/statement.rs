@@ -152,28 +152,37 @@ impl Ledger {
         payload: &Payload,
         events: &mut Vec<LedgerEvent>,
     ) -> Option<u32> {
-        let (block, member) = (self.height.saturating_add(1), self.members.get_mut(&id)?);
+        let block = self.height.saturating_add(1);
+        let member = self.members.get_mut(&id)?;
         if member.standing == MemberStanding::Invited {
-            (member.standing, member.used_height) = (MemberStanding::Validator, block);
+            member.standing = MemberStanding::Validator;
+            member.used_height = block;
             events.push(LedgerEvent::StandingChanged { member: id, standing: member.standing });
         }
         match *payload {
             Payload::Trainer { sequence, is_running, replays } => {
                 let trainer = &mut member.trainer;
-                (trainer.is_running, trainer.replays) = (is_running, replays);
+                trainer.is_running = is_running;
+                trainer.replays = replays;
                 trainer.sequence = sequence.saturating_add(1);
             }
             Payload::Invite { member: invited, .. } => {
-                (member.invites, member.used_height) = (Some(invited), block);
+                member.invites = Some(invited);
+                member.used_height = block;
             }
-            Payload::Leave { .. } => (member.wants_to_leave, member.used_height) = (true, block),
+            Payload::Leave { .. } => {
+                member.wants_to_leave = true;
+                member.used_height = block;
+            }
             Payload::Propose { ref amendment, .. } => {
                 let vote = (**amendment != Amendment::default()).then(|| amendment.clone());
-                (member.proposes, member.used_height) = (vote, block);
+                member.proposes = vote;
+                member.used_height = block;
                 events.push(LedgerEvent::Proposed { member: id, id: amendment.id() });
             }
             Payload::Upgrade { upgrade, .. } => {
-                (member.upgrade, member.used_height) = (Some(upgrade), block);
+                member.upgrade = Some(upgrade);
+                member.used_height = block;
             }
             _ => {}
         }
@@ -212,7 +221,8 @@ impl Ledger {
 
     /// Checks a height that protects against replay: above `used`, and not in the future.
     pub(super) fn examine_height(&self, used: u64, height: u64) -> Result<(), RefusalReason> {
-        let (what, now) = ("block", self.height.saturating_add(1));
+        let what = "block";
+        let now = self.height.saturating_add(1);
         if height > now {
             return Err(RefusalReason::TooEarly { what, number: height, now });
         }

@@ -61,7 +61,8 @@ impl Ledger {
     pub(super) fn begin_version(&mut self, events: &mut Vec<LedgerEvent>) {
         let next = self.height.saturating_add(1);
         if let Some(RulesUpgrade { version, .. }) = self.upgrade.filter(|u| u.block <= next) {
-            (self.version, self.upgrade) = (version, None);
+            self.version = version;
+            self.upgrade = None;
             events.push(LedgerEvent::RulesChanged { version });
         }
     }

@@ -131,7 +131,8 @@ impl Participant {
                 |(it, _)| matches!(it, Payload::Held { receipts, .. } if receipts.contains(id)),
             )
         };
-        let (mut receipts, mut received) = (Vec::new(), BTreeMap::<PeerId, u64>::new());
+        let mut receipts = Vec::new();
+        let mut received = BTreeMap::<PeerId, u64>::new();
         let mut scales = Vec::new();
         for (author, update) in ledger.pending() {
             let key = UpdateKey::new(*author, &update.receipt);
@@ -151,7 +152,8 @@ impl Participant {
         }
         receipts.sort_unstable();
         scales.sort_unstable();
-        let (round, received) = (ledger.open_round(), received.into_iter().collect());
+        let round = ledger.open_round();
+        let received = received.into_iter().collect();
         (!receipts.is_empty()).then_some(Payload::Held { round, receipts, received, scales })
     }
 
@@ -164,7 +166,8 @@ impl Participant {
         inventory: &Inventory,
         orders: &mut Orders,
     ) -> Vec<Payload> {
-        let (round, held) = (ledger.open_round(), self.held(ledger, own, inventory));
+        let round = ledger.open_round();
+        let held = self.held(ledger, own, inventory);
         let is_fetching = orders.fetch_updates.iter().any(|key| key.round == round);
         // While further updates are on their way, a large federation batches its `Held` statements:
         // n statements of n members, each sent to all, would be n³ messages.
@@ -211,7 +214,8 @@ impl Participant {
 
 /// The statement of what the trainer does. The ledger refuses it if nothing has changed.
 fn announcement(ledger: &Ledger, own: &MemberRecord, inventory: &Inventory) -> Option<Payload> {
-    let (sequence, replays) = (own.trainer.sequence, own.trainer.replays);
+    let sequence = own.trainer.sequence;
+    let replays = own.trainer.replays;
     let offer = inventory.trainer.unwrap_or(TrainerOffer { is_training: false, replays });
     // The first round waits a little for founders whose trainers are still starting.
     let is_running = offer.is_training || (ledger.open_round() == 0 && own.trainer.is_running);

@@ -42,7 +42,8 @@ impl<'a> Storage<'a> {
     /// Orders the downloads, deletions and outer steps. `target` is the snapshot that is being
     /// downloaded, which is not given up for a newer one while others still serve it.
     pub fn plan(&self, target: &mut Option<u64>, orders: &mut Orders) {
-        let (ledger, open) = (self.ledger, self.ledger.open_round());
+        let ledger = self.ledger;
+        let open = self.ledger.open_round();
         let pending = ledger.pending().iter().filter(|(author, _)| {
             ledger.members().get(author).is_some_and(|author| author.is_validator())
         });

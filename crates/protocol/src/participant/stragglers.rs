@@ -56,7 +56,8 @@ impl StragglerTimer {
             return None;
         }
         // Nobody can stretch a round beyond this, by slowing down or by announcing itself late.
-        let (slack, usual) = (slack(ledger), self.usual(ledger));
+        let slack = slack(ledger);
+        let usual = self.usual(ledger);
         let start = *self.quorum_at.get_or_insert(now) + 2 * slack;
         let deadlines = self.awaited.iter().map(|(id, since)| {
             if is_malformed(id) {
@@ -89,7 +90,8 @@ impl StragglerTimer {
             }
         }
         self.recent.retain(|id, _| ledger.members().contains_key(id));
-        (self.round, self.quorum_at) = (ledger.open_round(), None);
+        self.round = ledger.open_round();
+        self.quorum_at = None;
         self.baseline = Duration::ZERO;
         self.awaited.clear();
     }

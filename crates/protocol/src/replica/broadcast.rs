@@ -65,7 +65,8 @@ impl<O: Consensus> Replica<O> {
     /// of others to one validator in turn. If everyone repeated everything to everyone, a slow
     /// block would cause traffic that makes it slower still.
     fn retransmit(&mut self, since: Duration) -> Vec<ReplicaEffect> {
-        let (id, Chain { ledger, mempool, .. }) = (self.id(), &self.chain);
+        let id = self.id();
+        let Chain { ledger, mempool, .. } = &self.chain;
         let [own, others] = [true, false].map(|is_own| {
             let waiting = mempool.waiting_since(since, ledger, |it| (it.member() == id) == is_own);
             (!waiting.is_empty()).then(|| Message::Transactions(waiting).encode())

@@ -64,7 +64,8 @@ const RESPONSE_INTERVAL: Duration = Duration::from_millis(10);
 impl<O: Consensus> Replica<O> {
     /// How many blocks this replica is behind, according to at least one honest member.
     pub fn blocks_behind(&self) -> u64 {
-        let (quorum, validators) = (self.ledger().rules().quorum, self.ledger().validators());
+        let quorum = self.ledger().rules().quorum;
+        let validators = self.ledger().validators();
         let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
         let height = |id: &PeerId| self.catch_up.heights.get(id).copied().unwrap_or(0);
         let mut said: Vec<_> = validators.iter().map(|m| (height(&m.id), m.stake)).collect();
@@ -103,10 +104,11 @@ impl<O: Consensus> Replica<O> {
     /// Notes whether this replica has caught up. More than two thirds of the stake, including its
     /// own, must have announced a height, and a few attackers cannot hold it back.
     pub(super) fn check_current(&mut self) {
-        let (ledger, heights) = (self.ledger(), &self.catch_up.heights);
+        let ledger = self.ledger();
+        let heights = &self.catch_up.heights;
         let is_ahead = |id: &PeerId| heights.get(id).is_some_and(|h| *h > ledger.height() + 1);
-        let (ahead, all) =
-            (ledger.stake_where(|id, _| is_ahead(id)), ledger.stake_where(|_, _| true));
+        let ahead = ledger.stake_where(|id, _| is_ahead(id));
+        let all = ledger.stake_where(|_, _| true);
         let is_level = ledger.is_decided(|id, _| *id == self.id() || heights.contains_key(id))
             && !ledger.rules().quorum.includes_honest(ahead, all);
         self.catch_up.is_current |= is_level;
@@ -138,7 +140,8 @@ impl<O: Consensus> Replica<O> {
             return Vec::new();
         }
         let last = height.min(next.saturating_add(BLOCKS_OF_REQUEST - 1));
-        let (highest, early) = (height, BTreeMap::new());
+        let highest = height;
+        let early = BTreeMap::new();
         *moved = now;
         let request = Request { at: now, first: next, last, highest, early, early_bytes: 0 };
         requests.insert(from, request);

@@ -57,7 +57,8 @@ impl Chain {
 
     /// Continues from a later ledger.
     pub fn adopt(&mut self, ledger: Ledger) {
-        (self.ledger, self.previous) = (ledger, None);
+        self.ledger = ledger;
+        self.previous = None;
         self.mempool.keep_acceptable(&self.ledger);
     }
 

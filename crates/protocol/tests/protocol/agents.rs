@@ -35,7 +35,8 @@ struct Game {
 
 impl Game {
     fn play_span(&mut self) {
-        let (first, members) = (self.f.open(), self.f.validators());
+        let first = self.f.open();
+        let members = self.f.validators();
         self.f.train_to(first + 2, &members);
         for &author in &members {
             self.worked[author] += i64::from(self.agents[author] != Agent::Lazy);
@@ -58,7 +59,8 @@ impl Game {
         }
         self.f.pass(Window::Draw);
         if self.agents[LAST] == Agent::Nomad && first % 20 == 18 {
-            let (f, member) = (&mut self.f, LAST);
+            let f = &mut self.f;
+            let member = LAST;
             f.block([(member, Payload::Leave { height: f.height() })]);
             f.each(&[0, 1, 2], |f, m| {
                 (m, Payload::Invite { member: f.id(LAST), height: f.height() })

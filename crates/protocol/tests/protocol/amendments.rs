@@ -67,7 +67,8 @@ fn an_amendment_needs_more_than_two_thirds_of_all_stake() {
         let economy = Economy { round_pay: Amount(atoms), ..*f.ledger.economy() };
         Amendment { economy: Some(economy), ..Amendment::default() }
     };
-    let (wanted, other) = (pay(&f, 10), pay(&f, 11));
+    let wanted = pay(&f, 10);
+    let other = pay(&f, 11);
     f.each(&[0, 1, 2, 3], |f, m| f.vote(m, &wanted));
     f.block([f.vote(4, &other)]);
     assert_eq!(f.examine(&f.vote(0, &wanted)), Err(RefusalReason::Repeated));
@@ -125,13 +126,15 @@ fn impossible_amendments_are_refused_with_their_reason() {
 fn training_changes_leave_the_two_fixed_plans_alone() {
     let mut f = Federation::new(&Rules { total_batches: 1000, ..rules(4) });
     f.train_to(3, &ALL);
-    let (fixed, lr) = ([3, 4].map(|n| f.plan(n)), Some(LearningRate::new(1e-4)));
+    let fixed = [3, 4].map(|n| f.plan(n));
+    let lr = Some(LearningRate::new(1e-4));
     let events = f.amend(&training(|it| (it.lr, it.inner_steps) = (lr, Some(3))));
     assert!(matches!(events.last(), Some(LedgerEvent::Amended { from: 5, .. })));
     f.amend(&training(|it| (it.total_batches, it.inner_steps) = (Some(100), Some(5))));
     f.train_to(5, &ALL);
     assert_eq!([3, 4].map(|n| f.plan(n)), fixed);
-    let (first, second) = (f.plan(5), f.plan(6));
+    let first = f.plan(5);
+    let second = f.plan(6);
     assert_eq!((first.first_step, first.steps, second.first_step), (10, 5, 15));
     assert_eq!((first.schedule.lr, first.schedule.total_batches), (lr, 100));
     // 40 batches have counted, and each round adds 20.
@@ -171,7 +174,8 @@ fn stakes_f_and_removals_apply_to_the_open_round() {
         assert_eq!(f.open(), 0);
         f
     };
-    let (mut f, none) = (stalled(), Amendment::default());
+    let mut f = stalled();
+    let none = Amendment::default();
     f.amend(&Amendment { byzantine_fraction: Some(ByzantineFraction(500)), ..none.clone() });
     assert_eq!((f.open(), f.ledger.byzantine_fraction()), (1, ByzantineFraction(500)));
 
@@ -266,7 +270,8 @@ fn a_rollback_needs_no_trainer_and_repeats_neither_round_nor_data() {
     let mut f = Federation::new(&rules(4));
     f.train_to(7, &ALL);
     f.block([f.receipt(0)]);
-    let (stale, data) = (f.receipt(1), f.ledger.data_share(7, f.member(0)).unwrap());
+    let stale = f.receipt(1);
+    let data = f.ledger.data_share(7, f.member(0)).unwrap();
     let lr = Some(LearningRate::new(1e-5));
     let events = f.amend(&Amendment { rollback: Some(4), ..training(|it| it.lr = lr) });
     assert!(events.contains(&LedgerEvent::RolledBack { cancelled: 7, to: 4 }));

@@ -50,7 +50,8 @@ fn with_lottery_draw() -> (Federation, SpanId, usize) {
 
 #[test]
 fn spans_are_drawn_at_the_audit_rate() {
-    let (mut f, mut draws) = (Federation::new(&rules(4)), 0);
+    let mut f = Federation::new(&rules(4));
+    let mut draws = 0;
     for first in (0..100).map(|span| 2 * span) {
         f.train_to(first + 2, &ALL);
         for (author, auditor) in ALL.into_iter().flat_map(|author| ALL.map(|m| (author, m))) {
@@ -222,7 +223,8 @@ fn an_accomplice_cannot_vouch_for_an_arithmetic_that_does_not_exist() {
 fn fast_members_that_cannot_replay_a_span_do_not_raise_its_pay() {
     // Members 1 to 3 are slow. The author and 4 to 6 are four times as fast.
     for (replayers, pay) in [(5, STAKE / 40), (7, STAKE / 10)] {
-        let (mut rules, all) = (Rules { span_rounds: 1, ..rules(7) }, [0, 1, 2, 3, 4, 5, 6]);
+        let mut rules = Rules { span_rounds: 1, ..rules(7) };
+        let all = [0, 1, 2, 3, 4, 5, 6];
         rules.economy.round_pay.0 = STAKE;
         let mut f = Federation::new(&rules);
         f.requested_batches[..7].copy_from_slice(&[4, 1, 1, 1, 4, 4, 4]);

@@ -22,7 +22,8 @@ fn assigned<const N: usize>(f: &mut Federation) -> [u16; N] {
 #[test]
 fn no_batch_is_read_twice_or_skipped() {
     let mut f = Federation::new(&Rules { inner_steps: 7, ..rules(4) });
-    let (mut read, mut steps) = (BTreeSet::new(), 0);
+    let mut read = BTreeSet::new();
+    let mut steps = 0;
     for round in 0..30 {
         let plan = f.ledger.rounds()[&round].plan.clone();
         assert_eq!(plan.first_step, steps);

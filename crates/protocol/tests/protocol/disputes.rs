@@ -44,7 +44,8 @@ impl Federation {
 
     /// The member's true verdict, once there is a proof.
     pub fn verdict(&self, member: usize, id: &DisputeId) -> Option<Statement> {
-        let (transcript, proof) = (self.ledger.transcript(id)?, self.ledger.dispute(id)?.proof?);
+        let transcript = self.ledger.transcript(id)?;
+        let proof = self.ledger.dispute(id)?.proof?;
         let is_fraud = bisection::is_fraud(&transcript, proof, is_false(&self.ledger, id));
         Some((member, Payload::Verdict { dispute: *id, proof, is_fraud }))
     }
@@ -84,7 +85,8 @@ impl Federation {
     }
 
     fn unstake(&self, member: usize, amount: u64) -> Statement {
-        let (amount, height) = (Amount(amount), self.height());
+        let amount = Amount(amount);
+        let height = self.height();
         (member, Payload::Unstake { member: self.id(member), amount, height })
     }
 
@@ -115,7 +117,8 @@ fn one_honest_auditor_convicts_and_is_paid_its_replay() {
     f.pass(Window::Draw);
     assert!(f.ledger.closed(8).is_some() && f.ledger.closed(12).is_none());
     f.bisect(&id);
-    let (proof, before) = (f.ledger.dispute(&id).unwrap().proof, f.paid(0));
+    let proof = f.ledger.dispute(&id).unwrap().proof;
+    let before = f.paid(0);
     let own = f.member(5).own_stake() + 2000;
     f.each(&[0, 1], |f, m| f.verdict(m, &id).unwrap());
     assert_eq!(f.convictions(), [], "exactly a third is not enough");
@@ -143,7 +146,8 @@ fn an_author_that_throws_a_game_takes_no_honest_attestor_with_it() {
 #[test]
 fn a_sacrificial_challenge_neither_pays_the_span_nor_ends_another_audit() {
     let (mut f, span) = drawn(1, &[0, 1, 4]);
-    let (honest, sacrifice) = (f.challenge(0, span, 0), f.challenge(4, span, 2));
+    let honest = f.challenge(0, span, 0);
+    let sacrifice = f.challenge(4, span, 2);
     f.block(f.next_move(&sacrifice));
     f.block([f.any_move(4, &sacrifice, Action::Prove(snapshot(1)))]);
     f.settle(&sacrifice);
@@ -167,7 +171,8 @@ fn an_accomplice_that_proves_first_does_not_take_the_honest_reward() {
 
 #[test]
 fn a_false_challenge_costs_a_bond_and_three_cost_the_right_to_challenge() {
-    let (mut f, mut collateral) = (Federation::new(&rules(6)), STAKE);
+    let mut f = Federation::new(&rules(6));
+    let mut collateral = STAKE;
     f.train_to(8, &SIX);
     for span in [0, 2, 4].map(|first| f.span(5, first)) {
         f.block([buy(4, span)]);
@@ -308,7 +313,8 @@ fn a_defaulting_newcomer_keeps_neither_its_pay_nor_its_place() {
 #[test]
 fn moves_cannot_be_replayed_or_made_by_others_or_in_another_game() {
     let (mut f, span) = drawn(1, &[0, 1]);
-    let (id, other) = (f.challenge(0, span, 0), f.challenge(1, span, 0));
+    let id = f.challenge(0, span, 0);
+    let other = f.challenge(1, span, 0);
     let (_, Payload::Move(first)) = f.next_move(&id).unwrap() else { panic!("no move") };
     let examine =
         |f: &Federation, member, next: &Move| f.examine(&(member, Payload::Move(next.clone())));
@@ -445,7 +451,8 @@ fn only_an_older_dispute_that_waits_for_the_same_member_pauses_a_clock() {
     }
     // An author that stalls in both gains one deadline.
     let (mut f, span) = drawn(1, &[0, 4]);
-    let (older, honest) = (f.challenge(4, span, 2), f.challenge(0, span, 0));
+    let older = f.challenge(4, span, 2);
+    let honest = f.challenge(0, span, 0);
     f.time_out(&older, Author);
     assert_eq!(f.ledger.dispute(&honest).unwrap().ticks_left(Author), MOVE_TICKS);
     f.tick(Window::Audit, TIMEOUT - 1);

@@ -106,7 +106,8 @@ pub fn compute(
 
 /// An honest receipt for the open round, with all assigned batches.
 pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
-    let (round, member) = (ledger.open_round(), ledger.members().get(&author));
+    let round = ledger.open_round();
+    let member = ledger.members().get(&author);
     let running = member.and_then(|member| ledger.running_span(member.seat));
     let running = running.filter(|(span, _)| span.author == author);
     let data = member.and_then(|member| ledger.data_share(round, member));
@@ -253,7 +254,8 @@ impl Federation {
     }
 
     pub fn replace_key(&self, owner: usize, old: usize, new: usize) -> Statement {
-        let (member, key) = (self.id(old), &self.keys[new]);
+        let member = self.id(old);
+        let key = &self.keys[new];
         (owner, Payload::replace_key(self.id(owner), member, key, GENESIS, self.height()))
     }
 

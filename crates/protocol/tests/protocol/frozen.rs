@@ -29,8 +29,11 @@ pub fn golden() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
 
 /// One payload of each kind, for the next block of a federation.
 pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
-    let (round, height) = (f.open(), f.height());
-    let (member, other, amount) = (f.id(1), f.id(4), Amount(300));
+    let round = f.open();
+    let height = f.height();
+    let member = f.id(1);
+    let other = f.id(4);
+    let amount = Amount(300);
     let upgrade = RulesUpgrade { version: 2, block: 5000 };
     let span = f.ledger.spans().keys().next().copied().unwrap_or(f.span(2, 0));
     let (result, key) = compute(f.ledger.rules(), span.author, &f.ledger.rounds()[&round].plan, 1);
@@ -42,11 +45,14 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
     };
     let evidence = borsh::to_vec(&(vote(None), vote(Some(hash(1))))).unwrap();
     let mut amendment = training(|it| {
-        (it.lr, it.total_batches) = (Some(LearningRate::new(1e-3)), Some(900));
-        (it.inner_steps, it.audit_percent) = (Some(3), Some(5));
+        it.lr = Some(LearningRate::new(1e-3));
+        it.total_batches = Some(900);
+        it.inner_steps = Some(3);
+        it.audit_percent = Some(5);
         it.sources = Some(vec![source(f, 1, 2)]);
     });
-    (amendment.economy, amendment.remove) = (Some(*f.ledger.economy()), Some(f.id(3)));
+    amendment.economy = Some(*f.ledger.economy());
+    amendment.remove = Some(f.id(3));
     amendment.stakes = vec![Member { id: member, stake: 7 }];
     amendment.rollback = f.ledger.restore_points().keys().next().copied();
     let dispute = DisputeId { span, challenger: member };
@@ -83,7 +89,8 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
 fn decide(f: &Federation) -> (Vec<Vec<u8>>, Block, Vec<u8>) {
     let now = Duration::from_secs(1);
     let mut replicas: Vec<_> = (0..4).map(hostile::replica).collect();
-    let (mut effects, mut messages) = (VecDeque::new(), Vec::new());
+    let mut effects = VecDeque::new();
+    let mut messages = Vec::new();
     replicas[0].set_challenge(hash(5));
     for (member, replica) in replicas.iter_mut().enumerate() {
         let announced = replica.timer(now, ReplicaTimer::Announce).unwrap();
@@ -135,7 +142,8 @@ fn written() -> String {
 
 #[test]
 fn messages_keep_their_version_2_encoding() {
-    let (text, path) = (written(), concat!(env!("CARGO_TARGET_TMPDIR"), "/protocol.txt"));
+    let text = written();
+    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/protocol.txt");
     if text != GOLDEN {
         std::fs::write(path, text).unwrap();
         panic!("the protocol has changed: diff tests/golden/protocol.txt {path}");
@@ -146,7 +154,8 @@ fn messages_keep_their_version_2_encoding() {
 /// The messages of a starting replica, which a decision does not need.
 #[test]
 fn a_challenge_and_its_forwarded_response_keep_their_bytes() {
-    let (f, nonce) = (Federation::new(&rules(4)), [9u8; 32]);
+    let f = Federation::new(&rules(4));
+    let nonce = [9u8; 32];
     let challenge = borsh::to_vec(&(6u8, f.id(1), nonce)).unwrap();
     let effects = hostile::replica(0).receive(Default::default(), f.id(2), &challenge).unwrap();
     let [ReplicaEffect::Forward { message: sent, .. }] = &effects[..] else {

@@ -34,7 +34,8 @@ fn run_out(game: &mut DisputeRecord) -> (Party, u32) {
 #[test]
 fn the_parties_alternate_within_bounds_until_the_proof() {
     use MoveError::{AnswerSize, Index, OutOfTurn};
-    let (mut game, prove) = (game(), Action::Prove(snapshot(1)));
+    let mut game = game();
+    let prove = Action::Prove(snapshot(1));
     for (party, action, expected) in [
         (Challenger, Action::Select(0), Err(OutOfTurn)),
         (Challenger, prove.clone(), Err(OutOfTurn)),
@@ -80,7 +81,8 @@ fn each_move_and_the_verdict_have_two_full_windows() {
 
 #[test]
 fn the_longest_game_has_a_bounded_length() {
-    let (mut game, mut ticks) = (game(), 0);
+    let mut game = game();
+    let mut ticks = 0;
     for turn in 0..2 * MAX_ANSWERS {
         let party = game.mover();
         // Each party moves only when another tick would be its last.

@@ -88,7 +88,8 @@ fn a_larger_model_has_larger_updates_less_data_and_more_pay() {
 #[test]
 fn a_growth_allows_for_the_default_f_to_rise() {
     for (byzantine_fraction, grows) in [(Some(ByzantineFraction::ZERO), true), (None, false)] {
-        let (growth, rules) = (growth_rules(u64::MAX).growth, rules_with(&[STAKE, 3 * STAKE]));
+        let growth = growth_rules(u64::MAX).growth;
+        let rules = rules_with(&[STAKE, 3 * STAKE]);
         let mut f = Federation::new(&Rules { byzantine_fraction, growth, ..rules });
         f.requested_batches = [2; 12];
         f.largest_size[0] = 0;
@@ -102,7 +103,8 @@ fn an_attacker_cannot_time_a_growth_to_prevent_a_rollback() {
     for is_disputed in [false, true] {
         let mut f = growing(u64::MAX);
         f.requested_batches = [2; 12];
-        (f.largest_size[3], f.variants[3]) = (0, 1);
+        f.largest_size[3] = 0;
+        f.variants[3] = 1;
         f.train_to(6, &ALL);
         if is_disputed {
             f.block([buy(0, f.span(3, 4))]);

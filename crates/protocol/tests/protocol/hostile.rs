@@ -13,7 +13,8 @@ use crate::federation::{ALL, Federation, GENESIS, key, rules};
 pub fn replica(member: usize) -> Replica<Tendermint> {
     let mut federation = Federation::new(&rules(4));
     federation.each(&ALL, Federation::receipt);
-    let (key, ledger) = (Arc::new(key(member)), federation.ledger);
+    let key = Arc::new(key(member));
+    let ledger = federation.ledger;
     let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
     let pace = Pace::default();
     let mut replica = Replica::new(key, consensus, ledger, Some(0), pace);

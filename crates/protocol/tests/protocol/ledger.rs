@@ -19,7 +19,9 @@ fn blocks(count: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Vec<Action
 
 /// Mostly plausible statements, because purely random ones are almost always refused.
 fn statement(f: &Federation, (member, what, number): Action) -> Option<Statement> {
-    let (height, own, other) = (f.height(), f.id(member), f.id(number % 9));
+    let height = f.height();
+    let own = f.id(member);
+    let other = f.id(number % 9);
     let amount = Amount([1, 700, u64::MAX][number % 3]);
     let window = Window::ALL[number % 2];
     let spans = f.ledger.spans();
@@ -54,7 +56,8 @@ fn statement(f: &Federation, (member, what, number): Action) -> Option<Statement
         19 => f.next_move(&f.ledger.disputes().nth(number % 2)?.id)?.1,
         20 | 21 => {
             let record = f.ledger.disputes().nth(number % 2)?;
-            let (dispute, after) = (record.id, record.hash);
+            let dispute = record.id;
+            let after = record.hash;
             let action = match number / 2 % 3 {
                 0 => MoveAction::Answer(vec![hash(1); number % 5]),
                 1 => MoveAction::Select(number as u32 % 5),
@@ -173,7 +176,9 @@ proptest! {
         let sum = |take: fn(&(bool, bool)) -> bool| -> u64 {
             stakes.iter().zip(&sides).filter(|(_, side)| take(side)).map(|(stake, _)| stake).sum()
         };
-        let (a, b, both) = (sum(|s| s.0), sum(|s| s.1), sum(|s| s.0 && s.1));
+        let a = sum(|s| s.0);
+        let b = sum(|s| s.1);
+        let both = sum(|s| s.0 && s.1);
         if Quorum::TwoThirds.is_reached(a, all) && Quorum::TwoThirds.is_reached(b, all) {
             prop_assert!(Quorum::TwoThirds.includes_honest(both, all));
         }

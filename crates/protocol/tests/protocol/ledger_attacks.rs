@@ -11,7 +11,8 @@ use crate::probation::{NEWCOMER, join, with_newcomer};
 use crate::sweep::cases;
 
 fn invite(f: &mut Federation, member: usize) {
-    let (member, height) = (f.id(member), f.height());
+    let member = f.id(member);
+    let height = f.height();
     f.offer(f.validators().into_iter().map(|m| (m, Payload::Invite { member, height })));
 }
 
@@ -211,7 +212,8 @@ fn changing_owners_creates_no_accounts_beyond_the_limit() {
         return println!("SKIPPED full-only: filling the ledger with accounts takes seconds");
     }
     let mut rules = Rules { audit_percent: 100, ..rules_with(&[1 << 40]) };
-    (rules.economy.vote_pay, rules.economy.transfer_fee) = (Amount(1 << 30), Amount(0));
+    rules.economy.vote_pay = Amount(1 << 30);
+    rules.economy.transfer_fee = Amount(0);
     let mut f = Federation::new(&rules);
     f.train_to(4, &[0]);
     let mut keys = (0..).map(PeerId::from_index).filter(PeerId::is_valid_key);

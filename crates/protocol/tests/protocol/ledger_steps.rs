@@ -212,7 +212,8 @@ fn a_wrong_state_detected_later_voids_the_span_and_then_suspends() {
 
 #[test]
 fn a_snapshot_is_agreed_by_more_than_a_third() {
-    let (mut f, all) = (Federation::new(&rules(6)), [0, 1, 2, 3, 4, 5]);
+    let mut f = Federation::new(&rules(6));
+    let all = [0, 1, 2, 3, 4, 5];
     f.train_to(3, &all);
     assert!(matches!(f.examine(&f.snapshot(0, 4)), Err(RefusalReason::TooEarly { .. })));
     assert_eq!(f.examine(&f.snapshot(0, 3)), Err(RefusalReason::Snapshot));

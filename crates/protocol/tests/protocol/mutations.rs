@@ -14,7 +14,8 @@ use crate::{frozen, hostile};
 /// Bytes are changed, deleted, repeated or appended, one to four times.
 pub fn mutate(bytes: &mut Vec<u8>, mut choose: impl FnMut(usize) -> usize) {
     for _ in 0..=choose(4) {
-        let (length, place) = (bytes.len(), choose(bytes.len() + 1));
+        let length = bytes.len();
+        let place = choose(bytes.len() + 1);
         match choose(6) {
             0 => bytes.truncate(place),
             1 => bytes.insert(place, choose(256) as u8),
@@ -43,7 +44,8 @@ fn a_mutated_receipt_is_rejected() {
     let receipts: Vec<_> = (0..4).map(|member| f.sign(f.receipt(member))).collect();
     let federation = rules(4).federation;
     let mut choose = chooser();
-    let (mut whole, mut decoded) = (0, 0);
+    let mut whole = 0;
+    let mut decoded = 0;
     for _ in 0..cases(10_000_000, 20_000) {
         let receipt = &receipts[choose(receipts.len())];
         let mut bytes = borsh::to_vec(receipt).unwrap();
@@ -73,13 +75,15 @@ fn no_mutated_move_or_verdict_is_accepted() {
     f.variants[3] = 1;
     f.train_to(2, &ALL);
     f.block([buy(0, f.span(3, 0))]);
-    let (id, mut game) = (f.challenge(0, f.span(3, 0), 0), Vec::new());
+    let id = f.challenge(0, f.span(3, 0), 0);
+    let mut game = Vec::new();
     for verdict in [0, 1].into_iter().cycle() {
         let Some(next) = f.next_move(&id).or_else(|| f.verdict(verdict, &id)) else { break };
         game.push((f.ledger.clone(), f.sign(next.clone())));
         f.block([next]);
     }
-    let (mut choose, mut decoded) = (chooser(), 0);
+    let mut choose = chooser();
+    let mut decoded = 0;
     for _ in 0..cases(1_000_000, 5000) {
         let (ledger, whole) = &game[choose(game.len())];
         let mut bytes = borsh::to_vec(whole).unwrap();
@@ -155,7 +159,9 @@ fn no_signed_transaction_breaks_the_ledger() {
     rich.pass(Window::Draw);
     rich.train_to(27, &ALL);
     rich.each(&[0, 1, 2], Federation::receipt);
-    let (first, mut choose, mut accepted) = (rich.ledger.clone(), chooser(), 0);
+    let first = rich.ledger.clone();
+    let mut choose = chooser();
+    let mut accepted = 0;
     let mut whole = frozen::payloads(&rich);
     for _ in 0..cases(1_000_000, 5000) {
         let mut bytes = borsh::to_vec(&whole[choose(whole.len())].1).unwrap();

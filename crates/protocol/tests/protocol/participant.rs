@@ -39,7 +39,8 @@ impl Node {
 
 #[test]
 fn a_straggler_gets_twice_its_own_time_and_receipts_without_bytes_start_no_clock() {
-    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
     node.watch(&mut f, &[0, 1, 2], 0, 100);
     node.watch(&mut f, &[3], 100, 150);
     node.watch(&mut f, &[0, 1, 2], 150, 250);
@@ -52,7 +53,8 @@ fn a_straggler_gets_twice_its_own_time_and_receipts_without_bytes_start_no_clock
 #[test]
 fn an_unknown_member_delays_a_round_by_a_bounded_factor_and_a_newcomer_barely() {
     for (straggler, wait) in [(3, 4 * 100), (NEWCOMER, 100 / 2)] {
-        let (mut f, mut node) = (with_newcomer(), Node::new());
+        let mut f = with_newcomer();
+        let mut node = Node::new();
         f.block([replays(&f, straggler, 3)]);
         node.watch(&mut f, &ALL[..straggler], 0, 100);
         assert_eq!(node.states_at(&f, 100, &f.late(0).1), Some(100 + wait + 10));
@@ -61,7 +63,8 @@ fn an_unknown_member_delays_a_round_by_a_bounded_factor_and_a_newcomer_barely() 
 
 #[test]
 fn an_outage_is_not_waited_for_again() {
-    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
     node.watch(&mut f, &ALL, 0, 10);
     node.watch(&mut f, &ALL, 10, 86_400);
     node.watch(&mut f, &[0, 1, 2], 86_400, 86_410);
@@ -70,7 +73,8 @@ fn an_outage_is_not_waited_for_again() {
 
 #[test]
 fn a_tick_is_stated_a_full_tick_after_the_last_and_only_if_needed() {
-    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
     let tick = |epoch| Payload::Tick { window: Window::Draw, epoch };
     assert_eq!(node.states_at(&f, 0, &tick(0)), None);
     f.train_to(2, &ALL);
@@ -82,8 +86,8 @@ fn a_tick_is_stated_a_full_tick_after_the_last_and_only_if_needed() {
 /// On a slow link the last update arrives after the draw window, and its author can arrange that.
 #[test]
 fn a_draw_does_not_wait_for_the_history() {
-    let (mut f, mut node) =
-        (Federation::new(&Rules { audit_percent: 100, ..rules(2) }), Node::new());
+    let mut f = Federation::new(&Rules { audit_percent: 100, ..rules(2) });
+    let mut node = Node::new();
     f.train_to(2, &[0, 1]);
     let draw = f.lottery_draw(0, f.span(1, 0)).unwrap();
     assert!(node.step(&f, 0).statements.contains(&draw.1));
@@ -96,7 +100,8 @@ fn a_draw_does_not_wait_for_the_history() {
 
 #[test]
 fn a_party_gets_the_history_then_moves_once_and_every_validator_checks_the_proof() {
-    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
     f.train_to(2, &ALL);
     f.block([buy(1, f.span(0, 0)), buy(0, f.span(1, 0))]);
     let id = f.challenge(1, f.span(0, 0), 1);
@@ -129,7 +134,8 @@ fn a_party_gets_the_history_then_moves_once_and_every_validator_checks_the_proof
 /// The first receipt may still reach the ledger, and then nobody else would have its bytes.
 #[test]
 fn an_own_update_is_kept_after_a_restarted_trainer_has_replaced_it() {
-    let (f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let f = Federation::new(&rules(4));
+    let mut node = Node::new();
     let blob = BlobRef { hash: Hash([1; 32]), size_bytes: 1 };
     let [own, other] = [0, 1].map(|i| UpdateKey { round: 0, author: key(i).public_key(), blob });
     let updates = [own, other].map(|key| (key, StoredUpdate::Valid([].into()))).into();
@@ -147,7 +153,8 @@ fn holding(f: &Federation, members: &[usize], stored: &StoredUpdate) -> Inventor
 
 #[test]
 fn an_update_that_is_known_to_be_malformed_is_not_waited_for() {
-    let (mut f, mut node) = (Federation::new(&rules(4)), Node::new());
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
     node.watch(&mut f, &[0, 1, 2], 0, 100);
     f.each(&[3], Federation::receipt);
     let mut is_late = |stored| {
@@ -161,7 +168,8 @@ fn an_update_that_is_known_to_be_malformed_is_not_waited_for() {
 #[test]
 fn a_large_federation_batches_held_statements_for_a_bounded_time() {
     let rules = Rules { max_members: 64, ..rules(64) };
-    let (mut f, mut node) = (Federation::new(&rules), Node::new());
+    let mut f = Federation::new(&rules);
+    let mut node = Node::new();
     f.each(&[0, 1, 2, 3], Federation::receipt);
     let mut stated = |second, members: &[usize]| {
         let inventory = holding(&f, members, &StoredUpdate::Valid([].into()));

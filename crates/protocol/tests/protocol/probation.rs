@@ -88,7 +88,8 @@ fn only_training_pay_vests_by_a_tenth_per_window_and_only_with_open_admission() 
         });
         assert_eq!(stakes, if is_open { [0, 100, 210, 250, 250] } else { [0; 5] });
         // Funds that are paid in never vote.
-        let (member, amount) = (f.id(0), Amount(1000));
+        let member = f.id(0);
+        let amount = Amount(1000);
         f.block([(0, Payload::Unstake { member, amount, height: f.height() })]);
         f.block([(0, Payload::Stake { member, amount, height: f.height() })]);
         let stake = f.member(0).stake;
@@ -107,7 +108,8 @@ fn newcomers_decide_nothing_and_a_join_is_valid_once() {
     let first = join(&f, NEWCOMER);
     f.block([first.clone(), join(&f, 5)]);
     assert_eq!(f.examine(&join(&f, 5)), Err(RefusalReason::NoPlace { places: 1 }));
-    let (member, height) = (f.id(NEWCOMER), f.height());
+    let member = f.id(NEWCOMER);
+    let height = f.height();
     for payload in [
         Payload::Invite { member: f.id(6), height },
         Payload::Present { height },
@@ -157,7 +159,8 @@ fn a_rules_upgrade_activates_at_its_block_and_old_versions_stop_before_it() {
     let say = |f: &Federation, member: usize, version: u32, block: u64| {
         (member, Payload::Upgrade { upgrade: RulesUpgrade { version, block }, height: f.height() })
     };
-    let (version, block) = (RULES_VERSION + 1, UPGRADE_NOTICE + 3);
+    let version = RULES_VERSION + 1;
+    let block = UPGRADE_NOTICE + 3;
     let old = f.examine(&say(&f, 0, RULES_VERSION, block));
     assert_eq!(old, Err(RefusalReason::OldVersion { now: RULES_VERSION }));
     let soon = f.examine(&say(&f, 0, version, UPGRADE_NOTICE));

@@ -103,7 +103,8 @@ pub fn replay<E: From<train::Error>>(
         if !differences.is_empty() {
             break;
         }
-        let (from, mut loss) = (trainer.steps_done(), segment.loss);
+        let from = trainer.steps_done();
+        let mut loss = segment.loss;
         while trainer.steps_done() < segment.step {
             let batch = next_batch(trainer, loader)?;
             match run_step(trainer, &batch)? {

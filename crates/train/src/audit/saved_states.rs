@@ -62,7 +62,8 @@ impl SavedStates {
 
     /// Reads every byte of each checkpoint in turn, and compares it with `receipts`.
     pub fn verify(&self, receipts: &Receipts) -> impl Iterator<Item = (PathBuf, CheckpointStatus)> {
-        let (segments, latest) = (receipts.segments.len(), self.steps.iter().max().copied());
+        let segments = receipts.segments.len();
+        let latest = self.steps.iter().max().copied();
         self.steps.iter().map(move |&step| {
             let path = checkpoint::path_for_step(&self.dir, step);
             let claimed = (0..=segments).map(|i| receipts.before(i)).find(|(end, _)| *end == step);

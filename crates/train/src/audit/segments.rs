@@ -49,7 +49,8 @@ impl Segments {
         random: u64,
     ) -> Result<ChosenSegments, Error> {
         let mut starts = ReplayStart::of_segments(receipts, checkpoints)?;
-        let (count, steps_before) = (starts.len(), |segment| receipts.before(segment).0);
+        let count = starts.len();
+        let steps_before = |segment| receipts.before(segment).0;
         if let Self::Step(step) = self {
             let last = receipts.segments.iter().position(|segment| step <= segment.step);
             let outside = Error::StepNotCovered(step, receipts.head.step + 1, steps_before(count));
@@ -122,7 +123,8 @@ pub fn read_receipts(run: &Path, published: Option<Hash>) -> Result<Receipts, Er
 }
 
 fn least_common_multiple(a: u64, b: u64) -> u64 {
-    let (mut divisor, mut rest) = (a, b);
+    let mut divisor = a;
+    let mut rest = b;
     while rest > 0 {
         (divisor, rest) = (rest, divisor % rest);
     }

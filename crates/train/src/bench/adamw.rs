@@ -70,7 +70,9 @@ fn case(pass: &'static str, precision: Precision, counts: &[usize]) -> Case {
         let mut all = Vec::with_capacity(tensors.len() / each);
         for tensors in tensors.chunks_exact_mut(each) {
             let [param, m, v, grad, copy @ ..] = tensors else { continue };
-            let (param, m, v) = (param.view_mut(), m.view_mut(), v.view_mut());
+            let param = param.view_mut();
+            let m = m.view_mut();
+            let v = v.view_mut();
             let copy = copy.first_mut().map(|copy| copy.view_mut());
             all.push(Tensors { param, m, v, grad: grad.view(), copy, decay: 0.9999 });
         }

@@ -31,7 +31,8 @@ fn forward_flops([b, t, h, _, d]: [usize; 5]) -> usize {
 }
 
 fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
-    let (e, x) = (extents(shape), precision.activation_dtype());
+    let e = extents(shape);
+    let x = precision.activation_dtype();
     let tensors = [
         written(x, &[e.rows(), e.heads * e.head_dim]),
         written(DType::F32, &[e.sequences, e.heads, e.seq_len]),
@@ -39,27 +40,36 @@ fn forward_case(shape: [usize; 5], precision: Precision) -> Case {
     ];
     let case = Case::new("attention", "forward", precision, &shape, tensors, move |k, t| {
         let [out, lse, qkv] = t;
-        let (out, lse, qkv) = (out.view_mut(), lse.view_mut(), qkv.view());
+        let out = out.view_mut();
+        let lse = lse.view_mut();
+        let qkv = qkv.view();
         forward(k, Forward { out, lse, qkv, extents: e, precision })
     });
     case.flops(forward_flops(shape)).compute_bound()
 }
 
 fn backward_case(shape: [usize; 5], precision: Precision) -> Case {
-    let (e, x) = (extents(shape), precision.activation_dtype());
-    let (qkv, out) = ([e.rows(), e.qkv_width()], [e.rows(), e.heads * e.head_dim]);
+    let e = extents(shape);
+    let x = precision.activation_dtype();
+    let qkv = [e.rows(), e.qkv_width()];
+    let out = [e.rows(), e.heads * e.head_dim];
     let lse = [e.sequences, e.heads, e.seq_len];
     let tensors = [written(x, &qkv), read(x, &out), read(x, &out), read(DType::F32, &lse)];
     let [dqkv, dout, out, lse] = tensors;
     let tensors = [dqkv, dout, out, lse, read(x, &qkv)];
     let case = Case::new("attention", "backward", precision, &shape, tensors, move |k, t| {
         let [dqkv, dout, out, lse, qkv] = t;
-        let (dqkv, dout, out) = (dqkv.view_mut(), dout.view(), out.view());
-        let (lse, qkv) = (lse.view(), qkv.view());
+        let dqkv = dqkv.view_mut();
+        let dout = dout.view();
+        let out = out.view();
+        let lse = lse.view();
+        let qkv = qkv.view();
         backward(k, Backward { dqkv, dout, out, lse, qkv, extents: e, precision })
     });
     let case = case.with_setup(move |k, [_, _, out, lse, qkv]| {
-        let (out, lse, qkv) = (out.view_mut(), lse.view_mut(), qkv.view());
+        let out = out.view_mut();
+        let lse = lse.view_mut();
+        let qkv = qkv.view();
         forward(k, Forward { out, lse, qkv, extents: e, precision })
     });
     case.flops(forward_flops(shape) * 5 / 2).compute_bound()

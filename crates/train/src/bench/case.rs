@@ -184,7 +184,9 @@ impl Case {
         call: impl Fn(&dyn Kernels, &mut [Tensor]) -> Result<(), OpError> + 'static,
     ) -> Self {
         let extents: Vec<_> = shape.iter().map(usize::to_string).collect();
-        let (shape, place, bound) = (extents.join("x"), String::new(), Bound::Copy);
+        let shape = extents.join("x");
+        let place = String::new();
+        let bound = Bound::Copy;
         let call = Box::new(call);
         Self { op, pass, precision, shape, place, flops: 0, bound, tensors, setup: None, call }
     }
@@ -279,7 +281,8 @@ impl Prepared<'_> {
 
     /// A hash of all bits of all tensors.
     pub fn hash(&self, kernels: &dyn Kernels) -> Result<Hash, OpError> {
-        let (mut hasher, mut buffer) = (Hasher::new(Domain::Bench), HostBuffer::zeroed(0));
+        let mut hasher = Hasher::new(Domain::Bench);
+        let mut buffer = HostBuffer::zeroed(0);
         for tensor in &self.tensors {
             let shape = Shape::new(&[tensor.shape().len()]);
             let view = tensor.view().reshape(&shape);

@@ -30,7 +30,9 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
         &shape,
         tensors,
         |k, [losses, logits, targets]| {
-            let (losses, logits, targets) = (losses.view_mut(), logits.view(), targets.view());
+            let losses = losses.view_mut();
+            let logits = logits.view();
+            let targets = targets.view();
             forward(k, Forward { losses, logits, targets })
         },
     );
@@ -49,7 +51,9 @@ fn forward_backward_case(shape: [usize; 2], precision: Precision) -> Case {
         &shape,
         tensors,
         |k, [losses, logits, targets]| {
-            let (losses, logits, targets) = (losses.view_mut(), logits.view_mut(), targets.view());
+            let losses = losses.view_mut();
+            let logits = logits.view_mut();
+            let targets = targets.view();
             forward_backward(k, ForwardBackward { losses, logits, targets, scale: 1e-3 })
         },
     );

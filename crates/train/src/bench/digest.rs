@@ -20,7 +20,8 @@ fn case(n: usize) -> Case {
     let shape = [count * SUBTREE_BYTES / size_of::<f32>()];
     let tensors = [read(DType::F32, &shape)];
     Case::new("digest", "subtrees", Precision::F32, &shape, tensors, move |k, [inp]| {
-        let (mut values, key) = (vec![[0; 32]; count], [7; 32]);
+        let mut values = vec![[0; 32]; count];
+        let key = [7; 32];
         subtrees(k, Subtrees { values: &mut values, inp: inp.view(), key: &key, offset: 0 })
     })
 }

@@ -22,7 +22,8 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 fn of_type(n: usize, precision: Precision) -> [Case; 4] {
-    let (x, shape) = (precision.activation_dtype(), &[n]);
+    let x = precision.activation_dtype();
+    let shape = &[n];
     let tensors = [written(x, shape)];
     let filled =
         Case::new(OP, "fill", precision, shape, tensors, |k, [out]| fill(k, out.view_mut(), 0.5));

@@ -29,11 +29,14 @@ fn distinct(n: usize, v: usize) -> usize {
 }
 
 fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
-    let ([n, c, v], x) = (shape, precision.activation_dtype());
+    let [n, c, v] = shape;
+    let x = precision.activation_dtype();
     let table = read(x, &[v, c]).with_traffic_bytes(distinct(n, v) * c * x.size_bytes());
     let tensors = [written(x, &[n, c]), read(DType::U32, &[n]).with_fill(Fill::Tokens(v)), table];
     Case::new("embedding", "forward", precision, &shape, tensors, |k, [out, tokens, table]| {
-        let (out, tokens, table) = (out.view_mut(), tokens.view(), table.view());
+        let out = out.view_mut();
+        let tokens = tokens.view();
+        let table = table.view();
         forward(k, Forward { out, tokens, table })
     })
 }
@@ -51,7 +54,9 @@ fn backward_case(shape: [usize; 3], precision: Precision) -> Case {
         &shape,
         tensors,
         |k, [dtable, tokens, dout]| {
-            let (dtable, tokens, dout) = (dtable.view_mut(), tokens.view(), dout.view());
+            let dtable = dtable.view_mut();
+            let tokens = tokens.view();
+            let dout = dout.view();
             backward(k, Backward { dtable, tokens, dout })
         },
     );

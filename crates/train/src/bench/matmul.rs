@@ -34,33 +34,42 @@ fn flops([n, i, o]: [usize; 3]) -> usize {
 }
 
 fn forward_case(shape: [usize; 3], precision: Precision) -> Case {
-    let ([n, i, o], x) = (shape, precision.activation_dtype());
+    let [n, i, o] = shape;
+    let x = precision.activation_dtype();
     let tensors = [written(x, &[n, o]), read(x, &[n, i]), read(x, &[o, i])];
     let case = Case::new("matmul", "forward", precision, &shape, tensors, move |k, t| {
         let [out, inp, weight] = t;
-        let (out, inp, weight) = (out.view_mut(), inp.view(), weight.view());
+        let out = out.view_mut();
+        let inp = inp.view();
+        let weight = weight.view();
         forward(k, Forward { out, inp, weight, precision })
     });
     case.flops(flops(shape)).compute_bound()
 }
 
 fn backward_input_case(shape: [usize; 3], precision: Precision) -> Case {
-    let ([n, i, o], x) = (shape, precision.activation_dtype());
+    let [n, i, o] = shape;
+    let x = precision.activation_dtype();
     let tensors = [written(x, &[n, i]), read(x, &[n, o]), read(x, &[o, i])];
     let case = Case::new("matmul", "backward_input", precision, &shape, tensors, move |k, t| {
         let [dinp, dout, weight] = t;
-        let (dinp, dout, weight) = (dinp.view_mut(), dout.view(), weight.view());
+        let dinp = dinp.view_mut();
+        let dout = dout.view();
+        let weight = weight.view();
         backward_input(k, BackwardInput { dinp, dout, weight, precision })
     });
     case.flops(flops(shape)).compute_bound()
 }
 
 fn backward_weight_case(shape: [usize; 3], precision: Precision) -> Case {
-    let ([n, i, o], x) = (shape, precision.activation_dtype());
+    let [n, i, o] = shape;
+    let x = precision.activation_dtype();
     let tensors = [written(DType::F32, &[o, i]), read(x, &[n, o]), read(x, &[n, i])];
     let case = Case::new("matmul", "backward_weight", precision, &shape, tensors, move |k, t| {
         let [dweight, dout, inp] = t;
-        let (dweight, dout, inp) = (dweight.view_mut(), dout.view(), inp.view());
+        let dweight = dweight.view_mut();
+        let dout = dout.view();
+        let inp = inp.view();
         backward_weight(
             k,
             BackwardWeight { dweight, dout, inp, precision, start: AccumulatorInit::Zero },

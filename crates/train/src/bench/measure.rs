@@ -151,7 +151,8 @@ pub fn measure(
         calls += 1;
     }
     let ceiling = ceilings.rate(kernels, case.bound)?;
-    let (start, (least, most)) = (Instant::now(), effort.rounds);
+    let start = Instant::now();
+    let (least, most) = effort.rounds;
     let mut seconds = Vec::new();
     while seconds.len() < least || (seconds.len() < most && start.elapsed() < effort.time) {
         ceilings.flush(kernels)?;

@@ -19,21 +19,26 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
-    let ([n, c], x) = (shape, precision.activation_dtype());
+    let [n, c] = shape;
+    let x = precision.activation_dtype();
     let tensors =
         [written(x, &shape), written(DType::F32, &[n]), read(x, &shape), read(DType::F32, &[c])];
     let case = Case::new("rmsnorm", "forward", precision, &shape, tensors, |k, t| {
         let [out, rstd, inp, weight] = t;
-        let (out, rstd) = (out.view_mut(), rstd.view_mut());
+        let out = out.view_mut();
+        let rstd = rstd.view_mut();
         forward(k, Forward { out, rstd, inp: inp.view(), weight: weight.view(), eps: EPS })
     });
     case.flops(4 * n * c)
 }
 
 fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
-    let ([n, c], x) = (shape, precision.activation_dtype());
-    let [out, sum, residual, inp] =
-        [written(x, &shape), written(x, &shape), read(x, &shape), read(x, &shape)];
+    let [n, c] = shape;
+    let x = precision.activation_dtype();
+    let out = written(x, &shape);
+    let sum = written(x, &shape);
+    let residual = read(x, &shape);
+    let inp = read(x, &shape);
     let tensors = [out, written(DType::F32, &[n]), sum, residual, inp, read(DType::F32, &[c])];
     let case = Case::new("rmsnorm", "forward_residual", precision, &shape, tensors, |k, t| {
         let [out, rstd, sum, residual, inp, weight] = t;
@@ -52,9 +57,13 @@ fn forward_residual_case(shape: [usize; 2], precision: Precision) -> Case {
 }
 
 fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
-    let ([n, c], x) = (shape, precision.activation_dtype());
-    let [dinp, dout, inp] = [read_written(x, &shape), read(x, &shape), read(x, &shape)];
-    let (dweight, weight) = (read_written(DType::F32, &[c]), read(DType::F32, &[c]));
+    let [n, c] = shape;
+    let x = precision.activation_dtype();
+    let dinp = read_written(x, &shape);
+    let dout = read(x, &shape);
+    let inp = read(x, &shape);
+    let dweight = read_written(DType::F32, &[c]);
+    let weight = read(DType::F32, &[c]);
     let rstd = read(DType::F32, &[n]).with_fill(Fill::Positive);
     let tensors = [dinp, dweight, dout, inp, weight, rstd];
     let case = Case::new("rmsnorm", "backward", precision, &shape, tensors, |k, t| {

@@ -22,8 +22,10 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 fn case(shape: [usize; 5], precision: Precision, direction: Direction) -> Case {
-    let ([b, seq_len, h, kv, d], x) = (shape, precision.activation_dtype());
-    let (rows, rotated) = (b * seq_len, h + kv);
+    let [b, seq_len, h, kv, d] = shape;
+    let x = precision.activation_dtype();
+    let rows = b * seq_len;
+    let rotated = h + kv;
     let rows_of_all = read_written(x, &[rows, (h + 2 * kv) * d]);
     let rows_of_all = rows_of_all.with_traffic_bytes(2 * rows * rotated * d * x.size_bytes());
     // Real rotations, so that the values do not grow when the call is repeated.
@@ -33,8 +35,11 @@ fn case(shape: [usize; 5], precision: Precision, direction: Direction) -> Case {
     let pass = if direction == Direction::Forward { "forward" } else { "inverse" };
     let tensors = [rows_of_all, cos, sin];
     let case = Case::new("rope", pass, precision, &shape, tensors, move |k, [x, cos, sin]| {
-        let (x, cos, sin) = (x.view_mut(), cos.view(), sin.view());
-        let (heads, first_position) = (rotated, 0);
+        let x = x.view_mut();
+        let cos = cos.view();
+        let sin = sin.view();
+        let heads = rotated;
+        let first_position = 0;
         rotate(k, Rotate { x, cos, sin, heads, seq_len, first_position, direction })
     });
     case.flops(3 * rows * rotated * d)

@@ -82,7 +82,8 @@ impl BenchRow {
     pub fn new(case: &Case, measured: &Measured, origin: &MeasuredOn) -> Self {
         let ms = |share| 1e3 * measured.quantile(share);
         let per_s = |amount: u64| amount as f64 / measured.quantile(0.5);
-        let (bytes, flops) = (case.bytes(), case.flops);
+        let bytes = case.bytes();
+        let flops = case.flops;
         let (bound, unit, rate) = match case.bound {
             Bound::Copy => ("copy", 1e9, per_s(bytes)),
             Bound::Matmul(_) => ("products", 1e12, per_s(flops)),

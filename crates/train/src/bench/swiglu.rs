@@ -18,7 +18,8 @@ pub(super) fn cases(selection: &Selection) -> Vec<Case> {
 }
 
 fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
-    let ([n, f], x) = (shape, precision.activation_dtype());
+    let [n, f] = shape;
+    let x = precision.activation_dtype();
     let tensors = [written(x, &shape), read(x, &[n, 2 * f])];
     let case = Case::new("swiglu", "forward", precision, &shape, tensors, |k, [out, inp]| {
         forward(k, Forward { out: out.view_mut(), inp: inp.view() })
@@ -27,7 +28,8 @@ fn forward_case(shape: [usize; 2], precision: Precision) -> Case {
 }
 
 fn backward_case(shape: [usize; 2], precision: Precision) -> Case {
-    let ([n, f], x) = (shape, precision.activation_dtype());
+    let [n, f] = shape;
+    let x = precision.activation_dtype();
     let tensors = [written(x, &[n, 2 * f]), read(x, &shape), read(x, &[n, 2 * f])];
     let case = Case::new("swiglu", "backward", precision, &shape, tensors, |k, t| {
         let [dinp, dout, inp] = t;

@@ -57,11 +57,13 @@ pub fn compare(
 ) -> Result<Vec<ClassResult>, OpError> {
     let result = |class| ClassResult { class, outputs: 0, different: 0, first: None };
     let mut results = CLASSES.map(result).to_vec();
-    let (mut done, mut round) = (0, 0);
+    let mut done = 0;
+    let mut round = 0;
     // Run at least one round of each class, even for few outputs.
     while (done < outputs || round < CLASSES.len()) && progress(done) {
         let result = &mut results[round % CLASSES.len()];
-        let (layout, depth) = (round / CLASSES.len(), round / (3 * CLASSES.len()));
+        let layout = round / CLASSES.len();
+        let depth = round / (3 * CLASSES.len());
         let side = side(outputs);
         let gemm = Gemm {
             layout: LAYOUTS[layout % LAYOUTS.len()],
@@ -76,7 +78,9 @@ pub fn compare(
             if a != b {
                 result.different += 1;
                 result.first.get_or_insert_with(|| {
-                    let (row, column, depth) = (i / side, i % side, gemm.depth);
+                    let row = i / side;
+                    let column = i % side;
+                    let depth = gemm.depth;
                     let layout = gemm.layout;
                     format!(
                         "round {round}, {layout:?}, K = {depth}, output ({row}, {column}): \
@@ -112,13 +116,15 @@ struct Gemm {
 impl Gemm {
     /// Both factors. In [`Layout::Weight`] they are `(K, side)`, else as the layout needs them.
     fn inputs(&self, class: InputClass, round: u64) -> [Tensor; 2] {
-        let (k, side) = (self.depth, self.side);
+        let k = self.depth;
+        let side = self.side;
         // Rows of `(K, side)`, so that a chain is a column.
         let mut down = [0, 1].map(|factor| numbers(class, 2 * round + factor, k * side));
         if class == InputClass::Cancelling {
             for row in (1..k).step_by(2) {
                 for i in 0..side {
-                    let (at, before) = (row * side + i, (row - 1) * side + i);
+                    let at = row * side + i;
+                    let before = (row - 1) * side + i;
                     down[0][at] = -down[0][before];
                     // A bit of the number itself decides whether its last bit changes.
                     let flip = down[1][at].to_bits() & 1;
@@ -152,10 +158,12 @@ impl Gemm {
         let precision = Precision::Tc(core);
         let dtype = if self.layout == Layout::Weight { DType::F32 } else { DType::Bf16 };
         let mut out = kernels.zeros(dtype, &[self.side, self.side])?;
-        let (a, b) = (on_device[0].view(), on_device[1].view());
+        let a = on_device[0].view();
+        let b = on_device[1].view();
         match self.layout {
             Layout::Weight => {
-                let (dweight, start) = (out.view_mut(), AccumulatorInit::Zero);
+                let dweight = out.view_mut();
+                let start = AccumulatorInit::Zero;
                 let args = BackwardWeight { dweight, dout: a, inp: b, precision, start };
                 backward_weight(kernels, args)?;
             }

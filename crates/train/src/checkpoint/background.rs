@@ -80,8 +80,10 @@ impl BackgroundWriter {
         let before = self.wait()?;
         self.reserve(&contents.slices);
         let copied = CopiedContents::new(kernels, contents, &mut self.room);
-        let (checkpoints, keep) = (self.checkpoints.clone(), self.keep);
-        let (comm, threads) = (self.comm.clone(), self.threads.clone());
+        let checkpoints = self.checkpoints.clone();
+        let keep = self.keep;
+        let comm = self.comm.clone();
+        let threads = self.threads.clone();
         let room = std::mem::replace(&mut self.room, HostBuffer::zeroed(0));
         let job = move || {
             let written =
@@ -198,7 +200,8 @@ fn copy(
     slices: &[TensorSlice<'_>],
     room: &mut HostBuffer,
 ) -> Result<(), Error> {
-    let (mut rest, mut parts) = (room.bytes_mut(), Vec::new());
+    let mut rest = room.bytes_mut();
+    let mut parts = Vec::new();
     for slice in slices {
         let view = view_of(slice)?;
         let (to, next) = rest.split_at_mut(view.size_bytes());

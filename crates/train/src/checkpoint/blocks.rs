@@ -54,7 +54,9 @@ pub(super) fn read<S: FileBacked>(
 /// Splits slices at multiples of [`BATCH_BYTES`] within their tensors, which are subtree
 /// boundaries, and groups them into batches of about that size.
 fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
-    let (mut batches, mut batch, mut batch_bytes) = (Vec::new(), Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
     for Block { tensor, total, mut first, span } in slices {
         let mut rest = Some(span);
         while let Some(span) = rest.take() {
@@ -67,7 +69,9 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
             };
             let len = span.len();
             batch.push(Block { tensor, total, first, span });
-            (first, rest, batch_bytes) = (first + len, next, batch_bytes + len);
+            first = first + len;
+            rest = next;
+            batch_bytes = batch_bytes + len;
             if batch_bytes >= BATCH_BYTES {
                 batches.push(std::mem::take(&mut batch));
                 batch_bytes = 0;
@@ -118,10 +122,12 @@ mod tests {
         let bytes: Vec<u8> = (0..len).map(|i| (i * 31 % 251) as u8).collect();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&bytes).unwrap();
-        let (tree, file) = (Tree::new(), file.into());
+        let tree = Tree::new();
+        let file = file.into();
         // No split, splits at odd offsets, and one next to a batch boundary.
         for cut in [0, slice, 7 * slice, BATCH_BYTES - slice, BATCH_BYTES + slice] {
-            let (mut slices, mut at) = (Vec::new(), 0);
+            let mut slices = Vec::new();
+            let mut at = 0;
             for (tensor, &total) in totals.iter().enumerate() {
                 let cut = if cut < total { cut } else { 0 };
                 for (first, end) in [(0, cut), (cut, total)].into_iter().filter(|(a, b)| a < b) {

@@ -40,7 +40,8 @@ impl CheckpointLayout {
             .map(|i| (table[i].group.key(&table[i].name), i))
             .collect();
         inside.sort();
-        let (mut entries, mut end) = (Vec::new(), 0usize);
+        let mut entries = Vec::new();
+        let mut end = 0usize;
         for (key, i) in inside {
             let start = end;
             end += self.sizes[i] as usize;

@@ -45,7 +45,9 @@ impl SavedCheckpoint {
                 files.insert(entry.name.clone(), open_file(storage, path, entry)?);
             }
         }
-        let (path, table, groups) = (path.to_owned(), Vec::new(), groups.to_vec());
+        let path = path.to_owned();
+        let table = Vec::new();
+        let groups = groups.to_vec();
         let mut saved = Self { path, manifest, table, groups, files };
         saved.check_layout()?;
         let row = |entry: &TensorEntry| TensorSpec {
@@ -112,12 +114,14 @@ impl SavedCheckpoint {
                     return Err(differs(format!("has {}, expected {name}", entry.name)));
                 }
                 if entry.shape[..] != shape[..] {
-                    let (got, want) = (&entry.shape, &shape[..]);
+                    let got = &entry.shape;
+                    let want = &shape[..];
                     return Err(differs(format!("{name} is {got:?}, expected {want:?}")));
                 }
             }
             if found.len() != expected.len() {
-                let (got, want) = (found.len(), expected.len());
+                let got = found.len();
+                let want = expected.len();
                 return Err(differs(format!("{got} tensors, expected {want}")));
             }
         }

@@ -97,7 +97,8 @@ pub(super) fn hash_slices(
     let (here, there): (Vec<_>, Vec<_>) =
         slices.iter().cloned().partition(|slice| slice.view.host_bytes().is_some());
     let mut pieces = hash(&here)?;
-    let (index, mut room) = (Index::new(table), HostBuffer::zeroed(0));
+    let index = Index::new(table);
+    let mut room = HostBuffer::zeroed(0);
     for slice in there {
         let len = view_of(&slice)?.shape().len();
         let inside = subtrees_inside(slice.first, len, slice.shape.len());
@@ -118,8 +119,10 @@ pub(super) fn hash_slices(
         }
         let unknown = || Error::InvalidSlices { name: slice.name.clone(), why: "not in the table" };
         let tensor = index.find(slice.group, &slice.name, &slice.shape).ok_or_else(unknown)? as u32;
-        let (mut values, middle) = (vec![[0; 32]; inside.len() / SUBTREE], part(inside));
-        let (offset, len) = (middle.first as u64 * 4, digest::SUBTREE_BYTES as u64);
+        let mut values = vec![[0; 32]; inside.len() / SUBTREE];
+        let middle = part(inside);
+        let offset = middle.first as u64 * 4;
+        let len = digest::SUBTREE_BYTES as u64;
         let inp = middle.view;
         let args = digest::Subtrees { values: &mut values, inp, key: tree.0.key(), offset };
         digest::subtrees(kernels, args)?;

@@ -176,7 +176,8 @@ mod tests {
     /// Pieces of `bytes` cut at `cuts` slices.
     fn cut(tree: &Tree, bytes: &[u8], cuts: &[usize]) -> Vec<HashPiece> {
         let ends = cuts.iter().map(|c| (c * SLICE).min(bytes.len())).chain([bytes.len()]);
-        let (mut start, mut pieces) = (0, Vec::new());
+        let mut start = 0;
+        let mut pieces = Vec::new();
         for end in ends {
             if end > start {
                 let span = MemorySpan(&bytes[start..end]);
@@ -191,7 +192,8 @@ mod tests {
     fn hash_is_independent_of_byte_splits() {
         let tree = Tree::new();
         for len in [1, 1024, SLICE, SLICE + 1, 3 * SLICE, 64 * SLICE, 77 * SLICE + 13] {
-            let (bytes, total) = (bytes(len), len as u64);
+            let bytes = bytes(len);
+            let total = len as u64;
             for cuts in [&[][..], &[1], &[1, 2, 3], &[2, 40], &[5, 6, 33, 70]] {
                 let mut pieces = cut(&tree, &bytes, cuts);
                 assert!(pieces.len() <= (cuts.len() + 1) * 14, "{} pieces", pieces.len());

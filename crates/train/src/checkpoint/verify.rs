@@ -153,7 +153,8 @@ impl SavedCheckpoint {
             return Ok(None);
         }
         let (_, file) = self.file(group)?;
-        let (total, first) = (self.size_of(tensor), first as u64 * 4);
+        let total = self.size_of(tensor);
+        let first = first as u64 * 4;
         let at = offset + first;
         Ok(Some(Block { tensor, total, first, span: ReadSpan { bytes, file, at } }))
     }
@@ -164,14 +165,16 @@ impl SavedCheckpoint {
         let sizes: Vec<u64> = self.table().iter().enumerate().map(stored).collect();
         let all = sizes.iter().map(|&s| u128::from(s)).sum::<u128>();
         let border = |r: usize| all * r as u128 / ranks as u128;
-        let (mut slices, mut base) = (Vec::new(), 0);
+        let mut slices = Vec::new();
+        let mut base = 0;
         for (tensor, &total) in sizes.iter().enumerate() {
             // A boundary inside a tensor is rounded down to a block, by both of its neighbours.
             let inside = |at: u128| match at.saturating_sub(base).min(u128::from(total)) as u64 {
                 at if at == total => at,
                 at => at - at % (SLICE_ELEMENTS as u64 * 4),
             };
-            let (first, end) = (inside(border(rank)), inside(border(rank + 1)));
+            let first = inside(border(rank));
+            let end = inside(border(rank + 1));
             let entry = &self.manifest().tensors[tensor];
             if let Some(offset) = entry.offset.filter(|_| first < end) {
                 let (_, file) = self.file(entry.group)?;

@@ -129,7 +129,8 @@ fn finish(
     layout: &CheckpointLayout,
     comm: &dyn Communicator,
 ) -> Result<(PathBuf, Hash), Error> {
-    let (tree, table) = (Tree::new(), &contents.table);
+    let tree = Tree::new();
+    let table = &contents.table;
     let mine =
         before.and_then(|()| write_slices(&comm.storage(), unfinished, contents, layout, &tree));
     let hashes = slice::hashes(&tree, table, mine, Duplicates::Refused, comm)?;

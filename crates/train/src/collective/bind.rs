@@ -101,7 +101,8 @@ impl CpuRequest {
     fn parse(record: &[u8]) -> Self {
         let number =
             |bytes: Range<usize>| record[bytes].try_into().map_or(0, u64::from_le_bytes) as usize;
-        let (threads, quota) = (number(THREADS), number(QUOTA));
+        let threads = number(THREADS);
+        let quota = number(QUOTA);
         let mask = &record[QUOTA.end..];
         let has = |cpu: &usize| mask[cpu / 8] >> (cpu % 8) & 1 == 1;
         Self { cpus: (0..MAX_CPUS).filter(has).collect(), threads, quota }
@@ -186,7 +187,8 @@ fn decide(
     local: usize,
     binding: Binding,
 ) -> Decision {
-    let (parts, mine) = (requests.len(), requests[local]);
+    let parts = requests.len();
+    let mine = requests[local];
     let fair = (mine.cpus.len() / parts).max(1);
     let most = (shared_quota(requests) / parts).max(1);
     let with = |cpus: &Cpus, cores: usize, why| {
@@ -216,7 +218,8 @@ fn decide(
 impl Decision {
     fn line(&self, rank: usize, host: &str, topology: &CpuTopology) -> String {
         let plural = |n: usize| if n == 1 { "" } else { "s" };
-        let (cpus, nodes) = (&self.cpus, topology.nodes_of(&self.cpus));
+        let cpus = &self.cpus;
+        let nodes = topology.nodes_of(&self.cpus);
         let place = match nodes.len() {
             0 => "cores unknown".into(),
             count => format!(

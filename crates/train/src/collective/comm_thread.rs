@@ -57,7 +57,8 @@ impl<T> PendingResult<T> {
     /// Waits for the job. The communicator's timeout bounds the wait.
     pub fn wait(self) -> Result<T, Error> {
         self.0.recv().unwrap_or_else(|_| {
-            let (what, cause) = ("a communication job", "its thread ended".to_owned());
+            let what = "a communication job";
+            let cause = "its thread ended".to_owned();
             Err(Error::Transport { what: what.into(), cause })
         })
     }

@@ -39,8 +39,11 @@ const MAGIC: u64 = u64::from_ne_bytes(*b"nshard\0\x01");
 impl Frame {
     /// The header for a payload of `bytes` bytes.
     pub fn new(context: u64, call: &Call, contributors: usize, bytes: usize) -> Self {
-        let (contributors, bytes) = (contributors as u64, bytes as u64);
-        let (magic, call, inline) = (MAGIC, *call, [0; INLINE]);
+        let contributors = contributors as u64;
+        let bytes = bytes as u64;
+        let magic = MAGIC;
+        let call = *call;
+        let inline = [0; INLINE];
         Self { magic, context, call, contributors, bytes, failure: 0, failed_rank: 0, inline }
     }
 
@@ -83,7 +86,8 @@ impl Frame {
         if frame.failure != 0 {
             let text = String::from_utf8_lossy(&frame.inline);
             let what = text.trim_end_matches('\0').to_owned();
-            let (kind, failed_rank) = (frame.failure, frame.failed_rank as usize);
+            let kind = frame.failure;
+            let failed_rank = frame.failed_rank as usize;
             return Err(FailureReport { kind, rank: failed_rank, what }.into_error(
                 rank,
                 &frame.call,

@@ -129,7 +129,8 @@ impl Group {
         let context = all.iter().map(|[_, proposed]| *proposed).max().unwrap_or(proposal);
         self.world.next_context.fetch_max(context + 1, Ordering::Relaxed);
         let same = |r: &usize| all[*r][0] == color as u64;
-        let (below, here) = (0..self.rank, 0..self.members.len());
+        let below = 0..self.rank;
+        let here = 0..self.members.len();
         let members = here.filter(same).map(|r| self.members[r]).collect();
         let group = Self::new(world, members, below.filter(same).count(), context)?;
         Ok(Arc::new(group))
@@ -164,7 +165,8 @@ impl Communicator for Group {
     }
 
     fn all_gather(&self, mine: &[u8], all: &mut [u8]) -> Result<(), Error> {
-        let (size, len) = (self.members.len(), mine.len());
+        let size = self.members.len();
+        let len = mine.len();
         if all.len() != size * len {
             let what =
                 format!("{len} bytes from each of {size} ranks do not fill {} bytes", all.len());

@@ -32,7 +32,8 @@ impl World {
 
     /// The same, but with its own timeout.
     pub fn with_own_timeout(&self) -> Self {
-        let (link, hosts) = (self.link.clone(), self.hosts.clone());
+        let link = self.link.clone();
+        let hosts = self.hosts.clone();
         let timeout_ns = AtomicU64::new(self.timeout_ns.load(Ordering::Relaxed));
         Self { link, hosts, next_context: self.next_context.clone(), timeout_ns }
     }
@@ -134,7 +135,8 @@ impl GroupLink {
         let want = into.iter().map(Range::len).sum();
         let mut frame = self.frame(call, exchange.from, want, timeout)?;
         if frame.contributors != exchange.expected as u64 {
-            let (want, got) = (exchange.expected, frame.contributors as usize);
+            let want = exchange.expected;
+            let got = frame.contributors as usize;
             return Err(Error::Contributors { want, got });
         }
         let pieces = split_into_pieces(into);

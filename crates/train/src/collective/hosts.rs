@@ -101,7 +101,8 @@ impl Identity {
 
 /// Sends every rank's record to every rank, through rank 0.
 fn exchange(link: &dyn Link, mine: Record, timeout: Duration) -> Result<Vec<Record>, Error> {
-    let (size, len) = (link.size(), RECORD_BYTES);
+    let size = link.size();
+    let len = RECORD_BYTES;
     let all = if link.rank() == 0 {
         let receives: Vec<_> = (1..size).map(|rank| link.receive(rank, TAG, len)).collect();
         let mut all = mine.to_vec();

@@ -64,7 +64,8 @@ pub fn slurm_process(environment: Environment<'_>) -> Option<LaunchedProcess> {
     // The batch script and the extern step have ids near 2^32. In most versions of Slurm,
     // SLURM_STEP_ID is not set in a script.
     number("SLURM_STEP_ID").filter(|step| *step < FIRST_SPECIAL_STEP)?;
-    let (rank, size) = (number("SLURM_PROCID")?, number(variable)?);
+    let rank = number("SLURM_PROCID")?;
+    let size = number(variable)?;
     Some(LaunchedProcess { rank, size, variable })
 }
 
@@ -72,7 +73,8 @@ pub fn slurm_process(environment: Environment<'_>) -> Option<LaunchedProcess> {
 /// restart count.
 pub fn job_name(environment: Environment<'_>) -> Option<String> {
     environment("NEUROSHARD_JOB").or_else(|| {
-        let (job, step) = (environment("SLURM_JOB_ID")?, environment("SLURM_STEP_ID")?);
+        let job = environment("SLURM_JOB_ID")?;
+        let step = environment("SLURM_STEP_ID")?;
         let restart = environment("SLURM_RESTART_COUNT").unwrap_or_else(|| "0".into());
         Some(format!("{job}.{step}.{restart}"))
     })
@@ -112,7 +114,8 @@ mod tests {
         let open_mpi = &[("OMPI_COMM_WORLD_RANK", "1"), ("OMPI_COMM_WORLD_SIZE", "4")];
         assert_eq!(found(open_mpi), Some((1, 4)));
         assert_eq!(found(&[("PMI_RANK", "0"), ("PMI_SIZE", "2")]), Some((0, 2)));
-        let (procid, tasks) = (("SLURM_PROCID", "2"), ("SLURM_STEP_NUM_TASKS", "3"));
+        let procid = ("SLURM_PROCID", "2");
+        let tasks = ("SLURM_STEP_NUM_TASKS", "3");
         assert_eq!(found(&[procid, tasks, ("SLURM_STEP_ID", "0")]), Some((2, 3)));
         // In a batch script the step is missing or special.
         assert_eq!(found(&[procid, ("SLURM_NTASKS", "3")]), None);

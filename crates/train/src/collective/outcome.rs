@@ -46,7 +46,8 @@ where
     }
     let mut outcome = Outcome::from_result(comm, mine);
     // Reduce up a binary tree: neighbouring pieces merge early, which keeps messages short.
-    let (rank, mut step) = (comm.rank(), 1);
+    let rank = comm.rank();
+    let mut step = 1;
     while step < comm.size() {
         if rank % (2 * step) == step {
             // If this fails, so does the receive in `broadcast`.
@@ -118,7 +119,8 @@ fn broadcast<T: Wire>(
     comm: &dyn Communicator,
     outcome: Option<Outcome<T>>,
 ) -> Result<Outcome<T>, Error> {
-    let (rank, size) = (comm.rank(), comm.size());
+    let rank = comm.rank();
+    let size = comm.size();
     let (mut step, outcome) = match (rank, outcome) {
         (0, Some(outcome)) => (size.next_power_of_two(), outcome),
         (0, None) => return Err(unexpected(rank)),

@@ -66,7 +66,8 @@ mod tests {
                     }
                     assert_eq!(next, len);
                     let sizes = (0..ranks).map(|r| parts.range_of(r).len().div_ceil(block));
-                    let (least, most) = (sizes.clone().min(), sizes.max());
+                    let least = sizes.clone().min();
+                    let most = sizes.max();
                     assert!(most.unwrap() - least.unwrap() <= 1);
                 }
             }

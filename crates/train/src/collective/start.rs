@@ -72,7 +72,9 @@ fn warn_of_interactive_step() -> Option<Sender<()>> {
 fn connect_ranks(start: &StartOptions) -> Result<ConnectedRanks, Error> {
     let link: Arc<dyn Link> = match choose(&variable, &start.run_dir)? {
         Choice::Single => {
-            let (world, transport, hosts) = (single_rank(), "one rank".into(), Hosts::single());
+            let world = single_rank();
+            let transport = "one rank".into();
+            let hosts = Hosts::single();
             return Ok(ConnectedRanks { world, transport, hosts });
         }
         Choice::Mpi => Mpi::start()?,
@@ -236,7 +238,8 @@ mod tests {
     #[test]
     fn explicit_rendezvous_takes_precedence() {
         let tcp = ("NEUROSHARD_RENDEZVOUS", "tcp://n1:4000");
-        let (rank, ranks) = (("NEUROSHARD_RANK", "1"), ("NEUROSHARD_RANKS", "2"));
+        let rank = ("NEUROSHARD_RANK", "1");
+        let ranks = ("NEUROSHARD_RANKS", "2");
         let endpoint = || Endpoint::Address("n1:4000".into());
         assert_eq!(chosen(&[tcp, rank, ranks]).unwrap(), socket(endpoint(), None, 1, 2));
         let named = chosen(&[tcp, rank, ranks, ("NEUROSHARD_JOB", "x")]).unwrap();
@@ -249,14 +252,16 @@ mod tests {
         let file = ("NEUROSHARD_RENDEZVOUS", "file:///shared/meet");
         let meeting = Endpoint::File("/shared/meet".into());
         assert_eq!(chosen(&[file, rank, ranks]).unwrap(), socket(meeting, None, 1, 2));
-        let (first, one) = (("NEUROSHARD_RANK", "0"), ("NEUROSHARD_RANKS", "1"));
+        let first = ("NEUROSHARD_RANK", "0");
+        let one = ("NEUROSHARD_RANKS", "1");
         assert_eq!(chosen(&[tcp, first, one]).unwrap(), Choice::Single);
     }
 
     #[test]
     fn incomplete_rendezvous_settings_are_rejected() {
         let tcp = ("NEUROSHARD_RENDEZVOUS", "tcp://n1:4000");
-        let (rank, ranks) = (("NEUROSHARD_RANK", "2"), ("NEUROSHARD_RANKS", "2"));
+        let rank = ("NEUROSHARD_RANK", "2");
+        let ranks = ("NEUROSHARD_RANKS", "2");
         let cases: [(&[(&str, &str)], &str); 5] = [
             (&[tcp], "needs NEUROSHARD_RANK"),
             (&[tcp, rank], "needs NEUROSHARD_RANK"),

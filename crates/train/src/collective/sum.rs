@@ -33,11 +33,15 @@ fn add_block(out: &mut [f32], terms: &[&[f32]], start: usize) {
     match terms.len() {
         1 => out.copy_from_slice(of(0)),
         2 => {
-            let (a, b) = (of(0), of(1));
+            let a = of(0);
+            let b = of(1);
             out.iter_mut().zip(a).zip(b).for_each(|((o, a), b)| *o = a + b);
         }
         4 => {
-            let (a, b, c, d) = (of(0), of(1), of(2), of(3));
+            let a = of(0);
+            let b = of(1);
+            let c = of(2);
+            let d = of(3);
             let terms = a.iter().zip(b).zip(c.iter().zip(d));
             out.iter_mut().zip(terms).for_each(|(o, ((a, b), (c, d)))| *o = (a + b) + (c + d));
         }

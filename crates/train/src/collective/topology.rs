@@ -110,7 +110,8 @@ fn parse_list(text: &str) -> Option<Cpus> {
     let mut numbers = Vec::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?);
+        let first = first.parse::<usize>().ok()?;
+        let last = last.parse::<usize>().ok()?;
         if last >= MAX_CPUS {
             return None;
         }

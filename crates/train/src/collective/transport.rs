@@ -71,7 +71,8 @@ impl GroupTransport {
             Ok(Some(host)) => {
                 let place = rank % local;
                 let column = members.iter().skip(place).step_by(local).copied().collect();
-                let (world, number) = (world.clone(), rank / local);
+                let world = world.clone();
+                let number = rank / local;
                 let across = GroupLink::new(world, column, number, tags.across, context, 1);
                 (Route::Hierarchical(host, across), None)
             }

@@ -30,14 +30,16 @@ pub(super) fn reduce_scatter(
     data: &mut [u8],
     ranges: &[Range<usize>],
 ) -> Result<(), Error> {
-    let (rank, size) = (group_link.rank(), group_link.size());
+    let rank = group_link.rank();
+    let size = group_link.size();
     if !size.is_power_of_two() {
         return reduce_by_gathering(group_link, call, contributors, data, ranges);
     }
     let mut count = contributors.each;
     for level in 0..size.ilog2() {
         let partner = rank ^ (1 << level);
-        let (give, keep) = (parts_at(ranges, level, partner), parts_at(ranges, level, rank));
+        let give = parts_at(ranges, level, partner);
+        let keep = parts_at(ranges, level, rank);
         let exchange = SendRecvStep {
             to: partner,
             from: partner,
@@ -58,7 +60,8 @@ pub(super) fn all_gather(
     bytes: &mut [u8],
     ranges: &[Range<usize>],
 ) -> Result<(), Error> {
-    let (rank, size) = (group_link.rank(), group_link.size());
+    let rank = group_link.rank();
+    let size = group_link.size();
     if !size.is_power_of_two() {
         return gather_by_ring(group_link, call, bytes, ranges);
     }
@@ -68,7 +71,8 @@ pub(super) fn all_gather(
         let depth = size.ilog2() - 1 - level;
         let exchange =
             SendRecvStep { to: partner, from: partner, depth, contributors: 1, expected: 1 };
-        let (out, into) = (parts_at(ranges, level, rank), parts_at(ranges, level, partner));
+        let out = parts_at(ranges, level, rank);
+        let into = parts_at(ranges, level, partner);
         group_link.send_recv(call, exchange, bytes, &out, &into, ReceiveMode::Copy)?;
     }
     Ok(())
@@ -110,10 +114,12 @@ pub(super) fn broadcast(
 /// Returns when every rank has called it. In step k, each rank receives from the rank 2^k before
 /// it.
 pub(super) fn barrier(group_link: &GroupLink, call: &Call) -> Result<(), Error> {
-    let (rank, size) = (group_link.rank(), group_link.size());
+    let rank = group_link.rank();
+    let size = group_link.size();
     let mut step = 1;
     while step < size {
-        let (to, from) = ((rank + step) % size, (rank + size - step) % size);
+        let to = (rank + step) % size;
+        let from = (rank + size - step) % size;
         let exchange = SendRecvStep { to, from, depth: step.ilog2(), contributors: 1, expected: 1 };
         group_link.send_recv(call, exchange, &mut [], &[], &[], ReceiveMode::Copy)?;
         step *= 2;
@@ -128,13 +134,16 @@ fn gather_by_ring(
     bytes: &mut [u8],
     ranges: &[Range<usize>],
 ) -> Result<(), Error> {
-    let (rank, size) = (group_link.rank(), group_link.size());
-    let (to, from) = ((rank + 1) % size, (rank + size - 1) % size);
+    let rank = group_link.rank();
+    let size = group_link.size();
+    let to = (rank + 1) % size;
+    let from = (rank + size - 1) % size;
     for step in 0..size - 1 {
         let mine = (rank + size - step) % size;
         let next = (mine + size - 1) % size;
         let exchange = SendRecvStep { to, from, depth: step as u32, contributors: 1, expected: 1 };
-        let (out, into) = (&ranges[mine..=mine], &ranges[next..=next]);
+        let out = &ranges[mine..=mine];
+        let into = &ranges[next..=next];
         group_link.send_recv(call, exchange, bytes, out, into, ReceiveMode::Copy)?;
     }
     Ok(())
@@ -149,17 +158,20 @@ fn reduce_by_gathering(
     data: &mut [u8],
     ranges: &[Range<usize>],
 ) -> Result<(), Error> {
-    let (rank, size) = (group_link.rank(), group_link.size());
+    let rank = group_link.rank();
+    let size = group_link.size();
     let own = ranges[rank].clone();
     let len = own.len() / 4;
     // The terms of rank r start at `r * len`. The data to send follows them.
     let mut terms = vec![0.0f32; size * len];
     terms[rank * len..][..len].copy_from_slice(bytemuck::cast_slice(&data[own.clone()]));
     for step in 1..size {
-        let (to, from) = ((rank + step) % size, (rank + size - step) % size);
+        let to = (rank + step) % size;
+        let from = (rank + size - step) % size;
         let place = terms.len();
         terms.extend_from_slice(bytemuck::cast_slice(&data[ranges[to].clone()]));
-        let (each, depth) = (contributors.each, step as u32 - 1);
+        let each = contributors.each;
+        let depth = step as u32 - 1;
         let exchange = SendRecvStep { to, from, depth, contributors: each, expected: each };
         let out = place * 4..terms.len() * 4;
         let into = from * len * 4..(from + 1) * len * 4;

@@ -23,7 +23,8 @@ impl HfConfig {
     /// The text of `config.json` for weights of type `dtype`. `original` is that of the imported
     /// model, which is preserved except for the fields that the weights determine.
     pub(super) fn to_json(self, dtype: &str, original: Option<&[u8]>) -> String {
-        let (dims, model_type) = (&self.dims, ModelType::from_dims(&self.dims));
+        let dims = &self.dims;
+        let model_type = ModelType::from_dims(&self.dims);
         let own = json!({
             "architectures": [model_type.architecture],
             "model_type": model_type.name,
@@ -84,7 +85,8 @@ impl HfConfig {
         })?;
         let model_type = unsupported::check(path, &value)?;
         let fields = Fields { path, value: &value };
-        let (width, heads) = (fields.extent("hidden_size")?, fields.extent("num_attention_heads")?);
+        let width = fields.extent("hidden_size")?;
+        let heads = fields.extent("num_attention_heads")?;
         let head_dim = match fields.optional_extent("head_dim")?.or(model_type.head_dim) {
             Some(head_dim) => head_dim,
             None if heads > 0 && width.is_multiple_of(heads) => width / heads,

@@ -53,7 +53,8 @@ impl HfDir {
             tensors.extend(head.map(|table| (EMBEDDING.to_owned(), table)));
         }
         if model.dims.layers > tensors.len() {
-            let (layers, count) = (model.dims.layers, tensors.len());
+            let layers = model.dims.layers;
+            let count = tensors.len();
             let what = format!("num_hidden_layers: {layers}, but the files have {count} tensors");
             return Err(Error::rejected(&path, what, OTHER_MODEL));
         }
@@ -119,13 +120,15 @@ impl HfDir {
         let path = self.dir.join(file);
         let opened = File::open(&path).map_err(Error::io("open", &path))?;
         let width = entry.dtype.bitsize() / 8;
-        let (mut room, mut at) = (Vec::new(), entry.offset + (first * width) as u64);
+        let mut room = Vec::new();
+        let mut at = entry.offset + (first * width) as u64;
         for piece in values.chunks_mut(PIECE_ELEMENTS) {
             room.resize(piece.len() * width, 0);
             opened.read_exact_at(&mut room, at).map_err(Error::io("read", &path))?;
             widen(entry.dtype, &room, piece);
             if let Some(i) = piece.iter().position(|x| !x.is_finite()) {
-                let (value, i) = (piece[i], first + i);
+                let value = piece[i];
+                let i = first + i;
                 let what = format!("tensor {name}: element {i} is {value}, which is not finite");
                 return Err(Error::rejected(&path, what, "save a model that has not diverged"));
             }
@@ -151,7 +154,8 @@ impl HfDir {
             left.remove(&part.name[..]);
             let path = self.dir.join(file);
             if entry.shape != part.shape {
-                let (got, want) = (&entry.shape, &part.shape);
+                let got = &entry.shape;
+                let want = &part.shape;
                 let what = format!("tensor {} is {got:?}, should be {want:?}", part.name);
                 return Err(Error::rejected(&path, what, OTHER_MODEL));
             }
@@ -199,7 +203,8 @@ impl HfDir {
 
 /// All tensors of a directory, by name.
 fn find_tensors(dir: &Path) -> Result<BTreeMap<String, TensorLocation>, Error> {
-    let (single, index) = (dir.join(SINGLE_FILE), dir.join(INDEX_FILE));
+    let single = dir.join(SINGLE_FILE);
+    let index = dir.join(INDEX_FILE);
     match (single.exists(), index.exists()) {
         (true, true) => {
             let what = format!("has {SINGLE_FILE} and {INDEX_FILE}: two models");

@@ -54,7 +54,8 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<String, TensorEntry>, Error> 
         return Err(rejected(format!("tensor {} is in the header twice", pair[0])));
     }
     let metadata: Metadata = serde_json::from_slice(&text).map_err(wrong)?;
-    let (want, got) = (metadata.data_len() as u64, size_bytes - 8 - length);
+    let want = metadata.data_len() as u64;
+    let got = size_bytes - 8 - length;
     if want != got {
         return Err(rejected(format!("its tensors take {want} bytes, but {got} are there")));
     }

@@ -52,7 +52,8 @@ impl KeptFiles {
             names.push(entry.file_name().to_string_lossy().into_owned());
         }
         names.sort();
-        let (mut kept, mut total_bytes) = (Self::default(), 0);
+        let mut kept = Self::default();
+        let mut total_bytes = 0;
         for name in names {
             let path = dir.join(&name);
             let is_model = name == TOKENIZER_FILE
@@ -165,7 +166,8 @@ mod tests {
     #[test]
     fn symlinks_resolve_only_within_the_same_model() {
         let temp = tempfile::tempdir().unwrap();
-        let (cache, secret) = (temp.path().join("model"), temp.path().join("secret"));
+        let cache = temp.path().join("model");
+        let secret = temp.path().join("secret");
         let dir = cache.join("snapshots/1");
         fs::create_dir_all(&dir).unwrap();
         fs::create_dir(cache.join("blobs")).unwrap();

@@ -75,7 +75,8 @@ impl ShardLayout {
         dtype: Dtype,
     ) -> Result<(), LayoutError> {
         parts.sort_by(|a, b| a.name.cmp(&b.name));
-        let (mut entries, mut end) = (Vec::new(), 0u64);
+        let mut entries = Vec::new();
+        let mut end = 0u64;
         for part in &parts {
             let start = end;
             end += size_of(part, dtype)?;

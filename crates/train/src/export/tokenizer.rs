@@ -21,7 +21,8 @@ impl TextFiles {
     /// The files of a tokenizer, unchanged.
     pub fn from_tokenizer(tokenizer: &Tokenizer) -> Self {
         let eos_token = tokenizer.end_of_text();
-        let (eos_text, tokenizer) = (tokenizer.token_text(eos_token), tokenizer.json().to_vec());
+        let eos_text = tokenizer.token_text(eos_token);
+        let tokenizer = tokenizer.json().to_vec();
         Self { tokenizer, eos_token, eos_text }
     }
 

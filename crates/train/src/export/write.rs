@@ -100,7 +100,8 @@ pub fn write(
     }
     write_descriptions(&staging, contents, dtype_name)?;
     staging.publish()?;
-    let (tensors, tensor_bytes) = (shards.locations.len(), shards.tensor_bytes());
+    let tensors = shards.locations.len();
+    let tensor_bytes = shards.tensor_bytes();
     Ok(ExportSummary { files: files.len(), tensors, tensor_bytes })
 }
 
@@ -110,7 +111,8 @@ fn write_descriptions(
     contents: &Contents<'_>,
     dtype: &str,
 ) -> Result<(), Error> {
-    let (model, kept) = (contents.model, contents.kept);
+    let model = contents.model;
+    let kept = contents.kept;
     let own = [
         (TOKENIZER_FILE, contents.tokenizer.to_vec()),
         (TOKENIZER_CONFIG, tokenizer_config(contents.eos_text, model.positions).into_bytes()),

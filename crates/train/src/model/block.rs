@@ -110,11 +110,14 @@ pub fn backward(
     // 6
     linear("ffn_out", dswiglu, dresidual, &weights.ffn_out, &acts.swiglu, &mut grads.ffn_out)?;
     // 5
-    let (dinp, dout, inp) = (dffn_in.view_mut(), dswiglu.view(), acts.ffn_in.view());
+    let dinp = dffn_in.view_mut();
+    let dout = dswiglu.view();
+    let inp = acts.ffn_in.view();
     swiglu::backward(k, swiglu::Backward { dinp, dout, inp }).with_context(in_block("swiglu"))?;
     linear("ffn_in", dnorm, dffn_in, &weights.ffn_in, &acts.ffn_norm, &mut grads.ffn_in)?;
     // 4
-    let (weight, dweight) = (&weights.ffn_norm, &mut grads.ffn_norm);
+    let weight = &weights.ffn_norm;
+    let dweight = &mut grads.ffn_norm;
     norm_backward(pass, dresidual, dnorm, weight, residual_mid, &acts.ffn_rstd, dweight)
         .with_context(in_block("ffn_norm"))?;
     // 3
@@ -137,7 +140,8 @@ pub fn backward(
         .with_context(in_block("qkv_bias or qk_norm"))?;
     linear("qkv", dnorm, dqkv, &weights.qkv, &acts.attn_norm, &mut grads.qkv)?;
     // The norm at the start of the block.
-    let (weight, dweight) = (&weights.attn_norm, &mut grads.attn_norm);
+    let weight = &weights.attn_norm;
+    let dweight = &mut grads.attn_norm;
     norm_backward(pass, dresidual, dnorm, weight, input, &acts.attn_rstd, dweight)
         .with_context(in_block("attn_norm"))
 }
@@ -152,7 +156,8 @@ fn norm_backward(
     rstd: &Tensor,
     dweight: &mut Tensor,
 ) -> Result<(), OpError> {
-    let (dinp, dweight) = (dinp.view_mut(), dweight.view_mut());
+    let dinp = dinp.view_mut();
+    let dweight = dweight.view_mut();
     let [dout, weight, inp, rstd] = [dout, weight, inp, rstd].map(Tensor::view);
     rmsnorm::backward(pass.kernels, rmsnorm::Backward { dinp, dweight, dout, inp, weight, rstd })
 }
@@ -179,10 +184,13 @@ fn linear_backward(
     start: AccumulatorInit,
 ) -> Result<(), OpError> {
     let precision = pass.precision;
-    let (dinp, weight) = (dinp.view_mut(), weight.view());
+    let dinp = dinp.view_mut();
+    let weight = weight.view();
     let args = matmul::BackwardInput { dinp, dout: dout.view(), weight, precision };
     matmul::backward_input(pass.kernels, args)?;
-    let (dweight, dout, inp) = (dweight.view_mut(), dout.view(), inp.view());
+    let dweight = dweight.view_mut();
+    let dout = dout.view();
+    let inp = inp.view();
     let args = matmul::BackwardWeight { dweight, dout, inp, precision, start };
     matmul::backward_weight(pass.kernels, args)
 }

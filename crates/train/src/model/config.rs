@@ -189,7 +189,8 @@ impl Config {
         };
         let [width, layers, heads, kv_heads, head_dim, ffn, vocab] = preset.extents;
         let reshaped = self.width.is_some() || self.heads.is_some();
-        let (width, heads) = (self.width.unwrap_or(width), self.heads.unwrap_or(heads));
+        let width = self.width.unwrap_or(width);
+        let heads = self.heads.unwrap_or(heads);
         let head_dim = match self.head_dim {
             Some(d) => d,
             None if reshaped && heads > 0 => width / heads,
@@ -225,7 +226,8 @@ impl Config {
     }
 
     fn rope_scaling(&self) -> Result<Option<RopeScaling>, ValidationErrors> {
-        let (low, high) = (self.rope_low_freq_factor, self.rope_high_freq_factor);
+        let low = self.rope_low_freq_factor;
+        let high = self.rope_high_freq_factor;
         let missing = |key| {
             Err(ValidationErrors::single(key, "is missing; the other RoPE scaling keys need it"))
         };

@@ -90,7 +90,8 @@ impl<'a> DecodingBatch<'a> {
         stop_tokens: &'a [u32],
         cache_bytes: u64,
     ) -> Self {
-        let (waiting, active) = (VecDeque::new(), Vec::new());
+        let waiting = VecDeque::new();
+        let active = Vec::new();
         Self { kernels, model, stop_tokens, cache_bytes, waiting, active, logprobs: Vec::new() }
     }
 
@@ -98,7 +99,8 @@ impl<'a> DecodingBatch<'a> {
     pub fn add(&mut self, text: usize, request: DecodingRequest) -> Result<(), ModelError> {
         let needed_bytes = self.size_bytes(&request);
         if needed_bytes > self.cache_bytes {
-            let (tokens, free_bytes) = (request.positions(), self.cache_bytes);
+            let tokens = request.positions();
+            let free_bytes = self.cache_bytes;
             return Err(ModelError::TooLittleMemory { tokens, needed_bytes, free_bytes });
         }
         self.waiting.push_back((text, request));
@@ -144,7 +146,8 @@ impl<'a> DecodingBatch<'a> {
             }
             // Requests with a shared prompt diverge here.
             while text.requests.len() > 1 {
-                let (requests, new) = (text.requests.pop().into_iter().collect(), Vec::new());
+                let requests = text.requests.pop().into_iter().collect();
+                let new = Vec::new();
                 let sequence = text.sequence.duplicate(self.kernels)?;
                 texts
                     .push((ActiveSequence { requests, sequence, new, output: Vec::new() }, logits));
@@ -204,9 +207,11 @@ impl<'a> DecodingBatch<'a> {
     /// Admits waiting requests while there is room.
     fn admit_requests(&mut self) -> Result<(), ModelError> {
         let begun = self.active.iter().flat_map(|text| &text.requests);
-        let (mut count, mut used_bytes) = (0, 0);
+        let mut count = 0;
+        let mut used_bytes = 0;
         for (_, request) in begun {
-            (count, used_bytes) = (count + 1, used_bytes + self.size_bytes(request));
+            count = count + 1;
+            used_bytes = used_bytes + self.size_bytes(request);
         }
         while let Some((text, request)) = self.waiting.pop_front() {
             used_bytes += self.size_bytes(&request);
@@ -226,7 +231,8 @@ impl<'a> DecodingBatch<'a> {
                 continue;
             }
             let sequence = KvCache::new(self.kernels, self.model, request.positions())?;
-            let (new, requests) = (request.prompt.clone(), vec![(text, request)]);
+            let new = request.prompt.clone();
+            let requests = vec![(text, request)];
             self.active.push(ActiveSequence { requests, sequence, new, output: Vec::new() });
         }
         Ok(())

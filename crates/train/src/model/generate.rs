@@ -34,7 +34,8 @@ pub struct NewTokens<'a> {
 impl NewTokens<'_> {
     /// Checks that there is at least one token, and that the cache has room.
     fn check(&self) -> Result<(), ModelError> {
-        let (tokens, room) = (self.sequence.position + self.tokens.len(), self.sequence.room());
+        let tokens = self.sequence.position + self.tokens.len();
+        let room = self.sequence.room();
         if self.tokens.is_empty() {
             return Err(ModelError::NoTokens);
         }
@@ -115,13 +116,16 @@ impl PackedModel {
     ) -> Result<Vec<f32>, ModelError> {
         new.iter().try_for_each(NewTokens::check)?;
         let mut logits = Vec::with_capacity(new.len() * self.context.dims().vocab);
-        let (mut ended, mut done) = (0, 0);
+        let mut ended = 0;
+        let mut done = 0;
         while ended < new.len() {
-            let (mut pieces, mut row) = (Vec::new(), 0);
+            let mut pieces = Vec::new();
+            let mut row = 0;
             for NewTokens { sequence, tokens } in &mut new[ended..] {
                 let rest = &tokens[done..];
                 let count = rest.len().min(MAX_ROWS - row);
-                let (rows, is_last) = (row..row + count, count == rest.len());
+                let rows = row..row + count;
+                let is_last = count == rest.len();
                 row = rows.end;
                 if count > 0 {
                     let wanted = if is_last { row - 1..row } else { row..row };
@@ -131,7 +135,8 @@ impl PackedModel {
                     done += count;
                     break;
                 }
-                (ended, done) = (ended + 1, 0);
+                ended = ended + 1;
+                done = 0;
             }
             logits.extend(run_in_pool(kernels, || self.forward(kernels, &mut pieces))?);
         }
@@ -193,7 +198,8 @@ impl PackedModel {
         pieces: &mut [Piece<'_>],
         scratch: &mut QkvScratch,
     ) -> Result<Tensor, OpError> {
-        let (dims, weights) = (*self.context.dims(), &self.blocks[layer]);
+        let dims = *self.context.dims();
+        let weights = &self.blocks[layer];
         let n = stream.shape()[0];
         let zeros =
             |width: usize| k.zeros(self.context.precision().activation_dtype(), &[n, width]);
@@ -203,7 +209,8 @@ impl PackedModel {
             matmul::forward_packed(k, args)?;
             Ok(out)
         };
-        let (mut normed, mut rstd) = (zeros(dims.width)?, k.zeros(DType::F32, &[n])?);
+        let mut normed = zeros(dims.width)?;
+        let mut rstd = k.zeros(DType::F32, &[n])?;
         let args = rmsnorm::Forward {
             out: normed.view_mut(),
             rstd: rstd.view_mut(),
@@ -246,7 +253,8 @@ impl PackedModel {
         heads: &mut Tensor,
         pieces: &mut [Piece<'_>],
     ) -> Result<(), OpError> {
-        let (dims, (cos, sin)) = (*self.context.dims(), self.context.rotary());
+        let dims = *self.context.dims();
+        let (cos, sin) = self.context.rotary();
         for Piece { sequence, rows, .. } in pieces.iter_mut() {
             let first_position = sequence.position;
             let args = rope::Rotate {
@@ -299,7 +307,8 @@ impl PackedModel {
             return Ok(Vec::new());
         }
         let zeros = |width: usize| k.zeros(stream.dtype(), &[count, width]);
-        let (mut inp, mut normed) = (zeros(dims.width)?, zeros(dims.width)?);
+        let mut inp = zeros(dims.width)?;
+        let mut normed = zeros(dims.width)?;
         let mut to = 0;
         for wanted in pieces.iter().map(|piece| &piece.wanted).filter(|wanted| !wanted.is_empty()) {
             let rows = to..to + wanted.len();
@@ -317,7 +326,9 @@ impl PackedModel {
         };
         rmsnorm::forward(k, args)?;
         let mut logits = zeros(dims.vocab)?;
-        let (out, inp, weight) = (logits.view_mut(), normed.view(), &self.lm_head);
+        let out = logits.view_mut();
+        let inp = normed.view();
+        let weight = &self.lm_head;
         matmul::forward_packed(k, matmul::ForwardPacked { out, inp, weight })?;
         to_host(k, logits.view())
     }

@@ -170,10 +170,13 @@ impl Growth {
             new.fill(0.0);
             return Ok(());
         }
-        let ((rows, columns), is_weight) = (self.axes(name), state == GrownState::Weights);
-        let (width, old_width) = (columns.0.len(), columns.old_len());
+        let (rows, columns) = self.axes(name);
+        let is_weight = state == GrownState::Weights;
+        let width = columns.0.len();
+        let old_width = columns.old_len();
         let wanted = first / width..(first + new.len()).div_ceil(width);
-        let (sources, mut lines) = (&rows.0[wanted.clone()], vec![0.0; wanted.len() * width]);
+        let sources = &rows.0[wanted.clone()];
+        let mut lines = vec![0.0; wanted.len() * width];
         let scale_of = |row| if is_weight { self.scale(weight, row) } else { 1.0 };
         if is_weight && is_norm(name) {
             lines.fill(scale_of(0) as f32);
@@ -214,7 +217,8 @@ impl Growth {
     /// Where the rows and the columns of the weight `name` come from.
     fn axes(&self, name: &str) -> (Axis, Axis) {
         let Self { from, to, .. } = self;
-        let (width, heads) = (Axis::longer(from.width, to.width), Heads::new(from, to));
+        let width = Axis::longer(from.width, to.width);
+        let heads = Heads::new(from, to);
         match block_weight(name).map_or(name, |(_, weight)| weight) {
             "qkv" => (heads.qkv_rows(from, to), width),
             "qkv_bias" => (Axis::longer(1, 1), heads.qkv_rows(from, to)),
@@ -237,7 +241,8 @@ impl Growth {
         mean: Option<Vec<f32>>,
         new: &mut [f32],
     ) {
-        let (width, columns) = (self.from.width, self.to.width);
+        let width = self.from.width;
+        let columns = self.to.width;
         let names = Params::shapes(&self.to).into_named();
         let step = names.iter().position(|(known, _)| known == name).unwrap_or(0) as u64;
         let first = rng::Address { seed: self.seed, purpose: rng::Purpose::Growth, step, index: 0 };
@@ -278,7 +283,8 @@ fn mean_row<E>(
     width: usize,
     mut read: impl FnMut(Range<usize>, &mut [f32]) -> Result<(), E>,
 ) -> Result<Vec<f32>, E> {
-    let (mut sums, mut row) = (vec![0.0; width], vec![0.0; width]);
+    let mut sums = vec![0.0; width];
+    let mut row = vec![0.0; width];
     for index in 0..rows {
         read(index * width..(index + 1) * width, &mut row)?;
         for (x, sum) in row.iter().zip(&mut sums) {
@@ -338,7 +344,8 @@ impl Heads {
     fn queries(&self, from: &Dims, to: &Dims) -> Axis {
         let (then, now) = self.groups;
         let source = |head: usize| {
-            let (group, place) = (head / now, head % now);
+            let group = head / now;
+            let place = head % now;
             let place = group % self.copies * now + place;
             // With larger groups, the new heads are at the end of each.
             let old = (place < then).then_some(group / self.copies * then + place);

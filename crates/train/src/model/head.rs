@@ -87,7 +87,8 @@ impl Pass<'_> {
         grads: HeadParams<&mut Tensor>,
         start: AccumulatorInit,
     ) -> Result<(), ModelError> {
-        let (kernels, precision) = (self.kernels, self.precision);
+        let kernels = self.kernels;
+        let precision = self.precision;
         let Scratch { sublayer_out, head, backward, .. } = scratch;
         let (head, Some(backward)) = (head_scratch(head), backward) else {
             unreachable!("made for backward")
@@ -156,14 +157,16 @@ impl Pass<'_> {
 impl HeadScratch {
     /// Divides all rows into parts that fit into the memory for logits.
     fn chunks(&self) -> impl Iterator<Item = Range<usize>> + use<> {
-        let (rows, at_once) = (self.final_norm.shape()[0], self.logits.shape()[0]);
+        let rows = self.final_norm.shape()[0];
+        let at_once = self.logits.shape()[0];
         (0..rows).step_by(at_once).map(move |first| first..rows.min(first + at_once))
     }
 }
 
 /// Copies activations to the host, as f32.
 pub(super) fn to_host(kernels: &dyn Kernels, view: View<'_>) -> Result<Vec<f32>, OpError> {
-    let (shape, len) = (view.shape(), view.shape().len());
+    let shape = view.shape();
+    let len = view.shape().len();
     if view.dtype() == DType::Bf16 {
         let mut host = vec![bf16::ZERO; len];
         elementwise::copy(kernels, ViewMut::from_slice(&mut host, &shape), view)?;

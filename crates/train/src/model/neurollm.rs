@@ -96,7 +96,8 @@ impl NeuroLlm {
         self.forward(kernels, batch, acts)?;
         let Activations { micro_batch, scratch } = acts;
         let pass = self.context.pass(kernels, micro_batch)?;
-        let (params, tied_head) = (&mut grads.params, &mut grads.tied_head);
+        let params = &mut grads.params;
+        let tied_head = &mut grads.tied_head;
         let Some(lm_head) = params.lm_head.as_mut().or(tied_head.as_mut()) else {
             unreachable!("a model has a head")
         };

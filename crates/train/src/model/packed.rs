@@ -52,7 +52,8 @@ impl PackedModel {
         let (context, params) = model.into_parts();
         let embedding = Arc::new(params.embedding);
         // Pack in order of use, so that the device reads them sequentially.
-        let (mut vectors, mut weights) = (Vec::new(), Vec::new());
+        let mut vectors = Vec::new();
+        let mut weights = Vec::new();
         for block in params.blocks {
             let BlockParams { attn_norm, qkv, attn_out, ffn_norm, ffn_in, ffn_out, .. } = block;
             let qk_norms = block.q_norm.zip(block.k_norm).map(Into::into);

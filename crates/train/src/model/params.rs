@@ -123,7 +123,10 @@ pub enum MatrixWeight {
 impl BlockMatrix {
     /// All matrices of a block, in canonical order.
     pub fn all(m: &Dims) -> Vec<Self> {
-        let (c, f, heads, kv) = (m.width, m.ffn, m.heads_width(), m.kv_heads * m.head_dim);
+        let c = m.width;
+        let f = m.ffn;
+        let heads = m.heads_width();
+        let kv = m.kv_heads * m.head_dim;
         let mut all = Vec::new();
         for (weight, matrices, columns) in [
             (MatrixWeight::Qkv, &[heads, kv, kv][..], c),
@@ -287,7 +290,8 @@ pub fn fill_initial_weight(
     // A tied head with its own tensor has no name of its own in the canonical order.
     let names = Params::shapes(&Dims { qkv_bias: false, qk_norm: false, ..*dims }).into_named();
     let step = names.iter().position(|(known, _)| known == name).unwrap_or(0) as u64;
-    let (purpose, index) = (rng::Purpose::Init, first as u64);
+    let purpose = rng::Purpose::Init;
+    let index = first as u64;
     let back = name.ends_with("attn_out") || name.ends_with("ffn_out");
     let std = if back { INIT_STD / (2.0 * dims.layers as f64).sqrt() } else { INIT_STD };
     let is_table = is_embedding(name) || dims.tied && name == "lm_head";

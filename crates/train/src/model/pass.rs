@@ -91,7 +91,8 @@ impl ModelContext {
         kernels: &'a dyn Kernels,
         acts: &MicroBatchActivations,
     ) -> Result<Pass<'a>, ModelError> {
-        let (sequences, seq_len) = (acts.sequences, acts.seq_len);
+        let sequences = acts.sequences;
+        let seq_len = acts.seq_len;
         if seq_len > self.positions() {
             return Err(ModelError::TooLong { tokens: seq_len, room: self.positions() });
         }
@@ -144,18 +145,22 @@ impl Pass<'_> {
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
     ) -> Result<(), ModelError> {
-        let (k, eps) = (self.kernels, self.dims.norm_eps);
-        let (first, count) = (acts.first_layer, acts.residuals.len());
+        let k = self.kernels;
+        let eps = self.dims.norm_eps;
+        let first = acts.first_layer;
+        let count = acts.residuals.len();
         let Scratch { sublayer_out, qkv, residual_mid, blocks, head, backward } = scratch;
         let (residual_mid, blocks) =
             own_or_scratch(acts.residual_mid.as_mut(), acts.blocks.as_mut(), residual_mid, blocks);
         let residuals = &mut acts.residuals;
-        let (mid_count, block_count) = (residual_mid.len(), blocks.len());
+        let mid_count = residual_mid.len();
+        let block_count = blocks.len();
         let is_cut = |layer| backward.is_some() && self.dims.is_cut(layer);
         for (nth, (layer, weights_here)) in layers.clone().zip(weights).enumerate() {
             let at = layer - first;
             let block_acts = &mut blocks[at % block_count];
-            let (input, mid) = (&residuals[at % count], &mut residual_mid[at % mid_count]);
+            let input = &residuals[at % count];
+            let mid = &mut residual_mid[at % mid_count];
             if nth == 0 || is_cut(layer) {
                 self.attn_norm(layer, weights_here, input, block_acts)?;
             }
@@ -212,8 +217,10 @@ impl Pass<'_> {
         let recompute = acts.blocks.is_empty();
         let (residual_mid, blocks) =
             own_or_scratch(acts.residual_mid.as_mut(), acts.blocks.as_mut(), residual_mid, blocks);
-        let (mid_count, block_count) = (residual_mid.len(), blocks.len());
-        let (mid, block_acts) = (&mut residual_mid[at % mid_count], &mut blocks[at % block_count]);
+        let mid_count = residual_mid.len();
+        let block_count = blocks.len();
+        let mid = &mut residual_mid[at % mid_count];
+        let block_acts = &mut blocks[at % block_count];
         let Some((dresidual, inputs)) = acts.residuals.split_last_mut() else {
             unreachable!("a micro-batch has a residual stream")
         };

@@ -162,14 +162,17 @@ impl QkvScratch {
 
 impl NormScratch {
     fn new(k: &dyn Kernels, dims: &Dims, dtype: DType, n: usize) -> Result<Self, OpError> {
-        let (h, kv) = (dims.heads, dims.kv_heads);
-        let (kinds, per_token) = ([0..h, h..h + kv, h + kv..h + 2 * kv], h + 2 * kv);
+        let h = dims.heads;
+        let kv = dims.kv_heads;
+        let kinds = [0..h, h..h + kv, h + kv..h + 2 * kv];
+        let per_token = h + 2 * kv;
         let count = n * per_token;
         if i32::try_from(count).is_err() {
             let why = format!("{count} heads in a micro-batch; use fewer sequences at a time");
             return Err(OpError::Extent { what: "qk_norm", why });
         }
-        let (mut sort, mut unsort) = (Vec::with_capacity(count), vec![0u32; count]);
+        let mut sort = Vec::with_capacity(count);
+        let mut unsort = vec![0u32; count];
         for heads in &kinds {
             for place in (0..n).flat_map(|row| heads.clone().map(move |i| row * per_token + i)) {
                 unsort[place] = sort.len() as u32;
@@ -197,7 +200,8 @@ impl NormScratch {
         qkv: &mut Tensor,
         saved: &mut QkNormActivations,
     ) -> Result<(), OpError> {
-        let (values, sort) = (&self.parts[2], self.sort.view());
+        let values = &self.parts[2];
+        let sort = self.sort.view();
         gather(k, saved.inp.view_mut(), qkv, sort.rows(0..values.start))?;
         gather(k, self.sorted.view_mut().rows(values.clone()), qkv, sort.rows(values.clone()))?;
         for (rows, weight) in self.parts.iter().zip(norms) {

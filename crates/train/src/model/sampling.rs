@@ -173,10 +173,12 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
     if !total.is_finite() {
         return None;
     }
-    let (low, high) = (total * (1.0 - TOTAL_ERROR), total * (1.0 + TOTAL_ERROR));
+    let low = total * (1.0 - TOTAL_ERROR);
+    let high = total * (1.0 + TOTAL_ERROR);
     // The likely tokens weigh more than top_p, or all but a thousandth.
     let enough = sampling.top_p.min(0.999) * high;
-    let (mut exponent, mut likely) = (sums.len(), 0.0);
+    let mut exponent = sums.len();
+    let mut likely = 0.0;
     while exponent > 0 && likely <= enough {
         exponent -= 1;
         likely += sums[exponent];
@@ -192,7 +194,8 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
     let mut weights = weights(logits, &ranked, f64::from(best), sampling);
     let cut = weights.iter().position(|&weight| weight < sampling.min_p);
     weights.truncate(cut.map_or(ranked.len(), |cut| cut.max(1)));
-    let (mut kept, mut count) = (0.0, has_min_p.then_some(weights.len()));
+    let mut kept = 0.0;
+    let mut count = has_min_p.then_some(weights.len());
     for (weight, i) in weights.iter().zip(1..) {
         kept += weight;
         if kept >= sampling.top_p * high {
@@ -209,7 +212,8 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
         None => (uniform * (sampling.top_p * low), uniform * high),
     };
     for (&rank, weight) in ranked.iter().zip(&weights).take(count.unwrap_or(ranked.len())) {
-        (least_left, most_left) = (least_left - weight, most_left - weight);
+        least_left = least_left - weight;
+        most_left = most_left - weight;
         if most_left < 0.0 {
             return Some(token_of(rank));
         }
@@ -249,7 +253,8 @@ pub(super) fn largest(logits: &[f32]) -> f32 {
 
 /// The weights of all tokens. Their sum has a relative error below [`TOTAL_ERROR`].
 fn approximate_weights(logits: &[f32], best: f32, temperature: f64) -> Vec<f64> {
-    let (best, scale) = (f64::from(best), 1.0 / temperature);
+    let best = f64::from(best);
+    let scale = 1.0 / temperature;
     logits.iter().map(|&x| approximate_exp((f64::from(x) - best) * scale)).collect()
 }
 

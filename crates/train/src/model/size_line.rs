@@ -15,13 +15,15 @@ impl Dims {
         let unit = group * self.head_dim;
         // A third more, in whole groups of heads.
         let width = (self.width / unit + (self.width / unit / 3).max(1)) * unit;
-        let (layers, heads) = ((width / 64).max(MIN_LAYERS), width / self.head_dim);
+        let layers = (width / 64).max(MIN_LAYERS);
+        let heads = width / self.head_dim;
         let ffn = (8 * width / 3).next_multiple_of(FFN_MULTIPLE);
         if self.layers < layers {
             return Self { layers: layers.min(2 * self.layers), ..*self };
         }
         if self.ffn < ffn || self.heads < heads {
-            let (ffn, heads) = (ffn.max(self.ffn), heads.max(self.heads));
+            let ffn = ffn.max(self.ffn);
+            let heads = heads.max(self.heads);
             return Self { ffn, heads, kv_heads: heads / group, ..*self };
         }
         Self { width, norm_eps: Growth::norm_eps(self, width), ..*self }
@@ -49,7 +51,8 @@ mod tests {
                 Growth::new(dims, next, 0).unwrap();
                 let factor = next.parameters() as f64 / dims.parameters() as f64;
                 assert!((1.05..2.2).contains(&factor), "{dims:?} to {next:?}: {factor}");
-                (dims, steps) = (next, steps + 1);
+                dims = next;
+                steps = steps + 1;
             }
             assert!(steps < 60, "{steps} steps from {preset}");
         }

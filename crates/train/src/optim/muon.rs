@@ -171,7 +171,8 @@ impl Orthogonalizer {
 
     /// FLOPs of the matmuls for one matrix, with the longest iteration.
     pub fn flops([rows, columns]: [usize; 2]) -> u128 {
-        let (short, long) = (rows.min(columns) as u128, rows.max(columns) as u128);
+        let short = rows.min(columns) as u128;
+        let long = rows.max(columns) as u128;
         NewtonSchulz::JORDAN.steps() as u128 * 2 * short * short * (2 * long + short)
     }
 
@@ -188,8 +189,10 @@ impl Orthogonalizer {
         norm: f64,
         lr_factor: f64,
     ) -> Result<(), OpError> {
-        let (precision, shape) = (self.precision, matrix.shape());
-        let [rows, columns] = [shape[0], shape[1]];
+        let precision = self.precision;
+        let shape = matrix.shape();
+        let rows = shape[0];
+        let columns = shape[1];
         let extent = rows.min(columns);
         let Some(factor) = self.factors.iter_mut().find(|f| f.extent() == extent) else {
             panic!("no memory for matrices of {rows} x {columns}")
@@ -204,8 +207,8 @@ impl Orthogonalizer {
         // `compute` reads it before writing it.
         elementwise::fill(kernels, factor.factor.f32.view_mut(), 0.0)?;
         for step in 0..self.iteration.steps() {
-            let (inp, terms) =
-                (from.as_view(), self.iteration.terms(step, [rows, columns], norm, lr_factor));
+            let inp = from.as_view();
+            let terms = self.iteration.terms(step, [rows, columns], norm, lr_factor);
             let factor = factor.compute(kernels, precision, inp, terms)?;
             if rows > columns {
                 let out = to.reborrow();
@@ -267,7 +270,8 @@ impl Factor {
         [[gram_scale, shift], [scale, diagonal]]: [[f64; 2]; 2],
     ) -> Result<View<'_>, OpError> {
         if x.shape()[0] > x.shape()[1] {
-            let (dweight, start) = (self.gram.f32.view_mut(), AccumulatorInit::Zero);
+            let dweight = self.gram.f32.view_mut();
+            let start = AccumulatorInit::Zero;
             let args = matmul::BackwardWeight { dweight, dout: x, inp: x, precision, start };
             matmul::backward_weight(kernels, args)?;
         } else {

@@ -51,7 +51,8 @@ impl Config {
                 self.min_lr + (self.lr - self.min_lr) * half
             }
             Schedule::Wsd | Schedule::Linear => {
-                let (start, decay) = (self.constant_steps(steps).end, self.steps_of_decay(steps));
+                let start = self.constant_steps(steps).end;
+                let decay = self.steps_of_decay(steps);
                 if step < start || decay == 0 {
                     return self.lr;
                 }
@@ -107,7 +108,10 @@ mod tests {
     use super::*;
 
     fn config(schedule: Schedule) -> Config {
-        let (lr, min_lr, warmup_steps, decay_steps) = (1.0, 0.1, 10, 20);
+        let lr = 1.0;
+        let min_lr = 0.1;
+        let warmup_steps = 10;
+        let decay_steps = 20;
         Config { lr, min_lr, warmup_steps, decay_steps, schedule, ..Config::default() }
     }
 

@@ -24,7 +24,8 @@ pub fn memory_of_ranks(
         None => gather_shares(world, "", u64::MAX)?,
     };
     let limit = address_space_left().filter(|_| device.is_none()).unwrap_or(u64::MAX);
-    let (mine, mut all) = ([u64::from(device.is_some()), limit], vec![[0u64; 2]; world.size()]);
+    let mine = [u64::from(device.is_some()), limit];
+    let mut all = vec![[0u64; 2]; world.size()];
     world.all_gather(bytemuck::cast_slice(&mine), bytemuck::cast_slice_mut(&mut all))?;
     let declared = config.declared_bytes(world.size()).unwrap_or_default();
     let budget = |(rank, [has_device, limit]): (usize, [u64; 2])| {
@@ -65,7 +66,9 @@ pub fn available_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let of_groups = dirs_in(&groups).into_iter().filter_map(|(dir, names)| {
         let read = |name: &str| fs::read_to_string(Path::new(&dir).join(name)).ok();
-        let [limit, used, stat] = [read(names[0])?, read(names[1])?, read("memory.stat")?];
+        let limit = read(names[0])?;
+        let used = read(names[1])?;
+        let stat = read("memory.stat")?;
         left_in(&limit, &used, &stat)
     });
     Some(of_groups.fold(of_host, u64::min))
@@ -191,7 +194,8 @@ mod tests {
 
     #[test]
     fn ranks_on_one_host_share_its_memory() {
-        let (a, b) = (&b"a"[..], &b"b"[..]);
+        let a = &b"a"[..];
+        let b = &b"b"[..];
         let ranks = [(a, 900), (a, 1000), (b, 400), (a, 950)];
         assert_eq!(shares(&ranks), [300, 300, 400, 300]);
         assert_eq!(shares(&[(a, u64::MAX), (a, u64::MAX)]), [u64::MAX; 2]);

@@ -152,7 +152,8 @@ impl<'a> Stage<'a> {
         stage: usize,
         layers: usize,
     ) -> Self {
-        let (position, dims) = (input.position_of(stage, layers), &input.job.dims);
+        let position = input.position_of(stage, layers);
+        let dims = &input.job.dims;
         let weights = Buckets::new(dims, &position, TensorKind::Weights);
         let gradients = Buckets::new(dims, &position, TensorKind::Gradients);
         let gathered = match input.job.zero {
@@ -232,7 +233,8 @@ impl<'a> Stage<'a> {
     }
 
     fn communication_s(&self, mut bytes: f64) -> f64 {
-        let (mut distance, mut seconds) = (1, 0.0);
+        let mut distance = 1;
+        let mut seconds = 0.0;
         while distance < self.position.dp_size {
             bytes /= 2.0;
             let inside = 2 * distance <= self.machine.host_ranks;
@@ -245,7 +247,8 @@ impl<'a> Stage<'a> {
 
     /// Seconds of communication that do not overlap with computation.
     fn exposed_s(&self) -> f64 {
-        let (reduce, gather) = (self.reduce_s(), self.gather_s());
+        let reduce = self.reduce_s();
+        let gather = self.gather_s();
         let backward_part = if self.input.job.activation_mode == ActivationMode::Recomputed {
             0.75
         } else {

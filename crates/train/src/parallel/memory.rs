@@ -167,7 +167,8 @@ impl TrainingJob {
 
     /// Bytes of the activations that forward keeps for each micro-batch in flight.
     pub(super) fn micro_batch_bytes(&self, position: &RankPosition) -> u128 {
-        let (sequences, layers) = (self.micro_batch_sequences, position.layers as u128);
+        let sequences = self.micro_batch_sequences;
+        let layers = position.layers as u128;
         let acts = ActivationSizes::new(&self.dims, self.precision, sequences, self.seq_len);
         let kept = match self.activation_mode {
             // The residual stream alternates between two tensors.
@@ -291,7 +292,8 @@ impl Buckets {
 impl RankMemory {
     /// Predicts what a rank at `position` needs for `job`.
     pub fn predict(job: &TrainingJob, position: &RankPosition) -> Self {
-        let (dims, precision) = (&job.dims, job.precision);
+        let dims = &job.dims;
+        let precision = job.precision;
         let acts = ActivationSizes::new(dims, precision, job.micro_batch_sequences, job.seq_len);
         let trains = job.activation_mode != ActivationMode::ForwardOnly;
         let mut memory = Self {
@@ -400,7 +402,8 @@ impl RankMemory {
             InnerOptimizer::Muon => all.block_matrices(&job.dims).slices(ranks),
         };
         let moments = |ranks| 2 * all.slices(ranks) - with_muon(ranks);
-        let (ranks, layers) = (position.dp_size, position.layers.max(1) as u128);
+        let ranks = position.dp_size;
+        let layers = position.layers.max(1) as u128;
         let dividing = if job.zero >= Zero::Moments { ranks } else { 1 };
         self.moments = bytes(moments(dividing));
         // One block of zeros stands in for the second moments of all blocks.

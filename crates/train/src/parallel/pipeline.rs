@@ -115,7 +115,8 @@ impl Pipeline {
             };
             candidates(&machines).iter().any(fits)
         };
-        let (mut too_little, mut enough) = (0, Some(1 << 30).filter(|&mib| fits(mib))?);
+        let mut too_little = 0;
+        let mut enough = Some(1 << 30).filter(|&mib| fits(mib))?;
         while too_little + 1 < enough {
             let middle = u64::midpoint(too_little, enough);
             if fits(middle) { enough = middle } else { too_little = middle }
@@ -165,7 +166,8 @@ impl Pipeline {
     }
 
     fn compute_times(&self, job: &TrainingJob, placed: &Placement) -> impl Iterator<Item = f64> {
-        let (costs, stages) = (StageCosts::from_job(job), self.machines.len());
+        let costs = StageCosts::from_job(job);
+        let stages = self.machines.len();
         placed.stages.iter().zip(&self.machines).enumerate().map(move |(stage, (layers, it))| {
             (costs.stage(stage, stages, layers.len()) * job.rows()) as f64 / it.flops_per_s
         })

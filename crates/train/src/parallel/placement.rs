@@ -113,7 +113,8 @@ impl PlacementInput {
             .map(|stage| {
                 // Memory grows with the number of layers, so a binary search finds the largest
                 // number that fits.
-                let (mut fitting, mut too_many) = (0, most + 1);
+                let mut fitting = 0;
+                let mut too_many = most + 1;
                 while fitting + 1 < too_many {
                     let half = usize::midpoint(fitting, too_many);
                     if fits(stage, half) { fitting = half } else { too_many = half }
@@ -160,14 +161,17 @@ impl PlacementInput {
 /// Number of layers for each stage, up to its entry in `caps`, so that the slowest stage is as fast
 /// as possible. All stages begin at multiples of `unit`. `None` if the layers do not fit.
 fn balanced(job: &TrainingJob, caps: &[usize], speeds: &[f64], unit: usize) -> Option<Vec<usize>> {
-    let (layers, stages) = (job.dims.layers, caps.len());
+    let layers = job.dims.layers;
+    let stages = caps.len();
     // A stage has at least one unit, and the last one the incomplete unit.
-    let (units, mut counts) = (layers.div_ceil(unit), vec![unit; stages]);
+    let units = layers.div_ceil(unit);
+    let mut counts = vec![unit; stages];
     counts[stages - 1] = layers - (units - 1) * unit;
     if units < stages || counts.iter().zip(caps).any(|(count, cap)| count > cap) {
         return None;
     }
-    let (costs, fastest) = (StageCosts::from_job(job), speeds.iter().copied().fold(0.0, f64::max));
+    let costs = StageCosts::from_job(job);
+    let fastest = speeds.iter().copied().fold(0.0, f64::max);
     let time = |stage: usize, count: usize| {
         let flops = costs.stage(stage, stages, count);
         speeds.get(stage).map_or(flops, |speed| (flops as f64 * (fastest / speed)) as u128)

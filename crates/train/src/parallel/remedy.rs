@@ -151,7 +151,8 @@ fn needed(input: &PlacementInput) -> u64 {
         let budgets = input.budgets.iter().map(with_bytes).collect();
         PlacementInput { budgets, ..input.clone() }.fitting().is_some()
     };
-    let (mut too_little, mut enough) = (0, u64::MAX);
+    let mut too_little = 0;
+    let mut enough = u64::MAX;
     // Exact to one MiB.
     while enough - too_little > 1 << 20 {
         let half = u64::midpoint(too_little, enough);

@@ -40,7 +40,8 @@ pub fn find_fastest(
     machine: &MachineSpeeds,
 ) -> Result<FastestPlacement, SearchError> {
     let mut best: Option<FastestPlacement> = None;
-    let (mut invalid, mut too_large) = (None, None);
+    let mut invalid = None;
+    let mut too_large = None;
     for &stages in stages {
         for &zero in zeros {
             let job = TrainingJob { zero, ..job.clone() };

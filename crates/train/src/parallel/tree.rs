@@ -109,7 +109,8 @@ mod tests {
             let leaves: Vec<f64> = (0..n).map(leaf).collect();
             let want = by_levels(leaves.clone()).to_bits();
             assert_eq!(tree_sum(&leaves).to_bits(), want);
-            let (mut tree, mut used) = (TreeSum::default(), Vec::new());
+            let mut tree = TreeSum::default();
+            let mut used = Vec::new();
             let mut most = 0;
             let add = |left: &mut f64, right: &f64| {
                 *left += right;
@@ -134,7 +135,8 @@ mod tests {
 
     #[test]
     fn buffers_of_a_failed_step_are_released() {
-        let (mut tree, mut used) = (TreeSum::default(), Vec::new());
+        let mut tree = TreeSum::default();
+        let mut used = Vec::new();
         let add = |left: &mut f64, right: &f64| {
             *left += right;
             Ok::<_, ()>(())

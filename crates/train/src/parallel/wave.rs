@@ -22,7 +22,8 @@ impl TrainingJob {
     /// The wave that needs the least memory. ZeRO 2 and 3 take all micro-batches at once.
     pub fn wave(&self, position: &RankPosition) -> Wave {
         let shards = (self.shards / position.dp_size).max(1);
-        let (count, peak) = (self.micro_batches(position.dp_size), tree_values(shards));
+        let count = self.micro_batches(position.dp_size);
+        let peak = tree_values(shards);
         if self.is_breadth_first() {
             // One more buffer is in flight to the other ranks.
             let block_buffers = peak + usize::from(position.dp_size > 1);

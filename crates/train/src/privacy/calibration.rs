@@ -29,7 +29,8 @@ pub fn least_noise(sampling_rate: f64, steps: u64, target: f64, delta: f64) -> R
 /// The noise where `excess`, which falls with the noise, is at most half the [`TOLERANCE`] from 0.
 /// If it is below 0 everywhere, the result is [`LEAST_NOISE`]. The search begins at `start`.
 fn find_noise(start: f64, excess: impl Fn(f64) -> Result<f64, Error>) -> Result<f64, Error> {
-    let (mut low, mut high) = (start, start);
+    let mut low = start;
+    let mut high = start;
     let mut at_low = excess(start)?;
     let mut at_high = at_low;
     let mut factor = 0.9;
@@ -37,13 +38,15 @@ fn find_noise(start: f64, excess: impl Fn(f64) -> Result<f64, Error>) -> Result<
         if low <= LEAST_NOISE {
             return Ok(LEAST_NOISE);
         }
-        (high, at_high) = (low, at_low);
+        high = low;
+        at_high = at_low;
         low = (low * factor).max(LEAST_NOISE);
         at_low = excess(low)?;
         factor *= factor;
     }
     while at_high > 0.0 {
-        (low, at_low) = (high, at_high);
+        low = high;
+        at_low = at_high;
         high *= 2.0;
         at_high = excess(high)?;
     }
@@ -59,10 +62,12 @@ fn find_noise(start: f64, excess: impl Fn(f64) -> Result<f64, Error>) -> Result<
         let stays = at_middle.signum() == last_sign;
         last_sign = at_middle.signum();
         if at_middle > 0.0 {
-            (low, at_low) = (middle, at_middle);
+            low = middle;
+            at_low = at_middle;
             at_high *= if stays { 0.5 } else { 1.0 };
         } else {
-            (high, at_high) = (middle, at_middle);
+            high = middle;
+            at_high = at_middle;
             at_low *= if stays { 0.5 } else { 1.0 };
         }
     }

@@ -36,8 +36,9 @@ pub fn compose(
     let mut values = vec![Complex::default(); length];
     // The probabilities of larger losses from 0 on, and minus those of smaller or equal ones below
     // 0.
-    let (mut larger, mut smaller, mut size) =
-        (CompensatedSum::default(), CompensatedSum::default(), 0.0);
+    let mut larger = CompensatedSum::default();
+    let mut smaller = CompensatedSum::default();
+    let mut size = 0.0;
     let zero = -lowest as usize;
     for (i, mass) in masses.iter().enumerate().skip(zero + 1).rev() {
         larger.add(*mass);

@@ -107,7 +107,8 @@ impl Fourier {
                 for (k, (a, b)) in left.iter_mut().zip(right).enumerate() {
                     let root = self.roots[k * stride];
                     let turned = *b * Complex { re: root.re, im: -root.im };
-                    (*a, *b) = (*a + turned, *a - turned);
+                    *b = *a - turned;
+                    *a = *a + turned;
                 }
             }
             half *= 2;

@@ -4,17 +4,23 @@
 /// scale. The relative error is about 1e-5.
 pub fn minimize(low: f64, high: f64, function: impl Fn(f64) -> f64) -> f64 {
     let at = |position: f64| function(libm::exp(position));
-    let (mut low, mut high) = (libm::log(low), libm::log(high));
+    let mut low = libm::log(low);
+    let mut high = libm::log(high);
     let mut left = high - GOLDEN * (high - low);
     let mut right = low + GOLDEN * (high - low);
-    let (mut at_left, mut at_right) = (at(left), at(right));
+    let mut at_left = at(left);
+    let mut at_right = at(right);
     while high - low > 1e-5 {
         if at_left <= at_right {
-            (high, right, at_right) = (right, left, at_left);
+            high = right;
+            right = left;
+            at_right = at_left;
             left = high - GOLDEN * (high - low);
             at_left = at(left);
         } else {
-            (low, left, at_left) = (left, right, at_right);
+            low = left;
+            left = right;
+            at_left = at_right;
             right = low + GOLDEN * (high - low);
             at_right = at(right);
         }

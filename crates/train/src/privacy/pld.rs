@@ -71,7 +71,8 @@ impl Window {
         // Chernoff's bounds: losses outside of low..high are negligible, also after the tilt.
         let high = |gap| (moment(tilt + gap) + budget + NEGLIGIBLE) / gap;
         let gap = minimize(least / 10.0, most, high);
-        let (tail_order, high) = (tilt + gap, high(gap));
+        let tail_order = tilt + gap;
+        let high = high(gap);
         // Mass that wraps around to the top of the window is tilted back there.
         let low_budget = (budget + NEGLIGIBLE - tilt * high).max(1.0);
         let low = |order: f64| (moment(-order) + low_budget) / order;
@@ -89,7 +90,8 @@ impl Window {
         let down = -libm::expm1(-self.spacing);
         // With the loss of a grid point as epsilon: delta, and the mean of `exp(epsilon - loss)`
         // over the larger losses.
-        let (mut at_place, mut weight) = (0.0, 0.0);
+        let mut at_place = 0.0;
+        let mut weight = 0.0;
         for (i, mass) in sum.masses.iter().enumerate().rev() {
             let loss = (self.lowest + i as i64) as f64 * self.spacing;
             weight += mass * libm::exp(sum.log_scale - self.tilt * loss);

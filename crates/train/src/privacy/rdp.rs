@@ -27,7 +27,8 @@ pub fn epsilon(training: &DpSgd, delta: f64) -> f64 {
 
 /// The orders among which `(steps * log_moment(order) + budget) / order` has its minimum.
 pub fn order_range(training: &DpSgd, budget: f64) -> (f64, f64) {
-    let (rate, noise) = (training.sampling_rate(), training.noise());
+    let rate = training.sampling_rate();
+    let noise = training.noise();
     let deviations = noise * libm::sqrt(2.0 * budget);
     // The best order without sampling.
     let least = deviations / libm::sqrt(training.steps() as f64);

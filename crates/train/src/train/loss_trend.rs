@@ -148,7 +148,8 @@ mod tests {
     #[test]
     fn resume_is_bitwise_identical() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, world) = (dir.path().join("metrics.jsonl"), single_rank());
+        let path = dir.path().join("metrics.jsonl");
+        let world = single_rank();
         let mut log = StepLog::create(&path).unwrap();
         let mut whole = trend();
         for step in 1..=12 {

@@ -98,12 +98,16 @@ struct RunLoop<'a, 'o> {
 impl<'a, 'o> RunLoop<'a, 'o> {
     /// Creates or opens the run directory, the trainer and the logs.
     fn start(mut setup: RunSetup<'a>, observer: &'o mut dyn Observer) -> Result<Self, Error> {
-        let (world, mut timeouts) = (setup.mesh.world().clone(), Timeouts::new(setup.deadline));
+        let world = setup.mesh.world().clone();
+        let mut timeouts = Timeouts::new(setup.deadline);
         world.set_timeout(timeouts.disk_timeout());
         let (found, lock) = open_run_dir(&setup, observer)?;
         let (found, parent) = open_parent(&mut setup, found)?;
-        let (kernels, plan, mesh) = (setup.kernels.clone(), setup.plan, &setup.mesh);
-        let (memory, layers) = (MemoryGauge::new(kernels.as_ref()), setup.layers.clone());
+        let kernels = setup.kernels.clone();
+        let plan = setup.plan;
+        let mesh = &setup.mesh;
+        let memory = MemoryGauge::new(kernels.as_ref());
+        let layers = setup.layers.clone();
         let trainer = match (&found, &parent) {
             (Some(saved), _) => Trainer::from_saved(kernels, plan, mesh, layers, saved),
             (None, Some(saved)) => Trainer::from_parent(kernels, plan, mesh, layers, saved),
@@ -172,7 +176,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
         self.add_receipt_if_due()?;
         self.evaluate_if_due()?;
         self.sample_if_due();
-        let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
+        let step = self.trainer.steps_done();
+        let train = &self.setup.plan.train;
         if is_due(step, train.checkpoint_every) || is_due(step, train.export_every) {
             self.save()?;
         }
@@ -188,7 +193,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             self.setup.stop.request_for_time_limit();
         }
         let started = Instant::now();
-        let (step, mine) = (self.trainer.steps_done(), self.trainer.sequences());
+        let step = self.trainer.steps_done();
+        let mine = self.trainer.sequences();
         let stop = self.setup.stop.reasons() | self.setup.stop.replacement();
         let outcome = match &self.private {
             Some(private) => private.step(self.setup.loader, &mut self.trainer, stop),
@@ -216,7 +222,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// The metrics record of a step. `took` includes reading its batch.
     fn record(&mut self, outcome: &StepOutcome, took: Duration) -> StepRecord {
-        let (plan, seconds) = (self.setup.plan, took.as_secs_f64());
+        let plan = self.setup.plan;
+        let seconds = took.as_secs_f64();
         let tokens_per_s = plan.tokens_per_step as f64 / seconds;
         let flops_per_token = plan.dims.flops_per_token_strict(plan.train.seq_len);
         let flops = flops_per_token as f64 * tokens_per_s;
@@ -239,7 +246,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// Checks that the data-parallel replicas have identical weights.
     fn compare_if_due(&mut self) -> Result<(), Error> {
-        let (step, data) = (self.trainer.steps_done(), self.setup.mesh.dp_group());
+        let step = self.trainer.steps_done();
+        let data = self.setup.mesh.dp_group();
         if data.size() == 1 || !is_due(step, self.setup.plan.parallel.compare_every) {
             return Ok(());
         }
@@ -249,7 +257,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// Writes a receipt every `train.receipt_every` steps, and after the last.
     fn add_receipt_if_due(&mut self) -> Result<(), Error> {
-        let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
+        let step = self.trainer.steps_done();
+        let train = &self.setup.plan.train;
         match (&mut self.receipts, self.last_loss) {
             (Some(receipts), Some(loss))
                 if step == train.steps || is_due(step, train.receipt_every) =>
@@ -262,7 +271,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// Evaluates every `train.eval_every` steps, and after the last.
     fn evaluate_if_due(&mut self) -> Result<(), Error> {
-        let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
+        let step = self.trainer.steps_done();
+        let train = &self.setup.plan.train;
         let is_last = step == train.stop_after || self.is_flat();
         if !is_last && !is_due(step, train.eval_every) || !self.stop.is_empty() {
             return Ok(());
@@ -284,7 +294,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             }
         };
         self.evaluation = Some((found, sources));
-        let (dataset, seq_len) = (self.setup.loader.dataset(), self.setup.plan.train.seq_len);
+        let dataset = self.setup.loader.dataset();
+        let seq_len = self.setup.plan.train.seq_len;
         let text_bytes = dataset.heldout_bytes(found.sequences, seq_len)?;
         let record = EvalRecord {
             step,
@@ -301,7 +312,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// The caller of a run prints a sample at its end, so none is due then.
     fn sample_if_due(&mut self) {
-        let (step, train) = (self.trainer.steps_done(), &self.setup.plan.train);
+        let step = self.trainer.steps_done();
+        let train = &self.setup.plan.train;
         if is_due(step, train.sample_every) && step < train.stop_after && self.stop.is_empty() {
             self.observer.observe(&TrainEvent::SampleDue(&self.trainer));
         }
@@ -309,7 +321,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
 
     /// The privacy spent so far, on rank 0 of a private run. Takes up to a second.
     fn privacy_statement(&mut self) -> Option<PrivacyStatement> {
-        let (step, private) = (self.trainer.steps_done(), self.private.as_ref()?);
+        let step = self.trainer.steps_done();
+        let private = self.private.as_ref()?;
         self.log.as_ref()?;
         if self.revealed.is_none_or(|(known, _)| known != step) {
             self.revealed = Some((step, private.statement(step)));
@@ -339,7 +352,8 @@ impl<'a, 'o> RunLoop<'a, 'o> {
             receipts.add(&self.trainer, loss)?;
         }
         self.save()?;
-        let (finished, is_flat) = (self.is_over(), self.is_flat());
+        let finished = self.is_over();
+        let is_flat = self.is_flat();
         let checkpoint = self.saver.finish(&mut self.timeouts, self.observer)?;
         Ok(RunOutcome {
             ending: if finished { RunEnding::Finished } else { RunEnding::Stopped(self.stop) },
@@ -372,7 +386,8 @@ fn open_run_dir(
     setup: &RunSetup<'_>,
     observer: &mut dyn Observer,
 ) -> Result<(Option<SavedCheckpoint>, Option<DirLock>), Error> {
-    let (world, dir) = (setup.mesh.world().as_ref(), &setup.dir);
+    let world = setup.mesh.world().as_ref();
+    let dir = &setup.dir;
     let checkpoints = dir.checkpoints();
     let anew = setup.start != StartMode::Resume || !dir.has_run();
     let mut anew = [u8::from(anew)];
@@ -395,7 +410,8 @@ fn open_run_dir(
         observer.observe(&TrainEvent::Warning(&error.to_string()));
     }
     if latest.found.is_none() && !latest.broken.is_empty() {
-        let (path, source) = (checkpoints, latest.broken.swap_remove(0));
+        let path = checkpoints;
+        let source = latest.broken.swap_remove(0);
         return Err(Error::NoValidCheckpoint { path, source });
     }
     match &latest.found {
@@ -416,7 +432,8 @@ fn open_run_dir(
 fn lock(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, Error> {
     let path = dir.path();
     let notify = |owner: &str| {
-        let (path, seconds) = (path.display(), LOCK_TIMEOUT.as_secs());
+        let path = path.display();
+        let seconds = LOCK_TIMEOUT.as_secs();
         observer.observe(&TrainEvent::Warning(&format!(
             "{path} is being trained by {owner}; waiting {seconds} s for its end"
         )));
@@ -448,7 +465,8 @@ fn open_parent(
 
 /// Grows the checkpoint of a smaller model into the first one of this run. Collective.
 fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint, Error> {
-    let (world, checkpoints) = (setup.mesh.world().as_ref(), setup.dir.checkpoints());
+    let world = setup.mesh.world().as_ref();
+    let checkpoints = setup.dir.checkpoints();
     let attachments = setup.attachments.clone();
     let grown = if setup.mesh.is_rank_zero() {
         growth::grow(saved, setup.plan, &setup.config, attachments, &checkpoints).map(drop)

@@ -51,13 +51,15 @@ impl StopSignal {
     /// Also set by the SIGCONT with which Open MPI's mpirun starts terminating its ranks. SIGTERM
     /// comes a second later, and SIGKILL after one more.
     pub fn add_open_mpi(&self) -> io::Result<()> {
-        let (stop, continued) = (self.clone(), Arc::new(AtomicBool::new(false)));
+        let stop = self.clone();
+        let continued = Arc::new(AtomicBool::new(false));
         signal_hook::flag::register(SIGCONT, continued.clone())?;
         thread::Builder::new().name("sigcont".into()).spawn(move || {
             let mut before = Instant::now();
             loop {
                 thread::sleep(POLL_PERIOD);
-                let (continued, now) = (continued.swap(false, Ordering::Relaxed), Instant::now());
+                let continued = continued.swap(false, Ordering::Relaxed);
+                let now = Instant::now();
                 // A suspended process also receives SIGCONT, but after a longer sleep.
                 if continued && now - before < SHORTEST_SUSPENSION {
                     stop.request_once(MPIRUN);
@@ -195,7 +197,9 @@ mod tests {
 
     #[test]
     fn stop_reasons_are_merged_across_ranks() {
-        let (quiet, asked, late) = (StopSignal::new(), StopSignal::new(), StopSignal::new());
+        let quiet = StopSignal::new();
+        let asked = StopSignal::new();
+        let late = StopSignal::new();
         asked.request();
         late.request_for_time_limit();
         assert_eq!((quiet.reasons(), quiet.is_requested()), (StopReasons::NONE, false));

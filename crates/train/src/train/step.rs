@@ -31,10 +31,14 @@ impl Trainer {
         read: &dyn Fn(u64) -> Result<Batch, DataError>,
         stop: StopReasons,
     ) -> Result<StepOutcome, Error> {
-        let (kernels, started, batches) = (self.kernels.clone(), Instant::now(), batches.max(1));
+        let kernels = self.kernels.clone();
+        let started = Instant::now();
+        let batches = batches.max(1);
         self.comm.take_waited();
         self.fit_to_batches(batches)?;
-        let (mut batch, mut targets, mut losses) = (Batch::default(), 0, Vec::new());
+        let mut batch = Batch::default();
+        let mut targets = 0;
+        let mut losses = Vec::new();
         for index in 0..batches {
             batch = read(index)?;
             targets += batch.unmasked_targets();
@@ -89,16 +93,19 @@ impl Trainer {
         stop: StopReasons,
         started: Instant,
     ) -> Result<StepOutcome, Error> {
-        let (kernels, step) = (self.kernels.clone(), self.done + 1);
+        let kernels = self.kernels.clone();
+        let step = self.done + 1;
         // 3. Loss and gradient norm of the whole batch, the same on all ranks.
         let StepTotals { stop, targets, loss, norm, digest } =
             self.reduce_totals(targets, losses, stop)?;
         // Backward divided by the number of all targets, since no rank knew yet how many count.
         // A private gradient must not depend on the mask of another sequence, so it stays as it is.
-        let (is_private, divisor) = (self.plan.privacy.is_on(), targets.max(1) as f64);
+        let is_private = self.plan.privacy.is_on();
+        let divisor = targets.max(1) as f64;
         let all_targets = self.stage.micro_batches.tokens_per_gradient as f64;
         let rescale = if is_private { 1.0 } else { all_targets / divisor };
-        let (loss, norm) = (loss / divisor, GradNorm(norm.0 * rescale));
+        let loss = loss / divisor;
+        let norm = GradNorm(norm.0 * rescale);
         if !(loss.is_finite() && norm.0.is_finite()) {
             let place = find_non_finite(self, batch)?;
             return Err(Error::NonFinite { step, place });
@@ -128,7 +135,8 @@ impl Trainer {
         }
 
         self.done = step;
-        let (duration, exchange) = (started.elapsed(), self.comm.take_waited());
+        let duration = started.elapsed();
+        let exchange = self.comm.take_waited();
         Ok(StepOutcome { step, loss, lr, grad_norm: norm.0, decision, stop, duration, exchange })
     }
 
@@ -140,7 +148,8 @@ impl Trainer {
         stop: StopReasons,
     ) -> Result<StepTotals, Error> {
         let block_sums = self.stage.gradients.block_sums(&self.state)?;
-        let (world, started) = (self.mesh.world().as_ref(), Instant::now());
+        let world = self.mesh.world().as_ref();
+        let started = Instant::now();
         let totals = self.step_reduction.reduce(world, stop, targets, losses, &block_sums)?;
         self.comm.buckets.waited += started.elapsed();
         Ok(totals)

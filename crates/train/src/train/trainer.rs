@@ -127,12 +127,15 @@ impl Trainer {
         layers: Range<usize>,
         fill: Fill,
     ) -> Result<Self, Error> {
-        let (dims, train, zero) = (&plan.dims, &plan.train, plan.parallel.zero);
+        let dims = &plan.dims;
+        let train = &plan.train;
+        let zero = plan.parallel.zero;
         let stages = all_stages(mesh, dims.layers, &layers)?;
         let division =
             ZeroLayout { zero, ranks: mesh.dp_group().size(), rank: mesh.dp_group().rank() };
         let micro_batches = MicroBatches::new(plan, mesh, 1);
-        let (stage, dp_size) = (mesh.stage(), division.ranks);
+        let stage = mesh.stage();
+        let dp_size = division.ranks;
         let position = RankPosition { stages: stages.len(), stage, layers: layers.len(), dp_size };
         let wave = plan.job().wave(&position);
         let schedule = Schedule::new(plan, mesh, wave);
@@ -198,7 +201,8 @@ impl Trainer {
         batch: &Batch,
         inspect: Option<Inspector<'_>>,
     ) -> Result<Vec<f32>, Error> {
-        let (kernels, state) = (self.kernels.as_ref(), &mut self.state);
+        let kernels = self.kernels.as_ref();
+        let state = &mut self.state;
         let memory = match &mut self.heldout {
             Some(memory) => memory,
             None => self.heldout.insert(ForwardOnly::new(kernels, &self.plan, state.layout)?),
@@ -223,7 +227,8 @@ impl Trainer {
         if !whole {
             return Ok(None);
         }
-        let (k, plan) = (self.kernels.as_ref(), &self.plan);
+        let k = self.kernels.as_ref();
+        let plan = &self.plan;
         let mut params = Params::zeros(k, &plan.dims)?;
         let here = self.state.weights.iter().flat_map(|bucket| bucket.as_ref().into_named());
         for ((_, to), (_, from)) in params.as_mut().into_named().into_iter().zip(here) {

@@ -22,7 +22,8 @@ type Call =
 
 impl OnDevices {
     fn through(&self, data: &mut [f32], parts: &Partition, call: Call) -> Result<(), Error> {
-        let (k, shape) = (self.kernels.as_ref(), [data.len()]);
+        let k = self.kernels.as_ref();
+        let shape = [data.len()];
         let mut tensor = k.zeros(DType::F32, &shape).unwrap();
         elementwise::copy(k, tensor.view_mut(), View::from_slice(data, &shape)).unwrap();
         let after = self.devices.record_event()?;

@@ -34,7 +34,8 @@ pub fn main(arguments: &[String]) {
 fn run(size: usize, case: &str, expected: impl Fn(usize) -> Option<i32>) {
     let dir = tempfile::tempdir().unwrap();
     let start = |rank: usize| -> Child {
-        let (rank, size) = (rank.to_string(), size.to_string());
+        let rank = rank.to_string();
+        let size = size.to_string();
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
             .args(["processes", "--rank"])

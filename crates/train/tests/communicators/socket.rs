@@ -184,7 +184,8 @@ fn a_second_process_of_the_same_rank_is_rejected() {
             let endpoint = &endpoint;
             scope.spawn(move || Socket::start(&at(endpoint, rank, 3), LONG))
         };
-        let (first, twins) = (start(0), [start(1), start(1)]);
+        let first = start(0);
+        let twins = [start(1), start(1)];
         // The second caller gets the error immediately, although rank 2 is still missing.
         while !twins.iter().any(|twin| twin.is_finished()) {
             thread::sleep(Duration::from_millis(10));
@@ -229,7 +230,8 @@ fn rank_as_a_process() {
             std::process::exit(3);
         }
     };
-    let (world, last) = (&job.world, job.world.size() - 1);
+    let world = &job.world;
+    let last = job.world.size() - 1;
     world.barrier().unwrap();
     println!("up, {} ranks over {}", world.size(), job.transport);
     if world.rank() == last {

@@ -43,7 +43,8 @@ fn one(op: &str, pass: &str, shape: &[usize]) -> Case {
 
 #[test]
 fn every_operation_is_measured_at_a_models_shapes() {
-    let (cpu, effort) = (cpu(SimdLevel::best()), Effort::QUICK);
+    let cpu = cpu(SimdLevel::best());
+    let effort = Effort::QUICK;
     let mut ceilings = Ceilings::new(&cpu, &effort).unwrap();
     let cases = nano(6).cases().unwrap();
     for (op, ..) in OPERATIONS {
@@ -83,7 +84,8 @@ fn unknown_operations_and_shapes_are_rejected() {
 
 #[test]
 fn ragged_shapes_match_bitwise_on_two_levels() {
-    let (best, portable) = (cpu(SimdLevel::best()), cpu(SimdLevel::PORTABLE));
+    let best = cpu(SimdLevel::best());
+    let portable = cpu(SimdLevel::PORTABLE);
     for case in Selection::ragged(PLAIN.into()).cases().unwrap() {
         let verdict = check(&best, Some(&portable), &case, 2).unwrap();
         assert!(matches!(verdict, BitComparison::Equal(_)), "{case:?}: {verdict:?}");
@@ -105,7 +107,8 @@ fn planted(value: impl Fn(&dyn Kernels) -> f32 + 'static) -> Case {
 
 #[test]
 fn nondeterministic_run_is_detected() {
-    let (best, calls) = (cpu(SimdLevel::best()), Cell::new(0));
+    let best = cpu(SimdLevel::best());
+    let calls = Cell::new(0);
     let case = planted(move |_| {
         calls.set(calls.get() + 1);
         if calls.get() == 3 { 1.0000001 } else { 1.0 }
@@ -115,8 +118,8 @@ fn nondeterministic_run_is_detected() {
 
 #[test]
 fn device_mismatch_is_detected() {
-    let (one, two) =
-        (Cpu::new(SimdLevel::PORTABLE, 1).unwrap(), Cpu::new(SimdLevel::PORTABLE, 2).unwrap());
+    let one = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
+    let two = Cpu::new(SimdLevel::PORTABLE, 2).unwrap();
     let case = planted(|kernels| if kernels.describe().contains("2 threads") { 0.0 } else { -0.0 });
     assert_eq!(check(&one, Some(&two), &case, 2).unwrap(), BitComparison::Differs);
     assert!(matches!(check(&one, Some(&one), &case, 2).unwrap(), BitComparison::Equal(_)));
@@ -148,8 +151,10 @@ fn sweep_picks_among_matching_variants_and_reports_mismatches() {
 
 #[test]
 fn random_matmuls_match_only_their_own_tensor_core_model() {
-    let (best, portable) = (cpu(SimdLevel::best()), cpu(SimdLevel::PORTABLE));
-    let (hopper, ampere) = (TensorCore::Hopper, TensorCore::Ampere);
+    let best = cpu(SimdLevel::best());
+    let portable = cpu(SimdLevel::PORTABLE);
+    let hopper = TensorCore::Hopper;
+    let ampere = TensorCore::Ampere;
     for core in [hopper, ampere, TensorCore::Amx] {
         let found = compare((&best, core), (&portable, core), 40_000, &mut |_| true).unwrap();
         assert_eq!(found.len(), CLASSES.len());

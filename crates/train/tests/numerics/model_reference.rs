@@ -44,8 +44,10 @@ const QWEN3: &str = "QK-norm and RoPE scaling";
 impl Case {
     fn dims(&self, tied: bool) -> Dims {
         let [width, layers, heads, kv_heads, head_dim, ffn, vocab] = self.extents;
-        let (norm_eps, rope_base) = (1e-5, 10_000.0);
-        let (qkv_bias, qk_norm) = (self.name == QWEN2, self.name == QWEN3);
+        let norm_eps = 1e-5;
+        let rope_base = 10_000.0;
+        let qkv_bias = self.name == QWEN2;
+        let qk_norm = self.name == QWEN3;
         let rope_scaling = qk_norm.then_some(RopeScaling::Llama3 {
             factor: 8.0,
             low_freq_factor: 1.0,
@@ -125,7 +127,8 @@ fn check(
 ) {
     let cpu = Cpu::new(level, 2).unwrap();
     let dims = case.dims(tied);
-    let (tokens, (targets, counted)) = (case.tokens(1), targets(case, tied));
+    let tokens = case.tokens(1);
+    let (targets, counted) = targets(case, tied);
     let params = weights(&cpu, &dims);
     let exact = in_f64(&params);
     let trace = neurollm::forward(&dims, &exact, &tokens, case.seq_len);
@@ -212,7 +215,8 @@ fn reference_gradients_match_finite_differences() {
     for (i, case) in CASES.iter().chain(QWENS).enumerate() {
         let tied = i % 2 == 1;
         let dims = case.dims(tied);
-        let (tokens, (targets, counted)) = (case.tokens(1), targets(case, tied));
+        let tokens = case.tokens(1);
+        let (targets, counted) = targets(case, tied);
         let mut exact = in_f64(&weights(&cpu, &dims));
         let trace = neurollm::forward(&dims, &exact, &tokens, case.seq_len);
         let grads = neurollm::backward(&dims, &exact, (&tokens, &targets), case.seq_len, &trace);
@@ -229,9 +233,11 @@ fn reference_gradients_match_finite_differences() {
                     let trace = neurollm::forward(&dims, &exact, &tokens, case.seq_len);
                     neurollm::losses(&trace.logits, &targets).iter().sum::<f64>()
                 };
-                let (up, down) = (shift(H), shift(-2.0 * H));
+                let up = shift(H);
+                let down = shift(-2.0 * H);
                 shift(H);
-                let (got, want) = (grad.data[index], (up - down) / (2.0 * H));
+                let got = grad.data[index];
+                let want = (up - down) / (2.0 * H);
                 let want = want / counted as f64;
                 assert!(
                     (got - want).abs() <= 1e-6 * size + 1e-10,

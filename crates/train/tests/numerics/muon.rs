@@ -64,7 +64,8 @@ impl Matrix {
     }
 
     fn transposed(&self) -> Self {
-        let (rows, columns) = (self.rows(), self.columns);
+        let rows = self.rows();
+        let columns = self.columns;
         let x = (0..columns).flat_map(|j| (0..rows).map(move |i| (i, j)));
         Self { columns: rows, x: x.map(|(i, j)| self.x[i * columns + j]).collect() }
     }
@@ -153,7 +154,8 @@ fn singular_values(matrix: &Matrix) -> Vec<f64> {
     let dot = |a: &[f64], b: &[f64]| a.iter().zip(b).map(|(a, b)| a * b).sum::<f64>();
     for _ in 0..30 {
         for (i, j) in (0..n).flat_map(|i| (i + 1..n).map(move |j| (i, j))) {
-            let (a, b) = (columns[i].clone(), columns[j].clone());
+            let a = columns[i].clone();
+            let b = columns[j].clone();
             // The rotation that makes both columns orthogonal.
             let angle = 0.5 * (2.0 * dot(&a, &b)).atan2(dot(&a, &a) - dot(&b, &b));
             let (sin, cos) = angle.sin_cos();
@@ -228,7 +230,8 @@ fn singular_values_end_in_the_documented_ranges() {
 fn matrices_of_rank_one_stay_bounded() {
     let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
     for seed in 0..20 {
-        let (left, right) = (Matrix::random([6, 1], seed), Matrix::random([13, 1], seed + 100));
+        let left = Matrix::random([6, 1], seed);
+        let right = Matrix::random([13, 1], seed + 100);
         let matrix = left.times(&right, &|a, b| 1e3 * a[0] * b[0]);
         for (iteration, _, precision) in variants() {
             let x = orthogonalize(&cpu, &matrix, iteration, precision);
@@ -254,10 +257,13 @@ fn view(x: &mut [f32]) -> ViewMut<'_> {
 
 #[test]
 fn momentum_and_weights_match_the_contract() {
-    let (lr, scale) = (4e-3, 0.7f32);
+    let lr = 4e-3;
+    let scale = 0.7f32;
     let step = MuonStep::new(&Config::default(), lr, scale);
     let n = 301;
-    let (grad, old_m, old) = (paint(n, 241), paint(n, 239), paint(n, 251));
+    let grad = paint(n, 241);
+    let old_m = paint(n, 239);
+    let old = paint(n, 251);
     let mix = ((1.0 - 0.95) * f64::from(scale)) as f32;
     let new_m = |i: usize| 0.95f32.mul_add(old_m[i], (1.0 - 0.95f64) as f32 * (grad[i] * scale));
     let want_m: Vec<_> = (0..n).map(new_m).collect();
@@ -266,13 +272,17 @@ fn momentum_and_weights_match_the_contract() {
     let moved = |i: usize| (-lr as f32).mul_add(want_x[i] + 0.0 * grad[i], old[i] * decay);
     let want: Vec<_> = (0..n).map(moved).collect();
     each_cpu(|cpu, name| {
-        let (mut x, mut m, mut v) = (grad.clone(), old_m.clone(), vec![0.0; n]);
-        let (mut weight, grad) = (old.clone(), View::from_slice(&grad, &[n]));
+        let mut x = grad.clone();
+        let mut m = old_m.clone();
+        let mut v = vec![0.0; n];
+        let mut weight = old.clone();
+        let grad = View::from_slice(&grad, &[n]);
         let tensors = step.momentum_tensors(view(&mut x), view(&mut m), view(&mut v), grad);
         step.update_momentum(cpu, &mut [tensors]).unwrap();
         assert_bits(name, &m, &want_m);
         assert_bits(name, &x, &want_x);
-        let (direction, moments) = (view(&mut x), view(&mut v));
+        let direction = view(&mut x);
+        let moments = view(&mut v);
         let tensors = step.weight_tensors(view(&mut weight), direction, moments, grad, None);
         step.update_weights(cpu, &mut [tensors]).unwrap();
         assert_bits(name, &weight, &want);

@@ -47,7 +47,8 @@ static ALLOCATOR: Counting = Counting;
 /// Every matmul of a training step: rows of its left operand, and k.
 fn matmuls(dims: &Dims, n: usize, at_once: usize) -> Vec<(usize, usize)> {
     let Dims { width: c, ffn: f, vocab: v, .. } = *dims;
-    let (w, hd) = (dims.qkv_width(), dims.heads_width());
+    let w = dims.qkv_width();
+    let hd = dims.heads_width();
     let forward = [(n, c), (n, hd), (n, c), (n, f), (at_once, c)];
     let inputs = [(n, w), (n, c), (n, 2 * f), (n, c), (at_once, v)];
     let weights = [(w, n), (c, n), (2 * f, n), (c, n), (v, at_once)];
@@ -61,8 +62,12 @@ fn measured(cpu: &Cpu, precision: Precision, matmuls: &[(usize, usize)]) -> usiz
         _ => Tensor::from_slice(&vec![1.0f32; rows * columns], &[rows, columns]),
     };
     let run = |rows: usize, k: usize, columns: usize| {
-        let (inp, weight, mut out) = (tensor(rows, k), tensor(columns, k), tensor(rows, columns));
-        let (out, inp, weight) = (out.view_mut(), inp.view(), weight.view());
+        let inp = tensor(rows, k);
+        let weight = tensor(columns, k);
+        let mut out = tensor(rows, columns);
+        let out = out.view_mut();
+        let inp = inp.view();
+        let weight = weight.view();
         matmul::forward(cpu, matmul::Forward { out, inp, weight, precision }).unwrap();
         cpu.synchronize().unwrap();
     };

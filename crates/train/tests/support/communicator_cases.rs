@@ -154,8 +154,10 @@ fn a_barrier_waits_for_all(comm: &Arc<dyn Communicator>) {
 }
 
 fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {
-    let (rank, size) = (comm.rank(), comm.size());
-    let (to, from) = ((rank + 1) % size, (rank + size - 1) % size);
+    let rank = comm.rank();
+    let size = comm.size();
+    let to = (rank + 1) % size;
+    let from = (rank + size - 1) % size;
     let timeout = Duration::from_secs(60);
     let message = |rank: usize, tag: u32, i: usize| vec![byte(rank + tag as usize, i); i * 1000];
     let mut sent = Vec::new();
@@ -188,7 +190,8 @@ fn messages_keep_their_order_and_tags(comm: &Arc<dyn Communicator>) {
 }
 
 fn groups_split(comm: &Arc<dyn Communicator>) {
-    let (rank, size) = (comm.rank(), comm.size());
+    let rank = comm.rank();
+    let size = comm.size();
     let columns = if size.is_multiple_of(2) { size / 2 } else { size };
     for color in [rank % columns, rank / columns, 0, rank] {
         let part = comm.split(color).unwrap();
@@ -209,7 +212,8 @@ fn groups_split(comm: &Arc<dyn Communicator>) {
 }
 
 fn groups_work_at_the_same_time(comm: &Arc<dyn Communicator>) {
-    let (rank, size) = (comm.rank(), comm.size());
+    let rank = comm.rank();
+    let size = comm.size();
     let groups = [comm.clone(), comm.split(0).unwrap(), comm.split(0).unwrap()];
     std::thread::scope(|scope| {
         for (number, group) in groups.into_iter().enumerate() {
@@ -220,7 +224,8 @@ fn groups_work_at_the_same_time(comm: &Arc<dyn Communicator>) {
                     group.all_reduce(&mut data).unwrap();
                     let want = (size * (size - 1) / 2 + size * number) as f32;
                     assert!(data.iter().all(|x| *x == want), "group {number}, round {round}");
-                    let (to, from) = ((rank + 1) % size, (rank + size - 1) % size);
+                    let to = (rank + 1) % size;
+                    let from = (rank + size - 1) % size;
                     let sent = group.send(to, 1, vec![number as u8; len]);
                     let got = group.receive(from, 1, len).wait(Duration::from_secs(60)).unwrap();
                     assert!(got.iter().all(|b| *b == number as u8));

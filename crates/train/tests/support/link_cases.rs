@@ -99,7 +99,9 @@ fn tags_are_independent(link: &dyn Link) {
 }
 
 fn many_messages_in_both_directions_at_once(link: &dyn Link) {
-    let (me, count, len) = (link.rank(), 200, 20_000);
+    let me = link.rank();
+    let count = 200;
+    let len = 20_000;
     let mut receives = Vec::new();
     for number in 0..count {
         for from in peers(link) {

@@ -163,7 +163,8 @@ fn names(dir: &Path) -> BTreeSet<String> {
 
 #[test]
 fn files_are_independent_of_rank_count() {
-    let (state, dir) = (State::at(12), tempfile::tempdir().unwrap());
+    let state = State::at(12);
+    let dir = tempfile::tempdir().unwrap();
     let mut first = None;
     for way in WAYS {
         let (path, hash) = state.write(dir.path(), way);
@@ -215,7 +216,10 @@ fn read(path: &Path, state: &State, way: Way) {
         let rows = table().into_iter().zip(&mut room).zip(&ranges);
         let targets = rows
             .map(|((row, room), range)| {
-                let (group, name, shape, len) = (row.group, row.name, row.shape, room.len());
+                let group = row.group;
+                let name = row.name;
+                let shape = row.shape;
+                let len = room.len();
                 TensorSliceMut {
                     group,
                     name,
@@ -235,7 +239,8 @@ fn read(path: &Path, state: &State, way: Way) {
 
 #[test]
 fn checkpoints_load_on_any_rank_count() {
-    let (state, dir) = (State::at(12), tempfile::tempdir().unwrap());
+    let state = State::at(12);
+    let dir = tempfile::tempdir().unwrap();
     for writers in [WAYS[0], WAYS[3], WAYS[5], WAYS[7]] {
         let (path, hash) = state.write(dir.path(), writers);
         for readers in WAYS {
@@ -268,7 +273,8 @@ fn refused(outcomes: Vec<Result<(PathBuf, Hash), Error>>) -> String {
 
 #[test]
 fn unshared_directory_is_reported() {
-    let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let ours = tempfile::tempdir().unwrap();
+    let theirs = tempfile::tempdir().unwrap();
     let way = Way { ranks: 4, stages: 1 };
     State::at(1).write(ours.path(), way);
     let state = State::at(2);
@@ -430,8 +436,9 @@ fn slices_of_damaged_tensors_are_rejected_by_all() {
         let saved = SavedCheckpoint::open_on_all_ranks(&path, comm.as_ref()).unwrap();
         let mut room = vec![0.0; 1031 * 131];
         let range = parts_of(room.len(), 4).range_of(comm.rank());
-        let (group, name, shape) =
-            (TensorGroup::Weights, "c.weight".into(), Shape::new(&[1031, 131]));
+        let group = TensorGroup::Weights;
+        let name = "c.weight".into();
+        let shape = Shape::new(&[1031, 131]);
         let view = ViewMut::from_slice(&mut room[range.clone()], &[range.len()]);
         let target = TensorSliceMut { group, name, shape, first: range.start, view };
         saved.read_into(&kernels(), vec![target], comm.as_ref()).unwrap_err().to_string()
@@ -472,7 +479,8 @@ fn training_continues_during_a_background_write() {
 
 #[test]
 fn background_failures_reach_all_ranks() {
-    let (ours, theirs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let ours = tempfile::tempdir().unwrap();
+    let theirs = tempfile::tempdir().unwrap();
     let way = Way { ranks: 2, stages: 1 };
     let text = same(on(2, |comm| {
         let own = comm.split(0).unwrap();

@@ -116,7 +116,8 @@ fn bf16_rounds_to_nearest_even() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("hf");
         let model = HfConfig { dims: TIED, positions: 8, eos_token: None };
-        let (tokenizer, eos_text) = (&b"{}"[..], None);
+        let tokenizer = &b"{}"[..];
+        let eos_text = None;
         let contents = Contents {
             model: &model,
             tokenizer,
@@ -140,7 +141,8 @@ fn a_failed_export_leaves_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("hf");
     let model = HfConfig { dims: TIED, positions: 8, eos_token: None };
-    let (tokenizer, eos_text) = (&b"{}"[..], None);
+    let tokenizer = &b"{}"[..];
+    let eos_text = None;
     let write = |fill: &mut dyn FnMut(&mut [f32]) -> Result<(), std::io::Error>, dtype| {
         let contents = Contents {
             model: &model,

@@ -26,7 +26,8 @@ fn memory_alone(job: &TrainingJob) -> u64 {
 
 #[test]
 fn faster_machines_get_more_layers_as_far_as_their_memory_allows() {
-    let (job, slow) = (job(dims(12, 64, false)), machine(GIB));
+    let job = job(dims(12, 64, false));
+    let slow = machine(GIB);
     let fast = MachineProfile { flops_per_s: 3e11, ..slow };
     assert_eq!(layers(&job, &[slow, slow]), [6, 6]);
     assert_eq!(layers(&job, &[slow, fast]), [3, 9]);
@@ -59,7 +60,8 @@ fn slow_links_get_more_micro_batches_in_flight_if_they_fit() {
 
 #[test]
 fn a_machine_is_left_out_if_it_would_slow_the_others_down() {
-    let (job, equal) = (job(dims(12, 64, false)), machine(GIB));
+    let job = job(dims(12, 64, false));
+    let equal = machine(GIB);
     let slow = MachineProfile { flops_per_s: 1e9, ..equal };
     let far = MachineProfile { latency_s: 5.0, ..equal };
     let select = |machines: &[_]| Pipeline::select(machines, &[], &job).unwrap();

@@ -17,7 +17,9 @@ use neuroshard_train::{collective, model, parallel};
 use proptest::prelude::*;
 
 pub fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {
-    let (layers, vocab, tied) = (Some(layers), Some(vocab), Some(tied));
+    let layers = Some(layers);
+    let vocab = Some(vocab);
+    let tied = Some(tied);
     model::Config { layers, vocab, tied, ..Default::default() }.dims().unwrap()
 }
 
@@ -372,7 +374,8 @@ fn activation_estimate_matches_allocations() {
                     ..dims(3, 40_000, false)
                 })
             };
-            let (sequences, seq_len) = (job.micro_batch_sequences, job.seq_len);
+            let sequences = job.micro_batch_sequences;
+            let seq_len = job.seq_len;
             let spec = ActivationSpec {
                 sequences,
                 seq_len,
@@ -456,7 +459,8 @@ fn ranks_share_the_available_host_memory() {
 fn gpu_and_host_memory_are_checked_separately() {
     let job = TrainingJob { shards: 2, ..job(preset("1b")) };
     let need = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims));
-    let (device, host) = (need.total() - need.checkpoint, 12 * job.dims.parameters());
+    let device = need.total() - need.checkpoint;
+    let host = 12 * job.dims.parameters();
     let on = |job: &TrainingJob, ranks: usize, bytes: u64, host: u64| {
         let budgets = vec![MemoryBudget { bytes, host_bytes: Some(host) }; ranks];
         place(&PlacementInput::new(job.clone(), 1, budgets).unwrap()).map_err(|e| e.to_string())
@@ -467,7 +471,8 @@ fn gpu_and_host_memory_are_checked_separately() {
     assert!(!MemoryBudget::from(device).fits(&need), "a CPU holds both");
     // A member has a slice of the outer state instead of a checkpoint copy.
     let host_state = HostState::OuterState { bytes_per_parameter: 8 };
-    let (member, slice) = (TrainingJob { host_state, ..job }, host / 12 * 8 / 2);
+    let member = TrainingJob { host_state, ..job };
+    let slice = host / 12 * 8 / 2;
     assert!(on(&member, 2, device, slice).is_ok() && on(&member, 2, device, slice - 1).is_err());
 }
 
@@ -562,7 +567,8 @@ fn balanced_pipeline_has_the_textbook_bubble() {
     for micro in [1, 2, 4] {
         job.micro_batch_sequences = micro;
         for stages in [1, 2, 4, 8] {
-            let (m, p) = (job.micro_batches(1) as f64, stages as f64);
+            let m = job.micro_batches(1) as f64;
+            let p = stages as f64;
             let got = forecast(&job, stages, stages, &machine).bubble;
             let want = (p - 1.0) / (m + p - 1.0);
             assert!((got - want).abs() < 1e-3, "{stages} stages, {m}: {got}, not {want}");
@@ -575,9 +581,11 @@ fn layer_by_layer_stages_hardly_overlap() {
     let job = TrainingJob { shards: 1, ..job(dims(8, 1, false)) };
     let machine = MachineSpeeds { network_bytes_per_s: 1e30, host_bytes_per_s: 1e30, ..MACHINE };
     let of = |zero| forecast(&TrainingJob { zero, ..job.clone() }, 2, 2, &machine);
-    let (depth, breadth) = (of(Zero::Moments), of(Zero::Gradients));
+    let depth = of(Zero::Moments);
+    let breadth = of(Zero::Gradients);
     // Four layers per stage: the second stage waits for the first three layers of the first one.
-    let (m, t) = (16.0, depth.micro_batch_s[0]);
+    let m = 16.0;
+    let t = depth.micro_batch_s[0];
     assert!((depth.compute_s / ((m + 1.0) * t) - 1.0).abs() < 1e-3);
     assert!((breadth.compute_s / ((m * 1.75 + 0.25) * t) - 1.0).abs() < 1e-3);
     assert!(breadth.bubble > depth.bubble);
@@ -672,7 +680,8 @@ fn muon_work_is_split_across_ranks() {
 fn chosen_layout_is_the_fastest() {
     let job = TrainingJob { shards: 16, ..job(preset("350m")) };
     let memory = vec![6u64 << 30; 16];
-    let (stages, zeros) = ([1, 2, 4, 8, 16], Zero::ALL);
+    let stages = [1, 2, 4, 8, 16];
+    let zeros = Zero::ALL;
     let best = find_fastest(&job, &memory, &stages, &zeros, &MACHINE).unwrap();
     for stages in stages {
         for zero in zeros {

@@ -51,7 +51,10 @@ fn bounds_agree_with_other_accountants() {
 
 #[test]
 fn epsilon_grows_with_steps_and_rate_and_falls_with_noise_and_delta() {
-    let (rate, noise, steps, delta) = (0.003, 0.9, 700, 1e-7);
+    let rate = 0.003;
+    let noise = 0.9;
+    let steps = 700;
+    let delta = 1e-7;
     let middle = bound(rate, noise, steps, delta);
     for (change, larger) in [
         ("more steps", bound(rate, noise, steps + 10, delta)),

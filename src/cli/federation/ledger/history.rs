@@ -87,7 +87,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     let names = names.with_genesis(&genesis);
     let only = args.of.as_ref().map(|text| names.find(text)).transpose()?;
-    let (mut ledger, mut is_empty) = (chain.base.clone(), true);
+    let mut ledger = chain.base.clone();
+    let mut is_empty = true;
     if ledger.height() > 0 && !args.json {
         out.line(format_args!("this node knows the blocks after {}", ledger.height()))?;
     }
@@ -122,7 +123,8 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
             }
             _ => return None,
         };
-        let (from, to) = (Some(from), Some(to));
+        let from = Some(from);
+        let to = Some(to);
         Some(Entry { height, from, to, amount: amount.0, what: what.into(), owner: None })
     });
     let mut entries: Vec<Entry> = said.collect();
@@ -132,7 +134,8 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
         match event {
             LedgerEvent::Paid { member, owner, reason, amount, staked } => {
                 let (sum, into_stake, reasons) = paid.entry((*member, *owner)).or_default();
-                (*sum, *into_stake) = (*sum + amount, *into_stake + staked);
+                *sum = *sum + amount;
+                *into_stake = *into_stake + staked;
                 reasons.push(reason.words());
             }
             LedgerEvent::Burnt { member, amount } => entries.push(Entry {
@@ -201,8 +204,10 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
         Some(file) => genesis::load(file)?,
         None => genesis_in(&chain, &args.file)?,
     };
-    let (federation, first) = (genesis.hash(), chain.base.height());
-    let (begun, mut transactions) = (Instant::now(), 0);
+    let federation = genesis.hash();
+    let first = chain.base.height();
+    let begun = Instant::now();
+    let mut transactions = 0;
     let mut slashings = Slashings::new(&chain.base);
     let ledger = verify_chain(&mut chain, &genesis, |block, events, ledger| {
         slashings.follow(events, ledger);

@@ -179,12 +179,14 @@ fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
 }
 
 pub fn stake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (member, amount) = (args.signing.member(args.member.as_ref())?, args.amount);
+    let member = args.signing.member(args.member.as_ref())?;
+    let amount = args.amount;
     args.signing.send(|height| Payload::Stake { member, amount, height }, out)
 }
 
 pub fn unstake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (member, amount) = (args.signing.member(args.member.as_ref())?, args.amount);
+    let member = args.signing.member(args.member.as_ref())?;
+    let amount = args.amount;
     args.signing.send(|height| Payload::Unstake { member, amount, height }, out)
 }
 
@@ -198,7 +200,8 @@ pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Fa
 }
 
 pub fn replace_key(args: &KeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (signing, key) = (&args.signing, SigningKey::load(&args.new_key)?);
+    let signing = &args.signing;
+    let key = SigningKey::load(&args.new_key)?;
     let owner = signing_key(&signing.dir, signing.key.as_ref())?.public_key();
     let member = signing.member(args.member.as_ref())?;
     let federation = match &signing.at {

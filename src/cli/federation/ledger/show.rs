@@ -31,12 +31,14 @@ pub struct BalanceArgs {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (ledger, names) = (node::read_ledger(&args.dir)?, Names::read(&args.dir));
+    let ledger = node::read_ledger(&args.dir)?;
+    let names = Names::read(&args.dir);
     if args.json {
         out.json(&as_json(&ledger, &names))?;
         return Ok(CommandStatus::Done);
     }
-    let (supply, economy) = (ledger.supply(), ledger.economy());
+    let supply = ledger.supply();
+    let economy = ledger.economy();
     out.line(format_args!("block       {}", ledger.height()))?;
     out.line(format_args!("to sign elsewhere: --at {}", at(&ledger)))?;
     out.line(format_args!(
@@ -115,7 +117,8 @@ fn at(ledger: &Ledger) -> String {
 }
 
 fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
-    let (supply, amount) = (ledger.supply(), |atoms| Amount(atoms).to_string());
+    let supply = ledger.supply();
+    let amount = |atoms| Amount(atoms).to_string();
     let members = ledger.members().iter().map(|(id, member)| {
         let funds = ledger.member_funds(id).unwrap_or_default();
         json!({

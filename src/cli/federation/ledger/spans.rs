@@ -30,8 +30,10 @@ pub struct DrawArgs {
 }
 
 pub fn draw(args: &DrawArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let (author, name) = (Names::read(&args.dir).find(&args.author)?, &args.author);
-    let (key, mut ledger) = (signing_key(&args.dir, None)?, node::read_ledger(&args.dir)?);
+    let author = Names::read(&args.dir).find(&args.author)?;
+    let name = &args.author;
+    let key = signing_key(&args.dir, None)?;
+    let mut ledger = node::read_ledger(&args.dir)?;
     let is_meant = |(span, record): &(&SpanId, &SpanRecord)| {
         span.author == author
             && record.phase != SpanPhase::Drawn
@@ -72,7 +74,8 @@ pub fn print(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Fai
     let audits = OpenAudit::all(ledger);
     for (span, record) in ledger.spans() {
         let rounds = format!("{} to {}", span.first, record.end.saturating_sub(1));
-        let (author, state) = (names.name(&span.author), state(span, record, &audits, names));
+        let author = names.name(&span.author);
+        let state = state(span, record, &audits, names);
         out.line(format_args!("{author:16} {rounds:>16} {:>16}  {state}", Amount(record.pay)))?;
     }
     Ok(())

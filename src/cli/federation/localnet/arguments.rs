@@ -128,7 +128,8 @@ impl Args {
         }
         let count = self.members.unwrap_or(if self.pool { POOL_MEMBERS } else { DEFAULT_MEMBERS });
         self.honest(count)?;
-        let (mut members, mut sockets) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut sockets = Vec::new();
         for index in 0..count {
             // All sockets stay open, so the ports are distinct.
             let socket = UdpSocket::bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
@@ -143,7 +144,8 @@ impl Args {
         let is_member = |text: &&PrivateText| members.iter().any(|m| m.name == text.name);
         if let Some(text) = self.private_text.iter().find(|text| !is_member(text)) {
             let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
-            let (name, names) = (&text.name, names.join(", "));
+            let name = &text.name;
+            let names = names.join(", ");
             return Err(format!(
                 "--private-text: {name} is not a member; the members are: {names}"
             )
@@ -230,7 +232,8 @@ fn check_memory(genesis: &Genesis) -> Result<(), Failure> {
     let job = genesis.member_job()?;
     let trainer = RankMemory::predict(&job, &RankPosition::single_rank(&job.dims)).total();
     // A node holds at most one slab. This process evaluates the model.
-    let (members, node) = (genesis.members.len(), 12 * job.dims.parameters().min(SLAB as u64));
+    let members = genesis.members.len();
+    let node = 12 * job.dims.parameters().min(SLAB as u64);
     let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
     let needed = members as f64 * (gib(trainer) + gib(node)) + gib(trainer);
     match parallel::available_bytes().map(gib) {

@@ -140,7 +140,9 @@ fn watch(
     out: &mut Stdout,
 ) -> Result<Option<NodeStatus>, Failure> {
     let mut printer = RoundPrinter::new(NodeStatus::read(&members[0].dir), times.started);
-    let (mut last, mut is_middle_over, mut last_round) = (None::<NodeStatus>, false, None);
+    let mut last = None::<NodeStatus>;
+    let mut is_middle_over = false;
+    let mut last_round = None;
     while Instant::now() < times.end + SETTLE_TIME && !stop.is_requested() {
         sleep(POLL_PERIOD);
         let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_ejected(member.id));

@@ -105,7 +105,8 @@ impl Outcome {
         out.line(format_args!("\nfinal sample:\n    {text}\n"))?;
         out.line(format_args!("rounds         {}", self.rounds))?;
         if let Some(found) = &self.evaluation {
-            let (job, sequences) = (&self.model.job, found.sequences);
+            let job = &self.model.job;
+            let sequences = found.sequences;
             let floor = job.dataset.heldout_floor(sequences, job.plan().train.seq_len)?;
             let floor =
                 floor.map_or_else(String::new, |loss| format!(" (lowest possible: {loss:.4})"));

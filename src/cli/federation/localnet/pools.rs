@@ -147,7 +147,8 @@ mod tests {
         let cli = Cli::try_parse_from(["neuroshard", "localnet", "--pool"]).unwrap();
         let Command::Federation(Localnet(args)) = cli.command else { panic!("another command") };
         let genesis = args.genesis(tempfile::tempdir().unwrap().path()).unwrap();
-        let (pools, sizes) = (Pools::new(&genesis).unwrap(), genesis.model_sizes().unwrap());
+        let pools = Pools::new(&genesis).unwrap();
+        let sizes = genesis.model_sizes().unwrap();
         let fits = |dims: Dims, budgets: Vec<u64>| {
             let job = TrainingJob { dims, ..pools.job.clone() };
             place(&PlacementInput::new(job, budgets.len(), budgets).unwrap()).is_ok()

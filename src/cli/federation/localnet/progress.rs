@@ -43,7 +43,8 @@ impl RoundPrinter {
         }
         self.next_round = new.start.max(new.end);
         // A node finds outliers only when it writes a snapshot, some rounds later.
-        let (mut rejected, first) = (BTreeMap::<_, Vec<_>>::new(), self.next_rejections);
+        let mut rejected = BTreeMap::<_, Vec<_>>::new();
+        let first = self.next_rejections;
         let stepped = status.rounds.iter().filter(|done| done.outer_state.is_some());
         for done in stepped.filter(|done| done.round >= first) {
             self.next_rejections = done.round + 1;

@@ -83,7 +83,8 @@ impl PoolLeader {
     fn await_machines(&self, demand: &Demand) -> Option<Vec<Candidate>> {
         let mut seen = None;
         while !self.stop.is_requested() {
-            let (machines, size) = (self.machines(demand, &[]), demand.size());
+            let machines = self.machines(demand, &[]);
+            let size = demand.size();
             if seen.replace((ids(&machines), size)) != seen {
                 let placed = demand.sizes.select(&machines, size);
                 let stages = placed.as_deref().unwrap_or_default();
@@ -167,7 +168,8 @@ impl PoolLeader {
     fn watch(&self, demand: &Demand, placed: &[Candidate], ended: &mpsc::Receiver<()>) {
         let mut seen = None;
         while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
-            let (machines, size) = (self.machines(demand, placed), demand.size());
+            let machines = self.machines(demand, placed);
+            let size = demand.size();
             if seen.replace((ids(&machines), size)) != seen {
                 let best = demand.sizes.select(&machines, size);
                 let is_better = |best: Vec<_>| demand.sizes.is_better(&best, placed, size);

@@ -49,11 +49,13 @@ impl LocalMachine {
         let config = RunConfig { device: options.device.clone(), ..RunConfig::default() };
         let kernels = rank.open_device(&config)?.kernels;
         let tensor_core = native_tensor_core(&rank, kernels.as_ref())?;
-        let (host, device) = (available_bytes().unwrap_or(UNKNOWN_BYTES), kernels.memory());
+        let host = available_bytes().unwrap_or(UNKNOWN_BYTES);
+        let device = kernels.memory();
         let free = device.as_ref().map_or(host, |device| device.free_bytes);
         let bytes = options.memory_bytes.unwrap_or(free);
         if bytes > free + free / 10 {
-            let (bytes, free) = (bytes >> 20, free >> 20);
+            let bytes = bytes >> 20;
+            let free = free >> 20;
             tracing::warn!("--memory offers {bytes} MiB, but only {free} MiB are free");
         }
         let for_stage = |bytes: u64| bytes.saturating_sub(NETWORK_BYTES);
@@ -101,7 +103,8 @@ impl LocalMachine {
     /// Connects to the other ranks of a formation. Collective.
     pub(super) fn rank_in(&self, formation: &Formation) -> Result<Rank, Error> {
         let (world, pipeline) = formation.connect().map_err(FederationError::from)?;
-        let (kernels, name) = (self.kernels.clone(), self.offer.name.clone());
+        let kernels = self.kernels.clone();
+        let name = self.offer.name.clone();
         Ok(Rank::in_pool(world, PoolSeat { pipeline, kernels, name }))
     }
 }
@@ -116,9 +119,11 @@ fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Erro
     let task = serde_json::from_value(formation.task().clone());
     let Task { mut config, given, kind } =
         task.map_err(|why| Error::invalid("the pool's task", why))?;
-    (config.given, config.data.storage) = (given, rank.world.storage());
+    config.given = given;
+    config.data.storage = rank.world.storage();
     // The leader's time limit comes first, because it has started earlier.
-    let (stop, started) = (stop.clone(), Instant::now());
+    let stop = stop.clone();
+    let started = Instant::now();
     match kind {
         TaskKind::Run(source) => {
             let start = Start::from_source(config, source)?;
@@ -127,7 +132,9 @@ fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Erro
         }
         TaskKind::Member { dir, genesis, is_auditor, idle } => {
             let role = if is_auditor { TrainerRole::Auditor } else { TrainerRole::Trainer };
-            let (genesis, private_texts, attack) = (*genesis, Vec::new(), None);
+            let genesis = *genesis;
+            let private_texts = Vec::new();
+            let attack = None;
             let member = MemberRun {
                 dir,
                 genesis,
@@ -151,11 +158,16 @@ fn matmul_flops(
 ) -> Result<f64, neuroshard_kernels::ops::OpError> {
     let size = if kernels.is_gpu() { 4096 } else { 384 };
     let matrix = || kernels.zeros(precision.activation_dtype(), &[size, size]);
-    let (mut out, inp, weight) = (matrix()?, matrix()?, matrix()?);
-    let (begun, mut best) = (Instant::now(), Duration::MAX);
+    let mut out = matrix()?;
+    let inp = matrix()?;
+    let weight = matrix()?;
+    let begun = Instant::now();
+    let mut best = Duration::MAX;
     while begun.elapsed() < MEASURE_TIME {
-        let (started, out, inp, weight) =
-            (Instant::now(), out.view_mut(), inp.view(), weight.view());
+        let started = Instant::now();
+        let out = out.view_mut();
+        let inp = inp.view();
+        let weight = weight.view();
         matmul::forward(kernels, matmul::Forward { out, inp, weight, precision })?;
         kernels.synchronize()?;
         best = best.min(started.elapsed());

@@ -39,7 +39,8 @@ impl ModelSizes {
         placed: &[Candidate],
         current: usize,
     ) -> PoolStatus {
-        let (pipeline, job) = (Pipeline::new(profiles(placed)), &self.0[current][0]);
+        let pipeline = Pipeline::new(profiles(placed));
+        let job = &self.0[current][0];
         let fitting = if placed.is_empty() { 0 } else { self.fitting(&pipeline) };
         let placement = (fitting > current).then(|| pipeline.place(job).ok()).flatten();
         let mut stages = placement.into_iter().flat_map(|it| it.placement.stages);
@@ -89,7 +90,8 @@ pub(super) fn describe(status: &PoolStatus) -> String {
         None => "more memory on these machines, especially on the leader".to_owned(),
     };
     if let (None, Some(next)) = (status.largest_parameters, &status.next) {
-        let (count, model) = (status.machines.len(), model(status.parameters));
+        let count = status.machines.len();
+        let model = model(status.parameters);
         let machines = if count == 1 { "machine" } else { "machines" };
         return format!(
             "waiting: {model} do not fit on {count} {machines}; they need {}",

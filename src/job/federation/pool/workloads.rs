@@ -78,7 +78,8 @@ impl PoolLeader {
         check_device(&plan, self.local.kernels.as_ref())?;
         warn_of_traffic(&plan.job());
         start.config = config;
-        let (config, source) = (&start.config, start.source());
+        let config = &start.config;
+        let source = start.source();
         let checkpoints = RunDir::new(&config.run.dir).checkpoints();
         let mut readable = data_files(config)?;
         readable.push(checkpoints.clone());
@@ -146,7 +147,9 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
     warn_of_traffic(&sizes.0[0][0]);
     let mut readable = data_files(config)?;
     readable.push(spool.history().dir().to_owned());
-    let (dir, genesis, idle) = (dir.clone(), Box::new(genesis.clone()), *idle);
+    let dir = dir.clone();
+    let genesis = Box::new(genesis.clone());
+    let idle = *idle;
     let idle_end = idle.and_then(|idle| Instant::now().checked_add(idle));
     let kind = TaskKind::Member { dir, genesis, is_auditor: *role == TrainerRole::Auditor, idle };
     Ok(Demand {
@@ -170,7 +173,8 @@ fn for_pool(config: &RunConfig) -> Result<RunConfig, Error> {
     }
     let mut config = config.clone();
     let parallel = &mut config.parallel;
-    (parallel.stages, parallel.zero) = (1, parallel.zero.min(Zero::Moments));
+    parallel.stages = 1;
+    parallel.zero = parallel.zero.min(Zero::Moments);
     parallel.memory_gib.clear();
     Ok(config)
 }

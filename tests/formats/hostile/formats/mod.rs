@@ -153,7 +153,8 @@ pub fn write_examples(root: &Path) {
 fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         match from.is_dir() {
             true => copy_dir(&from, &to),
             false => fs::write(to, fs::read(from).unwrap()).unwrap(),

@@ -93,7 +93,8 @@ pub fn addresses(path: &Path) -> Outcome {
 pub fn blob_range(path: &Path) -> Outcome {
     let mut bytes = &fs::read(path)?[..];
     let request = RangeRequest::deserialize(&mut bytes)?;
-    let (range, sink) = (request.range().ok_or("no range")?, || File::create("/dev/null"));
+    let range = request.range().ok_or("no range")?;
+    let sink = || File::create("/dev/null");
     let RangeRequest { hash, size_bytes, .. } = request;
     // A node fetches no blob above `max_blob_bytes`.
     ensure(size_bytes < 1 << 50)?;
@@ -105,7 +106,8 @@ pub fn relay(path: &Path) -> Outcome {
     let mut bytes = &fs::read(path)?[..];
     // With more packets, the link would wait until some are taken.
     ensure(bytes.len() <= 8192)?;
-    let ((switch, mut packets), client) = (Switch::new(PeerId([1; 32])), PeerId([2; 32]));
+    let (switch, mut packets) = Switch::new(PeerId([1; 32]));
+    let client = PeerId([2; 32]);
     switch.set_members([client].into());
     let pass = RUNTIME.block_on(RelayPass::read(&mut bytes, *FEDERATION))?;
     let stream = tokio::io::join(bytes, tokio::io::sink());
@@ -121,7 +123,8 @@ pub fn proxy_response(path: &Path) -> Outcome {
 
 /// A rank's hello, followed by a welcome and a refusal.
 pub fn cluster_handshake(path: &Path) -> Outcome {
-    let (bytes, mut sent) = (fs::read(path)?, Vec::new());
+    let bytes = fs::read(path)?;
+    let mut sent = Vec::new();
     let stream = &mut &bytes[..];
     Hello::receive(stream)?.send(&mut sent)?;
     for _ in 0..2 {
@@ -150,7 +153,8 @@ pub fn pool_messages<T: Serialize + DeserializeOwned>(path: &Path) -> Outcome {
     let receive = |mut bytes: &[u8]| RUNTIME.block_on(wire::receive(&mut bytes, wire::MAX_BYTES));
     _ = receive(&fs::read(path)?);
     fs::read_to_string(path)?.lines().try_for_each(|line| {
-        let (frame, mut sent) = (borsh::to_vec(line)?, Vec::new());
+        let frame = borsh::to_vec(line)?;
+        let mut sent = Vec::new();
         let message: T = receive(&frame)?;
         RUNTIME.block_on(wire::send(&mut sent, &message))?;
         ensure(sent == frame)
@@ -159,7 +163,8 @@ pub fn pool_messages<T: Serialize + DeserializeOwned>(path: &Path) -> Outcome {
 
 pub fn file_requests(path: &Path) -> Outcome {
     fs::read_to_string(path)?.lines().try_for_each(|line| {
-        let (request, mut answer) = (borsh::to_vec(&(line, [0u8; 16]))?, Vec::new());
+        let request = borsh::to_vec(&(line, [0u8; 16]))?;
+        let mut answer = Vec::new();
         let access = FileAccess { readable: vec![GOLDEN.into()], checkpoints: None };
         let stream = tokio::io::join(&request[..], &mut answer);
         RUNTIME.block_on(pool::answer_file_request(stream, access.into()))?;
@@ -169,7 +174,8 @@ pub fn file_requests(path: &Path) -> Outcome {
 
 /// The streams from another rank, separated by newlines.
 pub fn pool_link(path: &Path) -> Outcome {
-    let (bytes, mailbox) = (fs::read(path)?, Mailbox::new(0));
+    let bytes = fs::read(path)?;
+    let mailbox = Mailbox::new(0);
     receive_streams(bytes.split(|byte| *byte == b'\n'), &mailbox);
     mailbox.close();
     ensure(mailbox.receive(5, 3).wait(Default::default())? == b"abc")

@@ -22,7 +22,8 @@ const TRAININGS: u64 = 120;
 
 /// The loss of the canary after a run.
 fn canary_loss(job: &Job, number: u64, has_canary: bool) -> f64 {
-    let (mut trainer, loader) = (job.trainer(), &job.loader);
+    let mut trainer = job.trainer();
+    let loader = &job.loader;
     let mut secret = [u8::from(has_canary); 32];
     secret[..8].copy_from_slice(&number.to_le_bytes());
     let secret = PrivacySecret(secret);
@@ -41,7 +42,8 @@ fn canary_loss(job: &Job, number: u64, has_canary: bool) -> f64 {
 
 /// The probability of at most `successes` of `trials`, each with probability `p`.
 fn binomial_tail(successes: u64, trials: u64, p: f64) -> f64 {
-    let (mut term, mut sum) = ((1.0 - p).powi(trials as i32), 0.0);
+    let mut term = (1.0 - p).powi(trials as i32);
+    let mut sum = 0.0;
     for k in 0..=successes {
         sum += term;
         term *= (trials - k) as f64 / (k + 1) as f64 * p / (1.0 - p);
@@ -51,7 +53,8 @@ fn binomial_tail(successes: u64, trials: u64, p: f64) -> f64 {
 
 /// The 99% upper confidence bound on the success rate (Clopper and Pearson 1934).
 fn largest_rate(successes: u64, trials: u64) -> f64 {
-    let (mut low, mut high) = (0.0, 1.0);
+    let mut low = 0.0;
+    let mut high = 1.0;
     for _ in 0..50 {
         let middle = (low + high) / 2.0;
         if binomial_tail(successes, trials, middle) > 0.005 { low = middle } else { high = middle }

@@ -31,8 +31,8 @@ impl Job {
         let config = config("unused".as_ref(), sets);
         let dataset = Arc::new(Dataset::open(&config.data, 64).unwrap());
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
-        let (kernels, mesh) =
-            (backend::select(&config.device).unwrap(), Mesh::single(plan.parallel.shards));
+        let kernels = backend::select(&config.device).unwrap();
+        let mesh = Mesh::single(plan.parallel.shards);
         Self { kernels, mesh, loader: plan.loader(dataset).unwrap(), plan }
     }
 

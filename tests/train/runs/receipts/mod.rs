@@ -29,7 +29,8 @@ impl Auditor {
         let plan = Plan::new(&config.parts(), dataset.hash()).unwrap();
         let loader = plan.loader(dataset).unwrap();
         let kernels = backend::select(&config.device).unwrap();
-        let (mesh, layers) = (Mesh::single(plan.parallel.shards), 0..plan.dims.layers);
+        let mesh = Mesh::single(plan.parallel.shards);
+        let layers = 0..plan.dims.layers;
         let trainer = match &start.checkpoint {
             Some(path) => Trainer::from_checkpoint(kernels, &plan, &mesh, layers, path).unwrap(),
             None => Trainer::new(kernels, &plan, &mesh, layers).unwrap(),
@@ -180,7 +181,8 @@ fn single_forged_step_is_detected() {
 #[test]
 fn changed_files_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
-    let (dir, changed) = (temp.path().join("run"), temp.path().join("changed"));
+    let dir = temp.path().join("run");
+    let changed = temp.path().join("changed");
     run(&dir, &[&SETS[..], &["train.stop_after=6"]].concat(), StartMode::New).unwrap();
     let bytes = fs::read(dir.join("receipts.jsonl")).unwrap();
     let receipts = Receipts::read(&dir.join("receipts.jsonl")).unwrap();

@@ -94,7 +94,8 @@ impl Code {
 
     /// The codes of the classes, with their first bit lowest.
     fn words(lengths: &[u8; CLASSES]) -> [u16; CLASSES] {
-        let (mut words, mut next) = ([0; CLASSES], 0u16);
+        let mut words = [0; CLASSES];
+        let mut next = 0u16;
         for length in 1..=LONGEST as u8 {
             next <<= 1;
             for class in (0..CLASSES).filter(|&c| lengths[c] == length) {
@@ -119,7 +120,8 @@ impl Code {
         let words = Self::words(lengths);
         let mut table = vec![Entry::default(); 1 << LONGEST];
         for class in (0..CLASSES).filter(|&c| lengths[c] > 0) {
-            let (first, step) = (usize::from(words[class]), 1 << lengths[class]);
+            let first = usize::from(words[class]);
+            let step = 1 << lengths[class];
             let base = (2 + (class as u32 & 1)) << (class / 2);
             let entry = Entry {
                 bits: lengths[class],
@@ -256,7 +258,9 @@ mod tests {
         let mut fibonacci = [1u32; CLASSES];
         (2..CLASSES).for_each(|i| fibonacci[i] = fibonacci[i - 1] + fibonacci[i - 2]);
         let mut sparse = [0; CLASSES];
-        (sparse[3], sparse[9], sparse[22]) = (5, 1, 5);
+        sparse[3] = 5;
+        sparse[9] = 1;
+        sparse[22] = 5;
         let mut wavy = [0; CLASSES];
         wavy.iter_mut().enumerate().for_each(|(i, n)| *n = (i as u32 * 37 % 23) * 40);
         for counts in [[1; CLASSES], fibonacci, sparse, wavy] {

@@ -39,12 +39,15 @@ impl Levels {
         // The squared error is the sum of all squares minus this gain.
         let gain = |sum: f64, count: usize| sum * sum / count as f64;
         let n = sorted.len();
-        let (mut best, mut below, mut split) = (gain(total, n), 0.0, (n, total));
+        let mut best = gain(total, n);
+        let mut below = 0.0;
+        let mut split = (n, total);
         for (i, bits) in sorted[..n - 1].iter().enumerate() {
             below += magnitude(bits);
             let gain = gain(below, i + 1) + gain(total - below, n - 1 - i);
             if gain > best {
-                (best, split) = (gain, (i + 1, below));
+                best = gain;
+                split = (i + 1, below);
             }
         }
         let (count, below) = split;

@@ -66,7 +66,8 @@ impl TopK {
     }
 
     fn select(&self, values: &[f32]) -> (Selection, DistanceCounts) {
-        let (mut selection, mut counts) = (Selection::default(), DistanceCounts::default());
+        let mut selection = Selection::default();
+        let mut counts = DistanceCounts::default();
         let mut selector = Selector::default();
         for chunk in values.chunks(CHUNK) {
             let first = selection.places.len();
@@ -98,9 +99,12 @@ impl Codec for TopK {
         let code = counts.code(self.parameter);
         code.write(&mut bits);
         let encoder = code.encoder(self.parameter);
-        let (mut first, mut last, mut magnitudes) = (0, None, Vec::new());
+        let mut first = 0;
+        let mut last = None;
+        let mut magnitudes = Vec::new();
         for &(elements, end, levels) in &selection.chunks {
-            let (places, values) = (&selection.places[first..end], &selection.values[first..end]);
+            let places = &selection.places[first..end];
+            let values = &selection.values[first..end];
             first = end;
             bits.rice((self.most(elements) - places.len()) as u32, 0);
             let Some(levels) = levels else {
@@ -133,7 +137,9 @@ impl Codec for TopK {
         let code = Code::read(&mut bits)?;
         let decoder = code.decoder(self.parameter);
         let mut counts = DistanceCounts::default();
-        let (mut last, mut places, mut values) = (None, Vec::new(), Vec::new());
+        let mut last = None;
+        let mut places = Vec::new();
+        let mut values = Vec::new();
         for first in (0..elements).step_by(CHUNK) {
             let elements = CHUNK.min(elements - first);
             let most = self.most(elements);
@@ -172,7 +178,8 @@ impl Codec for TopK {
     }
 
     fn max_bytes(&self, elements: usize) -> usize {
-        let (chunks, most) = (elements.div_ceil(CHUNK), self.most(elements));
+        let chunks = elements.div_ceil(CHUNK);
+        let most = self.most(elements);
         // Distances are never longer than in the Rice code, whose quotients sum to at most
         // `elements >> parameter`.
         let distances = most * (self.parameter as usize + 1) + (elements >> self.parameter);
@@ -256,7 +263,8 @@ fn write_runs(magnitudes: &[i32], high: i32, bits: &mut BitWriter) {
 }
 
 fn read_runs(values: &mut [i32], high: i32, bits: &mut BitReader) -> Result<(), Error> {
-    let (mut next, mut highs) = (0, 0);
+    let mut next = 0;
+    let mut highs = 0;
     loop {
         next += bits.rice(RUN, (values.len() - next) as u32)? as usize;
         let Some(value) = values.get_mut(next) else { break };

@@ -150,7 +150,8 @@ mod tests {
                     .collect();
                 for k in [1, 2, 3, 31, 64, 65, 511, 512, 2047, 2048, 4096] {
                     for (least, range) in [(1, MAGNITUDE), (1, 16 << 23), (0x3f00_0000, 1 << 23)] {
-                        let (mut places, mut values) = (vec![], vec![]);
+                        let mut places = vec![];
+                        let mut values = vec![];
                         selector.select(
                             &chunk,
                             Limits { k, least, range },

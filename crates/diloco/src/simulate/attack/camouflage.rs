@@ -62,7 +62,8 @@ impl Camouflage {
     fn tensor(&self, view: &AttackerView<'_>, tensor: &TensorRange) -> Vec<f32> {
         let range = tensor.range.clone();
         let honest: Vec<&[f32]> = view.honest.iter().map(|k| &k.update[range.clone()]).collect();
-        let (mean, weights) = (moments::mean(&honest), &view.weights[range]);
+        let mean = moments::mean(&honest);
+        let weights = &view.weights[range];
         let rms =
             honest.iter().map(|update| moments::rms(update)).sum::<f64>() / honest.len() as f64;
         let mut signs: Vec<f64> = (mean.iter().zip(weights))
@@ -100,7 +101,8 @@ impl Camouflage {
         let is_of_head = |name: &str| name.ends_with(".q_norm") || name.ends_with(".k_norm");
         let tensors = view.layout.tensors().iter().filter(|it| !is_of_head(&it.name));
         let lengths = tensors.map(|it| it.range.len());
-        let (width, Range { start, end }) = (lengths.min().unwrap_or(1).max(1), &tensor.range);
+        let width = lengths.min().unwrap_or(1).max(1);
+        let Range { start, end } = &tensor.range;
         let columns = if tensor.name.ends_with("ffn_out") { (end - start) / width } else { width };
         let sign = |stream, i: usize| {
             let address = view.rng_stream(view.round / self.rounds, stream);

@@ -74,7 +74,8 @@ impl UpdateForger {
 /// node keeps what it has fetched. Files that cannot be read are skipped: they may vanish any time.
 pub fn updates_in(dir: &Path, codec: &dyn Codec, layout: &Layout, id: &UpdateId) -> Vec<Received> {
     let read = |path: &Path| {
-        let (mut file, mut bytes) = (fs::File::open(path).ok()?, Vec::new());
+        let mut file = fs::File::open(path).ok()?;
+        let mut bytes = Vec::new();
         file.by_ref().take(codec::MAX_HEADER_BYTES as u64).read_to_end(&mut bytes).ok()?;
         let peer = codec::author_of(&bytes, codec, layout, id).filter(|peer| *peer != id.author)?;
         file.read_to_end(&mut bytes).ok()?;
@@ -107,7 +108,8 @@ mod tests {
         let encode = |id: UpdateId, mut values: [f32; 5]| -> Arc<[u8]> {
             codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap().into()
         };
-        let (mine, theirs) = ([1.0, -2.0, 0.5, 3.0, 4.0], [2.0, 1.0, -1.0, 3.0, 0.5]);
+        let mine = [1.0, -2.0, 0.5, 3.0, 4.0];
+        let theirs = [2.0, 1.0, -1.0, 3.0, 0.5];
         let own = encode(id(4, 0), mine);
         let dir = tempfile::tempdir().unwrap();
         let files = [own.clone(), encode(id(3, 1), mine), encode(id(4, 1), theirs), [7].into()];

@@ -52,7 +52,8 @@ mod tests {
             let of = |k: usize| (0..elements).map(|i| ((i * k) % 17) as f32 - 7.5).collect();
             let updates: Vec<Vec<f32>> = [1, 3, 5].map(of).to_vec();
             let updates: Vec<&[f32]> = updates.iter().map(Vec::as_slice).collect();
-            let (mean, mut squares) = (mean(&updates), 0.0);
+            let mean = mean(&updates);
+            let mut squares = 0.0;
             for i in 0..elements {
                 let column = updates.iter().map(|u| f64::from(u[i]));
                 let m = column.sum::<f64>() / 3.0;

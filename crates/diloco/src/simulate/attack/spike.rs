@@ -58,7 +58,8 @@ mod tests {
         let norm = |values: &[f32]| moments::rms(values) * (values.len() as f64).sqrt();
         for (kind, share) in [(AttackKind::HiddenSpike, 0.5), (AttackKind::BlindSpike, 0.25)] {
             let sent = &round.dense(&Config::from_kind(kind))[1];
-            let (spike, weights) = (&sent[9000..9010], &round.weights()[9000..9010]);
+            let spike = &sent[9000..9010];
+            let weights = &round.weights()[9000..9010];
             let rest = norm(&sent[..9000]).hypot(norm(&sent[9010..]));
             assert!((norm(spike) / rest - share).abs() < 0.01, "{kind:?}");
             assert!(spike.iter().zip(weights).all(|(x, weight)| x * weight > 0.0));

@@ -24,7 +24,8 @@ impl TestRound {
         let elements: usize = tensors.iter().map(|t| t.1).sum();
         let paint = |peer: usize| -> Vec<f32> {
             let value = |i: usize| {
-                let (shared, own) = ((i * 7) % 31, (i * (peer + 2) + 13 * peer) % 29);
+                let shared = (i * 7) % 31;
+                let own = (i * (peer + 2) + 13 * peer) % 29;
                 (shared as f32 - 15.0) * 0.02 + (own as f32 - 14.0) * 0.01
             };
             (0..elements).map(value).collect()

@@ -57,7 +57,8 @@ impl Scenario {
             id: PeerId::from_index(member.cluster as u64),
             stake: member.config.stake * ATOMS_PER_NEURO,
         });
-        let (members, federation) = (founders.collect::<Vec<_>>(), self.hash());
+        let members = founders.collect::<Vec<_>>();
+        let federation = self.hash();
         Rules {
             federation,
             outer_state: federation,

@@ -19,7 +19,8 @@ fn generate(kind: &str, seed: u32, count: usize) -> Vec<f32> {
     let mut state = seed;
     let value = |i: usize| {
         let bits = next(&mut state);
-        let (rest, exponent) = (bits & 0x807f_ffff, bits >> 23 & 255);
+        let rest = bits & 0x807f_ffff;
+        let exponent = bits >> 23 & 255;
         f32::from_bits(match kind {
             "any" => rest | exponent.min(254) << 23,
             "wide" => rest | (118 + (bits >> 24 & 7)) << 23,
@@ -52,7 +53,9 @@ fn bytes(hex: &str) -> Vec<u8> {
 
 fn check_block(codec_name: &str, k: usize, values: &[f32], expected: &str) {
     let codec = Config { kind: kind(codec_name), k }.codec().unwrap();
-    let (mut codes, mut decoded, mut out) = (Codes::default(), Codes::default(), Vec::new());
+    let mut codes = Codes::default();
+    let mut decoded = Codes::default();
+    let mut out = Vec::new();
     codec.encode(values, &mut codes, &mut out);
     assert_eq!(hex(&out), expected, "{codec_name} {k} {values:?}");
     codec.decode(&bytes(expected), values.len(), &mut decoded).unwrap();

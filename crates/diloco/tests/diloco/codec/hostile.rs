@@ -63,7 +63,8 @@ pub fn block(codec: &dyn Codec, elements: usize, bytes: &[u8]) -> bool {
     let mut values = vec![f32::NAN; elements];
     codes.write_to(&mut values);
     assert!(values.iter().all(|x| x.is_normal() || x.to_bits() == 0));
-    let (mut codes_again, mut again) = (Codes::default(), Vec::new());
+    let mut codes_again = Codes::default();
+    let mut again = Vec::new();
     codec.encode(&values, &mut codes_again, &mut again);
     assert_eq!(again, bytes, "one encoding");
     assert_eq!(codes_again, codes);
@@ -95,7 +96,8 @@ pub fn update(codec: &dyn Codec, bytes: &[u8]) -> bool {
 
 fn at_once(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>> {
     let update = Update::parse(bytes, codec, layout, &UPDATE_ID).ok()?;
-    let (mut codes, mut values) = (Codes::default(), vec![f32::NAN; layout.elements()]);
+    let mut codes = Codes::default();
+    let mut values = vec![f32::NAN; layout.elements()];
     for (i, block) in layout.blocks().iter().enumerate() {
         update.block(i, &mut codes).ok()?;
         codes.write_to(&mut values[block.clone()]);
@@ -108,7 +110,8 @@ fn stream(codec: &dyn Codec, layout: &Layout, bytes: &[u8]) -> Option<Vec<f32>> 
     let positions: Vec<_> = (0..layout.elements()).step_by(61).collect();
     let sample = UpdateReader::open(bytes, codec, layout, &UPDATE_ID).ok()?.sample(&positions);
     let sample = sample.map(|(values, _)| values);
-    let (mut codes, mut values) = (Codes::default(), vec![f32::NAN; layout.elements()]);
+    let mut codes = Codes::default();
+    let mut values = vec![f32::NAN; layout.elements()];
     loop {
         let next = stream.next_block(&mut codes);
         let Some(i) = next.inspect_err(|error| assert_eq!(sample.as_ref(), Err(error))).ok()?

@@ -13,7 +13,8 @@ const UPDATES: usize = 20_000;
 fn mutate(bytes: &mut Vec<u8>, other: &[u8], state: &mut u32) {
     let mut below = |n: usize| (next(state) >> 8) as usize % n.max(1);
     for _ in 0..1 + below(3) {
-        let (length, way) = (bytes.len(), below(8));
+        let length = bytes.len();
+        let way = below(8);
         match way {
             _ if bytes.is_empty() => bytes.push(below(256) as u8),
             0..=2 => bytes[below(length)] ^= 1 << below(8),
@@ -73,7 +74,9 @@ fn level_spacing_is_limited_to_what_an_encoder_produces() {
 
 #[test]
 fn mutated_blocks_are_refused_or_have_one_encoding() {
-    let (mut state, mut accepted, mut done) = (1, 0, 0);
+    let mut state = 1;
+    let mut accepted = 0;
+    let mut done = 0;
     while done < BLOCKS {
         let codec = hostile::codec(bytes_of(&mut state));
         // Sometimes a large one.
@@ -99,7 +102,9 @@ fn mutated_blocks_are_refused_or_have_one_encoding() {
 
 #[test]
 fn mutated_updates_are_refused_or_have_one_encoding() {
-    let (mut state, mut accepted, mut done) = (2, 0, 0);
+    let mut state = 2;
+    let mut accepted = 0;
+    let mut done = 0;
     let layout = hostile::layout();
     while done < UPDATES {
         let codec = hostile::codec(bytes_of(&mut state));
@@ -107,7 +112,8 @@ fn mutated_updates_are_refused_or_have_one_encoding() {
             let mut values = values(layout.elements(), &mut state);
             encode(codec.as_ref(), &layout, &hostile::UPDATE_ID, &mut values).unwrap()
         };
-        let (whole, other) = (whole(), whole());
+        let other = whole();
+        let whole = whole();
         assert!(hostile::update(codec.as_ref(), &whole));
         for _ in 0..100 {
             let mut bytes = whole.clone();

@@ -52,7 +52,8 @@ proptest! {
     fn decoding_yields_the_values_that_the_encoder_reported(values in values(), k in 1usize..=4096) {
         for kind in KINDS {
             let codec = codec(kind, k);
-            let (mut codes, mut bytes) = (Codes::default(), Vec::new());
+            let mut codes = Codes::default();
+            let mut bytes = Vec::new();
             codec.encode(&values, &mut codes, &mut bytes);
             let mut decoded = Codes::default();
             codec.decode(&bytes, values.len(), &mut decoded).unwrap();
@@ -63,7 +64,8 @@ proptest! {
             for (xs, ds) in values.chunks(4096).zip(floats.chunks(4096)) {
                 let most = xs.iter().fold(0.0f64, |most, x| most.max(f64::from(x.abs())));
                 for (x, d) in xs.iter().zip(ds) {
-                    let (x, d) = (f64::from(*x), f64::from(*d));
+                    let x = f64::from(*x);
+                    let d = f64::from(*d);
                     prop_assert!((x - d).abs() <= bound(kind, x, most), "{:?}: {} {}", kind, x, d);
                     let has_sign = d != 0.0 && x.abs() >= 2f64.powi(-126);
                     prop_assert!(!has_sign || (d < 0.0) == (x < 0.0), "{:?}: {} {}", kind, x, d);

@@ -15,7 +15,8 @@ fn layout() -> Layout {
 
 /// Bits per element of an update with `values`.
 fn bits(kind: CodecKind, values: &mut [f32]) -> f64 {
-    let (layout, codec) = (layout(), codec(kind, 64));
+    let layout = layout();
+    let codec = codec(kind, 64);
     let bytes = encode(codec.as_ref(), &layout, &UPDATE_ID, values).unwrap();
     let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
     let mut codes = Codes::default();

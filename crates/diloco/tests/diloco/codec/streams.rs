@@ -29,7 +29,8 @@ fn an_update_round_trips_and_leaves_its_residual() {
         let mut residual = values.clone();
         let bytes = encode(codec.as_ref(), &layout, &UPDATE_ID, &mut residual).unwrap();
         let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
-        let (mut codes, mut decoded) = (Codes::default(), vec![f32::NAN; values.len()]);
+        let mut codes = Codes::default();
+        let mut decoded = vec![f32::NAN; values.len()];
         for (i, block) in layout.blocks().iter().enumerate() {
             update.block(i, &mut codes).unwrap();
             codes.write_to(&mut decoded[block.clone()]);
@@ -46,7 +47,8 @@ fn bytes_are_independent_of_threads_and_streaming() {
     let values = values(&layout);
     let on = |threads: usize| {
         let pool = rayon::ThreadPoolBuilder::new().num_threads(threads).build().unwrap();
-        let (codec, mut rest) = (codec(CodecKind::TopK, 64), values.clone());
+        let codec = codec(CodecKind::TopK, 64);
+        let mut rest = values.clone();
         let bytes =
             pool.install(|| encode(codec.as_ref(), &layout, &UPDATE_ID, &mut rest)).unwrap();
         (bytes, rest)
@@ -56,7 +58,8 @@ fn bytes_are_independent_of_threads_and_streaming() {
     let codec = codec(CodecKind::TopK, 64);
     let mut stream = UpdateReader::open(&bytes[..], codec.as_ref(), &layout, &UPDATE_ID).unwrap();
     let update = Update::parse(&bytes, codec.as_ref(), &layout, &UPDATE_ID).unwrap();
-    let (mut streamed, mut parsed) = (Codes::default(), Codes::default());
+    let mut streamed = Codes::default();
+    let mut parsed = Codes::default();
     for i in 0..layout.blocks().len() {
         assert_eq!(stream.next_block(&mut streamed).unwrap(), Some(i));
         update.block(i, &mut parsed).unwrap();
@@ -77,7 +80,8 @@ fn slabs_of_a_file_can_be_read_in_any_order() {
         let mut stored =
             UpdateFile::open(&Default::default(), file.path(), codec.as_ref(), &layout, &UPDATE_ID)
                 .unwrap();
-        let (mut found, mut expected) = (Codes::default(), Codes::default());
+        let mut found = Codes::default();
+        let mut expected = Codes::default();
         for slab in [2, 3, 0, 2, 1, 3].map(|index| &layout.slabs()[index]) {
             let blocks = stored.slab(codec.as_ref(), &layout, slab).unwrap();
             for index in [slab.blocks.start, slab.blocks.end - 1] {
@@ -102,7 +106,8 @@ impl io::Read for Endless {
 #[test]
 fn a_stream_reads_no_more_than_it_needs() {
     let layout = Layout::new([("a", 3 * BLOCK)]);
-    let (codec, mut values) = (codec(CodecKind::TopK, 64), values(&layout));
+    let codec = codec(CodecKind::TopK, 64);
+    let mut values = values(&layout);
     let bytes = encode(codec.as_ref(), &layout, &UPDATE_ID, &mut values).unwrap();
     // The block's length is 4 GiB, and then the bytes never end. The length alone must cause an
     // error.

@@ -124,7 +124,8 @@ pub(super) unsafe fn convert<V: Lanes, To: Activation, From: Activation>(
 ) {
     let len = out.len();
     assert_eq!(len, inp.len(), "one shape");
-    let (out, inp) = (out.as_mut_ptr(), inp.as_ptr());
+    let out = out.as_mut_ptr();
+    let inp = inp.as_ptr();
     // SAFETY: both arrays have `len` elements; the rest is this function's contract.
     unsafe {
         let mut i = 0;

@@ -80,7 +80,9 @@ unsafe fn step<V: Lanes>(
 ) {
     let len = param.len();
     assert!(m.len() == len && v.len() == len && grad.len() == len, "one shape");
-    let (param, m, v) = (param.as_mut_ptr(), m.as_mut_ptr(), v.as_mut_ptr());
+    let param = param.as_mut_ptr();
+    let m = m.as_mut_ptr();
+    let v = v.as_mut_ptr();
     let grad = grad.as_ptr();
     // SAFETY: all four arrays have `len` elements; the rest is this function's contract.
     unsafe {

@@ -32,12 +32,14 @@ impl Kernel for Cpu {
 
 impl Cpu {
     fn cross_entropy_forward_of<E: Logit>(&self, args: Forward<'_>) -> Result<(), OpError> {
-        let [n, v] = [args.logits.shape()[0], args.logits.shape()[1]];
+        let n = args.logits.shape()[0];
+        let v = args.logits.shape()[1];
         let losses: &mut [f32] = host_slice_mut("cross_entropy::forward losses", args.losses)?;
         let logits: &[E] = host_slice("cross_entropy::forward logits", args.logits)?;
         let targets: &[u32] = host_slice("cross_entropy::forward targets", args.targets)?;
         expect_targets("cross_entropy::forward targets", targets, v)?;
-        let (level, task) = (self.level(), self.rows_per_task(n, v));
+        let level = self.level();
+        let task = self.rows_per_task(n, v);
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks((task * v).max(1)));
         self.for_each(n * v, items, |((losses, targets), logits)| {
@@ -52,14 +54,17 @@ impl Cpu {
         &self,
         args: ForwardBackward<'_>,
     ) -> Result<(), OpError> {
-        let [n, v] = [args.logits.shape()[0], args.logits.shape()[1]];
+        let n = args.logits.shape()[0];
+        let v = args.logits.shape()[1];
         let losses: &mut [f32] =
             host_slice_mut("cross_entropy::forward_backward losses", args.losses)?;
         let logits: &mut [E] =
             host_slice_mut("cross_entropy::forward_backward logits", args.logits)?;
         let targets: &[u32] = host_slice("cross_entropy::forward_backward targets", args.targets)?;
         expect_targets("cross_entropy::forward_backward targets", targets, v)?;
-        let (level, scale, task) = (self.level(), args.scale, self.rows_per_task(n, 2 * v));
+        let level = self.level();
+        let scale = args.scale;
+        let task = self.rows_per_task(n, 2 * v);
         let items = losses.chunks_mut(task).zip(targets.chunks(task));
         let items = items.zip(logits.chunks_mut((task * v).max(1)));
         self.for_each(2 * n * v, items, |((losses, targets), logits)| {
@@ -144,7 +149,8 @@ impl Logit for f32 {
     }
     #[inline(always)]
     unsafe fn gradients<V: Lanes>(x: &mut [Self], target: usize, max: f32, scale: f32) -> f32 {
-        let (row, len) = (x.as_mut_ptr(), x.len());
+        let row = x.as_mut_ptr();
+        let len = x.len();
         // SAFETY: by the trait's contract.
         let sum = unsafe {
             let sum = sum_exp::<V, f32, 16>(row, Some(row), len, max);
@@ -164,7 +170,9 @@ impl Logit for bf16 {
     }
     #[inline(always)]
     unsafe fn gradients<V: Lanes>(x: &mut [Self], target: usize, max: f32, scale: f32) -> f32 {
-        let (row, len, logit) = (x.as_mut_ptr(), x.len(), x[target].value());
+        let row = x.as_mut_ptr();
+        let len = x.len();
+        let logit = x[target].value();
         // SAFETY: by the trait's contract.
         let (sum, at_target) = unsafe {
             let sum = sum_exp::<V, bf16, 256>(row, None, len, max);
@@ -277,7 +285,8 @@ unsafe fn first_or_zero<V: Lanes>(x: V, count: usize) -> V {
 unsafe fn exp_times<V: Lanes>(x: *mut bf16, len: usize, max: f32, factor: f32) {
     // SAFETY: offsets stay below `len`; the rest is this function's contract.
     unsafe {
-        let (max, factor) = (V::splat(max), V::splat(factor));
+        let max = V::splat(max);
+        let factor = V::splat(factor);
         let mut i = 0;
         while i + V::LEN <= len {
             exp(V::load_bf16(x.add(i)).sub(max)).mul(factor).store_bf16(x.add(i));

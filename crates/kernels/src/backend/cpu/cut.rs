@@ -27,7 +27,8 @@ impl Kernel for Cpu {
 
 impl Cpu {
     fn round_groups<E: Activation>(&self, x: ViewMut<'_>) -> Result<(), OpError> {
-        let (rows, width) = (x.shape()[0], x.shape()[1].max(1));
+        let rows = x.shape()[0];
+        let width = x.shape()[1].max(1);
         let x: &mut [E] = host_slice_mut("cut::round x", x)?;
         self.for_each(x.len(), x.chunks_mut(self.rows_per_task(rows, width) * width), |rows| {
             let mut buffer = [0; HEADER_BYTES + GROUP];
@@ -44,7 +45,8 @@ impl Cpu {
 /// [`Kernel::cut_pack`] on the calling thread, for all backends.
 pub(in crate::backend) fn pack(packed: &mut [u8], inp: View<'_>) -> Result<(), OpError> {
     fn typed<E: Activation>(packed: &mut [u8], inp: View<'_>) -> Result<(), OpError> {
-        let (width, inp) = (inp.shape()[1].max(1), host_slice::<E>("cut::pack inp", inp)?);
+        let width = inp.shape()[1].max(1);
+        let inp = host_slice::<E>("cut::pack inp", inp)?;
         for (packed, row) in packed.chunks_mut(packed_bytes(1, width)).zip(inp.chunks(width)) {
             let groups = packed.chunks_mut(HEADER_BYTES + GROUP).zip(row.chunks(GROUP));
             groups.for_each(|(packed, group)| pack_group(packed, group));
@@ -57,7 +59,8 @@ pub(in crate::backend) fn pack(packed: &mut [u8], inp: View<'_>) -> Result<(), O
 /// [`Kernel::cut_unpack`] on the calling thread, for all backends.
 pub(in crate::backend) fn unpack(out: ViewMut<'_>, packed: &[u8]) -> Result<(), OpError> {
     fn typed<E: Activation>(out: ViewMut<'_>, packed: &[u8]) -> Result<(), OpError> {
-        let (width, out) = (out.shape()[1].max(1), host_slice_mut::<E>("cut::unpack out", out)?);
+        let width = out.shape()[1].max(1);
+        let out = host_slice_mut::<E>("cut::unpack out", out)?;
         for (row, packed) in out.chunks_mut(width).zip(packed.chunks(packed_bytes(1, width))) {
             let groups = row.chunks_mut(GROUP).zip(packed.chunks(HEADER_BYTES + GROUP));
             groups.for_each(|(group, packed)| unpack_group(group, packed));
@@ -89,7 +92,8 @@ fn pack_group<E: Activation>(packed: &mut [u8], group: &[E]) {
 
 fn unpack_group<E: Activation>(group: &mut [E], packed: &[u8]) {
     let (header, codes) = packed.split_at(HEADER_BYTES);
-    let (scale, index) = (bf16::from_le_bytes([header[0], header[1]]), usize::from(header[2]));
+    let scale = bf16::from_le_bytes([header[0], header[1]]);
+    let index = usize::from(header[2]);
     let largest = codes.get(index).map(|low| bf16::from_le_bytes([*low, header[3]]).value());
     let Some(largest) = largest.filter(|largest| largest.is_finite()) else {
         return group.fill(E::nearest(NAN));

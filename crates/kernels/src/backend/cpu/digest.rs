@@ -8,7 +8,8 @@ use crate::ops::digest::{Kernel, SUBTREE_BYTES, Subtrees};
 
 impl Kernel for super::Cpu {
     fn digest_subtrees(&self, args: Subtrees<'_>) -> Result<(), OpError> {
-        let (want, got) = (args.inp.dtype(), args.inp.dtype());
+        let want = args.inp.dtype();
+        let got = args.inp.dtype();
         let elsewhere = OpError::DTypeOrDevice { what: "digest::subtrees inp", want, got };
         let bytes = args.inp.host_bytes().ok_or(elsewhere)?;
         self.run(|| {

@@ -20,7 +20,8 @@ impl Kernel for Cpu {
     }
 
     fn elementwise_copy(&self, mut out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError> {
-        let (want, got) = (out.dtype(), inp.dtype());
+        let want = out.dtype();
+        let got = inp.dtype();
         if want != got {
             return Err(OpError::DTypeOrDevice { what: "elementwise::copy inp", want, got });
         }
@@ -68,7 +69,9 @@ impl Kernel for Cpu {
 impl Cpu {
     fn fill_of<E: Activation>(&self, out: ViewMut<'_>, value: f32) -> Result<(), OpError> {
         let out: &mut [E] = host_slice_mut("elementwise::fill out", out)?;
-        let (level, len, stream) = (self.level(), out.len(), should_stream(out, CHUNK));
+        let level = self.level();
+        let len = out.len();
+        let stream = should_stream(out, CHUNK);
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         self.for_each(len, out.chunks_mut(task), |out| {
             at_level!(level, fill<E: Activation>(out: &mut [E], value: f32, stream: bool));
@@ -79,7 +82,8 @@ impl Cpu {
     fn add_of<E: Activation>(&self, out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError> {
         let out: &mut [E] = host_slice_mut("elementwise::add out", out)?;
         let inp: &[E] = host_slice("elementwise::add inp", inp)?;
-        let (level, len) = (self.level(), out.len());
+        let level = self.level();
+        let len = out.len();
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         self.for_each(2 * len, out.chunks_mut(task).zip(inp.chunks(task)), |(out, inp)| {
             at_level!(level, add_like<E: Activation>(out: &mut [E], inp: &[E]));
@@ -88,7 +92,8 @@ impl Cpu {
     }
 
     fn convert<To: Activation, From: Activation>(&self, out: &mut [To], inp: &[From]) {
-        let (level, len) = (self.level(), out.len());
+        let level = self.level();
+        let len = out.len();
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         self.for_each(2 * len, out.chunks_mut(task).zip(inp.chunks(task)), |(out, inp)| {
             at_level!(level, convert<To: Activation, From: Activation>(
@@ -99,7 +104,8 @@ impl Cpu {
 
     fn first_non_finite_of<E: Activation>(&self, inp: View<'_>) -> Result<Option<usize>, OpError> {
         let inp: &[E] = host_slice("elementwise::first_non_finite inp", inp)?;
-        let (level, len) = (self.level(), inp.len());
+        let level = self.level();
+        let len = inp.len();
         let task = self.rows_per_task(len.div_ceil(CHUNK), CHUNK) * CHUNK;
         let mut found = vec![None; len.div_ceil(task)];
         self.for_each(len, found.iter_mut().zip(inp.chunks(task)), |(found, inp)| {
@@ -144,7 +150,8 @@ unsafe fn add_like<V: Lanes, E: Activation>(out: &mut [E], inp: &[E]) {
 pub(super) unsafe fn add<V: Lanes, To: Activation, From: Activation>(out: &mut [To], inp: &[From]) {
     let len = out.len();
     assert_eq!(len, inp.len(), "one shape");
-    let (out, inp) = (out.as_mut_ptr(), inp.as_ptr());
+    let out = out.as_mut_ptr();
+    let inp = inp.as_ptr();
     // SAFETY: both arrays have `len` elements; the rest is this function's contract.
     unsafe {
         let mut i = 0;
@@ -179,7 +186,8 @@ unsafe fn first_non_finite<V: Lanes, E: Activation>(inp: &[E]) -> Option<usize> 
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn all_finite<V: Lanes, E: Activation>(inp: &[E]) -> bool {
-    let (len, inp) = (inp.len(), inp.as_ptr());
+    let len = inp.len();
+    let inp = inp.as_ptr();
     // SAFETY: offsets stay below `len`; the rest is this function's contract.
     unsafe {
         let zero = V::splat(0.0);

@@ -30,7 +30,8 @@ impl Kernel for Cpu {
 
 impl Cpu {
     fn embedding_forward_of<E: Activation>(&self, args: Forward<'_>) -> Result<(), OpError> {
-        let [n, c] = [args.out.shape()[0], args.out.shape()[1]];
+        let n = args.out.shape()[0];
+        let c = args.out.shape()[1];
         let vocab = args.table.shape()[0];
         let out: &mut [E] = host_slice_mut("embedding::forward out", args.out)?;
         let tokens: &[u32] = host_slice("embedding::forward tokens", args.tokens)?;
@@ -39,7 +40,8 @@ impl Cpu {
         if c == 0 {
             return Ok(());
         }
-        let (level, stream) = (self.level(), should_stream(out, c));
+        let level = self.level();
+        let stream = should_stream(out, c);
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(tokens.chunks(task));
         self.for_each(2 * n * c, items, |(out, tokens)| {
@@ -51,7 +53,8 @@ impl Cpu {
     }
 
     fn embedding_backward_of<E: Activation>(&self, args: Backward<'_>) -> Result<(), OpError> {
-        let [n, c] = [args.dout.shape()[0], args.dout.shape()[1]];
+        let n = args.dout.shape()[0];
+        let c = args.dout.shape()[1];
         let vocab = args.dtable.shape()[0];
         let dtable: &mut [f32] = host_slice_mut("embedding::backward dtable", args.dtable)?;
         let tokens: &[u32] = host_slice("embedding::backward tokens", args.tokens)?;
@@ -62,7 +65,8 @@ impl Cpu {
         }
         let mut order: Vec<(u32, usize)> = tokens.iter().copied().zip(0..).collect();
         order.sort_unstable();
-        let (level, task) = (self.level(), self.rows_per_task(n, 3 * c) * c);
+        let level = self.level();
+        let task = self.rows_per_task(n, 3 * c) * c;
         let tasks = tasks(dtable, &order, c, task).into_iter();
         self.for_each(3 * n * c, tasks, |runs| {
             at_level!(level, add_runs<E: Activation>(runs: Vec<Run<'_>>, dout: &[E], c: usize));
@@ -116,12 +120,15 @@ fn tasks<'a>(
     c: usize,
     task: usize,
 ) -> Vec<Vec<Run<'a>>> {
-    let (mut tasks, mut runs, mut elements) = (Vec::new(), Vec::new(), 0);
+    let mut tasks = Vec::new();
+    let mut runs = Vec::new();
+    let mut elements = 0;
     let mut passed = 0;
     for rows in order.chunk_by(|a, b| a.0 == b.0) {
         let start = rows[0].0 as usize * c;
         let (row, rest) = std::mem::take(&mut dtable)[start - passed..].split_at_mut(c);
-        (dtable, passed) = (rest, start + c);
+        dtable = rest;
+        passed = start + c;
         let columns = (task / rows.len()).next_multiple_of(MIN_COLUMNS).max(MIN_COLUMNS);
         for (i, dtable) in row.chunks_mut(columns).enumerate() {
             elements += dtable.len() * rows.len();

@@ -112,7 +112,9 @@ pub(super) fn take_underflow() -> bool {
 /// that range the sum is exact in f64.
 #[inline]
 pub(super) fn fma(x: f32, a: f32, acc: f32) -> f32 {
-    let (x, a, acc) = (zero_if_subnormal(x), zero_if_subnormal(a), zero_if_subnormal(acc));
+    let x = zero_if_subnormal(x);
+    let a = zero_if_subnormal(a);
+    let acc = zero_if_subnormal(acc);
     let sum = x.mul_add(a, acc);
     if sum.abs() > f32::MIN_POSITIVE {
         return sum;

@@ -245,7 +245,8 @@ mod tests {
         let exp2 = |x: f32| unsafe { exp2(Portable::splat(x)).first() };
         for i in -125_000..=127_000 {
             let x = (i as f32 * 1e-3).max(EXP2_LOWEST);
-            let (got, want) = (f64::from(exp2(x)), f64::from(x).exp2());
+            let got = f64::from(exp2(x));
+            let want = f64::from(x).exp2();
             assert!((got - want).abs() <= 3e-6 * want, "2^{x} = {want:e}, not {got:e}");
         }
         assert_eq!((exp2(0.0), exp2(-0.0)), (1.0, 1.0));
@@ -258,7 +259,8 @@ mod tests {
     fn log_is_within_an_ulp_or_so_of_f64() {
         for i in 1..400_000u32 {
             let x = i as f32 * 0.01;
-            let (got, want) = (f64::from(log(x)), f64::from(x).ln());
+            let got = f64::from(log(x));
+            let want = f64::from(x).ln();
             let bound = 1.5 * f64::from(f32::EPSILON) * want.abs().max(1e-2);
             assert!((got - want).abs() <= bound, "log({x}) = {got}, not {want}");
         }

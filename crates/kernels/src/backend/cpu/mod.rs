@@ -134,10 +134,8 @@ impl Kernels for Cpu {
     }
 
     fn measure_copy_bandwidth(&self, out: ViewMut<'_>, inp: View<'_>) -> Result<f64, OpError> {
-        let (out, inp) = (
-            host_slice_mut("measure_copy_bandwidth out", out)?,
-            host_slice("measure_copy_bandwidth inp", inp)?,
-        );
+        let out = host_slice_mut("measure_copy_bandwidth out", out)?;
+        let inp = host_slice("measure_copy_bandwidth inp", inp)?;
         Ok(copy_rate::bytes_per_s(self, out, inp))
     }
 }

@@ -10,8 +10,11 @@ use crate::tensor::View;
 
 impl Kernel for Cpu {
     fn norm_block_sums(&self, sums: &mut [f32], tensors: &[View<'_>]) -> Result<(), OpError> {
-        let (level, task) = (self.level(), self.rows_per_task(sums.len(), BLOCK));
-        let (mut rest, mut elements, mut parts) = (sums, 0, Vec::new());
+        let level = self.level();
+        let task = self.rows_per_task(sums.len(), BLOCK);
+        let mut rest = sums;
+        let mut elements = 0;
+        let mut parts = Vec::new();
         for tensor in tensors {
             let inp: &[f32] = host_slice("norm::block_sums tensors", *tensor)?;
             let (sums, later) = std::mem::take(&mut rest).split_at_mut(block_count(inp.len()));

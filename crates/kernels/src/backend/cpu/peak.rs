@@ -52,7 +52,8 @@ fn best(bursts: usize, mut work: impl FnMut() -> usize) -> f64 {
 unsafe fn burst<V: Lanes>() -> usize {
     // SAFETY: by this function's contract.
     unsafe {
-        let (x, y) = (V::splat(black_box(0.5)), V::splat(black_box(1.0)));
+        let x = V::splat(black_box(0.5));
+        let y = V::splat(black_box(1.0));
         let mut chains = [y; CHAINS];
         for _ in 0..ITERATIONS {
             for chain in &mut chains {

@@ -21,7 +21,8 @@ impl Kernel for Cpu {
 
 impl Cpu {
     fn rope_rotate_of<E: Activation>(&self, args: Rotate<'_>) -> Result<(), OpError> {
-        let [n, w] = [args.x.shape()[0], args.x.shape()[1]];
+        let n = args.x.shape()[0];
+        let w = args.x.shape()[1];
         let half = args.cos.shape()[1];
         let x: &mut [E] = host_slice_mut("rope::rotate x", args.x)?;
         let cos: &[f32] = host_slice("rope::rotate cos", args.cos)?;
@@ -34,9 +35,11 @@ impl Cpu {
             Direction::Forward => 1.0,
             Direction::Inverse => -1.0,
         };
-        let (seq_len, first) = (args.seq_len, args.first_position);
+        let seq_len = args.seq_len;
+        let first = args.first_position;
         let tables = Tables { cos, sin, sign, half, heads: args.heads };
-        let (level, tables) = (self.level(), &tables);
+        let level = self.level();
+        let tables = &tables;
         let task = self.rows_per_task(n, columns);
         let items = x.chunks_mut(task * w).enumerate();
         self.for_each(n * columns, items, |(i, x)| {
@@ -100,7 +103,8 @@ unsafe fn rotate_head<V: Lanes, E: Activation>(
     // SAFETY: offsets stay below `half`; the rest is this function's contract.
     unsafe {
         let sign = V::splat(sign);
-        let (a, b) = (head, head.add(half));
+        let a = head;
+        let b = head.add(half);
         let mut i = 0;
         while i + V::LEN <= half {
             let turn = [V::load(cos.add(i)), V::load(sin.add(i)).mul(sign)];

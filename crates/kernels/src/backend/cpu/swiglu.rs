@@ -30,13 +30,15 @@ impl Kernel for Cpu {
 
 impl Cpu {
     fn swiglu_forward_of<E: Activation>(&self, args: Forward<'_>) -> Result<(), OpError> {
-        let [n, f] = [args.out.shape()[0], args.out.shape()[1]];
+        let n = args.out.shape()[0];
+        let f = args.out.shape()[1];
         let out: &mut [E] = host_slice_mut("swiglu::forward out", args.out)?;
         let inp: &[E] = host_slice("swiglu::forward inp", args.inp)?;
         if f == 0 {
             return Ok(());
         }
-        let (level, stream) = (self.level(), should_stream(out, f));
+        let level = self.level();
+        let stream = should_stream(out, f);
         let task = self.rows_per_task(n, 3 * f);
         let items = out.chunks_mut(task * f).zip(inp.chunks(task * 2 * f));
         self.for_each(3 * n * f, items, |(out, inp)| {
@@ -48,14 +50,16 @@ impl Cpu {
     }
 
     fn swiglu_backward_of<E: Activation>(&self, args: Backward<'_>) -> Result<(), OpError> {
-        let [n, f] = [args.dout.shape()[0], args.dout.shape()[1]];
+        let n = args.dout.shape()[0];
+        let f = args.dout.shape()[1];
         let dinp: &mut [E] = host_slice_mut("swiglu::backward dinp", args.dinp)?;
         let dout: &[E] = host_slice("swiglu::backward dout", args.dout)?;
         let inp: &[E] = host_slice("swiglu::backward inp", args.inp)?;
         if f == 0 {
             return Ok(());
         }
-        let (level, stream) = (self.level(), should_stream(dinp, f));
+        let level = self.level();
+        let stream = should_stream(dinp, f);
         let task = self.rows_per_task(n, 5 * f);
         let items = dinp.chunks_mut(task * 2 * f);
         let items = items.zip(dout.chunks(task * f).zip(inp.chunks(task * 2 * f)));
@@ -97,7 +101,8 @@ unsafe fn forward_row<V: Lanes, E: Activation, const STREAM: bool>(
 ) {
     // SAFETY: offsets stay below `f`; the rest is this function's contract.
     unsafe {
-        let (gate, up) = (inp, inp.add(f));
+        let gate = inp;
+        let up = inp.add(f);
         let mut i = 0;
         while i + V::LEN <= f {
             let gate: V = E::load(gate.add(i));
@@ -127,7 +132,9 @@ unsafe fn backward<V: Lanes, E: Activation>(
 ) {
     let rows = dinp.chunks_exact_mut(2 * f).zip(dout.chunks_exact(f).zip(inp.chunks_exact(2 * f)));
     for (dinp, (dout, inp)) in rows {
-        let (dinp, dout, inp) = (dinp.as_mut_ptr(), dout.as_ptr(), inp.as_ptr());
+        let dinp = dinp.as_mut_ptr();
+        let dout = dout.as_ptr();
+        let inp = inp.as_ptr();
         // SAFETY: rows of `f` and `2 * f` elements; the rest is this function's contract.
         unsafe {
             if stream {
@@ -152,8 +159,10 @@ unsafe fn backward_row<V: Lanes, E: Activation, const STREAM: bool>(
 ) {
     // SAFETY: offsets stay below `f`; the rest is this function's contract.
     unsafe {
-        let (gate, up) = (inp, inp.add(f));
-        let (dgate, dup) = (dinp, dinp.add(f));
+        let gate = inp;
+        let up = inp.add(f);
+        let dgate = dinp;
+        let dup = dinp.add(f);
         let mut i = 0;
         while i + V::LEN <= f {
             let dout: V = E::load(dout.add(i));
@@ -181,7 +190,8 @@ unsafe fn backward_row<V: Lanes, E: Activation, const STREAM: bool>(
 unsafe fn gradients<V: Lanes>(dout: V, gate: V, up: V) -> [V; 2] {
     // SAFETY: by this function's contract.
     unsafe {
-        let (s, one) = (sigmoid(gate), V::splat(1.0));
+        let s = sigmoid(gate);
+        let one = V::splat(1.0);
         let slope = s.mul(gate.fma(one.sub(s), one));
         [dout.mul(up).mul(slope), dout.mul(gate.mul(s))]
     }

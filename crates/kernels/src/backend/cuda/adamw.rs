@@ -26,7 +26,8 @@ struct Entry {
 impl Kernel for Cuda {
     fn adamw_update(&self, tensors: &mut [Tensors<'_>], scalars: &Scalars) -> Result<(), OpError> {
         const OP: &str = "adamw::update";
-        let (mut table, mut blocks) = (Vec::with_capacity(tensors.len()), 0);
+        let mut table = Vec::with_capacity(tensors.len());
+        let mut blocks = 0;
         for tensor in tensors {
             let count = tensor.param.shape().len();
             if count == 0 {

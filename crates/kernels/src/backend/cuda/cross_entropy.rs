@@ -10,7 +10,8 @@ use crate::tensor::DType;
 impl Kernel for Cuda {
     fn cross_entropy_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         const CACHED: &str = "cross_entropy_forward_bf16_cached";
-        let [rows, vocab] = [args.logits.shape()[0], args.logits.shape()[1]];
+        let rows = args.logits.shape()[0];
+        let vocab = args.logits.shape()[1];
         let t = self.expect_activation("cross_entropy::forward logits", args.logits.dtype())?;
         let losses =
             self.tensor_address_mut("cross_entropy::forward losses", &mut args.losses, DType::F32)?;
@@ -32,7 +33,8 @@ impl Kernel for Cuda {
     fn cross_entropy_forward_backward(&self, mut args: ForwardBackward<'_>) -> Result<(), OpError> {
         const CACHED: &str = "cross_entropy_forward_backward_bf16_cached";
         const LOGITS: &str = "cross_entropy::forward_backward logits";
-        let [rows, vocab] = [args.logits.shape()[0], args.logits.shape()[1]];
+        let rows = args.logits.shape()[0];
+        let vocab = args.logits.shape()[1];
         let t = self.expect_activation(LOGITS, args.logits.dtype())?;
         let losses = &mut args.losses;
         let losses =

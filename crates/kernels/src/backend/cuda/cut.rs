@@ -8,7 +8,8 @@ use crate::tensor::{DType, View, ViewMut};
 
 impl Kernel for Cuda {
     fn cut_round(&self, mut x: ViewMut<'_>) -> Result<(), OpError> {
-        let [rows, width] = [x.shape()[0], x.shape()[1]];
+        let rows = x.shape()[0];
+        let width = x.shape()[1];
         let t = self.expect_activation("cut::round x", x.dtype())?;
         let kernel = if t == DType::Bf16 { "cut_round_bf16" } else { "cut_round_f32" };
         let groups = rows * width.div_ceil(GROUP);

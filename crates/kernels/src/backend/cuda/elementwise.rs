@@ -26,7 +26,8 @@ impl Kernel for Cuda {
 
     fn elementwise_copy(&self, mut out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError> {
         const OP: &str = "elementwise::copy";
-        let (want, got) = (out.dtype(), inp.dtype());
+        let want = out.dtype();
+        let got = inp.dtype();
         if want != got {
             return Err(OpError::DTypeOrDevice { what: "elementwise::copy inp", want, got });
         }
@@ -137,9 +138,12 @@ impl Cuda {
     /// `out[i] += inp[i]` in f32 for all `parts` in one launch, on the stream of `self`.
     pub(super) fn add_all(&self, parts: &[InPlaceAdd]) -> Result<(), OpError> {
         const OP: &str = "elementwise::add";
-        let (mut table, mut blocks) = (Vec::with_capacity(parts.len()), 0);
+        let mut table = Vec::with_capacity(parts.len());
+        let mut blocks = 0;
         for part in parts.iter().filter(|part| part.count > 0) {
-            let (out, inp, first) = (part.out.0, part.inp.0, blocks as u32);
+            let out = part.out.0;
+            let inp = part.inp.0;
+            let first = blocks as u32;
             table.push(Part { out, inp, count: part.count as u64, first, unused: 0 });
             blocks += part.count.div_ceil(PART_BLOCK);
         }

@@ -7,7 +7,8 @@ use crate::tensor::DType;
 
 impl Kernel for Cuda {
     fn embedding_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
-        let [rows, columns] = [args.out.shape()[0], args.out.shape()[1]];
+        let rows = args.out.shape()[0];
+        let columns = args.out.shape()[1];
         let t = self.expect_activation("embedding::forward table", args.table.dtype())?;
         let bf16 = t == DType::Bf16;
         let kernel = if bf16 { "embedding_forward_bf16" } else { "embedding_forward_f32" };
@@ -23,7 +24,8 @@ impl Kernel for Cuda {
     }
 
     fn embedding_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
-        let [rows, columns] = [args.dout.shape()[0], args.dout.shape()[1]];
+        let rows = args.dout.shape()[0];
+        let columns = args.dout.shape()[1];
         let vocab = args.dtable.shape()[0];
         let t = self.expect_activation("embedding::backward dout", args.dout.dtype())?;
         let bf16 = t == DType::Bf16;

@@ -316,7 +316,9 @@ mod tests {
     /// Ten launches with `first` and the next numbers, a clear, a copy, and then a read.
     fn step(device: &dyn CudaDevice, first: u32) {
         for i in first..first + 10 {
-            let (grid, block, args) = ([1; 3], [32, 1, 1], [Arg::U32(i)]);
+            let grid = [1; 3];
+            let block = [32, 1, 1];
+            let args = [Arg::U32(i)];
             let launch = Launch { kernel: "k", grid, block, shared_bytes: 0, args: &args };
             device.launch(&launch).unwrap();
         }
@@ -327,7 +329,8 @@ mod tests {
 
     #[test]
     fn repeated_batches_replay_as_graphs() {
-        let (plain, behind) = (CallLog::default(), Arc::new(CallLog::default()));
+        let plain = CallLog::default();
+        let behind = Arc::new(CallLog::default());
         let graphs = GraphDevice::new(behind.clone());
         // The second kind of step comes twice, the third once.
         for first in [0, 0, 100, 0, 100, 0, 200] {
@@ -361,7 +364,8 @@ mod tests {
     #[test]
     fn failed_launch_is_reported_after_a_free() {
         let graphs = GraphDevice::new(Arc::new(CallLog::default()));
-        let (grid, block) = ([1; 3], [32, 1, 1]);
+        let grid = [1; 3];
+        let block = [32, 1, 1];
         graphs
             .launch(&Launch { kernel: "refused", grid, block, shared_bytes: 0, args: &[] })
             .unwrap();

@@ -33,7 +33,8 @@ pub(super) struct Call<'a> {
 impl Cuda {
     /// Starts to build a launch of `kernel` for the operation `op`, with one block of one warp.
     pub(super) fn kernel(&self, op: &'static str, kernel: &'static str) -> Call<'_> {
-        let (grid, block) = ([1; 3], [WARP, 1, 1]);
+        let grid = [1; 3];
+        let block = [WARP, 1, 1];
         Call { cuda: self, op, kernel, grid, block, shared_bytes: 0, args: vec![], wrong: None }
     }
 
@@ -142,7 +143,8 @@ impl Call<'_> {
 
     /// The limit of CUDA that this launch exceeds, if any.
     fn over_limit(&self) -> Option<String> {
-        let ([x, y, z], [bx, by, bz]) = (self.grid, self.block);
+        let [x, y, z] = self.grid;
+        let [bx, by, bz] = self.block;
         let threads = bx.saturating_mul(by).saturating_mul(bz);
         if !(1..=MAX_THREADS).contains(&threads) || bz > 64 {
             Some(format!("blocks of {bx} x {by} x {bz} threads; at most {MAX_THREADS}, 64 along z"))

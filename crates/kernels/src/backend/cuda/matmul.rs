@@ -12,7 +12,9 @@ use crate::tensor::DType;
 impl Kernel for Cuda {
     fn matmul_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
-        let (n, i, o) = (args.inp.shape()[0], args.inp.shape()[1], args.weight.shape()[0]);
+        let n = args.inp.shape()[0];
+        let i = args.inp.shape()[1];
+        let o = args.weight.shape()[0];
         let gemm = Gemm {
             out: self.tensor_address_mut("matmul::forward out", &mut args.out, t)?,
             a: self.tensor_address("matmul::forward inp", args.inp, t)?,
@@ -26,7 +28,9 @@ impl Kernel for Cuda {
 
     fn matmul_backward_input(&self, mut args: BackwardInput<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
-        let (n, o, i) = (args.dout.shape()[0], args.dout.shape()[1], args.weight.shape()[1]);
+        let n = args.dout.shape()[0];
+        let o = args.dout.shape()[1];
+        let i = args.weight.shape()[1];
         let gemm = Gemm {
             out: self.tensor_address_mut("matmul::backward_input dinp", &mut args.dinp, t)?,
             a: self.tensor_address("matmul::backward_input dout", args.dout, t)?,
@@ -40,7 +44,9 @@ impl Kernel for Cuda {
 
     fn matmul_backward_weight(&self, mut args: BackwardWeight<'_>) -> Result<(), OpError> {
         let t = args.precision.activation_dtype();
-        let (n, o, i) = (args.dout.shape()[0], args.dout.shape()[1], args.inp.shape()[1]);
+        let n = args.dout.shape()[0];
+        let o = args.dout.shape()[1];
+        let i = args.inp.shape()[1];
         let gemm = Gemm {
             out: self.tensor_address_mut(
                 "matmul::backward_weight dweight",

@@ -19,7 +19,8 @@ struct Entry {
 impl Kernel for Cuda {
     fn norm_block_sums(&self, sums: &mut [f32], tensors: &[View<'_>]) -> Result<(), OpError> {
         const OP: &str = "norm::block_sums";
-        let (mut table, mut first) = (Vec::with_capacity(tensors.len()), 0);
+        let mut table = Vec::with_capacity(tensors.len());
+        let mut first = 0;
         for tensor in tensors.iter().filter(|tensor| !tensor.shape().is_empty()) {
             let values = self.tensor_address("norm::block_sums tensors", *tensor, DType::F32)?.0;
             let count = tensor.shape().len();

@@ -9,7 +9,8 @@ use crate::tensor::DType;
 impl Kernel for Cuda {
     fn rmsnorm_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
         const OP: &str = "rmsnorm::forward";
-        let [rows, columns] = [args.inp.shape()[0], args.inp.shape()[1]];
+        let rows = args.inp.shape()[0];
+        let columns = args.inp.shape()[1];
         let t = self.expect_activation("rmsnorm::forward inp", args.inp.dtype())?;
         let out = self.tensor_address_mut("rmsnorm::forward out", &mut args.out, t)?;
         let rstd = self.tensor_address_mut("rmsnorm::forward rstd", &mut args.rstd, DType::F32)?;
@@ -32,7 +33,8 @@ impl Kernel for Cuda {
 
     fn rmsnorm_forward_residual(&self, mut args: ForwardResidual<'_>) -> Result<(), OpError> {
         const OP: &str = "rmsnorm::forward_residual";
-        let [rows, columns] = [args.inp.shape()[0], args.inp.shape()[1]];
+        let rows = args.inp.shape()[0];
+        let columns = args.inp.shape()[1];
         let t = self.expect_activation("rmsnorm::forward_residual inp", args.inp.dtype())?;
         let out = self.tensor_address_mut("rmsnorm::forward_residual out", &mut args.out, t)?;
         let rstd =
@@ -60,7 +62,8 @@ impl Kernel for Cuda {
 
     fn rmsnorm_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
         const OP: &str = "rmsnorm::backward";
-        let [rows, columns] = [args.inp.shape()[0], args.inp.shape()[1]];
+        let rows = args.inp.shape()[0];
+        let columns = args.inp.shape()[1];
         let t = self.expect_activation("rmsnorm::backward inp", args.inp.dtype())?;
         let dinp = self.tensor_address_mut("rmsnorm::backward dinp", &mut args.dinp, t)?;
         let dweight =

@@ -7,7 +7,8 @@ use crate::tensor::DType;
 
 impl Kernel for Cuda {
     fn rope_rotate(&self, mut args: Rotate<'_>) -> Result<(), OpError> {
-        let [rows, width] = [args.x.shape()[0], args.x.shape()[1]];
+        let rows = args.x.shape()[0];
+        let width = args.x.shape()[1];
         let half = args.cos.shape()[1];
         let t = self.expect_activation("rope::rotate x", args.x.dtype())?;
         let kernel = if t == DType::Bf16 { "rope_rotate_bf16" } else { "rope_rotate_f32" };

@@ -8,7 +8,8 @@ use crate::tensor::DType;
 
 impl Kernel for Cuda {
     fn swiglu_forward(&self, mut args: Forward<'_>) -> Result<(), OpError> {
-        let [rows, ffn] = [args.out.shape()[0], args.out.shape()[1]];
+        let rows = args.out.shape()[0];
+        let ffn = args.out.shape()[1];
         let t = self.expect_activation("swiglu::forward inp", args.inp.dtype())?;
         let out = self.tensor_address_mut("swiglu::forward out", &mut args.out, t)?;
         let inp = self.tensor_address("swiglu::forward inp", args.inp, t)?;
@@ -25,7 +26,8 @@ impl Kernel for Cuda {
     }
 
     fn swiglu_backward(&self, mut args: Backward<'_>) -> Result<(), OpError> {
-        let [rows, ffn] = [args.dout.shape()[0], args.dout.shape()[1]];
+        let rows = args.dout.shape()[0];
+        let ffn = args.dout.shape()[1];
         let t = self.expect_activation("swiglu::backward inp", args.inp.dtype())?;
         let dinp = self.tensor_address_mut("swiglu::backward dinp", &mut args.dinp, t)?;
         let dout = self.tensor_address("swiglu::backward dout", args.dout, t)?;

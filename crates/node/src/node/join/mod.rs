@@ -124,7 +124,8 @@ impl Newcomer {
         for member in relays.chain(&entrance.members) {
             network.add_addresses(member);
         }
-        let (dir, asked) = (dir.to_owned(), Cell::new(0));
+        let dir = dir.to_owned();
+        let asked = Cell::new(0);
         Ok(Self { dir, key, entrance, asked, network, runtime })
     }
 
@@ -153,7 +154,8 @@ impl Newcomer {
         name: &str,
         next_block: u64,
     ) -> Result<AdmissionProgress, JoinError> {
-        let (name, addresses) = (name.to_owned(), self.network.address().addresses);
+        let name = name.to_owned();
+        let addresses = self.network.address().addresses;
         let contact = Contact { name, addresses, version: unix_time() };
         let federation = self.entrance.federation;
         let contact = SignedContact::new(&self.key, federation, contact);
@@ -175,7 +177,8 @@ impl Newcomer {
         welcome: &Welcome,
     ) -> Result<Ledger, JoinError> {
         let (mut store, restored) = Store::load(&database(&self.dir), &Ledger::new(rules))?;
-        let (known, id) = (restored.ledger, self.key.public_key());
+        let known = restored.ledger;
+        let id = self.key.public_key();
         if known.members().contains_key(&id) {
             return Ok(known);
         }
@@ -201,7 +204,8 @@ impl Newcomer {
     }
 
     fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
-        let (members, mut tries) = (&self.entrance.members, 0);
+        let members = &self.entrance.members;
+        let mut tries = 0;
         let response = loop {
             let Some(member) = members.get(self.asked.get()) else {
                 return Err(JoinError::NoAddress);

@@ -40,7 +40,8 @@ impl Readiness {
         format: &UpdateFormat,
         size: usize,
     ) -> io::Result<Self> {
-        let (free, needed) = (free_bytes(dir)?, needed_disk_bytes(genesis, format, size));
+        let free = free_bytes(dir)?;
+        let needed = needed_disk_bytes(genesis, format, size);
         let what = format!("{} free, about {} needed", gib(free), gib(needed));
         let remedy = "free up space, or choose another disk with --dir";
         Ok(if free >= needed { Self::Good(what) } else { Self::Bad(what, remedy) })
@@ -53,7 +54,8 @@ pub fn needed_disk_bytes(genesis: &Genesis, format: &UpdateFormat, size: usize) 
     // The bounds do not depend on the initial state.
     let rules = genesis.rules(Hash([0; 32]), &updates);
     let members = genesis.members.len() as u64 + 1;
-    let (update, snapshot) = (updates.get(size).copied().unwrap_or(0), format.snapshot_bytes(size));
+    let update = updates.get(size).copied().unwrap_or(0);
+    let snapshot = format.snapshot_bytes(size);
     let stored = StorageBounds::usual(&rules, members);
     let footprint = NodeFootprint::new(stored, members, update, snapshot);
     // The chain and the logs are small.

@@ -87,7 +87,8 @@ impl Node {
     /// Publishes the member list to the network and to commands, if it has changed.
     pub(super) fn publish_members(&mut self) -> Result<(), Error> {
         self.sign_contact()?;
-        let (now, ledger) = (self.now(), self.replica.ledger());
+        let now = self.now();
+        let ledger = self.replica.ledger();
         let admitted = &mut self.membership.admitted;
         admitted.extend(ledger.members().keys().map(|id| (*id, now)));
         let expired = admitted.extract_if(.., |_, seen| *seen + FORMER_MEMBER_TIME < now).count();
@@ -131,8 +132,10 @@ impl Node {
 
     /// Requests contacts from the members, round-robin.
     fn ask_for_contacts(&mut self) {
-        let (now, ledger) = (self.now(), self.replica.ledger());
-        let (book, connected) = (&self.membership.book, self.network.connected());
+        let now = self.now();
+        let ledger = self.replica.ledger();
+        let book = &self.membership.book;
+        let connected = self.network.connected();
         let has_unknown_invitee = |id: &&PeerId| {
             let invitee = ledger.members().get(id).and_then(|member| member.invites());
             invitee.is_some_and(|invitee| book.contact(&invitee).is_none())
@@ -153,7 +156,8 @@ impl Node {
             false => inviters.get(turn / 2 % inviters.len()).copied(),
         };
         let Some(&peer) = peer else { return };
-        (self.membership.asked, self.membership.questions) = (now, turn + 1);
+        self.membership.asked = now;
+        self.membership.questions = turn + 1;
         let network = self.network.clone();
         self.tasks.spawn(async move {
             let request = NodeRequest::Contacts.encode();
@@ -174,7 +178,8 @@ impl Node {
     /// Invites the users of this member's invitations, and other members' invitees if the rules or
     /// the operator approve them. A member can invite one node at a time.
     fn invite_newcomers(&mut self) -> Result<(), Error> {
-        let (now, id) = (self.now(), self.replica.id());
+        let now = self.now();
+        let id = self.replica.id();
         let ledger = self.replica.ledger();
         let Some(own) = ledger.members().get(&id) else { return Ok(()) };
         let has_joined = |id: &PeerId| {
@@ -344,7 +349,8 @@ impl Node {
         if ledger.members().contains_key(&from) {
             return Ok(Ok(record));
         }
-        let (now, members) = (unix_time(), ledger.members().len());
+        let now = unix_time();
+        let members = ledger.members().len();
         Ok(match ledger.rules().invited_stake {
             None => Err(AdmissionRefusal::Closed),
             _ if record.expires <= now => {
@@ -379,15 +385,16 @@ pub fn invite(
     hours: u64,
     only_for: Option<PeerId>,
 ) -> Result<Invitation, Error> {
-    let (id, federation) = (key.public_key(), genesis.hash());
+    let id = key.public_key();
+    let federation = genesis.hash();
     let list = MemberList::read(dir).ok_or(Error::NotStarted)?;
     let own = list.members.iter().find(|member| member.key == id).ok_or(Error::NotMember { id })?;
     let relays = list.members.iter().filter(|member| member.key != id).map(|member| {
         let relays = member.addresses.iter().filter(|address| address.is_relay());
         PeerAddress { peer: member.key, addresses: NodeAddress::bounded(relays.cloned()) }
     });
-    let (validators, expires) =
-        (list.validators(), unix_time().saturating_add(hours.saturating_mul(3600)));
+    let validators = list.validators();
+    let expires = unix_time().saturating_add(hours.saturating_mul(3600));
     Ok(Invitation {
         federation,
         expires,

@@ -33,7 +33,8 @@ impl Node {
         if replace(&mut self.collector.is_recovered, true) {
             return Ok(());
         }
-        let (ledger, blobs) = (self.replica.ledger(), self.network.blobs());
+        let ledger = self.replica.ledger();
+        let blobs = self.network.blobs();
         let is_here = |blob: &BlobRef| blobs.size_bytes(blob.hash) == Some(blob.size_bytes);
         let closed = ledger.rounds().values().filter_map(|record| record.closed.as_ref());
         let counted = closed.flat_map(|closed| closed.counted().map(UpdateKey::from_accepted));
@@ -70,7 +71,8 @@ impl Node {
         let (garbage, unreferenced): (BTreeSet<_>, _) = stored
             .filter(|blob| !used.contains(blob))
             .partition(|blob| self.collector.unreferenced.contains(blob));
-        (self.collector.unreferenced, self.collector.collected_at) = (unreferenced, now);
+        self.collector.unreferenced = unreferenced;
+        self.collector.collected_at = now;
         self.tasks.spawn_blocking(move || {
             for BlobRef { hash, size_bytes } in garbage {
                 // A receipt may name a needed blob with a false size.

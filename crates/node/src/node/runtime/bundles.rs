@@ -115,13 +115,15 @@ impl Bundles {
 impl Node {
     /// Starts the transfers of all wanted bundles and cancels the others, twice a second.
     pub(super) fn update_bundles(&mut self) -> Result<(), Error> {
-        let (now, history, ledger) = (self.now(), self.spool.history(), self.replica.ledger());
+        let now = self.now();
+        let history = self.spool.history();
+        let ledger = self.replica.ledger();
         if self.bundles.looked.is_some_and(|looked| now < looked + LOOK_INTERVAL) {
             return Ok(());
         }
         self.bundles.looked = Some(now);
-        let (federation, requested) =
-            (&self.bundles.genesis.federation, history.requested_bundles()?);
+        let federation = &self.bundles.genesis.federation;
+        let requested = history.requested_bundles()?;
         let mut wanted = ledger.datasets_in_use();
         wanted.extend(history.bundles()?);
         wanted.extend(requested.iter().chain(&federation.model_files));
@@ -172,7 +174,9 @@ impl Node {
 
 impl Transfer {
     async fn run(self: Arc<Self>) -> Done {
-        let (id, history, name) = (self.id, &self.history, self.name());
+        let id = self.id;
+        let history = &self.history;
+        let name = self.name();
         let is_new = !history.has_bundle(id);
         let show_progress = async {
             for seconds in 1_u64.. {
@@ -205,7 +209,8 @@ impl Transfer {
     }
 
     async fn transfer(self: &Arc<Self>) -> Result<(), TransferError> {
-        let (id, network) = (self.id, &self.network);
+        let id = self.id;
+        let network = &self.network;
         if id.size_bytes > Bundle::MAX_INDEX_BYTES {
             return Err(history::Error::InvalidIndex.into());
         }
@@ -213,7 +218,8 @@ impl Transfer {
         fetch(network, id, None, None, MAX_INDEX_PAUSE).await;
         let index = network.blobs().read(id.hash)?.unwrap_or_default();
         let bundle = Bundle::parse(&index)?;
-        let (bundle, mut missing) = (self.index.get_or_init(|| bundle), Vec::new());
+        let bundle = self.index.get_or_init(|| bundle);
+        let mut missing = Vec::new();
         for file in bundle.files() {
             let own = file.clone();
             match self.blocking(move |this| this.store_file(&own, is_intact)).await? {
@@ -246,7 +252,9 @@ impl Transfer {
     /// Puts the index into the blob store if this machine has it or can compute it. Returns whether
     /// the history has all files. Trainers verify the tokens that they read, so a restart need not.
     fn store_index(&self) -> Result<bool, TransferError> {
-        let (id, blobs, dir) = (self.id, self.network.blobs(), self.history.bundle_dir(self.id));
+        let id = self.id;
+        let blobs = self.network.blobs();
+        let dir = self.history.bundle_dir(self.id);
         self.history.set_bundle_state(id, &BundleState::Unseen)?;
         let is_stored = self.is_stored(id, false)?;
         if let Ok(bundle) = self.history.open_bundle(id) {
@@ -270,7 +278,8 @@ impl Transfer {
         if self.is_stored(file.blob, is_trusted)? {
             return Ok(true);
         }
-        let (blobs, own) = (self.network.blobs(), self.history.bundle_dir(self.id));
+        let blobs = self.network.blobs();
+        let own = self.history.bundle_dir(self.id);
         let paths = [&*own].into_iter().chain(self.local_copy()).map(|dir| dir.join(&file.name));
         for path in paths.filter(|path| has_size(path, file.blob)) {
             // Whoever shares the spool could link to the node's key here.
@@ -407,7 +416,8 @@ mod tests {
 
     #[test]
     fn only_bulk_files_on_the_same_file_system_need_no_space() {
-        let (dir, hash) = (tempfile::tempdir().unwrap(), Hash([0; 32]));
+        let dir = tempfile::tempdir().unwrap();
+        let hash = Hash([0; 32]);
         let files = [("a.json", 1), ("b.tokens", 20), (history::WEIGHTS_FILE, 300)].map(
             |(name, size_bytes)| BundleFile {
                 name: name.into(),

@@ -93,11 +93,14 @@ impl Node {
     }
 
     fn download_update(&mut self, key: UpdateKey) -> AbortHandle {
-        let (network, format, ledger) =
-            (self.network.clone(), self.format.clone(), self.replica.ledger());
+        let network = self.network.clone();
+        let format = self.format.clone();
+        let ledger = self.replica.ledger();
         let size = ledger.growths().size(key.round).into();
-        let (is_closed, sampler) = (key.round < ledger.open_round(), self.sampler);
-        let (backlog, checks) = (self.downloads.backlog.clone(), self.downloads.checks.clone());
+        let is_closed = key.round < ledger.open_round();
+        let sampler = self.sampler;
+        let backlog = self.downloads.backlog.clone();
+        let checks = self.downloads.checks.clone();
         self.tasks.spawn(async move {
             let turns = is_closed.then_some(&*backlog);
             let senders =
@@ -115,7 +118,8 @@ impl Node {
     }
 
     fn download_snapshot(&mut self, round: u64, blob: BlobRef) -> AbortHandle {
-        let (network, report) = (self.network.clone(), self.report.clone());
+        let network = self.network.clone();
+        let report = self.report.clone();
         let total = mib(blob.size_bytes);
         report(&format!("fetching the weights before round {round}: {total:.1} MiB"));
         self.tasks.spawn(async move {
@@ -146,7 +150,8 @@ impl Node {
         self.downloads.finish(Download::Update(key));
         let stored = match checked {
             Ok(sample) => {
-                let (ledger, scales) = (self.replica.ledger(), &mut self.inventory.scales);
+                let ledger = self.replica.ledger();
+                let scales = &mut self.inventory.scales;
                 let scale = self.drift.observe(ledger, key, sample);
                 scales.retain(|key, _| key.round >= ledger.open_round());
                 if scale < UpdateScale::FULL {
@@ -198,7 +203,8 @@ pub(super) async fn fetch(
     turns: Option<&Semaphore>,
     max_pause: Duration,
 ) -> Senders {
-    let (mut senders, mut pause) = (Senders::new(), FIRST_PAUSE);
+    let mut senders = Senders::new();
+    let mut pause = FIRST_PAUSE;
     loop {
         let turn = match turns {
             Some(turns) => turns.acquire().await.ok(),

@@ -104,7 +104,8 @@ impl Node {
             }
             LedgerEvent::UpgradeAgreed(_) => self.warn_of_upgrade(),
             LedgerEvent::GrowthAgreed { round, size } => {
-                let (now, then) = (size.saturating_sub(1) as usize, *size as usize);
+                let now = size.saturating_sub(1) as usize;
+                let then = *size as usize;
                 (self.report)(&format!(
                     "the model grows after round {round}, from {} to {} parameters: enough \
                      members can train the larger one",

@@ -53,7 +53,8 @@ impl Node {
             }
             Ok(LocalRequest::Chain) => {
                 _ = fs::remove_file(path);
-                let (chain, genesis) = (self.store.chain()?, self.membership.genesis.clone());
+                let chain = self.store.chain()?;
+                let genesis = self.membership.genesis.clone();
                 let path = response_path(path);
                 // It needs many blocks, so it is written in the background.
                 tokio::task::spawn_blocking(move || {

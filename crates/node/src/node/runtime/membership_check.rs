@@ -10,7 +10,9 @@ use crate::node::request::NodeRequest;
 impl Node {
     /// Polls the validators periodically while the connected ones lack a quorum.
     pub(super) fn check_membership(&mut self) {
-        let (now, ledger, id) = (self.now(), self.replica.ledger(), self.replica.id());
+        let now = self.now();
+        let ledger = self.replica.ledger();
+        let id = self.replica.id();
         let connected = self.network.connected();
         let has_quorum = ledger.is_decided(|other, _| *other == id || connected.contains(other));
         if has_quorum || !ledger.members().contains_key(&id) || now < self.membership.next_check {
@@ -20,7 +22,8 @@ impl Node {
         let network = self.network.clone();
         let request = NodeRequest::MembershipEnded { height: ledger.height() }.encode();
         let has_ended = is_confirmed(ledger, &self.membership.book, id, move |address| {
-            let (network, request) = (network.clone(), request.clone());
+            let network = network.clone();
+            let request = request.clone();
             async move { network.ask(&address, &request, 1).await.is_ok_and(|reply| reply == [1]) }
         });
         self.tasks.spawn(async move {

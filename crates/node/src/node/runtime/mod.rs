@@ -259,7 +259,9 @@ impl Node {
     /// Writes the status if it is due, or if the node has come to this `end`.
     fn write_status(&mut self, end: Option<&Result<(), Error>>) -> Result<(), Error> {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
-        let (proofs, has_trainer, pool) = (&self.proofs.kept, self.has_trainer, self.pool.as_ref());
+        let proofs = &self.proofs.kept;
+        let has_trainer = self.has_trainer;
+        let pool = self.pool.as_ref();
         let view = NodeView { replica, network, inventory, orders, proofs, has_trainer, pool };
         reporter.write(&view, end)
     }

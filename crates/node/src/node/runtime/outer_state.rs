@@ -163,7 +163,8 @@ impl OuterJob {
         blobs: &BlobStore,
         draft: Option<&Path>,
     ) -> Result<OuterProgress, history::Error> {
-        let (first, locate) = (self.first, &|blob: BlobRef| blobs.path_of(blob.hash));
+        let first = self.first;
+        let locate = &|blob: BlobRef| blobs.path_of(blob.hash);
         let snapshot = &self.snapshot.map_or_else(|| self.initial.clone(), locate);
         let inputs = ReplayInputs { first, snapshot, rounds: &self.rounds, locate };
         let Some(draft) = draft else {

@@ -21,7 +21,8 @@ where
     Ask: Fn(PeerAddress) -> Reply,
     Reply: Future<Output = bool> + Send + 'static,
 {
-    let (quorum, validators) = (ledger.rules().quorum, ledger.validators());
+    let quorum = ledger.rules().quorum;
+    let validators = ledger.validators();
     let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
     let others = validators.iter().filter(|member| member.id != own);
     let mut sample: Vec<_> = others.map(|it| (book.address(it.id), it.stake)).collect();

@@ -94,7 +94,8 @@ impl Node {
     pub(super) fn check_proof(&mut self, dispute: DisputeId, proof: BlobRef) -> AbortHandle {
         let is_meant = |order: &&ProofOrder| order.transcript.id == dispute;
         let order = self.orders.proofs.iter().find(is_meant).expect("it was just ordered");
-        let (network, verifier) = (self.network.clone(), self.proofs.verifier.clone());
+        let network = self.network.clone();
+        let verifier = self.proofs.verifier.clone();
         let transcript = Some(order.transcript.clone());
         self.tasks.spawn(async move {
             let verdict = verifier.fetch_and_check(&network, proof, transcript).await;
@@ -120,7 +121,8 @@ impl Node {
     /// Starts the task for the proof of a conviction, which this node may not have seen before.
     /// After a restart it runs again, which repairs a damaged file.
     pub(super) fn keep_proof(&mut self, proof: BlobRef) -> AbortHandle {
-        let (network, verifier) = (self.network.clone(), self.proofs.verifier.clone());
+        let network = self.network.clone();
+        let verifier = self.proofs.verifier.clone();
         let dir = std::path::absolute(&self.dir).unwrap_or_else(|_| self.dir.clone());
         self.tasks.spawn(async move {
             let finding = match verifier.fetch_and_check(&network, proof, None).await {
@@ -165,8 +167,9 @@ impl Verifier {
         loop {
             fetch(network, proof, challenger, None, max_pause).await;
             let turn = self.turn.clone().acquire_owned().await;
-            let (this, blobs, transcript) =
-                (self.clone(), network.blobs().clone(), transcript.clone());
+            let this = self.clone();
+            let blobs = network.blobs().clone();
+            let transcript = transcript.clone();
             let check = move || {
                 let _turn = turn;
                 let bytes = read_intact(&blobs, proof)?;

@@ -75,17 +75,20 @@ impl SpoolReader {
         format: Arc<UpdateFormat>,
         blobs: Arc<BlobStore>,
     ) -> Self {
-        let (monitor, now) = (TrainerMonitor::default(), Instant::now());
+        let monitor = TrainerMonitor::default();
+        let now = Instant::now();
         Self { spool, member, format, blobs, monitor, testimonies_at: now, update_at: now }
     }
 
     fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
-        let (now, mut results) = (Instant::now(), None);
+        let now = Instant::now();
+        let mut results = None;
         if now >= self.testimonies_at {
             self.testimonies_at = now + TESTIMONY_INTERVAL;
             let testimonies =
                 self.spool.testimonies()?.into_iter().map(|it| (it.span, it)).collect();
-            let (moves, evaluation) = (self.read_moves()?, self.spool.evaluation()?);
+            let moves = self.read_moves()?;
+            let evaluation = self.spool.evaluation()?;
             let pool = self.spool.pool_status()?;
             results = Some(TrainerResults { testimonies, moves, evaluation, pool });
         }
@@ -150,12 +153,15 @@ impl Node {
     /// Starts a poll, unless one is running.
     pub(super) fn read_spool(&mut self) {
         let Some(mut reader) = self.spool_reader.take() else { return };
-        let (ledger, id) = (self.replica.ledger(), self.replica.id());
-        let (round, inventory) = (ledger.open_round(), &self.inventory);
+        let ledger = self.replica.ledger();
+        let id = self.replica.id();
+        let round = ledger.open_round();
+        let inventory = &self.inventory;
         let size = ledger.growths().size(round);
         let is_stored = |it: &Receipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
         let known = inventory.receipt.clone().filter(is_stored);
-        let (max_bytes, sampler) = (ledger.max_update_bytes(size), self.sampler);
+        let max_bytes = ledger.max_update_bytes(size);
+        let sampler = self.sampler;
         let wanted = WantedUpdate { round, size: size.into(), max_bytes, sampler, known };
         self.tasks.spawn_blocking(move || {
             let news = reader.poll(&wanted)?;
@@ -171,14 +177,17 @@ impl Node {
         if let Some(TrainerResults { testimonies, moves, evaluation, pool }) = news.results {
             let inventory = &mut self.inventory;
             self.has_changed |= inventory.testimonies != testimonies || inventory.moves != moves;
-            (inventory.testimonies, inventory.moves, self.pool) = (testimonies, moves, pool);
+            inventory.testimonies = testimonies;
+            inventory.moves = moves;
+            self.pool = pool;
             self.reporter.add_evaluation(self.replica.ledger(), &evaluation);
         }
         if let Some(OwnUpdate { receipt, work, checked }) = news.update {
             self.reporter.add_work(self.replica.ledger(), &receipt, &work);
             let key = UpdateKey::new(self.replica.id(), &receipt);
             self.take_update(key, BTreeMap::new(), checked);
-            (self.inventory.receipt, self.has_changed) = (Some(receipt), true);
+            self.inventory.receipt = Some(receipt);
+            self.has_changed = true;
         }
     }
 }

@@ -59,7 +59,8 @@ impl SpoolWriter {
         wanted: SpoolContents,
         added: &[ClosedRound],
     ) -> Result<Option<BlobRef>, Error> {
-        let (history, blobs) = (self.spool.history(), &self.blobs);
+        let history = self.spool.history();
+        let blobs = &self.blobs;
         let is_lost = |blob: &BlobRef| !blobs.path(blob.hash).is_some_and(|path| path.exists());
         for (round, blob) in &wanted.snapshots {
             if self.written.as_ref().is_none_or(|it| it.snapshots.get(round) != Some(blob)) {
@@ -112,7 +113,8 @@ impl SpoolWriter {
 impl Node {
     /// Starts writing the current orders, unless they are written or a write is running.
     pub(super) fn write_spool(&mut self) {
-        let (ledger, orders) = (self.replica.ledger(), &self.orders);
+        let ledger = self.replica.ledger();
+        let orders = &self.orders;
         let wanted = SpoolContents {
             training: orders.training.clone(),
             audits: orders.audits.clone(),
@@ -153,7 +155,8 @@ mod tests {
         let blob = BlobRef { hash: blobs.add_bytes(b"state").unwrap(), size_bytes: 5 };
         let mut writer = SpoolWriter::new(spool, blobs.clone(), false);
         let mut write = |lost_blobs| {
-            let (snapshots, rounds) = ([(4, blob)].into(), [4].into());
+            let snapshots = [(4, blob)].into();
+            let rounds = [4].into();
             let wanted = SpoolContents { snapshots, rounds, lost_blobs, ..Default::default() };
             let added = writer.begin_write(&wanted);
             assert_eq!(writer.write(wanted, &[]).unwrap(), None);

@@ -31,7 +31,9 @@ impl Node {
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let mut config = setup.network_config();
         let NodeSetup { dir, genesis, outer, cpu, key, pace, name, report, .. } = setup;
-        let (id, format, is_archive) = (key.public_key(), outer.format().clone(), setup.archive);
+        let id = key.public_key();
+        let format = outer.format().clone();
+        let is_archive = setup.archive;
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
         let is_on_probation = own_record(&restored.ledger, id)?.is_newcomer();

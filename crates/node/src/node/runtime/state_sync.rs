@@ -74,8 +74,9 @@ impl Node {
 
     /// Starts fetching the ledger if block sync is too slow or stuck.
     pub(super) fn sync_if_behind(&mut self) {
-        let (now, ledger, behind) =
-            (self.now(), self.replica.ledger(), self.replica.blocks_behind());
+        let now = self.now();
+        let ledger = self.replica.ledger();
+        let behind = self.replica.blocks_behind();
         let height = ledger.height();
         let since = self.sync.behind.filter(|(at, _)| *at == height).map_or(now, |(_, at)| at);
         self.sync.behind = (behind > 0).then_some((height, since));
@@ -91,9 +92,11 @@ impl Node {
         // A member that stalls is not asked first every time.
         let first = self.sync.attempts % members.len().max(1);
         members.rotate_left(first);
-        (self.sync.not_before, self.sync.attempts) = (Duration::MAX, self.sync.attempts + 1);
-        let (network, rules, trusted) =
-            (self.network.clone(), ledger.rules().clone(), ledger.validators());
+        self.sync.attempts = self.sync.attempts + 1;
+        self.sync.not_before = Duration::MAX;
+        let network = self.network.clone();
+        let rules = ledger.rules().clone();
+        let trusted = ledger.validators();
         let above = height + behind / 2;
         self.tasks.spawn(async move {
             let synced = fetch_ledger(&network, &members, &rules, &trusted, above).await;

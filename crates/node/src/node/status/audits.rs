@@ -171,7 +171,8 @@ impl OpenAudit {
 
 impl OpenDispute {
     fn new(ledger: &Ledger, record: &DisputeRecord) -> Self {
-        let (party, tick) = (record.mover(), Window::Audit.tick(ledger.rules()));
+        let party = record.mover();
+        let tick = Window::Audit.tick(ledger.rules());
         let seat = ledger.party_seat(&record.id, party).filter(|_| record.proof.is_none());
         // The current tick may be almost over.
         let ticks = record.ticks_left(party).saturating_sub(1);
@@ -221,7 +222,8 @@ impl AuditsStatus {
                 ("attested", format!("{} reproduced {} bit for bit", name(auditor), of(span)))
             }
             LedgerEvent::SpanChallenged { span, auditor, round } => {
-                let (auditor, span) = (name(auditor), of(span));
+                let auditor = name(auditor);
+                let span = of(span);
                 ("challenged", format!("{auditor} replayed {span}: round {round} differs"))
             }
             LedgerEvent::SpanAcquitted { span } => {

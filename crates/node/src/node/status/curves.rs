@@ -65,7 +65,8 @@ pub(super) struct CurveLog {
 impl CurveLog {
     /// Reads the log in a node's directory, and continues it.
     pub fn open(dir: &Path) -> Self {
-        let (path, mut curves) = (RunDir::new(dir).metrics(), Curves::default());
+        let path = RunDir::new(dir).metrics();
+        let mut curves = Curves::default();
         let log = StepLog::resume(&path, u64::MAX).and_then(|log| {
             for line in BufReader::new(File::open(&path)?).split(b'\n') {
                 let line = line?;
@@ -119,7 +120,8 @@ impl Curves {
     fn add(&mut self, record: &MetricsRecord) {
         let step = record.step();
         for (tag, value) in record.scalars().iter().filter(|(_, value)| value.is_finite()) {
-            let (tag, source): (&str, _) = (tag, tag.strip_prefix(SOURCE_LOSS));
+            let source = tag.strip_prefix(SOURCE_LOSS);
+            let tag: &str = tag;
             let has_room = self.series.len() < MAX_SERIES || self.series.contains_key(tag);
             let is_shown = [TRAINING_LOSS, HELDOUT_LOSS, LEARNING_RATE, THROUGHPUT].contains(&tag);
             if is_shown || (source.is_some() && has_room) {

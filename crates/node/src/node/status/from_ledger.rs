@@ -91,7 +91,8 @@ fn median_loss(closed: &ClosedRound) -> Option<f64> {
     // JSON has no NaN.
     let mut claims: Vec<_> = claims.filter(|(loss, _)| loss.is_finite()).collect();
     claims.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let (all, mut below) = (claims.iter().map(|(_, weight)| weight).sum::<u64>(), 0);
+    let all = claims.iter().map(|(_, weight)| weight).sum::<u64>();
+    let mut below = 0;
     claims.into_iter().find_map(|(loss, weight)| {
         below += weight;
         (below > all / 2).then_some(loss)
@@ -198,8 +199,8 @@ mod tests {
     use super::*;
 
     fn update(loss: f32, weight: u64) -> AcceptedUpdate {
-        let (update, losses) =
-            (BlobRef { hash: Hash([0; 32]), size_bytes: 1 }, vec![loss.to_bits()]);
+        let update = BlobRef { hash: Hash([0; 32]), size_bytes: 1 };
+        let losses = vec![loss.to_bits()];
         let receipt = Receipt {
             round: 0,
             span_start: 0,

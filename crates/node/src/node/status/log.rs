@@ -37,7 +37,8 @@ struct Logged {
 impl StatusLog {
     /// The lines for what is new in `status`.
     pub fn lines(&mut self, status: &NodeStatus, commands: &StartCommands) -> Vec<String> {
-        let (now, mut facts) = (status.time, BTreeMap::new());
+        let now = status.time;
+        let mut facts = BTreeMap::new();
         facts.insert(Subject::Node, status.state(commands, now));
         if status.phase == NodePhase::Stopped {
             return facts.values().map(|state| line(state, "")).collect();
@@ -52,7 +53,8 @@ impl StatusLog {
             facts.insert(Subject::Member(member.id), Fact { name, ..status.member_state(member) });
         }
         for member in &status.members {
-            let (subject, name) = (Subject::Vote(member.id), format!("vote of {}", member.name));
+            let subject = Subject::Vote(member.id);
+            let name = format!("vote of {}", member.name);
             let backed = status.proposals.iter().find(|it| it.backers.contains(&member.id));
             if let Some(proposal) = backed {
                 facts.insert(subject, Fact { name, ..status.proposal(proposal, commands) });
@@ -80,7 +82,8 @@ impl StatusLog {
             Subject::Node => fact.severity > Severity::Good,
             _ => fact.severity > Severity::Waiting,
         };
-        let (mut remark, mut refilled_at) = (String::new(), now);
+        let mut remark = String::new();
+        let mut refilled_at = now;
         if let Some(last) = self.subjects.get_mut(&subject) {
             let age = now.saturating_sub(last.since);
             let lasted = format_duration(age as f64);
@@ -101,7 +104,8 @@ impl StatusLog {
             }
             refilled_at = last.refilled_at.max(now) + SECONDS_PER_LINE;
         }
-        let (text, repeat_at) = (line(&fact, &remark), now + FIRST_REPEAT_SECONDS);
+        let text = line(&fact, &remark);
+        let repeat_at = now + FIRST_REPEAT_SECONDS;
         self.subjects.insert(subject, Logged { fact, since: now, repeat_at, refilled_at });
         Some(text)
     }

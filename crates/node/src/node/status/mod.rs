@@ -319,7 +319,8 @@ impl RoundStatus {
         let mut counted: Vec<_> = self.counted.iter().map(&name).collect();
         counted.sort();
         let own = self.own.map_or_else(String::new, |own| {
-            let (computed, waited) = (own.computed_seconds, own.waited_seconds);
+            let computed = own.computed_seconds;
+            let waited = own.waited_seconds;
             let batches = describe_batches(own.batches_per_step);
             format!(" (computed {computed:.1}, waited {waited:.1}{batches})")
         });

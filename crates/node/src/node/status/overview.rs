@@ -88,7 +88,8 @@ impl Fact {
 impl NodeStatus {
     /// The human-readable status, most important first. `now` is Unix time.
     pub fn topics(&self, commands: &StartCommands, now: u64) -> Vec<Topic> {
-        let (is_alive, mut node) = (self.is_alive(now), vec![self.state(commands, now)]);
+        let is_alive = self.is_alive(now);
+        let mut node = vec![self.state(commands, now)];
         if is_alive {
             node.push(self.trainer(commands));
         }
@@ -103,7 +104,8 @@ impl NodeStatus {
 
     pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {
         let ProposalStatus { id, changes, backers, stake_share } = proposal;
-        let (names, percent) = (list(backers.iter().map(|id| self.name(id))), 100.0 * stake_share);
+        let names = list(backers.iter().map(|id| self.name(id)));
+        let percent = 100.0 * stake_share;
         let detail =
             format!("backed by {names}: {percent:.0}% of the stake; needs over two thirds");
         let fact = Fact::new("proposal", changes).detail(detail).with_severity(Severity::Waiting);
@@ -117,7 +119,8 @@ impl NodeStatus {
         let [counted, total] =
             [self.counted_tokens, self.total_tokens].map(|tokens| format_si(tokens as f64, ""));
         let progress = Fact::new("progress", format!("{:.1}%", 100.0 * self.progress()));
-        let (pace, rounds) = (self.pace(), self.round);
+        let pace = self.pace();
+        let rounds = self.round;
         let rounds = match self.rounds_left() {
             Some(0) | None => format!("{rounds} rounds done"),
             Some(left) => format!("round {rounds} of about {}", rounds.saturating_add(left)),
@@ -177,7 +180,8 @@ impl NodeStatus {
         let passed = Fact::new("audits passed", audits.attestations);
         let passed = passed.detail(format!("{} pending for this member", audits.own_pending));
         let open = audits.open.iter().map(|audit| {
-            let (author, first) = (self.name(&audit.span.author), audit.span.first);
+            let author = self.name(&audit.span.author);
+            let first = audit.span.first;
             let name = format!("{author}, rounds {first} to {}", audit.end.saturating_sub(1));
             let fact = Fact::new(name, audit.state(|id| self.name(id)));
             if audit.challenging.is_empty() { fact } else { fact.with_severity(Severity::Warning) }
@@ -199,7 +203,8 @@ impl NodeStatus {
         let tokens = format!("{} tokens", format_si(given.tokens as f64, ""));
         let mut facts = vec![Fact::new("updates counted", given.updates).detail(tokens)];
         if let Some(own) = self.rounds.iter().rev().find_map(|done| done.own) {
-            let (computed, waited) = (own.computed_seconds, own.waited_seconds);
+            let computed = own.computed_seconds;
+            let waited = own.waited_seconds;
             let share = format!("{:.0}%", 100.0 * computed / (computed + waited).max(1e-3));
             let [computed, waited] = [computed, waited].map(format_duration);
             let detail = format!("computed {computed} and waited {waited} in its last round");

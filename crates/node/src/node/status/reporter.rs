@@ -182,7 +182,8 @@ impl Reporter {
 
     /// The trainer of this member has worked for a round.
     pub fn add_work(&mut self, ledger: &Ledger, receipt: &Receipt, work: &UpdateWork) {
-        let (round, batches) = (receipt.round, u64::from(receipt.batches));
+        let round = receipt.round;
+        let batches = u64::from(receipt.batches);
         let steps = ledger.rounds().get(&round).map_or(0, |record| record.plan.steps);
         let own = OwnWork {
             tokens: (batches * steps).saturating_mul(ledger.rules().batch_tokens),
@@ -212,7 +213,8 @@ impl Reporter {
 
     /// Records an event. The replica has applied its block.
     pub fn note_event(&mut self, replica: &Replica<Tendermint>, event: &LedgerEvent) {
-        let (ledger, names) = (replica.ledger(), &self.names);
+        let ledger = replica.ledger();
+        let names = &self.names;
         // A node that catches up sees rounds close faster than they did.
         let is_current = replica.is_current() && replica.blocks_behind() <= 1;
         if let Some(entry) = self.audits.note(event, unix_time(), |id| name_in(names, id)) {
@@ -340,7 +342,8 @@ impl Reporter {
         self.members = self.members(view);
         self.audits.follow(ledger, view.orders);
         let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view) };
-        let (rules, state) = (ledger.rules(), view.inventory.states.keys().next_back().copied());
+        let rules = ledger.rules();
+        let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
         let missing_bytes = |blob: &BlobRef| {
@@ -389,7 +392,8 @@ impl Reporter {
     }
 
     fn members(&self, view: &NodeView) -> Vec<MemberStatus> {
-        let (ledger, peers) = (view.replica.ledger(), view.network.peers());
+        let ledger = view.replica.ledger();
+        let peers = view.network.peers();
         let member = |id: &PeerId| {
             let before = self.members.iter().find(|member| member.id == *id);
             let member = MemberStatus::new(ledger, *id, self.name(id), before);
@@ -410,7 +414,8 @@ impl Reporter {
     }
 
     fn phase(&mut self, view: &NodeView) -> NodePhase {
-        let (replica, ledger) = (view.replica, view.replica.ledger());
+        let replica = view.replica;
+        let ledger = view.replica.ledger();
         let connected = view.network.connected();
         let has_quorum = ledger.is_decided(|id, _| *id == self.member || connected.contains(id));
         let is_relayed =
@@ -453,8 +458,10 @@ impl Reporter {
     fn describe_model(&self, ledger: &Ledger) -> String {
         let size = usize::from(ledger.growths().size(ledger.open_round()));
         self.sizes.get(size).map_or_else(String::new, |dims| {
-            let (parameters, context) = (dims.parameters() as f64, self.genesis.train.seq_len);
-            let (parameters, Dims { layers, width, .. }) = (format_si(parameters, ""), dims);
+            let parameters = dims.parameters() as f64;
+            let context = self.genesis.train.seq_len;
+            let parameters = format_si(parameters, "");
+            let Dims { layers, width, .. } = dims;
             format!("{parameters} parameters, depth {layers}, width {width}, context {context}")
         })
     }

@@ -60,25 +60,32 @@ fn the_forecast_ignores_pauses_and_rounds_that_were_not_timed() {
 
 #[test]
 fn members_and_disputes_are_shown() {
-    let (mut status, id) = (example(), PeerId::from_index);
+    let mut status = example();
+    let id = PeerId::from_index;
     assert_eq!(fact(&status, "david").text(), "offline (the peer is silent)");
     assert_eq!(fact(&status, "<!-- sections -->").value, "connected, update rejected");
     // Two nodes without open ports.
     for it in &mut status.members {
-        (it.reached_us, it.received_bytes) = (None, 0);
+        it.reached_us = None;
+        it.received_bytes = 0;
     }
     assert_eq!(fact(&status, "david").severity, Severity::Waiting);
 
-    let (span, challenging) = (SpanId { first: 0, author: id(4) }, vec![id(3)]);
+    let span = SpanId { first: 0, author: id(4) };
+    let challenging = vec![id(3)];
     let dispute = OpenDispute { challenger: id(3), moves: 2, turn: Some(id(4)), seconds_left: 90 };
-    let (replaying, attesting, disputes) = (vec![], vec![], vec![dispute]);
+    let replaying = vec![];
+    let attesting = vec![];
+    let disputes = vec![dispute];
     let audit = OpenAudit { span, end: 2, replaying, attesting, challenging, disputes };
     status.audits.open.push(audit);
     let dispute = fact(&status, "david, rounds 0 to 1");
     let words = "; dispute with <!-- sections -->: move 3 is david's, within 1 min 30 s";
     assert_eq!(dispute.value, format!("challenged by <!-- sections -->{words}"));
     assert_eq!(dispute.severity, Severity::Warning);
-    (status.has_trainer, status.audits.own_pending, status.audits.due_moves) = (false, 1, 1);
+    status.has_trainer = false;
+    status.audits.own_pending = 1;
+    status.audits.due_moves = 1;
     assert_eq!(fact(&status, "trainer").severity, Severity::Warning);
 }
 
@@ -117,9 +124,12 @@ fn a_stall_is_logged_once_then_with_backoff_and_when_it_ends() {
 
 #[test]
 fn a_flapping_peer_cannot_flood_the_log_and_its_departure_is_logged() {
-    let (mut log, mut status, mut count) = (StatusLog::default(), example(), 0);
+    let mut log = StatusLog::default();
+    let mut status = example();
+    let mut count = 0;
     for time in 0..3600 {
-        (status.time, status.members[3].route) = (time, (time % 2 == 0).then(String::new));
+        status.time = time;
+        status.members[3].route = (time % 2 == 0).then(String::new);
         count +=
             log.lines(&status, &commands()).iter().filter(|it| it.contains("member d")).count();
     }

@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn only_time_while_progress_is_due_counts() {
-        let (mut watchdog, seconds) = (Watchdog::default(), Duration::from_secs);
+        let mut watchdog = Watchdog::default();
+        let seconds = Duration::from_secs;
         let mut stall = |round, now| watchdog.stall(round, Some(seconds(100)), seconds(now));
         // The trainers are queued for a day in the middle of round 3.
         let found = [(Some(3), 0), (None, 10), (Some(3), 86_400), (Some(3), 86_900)];

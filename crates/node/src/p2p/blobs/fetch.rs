@@ -82,7 +82,8 @@ pub(in crate::p2p) async fn fetch(
     size_bytes: u64,
     holders: Vec<Arc<Peer>>,
 ) -> Result<FetchReport, FetchError> {
-    let (store, limit) = (&provider.store, provider.max_blob_bytes);
+    let store = &provider.store;
+    let limit = provider.max_blob_bytes;
     if size_bytes > limit {
         return Err(FetchError::TooLarge { bytes: size_bytes, limit });
     }
@@ -135,7 +136,8 @@ impl Fetch {
         let mut spares = self.in_own_order(holders);
         let mut sources = JoinSet::new();
         // Every source costs a handshake, which is wasted if no range is left for it.
-        let (mut max_sources, mut retired) = (MAX_SOURCES.min(self.ranges()), Vec::new());
+        let mut max_sources = MAX_SOURCES.min(self.ranges());
+        let mut retired = Vec::new();
         loop {
             while sources.len() < max_sources
                 && let Some(peer) = spares.pop_front()
@@ -186,7 +188,8 @@ impl Fetch {
 
     /// The first holder, then a different order on every node, to spread the load.
     fn in_own_order(&self, mut holders: Vec<Arc<Peer>>) -> VecDeque<Arc<Peer>> {
-        let (own_id, first) = (self.provider.endpoint.id(), holders.first().map(|peer| peer.id));
+        let own_id = self.provider.endpoint.id();
+        let first = holders.first().map(|peer| peer.id);
         holders.sort_by_cached_key(|peer| {
             let mut hasher = blake3::Hasher::new();
             hasher.update(own_id.as_bytes()).update(&self.hash().0).update(&peer.id.0);
@@ -228,7 +231,8 @@ impl Fetch {
         range: Range<u64>,
         encoded: Vec<u8>,
     ) -> Result<(), DecodeFailure> {
-        let (partial, written) = (self.partial.clone(), range.clone());
+        let partial = self.partial.clone();
+        let written = range.clone();
         let decoded = spawn_blocking(move || partial.file.decode(&written, &encoded)).await;
         decoded.map_err(|e| DecodeFailure::Disk(e.into()))??;
         if self.schedule().finish(&range) {

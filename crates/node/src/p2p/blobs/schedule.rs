@@ -106,7 +106,8 @@ mod tests {
     fn late_ranges_go_to_a_second_holder() {
         let [a, b] = [1, 2].map(PeerId::from_index);
         let mut schedule = Schedule::new(vec![0..10, 10..15]);
-        let (start, patience) = (Instant::now(), Duration::from_secs(1));
+        let start = Instant::now();
+        let patience = Duration::from_secs(1);
         assert_eq!(schedule.next(a, start, patience), Next::Request(0..10));
         assert_eq!(schedule.next(b, start, patience), Next::Request(10..15));
         assert_eq!(schedule.next(b, start, patience), Next::Wait);

@@ -144,7 +144,8 @@ async fn request(
     range: &Range<u64>,
 ) -> Result<Option<Vec<u8>>, End> {
     let failed = |error: &dyn std::error::Error| End::Failed(one_line(error));
-    let (hash, size_bytes) = (fetch.hash(), fetch.size_bytes());
+    let hash = fetch.hash();
+    let size_bytes = fetch.size_bytes();
     let request = RangeRequest { hash, size_bytes, start: range.start, end: range.end };
     let opened = timeout(STALL_TIMEOUT, connection.open_bi()).await;
     let (mut send, mut receive) = opened.map_err(|e| failed(&e))?.map_err(|e| failed(&e))?;
@@ -153,7 +154,8 @@ async fn request(
 
     let expected = encoded_bytes(size_bytes, range);
     let mut response = None;
-    let (mut encoded, mut _in_flight) = (Vec::new(), None);
+    let mut encoded = Vec::new();
+    let mut _in_flight = None;
     // One extra byte proves the response invalid.
     while encoded.len() <= expected {
         let part = timeout(STALL_TIMEOUT, receive.read_chunk(PART_BYTES)).await;

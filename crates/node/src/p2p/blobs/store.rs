@@ -47,7 +47,8 @@ impl BlobStore {
     pub fn open(dir: &Path) -> Result<Self, Error> {
         // Other users who can read the node's directory must not access the store.
         neuroshard_base::files::create_dir(dir, 0o700)?;
-        let (mut sizes, mut partial) = (BTreeMap::new(), BTreeSet::new());
+        let mut sizes = BTreeMap::new();
+        let mut partial = BTreeSet::new();
         for name in files::list_names(dir)? {
             let path = dir.join(&name);
             if name.starts_with(DRAFT_PREFIX) {
@@ -159,7 +160,8 @@ impl BlobStore {
     pub(super) fn verified(&self, hash: Hash) -> io::Result<Option<VerifiedFile>> {
         let Some(size_bytes) = self.size_bytes(hash) else { return Ok(None) };
         let path = self.path_of(hash);
-        let (data, tree) = (File::open(&path)?, File::open(tree_path(&path))?);
+        let data = File::open(&path)?;
+        let tree = File::open(tree_path(&path))?;
         Ok(Some(VerifiedFile { hash, size_bytes, data, tree }))
     }
 

@@ -59,7 +59,8 @@ impl RelayDialer {
         addresses: &[NodeAddress],
         is_proxied: bool,
     ) -> Result<impl AsyncRead + AsyncWrite + use<>, Option<io::Error>> {
-        let (mut attempts, mut errors) = (JoinSet::new(), Vec::new());
+        let mut attempts = JoinSet::new();
+        let mut errors = Vec::new();
         for (index, to) in addresses.iter().enumerate() {
             let uri = format!("https://{}", to.authority()).parse::<Uri>().ok();
             let proxy = uri.filter(|_| is_proxied).and_then(|uri| self.proxies.intercept(&uri));
@@ -99,7 +100,8 @@ impl RelayDialer {
 
 async fn locate_proxy(resolver: &Resolver, proxy: &Intercept) -> io::Result<Vec<SocketAddr>> {
     let uri = proxy.uri();
-    let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
+    let host = uri.host().unwrap_or_default();
+    let port = uri.port_u16().unwrap_or(80);
     let (Some("http"), Ok(address)) = (uri.scheme_str(), format!("{host}:{port}").parse()) else {
         return Err(io::Error::other("only http://[USER:PASSWORD@]HOST:PORT is supported"));
     };

@@ -40,7 +40,8 @@ pub(in crate::p2p) async fn serve(
     federation: Hash,
     switch: Arc<Switch>,
 ) {
-    let (mut handshakes, mut links) = (JoinSet::new(), JoinSet::new());
+    let mut handshakes = JoinSet::new();
+    let mut links = JoinSet::new();
     let mut pending = VecDeque::<AbortHandle>::new();
     let handshake = move |stream: TcpStream| {
         let tls = tls.clone();

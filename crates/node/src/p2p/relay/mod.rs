@@ -88,7 +88,8 @@ async fn run_link<Received: Future<Output = ()>>(
     receive: impl Fn(PeerId, Vec<u8>) -> Received,
 ) -> io::Result<Infallible> {
     let (reader, writer) = split(stream);
-    let (mut reader, mut writer) = (BufReader::new(reader), BufWriter::new(writer));
+    let mut reader = BufReader::new(reader);
+    let mut writer = BufWriter::new(writer);
     let read = async {
         loop {
             let frame = timeout(IDLE_TIMEOUT, read_frame(&mut reader)).await??;

@@ -107,8 +107,8 @@ impl Switch {
         pass: Option<RelayPass>,
         stream: impl AsyncRead + AsyncWrite,
     ) {
-        let (queue, (link, evicted)) =
-            (Arc::new(MessageQueue::new(QUEUE_BYTES)), oneshot::channel());
+        let queue = Arc::new(MessageQueue::new(QUEUE_BYTES));
+        let (link, evicted) = oneshot::channel();
         lock(&self.links).admit(Client { id, pass, queue: queue.clone(), link });
         let receive = |to, packet: Vec<u8>| async move {
             if to == self.own_id {
@@ -227,7 +227,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_strangers_is_bounded_and_evicts_no_member_or_invitee() {
-        let (member, invitee) = (key(1).public_key(), key(2).public_key());
+        let member = key(1).public_key();
+        let invitee = key(2).public_key();
         let mut links = Links { members: [member].into(), ..Links::default() };
         let mut open: Vec<_> = (0..5).map(|_| admit(&mut links, member, None)).collect();
         open.push(admit(&mut links, invitee, Some((1, u64::MAX))));
@@ -242,7 +243,8 @@ mod tests {
     #[test]
     fn replies_to_a_member_and_to_many_guests_evict_no_packets_for_others() {
         let [own, relay, honest, attacker] = [1, 2, 3, 4].map(|it| key(it).public_key());
-        let (switch, queue) = (Switch::new(own).0, Arc::new(MessageQueue::new(10_000)));
+        let switch = Switch::new(own).0;
+        let queue = Arc::new(MessageQueue::new(10_000));
         switch.set_members([own, relay, honest, attacker].into());
         lock(&switch.links).uplinks.insert(relay, Arc::downgrade(&queue));
         switch.send(RelayPath { relay, node: honest }, &[0; 1000]);
@@ -254,7 +256,8 @@ mod tests {
 
     #[test]
     fn spoofed_senders_occupy_a_bounded_number_of_paths() {
-        let (relay, mut links) = (key(1).public_key(), Links::default());
+        let relay = key(1).public_key();
+        let mut links = Links::default();
         let senders = (0..2000_u32).map(|it| PeerId(*blake3::hash(&it.to_le_bytes()).as_bytes()));
         let seen: BTreeSet<_> =
             senders.map(|node| links.alias(RelayPath { relay, node }).node).collect();

@@ -52,7 +52,8 @@ impl LinkTls {
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(key)));
-        (client.alpn_protocols, server.alpn_protocols) = (vec![protocol.clone()], vec![protocol]);
+        client.alpn_protocols = vec![protocol.clone()];
+        server.alpn_protocols = vec![protocol];
         // No resumption: every link proves both keys.
         server.send_tls13_tickets = 0;
         Ok(Self { client: Arc::new(client), server: Arc::new(server) })

@@ -77,13 +77,15 @@ impl CustomEndpoint for RelayTransport {
         metas: &mut [RecvMeta],
         infos: &mut [RecvInfo],
     ) -> Poll<io::Result<usize>> {
-        let (mut packets, mut count) = (lock(&self.packets), 0);
+        let mut packets = lock(&self.packets);
+        let mut count = 0;
         while count < buffers.len()
             && let Poll::Ready(Some((path, packet))) = packets.poll_recv(context)
         {
             if (1..=buffers[count].len()).contains(&packet.len()) {
                 buffers[count][..packet.len()].copy_from_slice(&packet);
-                (metas[count].len, metas[count].stride) = (packet.len(), packet.len());
+                metas[count].len = packet.len();
+                metas[count].stride = packet.len();
                 infos[count] = RecvInfo::new(path.into(), None);
                 count += 1;
             }

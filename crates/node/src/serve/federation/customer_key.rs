@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn a_key_is_bound_to_one_seller_and_expires() {
         let payer = SigningKey::from_secret(&[1; 32]);
-        let (seller, other) = (PeerId::from_index(1), PeerId::from_index(2));
+        let seller = PeerId::from_index(1);
+        let other = PeerId::from_index(2);
         let text = CustomerKey::new(&payer, seller, 100).to_text();
         assert_eq!(CustomerKey::payer(&text, seller, 100), Ok(payer.public_key()));
         assert!(

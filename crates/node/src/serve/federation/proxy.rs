@@ -80,11 +80,12 @@ impl Proxy {
         access: AccessPolicy,
         stop: impl Fn() -> bool,
     ) -> io::Result<()> {
-        let (server, access) = (self.server.clone(), Arc::new(access));
+        let server = self.server.clone();
+        let access = Arc::new(access);
         let forward = move |request: Request<Incoming>| {
             let server = server.clone();
-            let (cors, early) =
-                (access.cors_headers(request.headers()), access.intercept(&request));
+            let cors = access.cors_headers(request.headers());
+            let early = access.intercept(&request);
             async move {
                 let own = |response: Response<Bytes>| response.map(Full::new).map(Either::Left);
                 let mut response = match early {

@@ -124,7 +124,8 @@ impl Sales {
     fn find(&self, key: &str, cost: u64) -> Result<(String, MutexGuard<'_, Book>), ApiError> {
         let now = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
         let payer = CustomerKey::payer(key, self.seller, now)?;
-        let (customer, mut book) = (payer.to_string(), self.book());
+        let customer = payer.to_string();
+        let mut book = self.book();
         if book.free(&customer) < cost {
             book.poll(&self.find_payments)?;
         }
@@ -234,11 +235,13 @@ mod tests {
     #[test]
     fn usage_is_limited_to_payments_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
-        let (payer, seller) = (SigningKey::from_secret(&[1; 32]), PeerId::from_index(1));
+        let payer = SigningKey::from_secret(&[1; 32]);
+        let seller = PeerId::from_index(1);
         let key = CustomerKey::new(&payer, seller, u64::MAX).to_text();
         let polls = Arc::new(AtomicU64::new(0));
         let open = || {
-            let (id, polls) = (payer.public_key(), polls.clone());
+            let id = payer.public_key();
+            let polls = polls.clone();
             // 1000 atoms before the first sale, and then 100.
             let find = move || match polls.fetch_add(1, Ordering::Relaxed) {
                 0 => Ok([(id, 1000)].into()),

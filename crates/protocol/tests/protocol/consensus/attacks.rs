@@ -50,7 +50,8 @@ fn a_double_vote_is_logged_and_forwarded_once() {
     let proposal = |index| broadcast(&start(index).1, false);
     let proposer = (0..4).find(|&index| proposal(index).is_some()).unwrap();
     let proposal = proposal(proposer).unwrap();
-    let (attacker, witness) = ((proposer + 1) % 4, (proposer + 2) % 4);
+    let attacker = (proposer + 1) % 4;
+    let witness = (proposer + 2) % 4;
     let from = key(attacker).public_key();
 
     // One twin has seen the proposal, and the other times out.

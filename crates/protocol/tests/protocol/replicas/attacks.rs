@@ -38,7 +38,8 @@ fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
     let last = ledgers.len() - 1;
     let mut behind = replica(3, ledgers[1].clone());
     let ids = [0, 1].map(|index| replica(index, ledgers[last].clone()).id());
-    let (honest, attacker) = (ids[0], ids[1]);
+    let honest = ids[0];
+    let attacker = ids[1];
     for tick in 0..6000 {
         let now = SECOND + tick * Duration::from_millis(10);
         let mut effects = behind.receive(now, attacker, &height(u64::MAX)).unwrap();
@@ -163,7 +164,8 @@ fn blocks_are_not_read_for_every_request() {
     let (_, ledgers) = history();
     let ledger = &ledgers[ledgers.len() - 1];
     let mut replica = replica(0, ledger.clone());
-    let (attacker, mut responses) = (replica_id(1, ledger), 0);
+    let attacker = replica_id(1, ledger);
+    let mut responses = 0;
     for i in 0..1000 {
         let now = SECOND + i * Duration::from_micros(100);
         responses += replica.receive(now, attacker, &request(1)).unwrap().len();
@@ -177,7 +179,8 @@ fn blocks_are_not_read_for_every_request() {
 fn arbitrary_bytes_from_a_member_cannot_stop_the_others() {
     let mut network = federation(7, &[HONEST; 4]);
     assert!(run_to(&mut network, 3, 60 * SECOND));
-    let (attacker, mut random) = (network.machines[3].id(), Random::new(sweep::seed()));
+    let attacker = network.machines[3].id();
+    let mut random = Random::new(sweep::seed());
     let heard = std::mem::take(&mut network.machines[3].heard);
     for i in 0..sweep::cases(1_000_000, 20_000) {
         let mut bytes = heard[random.below(heard.len() as u64) as usize].clone();

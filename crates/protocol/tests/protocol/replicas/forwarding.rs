@@ -41,7 +41,8 @@ fn time_without_one(has_all_links: bool) -> Duration {
 
 #[test]
 fn members_without_a_direct_connection_communicate_by_forwarding() {
-    let (all_links, one_missing) = (time_without_one(true), time_without_one(false));
+    let all_links = time_without_one(true);
+    let one_missing = time_without_one(false);
     println!("ten rounds: {all_links:?}, without a link {one_missing:?}");
     assert!(one_missing < all_links * 3 / 2);
 }
@@ -69,7 +70,8 @@ fn a_member_forwards_only_messages_signed_by_the_sender() {
     let ledger = network.machines[0].ledger().unwrap();
     let ids: Vec<_> = network.machines.iter().map(Member::id).collect();
     let mut forwarder = replica(1, ledger.clone());
-    let (mut passed, mut refused) = (0, 0);
+    let mut passed = 0;
+    let mut refused = 0;
     for sender in [0, 2, 3] {
         let mut member = replica(sender, ledger.clone());
         let key = SigningKey::from_secret(&[sender + 1; 32]);

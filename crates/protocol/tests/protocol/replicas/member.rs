@@ -141,7 +141,8 @@ impl Member {
         body: impl FnOnce(&mut Replica<Tendermint>) -> Result<Vec<ReplicaEffect>, ConsensusError>,
     ) -> Vec<MemberEffect> {
         self.now = now;
-        let (replica, inventory) = (self.replica.as_mut().unwrap(), &mut self.disk.inventory);
+        let replica = self.replica.as_mut().unwrap();
+        let inventory = &mut self.disk.inventory;
         let effects = body(replica).unwrap_or_else(|error| panic!("a member stopped: {error}"));
         let mut effects: Vec<_> = effects.into_iter().map(MemberEffect::Replica).collect();
         let height = replica.ledger().height();
@@ -190,9 +191,10 @@ impl Member {
 
     fn finish(&mut self, task: Task) {
         self.busy.remove(&task);
-        let (id, variant) = (self.id(), u8::from(self.habits.is_lazy));
-        let (ledger, inventory) =
-            (self.replica.as_ref().unwrap().ledger(), &mut self.disk.inventory);
+        let id = self.id();
+        let variant = u8::from(self.habits.is_lazy);
+        let ledger = self.replica.as_ref().unwrap().ledger();
+        let inventory = &mut self.disk.inventory;
         let valid = StoredUpdate::Valid(BTreeMap::new());
         match task {
             Task::FetchUpdate(key) => _ = inventory.updates.insert(key, valid),
@@ -248,7 +250,8 @@ impl Machine for Member {
             ledger = ledger.apply(block).expect("it was decided").0;
         }
         let consensus = Tendermint::new(self.key.clone(), self.rules.federation, self.rules.quorum);
-        let (key, votes_from) = (self.key.clone(), self.disk.votes_from);
+        let key = self.key.clone();
+        let votes_from = self.disk.votes_from;
         let mut replica = Replica::new(key, consensus, ledger, votes_from, Pace::default());
         replica.set_challenge(Hash::digest(Domain::Scenario, &random.to_le_bytes()));
         self.replica = Some(replica);
@@ -350,7 +353,8 @@ impl Machine for Member {
         let Disk { log, synced, inventory, .. } = &mut self.disk;
         log.truncate(*synced + random.below((log.len() - *synced) as u64 + 1) as usize);
         inventory.states.clear();
-        (self.replica, self.orders) = (None, None);
+        self.replica = None;
+        self.orders = None;
         self.participant = Participant::new(self.key.clone());
         self.busy.clear();
         self.timers.clear();

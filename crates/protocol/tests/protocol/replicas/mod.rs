@@ -94,7 +94,8 @@ fn four_members_train_one_model() {
     assert!(run_to(&mut network, 20, 120 * SECOND), "at {:?}", network.now);
     check(&network);
     for member in &network.machines {
-        let (ledger, inventory) = (member.ledger().unwrap(), &member.disk.inventory);
+        let ledger = member.ledger().unwrap();
+        let inventory = &member.disk.inventory;
         let mut closed = ledger.rounds().values().filter_map(|it| it.closed.as_ref());
         assert!(closed.all(|closed| closed.counted().count() == 4));
         // History is pruned, and work is paid.
@@ -129,7 +130,8 @@ fn a_finished_run_pays_everything_and_stops_sending() {
     let rules = Rules { total_batches: 4 * 2 * 5, audit_percent: 100, ..rules(4) };
     let mut network = federation_with(rules, 1, &[HONEST; 4]);
     network.run_for(60 * SECOND);
-    let (last, supply) = (height(&network), ledger(&network, 0).supply());
+    let last = height(&network);
+    let supply = ledger(&network, 0).supply();
     assert!(ledger(&network, 0).is_finished() && supply.escrowed == 0, "{supply:?}");
     let open = ledger(&network, 0).open_round();
     assert_eq!(ledger(&network, 0).snapshot_before(open), open);
@@ -310,7 +312,8 @@ fn inject_faults(seed: u64) -> FaultRun {
         network.set_crash(member, None);
     }
 
-    let (healed, height) = (network.now, height(&network));
+    let healed = network.now;
+    let height = height(&network);
     let progress = |network: &Network<Member>| self::height(network) > height;
     assert!(network.run(600 * SECOND, progress), "no more blocks:\n{}", describe(&network));
     let next_block = network.now - healed;
@@ -349,8 +352,11 @@ fn describe(network: &Network<Member>) -> String {
         let Some(ledger) = member.ledger() else { return format!("{}: away\n", member.id()) };
         let describe = |m: &MemberRecord| (m.standing, m.trainer.is_running);
         let members: Vec<_> = ledger.members().values().map(describe).collect();
-        let (height, open, missing) = (ledger.height(), ledger.open_round(), ledger.missing());
-        let (id, mood) = (member.id(), member.describe());
+        let height = ledger.height();
+        let open = ledger.open_round();
+        let missing = ledger.missing();
+        let id = member.id();
+        let mood = member.describe();
         format!("{id:.8} ({mood}) at block {height}, round {open}: {members:?} {missing:?}\n")
     };
     network.machines.iter().map(line).collect()

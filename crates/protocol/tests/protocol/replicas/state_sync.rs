@@ -28,7 +28,8 @@ pub fn history() -> (Chain, Vec<Ledger>) {
 #[test]
 fn only_a_ledger_signed_by_known_members_is_trusted() {
     let (chain, ledgers) = history();
-    let (rules, trusted) = (ledgers[0].rules(), ledgers[0].validators());
+    let rules = ledgers[0].rules();
+    let trusted = ledgers[0].validators();
     let last = chain.len() - 1;
     let (block, certificate) = chain[last].clone();
     let good = CertifiedLedger { snapshot: ledgers[last].to_snapshot(), block, certificate };
@@ -71,8 +72,8 @@ pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
 fn a_replica_resumes_from_a_later_ledger() {
     let (chain, ledgers) = history();
     let last = ledgers.len() - 1;
-    let (mut ahead, mut behind) =
-        (replica(0, ledgers[last].clone()), replica(3, ledgers[1].clone()));
+    let mut ahead = replica(0, ledgers[last].clone());
+    let mut behind = replica(3, ledgers[1].clone());
     behind.adopt(SECOND, ledgers[last - 2].clone()).unwrap();
     // An earlier one changes nothing.
     behind.adopt(SECOND, ledgers[last - 4].clone()).unwrap();
@@ -104,11 +105,13 @@ fn a_replica_resumes_from_a_later_ledger() {
 #[test]
 fn a_liar_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blocks() {
     let (chain, ledgers) = history();
-    let (key, nonce) = (Arc::new(SigningKey::from_secret(&[1; 32])), Hash([9; 32]));
+    let key = Arc::new(SigningKey::from_secret(&[1; 32]));
+    let nonce = Hash([9; 32]);
     let consensus = Tendermint::new(key.clone(), GENESIS, ledgers[0].rules().quorum);
     let mut wiped = Replica::new(key, consensus, ledgers[0].clone(), None, Pace::default());
     wiped.set_challenge(nonce);
-    let (challenge, last) = (borsh::to_vec(&(6u8, wiped.id(), nonce)).unwrap(), chain.len());
+    let challenge = borsh::to_vec(&(6u8, wiped.id(), nonce)).unwrap();
+    let last = chain.len();
     for (index, height) in [(0, 0), (1, last), (2, 0), (3, 0)] {
         let mut other = replica(index, ledgers[height].clone());
         let effects = other.receive(SECOND, wiped.id(), &challenge).unwrap();

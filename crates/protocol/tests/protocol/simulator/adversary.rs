@@ -151,7 +151,8 @@ impl Strategy {
             [some(random, &[Lie::Training, Lie::Update], 0.5), some(random, &rare_lies, 0.2)];
         let only = Serving::Only(random.bits64() as u16 | random.bits64() as u16);
         let servings = [Serving::Never, Serving::Trickle, only, Serving::NoHistory];
-        let (silence, habit) = (pick(random, &[0.0, 0.2, 0.6]), pick(random, &[0.0, 0.15, 0.4]));
+        let silence = pick(random, &[0.0, 0.2, 0.6]);
+        let habit = pick(random, &[0.0, 0.15, 0.4]);
         let mut habits = some(random, &Move::REPEATABLE, habit);
         habits.extend([Move::Join].into_iter().chain(some(random, &[Move::Draw], 0.3)));
         // A stream of its own, so that a seed without a dispute does not depend on the tactics.
@@ -204,7 +205,8 @@ impl Strategy {
                 if is_escape { &Move::ESCAPES } else { &Move::REPEATABLE },
             ));
         }
-        let (id, mut in_disputes) = (node.id, Vec::new());
+        let id = node.id;
+        let mut in_disputes = Vec::new();
         for dispute in ledger.disputes() {
             let acts = self.tactics.iter().map(|it| it.act(dispute, node, ledger, context));
             in_disputes.extend(acts.flatten());
@@ -275,8 +277,11 @@ struct Identity<'a, 'b> {
 
 impl Identity<'_, '_> {
     fn payload(&mut self, kind: Move) -> Option<Payload> {
-        let (ledger, member, random) = (self.ledger, self.node.id, &mut *self.context.random);
-        let (round, height) = (ledger.open_round(), ledger.height() + 1);
+        let ledger = self.ledger;
+        let member = self.node.id;
+        let random = &mut *self.context.random;
+        let round = ledger.open_round();
+        let height = ledger.height() + 1;
         let balance = ledger.account(&self.member.owner).map_or(0, |account| account.balance);
         let stranger = self.node.next_id;
         Some(match kind {
@@ -339,7 +344,9 @@ impl Identity<'_, '_> {
 
     /// A forged update whose receipt has arbitrary fields.
     fn receipt(&mut self) -> Option<Receipt> {
-        let (ledger, id, random) = (self.ledger, self.node.id, &mut *self.context.random);
+        let ledger = self.ledger;
+        let id = self.node.id;
+        let random = &mut *self.context.random;
         let round = ledger.open_round();
         if ledger.pending().contains_key(&id) {
             return None;
@@ -347,7 +354,8 @@ impl Identity<'_, '_> {
         let data = ledger.data_share(round, self.member)?;
         let work = WorkAssignment { plan: ledger.rounds()[&round].plan.clone(), data };
         let running = ledger.running_span(self.member.seat).map_or(round, |it| it.0.first);
-        let (any_start, any_state) = (random.below(round + 1), digest(&round));
+        let any_start = random.below(round + 1);
+        let any_state = digest(&round);
         let state = self.context.truth.states[round as usize];
         let receipt = Receipt {
             round,
@@ -393,7 +401,9 @@ impl Identity<'_, '_> {
 
     /// Attests a span without checking it, or challenges it with an invented result.
     fn testimony(&mut self, kind: Move) -> Option<Payload> {
-        let (ledger, seat, id) = (self.ledger, self.member.seat, self.node.id);
+        let ledger = self.ledger;
+        let seat = self.member.seat;
+        let id = self.node.id;
         let is_due =
             |until: u64| kind != Move::LateChallenge || until <= ledger.epoch(Window::Audit) + 1;
         let span = self.span(|span, record| {
@@ -401,7 +411,8 @@ impl Identity<'_, '_> {
                 && !record.findings.contains_key(&seat)
                 && ledger.may_audit(&id, span)
         })?;
-        let (end, truth) = (ledger.spans()[&span].end, &mut *self.context.truth);
+        let end = ledger.spans()[&span].end;
+        let truth = &mut *self.context.truth;
         if kind == Move::Attest {
             let claim = &truth.closed[end as usize - 1].update_from(&span.author)?.receipt.result;
             let state = claim.execution_key.and_then(|key| truth.secret(&key));

@@ -95,7 +95,8 @@ fn a_member_without_a_trainer_is_slashed_whatever_it_withholds() {
 #[test]
 fn no_tactic_saves_a_cheater_or_harms_an_honest_author() {
     for tactic in Tactic::ALL {
-        let (tactics, habits) = (vec![tactic], vec![Move::Draw, Move::Challenge]);
+        let tactics = vec![tactic];
+        let habits = vec![Move::Draw, Move::Challenge];
         let mut scenario = Scenario::new(&[25, 25, 20, 15, 15]);
         for node in 3..5 {
             scenario.members[node].is_honest = false;
@@ -131,7 +132,9 @@ fn claimed_batches_do_not_take_over_the_ledger() {
         let strategy = Strategy { claims_batches: true, habits, ..always(&[Lie::Training]) };
         let mut scenario = attack(strategy);
         let rules = &mut scenario.rules;
-        (rules.is_open, rules.audit_percent, rules.max_batches) = (is_open, 1, 4096);
+        rules.is_open = is_open;
+        rules.audit_percent = 1;
+        rules.max_batches = 4096;
         let world = World::run(scenario);
         let claims = world.truth.closed.iter().flat_map(|closed| closed.counted());
         assert!(claims.map(|update| update.receipt.batches).max() > Some(2));
@@ -151,7 +154,8 @@ fn every_update_counts_on_slow_links() {
     // A member that audits sits out some rounds.
     scenario.rules.audit_percent = 0;
     // Three updates of 125 MB take 25 minutes, and a round is planned to compute three times that.
-    (scenario.compute_time, scenario.rules.round_ms) = (75 * MINUTE, 100 * MINUTE);
+    scenario.compute_time = 75 * MINUTE;
+    scenario.rules.round_ms = 100 * MINUTE;
     let world = World::run(scenario);
     assert_eq!([0, 1, 2, 3].map(|node| world.counted(node)), [24; 4]);
 }
@@ -181,7 +185,8 @@ fn a_late_challenge_costs_the_challenger_and_burns_no_pay() {
     let silences = vec![Move::Attest];
     let mut scenario = attack(Strategy { habits, silences, ..Strategy::default() });
     // The challenge comes long after the other nodes have deleted the span's history.
-    (scenario.rules.audit_percent, scenario.rules.audit_window_s) = (2, 3 * 3600);
+    scenario.rules.audit_percent = 2;
+    scenario.rules.audit_window_s = 3 * 3600;
     let world = World::run(scenario);
     assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
     assert!((0..3).all(|node| world.paid(node) == world.counted(node)));
@@ -195,8 +200,8 @@ fn a_stranger_cannot_mute_the_auditors() {
     let stranger = MemberSetup { is_honest: false, ..MemberSetup::founder(0) };
     scenario.members.push(MemberSetup { admission: Admission::Newcomer, ..stranger });
     // A game takes several spans, because trainers move only between two.
-    (scenario.rules.is_open, scenario.rules.total_batches) =
-        (true, 3 * scenario.rules.total_batches);
+    scenario.rules.total_batches = 3 * scenario.rules.total_batches;
+    scenario.rules.is_open = true;
     let world = World::run(scenario);
     assert!(world.offences(4).len() > 1, "it is caught with every new key");
     assert_eq!((world.paid(4), world.stake(4)), (0, 0));
@@ -206,7 +211,8 @@ fn a_stranger_cannot_mute_the_auditors() {
 fn audits_end_on_slow_links_without_a_transfer_of_state() {
     let mut scenario = attack(always(&[Lie::Update]));
     // An update of 7B parameters at 0.145 bits takes 100 s, and an outer state twelve hours.
-    (scenario.parameters, scenario.rules.max_update_bytes) = (7_000_000_000, 127_000_000);
+    scenario.parameters = 7_000_000_000;
+    scenario.rules.max_update_bytes = 127_000_000;
     for member in &mut scenario.members {
         member.mbit = 10.0;
     }
@@ -250,7 +256,8 @@ fn a_private_members_auditors_can_neither_slash_nor_tie_up_an_honest_one() {
 
         scenario.strategy.habits = vec![Move::LateChallenge];
         scenario.strategy.silences = vec![Move::Attest];
-        (scenario.rules.span_rounds, scenario.rules.audit_window_s) = (1, 3600);
+        scenario.rules.span_rounds = 1;
+        scenario.rules.audit_window_s = 3600;
         scenario.rules.private_members.insert(first_id(4), [first_id(2), first_id(3)].into());
         let world = World::run(scenario);
         assert!(world.paid(4) < world.counted(4));
@@ -263,7 +270,9 @@ fn rounds_wait_when_the_history_is_at_its_bound() {
     let mut scenario = Scenario::new(&[1]);
     // The first span keeps all history until its draw window has ended.
     let rules = &mut scenario.rules;
-    (rules.draw_window_s, rules.span_rounds, rules.snapshot_rounds) = (3 * 86_400, 16, 4);
+    rules.draw_window_s = 3 * 86_400;
+    rules.span_rounds = 16;
+    rules.snapshot_rounds = 4;
     rules.total_batches = 4 * (rules.max_history() + 10);
     assert!(World::run(scenario).coverage["history full"] > 0);
 }
@@ -271,18 +280,25 @@ fn rounds_wait_when_the_history_is_at_its_bound() {
 /// Prints the table in docs/results/protocol-testing.md.
 #[test]
 fn members_in_batch_queues_finish_the_budget() {
-    let (rounds, seeds) = (sweep::cases(200, 20) as u64, sweep::cases(200, 20) as u64 / 20);
+    let rounds = sweep::cases(200, 20) as u64;
+    let seeds = sweep::cases(200, 20) as u64 / 20;
     println!("| f | idle exit | days | jobs | allocated hours | counted | audits |");
     for (name, fraction) in [("0", ByzantineFraction::ZERO), ("1/3", ByzantineFraction::THIRD)] {
         for idle_exit in [None, Some(30 * MINUTE)] {
-            let (mut time, mut jobs, mut allocated, mut counted, mut audits) = (0, 0, 0, 0, 0);
+            let mut time = 0;
+            let mut jobs = 0;
+            let mut allocated = 0;
+            let mut counted = 0;
+            let mut audits = 0;
             for seed in 0..seeds {
                 let queue =
                     BatchQueue { mean_allocation: 4 * HOUR, mean_wait: 6 * HOUR, idle_exit };
                 let mut scenario = Scenario { seed, queue: Some(queue), ..Scenario::new(&[1; 4]) };
                 let rules = &mut scenario.rules;
-                (rules.byzantine_fraction, rules.audit_percent) = (Some(fraction), 2);
-                (rules.total_batches, rules.snapshot_rounds) = (4 * 4 * rounds, 16);
+                rules.byzantine_fraction = Some(fraction);
+                rules.audit_percent = 2;
+                rules.total_batches = 4 * 4 * rounds;
+                rules.snapshot_rounds = 16;
                 let world = World::run(scenario);
                 let updates: usize = (0..4).map(|node| world.counted(node)).sum();
                 assert!(updates as u64 >= 4 * rounds);

@@ -123,14 +123,16 @@ impl Checker {
         };
         if has_advanced || events.iter().any(is_move) || (world.ledger.is_finished() && is_settling)
         {
-            (self.last_progress, self.futile_events) = (world.now, 0);
+            self.last_progress = world.now;
+            self.futile_events = 0;
         }
     }
 
     /// **I2 (windows).** A draw stays open for at least the audit window. It does not expire once
     /// its honest auditor has found the span false and has been able to reach the chain.
     fn check_audits(&mut self, world: &World, events: &[LedgerEvent]) {
-        let (now, scenario) = (world.now, &world.scenario);
+        let now = world.now;
+        let scenario = &world.scenario;
         for event in events {
             match event {
                 LedgerEvent::SpanDrawn { span, auditor } => {
@@ -183,8 +185,8 @@ impl Checker {
             let LedgerEvent::Defaulted { member, .. } = event else { continue };
             let deadline = u64::from(MOVE_TICKS) * window / 4;
             assert!(taken >= deadline, "I1: the {party:?} of {id:?} defaulted early");
-            let (span, node) =
-                (self.spans.get_mut(&id.span).unwrap(), world.node_of[&id.challenger]);
+            let span = self.spans.get_mut(&id.span).unwrap();
+            let node = world.node_of[&id.challenger];
             span.draws.remove(&node);
             if party == Party::Challenger {
                 span.challengers.remove(&node);
@@ -218,7 +220,8 @@ impl Checker {
     /// **I4 (waiting).** A block that closes no round consumes no schedule and no data. One that
     /// does consumes at most the batches that it accepts, and plans are fixed two closes ahead.
     fn check_waiting(&self, world: &World, before: &Ledger, closed: Option<&ClosedRound>) {
-        let (ledger, open) = (&world.ledger, before.open_round());
+        let ledger = &world.ledger;
+        let open = before.open_round();
         if ledger.is_cancelled(open) {
             assert!(closed.is_none() && ledger.open_round() == open + 1, "I4: a round passed");
             let to = ledger.last_amendment().and_then(|it| it.rollback).unwrap();
@@ -274,10 +277,13 @@ impl Checker {
     /// assignment is one batch per step, or at most twice what the member
     /// has sustained for a full span.
     fn check_assignments(&mut self, world: &World, closed: &ClosedRound) {
-        let (plan, rules, mut slots) = (&closed.plan, &world.scenario.rules, BTreeSet::new());
+        let plan = &closed.plan;
+        let rules = &world.scenario.rules;
+        let mut slots = BTreeSet::new();
         for update in &closed.updates {
-            let (node, data, receipt) =
-                (world.node_of[&update.member], update.data, &update.receipt);
+            let node = world.node_of[&update.member];
+            let data = update.data;
+            let receipt = &update.receipt;
             let allowed = data.batches.min((2 * self.members[node].shown_batches).max(1));
             assert!(receipt.batches <= allowed, "I5: {} batches, of {allowed}", receipt.batches);
             let is_new = self.admitted_in.get(&update.member).is_some_and(|it| it + 2 > plan.round);
@@ -299,7 +305,8 @@ impl Checker {
             });
             let is_running = span.ended.is_none() && span.end == plan.round;
             assert!(is_running && span.end - id.first < rules.span_rounds, "I2: {id:?} had ended");
-            (span.end, span.batches) = (plan.round + 1, span.batches.min(receipt.batches));
+            span.end = plan.round + 1;
+            span.batches = span.batches.min(receipt.batches);
             if span.end - id.first == rules.span_rounds {
                 self.members[node].shown_batches =
                     self.members[node].shown_batches.max(span.batches);
@@ -315,7 +322,8 @@ impl Checker {
     /// window for a validator, and for all newcomers together by at most a tenth of all stake per
     /// window of the ledger's clock. A private member's stake never grows.
     pub fn check_votes(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
-        let (now, rules) = (world.now, &world.scenario.rules);
+        let now = world.now;
+        let rules = &world.scenario.rules;
         let window = rules.audit_window_s * SECOND;
         for event in events {
             if let LedgerEvent::Paid {
@@ -335,7 +343,8 @@ impl Checker {
                 assert!(member.stake == 0 || may_invite, "I5: node {node} got free stake");
                 continue;
             };
-            let (gain, record) = (member.stake.saturating_sub(old.stake), &mut self.members[node]);
+            let gain = member.stake.saturating_sub(old.stake);
+            let record = &mut self.members[node];
             if gain == 0 {
                 continue;
             }
@@ -385,7 +394,8 @@ impl Checker {
 impl OpenSpan {
     /// Adds the bounds on the pay for an update, from the documented formula.
     fn earn(&mut self, world: &World, closed: &ClosedRound, author: &PeerId) {
-        let (rules, plan) = (&world.scenario.rules, &closed.plan);
+        let rules = &world.scenario.rules;
+        let plan = &closed.plan;
         let receipt = &closed.update_from(author).unwrap().receipt;
         let work = u64::from(receipt.batches) * plan.steps * world.scenario.scale(plan.size);
         let pay = work * rules.economy.round_pay.0 / plan.steps;
@@ -456,7 +466,8 @@ fn check_honest_members(world: &World, before: &Ledger, events: &[LedgerEvent]) 
 /// not paid in an arithmetic that no honest member replays.
 fn check_pay(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEvent]) {
     let paid = payment(world, id, span, events);
-    let (rules, setup) = (&world.scenario.rules, &world.scenario.members[span.node]);
+    let rules = &world.scenario.rules;
+    let setup = &world.scenario.members[span.node];
     let has_auditors = rules.private_members.get(&id.author).is_none_or(|it| !it.is_empty());
     if setup.is_honest
         && setup.arithmetic == rules.arithmetic
@@ -521,7 +532,9 @@ fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEv
 /// weight. The aggregation rule's bound on every chunk, which crates/diloco/tests/aggregate checks, needs
 /// exactly this. Honest nodes vote for the full scale here, and the coalition cannot lower it.
 fn check_weights(world: &World, closed: &ClosedRound) {
-    let (ledger, mut all, mut coalition) = (&world.ledger, 0, 0);
+    let ledger = &world.ledger;
+    let mut all = 0;
+    let mut coalition = 0;
     let fraction = u128::from(ledger.byzantine_fraction().0);
     for update in closed.counted() {
         let key = UpdateKey::from_accepted(update);
@@ -567,7 +580,8 @@ fn check_supply(ledger: &Ledger) {
 /// **I6 (ledger).** The ledger is within [`StorageBounds::worst`]: recent history is at most
 /// `Rules::max_history` rounds, and each member pins a stretch with each draw and dispute.
 fn check_ledger_size(world: &World) {
-    let (ledger, rules) = (&world.ledger, &world.scenario.widest_rules());
+    let ledger = &world.ledger;
+    let rules = &world.scenario.widest_rules();
     let recent = ledger.open_round() - ledger.history_start();
     assert!(recent <= rules.max_history(), "I6: the recent history has {recent} rounds");
     let pins =
@@ -606,7 +620,8 @@ fn ledger_bytes(ledger: &Ledger) -> u64 {
 }
 
 fn check_storage(node: &Node, bounds: StorageBounds) {
-    let (updates, snapshots) = (node.inventory.updates.len(), node.inventory.snapshots.len());
+    let updates = node.inventory.updates.len();
+    let snapshots = node.inventory.snapshots.len();
     assert!(
         updates as u64 <= bounds.updates && snapshots as u64 <= bounds.snapshots,
         "I6: node {} stores {updates} updates and {snapshots} snapshots, above {bounds:?}",
@@ -616,8 +631,10 @@ fn check_storage(node: &Node, bounds: StorageBounds) {
 
 /// A time within which the slowest honest member can catch up, finish its audits and train.
 fn patience(world: &World) -> Millis {
-    let (scenario, rules) = (&world.scenario, &world.scenario.widest_rules());
-    let (nodes, size) = (world.nodes.len() as u64, world.truth.size(world.ledger.open_round()));
+    let scenario = &world.scenario;
+    let rules = &world.scenario.widest_rules();
+    let nodes = world.nodes.len() as u64;
+    let size = world.truth.size(world.ledger.open_round());
     let history = world.ledger.rounds().len() as u64;
     let bytes =
         3 * scenario.snapshot_bytes(size) + history * nodes * world.ledger.max_update_bytes(size);

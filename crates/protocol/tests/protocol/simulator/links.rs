@@ -94,7 +94,8 @@ impl Links {
 
     /// Chooses the source of every download, and divides each link equally among its transfers.
     pub fn schedule(&mut self, nodes: &mut [Node], scenario: &Scenario, open: u64) {
-        let (mut uploads, mut transfers) = (vec![0_u32; nodes.len()], Vec::new());
+        let mut uploads = vec![0_u32; nodes.len()];
+        let mut transfers = Vec::new();
         for (to, node) in nodes.iter().enumerate() {
             let first = transfers.len();
             for (slot, download) in node.downloads.iter().enumerate() {
@@ -121,7 +122,8 @@ impl Links {
         }
         let downloads = nodes.iter_mut().flat_map(|node| &mut node.downloads);
         for download in downloads {
-            (download.source, download.rate) = (None, 0.0);
+            download.source = None;
+            download.rate = 0.0;
         }
         let mut soonest = f64::INFINITY;
         for &(to, slot, from, share) in &transfers {

@@ -50,7 +50,8 @@ const MAX_VIOLATIONS: u32 = 20;
 
 #[test]
 fn random_federations_keep_the_invariants() {
-    let (first, count) = (sweep::seed(), sweep::cases(2000, 30) as u64);
+    let first = sweep::seed();
+    let count = sweep::cases(2000, 30) as u64;
     let coverage = search(first..first + count);
     for (what, count) in coverage.iter() {
         println!("{count:>10} {what}");
@@ -100,7 +101,8 @@ fn a_reinstated_author_continues_its_span() {
 #[test]
 fn a_seed_reproduces_its_run() {
     let run = || World::run(Scenario::random(1));
-    let (first, second) = (run(), run());
+    let first = run();
+    let second = run();
     assert_eq!((first.ledger, first.events), (second.ledger, second.events));
 }
 
@@ -125,7 +127,8 @@ fn every_invariant_has_a_planted_bug_that_still_applies() {
 }
 
 fn search(seeds: Range<u64>) -> Coverage {
-    let (mut coverage, mut violations) = (Coverage::new(), 0);
+    let mut coverage = Coverage::new();
+    let mut violations = 0;
     for (done, seed) in (1..).zip(seeds) {
         let scenario = Scenario::random(seed);
         if *IS_TRACING {

@@ -94,9 +94,10 @@ impl Node {
     pub fn replace_key(&mut self, now: Millis) {
         self.generation += 1;
         self.key = Arc::new(node_key(self.index, self.generation));
-        (self.id, self.next_id) =
-            (self.next_id, node_key(self.index, self.generation + 1).public_key());
-        (self.inventory.receipt, self.orders) = (None, Orders::default());
+        self.id = self.next_id;
+        self.next_id = node_key(self.index, self.generation + 1).public_key();
+        self.inventory.receipt = None;
+        self.orders = Orders::default();
         self.inventory.testimonies.clear();
         self.testified_at.clear();
         self.trainer.requeue(now, 0);
@@ -108,7 +109,10 @@ impl Node {
         self.participant = Participant::new(self.key.clone());
         self.inventory.states.clear();
         self.downloads.clear();
-        (self.is_up, self.up_from, self.outer, self.has_changed) = (false, until, None, true);
+        self.is_up = false;
+        self.up_from = until;
+        self.outer = None;
+        self.has_changed = true;
     }
 
     pub fn lose_disk(&mut self, now: Millis, until: Millis) {
@@ -174,7 +178,8 @@ impl Node {
 
     /// Does everything that is due. Returns the statements that it makes.
     pub fn run(&mut self, context: &mut Context) -> Vec<Payload> {
-        let (now, mut statements) = (context.now, Vec::new());
+        let now = context.now;
+        let mut statements = Vec::new();
         self.is_up = now >= self.up_from;
         if !self.is_up {
             Trainer::run(self, context);
@@ -182,7 +187,8 @@ impl Node {
         }
         while self.inbox.front().is_some_and(|(at, _)| *at <= now) {
             let (_, ledger) = self.inbox.pop_front().unwrap();
-            (self.ledger, self.has_changed) = (ledger, true);
+            self.ledger = ledger;
+            self.has_changed = true;
         }
         self.has_changed |= self.orders.wake_at.is_some_and(|at| round_up(at) <= now);
         if let Some((_, order)) = self.outer.take_if(|(at, _)| *at <= now) {

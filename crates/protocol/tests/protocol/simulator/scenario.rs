@@ -194,10 +194,12 @@ impl Scenario {
             }
             // The coalition cheats in an arithmetic that few honest members can replay.
             1 => {
-                (strategy.lies, strategy.silences) = (vec![Lie::Training], vec![Move::Challenge]);
+                strategy.lies = vec![Lie::Training];
+                strategy.silences = vec![Move::Challenge];
                 self.rules.audit_percent = 100;
                 for member in self.members.iter_mut().filter(|it| !it.is_honest) {
-                    (member.arithmetic, member.replays) = (RARE_ARITHMETIC, ArithmeticSet(3));
+                    member.arithmetic = RARE_ARITHMETIC;
+                    member.replays = ArithmeticSet(3);
                 }
             }
             _ => {}
@@ -257,7 +259,8 @@ impl Scenario {
         self.parameters = log_uniform(random, 1e6, 70e9) as u64;
         let bits = pick(random, &[0.145, 1.0, 4.0]);
         self.rules.max_update_bytes = (self.parameters as f64 * bits / 8.0) as u64;
-        let (mbit, link_spread) = (log_uniform(random, 10.0, 1e4), pick(random, &[1.0, 3.0, 1e3]));
+        let mbit = log_uniform(random, 10.0, 1e4);
+        let link_spread = pick(random, &[1.0, 3.0, 1e3]);
         let speed_spread: f64 = pick(random, &[1.0, 1.5, 4.0, 1e3_f64.sqrt()]);
         let everyone_replays_all = random.chance(0.3);
         for member in &mut self.members {

@@ -63,8 +63,9 @@ impl World {
         let points: Vec<_> = points.map(|(round, _)| *round).collect();
         let coalition = self.ledger.members().iter().find(|(id, _)| !self.is_honest(id));
         let coalition = coalition.map(|(_, member)| member.first_key);
-        let (random, rules, mut amendment) =
-            (&mut self.random, &self.scenario.rules, Amendment::default());
+        let random = &mut self.random;
+        let rules = &self.scenario.rules;
+        let mut amendment = Amendment::default();
         if !points.is_empty() && random.chance(0.6) {
             amendment.rollback = Some(pick(random, &points));
         }
@@ -75,8 +76,8 @@ impl World {
             2 | 3 => training.inner_steps = Some(1 + random.below(MAX_STRETCH * rules.inner_steps)),
             4 => training.audit_percent = Some(pick(random, &[LEAST_AUDIT_PERCENT, 100])),
             5 => {
-                let (contributor, weight) =
-                    (super::scenario::first_id(0), 1 + random.below(9) as u32);
+                let contributor = super::scenario::first_id(0);
+                let weight = 1 + random.below(9) as u32;
                 let source = |index| DataSource { bundle: bundle(index), weight, contributor };
                 training.sources = Some((0..1 + random.below(2)).map(source).collect());
             }

@@ -31,7 +31,8 @@ impl Tactic {
         ledger: &Ledger,
         context: &mut Context,
     ) -> Option<Payload> {
-        let (dispute, random) = (record.id, &mut *context.random);
+        let dispute = record.id;
+        let random = &mut *context.random;
         let transcript = ledger.transcript(&dispute).unwrap();
         let is_false = context.truth.is_false(&transcript);
         if let (Self::FalseVerdicts, Some(proof)) = (self, record.proof) {

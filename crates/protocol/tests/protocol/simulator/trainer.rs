@@ -94,8 +94,8 @@ impl Trainer {
             } else {
                 let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
                 let replays = context.scenario.members[node.index].replays;
-                (offer, node.trainer.job) =
-                    (Some(TrainerOffer { is_training, replays }), Some(job));
+                offer = Some(TrainerOffer { is_training, replays });
+                node.trainer.job = Some(job);
             }
         }
         if node.inventory.trainer != offer {
@@ -146,7 +146,9 @@ impl Job {
         }
         match self.next_task(node, context) {
             Some((task, time)) => {
-                (self.task, self.since, self.until) = (task, now, Some(now + time))
+                self.task = task;
+                self.since = now;
+                self.until = Some(now + time);
             }
             None => {
                 let idle_exit = context.scenario.queue.and_then(|queue| queue.idle_exit);
@@ -184,7 +186,8 @@ impl Job {
                     node.trainer.given_up.insert(span);
                     return;
                 }
-                let (finding, state) = (replay.finding.clone(), Some(replay.state));
+                let finding = replay.finding.clone();
+                let state = Some(replay.state);
                 let testimony = context.truth.testimony(node.id, span, finding, state);
                 node.change_inventory().testimonies.insert(span, testimony);
                 node.testified_at.insert(span, context.now);
@@ -240,7 +243,8 @@ impl Job {
     }
 
     fn train(&self, node: &Node, work: &WorkAssignment, context: &mut Context) -> (Task, Millis) {
-        let (scenario, plan) = (context.scenario, &work.plan);
+        let scenario = context.scenario;
+        let plan = &work.plan;
         let running = self.running_span(node, plan.round, context);
         let start = (plan.round, InnerState::start(span_of(node, plan.round)));
         let (span_start, before) = running.unwrap_or(start);

@@ -160,12 +160,14 @@ impl Truth {
     pub fn roll_back(&mut self, plan: &RoundPlan, to: u64) {
         assert_eq!(plan.size, self.size(to), "I4: a rollback has changed the model's size");
         self.states.push(self.states[to as usize]);
-        let (plan, updates) = (plan.clone(), Vec::new());
+        let plan = plan.clone();
+        let updates = Vec::new();
         self.closed.push(ClosedRound { plan, grows: false, byzantine_weight: 0, updates });
     }
 
     fn replay(&mut self, closed: &ClosedRound, update: &AcceptedUpdate, outer_state: Hash) {
-        let (plan, receipt) = (&closed.plan, &update.receipt);
+        let plan = &closed.plan;
+        let receipt = &update.receipt;
         let span = SpanId { first: receipt.span_start, author: update.member };
         let mut replay = self.replays.remove(&span).unwrap_or(Replay {
             finding: AuditFinding::Correct,

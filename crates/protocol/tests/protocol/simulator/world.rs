@@ -167,7 +167,8 @@ impl World {
 
     fn run_nodes(&mut self) {
         let Self { scenario, truth, random, nodes, mempool, .. } = self;
-        let (now, strategy) = (self.now, &scenario.strategy);
+        let now = self.now;
+        let strategy = &scenario.strategy;
         let mut context = Context { now, scenario, truth, random };
         for node in nodes.iter_mut() {
             for payload in node.run(&mut context) {
@@ -252,7 +253,8 @@ impl World {
     /// The coalition sees the block's honest statements before it adds its own.
     fn add_coalition(&mut self, block: &mut Vec<(PeerId, Payload)>) {
         let Self { scenario, truth, random, nodes, ledger, overheard, .. } = self;
-        let (strategy, honest) = (&scenario.strategy, block.len());
+        let strategy = &scenario.strategy;
+        let honest = block.len();
         let mut context = Context { now: self.now, scenario, truth, random };
         for node in nodes.iter_mut().filter(|node| !node.is_honest) {
             block.extend(strategy.act(node, ledger, &mut context));
@@ -271,7 +273,8 @@ impl World {
     }
 
     fn after_block(&mut self, events: &[LedgerEvent]) {
-        let (now, max_delay) = (self.now, self.scenario.max_delay);
+        let now = self.now;
+        let max_delay = self.scenario.max_delay;
         for node in &mut self.nodes {
             let lag = if self.random.chance(0.1) { self.random.below(max_delay) } else { 0 };
             if !node.is_up {
@@ -404,16 +407,19 @@ impl World {
     fn inject_fault(&mut self) {
         let honest: Vec<_> =
             self.nodes.iter().filter(|it| it.is_honest).map(|it| it.index).collect();
-        let (index, now) = (pick(&mut self.random, &honest), self.now);
+        let index = pick(&mut self.random, &honest);
+        let now = self.now;
         let longest = pick(&mut self.random, &[20 * self.scenario.compute_time, 5 * DAY, 5 * DAY]);
         let length =
             log_uniform(&mut self.random, longest as f64 / 300.0, longest as f64) as Millis;
-        let (member, height) = (self.nodes[index].id, self.ledger.height() + 1);
+        let member = self.nodes[index].id;
+        let height = self.ledger.height() + 1;
         let Some(record) = self.ledger.members().get(&member).filter(|_| self.nodes[index].is_up)
         else {
             return;
         };
-        let (owner, amount) = (record.owner, Amount(record.deposit - record.earned));
+        let owner = record.owner;
+        let amount = Amount(record.deposit - record.earned);
         self.calm_from = self.calm_from.max(now + length);
         let what = match self.random.below(16) {
             0..=2 if self.has_copies(index) => {
@@ -471,7 +477,8 @@ impl World {
         let name = |id: &PeerId| self.node_of.get(id).map_or("?".to_owned(), usize::to_string);
         let block: Vec<_> =
             block.iter().map(|(id, it)| format!("{}:{}", name(id), kind(it))).collect();
-        let (time, height) = (self.now as f64 / 1000.0, self.ledger.height());
+        let time = self.now as f64 / 1000.0;
+        let height = self.ledger.height();
         println!("{time:>10.1} s  block {height}: {}", block.join(" "));
         for event in events.iter().filter(|it| !matches!(it, LedgerEvent::ReceiptAdded { .. })) {
             let named = self.node_of.iter().fold(format!("{event:?}"), |text, (id, index)| {

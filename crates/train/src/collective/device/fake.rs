@@ -159,7 +159,9 @@ impl Device {
                             let at = table + 32 * part + 8 * i;
                             bytemuck::pod_read_unaligned::<u64>(&self.memory[at..at + 8]) as usize
                         };
-                        let (out, inp, count) = (word(0), word(1), word(2));
+                        let out = word(0);
+                        let inp = word(1);
+                        let count = word(2);
                         self.add(out, inp, count);
                     }
                 }

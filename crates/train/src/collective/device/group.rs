@@ -103,7 +103,9 @@ impl Group {
         share: PartitionedTensor<'_>,
     ) -> Result<DeviceTensor, Error> {
         let PartitionedTensor { data, parts } = share;
-        let (dtype, len, size) = (data.dtype(), data.shape().len(), self.names.len());
+        let dtype = data.dtype();
+        let len = data.shape().len();
+        let size = self.names.len();
         if parts.ranks() != size || parts.len() != len {
             let what = format!(
                 "{} parts of {} elements do not divide {len} elements among {size} ranks",
@@ -141,14 +143,16 @@ impl Group {
     fn wait(&self, comm_stream: &CommStream) -> Result<(), Error> {
         let device = comm_stream.device();
         let end = device.record_event().map_err(|error| failed(&error))?;
-        let (started, mut pause) = (Instant::now(), SHORTEST_PAUSE);
+        let started = Instant::now();
+        let mut pause = SHORTEST_PAUSE;
         loop {
             let passed = device.query_event(&end).map_err(|error| failed(&error))?;
             self.link.check()?;
             if passed {
                 return Ok(());
             }
-            let (waited, timeout) = (started.elapsed(), self.control.timeout());
+            let waited = started.elapsed();
+            let timeout = self.control.timeout();
             if waited > timeout {
                 return Err(Error::Silent { ranks: self.partners(), waited });
             }
@@ -160,7 +164,8 @@ impl Group {
     /// The ranks with which this one exchanges data. If data is missing, it should have come from
     /// one of them.
     fn partners(&self) -> Vec<usize> {
-        let (rank, size) = (self.link.rank(), self.names.len());
+        let rank = self.link.rank();
+        let size = self.names.len();
         (0..size.ilog2()).map(|level| self.names[rank ^ (1 << level)]).collect()
     }
 }

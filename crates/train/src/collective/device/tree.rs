@@ -30,19 +30,23 @@ pub(super) fn reduce_scatter(
     comm_stream: &mut CommStream,
     all: &[DeviceTensor],
 ) -> Result<(), Error> {
-    let (rank, size) = (link.rank(), link.size());
+    let rank = link.rank();
+    let size = link.size();
     // Allocate once, up front: allocation synchronizes the stream, which is not yet waiting for any
     // rank. The first level needs the most.
     let bytes = aligned_ranges(&matching_parts(all, rank, 0)).1.min(ROOM_BYTES);
     let room = comm_stream.recv_buffer(bytes).map_err(|error| failed(&error))?;
     for level in 0..size.ilog2() {
         let partner = rank ^ (1 << level);
-        let (sends, keep) = (matching_parts(all, partner, level), matching_parts(all, rank, level));
+        let sends = matching_parts(all, partner, level);
+        let keep = matching_parts(all, rank, level);
         // Both ranks split in the same way: what one sends is what the other keeps.
-        let (sends, keep) = (pieces(&sends, ROOM_BYTES), pieces(&keep, ROOM_BYTES));
+        let sends = pieces(&sends, ROOM_BYTES);
+        let keep = pieces(&keep, ROOM_BYTES);
         for piece in 0..sends.len().max(keep.len()) {
             let of = |pieces: &[Vec<DeviceRange>]| pieces.get(piece).cloned().unwrap_or_default();
-            let (sends, keep) = (of(&sends), of(&keep));
+            let sends = of(&sends);
+            let keep = of(&keep);
             let (places, needed) = aligned_ranges(&keep);
             debug_assert!(needed <= bytes, "a piece of {needed} bytes in a buffer of {bytes}");
             let came = |place: Range<usize>| DeviceRange {
@@ -56,7 +60,9 @@ pub(super) fn reduce_scatter(
                 &SendRecv { peer: partner, sends: &sends, receives: &receives },
             )?;
             let sums = keep.iter().zip(&receives).map(|(sum, came)| {
-                let (out, inp, count) = (sum.at, came.at, sum.bytes / size_of::<f32>());
+                let out = sum.at;
+                let inp = came.at;
+                let count = sum.bytes / size_of::<f32>();
                 InPlaceAdd { out, inp, count }
             });
             comm_stream.add(&sums.collect::<Vec<_>>()).map_err(refused)?;
@@ -71,11 +77,12 @@ pub(super) fn all_gather(
     comm_stream: &CommStream,
     all: &[DeviceTensor],
 ) -> Result<(), Error> {
-    let (rank, size) = (link.rank(), link.size());
+    let rank = link.rank();
+    let size = link.size();
     for level in (0..size.ilog2()).rev() {
         let partner = rank ^ (1 << level);
-        let (sends, receives) =
-            (matching_parts(all, rank, level), matching_parts(all, partner, level));
+        let sends = matching_parts(all, rank, level);
+        let receives = matching_parts(all, partner, level);
         exchange(
             link,
             comm_stream,
@@ -110,7 +117,8 @@ fn matching_parts(all: &[DeviceTensor], of: usize, level: u32) -> Vec<DeviceRang
 
 /// Groups the ranges so that each group has at most `most` bytes. Long ranges are split.
 fn pieces(spans: &[DeviceRange], most: usize) -> Vec<Vec<DeviceRange>> {
-    let (mut groups, mut left) = (Vec::new(), 0);
+    let mut groups = Vec::new();
+    let mut left = 0;
     for &DeviceRange { mut at, mut bytes } in spans {
         while bytes > 0 {
             if left == 0 {
@@ -121,7 +129,8 @@ fn pieces(spans: &[DeviceRange], most: usize) -> Vec<Vec<DeviceRange>> {
             if let Some(group) = groups.last_mut() {
                 group.push(DeviceRange { at, bytes: taken });
             }
-            (at, bytes) = (at.plus(taken), bytes - taken);
+            at = at.plus(taken);
+            bytes = bytes - taken;
             left -= taken.next_multiple_of(ALIGNMENT).min(left);
         }
     }

@@ -39,7 +39,8 @@ impl MpiError {
 /// The string that `call` writes to a buffer, which exceeds every `MPI_MAX_*_STRING` (the largest
 /// is MPICH's version, 8192). `None` if the call fails.
 pub fn read_text(call: impl FnOnce(*mut c_char, *mut c_int) -> c_int) -> Option<String> {
-    let (mut buffer, mut len) = ([0u8; 8192 + 1], 0);
+    let mut buffer = [0u8; 8192 + 1];
+    let mut len = 0;
     (call(buffer.as_mut_ptr().cast(), &raw mut len) == 0).then(|| {
         let text = CStr::from_bytes_until_nul(&buffer).unwrap_or_default();
         text.to_string_lossy().trim().to_owned()

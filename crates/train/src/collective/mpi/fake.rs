@@ -166,7 +166,8 @@ const LONG: Duration = Duration::from_secs(60);
 
 fn pair() -> (Arc<Mutex<World>>, Rank, Rank) {
     let world = Arc::default();
-    let (a, b) = (Rank::start(&world, 0, None), Rank::start(&world, 1, None));
+    let a = Rank::start(&world, 0, None);
+    let b = Rank::start(&world, 1, None);
     (world, a, b)
 }
 
@@ -203,7 +204,8 @@ fn length_mismatch_is_an_error() {
 #[test]
 fn mpi_errors_propagate_and_the_owner_thread_continues() {
     let world = Arc::default();
-    let (a, b) = (Rank::start(&world, 0, Some("no route")), Rank::start(&world, 1, None));
+    let a = Rank::start(&world, 0, Some("no route"));
+    let b = Rank::start(&world, 1, None);
     let error = a.send(1, &[1; 20]).wait(LONG).unwrap_err().to_string();
     assert_eq!(error, "sending to rank 1 (20 bytes, message 4): no route (code 77)");
     let receive = a.receive(1, 2);

@@ -37,7 +37,8 @@ impl Api {
     /// The version of the standard ABI that the library reports.
     pub fn standard_abi_major(library: &Library) -> Option<c_int> {
         type Version = unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int;
-        let (mut major, mut minor) = (-1, -1);
+        let mut major = -1;
+        let mut minor = -1;
         // SAFETY: the standard (MPI 5, section 20) defines this signature and allows the call at
         // any time; both results are in scope.
         let rc = unsafe {
@@ -129,7 +130,8 @@ impl Loaded {
         if already != 0 {
             return Err(MpiError::AlreadyStarted);
         }
-        let (want, mut level) = (self.constants.funneled, 0);
+        let want = self.constants.funneled;
+        let mut level = 0;
         // SAFETY: MPI accepts null for both arguments of main; no other thread uses MPI.
         self.check(unsafe {
             (self.api.init_thread)(ptr::null_mut(), ptr::null_mut(), want, &mut level)
@@ -175,8 +177,10 @@ impl Calls for Loaded {
     }
 
     fn largest_tag(&self) -> Result<c_int, MpiError> {
-        let (mut value, mut found) = (ptr::null(), 0);
-        let (world, key) = (self.constants.world, self.constants.tag_bound_key);
+        let mut value = ptr::null();
+        let mut found = 0;
+        let world = self.constants.world;
+        let key = self.constants.tag_bound_key;
         // SAFETY: the value of this attribute is a pointer to an int, which lives as long as MPI.
         self.check(unsafe { (self.api.comm_get_attr)(world, key, &mut value, &mut found) })?;
         if found == 0 || value.is_null() {
@@ -193,7 +197,8 @@ impl Calls for Loaded {
         to: c_int,
         tag: c_int,
     ) -> Result<Handle, MpiError> {
-        let (Constants { byte, world, .. }, mut request) = (self.constants, 0);
+        let Constants { byte, world, .. } = self.constants;
+        let mut request = 0;
         // SAFETY: the caller keeps the bytes in place until the end of the request.
         self.check(unsafe {
             (self.api.isend)(at.cast(), len, byte, to, tag, world, &mut request)
@@ -208,7 +213,8 @@ impl Calls for Loaded {
         from: c_int,
         tag: c_int,
     ) -> Result<Handle, MpiError> {
-        let (Constants { byte, world, .. }, mut request) = (self.constants, 0);
+        let Constants { byte, world, .. } = self.constants;
+        let mut request = 0;
         // SAFETY: the caller keeps the bytes in place, untouched, until the end of the request.
         self.check(unsafe {
             (self.api.irecv)(at.cast(), len, byte, from, tag, world, &mut request)
@@ -217,7 +223,8 @@ impl Calls for Loaded {
     }
 
     fn test(&self, pending: &mut Handle) -> Result<Option<usize>, MpiError> {
-        let (mut ended, mut status) = (0, Status([0; 16]));
+        let mut ended = 0;
+        let mut status = Status([0; 16]);
         // SAFETY: a request of this library that has not ended; the status is larger than any
         // ABI's.
         self.check(unsafe { (self.api.test)(pending, &mut ended, &mut status) })?;
@@ -237,7 +244,8 @@ impl Calls for Loaded {
     }
 
     fn aborter(&self) -> Box<dyn Fn(c_int) + Send + Sync> {
-        let (abort, world) = (self.api.abort, self.constants.world);
+        let abort = self.api.abort;
+        let world = self.constants.world;
         // SAFETY: MPI is initialized. From a thread other than the owner it is the last resort of a
         // process that is about to exit; the tested libraries allow it.
         Box::new(move |code| _ = unsafe { abort(world, code) })

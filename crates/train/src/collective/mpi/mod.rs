@@ -81,7 +81,8 @@ impl Mpi {
             .unwrap_or_else(|_| Err(start_error("the MPI thread exited during startup")))?;
         let World { rank, size, description, aborter } = world;
         let owner_id = owner.thread().id();
-        let (jobs, owner) = (Some(jobs), Mutex::new(Some(owner)));
+        let jobs = Some(jobs);
+        let owner = Mutex::new(Some(owner));
         let mpi = Arc::new(Self { rank, size, description, jobs, owner, owner_id, aborter });
         let link: Arc<dyn Link> = mpi.clone();
         panics::abort_on_panic(&link);

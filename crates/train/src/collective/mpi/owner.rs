@@ -54,7 +54,9 @@ impl<C: Calls> Owner<C> {
     /// An owner for an initialized MPI.
     pub fn new(calls: C, rank: usize, size: usize, piece_bytes: usize) -> Result<Self, Error> {
         let now = Instant::now();
-        let (transfers, goodbyes, left) = (Vec::new(), Vec::new(), vec![None; size]);
+        let transfers = Vec::new();
+        let goodbyes = Vec::new();
+        let left = vec![None; size];
         let mut owner = Self {
             calls,
             rank,
@@ -95,7 +97,8 @@ impl<C: Calls> Owner<C> {
     }
 
     fn start(&mut self, job: MpiCommand) {
-        let (piece, calls) = (self.piece_bytes, &self.calls);
+        let piece = self.piece_bytes;
+        let calls = &self.calls;
         let started = match job {
             MpiCommand::Send(Message { peer, tag, completion }, bytes) => {
                 Transfer::send(calls, peer, tag + 1, bytes, piece, Some(completion))

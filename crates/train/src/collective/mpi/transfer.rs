@@ -63,7 +63,8 @@ impl<C: Calls> Transfer<C> {
         piece_bytes: usize,
         completion: Option<Completer>,
     ) -> Result<Self, Error> {
-        let (pieces, received) = (Vec::new(), 0);
+        let pieces = Vec::new();
+        let received = 0;
         let mut transfer = Self { direction, peer, tag, bytes, pieces, received, completion };
         let start = transfer.bytes.as_mut_ptr();
         let message = transfer.message_bytes();
@@ -72,7 +73,8 @@ impl<C: Calls> Transfer<C> {
             let last = piece.end == message;
             let piece = piece.start..piece.end + if last { room } else { 0 };
             let len = c_int::try_from(piece.len()).unwrap_or(c_int::MAX);
-            let (peer, tag) = (peer as c_int, tag as c_int);
+            let peer = peer as c_int;
+            let tag = tag as c_int;
             let at = start.wrapping_add(piece.start);
             // SAFETY: the bytes are the transfer's own. They stay on the heap where they are, and
             // are not accessed, until `poll` has seen every piece complete; a transfer that never

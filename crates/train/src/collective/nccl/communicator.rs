@@ -51,7 +51,8 @@ impl NcclCommunicator {
     ) -> Result<Self, Error> {
         const CALL: &str = "ncclCommInitRankConfig";
         let number = |n: usize| c_int::try_from(n).map_err(|_| Error::Ranks(format!("{n} ranks")));
-        let (rank, size) = (number(rank)?, number(size)?);
+        let rank = number(rank)?;
+        let size = number(size)?;
         device.bind_thread().map_err(|error| Error::Device(error.to_string()))?;
         let mut config = Config::non_blocking(max_ctas);
         let mut comm = std::ptr::null_mut();
@@ -79,7 +80,8 @@ impl NcclCommunicator {
         let Some(stream) = device.stream() else {
             return Err(Error::NoGpu { device: device.describe() });
         };
-        let (calls, stream) = (&self.nccl.calls, pointer(stream.handle));
+        let calls = &self.nccl.calls;
+        let stream = pointer(stream.handle);
         let peer = c_int::try_from(exchange.peer).map_err(|_| Error::Ranks("too many".into()))?;
         let handle = self.lock();
         let comm = handle.alive()?;
@@ -142,7 +144,8 @@ impl NcclCommunicator {
         timeout: Duration,
     ) -> Result<(), Error> {
         let comm = handle.alive()?;
-        let (started, mut pause) = (Instant::now(), SHORTEST_PAUSE);
+        let started = Instant::now();
+        let mut pause = SHORTEST_PAUSE;
         while self.poll_state(call, comm)? == IN_PROGRESS {
             let waited = started.elapsed();
             if waited > timeout {

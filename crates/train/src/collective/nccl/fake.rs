@@ -120,7 +120,8 @@ unsafe extern "C" fn comm_init_rank_config(
     let group = usize::from_ne_bytes(std::array::from_fn(|i| id.0[i]));
     let number = world.next;
     world.next += 1;
-    let (behavior, receives) = (BEHAVIOR.get(), VecDeque::new());
+    let behavior = BEHAVIOR.get();
+    let receives = VecDeque::new();
     world
         .members
         .insert(number, Member { group, rank, behavior, looks: 3, failed: false, receives });

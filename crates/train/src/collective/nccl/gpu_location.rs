@@ -65,7 +65,8 @@ pub(super) fn max_ctas(
 ) -> Result<Option<u16>, Error> {
     let Some(first) = locations.first() else { return Ok(None) };
     if let Some(other) = locations.iter().find(|location| location.version != first.version) {
-        let (rank, theirs) = (other.name, other.version);
+        let rank = other.name;
+        let theirs = other.version;
         return Err(Error::Versions { rank, theirs, first: first.version });
     }
     let same = |a: &GpuLocation, b: &GpuLocation| (&a.host, &a.bus_id) == (&b.host, &b.bus_id);

@@ -65,7 +65,9 @@ fn link_with_loader(
     };
     let mut id = agree_as(comm, name, id)?;
     comm.broadcast(0, &mut id.0)?;
-    let (rank, size, timeout) = (comm.rank(), comm.size(), comm.timeout());
+    let rank = comm.rank();
+    let size = comm.size();
+    let timeout = comm.timeout();
     let started =
         NcclCommunicator::start(&library, device.clone(), id, rank, size, max_ctas, timeout);
     // A rank that failed has aborted its communicator; the others abort theirs on drop.

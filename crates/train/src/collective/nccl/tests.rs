@@ -43,7 +43,8 @@ fn on_ranks(
 ) {
     std::thread::scope(|scope| {
         for comm in thread_ranks(2) {
-            let (bus_id, body) = (&bus_id, &body);
+            let bus_id = &bus_id;
+            let body = &body;
             scope.spawn(move || {
                 let gpu = fake_gpu(vec![comm.rank() as u8; 16], &bus_id(comm.rank()));
                 let name = 10 + comm.rank();
@@ -61,13 +62,15 @@ fn device_to_device_transfer_works() {
             let link = link.unwrap();
             assert_eq!((link.rank(), link.size()), (comm.rank(), 2));
             assert_eq!(link.describe(), "NCCL 2.30.3");
-            let (sends, receives) = ([span(0, 1), span(2, 3)], [span(8, 1), span(10, 3)]);
+            let sends = [span(0, 1), span(2, 3)];
+            let receives = [span(8, 1), span(10, 3)];
             let exchange = SendRecv { peer: 1 - comm.rank(), sends: &sends, receives: &receives };
             link.exchange(gpu.as_ref(), &exchange).unwrap();
             link.check().unwrap();
             let mut bytes = [0; 16];
             gpu.read(&mut bytes, DeviceAddress(0)).unwrap();
-            let (me, other) = (comm.rank() as u8, 1 - comm.rank() as u8);
+            let me = comm.rank() as u8;
+            let other = 1 - comm.rank() as u8;
             let came = |i| i == 8 || (10..13).contains(&i);
             let want = std::array::from_fn(|i| if came(i) { other } else { me });
             assert_eq!(bytes, want);
@@ -131,7 +134,8 @@ fn load_failure_on_one_rank_reaches_all() {
                 };
                 let error =
                     link_with_loader(comm.as_ref(), &gpu, 10 + comm.rank(), load).unwrap_err();
-                let (text, alone) = (error.to_string(), comm.rank() == 1);
+                let text = error.to_string();
+                let alone = comm.rank() == 1;
                 assert_eq!(text.starts_with("rank 11 on "), !alone, "{text}");
             });
         }

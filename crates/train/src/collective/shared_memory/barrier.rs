@@ -52,7 +52,8 @@ impl HostBarrier {
 
     /// Publishes this rank's current call.
     pub fn announce(&self, region: &Region, call: &Call, turn: u64, contributors: usize) {
-        let (slot, turn) = (region.slot(self.rank), (turn % 2) as usize);
+        let slot = region.slot(self.rank);
+        let turn = (turn % 2) as usize;
         store(&slot.calls[turn], call);
         slot.contributors[turn].store(contributors as u64, Ordering::Relaxed);
     }
@@ -71,7 +72,8 @@ impl HostBarrier {
         for (rank, theirs) in self.ranks.iter().zip(&calls) {
             right.check(*rank, theirs)?;
         }
-        let (want, got) = (self.ranks.len(), count.sum::<u64>() as usize);
+        let want = self.ranks.len();
+        let got = count.sum::<u64>() as usize;
         if want == got { Ok(()) } else { Err(Error::Contributors { want, got }) }
     }
 

@@ -136,7 +136,8 @@ impl SharedMemoryGroup {
         let mut active = self.begin_call(call, depth)?;
         let room = self.size * self.region.layout().chunk;
         let steps = data.len().div_ceil(room).max(1);
-        let (len, at) = (data.len(), |i: usize| i * room);
+        let len = data.len();
+        let at = |i: usize| i * room;
         let step = |i| at(i).min(len)..at(i + 1).min(len);
         for i in 0..=steps {
             if self.rank == root {
@@ -236,7 +237,8 @@ impl ActiveCall<'_> {
     /// Copies `bytes` to this rank's terms, from chunk `chunk` on. They may fill several chunks.
     fn put(&self, chunk: usize, bytes: &[u8]) {
         let region = &self.host.region;
-        let (size, len) = (self.host.size, region.layout().chunk);
+        let size = self.host.size;
+        let len = region.layout().chunk;
         assert!(chunk * len + bytes.len() <= size * len, "the buffer is too small");
         let terms = region.terms(self.host.rank, self.clock.step);
         // SAFETY: within the buffer by the assertion above; nobody reads it now (see the comment at
@@ -247,7 +249,8 @@ impl ActiveCall<'_> {
     /// Copies the start of the terms of rank `rank`, written in the previous step, to `bytes`.
     fn take(&self, rank: usize, bytes: &mut [u8]) {
         let region = &self.host.region;
-        let (size, len) = (self.host.size, region.layout().chunk);
+        let size = self.host.size;
+        let len = region.layout().chunk;
         assert!(bytes.len() <= size * len, "the buffer is too small");
         let terms = region.terms(rank, self.clock.step.wrapping_sub(1));
         // SAFETY: within the buffer by the assertion above; nobody writes it now (see the comment
@@ -274,7 +277,8 @@ impl ActiveCall<'_> {
         let mut block = [0.0; BLOCK];
         for start in (0..own.len()).step_by(BLOCK) {
             let end = own.len().min(start + BLOCK);
-            let (own, block) = (&mut own[start..end], &mut block[..end - start]);
+            let own = &mut own[start..end];
+            let block = &mut block[..end - start];
             let of = |rank| if rank == me { &*own } else { term(rank, start, end - start) };
             if size <= FEW {
                 let terms: [&[f32]; FEW] = std::array::from_fn(|r| of(r.min(size - 1)));

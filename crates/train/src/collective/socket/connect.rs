@@ -71,7 +71,8 @@ impl JoiningRank {
             return Some("it belongs to another job (its token differs)".into());
         }
         if hello.ranks != self.ranks {
-            let (ours, theirs) = (self.ranks, hello.ranks);
+            let ours = self.ranks;
+            let theirs = hello.ranks;
             return Some(format!("this job has {ours} ranks, the caller's {theirs}"));
         }
         match connections.get(hello.rank) {
@@ -89,7 +90,8 @@ impl JoiningRank {
         timeout: Duration,
     ) -> Result<Vec<Option<(TcpStream, String)>>, Error> {
         let mut callers: Vec<_> = (0..self.ranks).map(|_| None).collect();
-        let (mut missing, mut refused) = (self.ranks - self.rank - 1, Vec::new());
+        let mut missing = self.ranks - self.rank - 1;
+        let mut refused = Vec::new();
         let (sender, hellos) = channel();
         listener.set_nonblocking(true).map_err(|e| transport("listening", &e))?;
         while missing > 0 {

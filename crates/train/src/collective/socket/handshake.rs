@@ -58,7 +58,8 @@ impl Hello {
         check_start(stream)?;
         let mut token = [0; 16];
         stream.read_exact(&mut token)?;
-        let (rank, ranks) = (number(stream)? as usize, number(stream)? as usize);
+        let rank = number(stream)? as usize;
+        let ranks = number(stream)? as usize;
         let addresses = text(stream, MAX_ADDRESSES)?;
         Ok(Self { token, rank, ranks, addresses })
     }

@@ -39,7 +39,8 @@ impl PeerConnection {
         let mailbox = Arc::new(Mailbox::new(rank));
         let (outgoing, queue) = channel();
         let seal = [token[0], token[1], token[2], token[3]];
-        let (to, from) = (stream.try_clone()?, stream.try_clone()?);
+        let to = stream.try_clone()?;
+        let from = stream.try_clone()?;
         let writer = thread::Builder::new()
             .name(format!("to rank {rank}"))
             .spawn(move || write_all(rank, to, seal, &queue))?;
@@ -49,7 +50,9 @@ impl PeerConnection {
             let _ = read_all(rank, from, seal, &box_of_reader);
             box_of_reader.close();
         })?;
-        let (outgoing, writer, reader) = (Some(outgoing), Some(writer), Some(reader));
+        let outgoing = Some(outgoing);
+        let writer = Some(writer);
+        let reader = Some(reader);
         Ok(Self { rank, mailbox, outgoing, stream, writer, reader })
     }
 
@@ -191,7 +194,9 @@ impl Header {
         let short = |at: usize| u16::from_le_bytes([rest[at], rest[at + 1]]);
         let word =
             |at: usize| u32::from_le_bytes([rest[at], rest[at + 1], rest[at + 2], rest[at + 3]]);
-        let (version, kind, tag) = (short(0), short(2), word(8));
+        let version = short(0);
+        let kind = short(2);
+        let tag = word(8);
         let len = u64::from(word(12)) | u64::from(word(16)) << 32;
         let ours = magic == MAGIC && version == VERSION && rest[4..8] == seal;
         let known = kind == KIND_MESSAGE || kind == KIND_ABORT && len == 0;

@@ -118,7 +118,8 @@ impl Rendezvous {
         let Some(contents) = read(path)? else { return Ok(None) };
         self.check_job(path, &contents)?;
         if contents.ranks != self.ranks {
-            let (theirs, ours) = (contents.ranks, self.ranks);
+            let theirs = contents.ranks;
+            let ours = self.ranks;
             return Err(fail(format!("it is for {theirs} ranks, this job has {ours}")));
         }
         let token = parse_token(&contents.token)
@@ -131,7 +132,8 @@ impl Rendezvous {
             return Ok(());
         }
         let name = |job: &Option<String>| job.clone().unwrap_or_else(|| "without a name".into());
-        let (theirs, ours) = (name(&contents.job), name(&self.job));
+        let theirs = name(&contents.job);
+        let ours = name(&self.job);
         let host = &contents.host;
         let why = format!(
             "it belongs to job {theirs} (rank 0 on {host}), not to this job {ours}; if that \

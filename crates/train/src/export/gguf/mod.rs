@@ -51,7 +51,8 @@ pub fn write_gguf(
     if let Some(dir) = out.parent() {
         fs::create_dir_all(dir).map_err(Error::io("create", dir))?;
     }
-    let (file, draft) = (files::create_draft(out)?, files::draft_path(out));
+    let file = files::create_draft(out)?;
+    let draft = files::draft_path(out);
     let written = write_draft(out, &file, &metadata, contents, fill)
         .and_then(|summary| Ok(files::publish_file(&file, &draft, out).map(|()| summary)?));
     written.inspect_err(|_| _ = fs::remove_file(&draft))
@@ -64,8 +65,10 @@ fn write_draft(
     contents: &GgufContents<'_>,
     fill: WeightSource<'_>,
 ) -> Result<ExportSummary, Error> {
-    let (dims, mut writer) = (contents.dims, BufWriter::with_capacity(1 << 20, file));
-    let (all, divisors) = (weights(dims), rope_divisors(dims));
+    let dims = contents.dims;
+    let mut writer = BufWriter::with_capacity(1 << 20, file);
+    let all = weights(dims);
+    let divisors = rope_divisors(dims);
     let info = |name, shape: &[usize]| TensorInfo::new(name, shape, contents.dtype);
     let mut infos = Vec::new();
     for HfTensor { name, shape } in all.iter().flat_map(|weight| &weight.parts) {
@@ -81,7 +84,8 @@ fn write_draft(
         // llama.cpp's Llama rotates adjacent dimensions of a head, not `i` with `i + D/2`.
         let is_rotated = [".attn_q.", ".attn_k."].iter().any(|part| info.name.contains(part));
         let interleaves = is_rotated && !ModelType::from_dims(dims).is_qwen();
-        let (rows, d) = (info.shape[0], dims.head_dim);
+        let rows = info.shape[0];
+        let d = dims.head_dim;
         let columns = values.len() / rows;
         for row in 0..rows {
             let row = if interleaves { row / d * d + row % 2 * d / 2 + row % d / 2 } else { row };
@@ -101,7 +105,8 @@ fn write_draft(
 }
 
 fn model_metadata(out: &Path, contents: &GgufContents<'_>) -> Result<Metadata, Error> {
-    let (dims, mut metadata) = (contents.dims, Metadata::default());
+    let dims = contents.dims;
+    let mut metadata = Metadata::default();
     // llama.cpp has the same names as transformers.
     let architecture = ModelType::from_dims(dims).name;
     if architecture != "llama" && rope_divisors(dims).is_some() {

@@ -67,7 +67,8 @@ pub(super) fn add(
 
 fn add_special_tokens(metadata: &mut Metadata, contents: &GgufContents<'_>) {
     let GgufContents { tokenizer, template, stop_tokens, dims, .. } = contents;
-    let (added, eos) = (tokenizer.bos().first().copied(), tokenizer.end_of_text());
+    let added = tokenizer.bos().first().copied();
+    let eos = tokenizer.end_of_text();
     let named = template.and_then(|template| tokenizer.token_id(template.token("bos_token")?));
     let has_row = |token: &u32| (*token as usize) < dims.vocab;
     metadata.add("tokenizer.ggml.bos_token_id", added.or(named).filter(has_row).unwrap_or(eos));

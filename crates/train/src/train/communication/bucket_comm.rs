@@ -98,7 +98,8 @@ impl BucketComm {
             });
         }
         self.submit(bucket, |comm, tensor| {
-            let (len, width) = (tensor.len(), tensor.tensor.dtype().size_bytes());
+            let len = tensor.len();
+            let width = tensor.tensor.dtype().size_bytes();
             let parts = parts_of(len, comm.size());
             tensor.on_host(parts.range_of(comm.rank()), 0..len, |bytes| {
                 comm.all_gather_bytes(bytes, &parts.times(width))
@@ -129,7 +130,8 @@ impl BucketComm {
         let Some(comm_thread) = &self.comm_thread else {
             return PendingBucket::Ready(Box::new(bucket));
         };
-        let (kernels, host_buffer) = (self.kernels.clone(), self.host_buffer.clone());
+        let kernels = self.kernels.clone();
+        let host_buffer = self.host_buffer.clone();
         PendingBucket::InFlight(comm_thread.submit(move |comm| {
             // Only this thread locks it, and anything a panic left in it is overwritten.
             let mut host_buffer = host_buffer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -163,7 +165,8 @@ impl BucketComm {
         let Some(comm_thread) = &self.comm_thread else {
             return PendingBucket::Ready(Box::new(bucket));
         };
-        let (devices, after) = (devices.clone(), devices.record_event());
+        let after = devices.record_event();
+        let devices = devices.clone();
         PendingBucket::InFlight(comm_thread.submit(move |_| {
             let shares = bucket.as_mut().into_named().into_iter().map(|(_, tensor)| {
                 let parts = parts_of(tensor.shape().len(), devices.size());
@@ -197,7 +200,9 @@ impl StagedTensor<'_> {
         work: impl FnOnce(&mut [u8]) -> Result<(), collective::Error>,
     ) -> Result<(), collective::Error> {
         let Self { kernels, host_buffer, tensor } = self;
-        let (size_bytes, dtype, len) = (tensor.size_bytes(), tensor.dtype(), tensor.shape().len());
+        let size_bytes = tensor.size_bytes();
+        let dtype = tensor.dtype();
+        let len = tensor.shape().len();
         if let MemMut::Host(bytes) = tensor.view_mut().into_mem() {
             return work(bytes);
         }

@@ -115,7 +115,8 @@ impl PipelinePeers {
         let activations = stage.checked_sub(1).map(|before| from(before, MessageKind::Activations));
         let next = (stage + 1 < stages).then_some(stage + 1);
         let gradients = next.map(|next| from(next, MessageKind::ActivationGradients));
-        (self.activations, self.gradients) = (activations, gradients);
+        self.activations = activations;
+        self.gradients = gradients;
     }
 
     /// Sends the residual stream after this stage to the next one.
@@ -159,7 +160,8 @@ impl PipelinePeers {
         if !self.boundary_with(stage).is_cut {
             return self.send(stage, kind, x.view());
         }
-        let (kernels, mut buffer) = (self.kernels.as_ref(), HostBuffer::zeroed(0));
+        let kernels = self.kernels.as_ref();
+        let mut buffer = HostBuffer::zeroed(0);
         let host = Mem::Host(elementwise::copy_to_host(kernels, x.view(), &mut buffer)?);
         self.send_bytes(stage, kind, cut::pack(kernels, View::new(host, x.dtype(), x.shape()))?)
     }
@@ -209,7 +211,8 @@ impl PipelinePeers {
         boundary: Boundary,
         count: usize,
     ) -> Inbox {
-        let (world, from) = (self.mesh.world().clone(), self.mesh.counterpart(stage));
+        let world = self.mesh.world().clone();
+        let from = self.mesh.counterpart(stage);
         let mut inbox =
             Inbox { world, from, kind, boundary, started: VecDeque::new(), left: count };
         inbox.start();
@@ -234,7 +237,9 @@ impl Inbox {
         let bytes = request.wait(timeout);
         *waited += started.elapsed();
         self.start();
-        let (bytes, dtype, shape) = (bytes?, out.dtype(), out.shape());
+        let bytes = bytes?;
+        let dtype = out.dtype();
+        let shape = out.shape();
         if self.boundary.is_cut {
             let mut host = Tensor::zeros(dtype, &shape);
             cut::unpack(kernels, host.view_mut(), &bytes)?;

@@ -75,7 +75,8 @@ impl StepReduction {
         sums: &[f32],
     ) -> Result<StepTotals, Error> {
         let most = self.blocks.iter().max().copied().unwrap_or(0);
-        let (losses_at, sums_at) = (16, 16 + 8 * self.shards);
+        let losses_at = 16;
+        let sums_at = 16 + 8 * self.shards;
         let mut mine = vec![0u8; sums_at + 4 * most];
         put(&mut mine, [stop.0, targets].into_iter().map(u64::to_le_bytes));
         put(&mut mine[losses_at..], losses.iter().map(|x| x.to_le_bytes()));

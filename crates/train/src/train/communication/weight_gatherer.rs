@@ -67,7 +67,8 @@ impl WeightGatherer {
         };
         let division = state.division;
         whole.as_mut().zip(slices.as_ref()).try_map(|_, (whole, slice)| {
-            let (len, dtype) = (whole.shape().len(), whole.dtype());
+            let len = whole.shape().len();
+            let dtype = whole.dtype();
             let range = division.weights(len);
             let to = whole.view_mut().reshape(&[len]).rows(range.clone());
             let from = slice.view().reshape(&[range.len()]);

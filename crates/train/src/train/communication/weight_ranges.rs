@@ -49,7 +49,8 @@ impl Trainer {
         owner: usize,
     ) -> Result<Option<Vec<f32>>, Error> {
         let (name, shape) = Params::shapes(&self.plan.dims).into_named().swap_remove(tensor);
-        let (tensor_len, is_owner) = (shape.iter().product(), self.mesh.world().rank() == owner);
+        let tensor_len = shape.iter().product();
+        let is_owner = self.mesh.world().rank() == owner;
         let mut whole = vec![0.0; if is_owner { tensor_len } else { 0 }];
         if group != TensorGroup::SecondMoments || self.plan.has_second_moments(&name) {
             for first in (0..tensor_len).step_by(MESSAGE_ELEMENTS) {
@@ -67,7 +68,9 @@ impl Trainer {
         ranges: &[WeightRange],
         own: &mut [f32],
     ) -> Result<(), Error> {
-        let (world, mut sent, mut awaited) = (self.mesh.world(), Vec::new(), Vec::new());
+        let world = self.mesh.world();
+        let mut sent = Vec::new();
+        let mut awaited = Vec::new();
         for range in ranges {
             for Holder { rank, part } in self.sources(group, range) {
                 match (rank == world.rank(), range.owner == world.rank()) {
@@ -96,8 +99,10 @@ impl Trainer {
     /// Copies each range from its owner's `own` into the ZeRO partitions that contain it. A rank
     /// may own at most one. Call [`Self::finish_writes`] after the last. Collective.
     pub fn write_ranges(&mut self, ranges: &[WeightRange], own: &[f32]) -> Result<(), Error> {
-        let (world, mut values) = (self.mesh.world().clone(), Vec::new());
-        let (mut sent, mut awaited) = (Vec::new(), Vec::new());
+        let world = self.mesh.world().clone();
+        let mut values = Vec::new();
+        let mut sent = Vec::new();
+        let mut awaited = Vec::new();
         for range in ranges {
             for Holder { rank, part } in self.targets(range) {
                 match (rank == world.rank(), range.owner == world.rank()) {
@@ -131,14 +136,16 @@ impl Trainer {
 
     /// The ranks whose partitions have a part of a range, including the copy of a tied embedding.
     fn targets(&self, range: &WeightRange) -> Vec<Holder> {
-        let (stage, last) = (self.stage_of(range.tensor), self.stages.len() - 1);
+        let stage = self.stage_of(range.tensor);
+        let last = self.stages.len() - 1;
         let copy = (self.plan.dims.tied && range.tensor == 0 && last > 0).then_some(last);
         [stage].into_iter().chain(copy).flat_map(|stage| self.partitions(stage, range)).collect()
     }
 
     /// One holder of each element: the owner itself if possible.
     fn sources(&self, group: TensorGroup, range: &WeightRange) -> Vec<Holder> {
-        let (stage, division) = (self.stage_of(range.tensor), self.state.division);
+        let stage = self.stage_of(range.tensor);
+        let division = self.state.division;
         // Not this rank's own share: all ranks must agree, and one may own all of a small tensor.
         let partitioned = if group == TensorGroup::Weights { Zero::Weights } else { Zero::Moments };
         if division.zero >= partitioned {
@@ -149,7 +156,8 @@ impl Trainer {
     }
 
     fn partitions(&self, stage: usize, range: &WeightRange) -> Vec<Holder> {
-        let (division, Range { start, end }) = (self.state.division, range.range.clone());
+        let division = self.state.division;
+        let Range { start, end } = range.range.clone();
         let holder = |rank: usize| {
             let held = ZeroLayout { rank, ..division }.owned(range.tensor_len);
             let part = held.start.clamp(start, end) - start..held.end.clamp(start, end) - start;
@@ -210,10 +218,8 @@ impl Trainer {
         part: &Range<usize>,
         values: &[f32],
     ) -> Result<(), Error> {
-        let (rows, mut weights) = (
-            self.held_rows(TensorGroup::Weights, range, part),
-            std::mem::take(&mut self.state.weights),
-        );
+        let rows = self.held_rows(TensorGroup::Weights, range, part);
+        let mut weights = std::mem::take(&mut self.state.weights);
         let held = self.numbered(weights.iter_mut().map(Bucket::as_mut));
         let mut held = held.into_iter().filter(|(number, _)| *number == range.tensor);
         let copied = held.try_for_each(|(_, tensor)| {

@@ -29,11 +29,13 @@ impl Trainer {
     /// Copies all weights to `out`, flat.
     pub fn read_weights(&self, out: &mut [f32]) -> Result<(), Error> {
         let places = places(&self.plan.dims, out.len());
-        let (kernels, division) = (self.kernels(), &self.state.division);
+        let kernels = self.kernels();
+        let division = &self.state.division;
         let held = self.state.weights.iter().map(Bucket::as_ref);
         for (number, tensor) in self.numbered(held) {
             let place = &places[number];
-            let (all, part) = (&mut out[place.clone()], division.weights(place.len()));
+            let all = &mut out[place.clone()];
+            let part = division.weights(place.len());
             let to = ViewMut::from_slice(&mut all[part.clone()], &[part.len()]);
             elementwise::copy(kernels, to, tensor.view().reshape(&[part.len()]))?;
             if !division.has_whole_weights() {
@@ -109,7 +111,8 @@ impl Trainer {
 
 /// The ranges of the tensors in a flat vector, which must have `elements` elements.
 fn places(dims: &Dims, elements: usize) -> Vec<Range<usize>> {
-    let (mut places, mut end) = (Vec::new(), 0);
+    let mut places = Vec::new();
+    let mut end = 0;
     for (_, shape) in Params::shapes(dims).into_named() {
         let start = end;
         end += shape.iter().product::<usize>();

@@ -86,8 +86,10 @@ impl LossSpikeDetector {
             mean: f64::from_bits(mean),
             variance: f64::from_bits(variance),
         };
-        (self.seen, self.skipped) = (seen, skipped);
-        (self.loss, self.grad_norm) = (average(a, b), average(c, d));
+        self.seen = seen;
+        self.skipped = skipped;
+        self.loss = average(a, b);
+        self.grad_norm = average(c, d);
         true
     }
 }

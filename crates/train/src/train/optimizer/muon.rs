@@ -164,8 +164,11 @@ impl State {
         zeros: &'a mut [Tensor],
     ) -> Vec<(WeightSlice<'a>, ViewMut<'a>)> {
         let Self { weights, rounded, m, v, shapes, division, .. } = self;
-        let (weights, copies) = (&mut weights[b], rounded.as_mut().map(|all| &mut all[b]));
-        let (m, v, grads) = (&mut m[b], &mut v[b], &gradients.total[b]);
+        let weights = &mut weights[b];
+        let copies = rounded.as_mut().map(|all| &mut all[b]);
+        let m = &mut m[b];
+        let v = &mut v[b];
+        let grads = &gradients.total[b];
         let slices = WeightSlice::from_bucket(division, weights, copies, m, v, grads, &shapes[b]);
         let mut slices = slices.into_iter().peekable();
         let mut pairs = Vec::new();

@@ -68,7 +68,8 @@ pub(crate) enum Rounding {
 impl StageLayout {
     /// The stage that has the blocks `layers`.
     pub fn new(dims: &Dims, layers: Range<usize>) -> Self {
-        let (first_layer, end_layer) = (layers.start, layers.end);
+        let first_layer = layers.start;
+        let end_layer = layers.end;
         Self { first_layer, end_layer, all_layers: dims.layers, is_tied: dims.tied }
     }
 
@@ -180,13 +181,15 @@ impl State {
         plan: &Plan,
         comm: &mut BucketComm,
     ) -> Result<(), Error> {
-        let (dims, division) = (&plan.dims, self.division);
+        let dims = &plan.dims;
+        let division = self.division;
         let shapes = Bucket::shapes(dims, self.layout.layers(), TiedHead::Separate);
         let mut values = Vec::new();
         for (bucket, shapes) in self.weights.iter_mut().zip(&shapes) {
             for (name, (weight, shape)) in bucket.as_mut().zip(shapes.as_ref()).into_named() {
                 let len = shape.iter().product();
-                let (held, owned) = (division.weights(len), division.owned(len));
+                let held = division.weights(len);
+                let owned = division.owned(len);
                 for first in owned.clone().step_by(INIT_ELEMENTS) {
                     let part = first..owned.end.min(first + INIT_ELEMENTS);
                     values.resize(part.len(), 0.0);

@@ -145,7 +145,8 @@ impl<'a> WeightSlice<'a> {
             if range.is_empty() {
                 continue;
             }
-            let (flat, held) = ([range.len()], division.weights(len));
+            let flat = [range.len()];
+            let held = division.weights(len);
             // The copies of norms are f32, and are refreshed later.
             let copy = copy.filter(|copy| copy.dtype() == DType::Bf16);
             let second_moments = v.shape().len();
@@ -254,7 +255,8 @@ impl State {
         peers: &mut PipelinePeers,
     ) -> Result<(), Error> {
         let len = self.table_shape.iter().product();
-        let (held, range) = (self.division.weights(len), self.division.updated(len));
+        let held = self.division.weights(len);
+        let range = self.division.updated(len);
         match bucket {
             Bucket::Embedding(table) if !self.layout.has_head() => {
                 let last_stage = peers.stage().1 - 1;

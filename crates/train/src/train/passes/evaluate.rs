@@ -69,11 +69,13 @@ pub fn evaluate_sources(
     stop: &StopSignal,
     losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
 ) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
-    let (sources, mut records) = (loader.dataset().sources(), Vec::new());
+    let sources = loader.dataset().sources();
+    let mut records = Vec::new();
     if sources.is_empty() {
         return Ok((evaluate_dataset(loader, sequences, mesh, stop, losses)?, records));
     }
-    let (mut all, mut weights) = (Evaluation::default(), 0.0);
+    let mut all = Evaluation::default();
+    let mut weights = 0.0;
     for source in sources {
         let own = Loader::new(source.dataset.clone(), 0, loader.seq_len(), 1)?;
         let found = match evaluate_dataset(&own, sequences, mesh, stop, losses)? {
@@ -97,7 +99,8 @@ pub(crate) fn evaluate_run(
     step: u64,
     losses: &mut dyn FnMut(&Batch) -> Result<Vec<f32>, Error>,
 ) -> Result<(EvalOutcome, Vec<SourceEvalRecord>), Error> {
-    let (RunSetup { loader, mesh, stop, .. }, sequences) = (setup, setup.plan.train.eval_sequences);
+    let RunSetup { loader, mesh, stop, .. } = setup;
+    let sequences = setup.plan.train.eval_sequences;
     let (outcome, mut records) = evaluate_sources(loader, sequences, mesh, stop, losses)?;
     for set in setup.validation {
         let own = Loader::new(set.dataset.clone(), 0, loader.seq_len(), 1)?;
@@ -136,11 +139,13 @@ fn evaluate_dataset(
         return Ok(EvalOutcome::NoHeldout);
     }
     let dp_size = mesh.dp_group().size() as u64;
-    let (mut sum, mut tokens) = (0.0, 0);
+    let mut sum = 0.0;
+    let mut tokens = 0;
     for first in (0..sequences).step_by(dp_size as usize) {
         // In the last pass some ranks have no sequence of their own, but must still take part.
         let index = (first + mesh.dp_group().rank() as u64).min(sequences - 1);
-        let (batch, request) = (loader.heldout(index)?, stop.reasons());
+        let batch = loader.heldout(index)?;
+        let request = stop.reasons();
         let mine =
             if request.is_empty() { losses(&batch)? } else { vec![0.0; batch.targets.len()] };
         let (reasons, all) = gather(mesh.world().as_ref(), request, &mine)?;
@@ -173,7 +178,8 @@ fn gather(
     message.extend_from_slice(bytemuck::cast_slice(mine));
     let mut all = vec![0; message.len() * world.size()];
     world.all_gather(&message, &mut all)?;
-    let (mut reasons, mut losses) = (0, Vec::with_capacity(mine.len() * world.size()));
+    let mut reasons = 0;
+    let mut losses = Vec::with_capacity(mine.len() * world.size());
     for message in all.chunks_exact(message.len()) {
         let (head, rest) = message.split_at(8);
         reasons |= bytemuck::pod_read_unaligned::<u64>(head);

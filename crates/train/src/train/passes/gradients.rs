@@ -84,7 +84,9 @@ impl GradAccumulator {
         micro_batches: MicroBatches,
         wave: Wave,
     ) -> Result<Self, Error> {
-        let (k, layout, division) = (kernels.as_ref(), state.layout, state.division);
+        let k = kernels.as_ref();
+        let layout = state.layout;
+        let division = state.division;
         let keeps_slices = division.zero >= Zero::Gradients;
         let shapes = Bucket::shapes(dims, layout.layers(), TiedHead::Separate);
         let first_block = layout.block(layout.layers().start);
@@ -187,7 +189,8 @@ impl GradAccumulator {
         leaf: Bucket<Tensor>,
         buckets: &mut BucketComm,
     ) -> Result<(), Error> {
-        let (kernels, used) = (self.kernels.as_ref(), &mut self.pools[self.pool_of[b]]);
+        let kernels = self.kernels.as_ref();
+        let used = &mut self.pools[self.pool_of[b]];
         self.trees[b].push(leaf, used, |left, right| left.add(kernels, right))?;
         if micro + 1 < self.micro_batches.count {
             return Ok(());
@@ -248,14 +251,17 @@ impl GradAccumulator {
 
     /// Adds the gradient of a tied head to that of the embedding, which may be in another stage.
     pub fn add_tied_head(&mut self, state: &State, peers: &mut PipelinePeers) -> Result<(), Error> {
-        let (layout, division) = (state.layout, self.division);
+        let layout = state.layout;
+        let division = self.division;
         if !layout.is_tied {
             return Ok(());
         }
-        let (last_stage, head) = (peers.stage().1 - 1, layout.head());
+        let last_stage = peers.stage().1 - 1;
+        let head = layout.head();
         let len = state.table_shape.iter().product();
         let gradient = |bucket| updated_elements(bucket, &division, len);
-        let (kernels, empty) = (self.kernels.as_ref(), division.updated(len).is_empty());
+        let kernels = self.kernels.as_ref();
+        let empty = division.updated(len).is_empty();
         match (layout.has_embedding(), layout.has_head()) {
             (true, true) => {
                 let [table, .., head] = self.total.as_mut_slice() else {

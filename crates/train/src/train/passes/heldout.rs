@@ -47,7 +47,8 @@ impl ForwardOnly {
         comm: &mut Comm,
         mut inspect: Option<Inspector<'_>>,
     ) -> Result<Vec<f32>, Error> {
-        let (Self { acts, scratch }, layout) = (&mut *self, state.layout);
+        let Self { acts, scratch } = &mut *self;
+        let layout = state.layout;
         let pass = context.pass(kernels, acts)?;
         pass.load(model::MicroBatch { tokens: &batch.inputs, targets: &batch.targets }, acts)?;
         comm.set_gather_order(layout.forward_order());
@@ -56,7 +57,8 @@ impl ForwardOnly {
             pass.embed(state.compute_weights(0).embedding(), acts)?;
             comm.release_weights(state, 0);
         } else {
-            let (stage, stream) = (comm.peers.stage().0, acts.residuals[0].view_mut());
+            let stage = comm.peers.stage().0;
+            let stream = acts.residuals[0].view_mut();
             comm.peers.receive(stage - 1, MessageKind::Activations, stream)?;
         }
         if let Some(inspect) = &mut inspect {
@@ -97,8 +99,10 @@ impl ForwardOnly {
         layout: StageLayout,
         comm: &mut Comm,
     ) -> Result<Vec<f32>, Error> {
-        let (acts, last_stage) = (&self.acts, comm.peers.stage().1 - 1);
-        let (mut losses, shape) = (vec![0.0f32; acts.rows()], [acts.rows()]);
+        let acts = &self.acts;
+        let last_stage = comm.peers.stage().1 - 1;
+        let mut losses = vec![0.0f32; acts.rows()];
+        let shape = [acts.rows()];
         let here = ViewMut::from_slice(&mut losses, &shape);
         if layout.has_head() {
             elementwise::copy(kernels, here, acts.losses.view())?;
@@ -123,7 +127,8 @@ fn inspect_block(
     inspect: &mut Inspector<'_>,
 ) -> Result<(), Error> {
     let place = |op: &str, weight: &str| format!("{op} of layer {layer} ({weight})");
-    let (block, mid) = (&scratch.blocks[0], &scratch.residual_mid[0]);
+    let block = &scratch.blocks[0];
+    let mid = &scratch.residual_mid[0];
     inspect(place("rmsnorm", "attn_norm"), &block.attn_norm)?;
     inspect(place("matmul and rope", "qkv"), &block.qkv)?;
     inspect(place("attention", "heads"), &block.heads)?;

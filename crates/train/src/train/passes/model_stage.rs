@@ -48,7 +48,10 @@ impl ModelStage {
         wave: Wave,
         under_way: usize,
     ) -> Result<Self, Error> {
-        let (k, dims, train, layout) = (kernels.as_ref(), &plan.dims, &plan.train, state.layout);
+        let k = kernels.as_ref();
+        let dims = &plan.dims;
+        let train = &plan.train;
+        let layout = state.layout;
         let spec = ActivationSpec {
             sequences: train.micro_batch_sequences,
             seq_len: train.seq_len,
@@ -90,7 +93,8 @@ impl ModelStage {
         if let Some(old) = &mut self.losses {
             *old = zero_losses(k, &self.spec, micro_batches)?;
         }
-        (self.micro_batches, self.gradients.micro_batches) = (micro_batches, micro_batches);
+        self.micro_batches = micro_batches;
+        self.gradients.micro_batches = micro_batches;
         self.empty_places.clear();
         Ok(())
     }
@@ -106,7 +110,8 @@ impl ModelStage {
         }
         let acts = activations_of(&mut self.activations, micro);
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();
-        let (tokens, targets) = (&batch.inputs[rows.clone()], &batch.targets[rows]);
+        let tokens = &batch.inputs[rows.clone()];
+        let targets = &batch.targets[rows];
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
         Ok(pass.load(model::MicroBatch { tokens, targets }, acts)?)
     }
@@ -207,7 +212,8 @@ impl ModelStage {
 
     /// The boundaries before and after this stage.
     pub fn boundaries(&self) -> [Boundary; 2] {
-        let (stream, layers) = (&self.scratch.sublayer_out, &self.spec.layers);
+        let stream = &self.scratch.sublayer_out;
+        let layers = &self.spec.layers;
         [layers.start, layers.end].map(|at| Boundary::new(stream, self.context.dims().is_cut(at)))
     }
 
@@ -230,7 +236,8 @@ impl ModelStage {
     pub fn shard_losses(&self) -> Result<Vec<f64>, Error> {
         let shards = self.micro_batches.shards();
         let Some(losses) = &self.losses else { return Ok(vec![0.0; shards]) };
-        let (mut all, shape) = (vec![0.0f32; losses.shape().len()], losses.shape());
+        let mut all = vec![0.0f32; losses.shape().len()];
+        let shape = losses.shape();
         let host = ViewMut::from_slice(&mut all, &shape);
         elementwise::copy(self.kernels.as_ref(), host, losses.view())?;
         let chain = |shard: &[f32]| shard.iter().fold(0.0, |sum, &l| sum + f64::from(l));

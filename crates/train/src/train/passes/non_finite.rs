@@ -47,8 +47,10 @@ fn search_weights(kernels: &dyn Kernels, state: &State) -> Result<Option<Found>,
 
 /// Searches every sequence, even after a hit, because other ranks may be waiting.
 fn search_batch(trainer: &mut Trainer, batch: &Batch) -> Result<Option<Found>, Error> {
-    let (seq_len, first) = (trainer.plan.train.seq_len, trainer.sequences().start);
-    let (kernels, stage) = (trainer.kernels.clone(), trainer.mesh.stage() as u64);
+    let seq_len = trainer.plan.train.seq_len;
+    let first = trainer.sequences().start;
+    let kernels = trainer.kernels.clone();
+    let stage = trainer.mesh.stage() as u64;
     let mut found: Option<Found> = None;
     let pieces = batch.inputs.chunks(seq_len).zip(batch.targets.chunks(seq_len));
     for (sequence, (inputs, targets)) in (first..).zip(pieces) {

@@ -42,8 +42,8 @@ pub fn keep_context(files: &mut Vec<Attachment>, context: usize, seq_len: usize)
 /// Adds the files of a model to those of the dataset that it is trained on. The model's win, except
 /// for what it learns from the dataset: the tokenizer, the chat template and its stop token.
 pub fn merge(own: &mut Vec<Attachment>, mut inherited: Vec<Attachment>) {
-    let (settings, mut config) =
-        (object(own, TOKENIZER_CONFIG), object(&inherited, TOKENIZER_CONFIG));
+    let settings = object(own, TOKENIZER_CONFIG);
+    let mut config = object(&inherited, TOKENIZER_CONFIG);
     let in_file = find(&inherited, CHAT_TEMPLATE).map(|text| String::from_utf8_lossy(text).into());
     let template = in_file.or(config.get("chat_template").cloned());
     if find(&inherited, TOKENIZER_FILE).is_some_and(|old| Some(old) != find(own, TOKENIZER_FILE)) {
@@ -57,7 +57,8 @@ pub fn merge(own: &mut Vec<Attachment>, mut inherited: Vec<Attachment>) {
         replace(&mut inherited, TOKENIZER_CONFIG, config);
     }
     let stop_tokens = |files| find(files, GENERATION_CONFIG).map_or_else(Vec::new, end_tokens);
-    let (mut stops, mut new) = (stop_tokens(&inherited), stop_tokens(own));
+    let mut stops = stop_tokens(&inherited);
+    let mut new = stop_tokens(own);
     new.retain(|token| !stops.contains(token));
     if !new.is_empty() {
         stops.extend(new);

@@ -102,9 +102,12 @@ impl Exporter {
         for name in files::list_names(&dir)?.iter().filter(|name| name.starts_with('.')) {
             files::remove_dir(&dir.join(name))?;
         }
-        let (dtype, max_file_bytes) = (ExportDtype::F32, export::DEFAULT_FILE_BYTES);
+        let dtype = ExportDtype::F32;
+        let max_file_bytes = export::DEFAULT_FILE_BYTES;
         let options = ExportOptions { text, dtype, max_file_bytes, stop: setup.stop.clone() };
-        let (every, last, keep) = (export_every, stop_after, keep_exports);
+        let every = export_every;
+        let last = stop_after;
+        let keep = keep_exports;
         let mut exporter = Self { dir, every, last, keep, options, running: None, waiting: None };
         if let Some((step, checkpoint)) = saved.filter(|(step, _)| exporter.is_due(*step)) {
             exporter.waiting = Some((*step, SavedCheckpoint::open(checkpoint)?));
@@ -142,7 +145,9 @@ impl Exporter {
         if self.running.is_none()
             && let Some((step, saved)) = self.waiting.take()
         {
-            let (options, dir, out) = (self.options.clone(), self.dir.clone(), self.path(step));
+            let options = self.options.clone();
+            let dir = self.dir.clone();
+            let out = self.path(step);
             let keep = self.keep;
             let job = move || {
                 export_checkpoint(&saved, &options, &out)?;

@@ -31,7 +31,8 @@ impl Parent {
     /// position in the data if the sequence order is the same (same dataset, seed and sequence
     /// length), and restarts the data otherwise.
     pub fn new(manifest: &Manifest, plan: &Plan) -> Self {
-        let (then, now) = (&manifest.plan, &plan.hashed_settings);
+        let then = &manifest.plan;
+        let now = &plan.hashed_settings;
         let same_order = ORDER_OF_DATA.iter().all(|key| then.get(*key) == now.get(*key));
         let progress = &manifest.progress;
         let number = |key| then.get(key).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);

@@ -190,12 +190,14 @@ impl ReceiptWriter {
         trainer: &Trainer,
         observer: &mut dyn Observer,
     ) -> Result<Option<Self>, Error> {
-        let (plan, world) = (setup.plan, setup.mesh.world().as_ref());
+        let plan = setup.plan;
+        let world = setup.mesh.world().as_ref();
         if plan.train.receipt_every == 0 {
             return Ok(None);
         }
-        let (path, done, state) =
-            (setup.dir.receipts(), trainer.steps_done(), trainer.state_roots()?);
+        let path = setup.dir.receipts();
+        let done = trainer.steps_done();
+        let state = trainer.state_roots()?;
         let open = || continue_file(&path, plan, done, state);
         let opened = agree(world, setup.mesh.is_rank_zero().then(open).transpose())?;
         let (log, last) = opened.map_or((None, None), |(log, last)| (Some(log), last));
@@ -223,7 +225,8 @@ impl ReceiptWriter {
         if self.written == trainer.steps_done() {
             return Ok(());
         }
-        let (step, state) = (trainer.steps_done(), trainer.state_roots()?);
+        let step = trainer.steps_done();
+        let state = trainer.state_roots()?;
         self.written = step;
         let tokens = trainer.plan().tokens(step);
         let segment = SegmentReceipt { step, tokens, loss, state, chain: self.chain };
@@ -262,8 +265,8 @@ fn continue_file(
     };
     drop(open(done)?);
     if let Some(receipts) = read()? {
-        let (line, (step, claimed)) =
-            (receipts.segments.len() + 1, receipts.before(receipts.segments.len()));
+        let line = receipts.segments.len() + 1;
+        let (step, claimed) = receipts.before(receipts.segments.len());
         if receipts.head.plan_hash != plan.hash || step == done && claimed != state {
             let why = "it belongs to another run, not the checkpoint's; move the file away, and \
                        new receipts begin here"

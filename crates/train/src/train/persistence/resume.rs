@@ -86,7 +86,8 @@ impl Trainer {
         config: &str,
         attachments: &[checkpoint::Attachment],
     ) -> Result<(PathBuf, Hash), Error> {
-        let (contents, world) = (self.contents(config, attachments), self.mesh.world().as_ref());
+        let contents = self.contents(config, attachments);
+        let world = self.mesh.world().as_ref();
         Ok(checkpoint::write(checkpoints, &contents, world)?)
     }
 
@@ -94,14 +95,16 @@ impl Trainer {
     /// Collective, and the same on all ranks.
     pub fn state_hash(&self) -> Result<Hash, Error> {
         let world = self.mesh.world().as_ref();
-        let (kernels, slices) = (self.kernels.as_ref(), self.state.owned_slices());
+        let kernels = self.kernels.as_ref();
+        let slices = self.state.owned_slices();
         Ok(checkpoint::state_hash(kernels, &self.progress(), self.table(), &slices, world)?)
     }
 
     /// The hashes of the state's parts. Collective, and the same on all ranks.
     pub fn state_roots(&self) -> Result<StateRoots, Error> {
         let world = self.mesh.world().as_ref();
-        let (kernels, slices) = (self.kernels.as_ref(), self.state.owned_slices());
+        let kernels = self.kernels.as_ref();
+        let slices = self.state.owned_slices();
         Ok(checkpoint::state_roots(kernels, &self.progress(), self.table(), &slices, world)?)
     }
 
@@ -144,7 +147,8 @@ impl Trainer {
         saved: &SavedCheckpoint,
         groups: &[TensorGroup],
     ) -> Result<(), Error> {
-        let (kernels, world) = (self.kernels.as_ref(), self.mesh.world().as_ref());
+        let kernels = self.kernels.as_ref();
+        let world = self.mesh.world().as_ref();
         if saved.has(TensorGroup::SecondMoments) && groups.contains(&TensorGroup::SecondMoments) {
             saved.check_zeros(self.table())?;
         }
@@ -192,7 +196,8 @@ impl State {
 
     /// The slices of weights and moments that this rank owns, in canonical order.
     fn owned_slices(&self) -> Vec<TensorSlice<'_>> {
-        let (division, mut all) = (&self.division, Vec::new());
+        let division = &self.division;
+        let mut all = Vec::new();
         for (group, buckets) in TensorGroup::ALL.into_iter().zip([&self.weights, &self.m, &self.v])
         {
             for (bucket, shapes) in buckets.iter().zip(&self.shapes) {
@@ -203,7 +208,8 @@ impl State {
                         continue;
                     }
                     let view = slice(tensor.view(), &held(division, group, len), &owned);
-                    let (shape, first) = (Shape::new(shape), owned.start);
+                    let shape = Shape::new(shape);
+                    let first = owned.start;
                     all.push(TensorSlice { group, name, shape, first, view });
                 }
             }
@@ -227,7 +233,8 @@ impl State {
                     // A tied head is saved as the embedding that it copies.
                     let name =
                         if copied && name == "lm_head" { "embedding".to_owned() } else { name };
-                    let (shape, first) = (Shape::new(shape), held.start);
+                    let shape = Shape::new(shape);
+                    let first = held.start;
                     all.push(TensorSliceMut { group, name, shape, first, view: tensor.view_mut() });
                 }
             }

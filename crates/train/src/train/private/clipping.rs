@@ -102,7 +102,8 @@ impl Clipping {
     /// Finishes the norms once every stage has measured its layers. Collective over the stages of
     /// these sequences.
     pub fn finish_norms(&mut self, peers: &mut PipelinePeers) -> Result<(), Error> {
-        let (stage, last) = (peers.stage().0, peers.stage().1 - 1);
+        let stage = peers.stage().0;
+        let last = peers.stage().1 - 1;
         let mut squares = vec![0.0f64; self.norms.len()];
         let len = [2 * squares.len()];
         if stage > 0 {

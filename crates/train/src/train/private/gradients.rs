@@ -67,7 +67,8 @@ impl GradAccumulator {
             return;
         };
         let Some(Bucket::Head { lm_head: Some(head), .. }) = &self.current[b] else { return };
-        let (width, rows) = (head.shape().len() / head.shape()[0], clipping.head_rows(sequence));
+        let width = head.shape().len() / head.shape()[0];
+        let rows = clipping.head_rows(sequence);
         rows.clear();
         for &token in tokens.host::<u32>() {
             rows.extend_from_slice(&head.host()[token as usize * width..][..width]);
@@ -84,7 +85,8 @@ impl GradAccumulator {
         let Some(clipping) = self.clipping.as_mut().filter(|clipping| clipping.needs_rows()) else {
             return Ok(());
         };
-        let (rows, shape) = (clipping.embedding_rows(sequence), gradient.shape());
+        let rows = clipping.embedding_rows(sequence);
+        let shape = gradient.shape();
         rows.resize(shape.len(), 0.0);
         let out = ViewMut::from_slice(rows, &shape);
         match gradient.dtype() {

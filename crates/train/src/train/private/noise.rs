@@ -29,7 +29,8 @@ impl PrivacySecret {
     pub(super) fn numbers(&self, step: u64, purpose: &str, part: u64) -> SecretNumbers {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(&step.to_le_bytes()).update(&part.to_le_bytes()).update(purpose.as_bytes());
-        let (stream, buffer) = (hasher.finalize_xof(), [0; BUFFER_BYTES]);
+        let stream = hasher.finalize_xof();
+        let buffer = [0; BUFFER_BYTES];
         SecretNumbers { stream, buffer, used: BUFFER_BYTES }
     }
 

@@ -36,7 +36,8 @@ impl PoissonSampler {
     /// number.
     pub fn draw(&self, step: u64) -> Vec<u64> {
         let mut numbers = self.secret.numbers(step, "sampling", 0);
-        let (mut drawn, mut next) = (Vec::new(), 0u64);
+        let mut drawn = Vec::new();
+        let mut next = 0u64;
         let log_missed = libm::log1p(-self.rate);
         loop {
             let missed = libm::log(numbers.uniform()) / log_missed;
@@ -57,10 +58,14 @@ mod tests {
 
     #[test]
     fn sequences_are_sampled_independently_with_equal_probability() {
-        let (sequences, batch, steps) = (400, 20, 20_000);
+        let sequences = 400;
+        let batch = 20;
+        let steps = 20_000;
         let sampler = PoissonSampler::new(PrivacySecret([7; 32]), sequences, batch);
         let mut counts = vec![0u32; sequences as usize];
-        let (mut sum, mut squares, mut pairs) = (0.0, 0.0, 0.0);
+        let mut sum = 0.0;
+        let mut squares = 0.0;
+        let mut pairs = 0.0;
         for step in 0..steps {
             let drawn = sampler.draw(step);
             assert!(drawn.is_sorted_by(|a, b| a < b));
@@ -71,8 +76,10 @@ mod tests {
             squares += (drawn.len() as f64).powi(2);
             pairs += f64::from(drawn.contains(&3) && drawn.contains(&4));
         }
-        let (steps, rate) = (steps as f64, 0.05);
-        let (mean, expected) = (sum / steps, batch as f64);
+        let steps = steps as f64;
+        let rate = 0.05;
+        let mean = sum / steps;
+        let expected = batch as f64;
         let variance = squares / steps - mean * mean;
         assert!((mean - expected).abs() < 0.2, "{mean}");
         // The binomial variance. A fixed-size batch would have none.

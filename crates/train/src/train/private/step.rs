@@ -47,7 +47,8 @@ impl PrivateBatch {
         sequence: impl Fn(usize) -> Result<Vec<u32>, DataError>,
     ) -> Result<Self, DataError> {
         let per_shard = count.div_ceil(mesh.shards()).max(1);
-        let (mut tokens, mut empty) = (Batch::default(), Vec::new());
+        let mut tokens = Batch::default();
+        let mut empty = Vec::new();
         for shard in mesh.local_shards() {
             for place in 0..per_shard {
                 let index = place * mesh.shards() + shard;
@@ -78,7 +79,8 @@ impl Trainer {
     ) -> Result<StepOutcome, Error> {
         let kernels = self.kernels.clone();
         ops::run_in_pool(kernels.as_ref(), || {
-            let (started, seq_len) = (Instant::now(), self.plan.train.seq_len as u64);
+            let started = Instant::now();
+            let seq_len = self.plan.train.seq_len as u64;
             let micro_batches = MicroBatches {
                 per_shard: batch.per_shard,
                 count: batch.empty.len(),
@@ -112,7 +114,8 @@ impl Trainer {
             }
             stage.gradients.wait_for_sums(&mut comm.buckets)?;
             comm.peers.flush()?;
-            let (privacy, average) = (plan.privacy, plan.train.batch_sequences);
+            let privacy = plan.privacy;
+            let average = plan.train.batch_sequences;
             let std = privacy.noise.unwrap_or(0.0) * privacy.clip() / average as f64;
             stage.gradients.add_noise(secret, self.done, std, state.layout.is_tied);
             stage.gradients.add_tied_head(state, &mut comm.peers)?;

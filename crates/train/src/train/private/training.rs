@@ -83,7 +83,8 @@ impl PrivateTraining {
         trainer: &mut Trainer,
         stop: StopReasons,
     ) -> Result<StepOutcome, Error> {
-        let (step, seq_len) = (trainer.steps_done(), trainer.plan().train.seq_len);
+        let step = trainer.steps_done();
+        let seq_len = trainer.plan().train.seq_len;
         let batch = PrivateBatch::read(&self.sampler, step, loader, seq_len, trainer.mesh())?;
         let outcome = trainer.private_step(&batch, self.secret, stop)?;
         // A step without sequences has no loss.

@@ -36,7 +36,8 @@ fn forward(
     stage: &mut ModelStage,
     comm: &mut Comm,
 ) -> Result<(), Error> {
-    let (layout, micro_batches) = (state.layout, 0..stage.micro_batches.count);
+    let layout = state.layout;
+    let micro_batches = 0..stage.micro_batches.count;
     if layout.has_embedding() {
         comm.gather_weights(state, 0)?;
         for micro in micro_batches.clone() {
@@ -83,7 +84,8 @@ fn head(state: &mut State, stage: &mut ModelStage, comm: &mut Comm) -> Result<()
 
 /// From the head or the next stage, back to the embedding or the previous stage.
 fn backward(state: &mut State, stage: &mut ModelStage, comm: &mut Comm) -> Result<(), Error> {
-    let (layout, micro_batches) = (state.layout, 0..stage.micro_batches.count);
+    let layout = state.layout;
+    let micro_batches = 0..stage.micro_batches.count;
     for layer in layout.layers().rev() {
         let b = layout.block(layer);
         comm.gather_weights(state, b)?;

@@ -124,7 +124,8 @@ impl GrowthConfig {
 
     /// Errors in `when_flat` and `flat_steps`.
     fn validate_flat(&self, optim: &optim::Config, steps: u64) -> Result<(), ValidationErrors> {
-        let (part, window) = (self.when_flat, self.flat_steps);
+        let part = self.when_flat;
+        let window = self.flat_steps;
         let mut errors = ValidationErrors::new();
         if !(0.0..1.0).contains(&part) {
             errors.push(

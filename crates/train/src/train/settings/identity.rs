@@ -81,7 +81,8 @@ pub(crate) fn job_settings(
     dims: &Dims,
     data: Hash,
 ) -> Result<BTreeMap<String, String>, serde_json::Error> {
-    let (tables, dims) = (serde_json::to_value(sections)?, serde_json::to_value(dims)?);
+    let tables = serde_json::to_value(sections)?;
+    let dims = serde_json::to_value(dims)?;
     let mut all = flatten(&tables);
     all.extend(flatten(&json!({ "model": dims })));
     all.insert("data".to_owned(), data.to_string());
@@ -121,7 +122,8 @@ pub fn differing_settings(
                 let known = settings.get(key).map(String::as_str);
                 known.or(value_before(key)).unwrap_or("not there").to_owned()
             };
-            let (was, is) = (value(then), value(now));
+            let was = value(then);
+            let is = value(now);
             let why = match &key[..] {
                 "data" => " (another text, or another version of the synthetic language)",
                 "arithmetic" => " (the profile's version in docs/reference/arithmetic.md)",

@@ -173,12 +173,14 @@ fn block_backward(
     let mut dqkv = attention_backward(&dheads, &block.qkv, dims, seq_len);
     rotate(&mut dqkv, dims, seq_len, -1.0);
     let mut dqk_norms = qk_norms(w, dims).map(|(heads, weight)| {
-        let (dout, inp) = (dqkv.heads(&heads, dims), block.projected.heads(&heads, dims));
+        let dout = dqkv.heads(&heads, dims);
+        let inp = block.projected.heads(&heads, dims);
         let (dinp, dweight) = rmsnorm_backward(&dout, &inp, weight, dims);
         dqkv.set_heads(&heads, &dinp);
         dweight
     });
-    let (q_norm, k_norm) = (dqk_norms.next(), dqk_norms.next());
+    let q_norm = dqk_norms.next();
+    let k_norm = dqk_norms.next();
     drop(dqk_norms);
     let qkv_bias = w.qkv_bias.as_ref().map(|_| {
         let sum = |c| (0..dqkv.rows).map(|n| dqkv[(n, c)]).sum();
@@ -233,7 +235,8 @@ fn linear(x: &Matrix, w: &Matrix) -> Matrix {
 
 /// Gradients of `x` and `w`.
 fn linear_backward(dout: &Matrix, x: &Matrix, w: &Matrix) -> (Matrix, Matrix) {
-    let (mut dx, mut dw) = (Matrix::zeros(x.rows, x.cols), Matrix::zeros(w.rows, w.cols));
+    let mut dx = Matrix::zeros(x.rows, x.cols);
+    let mut dw = Matrix::zeros(w.rows, w.cols);
     for n in 0..x.rows {
         for o in 0..w.rows {
             for i in 0..x.cols {
@@ -264,7 +267,8 @@ fn rmsnorm(x: &Matrix, weight: &Matrix, dims: &Dims) -> Matrix {
 
 /// Gradients of `x` and `weight`. Note that `rstd` depends on all elements of its row.
 fn rmsnorm_backward(dout: &Matrix, x: &Matrix, weight: &Matrix, dims: &Dims) -> (Matrix, Matrix) {
-    let (mut dx, mut dweight) = (x.clone(), Matrix::zeros(1, x.cols));
+    let mut dx = x.clone();
+    let mut dweight = Matrix::zeros(1, x.cols);
     for n in 0..x.rows {
         let rstd = rstd(x, n, dims);
         let drstd: f64 = (0..x.cols).map(|c| dout[(n, c)] * weight[(0, c)] * x[(n, c)]).sum();
@@ -286,8 +290,10 @@ fn rotate(qkv: &mut Matrix, dims: &Dims, seq_len: usize, sign: f64) {
             for i in 0..half {
                 let frequency = scaled(dims.rope_base.powf(-(i as f64) / half as f64), dims);
                 let (sin, cos) = (sign * (n % seq_len) as f64 * frequency).sin_cos();
-                let (a, b) = (head * dims.head_dim + i, head * dims.head_dim + i + half);
-                let (x, y) = (qkv[(n, a)], qkv[(n, b)]);
+                let a = head * dims.head_dim + i;
+                let b = head * dims.head_dim + i + half;
+                let x = qkv[(n, a)];
+                let y = qkv[(n, b)];
                 qkv[(n, a)] = x * cos - y * sin;
                 qkv[(n, b)] = y * cos + x * sin;
             }
@@ -399,7 +405,8 @@ fn swiglu(x: &Matrix) -> Matrix {
     let mut out = Matrix::zeros(x.rows, f);
     for n in 0..x.rows {
         for i in 0..f {
-            let (gate, up) = (x[(n, i)], x[(n, f + i)]);
+            let gate = x[(n, i)];
+            let up = x[(n, f + i)];
             out[(n, i)] = gate * sigmoid(gate) * up;
         }
     }
@@ -411,7 +418,8 @@ fn swiglu_backward(dout: &Matrix, x: &Matrix) -> Matrix {
     let mut dx = Matrix::zeros(x.rows, x.cols);
     for n in 0..x.rows {
         for i in 0..f {
-            let (gate, up) = (x[(n, i)], x[(n, f + i)]);
+            let gate = x[(n, i)];
+            let up = x[(n, f + i)];
             let s = sigmoid(gate);
             dx[(n, i)] = dout[(n, i)] * up * s * (1.0 + gate * (1.0 - s));
             dx[(n, f + i)] = dout[(n, i)] * gate * s;

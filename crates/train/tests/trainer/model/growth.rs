@@ -29,7 +29,8 @@ fn small(tied: bool) -> Dims {
 
 /// The kinds of growth, with their new dimensions.
 fn targets(from: &Dims) -> Vec<(&'static str, Dims)> {
-    let (heads, kv_heads) = (from.heads, from.kv_heads);
+    let heads = from.heads;
+    let kv_heads = from.kv_heads;
     vec![
         ("layers", Dims { layers: 5, ..*from }),
         ("twice the layers", Dims { layers: 6, ..*from }),

@@ -73,7 +73,8 @@ fn step(
     micro: usize,
     activation_mode: ActivationMode,
 ) -> (Vec<f32>, Gradients) {
-    let (inputs, targets) = (tokens(0), tokens(1));
+    let inputs = tokens(0);
+    let targets = tokens(1);
     let mut acts = Activations::new(
         kernels,
         model.dims(),
@@ -129,7 +130,8 @@ fn gradients_match_finite_differences() {
             let up = shifted(h);
             let down = shifted(-2.0 * h);
             shifted(h);
-            let (got, want) = (square, (up - down) / (2.0 * h));
+            let got = square;
+            let want = (up - down) / (2.0 * h);
             assert!((got / want - 1.0).abs() < 2e-2, "{name}, tied {tied}: {got} is not {want}");
         }
     }
@@ -213,7 +215,8 @@ fn evaluates_as_it_trains(precision: Precision) {
         ActivationMode::ForwardOnly,
     )
     .unwrap();
-    let (tokens, targets) = (tokens(0), tokens(1));
+    let targets = tokens(1);
+    let tokens = tokens(0);
     model.losses(&cpu, MicroBatch { tokens: &tokens, targets: &targets }, &mut acts).unwrap();
     assert_eq!(acts.losses().host::<f32>(), want);
 }
@@ -272,7 +275,8 @@ fn batched_generation_matches_single_sequences() {
     };
     let run = |steps: &[&[usize]], leaves: Option<usize>, cache_bytes: u64| {
         let mut batch = DecodingBatch::new(&cpu, &model, &[5], cache_bytes);
-        let (mut texts, mut step) = (vec![Vec::new(); 8], 0);
+        let mut texts = vec![Vec::new(); 8];
+        let mut step = 0;
         while step < steps.len() || !batch.is_empty() {
             for &text in steps.get(step).copied().unwrap_or_default() {
                 batch.add(text, request(text)).unwrap();
@@ -330,7 +334,8 @@ fn come_and_go(cpu: &Cpu, model: &PackedModel, want: &[Vec<f32>]) {
         for text in (sequences.len()..TEXTS).take(3).filter(|_| turn % 2 == 0) {
             sequences.push(Some(KvCache::new(cpu, model, 20 + 2 * text).unwrap()));
         }
-        let (mut new, mut ends) = (Vec::new(), Vec::new());
+        let mut ends = Vec::new();
+        let mut new = Vec::new();
         for (text, slot) in sequences.iter_mut().enumerate() {
             let at = slot.as_ref().map_or(0, KvCache::position);
             let count = [1, 1, 1, 7, 19][(text * turn) % 5].min(20 + 2 * text - at);

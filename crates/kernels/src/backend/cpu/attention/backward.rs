@@ -71,11 +71,18 @@ struct Gradients<'a> {
 impl<'a> AttentionParams<'a> {
     /// All query heads of one sequence that share `kv_head`, and their gradients.
     pub fn group(&self, sequence: usize, kv_head: usize, dqkv: &SharedMatrix<'_>) {
-        let (e, d, t) = (self.extents, self.extents.head_dim, self.extents.seq_len);
-        let (blocks, w, layout) = (t.div_ceil(LANES), d.next_multiple_of(LANES), self.layout());
+        let e = self.extents;
+        let d = self.extents.head_dim;
+        let t = self.extents.seq_len;
+        let blocks = t.div_ceil(LANES);
+        let w = d.next_multiple_of(LANES);
+        let layout = self.layout();
         let mut arrays = ScratchArrays::default();
-        let (keys, elements) = (blocks * layout.keys.stride, w / LANES * layout.elements.stride);
-        let (rows, head, lanes) = (t * layout.row, layout.head.stride, blocks * d * LANES);
+        let keys = blocks * layout.keys.stride;
+        let elements = w / LANES * layout.elements.stride;
+        let rows = t * layout.row;
+        let head = layout.head.stride;
+        let lanes = blocks * d * LANES;
         let [k, v, k_elements, q, dout, q_panel, dout_panel, dk, dv, dq, tiles, delta] = arrays
             .split([
                 keys,
@@ -91,7 +98,8 @@ impl<'a> AttentionParams<'a> {
                 3 * TILE,
                 t,
             ]);
-        let (k_head, v_head) = (e.heads + kv_head, e.heads + e.kv_heads + kv_head);
+        let k_head = e.heads + kv_head;
+        let v_head = e.heads + e.kv_heads + kv_head;
         self.head(sequence, k_head).pack_panels(layout.kind, k, layout.keys);
         self.head(sequence, v_head).pack_panels(layout.kind, v, layout.keys);
         self.head(sequence, k_head).transposed().pack_panels(
@@ -133,7 +141,8 @@ impl<'a> AttentionParams<'a> {
 
     fn layout(&self) -> Layout {
         let kind = ChainKind::new(self.level, self.precision);
-        let (d, t) = (self.extents.head_dim, self.extents.seq_len);
+        let d = self.extents.head_dim;
+        let t = self.extents.seq_len;
         Layout {
             kind,
             row: kind.words(d).next_multiple_of(LINE),
@@ -145,7 +154,8 @@ impl<'a> AttentionParams<'a> {
 
     /// `(T, D)`: a head of `qkv`. Those of keys and values are counted after those of queries.
     fn head(&self, sequence: usize, head: usize) -> Operand<'a> {
-        let (e, row) = (self.extents, self.extents.qkv_width());
+        let e = self.extents;
+        let row = self.extents.qkv_width();
         let first = sequence * e.seq_len * row + head * e.head_dim;
         Operand::lines_by_k(&self.qkv[first..], [e.seq_len, e.head_dim], row)
     }
@@ -158,10 +168,14 @@ impl<'a> AttentionParams<'a> {
     ) where
         'a: 'b,
     {
-        let (e, d, t) = (self.extents, self.extents.head_dim, self.extents.seq_len);
+        let e = self.extents;
+        let d = self.extents.head_dim;
+        let t = self.extents.seq_len;
         let width = e.heads * d;
         let first = sequence * t * width + head * d;
-        let (dout, out, delta) = (&self.dout[first..], &self.out[first..], &mut *to.delta);
+        let dout = &self.dout[first..];
+        let out = &self.out[first..];
+        let delta = &mut *to.delta;
         let heads = [self.head(sequence, head), Operand::lines_by_k(dout, [t, d], width)];
         for ((head, rows), panel) in heads.into_iter().zip(&mut to.rows).zip(&mut to.panels) {
             head.pack_rows(layout.kind, rows, layout.row);
@@ -183,36 +197,45 @@ impl<'a> AttentionParams<'a> {
         Gradients { dq, dk, dv }: Gradients<'_>,
         tiles: &mut [f32],
     ) {
-        let (kind, d, t) = (layout.kind, self.extents.head_dim, self.extents.seq_len);
-        let (w, first_key) = (d.next_multiple_of(LANES), block * LANES);
+        let kind = layout.kind;
+        let d = self.extents.head_dim;
+        let t = self.extents.seq_len;
+        let w = d.next_multiple_of(LANES);
+        let first_key = block * LANES;
         let (s, rest) = tiles.split_at_mut(TILE);
         let (dp, packed) = rest.split_at_mut(TILE);
-        let (lanes, out_stride) = (LANES, LANES);
+        let lanes = LANES;
+        let out_stride = LANES;
         for first in (first_key..t).step_by(QUERIES) {
             let rows = QUERIES.min(t - first);
-            let (s, dp) = (&mut s[..rows * LANES], &mut dp[..rows * LANES]);
+            let s = &mut s[..rows * LANES];
+            let dp = &mut dp[..rows * LANES];
             for (a, b, out) in [(&queries.rows[0], keys.k, &mut *s), (&queries.rows[1], keys.v, dp)]
             {
                 let a = Left::rows(&a[first * layout.row..], layout.row);
                 let b = &b[block * layout.keys.stride..];
                 Gemm { rows, lanes, k: d, a, b, out_stride, load: false }.run(kind, out);
             }
-            let (lse, delta) = (&queries.lse[first..][..rows], &queries.delta[first..][..rows]);
-            let (scale, diagonal) = (self.extents.scale(), first == first_key);
+            let lse = &queries.lse[first..][..rows];
+            let delta = &queries.delta[first..][..rows];
+            let scale = self.extents.scale();
+            let diagonal = first == first_key;
             at_level!(self.level, softmax_backward(
                 s: &mut [f32], dp: &mut [f32], lse: &[f32], delta: &[f32], scale: f32,
                 diagonal: bool
             ));
-            let (p, ds) = (&*s, &*dp);
+            let p = &*s;
+            let ds = &*dp;
             for (a, b, out) in [(&queries.panels[1], p, &mut *dv), (&queries.panels[0], ds, dk)] {
-                let (a, b) =
-                    (Left::panel(&a[kind.words(first) * d..], d), as_panel(kind, b, packed));
+                let a = Left::panel(&a[kind.words(first) * d..], d);
+                let b = as_panel(kind, b, packed);
                 Gemm { rows: d, lanes, k: rows, a, b, out_stride, load: true }.run(kind, out);
             }
             let k = LANES.min(t - first_key);
             Operand::lines_by_k(ds, [rows, k], LANES).pack_rows(kind, packed, LANES);
             for (panel, column) in (0..d).step_by(LANES).enumerate() {
-                let (a, lanes) = (Left::rows(packed, LANES), LANES.min(d - column));
+                let a = Left::rows(packed, LANES);
+                let lanes = LANES.min(d - column);
                 let b = &keys.k_elements
                     [panel * layout.elements.stride + kind.words(first_key) * LANES..];
                 let gemm = Gemm { rows, lanes, k, a, b, out_stride: w, load: block > 0 };
@@ -278,7 +301,8 @@ unsafe fn softmax_backward<V: Lanes>(
             let offset = row * LANES + lane;
             // SAFETY: within these rows of 32 lanes.
             unsafe {
-                let (s, dp) = (s.as_mut_ptr().add(offset), dp.as_mut_ptr().add(offset));
+                let s = s.as_mut_ptr().add(offset);
+                let dp = dp.as_mut_ptr().add(offset);
                 let mut x = V::load(s).mul(V::splat(scale)).sub(V::splat(*lse));
                 if diagonal && row < LANES {
                     let lanes = V::load(super::forward::LANE.as_ptr().add(lane));

@@ -32,11 +32,14 @@ impl AttentionParams {
         kv_head: usize,
         outputs: &Outputs<'_>,
     ) {
-        let (level, d) = (self.level, self.extents.head_dim);
+        let level = self.level;
+        let d = self.extents.head_dim;
         let kind = ChainKind::new(level, self.precision);
         let group = self.extents.heads / self.extents.kv_heads;
-        let (first_head, padded) = (kv_head * group, d.next_multiple_of(LANES));
-        let (q_stride, panels) = (kind.words(d).next_multiple_of(LINE), padded / LANES);
+        let first_head = kv_head * group;
+        let padded = d.next_multiple_of(LANES);
+        let q_stride = kind.words(d).next_multiple_of(LINE);
+        let panels = padded / LANES;
         let [k_layout, v_layout] = [d, KEY_TILE].map(|k| PanelLayout::new(LANES, kind.words(k)));
         let tile = group * KEY_TILE;
         let sizes = [

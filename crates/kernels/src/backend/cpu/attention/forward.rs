@@ -91,13 +91,15 @@ impl AttentionParams {
         kv_head: usize,
         outputs: &Outputs<'_>,
     ) {
-        let (e, d) = (self.extents, self.extents.head_dim);
+        let e = self.extents;
+        let d = self.extents.head_dim;
         let positions = self.first_position + e.seq_len;
         let kind = ChainKind::new(self.level, self.precision);
-        let (k_stride, w) = (kind.words(d).next_multiple_of(LINE), d.next_multiple_of(LANES));
+        let k_stride = kind.words(d).next_multiple_of(LINE);
+        let w = d.next_multiple_of(LANES);
         let v_layout = PanelLayout::new(d, kind.words(positions));
-        let (q_layout, tile) =
-            (PanelLayout::new(LANES, kind.words(d)), PanelLayout::new(LANES, KEY_TILE).stride);
+        let q_layout = PanelLayout::new(LANES, kind.words(d));
+        let tile = PanelLayout::new(LANES, KEY_TILE).stride;
         let sizes = [
             positions * k_stride,
             v_layout.stride,
@@ -109,13 +111,15 @@ impl AttentionParams {
         ];
         let mut arrays = ScratchArrays::default();
         let [k, v, q, o, s, p, rows] = arrays.split(sizes);
-        let (column, stride) = (kv_head * d, self.key_stride);
+        let column = kv_head * d;
+        let stride = self.key_stride;
         Operand::lines_by_k(&keys[column..], [positions, d], stride).pack_rows(kind, k, k_stride);
         Operand::k_by_lines(&values[column..], [positions, d], stride)
             .pack_panels(kind, v, v_layout);
         let keys = Keys { kind, k, k_stride, v };
         let group = e.heads / e.kv_heads;
-        let (first_head, end) = (kv_head * group, (kv_head + 1) * group);
+        let first_head = kv_head * group;
+        let end = (kv_head + 1) * group;
         let at_once = (LANES / e.seq_len).min(group).max(1);
         for first_head in (first_head..end).step_by(at_once) {
             let heads = at_once.min(end - first_head);
@@ -156,7 +160,8 @@ impl AttentionParams {
         p: &mut [f32],
         Block { first, queries, heads }: Block,
     ) -> Softmax {
-        let (level, d) = (self.level, self.extents.head_dim);
+        let level = self.level;
+        let d = self.extents.head_dim;
         let mut state =
             Softmax { max: [f32::NEG_INFINITY; LANES], sum: [0.0; LANES], alpha: [0.0; LANES] };
         // With a single query, half the lanes hold the heads of most models.
@@ -256,7 +261,8 @@ unsafe fn softmax_tile<V: Lanes>(
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn finish<V: Lanes>(o: &[f32], softmax: &Softmax, rows: &mut [f32]) -> [f32; LANES] {
-    let (mut inverse, mut lse) = (softmax.sum, softmax.max);
+    let mut inverse = softmax.sum;
+    let mut lse = softmax.max;
     for (sum, lse) in inverse.iter_mut().zip(&mut lse) {
         *lse += math::log(*sum);
         *sum = 1.0 / *sum;

@@ -46,7 +46,9 @@ impl Gemm<'_> {
         if self.rows == 0 || self.k == 0 {
             return;
         }
-        let (gemm, last, words) = (self, self.rows - 1, kind.words(self.k));
+        let gemm = self;
+        let last = self.rows - 1;
+        let words = kind.words(self.k);
         let Left { words: a, row_stride, k_stride } = self.a;
         assert!(a.len() > last * row_stride + (words - 1) * k_stride, "left factor");
         assert!(self.b.len() >= words * LANES && self.lanes <= LANES, "right factor");

@@ -119,13 +119,18 @@ impl Kernel for super::Cpu {
 /// One task for each sequence of `args`. They may have different lengths.
 fn divide(args: DecodeAll<'_>) -> Result<Vec<Decode<'_>>, OpError> {
     let what = "attention::decode_all out";
-    let (extents, precision, dtype) = (args.extents(0), args.precision, args.out.dtype());
-    let (mut tasks, mut rest, mut row) = (Vec::new(), args.out, 0);
+    let extents = args.extents(0);
+    let precision = args.precision;
+    let dtype = args.out.dtype();
+    let mut tasks = Vec::new();
+    let mut rest = args.out;
+    let mut row = 0;
     for &CachedSequence { cache, first_position, new_tokens } in args.sequences {
         let on_device = OpError::DTypeOrDevice { what, want: dtype, got: dtype };
         let (out, others) = rest.split_host_rows(new_tokens).ok_or(on_device)?;
         let qkv = args.qkv.rows(row..row + new_tokens);
-        (rest, row) = (others, row + new_tokens);
+        rest = others;
+        row = row + new_tokens;
         let extents = Extents { seq_len: new_tokens, ..extents };
         tasks.push(Decode { out, qkv, cache, first_position, extents, precision });
     }

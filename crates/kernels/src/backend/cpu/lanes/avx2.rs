@@ -163,7 +163,8 @@ impl Lanes for Avx2 {
     unsafe fn store_bf16(self, dst: *mut bf16) {
         unsafe {
             let x = _mm256_srli_epi32::<16>(self.upper_half());
-            let (low, high) = (_mm256_castsi256_si128(x), _mm256_extracti128_si256::<1>(x));
+            let low = _mm256_castsi256_si128(x);
+            let high = _mm256_extracti128_si256::<1>(x);
             _mm_storeu_si128(dst.cast(), _mm_packus_epi32(low, high));
         }
     }
@@ -194,13 +195,15 @@ impl Lanes for Avx2 {
             let mut fours = pairs;
             for i in 0..2 {
                 for j in 0..2 {
-                    let (a, b) = (pairs[4 * i + j], pairs[4 * i + j + 2]);
+                    let a = pairs[4 * i + j];
+                    let b = pairs[4 * i + j + 2];
                     fours[4 * i + 2 * j] = _mm256_shuffle_ps::<0x44>(a, b);
                     fours[4 * i + 2 * j + 1] = _mm256_shuffle_ps::<0xee>(a, b);
                 }
             }
             for c in 0..columns {
-                let (a, b) = (fours[c % 4], fours[c % 4 + 4]);
+                let a = fours[c % 4];
+                let b = fours[c % 4 + 4];
                 let x = if c < 4 {
                     _mm256_permute2f128_ps::<0x20>(a, b)
                 } else {

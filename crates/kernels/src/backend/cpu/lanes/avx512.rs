@@ -189,7 +189,8 @@ impl Lanes for Avx512 {
             let mut fours = pairs;
             for i in 0..4 {
                 for j in 0..2 {
-                    let (a, b) = (pairs[4 * i + j], pairs[4 * i + j + 2]);
+                    let a = pairs[4 * i + j];
+                    let b = pairs[4 * i + j + 2];
                     fours[4 * i + 2 * j] = _mm512_shuffle_ps::<0x44>(a, b);
                     fours[4 * i + 2 * j + 1] = _mm512_shuffle_ps::<0xee>(a, b);
                 }

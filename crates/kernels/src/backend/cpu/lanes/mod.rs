@@ -169,13 +169,15 @@ mod tests {
     /// `V`'s instruction set is available.
     #[inline(always)]
     unsafe fn there_and_back<V: Lanes>(x: &[f32], count: usize) -> (Vec<f32>, Vec<bf16>, Vec<f32>) {
-        let (mut rounded, mut wide) = (vec![0.0; x.len()], vec![0.0; x.len()]);
+        let mut rounded = vec![0.0; x.len()];
+        let mut wide = vec![0.0; x.len()];
         let mut narrow = vec![bf16::ZERO; x.len()];
         let step = if count == 0 { V::LEN } else { count };
         for i in (0..x.len() / step).map(|i| i * step) {
             // SAFETY: whole steps within all three.
             unsafe {
-                let (at, to) = (x.as_ptr().add(i), narrow.as_mut_ptr().add(i));
+                let at = x.as_ptr().add(i);
+                let to = narrow.as_mut_ptr().add(i);
                 if count == 0 {
                     V::load(at).nearest_bf16().store(rounded.as_mut_ptr().add(i));
                     V::load(at).store_bf16(to);
@@ -234,7 +236,9 @@ mod tests {
     unsafe fn combine<V: Lanes>(numbers: &[f32; 3], flushed: bool, out: &mut [f32; 2]) {
         // SAFETY: by this function's contract.
         unsafe {
-            let (x, a, b) = (V::splat(numbers[0]), V::splat(numbers[1]), V::splat(numbers[2]));
+            let x = V::splat(numbers[0]);
+            let a = V::splat(numbers[1]);
+            let b = V::splat(numbers[2]);
             *out = match flushed {
                 true => [x.fma_flushed(a, b).first(); 2],
                 false => [x.max(a).first(), V::select_less(x, a, b, a).first()],
@@ -247,13 +251,15 @@ mod tests {
     #[test]
     fn special_values_are_the_same_at_every_level() {
         let tiny = f32::MIN_POSITIVE;
-        let (below_one, half_ulp) = (1.0 - f32::EPSILON / 2.0, f32::EPSILON / 4.0);
+        let below_one = 1.0 - f32::EPSILON / 2.0;
+        let half_ulp = f32::EPSILON / 4.0;
         let magnitudes = [
             [0.0, tiny / 2.0, tiny, tiny.next_up(), 2.0 * tiny, f32::MAX, f32::INFINITY, f32::NAN],
             [half_ulp / 2.0, half_ulp, half_ulp.next_up(), 0.5, below_one, 1.0, 1.5, 2.0],
         ];
         let all: Vec<f32> = magnitudes.as_flattened().iter().flat_map(|&x| [x, -x]).collect();
-        let (n, bits) = (all.len(), |x: f32| if x.is_nan() { u32::MAX } else { x.to_bits() });
+        let n = all.len();
+        let bits = |x: f32| if x.is_nan() { u32::MAX } else { x.to_bits() };
         for level in SimdLevel::available() {
             for i in 0..n * n * n {
                 let numbers @ &[x, a, b] = &[all[i % n], all[i / n % n], all[i / n / n]];
@@ -264,7 +270,8 @@ mod tests {
                     ));
                     *out
                 };
-                let ([max, chosen], [sum, _]) = (run(false), flush::with_ftz(level, || run(true)));
+                let [max, chosen] = run(false);
+                let [sum, _] = flush::with_ftz(level, || run(true));
                 let want =
                     [if x > a { x } else { a }, if x < a { b } else { a }, flush::fma(x, a, b)];
                 assert_eq!([max, chosen, sum].map(bits), want.map(bits), "{level}: {numbers:?}");

@@ -92,9 +92,10 @@ impl Lanes for Neon {
     #[inline(always)]
     unsafe fn fma_flushed(self, a: Self, b: Self) -> Self {
         unsafe {
-            let (sum, twice) = (self.fma(a, b), self.add(self).fma(a, b.add(b)));
-            let (limit, halved) =
-                (vdupq_n_f32(2.0 * f32::MIN_POSITIVE), twice.mul(Self::splat(0.5)));
+            let sum = self.fma(a, b);
+            let twice = self.add(self).fma(a, b.add(b));
+            let limit = vdupq_n_f32(2.0 * f32::MIN_POSITIVE);
+            let halved = twice.mul(Self::splat(0.5));
             Self(each_half!(|h| {
                 vbslq_f32(vceqq_f32(vabsq_f32(twice.0[h]), limit), halved.0[h], sum.0[h])
             }))
@@ -126,7 +127,8 @@ impl Lanes for Neon {
     #[inline(always)]
     unsafe fn exponent_of_shifted(self) -> Self {
         unsafe {
-            let (bits, one) = (self.to_words(), vdupq_n_u32(1.0f32.to_bits()));
+            let bits = self.to_words();
+            let one = vdupq_n_u32(1.0f32.to_bits());
             Self::from_words(each_half!(|h| vaddq_u32(vshlq_n_u32::<23>(bits[h]), one)))
         }
     }
@@ -149,7 +151,8 @@ impl Lanes for Neon {
     unsafe fn bf16(self) -> Self {
         unsafe {
             let rounded = self.nearest_bf16().to_words();
-            let (exponent, sign) = (vdupq_n_u32(0x7f80_0000), vdupq_n_u32(0x8000_0000));
+            let exponent = vdupq_n_u32(0x7f80_0000);
+            let sign = vdupq_n_u32(0x8000_0000);
             Self::from_words(each_half!(|h| {
                 vandq_u32(rounded[h], vorrq_u32(vtstq_u32(rounded[h], exponent), sign))
             }))
@@ -176,7 +179,8 @@ impl Lanes for Neon {
     #[inline(always)]
     unsafe fn load_pairs(src: *const u32, odd_mask: Self) -> [Self; 2] {
         unsafe {
-            let (pairs, mask) = (Self::load(src.cast()).to_words(), odd_mask.to_words());
+            let pairs = Self::load(src.cast()).to_words();
+            let mask = odd_mask.to_words();
             [
                 Self::from_words(each_half!(|h| vshlq_n_u32::<16>(pairs[h]))),
                 Self::from_words(each_half!(|h| vandq_u32(pairs[h], mask[h]))),
@@ -186,7 +190,8 @@ impl Lanes for Neon {
     #[inline(always)]
     unsafe fn store_pairs(even: Self, odd: Self, dst: *mut u32) {
         unsafe {
-            let (even, odd) = (even.to_words(), odd.to_words());
+            let even = even.to_words();
+            let odd = odd.to_words();
             Self::from_words(each_half!(|h| vsriq_n_u32::<16>(odd[h], even[h]))).store(dst.cast());
         }
     }
@@ -300,8 +305,8 @@ impl Neon {
 unsafe fn transpose_block([a, b, c, d]: [float32x4_t; 4]) -> [float32x4_t; 4] {
     // SAFETY: by this function's contract.
     unsafe {
-        let (left, right) =
-            ([vzip1q_f32(a, c), vzip1q_f32(b, d)], [vzip2q_f32(a, c), vzip2q_f32(b, d)]);
+        let left = [vzip1q_f32(a, c), vzip1q_f32(b, d)];
+        let right = [vzip2q_f32(a, c), vzip2q_f32(b, d)];
         [
             vzip1q_f32(left[0], left[1]),
             vzip2q_f32(left[0], left[1]),

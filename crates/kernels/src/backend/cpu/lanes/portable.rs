@@ -223,7 +223,8 @@ fn fma_in_f64(x: &[f32; 16], a: &[f32; 16], b: &[f32; 16]) -> ([f32; 16], bool) 
         // `mul_add` is an instruction there.
         return ([0.0; 16], false);
     }
-    let (mut sums, mut uncertain) = ([0.0; 16], 0);
+    let mut sums = [0.0; 16];
+    let mut uncertain = 0;
     for i in 0..16 {
         let sum = f64::from(x[i]) * f64::from(a[i]) + f64::from(b[i]);
         let is_tie = sum.to_bits() & 0x1fff_ffff == 0x1000_0000;

@@ -49,7 +49,8 @@ impl Gemm<'_> {
         }
         let outputs @ [_, n] = [self.a.lines(), out.len() / self.a.lines()];
         let kind = ChainKind::new(level, self.precision);
-        let (tile, is_triangle) = (tile_extents(level.lanes()), self.is_symmetric());
+        let tile = tile_extents(level.lanes());
+        let is_triangle = self.is_symmetric();
         let max_columns = BLOCK_WORDS / kind.words(self.a.k()).min(MIN_DEPTH);
         let extents = Extents { outputs, tile, is_triangle };
         let grid = Grid::new(extents, max_columns, rayon::current_num_threads());
@@ -80,7 +81,8 @@ impl Gemm<'_> {
         let depth = (BLOCK_WORDS / columns.len()).clamp(MIN_DEPTH, MAX_DEPTH) / LINE * LINE;
         let depth = depth.min(kind.words(self.a.k()));
         let blocks = kind.words(self.a.k()).div_ceil(depth);
-        let (tiles, panels) = (PanelLayout::new(height, ROW), PanelLayout::new(width, depth));
+        let tiles = PanelLayout::new(height, ROW);
+        let panels = PanelLayout::new(width, depth);
         let sizes = [ROWS / height * tiles.stride, columns.len().div_ceil(width) * panels.stride];
         let mut arrays = ScratchArrays::default();
         let [a, b] = arrays.split(sizes);
@@ -88,7 +90,8 @@ impl Gemm<'_> {
         let left_of =
             |first: usize, block| self.a.part(first..rows.end.min(first + ROWS), k_of(block));
         for block in 0..blocks {
-            let (k, words) = (k_of(block), kind.words(k_of(block).len()));
+            let k = k_of(block);
+            let words = kind.words(k_of(block).len());
             match self.b {
                 RightFactor::Plain(all) => {
                     all.part(columns.clone(), k.clone()).pack_panels(kind, b, panels);
@@ -155,7 +158,8 @@ struct Block<'a> {
 unsafe fn multiply<C: Chain>(block: &Block<'_>, out: &SharedMatrix<'_>) {
     let [height, width] = const { tile_extents(C::V::LEN) };
     let Block { gemm, columns, words, load, .. } = block;
-    let (stride, is_triangle) = (out.width(), gemm.is_symmetric());
+    let stride = out.width();
+    let is_triangle = gemm.is_symmetric();
     let next = &mut { block.next };
     for (i, row) in block.rows.clone().step_by(height).enumerate() {
         let rows = height.min(block.rows.end - row);

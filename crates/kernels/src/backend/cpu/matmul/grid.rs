@@ -51,7 +51,8 @@ impl Grid {
     /// The rows and columns of a task; they may be empty. Columns begin at a multiple of the tile.
     pub fn task(&self, task: usize) -> (Range<usize>, Range<usize>) {
         let Extents { outputs: [m, n], tile: [height, width], is_triangle } = self.extents;
-        let (row, column) = (task % self.parts[0], task / self.parts[0]);
+        let row = task % self.parts[0];
+        let column = task / self.parts[0];
         if !is_triangle {
             return (
                 part(0..m, height, row, self.parts[0]),

@@ -41,7 +41,8 @@ pub(in crate::backend::cpu) unsafe fn tile<C: Chain, const MR: usize>(
     out: Outputs,
     next: &mut Prefetcher,
 ) {
-    let (full, start) = (out.columns == 2 * C::V::LEN, factors);
+    let full = out.columns == 2 * C::V::LEN;
+    let start = factors;
     // SAFETY: offsets stay within the extents that this function's contract names.
     unsafe {
         let mut acc = [[C::V::splat(0.0); 2]; MR];
@@ -131,8 +132,10 @@ unsafe fn two_steps<C: Chain, const MR: usize>(factors: &mut Factors, acc: &mut 
 unsafe fn step<C: Chain, const MR: usize>(factors: Factors, p: usize, acc: &mut [[C::V; 2]; MR]) {
     // SAFETY: by this function's contract.
     unsafe {
-        let (a, b) = (factors.a.add(p * factors.a_k), factors.b.add(p * factors.b_k));
-        let (b0, b1) = (C::V::load(b), C::V::load(b.add(C::V::LEN)));
+        let a = factors.a.add(p * factors.a_k);
+        let b = factors.b.add(p * factors.b_k);
+        let b0 = C::V::load(b);
+        let b1 = C::V::load(b.add(C::V::LEN));
         for (i, acc) in acc.iter_mut().enumerate() {
             let x = C::V::load_factor(a.add(i * factors.a_row));
             *acc = [C::step(x, b0, acc[0]), C::step(x, b1, acc[1])];

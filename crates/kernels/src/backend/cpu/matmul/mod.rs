@@ -67,7 +67,8 @@ impl Kernel for super::Cpu {
             start..end
         });
         let lines = lines.collect::<Vec<_>>();
-        let (dtype, shape) = (DType::U32, [end, packed::WIDTH]);
+        let dtype = DType::U32;
+        let shape = [end, packed::WIDTH];
         let words = Tensor::try_zeros_in_huge_pages(dtype, &shape);
         let mut words = words.ok_or_else(|| self.out_of_memory(dtype, &shape))?;
         for (weight, lines) in weights.into_iter().zip(&lines) {
@@ -82,7 +83,8 @@ impl Kernel for super::Cpu {
 
     fn matmul_forward_packed(&self, args: ForwardPacked<'_>) -> Result<(), OpError> {
         let ForwardPacked { out, inp, weight } = args;
-        let (precision, [outer, inner]) = (weight.precision(), weight.shape());
+        let precision = weight.precision();
+        let [outer, inner] = weight.shape();
         if let Precision::Tc(core) = precision {
             let weight = weight.elements();
             return tc::forward(self, core, Forward { out, inp, weight, precision });

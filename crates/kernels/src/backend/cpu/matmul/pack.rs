@@ -91,7 +91,8 @@ impl<'a> Operand<'a> {
     /// Writes the words of each line to a row of `to`. Rows are `stride` apart, and have space for
     /// whole vectors of 16. `k_is_adjacent` must hold.
     pub fn pack_rows(self, kind: ChainKind, to: &mut [f32], stride: usize) {
-        let (from, words) = (self, kind.words(self.k));
+        let from = self;
+        let words = kind.words(self.k);
         assert!(self.k_is_adjacent && stride >= words.next_multiple_of(LINE), "packed rows");
         assert!(to.len() >= self.lines * stride, "packed rows");
         with_chain!(kind, rows(from: Operand<'_>, to: &mut [f32], stride: usize));
@@ -100,7 +101,8 @@ impl<'a> Operand<'a> {
     /// Packs the lines into panels, zero-padding the last. If `k_is_adjacent`, the width must be a
     /// multiple of the vector width.
     pub fn pack_panels(self, kind: ChainKind, to: &mut [f32], layout: PanelLayout) {
-        let (from, words) = (self, kind.words(self.k));
+        let from = self;
+        let words = kind.words(self.k);
         assert!(layout.stride >= PanelLayout::new(layout.width, words).stride, "a panel");
         assert!(to.len() >= self.lines.div_ceil(layout.width) * layout.stride, "panels");
         if self.k_is_adjacent {
@@ -132,7 +134,8 @@ unsafe fn rows<C: Chain>(from: Operand<'_>, to: &mut [f32], stride: usize) {
                     C::V::prefetch(at.wrapping_add(ahead + i * LINE));
                 }
                 C::along_k(at, at_once).store(to);
-                (at, to) = (at.add(at_once), to.add(C::V::LEN));
+                at = at.add(at_once);
+                to = to.add(C::V::LEN);
             }
             if !from.k.is_multiple_of(at_once) {
                 C::along_k(at, from.k % at_once).store(to);
@@ -152,7 +155,9 @@ unsafe fn transpose<C: Chain>(
     to: &mut [f32],
     layout: PanelLayout,
 ) {
-    let (len, width, stride) = (C::V::LEN, layout.width, words.next_multiple_of(LINE) + LINE);
+    let len = C::V::LEN;
+    let width = layout.width;
+    let stride = words.next_multiple_of(LINE) + LINE;
     assert!(width.is_multiple_of(len), "whole vectors");
     let mut scratch = Scratch::take(len * stride);
     let block = &mut scratch.elements()[..len * stride];
@@ -166,7 +171,8 @@ unsafe fn transpose<C: Chain>(
             }
             let to = to.as_mut_ptr().add(first / width * layout.stride + first % width);
             for p in (0..words).step_by(len) {
-                let (from, to) = (block.as_ptr().add(p), to.add(p * width));
+                let from = block.as_ptr().add(p);
+                let to = to.add(p * width);
                 if lines == len && p + len <= words {
                     C::V::transpose(from, stride, (len, len), to, width);
                 } else {
@@ -188,9 +194,11 @@ unsafe fn interleave<C: Chain>(
     to: &mut [f32],
     layout: PanelLayout,
 ) {
-    let (len, width) = (C::V::LEN, layout.width);
+    let len = C::V::LEN;
+    let width = layout.width;
     let ahead = (AHEAD / from.lines.max(1) + C::PER_WORD) * from.stride;
-    let (panels, vectors) = (from.lines.div_ceil(width), width.div_ceil(len));
+    let panels = from.lines.div_ceil(width);
+    let vectors = width.div_ceil(len);
     // Panels that need no padding. A vector may be wider than its panel.
     let whole = (from.lines + width).saturating_sub(vectors * len) / width;
     for p in 0..words {
@@ -203,7 +211,8 @@ unsafe fn interleave<C: Chain>(
         unsafe {
             let to = to.as_mut_ptr().add(p * width);
             for panel in 0..whole {
-                let (at, to) = (row.add(panel * width), to.add(panel * layout.stride));
+                let at = row.add(panel * width);
+                let to = to.add(panel * layout.stride);
                 for line in [0, len] {
                     if line < width {
                         for i in 0..C::PER_WORD {

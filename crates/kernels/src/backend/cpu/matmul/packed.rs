@@ -149,7 +149,8 @@ unsafe fn unpack<C: Chain>(lines: &[u32], first: usize, panel: &mut [f32]) {
         for half in [0, C::V::LEN] {
             // SAFETY: within `line` and `to`; the rest is this function's contract.
             unsafe {
-                let (from, to) = (line.as_ptr().add(half), to.as_mut_ptr().add(half));
+                let from = line.as_ptr().add(half);
+                let to = to.as_mut_ptr().add(half);
                 if C::ODD_FIRST {
                     let [even, odd] = C::V::load_pairs(from, mask);
                     even.store(to);
@@ -210,7 +211,8 @@ unsafe fn multiply<C: Chain>(rows: &Rows<'_>, words: &[u32], first: usize) {
         while row < rows.out.rows() {
             // SAFETY: by this function's contract. The chains fit the registers of every level.
             row += unsafe {
-                let (panels, firsts) = ([panel, &panel[WIDTH / 2..]], [first, first + WIDTH / 2]);
+                let panels = [panel, &panel[WIDTH / 2..]];
+                let firsts = [first, first + WIDTH / 2];
                 match (C::V::LEN, rows.out.rows() - row) {
                     (16, 1) => tile::<C, 1, 2>(rows, row, panel, first),
                     (16, 2) => tile::<C, 2, 2>(rows, row, panel, first),

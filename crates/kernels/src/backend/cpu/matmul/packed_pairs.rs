@@ -19,7 +19,8 @@ pub(super) fn multiply_rows(
     inp: &[f32],
     out: &SharedMatrix<'_>,
 ) {
-    let (k, depth) = (inp.len() / out.rows(), weight.depth);
+    let k = inp.len() / out.rows();
+    let depth = weight.depth;
     let stride = depth.next_multiple_of(LINE) + LINE;
     let len = out.rows().next_multiple_of(HEIGHT) * stride;
     let mut scratch = Scratch::take(len);
@@ -45,14 +46,16 @@ unsafe fn multiply(
     out: &SharedMatrix<'_>,
 ) {
     for (panel, first) in panels.zip((first..).step_by(WIDTH)) {
-        let (b, words) = (panel.as_ptr().cast::<f32>(), panel.len() / WIDTH);
+        let b = panel.as_ptr().cast::<f32>();
+        let words = panel.len() / WIDTH;
         let ahead = if out.rows() > HEIGHT { panel.len() } else { AHEAD };
         let turns = out.rows().div_ceil(HEIGHT) * (words / TURN_WORDS);
         let next = &mut Prefetcher::new(b.wrapping_add(ahead), [1, panel.len()], 0, turns);
         for row in (0..out.rows()).step_by(HEIGHT) {
             let a = rows[row * a_row..].as_ptr();
             let factors = Factors { words, a, a_row, a_k: 1, b, b_k: WIDTH };
-            let (rows, columns) = (HEIGHT.min(out.rows() - row), WIDTH.min(out.width() - first));
+            let rows = HEIGHT.min(out.rows() - row);
+            let columns = WIDTH.min(out.width() - first);
             let at = out.tile((row, rows), (first, columns));
             let out = Outputs { at, stride: out.width(), rows, columns, load: false };
             // SAFETY: by this function's contract.

@@ -38,7 +38,8 @@ impl Chain for Pairs {
     unsafe fn step(a: Avx512, b: Avx512, acc: Avx512) -> Avx512 {
         // SAFETY: by the trait's contract; 16 pairs of bf16 fill a register.
         unsafe {
-            let (a, b) = (transmute::<__m512, __m512bh>(a.0), transmute::<__m512, __m512bh>(b.0));
+            let a = transmute::<__m512, __m512bh>(a.0);
+            let b = transmute::<__m512, __m512bh>(b.0);
             Avx512(_mm512_dpbf16_ps(acc.0, a, b))
         }
     }
@@ -77,12 +78,11 @@ unsafe fn narrow(mut low: Avx512, mut high: Avx512) -> __m512i {
     // SAFETY: by this function's contract.
     unsafe {
         // The instruction flushes subnormal inputs, but the largest must round up to a normal.
-        let (of_low, of_high) = (
-            _mm512_fpclass_ps_mask::<SUBNORMAL>(low.0),
-            _mm512_fpclass_ps_mask::<SUBNORMAL>(high.0),
-        );
+        let of_low = _mm512_fpclass_ps_mask::<SUBNORMAL>(low.0);
+        let of_high = _mm512_fpclass_ps_mask::<SUBNORMAL>(high.0);
         if of_low | of_high != 0 {
-            (low, high) = (low.bf16(), high.bf16());
+            low = low.bf16();
+            high = high.bf16();
         }
         transmute::<__m512bh, __m512i>(_mm512_cvtne2ps_pbh(high.0, low.0))
     }

@@ -23,7 +23,8 @@ impl Gemm<'_> {
 pub(super) fn mirror(level: SimdLevel, out: &mut [f32], n: usize, width: usize) {
     let out = &SharedMatrix::new(out, n);
     (0..n / width).into_par_iter().for_each(|panel| {
-        let (first, end) = (panel * width, (panel + 1) * width);
+        let first = panel * width;
+        let end = (panel + 1) * width;
         at_level!(level, mirror_panel(out: &SharedMatrix<'_>, first: usize, end: usize));
     });
 }

@@ -59,11 +59,13 @@ unsafe fn input_gradient<V: Lanes, E: NormElement>(
     rstd: f32,
     scale: f32,
 ) {
-    let (len, dinp) = (dinp.len(), dinp.as_mut_ptr());
+    let len = dinp.len();
+    let dinp = dinp.as_mut_ptr();
     // SAFETY: offsets stay below `len`; the rest is this function's contract.
     unsafe {
         // -(x * scale) and x * -scale are equal.
-        let (rstd, minus_scale) = (V::splat(rstd), V::splat(-scale));
+        let rstd = V::splat(rstd);
+        let minus_scale = V::splat(-scale);
         let mut i = 0;
         while i + V::LEN <= len {
             let [g, x]: [V; 2] = terms.at(i);

@@ -18,8 +18,10 @@ use crate::backend::cpu::split::SMALL_ELEMENTS;
 
 /// Gradients of `rows`. There is at least one row.
 pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, f32>) {
-    let (n, c) = (rows.rstd.len(), rows.weight.len());
-    let (level, threads) = (cpu.level(), cpu.threads());
+    let n = rows.rstd.len();
+    let c = rows.weight.len();
+    let level = cpu.level();
+    let threads = cpu.threads();
     let block = rows_per_block(n, c, threads);
     let chain = Chain::new(dweight, rows.blocks(block));
     if 4 * n * c <= SMALL_ELEMENTS {
@@ -69,7 +71,8 @@ impl<'a, I: Iterator<Item = Rows<'a, f32>> + Send> Chain<'a, I> {
                     if tries < SPINS { std::hint::spin_loop() } else { std::thread::yield_now() }
                 }
                 let mut part = columns.dweight.lock().unwrap_or_else(PoisonError::into_inner);
-                let (dweight, first) = (&mut **part, i * COLUMNS);
+                let dweight = &mut **part;
+                let first = i * COLUMNS;
                 let rows = &*rows;
                 at_level!(level, weight_gradients(
                     dweight: &mut [f32], first: usize, rows: &Rows<'_, f32>
@@ -101,7 +104,8 @@ unsafe fn weight_gradients<V: Lanes>(dweight: &mut [f32], first: usize, rows: &R
     // SAFETY: columns stay below `first + len`, hence below `c`, in each of the rows; the rest is
     // this function's contract.
     unsafe {
-        let (dout, inp) = (rows.dout.as_ptr().add(first), rows.inp.as_ptr().add(first));
+        let dout = rows.dout.as_ptr().add(first);
+        let inp = rows.inp.as_ptr().add(first);
         let mut i = 0;
         while i + UNROLL * V::LEN <= len {
             let mut sums = [V::splat(0.0); UNROLL];

@@ -79,7 +79,8 @@ fn reciprocal_rms(sum_squares: f32, c: usize, eps: f32) -> f32 {
 /// outputs are aligned to the widest vector.
 #[inline(always)]
 unsafe fn scale<V: Lanes, R: Row, const STREAM: bool>(row: R, weight: &[f32], rstd: f32) {
-    let (len, weight) = (weight.len(), weight.as_ptr());
+    let len = weight.len();
+    let weight = weight.as_ptr();
     // SAFETY: offsets stay below `len`; the rest is this function's contract.
     unsafe {
         let rstd = V::splat(rstd);

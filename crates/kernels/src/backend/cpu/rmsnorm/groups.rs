@@ -11,8 +11,10 @@ use crate::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
 /// Gradients of `rows`. There is at least one row.
 pub(super) fn backward(cpu: &Cpu, dweight: &mut [f32], rows: Rows<'_, bf16>) {
-    let (n, c) = (rows.rstd.len(), rows.weight.len());
-    let (level, groups) = (cpu.level(), n.div_ceil(GROUP_ROWS));
+    let n = rows.rstd.len();
+    let c = rows.weight.len();
+    let level = cpu.level();
+    let groups = n.div_ceil(GROUP_ROWS);
     let task = cpu.rows_per_task(groups, 4 * GROUP_ROWS * c);
     let mut sums = vec![0.0; groups * c];
     let items = rows.blocks(task * GROUP_ROWS).zip(sums.chunks_mut(task * c));
@@ -60,7 +62,8 @@ unsafe fn group<V: Lanes>(sums: &mut [f32], rows: &mut Rows<'_, bf16>) {
 unsafe fn weight_gradients<V: Lanes>(rows: &Rows<'_, bf16>, c: usize, i: usize, count: usize) -> V {
     // SAFETY: columns below `c` of each row; the rest is this function's contract.
     unsafe {
-        let (dout, inp) = (rows.dout.as_ptr().add(i), rows.inp.as_ptr().add(i));
+        let dout = rows.dout.as_ptr().add(i);
+        let inp = rows.inp.as_ptr().add(i);
         let mut partials = [V::splat(0.0); GROUP_PARTIALS];
         for (n, rstd) in rows.rstd.chunks(GROUP_PARTIALS).enumerate() {
             for (k, (partial, &rstd)) in partials.iter_mut().zip(rstd).enumerate() {

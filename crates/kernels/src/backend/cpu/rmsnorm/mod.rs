@@ -44,7 +44,8 @@ impl Kernel for Cpu {
 
 impl Cpu {
     fn rmsnorm_forward_of<E: NormElement>(&self, args: Forward<'_>) -> Result<(), OpError> {
-        let [n, c] = [args.inp.shape()[0], args.inp.shape()[1]];
+        let n = args.inp.shape()[0];
+        let c = args.inp.shape()[1];
         let out: &mut [E] = host_slice_mut("rmsnorm::forward out", args.out)?;
         let rstd: &mut [f32] = host_slice_mut("rmsnorm::forward rstd", args.rstd)?;
         let inp: &[E] = host_slice("rmsnorm::forward inp", args.inp)?;
@@ -53,7 +54,9 @@ impl Cpu {
             rstd.fill(f32::NAN);
             return Ok(());
         }
-        let (level, eps, stream) = (self.level(), args.eps, should_stream(out, c));
+        let level = self.level();
+        let eps = args.eps;
+        let stream = should_stream(out, c);
         let task = self.rows_per_task(n, 2 * c);
         let items = out.chunks_mut(task * c).zip(rstd.chunks_mut(task)).zip(inp.chunks(task * c));
         self.for_each(2 * n * c, items, |((out, rstd), inp)| {
@@ -68,7 +71,8 @@ impl Cpu {
         &self,
         args: ForwardResidual<'_>,
     ) -> Result<(), OpError> {
-        let [n, c] = [args.inp.shape()[0], args.inp.shape()[1]];
+        let n = args.inp.shape()[0];
+        let c = args.inp.shape()[1];
         let out: &mut [E] = host_slice_mut("rmsnorm::forward_residual out", args.out)?;
         let rstd: &mut [f32] = host_slice_mut("rmsnorm::forward_residual rstd", args.rstd)?;
         let sum: &mut [E] = host_slice_mut("rmsnorm::forward_residual sum", args.sum)?;
@@ -79,7 +83,8 @@ impl Cpu {
             rstd.fill(f32::NAN);
             return Ok(());
         }
-        let (level, eps) = (self.level(), args.eps);
+        let level = self.level();
+        let eps = args.eps;
         let stream = should_stream(out, c) && should_stream(sum, c);
         let task = self.rows_per_task(n, 4 * c);
         let outputs = out.chunks_mut(task * c).zip(sum.chunks_mut(task * c));
@@ -95,7 +100,8 @@ impl Cpu {
     }
 
     fn rmsnorm_backward_of<E: NormElement>(&self, args: Backward<'_>) -> Result<(), OpError> {
-        let [n, c] = [args.inp.shape()[0], args.inp.shape()[1]];
+        let n = args.inp.shape()[0];
+        let c = args.inp.shape()[1];
         let dinp: &mut [E] = host_slice_mut("rmsnorm::backward dinp", args.dinp)?;
         let dweight: &mut [f32] = host_slice_mut("rmsnorm::backward dweight", args.dweight)?;
         let dout: &[E] = host_slice("rmsnorm::backward dout", args.dout)?;

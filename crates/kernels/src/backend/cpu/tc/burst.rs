@@ -28,7 +28,9 @@ impl Burst {
         let encoding = Encoding::new(core, level);
         let of = |rows| Head { data: &numbers, stride: DEPTH, rows, width: DEPTH, encoding };
         let mut left = (vec![0.0; ROWS * DEPTH], vec![0; ROWS * DEPTH], vec![0; ROWS]);
-        let (data, fields, largest) = (&mut left.0, &mut left.1, &mut left.2);
+        let data = &mut left.0;
+        let fields = &mut left.1;
+        let largest = &mut left.2;
         of(ROWS).left(level, LeftMut { data, fields, stride: DEPTH, largest });
         let mut right = (vec![0.0; DEPTH * width], vec![0; DEPTH * width / 2], 0);
         right.2 = of(width).panel_transposed(level, &mut right.0, &mut right.1);
@@ -42,7 +44,8 @@ impl Burst {
             return amx::burst(self.level, &self.left.0);
         }
         let width = 2 * self.level.lanes();
-        let (left, right) = (&self.left, &self.right);
+        let left = &self.left;
+        let right = &self.right;
         let left = Left { data: &left.0, fields: &left.1, stride: DEPTH, largest: &left.2 };
         let right = Right { data: &right.0, fields: &right.1, largest: right.2 };
         let chains = Chains { core: self.core, left, right, k: DEPTH, load: false };

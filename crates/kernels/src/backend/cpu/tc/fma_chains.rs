@@ -23,7 +23,8 @@ pub(super) fn run(level: SimdLevel, chains: &Chains<'_>, out: &mut [f32], stride
 /// `V`'s instruction set is available, within `flush::with_ftz`.
 #[inline(always)]
 unsafe fn all_rows<V: Lanes>(chains: &Chains<'_>, out: &mut [f32], stride: usize) {
-    let (rows, width) = (chains.left.largest.len(), 2 * V::LEN);
+    let rows = chains.left.largest.len();
+    let width = 2 * V::LEN;
     if rows == 0 {
         return;
     }
@@ -58,8 +59,8 @@ unsafe fn tile<V: Lanes, const ROWS: usize>(
     let Chains { left, right, k, load, .. } = chains;
     // SAFETY: all offsets are within the sizes that `all_rows` checked.
     unsafe {
-        let (a, out) =
-            (left.data.as_ptr().add(row * left.stride), out.as_mut_ptr().add(row * stride));
+        let a = left.data.as_ptr().add(row * left.stride);
+        let out = out.as_mut_ptr().add(row * stride);
         let one = V::splat(1.0);
         for group in (0..*k).step_by(GROUP) {
             let mut sums = [[[V::splat(0.0); 2]; ROWS]; 2];
@@ -76,7 +77,8 @@ unsafe fn tile<V: Lanes, const ROWS: usize>(
                             [x.fma_flushed(line[0], chain[0]), x.fma_flushed(line[1], chain[1])];
                         at = at.wrapping_add(left.stride);
                     }
-                    (a, b) = (a.wrapping_add(2), b.wrapping_add(4 * V::LEN));
+                    a = a.wrapping_add(2);
+                    b = b.wrapping_add(4 * V::LEN);
                 }
                 *sums = chain;
             }

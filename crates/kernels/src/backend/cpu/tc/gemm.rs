@@ -149,7 +149,9 @@ impl Gemm<'_> {
             let parts = data.par_chunks_mut(some * DEPTH).zip(fields.par_chunks_mut(some * DEPTH));
             let parts = parts.zip(largest.par_chunks_mut(some)).enumerate();
             parts.for_each(|(i, ((data, fields), largest))| {
-                let (gemm, row, k) = (self, first + i * some, block * DEPTH);
+                let gemm = self;
+                let row = first + i * some;
+                let k = block * DEPTH;
                 let encoding = Encoding::new(self.core, level);
                 at_level!(level, pack_left(
                     gemm: &Gemm<'_>,
@@ -166,7 +168,8 @@ impl Gemm<'_> {
 
     /// Length of a block of k, without and with the last group's zero padding.
     fn block(&self, k: usize) -> (usize, usize) {
-        let (count, step) = (self.k.saturating_sub(k).min(DEPTH), self.core.step());
+        let count = self.k.saturating_sub(k).min(DEPTH);
+        let step = self.core.step();
         (count, count.next_multiple_of(step).max(step))
     }
 }
@@ -192,7 +195,8 @@ impl Rows<'_> {
             let panels = first..panels.end.min(first + at_once);
             for block in 0..self.gemm.k.div_ceil(DEPTH).max(1) {
                 for (i, sums) in panels.clone().zip(sums.chunks_exact_mut(size)) {
-                    let (at, rows) = ((block, i), rows.clone());
+                    let at = (block, i);
+                    let rows = rows.clone();
                     at_level!(level, multiply_block(
                         level: SimdLevel,
                         this: &Rows<'_>,
@@ -316,7 +320,8 @@ unsafe fn pack_left<V: TensorCoreLanes>(
             }
         }
         for (r, largest) in largest.iter_mut().enumerate() {
-            let (data, fields) = (data.as_ptr().add(r * DEPTH), fields.as_mut_ptr().add(r * DEPTH));
+            let data = data.as_ptr().add(r * DEPTH);
+            let fields = fields.as_mut_ptr().add(r * DEPTH);
             *largest = encoding.row::<V>(data, fields, padded);
         }
     }
@@ -364,7 +369,8 @@ unsafe fn pack_panel<V: Lanes>(
 #[inline(always)]
 unsafe fn narrow<V: Lanes>(from: &[f32], to: &mut [bf16]) {
     let count = from.len().min(to.len());
-    let (from, to) = (from.as_ptr(), to.as_mut_ptr());
+    let from = from.as_ptr();
+    let to = to.as_mut_ptr();
     for i in (0..count).step_by(V::LEN) {
         // SAFETY: elements below `count`.
         unsafe {

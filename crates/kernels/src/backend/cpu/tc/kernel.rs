@@ -100,7 +100,8 @@ impl Chains<'_> {
 #[inline(always)]
 unsafe fn run<V: TensorCoreLanes>(chains: &Chains<'_>, out: &mut [f32], stride: usize) {
     let Chains { left, right, k, core, .. } = chains;
-    let (rows, width) = (left.largest.len(), 2 * V::LEN);
+    let rows = left.largest.len();
+    let width = 2 * V::LEN;
     if rows == 0 {
         return;
     }
@@ -131,7 +132,8 @@ unsafe fn all_rows<V: TensorCoreLanes, const G: usize, const F: u32>(
     out: &mut [f32],
     stride: usize,
 ) {
-    let (rows, mut row) = (chains.left.largest.len(), 0);
+    let rows = chains.left.largest.len();
+    let mut row = 0;
     // SAFETY: rows below `rows`.
     unsafe {
         while row + 2 <= rows && V::LEN == 16 {
@@ -173,8 +175,10 @@ unsafe fn tile<V: TensorCoreLanes, const G: usize, const F: u32, const MR: usize
             }
         }
         let at = row * left.stride;
-        let (mut a, mut b) = (left.data.as_ptr().add(at), right.data.as_ptr());
-        let (mut a_fields, mut b_fields) = (left.fields.as_ptr().add(at), right.fields.as_ptr());
+        let mut a = left.data.as_ptr().add(at);
+        let mut b = right.data.as_ptr();
+        let mut a_fields = left.fields.as_ptr().add(at);
+        let mut b_fields = right.fields.as_ptr();
         for _ in 0..chains.k / G {
             if in_range {
                 let fields = largest_fields::<V, G, MR>(a_fields, left.stride, b_fields);
@@ -183,13 +187,16 @@ unsafe fn tile<V: TensorCoreLanes, const G: usize, const F: u32, const MR: usize
                 for (r, c) in c.iter_mut().enumerate() {
                     let before = *c;
                     for (half, c) in c.iter_mut().enumerate() {
-                        let (a, b) = (a.add(r * left.stride), b.add(half * V::LEN));
+                        let a = a.add(r * left.stride);
+                        let b = b.add(half * V::LEN);
                         *c = redo_in_integers(chains.core, before[half], *c, u32::MAX, a, b);
                     }
                 }
             }
-            (a, b) = (a.add(G), b.add(2 * V::LEN * G));
-            (a_fields, b_fields) = (a_fields.add(G), b_fields.add(V::LEN * G));
+            a = a.add(G);
+            b = b.add(2 * V::LEN * G);
+            a_fields = a_fields.add(G);
+            b_fields = b_fields.add(V::LEN * G);
         }
         for (r, c) in c.iter().enumerate() {
             c[0].store(out.add(r * stride));
@@ -266,7 +273,8 @@ unsafe fn group<V: TensorCoreLanes, const G: usize, const F: u32, const MR: usiz
                 let unit = V::sub_int(largest[r][h], V::splat_int((BIAS + F) << 23));
                 let (mut next, lanes) = V::finish_sum(products[r][h], own, unit);
                 if lanes != 0 {
-                    let (a, b) = (a.add(r * stride), b.add(h * V::LEN));
+                    let a = a.add(r * stride);
+                    let b = b.add(h * V::LEN);
                     next = redo_in_integers(chains.core, c[r][h], next, lanes, a, b);
                 }
                 c[r][h] = next;
@@ -289,7 +297,8 @@ unsafe fn redo_in_integers<V: TensorCoreLanes>(
     a: *const f32,
     b: *const f32,
 ) -> V {
-    let (mut c, mut sums) = ([0.0; 16], [0.0; 16]);
+    let mut c = [0.0; 16];
+    let mut sums = [0.0; 16];
     // SAFETY: by this function's contract; both arrays hold the widest vector.
     unsafe {
         before.store(c.as_mut_ptr());
@@ -333,9 +342,11 @@ fn sum_in_integers<V: TensorCoreLanes>(
         sums[lane] = if nonzero[lane] == 0 && c[lane] == 0.0 {
             0.0
         } else {
-            let (mut factors, mut column) = ([bf16::ZERO; 16], [bf16::ZERO; 16]);
+            let mut factors = [bf16::ZERO; 16];
+            let mut column = [bf16::ZERO; 16];
             for (k, &a) in a.iter().enumerate() {
-                (factors[k], column[k]) = (narrow(a), narrow(b[k * stride + lane]));
+                factors[k] = narrow(a);
+                column[k] = narrow(b[k * stride + lane]);
             }
             sum::sum(core, c[lane], &factors[..a.len()], &column[..a.len()])
         };

@@ -68,7 +68,8 @@ impl TensorCoreLanes for Portable {
     #[inline(always)]
     unsafe fn max_pairs(x: [u32; 16], y: [u32; 16]) -> [u32; 16] {
         each_lane!(|i| {
-            let (upper, lower) = ((x[i] >> 16).max(y[i] >> 16), (x[i] & 0xffff).max(y[i] & 0xffff));
+            let upper = (x[i] >> 16).max(y[i] >> 16);
+            let lower = (x[i] & 0xffff).max(y[i] & 0xffff);
             upper << 16 | lower
         })
     }

@@ -33,7 +33,8 @@ use crate::ops::{OpError, TensorCore, host_slice, host_slice_mut};
 
 /// `out = bf(chain from +0)`, with bf16 operands.
 pub(super) fn forward(cpu: &Cpu, core: TensorCore, args: Forward<'_>) -> Result<(), OpError> {
-    let (inner, outer) = (args.weight.shape()[1], args.weight.shape()[0]);
+    let inner = args.weight.shape()[1];
+    let outer = args.weight.shape()[0];
     let a = Operand::rows_by_k(host_slice("matmul::forward inp", args.inp)?, inner);
     let b = Operand::rows_by_k(host_slice("matmul::forward weight", args.weight)?, inner);
     let out = Output::bf16(host_slice_mut("matmul::forward out", args.out)?, outer);
@@ -47,7 +48,8 @@ pub(super) fn backward_input(
     core: TensorCore,
     args: BackwardInput<'_>,
 ) -> Result<(), OpError> {
-    let (inner, outer) = (args.weight.shape()[1], args.weight.shape()[0]);
+    let inner = args.weight.shape()[1];
+    let outer = args.weight.shape()[0];
     let a = Operand::rows_by_k(host_slice("matmul::backward_input dout", args.dout)?, outer);
     let b = Operand::k_by_rows(host_slice("matmul::backward_input weight", args.weight)?, inner);
     let out = Output::bf16(host_slice_mut("matmul::backward_input dinp", args.dinp)?, inner);
@@ -61,7 +63,8 @@ pub(super) fn backward_weight(
     core: TensorCore,
     args: BackwardWeight<'_>,
 ) -> Result<(), OpError> {
-    let (inner, outer) = (args.inp.shape()[1], args.dout.shape()[1]);
+    let inner = args.inp.shape()[1];
+    let outer = args.dout.shape()[1];
     let n = args.inp.shape()[0];
     let a = Operand::k_by_rows(host_slice("matmul::backward_weight dout", args.dout)?, outer);
     let b = Operand::k_by_rows(host_slice("matmul::backward_weight inp", args.inp)?, inner);

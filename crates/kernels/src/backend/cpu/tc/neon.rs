@@ -47,9 +47,11 @@ impl TensorCoreLanes for Neon {
     #[inline(always)]
     unsafe fn pack_fields(lower: Self, upper: Self) -> Self::Int {
         unsafe {
-            let (lower, upper) = (lower.to_words(), upper.to_words());
+            let lower = lower.to_words();
+            let upper = upper.to_words();
             each_half!(|h| {
-                let (lower, upper) = (vshrq_n_u32::<23>(lower[h]), vshrq_n_u32::<23>(upper[h]));
+                let lower = vshrq_n_u32::<23>(lower[h]);
+                let upper = vshrq_n_u32::<23>(upper[h]);
                 let fields = vandq_u32(vsliq_n_u32::<16>(lower, upper), vdupq_n_u32(0x00ff_00ff));
                 on_pairs!(vmaxq_u16(fields, vdupq_n_u32(0x0001_0001)))
             })
@@ -58,7 +60,8 @@ impl TensorCoreLanes for Neon {
     #[inline(always)]
     unsafe fn field(self, offset: Self::Int) -> Self::Int {
         unsafe {
-            let (bits, mask) = (self.to_words(), vdupq_n_u32(0x7f80_0000));
+            let bits = self.to_words();
+            let mask = vdupq_n_u32(0x7f80_0000);
             each_half!(|h| vaddq_u32(vandq_u32(bits[h], mask), offset[h]))
         }
     }
@@ -100,7 +103,8 @@ impl TensorCoreLanes for Neon {
 unsafe fn finish_half(products: uint32x4_t, c: uint32x4_t, unit: uint32x4_t) -> (float32x4_t, u32) {
     // SAFETY: by this function's contract; the array has four elements.
     unsafe {
-        let (products, c) = (vreinterpretq_s32_u32(products), vreinterpretq_s32_u32(c));
+        let products = vreinterpretq_s32_u32(products);
+        let c = vreinterpretq_s32_u32(c);
         let sum = vaddq_s32(products, c);
         // Round to nearest, then correct by one step if this went away from zero. Unsigned
         // magnitudes, because a sum may round to 2^31.

@@ -163,7 +163,8 @@ unsafe fn left<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
 #[inline(always)]
 unsafe fn left_transposed<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
     head.check();
-    let (d, stride) = (head.width, to.stride);
+    let d = head.width;
+    let stride = to.stride;
     let pieces = stride / KEY_TILE;
     assert!(to.data.len() >= d * stride && to.fields.len() >= d * stride, "rows");
     assert!(head.rows <= stride && to.largest.len() >= pieces * d, "rows");
@@ -176,7 +177,8 @@ unsafe fn left_transposed<V: TensorCoreLanes>(head: Head<'_>, to: LeftMut<'_>) {
         transpose::<V>(head.data.as_ptr(), head.stride, extents, to.data.as_mut_ptr(), stride);
         for (i, largest) in to.largest[..pieces * d].iter_mut().enumerate() {
             let at = i % d * stride + i / d * KEY_TILE;
-            let (data, fields) = (to.data.as_ptr().add(at), to.fields.as_mut_ptr().add(at));
+            let data = to.data.as_ptr().add(at);
+            let fields = to.fields.as_mut_ptr().add(at);
             *largest = head.encoding.row::<V>(data, fields, KEY_TILE);
         }
     }

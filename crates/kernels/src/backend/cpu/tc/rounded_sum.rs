@@ -23,7 +23,8 @@ pub(super) fn sum(core: TensorCore, c: f32, a: &[bf16], b: &[bf16]) -> f32 {
 fn fma(a: f32, b: f32, c: f32) -> f32 {
     let [a, b, c] = [a, b, c].map(|x| if x.is_subnormal() { 0.0f32.copysign(x) } else { x });
     // The product of two f32 is exact in f64, and finite if both are.
-    let (product, c) = (f64::from(a) * f64::from(b), f64::from(c));
+    let product = f64::from(a) * f64::from(b);
+    let c = f64::from(c);
     if product == 0.0 || !product.is_finite() || !c.is_finite() {
         // `c`, a zero, an infinity or NaN.
         return (product + c) as f32;
@@ -71,11 +72,15 @@ fn rounded(exact: Exact) -> f32 {
     // Products and `c` have at most 24 of the 53 bits. So the lowest 29 bits of every sum are
     // zeros, and it has more than 24.
     let cut = 128 - size.leading_zeros() - 24;
-    let (kept, rest, half) = (size >> cut, size & ((1 << cut) - 1), 1 << (cut - 1));
+    let kept = size >> cut;
+    let rest = size & ((1 << cut) - 1);
+    let half = 1 << (cut - 1);
     let up = rest > half || rest == half && kept & 1 == 1;
-    let (mut kept, mut exponent) = (kept as u32 + u32::from(up), exact.exponent + cut as i32);
+    let mut kept = kept as u32 + u32::from(up);
+    let mut exponent = exact.exponent + cut as i32;
     if kept == 1 << 24 {
-        (kept, exponent) = (kept / 2, exponent + 1);
+        kept = kept / 2;
+        exponent = exponent + 1;
     }
     let magnitude = match exponent + 150 {
         ..=0 => 0,

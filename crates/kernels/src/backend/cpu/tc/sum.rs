@@ -66,7 +66,8 @@ impl Term {
 
 /// The exact product of two finite numbers.
 fn product(a: bf16, b: bf16) -> Term {
-    let (x, y) = (operand(a), operand(b));
+    let x = operand(a);
+    let y = operand(b);
     let exponent = x.exponent + y.exponent;
     Term { exponent, significand: x.significand * y.significand, last: x.last + y.last }
 }
@@ -101,7 +102,9 @@ fn term(field: i32, fraction: i64, negative: bool, width: u32) -> Term {
 fn not_finite(c: f32, pairs: impl Iterator<Item = (bf16, bf16)>) -> Option<f32> {
     // In f64, products of finite bf16 numbers are finite. Infinities and NaN stay.
     let products = pairs.map(|(a, b)| f64::from(a) * f64::from(b));
-    let (mut above, mut below, mut none) = (false, false, false);
+    let mut above = false;
+    let mut below = false;
+    let mut none = false;
     for x in products.chain([f64::from(c)]) {
         none |= x.is_nan();
         above |= x == f64::INFINITY;

@@ -65,7 +65,8 @@ impl Factors {
             let want = self.want(core);
             for level in SimdLevel::available() {
                 for (i, (got, want)) in self.got(core, level).iter().zip(&want).enumerate() {
-                    let (got, want) = (got.to_bits(), want.to_bits());
+                    let got = got.to_bits();
+                    let want = want.to_bits();
                     assert_eq!(got, want, "{what}, {core:?}, {level}, [{i}]: {got:x}, {want:x}");
                 }
             }
@@ -81,7 +82,9 @@ unsafe fn multiply<V: TensorCoreLanes>(
     level: SimdLevel,
     core: TensorCore,
 ) -> Vec<f32> {
-    let (k, width, encoding) = (factors.k, 2 * V::LEN, Encoding::new(core, level));
+    let k = factors.k;
+    let width = 2 * V::LEN;
+    let encoding = Encoding::new(core, level);
     let a: Vec<f32> = factors.a.iter().map(|x| x.to_f32()).collect();
     let mut a_fields = vec![0; a.len()];
     let mut out = factors.start.clone();
@@ -116,7 +119,8 @@ fn chains_match_the_integer_model_at_every_level() {
         for turn in 0..12 {
             let k = 16 * (1 + turn % 5);
             let mut many = |n: usize| (0..n).map(|_| numbers.bf16(low, high)).collect::<Vec<_>>();
-            let (a, b) = (many(ROWS * k), many(k * COLUMNS));
+            let a = many(ROWS * k);
+            let b = many(k * COLUMNS);
             let mut start = vec![0.0; ROWS * COLUMNS];
             if turn % 2 == 1 {
                 let field = |n: &mut Numbers| (low + n.next() % (high - low + 1)) << 23;
@@ -134,9 +138,11 @@ fn chains_match_the_integer_model_at_every_level() {
 fn zero_times_large_factor_does_not_affect_alignment() {
     let mut numbers = Numbers(0x9e37_79b9_7f4a_7c15);
     for field in 148..156 {
-        let (k, large) = (16, bf16::from_bits(field << 7));
+        let k = 16;
+        let large = bf16::from_bits(field << 7);
         let mut small = |n: usize| (0..n).map(|_| numbers.bf16(60, 74)).collect::<Vec<_>>();
-        let (mut a, mut b) = (small(ROWS * k), small(k * COLUMNS));
+        let mut a = small(ROWS * k);
+        let mut b = small(k * COLUMNS);
         for at in [0, 8] {
             for a in a.iter_mut().skip(at).step_by(k) {
                 *a = bf16::ZERO;
@@ -150,10 +156,12 @@ fn zero_times_large_factor_does_not_affect_alignment() {
 /// Sums of the largest terms exceed 31 bits.
 #[test]
 fn largest_sums_are_correct() {
-    let (large, k) = (bf16::from_bits(0x3fff), 32);
+    let large = bf16::from_bits(0x3fff);
+    let k = 32;
     for start in [0x3fff_ffff, 0x407f_ffff, 0xbfff_ffff, 0].map(f32::from_bits) {
         for sign in [large, -large] {
-            let (a, b) = (vec![large; ROWS * k], vec![sign; k * COLUMNS]);
+            let a = vec![large; ROWS * k];
+            let b = vec![sign; k * COLUMNS];
             Factors { k, a, b, start: vec![start; ROWS * COLUMNS] }.assert_bits("largest");
         }
     }
@@ -167,7 +175,8 @@ fn non_finite_values_match_the_integer_model() {
         for place in 0..3 {
             let k = 48;
             let mut many = |n: usize| (0..n).map(|_| numbers.bf16(118, 130)).collect::<Vec<_>>();
-            let (mut a, mut b) = (many(ROWS * k), many(k * COLUMNS));
+            let mut a = many(ROWS * k);
+            let mut b = many(k * COLUMNS);
             let mut start = vec![0.5; ROWS * COLUMNS];
             match place {
                 0 => a[k + 20] = bf16::from_f32(special),

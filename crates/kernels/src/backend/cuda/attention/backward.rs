@@ -51,7 +51,8 @@ impl Cuda {
     fn gradients_by_mma(&self, at: &Places, delta: DeviceAddress) -> Result<(), OpError> {
         let e = at.e;
         let of_width = |names| of_width("attention::backward extents", e, names);
-        let (keys, queries) = (of_width(KEYS)?, of_width(QUERY)?);
+        let keys = of_width(KEYS)?;
+        let queries = of_width(QUERY)?;
         let inputs = |call: Call<'_>| -> Result<(), OpError> {
             let call = call.pointer(at.dqkv).pointer(at.dout).pointer(at.lse).pointer(delta);
             extents(call.pointer(at.qkv), e).f32(e.log2_scale()).f32(e.scale()).launch()

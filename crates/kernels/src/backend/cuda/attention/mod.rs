@@ -35,7 +35,8 @@ impl Kernel for Cuda {
 
     fn attention_append(&self, mut args: Append<'_>) -> Result<(), OpError> {
         let t = self.expect_activation("attention::append qkv", args.qkv.dtype())?;
-        let [rows, width] = [args.cache.shape()[0], args.cache.shape()[1]];
+        let rows = args.cache.shape()[0];
+        let width = args.cache.shape()[1];
         let row = args.qkv.shape()[1];
         let cache = self.tensor_address_mut("attention::append cache", &mut args.cache, t)?;
         let qkv = self.tensor_address("attention::append qkv", args.qkv, t)?;

@@ -73,7 +73,8 @@ impl Cuda {
     }
 
     pub(super) fn tc_decode(&self, mut args: Decode<'_>) -> Result<(), OpError> {
-        let (e, first) = (args.extents, args.first_position);
+        let e = args.extents;
+        let first = args.first_position;
         let names = ["attention_decode_tc_32", "attention_decode_tc_64", "attention_decode_tc_128"];
         let kernel = of_width("attention::decode extents", e, names)?;
         let out = self.tensor_address_mut("attention::decode out", &mut args.out, DType::Bf16)?;

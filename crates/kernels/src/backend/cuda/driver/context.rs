@@ -111,7 +111,8 @@ impl Context {
         if let Some(&function) = functions.get(name) {
             return Ok(function);
         }
-        let (handle, size) = (self.find(name)?, Attribute::CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES);
+        let handle = self.find(name)?;
+        let size = Attribute::CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES;
         // SAFETY: the function belongs to a loaded module.
         let bytes = unsafe { result::function::get_function_attribute(handle, size) };
         let static_bytes = bytes.map_err(|e| self.error("cuFuncGetAttribute", e))?.max(0) as u32;

@@ -91,7 +91,8 @@ pub fn usable_gpu(index: usize) -> Result<GpuInfo, CudaError> {
 /// needs its minor version too (CUDA compatibility guide, minor version compatibility).
 fn required_version(compiler: &str, capability: u32) -> u32 {
     let mut numbers = compiler.split('.').map(|number| number.parse().unwrap_or(0));
-    let (major, minor) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    let major = numbers.next().unwrap_or(0);
+    let minor = numbers.next().unwrap_or(0);
     let machine_code = format!("sm_{capability}0");
     let is_compiled = embedded::ARCHITECTURES.iter().any(|name| name.starts_with(&machine_code));
     (1000 * major + if is_compiled { 0 } else { 10 * minor }).max(OLDEST_DRIVER)
@@ -140,7 +141,8 @@ fn attribute(device: sys::CUdevice, which: Attribute) -> Result<u32, CudaError> 
 
 fn bus_id(device: sys::CUdevice) -> Result<String, CudaError> {
     let mut text = [0u8; 32];
-    let (buffer, length) = (text.as_mut_ptr().cast::<c_char>(), text.len() as c_int);
+    let buffer = text.as_mut_ptr().cast::<c_char>();
+    let length = text.len() as c_int;
     // SAFETY: there is space for `length` bytes, and the driver has returned this device.
     let status = unsafe { sys::cuDeviceGetPCIBusId(buffer, length, device) }.result();
     status.map_err(|e| error_without_context("cuDeviceGetPCIBusId", e))?;

@@ -22,7 +22,8 @@ impl Graph {
                 gpu.context.function(kernel, *shared_bytes)?;
             }
         }
-        let (context, stream) = (&gpu.context, gpu.stream.0);
+        let context = &gpu.context;
+        let stream = gpu.stream.0;
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_THREAD_LOCAL;
         // SAFETY: the stream is alive.
         let begun = unsafe { result::stream::begin_capture(stream, mode) };

@@ -112,7 +112,8 @@ impl CudaDevice for Gpu {
             Ok(address) => DeviceAddress(address),
             Err(e) if e.0 == sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY => {
                 let memory = self.memory()?;
-                let (free, total) = (memory.free_bytes, memory.total_bytes);
+                let free = memory.free_bytes;
+                let total = memory.total_bytes;
                 return Err(CudaError::OutOfMemory { bytes, free, total });
             }
             Err(e) => return Err(self.context.error("cuMemAlloc", e)),
@@ -168,14 +169,17 @@ impl CudaDevice for Gpu {
         let mut words: Vec<u64> = launch.args.iter().map(|arg| arg.word()).collect();
         let mut parameters: Vec<*mut c_void> =
             words.iter_mut().map(|word| (&raw mut *word).cast()).collect();
-        let ([gx, gy, gz], [bx, by, bz]) = (launch.grid, launch.block);
+        let [gx, gy, gz] = launch.grid;
+        let [bx, by, bz] = launch.block;
         // SAFETY: the driver copies only the bytes of each word that the parameter has. The
         // contract of `CudaDevice::launch` guarantees number, order and types of the arguments, and
         // that the kernel accesses only live allocations. The emulator checks both for every
         // launcher.
         let launched = unsafe {
-            let (grid, block) = ((gx, gy, gz), (bx, by, bz));
-            let (shared, stream) = (launch.shared_bytes, self.stream.0);
+            let grid = (gx, gy, gz);
+            let block = (bx, by, bz);
+            let shared = launch.shared_bytes;
+            let stream = self.stream.0;
             result::launch_kernel(function, grid, block, shared, stream, &mut parameters)
         };
         launched.map_err(|e| self.context.launch_error(launch.kernel, e))?;
@@ -197,8 +201,8 @@ impl CudaDevice for Gpu {
 
     fn time(&self, work: &mut dyn FnMut()) -> Result<Duration, CudaError> {
         self.context.bind()?;
-        let [start, end] =
-            [DriverEvent::with_timing(&self.context)?, DriverEvent::with_timing(&self.context)?];
+        let start = DriverEvent::with_timing(&self.context)?;
+        let end = DriverEvent::with_timing(&self.context)?;
         start.record(&self.context, self.stream.0)?;
         work();
         end.record(&self.context, self.stream.0)?;

@@ -16,8 +16,10 @@ pub(super) fn encode(context: &Context, matrix: &Matrix) -> Result<[u8; 128], Cu
 
     let mut map = Aligned(sys::CUtensorMap { opaque: [0; 16] });
     let [columns, rows, count] = [matrix.columns, matrix.rows, matrix.count].map(|x| x as u64);
-    let (extents, strides) = ([columns, rows, count], [columns * 2, rows * columns * 2]);
-    let (boxes, steps) = ([64u32, 64, 1], [1u32; 3]);
+    let extents = [columns, rows, count];
+    let strides = [columns * 2, rows * columns * 2];
+    let boxes = [64u32, 64, 1];
+    let steps = [1u32; 3];
     // SAFETY: `map` is aligned. The arrays have as many elements as a map of three dimensions
     // needs. The address is only stored.
     let made = unsafe {

@@ -108,7 +108,8 @@ fn add_fact(out: &mut String, fact: &Fact) {
         write!(out, "<div class=\"{class}\"><dt>{name}</dt><dd>{value} <small>{detail}</small>");
     if let Some(time) = fact.time {
         // The script turns it into an age.
-        let [hours, minutes] = [time / 3600 % 24, time / 60 % 60];
+        let hours = time / 3600 % 24;
+        let minutes = time / 60 % 60;
         let _ = write!(out, " <time data-at=\"{time}\">{hours:02}:{minutes:02} UTC</time>");
     }
     if let Some(command) = &fact.command {
@@ -119,7 +120,8 @@ fn add_fact(out: &mut String, fact: &Fact) {
 
 fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
     let state = status.member_state(member);
-    let (name, detail) = (escape_html(&member.name), escape_html(&state.detail));
+    let name = escape_html(&member.name);
+    let detail = escape_html(&state.detail);
     let _ = write!(out, "<tr><th>{name}</th><td>{}<small>{detail}</small></td><td>", badge(&state));
     for done in &status.rounds[status.rounds.len().saturating_sub(SHOWN_ROUNDS)..] {
         let (class, what) = match done.refused.iter().find(|(id, _)| *id == member.id) {
@@ -148,8 +150,9 @@ fn add_pool(out: &mut String, status: &NodeStatus) {
         let layers = pool.machines.iter().map(|it| it.layers.end).max().unwrap_or(0).max(1);
         for machine in &pool.machines {
             let Fact { name, value, detail, .. } = pool::machine(machine);
-            let (name, first, held) =
-                (escape_html(&name), machine.layers.start, machine.layers.len());
+            let name = escape_html(&name);
+            let first = machine.layers.start;
+            let held = machine.layers.len();
             let _ = writeln!(
                 out,
                 "<div class=\"good\"><dt>{name}</dt><dd><svg aria-hidden=\"true\" \
@@ -210,7 +213,8 @@ mod tests {
     #[test]
     fn names_and_reasons_are_escaped() {
         let commands = StartCommands { node: "\"><script>".into(), ..Default::default() };
-        let (mut curves, mut loss) = (Curves::default(), DownsampledSeries::default());
+        let mut curves = Curves::default();
+        let mut loss = DownsampledSeries::default();
         loss.push(1.0, 2.0);
         curves.series.insert(format!("{SOURCE_LOSS}<script>"), loss);
         curves.annotations.push(Annotation { step: 3, label: "<script> lr".into() });
@@ -225,7 +229,8 @@ mod tests {
         assert_eq!(html.matches("<h1>").count(), 1);
         assert!(html.ends_with("</html>\n") && !html.contains("NaN"));
         for part in ["section", "dl", "div", "figure", "svg", "table", "main"] {
-            let (open, close) = (format!("<{part}"), format!("</{part}>"));
+            let open = format!("<{part}");
+            let close = format!("</{part}>");
             assert_eq!(html.matches(&open).count(), html.matches(&close).count(), "{part}");
         }
     }

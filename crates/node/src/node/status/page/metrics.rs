@@ -73,7 +73,8 @@ fn add_health(out: &mut Metrics, status: &NodeStatus) {
 
 /// Adds the losses and the speed, where they are known.
 fn add_training(out: &mut Metrics, status: &NodeStatus) {
-    let (last, heldout) = (status.rounds.last(), status.heldout.as_ref());
+    let last = status.rounds.last();
+    let heldout = status.heldout.as_ref();
     for (name, help, value) in [
         ("loss", "Median training loss of the last round.", last.and_then(|done| done.loss)),
         (

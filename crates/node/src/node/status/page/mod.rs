@@ -86,7 +86,8 @@ mod tests {
     fn hostile_requests_are_rejected_and_the_server_survives() {
         let commands = StartCommands::default();
         let page = PageServer::bind(([127, 0, 0, 1], 0).into(), commands).unwrap();
-        let (address, (tell, status)) = (page.address(), watch::channel(None));
+        let address = page.address();
+        let (tell, status) = watch::channel(None);
         let runtime = tokio::runtime::Runtime::new().unwrap();
         runtime.spawn(page.serve(status, watch::channel(Curves::default()).1));
         let request = |line: &str, head: &str, body: &str| {

@@ -54,7 +54,8 @@ unsafe fn all_rows<V: Lanes>(
             );
         }
         if whole < rows {
-            let (mut words, mut sums) = (vec![0; SIDE * k / 2], [[0.0f32; SIDE]; SIDE]);
+            let mut words = vec![0; SIDE * k / 2];
+            let mut sums = [[0.0f32; SIDE]; SIDE];
             for ((row, words), sums) in (whole..rows).zip(words.chunks_mut(k / 2)).zip(&mut sums) {
                 words.copy_from_slice(&left.fields[row * left.stride..][..k / 2]);
                 if load {
@@ -98,8 +99,8 @@ unsafe fn square(
             tiles.clear();
         }
         for pairs in (0..chains.k / 2).step_by(PAIRS) {
-            let (left, right) =
-                (left.as_ptr().add(pairs), chains.right.fields.as_ptr().add(pairs * SIDE));
+            let left = left.as_ptr().add(pairs);
+            let right = chains.right.fields.as_ptr().add(pairs * SIDE);
             tiles.multiply(
                 TilePair {
                     first: left,

@@ -67,7 +67,8 @@ fn sums_are_as_defined(level: SimdLevel) -> bool {
     };
     let (left, right): (Vec<f32>, Vec<f32>) =
         (0..SIDE * SIDE).map(|i| (number(i), number(i + SIDE * SIDE))).unzip();
-    let (mut left_words, mut right_words) = ([0; SIDE * SIDE], [0; SIDE * SIDE / 2]);
+    let mut left_words = [0; SIDE * SIDE];
+    let mut right_words = [0; SIDE * SIDE / 2];
     // SAFETY: whole rows, and a whole panel. The portable vectors need nothing else.
     unsafe {
         for (row, words) in left.chunks(SIDE).zip(left_words.chunks_mut(SIDE)) {

@@ -17,7 +17,8 @@ use crate::backend::cpu::tc::gemm::{Gemm, Output, words};
 
 /// Computes all of `out`, which is not empty, on the current rayon pool. `level` has tiles.
 pub(in crate::backend::cpu::tc) fn run(gemm: &Gemm<'_>, level: SimdLevel, out: &Output<'_>) {
-    let (k, (rows, columns)) = (gemm.k, out.extents());
+    let k = gemm.k;
+    let (rows, columns) = out.extents();
     let strips = [rows, columns].map(|lines| lines.div_ceil(STRIP_LINES));
     // Packs at most this many words of each operand at a time.
     let strip_words = blocks(k) * STRIP_WORDS;
@@ -99,10 +100,10 @@ impl Factors<'_> {
         (row, column): (usize, usize),
         out: &SharedMatrix<'_, E>,
     ) -> Place<E> {
-        let (row, column) =
-            ((self.first.0 + row) * STRIP_LINES, (self.first.1 + column) * STRIP_LINES);
-        let (rows, columns) =
-            (STRIP_LINES.min(out.rows() - row), STRIP_LINES.min(out.width() - column));
+        let row = (self.first.0 + row) * STRIP_LINES;
+        let column = (self.first.1 + column) * STRIP_LINES;
+        let rows = STRIP_LINES.min(out.rows() - row);
+        let columns = STRIP_LINES.min(out.width() - column);
         let to = out.tile((row, rows), (column, columns));
         Place { to, stride: out.width(), rows, columns }
     }
@@ -139,7 +140,8 @@ unsafe fn run_task<V: Lanes, E: Activation>(
     add: bool,
 ) {
     let Factors { left, right, .. } = factors;
-    let (rows, blocks) = (task.rows.len(), left.blocks);
+    let rows = task.rows.len();
+    let blocks = left.blocks;
     let slots = if task.parts > 1 { rows * task.columns.len() } else { rows.max(2) };
     let mut scratch = Scratch::take(slots * SUMS);
     let slots = scratch.elements().as_mut_ptr();
@@ -155,7 +157,8 @@ unsafe fn run_task<V: Lanes, E: Activation>(
             for column in task.columns.clone() {
                 for piece in 0..pieces {
                     let piece = part(piece, pieces, k.len());
-                    let (from, to) = (k.start + piece.start, k.start + piece.end);
+                    let from = k.start + piece.start;
+                    let to = k.start + piece.end;
                     // The next piece of the right operand, a part for each strip of the left one.
                     let words = piece.len() * STRIP_WORDS;
                     let next = right.tiles(column, from).first.wrapping_add(words);
@@ -218,17 +221,20 @@ impl<E: Activation> Waiting<E> {
         for row in first..self.done {
             // SAFETY: rows and columns of the place, with this function's contract.
             unsafe {
-                let (from, to) = (self.sums.add(row * STRIP_LINES), to.add(row * stride));
+                let from = self.sums.add(row * STRIP_LINES);
+                let to = to.add(row * stride);
                 if columns == STRIP_LINES {
                     for i in (0..STRIP_LINES).step_by(V::LEN) {
-                        let (x, to) = (one_nan(V::load(from.add(i))), to.add(i));
+                        let x = one_nan(V::load(from.add(i)));
+                        let to = to.add(i);
                         let x = if self.add { E::load::<V>(to).add(x) } else { x };
                         if self.streams { E::put::<V, true>(x, to) } else { E::store(x, to) }
                     }
                     continue;
                 }
                 for i in (0..columns).step_by(V::LEN) {
-                    let (x, to) = (one_nan(V::load(from.add(i))), to.add(i));
+                    let x = one_nan(V::load(from.add(i)));
+                    let to = to.add(i);
                     let count = V::LEN.min(columns - i);
                     let x = if self.add { E::load_first::<V>(to, count).add(x) } else { x };
                     E::store_first(x, to, count);

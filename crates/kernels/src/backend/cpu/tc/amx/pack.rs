@@ -52,8 +52,8 @@ impl<'a> Packed<'a> {
         let strips = (words.len() / (blocks * STRIP_WORDS))
             .min(source.lines.div_ceil(STRIP_LINES) - source.first);
         let words = &mut words[..strips * blocks * STRIP_WORDS];
-        let (stored, to) =
-            (&StoredFactor::new(source, strips), &SharedMatrix::new(words, STRIP_WORDS));
+        let stored = &StoredFactor::new(source, strips);
+        let to = &SharedMatrix::new(words, STRIP_WORDS);
         let tasks = stored.pieces().min(TASKS_PER_THREAD * rayon::current_num_threads());
         parallel_for(tasks, &|task| {
             let pieces = part(task, tasks, stored.pieces());
@@ -155,9 +155,11 @@ unsafe fn pack<V: Lanes>(
     let StoredFactor { shape, stride, squares, k_is_adjacent, side, .. } = *stored;
     let rows_are_aligned =
         stored.data.as_ptr().cast::<u32>().is_aligned() && stride.is_multiple_of(2);
-    let (mut edge, mut pairs) = ([0u32; STRIP_WORDS], [0u32; STRIP_WORDS]);
+    let mut edge = [0u32; STRIP_WORDS];
+    let mut pairs = [0u32; STRIP_WORDS];
     for piece in pieces {
-        let ((row, columns), (next_row, next)) = (stored.piece(piece), stored.piece(piece + 1));
+        let (row, columns) = stored.piece(piece);
+        let (next_row, next) = stored.piece(piece + 1);
         let first = stored.square(next_row, next.start);
         let mut next = Prefetcher::new(first, [SIDE, next.len() * SIDE], stride, columns.len());
         for column in columns {
@@ -175,7 +177,8 @@ unsafe fn pack<V: Lanes>(
             // rest is this function's contract.
             unsafe {
                 let tiles = to.row(at, 0, STRIP_WORDS);
-                let (to, pairs) = (tiles.as_mut_ptr(), pairs.as_mut_ptr());
+                let to = tiles.as_mut_ptr();
+                let pairs = pairs.as_mut_ptr();
                 match (k_is_adjacent, side) {
                     (true, Side::Left) => copy::<V>(from.cast(), stride / 2, to),
                     (true, Side::Right) => transpose::<V>(from.cast(), stride / 2, to),
@@ -219,7 +222,8 @@ unsafe fn transpose<V: Lanes>(from: *const u32, stride: usize, to: *mut u32) {
             let at = (row / TILE_ROWS * TILE_ROWS + column) * TILE_ROWS + row % TILE_ROWS;
             // SAFETY: by this function's contract.
             unsafe {
-                let (from, to) = (from.add(row * stride + column).cast(), to.add(at).cast());
+                let from = from.add(row * stride + column).cast();
+                let to = to.add(at).cast();
                 V::transpose(from, stride, (V::LEN, V::LEN), to, TILE_ROWS);
             }
         }

@@ -138,10 +138,12 @@ struct Config {
 }
 
 static CONFIG: Config = {
-    let (mut row_bytes, mut rows) = ([0; 16], [0; 16]);
+    let mut row_bytes = [0; 16];
+    let mut rows = [0; 16];
     let mut tile = 0;
     while tile < 8 {
-        (row_bytes[tile], rows[tile]) = (64, 16);
+        row_bytes[tile] = 64;
+        rows[tile] = 16;
         tile += 1;
     }
     Config { palette: 1, start_row: 0, reserved: [0; 14], row_bytes, rows }

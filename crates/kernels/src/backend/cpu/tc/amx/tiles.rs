@@ -134,10 +134,12 @@ pub(super) fn reorder(level: SimdLevel, words: &mut [u32], distance: usize) {
         for both in vectors.chunks_exact_mut(2 * distance / 16) {
             let (first, second) = both.split_at_mut(distance / 16);
             for (first, second) in first.iter_mut().zip(second) {
-                let (x, y) = (load(first), load(second));
+                let x = load(first);
+                let y = load(second);
                 let even = _mm512_mask_blend_epi16(UPPER_HALVES, y, _mm512_slli_epi32::<16>(x));
                 let odd = _mm512_mask_blend_epi16(UPPER_HALVES, _mm512_srli_epi32::<16>(y), x);
-                (*first, *second) = (words(even), words(odd));
+                *first = words(even);
+                *second = words(odd);
             }
         }
     }

@@ -46,7 +46,8 @@ impl<'a> Packed<'a> {
 
     /// Rows from `first` on, `stride` apart, at column `at`.
     fn left(&self, at: usize, stride: usize, largest: std::ops::Range<usize>) -> Left<'_> {
-        let (data, fields) = (&self.data[at..], &self.fields[at..]);
+        let data = &self.data[at..];
+        let fields = &self.fields[at..];
         Left { data, fields, stride, largest: &self.largest[largest] }
     }
 
@@ -57,7 +58,8 @@ impl<'a> Packed<'a> {
     /// Lines from `line` on of panel `i`, panels of `lines` lines of `width`.
     fn right(&self, i: usize, line: usize, lines: usize, width: usize) -> Right<'_> {
         let at = (i * lines + line) * width;
-        let (data, fields) = (&self.data[at..], &self.fields[at / 2..]);
+        let data = &self.data[at..];
+        let fields = &self.fields[at / 2..];
         Right { data, fields, largest: self.largest[i] }
     }
 
@@ -146,13 +148,18 @@ impl AttentionParams<'_> {
 
     /// All query heads of one sequence that share `kv_head`, and their gradients.
     pub fn group(&self, sequence: usize, kv_head: usize, dqkv: &SharedMatrix<'_, bf16>) {
-        let (e, d, t, level) =
-            (self.extents, self.extents.head_dim, self.extents.seq_len, self.level);
+        let e = self.extents;
+        let d = self.extents.head_dim;
+        let t = self.extents.seq_len;
+        let level = self.level;
         let width = 2 * level.lanes();
-        let (p, z) = (t.next_multiple_of(KEY_TILE), d.next_multiple_of(self.core.step()));
-        let (blocks, panels) = (p / width, d.div_ceil(width));
+        let p = t.next_multiple_of(KEY_TILE);
+        let z = d.next_multiple_of(self.core.step());
+        let blocks = p / width;
+        let panels = d.div_ceil(width);
         let at_once = self.queries_at_once();
-        let (w, tile) = (panels * width, KEY_TILE * at_once);
+        let w = panels * width;
+        let tile = KEY_TILE * at_once;
         let block_ds = if at_once > width { KEY_TILE * width } else { 0 };
         let sizes = [
             [p * z, p * z, p],                // k
@@ -177,8 +184,12 @@ impl AttentionParams<'_> {
             Packed::new(data, fields, largest)
         };
         let mut keys = Keys { k: packed(), v: packed(), k_transposed: packed() };
-        let [q, dout, q_columns, dout_columns] = [packed(), packed(), packed(), packed()];
-        let (probabilities, ds) = (packed(), packed());
+        let q = packed();
+        let dout = packed();
+        let q_columns = packed();
+        let dout_columns = packed();
+        let probabilities = packed();
+        let ds = packed();
         let [lse, delta, ds_panel] = three();
         let [dq, dk, dv] = three();
         let [tile_dq, block_ds, _] = three();
@@ -190,7 +201,8 @@ impl AttentionParams<'_> {
         let encoding = Encoding::new(self.core, level);
         let head =
             |i: usize| Head { data: &qkv[i * d..], stride: row, rows: t, width: d, encoding };
-        let (k_head, v_head) = (e.heads + kv_head, e.heads + e.kv_heads + kv_head);
+        let k_head = e.heads + kv_head;
+        let v_head = e.heads + e.kv_heads + kv_head;
         head(k_head).left(level, keys.k.left_mut(z));
         head(v_head).left(level, keys.v.left_mut(z));
         head(k_head).left_transposed(level, keys.k_transposed.left_mut(p));
@@ -224,14 +236,18 @@ impl AttentionParams<'_> {
 
     /// Packs query head `head`, `q`.
     fn load(&self, sequence: usize, head: usize, q: Head<'_>, queries: &mut Queries<'_>) {
-        let (e, d, t, level) =
-            (self.extents, self.extents.head_dim, self.extents.seq_len, self.level);
+        let e = self.extents;
+        let d = self.extents.head_dim;
+        let t = self.extents.seq_len;
+        let level = self.level;
         let width = 2 * level.lanes();
-        let (p, z) = (t.next_multiple_of(KEY_TILE), d.next_multiple_of(self.core.step()));
+        let p = t.next_multiple_of(KEY_TILE);
+        let z = d.next_multiple_of(self.core.step());
         let row = e.heads * d;
         let start = sequence * t * row + head * d;
         let of = |data| Head { data, stride: row, ..q };
-        let (dout, out) = (of(&self.dout[start..]), of(&self.out[start..]));
+        let dout = of(&self.dout[start..]);
+        let out = of(&self.out[start..]);
         let Queries { lse, delta, .. } = queries;
         for (head, blocks, columns) in [
             (q, &mut queries.q, &mut queries.q_columns),
@@ -263,10 +279,14 @@ impl AttentionParams<'_> {
         gradients: &mut Gradients<'_>,
         tile: &mut Tile<'_>,
     ) {
-        let (core, level, d) = (self.core, self.level, self.extents.head_dim);
+        let core = self.core;
+        let level = self.level;
+        let d = self.extents.head_dim;
         let width = 2 * level.lanes();
-        let (p, z) = (queries.lse.len(), d.next_multiple_of(core.step()));
-        let (panels, at_once) = (d.div_ceil(width), self.queries_at_once());
+        let p = queries.lse.len();
+        let z = d.next_multiple_of(core.step());
+        let panels = d.div_ceil(width);
+        let at_once = self.queries_at_once();
         let blocks = place.query / width..(place.query + at_once) / width;
         let rows = place.key..place.key + KEY_TILE;
         let matmuls = [
@@ -283,7 +303,8 @@ impl AttentionParams<'_> {
         }
         let lse = &queries.lse[place.query..][..at_once];
         let delta = &queries.delta[place.query..][..at_once];
-        let (this, encoding) = (&mut *tile, Encoding::new(core, level));
+        let this = &mut *tile;
+        let encoding = Encoding::new(core, level);
         let largest = at_level!(level, softmax_backward(
             this: &mut Tile<'_>,
             lse: &[f32],
@@ -329,7 +350,8 @@ impl AttentionParams<'_> {
 unsafe fn deltas<V: Lanes>(dout: Head<'_>, out: Head<'_>, delta: &mut [f32]) {
     let d = dout.width;
     for (row, delta) in delta.iter_mut().enumerate() {
-        let (x, y) = (&dout.data[row * dout.stride..][..d], &out.data[row * out.stride..][..d]);
+        let x = &dout.data[row * dout.stride..][..d];
+        let y = &out.data[row * out.stride..][..d];
         // SAFETY: vectors that end at `d` at the latest.
         unsafe {
             let mut sum: RowSum<V> = RowSum::zero();
@@ -371,15 +393,18 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
             let minus = V::load(lse.as_ptr().add(lane)).mul(V::splat(-1.0));
             let delta = V::load(delta.as_ptr().add(lane));
             let numbers = V::load(LANE.as_ptr().add(lane));
-            let (zero, c) = (V::splat(0.0), V::splat(place.c));
+            let zero = V::splat(0.0);
+            let c = V::splat(place.c);
             // Padding queries are masked too.
             let there = V::splat(place.queries as f32 - place.query as f32);
             for j in 0..KEY_TILE {
                 let at = j * width + lane;
-                let (s, dp) = (tile.p.data.as_mut_ptr().add(at), tile.ds.data.as_mut_ptr().add(at));
+                let s = tile.p.data.as_mut_ptr().add(at);
+                let dp = tile.ds.data.as_mut_ptr().add(at);
                 let p = math::exp2(V::load(s).fma(c, minus));
                 let ds = p.mul(V::load(dp).sub(delta));
-                let (mut p, mut ds) = (p.nearest_bf16(), ds.nearest_bf16());
+                let mut p = p.nearest_bf16();
+                let mut ds = ds.nearest_bf16();
                 if place.key + j > place.query {
                     let first = V::splat((place.key + j - place.query) as f32);
                     p = V::select_less(numbers, first, zero, p);
@@ -398,7 +423,8 @@ unsafe fn softmax_backward<V: TensorCoreLanes>(
     unsafe {
         for packed in [&mut tile.p, &mut tile.ds] {
             for (j, largest) in packed.largest.iter_mut().enumerate() {
-                let (data, fields) = (packed.data.as_ptr(), packed.fields.as_mut_ptr());
+                let data = packed.data.as_ptr();
+                let fields = packed.fields.as_mut_ptr();
                 let at = j * width;
                 *largest = encoding.row::<V>(data.add(at), fields.add(at), width);
             }

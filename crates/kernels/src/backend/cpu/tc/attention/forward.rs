@@ -55,11 +55,15 @@ impl AttentionParams {
         out: &SharedMatrix<'_, bf16>,
         lse: &SharedMatrix<'_>,
     ) {
-        let (e, d, level) = (self.extents, self.extents.head_dim, self.level);
+        let e = self.extents;
+        let d = self.extents.head_dim;
+        let level = self.level;
         let width = 2 * level.lanes();
         let positions = keys.rows.next_multiple_of(KEY_TILE);
-        let (tiles, k) = (positions / KEY_TILE, d.next_multiple_of(self.core.step()));
-        let (rows, columns) = (positions * k, d * positions);
+        let tiles = positions / KEY_TILE;
+        let k = d.next_multiple_of(self.core.step());
+        let rows = positions * k;
+        let columns = d * positions;
         let sizes = [
             rows,
             rows,
@@ -75,9 +79,12 @@ impl AttentionParams {
         ];
         let mut arrays = ScratchArrays::default();
         let [key, key_f, key_l, value, value_f, value_l, q, q_f, o, s, s_f] = arrays.split(sizes);
-        let (key_f, key_l, value_f, value_l) =
-            (words(key_f), words(key_l), words(value_f), words(value_l));
-        let (q_f, s_f) = (words(q_f), words(s_f));
+        let key_f = words(key_f);
+        let key_l = words(key_l);
+        let value_f = words(value_f);
+        let value_l = words(value_l);
+        let q_f = words(q_f);
+        let s_f = words(s_f);
         keys.left(level, LeftMut { data: key, fields: key_f, stride: k, largest: key_l });
         let to = LeftMut { data: value, fields: value_f, stride: positions, largest: value_l };
         values.left_transposed(level, to);
@@ -103,7 +110,10 @@ impl AttentionParams {
                     };
                     Chains { core: self.core, left, right: q, k, load: false }.run(level, s, width);
                     let place = TilePosition { first, tile: at, c: e.log2_scale() };
-                    let (s, s_f, o, encoding) = (&mut *s, &mut *s_f, &mut *o, keys.encoding);
+                    let s = &mut *s;
+                    let s_f = &mut *s_f;
+                    let o = &mut *o;
+                    let encoding = keys.encoding;
                     let largest = at_level!(level, softmax_tile(
                         s: &mut [f32],
                         s_f: &mut [u32],
@@ -201,7 +211,8 @@ unsafe fn softmax_tile<V: TensorCoreLanes>(
     for lane in [0, V::LEN] {
         // SAFETY: lanes below `width` of lines of the tile, of `o` and of the running values.
         unsafe {
-            let (before, c) = (V::load(softmax.max.as_ptr().add(lane)), V::splat(c));
+            let before = V::load(softmax.max.as_ptr().add(lane));
+            let c = V::splat(c);
             let numbers = V::load(LANE.as_ptr().add(lane));
             let s = s.as_mut_ptr().add(lane);
             let mut max = before;

@@ -80,7 +80,8 @@ pub fn decode(cpu: &Cpu, core: TensorCore, args: Decode<'_>) -> Result<(), OpErr
             width: e.head_dim,
             encoding: Encoding::new(core, cpu.level()),
         };
-        let (keys, values) = (head(kv_head), head(e.kv_heads + kv_head));
+        let keys = head(kv_head);
+        let values = head(e.kv_heads + kv_head);
         params.group(qkv, keys, values, (sequence, kv_head), &out, &lse);
     });
     Ok(())

@@ -72,7 +72,8 @@ unsafe fn write<V: Lanes>(to: HeadRows<'_>, sums: &[f32], stride: usize, factor:
 /// `V`'s instruction set is available.
 #[inline(always)]
 unsafe fn write_transposed<V: Lanes>(to: HeadRows<'_>, sums: &[f32], factors: &[f32; 32]) {
-    let ([rows, d], width) = (to.shape, 2 * V::LEN);
+    let [rows, d] = to.shape;
+    let width = 2 * V::LEN;
     assert!(rows <= width && sums.len() >= d * width, "a block");
     let mut square = [0.0f32; 256];
     for first in (0..rows).step_by(V::LEN) {
