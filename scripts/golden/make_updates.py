@@ -412,7 +412,7 @@ def vectors():
 
 def main():
     path = pathlib.Path(__file__).parents[2] / "tests/golden/updates.txt"
-    lines = ["# Updates and their bytes; made by scripts/golden/make_updates.py, read by tests/codec."]
+    lines = ["# Updates and their bytes; made by scripts/golden/make_updates.py, read by crates/diloco/tests/diloco/codec."]
     path.write_text("\n".join(lines + list(vectors())) + "\n")
 
 

@@ -70,7 +70,8 @@ pub fn verify_chain<E: From<ChainError>>(
     while let Some((block, certificate)) = entry {
         let (next, events) = apply(&ledger, &block, &certificate)?;
         visit(&block, &events, &next)?;
-        (ledger, entry) = (next, chain.next_block().map_err(ChainError::from)?);
+        ledger = next;
+        entry = chain.next_block().map_err(ChainError::from)?;
     }
     Ok(ledger)
 }

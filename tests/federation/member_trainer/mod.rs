@@ -1,8 +1,8 @@
 //! A member's trainer as real processes, on any number of ranks. The test plays the node: it writes
 //! orders and history to the spool, and reads updates and testimonies there.
 //!
-//! With `NEUROSHARD_TEST_DEVICE=cuda` the trainers use GPUs: in cargo xtask check-emulator, the A100s
-//! of the stand-in driver.
+//! With `NEUROSHARD_TEST_DEVICE=cuda` the trainers use GPUs: in `cargo xtask check-emulator`, the
+//! A100s of the stand-in driver.
 
 mod audits;
 mod heldout;

@@ -3,8 +3,8 @@
 //! Inputs are read in parallel, but the result depends only on their order.
 
 use std::collections::HashSet;
-use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, mem};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher, hash_file};
 use rayon::prelude::*;
@@ -197,8 +197,7 @@ fn read(
     let mut contents = ContentsHasher::new();
     let mut keys = Vec::new();
     let mut text_bytes = 0;
-    let mut document = Hasher::new(Domain::Document);
-    let mut document_bytes = 0;
+    let mut document = DocumentHasher::new();
     let mut reported = 0;
     let mut bad_records = 0;
     let mut first_bad = Vec::new();
@@ -219,21 +218,10 @@ fn read(
         };
         contents.add(&item);
         text_bytes += item.bytes();
-        document_bytes += item.bytes();
         match &item {
-            Item::Text(text) => {
-                document.update(text.as_bytes());
-            }
-            Item::Tokens(tokens) => {
-                document.update(bytemuck::cast_slice(tokens));
-            }
-            Item::End => {
-                let hash = document.finish();
-                let key = hash.as_bytes().first_chunk().copied();
-                keys.push(key.filter(|_| document_bytes > 0));
-                document = Hasher::new(Domain::Document);
-                document_bytes = 0;
-            }
+            Item::Text(text) => document.add(text.as_bytes()),
+            Item::Tokens(tokens) => document.add(bytemuck::cast_slice(tokens)),
+            Item::End => keys.push(mem::replace(&mut document, DocumentHasher::new()).key()),
         }
         // The text may be longer than its compressed file.
         let now = (item.bytes()).min(file_bytes - reported);
@@ -249,6 +237,29 @@ fn read(
     let kept = BitVec::default();
     let scanned = ScannedInput { file_bytes, file_hash, contents, text_bytes, kept, documents: 0 };
     Ok(ReadInput { scanned, keys, bad_records, first_bad, loses_rest })
+}
+
+/// Hashes one document, to find its duplicates.
+struct DocumentHasher {
+    hasher: Hasher,
+    is_empty: bool,
+}
+
+impl DocumentHasher {
+    fn new() -> Self {
+        Self { hasher: Hasher::new(Domain::Document), is_empty: true }
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.hasher.update(bytes);
+        self.is_empty &= bytes.is_empty();
+    }
+
+    /// The start of the hash, or `None` for an empty document.
+    fn key(self) -> Option<[u8; 16]> {
+        let key = self.hasher.finish().as_bytes().first_chunk().copied();
+        key.filter(|_| !self.is_empty)
+    }
 }
 
 /// Fails if a document is due (`is_time`) and there is none.

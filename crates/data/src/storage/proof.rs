@@ -88,7 +88,8 @@ pub fn check_proof(bytes: &[u8]) -> Result<ProvenSequence, InvalidProof> {
     let &[mut part] = rest.array()?;
     check_facts(&facts)?;
     if part & FILE_SPLITS != 0 {
-        (facts.split.validation_tokens, facts.split.test_tokens) = (rest.number()?, rest.number()?);
+        facts.split.validation_tokens = rest.number()?;
+        facts.split.test_tokens = rest.number()?;
         // With two zeros the flag stays, and is rejected: that is not the canonical encoding.
         part ^= if facts.split.file_split_bytes().is_empty() { 0 } else { FILE_SPLITS };
     }

@@ -1,7 +1,7 @@
 //! The node daemon of a federation member: networking, consensus, the ledger and snapshots.
 //!
-//! [`run`] executes the effects of the pure [`Replica`](neuroshard_protocol::replica::Replica) and the
-//! orders of the pure [`Participant`](neuroshard_protocol::participant::Participant) on a real
+//! [`run`] executes the effects of the pure [`Replica`](neuroshard_protocol::replica::Replica) and
+//! the orders of the pure [`Participant`](neuroshard_protocol::participant::Participant) on a real
 //! [network](crate::p2p), disk and clock. The member's trainer is a separate process without key or
 //! socket: it exchanges orders and updates through a [`Spool`](neuroshard_diloco::spool::Spool).
 //!

@@ -104,8 +104,7 @@ fn compute(
     let codec = &model.codec;
     let prompt = &request.prompt;
     let output = &receipt.choices[choice].output_tokens;
-    let vocab = model.packed.vocab();
-    if prompt.is_empty() || prompt.iter().any(|&token| token as usize >= vocab) {
+    if !is_valid_prompt(prompt, model.packed.vocab()) {
         return Err(Error::Prompt { choice });
     }
     let mut text = CompletionText::new(codec, prompt, stop)?;
@@ -153,6 +152,10 @@ fn compute(
         computed.add_logprobs(&writer.write(codec, &logprobs)?);
     }
     Ok(Ok(computed))
+}
+
+fn is_valid_prompt(prompt: &[u32], vocab: usize) -> bool {
+    !prompt.is_empty() && prompt.iter().all(|&token| (token as usize) < vocab)
 }
 
 /// What the model computes for a given completion.

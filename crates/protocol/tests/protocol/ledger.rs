@@ -123,7 +123,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(5000, 32) as u32))]
 
     #[test]
-    fn arbitrary_statements_preserve_the_ledger_invariants(blocks in blocks(1..25), fraction in 0..3u16) {
+    fn arbitrary_statements_preserve_invariants(blocks in blocks(1..25), fraction in 0..3u16) {
         let byzantine_fraction = Some(ByzantineFraction(500 * fraction));
         let mut f = Federation::new(&Rules { is_open: true, byzantine_fraction, ..rules(4) });
         f.variants[3] = 1;

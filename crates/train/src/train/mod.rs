@@ -52,11 +52,12 @@ pub use persistence::hugging_face::{ExportOptions, export_checkpoint};
 pub use persistence::parent::Parent;
 pub use persistence::receipts::{ReceiptHead, Receipts, SegmentReceipt};
 pub use persistence::resume::{expected_weights, saved_dims, state_table};
+pub use persistence::run_dir::check_unused;
 pub use private::{
     PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch, PrivateTraining,
     UpdateNoise,
 };
-pub use run::{RunEnding, RunOutcome, check_unused, run};
+pub use run::{RunEnding, RunOutcome, run};
 pub use settings::config::{Config, Numerics, Profile, Run};
 pub use settings::growth_config::GrowthConfig;
 pub use settings::identity::{NOT_PART_OF_THE_JOB, is_part_of_job};

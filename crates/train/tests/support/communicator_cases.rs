@@ -1,6 +1,6 @@
 //! The requirements for every communicator, with any transport. Each rank runs these functions at
-//! the same time. `crates/train/tests/communicators/threads.rs` runs them on threads, other test programs on
-//! processes.
+//! the same time. `crates/train/tests/communicators/threads.rs` runs them on threads, other test
+//! programs on processes.
 #![allow(dead_code, reason = "each target uses only some of the lists")]
 
 use std::sync::Arc;

@@ -49,7 +49,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
     #[test]
-    fn decoding_yields_the_values_that_the_encoder_reported(values in values(), k in 1usize..=4096) {
+    fn decoding_matches_the_encoders_values(values in values(), k in 1usize..=4096) {
         for kind in KINDS {
             let codec = codec(kind, k);
             let mut codes = Codes::default();

@@ -1,5 +1,6 @@
 //! Startup: opens the node's files and port, and recovers its state.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,17 +31,15 @@ impl Node {
     /// Opens everything and starts the replica.
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let mut config = setup.network_config();
-        let NodeSetup { dir, genesis, outer, cpu, key, pace, name, report, .. } = setup;
+        let NodeSetup { dir, genesis, outer, cpu, key, pace, name, report, archive, .. } = setup;
         let id = key.public_key();
         let format = outer.format().clone();
-        let is_archive = setup.archive;
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
         let is_on_probation = own_record(&restored.ledger, id)?.is_newcomer();
-        store.kept_blocks = if is_archive { u64::MAX } else { store.kept_blocks };
+        store.kept_blocks = if archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
-        let spool = Spool::open(&dir.join(SPOOL))?;
-        spool.check_permissions()?;
+        let spool = open_spool(&dir)?;
         let book = AddressBook::open(dir.join(CONTACTS), &genesis)?;
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
         config.requests = Some(asked);
@@ -56,7 +55,7 @@ impl Node {
             sampler: DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0)),
             drift: DriftMonitor::new(&genesis.aggregate),
             spool_reader: Some(SpoolReader::new(spool.clone(), id, format.clone(), blobs.clone())),
-            spool_writer: Some(SpoolWriter::new(spool.clone(), blobs, is_archive)),
+            spool_writer: Some(SpoolWriter::new(spool.clone(), blobs, archive)),
             lost_blobs: 0,
             outer: OuterWorker::new(outer),
             federation: rules.federation,
@@ -75,7 +74,7 @@ impl Node {
             has_trainer: false,
             pool: None,
             has_left: false,
-            is_archive,
+            is_archive: archive,
             is_on_probation,
             dir,
             key,
@@ -138,3 +137,10 @@ const FILES_LOST: &str = "this directory has a key, but no record of what it sig
 
 /// The capacity of the queue of incoming requests.
 const WAITING_REQUESTS: usize = 16;
+
+/// Opens the spool in a node's directory, unless others may write to it.
+fn open_spool(dir: &Path) -> Result<Spool, Error> {
+    let spool = Spool::open(&dir.join(SPOOL))?;
+    spool.check_permissions()?;
+    Ok(spool)
+}

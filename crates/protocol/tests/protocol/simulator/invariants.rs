@@ -529,8 +529,9 @@ fn check_verdict(world: &World, id: &SpanId, span: &OpenSpan, events: &[LedgerEv
 /// **I3 (weights).** Every counted update is well-formed and on an honest node's disk. If f > 0,
 /// weights are stakes, and the aggregation's Byzantine weight is less than half of the counted
 /// weight. If the coalition also has at most f of all stake, its weight is at most that Byzantine
-/// weight. The aggregation rule's bound on every chunk, which crates/diloco/tests/aggregate checks, needs
-/// exactly this. Honest nodes vote for the full scale here, and the coalition cannot lower it.
+/// weight. The aggregation rule's bound on every chunk, which crates/diloco/tests/aggregate checks,
+/// needs exactly this. Honest nodes vote for the full scale here, and the coalition cannot lower
+/// it.
 fn check_weights(world: &World, closed: &ClosedRound) {
     let ledger = &world.ledger;
     let mut all = 0;

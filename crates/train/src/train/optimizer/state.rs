@@ -28,7 +28,7 @@ pub(crate) struct State {
     pub weights: Vec<Bucket<Tensor>>,
     /// The rounded copies that forward and backward read, if this rank holds full weights.
     pub rounded: Option<Vec<Bucket<Tensor>>>,
-    /// The full weights under ZeRO-3, present from [`crate::train::communication::comm::Comm::gather_weights`] to
+    /// The full weights under ZeRO-3, present from `Comm::gather_weights` to
     /// `release_weights`.
     pub gathered: Vec<Option<Bucket<Tensor>>>,
     precision: Precision,

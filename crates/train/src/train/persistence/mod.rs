@@ -5,5 +5,6 @@ pub(crate) mod hugging_face;
 pub(crate) mod parent;
 pub(crate) mod receipts;
 pub(crate) mod resume;
+pub(crate) mod run_dir;
 pub(crate) mod run_log;
 pub(crate) mod save;

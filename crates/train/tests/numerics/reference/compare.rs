@@ -18,8 +18,9 @@ use neuroshard_train::model::Dims;
 ///
 /// The tolerance is twice this, because norms, softmax and cancellation make errors larger. In tc
 /// it is three times this, because the residual stream and its gradient are rounded too, and norms
-/// and softmax use small differences of them. The largest errors in crates/train/tests/numerics/model_reference.rs
-/// are 0.3 of the tolerance in f32, 0.82 in bf16 and 0.87 in tc.
+/// and softmax use small differences of them. The largest errors in
+/// crates/train/tests/numerics/model_reference.rs are 0.3 of the tolerance in f32, 0.82 in bf16 and
+/// 0.87 in tc.
 pub fn tolerance(precision: Precision, dims: &Dims, rows: usize) -> f64 {
     let longest = dims.width.max(2 * dims.ffn).max(dims.vocab).max(rows) as f64;
     let (allowed, each) = match precision {
