@@ -20,7 +20,7 @@ fn genesis() -> Genesis {
     genesis
 }
 
-fn loader(genesis: &Genesis, data: &data::Config) -> Loader {
+fn loader(genesis: &Genesis, data: &neuroshard_data::Config) -> Loader {
     let plan = genesis.member_plan(genesis.arithmetic(), 0).unwrap();
     plan.loader(Dataset::open(data, plan.dims.vocab).unwrap().into()).unwrap()
 }
@@ -103,7 +103,7 @@ fn sequences_of_a_mixture_with_chats_are_opened() {
         let dir =
             |it: &DataSource| WeightedDir { dir: history.bundle_dir(it.bundle), weight: it.weight };
         let mixture = sources.iter().map(dir).collect();
-        loader(&genesis, &data::Config { mixture, ..Default::default() })
+        loader(&genesis, &neuroshard_data::Config { mixture, ..Default::default() })
     };
     for sources in [&sources[..], &sources[1..]] {
         let loader = on_mixture(sources);

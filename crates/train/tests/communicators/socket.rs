@@ -248,7 +248,7 @@ fn rank_as_a_process() {
 
 fn spawn(mode: &str, rank: usize, ranks: usize, rendezvous: &str) -> Child {
     Command::new(env::current_exe().unwrap())
-        .args(["--exact", "collective_socket::rank_as_a_process", "--ignored", "--nocapture"])
+        .args(["--exact", "socket::rank_as_a_process", "--ignored", "--nocapture"])
         .env("NEUROSHARD_TEST_MODE", mode)
         .env("NEUROSHARD_RENDEZVOUS", rendezvous)
         .env("NEUROSHARD_RANK", rank.to_string())

@@ -105,7 +105,7 @@ fn the_predictions_for_gaming_gpus_are_those_of_the_planner() {
         format!("| {count} | `{name}` | {slow} | {fast} |\n")
     };
     let table = [2, 4, 8, 16, 32, 64].map(row).concat();
-    assert!(include_str!("../../../../docs/SCALING.md").contains(&table), "{table}");
+    assert!(include_str!("../../../../docs/reference/cost-model.md").contains(&table), "{table}");
 }
 
 #[test]

@@ -93,7 +93,7 @@ fn another_implementation_makes_the_same_bytes() {
     }
     assert!(counts[0] > 100 && counts[1] == 4, "{counts:?} lines");
     assert!(
-        include_str!("../../../../../docs/WIRE.md").contains("04 f0 6a c9 02"),
+        include_str!("../../../../../docs/reference/codecs.md").contains("04 f0 6a c9 02"),
         "the example's block"
     );
 }
