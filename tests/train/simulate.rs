@@ -25,10 +25,10 @@ fn loss(sets: &[&str]) -> f64 {
 }
 
 #[test]
-fn streaming_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
-    let sets = ["outer.fragments=2", "outer.overlap_steps=1", "codec.kind=top_k"];
+fn overlapped_diloco_learns_and_depends_on_the_seed_but_not_on_threads() {
+    let sets = ["outer.overlap_steps=1", "codec.kind=top_k"];
     let (outcome, records) = run(&sets, 1);
-    assert!(records.len() == 40 && outcome.eval_loss.unwrap() < 2.5, "{outcome:?}");
+    assert!(records.len() == 20 && outcome.eval_loss.unwrap() < 2.5, "{outcome:?}");
     assert_ne!(run(&[&sets[..], &["scenario.seed=2"]].concat(), 1).0.hash, outcome.hash);
     assert_eq!(run(&sets, 3), (outcome, records));
 }
@@ -90,7 +90,7 @@ fn the_scenarios_in_the_docs_are_valid() {
     for entry in fs::read_dir("docs/scenarios").unwrap() {
         load_scenario(&ScenarioFile::read(&entry.unwrap().path()).unwrap(), &[]).unwrap();
     }
-    for guide in ["docs/SIMULATE.md", "docs/ATTACKERS.md"] {
+    for guide in ["docs/how-to/simulate-a-federation.md", "docs/reference/simulated-attacks.md"] {
         let text = fs::read_to_string(guide).unwrap();
         let example = text.split("```toml\n").nth(1).unwrap().split("```").next().unwrap();
         let steps = ["train.steps=100".to_owned()];

@@ -1,4 +1,4 @@
-//! The dashboard of a running node in a real, headless Chromium (scripts/checks/browser.sh).
+//! The dashboard of a running node in a real, headless Chromium (scripts/checks/browser.py).
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -91,9 +91,9 @@ fn visit(work: &Path, address: SocketAddr, view: View) -> String {
 }
 
 #[track_caller]
-fn assert_has(dom: &str, fragments: &[&str]) {
-    for fragment in fragments {
-        assert!(dom.contains(fragment), "no `{fragment}` in {dom}");
+fn assert_has(dom: &str, snippets: &[&str]) {
+    for snippet in snippets {
+        assert!(dom.contains(snippet), "no `{snippet}` in {dom}");
     }
 }
 
