@@ -1,5 +1,5 @@
 //! The unchanged program on the stand-in for NVIDIA's driver and NCCL (`emulator/standin`), which
-//! `scripts/cuda/build-standin.sh` builds. Hashes are compared with those of the CPU in the same test.
+//! `scripts/cuda/build-standin.sh` builds. Each test compares hashes with the CPU's.
 
 mod defaults;
 mod dry_run;
@@ -33,7 +33,7 @@ impl Host {
         if !library_dir().join("libcuda.so").exists() || embedded::FATBINS.is_empty() {
             assert!(env::var_os("NEUROSHARD_EMULATOR").is_none(), "the stand-in cannot run");
             println!(
-                "SKIPPED no-emulator: no stand-in driver (scripts/cuda/build-standin.sh), or no kernels"
+                "SKIPPED no-emulator: scripts/cuda/build-standin.sh has not run, or no kernels"
             );
             return None;
         }

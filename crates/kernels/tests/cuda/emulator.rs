@@ -1,7 +1,7 @@
 //! Runs the CUDA kernels on the CPU, with the emulator of `emulator/`. It is loaded at run time.
 //!
-//! It runs the same `.cu` files, compiled by g++ (`scripts/cuda/build-emulator.sh`), one thread at a
-//! time, with bitwise identical results. It is slow and meant for tests.
+//! It runs the same `.cu` files, compiled by g++ (`scripts/cuda/build-emulator.sh`), one thread at
+//! a time, with bitwise identical results. It is slow and meant for tests.
 //!
 //! Threads are fibers. Barriers, shuffles, asynchronous copies and `mma.sync` are C++ functions.
 //! Shared memory starts as NaN, and a copy arrives only when the kernel waits for it, so a missing
