@@ -132,7 +132,7 @@ fn written() -> String {
 }
 
 #[test]
-fn messages_have_the_bytes_of_network_version_19() {
+fn messages_have_the_bytes_of_version_2() {
     let (text, path) = (written(), concat!(env!("CARGO_TARGET_TMPDIR"), "/protocol.txt"));
     if text != GOLDEN {
         std::fs::write(path, text).unwrap();
