@@ -50,4 +50,11 @@ mod tests {
             assert!(error.contains(words), "no `{words}` in\n{error}");
         }
     }
+
+    #[test]
+    fn a_genesis_file_with_fragments_is_refused() {
+        let file = ScenarioFile::from_text("old.toml", "[outer]\nfragments = 1\n");
+        let error = load_genesis(&file, &[]).unwrap_err().to_string();
+        assert!(error.contains("outer.fragments: removed"), "{error}");
+    }
 }
