@@ -1,5 +1,5 @@
-//! The cells of a micro-batch: NeuroLLM forward and backward, as in `model/`, and the sums of its
-//! gradients (docs/ARITHMETIC.md, section 15).
+//! The cells of a micro-batch: the judge's executor of the operation lists in `model/program/`,
+//! and the sums of the gradients (docs/ARITHMETIC.md, section 15).
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -8,7 +8,10 @@ use super::kernels::Norm;
 use super::program::Slot;
 use super::value::{Format, Window, scaled};
 use crate::data::Batch;
-use crate::model::{BlockParams, TC_LOGIT_ROWS, compute_dtype};
+use crate::model::{
+    BackwardOp, HeadParams, Op, OpGradient, OpKind, OpList, TC_LOGIT_ROWS, ValueId, WeightId,
+    compute_dtype,
+};
 use crate::ops::cross_entropy::IGNORE_INDEX;
 use crate::ops::rope::Direction;
 use crate::tensor::{DType, Tensor};
@@ -37,17 +40,49 @@ pub(super) struct LossSums {
     pub shards: Vec<u64>,
 }
 
-/// The activations of a block, which backward computes again.
-struct Activations {
-    attn_norm: Norm,
-    /// Of queries and keys.
-    qk_norms: Option<[Norm; 2]>,
-    qkv: Value,
-    heads: Value,
-    residual_mid: Value,
-    ffn_norm: Norm,
-    ffn_in: Value,
-    swiglu: Value,
+/// The operands of one run of an [`OpList`].
+struct Bindings {
+    /// By [`WeightId`].
+    weights: Vec<Weight>,
+    /// By [`ValueId`]. `None` until it is computed.
+    values: Vec<Option<Value>>,
+    /// The norms that have run, by the [`WeightId`] of their scale.
+    norms: Vec<Option<Norm>>,
+    /// The losses of each chunk of rows, and all targets, once the LM head has run.
+    losses: Option<(Vec<Value>, Value)>,
+}
+
+#[derive(Clone, Copy)]
+struct Weight {
+    /// As the passes read it.
+    value: Value,
+    /// The tensor index of its gradient.
+    gradient: usize,
+}
+
+impl Bindings {
+    fn new(list: &OpList, weights: Vec<Weight>, input: Value) -> Self {
+        let mut values = vec![None; list.shapes.len()];
+        values[OpList::INPUT.0] = Some(input);
+        Self { norms: vec![None; weights.len()], weights, values, losses: None }
+    }
+
+    fn get(&self, id: ValueId) -> Value {
+        let Some(value) = self.values[id.0] else { unreachable!("{id:?} is read too early") };
+        value
+    }
+
+    fn set(&mut self, id: ValueId, value: Value) {
+        self.values[id.0] = Some(value);
+    }
+
+    fn weight(&self, id: WeightId) -> Value {
+        self.weights[id.index].value
+    }
+
+    fn gradient_tensor(&self, id: WeightId) -> usize {
+        self.weights[id.index].gradient
+    }
 }
 
 /// Builds a cell of a micro-batch.
@@ -64,70 +99,39 @@ impl MicroBatchCell<'_> {
     }
 
     pub fn forward(&mut self, layer: usize) {
+        let block = &self.cell.program.model.block;
         let weights = self.block_weights(layer);
-        let acts = self.block(self.cell.load(Slot::Stream(layer)), &weights);
-        let out = self.cell.matmul("ffn_out", acts.swiglu, weights.ffn_out);
-        let stream = self.cell.sum("the residual sum", acts.residual_mid, out);
-        let stream = self.cell.cut("the cut of the stream", layer + 1, stream);
+        let mut bindings = Bindings::new(block, weights, self.cell.load(Slot::Stream(layer)));
+        self.run_forward(&block.forward, &mut bindings);
+        let stream = self.cell.cut("the cut of the stream", layer + 1, bindings.get(block.output));
         self.cell.store(Slot::Stream(layer + 1), stream);
     }
 
-    /// The final norm, the LM head and the loss, forward and backward.
+    /// The head and the loss, forward and backward.
     pub fn head(&mut self) {
-        let (program, plan) = (self.cell.program, &self.cell.program.plan);
-        let (final_norm, lm_head) = (program.weights.final_norm, program.head_gradient());
-        let (weight, table) =
-            (self.weight(final_norm), self.weight(program.weights.lm_head.unwrap_or(0)));
-        let stream = self.cell.take(Slot::Stream(plan.dims.layers));
-        let norm = self.cell.rmsnorm("final_norm", stream, weight);
-        let targets = self.tokens(|batch| batch.targets);
-        let scale = (1.0 / (self.index.batches as u64 * plan.tokens_per_step) as f64) as f32;
-        let (mut dtable, mut losses, mut dnorm) = (self.existing(lm_head), Vec::new(), Vec::new());
-        for first in (0..stream.format.rows).step_by(TC_LOGIT_ROWS) {
-            let (cell, rows) =
-                (&mut self.cell, first..stream.format.rows.min(first + TC_LOGIT_ROWS));
-            let inp = cell.slice(norm.out, Window::new(rows.clone(), 0..plan.dims.width));
-            let targets = cell.slice(targets, Window::new(0..1, rows));
-            let logits = cell.matmul("lm_head", inp, table);
-            let [loss, dlogits] = cell.cross_entropy(logits, targets, scale);
-            losses.push(loss);
-            dnorm.push(cell.matmul_input_gradient("lm_head", dlogits, table));
-            dtable = Some(cell.matmul_weight_gradient("lm_head", dlogits, inp, dtable));
-        }
-        dtable.into_iter().for_each(|dtable| self.store_gradient(lm_head, dtable));
-        let dnorm = self.cell.concatenate(dnorm, Axis::Rows);
-        let dstream = self.norm_backward("final_norm", final_norm, norm, dnorm, None);
+        let program = self.cell.program;
+        let head = &program.model.head;
+        let final_norm = program.weights.final_norm;
+        let lm_head = program.weights.lm_head.unwrap_or(0);
+        let weights = HeadParams {
+            final_norm: Weight { value: self.weight(final_norm), gradient: final_norm },
+            lm_head: Weight { value: self.weight(lm_head), gradient: program.head_gradient() },
+        };
+        let stream = self.cell.take(Slot::Stream(program.plan.dims.layers));
+        let mut bindings = Bindings::new(head, weights.into_vec(), stream);
+        let dstream = self.run_backward(head, &mut bindings);
         self.cell.store(Slot::StreamGradient, dstream);
+        let Some((losses, targets)) = bindings.losses else { unreachable!("a head has a loss") };
         let losses = self.cell.concatenate(losses, Axis::Columns);
         self.add_losses(losses, targets);
     }
 
     pub fn backward(&mut self, layer: usize) {
-        let (at, weights) = (&self.cell.program.weights.blocks[layer], self.block_weights(layer));
-        let input = self.cell.take(Slot::Stream(layer));
-        let (acts, dout) = (self.block(input, &weights), self.cell.load(Slot::StreamGradient));
-        let dswiglu =
-            self.linear_backward("ffn_out", at.ffn_out, weights.ffn_out, acts.swiglu, dout);
-        let dffn_in = self.cell.swiglu_backward(acts.ffn_in, dswiglu);
-        let dnorm =
-            self.linear_backward("ffn_in", at.ffn_in, weights.ffn_in, acts.ffn_norm.out, dffn_in);
-        let dmid = self.norm_backward("ffn_norm", at.ffn_norm, acts.ffn_norm, dnorm, Some(dout));
-        let dheads =
-            self.linear_backward("attn_out", at.attn_out, weights.attn_out, acts.heads, dmid);
-        let dqkv = self.cell.attention_backward(acts.qkv, acts.heads, dheads);
-        let mut dqkv = self.cell.rope(dqkv, Direction::Inverse);
-        if let (Some([q, k]), Some(q_at), Some(k_at)) = (acts.qk_norms, at.q_norm, at.k_norm) {
-            let [dq, dk, dv] = self.split_heads(dqkv);
-            let dq = self.norm_backward("q_norm", q_at, q, dq, None);
-            let dk = self.norm_backward("k_norm", k_at, k, dk, None);
-            dqkv = self.join_heads([dq, dk, dv]);
-        }
-        if let Some(bias) = at.qkv_bias {
-            self.bias_backward(bias, dqkv);
-        }
-        let dnorm = self.linear_backward("qkv", at.qkv, weights.qkv, acts.attn_norm.out, dqkv);
-        let dinput =
-            self.norm_backward("attn_norm", at.attn_norm, acts.attn_norm, dnorm, Some(dmid));
+        let block = &self.cell.program.model.block;
+        let weights = self.block_weights(layer);
+        let mut bindings = Bindings::new(block, weights, self.cell.take(Slot::Stream(layer)));
+        bindings.set(block.doutput, self.cell.load(Slot::StreamGradient));
+        let dinput = self.run_backward(block, &mut bindings);
         let dinput = self.cell.cut("the cut of the gradient", layer, dinput);
         self.cell.store(Slot::StreamGradient, dinput);
     }
@@ -139,31 +143,91 @@ impl MicroBatchCell<'_> {
         self.store_gradient(0, dtable);
     }
 
-    /// A block up to SwiGLU.
-    fn block(&mut self, input: Value, weights: &BlockParams<Value>) -> Activations {
-        let attn_norm = self.cell.rmsnorm("attn_norm", input, weights.attn_norm);
-        let mut qkv = self.cell.matmul("qkv", attn_norm.out, weights.qkv);
-        if let Some(bias) = weights.qkv_bias {
-            let zeros = self.cell.zeros(Format::matrix(DType::U32, 1, input.format.rows));
-            let rows = self.cell.embedding("the broadcast of qkv_bias", bias, zeros);
-            qkv = self.cell.sum("the sum with qkv_bias", qkv, rows);
+    fn run_forward(&mut self, ops: &[Op], bindings: &mut Bindings) {
+        for op in ops {
+            let out = self.forward_op(op, bindings);
+            bindings.set(op.out, out);
         }
-        let qk_norms = weights.q_norm.zip(weights.k_norm).map(|(q_norm, k_norm)| {
-            let [q, k, v] = self.split_heads(qkv);
-            let q = self.cell.rmsnorm("q_norm", q, q_norm);
-            let k = self.cell.rmsnorm("k_norm", k, k_norm);
-            qkv = self.join_heads([q.out, k.out, v]);
-            [q, k]
-        });
-        let cell = &mut self.cell;
-        let qkv = cell.rope(qkv, Direction::Forward);
-        let heads = cell.attention(qkv);
-        let out = cell.matmul("attn_out", heads, weights.attn_out);
-        let residual_mid = cell.sum("the residual sum", input, out);
-        let ffn_norm = cell.rmsnorm("ffn_norm", residual_mid, weights.ffn_norm);
-        let ffn_in = cell.matmul("ffn_in", ffn_norm.out, weights.ffn_in);
-        let swiglu = cell.swiglu(ffn_in);
-        Activations { attn_norm, qk_norms, qkv, heads, residual_mid, ffn_norm, ffn_in, swiglu }
+    }
+
+    /// Recomputes the activations, runs the backward pass, and returns the gradient of the input.
+    fn run_backward(&mut self, list: &OpList, bindings: &mut Bindings) -> Value {
+        self.run_forward(list.recomputation(), bindings);
+        for op in &list.backward {
+            match *op {
+                BackwardOp::Gradient(ref gradient) => {
+                    let dinp = self.backward_op(gradient, bindings);
+                    bindings.set(gradient.dinp, dinp);
+                }
+                BackwardOp::Sum { a, b, sum } => {
+                    let value = self.cell.sum("a gradient sum", bindings.get(a), bindings.get(b));
+                    bindings.set(sum, value);
+                }
+            }
+        }
+        bindings.get(list.dinput)
+    }
+
+    /// The output of `op`.
+    fn forward_op(&mut self, op: &Op, bindings: &mut Bindings) -> Value {
+        let inp = bindings.get(op.inp);
+        match op.kind {
+            OpKind::RmsNorm(weight) => self.norm(weight, inp, bindings),
+            OpKind::Linear(weight, _) | OpKind::LmHead(weight) => {
+                self.cell.matmul(weight.name, inp, bindings.weight(weight))
+            }
+            OpKind::QkvBias(bias) => {
+                let zeros = self.cell.zeros(Format::matrix(DType::U32, 1, inp.format.rows));
+                let name = format!("the broadcast of {}", bias.name);
+                let rows = self.cell.embedding(&name, bindings.weight(bias), zeros);
+                self.cell.sum(&format!("the sum with {}", bias.name), inp, rows)
+            }
+            OpKind::QkNorm([q_norm, k_norm]) => {
+                let [q, k, v] = self.split_heads(inp);
+                let q = self.norm(q_norm, q, bindings);
+                let k = self.norm(k_norm, k, bindings);
+                self.join_heads([q, k, v])
+            }
+            OpKind::Rope => self.cell.rope(inp, Direction::Forward),
+            OpKind::Attention => self.cell.attention(inp),
+            OpKind::SwiGlu => self.cell.swiglu(inp),
+            OpKind::Add(residual) => self.cell.sum("the residual sum", bindings.get(residual), inp),
+        }
+    }
+
+    /// Stores the gradients of an operation's weights, and returns that of its input.
+    fn backward_op(&mut self, gradient: &OpGradient, bindings: &mut Bindings) -> Value {
+        let OpGradient { op, dout, existing, .. } = *gradient;
+        let inp = bindings.get(op.inp);
+        let dout = || bindings.get(dout);
+        match op.kind {
+            OpKind::RmsNorm(weight) => {
+                let existing = existing.map(|id| bindings.get(id));
+                self.norm_backward(weight, dout(), existing, bindings)
+            }
+            OpKind::Linear(weight, _) => self.linear_backward(weight, inp, dout(), bindings),
+            OpKind::QkvBias(bias) => {
+                self.bias_backward(bias, dout(), bindings);
+                dout()
+            }
+            OpKind::QkNorm([q_norm, k_norm]) => {
+                let [dq, dk, dv] = self.split_heads(dout());
+                let dq = self.norm_backward(q_norm, dq, None, bindings);
+                let dk = self.norm_backward(k_norm, dk, None, bindings);
+                self.join_heads([dq, dk, dv])
+            }
+            OpKind::Rope => self.cell.rope(dout(), Direction::Inverse),
+            OpKind::Attention => self.cell.attention_backward(inp, bindings.get(op.out), dout()),
+            OpKind::SwiGlu => self.cell.swiglu_backward(inp, dout()),
+            OpKind::Add(_) => unreachable!("the operands of a sum share its gradient"),
+            OpKind::LmHead(weight) => self.lm_head_backward(weight, inp, bindings),
+        }
+    }
+
+    fn norm(&mut self, weight: WeightId, inp: Value, bindings: &mut Bindings) -> Value {
+        let norm = self.cell.rmsnorm(weight.name, inp, bindings.weight(weight));
+        bindings.norms[weight.index] = Some(norm);
+        norm.out
     }
 
     /// Queries, keys and values, with one head in each row.
@@ -183,46 +247,75 @@ impl MicroBatchCell<'_> {
     }
 
     /// A bias is a linear layer whose input is a column of ones.
-    fn bias_backward(&mut self, tensor: usize, dout: Value) {
+    fn bias_backward(&mut self, bias: WeightId, dout: Value, bindings: &Bindings) {
+        let tensor = bindings.gradient_tensor(bias);
         let format = Format::matrix(DType::F32, dout.format.rows, 1);
         let ones = self.cell.add("ones", format, |_, window| {
             Ok(Tensor::from_slice(&vec![1.0f32; window.rows.len()], &window.shape()))
         });
         let ones = self.cell.cast(ones, dout.format.dtype);
         let existing = self.existing(tensor).map(|dbias| self.cell.reshape(dbias, 1));
-        let column = self.cell.matmul_weight_gradient("qkv_bias", dout, ones, existing);
+        let column = self.cell.matmul_weight_gradient(bias.name, dout, ones, existing);
         let dbias = self.cell.reshape(column, dout.format.columns);
         self.store_gradient(tensor, dbias);
     }
 
-    /// Stores the gradient of the weight `tensor`, and returns that of the input.
     fn linear_backward(
         &mut self,
-        name: &str,
-        tensor: usize,
-        weight: Value,
+        weight: WeightId,
         inp: Value,
         dout: Value,
+        bindings: &Bindings,
     ) -> Value {
+        let tensor = bindings.gradient_tensor(weight);
         let existing = self.existing(tensor);
-        let dweight = self.cell.matmul_weight_gradient(name, dout, inp, existing);
+        let dweight = self.cell.matmul_weight_gradient(weight.name, dout, inp, existing);
         self.store_gradient(tensor, dweight);
-        self.cell.matmul_input_gradient(name, dout, weight)
+        self.cell.matmul_input_gradient(weight.name, dout, bindings.weight(weight))
     }
 
-    /// Like [`Self::linear_backward`]. The input's gradient is added to `dinp`.
+    /// The input's gradient is added to `dinp`.
     fn norm_backward(
         &mut self,
-        name: &str,
-        tensor: usize,
-        norm: Norm,
+        weight: WeightId,
         dout: Value,
         dinp: Option<Value>,
+        bindings: &Bindings,
     ) -> Value {
+        let Some(norm) = bindings.norms[weight.index] else { unreachable!("the norm has run") };
+        let tensor = bindings.gradient_tensor(weight);
         let existing = [dinp, self.existing(tensor)];
-        let [dinp, dweight] = self.cell.rmsnorm_backward(name, norm, dout, existing);
+        let [dinp, dweight] = self.cell.rmsnorm_backward(weight.name, norm, dout, existing);
         self.store_gradient(tensor, dweight);
         dinp
+    }
+
+    /// The logits, the loss and their gradients, in chunks of rows.
+    fn lm_head_backward(&mut self, weight: WeightId, inp: Value, bindings: &mut Bindings) -> Value {
+        let table = bindings.weight(weight);
+        let tensor = bindings.gradient_tensor(weight);
+        let targets = self.tokens(|batch| batch.targets);
+        let tokens = self.index.batches as u64 * self.cell.program.plan.tokens_per_step;
+        let scale = (1.0 / tokens as f64) as f32;
+        let mut dtable = self.existing(tensor);
+        let mut losses = Vec::new();
+        let mut dinp = Vec::new();
+        let cell = &mut self.cell;
+        for first in (0..inp.format.rows).step_by(TC_LOGIT_ROWS) {
+            let rows = first..inp.format.rows.min(first + TC_LOGIT_ROWS);
+            let inp = cell.slice(inp, Window::new(rows.clone(), 0..inp.format.columns));
+            let targets = cell.slice(targets, Window::new(0..1, rows));
+            let logits = cell.matmul(weight.name, inp, table);
+            let [loss, dlogits] = cell.cross_entropy(logits, targets, scale);
+            losses.push(loss);
+            dinp.push(cell.matmul_input_gradient(weight.name, dlogits, table));
+            dtable = Some(cell.matmul_weight_gradient(weight.name, dlogits, inp, dtable));
+        }
+        if let Some(dtable) = dtable {
+            self.store_gradient(tensor, dtable);
+        }
+        bindings.losses = Some((losses, targets));
+        self.cell.concatenate(dinp, Axis::Rows)
     }
 
     /// A tensor's gradient over the shard's earlier micro-batches.
@@ -288,11 +381,9 @@ impl MicroBatchCell<'_> {
         self.cell.cast(self.cell.load(Slot::Weight(tensor)), dtype)
     }
 
-    fn block_weights(&mut self, layer: usize) -> BlockParams<Value> {
-        let tensors = self.cell.program.weights.blocks[layer].clone();
-        let Ok(weights) =
-            tensors.try_map(|_, tensor| Ok::<_, std::convert::Infallible>(self.weight(tensor)));
-        weights
+    fn block_weights(&mut self, layer: usize) -> Vec<Weight> {
+        let tensors = self.cell.program.weights.blocks[layer].clone().into_vec();
+        tensors.into_iter().map(|at| Weight { value: self.weight(at), gradient: at }).collect()
     }
 }
 

@@ -12,10 +12,10 @@ use super::value::{Window, bytes};
 use crate::crypto::{Domain, ResumableHasher};
 use crate::model::BlockMatrix;
 use crate::ops::norm;
-use crate::optim::{self, GradNorm, MuonStep};
+use crate::optim::{GradNorm, MuonStep, NewtonSchulzOp, ScaleAndShift};
 use crate::parallel::tree_sum;
 use crate::tensor::{DType, Tensor};
-use crate::train::{LossSpikeDetector, Plan, SpikeDecision, WeightSteps};
+use crate::train::{LossSpikeDetector, Plan, StepMeans, StepSums, StepUpdate, WeightSteps};
 
 /// The scalar state that lasts from step to step.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
@@ -39,7 +39,7 @@ struct GradientSquares {
     digest: Vec<u8>,
 }
 
-/// The optimizer step, if it is applied.
+/// A [`StepUpdate`] as a record.
 #[derive(BorshSerialize, BorshDeserialize)]
 struct AppliedStep {
     /// Earlier steps that were applied.
@@ -58,15 +58,18 @@ impl SpanProgress {
         squares: &GradientSquares,
     ) -> Result<Option<AppliedStep>, Error> {
         self.losses.truncate(step.within_exchange);
-        let divisor = losses.targets.max(1) as f64;
-        let rescale = (step.batches as u64 * plan.tokens_per_step) as f64 / divisor;
-        let loss = tree_sum(&Vec::from_iter(losses.shards.iter().map(|it| f64::from_bits(*it))));
-        let (loss, norm) = (loss / divisor, f64::from_bits(squares.sum).sqrt() * rescale);
-        self.has_diverged |= !(loss.is_finite() && norm.is_finite());
-        if self.has_diverged {
+        let shard_losses: Vec<_> = losses.shards.iter().map(|bits| f64::from_bits(*bits)).collect();
+        let sums = StepSums {
+            loss: tree_sum(&shard_losses),
+            grad_norm: GradNorm(f64::from_bits(squares.sum).sqrt()),
+            targets: losses.targets,
+            tokens_per_gradient: step.batches as u64 * plan.tokens_per_step,
+        };
+        let Some(means) = StepMeans::new(plan, sums).filter(|_| !self.has_diverged) else {
+            self.has_diverged = true;
             return Ok(None);
-        }
-        self.losses.push((loss as f32).to_bits());
+        };
+        self.losses.push((means.loss as f32).to_bits());
         let mut execution = key_hasher(&self.execution);
         execution.update(key_hasher(&squares.digest).finish().as_bytes());
         self.execution = execution.to_bytes();
@@ -77,11 +80,10 @@ impl SpanProgress {
         if !(counts_fit && detector.restore(&self.spike_detector)) {
             return Err(Error::Invalid("an operand is malformed"));
         }
-        let is_applied = losses.targets == 0 || detector.judge(loss, norm) == SpikeDecision::Apply;
+        let (_, update) = means.decide(plan, step.done, &mut detector);
         self.spike_detector = detector.to_words();
-        let grad_scale = optim::clip_scale(GradNorm(norm), plan.optim.clip) * rescale as f32;
-        Ok(is_applied.then(|| AppliedStep {
-            updates: step.done - detector.skipped(),
+        Ok(update.map(|StepUpdate { updates, grad_scale }| AppliedStep {
+            updates,
             grad_scale: grad_scale.to_bits(),
         }))
     }
@@ -233,43 +235,47 @@ impl<'a> Cell<'a> {
 
     /// The Newton-Schulz iteration on one of the matrices in `direction`.
     fn orthogonalize(&mut self, direction: Value, matrix: &BlockMatrix) -> Value {
-        let (plan, shape) = (&self.program.plan, matrix.shape());
+        const NAME: &str = "Newton-Schulz";
+        let plan = &self.program.plan;
         let lr_factor = plan.optim.query_key_lr_factor.filter(|_| matrix.is_query_or_key);
         let x = self.slice(direction, Window::new(matrix.rows.clone(), 0..matrix.columns));
-        let (sums, is_tall) = (self.block_sums(x), shape[0] > shape[1]);
+        let sums = self.block_sums(x);
         let mut x = self.cast(x, plan.precision.activation_dtype());
-        let iteration = plan.optim.newton_schulz();
-        for step in 0..iteration.steps() {
-            // `scale * square + diagonal * identity`, for the Gram matrix (0) or its square (1).
-            let polynomial = |cell: &mut Self, square: Value, which: usize| {
-                let square = cell.cast(square, DType::F32);
-                let sum = cell.add("a Newton-Schulz polynomial", square.format, move |io, at| {
-                    let norm = norm::add_in_order(0.0, sums.whole(io)?.host()).sqrt();
-                    let terms = iteration.terms(step, shape, norm, lr_factor.unwrap_or(1.0));
-                    let [scale, diagonal] = terms[which].map(|term| term as f32);
-                    let mut out = square.copy(io, at)?;
-                    let rows = out.host_mut::<f32>().chunks_mut(at.columns.len());
-                    for (row, i) in rows.zip(at.rows.clone()) {
-                        for (x, j) in row.iter_mut().zip(at.columns.clone()) {
-                            *x = diagonal.mul_add(f32::from(i == j), *x * scale);
-                        }
-                    }
-                    Ok(out)
-                });
-                cell.cast(sum, x.format.dtype)
-            };
-            let gram = match is_tall {
-                true => self.matmul_weight_gradient("Newton-Schulz", x, x, None),
-                false => self.matmul("Newton-Schulz", x, x),
-            };
-            let gram = polynomial(self, gram, 0);
-            let square = self.matmul("Newton-Schulz", gram, gram);
-            let factor = polynomial(self, square, 1);
-            x = match is_tall {
-                true => self.matmul("Newton-Schulz", x, factor),
-                false => self.matmul_input_gradient("Newton-Schulz", factor, x),
-            };
+        // A placeholder: the first operation sets it.
+        let mut square = x;
+        for op in plan.optim.newton_schulz().ops(matrix.shape(), lr_factor.unwrap_or(1.0)) {
+            match op {
+                NewtonSchulzOp::GramOfRows => square = self.matmul(NAME, x, x),
+                NewtonSchulzOp::GramOfColumns => {
+                    square = self.matmul_weight_gradient(NAME, x, x, None);
+                }
+                NewtonSchulzOp::ScaleAndShift(op) => {
+                    let shifted = self.scale_and_shift(square, op, sums);
+                    square = self.cast(shifted, x.format.dtype);
+                }
+                NewtonSchulzOp::Square => square = self.matmul(NAME, square, square),
+                NewtonSchulzOp::MultiplyLeft => x = self.matmul_input_gradient(NAME, square, x),
+                NewtonSchulzOp::MultiplyRight => x = self.matmul(NAME, x, square),
+            }
         }
         self.cast(x, DType::F32)
+    }
+
+    /// `scale * square + shift * identity`, in f32. `sums` are the block sums of the matrix that is
+    /// being orthogonalized.
+    fn scale_and_shift(&mut self, square: Value, op: ScaleAndShift, sums: Value) -> Value {
+        let square = self.cast(square, DType::F32);
+        self.add("a Newton-Schulz polynomial", square.format, move |io, at| {
+            let norm = norm::add_in_order(0.0, sums.whole(io)?.host()).sqrt();
+            let [scale, shift] = op.scalars(norm);
+            let mut out = square.copy(io, at)?;
+            let rows = out.host_mut::<f32>().chunks_mut(at.columns.len());
+            for (row, i) in rows.zip(at.rows.clone()) {
+                for (x, j) in row.iter_mut().zip(at.columns.clone()) {
+                    *x = shift.mul_add(f32::from(i == j), *x * scale);
+                }
+            }
+            Ok(out)
+        })
     }
 }

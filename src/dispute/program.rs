@@ -11,7 +11,7 @@ use crate::crypto::{Hash, ResumableHasher};
 use crate::diloco::{Fragment, Settings, StepAssignment, scheduled_lr};
 use crate::genesis::Genesis;
 use crate::history::OuterSetup;
-use crate::model::Params;
+use crate::model::{ModelProgram, Params};
 use crate::protocol::{ClaimedExchange, MAX_BATCHES, MAX_SPAN_EXCHANGES, SpanId, Transcript};
 use crate::tensor::DType;
 use crate::train::{Plan, SpanRate};
@@ -23,6 +23,7 @@ use crate::train::{Plan, SpanRate};
 #[derive(Debug)]
 pub struct TraceProgram {
     pub(super) plan: Plan,
+    pub(super) model: ModelProgram,
     pub(super) span: Span,
     /// The names and formats of the weights, in canonical order.
     pub(super) tensors: Vec<(String, Format)>,
@@ -130,7 +131,7 @@ impl TraceProgram {
             tensors.push((name.to_owned(), Format::matrix(DType::F32, rows, columns)));
             tensors.len() - 1
         });
-        Ok(Self { plan, span, tensors, weights, max_losses })
+        Ok(Self { model: ModelProgram::new(&plan.dims), plan, span, tensors, weights, max_losses })
     }
 
     /// The number of stages.

@@ -1,39 +1,14 @@
 //! The activations that the forward pass saves for the backward pass, allocated once.
-//!
-//! They have the type of activations ([`Precision::activations`]). Only the values that norms,
-//! attention and the loss store per row are f32.
+//! `buffer_plan.rs` decides which tensors there are.
 
 use std::ops::Range;
 
+use super::buffer_plan::TrainingBuffers;
 use super::config::Dims;
-use super::qkv::{QkNormActivations, QkvScratch};
+use super::program::{ModelProgram, ValueShape};
+use super::qkv::QkvScratch;
 use crate::ops::{Kernels, OpError, Precision};
 use crate::tensor::{DType, Tensor};
-
-/// The activations of one block.
-#[derive(Debug)]
-pub struct BlockActivations {
-    /// `(N, C)`: the normalized input of attention.
-    pub attn_norm: Tensor,
-    /// `(N)`.
-    pub attn_rstd: Tensor,
-    /// `None` without QK-norm.
-    pub qk_norm: Option<QkNormActivations>,
-    /// `(N, (H + 2K)·D)`, after rotation.
-    pub qkv: Tensor,
-    /// `(N, H·D)`.
-    pub heads: Tensor,
-    /// `(B, H, T)`: the log-sum-exp of each query's scores.
-    pub lse: Tensor,
-    /// `(N, C)`: the normalized input of the feed-forward.
-    pub ffn_norm: Tensor,
-    /// `(N)`.
-    pub ffn_rstd: Tensor,
-    /// `(N, 2F)`: gate, then up.
-    pub ffn_in: Tensor,
-    /// `(N, F)`.
-    pub swiglu: Tensor,
-}
 
 /// The activations of one micro-batch in a range of layers. They are stored from forward until
 /// backward.
@@ -55,54 +30,25 @@ pub struct MicroBatchActivations {
     /// forward runs, there are two, used alternately. In backward the last one holds the gradient
     /// of the stream.
     pub residuals: Vec<Tensor>,
-    /// `(N, C)`: the residual stream between attention and feed-forward, one per block. Empty if
-    /// all blocks share the one in [`Scratch`].
-    pub residual_mid: Vec<Tensor>,
-    /// One per block. Empty if all blocks share the one in [`Scratch`].
-    pub blocks: Vec<BlockActivations>,
+    pub(super) mode: ActivationMode,
+    /// The saved values of each block in turn. Empty if all blocks share those in [`Scratch`].
+    pub(super) blocks: Vec<Tensor>,
 }
 
 /// Memory that all micro-batches share, because its content is not needed afterwards.
 #[derive(Debug)]
 pub struct Scratch {
-    /// `(N, C)`: the output of a sublayer, before it is added to the residual stream.
-    pub sublayer_out: Tensor,
-    /// For the bias and QK-norm.
-    pub qkv: QkvScratch,
-    /// `(N, C)`: shared by all blocks, if micro-batches do not store their own.
-    pub residual_mid: Vec<Tensor>,
-    /// Shared by all blocks, if micro-batches do not store their own.
-    pub blocks: Vec<BlockActivations>,
-    /// For the head. `None` if another stage has it.
-    pub head: Option<HeadScratch>,
-    /// Gradients. `None` if only forward runs.
-    pub backward: Option<BackwardScratch>,
-}
-
-/// Memory for the head.
-#[derive(Debug)]
-pub struct HeadScratch {
-    /// `(N, C)`.
-    pub final_norm: Tensor,
-    /// `(N)`.
-    pub final_rstd: Tensor,
-    /// `(R, V)`: the logits of some rows at a time, then their gradients.
-    pub logits: Tensor,
-}
-
-/// Gradients of activations. All blocks use the same memory.
-#[derive(Debug)]
-pub struct BackwardScratch {
-    /// `(N, C)`.
-    pub dnorm: Tensor,
-    /// `(N, (H + 2K)·D)`.
-    pub dqkv: Tensor,
-    /// `(N, H·D)`.
-    pub dheads: Tensor,
-    /// `(N, 2F)`.
-    pub dffn_in: Tensor,
-    /// `(N, F)`.
-    pub dswiglu: Tensor,
+    /// The saved values of one block, if micro-batches do not store their own.
+    pub(super) block: Vec<Tensor>,
+    /// The saved values of the head. Empty if another stage has it.
+    pub(super) head: Vec<Tensor>,
+    /// `(R, V)`: the logits of some rows at a time. `None` if another stage has the head.
+    pub(super) logits: Option<Tensor>,
+    /// Values of the forward pass that are not saved.
+    pub(super) temporaries: Vec<Tensor>,
+    /// Gradients of activations. Empty if only forward runs.
+    pub(super) gradients: Vec<Tensor>,
+    pub(super) qkv: QkvScratch,
 }
 
 /// The activations of one micro-batch, and scratch memory, for the whole model.
@@ -145,9 +91,10 @@ impl MicroBatchActivations {
     pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
         let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
         let n = sequences * seq_len;
-        let stream = || kernels.zeros(precision.activation_dtype(), &[n, dims.width]);
-        let kept = if activation_mode == ActivationMode::Stored { layers.len() } else { 0 };
-        let residuals =
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
+        let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
+        let stored = if activation_mode == ActivationMode::Stored { layers.len() } else { 0 };
+        let streams =
             if activation_mode == ActivationMode::ForwardOnly { 2 } else { layers.len() + 1 };
         Ok(Self {
             sequences,
@@ -156,11 +103,9 @@ impl MicroBatchActivations {
             tokens: kernels.zeros(DType::U32, &[n])?,
             targets: kernels.zeros(DType::U32, &[n])?,
             losses: kernels.zeros(DType::F32, &[n])?,
-            residuals: (0..residuals).map(|_| stream()).collect::<Result<_, _>>()?,
-            residual_mid: (0..kept).map(|_| stream()).collect::<Result<_, _>>()?,
-            blocks: (0..kept)
-                .map(|_| BlockActivations::new(kernels, dims, spec))
-                .collect::<Result<_, _>>()?,
+            residuals: zeros(&vec![ValueShape::Stream; streams])?,
+            mode: activation_mode,
+            blocks: zeros(&buffers.block.saved.repeat(stored))?,
         })
     }
 
@@ -180,27 +125,20 @@ impl Scratch {
     pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
         let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
         let n = sequences * seq_len;
-        let zeros = |shape: &[usize]| kernels.zeros(precision.activation_dtype(), shape);
-        let shared = usize::from(activation_mode != ActivationMode::Stored);
-        let head = (layers.end == dims.layers).then(|| {
-            Ok(HeadScratch {
-                final_norm: zeros(&[n, dims.width])?,
-                final_rstd: kernels.zeros(DType::F32, &[n])?,
-                logits: zeros(&[logit_rows(dims, precision, n), dims.vocab])?,
-            })
-        });
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
+        let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
+        let zeros_if = |is_needed, shapes| zeros(if is_needed { shapes } else { &[] });
+        let has_head = layers.end == dims.layers;
+        let has_backward = activation_mode != ActivationMode::ForwardOnly;
+        let logits_shape = [logit_rows(dims, precision, n), dims.vocab];
+        let logits = has_head.then(|| kernels.zeros(precision.activation_dtype(), &logits_shape));
         Ok(Self {
-            sublayer_out: zeros(&[n, dims.width])?,
+            block: zeros_if(activation_mode != ActivationMode::Stored, &buffers.block.saved)?,
+            head: zeros_if(has_head, &buffers.head.saved)?,
+            logits: logits.transpose()?,
+            temporaries: zeros(&buffers.shared.temporaries)?,
+            gradients: zeros_if(has_backward, &buffers.shared.gradients)?,
             qkv: QkvScratch::new(kernels, dims, precision, n)?,
-            residual_mid: (0..shared).map(|_| zeros(&[n, dims.width])).collect::<Result<_, _>>()?,
-            blocks: (0..shared)
-                .map(|_| BlockActivations::new(kernels, dims, spec))
-                .collect::<Result<_, _>>()?,
-            head: head.transpose()?,
-            backward: match activation_mode {
-                ActivationMode::ForwardOnly => None,
-                _ => Some(BackwardScratch::new(kernels, dims, precision, n)?),
-            },
         })
     }
 }
@@ -242,43 +180,20 @@ pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
     at_most.min(rows).max(1)
 }
 
-impl BlockActivations {
-    fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
-        let ActivationSpec { sequences, seq_len, precision, .. } = *spec;
-        let n = sequences * seq_len;
-        let zeros = |shape: &[usize]| kernels.zeros(precision.activation_dtype(), shape);
-        let f32s = |shape: &[usize]| kernels.zeros(DType::F32, shape);
-        Ok(Self {
-            attn_norm: zeros(&[n, dims.width])?,
-            attn_rstd: f32s(&[n])?,
-            qk_norm: QkNormActivations::new(kernels, dims, precision, n)?,
-            qkv: zeros(&[n, dims.qkv_width()])?,
-            heads: zeros(&[n, dims.heads_width()])?,
-            lse: f32s(&[sequences, dims.heads, seq_len])?,
-            ffn_norm: zeros(&[n, dims.width])?,
-            ffn_rstd: f32s(&[n])?,
-            ffn_in: zeros(&[n, 2 * dims.ffn])?,
-            swiglu: zeros(&[n, dims.ffn])?,
-        })
-    }
-}
-
-impl BackwardScratch {
-    fn new(
-        kernels: &dyn Kernels,
-        dims: &Dims,
-        precision: Precision,
-        n: usize,
-    ) -> Result<Self, OpError> {
-        let zeros = |shape: &[usize]| kernels.zeros(precision.activation_dtype(), shape);
-        Ok(Self {
-            dnorm: zeros(&[n, dims.width])?,
-            dqkv: zeros(&[n, dims.qkv_width()])?,
-            dheads: zeros(&[n, dims.heads_width()])?,
-            dffn_in: zeros(&[n, 2 * dims.ffn])?,
-            dswiglu: zeros(&[n, dims.ffn])?,
-        })
-    }
+/// A tensor for each of `shapes`, for `sequences` sequences of `seq_len` tokens.
+pub(super) fn allocate(
+    kernels: &dyn Kernels,
+    dims: &Dims,
+    precision: Precision,
+    sequences: usize,
+    seq_len: usize,
+    shapes: &[ValueShape],
+) -> Result<Vec<Tensor>, OpError> {
+    let zeros = |shape: &ValueShape| {
+        let (dtype, extents) = shape.resolve(dims, precision, sequences, seq_len);
+        kernels.zeros(dtype, &extents)
+    };
+    shapes.iter().map(zeros).collect()
 }
 
 /// Maximum number of logits at a time (32 MiB).

@@ -1,24 +1,19 @@
 //! Batched inference with a KV cache. The logits are bitwise identical to those of the training
 //! forward pass, whatever else is in the batch.
 
-use std::ops::Range;
-
-use super::head::to_host;
+use super::decoder::{Piece, decode};
 use super::packed::PackedModel;
-use super::qkv::{QkNormActivations, QkvScratch};
+use super::program::OpKind;
 use super::{ModelError, WithContext};
-use crate::ops::matmul::PackedWeight;
-use crate::ops::{
-    Kernels, OpError, attention, elementwise, embedding, matmul, rmsnorm, rope, run_in_pool, swiglu,
-};
-use crate::tensor::{DType, Tensor, View};
+use crate::ops::{Kernels, OpError, elementwise, run_in_pool};
+use crate::tensor::Tensor;
 
 /// The KV cache of one sequence.
 #[derive(Debug)]
 pub struct KvCache {
-    /// `(P, 2·K·D)` per block: keys, then values.
-    cache: Vec<Tensor>,
-    position: usize,
+    /// `(P, 2·K·D)` per attention operation: keys, then values.
+    pub(super) cache: Vec<Tensor>,
+    pub(super) position: usize,
 }
 
 /// New tokens of a sequence, for [`PackedModel::append`].
@@ -41,16 +36,6 @@ impl NewTokens<'_> {
     }
 }
 
-/// New tokens that are computed together with those of other sequences.
-struct Piece<'a> {
-    sequence: &'a mut KvCache,
-    tokens: &'a [u32],
-    /// Their rows among those of all sequences.
-    rows: Range<usize>,
-    /// The rows for which logits are requested.
-    wanted: Range<usize>,
-}
-
 impl KvCache {
     /// An empty cache for `model` with room for `positions` tokens.
     pub fn new(
@@ -63,7 +48,7 @@ impl KvCache {
             return Err(ModelError::TooLong { tokens: positions, room });
         }
         let shape = [positions, cache_width(model)];
-        let cache = (0..model.context.dims().layers)
+        let cache = (0..cache_count(model))
             .map(|_| kernels.zeros(model.context.precision().activation_dtype(), &shape))
             .collect::<Result<_, _>>()
             .with_context(|| "key/value cache".into())?;
@@ -74,7 +59,7 @@ impl KvCache {
     pub fn size_bytes(model: &PackedModel, positions: usize) -> u64 {
         let element = model.context.precision().activation_dtype().size_bytes();
         let layer = positions as u64 * (cache_width(model) * element) as u64;
-        layer * model.context.dims().layers as u64
+        layer * cache_count(model) as u64
     }
 
     /// A copy with the same capacity, so that several completions can share one prefill.
@@ -132,7 +117,7 @@ impl PackedModel {
                 }
                 (ended, done) = (ended + 1, 0);
             }
-            logits.extend(run_in_pool(kernels, || self.forward(kernels, &mut pieces))?);
+            logits.extend(run_in_pool(kernels, || decode(kernels, self, &mut pieces))?);
         }
         Ok(logits)
     }
@@ -150,176 +135,17 @@ impl PackedModel {
         for tokens in tokens.chunks(MAX_ROWS) {
             let rows = 0..tokens.len();
             let piece = Piece { sequence, tokens, wanted: rows.clone(), rows };
-            logits.extend(run_in_pool(kernels, || self.forward(kernels, &mut [piece]))?);
+            logits.extend(run_in_pool(kernels, || decode(kernels, self, &mut [piece]))?);
         }
         Ok(logits)
     }
+}
 
-    fn forward(&self, k: &dyn Kernels, pieces: &mut [Piece<'_>]) -> Result<Vec<f32>, ModelError> {
-        let dims = *self.context.dims();
-        let tokens = pieces.iter().flat_map(|piece| piece.tokens).copied().collect::<Vec<_>>();
-        let n = tokens.len();
-        let dtype = self.context.precision().activation_dtype();
-        let mut stream = k.zeros(dtype, &[n, dims.width]).with_context(|| "decoding".into())?;
-        let mut tokens_on_device = k.zeros(DType::U32, &[n]).with_context(|| "tokens".into())?;
-        elementwise::copy(k, tokens_on_device.view_mut(), View::from_slice(&tokens, &[n]))
-            .with_context(|| "tokens".into())?;
-        let args = embedding::Forward {
-            out: stream.view_mut(),
-            tokens: tokens_on_device.view(),
-            table: self.embedding.view(),
-        };
-        embedding::forward(k, args).with_context(|| "embedding".into())?;
-        let scratch = QkvScratch::new(k, &dims, self.context.precision(), n);
-        let mut scratch = scratch.with_context(|| "decoding".into())?;
-        for layer in 0..dims.layers {
-            stream = self
-                .block(k, layer, stream, pieces, &mut scratch)
-                .with_context(|| format!("block {layer}, decoding"))?;
-        }
-        for piece in pieces.iter_mut() {
-            piece.sequence.position += piece.rows.len();
-        }
-        self.wanted_logits(k, stream, pieces).with_context(|| "logits".into())
-    }
-
-    /// Runs one block on the new rows of the residual stream.
-    fn block(
-        &self,
-        k: &dyn Kernels,
-        layer: usize,
-        stream: Tensor,
-        pieces: &mut [Piece<'_>],
-        scratch: &mut QkvScratch,
-    ) -> Result<Tensor, OpError> {
-        let (dims, weights) = (*self.context.dims(), &self.blocks[layer]);
-        let n = stream.shape()[0];
-        let zeros =
-            |width: usize| k.zeros(self.context.precision().activation_dtype(), &[n, width]);
-        let matmul = |inp: &Tensor, weight: &PackedWeight| -> Result<Tensor, OpError> {
-            let mut out = zeros(weight.shape()[0])?;
-            let args = matmul::ForwardPacked { out: out.view_mut(), inp: inp.view(), weight };
-            matmul::forward_packed(k, args)?;
-            Ok(out)
-        };
-        let (mut normed, mut rstd) = (zeros(dims.width)?, k.zeros(DType::F32, &[n])?);
-        let args = rmsnorm::Forward {
-            out: normed.view_mut(),
-            rstd: rstd.view_mut(),
-            inp: stream.view(),
-            weight: weights.attn_norm.view(),
-            eps: dims.norm_eps,
-        };
-        rmsnorm::forward(k, args)?;
-        let mut qkv = matmul(&normed, &weights.qkv)?;
-        let mut qk_norm = QkNormActivations::new(k, &dims, self.context.precision(), n)?;
-        scratch.forward(k, weights.qkv_weights(), &mut qkv, qk_norm.as_mut())?;
-        let mut heads = zeros(dims.heads_width())?;
-        self.attention(k, layer, qkv, &mut heads, pieces)?;
-        let sublayer_out = matmul(&heads, &weights.attn_out)?;
-        let mut residual_mid = zeros(dims.width)?;
-        let args = rmsnorm::ForwardResidual {
-            out: normed.view_mut(),
-            rstd: rstd.view_mut(),
-            sum: residual_mid.view_mut(),
-            residual: stream.view(),
-            inp: sublayer_out.view(),
-            weight: weights.ffn_norm.view(),
-            eps: dims.norm_eps,
-        };
-        rmsnorm::forward_residual(k, args)?;
-        let gates = matmul(&normed, &weights.ffn_in)?;
-        let mut hidden = zeros(dims.ffn)?;
-        swiglu::forward(k, swiglu::Forward { out: hidden.view_mut(), inp: gates.view() })?;
-        let sublayer_out = matmul(&hidden, &weights.ffn_out)?;
-        elementwise::add(k, residual_mid.view_mut(), sublayer_out.view())?;
-        Ok(residual_mid)
-    }
-
-    /// Appends the new keys and values to each sequence's KV cache, and attends to it.
-    fn attention(
-        &self,
-        k: &dyn Kernels,
-        layer: usize,
-        mut qkv: Tensor,
-        heads: &mut Tensor,
-        pieces: &mut [Piece<'_>],
-    ) -> Result<(), OpError> {
-        let (dims, (cos, sin)) = (*self.context.dims(), self.context.rotary());
-        for Piece { sequence, rows, .. } in pieces.iter_mut() {
-            let first_position = sequence.position;
-            let args = rope::Rotate {
-                x: qkv.view_mut().rows(rows.clone()),
-                cos: cos.view(),
-                sin: sin.view(),
-                heads: dims.heads + dims.kv_heads,
-                seq_len: rows.len(),
-                first_position,
-                direction: rope::Direction::Forward,
-            };
-            rope::rotate(k, args)?;
-            let positions = first_position..first_position + rows.len();
-            let args = attention::Append {
-                cache: sequence.cache[layer].view_mut().rows(positions),
-                qkv: qkv.view().rows(rows.clone()),
-            };
-            attention::append(k, args)?;
-        }
-        let mut sequences = Vec::with_capacity(pieces.len());
-        for Piece { sequence, rows, .. } in pieces.iter() {
-            sequences.push(attention::CachedSequence {
-                cache: sequence.cache[layer].view(),
-                first_position: sequence.position,
-                new_tokens: rows.len(),
-            });
-        }
-        let args = attention::DecodeAll {
-            out: heads.view_mut(),
-            qkv: qkv.view(),
-            sequences: &sequences,
-            heads: dims.heads,
-            kv_heads: dims.kv_heads,
-            head_dim: dims.head_dim,
-            precision: self.context.precision(),
-        };
-        attention::decode_all(k, args)
-    }
-
-    /// The logits of the requested rows.
-    fn wanted_logits(
-        &self,
-        k: &dyn Kernels,
-        stream: Tensor,
-        pieces: &[Piece<'_>],
-    ) -> Result<Vec<f32>, OpError> {
-        let dims = self.context.dims();
-        let count = pieces.iter().map(|piece| piece.wanted.len()).sum();
-        if count == 0 {
-            return Ok(Vec::new());
-        }
-        let zeros = |width: usize| k.zeros(stream.dtype(), &[count, width]);
-        let (mut inp, mut normed) = (zeros(dims.width)?, zeros(dims.width)?);
-        let mut to = 0;
-        for wanted in pieces.iter().map(|piece| &piece.wanted).filter(|wanted| !wanted.is_empty()) {
-            let rows = to..to + wanted.len();
-            to = rows.end;
-            let from = stream.view().rows(wanted.clone());
-            elementwise::copy(k, inp.view_mut().rows(rows), from)?;
-        }
-        let mut rstd = k.zeros(DType::F32, &[count])?;
-        let args = rmsnorm::Forward {
-            out: normed.view_mut(),
-            rstd: rstd.view_mut(),
-            inp: inp.view(),
-            weight: self.final_norm.view(),
-            eps: dims.norm_eps,
-        };
-        rmsnorm::forward(k, args)?;
-        let mut logits = zeros(dims.vocab)?;
-        let (out, inp, weight) = (logits.view_mut(), normed.view(), &self.lm_head);
-        matmul::forward_packed(k, matmul::ForwardPacked { out, inp, weight })?;
-        to_host(k, logits.view())
-    }
+/// Tensors in a [`KvCache`].
+fn cache_count(model: &PackedModel) -> usize {
+    let block = &model.context.program().block;
+    let per_block = block.forward.iter().filter(|op| op.kind == OpKind::Attention).count();
+    per_block * model.context.dims().layers
 }
 
 /// Elements of a position in the cache of a block.

@@ -1,164 +1,117 @@
-//! The output head: final norm, LM head and loss. Logits are computed in chunks of rows.
+//! The LM head and the loss in training. Logits are computed in chunks of rows.
 
 use std::ops::Range;
 
 use half::bf16;
 
-use super::activations::{HeadScratch, MicroBatchActivations, Scratch};
-use super::pass::Pass;
-use super::{ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{Kernels, OpError, cross_entropy, elementwise, matmul, rmsnorm};
+use crate::ops::{Kernels, OpError, Precision, cross_entropy, elementwise, matmul};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
-/// The weights of the head, or their gradients.
-#[derive(Clone, Copy, Debug)]
-pub struct HeadParams<T> {
-    /// `(C)`.
-    pub final_norm: T,
-    /// `(V, C)`: the embedding table if the head is tied.
-    pub lm_head: T,
+/// Runs [`OpKind::LmHead`](super::OpKind::LmHead) on a micro-batch. In all methods, `inp` is
+/// `(N, C)` and `weight` is `(V, C)`.
+pub(super) struct LmHead<'a> {
+    pub kernels: &'a dyn Kernels,
+    pub precision: Precision,
+    /// `(R, V)`: the logits of a chunk, then their gradients. `None` if another stage has the head.
+    pub logits: Option<&'a mut Tensor>,
+    /// `(N)`.
+    pub targets: &'a Tensor,
+    /// `(N)`: the loss of each token, in nats.
+    pub losses: &'a mut Tensor,
+    /// Gradients are those of the sum of the losses times this.
+    pub loss_scale: f32,
 }
 
-impl Pass<'_> {
-    /// Computes the norm after the last block, if [`Pass::forward`] has not.
-    pub fn final_norm(
-        &self,
-        weight: &Tensor,
-        acts: &MicroBatchActivations,
-        scratch: &mut Scratch,
-    ) -> Result<(), ModelError> {
-        let head = head_scratch(&mut scratch.head);
-        let args = rmsnorm::Forward {
-            out: head.final_norm.view_mut(),
-            rstd: head.final_rstd.view_mut(),
-            inp: acts.residuals[acts.residual_index(self.dims.layers)].view(),
-            weight: weight.view(),
-            eps: self.dims.norm_eps,
-        };
-        rmsnorm::forward(self.kernels, args).with_context(|| "final_norm".into())
-    }
-
-    /// Computes the loss of each token from the normalized stream.
-    pub fn losses(
-        &self,
-        lm_head: &Tensor,
-        acts: &mut MicroBatchActivations,
-        scratch: &mut Scratch,
-    ) -> Result<(), ModelError> {
-        let head = head_scratch(&mut scratch.head);
-        for range in head.chunks() {
-            self.logits(lm_head, head, range.clone())?;
+impl LmHead<'_> {
+    /// Computes the losses.
+    pub fn losses(&mut self, inp: &Tensor, weight: &Tensor) -> Result<(), OpError> {
+        let kernels = self.kernels;
+        for_each_chunk(kernels, self.precision, &mut self.logits, inp, weight, |rows, logits| {
             let args = cross_entropy::Forward {
-                losses: acts.losses.view_mut().rows(range.clone()),
-                logits: head.logits.view().rows(0..range.len()),
-                targets: acts.targets.view().rows(range),
+                losses: self.losses.view_mut().rows(rows.clone()),
+                logits: logits.as_view(),
+                targets: self.targets.view().rows(rows),
             };
-            cross_entropy::forward(self.kernels, args).with_context(|| "loss".into())?;
-        }
-        Ok(())
+            cross_entropy::forward(kernels, args)
+        })
     }
 
-    /// Appends the logits of all rows to `out`.
-    pub(super) fn all_logits(
-        &self,
-        lm_head: &Tensor,
-        scratch: &mut Scratch,
-        out: &mut Vec<f32>,
-    ) -> Result<(), ModelError> {
-        let head = head_scratch(&mut scratch.head);
-        for range in head.chunks() {
-            self.logits(lm_head, head, range.clone())?;
-            let logits = head.logits.view().rows(0..range.len());
-            out.extend(to_host(self.kernels, logits).with_context(|| "logits".into())?);
-        }
-        Ok(())
+    /// The logits `(N, V)`, in host memory.
+    pub fn all_logits(&mut self, inp: &Tensor, weight: &Tensor) -> Result<Vec<f32>, OpError> {
+        let kernels = self.kernels;
+        let mut all = Vec::with_capacity(inp.shape()[0] * weight.shape()[0]);
+        for_each_chunk(kernels, self.precision, &mut self.logits, inp, weight, |_, logits| {
+            all.extend(to_host(kernels, logits.as_view())?);
+            Ok(())
+        })?;
+        Ok(all)
     }
 
-    /// Computes the loss of each token from the normalized stream, and the gradients of `scale`
-    /// times their sum. Adds them to `grads`, unless `start` overwrites the matrix. The last stream
-    /// becomes its own gradient.
-    pub fn head_forward_backward(
-        &self,
-        weights: HeadParams<&Tensor>,
-        scale: f32,
-        acts: &mut MicroBatchActivations,
-        scratch: &mut Scratch,
-        grads: HeadParams<&mut Tensor>,
+    /// Computes the losses and their gradients. Overwrites `dinp`; `start` selects whether
+    /// `dweight` accumulates.
+    pub fn backward(
+        &mut self,
+        inp: &Tensor,
+        weight: &Tensor,
+        dinp: &mut Tensor,
+        dweight: &mut Tensor,
         start: AccumulatorInit,
-    ) -> Result<(), ModelError> {
-        let (kernels, precision) = (self.kernels, self.precision);
-        let Scratch { sublayer_out, head, backward, .. } = scratch;
-        let (head, Some(backward)) = (head_scratch(head), backward) else {
-            unreachable!("made for backward")
-        };
-        for range in head.chunks() {
-            self.logits(weights.lm_head, head, range.clone())?;
+    ) -> Result<(), OpError> {
+        let Self { kernels, precision, .. } = *self;
+        for_each_chunk(kernels, precision, &mut self.logits, inp, weight, |rows, mut logits| {
             let args = cross_entropy::ForwardBackward {
-                losses: acts.losses.view_mut().rows(range.clone()),
-                logits: head.logits.view_mut().rows(0..range.len()),
-                targets: acts.targets.view().rows(range.clone()),
-                scale,
+                losses: self.losses.view_mut().rows(rows.clone()),
+                logits: logits.reborrow(),
+                targets: self.targets.view().rows(rows.clone()),
+                scale: self.loss_scale,
             };
-            cross_entropy::forward_backward(kernels, args).with_context(|| "loss".into())?;
-            let dlogits = head.logits.view().rows(0..range.len());
+            cross_entropy::forward_backward(kernels, args)?;
+            let dlogits = logits.as_view();
             let args = matmul::BackwardInput {
-                dinp: backward.dnorm.view_mut().rows(range.clone()),
+                dinp: dinp.view_mut().rows(rows.clone()),
                 dout: dlogits,
-                weight: weights.lm_head.view(),
+                weight: weight.view(),
                 precision,
             };
-            matmul::backward_input(kernels, args).with_context(|| "lm_head backward".into())?;
+            matmul::backward_input(kernels, args)?;
             let args = matmul::BackwardWeight {
-                dweight: grads.lm_head.view_mut(),
+                dweight: dweight.view_mut(),
                 dout: dlogits,
-                inp: head.final_norm.view().rows(range.clone()),
+                inp: inp.view().rows(rows.clone()),
                 precision,
-                start: if range.start == 0 { start } else { AccumulatorInit::Existing },
+                start: if rows.start == 0 { start } else { AccumulatorInit::Existing },
             };
-            matmul::backward_weight(kernels, args).with_context(|| "lm_head backward".into())?;
-        }
-        let Some(last) = acts.residuals.last_mut() else {
-            unreachable!("a micro-batch has a residual stream")
-        };
-        elementwise::fill(kernels, sublayer_out.view_mut(), 0.0)
-            .with_context(|| "final_norm backward".into())?;
-        let args = rmsnorm::Backward {
-            dinp: sublayer_out.view_mut(),
-            dweight: grads.final_norm.view_mut(),
-            dout: backward.dnorm.view(),
-            inp: last.view(),
-            weight: weights.final_norm.view(),
-            rstd: head.final_rstd.view(),
-        };
-        rmsnorm::backward(kernels, args).with_context(|| "final_norm backward".into())?;
-        std::mem::swap(sublayer_out, last);
-        Ok(())
-    }
-
-    /// Writes the logits of some rows to the first rows of `head.logits`.
-    fn logits(
-        &self,
-        lm_head: &Tensor,
-        head: &mut HeadScratch,
-        rows: Range<usize>,
-    ) -> Result<(), ModelError> {
-        let args = matmul::Forward {
-            out: head.logits.view_mut().rows(0..rows.len()),
-            inp: head.final_norm.view().rows(rows),
-            weight: lm_head.view(),
-            precision: self.precision,
-        };
-        matmul::forward(self.kernels, args).with_context(|| "lm_head".into())
+            matmul::backward_weight(kernels, args)
+        })
     }
 }
 
-impl HeadScratch {
-    /// Divides all rows into parts that fit into the memory for logits.
-    fn chunks(&self) -> impl Iterator<Item = Range<usize>> + use<> {
-        let (rows, at_once) = (self.final_norm.shape()[0], self.logits.shape()[0]);
-        (0..rows).step_by(at_once).map(move |first| first..rows.min(first + at_once))
+/// Computes as many rows of logits at a time as fit into `buffer`, and passes them to `consume`.
+fn for_each_chunk(
+    kernels: &dyn Kernels,
+    precision: Precision,
+    buffer: &mut Option<&mut Tensor>,
+    inp: &Tensor,
+    weight: &Tensor,
+    mut consume: impl FnMut(Range<usize>, ViewMut<'_>) -> Result<(), OpError>,
+) -> Result<(), OpError> {
+    let Some(buffer) = buffer else { unreachable!("the range has the head") };
+    let n = inp.shape()[0];
+    let chunk_rows = buffer.shape()[0];
+    for first in (0..n).step_by(chunk_rows) {
+        let rows = first..n.min(first + chunk_rows);
+        let mut logits = buffer.view_mut().rows(0..rows.len());
+        let args = matmul::Forward {
+            out: logits.reborrow(),
+            inp: inp.view().rows(rows.clone()),
+            weight: weight.view(),
+            precision,
+        };
+        matmul::forward(kernels, args)?;
+        consume(rows, logits)?;
     }
+    Ok(())
 }
 
 /// Copies activations to the host, as f32.
@@ -172,9 +125,4 @@ pub(super) fn to_host(kernels: &dyn Kernels, view: View<'_>) -> Result<Vec<f32>,
     let mut host = vec![0.0; len];
     elementwise::copy(kernels, ViewMut::from_slice(&mut host, &shape), view)?;
     Ok(host)
-}
-
-fn head_scratch(head: &mut Option<HeadScratch>) -> &mut HeadScratch {
-    let Some(head) = head else { unreachable!("the range has the head") };
-    head
 }

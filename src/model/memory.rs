@@ -4,7 +4,9 @@
 //! overflow them. `parallel::RankMemory` determines which parts a rank stores.
 
 use super::activations::logit_rows;
+use super::buffer_plan::TrainingBuffers;
 use super::config::Dims;
+use super::program::{ModelProgram, ValueShape};
 use crate::ops::Precision;
 
 /// Elements of the tensors that store a model's weights. Gradients and moments have the same sizes.
@@ -39,10 +41,12 @@ impl WeightSizes {
 /// Bytes of the tensors of one micro-batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ActivationSizes {
-    /// The activations that one block stores from forward until backward: normalized inputs and
-    /// their scales; queries, keys and values; heads and attention's sums; the inner activations of
-    /// the feed-forward.
+    /// The activations that one block saves for backward, besides its input.
     pub block: u128,
+    /// The same for the head.
+    pub head: u128,
+    /// The activations that are not saved.
+    pub temporaries: u128,
     /// The scratch memory of the bias and of QK-norm.
     pub qkv_scratch: u128,
     /// One copy of the residual stream `(N, C)`.
@@ -60,9 +64,8 @@ pub struct ActivationSizes {
 impl ActivationSizes {
     /// The sizes for `sequences` sequences of `seq_len` tokens.
     pub fn new(dims: &Dims, precision: Precision, sequences: usize, seq_len: usize) -> Self {
-        let [c, f, v, w, hd, heads] =
-            [dims.width, dims.ffn, dims.vocab, dims.qkv_width(), dims.heads_width(), dims.heads]
-                .map(|x| x as u128);
+        let [f, v, w, heads, kv_heads] =
+            [dims.ffn, dims.vocab, dims.qkv_width(), dims.heads, dims.kv_heads].map(|x| x as u128);
         let n = sequences as u128 * seq_len as u128;
         let rows = usize::try_from(n).unwrap_or(usize::MAX);
         let at_once = logit_rows(dims, precision, rows) as u128;
@@ -70,16 +73,22 @@ impl ActivationSizes {
         // The left operands of all matmuls, as rows by k. Each is packed, some rows at a time.
         let matmuls = [(at_once, v), (v, at_once), (n, 2 * f), (2 * f, n), (n, w), (w, n)];
         let packed = matmuls.iter().map(|&(rows, k)| packed_bytes(precision, rows, k)).max();
-        let [kv_heads, d] = [dims.kv_heads, dims.head_dim].map(|x| x as u128);
         let [bias, norm] = [dims.qkv_bias, dims.qk_norm].map(|has| u128::from(has) * n);
+        let bytes_per_token = |shape: &ValueShape| {
+            let (dtype, extents) = shape.resolve(dims, precision, 1, 1);
+            (dtype.size_bytes() * extents.iter().product::<usize>()) as u128
+        };
+        let bytes = |shapes: &[ValueShape]| n * shapes.iter().map(bytes_per_token).sum::<u128>();
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
         Self {
-            block: n * (each * (2 * c + w + hd + 3 * f) + F32_BYTES * (2 + heads))
-                + norm * (heads + kv_heads) * (each * d + F32_BYTES),
+            block: bytes(&buffers.block.saved),
+            head: bytes(&buffers.head.saved),
+            temporaries: bytes(&buffers.shared.temporaries),
             qkv_scratch: bias * (each * (w + 1) + F32_BYTES)
                 + norm * (each * w + 2 * F32_BYTES * (heads + 2 * kv_heads)),
-            residual: each * n * c,
+            residual: bytes(&[ValueShape::Stream]),
             tokens: F32_BYTES * n,
-            gradients: each * n * (c + w + hd + 3 * f),
+            gradients: bytes(&buffers.shared.gradients),
             logits: each * at_once * v,
             packing: packed.unwrap_or(0),
         }

@@ -1,13 +1,17 @@
-//! NeuroLLM: a Llama-style decoder-only transformer with hand-written forward and backward passes.
+//! NeuroLLM: a Llama-style decoder-only transformer with hand-written forward and backward kernels.
+//!
+//! Start with `program/`, which describes the block and the head.
 //!
 //! `B` sequences · `T` tokens in a sequence · `N = B·T` rows · `C` model width · `H` query heads ·
 //! `K` key/value heads · `D` head width · `F` feed-forward width · `V` vocabulary · `L` layers.
 
 mod activations;
-mod block;
 mod bucket;
+mod buffer_plan;
 mod config;
+mod decoder;
 mod decoding_batch;
+mod executor;
 mod generate;
 mod growth;
 mod head;
@@ -17,32 +21,35 @@ mod neurollm;
 mod packed;
 mod params;
 mod pass;
+mod program;
 mod qkv;
 mod rope_scaling;
 mod sampling;
 mod size_line;
+mod workspace;
 
 pub use activations::{
-    ActivationMode, ActivationSpec, Activations, BlockActivations, MicroBatchActivations, Scratch,
-    TC_LOGIT_ROWS,
+    ActivationMode, ActivationSpec, Activations, MicroBatchActivations, Scratch, TC_LOGIT_ROWS,
 };
 pub use bucket::{Bucket, TiedHead};
 pub use config::{Config, Dims, PRESETS, Preset, shortest_decimal};
 pub use decoding_batch::{DecodingBatch, DecodingRequest};
 pub use generate::{KvCache, NewTokens};
 pub use growth::{GrownState, Growth};
-pub use head::HeadParams;
 pub use logprobs::TokenLogprobs;
 pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 pub use packed::PackedModel;
 pub use params::{
-    BlockMatrix, BlockParams, Initialization, MatrixWeight, Params, compute_dtype,
+    BlockMatrix, BlockParams, HeadParams, Initialization, MatrixWeight, Params, compute_dtype,
     fill_initial_weight, initial_weight, is_block_matrix, is_embedding, is_norm, is_vector,
     to_compute_dtype,
 };
 pub use pass::{ModelContext, Pass, rotary_tables};
-pub use qkv::{QkNormActivations, QkvScratch};
+pub use program::{
+    BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, OpSignature, ValueId, ValueShape,
+    WeightId,
+};
 pub use rope_scaling::RopeScaling;
 pub use sampling::{LogitBias, Sampling, sample_token};
 

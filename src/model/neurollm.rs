@@ -2,8 +2,7 @@
 
 use super::activations::ActivationMode;
 use super::config::Dims;
-use super::head::HeadParams;
-use super::params::{Params, to_compute_dtype};
+use super::params::{HeadParams, Params, to_compute_dtype};
 use super::pass::ModelContext;
 use super::{Activations, ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
@@ -102,9 +101,8 @@ impl NeuroLlm {
             unreachable!("a model has a head")
         };
         let dhead = HeadParams { final_norm: &mut params.final_norm, lm_head };
-        let weights = HeadParams { final_norm: &self.params.final_norm, lm_head: self.head() };
         let start = AccumulatorInit::Existing;
-        pass.head_forward_backward(weights, scale, micro_batch, scratch, dhead, start)?;
+        pass.head_backward(self.head_weights(), scale, micro_batch, scratch, dhead, start)?;
         for (layer, weights) in self.params.blocks.iter().enumerate().rev() {
             pass.backward(layer, weights, micro_batch, scratch, &mut params.blocks[layer], start)?;
         }
@@ -120,7 +118,7 @@ impl NeuroLlm {
     ) -> Result<(), ModelError> {
         self.forward(kernels, batch, acts)?;
         let pass = self.context.pass(kernels, &acts.micro_batch)?;
-        pass.losses(self.head(), &mut acts.micro_batch, &mut acts.scratch)
+        pass.losses(self.head_weights(), &mut acts.micro_batch, &mut acts.scratch)
     }
 
     /// The loss of each target of one sequence, in nats.
@@ -145,10 +143,9 @@ impl NeuroLlm {
     pub fn logits(&self, kernels: &dyn Kernels, tokens: &[u32]) -> Result<Vec<f32>, ModelError> {
         let mut acts = self.forward_only(kernels, tokens.len())?;
         self.forward(kernels, MicroBatch { tokens, targets: tokens }, &mut acts)?;
-        let mut logits = Vec::with_capacity(tokens.len() * self.dims().vocab);
         let pass = self.context.pass(kernels, &acts.micro_batch)?;
-        pass.all_logits(self.head(), &mut acts.scratch, &mut logits)?;
-        Ok(logits)
+        let logits = pass.logits(self.head(), &mut acts.micro_batch, &mut acts.scratch);
+        logits.with_context(|| "logits".into())
     }
 
     /// The LM head's weight `(V, C)`.
@@ -156,7 +153,11 @@ impl NeuroLlm {
         self.params.lm_head.as_ref().unwrap_or(&self.params.embedding)
     }
 
-    /// Runs the model from the tokens up to the final norm.
+    fn head_weights(&self) -> HeadParams<&Tensor> {
+        HeadParams { final_norm: &self.params.final_norm, lm_head: self.head() }
+    }
+
+    /// Runs the model from the tokens up to the input of the LM head.
     fn forward(
         &self,
         kernels: &dyn Kernels,
@@ -168,8 +169,7 @@ impl NeuroLlm {
         pass.load(batch, micro_batch)?;
         pass.embed(&self.params.embedding, micro_batch)?;
         let blocks: Vec<_> = self.params.blocks.iter().collect();
-        let final_norm = Some(&self.params.final_norm);
-        pass.forward(0..blocks.len(), &blocks, final_norm, micro_batch, scratch)
+        pass.forward(0..blocks.len(), &blocks, Some(self.head_weights()), micro_batch, scratch)
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use super::decoder::DecodingBuffers;
 use super::neurollm::NeuroLlm;
-use super::params::BlockParams;
+use super::params::HeadParams;
 use super::pass::ModelContext;
-use super::qkv::QkvWeights;
 use super::{ModelError, WithContext};
 use crate::ops::matmul::PackedWeight;
-use crate::ops::{Kernels, matmul};
+use crate::ops::{Kernels, OpError, Precision, matmul};
 use crate::tensor::Tensor;
 
 /// A model whose weights are packed for matmuls of few rows. Any number of sequences can use it.
@@ -17,30 +17,31 @@ pub struct PackedModel {
     pub(super) context: ModelContext,
     /// `(V, C)`: a row per token.
     pub(super) embedding: Arc<Tensor>,
-    pub(super) blocks: Vec<PackedBlock>,
-    /// `(C)`.
-    pub(super) final_norm: Tensor,
-    /// `(V, C)`, also if it is tied.
-    pub(super) lm_head: PackedWeight,
+    /// The weights of each block, by [`WeightId`](super::WeightId).
+    pub(super) blocks: Vec<Vec<PackedParam>>,
+    /// The weights of the head. They include the LM head, also if it is tied.
+    pub(super) head: Vec<PackedParam>,
+    pub(super) block_buffers: DecodingBuffers,
+    pub(super) head_buffers: DecodingBuffers,
 }
 
-/// The weights of a block; see [`BlockParams`].
+/// A weight as decoding reads it.
 #[derive(Debug)]
-pub(super) struct PackedBlock {
-    pub attn_norm: Tensor,
-    pub qkv: PackedWeight,
-    pub attn_out: PackedWeight,
-    pub ffn_norm: Tensor,
-    pub ffn_in: PackedWeight,
-    pub ffn_out: PackedWeight,
-    qkv_bias: Option<Tensor>,
-    qk_norms: Option<[Tensor; 2]>,
+pub(super) enum PackedParam {
+    /// A norm's scale or a bias.
+    Vector(Arc<Tensor>),
+    Matrix(PackedWeight),
 }
 
-impl PackedBlock {
-    pub fn qkv_weights(&self) -> QkvWeights<'_> {
-        let norms = self.qk_norms.as_ref().map(<[_; 2]>::each_ref);
-        QkvWeights { bias: self.qkv_bias.as_ref(), norms }
+impl PackedParam {
+    pub fn vector(&self) -> &Tensor {
+        let Self::Vector(vector) = self else { unreachable!("the weight is a matrix") };
+        vector
+    }
+
+    pub fn matrix(&self) -> &PackedWeight {
+        let Self::Matrix(matrix) = self else { unreachable!("the weight is a vector") };
+        matrix
     }
 }
 
@@ -50,38 +51,49 @@ impl PackedModel {
     pub fn new(kernels: &dyn Kernels, model: NeuroLlm) -> Result<Self, ModelError> {
         let (context, params) = model.into_parts();
         let embedding = Arc::new(params.embedding);
-        // Pack in order of use, so that the device reads them sequentially.
-        let (mut vectors, mut weights) = (Vec::new(), Vec::new());
-        for block in params.blocks {
-            let BlockParams { attn_norm, qkv, attn_out, ffn_norm, ffn_in, ffn_out, .. } = block;
-            let qk_norms = block.q_norm.zip(block.k_norm).map(Into::into);
-            vectors.push((attn_norm, ffn_norm, block.qkv_bias, qk_norms));
-            weights.extend([qkv, attn_out, ffn_in, ffn_out].map(Arc::new));
-        }
-        weights.push(params.lm_head.map_or_else(|| embedding.clone(), Arc::new));
-        let packed = matmul::pack(kernels, weights, context.precision());
-        let mut packed = packed.with_context(|| "packing".into())?.into_iter();
-        let mut next = || {
-            let Some(weight) = packed.next() else { unreachable!("as many as there were") };
-            weight
+        let head = HeadParams {
+            final_norm: Arc::new(params.final_norm),
+            lm_head: params.lm_head.map_or_else(|| embedding.clone(), Arc::new),
         };
-        let blocks =
-            vectors.into_iter().map(|(attn_norm, ffn_norm, qkv_bias, qk_norms)| PackedBlock {
-                attn_norm,
-                qkv: next(),
-                attn_out: next(),
-                ffn_norm,
-                ffn_in: next(),
-                ffn_out: next(),
-                qkv_bias,
-                qk_norms,
-            });
-        let blocks = blocks.collect();
-        Ok(Self { context, embedding, blocks, final_norm: params.final_norm, lm_head: next() })
+        let mut groups = Vec::new();
+        for block in params.blocks {
+            groups.push(block.into_vec().into_iter().map(Arc::new).collect());
+        }
+        groups.push(head.into_vec());
+        let packed = pack(kernels, groups, context.precision());
+        let mut blocks = packed.with_context(|| "packing".into())?;
+        let Some(head) = blocks.pop() else { unreachable!("the last group is the head") };
+        let block_buffers = DecodingBuffers::new(&context.program().block);
+        let head_buffers = DecodingBuffers::new(&context.program().head);
+        Ok(Self { context, embedding, blocks, head, block_buffers, head_buffers })
     }
 
     /// Vocabulary size (V).
     pub fn vocab(&self) -> usize {
         self.context.dims().vocab
     }
+}
+
+/// Packs the matrices among `groups` in one call. Their canonical order is the order of use, so
+/// the device reads them sequentially.
+fn pack(
+    kernels: &dyn Kernels,
+    groups: Vec<Vec<Arc<Tensor>>>,
+    precision: Precision,
+) -> Result<Vec<Vec<PackedParam>>, OpError> {
+    let mut matrices = Vec::new();
+    let mut keep_vector = |weight: Arc<Tensor>| {
+        if let [_] = *weight.shape() {
+            return Some(weight);
+        }
+        matrices.push(weight);
+        None
+    };
+    let vectors: Vec<Vec<_>> =
+        groups.into_iter().map(|group| group.into_iter().map(&mut keep_vector).collect()).collect();
+    let mut matrices = matmul::pack(kernels, matrices, precision)?.into_iter();
+    let mut fill_in = |vector: Option<Arc<Tensor>>| {
+        vector.map(PackedParam::Vector).or_else(|| matrices.next().map(PackedParam::Matrix))
+    };
+    Ok(vectors.into_iter().map(|it| it.into_iter().filter_map(&mut fill_in).collect()).collect())
 }

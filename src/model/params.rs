@@ -44,6 +44,10 @@ macro_rules! weights {
             pub fn as_mut(&mut self) -> $name<&mut T> {
                 $name { $($field: &mut self.$field,)* $($opt: self.$opt.as_mut(),)* }
             }
+            /// The values in canonical order.
+            pub fn into_vec(self) -> Vec<T> {
+                [$(Some(self.$field),)* $(self.$opt,)*].into_iter().flatten().collect()
+            }
             /// Pairs every value with its counterpart. A weight that only one has is left out.
             pub fn zip<U>(self, other: $name<U>) -> $name<(T, U)> {
                 $name {
@@ -94,6 +98,22 @@ weights! {
         q_norm if qk_norm: [m.head_dim]       ["self_attn.q_norm.weight"],
         /// `(D)`: scale of the norm of each key head.
         k_norm if qk_norm: [m.head_dim]       ["self_attn.k_norm.weight"],
+    }
+}
+
+/// The weights of the head, or their gradients.
+#[derive(Clone, Copy, Debug)]
+pub struct HeadParams<T> {
+    /// `(C)`.
+    pub final_norm: T,
+    /// `(V, C)`: the embedding table if the head is tied.
+    pub lm_head: T,
+}
+
+impl<T> HeadParams<T> {
+    /// The values in canonical order.
+    pub fn into_vec(self) -> Vec<T> {
+        vec![self.final_norm, self.lm_head]
     }
 }
 

@@ -6,22 +6,25 @@
 
 use std::ops::Range;
 
-use super::activations::{MicroBatchActivations, Scratch};
+use super::activations::{ActivationMode, MicroBatchActivations, Scratch};
+use super::buffer_plan::{BufferId, BufferPlan, TrainingBuffers};
 use super::config::Dims;
+use super::executor::{Executor, WeightGradients};
 use super::neurollm::MicroBatch;
-use super::params::BlockParams;
-use super::{ModelError, WithContext, block};
+use super::params::{BlockParams, HeadParams};
+use super::program::{ModelProgram, Op};
+use super::{ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
-use crate::ops::{
-    Kernels, OpError, Precision, attention, cut, elementwise, embedding, rmsnorm, rope,
-};
+use crate::ops::{Kernels, OpError, Precision, attention, cut, elementwise, embedding, rope};
 use crate::tensor::{Tensor, View};
 
-/// The sizes of a model, its profile, and its rotary tables.
+/// The sizes of a model, its profile, its program and its rotary tables.
 #[derive(Debug)]
 pub struct ModelContext {
     dims: Dims,
     precision: Precision,
+    program: ModelProgram,
+    buffers: TrainingBuffers,
     cos: Tensor,
     sin: Tensor,
 }
@@ -43,6 +46,8 @@ pub struct Pass<'a> {
     pub sequences: usize,
     /// Tokens in a sequence (T).
     pub seq_len: usize,
+    program: &'a ModelProgram,
+    pub(super) buffers: &'a TrainingBuffers,
 }
 
 impl ModelContext {
@@ -61,7 +66,9 @@ impl ModelContext {
         };
         let cos = load(cos).with_context(|| "rotary tables".into())?;
         let sin = load(sin).with_context(|| "rotary tables".into())?;
-        Ok(Self { dims, precision, cos, sin })
+        let program = ModelProgram::new(&dims);
+        let buffers = TrainingBuffers::new(&program);
+        Ok(Self { dims, precision, program, buffers, cos, sin })
     }
 
     /// The sizes of the model.
@@ -79,6 +86,10 @@ impl ModelContext {
         self.cos.shape()[0]
     }
 
+    pub(super) fn program(&self) -> &ModelProgram {
+        &self.program
+    }
+
     /// The rotary tables `(P, D/2)`: cosines and sines.
     pub(super) fn rotary(&self) -> (&Tensor, &Tensor) {
         (&self.cos, &self.sin)
@@ -94,9 +105,9 @@ impl ModelContext {
         if seq_len > self.positions() {
             return Err(ModelError::TooLong { tokens: seq_len, room: self.positions() });
         }
-        let Self { dims, precision, cos, sin } = self;
+        let Self { dims, precision, program, buffers, cos, sin } = self;
         let precision = *precision;
-        Ok(Pass { kernels, dims, precision, cos, sin, sequences, seq_len })
+        Ok(Pass { kernels, dims, precision, cos, sin, sequences, seq_len, program, buffers })
     }
 }
 
@@ -133,66 +144,84 @@ impl Pass<'_> {
         embedding::forward(self.kernels, args).with_context(|| "embedding".into())
     }
 
-    /// Runs the blocks `layers` with their `weights`. With `final_norm`, also computes the norm
-    /// after the last block. The stream is rounded at cuts, unless only forward runs.
+    /// Runs the blocks `layers` with their `weights`, and then [`Self::head_forward`] if `head` is
+    /// given. The stream is rounded at cuts, unless only forward runs.
     pub fn forward(
         &self,
         layers: Range<usize>,
         weights: &[&BlockParams<Tensor>],
-        final_norm: Option<&Tensor>,
+        head: Option<HeadParams<&Tensor>>,
         acts: &mut MicroBatchActivations,
         scratch: &mut Scratch,
     ) -> Result<(), ModelError> {
-        let (k, eps) = (self.kernels, self.dims.norm_eps);
-        let (first, count) = (acts.first_layer, acts.residuals.len());
-        let Scratch { sublayer_out, qkv, residual_mid, blocks, head, backward } = scratch;
-        let (residual_mid, blocks) =
-            own_or_scratch(acts.residual_mid.as_mut(), acts.blocks.as_mut(), residual_mid, blocks);
-        let residuals = &mut acts.residuals;
-        let (mid_count, block_count) = (residual_mid.len(), blocks.len());
-        let is_cut = |layer| backward.is_some() && self.dims.is_cut(layer);
-        for (nth, (layer, weights_here)) in layers.clone().zip(weights).enumerate() {
-            let at = layer - first;
-            let block_acts = &mut blocks[at % block_count];
-            let (input, mid) = (&residuals[at % count], &mut residual_mid[at % mid_count]);
-            if nth == 0 || is_cut(layer) {
-                self.attn_norm(layer, weights_here, input, block_acts)?;
+        let block = &self.program.block;
+        let has_cuts = acts.mode != ActivationMode::ForwardOnly;
+        let mut executor = Executor::new(*self, layers.start, acts, scratch);
+        for (layer, weights) in layers.zip(weights) {
+            executor.enter(layer);
+            executor.forward(&block.forward, &BlockParams::as_ref(weights).into_vec())?;
+            let copied = executor.workspace.copy_to(block.output, BufferId::Output);
+            copied.with_context(|| executor.place("output"))?;
+            if has_cuts && self.dims.is_cut(layer + 1) {
+                self.cut(layer + 1, &mut executor, BufferId::Output)?;
             }
-            block::forward(self, layer, weights_here, input, block_acts, mid, sublayer_out, qkv)?;
-            block::forward_ffn_out(self, layer, weights_here, block_acts, sublayer_out)?;
-            let sum = &mut residuals[(at + 1) % count];
-            let next = (weights.get(nth + 1), final_norm, head.as_mut());
-            let (out, rstd, weight) = match next {
-                (Some(next), ..) if !is_cut(layer + 1) => {
-                    let block_acts = &mut blocks[(at + 1) % block_count];
-                    (&mut block_acts.attn_norm, &mut block_acts.attn_rstd, &next.attn_norm)
-                }
-                (None, Some(weight), Some(head)) => {
-                    (&mut head.final_norm, &mut head.final_rstd, weight)
-                }
-                _ => {
-                    elementwise::add(k, sublayer_out.view_mut(), mid.view())
-                        .with_context(|| format!("block {layer}, residual add"))?;
-                    std::mem::swap(sublayer_out, sum);
-                    if is_cut(layer + 1) {
-                        self.cut(layer + 1, sum)?;
-                    }
-                    continue;
-                }
-            };
-            let args = rmsnorm::ForwardResidual {
-                out: out.view_mut(),
-                rstd: rstd.view_mut(),
-                sum: sum.view_mut(),
-                residual: mid.view(),
-                inp: sublayer_out.view(),
-                weight: weight.view(),
-                eps,
-            };
-            rmsnorm::forward_residual(k, args)
-                .with_context(|| format!("norm after block {layer}"))?;
         }
-        Ok(())
+        if let Some(head) = head {
+            executor.enter(self.dims.layers);
+            executor.forward(self.program.head.recomputation(), &head.into_vec())?;
+        }
+        executor.workspace.flush().with_context(|| executor.place("residual add"))
+    }
+
+    /// Runs the head up to the input of the LM head. [`Self::losses`] or [`Self::head_backward`]
+    /// continues from there.
+    pub fn head_forward(
+        &self,
+        weights: HeadParams<&Tensor>,
+        acts: &mut MicroBatchActivations,
+        scratch: &mut Scratch,
+    ) -> Result<(), ModelError> {
+        self.forward(self.dims.layers..self.dims.layers, &[], Some(weights), acts, scratch)
+    }
+
+    /// Computes the loss of each token.
+    pub fn losses(
+        &self,
+        weights: HeadParams<&Tensor>,
+        acts: &mut MicroBatchActivations,
+        scratch: &mut Scratch,
+    ) -> Result<(), ModelError> {
+        let mut executor = Executor::new(*self, self.dims.layers, acts, scratch);
+        executor.forward(&[self.lm_head_op()], &weights.into_vec())
+    }
+
+    /// Like [`Self::losses`], but returns the logits `(N, V)` instead.
+    pub(super) fn logits(
+        &self,
+        lm_head: &Tensor,
+        acts: &mut MicroBatchActivations,
+        scratch: &mut Scratch,
+    ) -> Result<Vec<f32>, OpError> {
+        let mut executor = Executor::new(*self, self.dims.layers, acts, scratch);
+        let [inp] = executor.workspace.get([self.lm_head_op().inp])?;
+        executor.lm_head.all_logits(inp, lm_head)
+    }
+
+    /// Computes the loss of each token, and the gradients of `scale` times their sum. Adds them to
+    /// `grads`, unless `start` overwrites the matrix. The last stream becomes its own gradient.
+    pub fn head_backward(
+        &self,
+        weights: HeadParams<&Tensor>,
+        scale: f32,
+        acts: &mut MicroBatchActivations,
+        scratch: &mut Scratch,
+        grads: HeadParams<&mut Tensor>,
+        start: AccumulatorInit,
+    ) -> Result<(), ModelError> {
+        let mut grads = WeightGradients { tensors: grads.into_vec(), start };
+        let mut executor = Executor::new(*self, self.dims.layers, acts, scratch);
+        executor.lm_head.loss_scale = scale;
+        executor.backward(&self.program.head, &weights.into_vec(), &mut grads)
     }
 
     /// Adds the gradients of block `layer` to `grads`, unless `start` overwrites the matrices. The
@@ -206,31 +235,32 @@ impl Pass<'_> {
         grads: &mut BlockParams<Tensor>,
         start: AccumulatorInit,
     ) -> Result<(), ModelError> {
-        let at = layer - acts.first_layer;
-        let Scratch { sublayer_out, qkv, residual_mid, blocks, backward, .. } = scratch;
-        let recompute = acts.blocks.is_empty();
-        let (residual_mid, blocks) =
-            own_or_scratch(acts.residual_mid.as_mut(), acts.blocks.as_mut(), residual_mid, blocks);
-        let (mid_count, block_count) = (residual_mid.len(), blocks.len());
-        let (mid, block_acts) = (&mut residual_mid[at % mid_count], &mut blocks[at % block_count]);
-        let Some((dresidual, inputs)) = acts.residuals.split_last_mut() else {
-            unreachable!("a micro-batch has a residual stream")
-        };
-        let (input, Some(backward)) = (&inputs[at], backward.as_mut()) else {
-            unreachable!("made for backward")
-        };
-        if recompute {
-            self.attn_norm(layer, weights, input, block_acts)?;
-            block::forward(self, layer, weights, input, block_acts, mid, sublayer_out, qkv)?;
+        let block = &self.program.block;
+        let weights = weights.as_ref().into_vec();
+        let mut grads = WeightGradients { tensors: grads.as_mut().into_vec(), start };
+        let recomputes = acts.mode == ActivationMode::Recomputed;
+        let mut executor = Executor::new(*self, layer, acts, scratch);
+        if recomputes {
+            executor.forward(block.recomputation(), &weights)?;
         }
-        let saved = block::Saved { input, residual_mid: mid, acts: block_acts };
-        block::backward(self, layer, weights, saved, grads, start, dresidual, backward, qkv)?;
-        if self.dims.is_cut(layer) { self.cut(layer, dresidual) } else { Ok(()) }
+        executor.backward(block, &weights, &mut grads)?;
+        if self.dims.is_cut(layer) {
+            self.cut(layer, &mut executor, BufferId::StreamGradient)?;
+        }
+        Ok(())
     }
 
-    /// Rounds the residual stream `(N, C)` before block `layer`, or its gradient.
-    fn cut(&self, layer: usize, stream: &mut Tensor) -> Result<(), ModelError> {
-        cut::round(self.kernels, stream.view_mut()).with_context(|| format!("block {layer}, cut"))
+    /// Rounds `stream`: the residual stream before block `layer`, or its gradient.
+    fn cut(
+        &self,
+        layer: usize,
+        executor: &mut Executor<'_>,
+        stream: BufferId,
+    ) -> Result<(), ModelError> {
+        let stream = executor.workspace.buffer(stream);
+        stream
+            .and_then(|stream| cut::round(self.kernels, stream.view_mut()))
+            .with_context(|| format!("block {layer}, cut"))
     }
 
     /// Adds the gradient of the embedding table to `dtable (V, C)`. The last stream is the input.
@@ -250,22 +280,32 @@ impl Pass<'_> {
         embedding::backward(self.kernels, args).with_context(|| "embedding backward".into())
     }
 
-    /// Computes the norm at the start of a block.
-    fn attn_norm(
+    /// The results that are still in memory after block `layer` has run without a backward pass,
+    /// in order. Each has a description such as `matmul and rope of layer 3 (qkv)`.
+    pub fn block_results<'t>(
         &self,
         layer: usize,
-        weights: &BlockParams<Tensor>,
-        input: &Tensor,
-        acts: &mut super::activations::BlockActivations,
-    ) -> Result<(), ModelError> {
-        let args = rmsnorm::Forward {
-            out: acts.attn_norm.view_mut(),
-            rstd: acts.attn_rstd.view_mut(),
-            inp: input.view(),
-            weight: weights.attn_norm.view(),
-            eps: self.dims.norm_eps,
-        };
-        rmsnorm::forward(self.kernels, args).with_context(|| format!("block {layer}, attn_norm"))
+        acts: &'t MicroBatchActivations,
+        scratch: &'t Scratch,
+    ) -> Vec<(String, &'t Tensor)> {
+        let output = &acts.residuals[acts.residual_index(layer + 1)];
+        let place = format!("of layer {layer}");
+        results(&self.program.block.forward, &self.buffers.block, &scratch.block, output, &place)
+    }
+
+    /// Like [`Self::block_results`], after [`Self::losses`]. The last result is the losses.
+    pub fn head_results<'t>(
+        &self,
+        acts: &'t MicroBatchActivations,
+        scratch: &'t Scratch,
+    ) -> Vec<(String, &'t Tensor)> {
+        let ops = &self.program.head.forward;
+        results(ops, &self.buffers.head, &scratch.head, &acts.losses, "after the last layer")
+    }
+
+    fn lm_head_op(&self) -> Op {
+        let ops = &self.program.head.forward;
+        ops[ops.len() - 1]
     }
 
     pub(super) fn extents(&self) -> attention::Extents {
@@ -298,14 +338,31 @@ impl Pass<'_> {
     }
 }
 
-/// The micro-batch's own memory if it stores all blocks, else the scratch memory.
-fn own_or_scratch<'a, M, B>(
-    own_mid: &'a mut [M],
-    own_blocks: &'a mut [B],
-    residual_mid: &'a mut [M],
-    blocks: &'a mut [B],
-) -> (&'a mut [M], &'a mut [B]) {
-    if own_blocks.is_empty() { (residual_mid, blocks) } else { (own_mid, own_blocks) }
+/// The outputs of `ops` that end up in `saved` or `output`. Each is described by the operations
+/// since the previous one.
+fn results<'t>(
+    ops: &[Op],
+    plan: &BufferPlan,
+    saved: &'t [Tensor],
+    output: &'t Tensor,
+    place: &str,
+) -> Vec<(String, &'t Tensor)> {
+    let mut results = Vec::new();
+    let mut first = 0;
+    for (index, op) in ops.iter().enumerate() {
+        let buffer = plan.buffer(op.out);
+        let is_overwritten = ops[index + 1..].iter().any(|later| plan.buffer(later.out) == buffer);
+        let tensor = match buffer {
+            BufferId::Saved(index) if !is_overwritten => &saved[index],
+            BufferId::Output => output,
+            _ => continue,
+        };
+        let names: Vec<_> = ops[first..=index].iter().map(|op| op.kind.signature().name).collect();
+        let label = ops[first].kind.label();
+        results.push((format!("{} {place} ({label})", names.join(" and ")), tensor));
+        first = index + 1;
+    }
+    results
 }
 
 /// Cosines and sines `(positions, D/2)`, computed in f64 in software and rounded once.

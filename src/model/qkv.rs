@@ -7,38 +7,28 @@
 use std::ops::Range;
 
 use super::config::Dims;
-use super::params::BlockParams;
 use crate::ops::matmul::AccumulatorInit;
 use crate::ops::{Kernels, OpError, Precision, elementwise, embedding, matmul, rmsnorm};
 use crate::tensor::{DType, Tensor, View, ViewMut};
 
-/// The optional weights of a block; see [`BlockParams`].
-#[derive(Clone, Copy, Debug)]
-pub(super) struct QkvWeights<'a> {
-    pub bias: Option<&'a Tensor>,
-    /// Of queries, then of keys.
-    pub norms: Option<[&'a Tensor; 2]>,
-}
-
 /// What QK-norm saves for backward: all query heads by token, then all key heads by token.
-#[derive(Debug)]
-pub struct QkNormActivations {
+pub(super) struct QkNormActivations<'a> {
     /// `(N·(H + K), D)`: the heads before the norm.
-    pub inp: Tensor,
+    pub inp: &'a mut Tensor,
     /// `(N·(H + K))`.
-    pub rstd: Tensor,
+    pub rstd: &'a mut Tensor,
 }
 
 /// Memory that all blocks share, for `N` rows. Empty for a Llama.
 #[derive(Debug)]
-pub struct QkvScratch {
-    precision: Precision,
+pub(super) struct QkvScratch {
     bias: Option<BiasScratch>,
     norm: Option<NormScratch>,
 }
 
 #[derive(Debug)]
-struct BiasScratch {
+pub(super) struct BiasScratch {
+    precision: Precision,
     /// `(N, (H + 2K)·D)`: the bias in every row.
     rows: Tensor,
     /// `(N)` of `u32`: the indices that repeat one row.
@@ -48,7 +38,7 @@ struct BiasScratch {
 }
 
 #[derive(Debug)]
-struct NormScratch {
+pub(super) struct NormScratch {
     /// `(N·(H + 2K), D)`: the heads, sorted into queries, keys and values.
     sorted: Tensor,
     /// For each row of `sorted`, its place in `qkv`.
@@ -60,33 +50,9 @@ struct NormScratch {
     eps: f32,
 }
 
-impl<'a> From<&'a BlockParams<Tensor>> for QkvWeights<'a> {
-    fn from(weights: &'a BlockParams<Tensor>) -> Self {
-        let norms = weights.q_norm.as_ref().zip(weights.k_norm.as_ref()).map(Into::into);
-        Self { bias: weights.qkv_bias.as_ref(), norms }
-    }
-}
-
-impl QkNormActivations {
-    /// Memory for `n` rows, if the model has QK-norm.
-    pub(super) fn new(
-        kernels: &dyn Kernels,
-        dims: &Dims,
-        precision: Precision,
-        n: usize,
-    ) -> Result<Option<Self>, OpError> {
-        if !dims.qk_norm {
-            return Ok(None);
-        }
-        let heads = n * (dims.heads + dims.kv_heads);
-        let inp = kernels.zeros(precision.activation_dtype(), &[heads, dims.head_dim])?;
-        Ok(Some(Self { inp, rstd: kernels.zeros(DType::F32, &[heads])? }))
-    }
-}
-
 impl QkvScratch {
     /// Memory for `n` rows.
-    pub(super) fn new(
+    pub fn new(
         kernels: &dyn Kernels,
         dims: &Dims,
         precision: Precision,
@@ -97,59 +63,49 @@ impl QkvScratch {
             let mut ones = kernels.zeros(dtype, &[n, 1])?;
             elementwise::fill(kernels, ones.view_mut(), 1.0)?;
             let rows = kernels.zeros(dtype, &[n, dims.qkv_width()])?;
-            Ok(BiasScratch { rows, zeros: kernels.zeros(DType::U32, &[n])?, ones })
+            Ok(BiasScratch { precision, rows, zeros: kernels.zeros(DType::U32, &[n])?, ones })
         });
         let norm = dims.qk_norm.then(|| NormScratch::new(kernels, dims, dtype, n));
-        Ok(Self { precision, bias: bias.transpose()?, norm: norm.transpose()? })
+        Ok(Self { bias: bias.transpose()?, norm: norm.transpose()? })
     }
 
-    /// The memory that it takes.
-    pub fn size_bytes(&self) -> usize {
-        let bias = self.bias.iter().flat_map(|bias| [&bias.rows, &bias.zeros, &bias.ones]);
-        let norm = self.norm.iter().flat_map(|norm| [&norm.sorted, &norm.sort, &norm.unsort]);
-        bias.chain(norm).map(Tensor::size_bytes).sum()
+    /// Runs [`OpKind::QkvBias`](super::OpKind::QkvBias).
+    pub fn bias(&mut self) -> &mut BiasScratch {
+        let Some(bias) = &mut self.bias else { unreachable!("the model has a bias") };
+        bias
     }
 
-    /// Applies `weights` to `qkv (N, (H + 2K)·D)` in place, and overwrites `saved`.
-    pub(super) fn forward(
+    /// Runs [`OpKind::QkNorm`](super::OpKind::QkNorm).
+    pub fn norm(&mut self) -> &mut NormScratch {
+        let Some(norm) = &mut self.norm else { unreachable!("the model has QK-norm") };
+        norm
+    }
+}
+
+impl BiasScratch {
+    /// Adds `bias` to each row of `qkv (N, (H + 2K)·D)`.
+    pub fn forward(
         &mut self,
         k: &dyn Kernels,
-        weights: QkvWeights<'_>,
+        bias: &Tensor,
         qkv: &mut Tensor,
-        saved: Option<&mut QkNormActivations>,
     ) -> Result<(), OpError> {
-        if let (Some(BiasScratch { rows, zeros, .. }), Some(bias)) = (&mut self.bias, weights.bias)
-        {
-            gather(k, rows.view_mut(), bias, zeros.view())?;
-            elementwise::add(k, qkv.view_mut(), rows.view())?;
-        }
-        match (&mut self.norm, weights.norms, saved) {
-            (Some(scratch), Some(norms), Some(saved)) => scratch.forward(k, norms, qkv, saved),
-            _ => Ok(()),
-        }
+        gather(k, self.rows.view_mut(), bias, self.zeros.view())?;
+        elementwise::add(k, qkv.view_mut(), self.rows.view())
     }
 
-    /// Gradients of [`Self::forward`]. `dqkv` holds the output gradient on entry and the input
-    /// gradient on exit. Those of the norms accumulate; that of the bias follows `start`.
-    pub(super) fn backward(
-        &mut self,
+    /// The gradient of the bias. `start` selects whether it accumulates.
+    pub fn backward(
+        &self,
         k: &dyn Kernels,
-        weights: QkvWeights<'_>,
-        saved: Option<&QkNormActivations>,
-        dqkv: &mut Tensor,
-        grads: &mut BlockParams<Tensor>,
+        dqkv: &Tensor,
+        dbias: &mut Tensor,
         start: AccumulatorInit,
     ) -> Result<(), OpError> {
-        if let (Some(scratch), Some(norms), Some(saved), Some(dq_norm), Some(dk_norm)) =
-            (&mut self.norm, weights.norms, saved, &mut grads.q_norm, &mut grads.k_norm)
-        {
-            scratch.backward(k, norms, saved, dqkv, [dq_norm, dk_norm])?;
-        }
-        let (Some(scratch), Some(dbias)) = (&self.bias, &mut grads.qkv_bias) else { return Ok(()) };
         let args = matmul::BackwardWeight {
             dweight: dbias.view_mut().reshape(&[dqkv.shape()[1], 1]),
             dout: dqkv.view(),
-            inp: scratch.ones.view(),
+            inp: self.ones.view(),
             precision: self.precision,
             start,
         };
@@ -187,12 +143,14 @@ impl NormScratch {
         })
     }
 
-    fn forward(
+    /// Normalizes the query and key heads of `qkv (N, (H + 2K)·D)` in place, with the scales
+    /// `norms`. Overwrites `saved`.
+    pub fn forward(
         &mut self,
         k: &dyn Kernels,
         norms: [&Tensor; 2],
         qkv: &mut Tensor,
-        saved: &mut QkNormActivations,
+        saved: QkNormActivations<'_>,
     ) -> Result<(), OpError> {
         let (values, sort) = (&self.parts[2], self.sort.view());
         gather(k, saved.inp.view_mut(), qkv, sort.rows(0..values.start))?;
@@ -210,11 +168,13 @@ impl NormScratch {
         gather(k, qkv.view_mut().reshape(&self.sorted.shape()), &self.sorted, self.unsort.view())
     }
 
-    fn backward(
+    /// Gradients of [`Self::forward`]. `dqkv` holds the output gradient on entry and the input
+    /// gradient on exit. `dnorms` accumulate.
+    pub fn backward(
         &mut self,
         k: &dyn Kernels,
         norms: [&Tensor; 2],
-        saved: &QkNormActivations,
+        saved: QkNormActivations<'_>,
         dqkv: &mut Tensor,
         dnorms: [&mut Tensor; 2],
     ) -> Result<(), OpError> {

@@ -4,12 +4,14 @@ mod adamw;
 mod clip;
 mod defaults;
 mod muon;
+mod newton_schulz;
 mod schedule;
 
 pub use adamw::AdamWStep;
 pub use clip::{GradNorm, clip_scale};
 pub use defaults::{TrainingExtent, best_batch_tokens, is_short_run, suits_query_key_lr_factor};
-pub use muon::{MuonStep, NewtonSchulz, Orthogonalizer, norms};
+pub use muon::{MuonStep, Orthogonalizer, norms};
+pub use newton_schulz::{NewtonSchulz, NewtonSchulzOp, ScaleAndShift};
 pub use schedule::{Schedule, new_layer_factor};
 
 use schemars::JsonSchema;

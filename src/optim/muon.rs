@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::Config;
+use super::{Config, NewtonSchulz, NewtonSchulzOp};
 use crate::ops::matmul::AccumulatorInit;
 use crate::ops::{Kernels, OpError, Precision, adamw, elementwise, matmul, norm};
 use crate::tensor::{DType, Tensor, View, ViewMut};
@@ -79,37 +79,6 @@ impl MuonStep {
     }
 }
 
-/// A Newton-Schulz iteration. Each step applies `a x + b x³ + c x⁵` to all singular values.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct NewtonSchulz(&'static [[f64; 3]]);
-
-impl NewtonSchulz {
-    /// Five steps (Jordan et al. 2024). Singular values from 0.003 of the Frobenius norm end
-    /// between 0.68 and 1.21.
-    pub const JORDAN: Self = Self(&[[3.4445, -4.7750, 2.0315]; 5]);
-    /// Two steps, each with the minimax polynomial for its range of inputs, widened by 2% for
-    /// rounding (Amsel et al. 2025, arXiv:2505.16932). Singular values from 0.04 of the Frobenius
-    /// norm end between 0.70 and 1.30, which is enough early in the training of narrow models.
-    pub const POLAR_EXPRESS: Self = Self(&[[6.9295, -18.4579, 12.9008], [2.6844, -1.9320, 0.4213]]);
-
-    /// The number of steps.
-    pub fn steps(self) -> usize {
-        self.0.len()
-    }
-
-    /// The scalars of `step` on a matrix of `shape` with Frobenius norm `norm`: the factor and the
-    /// diagonal term for its Gram matrix A, then those for the square of that sum. Together they
-    /// give `a + b A + c A²` as `c (A + b/2c)² + (a - b²/4c)`.
-    pub fn terms(self, step: usize, shape: [usize; 2], norm: f64, lr_factor: f64) -> [[f64; 2]; 2] {
-        let [a, b, c] = self.0[step];
-        let length = STEP_LENGTH * (shape[0].max(shape[1]) as f64).sqrt() * lr_factor;
-        // The first iterate is normalized, and the last is scaled to the update size.
-        let before = if step == 0 { 1.0 / (norm + NORM_EPS) } else { 1.0 };
-        let both = before * if step + 1 == self.steps() { length } else { 1.0 };
-        [[before * before, b / (2.0 * c)], [both * c, both * (a - b * b / (4.0 * c))]]
-    }
-}
-
 /// Scratch memory for orthogonalizing matrices one at a time.
 #[derive(Debug)]
 pub struct Orthogonalizer {
@@ -121,12 +90,12 @@ pub struct Orthogonalizer {
     factors: Vec<Factor>,
 }
 
-/// The polynomial factor applied to an iterate, and its scratch memory.
+/// The square matrix of the iteration, and its scratch memory.
 #[derive(Debug)]
 struct Factor {
-    /// The Gram matrix of an iterate.
-    gram: Square,
-    factor: Square,
+    current: Square,
+    /// Receives the next product, and then becomes the current one.
+    spare: Square,
     /// The identity, and zeros.
     constants: [Tensor; 2],
 }
@@ -200,22 +169,38 @@ impl Orthogonalizer {
             DType::F32 => elementwise::copy(kernels, from.reborrow(), matrix.as_view())?,
             _ => elementwise::round(kernels, from.reborrow(), matrix.as_view())?,
         }
-        // `compute` reads it before writing it.
-        elementwise::fill(kernels, factor.factor.f32.view_mut(), 0.0)?;
-        for step in 0..self.iteration.steps() {
-            let (inp, terms) =
-                (from.as_view(), self.iteration.terms(step, [rows, columns], norm, lr_factor));
-            let factor = factor.compute(kernels, precision, inp, terms)?;
-            if rows > columns {
-                let out = to.reborrow();
-                let args = matmul::Forward { out, inp, weight: factor, precision };
-                matmul::forward(kernels, args)?;
-            } else {
-                let dinp = to.reborrow();
-                let args = matmul::BackwardInput { dinp, dout: factor, weight: inp, precision };
-                matmul::backward_input(kernels, args)?;
+        factor.reset(kernels)?;
+        for op in self.iteration.ops([rows, columns], lr_factor) {
+            let x = from.as_view();
+            match op {
+                NewtonSchulzOp::GramOfRows => {
+                    factor.spare.set_to_gram_of_rows(kernels, precision, x)?;
+                    factor.swap();
+                }
+                NewtonSchulzOp::GramOfColumns => {
+                    factor.spare.set_to_gram_of_columns(kernels, precision, x)?;
+                    factor.swap();
+                }
+                NewtonSchulzOp::ScaleAndShift(op) => {
+                    factor.scale_and_shift(kernels, op.scalars(norm))?;
+                }
+                NewtonSchulzOp::Square => {
+                    factor.spare.set_to_gram_of_rows(
+                        kernels,
+                        precision,
+                        factor.current.operand(),
+                    )?;
+                    factor.swap();
+                }
+                NewtonSchulzOp::MultiplyLeft => {
+                    factor.multiply_left(kernels, precision, to.reborrow(), x)?;
+                    std::mem::swap(&mut from, &mut to);
+                }
+                NewtonSchulzOp::MultiplyRight => {
+                    factor.multiply_right(kernels, precision, to.reborrow(), x)?;
+                    std::mem::swap(&mut from, &mut to);
+                }
             }
-            std::mem::swap(&mut from, &mut to);
         }
         match from.dtype() {
             DType::F32 => elementwise::copy(kernels, matrix.reborrow(), from.as_view()),
@@ -249,33 +234,65 @@ impl Factor {
         elementwise::copy(kernels, identity.view_mut(), host.view())?;
         let square = || Square::new(kernels, precision, extent);
         let constants = [identity, kernels.zeros(DType::F32, &shape)?];
-        Ok(Self { gram: square()?, factor: square()?, constants })
+        Ok(Self { current: square()?, spare: square()?, constants })
     }
 
     /// Rows and columns.
     fn extent(&self) -> usize {
-        self.gram.f32.shape()[0]
+        self.current.f32.shape()[0]
     }
 
-    /// The factor applied to `x`, from [`NewtonSchulz::terms`].
-    fn compute(
+    fn swap(&mut self) {
+        std::mem::swap(&mut self.current, &mut self.spare);
+    }
+
+    /// Clears what the first [`Self::scale_and_shift`] reads as the spare: an earlier matrix may
+    /// have left a NaN there.
+    fn reset(&mut self, kernels: &dyn Kernels) -> Result<(), OpError> {
+        elementwise::fill(kernels, self.current.f32.view_mut(), 0.0)
+    }
+
+    /// `current = scale * current + shift * identity`. The kernel multiplies the spare by zero.
+    fn scale_and_shift(
         &mut self,
         kernels: &dyn Kernels,
+        [scale, shift]: [f32; 2],
+    ) -> Result<(), OpError> {
+        let [identity, zeros] = &mut self.constants;
+        let tensors = adamw::Tensors {
+            param: self.current.f32.view_mut(),
+            m: identity.view_mut(),
+            v: zeros.view_mut(),
+            grad: self.spare.f32.view(),
+            copy: self.current.rounded.as_mut().map(Tensor::view_mut),
+            decay: scale,
+        };
+        adamw::update(kernels, &mut [tensors], add_multiple(shift))
+    }
+
+    /// `out = current · x`.
+    fn multiply_left(
+        &self,
+        kernels: &dyn Kernels,
         precision: Precision,
+        out: ViewMut<'_>,
         x: View<'_>,
-        [[gram_scale, shift], [scale, diagonal]]: [[f64; 2]; 2],
-    ) -> Result<View<'_>, OpError> {
-        if x.shape()[0] > x.shape()[1] {
-            let (dweight, start) = (self.gram.f32.view_mut(), AccumulatorInit::Zero);
-            let args = matmul::BackwardWeight { dweight, dout: x, inp: x, precision, start };
-            matmul::backward_weight(kernels, args)?;
-        } else {
-            self.gram.multiply(kernels, precision, x)?;
-        }
-        self.gram.scale(kernels, &mut self.constants, &self.factor, gram_scale, shift)?;
-        self.factor.multiply(kernels, precision, self.gram.operand())?;
-        self.factor.scale(kernels, &mut self.constants, &self.gram, scale, diagonal)?;
-        Ok(self.factor.operand())
+    ) -> Result<(), OpError> {
+        let dout = self.current.operand();
+        let args = matmul::BackwardInput { dinp: out, dout, weight: x, precision };
+        matmul::backward_input(kernels, args)
+    }
+
+    /// `out = x · currentᵀ`.
+    fn multiply_right(
+        &self,
+        kernels: &dyn Kernels,
+        precision: Precision,
+        out: ViewMut<'_>,
+        x: View<'_>,
+    ) -> Result<(), OpError> {
+        let weight = self.current.operand();
+        matmul::forward(kernels, matmul::Forward { out, inp: x, weight, precision })
     }
 }
 
@@ -294,8 +311,8 @@ impl Square {
         self.rounded.as_ref().unwrap_or(&self.f32).view()
     }
 
-    /// Sets it to the Gram matrix of `x`.
-    fn multiply(
+    /// Sets it to `x xᵀ`.
+    fn set_to_gram_of_rows(
         &mut self,
         kernels: &dyn Kernels,
         precision: Precision,
@@ -309,24 +326,17 @@ impl Square {
         }
     }
 
-    /// Becomes `scale * self + diagonal * identity`. The values of `other` do not matter.
-    fn scale(
+    /// Sets it to `xᵀ x`, in f32 only.
+    fn set_to_gram_of_columns(
         &mut self,
         kernels: &dyn Kernels,
-        [identity, zeros]: &mut [Tensor; 2],
-        other: &Self,
-        scale: f64,
-        diagonal: f64,
+        precision: Precision,
+        x: View<'_>,
     ) -> Result<(), OpError> {
-        let tensors = adamw::Tensors {
-            param: self.f32.view_mut(),
-            m: identity.view_mut(),
-            v: zeros.view_mut(),
-            grad: other.f32.view(),
-            copy: self.rounded.as_mut().map(Tensor::view_mut),
-            decay: scale as f32,
-        };
-        adamw::update(kernels, &mut [tensors], add_multiple(diagonal as f32))
+        let dweight = self.f32.view_mut();
+        let start = AccumulatorInit::Zero;
+        let args = matmul::BackwardWeight { dweight, dout: x, inp: x, precision, start };
+        matmul::backward_weight(kernels, args)
     }
 }
 
@@ -347,7 +357,3 @@ fn add_multiple(factor: f32) -> adamw::Scalars {
 
 /// Decay rate of the momentum.
 const MOMENTUM: f64 = 0.95;
-/// Added to the norm, so that a matrix of zeros stays zero.
-const NORM_EPS: f64 = 1e-7;
-/// The update RMS at learning rate 1, chosen to match AdamW (Liu et al. 2025, arXiv:2502.16982).
-const STEP_LENGTH: f64 = 0.2;

@@ -172,7 +172,7 @@ impl TrainingJob {
         let kept = match self.activation_mode {
             // The residual stream alternates between two tensors.
             ActivationMode::ForwardOnly => 2 * acts.residual,
-            ActivationMode::Stored => layers * (acts.block + 2 * acts.residual) + acts.residual,
+            ActivationMode::Stored => layers * (acts.block + acts.residual) + acts.residual,
             ActivationMode::Recomputed => (layers + 1) * acts.residual,
         };
         // Each micro-batch has tokens, targets and losses.
@@ -331,7 +331,7 @@ impl RankMemory {
                 layers * positions as u128 * kv * each
                     + acts.block
                     + acts.qkv_scratch
-                    + 2 * acts.residual,
+                    + acts.residual,
             ),
             logits: bounded(dims.vocab as u128 * each),
             packing: bounded(acts.packing),
@@ -462,10 +462,10 @@ impl RankMemory {
 fn activations(job: &TrainingJob, position: &RankPosition, acts: &ActivationSizes) -> u128 {
     let in_flight = job.micro_batches_in_flight(position) as u128;
     let is_stored = job.activation_mode == ActivationMode::Stored;
-    let shared = if is_stored { 0 } else { acts.block + acts.residual };
-    let head = if position.is_last() { acts.residual + acts.tokens } else { 0 };
-    // The output of a sublayer is shared.
-    in_flight * job.micro_batch_bytes(position) + shared + acts.qkv_scratch + acts.residual + head
+    let shared = if is_stored { 0 } else { acts.block };
+    let head = if position.is_last() { acts.head } else { 0 };
+    let scratch = shared + head + acts.qkv_scratch + acts.temporaries;
+    in_flight * job.micro_batch_bytes(position) + scratch
 }
 
 /// Bytes of `elements` elements of f32.

@@ -68,7 +68,9 @@ impl ForwardOnly {
             pass.forward(layer..layer + 1, &weights, None, acts, scratch)?;
             comm.release_weights(state, b);
             if let Some(inspect) = &mut inspect {
-                inspect_block(layer, acts, scratch, inspect)?;
+                for (place, tensor) in pass.block_results(layer, acts, scratch) {
+                    inspect(place, tensor)?;
+                }
             }
         }
         if layout.has_head() {
@@ -76,15 +78,16 @@ impl ForwardOnly {
                 comm.gather_weights(state, b)?;
             }
             let head = state.head_weights();
-            pass.final_norm(head.final_norm, acts, scratch)?;
-            pass.losses(head.lm_head, acts, scratch)?;
+            pass.head_forward(head, acts, scratch)?;
+            pass.losses(head, acts, scratch)?;
             for b in layout.head_buckets() {
                 comm.release_weights(state, b);
             }
-        }
-        if let (Some(inspect), Some(scratch)) = (&mut inspect, &scratch.head) {
-            inspect("rmsnorm after the last layer (final_norm)".into(), &scratch.final_norm)?;
-            inspect("cross_entropy (lm_head and loss)".into(), &acts.losses)?;
+            if let Some(inspect) = &mut inspect {
+                for (place, tensor) in pass.head_results(acts, scratch) {
+                    inspect(place, tensor)?;
+                }
+            }
         }
         self.share_losses(kernels, layout, comm)
     }
@@ -112,24 +115,4 @@ impl ForwardOnly {
         comm.peers.flush()?;
         Ok(losses)
     }
-}
-
-/// Shows what block `layer` has just computed.
-fn inspect_block(
-    layer: usize,
-    acts: &MicroBatchActivations,
-    scratch: &Scratch,
-    inspect: &mut Inspector<'_>,
-) -> Result<(), Error> {
-    let place = |op: &str, weight: &str| format!("{op} of layer {layer} ({weight})");
-    let (block, mid) = (&scratch.blocks[0], &scratch.residual_mid[0]);
-    inspect(place("rmsnorm", "attn_norm"), &block.attn_norm)?;
-    inspect(place("matmul and rope", "qkv"), &block.qkv)?;
-    inspect(place("attention", "heads"), &block.heads)?;
-    inspect(place("matmul and residual add", "attn_out"), mid)?;
-    inspect(place("rmsnorm", "ffn_norm"), &block.ffn_norm)?;
-    inspect(place("matmul", "ffn_in"), &block.ffn_in)?;
-    inspect(place("swiglu", "swiglu"), &block.swiglu)?;
-    let out = &acts.residuals[acts.residual_index(layer + 1)];
-    inspect(place("matmul and residual add", "ffn_out"), out)
 }

@@ -120,12 +120,12 @@ impl ModelStage {
         Ok(pass.embed(state.compute_weights(0).embedding(), acts)?)
     }
 
-    /// The forward pass of the blocks `layers`, plus the final norm if `final_norm` is set.
+    /// The forward pass of the blocks `layers`, plus [`Self::head_forward`] if `head` is set.
     pub fn forward(
         &mut self,
         micro: usize,
         layers: Range<usize>,
-        final_norm: Option<&Tensor>,
+        head: Option<HeadParams<&Tensor>>,
         state: &State,
     ) -> Result<(), Error> {
         if self.is_empty(micro) {
@@ -135,17 +135,17 @@ impl ModelStage {
         let weights = |layer| state.compute_weights(state.layout.block(layer)).block();
         let blocks: Vec<_> = layers.clone().map(weights).collect();
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
-        Ok(pass.forward(layers, &blocks, final_norm, acts, &mut self.scratch)?)
+        Ok(pass.forward(layers, &blocks, head, acts, &mut self.scratch)?)
     }
 
-    /// The final norm, if [`Self::forward`] has not computed it.
-    pub fn final_norm(&mut self, micro: usize, state: &State) -> Result<(), Error> {
+    /// The head up to the input of the LM head, if [`Self::forward`] has not run it.
+    pub fn head_forward(&mut self, micro: usize, state: &State) -> Result<(), Error> {
         if self.is_empty(micro) {
             return Ok(());
         }
         let acts = activations_of(&mut self.activations, micro);
         let pass = self.context.pass(self.kernels.as_ref(), acts)?;
-        Ok(pass.final_norm(state.head_weights().final_norm, acts, &mut self.scratch)?)
+        Ok(pass.head_forward(state.head_weights(), acts, &mut self.scratch)?)
     }
 
     /// LM head and loss, forward and backward fused, because the logits are too large to keep.
@@ -164,7 +164,7 @@ impl ModelStage {
         // Gradients are of the mean loss over the step's tokens or, in a private run, over each
         // sequence's own.
         let scale = (1.0 / self.micro_batches.tokens_per_gradient as f64) as f32;
-        pass.head_forward_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
+        pass.head_backward(weights, scale, acts, &mut self.scratch, grads, start)?;
         let Some(losses) = &mut self.losses else { unreachable!("the head is here") };
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();
         let losses = losses.view_mut().rows(rows);
@@ -206,8 +206,11 @@ impl ModelStage {
 
     /// The boundaries before and after this stage.
     pub fn boundaries(&self) -> [Boundary; 2] {
-        let (stream, layers) = (&self.scratch.sublayer_out, &self.spec.layers);
-        [layers.start, layers.end].map(|at| Boundary::new(stream, self.context.dims().is_cut(at)))
+        let ActivationSpec { sequences, seq_len, ref layers, precision, .. } = self.spec;
+        let dims = self.context.dims();
+        let shape = [sequences * seq_len, dims.width];
+        let dtype = precision.activation_dtype();
+        [layers.start, layers.end].map(|at| Boundary::new(dtype, shape, dims.is_cut(at)))
     }
 
     /// The residual stream before the first block.

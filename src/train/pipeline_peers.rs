@@ -10,7 +10,7 @@ use super::Error;
 use crate::collective::{Communicator, Request};
 use crate::ops::{Kernels, OpError, cut, elementwise};
 use crate::parallel::Mesh;
-use crate::tensor::{HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
+use crate::tensor::{DType, HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MessageKind {
@@ -42,10 +42,10 @@ pub(super) struct Boundary {
 }
 
 impl Boundary {
-    /// For tensors like `stream (N, C)`.
-    pub fn new(stream: &Tensor, is_cut: bool) -> Self {
-        let packed = cut::packed_bytes(stream.shape()[0], stream.shape()[1]);
-        Self { bytes: if is_cut { packed } else { stream.size_bytes() }, is_cut }
+    /// For a residual stream of `dtype` and of the shape `(N, C)`.
+    pub fn new(dtype: DType, [n, c]: [usize; 2], is_cut: bool) -> Self {
+        let bytes = if is_cut { cut::packed_bytes(n, c) } else { n * c * dtype.size_bytes() };
+        Self { bytes, is_cut }
     }
 }
 

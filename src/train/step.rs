@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::decision::{StepMeans, StepSums, StepUpdate};
 use super::loss_spike::SpikeDecision;
 use super::non_finite::find_non_finite;
 use super::step_reduction::StepTotals;
@@ -9,8 +10,7 @@ use super::update::WeightSteps;
 use super::{Error, SpanRate, StopReasons, Trainer};
 use crate::crypto::Hash;
 use crate::data::{Batch, DataError};
-use crate::optim::GradNorm;
-use crate::{ops, optim};
+use crate::ops;
 
 impl Trainer {
     /// Runs one optimizer step on this rank's sequences ([`Self::sequences`]) of the batch, and
@@ -89,43 +89,41 @@ impl Trainer {
         // 3. Loss and gradient norm of the whole batch, the same on all ranks.
         let StepTotals { stop, targets, loss, norm, digest } =
             self.reduce_totals(targets, losses, stop)?;
-        // Backward divided by the number of all targets, since no rank knew yet how many count.
-        // A private gradient must not depend on the mask of another sequence, so it stays as it is.
-        let (is_private, divisor) = (self.plan.privacy.is_on(), targets.max(1) as f64);
-        let all_targets = self.stage.micro_batches.tokens_per_gradient as f64;
-        let rescale = if is_private { 1.0 } else { all_targets / divisor };
-        let (loss, norm) = (loss / divisor, GradNorm(norm.0 * rescale));
-        if !(loss.is_finite() && norm.0.is_finite()) {
+        let tokens_per_gradient = self.stage.micro_batches.tokens_per_gradient;
+        let sums = StepSums { loss, grad_norm: norm, targets, tokens_per_gradient };
+        let Some(means) = StepMeans::new(&self.plan, sums) else {
             let place = find_non_finite(self, batch)?;
             return Err(Error::NonFinite { step, place });
-        }
+        };
         self.gradient_digest = digest;
 
-        // 4. Skip the update on a loss spike. The detector's state is in hashes that others see,
-        //    so it must not see the loss of a private step, which has no noise.
-        let decision = match (is_private, targets) {
-            (true, _) => self.guard.judge(0.0, norm.0),
-            // Its loss and gradient are zero, which would distort the statistics.
-            (false, 0) => SpikeDecision::Apply,
-            (false, _) => self.guard.judge(loss, norm.0),
-        };
+        // 4. Skip the update on a loss spike, or clip the gradient.
+        let (decision, update) = means.decide(&self.plan, self.done, &mut self.guard);
 
-        // 5. The optimizer, with the gradient clipped.
+        // 5. The optimizer.
         let scheduled = || self.plan.optim.learning_rate(self.done, self.plan.train.steps);
         let lr = self.rate.map_or_else(scheduled, |rate| rate.lr);
-        if decision == SpikeDecision::Apply {
-            let updates = self.done - self.guard.skipped();
-            let clip = optim::clip_scale(norm, self.plan.optim.clip) * rescale as f32;
+        if let Some(StepUpdate { updates, grad_scale }) = update {
             let steps = match self.rate {
-                Some(rate) => WeightSteps::in_span(&self.plan.optim, updates, rate, clip),
-                None => WeightSteps::new(&self.plan, updates, lr, clip),
+                Some(rate) => WeightSteps::in_span(&self.plan.optim, updates, rate, grad_scale),
+                None => WeightSteps::new(&self.plan, updates, lr, grad_scale),
             };
             self.state.update(kernels.as_ref(), &steps, &self.stage.gradients, &mut self.comm)?;
         }
 
         self.done = step;
         let (duration, exchange) = (started.elapsed(), self.comm.take_waited());
-        Ok(StepOutcome { step, loss, lr, grad_norm: norm.0, decision, stop, duration, exchange })
+        let StepMeans { loss, grad_norm, .. } = means;
+        Ok(StepOutcome {
+            step,
+            loss,
+            lr,
+            grad_norm: grad_norm.0,
+            decision,
+            stop,
+            duration,
+            exchange,
+        })
     }
 
     /// Adds the targets, losses and squared gradients of all ranks.

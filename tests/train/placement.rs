@@ -1,8 +1,11 @@
 //! Tests the placement of layers on stages against every possible division of small models, and the
 //! predicted memory and time.
 
+use std::sync::atomic::AtomicU64;
+
+use neuroshard::backend::cpu::{Cpu, SimdLevel};
 use neuroshard::model::{
-    ActivationMode, ActivationSpec, BlockActivations, Dims, MicroBatchActivations, Scratch,
+    ActivationMode, ActivationSizes, ActivationSpec, Dims, MicroBatchActivations, Scratch,
     WeightSizes,
 };
 use neuroshard::ops::{DeviceMemory, Precision, TensorCore};
@@ -11,9 +14,10 @@ use neuroshard::parallel::{
     Config, Forecast, HostState, MachineSpeeds, MemoryBudget, PlacementInput, RankMemory,
     RankPosition, StageCosts, TrainingJob, Zero, find_fastest, memory_of_ranks, place,
 };
-use neuroshard::tensor::Tensor;
-use neuroshard::{backend, collective, model, parallel};
+use neuroshard::{collective, model, parallel};
 use proptest::prelude::*;
+
+use crate::fake_device::FakeDevice;
 
 pub fn dims(layers: usize, vocab: usize, tied: bool) -> Dims {
     let (layers, vocab, tied) = (Some(layers), Some(vocab), Some(tied));
@@ -339,18 +343,6 @@ fn rounded_weights_are_those_that_passes_read() {
 
 #[test]
 fn activations_are_those_that_a_stage_allocates() {
-    let kernels = backend::select(&backend::Config::cpu()).unwrap();
-    let bytes = |tensor: &Tensor| tensor.size_bytes() as u64;
-    let of_block = |acts: &BlockActivations| {
-        let BlockActivations { attn_norm, attn_rstd, qkv, heads, lse, .. } = acts;
-        let BlockActivations { ffn_norm, ffn_rstd, ffn_in, swiglu, .. } = acts;
-        [attn_norm, attn_rstd, qkv, heads, lse, ffn_norm, ffn_rstd, ffn_in, swiglu]
-            .map(bytes)
-            .iter()
-            .sum::<u64>()
-            + acts.qk_norm.as_ref().map_or(0, |norm| bytes(&norm.inp) + bytes(&norm.rstd))
-    };
-    let all = |tensors: &[Tensor]| tensors.iter().map(bytes).sum::<u64>();
     for (nth, activation_mode) in
         [ActivationMode::Stored, ActivationMode::Recomputed, ActivationMode::ForwardOnly]
             .repeat(2)
@@ -379,29 +371,38 @@ fn activations_are_those_that_a_stage_allocates() {
                 activation_mode,
                 precision,
             };
-            let acts = MicroBatchActivations::new(kernels.as_ref(), &job.dims, &spec).unwrap();
-            let shared = Scratch::new(kernels.as_ref(), &job.dims, &spec).unwrap();
-            let mut kept = [&acts.tokens, &acts.targets, &acts.losses].map(bytes).iter().sum();
-            kept += all(&acts.residuals) + all(&acts.residual_mid) + all(&shared.residual_mid);
-            kept += acts.blocks.iter().chain(&shared.blocks).map(of_block).sum::<u64>();
-            kept += bytes(&shared.sublayer_out) + shared.qkv.size_bytes() as u64;
-            let mut logits = 0;
-            if let Some(head) = &shared.head {
-                kept += bytes(&head.final_norm) + bytes(&head.final_rstd);
-                logits = bytes(&head.logits);
-            }
-            let gradients = shared.backward.as_ref().map_or(0, |b| {
-                let all = [&b.dnorm, &b.dqkv, &b.dheads, &b.dffn_in, &b.dswiglu];
-                all.map(bytes).iter().sum()
-            });
+            let cpu = Cpu::new(SimdLevel::PORTABLE, 1).unwrap();
+            let device = FakeDevice(cpu, AtomicU64::new(0));
+            MicroBatchActivations::new(&device, &job.dims, &spec).unwrap();
+            Scratch::new(&device, &job.dims, &spec).unwrap();
             let layers = layers.len();
             let need =
                 RankMemory::predict(&job, &RankPosition { stages, stage, layers, dp_size: 1 });
-            let predicted = (need.activations, need.logits, need.scratch);
             assert_eq!(
-                predicted,
-                (kept, logits, gradients),
+                need.activations + need.logits + need.scratch,
+                device.1.into_inner(),
                 "{activation_mode:?} {stage} of {stages}"
+            );
+        }
+    }
+}
+
+/// The sizes follow from the model's program. This catches a buffer plan that wastes memory.
+#[test]
+fn activation_sizes_match_their_closed_forms() {
+    for (qkv_bias, qk_norm) in [(false, false), (true, false), (false, true)] {
+        let dims = Dims { qkv_bias, qk_norm, head_dim: 10, ..dims(3, 40_000, false) };
+        let [c, f, w, hd] = [dims.width, dims.ffn, dims.qkv_width(), dims.heads_width()];
+        let normed_heads = if qk_norm { dims.heads + dims.kv_heads } else { 0 };
+        for (precision, each) in [(Precision::F32, 4), (Precision::Tc(TensorCore::Hopper), 2)] {
+            let block = each * (3 * c + w + hd + 3 * f + normed_heads * dims.head_dim)
+                + 4 * (2 + dims.heads + normed_heads);
+            let per_token = [block, each * c + 4, each * c, each * (c + w + hd + 3 * f)];
+            let sizes = ActivationSizes::new(&dims, precision, 3, 7);
+            assert_eq!(
+                [sizes.block, sizes.head, sizes.temporaries, sizes.gradients],
+                per_token.map(|bytes| 3 * 7 * bytes as u128),
+                "{precision:?} {dims:?}"
             );
         }
     }

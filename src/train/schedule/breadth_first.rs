@@ -70,7 +70,7 @@ fn head(state: &mut State, stage: &mut ModelStage, comm: &mut Comm) -> Result<()
         comm.gather_weights(state, b)?;
     }
     for micro in 0..stage.micro_batches.count {
-        stage.final_norm(micro, state)?;
+        stage.head_forward(micro, state)?;
         stage.head(micro, state)?;
         stage.gradients.finish_micro_batch(layout.head(), micro, &mut comm.buckets)?;
     }

@@ -46,8 +46,7 @@ pub(super) fn forward(
         stage.forward(micro, layout.layers(), None, state)?;
         return comm.peers.send_activations(stage.last_residual(micro));
     }
-    let final_norm = state.head_weights().final_norm;
-    stage.forward(micro, layout.layers(), Some(final_norm), state)?;
+    stage.forward(micro, layout.layers(), Some(state.head_weights()), state)?;
     stage.head(micro, state)?;
     stage.gradients.finish_micro_batch(layout.head(), micro, &mut comm.buckets)
 }

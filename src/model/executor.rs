@@ -1,0 +1,313 @@
+//! The training executor: runs the operation lists of `program/` on one micro-batch, forward and
+//! backward, in preallocated buffers.
+
+use super::activations::{MicroBatchActivations, Scratch};
+use super::buffer_plan::BufferId;
+use super::head::LmHead;
+use super::pass::Pass;
+use super::program::{BackwardOp, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
+use super::qkv::{QkNormActivations, QkvScratch};
+use super::workspace::{Frame, Storage, Workspace};
+use super::{ModelError, WithContext};
+use crate::ops::matmul::AccumulatorInit;
+use crate::ops::{OpError, attention, elementwise, matmul, rmsnorm, rope, swiglu};
+use crate::tensor::Tensor;
+
+/// Runs blocks and the head on the activations of a micro-batch.
+pub(super) struct Executor<'a> {
+    pass: Pass<'a>,
+    pub workspace: Workspace<'a>,
+    pub lm_head: LmHead<'a>,
+    qkv: &'a mut QkvScratch,
+    /// The block that is running, or the number of blocks for the head.
+    layer: usize,
+    frames: Frames,
+}
+
+/// The gradients of the weights of a block or of the head.
+pub(super) struct WeightGradients<'a> {
+    /// By [`WeightId`].
+    pub tensors: Vec<&'a mut Tensor>,
+    /// Whether those of matrices and biases are overwritten. Those of norms always accumulate.
+    pub start: AccumulatorInit,
+}
+
+impl<'a> Executor<'a> {
+    /// An executor that starts at block `layer`, or at the head if that is the number of blocks.
+    pub fn new(
+        pass: Pass<'a>,
+        layer: usize,
+        acts: &'a mut MicroBatchActivations,
+        scratch: &'a mut Scratch,
+    ) -> Self {
+        let blocks = if acts.blocks.is_empty() { &mut scratch.block } else { &mut acts.blocks };
+        let frames = Frames {
+            first_layer: acts.first_layer,
+            streams: acts.residuals.len(),
+            block_tensors: blocks.len(),
+        };
+        let storage = Storage {
+            streams: &mut acts.residuals,
+            blocks,
+            head: &mut scratch.head,
+            temporaries: &mut scratch.temporaries,
+            gradients: &mut scratch.gradients,
+        };
+        let lm_head = LmHead {
+            kernels: pass.kernels,
+            precision: pass.precision,
+            logits: scratch.logits.as_mut(),
+            targets: &acts.targets,
+            losses: &mut acts.losses,
+            loss_scale: 1.0,
+        };
+        let workspace = Workspace::new(pass.kernels, storage, frames.get(&pass, layer));
+        Self { pass, workspace, lm_head, qkv: &mut scratch.qkv, layer, frames }
+    }
+
+    /// Continues with block `layer`, or with the head if that is the number of blocks.
+    pub fn enter(&mut self, layer: usize) {
+        self.layer = layer;
+        self.workspace.frame = self.frames.get(&self.pass, layer);
+    }
+
+    /// Runs `ops` of the current list. A final addition stays pending; see [`Workspace::flush`].
+    pub fn forward(&mut self, ops: &[Op], weights: &[&Tensor]) -> Result<(), ModelError> {
+        for op in ops {
+            self.forward_op(op, weights).with_context(|| self.place(op.kind.label()))?;
+        }
+        Ok(())
+    }
+
+    /// Runs the backward pass of the current list, `list`. The gradient of the stream is that of
+    /// its output on entry, and that of its input on exit.
+    pub fn backward(
+        &mut self,
+        list: &OpList,
+        weights: &[&Tensor],
+        grads: &mut WeightGradients<'_>,
+    ) -> Result<(), ModelError> {
+        for op in &list.backward {
+            let (label, result) = match *op {
+                BackwardOp::Gradient(ref gradient) => {
+                    (gradient.op.kind.label(), self.backward_op(gradient, weights, grads))
+                }
+                BackwardOp::Sum { a, b, sum } => ("sum", self.sum(a, b, sum)),
+            };
+            result.with_context(|| self.place(label) + " backward")?;
+        }
+        let moved = self.workspace.move_to(list.dinput, BufferId::StreamGradient);
+        moved.with_context(|| self.place("input gradient"))
+    }
+
+    /// Such as `block 3, ffn_in`.
+    pub fn place(&self, label: &str) -> String {
+        if self.layer == self.pass.dims.layers {
+            return label.to_owned();
+        }
+        format!("block {}, {label}", self.layer)
+    }
+
+    fn forward_op(&mut self, op: &Op, weights: &[&Tensor]) -> Result<(), OpError> {
+        let Self { pass, workspace, qkv: qkv_scratch, lm_head, .. } = self;
+        let Pass { kernels, precision, dims, .. } = *pass;
+        match op.kind {
+            OpKind::RmsNorm(weight) => workspace.rmsnorm(op, weights[weight.index], dims.norm_eps),
+            OpKind::Linear(weight, _) => {
+                let [out, inp] = workspace.get([op.out, op.inp])?;
+                let args = matmul::Forward {
+                    out: out.view_mut(),
+                    inp: inp.view(),
+                    weight: weights[weight.index].view(),
+                    precision,
+                };
+                matmul::forward(kernels, args)
+            }
+            OpKind::QkvBias(bias) => {
+                let qkv = workspace.in_place(op.inp, op.out)?;
+                qkv_scratch.bias().forward(kernels, weights[bias.index], qkv)
+            }
+            OpKind::QkNorm(norms) => {
+                workspace.in_place(op.inp, op.out)?;
+                let [qkv, inp, rstd] = workspace.get([op.out, op.extra(0), op.extra(1)])?;
+                let norms = norms.map(|norm| weights[norm.index]);
+                qkv_scratch.norm().forward(kernels, norms, qkv, QkNormActivations { inp, rstd })
+            }
+            OpKind::Rope => {
+                pass.rotate(workspace.in_place(op.inp, op.out)?, rope::Direction::Forward)
+            }
+            OpKind::Attention => {
+                let [out, lse, qkv] = workspace.get([op.out, op.extra(0), op.inp])?;
+                let args = attention::Forward {
+                    out: out.view_mut(),
+                    lse: lse.view_mut(),
+                    qkv: qkv.view(),
+                    extents: pass.extents(),
+                    precision,
+                };
+                attention::forward(kernels, args)
+            }
+            OpKind::SwiGlu => {
+                let [out, inp] = workspace.get([op.out, op.inp])?;
+                swiglu::forward(kernels, swiglu::Forward { out: out.view_mut(), inp: inp.view() })
+            }
+            OpKind::Add(residual) => workspace.add(op, residual),
+            OpKind::LmHead(weight) => {
+                let [inp] = workspace.get([op.inp])?;
+                lm_head.losses(inp, weights[weight.index])
+            }
+        }
+    }
+
+    fn backward_op(
+        &mut self,
+        gradient: &OpGradient,
+        weights: &[&Tensor],
+        grads: &mut WeightGradients<'_>,
+    ) -> Result<(), OpError> {
+        let OpGradient { op, dout, dinp, .. } = *gradient;
+        let kernels = self.pass.kernels;
+        match op.kind {
+            OpKind::RmsNorm(weight) => {
+                self.rmsnorm_backward(gradient, weights[weight.index], grads.tensors[weight.index])
+            }
+            OpKind::Linear(weight, _) => {
+                let dweight = &mut *grads.tensors[weight.index];
+                self.linear_backward(gradient, weights[weight.index], dweight, grads.start)
+            }
+            OpKind::QkvBias(bias) => {
+                let dqkv = self.workspace.in_place(dout, dinp)?;
+                self.qkv.bias().backward(kernels, dqkv, grads.tensors[bias.index], grads.start)
+            }
+            OpKind::QkNorm(norms) => {
+                self.workspace.in_place(dout, dinp)?;
+                let [dqkv, inp, rstd] = self.workspace.get([dinp, op.extra(0), op.extra(1)])?;
+                let scales = norms.map(|norm| weights[norm.index]);
+                let saved = QkNormActivations { inp, rstd };
+                self.qkv.norm().backward(kernels, scales, saved, dqkv, grads.pair(norms))
+            }
+            OpKind::Rope => {
+                self.pass.rotate(self.workspace.in_place(dout, dinp)?, rope::Direction::Inverse)
+            }
+            OpKind::Attention => self.attention_backward(gradient),
+            OpKind::SwiGlu => {
+                let [dinp, dout, inp] = self.workspace.get([dinp, dout, op.inp])?;
+                let args =
+                    swiglu::Backward { dinp: dinp.view_mut(), dout: dout.view(), inp: inp.view() };
+                swiglu::backward(kernels, args)
+            }
+            OpKind::Add(_) => unreachable!("the operands of a sum share its gradient"),
+            OpKind::LmHead(weight) => {
+                let [dinp, inp] = self.workspace.get([dinp, op.inp])?;
+                let dweight = &mut *grads.tensors[weight.index];
+                self.lm_head.backward(inp, weights[weight.index], dinp, dweight, grads.start)
+            }
+        }
+    }
+
+    fn rmsnorm_backward(
+        &mut self,
+        gradient: &OpGradient,
+        weight: &Tensor,
+        dweight: &mut Tensor,
+    ) -> Result<(), OpError> {
+        let OpGradient { op, dout, dinp, existing } = *gradient;
+        if let Some(existing) = existing {
+            self.workspace.in_place(existing, dinp)?;
+        }
+        let [dinp, dout, inp, rstd] = self.workspace.get([dinp, dout, op.inp, op.extra(0)])?;
+        if existing.is_none() {
+            elementwise::fill(self.pass.kernels, dinp.view_mut(), 0.0)?;
+        }
+        let args = rmsnorm::Backward {
+            dinp: dinp.view_mut(),
+            dweight: dweight.view_mut(),
+            dout: dout.view(),
+            inp: inp.view(),
+            weight: weight.view(),
+            rstd: rstd.view(),
+        };
+        rmsnorm::backward(self.pass.kernels, args)
+    }
+
+    fn linear_backward(
+        &mut self,
+        gradient: &OpGradient,
+        weight: &Tensor,
+        dweight: &mut Tensor,
+        start: AccumulatorInit,
+    ) -> Result<(), OpError> {
+        let Pass { kernels, precision, .. } = self.pass;
+        let OpGradient { op, dout, dinp, .. } = *gradient;
+        let [dinp, dout, inp] = self.workspace.get([dinp, dout, op.inp])?;
+        let args = matmul::BackwardInput {
+            dinp: dinp.view_mut(),
+            dout: dout.view(),
+            weight: weight.view(),
+            precision,
+        };
+        matmul::backward_input(kernels, args)?;
+        let args = matmul::BackwardWeight {
+            dweight: dweight.view_mut(),
+            dout: dout.view(),
+            inp: inp.view(),
+            precision,
+            start,
+        };
+        matmul::backward_weight(kernels, args)
+    }
+
+    fn attention_backward(&mut self, gradient: &OpGradient) -> Result<(), OpError> {
+        let OpGradient { op, dout, dinp, .. } = *gradient;
+        let [dqkv, dout, out, lse, qkv] =
+            self.workspace.get([dinp, dout, op.out, op.extra(0), op.inp])?;
+        let args = attention::Backward {
+            dqkv: dqkv.view_mut(),
+            dout: dout.view(),
+            out: out.view(),
+            lse: lse.view(),
+            qkv: qkv.view(),
+            extents: self.pass.extents(),
+            precision: self.pass.precision,
+        };
+        attention::backward(self.pass.kernels, args)
+    }
+
+    fn sum(&mut self, a: ValueId, b: ValueId, sum: ValueId) -> Result<(), OpError> {
+        self.workspace.in_place(a, sum)?;
+        let [sum, b] = self.workspace.get([sum, b])?;
+        elementwise::add(self.pass.kernels, sum.view_mut(), b.view())
+    }
+}
+
+impl WeightGradients<'_> {
+    fn pair(&mut self, weights: [WeightId; 2]) -> [&mut Tensor; 2] {
+        let Ok(pair) = self.tensors.get_disjoint_mut(weights.map(|weight| weight.index)) else {
+            unreachable!("a weight is used once")
+        };
+        pair.map(|tensor| &mut **tensor)
+    }
+}
+
+/// Locates each block and the head in the [`Storage`].
+#[derive(Clone, Copy)]
+struct Frames {
+    first_layer: usize,
+    streams: usize,
+    /// The saved values of all blocks of the range, or of one if the blocks share them.
+    block_tensors: usize,
+}
+
+impl Frames {
+    fn get<'a>(self, pass: &Pass<'a>, layer: usize) -> Frame<'a> {
+        let position = layer - self.first_layer;
+        let (plan, first_saved) = if layer == pass.dims.layers {
+            (&pass.buffers.head, self.block_tensors)
+        } else {
+            let plan = &pass.buffers.block;
+            (plan, position * plan.saved.len() % self.block_tensors)
+        };
+        let input = position % self.streams;
+        Frame { plan, input, output: (input + 1) % self.streams, first_saved }
+    }
+}

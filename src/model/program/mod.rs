@@ -1,0 +1,100 @@
+//! The model as data: the transformer block and the head, each described once as a list of
+//! operations.
+//!
+//! [`block`] and [`head`] write the forward lists. The backward lists follow from them, in reverse
+//! order. Three executors interpret the lists, and none of them knows the sequence:
+//!
+//! | executor | file | runs |
+//! |---|---|---|
+//! | training | `model/executor.rs` | forward and backward, in preallocated buffers |
+//! | decoding | `model/decoder.rs` | forward, with packed weights and a KV cache |
+//! | the judge of disputes | `dispute/model.rs` | forward and backward, any tile on its own |
+//!
+//! Buffers, recomputation and the memory forecast also follow from the lists
+//! (`model/buffer_plan.rs`). The embedding lookup and the cuts between blocks are not part of them.
+//!
+//! # Adding an operation
+//!
+//! 1. Add a variant to [`OpKind`], and apply it in [`block`] or [`head`]. If it has a weight, add a
+//!    line to [`BlockParams`].
+//! 2. Follow the compile errors. No `match` on [`OpKind`] has a wildcard, so they lead to
+//!    [`OpKind::signature`] and to every executor.
+//! 3. Add it to the f64 reference, `tests/reference/neurollm.rs`, which is independent on purpose.
+//!
+//! The tests then compare training with the reference, and decoding and the judge with training.
+//! A fraud proof refers to operations by position, so changing the lists of an existing
+//! architecture changes the protocol. Put a new operation behind an option of [`Dims`].
+
+mod list;
+mod op;
+
+pub use list::{BackwardOp, OpGradient, OpList};
+pub use op::{Op, OpKind, OpSignature, ValueId, ValueShape, WeightId};
+
+use super::config::Dims;
+use super::params::{BlockParams, HeadParams};
+use OpKind::{Add, Attention, Linear, LmHead, QkNorm, QkvBias, RmsNorm, Rope, SwiGlu};
+use list::Builder;
+
+/// A transformer block, from the residual stream `x (N, C)` to the next.
+fn block(p: &mut Builder, x: ValueId, w: &BlockParams<WeightId>) -> ValueId {
+    // Attention.
+    let normed = p.apply(RmsNorm(w.attn_norm), x);
+    let mut qkv = p.apply(Linear(w.qkv, ValueShape::Qkv), normed);
+    if let Some(bias) = w.qkv_bias {
+        qkv = p.apply(QkvBias(bias), qkv);
+    }
+    if let (Some(q_norm), Some(k_norm)) = (w.q_norm, w.k_norm) {
+        qkv = p.apply(QkNorm([q_norm, k_norm]), qkv);
+    }
+    let qkv = p.apply(Rope, qkv);
+    let heads = p.apply(Attention, qkv);
+    let out = p.apply(Linear(w.attn_out, ValueShape::Stream), heads);
+    let x = p.apply(Add(x), out);
+
+    // The feed-forward network.
+    let normed = p.apply(RmsNorm(w.ffn_norm), x);
+    let gates = p.apply(Linear(w.ffn_in, ValueShape::Gates), normed);
+    let hidden = p.apply(SwiGlu, gates);
+    let out = p.apply(Linear(w.ffn_out, ValueShape::Stream), hidden);
+    p.apply(Add(x), out)
+}
+
+/// The head, from the residual stream `x (N, C)` after the last block to the logits.
+fn head(p: &mut Builder, x: ValueId, w: &HeadParams<WeightId>) -> ValueId {
+    let normed = p.apply(RmsNorm(w.final_norm), x);
+    p.apply(LmHead(w.lm_head), normed)
+}
+
+/// The operations of a model. All of its blocks run the same list, each with its own weights.
+#[derive(Debug)]
+pub struct ModelProgram {
+    /// Its weights are those of [`BlockParams::into_vec`].
+    pub block: OpList,
+    /// Its weights are those of [`HeadParams::into_vec`]. Ends with [`OpKind::LmHead`].
+    pub head: OpList,
+}
+
+impl ModelProgram {
+    /// The program of the architecture that `dims` selects.
+    pub fn new(dims: &Dims) -> Self {
+        let block_weights = number_block_weights(dims);
+        let head_weights = HeadParams {
+            final_norm: WeightId { index: 0, name: "final_norm" },
+            lm_head: WeightId { index: 1, name: "lm_head" },
+        };
+        Self {
+            block: OpList::build(|p, x| block(p, x, &block_weights)),
+            head: OpList::build(|p, x| head(p, x, &head_weights)),
+        }
+    }
+}
+
+fn number_block_weights(dims: &Dims) -> BlockParams<WeightId> {
+    let mut count = 0;
+    let Ok(ids) = BlockParams::shapes(dims).try_map(|name, _| {
+        count += 1;
+        Ok::<_, std::convert::Infallible>(WeightId { index: count - 1, name })
+    });
+    ids
+}
