@@ -1,0 +1,218 @@
+//! The activations that the forward pass saves for the backward pass, allocated once.
+//! `buffer_plan.rs` decides which tensors there are.
+
+use std::ops::Range;
+
+use super::buffer_plan::TrainingBuffers;
+use super::config::Dims;
+use super::program::{ModelProgram, ValueShape};
+use super::qkv::QkvScratch;
+use crate::ops::{Kernels, OpError, Precision};
+use crate::tensor::{DType, Tensor};
+
+/// The activations of one micro-batch in a range of layers. They are stored from forward until
+/// backward.
+#[derive(Debug)]
+pub struct MicroBatchActivations {
+    /// Sequences (B).
+    pub sequences: usize,
+    /// Tokens in a sequence (T).
+    pub seq_len: usize,
+    /// Number of the range's first block in the whole model.
+    pub first_layer: usize,
+    /// `(N)`.
+    pub tokens: Tensor,
+    /// `(N)`.
+    pub targets: Tensor,
+    /// `(N)`: the loss of each token, in nats.
+    pub losses: Tensor,
+    /// `(N, C)`: the residual stream before each block of the range, and after the last. If only
+    /// forward runs, there are two, used alternately. In backward the last one holds the gradient
+    /// of the stream.
+    pub residuals: Vec<Tensor>,
+    pub(super) mode: ActivationMode,
+    /// The saved values of each block in turn. Empty if all blocks share those in [`Scratch`].
+    pub(super) blocks: Vec<Tensor>,
+}
+
+/// Memory that all micro-batches share, because its content is not needed afterwards.
+#[derive(Debug)]
+pub struct Scratch {
+    /// The saved values of one block, if micro-batches do not store their own.
+    pub(super) block: Vec<Tensor>,
+    /// The saved values of the head. Empty if another stage has it.
+    pub(super) head: Vec<Tensor>,
+    /// `(R, V)`: the logits of some rows at a time. `None` if another stage has the head.
+    pub(super) logits: Option<Tensor>,
+    /// Values of the forward pass that are not saved.
+    pub(super) temporaries: Vec<Tensor>,
+    /// Gradients of activations. Empty if only forward runs.
+    pub(super) gradients: Vec<Tensor>,
+    pub(super) qkv: QkvScratch,
+}
+
+/// The activations of one micro-batch, and scratch memory, for the whole model.
+#[derive(Debug)]
+pub struct Activations {
+    /// The stored activations.
+    pub micro_batch: MicroBatchActivations,
+    /// Memory whose content is not kept.
+    pub scratch: Scratch,
+}
+
+/// The shape of a micro-batch, and a range of layers.
+#[derive(Clone, Debug)]
+pub struct ActivationSpec {
+    /// Sequences (B).
+    pub sequences: usize,
+    /// Tokens in a sequence (T).
+    pub seq_len: usize,
+    /// The blocks of the range.
+    pub layers: Range<usize>,
+    /// Which activations are stored.
+    pub activation_mode: ActivationMode,
+    /// The profile.
+    pub precision: Precision,
+}
+
+/// Which activations are stored for backward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ActivationMode {
+    /// None, because only forward runs. For evaluation.
+    ForwardOnly,
+    /// All.
+    Stored,
+    /// Only the residual stream; backward recomputes each block (activation checkpointing).
+    Recomputed,
+}
+
+impl MicroBatchActivations {
+    /// Allocates memory for one micro-batch of this shape.
+    pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
+        let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
+        let n = sequences * seq_len;
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
+        let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
+        let stored = if activation_mode == ActivationMode::Stored { layers.len() } else { 0 };
+        let streams =
+            if activation_mode == ActivationMode::ForwardOnly { 2 } else { layers.len() + 1 };
+        Ok(Self {
+            sequences,
+            seq_len,
+            first_layer: layers.start,
+            tokens: kernels.zeros(DType::U32, &[n])?,
+            targets: kernels.zeros(DType::U32, &[n])?,
+            losses: kernels.zeros(DType::F32, &[n])?,
+            residuals: zeros(&vec![ValueShape::Stream; streams])?,
+            mode: activation_mode,
+            blocks: zeros(&buffers.block.saved.repeat(stored))?,
+        })
+    }
+
+    /// The device memory of all its tensors.
+    pub fn size_bytes(&self) -> usize {
+        let per_token = [&self.tokens, &self.targets, &self.losses];
+        self.residuals.iter().chain(&self.blocks).chain(per_token).map(Tensor::size_bytes).sum()
+    }
+
+    /// Rows: `N = B·T`.
+    pub fn rows(&self) -> usize {
+        self.sequences * self.seq_len
+    }
+
+    /// Index in `residuals` of the stream before block `layer`.
+    pub fn residual_index(&self, layer: usize) -> usize {
+        (layer - self.first_layer) % self.residuals.len()
+    }
+}
+
+impl Scratch {
+    /// Allocates memory for micro-batches of this shape.
+    pub fn new(kernels: &dyn Kernels, dims: &Dims, spec: &ActivationSpec) -> Result<Self, OpError> {
+        let ActivationSpec { sequences, seq_len, ref layers, activation_mode, precision } = *spec;
+        let n = sequences * seq_len;
+        let buffers = TrainingBuffers::new(&ModelProgram::new(dims));
+        let zeros = |shapes: &[_]| allocate(kernels, dims, precision, sequences, seq_len, shapes);
+        let zeros_if = |is_needed, shapes| zeros(if is_needed { shapes } else { &[] });
+        let has_head = layers.end == dims.layers;
+        let has_backward = activation_mode != ActivationMode::ForwardOnly;
+        let logits_shape = [logit_rows(dims, precision, n), dims.vocab];
+        let logits = has_head.then(|| kernels.zeros(precision.activation_dtype(), &logits_shape));
+        Ok(Self {
+            block: zeros_if(activation_mode != ActivationMode::Stored, &buffers.block.saved)?,
+            head: zeros_if(has_head, &buffers.head.saved)?,
+            logits: logits.transpose()?,
+            temporaries: zeros(&buffers.shared.temporaries)?,
+            gradients: zeros_if(has_backward, &buffers.shared.gradients)?,
+            qkv: QkvScratch::new(kernels, dims, precision, n)?,
+        })
+    }
+
+    /// The device memory of all its tensors.
+    pub fn size_bytes(&self) -> usize {
+        let Self { block, head, logits, temporaries, gradients, qkv } = self;
+        let tensors = [block, head, temporaries, gradients].into_iter().flatten().chain(logits);
+        tensors.map(Tensor::size_bytes).sum::<usize>() + qkv.size_bytes()
+    }
+}
+
+impl Activations {
+    /// Allocates memory for `sequences` sequences of `seq_len` tokens, for the whole model.
+    pub fn new(
+        kernels: &dyn Kernels,
+        dims: &Dims,
+        precision: Precision,
+        (sequences, seq_len): (usize, usize),
+        activation_mode: ActivationMode,
+    ) -> Result<Self, OpError> {
+        let spec = ActivationSpec {
+            sequences,
+            seq_len,
+            layers: 0..dims.layers,
+            activation_mode,
+            precision,
+        };
+        let micro_batch = MicroBatchActivations::new(kernels, dims, &spec)?;
+        Ok(Self { micro_batch, scratch: Scratch::new(kernels, dims, &spec)? })
+    }
+
+    /// `(N)`: the loss of each token, in nats.
+    pub fn losses(&self) -> &Tensor {
+        &self.micro_batch.losses
+    }
+}
+
+/// Rows of logits per chunk, trading memory against matmul speed. In most profiles it does not
+/// affect results, because a weight gradient is one chain over all rows. The tc profile adds one
+/// sum per call, so docs/ARITHMETIC.md fixes the number there.
+pub fn logit_rows(dims: &Dims, precision: Precision, rows: usize) -> usize {
+    let at_most = match precision {
+        Precision::F32 | Precision::Bf16 => (LOGIT_ELEMENTS / dims.vocab).max(MIN_LOGIT_ROWS),
+        Precision::Tc(_) => TC_LOGIT_ROWS,
+    };
+    at_most.min(rows).max(1)
+}
+
+/// A tensor for each of `shapes`, for `sequences` sequences of `seq_len` tokens.
+pub(super) fn allocate(
+    kernels: &dyn Kernels,
+    dims: &Dims,
+    precision: Precision,
+    sequences: usize,
+    seq_len: usize,
+    shapes: &[ValueShape],
+) -> Result<Vec<Tensor>, OpError> {
+    let zeros = |shape: &ValueShape| {
+        let (dtype, extents) = shape.resolve(dims, precision, sequences, seq_len);
+        kernels.zeros(dtype, &extents)
+    };
+    shapes.iter().map(zeros).collect()
+}
+
+/// Maximum number of logits at a time (32 MiB).
+const LOGIT_ELEMENTS: usize = 8 << 20;
+/// With fewer rows, matmuls are slow.
+const MIN_LOGIT_ROWS: usize = 256;
+/// Maximum number of rows of logits in one call of the tc profile (docs/ARITHMETIC.md, section
+/// 16.4).
+pub const TC_LOGIT_ROWS: usize = 8192;
