@@ -7,8 +7,7 @@
 use std::ops::Range;
 
 use super::config::Dims;
-use super::head::HeadParams;
-use super::params::{BlockParams, Params, is_embedding, is_norm};
+use super::params::{BlockParams, HeadParams, Params, is_embedding, is_norm};
 use crate::ops::{Kernels, OpError, elementwise};
 use crate::tensor::{DType, Tensor};
 
