@@ -236,3 +236,76 @@ impl<'a> Pool<'a> {
 
 /// The end of the lifetime of a value that the caller keeps.
 const AFTER_THE_LIST: usize = usize::MAX;
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::model::program::{OpKind, WeightId};
+
+    /// A chain of operations with skip connections. Each choice is a kind and an earlier value.
+    fn random_list(choices: &[(usize, usize)]) -> OpList {
+        let weight = WeightId { index: 0, name: "weight" };
+        OpList::build(|p, input| {
+            let mut earlier = vec![input];
+            let mut x = p.apply(OpKind::RmsNorm(weight), input);
+            for &(kind, skip) in choices {
+                let kinds = [
+                    OpKind::RmsNorm(weight),
+                    OpKind::Linear(weight, ValueShape::Stream),
+                    OpKind::Rope,
+                    OpKind::QkNorm([weight; 2]),
+                    OpKind::Attention,
+                    OpKind::Add(earlier[skip % earlier.len()]),
+                ];
+                earlier.push(x);
+                x = p.apply(kinds[kind], x);
+            }
+            x
+        })
+    }
+
+    /// Runs `accesses` on buffers that hold the ids of values, and checks every read.
+    fn simulate(plan: &BufferPlan, memory: &mut Vec<(BufferId, ValueId)>, accesses: &[Access]) {
+        for access in accesses {
+            for value in &access.reads {
+                assert!(memory.contains(&(plan.buffer(*value), *value)), "{value:?} is lost");
+            }
+            for value in &access.writes {
+                let buffer = plan.buffer(*value);
+                let aliases: Vec<_> =
+                    access.reads.iter().filter(|read| plan.buffer(**read) == buffer).collect();
+                assert!(aliases.is_empty() || aliases == Vec::from_iter(&access.in_place));
+                memory.retain(|(other, _)| *other != buffer);
+                memory.push((buffer, *value));
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_value_is_overwritten_before_its_last_read(
+            choices in prop::collection::vec((0..6usize, 0..16usize), 0..12),
+        ) {
+            let list = random_list(&choices);
+            let forward: Vec<_> = list.forward.iter().map(Access::forward).collect();
+            let backward: Vec<_> = list.backward.iter().map(Access::backward).collect();
+            let input = (BufferId::Input, OpList::INPUT);
+
+            let plan = BufferPlan::for_inference(&list, &mut SharedBuffers::default());
+            simulate(&plan, &mut vec![input], &forward);
+
+            let plan = BufferPlan::for_training(&list, &mut SharedBuffers::default());
+            for ops in [list.forward.len(), list.recomputation().len()] {
+                let mut memory = vec![input];
+                simulate(&plan, &mut memory, &forward[..ops]);
+                // Other lists and micro-batches run between the two passes.
+                memory.retain(|(it, _)| matches!(it, BufferId::Input | BufferId::Saved(_)));
+                memory.push((BufferId::StreamGradient, list.doutput));
+                simulate(&plan, &mut memory, &backward);
+                prop_assert!(memory.contains(&(plan.buffer(list.dinput), list.dinput)));
+            }
+        }
+    }
+}

@@ -60,7 +60,7 @@ impl OpList {
     ///
     /// # Panics
     /// If the result of an operation does not contribute to the output.
-    pub(super) fn build(describe: impl FnOnce(&mut Builder, ValueId) -> ValueId) -> Self {
+    pub(in crate::model) fn build(describe: impl FnOnce(&mut Builder, ValueId) -> ValueId) -> Self {
         let mut builder = Builder { shapes: vec![ValueShape::Stream], forward: Vec::new() };
         let output = describe(&mut builder, Self::INPUT);
         let Builder { shapes, forward } = builder;
@@ -87,7 +87,7 @@ impl OpList {
 }
 
 /// Collects the operations of a forward pass.
-pub(super) struct Builder {
+pub(in crate::model) struct Builder {
     shapes: Vec<ValueShape>,
     forward: Vec<Op>,
 }
