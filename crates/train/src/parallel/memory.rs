@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde::Serialize;
 
+use super::activations::JobActivations;
 use super::config::Zero;
 use super::matrices::muon_bytes;
-use super::pipeline::micro_batches_ahead;
 use super::tree::tree_values;
 use super::zero::BLOCK_ELEMENTS;
 use crate::model::{ActivationMode, ActivationSizes, BlockParams, Dims, WeightSizes};
@@ -120,7 +120,7 @@ impl RankPosition {
         self.stage == 0
     }
 
-    fn is_last(&self) -> bool {
+    pub(super) fn is_last(&self) -> bool {
         self.stage + 1 == self.stages
     }
 }
@@ -152,31 +152,6 @@ impl TrainingJob {
     /// only one layer needs full gradients at a time.
     pub fn is_breadth_first(&self) -> bool {
         self.zero >= Zero::Gradients
-    }
-
-    /// Number of micro-batches whose activations a rank holds at once: a wave, or in a pipeline
-    /// one more than it runs ahead.
-    pub fn micro_batches_in_flight(&self, position: &RankPosition) -> usize {
-        if self.activation_mode == ActivationMode::ForwardOnly {
-            return 1;
-        }
-        let ahead = micro_batches_ahead(position.stages - 1 - position.stage, self.pipeline_slack);
-        let ahead = (ahead + 1).min(self.micro_batches(position.dp_size));
-        ahead.max(self.wave(position).micro_batches)
-    }
-
-    /// Bytes of the activations that forward keeps for each micro-batch in flight.
-    pub(super) fn micro_batch_bytes(&self, position: &RankPosition) -> u128 {
-        let (sequences, layers) = (self.micro_batch_sequences, position.layers as u128);
-        let acts = ActivationSizes::new(&self.dims, self.precision, sequences, self.seq_len);
-        let kept = match self.activation_mode {
-            // The residual stream alternates between two tensors.
-            ActivationMode::ForwardOnly => 2 * acts.residual,
-            ActivationMode::Stored => layers * (acts.block + acts.residual) + acts.residual,
-            ActivationMode::Recomputed => (layers + 1) * acts.residual,
-        };
-        // Each micro-batch has tokens, targets and losses.
-        kept + 3 * acts.tokens
     }
 }
 
@@ -290,27 +265,35 @@ impl Buckets {
 impl RankMemory {
     /// Predicts what a rank at `position` needs for `job`.
     pub fn predict(job: &TrainingJob, position: &RankPosition) -> Self {
-        let (dims, precision) = (&job.dims, job.precision);
-        let acts = ActivationSizes::new(dims, precision, job.micro_batch_sequences, job.seq_len);
+        Self::predict_with(job, position, &JobActivations::new(job))
+    }
+
+    /// Like [`Self::predict`], with `sizes` computed from `job` in advance.
+    pub(super) fn predict_with(
+        job: &TrainingJob,
+        position: &RankPosition,
+        sizes: &JobActivations,
+    ) -> Self {
+        let acts = &sizes.micro_batch;
         let trains = job.activation_mode != ActivationMode::ForwardOnly;
         let mut memory = Self {
-            activations: bounded(activations(job, position, &acts)),
+            activations: bounded(job.activation_bytes(position, acts)),
             scratch: bounded(if trains { acts.gradients } else { 0 }),
             logits: bounded(if position.is_last() { acts.logits } else { 0 }),
             packing: bounded(acts.packing),
             program: PROGRAM_BYTES + bytes(job.seq_len as u128 * job.dims.head_dim as u128),
             ..Self::default()
         };
-        memory.add_state(job, position);
+        memory.add_state(job, position, acts);
         if trains {
             let alone = TrainingJob {
                 micro_batch_sequences: 1,
                 activation_mode: ActivationMode::ForwardOnly,
                 ..job.clone()
             };
-            let one = ActivationSizes::new(dims, precision, 1, job.seq_len);
+            let one = &sizes.sequence;
             let logits = if position.is_last() { one.logits } else { 0 };
-            memory.evaluation = bounded(activations(&alone, position, &one) + logits);
+            memory.evaluation = bounded(alone.activation_bytes(position, one) + logits);
         }
         memory
     }
@@ -341,7 +324,7 @@ impl RankMemory {
     }
 
     /// Adds weights, gradients, moments, and the buffers for their communication.
-    fn add_state(&mut self, job: &TrainingJob, position: &RankPosition) {
+    fn add_state(&mut self, job: &TrainingJob, position: &RankPosition, acts: &ActivationSizes) {
         let ranks = position.dp_size;
         let buckets = |kind: TensorKind| Buckets::new(&job.dims, position, kind);
         let held = |buckets: &Buckets, from: Zero| {
@@ -375,7 +358,7 @@ impl RankMemory {
         let block = gradients.block();
         let others = gradients.elements() - position.layers as u128 * block;
         let buffers = tree_values(job.shards / ranks) as u128 * others
-            + job.wave(position).block_buffers as u128 * block;
+            + job.wave_with(position, acts).block_buffers as u128 * block;
         let private = u128::from(job.is_private);
         self.tree = bytes(if job.is_breadth_first() {
             buffers + private * (others + block)
@@ -456,16 +439,6 @@ impl RankMemory {
             ("program", self.program),
         ]
     }
-}
-
-/// Bytes of the activations that forward keeps: per micro-batch in flight, and shared by all.
-fn activations(job: &TrainingJob, position: &RankPosition, acts: &ActivationSizes) -> u128 {
-    let in_flight = job.micro_batches_in_flight(position) as u128;
-    let is_stored = job.activation_mode == ActivationMode::Stored;
-    let shared = if is_stored { 0 } else { acts.block };
-    let head = if position.is_last() { acts.head } else { 0 };
-    let scratch = shared + head + acts.qkv_scratch + acts.temporaries;
-    in_flight * job.micro_batch_bytes(position) + scratch
 }
 
 /// Bytes of `elements` elements of f32.

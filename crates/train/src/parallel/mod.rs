@@ -9,6 +9,7 @@
 //! rejected, before any large allocation. `neuroshard plan` runs the same functions for
 //! hypothetical machines (docs/SCALING.md).
 
+mod activations;
 mod available;
 mod budget;
 mod config;

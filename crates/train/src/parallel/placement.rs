@@ -11,6 +11,7 @@ use std::ops::Range;
 
 use serde::Serialize;
 
+use super::activations::JobActivations;
 use super::budget::MemoryBudget;
 use super::memory::{RankMemory, RankPosition, TrainingJob};
 use super::mesh::{MeshError, data_parallel_size};
@@ -106,8 +107,10 @@ impl PlacementInput {
     fn fitting_with(&self, need: fn(RankMemory) -> RankMemory) -> Option<Placement> {
         let available = self.available();
         let most = self.job.dims.layers + 1 - self.stages;
+        let sizes = JobActivations::new(&self.job);
         let fits = |stage: usize, layers: usize| {
-            let memory = RankMemory::predict(&self.job, &self.position_of(stage, layers));
+            let memory =
+                RankMemory::predict_with(&self.job, &self.position_of(stage, layers), &sizes);
             available[stage].fits(&need(memory))
         };
         let caps: Vec<usize> = (0..self.stages)
@@ -122,13 +125,13 @@ impl PlacementInput {
                 fitting
             })
             .collect();
-        Some(self.placed(&self.balanced(&caps)?, available))
+        Some(self.placed(&self.balanced(&caps)?, available, &sizes))
     }
 
     /// The fastest division, even if it does not fit.
     pub(super) fn unbounded(&self) -> Option<Placement> {
         let caps = vec![self.job.dims.layers; self.stages];
-        Some(self.placed(&self.balanced(&caps)?, self.available()))
+        Some(self.placed(&self.balanced(&caps)?, self.available(), &JobActivations::new(&self.job)))
     }
 
     /// Number of layers for each stage, up to its entry in `caps`. Stages end at cuts if they can,
@@ -139,16 +142,20 @@ impl PlacementInput {
         cut_every.and_then(in_units).or_else(|| in_units(1))
     }
 
-    fn placed(&self, counts: &[usize], available: Vec<MemoryBudget>) -> Placement {
+    fn placed(
+        &self,
+        counts: &[usize],
+        available: Vec<MemoryBudget>,
+        sizes: &JobActivations,
+    ) -> Placement {
         let mut next = 0;
         let stages = counts.iter().map(|&count| {
             next += count;
             next - count..next
         });
-        let memory = counts
-            .iter()
-            .enumerate()
-            .map(|(stage, &count)| RankMemory::predict(&self.job, &self.position_of(stage, count)));
+        let memory = counts.iter().enumerate().map(|(stage, &count)| {
+            RankMemory::predict_with(&self.job, &self.position_of(stage, count), sizes)
+        });
         Placement {
             stages: stages.collect(),
             memory: memory.collect(),

@@ -7,7 +7,7 @@
 
 use super::memory::{RankPosition, TrainingJob};
 use super::tree::tree_values;
-use crate::model::{ActivationMode, WeightSizes};
+use crate::model::{ActivationMode, ActivationSizes, WeightSizes};
 
 /// Micro-batches that go forward one by one, and then backward together, layer by layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +21,11 @@ pub struct Wave {
 impl TrainingJob {
     /// The wave that needs the least memory. ZeRO 2 and 3 take all micro-batches at once.
     pub fn wave(&self, position: &RankPosition) -> Wave {
+        self.wave_with(position, &self.micro_batch_sizes())
+    }
+
+    /// Like [`Self::wave`], with the sizes of a micro-batch computed in advance.
+    pub(super) fn wave_with(&self, position: &RankPosition, acts: &ActivationSizes) -> Wave {
         let shards = (self.shards / position.dp_size).max(1);
         let (count, peak) = (self.micro_batches(position.dp_size), tree_values(shards));
         if self.is_breadth_first() {
@@ -43,7 +48,7 @@ impl TrainingJob {
         let waves = groups.take_while(|&group| group < shards).map(of_shards);
         // The 1F1B schedule of a pipeline takes one micro-batch at a time.
         let waves = waves.filter(|wave| position.stages == 1 || wave.micro_batches == 1);
-        let activations = self.micro_batch_bytes(position);
+        let activations = self.micro_batch_bytes(position, acts);
         let block = 4 * WeightSizes::new(&self.dims).block.iter().sum::<u128>();
         let bytes = |wave: &Wave| {
             wave.micro_batches as u128 * activations + wave.block_buffers as u128 * block

@@ -1,0 +1,69 @@
+//! Predicts the memory of a rank's activations.
+
+use super::memory::{RankPosition, TrainingJob};
+use super::pipeline::micro_batches_ahead;
+use crate::model::{ActivationMode, ActivationSizes};
+
+/// The sizes of a job's activations. Computing them plans the model's buffers, so a search over
+/// positions does it once.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JobActivations {
+    pub micro_batch: ActivationSizes,
+    /// Evaluation runs one sequence at a time.
+    pub sequence: ActivationSizes,
+}
+
+impl JobActivations {
+    pub fn new(job: &TrainingJob) -> Self {
+        let sequence = ActivationSizes::new(&job.dims, job.precision, 1, job.seq_len);
+        Self { micro_batch: job.micro_batch_sizes(), sequence }
+    }
+}
+
+impl TrainingJob {
+    pub(super) fn micro_batch_sizes(&self) -> ActivationSizes {
+        ActivationSizes::new(&self.dims, self.precision, self.micro_batch_sequences, self.seq_len)
+    }
+
+    /// Number of micro-batches whose activations a rank holds at once: a wave, or in a pipeline
+    /// one more than it runs ahead.
+    pub fn micro_batches_in_flight(&self, position: &RankPosition) -> usize {
+        self.in_flight_with(position, &self.micro_batch_sizes())
+    }
+
+    fn in_flight_with(&self, position: &RankPosition, acts: &ActivationSizes) -> usize {
+        if self.activation_mode == ActivationMode::ForwardOnly {
+            return 1;
+        }
+        let ahead = micro_batches_ahead(position.stages - 1 - position.stage, self.pipeline_slack);
+        let ahead = (ahead + 1).min(self.micro_batches(position.dp_size));
+        ahead.max(self.wave_with(position, acts).micro_batches)
+    }
+
+    /// Bytes of the activations that forward keeps for each micro-batch in flight.
+    pub(super) fn micro_batch_bytes(
+        &self,
+        position: &RankPosition,
+        acts: &ActivationSizes,
+    ) -> u128 {
+        let layers = position.layers as u128;
+        let kept = match self.activation_mode {
+            // The residual stream alternates between two tensors.
+            ActivationMode::ForwardOnly => 2 * acts.residual,
+            ActivationMode::Stored => layers * (acts.block + acts.residual) + acts.residual,
+            ActivationMode::Recomputed => (layers + 1) * acts.residual,
+        };
+        // Each micro-batch has tokens, targets and losses.
+        kept + 3 * acts.tokens
+    }
+
+    /// Bytes of the activations that forward keeps: per micro-batch in flight, and shared by all.
+    pub(super) fn activation_bytes(&self, position: &RankPosition, acts: &ActivationSizes) -> u128 {
+        let in_flight = self.in_flight_with(position, acts) as u128;
+        let is_stored = self.activation_mode == ActivationMode::Stored;
+        let block = if is_stored { 0 } else { acts.block };
+        let head = if position.is_last() { acts.head } else { 0 };
+        let shared = block + head + acts.qkv_scratch + acts.temporaries;
+        in_flight * self.micro_batch_bytes(position, acts) + shared
+    }
+}
