@@ -3,15 +3,17 @@
 mod games;
 mod program;
 mod proofs;
+mod random_settings;
 
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
 use neuroshard::backend::cpu::{Cpu, SimdLevel};
-use neuroshard::config::{ScenarioFile, load_genesis};
+use neuroshard::config::{self, ScenarioFile, load_genesis};
 use neuroshard::crypto::{Hash, PeerId, SigningKey};
-use neuroshard::data::{Dataset, Loader};
+use neuroshard::data::{Dataset, Loader, Options, prepare};
 use neuroshard::diloco::{Cluster, ClusterSetup, StepAssignment};
 use neuroshard::dispute::{
     self, Interpreter, InterpreterSetup, Need, NextMove, OperationId, Replayed, TraceProgram,
@@ -140,17 +142,72 @@ impl JobSource for Jobs<'_> {
     }
 }
 
+/// What the ledger has decided about one round of the member.
+struct RoundSpec {
+    plan: RoundPlan,
+    data: DataShare,
+    /// Batches per step.
+    batches: u16,
+    /// Whether the model grows after it.
+    grows: bool,
+}
+
+fn author_key() -> SigningKey {
+    SigningKey::from_secret(&[5; 32])
+}
+
+/// A federation whose only member has [`author_key`].
+fn genesis_with(sets: &[String]) -> Result<Genesis, config::Error> {
+    let text = format!("[[members]]\nname = 'anna'\nkey = '{}'\n", author_key().public_key());
+    load_genesis(&ScenarioFile::from_text("test", &text), sets)
+}
+
+/// A tokenizer of 512 tokens.
+const TOKENIZER: &str = "tests/golden/chat/tokenizer.json";
+
+/// Prepares a dataset with loss masks under `temp`, and returns its directory.
+fn prepare_chats(temp: &Path) -> PathBuf {
+    let [input, template, dir] = ["chats.jsonl", "template", "chats"].map(|name| temp.join(name));
+    let chat = |i| {
+        let turn = |role| format!(r#"{{"role": "{role}", "content": "{i}"}}"#);
+        format!("{{\"messages\": [{}, {}]}}\n", turn("user"), turn("assistant"))
+    };
+    fs::write(&input, (0..300).map(chat).collect::<String>()).unwrap();
+    fs::write(&template, "{% for m in messages %}{{ m.content }}<|eos|>{% endfor %}").unwrap();
+    let tokenizer = Some(TOKENIZER.into());
+    let options =
+        Options { tokenizer, chat_template: Some(template), seq_len: 10, ..Options::default() };
+    prepare(&[input], &dir, &options, &|_| {}).unwrap();
+    dir
+}
+
 impl Span {
     /// A span of `length` rounds from round `first` on. Round 1 has two batches per step.
     fn new(sets: &[&str], arithmetic: ArithmeticId, first: u64, length: u64) -> Self {
-        let (temp, key) = (tempfile::tempdir().unwrap(), SigningKey::from_secret(&[5; 32]));
-        let text = format!("[[members]]\nname = 'anna'\nkey = '{}'\n", key.public_key());
         let sets = Vec::from_iter(sets.iter().map(|set| set.to_string()));
-        let genesis = load_genesis(&ScenarioFile::from_text("test", &text), &sets).unwrap();
+        let mut this = Self::without_rounds(genesis_with(&sets).unwrap(), arithmetic);
+        let settings = this.genesis.outer_settings().unwrap();
+        let spec = |round| {
+            let plan = plan_of(&settings, round);
+            let batches = if round == 1 { 2 } else { 1 };
+            let data = DataShare { slot: 1, batches, slots: 3, first: 3 * plan.first_step };
+            RoundSpec { plan, data, batches, grows: false }
+        };
+        let rounds: Vec<_> = (0..first + length).map(spec).collect();
+        let (earlier, disputed) = rounds.split_at(first as usize);
+        this.train(earlier, arithmetic).unwrap();
+        this.transcript.id.span.first = first;
+        this.transcript.rounds = this.train(disputed, arithmetic).unwrap();
+        this
+    }
+
+    fn without_rounds(genesis: Genesis, arithmetic: ArithmeticId) -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        let key = author_key();
         let plan = genesis.member_plan(arithmetic, 0).unwrap();
         let dataset = Arc::new(Dataset::open(&genesis.data, plan.dims.vocab).unwrap());
-        let span = SpanId { first, author: key.public_key() };
-        let mut this = Self {
+        let span = SpanId { first: 0, author: key.public_key() };
+        Self {
             setup: OuterSetup::new(&genesis, &plan).unwrap(),
             history: History::create(&temp.path().join("history")).unwrap(),
             loader: plan.loader(dataset).unwrap(),
@@ -164,51 +221,45 @@ impl Span {
             _temp: temp,
             genesis,
             key,
-        };
-        this.train(0..first, arithmetic);
-        this.transcript.rounds = this.train(first..first + length, arithmetic);
-        this
+        }
     }
 
     fn small(variant: &[&str], arithmetic: ArithmeticId, first: u64) -> Self {
         Self::new(&[RAGGED, variant, FEW_HEADS].concat(), arithmetic, first, 2)
     }
 
-    /// Trains a span with a [`Cluster`], and closes its rounds.
-    fn train(&self, rounds: std::ops::Range<u64>, arithmetic: ArithmeticId) -> Vec<ClaimedRound> {
-        let (plan, settings) = (
-            self.genesis.member_plan(arithmetic, 0).unwrap(),
-            self.genesis.outer_settings().unwrap(),
-        );
-        let mesh =
-            Mesh::new(collective::thread_ranks(1).remove(0), 1, plan.parallel.shards).unwrap();
-        let trainer = Trainer::with_zero_weights(cpu(), &plan, &mesh, 0..plan.dims.layers).unwrap();
-        let (codec, job) = (self.genesis.codec.codec().unwrap().into(), self.genesis.hash());
-        let mut cluster =
-            Cluster::new(ClusterSetup { trainer, settings: settings.clone(), codec, job });
-        let span = SpanId { first: rounds.start, author: self.key.public_key() };
-        let train = |round| {
-            let (outer, plan) =
-                (self.history.load(&self.setup, 0..round).unwrap(), plan_of(&settings, round));
-            let batches = if round == 1 { 2 } else { 1 };
-            let data = DataShare { slot: 1, batches, slots: 3, first: 3 * plan.first_step };
-            if round == span.first {
-                cluster.restart(span, plan.first_step, outer.slice()).unwrap();
+    /// Trains `rounds` as one span with a [`Cluster`], and closes them.
+    fn train(
+        &self,
+        rounds: &[RoundSpec],
+        arithmetic: ArithmeticId,
+    ) -> Result<Vec<ClaimedRound>, diloco::Error> {
+        let Some(first) = rounds.first() else { return Ok(Vec::new()) };
+        let span = SpanId { first: first.plan.round, author: self.key.public_key() };
+        let settings = self.genesis.outer_settings().unwrap();
+        let mut cluster = self.cluster(arithmetic, first.plan.size);
+        let mut claimed = Vec::new();
+        for spec in rounds {
+            let RoundSpec { ref plan, data, batches, .. } = *spec;
+            let outer = self.history.load(&self.setup, 0..plan.round).unwrap();
+            if plan.round == span.first {
+                cluster.restart(span, plan.first_step, outer.slice())?;
             }
-            cluster.assign(StepAssignment::new(&plan, &data, batches), plan.schedule);
-            let step = |step| {
-                if round > span.first && step == settings.overlap_steps {
-                    cluster.follow(outer.slice()).unwrap();
+            cluster.assign(StepAssignment::new(plan, &data, batches), plan.schedule);
+            let mut losses = Vec::new();
+            for step in 0..plan.steps {
+                if plan.round > span.first && step == settings.follow_step(plan.steps) {
+                    cluster.follow(outer.slice())?;
                 }
-                (cluster.step(&self.loader, StopReasons::NONE).unwrap().loss as f32).to_bits()
-            };
-            let losses = (0..plan.steps).map(step).collect();
-            let bytes = cluster.contribute(round, outer.slice()).unwrap();
+                let outcome = cluster.step(&self.loader, StopReasons::NONE)?;
+                losses.push((outcome.loss as f32).to_bits());
+            }
+            let bytes = cluster.contribute(plan.round, outer.slice())?;
             let update =
                 BlobRef { hash: Hash(blake3::hash(&bytes).into()), size_bytes: bytes.len() as u64 };
             let execution_key = Some(cluster.execution_key().public_key());
             let receipt = Receipt {
-                round,
+                round: plan.round,
                 span_start: span.first,
                 outer_state: outer.hash(),
                 arithmetic,
@@ -217,19 +268,33 @@ impl Span {
                 largest_size: 0,
                 result: WorkResult { update, losses, execution_key, epsilon_millionths: None },
             };
-            let claimed = ClaimedRound { plan, data, receipt };
-            self.close(claimed.clone(), &bytes);
-            claimed
-        };
-        rounds.map(train).collect()
+            self.close(spec, receipt.clone(), &bytes);
+            claimed.push(ClaimedRound { plan: plan.clone(), data, receipt });
+        }
+        Ok(claimed)
     }
 
-    fn close(&self, ClaimedRound { plan, data, receipt }: ClaimedRound, bytes: &[u8]) {
-        let (file, member) = (self._temp.path().join("update"), self.key.public_key());
+    /// A cluster of one rank, for the model after `size` growths.
+    fn cluster(&self, arithmetic: ArithmeticId, size: u8) -> Cluster {
+        let plan = self.genesis.member_plan(arithmetic, size).unwrap();
+        let world = collective::thread_ranks(1).remove(0);
+        let mesh = Mesh::new(world, 1, plan.parallel.shards).unwrap();
+        Cluster::new(ClusterSetup {
+            trainer: Trainer::with_zero_weights(cpu(), &plan, &mesh, 0..plan.dims.layers).unwrap(),
+            settings: self.genesis.outer_settings().unwrap(),
+            codec: self.genesis.codec.codec().unwrap().into(),
+            job: self.genesis.hash(),
+        })
+    }
+
+    fn close(&self, spec: &RoundSpec, receipt: Receipt, bytes: &[u8]) {
+        let RoundSpec { ref plan, data, grows, .. } = *spec;
+        let file = self._temp.path().join("update");
         fs::write(&file, bytes).unwrap();
+        let member = self.key.public_key();
         let updates =
             vec![AcceptedUpdate { member, weight: 1, scale: UpdateScale::FULL, data, receipt }];
-        let closed = ClosedRound { plan, grows: false, byzantine_weight: 0, updates };
+        let closed = ClosedRound { plan: plan.clone(), grows, byzantine_weight: 0, updates };
         self.history.add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
     }

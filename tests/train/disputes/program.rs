@@ -1,6 +1,6 @@
 //! The program computes what the trainer computes, and a judge can recompute any tile of it.
 
-use neuroshard::data::{Manifest, Options, prepare};
+use neuroshard::data::Manifest;
 
 use super::*;
 
@@ -69,17 +69,7 @@ fn cuts_equal_the_trainer_and_have_a_judge() {
 #[test]
 fn loss_masks_equal_the_trainer_and_have_a_judge() {
     let temp = tempfile::tempdir().unwrap();
-    let [input, template, dir] = ["in.jsonl", "template", "data"].map(|it| temp.path().join(it));
-    let chat = |i| {
-        let turn = |role| format!(r#"{{"role": "{role}", "content": "{i}"}}"#);
-        format!("{{\"messages\": [{}, {}]}}\n", turn("user"), turn("assistant"))
-    };
-    fs::write(&input, (0..300).map(chat).collect::<String>()).unwrap();
-    fs::write(&template, "{% for m in messages %}{{ m.content }}<|eos|>{% endfor %}").unwrap();
-    let tokenizer = Some("tests/golden/chat/tokenizer.json".into());
-    let options =
-        Options { tokenizer, chat_template: Some(template), seq_len: 10, ..Options::default() };
-    prepare(&[input], &dir, &options, &|_| {}).unwrap();
+    let dir = prepare_chats(temp.path());
     let hash = format!("federation.dataset='{}'", Manifest::load(&dir).unwrap().dataset_hash());
     let data = [&*hash, &format!("data.dir={}", dir.display()), "model.vocab=512"];
     let span = Span::new(&[RAGGED, FEW_HEADS, &data].concat(), ArithmeticId(1), 0, 2);
