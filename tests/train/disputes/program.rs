@@ -1,6 +1,7 @@
 //! The program computes what the trainer computes, and a judge can recompute any tile of it.
 
 use neuroshard::data::Manifest;
+use neuroshard::tensor::DType;
 
 use super::*;
 
@@ -99,6 +100,26 @@ fn a_span_that_diverges_equals_the_trainer() {
     super::games::convict(&span, span.transcript.clone(), LAYOUTS[0], &mut |transcript| {
         answered(span.play(transcript, LAYOUTS[0]))
     });
+}
+
+/// A fraud proof refers to an operation by its position, so the order is part of the protocol.
+#[test]
+fn the_order_of_operations_in_a_step_is_frozen() {
+    let digest = |variant: &[&str], arithmetic: u8| {
+        let span = Span::small(&[variant, CUTS].concat(), ArithmeticId(arithmetic), 0);
+        let mut hasher = blake3::Hasher::new();
+        let inspect = &mut |id: OperationId, output: &mut Tensor| {
+            hasher.update(&(id.operation as u64).to_le_bytes());
+            // Records are left out: they depend on the hash of the genesis file.
+            if matches!(output.dtype(), DType::F32 | DType::Bf16) {
+                hasher.update(output.view().host_bytes().unwrap());
+            }
+        };
+        span.interpret(&span.program(), 2, inspect, |_, _| Ok(())).unwrap();
+        hasher.finalize().to_hex()[..16].to_owned()
+    };
+    let digests = [digest(VARIANTS[0], 4), digest(VARIANTS[1], 4), digest(VARIANTS[2], 0)];
+    assert_eq!(digests, ["D0", "D1", "D2"]);
 }
 
 /// A value without a judge would let the author cheat in it.

@@ -181,8 +181,8 @@ impl Case {
         let mut sources = Vec::new();
         for (dir, weight) in self.mixture.iter().cloned() {
             let bundle = Bundle::from_dataset(&dir, &Manifest::load(&dir).unwrap()).unwrap();
-            let progress = |_| Ok::<_, history::Error>(());
-            let added = span.history.add_bundle(&bundle, |file| dir.join(&file.name), progress);
+            let check = |_: &Path| Ok::<_, history::Error>(());
+            let added = span.history.add_bundle(&bundle, |file| dir.join(&file.name), check);
             let bundle = added.unwrap();
             data.dir = None;
             data.mixture.push(WeightedDir { dir: span.history.bundle_dir(bundle), weight });
