@@ -7,9 +7,7 @@ use crate::address::NodeAddress;
 use crate::aggregate::{Clip, MAX_PEERS};
 use crate::crypto::Hash;
 use crate::genesis::is_plain_name;
-use crate::protocol::{
-    ATOMS_PER_NEURO, Amount, ByzantineFraction, Economy, MAX_SPAN_EXCHANGES, MAX_STAKE,
-};
+use crate::protocol::{ATOMS_PER_NEURO, Amount, Economy, MAX_SPAN_EXCHANGES, MAX_STAKE};
 use crate::validation::ValidationErrors;
 
 impl Genesis {
@@ -99,12 +97,10 @@ impl Genesis {
             );
             errors.push("aggregate.clip", reason);
         }
-        let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
-        let largest = self.members.iter().max_by_key(|member| member.stake);
-        if let Some(GenesisMember { name, stake, .. }) = largest
-            && self.byzantine_fraction() > ByzantineFraction::ZERO
-            && 2 * u128::from(*stake) >= all.max(1)
-        {
+        let stakes: Vec<u64> = self.members.iter().map(|member| member.stake).collect();
+        if let Some(index) = self.byzantine_fraction().dominant_member(&stakes) {
+            let GenesisMember { name, stake, .. } = &self.members[index];
+            let all: u128 = stakes.iter().copied().map(u128::from).sum();
             let reason = format!(
                 "{name} has {}% of the stake, so the others cannot outvote its updates; give it \
                  less than half, or {trusting}",

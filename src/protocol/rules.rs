@@ -75,6 +75,16 @@ impl ByzantineFraction {
         u128::from(stake) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
     }
 
+    /// The index of a member with half of all `stakes` or more, unless f = 0. The others could not
+    /// outvote its updates, so neither a genesis file nor an amendment may grant such stakes.
+    pub fn dominant_member(self, stakes: &[u64]) -> Option<usize> {
+        if self == Self::ZERO {
+            return None;
+        }
+        let all: u128 = stakes.iter().copied().map(u128::from).sum();
+        stakes.iter().position(|stake| *stake > 0 && 2 * u128::from(*stake) >= all)
+    }
+
     /// Whether the model may grow if members with `stake` out of `all` claim that they can train
     /// it: three quarters of all stake, and at least 2f + 1/3. Claims about memory cannot be
     /// verified, so a quorum must remain without any coalition below a third (I4).

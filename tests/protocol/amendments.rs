@@ -2,12 +2,14 @@
 
 use neuroshard::protocol::{
     Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, ExchangePlan, LearningRate,
-    LedgerEvent, Member, PayReason, Payload, RefusalReason, Rules, SpanPhase, TrainingChanges,
-    Window,
+    LedgerEvent, Member, PayReason, Payload, Refusal, RefusalReason, Rules, SpanPhase,
+    TrainingChanges, Window,
 };
 
 use crate::audits::{buy, chance};
-use crate::federation::{ALL, Federation, STAKE, Statement, hash, rules, snapshot, state};
+use crate::federation::{
+    ALL, Federation, STAKE, Statement, hash, rules, rules_with, snapshot, state,
+};
 
 pub fn training(change: impl FnOnce(&mut TrainingChanges)) -> Amendment {
     let mut amendment = Amendment::default();
@@ -188,6 +190,59 @@ fn stakes_f_and_removals_apply_to_the_open_exchange() {
         f.amend(&Amendment { remove: Some(f.id(member)), ..none.clone() });
     }
     assert_eq!((f.open(), f.validators()), (1, vec![0, 1]));
+}
+
+/// An amendment that grants one member this stake.
+fn grant(f: &Federation, member: usize, stake: u64) -> Amendment {
+    Amendment { stakes: vec![Member { id: f.id(member), stake }], ..Amendment::default() }
+}
+
+#[test]
+fn no_amendment_gives_one_member_half_of_the_stake() {
+    let mut f = Federation::new(&rules(4));
+    let dominant = RefusalReason::DominantStake(f.id(1));
+    let half = grant(&f, 1, 3 * STAKE);
+    // A validator signs the vote by hand, and a proposer forces it into a block.
+    let mut block = f.ledger.next_block([]);
+    block.transactions.push(f.sign(f.vote(0, &half)));
+    let refusal = f.ledger.apply(&block).unwrap_err();
+    assert!(matches!(refusal, Refusal::Transaction { reason, .. } if reason == dominant));
+
+    // A removal in the same amendment counts, and so does a later change of f.
+    let with_removal = Amendment { remove: Some(f.id(3)), ..grant(&f, 1, 2 * STAKE) };
+    assert_eq!(f.examine(&f.vote(0, &with_removal)), Err(dominant.clone()));
+    f.amend(&grant(&f, 1, 3 * STAKE - 1));
+    assert_eq!(f.examine(&f.vote(0, &grant(&f, 2, STAKE - 1))), Err(dominant.clone()));
+    f.amend(&Amendment { byzantine_fraction: Some(ByzantineFraction::ZERO), ..half });
+    let distrust =
+        Amendment { byzantine_fraction: Some(ByzantineFraction(1)), ..Amendment::default() };
+    assert_eq!(f.examine(&f.vote(0, &distrust)), Err(dominant));
+}
+
+#[test]
+fn stakes_are_checked_again_at_acceptance() {
+    let mut f = Federation::new(&rules(5));
+    let amendment = grant(&f, 0, 3 * STAKE);
+    f.each(&[0, 1, 2], |f, m| f.vote(m, &amendment));
+    assert_eq!(f.ledger.proposals().len(), 1);
+    // Now three votes of four would suffice, but member 0 would have three stakes of six.
+    f.block([(4, Payload::Leave { height: f.height() })]);
+    assert_eq!((f.ledger.last_amendment(), f.ledger.proposals()), (None, vec![]));
+    assert_eq!(f.member(0).stake, STAKE);
+}
+
+#[test]
+fn an_attacker_cannot_block_its_removal_by_shifting_stake() {
+    let mut f = Federation::new(&rules_with(&[2 * STAKE, STAKE, STAKE, STAKE, STAKE]));
+    let removal = Amendment { remove: Some(f.id(4)), ..Amendment::default() };
+    f.each(&[0, 1], |f, m| f.vote(m, &removal));
+    // Its accomplice leaves, so that the removal would leave member 0 with half of the stake.
+    f.block([(3, Payload::Leave { height: f.height() })]);
+    f.block([f.vote(2, &removal)]);
+    assert_eq!((f.validators(), f.ledger.all_stake()), (vec![0, 1, 2], 4 * STAKE));
+    // The rest can still steer the run, and even out their stakes.
+    f.amend(&training(|it| it.inner_steps = Some(3)));
+    f.amend(&grant(&f, 0, STAKE));
 }
 
 #[test]

@@ -119,7 +119,34 @@ impl Ledger {
         if let Some((member, auditors)) = &amendment.private_member {
             self.examine_private_member(member, auditors)?;
         }
-        self.examine_stakes(stakes)
+        self.examine_stakes(stakes)?;
+        self.examine_dominance(amendment)
+    }
+
+    /// Refuses new stakes, or a new f, under which one validator would dominate the aggregation.
+    ///
+    /// Other amendments are exempt, removals above all. Members leave and unstake at will, so an
+    /// attacker could otherwise arrange that its removal leaves somebody with half of the stake.
+    fn examine_dominance(&self, amendment: &Amendment) -> Result<(), RefusalReason> {
+        if amendment.stakes.is_empty() && amendment.byzantine_fraction.is_none() {
+            return Ok(());
+        }
+        let mut ids = Vec::new();
+        let mut stakes = Vec::new();
+        for (id, member) in &self.members {
+            if !member.is_validator() || amendment.remove == Some(member.first_key) {
+                continue;
+            }
+            let grant = amendment.stakes.iter().find(|grant| grant.id == member.first_key);
+            let granted = grant.map_or(member.granted, |grant| grant.stake);
+            ids.push(*id);
+            stakes.push(member.stake.saturating_sub(member.granted).saturating_add(granted));
+        }
+        let fraction = amendment.byzantine_fraction.unwrap_or(self.byzantine_fraction());
+        match fraction.dominant_member(&stakes) {
+            Some(index) => Err(RefusalReason::DominantStake(ids[index])),
+            None => Ok(()),
+        }
     }
 
     fn examine_private_member(

@@ -371,4 +371,10 @@ pub enum RefusalReason {
         /// Number of members.
         count: usize,
     },
+    /// With f > 0, an amendment would leave this validator with half of all stake or more.
+    #[error(
+        "{0} would have half of the stake or more, so the others could not outvote its updates; \
+         give it less, or set federation.byzantine_fraction=0"
+    )]
+    DominantStake(PeerId),
 }
