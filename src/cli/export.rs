@@ -113,7 +113,7 @@ fn open_model(path: &Path) -> Result<(Model, String, Option<ScratchDir>), Failur
     if crate::metrics::RunDir::new(path).is_member() {
         let scratch = ScratchDir::create_in(path)?;
         let run = scratch.path().join("run");
-        let rounds = super::federation::write_model(path, &run)?;
+        let rounds = crate::job::federation::NodeDir::new(path).write_model(&run)?;
         let source = format!("member      {} (after {rounds} rounds)", path.display());
         return Ok((Model::open(&run)?, source, Some(scratch)));
     }

@@ -5,7 +5,7 @@ use crate::validation::ValidationErrors;
 
 /// The settings for a member with this bandwidth and throughput, as `key=value`. `load` returns the
 /// genesis file with some defaults (TOML) below the user's settings, and such settings above them.
-pub fn fit_rounds<E: From<ValidationErrors> + From<toml::ser::Error>>(
+pub fn fit_rounds<E: From<ValidationErrors>>(
     bits_per_s: f64,
     tokens_per_s: f64,
     load: impl Fn(&'static str, &[String]) -> Result<Genesis, E>,
@@ -14,7 +14,8 @@ pub fn fit_rounds<E: From<ValidationErrors> + From<toml::ser::Error>>(
         let mut genesis = load(default, &[])?;
         let times = RoundTimes::new(&genesis, bits_per_s, tokens_per_s)?;
         let steps = times.inner_steps();
-        let codec = toml::Value::try_from(genesis.codec.kind)?;
+        let codec = toml::Value::try_from(genesis.codec.kind)
+            .map_err(|error| ValidationErrors::single("codec.kind", error))?;
         let settings = vec![format!("codec.kind={codec}"), format!("outer.inner_steps={steps}")];
         // An error, such as a train.steps that is no multiple, matters only for the winner.
         genesis.outer.inner_steps = steps;

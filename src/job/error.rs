@@ -98,7 +98,7 @@ pub enum Error {
     /// Training, or communication between ranks, failed.
     #[error(transparent)]
     Train(#[from] train::Error),
-    /// A federation's trainer or agreed model failed.
+    /// A federation cannot be founded, or one of its members has failed.
     #[cfg(feature = "federation")]
     #[error(transparent)]
     Federation(#[from] super::FederationError),

@@ -3,6 +3,7 @@
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
 //! * [`Audit`] replays segments of a run against its receipts.
 //! * [`Model`] opens a checkpoint to generate and score text.
+//! * The module `federation` founds a federation, and runs and steers its members.
 //!
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
 //! `train.rs` (device, dataset, plan, placement).
@@ -12,7 +13,7 @@ mod audit;
 mod device;
 mod error;
 #[cfg(feature = "federation")]
-pub(crate) mod federation;
+pub mod federation;
 mod growth;
 mod inherit;
 mod model;
@@ -45,8 +46,8 @@ pub(crate) use model::{
     ExportedTokenizer, Import, ImportSummary, MAX_TOKENS, check_directory, checkpoints_of,
     find_checkpoint, free_bytes, generate_tokens,
 };
-pub use ranks::Rank;
-pub(crate) use ranks::{PeakMemory, RankMesh};
+pub(crate) use ranks::PeakMemory;
+pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
 pub(crate) use self_test::SelfTest;
 pub(crate) use setup::{

@@ -55,11 +55,11 @@ pub(crate) struct RankDevice {
 
 /// The ranks, arranged in pipeline stages and data-parallel groups.
 #[derive(Debug)]
-pub(crate) struct RankMesh {
-    pub mesh: Mesh,
+pub struct RankMesh {
+    pub(crate) mesh: Mesh,
     /// How gradients travel between GPUs, for logs.
     pub link: Option<String>,
-    /// The [`RankDevice::binding`] of every rank.
+    /// Every rank's share of its host's cores or GPUs, for logs.
     pub bindings: Vec<String>,
 }
 

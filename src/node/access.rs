@@ -6,6 +6,7 @@
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rustix::fs::{Access, Mode, access};
@@ -68,7 +69,10 @@ pub fn check_trainer_access(dir: &Path) -> Result<(), Error> {
 }
 
 fn change_umask(change: impl FnOnce(Mode) -> Mode) {
-    // It can only be read by setting it.
+    // The umask can only be read by setting it. Without the lock, another member in this process
+    // could read the temporary value, and make it permanent.
+    static UMASK: Mutex<()> = Mutex::new(());
+    let _guard = UMASK.lock();
     umask(change(umask(Mode::RWXG | Mode::RWXO)));
 }
 

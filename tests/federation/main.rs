@@ -4,6 +4,7 @@
 #[path = "../support/chats.rs"]
 mod chat_data;
 mod lab;
+mod library;
 mod localnet;
 mod member_trainer;
 mod network;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Mutex, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -131,29 +131,44 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         seed: args.seed,
         ignore_splits: args.ignore_splits,
     };
-    print_result(&prepare(&args.inputs, &args.out, &options)?, &args.out, out)?;
+    let display = PrepareDisplay::start();
+    let manifest = data::prepare(&args.inputs, &args.out, &options, &|it| display.show(it))?;
+    drop(display);
+    print_result(&manifest, &args.out, out)?;
     Ok(CommandStatus::Done)
 }
 
-/// Prepares a dataset, and shows the progress.
-pub fn prepare(inputs: &[PathBuf], dir: &Path, options: &Options) -> Result<Manifest, Failure> {
-    let current = Mutex::new(("starting", None));
-    let printer = Printer { bar: bytes_bar(), begun: Instant::now(), current };
-    let prepared = thread::scope(|scope| {
-        let (running, ended) = mpsc::channel::<()>();
+/// Shows the progress of a preparation until it is dropped.
+pub struct PrepareDisplay {
+    printer: Arc<Printer>,
+    /// Dropping it ends the thread that prints lines.
+    _running: mpsc::Sender<()>,
+}
+
+impl PrepareDisplay {
+    pub fn start() -> Self {
+        let current = Mutex::new(("starting", None));
+        let printer = Arc::new(Printer { bar: bytes_bar(), begun: Instant::now(), current });
+        let (running, ended) = mpsc::channel();
         if printer.bar.is_none() {
             // Also while a step reports nothing for minutes.
-            scope.spawn(|| printer.print_lines(ended));
+            let printer = printer.clone();
+            thread::spawn(move || printer.print_lines(ended));
         }
-        let show = |progress| printer.show(progress);
-        let prepared = data::prepare(inputs, dir, options, &show);
-        drop(running);
-        prepared
-    });
-    if let Some(bar) = &printer.bar {
-        bar.finish_and_clear();
+        Self { printer, _running: running }
     }
-    Ok(prepared?)
+
+    pub fn show(&self, progress: PrepareProgress) {
+        self.printer.show(progress);
+    }
+}
+
+impl Drop for PrepareDisplay {
+    fn drop(&mut self) {
+        if let Some(bar) = &self.printer.bar {
+            bar.finish_and_clear();
+        }
+    }
 }
 
 /// Shows progress: a bar on a terminal, elsewhere a line now and then.

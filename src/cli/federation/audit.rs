@@ -6,8 +6,6 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use super::genesis;
-use super::node::{GENESIS_FILE, has_genesis};
 use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
@@ -16,8 +14,8 @@ use crate::genesis::{Genesis, arithmetic_name};
 use crate::history::History;
 use crate::job;
 use crate::job::federation::{
-    Archive, ArchiveAudit, ArchivedSpan, PrivateText, SpanVerdict, federation_settings,
-    node_history,
+    Archive, ArchiveAudit, ArchivedSpan, GENESIS_FILE, NodeDir, PrivateText, SpanVerdict,
+    federation_settings, node_history, read_genesis,
 };
 
 /// Arguments of `audit federation`.
@@ -126,9 +124,10 @@ impl ArchiveArgs {
     }
 
     fn genesis(&self) -> Result<Genesis, Failure> {
+        let node = NodeDir::new(&self.archive);
         match &self.genesis {
-            Some(file) => genesis::load(file),
-            None if has_genesis(&self.archive) => genesis::load(&self.archive.join(GENESIS_FILE)),
+            Some(file) => Ok(read_genesis(file)?),
+            None if node.has_genesis() => Ok(node.genesis()?),
             None => {
                 let dir = self.archive.display();
                 Err(format!("{dir} has no {GENESIS_FILE}; name one with --genesis FILE").into())

@@ -1,20 +1,19 @@
 //! `neuroshard genesis`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use super::genesis_inputs::{FounderArgs, GivenSettings};
+use super::datasets::DatasetPrinter;
 use super::genesis_plan;
-use super::genesis_rounds::SlowestMember;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
+use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
-use crate::config::{ScenarioFile, load_genesis, load_new_genesis};
 use crate::crypto::PeerId;
-use crate::data::{Dataset, Manifest};
-use crate::files;
-use crate::genesis::{Admission, Genesis, GenesisMember};
+use crate::data::Dataset;
+use crate::genesis::{Admission, Genesis, GenesisMember, RoundTimes};
+use crate::job::federation::{Founder, GenesisConfig, NodeDir, SlowestMember, read_genesis};
 use crate::model::Dims;
 use crate::parallel::{RankMemory, RankPosition, TrainingJob};
 use crate::plot::{format_duration, format_si};
@@ -24,7 +23,7 @@ use crate::protocol::ByzantineFraction;
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a genesis file: the members, model and rules of a new federation.
-    New(NewArgs),
+    New(Box<NewArgs>),
     /// Validate a genesis file, and show what its members agree to and its identity hash.
     Show {
         /// The genesis file.
@@ -47,8 +46,25 @@ pub struct NewArgs {
     /// The file to write.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    #[command(flatten)]
-    founder: FounderArgs,
+    /// The directory of your own node. It gets a key, the genesis file, the dataset and the initial
+    /// weights, and the other members fetch the last two from it.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Your name as a member, unless --member lists your key. Default: that of --dir.
+    #[arg(long, value_name = "NAME", requires = "dir")]
+    name: Option<String>,
+    /// Where others reach your node, unless --member lists your key. Default: invitations name the
+    /// addresses that the node finds.
+    #[arg(long, value_name = "ADDRESS:PORT", requires = "dir")]
+    address: Option<String>,
+    /// Continue a trained model: a run, a checkpoint, the output of `node model`, or a Hugging Face
+    /// directory. It determines [model] and the tokenizer.
+    #[arg(long, value_name = "MODEL", requires = "dir")]
+    from: Option<PathBuf>,
+    /// The text to train on: a prepared dataset or, with --dir, anything that `data prepare` reads.
+    /// Default: synthetic stories.
+    #[arg(long, value_name = "TEXT")]
+    data: Option<PathBuf>,
     /// A founding member: its name, its node's public key, and its host name or public address
     /// with the port. Append `,tcp://HOST:PORT` if it runs a relay. Can be repeated.
     #[arg(long = "member", value_name = "NAME=KEY@HOST:PORT", required_unless_present = "dir")]
@@ -66,48 +82,33 @@ pub struct NewArgs {
     /// codec.kind=sign.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    #[command(flatten)]
-    slowest: SlowestMember,
+    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the codec, the
+    /// length of a round and of its overlap, and federation.span_steps, snapshot_rounds and
+    /// slowest_round_s.
+    #[arg(long, value_name = "MBIT/S", value_parser = positive, requires = "tokens_per_s")]
+    mbit: Option<f64>,
+    /// Throughput of the slowest member. `neuroshard plan` on its machine estimates it.
+    #[arg(long, value_name = "TOKENS/S", value_parser = positive, requires = "mbit")]
+    tokens_per_s: Option<f64>,
 }
 
 /// Runs the command.
 pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::New(args) => new(args, out)?,
-        Command::Show { file } => show(&load(file)?, out)?,
+        Command::Show { file } => show(&read_genesis(file)?, out)?,
         Command::Plan(args) => genesis_plan::run(args, out)?,
     }
     Ok(CommandStatus::Done)
 }
 
 fn new(args: &NewArgs, out: &mut Stdout) -> Result<(), Failure> {
-    if args.file.exists() {
-        let file = args.file.display();
-        return Err(format!("{file} already exists; remove it, or name another file").into());
-    }
-    let members = args.founder.members(&args.members)?;
-    let members = members.iter().map(|text| parse_member(text));
-    let members = with_stakes(members.collect::<Result<_, _>>()?, &args.compute)?;
-    let file = match &args.config {
-        Some(path) => ScenarioFile::read(path)?,
-        // Any error that no `--set` caused depends on the members.
-        None => ScenarioFile::from_text("the command line", ""),
-    };
-    let given = GivenSettings { file: args.config.as_deref(), overrides: &args.overrides };
-    let model = args.founder.open_model()?;
-    let settings = |chats: Option<&Manifest>| {
-        let file = given.with_defaults(file.clone(), model.as_ref(), chats)?;
-        let load = |defaults: &'static str, derived: &[String]| {
-            let file = with_members(file.clone().with_defaults(defaults), members.clone())?;
-            Ok::<_, Failure>(load_new_genesis(&file, &[derived, &args.overrides].concat())?)
-        };
-        load("", &args.slowest.settings(load)?)
-    };
-    let genesis = args.founder.complete(model.as_ref(), settings)?;
-    files::write_new(&args.file, &[genesis.to_toml().as_bytes()])?;
+    let config = args.config()?;
+    let printer = DatasetPrinter::default();
+    config.create(&args.file, |event| printer.print(event))?;
+    let genesis = read_genesis(&args.file)?;
     let mut next = Vec::new();
-    if let Some(dir) = &args.founder.dir {
-        super::node::set_genesis(dir, &genesis)?;
+    if let Some(dir) = &args.dir {
         next.push(("start your node", command_line(["node", "--dir", &dir.to_string_lossy()])));
     }
     if genesis.members.len() > next.len() {
@@ -118,26 +119,32 @@ fn new(args: &NewArgs, out: &mut Stdout) -> Result<(), Failure> {
         ));
     }
     show(&genesis, out)?;
-    args.slowest.show(&genesis, out)?;
+    if let Some(slowest) = config.slowest {
+        show_forecast(&genesis, slowest, out)?;
+    }
     next_commands(out, &next)
 }
 
-/// Reads a genesis file.
-pub fn load(path: &Path) -> Result<Genesis, Failure> {
-    Ok(load_genesis(&ScenarioFile::read(path)?, &[])?)
-}
-
-/// Adds the members to a config layer, so that everything is validated together.
-pub fn with_members(
-    file: ScenarioFile,
-    members: Vec<GenesisMember>,
-) -> Result<ScenarioFile, Failure> {
-    Ok(file.with_appended(&toml::to_string(&Members { members })?))
-}
-
-#[derive(serde::Serialize)]
-struct Members {
-    members: Vec<GenesisMember>,
+impl NewArgs {
+    fn config(&self) -> Result<GenesisConfig, Failure> {
+        let founder = self.dir.as_ref().map(|dir| Founder {
+            dir: NodeDir::new(dir),
+            name: self.name.clone(),
+            addresses: self.address.as_deref().map(split_addresses).unwrap_or_default(),
+            model: self.from.clone(),
+        });
+        let slowest = self.mbit.zip(self.tokens_per_s);
+        Ok(GenesisConfig {
+            members: self.members.iter().map(|it| parse_member(it)).collect::<Result<_, _>>()?,
+            founder,
+            file: self.config.clone(),
+            overrides: self.overrides.clone(),
+            data: self.data.clone(),
+            speeds: self.compute.iter().map(|it| parse_speed(it)).collect::<Result<_, _>>()?,
+            slowest: slowest
+                .map(|(mbit, tokens_per_s)| SlowestMember { bits_per_s: mbit * 1e6, tokens_per_s }),
+        })
+    }
 }
 
 fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
@@ -150,31 +157,36 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
              `neuroshard node key --dir DIR` on the machine of {name} prints it"
         )
     })?;
-    let addresses = address.into_iter().flat_map(|it| it.split(',')).map(str::to_owned).collect();
+    let addresses = address.map(split_addresses).unwrap_or_default();
     Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
 }
 
-/// Sets stakes in proportion to the speeds in `compute`; the slowest member gets 1 NEURO.
-fn with_stakes(
-    mut members: Vec<GenesisMember>,
-    compute: &[String],
-) -> Result<Vec<GenesisMember>, Failure> {
-    if compute.is_empty() {
-        return Ok(members);
-    }
-    let speed = |member: &GenesisMember| {
-        let given = compute.iter().find_map(|text| text.strip_prefix(&format!("{}=", member.name)));
-        given?.parse::<f64>().ok().filter(|speed| speed.is_finite() && *speed > 0.0)
-    };
-    let speeds: Option<Vec<f64>> = members.iter().map(speed).collect();
-    let speeds = speeds
-        .filter(|speeds| speeds.len() == compute.len())
-        .ok_or("--compute: write NAME=SPEED, with a number above 0, once for each member")?;
-    let slowest = speeds.iter().copied().fold(f64::INFINITY, f64::min);
-    for (member, speed) in members.iter_mut().zip(speeds) {
-        member.stake = (speed / slowest).round().min(f64::from(u32::MAX)) as u64;
-    }
-    Ok(members)
+fn split_addresses(text: &str) -> Vec<String> {
+    text.split(',').map(str::to_owned).collect()
+}
+
+fn parse_speed(text: &str) -> Result<(String, f64), Failure> {
+    let wrong = || format!("--compute {text}: write NAME=SPEED, with a number above 0");
+    let (name, speed) = text.split_once('=').ok_or_else(wrong)?;
+    Ok((name.to_owned(), speed.parse().map_err(|_| wrong())?))
+}
+
+/// Prints how much of its time the slowest member is predicted to compute.
+fn show_forecast(
+    genesis: &Genesis,
+    slowest: SlowestMember,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    let times = RoundTimes::new(genesis, slowest.bits_per_s, slowest.tokens_per_s)?;
+    let compute_s = times.compute_s(genesis);
+    let utilization = times.utilization(genesis);
+    out.line(format_args!(
+        "forecast    the slowest member computes {:.1}% of the time; a round takes {}, and its \
+         replay of a span {}",
+        100.0 * utilization,
+        format_duration(compute_s / utilization),
+        format_duration(compute_s * genesis.span_rounds() as f64)
+    ))
 }
 
 /// Prints the size of the model and of its rounds.

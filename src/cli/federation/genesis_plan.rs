@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use serde::Serialize;
 use serde_json::json;
 
-use super::genesis::with_members;
 use crate::aggregate::MAX_PEERS;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
@@ -13,6 +12,7 @@ use crate::cli::values::positive;
 use crate::config::{ScenarioFile, load_new_genesis};
 use crate::crypto::{Hash, PeerId};
 use crate::genesis::{Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat};
+use crate::job::federation::with_members;
 use crate::plot::{format_duration, format_si};
 use crate::protocol::{Rules, StorageBounds};
 

@@ -3,9 +3,7 @@
 pub mod audit;
 mod datasets;
 mod genesis;
-mod genesis_inputs;
 mod genesis_plan;
-mod genesis_rounds;
 mod join;
 mod ledger;
 mod localnet;
@@ -21,7 +19,6 @@ mod train;
 mod train_report;
 pub mod verify;
 
-pub use node::write_model;
 pub use pool::LeaderArgs;
 pub use serve::ServeArgs;
 pub use train::{MemberArgs, member_config};

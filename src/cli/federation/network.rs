@@ -1,13 +1,8 @@
 //! The network flags of `neuroshard node`.
 
 use std::net::SocketAddr;
-use std::path::Path;
 
-use crate::address::NodeAddress;
-use crate::cli::Failure;
-use crate::cli::output::Stdout;
-use crate::node::{BindAddress, NetworkOptions};
-use crate::p2p;
+use crate::job::federation::{BindAddress, Dashboard, NodeAddress, NodeNetwork};
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Network (remembered for later starts)")]
@@ -38,30 +33,14 @@ pub struct NetworkArgs {
 }
 
 impl NetworkArgs {
-    /// The options of the node in `dir`: each flag replaces what it remembers.
-    pub fn options(&self, dir: &Path) -> Result<NetworkOptions, Failure> {
-        let old = if self.reset_network { Default::default() } else { NetworkOptions::read(dir)? };
-        let has_page_flag = self.no_page || self.page.is_some();
-        Ok(NetworkOptions {
-            listen: self.listen.or(old.listen),
-            advertise: if self.advertise.is_empty() {
-                old.advertise
-            } else {
-                self.advertise.clone()
-            },
-            relay: self.relay.map(Option::unwrap_or_default).or(old.relay),
-            page: if has_page_flag { self.page } else { old.page },
-            no_page: if has_page_flag { self.no_page } else { old.no_page },
-        })
+    pub fn choices(&self) -> NodeNetwork {
+        let disabled = self.no_page.then_some(Dashboard::Disabled);
+        NodeNetwork {
+            listen: self.listen,
+            advertise: self.advertise.clone(),
+            relay: self.relay.map(Option::unwrap_or_default),
+            dashboard: self.page.map(Dashboard::At).or(disabled),
+            reset: self.reset_network,
+        }
     }
-}
-
-/// Prints the node's ports.
-pub fn print_ports(config: &p2p::Config, out: &mut Stdout) -> Result<(), Failure> {
-    let relay = config.relay.map(|relay| format!(", TCP {relay} (relay)")).unwrap_or_default();
-    out.line(format_args!("listens on  UDP {}{relay}", config.listen))?;
-    if !config.advertised.is_empty() {
-        out.line(format_args!("advertises  {}", NodeAddress::list(&config.advertised)))?;
-    }
-    Ok(())
 }

@@ -1,27 +1,18 @@
 //! `neuroshard node`.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use clap::Subcommand;
 
-use super::network::{NetworkArgs, print_ports};
-use super::{genesis, join, node_status, steer};
+use super::network::NetworkArgs;
+use super::{join, node_status, steer};
+use crate::address::NodeAddress;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 use crate::crypto::PeerId;
-use crate::genesis::{Admission, Genesis};
-use crate::history::OuterSetup;
-use crate::job::federation::{
-    AgreedModel, FederatedJob, node_history, verifier_kernels, with_local_data,
-};
-use crate::node::{MemberList, NetworkOptions, NodeSetup, PageServer, StartCommands};
-use crate::protocol::replica::Pace;
-use crate::train::StopSignal;
-use crate::{files, node};
+use crate::job::federation::{Node, NodeConfig, NodeDir, NodeEntry, NodeEvent, NodeInfo};
+use crate::job::{self, FederationError, StopSignal};
 
 /// Arguments of `node`.
 #[derive(Debug, clap::Args)]
@@ -131,269 +122,124 @@ pub enum Command {
     },
 }
 
-pub(super) const GENESIS_FILE: &str = "genesis.toml";
-const ARCHIVE_MARKER: &str = "archive";
-
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    node::access::deny_writes_by_others();
-    match (&args.command, &args.dir) {
-        (Some(Command::Key { dir }), _) => {
-            node::access::create(dir)?;
-            out.line(node::load_or_create_key(dir)?.public_key())?;
-            Ok(CommandStatus::Done)
-        }
-        (Some(Command::Model { dir, out: run }), _) => model(dir, run, out),
-        (Some(Command::Status { dir, json }), _) => node_status::run(dir, *json, out),
-        (Some(Command::Invite { dir, hours, key }), _) => {
-            out.line(join::invite(dir, *hours, *key)?)?;
-            Ok(CommandStatus::Done)
-        }
-        (Some(Command::Accept { dir, key }), _) => accept(dir, *key, out),
-        (Some(Command::Propose(args)), _) => steer::propose(args, out),
-        (Some(Command::Vote(args)), _) => steer::vote(args, out),
-        (None, Some(dir)) => start(args, dir, out),
-        (None, None) => Err("--dir: name the directory of the node".into()),
-    }
-}
-
-/// Whether the node in `dir` has a genesis file.
-pub fn has_genesis(dir: &Path) -> bool {
-    dir.join(GENESIS_FILE).exists()
-}
-
-/// The genesis file of the node in `dir`.
-pub fn genesis_of(dir: &Path) -> Result<Genesis, Failure> {
-    let path = dir.join(GENESIS_FILE);
-    if !path.try_exists().map_err(files::Error::new("read", &path))? {
-        let dir = dir.display();
-        return Err(format!(
-            "{dir} has no node; start one with `neuroshard node --dir {dir} --genesis FILE`, or \
-             with `--join FILE` (an invitation) in place of `--genesis`"
-        )
-        .into());
-    }
-    genesis::load(&path)
-}
-
-/// Writes the genesis file to `dir`. Fails if a different one is there.
-pub fn set_genesis(dir: &Path, genesis: &Genesis) -> Result<(), Failure> {
-    if has_genesis(dir) && genesis_of(dir)?.hash() != genesis.hash() {
-        return Err(other_federation(dir));
-    }
-    Ok(files::replace(&dir.join(GENESIS_FILE), genesis.to_toml().as_bytes())?)
-}
-
-/// The error for a directory whose node has a different genesis file.
-pub fn other_federation(dir: &Path) -> Failure {
-    format!("{} belongs to another federation; use another directory", dir.display()).into()
-}
-
-/// What defines the outer states of a federation.
-pub fn outer_setup(genesis: &Genesis) -> Result<OuterSetup, Failure> {
-    Ok(OuterSetup::new(genesis, &genesis.member_plan(genesis.arithmetic(), 0)?)?)
-}
-
-/// Sets the local dataset directory: `--data`, else that of `genesis` if it exists, else the one
-/// the node used before. The path is absolute, because jobs start in other directories.
-fn with_data(mut genesis: Genesis, args: &Args, dir: &Path) -> Result<Genesis, Failure> {
-    let named = genesis.data.dir.take();
-    let found = args.data.clone().or(named.clone().filter(|dir| dir.is_dir()));
-    let found = found.map(std::path::absolute).transpose()?;
-    genesis.data.dir = found.or_else(|| genesis_of(dir).ok()?.data.dir).or(named);
-    Ok(genesis)
-}
-
-/// The genesis file with which the node starts, after joining if necessary. `None` if the user
-/// stops the join.
-fn find_genesis(
-    args: &Args,
-    dir: &Path,
-    network: &NetworkOptions,
-    stop: &StopSignal,
-    out: &mut Stdout,
-) -> Result<Option<Genesis>, Failure> {
-    let mut join = |way| {
-        let (name, data) = (args.name.as_deref(), args.data.as_deref());
-        join::join(dir, &join::Choices { way, network, name, data }, stop, out)
+    let Some(command) = &args.command else {
+        let dir = args.dir.as_ref().ok_or("--dir: name the directory of the node")?;
+        return start(args, NodeDir::new(dir));
     };
-    match (&args.genesis, &args.join) {
-        (Some(file), _) => {
-            let genesis = with_data(genesis::load(file)?, args, dir)?;
-            // Before a missing key is replaced by a new one.
-            node::check_directory(dir, None)?;
-            let id = node::load_or_create_key(dir)?.public_key();
-            let is_founder = genesis.members.iter().any(|member| member.key == id);
-            if genesis.federation.admission == Admission::Open && !is_founder {
-                return join(join::Way::Open(&genesis));
-            }
-            if !is_founder {
-                return Err(format!(
-                    "the genesis file has no member with the key {id} of {}; add it with `genesis \
-                     new`, or ask a member for an invitation if the federation is already running",
-                    dir.display()
-                )
-                .into());
-            }
-            Ok(Some(genesis))
-        }
-        (None, Some(invitation)) => join(join::Way::Invited(invitation)),
-        (None, None) => Ok(Some(genesis_of(dir)?)),
-    }
-}
-
-/// Locks the node's directory, and says if a group may use it.
-fn claim(args: &Args, dir: &Path, out: &mut Stdout) -> Result<files::DirLock, Failure> {
-    if args.genesis.is_none() && args.join.is_none() {
-        // A mistyped path must not become a directory.
-        genesis_of(dir)?;
-    }
-    let lock = node::access::claim(dir)?;
-    if files::is_group_shared(dir) {
-        let (group, dir) = (dir.metadata()?.gid(), dir.display());
-        out.line(format_args!(
-            "shared      group {group} may run trainers; to end that: chmod -R go=,g-s {dir}"
-        ))?;
-    }
-    Ok(lock)
-}
-
-fn start(args: &Args, dir: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let stop = StopSignal::with_signal_handlers()?;
-    let _lock = claim(args, dir, out)?;
-    let network = args.network.options(dir)?;
-    let Some(genesis) = find_genesis(args, dir, &network, &stop, out)? else {
-        return Ok(CommandStatus::Stopped);
-    };
-    let genesis = with_data(genesis, args, dir)?;
-    if args.data.is_some() {
-        // Fail now, not after the trainer's job has waited in its queue.
-        FederatedJob::open(&genesis)?;
-    }
-    node::check_directory(dir, args.genesis.is_none().then(|| genesis.hash()))?;
-    let key = Arc::new(node::load_or_create_key(dir)?);
-    if args.vote_at_once {
-        node::NodeStatus::read(dir).ok_or(SYNC_FIRST)?;
-        node::vote_at_once(dir)?;
-    }
-    let id = key.public_key();
-    let member = genesis.members.iter().find(|member| member.key == id);
-    if args.genesis.is_some() || args.data.is_some() {
-        set_genesis(dir, &genesis)?;
-    }
-    let outer = outer_setup(&genesis)?;
-    let name = member.map(|member| member.name.clone()).or_else(|| args.name.clone());
-    out.line(format_args!(
-        "member      {}{id}",
-        name.iter().map(|n| format!("{n} ")).collect::<String>()
-    ))?;
-    out.line(format_args!("federation  {} ({})", genesis.federation.name, genesis.hash()))?;
-    let page = open_page(&network, dir);
-    let (pace, archive) = (Pace::default(), is_archive(args, dir)?);
-    let report: node::Report = Arc::new(node_status::log_line);
-    let (node_dir, commands) = (dir.to_owned(), start_commands(dir));
-    let setup = NodeSetup {
-        dir: node_dir,
-        genesis,
-        outer,
-        cpu: verifier_kernels()?,
-        key,
-        network,
-        pace,
-        name,
-        report,
-        commands,
-        page,
-        archive,
-    };
-    print_ports(&setup.network_config(), out)?;
-    if let Some(page) = &setup.page {
-        out.line(format_args!("dashboard   http://{}", page.address()))?;
-    }
-    let invite = || args.invite.iter().for_each(|file| join::write_invitation(dir, file));
-    node::run(setup, invite, || stop.is_requested())?;
-    Ok(CommandStatus::Done)
-}
-
-/// Whether the node keeps everything. One start without the flag must not delete an archive.
-fn is_archive(args: &Args, dir: &Path) -> Result<bool, Failure> {
-    let marker = dir.join(ARCHIVE_MARKER);
-    if args.archive {
-        files::replace(&marker, b"Remove this file to let the node delete old rounds.\n")?;
-    }
-    Ok(marker.exists())
-}
-
-/// Writes the current model of the node in `dir` as a run. Returns the number of its rounds.
-pub fn write_model(dir: &Path, run: &Path) -> Result<u64, Failure> {
-    let genesis = with_local_data(&genesis_of(dir)?, &node_history(dir))?;
-    let mut model = AgreedModel::new(&genesis)?;
-    model.read(dir)?;
-    model.write_run(run)?;
-    Ok(model.exchanges())
-}
-
-fn model(dir: &Path, run: &Path, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let rounds = write_model(dir, run)?;
-    out.line(format_args!("{} has the model after {rounds} rounds", run.display()))?;
-    let run = run.display().to_string();
-    next_commands(out, &[("generate text", command_line(["generate", &run]))])?;
-    Ok(CommandStatus::Done)
-}
-
-/// Binds the dashboard's port. The node also runs without it.
-fn open_page(args: &NetworkOptions, dir: &Path) -> Option<PageServer> {
-    let bind = |address| PageServer::bind(address, start_commands(dir));
-    let opened = match args.page {
-        _ if args.no_page => return None,
-        Some(address) => bind(address),
-        None => bind(PAGE_ADDRESS).or_else(|_| bind(SocketAddr::new(PAGE_ADDRESS.ip(), 0))),
-    };
-    let address = args.page.unwrap_or(PAGE_ADDRESS);
-    let warn =
-        |error| tracing::warn!("the dashboard is unavailable: cannot listen on {address}: {error}");
-    opened.map_err(warn).ok()
-}
-
-/// The commands that the status suggests, for any working directory.
-pub(super) fn start_commands(dir: &Path) -> StartCommands {
-    let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned()).display().to_string();
-    StartCommands {
-        node: command_line(["node", "--dir", &dir]),
-        trainer: command_line(["train", "--node", &dir]),
-        vote: command_line(["node", "vote", "--dir", &dir]),
-    }
-}
-
-fn accept(dir: &Path, key: Option<PeerId>, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let waiting = MemberList::read(dir).ok_or(node::Error::NotStarted)?.invited;
-    match key {
-        Some(key) if !waiting.contains_key(&key) => {
-            return Err(format!("{key} is not waiting; omit the key to list who is").into());
-        }
-        Some(key) => {
-            node::accept_newcomer(dir, &key)?;
+    match command {
+        Command::Key { dir } => out.line(NodeDir::new(dir).create_key()?)?,
+        Command::Model { dir, out: run } => model(&NodeDir::new(dir), run, out)?,
+        Command::Invite { dir, hours, key } => out.line(NodeDir::new(dir).invite(*hours, *key)?)?,
+        Command::Accept { dir, key: None } => list_invitees(&NodeDir::new(dir), out)?,
+        Command::Accept { dir, key: Some(key) } => {
+            NodeDir::new(dir).accept(*key)?;
             out.line(format_args!("this member accepts {key}"))?;
         }
-        None if waiting.is_empty() => out.line("nobody is waiting")?,
-        None => {
-            for (key, name) in &waiting {
-                match name {
-                    Some(name) => out.line(format_args!("{key}  calls itself {name}"))?,
-                    None => out.line(key)?,
-                }
-            }
-            let dir = dir.display().to_string();
-            next_commands(
-                out,
-                &[("accept one", command_line(["node", "accept", "--dir", &dir, "KEY"]))],
-            )?;
-        }
+        Command::Propose(args) => steer::propose(args, out)?,
+        Command::Vote(args) => steer::vote(args, out)?,
+        Command::Status { dir, json } => return node_status::run(&NodeDir::new(dir), *json, out),
     }
     Ok(CommandStatus::Done)
 }
 
-/// The dashboard's default address.
-const PAGE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);
-const SYNC_FIRST: &str = "--vote-at-once would vote again on old blocks; first run without it, \
-    until `node status` shows the same block as the other members";
+fn start(args: &Args, dir: NodeDir) -> Result<CommandStatus, Failure> {
+    let entry = match (&args.genesis, &args.join) {
+        (Some(file), _) => Some(NodeEntry::Genesis(file.clone())),
+        // A restart, after the used invitation was deleted.
+        (None, Some(file)) if dir.has_genesis() && !file.exists() => None,
+        (None, Some(file)) => Some(NodeEntry::Invitation(join::read_invitation(file)?)),
+        (None, None) => None,
+    };
+    let config = NodeConfig {
+        dir: dir.clone(),
+        entry,
+        name: args.name.clone(),
+        data: args.data.clone(),
+        vote_at_once: args.vote_at_once,
+        archive: args.archive,
+        network: args.network.choices(),
+    };
+    let stop = StopSignal::with_signal_handlers()?;
+    let path = dir.path().to_owned();
+    // A closed terminal must not stop the node.
+    let print = move |event: NodeEvent<'_>| _ = print_event(event, &path, &mut Stdout::new());
+    let node = match Node::start(&config, &stop, print) {
+        Err(job::Error::Federation(FederationError::Stopped)) => return Ok(CommandStatus::Stopped),
+        started => started?,
+    };
+    if let Some(file) = &args.invite {
+        join::write_invitation(&dir, file);
+    }
+    node.wait()?;
+    Ok(CommandStatus::Done)
+}
+
+fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    match event {
+        NodeEvent::SharedWithGroup(group) => out.line(format_args!(
+            "shared      group {group} may run trainers; to end that: chmod -R go=,g-s {}",
+            dir.display()
+        )),
+        NodeEvent::Joining(key_file) => out.line(format_args!(
+            "key     {}: this member's identity; back it up",
+            key_file.display()
+        )),
+        NodeEvent::Welcomed { name, federation, port, checks } => {
+            out.line(format_args!("joins   {name} ({federation})"))?;
+            join::print_checks(checks, port, out)
+        }
+        NodeEvent::Postponed(reason) => out.line(format_args!("waits   {}", reason.escape_debug())),
+        NodeEvent::AwaitingApproval { key, approving, all } => out.line(format_args!(
+            "waits   until members with more than a third of the stake accept this node; now \
+             {approving} of {all} NEURO. Their operators run\n        neuroshard node accept --dir \
+             DIR {key}"
+        )),
+        NodeEvent::Joined { height, members } => {
+            out.line(format_args!("ledger  block {height}, {members} members"))
+        }
+        NodeEvent::Starting(info) => print_info(info, out),
+        NodeEvent::Log(text) => {
+            node_status::log_line(text);
+            Ok(())
+        }
+    }
+}
+
+fn print_info(info: &NodeInfo, out: &mut Stdout) -> Result<(), Failure> {
+    let name = info.name.as_ref().map(|name| format!("{name} ")).unwrap_or_default();
+    out.line(format_args!("member      {name}{}", info.member))?;
+    out.line(format_args!("federation  {} ({})", info.federation_name, info.federation))?;
+    let relay = info.relay.map(|relay| format!(", TCP {relay} (relay)")).unwrap_or_default();
+    out.line(format_args!("listens on  UDP {}{relay}", info.listen))?;
+    if !info.advertised.is_empty() {
+        out.line(format_args!("advertises  {}", NodeAddress::list(&info.advertised)))?;
+    }
+    if let Some(address) = info.dashboard {
+        out.line(format_args!("dashboard   http://{address}"))?;
+    }
+    Ok(())
+}
+
+fn model(dir: &NodeDir, run: &Path, out: &mut Stdout) -> Result<(), Failure> {
+    let rounds = dir.write_model(run)?;
+    out.line(format_args!("{} has the model after {rounds} rounds", run.display()))?;
+    let run = run.display().to_string();
+    next_commands(out, &[("generate text", command_line(["generate", &run]))])
+}
+
+fn list_invitees(dir: &NodeDir, out: &mut Stdout) -> Result<(), Failure> {
+    let waiting = dir.waiting_invitees()?;
+    if waiting.is_empty() {
+        return out.line("nobody is waiting");
+    }
+    for (key, name) in &waiting {
+        match name {
+            Some(name) => out.line(format_args!("{key}  calls itself {name}"))?,
+            None => out.line(key)?,
+        }
+    }
+    let dir = dir.path().display().to_string();
+    next_commands(out, &[("accept one", command_line(["node", "accept", "--dir", &dir, "KEY"]))])
+}

@@ -1,12 +1,10 @@
 //! `neuroshard node status`, and the lines of a node's log.
 
-use std::path::Path;
-
-use super::node::{genesis_of, start_commands};
 use crate::cli::output::{Stdout, is_broken_pipe, printable};
 use crate::cli::progress::utc_time;
 use crate::cli::{CommandStatus, Failure};
-use crate::node::{NodeHealth, NodeStatus, Severity, unix_time};
+use crate::job::federation::NodeDir;
+use crate::job::federation::status::{NodeHealth, NodeStatus, Severity, unix_time};
 use crate::plot::format_duration;
 
 /// The end of `node status --help`.
@@ -24,15 +22,8 @@ pub fn log_line(text: &str) {
 }
 
 /// Runs the command.
-pub fn run(dir: &Path, json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let Some(status) = NodeStatus::read(dir) else {
-        genesis_of(dir)?;
-        let dir = dir.display();
-        return Err(format!(
-            "the node in {dir} has not run yet; start it with `neuroshard node --dir {dir}`"
-        )
-        .into());
-    };
+pub fn run(dir: &NodeDir, json: bool, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let status = dir.status()?;
     let now = unix_time();
     let health = status.health(now);
     let printed = if json {
@@ -51,13 +42,13 @@ pub fn run(dir: &Path, json: bool, out: &mut Stdout) -> Result<CommandStatus, Fa
     }
 }
 
-fn print(status: &NodeStatus, dir: &Path, now: u64, out: &mut Stdout) -> Result<(), Failure> {
+fn print(status: &NodeStatus, dir: &NodeDir, now: u64, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("{}: {}", status.federation_name, status.model))?;
     out.line(format_args!("member: {} ({})", status.name(&status.member), status.member))?;
     if let Some(page) = status.page.filter(|_| status.is_alive(now)) {
         out.line(format_args!("dashboard: http://{page}"))?;
     }
-    for topic in status.topics(&start_commands(dir), now) {
+    for topic in status.topics(&dir.start_commands(), now) {
         out.line(format_args!("\n{}", topic.title))?;
         let width = topic.facts.iter().map(|fact| fact.name.chars().count()).max().unwrap_or(0);
         for fact in topic.facts {

@@ -1,21 +1,19 @@
 //! `neuroshard train --node`: the trainer or the auditor job of a federation member.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::node::{genesis_of, has_genesis};
 use super::train_report::MemberPrinter;
 use crate::cli::output::Stdout;
 use crate::cli::train::Args;
-use crate::cli::{CommandStatus, Failure, error_text, ranks};
+use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
-use crate::genesis::Genesis;
-use crate::job::federation::{MemberRun, PrivateText, default_idle, federation_settings};
-use crate::member::{MemberAttack, MemberEnding, TrainerRole};
-use crate::node::KEY_FILE;
-use crate::node::access::{self, AUDITOR, STATE};
+use crate::job::federation::{
+    IdleLimit, MemberEnding, NodeDir, PrivateText, TrainerConfig, TrainerJob, TrainerRole,
+};
+use crate::job::{JobOptions, Rank};
+use crate::member::MemberAttack;
+use crate::node::access;
 use crate::train::{StopSignal, all_reduce_or};
 use crate::{collective, job};
 
@@ -81,18 +79,25 @@ impl MemberArgs {
         started: Instant,
         out: &mut Stdout,
     ) -> Result<CommandStatus, Failure> {
+        // The ranks and a pool create files before the job is opened.
         access::share_trainer_files(dir);
-        let is_idle = !self.audits_only && wait_for_first_start(dir, stop, self.idle(None), out)?;
-        // A rank with an error must still meet the others.
-        let member = self.open(dir, args, stop, started).map_err(Arc::new);
-        let rendezvous = dir.join(if self.audits_only { AUDITOR } else { STATE });
+        let config = self.config(dir, args);
+        let gave_up = config.wait_for_node(stop, || print_waiting(dir, out));
+        let is_idle = gave_up == Some(MemberEnding::Idle);
+        let open = |rank: Rank| {
+            let options = JobOptions { rank, stop: stop.clone(), started: Some(started) };
+            let mut job = TrainerJob::open(&config, options)?;
+            job.run.attack = self.lie;
+            let printer = MemberPrinter::new(dir, job.run.genesis.clone());
+            Ok::<_, job::Error>((job, printer))
+        };
+        let rendezvous = config.rendezvous_dir();
         if args.pool.is_pool()? && !is_idle && !stop.is_requested() {
-            let member = member.map_err(job::Error::from)?;
-            let device = member.config.device.clone();
+            let (job, mut printer) = open(Rank::default())?;
+            let device = job.run.config.device.clone();
             let leader = args.pool.start(&rendezvous.join("pool"), device, stop, out)?;
-            let mut printer = MemberPrinter::new(dir, &member.genesis);
             let ending =
-                leader.train_member(&member, &mut |event| _ = printer.print(event, out))?;
+                leader.train_member(&job.run, &mut |event| _ = printer.print(event, out))?;
             return Ok(self.conclude(ending, &printer, started, out));
         }
         ranks::run(args.ranks, &rendezvous, out, |rank, out| {
@@ -101,14 +106,15 @@ impl MemberArgs {
             let is_idle = all_reduce_or(world, is_idle.into()).map_err(job::Error::from)? > 0;
             if is_stopped || is_idle {
                 // The node has never started, so there is nothing to read.
-                _ = is_idle.then(|| out.line(IDLE));
+                if is_idle {
+                    _ = out.line(IDLE);
+                }
                 rank.barrier()?;
                 return Ok(CommandStatus::Stopped);
             }
-            let member = rank.agree(member.clone())?;
-            let mut printer = MemberPrinter::new(dir, &member.genesis);
+            let (job, mut printer) = open(rank.clone())?;
             // Training continues even if nobody reads its output.
-            let ending = member.run(rank, &mut |event| _ = printer.print(event, out))?;
+            let ending = job.train(|event| _ = printer.print(event, out))?;
             let status = self.conclude(ending, &printer, started, out);
             rank.barrier()?;
             Ok(status)
@@ -145,40 +151,20 @@ impl MemberArgs {
         status
     }
 
-    fn idle(&self, genesis: Option<&Genesis>) -> Option<Duration> {
-        match self.idle {
-            // An auditor job never waits for its node.
-            _ if self.audits_only => Some(Duration::ZERO),
-            None => default_idle(genesis),
-            Some(seconds) => (seconds > 0).then(|| Duration::from_secs(seconds)),
-        }
-    }
-
-    fn open(
-        &self,
-        dir: &Path,
-        args: &Args,
-        stop: &StopSignal,
-        started: Instant,
-    ) -> Result<MemberRun, job::Error> {
-        let unusable = |error: Failure| job::Error::invalid("--node", error_text(error.as_ref()));
-        access::check_trainer_access(dir).map_err(|error| unusable(error.into()))?;
-        let genesis = genesis_of(dir).map_err(unusable)?;
-        let mut config = load_config(&genesis, dir, args.config.as_deref(), &args.overrides)?;
-        if self.threads > 0 {
-            config.device.threads = self.threads;
-        }
-        Ok(MemberRun {
-            dir: dir.to_owned(),
+    fn config(&self, dir: &Path, args: &Args) -> TrainerConfig {
+        let config = TrainerConfig {
+            dir: NodeDir::new(dir),
+            file: args.config.clone(),
+            overrides: args.overrides.clone(),
             role: if self.audits_only { TrainerRole::Auditor } else { TrainerRole::Trainer },
-            idle: self.idle(Some(&genesis)),
+            idle: match self.idle {
+                None => IdleLimit::Automatic,
+                Some(0) => IdleLimit::Unlimited,
+                Some(seconds) => IdleLimit::After(Duration::from_secs(seconds)),
+            },
             private_texts: self.private_text.clone(),
-            attack: self.lie,
-            stop: stop.clone(),
-            genesis,
-            config,
-            started,
-        })
+        };
+        if self.threads > 0 { config.set("device.threads", self.threads) } else { config }
     }
 }
 
@@ -188,53 +174,24 @@ pub fn member_config(
     file: Option<&Path>,
     overrides: &[String],
 ) -> Result<RunConfig, Failure> {
-    access::check_trainer_access(dir)?;
-    let genesis = genesis_of(dir)?;
-    let config = load_config(&genesis, dir, file, overrides)?;
-    // The node may not have the dataset yet, and any hash will do.
-    job::federation::FederatedJob::check_settings(&genesis, &config, genesis.hash())?;
-    Ok(config)
+    let config = TrainerConfig {
+        file: file.map(Path::to_owned),
+        overrides: overrides.to_vec(),
+        ..TrainerConfig::new(&NodeDir::new(dir))
+    };
+    Ok(config.checked_settings()?)
 }
 
-fn load_config(
-    genesis: &Genesis,
-    dir: &Path,
-    file: Option<&Path>,
-    overrides: &[String],
-) -> Result<RunConfig, job::Error> {
-    let federation = federation_settings(genesis, &dir.join(STATE));
-    Ok(RunConfig::load_over("the federation", &federation, |_| true, file, overrides)?)
-}
-
-/// If `dir` has a node's key, waits for that node's first start, so that both can be launched at
-/// the same time. Every process of a job waits, and the first one reports it. Returns whether it
-/// gave up after `idle`.
-fn wait_for_first_start(
-    dir: &Path,
-    stop: &StopSignal,
-    idle: Option<Duration>,
-    out: &mut Stdout,
-) -> Result<bool, Failure> {
-    if has_genesis(dir) || !dir.join(KEY_FILE).exists() {
-        return Ok(false);
-    }
+/// Every process of a job waits, and the first one reports it.
+fn print_waiting(dir: &Path, out: &mut Stdout) {
     if collective::is_rank_zero() {
         let dir = dir.display();
-        out.line(format_args!(
+        _ = out.line(format_args!(
             "waiting for the node of {dir} to join its federation; if it is not running: \
              neuroshard node --dir {dir} --genesis FILE (or --join FILE)"
-        ))?;
+        ));
     }
-    let begun = Instant::now();
-    while !has_genesis(dir) && !stop.is_requested() {
-        if idle.is_some_and(|idle| begun.elapsed() >= idle) {
-            return Ok(true);
-        }
-        sleep(POLL_PERIOD);
-    }
-    Ok(false)
 }
 
 /// slurm/train.sbatch looks for the first word.
 const IDLE: &str = "idle: nothing to train or audit for too long (--idle); start again later";
-const POLL_PERIOD: Duration = Duration::from_millis(50);

@@ -15,7 +15,7 @@ use crate::protocol::{Action, ArithmeticId, AuditFinding, DisputeId};
 /// Prints events, and adds up how the allocation was used.
 pub struct MemberPrinter<'a> {
     dir: &'a Path,
-    genesis: &'a Genesis,
+    genesis: Genesis,
     loading: Duration,
     training: Duration,
     auditing: Duration,
@@ -28,7 +28,7 @@ pub struct MemberPrinter<'a> {
 }
 
 impl<'a> MemberPrinter<'a> {
-    pub fn new(dir: &'a Path, genesis: &'a Genesis) -> Self {
+    pub fn new(dir: &'a Path, genesis: Genesis) -> Self {
         let (loading, training, auditing, status_time) = Default::default();
         Self { dir, genesis, loading, training, auditing, status_time, audits: 0, failed_audits: 0 }
     }

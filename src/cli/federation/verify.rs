@@ -4,11 +4,10 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::genesis;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
 use crate::error_chain::one_line;
-use crate::job::federation::verify_proof_file;
+use crate::job::federation::{read_genesis, verify_proof_file};
 
 /// Arguments of `audit verify`.
 #[derive(Debug, clap::Args)]
@@ -31,7 +30,7 @@ pub struct Args {
 
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let required = args.genesis.as_deref().map(genesis::load).transpose()?;
+    let required = args.genesis.as_deref().map(read_genesis).transpose()?;
     let (proof, fraud) = match verify_proof_file(&args.file, required.as_ref()) {
         Ok(verified) => verified,
         Err(error) if error.is_verdict() => {

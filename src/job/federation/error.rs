@@ -3,13 +3,118 @@
 use std::path::PathBuf;
 
 use super::ChainError;
-use crate::crypto::Hash;
+use crate::crypto::{Hash, PeerId};
 use crate::job::Error;
-use crate::{diloco, export, history, member, pool, spool};
+use crate::node::{InvitationError, JoinError};
+use crate::protocol::RefusalReason;
+use crate::{diloco, export, history, member, node, pool, spool};
 
-/// Why a member cannot train, or the agreed model cannot be used.
+/// Why a federation cannot be founded, or a member cannot join, run, train or vote.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum FederationError {
+    /// A new genesis file would replace this file.
+    #[error("{0} already exists; remove it, or name another file")]
+    GenesisExists(PathBuf),
+    /// A new member has this name.
+    #[error("{0:?} cannot be a member's name; use 1 to 64 letters, digits, `-`, `_`, `.`")]
+    InvalidName(String),
+    /// This directory has no genesis file.
+    #[error(
+        "{0} has no node; start one with `neuroshard node --dir {0} --genesis FILE`, or with \
+         `--join FILE` (an invitation) in place of `--genesis`"
+    )]
+    NoNode(PathBuf),
+    /// The node in this directory has not written a status yet.
+    #[error("the node in {0} has not run yet; start it with `neuroshard node --dir {0}`")]
+    NoStatus(PathBuf),
+    /// This directory has the genesis file of another federation.
+    #[error("{0} belongs to another federation; use another directory")]
+    OtherFederation(PathBuf),
+    /// The genesis file does not list the node, and the federation is not open.
+    #[error(
+        "the genesis file has no member with the key {key} of {dir}; add it with `genesis new`, or \
+         ask a member for an invitation if the federation is already running"
+    )]
+    NotAFounder {
+        /// The node's public key.
+        key: PeerId,
+        /// Its directory.
+        dir: PathBuf,
+    },
+    /// A node that has lost its files would vote at once, before it has caught up.
+    #[error(
+        "--vote-at-once would vote again on old blocks; first run without it, until `node status` \
+         shows the same block as the other members"
+    )]
+    NotSynced,
+    /// The text is not a valid invitation.
+    #[error(transparent)]
+    Invitation(InvitationError),
+    /// The members cannot be reached, or do not admit a newcomer.
+    #[error(transparent)]
+    Join(Box<JoinError>),
+    /// The genesis file that a newcomer has received does not match its invitation.
+    #[error(
+        "the inviting member sent the genesis file of another federation, or runs another version \
+         of this program; ask for a new invitation"
+    )]
+    OtherGenesis,
+    /// A newcomer's machine has failed the checks with these names.
+    #[error(
+        "this machine cannot run a node yet: {}; see above. An invitation stays valid",
+        .0.join(", ")
+    )]
+    NotReady(Vec<&'static str>),
+    /// No invitee with this key waits for approval.
+    #[error("{0} is not waiting; omit the key to list who is")]
+    NotWaiting(PeerId),
+    /// The node has failed, is not running, or has rejected a transaction.
+    #[error(transparent)]
+    Node(Box<node::Error>),
+    /// A stop was requested while joining, or while waiting for a dataset.
+    #[error("stopped on request")]
+    Stopped,
+    /// No member has this name.
+    #[error("{0:?} is neither a member nor a public key of 64 hexadecimal digits")]
+    UnknownMember(String),
+    /// Several members have this name.
+    #[error("two members have the name {0}; write a key")]
+    AmbiguousName(String),
+    /// The ledger's rules forbid an amendment.
+    #[error("cannot amend: {0}")]
+    CannotAmend(RefusalReason),
+    /// No member backs an amendment with this ID.
+    #[error("no open proposal has the ID {0}; omit the ID to list them")]
+    UnknownProposal(String),
+    /// The federation has changed before the vote could count.
+    #[error("another amendment was accepted first; propose it again")]
+    Superseded,
+    /// The node has no restore point from which a rollback could continue.
+    #[error(
+        "--rollback {round}: this node has no such early restore point; {}",
+        .oldest.map_or("there is none yet".into(), |it| format!("the oldest is at round {it}"))
+    )]
+    NoRestorePoint {
+        /// The requested round.
+        round: u64,
+        /// The round of its oldest restore point.
+        oldest: Option<u64>,
+    },
+    /// Text cannot be contributed to a federation whose nodes do not serve its first dataset.
+    #[error(
+        "this federation has no dataset that nodes share, and so no tokenizer for other text; \
+         found one with `genesis new --data`"
+    )]
+    NoSharedDataset,
+    /// The proposed dataset with this hash is invalid, for this reason.
+    #[error("this member cannot use dataset {:.16}: {}", .0.to_string(), .1)]
+    UnusableDataset(Hash, String),
+    /// Other transactions of the same key took every block.
+    #[error(
+        "other payments of the same key keep winning the race; nothing has changed, so try again"
+    )]
+    Contended,
     /// The local dataset is not the federation's.
     #[error(
         "the local dataset has the hash {found}, but the federation trains on {expected}; leave \
@@ -111,6 +216,18 @@ pub enum FederationError {
     /// The trainer failed.
     #[error(transparent)]
     Member(#[from] member::Error),
+}
+
+impl From<node::Error> for Error {
+    fn from(error: node::Error) -> Self {
+        Self::Federation(FederationError::Node(Box::new(error)))
+    }
+}
+
+impl From<JoinError> for Error {
+    fn from(error: JoinError) -> Self {
+        Self::Federation(FederationError::Join(Box::new(error)))
+    }
 }
 
 impl From<spool::Error> for Error {

@@ -41,36 +41,34 @@ pub struct MemberRun {
     pub started: Instant,
 }
 
-/// Progress of a [`MemberRun`].
+/// What [`TrainerJob::train`](super::TrainerJob::train) reports to its observer.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub enum MemberEvent<'a> {
-    /// This other process still holds the spool.
+    /// This other process still trains for the member.
     WaitingForLock(&'a str),
+    /// The node is starting, or is not running.
     WaitingForNode,
     /// The node does not have these files yet; the text says which, and how far it is.
     WaitingForFiles(&'a str),
     /// The private member with this name cannot be audited without its dataset.
     MissingText(&'a str),
+    /// The ranks have opened their devices, and are connected.
     Connected(&'a RankMesh),
-    /// The ranks train in `own` (an auditor job does not), and offer to replay `replays`.
+    /// The ranks have chosen their arithmetic.
     Arithmetic {
+        /// The one in which they train. `None` for an auditor job.
         own: Option<ArithmeticId>,
+        /// Those in which they offer to replay the spans of others.
         replays: ArithmeticSet,
     },
     /// After this many growths, the ranks have no memory to accumulate gradients over batches.
     SingleBatch(usize),
+    /// A span, a round, an audit or a move in a dispute.
     Training(&'a TrainingEvent),
 }
 
 type Report<'a> = &'a mut dyn FnMut(MemberEvent<'_>);
-
-/// How long a trainer waits before it gives up its allocation. Under a batch scheduler that is
-/// three planned rounds, and at least a quarter of an hour. Elsewhere nothing would restart it.
-pub fn default_idle(genesis: Option<&Genesis>) -> Option<Duration> {
-    let is_scheduled = SCHEDULER_VARIABLES.iter().any(|name| std::env::var_os(name).is_some());
-    let federation = genesis.map(|genesis| &genesis.federation);
-    let round_s = federation.and_then(|it| it.slowest_round_s.max(it.round_s)).unwrap_or(0);
-    is_scheduled.then(|| Duration::from_secs(round_s.saturating_mul(3).max(MIN_IDLE_S)))
-}
 
 impl MemberRun {
     /// Trains and audits until the run or the membership ends, a stop request, or the idle limit.
@@ -247,7 +245,3 @@ impl MemberRun {
 /// How often the trainer checks whether its node has started.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(60);
-/// Slurm, PBS and LSF set one of these in a job.
-const SCHEDULER_VARIABLES: [&str; 3] = ["SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"];
-/// A shorter wait costs less than queueing and loading again.
-const MIN_IDLE_S: u64 = 900;

@@ -1,30 +1,102 @@
-//! Jobs of a federation: a member's trainer and auditor, offline audits, and the agreed model.
+//! Federations: members that do not trust each other train one model.
+//!
+//! Each member has a directory, and runs a node and a trainer for it, in one process or in several.
+//!
+//! * [`NodeDir`] creates a member's key, reads its [status], invites others, proposes and votes.
+//! * [`GenesisConfig`] founds a federation: it writes the genesis file that all members agree to.
+//! * [`Node`] runs a member's node in the background, and joins the federation if necessary.
+//! * [`TrainerJob`] trains and audits for a member, on one [`Rank`](super::Rank) or on many.
+//!
+//! Errors are [`Error::Federation`](super::Error::Federation), or those of any other job. This is
+//! `examples/federation.rs`:
+//!
+//! ```no_run
+#![doc = include_str!("../../../examples/federation.rs")]
+//! ```
 
 mod agreed_model;
 mod archive;
 mod archive_audit;
 mod catalog;
 mod chain;
+mod changes;
+mod contribution;
 mod datasets;
 mod error;
+mod founding;
 mod fraud_proof;
 mod initial_model;
 mod job;
+mod joining;
 mod member_run;
+mod names;
+mod node;
+mod node_dir;
 mod pool;
 mod private_text;
 mod slashings;
+mod trainer;
+mod voting;
 
-pub use agreed_model::{AgreedModel, node_history};
-pub use archive::{Archive, ArchivedSpan};
-pub use archive_audit::{ArchiveAudit, SpanVerdict};
-pub use chain::{ChainError, verify_chain};
-pub use datasets::{add_dataset, check_mixture, set_dataset, with_local_data};
+pub(crate) use agreed_model::{AgreedModel, node_history};
+pub(crate) use archive::{Archive, ArchivedSpan};
+pub(crate) use archive_audit::{ArchiveAudit, SpanVerdict};
+pub use chain::ChainError;
+#[doc(hidden)]
+pub use chain::verify_chain;
+pub use changes::Changes;
+pub use contribution::DatasetEvent;
+use datasets::{set_dataset, with_local_data};
 pub use error::FederationError;
-pub use fraud_proof::{verifier_kernels, verify_proof_file};
-pub use initial_model::InitialModel;
-pub use job::{FederatedJob, federation_settings};
-pub use member_run::{MemberEvent, MemberRun, default_idle};
-pub use pool::{LocalMachine, MachineOptions, PoolLeader, Task};
-pub use private_text::{PrivateText, check_texts};
-pub use slashings::Slashings;
+pub(crate) use founding::with_members;
+pub use founding::{Founder, GenesisConfig, SlowestMember};
+use fraud_proof::verifier_kernels;
+pub(crate) use fraud_proof::verify_proof_file;
+use initial_model::InitialModel;
+pub(crate) use job::{FederatedJob, federation_settings};
+pub use member_run::MemberEvent;
+use member_run::MemberRun;
+pub(crate) use names::Names;
+pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
+pub use node_dir::NodeDir;
+pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
+#[doc(hidden)]
+pub use pool::Task;
+pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader};
+pub(crate) use private_text::check_texts;
+pub use private_text::{InvalidPrivateText, PrivateText};
+pub(crate) use slashings::Slashings;
+pub use trainer::{IdleLimit, TrainerConfig, TrainerJob};
+pub use voting::{Agenda, OpenProposal, VoteEvent, VoteOutcome, Withdrawal};
+
+pub use crate::address::{AddressError, NodeAddress};
+pub use crate::crypto::PeerId;
+pub use crate::data::{LeftOut, PrepareProgress, PrepareStage};
+pub use crate::export::Error as ExportError;
+pub use crate::genesis::GenesisMember;
+pub use crate::history::Error as HistoryError;
+pub use crate::member::{
+    Error as MemberError, MemberEnding, RoundReport, TrainerRole, TrainingEvent,
+};
+pub use crate::node::{
+    AdmissionRefusal, BindAddress, BindAddressError, Error as NodeError, InvitationError,
+    JoinError, Readiness,
+};
+pub use crate::pool::Error as PoolError;
+pub use crate::protocol::{
+    ATOMS_PER_NEURO, Action, Amount, AmountParseError, ArithmeticId, ArithmeticSet, AuditFinding,
+    BlobRef, DisputeId, MoveError, Offence, Refusal, RefusalReason, RulesError, RulesUpgrade,
+    SpanId, WorkResult,
+};
+pub use crate::spool::Error as SpoolError;
+
+/// What [`NodeDir::status`] returns: the contents of `neuroshard node status --json`.
+pub mod status {
+    pub use crate::node::{
+        AuditLogEntry, AuditsStatus, ConvictionStatus, ExchangeStatus, Fact, FundsStatus,
+        HeldoutLoss, KeptProof, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus,
+        OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus, RoundWait, Severity,
+        StartCommands, Topic, unix_time,
+    };
+    pub use crate::spool::{NextSize, PoolMachine, PoolStatus};
+}

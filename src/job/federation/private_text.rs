@@ -18,7 +18,8 @@ pub(super) type PrivateMembers = BTreeMap<PeerId, BTreeSet<PeerId>>;
 pub struct PrivateText {
     /// Name of the member.
     pub name: String,
-    pub(super) dir: PathBuf,
+    /// The directory of the prepared dataset.
+    pub dir: PathBuf,
 }
 
 /// An argument that is not a [`PrivateText`].
@@ -41,12 +42,12 @@ impl FromStr for PrivateText {
 
 impl PrivateText {
     /// The argument for a trainer.
-    pub fn argument(&self) -> String {
+    pub(crate) fn argument(&self) -> String {
         format!("--private-text={}={}", self.name, self.dir.display())
     }
 
     /// Whether the trainer of `member` needs it: as its own dataset, or for audits.
-    pub fn is_for(&self, member: &GenesisMember, genesis: &Genesis) -> bool {
+    pub(crate) fn is_for(&self, member: &GenesisMember, genesis: &Genesis) -> bool {
         let owner = genesis.members.iter().find(|owner| owner.name == self.name);
         let is_auditor = owner.is_some_and(|owner| owner.auditors.contains(&member.name));
         let has_secret =

@@ -11,6 +11,7 @@ use crate::node::unix_time;
 use crate::protocol::StorageBounds;
 
 /// The result of one check, with what was found and the remedy.
+#[derive(Clone, Debug)]
 pub enum Readiness {
     /// It works.
     Good(String),

@@ -7,15 +7,13 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::Names;
-use crate::cli::federation::genesis;
-use crate::cli::federation::node::genesis_of;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
 use crate::config::{ScenarioFile, load_genesis};
 use crate::crypto::PeerId;
 use crate::files::ScratchDir;
 use crate::genesis::Genesis;
-use crate::job::federation::{ChainError, Slashings, verify_chain};
+use crate::job::federation::{ChainError, NodeDir, Slashings, read_genesis, verify_chain};
 use crate::node;
 use crate::node::ChainFile;
 use crate::protocol::{Amount, Block, LedgerEvent, Payload};
@@ -74,9 +72,9 @@ struct Entry {
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut scratch = None;
     let (path, names) = match (&args.chain, &args.dir) {
-        (Some(file), _) => (file.clone(), Names(Vec::new())),
+        (Some(file), _) => (file.clone(), Names::default()),
         (None, Some(dir)) => {
-            let genesis = genesis_of(dir)?.to_toml();
+            let genesis = NodeDir::new(dir).genesis()?.to_toml();
             // Next to the node's chain, where there is room for it.
             let file = scratch.insert(ScratchDir::create_in(dir)?).path().join("chain");
             node::export_chain(dir, &genesis, &file)?;
@@ -186,7 +184,7 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     if args.out.exists() {
         return Err(format!("{} already exists", args.out.display()).into());
     }
-    let mut genesis = genesis_of(&args.dir)?;
+    let mut genesis = NodeDir::new(&args.dir).genesis()?;
     // Local paths are not exported.
     genesis.data.dir = None;
     node::export_chain(&args.dir, &genesis.to_toml(), &args.out)?;
@@ -204,7 +202,7 @@ pub fn export(args: &ExportArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
 pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let mut chain = ChainFile::open(&args.file)?;
     let genesis = match &args.genesis {
-        Some(file) => genesis::load(file)?,
+        Some(file) => read_genesis(file)?,
         None => genesis_in(&chain, &args.file)?,
     };
     let (federation, first) = (genesis.hash(), chain.base.height());

@@ -9,13 +9,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 
-pub(super) use payment::sign_and_submit;
-
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::crypto::{PeerId, SigningKey};
-use crate::genesis::Genesis;
-use crate::node::{MemberList, short_id};
+use crate::crypto::SigningKey;
+use crate::job::federation::{Names, NodeDir};
 
 /// What to do with the ledger.
 #[derive(Debug, Subcommand)]
@@ -70,62 +67,15 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
     }
 }
 
-/// The names of the members that a node knows.
-pub(super) struct Names(Vec<(PeerId, String)>);
-
-impl Names {
-    pub fn read(dir: &Path) -> Self {
-        let members = MemberList::read(dir).map(|list| list.members).unwrap_or_default();
-        Self(members.into_iter().map(|member| (member.key, member.name)).collect())
-    }
-
-    /// Adds the names of the founding members.
-    pub fn with_genesis(mut self, genesis: &Genesis) -> Self {
-        for member in &genesis.members {
-            if !self.0.iter().any(|(key, _)| *key == member.key) {
-                self.0.push((member.key, member.name.clone()));
-            }
-        }
-        self
-    }
-
-    /// The member's name, or a prefix of its key.
-    pub fn name(&self, id: &PeerId) -> String {
-        let known = self.0.iter().find(|(key, _)| key == id);
-        known.map_or_else(|| short_id(id), |(_, name)| name.clone())
-    }
-
-    /// Parses a public key or a member's name.
-    pub fn find(&self, text: &str) -> Result<PeerId, Failure> {
-        let mut named = self.0.iter().filter(|(_, name)| name == text).map(|(key, _)| *key);
-        match (named.next(), named.next(), text.parse()) {
-            // A member can call itself after the key of another.
-            (_, _, Ok(key)) | (Some(key), None, _) => Ok(key),
-            (Some(_), Some(_), _) => {
-                Err(format!("two members have the name {text}; write a key").into())
-            }
-            _ => Err(format!(
-                "{text:?} is neither a member nor a public key of 64 hexadecimal digits"
-            )
-            .into()),
-        }
-    }
+/// Prints that a transaction is in the block with this height.
+pub(super) fn print_committed(height: u64, out: &mut Stdout) -> Result<(), Failure> {
+    out.line(format_args!("done, in block {height}"))
 }
 
 /// The key in a file, or that of the node in `dir`.
-pub(super) fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
-    let own = dir.join(crate::node::KEY_FILE);
-    Ok(SigningKey::load(file.unwrap_or(&own))?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_cannot_take_the_place_of_a_key() {
-        let [victim, attacker] = [1, 2].map(|it| SigningKey::from_secret(&[it; 32]).public_key());
-        let names = Names(vec![(attacker, victim.to_string())]);
-        assert_eq!(names.find(&victim.to_string()).ok(), Some(victim));
+fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
+    match file {
+        Some(file) => Ok(SigningKey::load(file)?),
+        None => Ok(NodeDir::new(dir).signing_key()?),
     }
 }

@@ -2,10 +2,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::thread::sleep;
-use std::time::Duration;
 
-use super::{Names, signing_key};
+use super::{Names, NodeDir, print_committed, signing_key};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -152,7 +150,7 @@ impl SigningArgs {
 
     fn member(&self, member: Option<&String>) -> Result<PeerId, Failure> {
         match member {
-            Some(text) => Names::read(&self.dir).find(text),
+            Some(text) => Ok(Names::read(&self.dir).find(text)?),
             None if self.sign.is_some() => Err("--sign needs --member with the node's key".into()),
             None => Ok(signing_key(&self.dir, None)?.public_key()),
         }
@@ -257,37 +255,19 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
              same --at is; sign again with what `ledger show` prints now"
         )
     })?;
-    out.line(format_args!("done, in block {height}"))?;
+    print_committed(height, out)?;
     Ok(CommandStatus::Done)
 }
 
-/// Signs for the next block, and retries while other transactions of the same key get there first.
+/// Signs `payload(next height)`, and waits until it is committed.
 pub fn sign_and_submit(
     dir: &Path,
     key: &SigningKey,
     payload: impl Fn(u64) -> Payload,
     out: &mut Stdout,
 ) -> Result<CommandStatus, Failure> {
-    for _ in 0..MAX_TRIES {
-        let (federation, height) = next_block(dir)?;
-        let transaction = Transaction::new(key, federation, payload(height));
-        if let Some(height) = node::submit_transaction(dir, &transaction)? {
-            out.line(format_args!("done, in block {height}"))?;
-            return Ok(CommandStatus::Done);
-        }
-        sleep(PAUSE);
-    }
-    Err("other payments of the same key keep winning the race; nothing has changed, so try again"
-        .into())
-}
-
-const MAX_TRIES: usize = 100;
-const PAUSE: Duration = Duration::from_millis(300);
-
-/// The federation's hash and the next block height.
-fn next_block(dir: &Path) -> Result<(Hash, u64), Failure> {
-    let ledger = node::read_ledger(dir)?;
-    Ok((ledger.rules().federation, ledger.height() + 1))
+    print_committed(NodeDir::new(dir).submit(key, payload)?, out)?;
+    Ok(CommandStatus::Done)
 }
 
 fn parse_at(text: &str) -> Result<(Hash, u64), Failure> {

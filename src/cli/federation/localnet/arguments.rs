@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use clap::builder::RangedU64ValueParser;
 
 use crate::cli::Failure;
-use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::values::positive;
@@ -16,9 +15,9 @@ use crate::crypto::PeerId;
 use crate::data::Manifest;
 use crate::files;
 use crate::genesis::{Genesis, GenesisMember};
-use crate::job::federation::{FederatedJob, PrivateText};
+use crate::job::federation::{FederatedJob, NodeDir, PrivateText, read_genesis, with_members};
 use crate::member::MemberAttack;
-use crate::node::{KEY_FILE, load_or_create_key};
+use crate::node::KEY_FILE;
 use crate::parallel::{self, RankMemory, RankPosition};
 
 /// Arguments of `localnet`.
@@ -155,7 +154,7 @@ impl Args {
         check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
         for member in &mut genesis.members {
-            member.key = load_or_create_key(&dir.join(&member.name))?.public_key();
+            member.key = NodeDir::new(dir.join(&member.name)).create_key()?;
         }
         files::write_new(&path, &[genesis.to_toml().as_bytes()])?;
         Ok(genesis)
@@ -163,7 +162,7 @@ impl Args {
 
     /// The federation of an earlier `localnet` in `dir`, which no flag may contradict.
     fn existing_genesis(&self, dir: &Path) -> Result<Genesis, Failure> {
-        let genesis = genesis::load(&dir.join(GENESIS_FILE))?;
+        let genesis = read_genesis(&dir.join(GENESIS_FILE))?;
         // The directory of a single node has such a file too.
         let has_key = |member: &GenesisMember| dir.join(&member.name).join(KEY_FILE).exists();
         if !genesis.members.iter().all(has_key) {
@@ -195,7 +194,7 @@ impl Args {
             Some(path) => ScenarioFile::read(path)?,
             None => ScenarioFile::from_text("the settings of localnet", ""),
         };
-        let mut file = genesis::with_members(file, members)?;
+        let mut file = with_members(file, members)?;
         if self.grow {
             file = file.with_defaults(GROWING);
         } else if self.pool {

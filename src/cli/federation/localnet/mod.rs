@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use super::{genesis, node};
+use super::genesis;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary};
 use crate::genesis::Genesis;
-use crate::job::federation::{AgreedModel, PrivateText, check_texts};
+use crate::job::federation::{AgreedModel, NodeDir, PrivateText, check_texts};
 use crate::member::MemberAttack;
 use crate::node::{NodePhase, NodeStatus, unix_time};
 use crate::plot::format_bytes;
@@ -99,7 +99,7 @@ fn start_member(
     limit_bytes: Option<u64>,
 ) -> Result<Member, Failure> {
     let member = &genesis.members[index];
-    node::set_genesis(dir, genesis)?;
+    NodeDir::new(dir).set_genesis(genesis)?;
     let node = Vec::from_iter((args.archive && index == 0).then(|| "--archive".to_owned()));
     let texts = args.private_text.iter().filter(|text| text.is_for(member, genesis));
     let mut trainer: Vec<_> = texts.map(PrivateText::argument).collect();

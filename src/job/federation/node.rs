@@ -1,0 +1,421 @@
+//! [`Node`]: starts a member's node, and stops it.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, mpsc};
+use std::thread::{self, JoinHandle};
+
+use super::joining::Joiner;
+use super::names::check_name;
+use super::{FederatedJob, FederationError, NodeDir, read_genesis, verifier_kernels};
+use crate::address::NodeAddress;
+use crate::crypto::{Hash, PeerId};
+use crate::files::{self, DirLock};
+use crate::genesis::{Admission, Genesis};
+use crate::history::OuterSetup;
+use crate::job::Error;
+use crate::node::{
+    self, BindAddress, NetworkOptions, NodeSetup, NodeStatus, PageServer, Readiness,
+};
+use crate::protocol::Amount;
+use crate::protocol::replica::Pace;
+use crate::train::StopSignal;
+
+/// How a [`Node`] starts: the arguments of `neuroshard node`.
+#[derive(Clone)]
+pub struct NodeConfig {
+    /// The node's directory.
+    pub dir: NodeDir,
+    /// How it finds its federation. Required for the first start, and harmless later.
+    pub entry: Option<NodeEntry>,
+    /// The name that others see, if this member is not in the genesis file.
+    pub name: Option<String>,
+    /// A copy of the federation's dataset on this machine, which saves its download.
+    pub data: Option<PathBuf>,
+    /// Votes immediately although this member's files were lost. Conflicting votes are slashed, so
+    /// use it only if the others need this vote, and no other node has this key.
+    pub vote_at_once: bool,
+    /// Keeps every update, snapshot and block for offline audits. Later starts remember it.
+    pub archive: bool,
+    /// Its ports and addresses.
+    pub network: NodeNetwork,
+}
+
+/// How a node finds its federation at its first start.
+#[derive(Clone)]
+pub enum NodeEntry {
+    /// The genesis file. A node that is not listed in it joins if the federation is open.
+    Genesis(PathBuf),
+    /// The text of an invitation from [`NodeDir::invite`].
+    Invitation(String),
+}
+
+/// A node's ports and addresses. What is not set stays as it was at the last start.
+#[derive(Clone, Debug, Default)]
+pub struct NodeNetwork {
+    /// The UDP port. Default: all addresses, and the port that the node advertises, or 4919.
+    pub listen: Option<BindAddress>,
+    /// Where others reach this node, besides its addresses in the genesis file.
+    pub advertise: Vec<NodeAddress>,
+    /// A TCP port, on which the node relays for members that cannot use UDP.
+    pub relay: Option<BindAddress>,
+    /// The web dashboard. Default: port 4920 on localhost, or a free port if that is taken.
+    pub dashboard: Option<Dashboard>,
+    /// Forgets the choices of earlier starts.
+    pub reset: bool,
+}
+
+/// Where a node serves its dashboard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dashboard {
+    /// At this address. If the port is taken, the node runs without a dashboard.
+    At(SocketAddr),
+    /// Nowhere.
+    Disabled,
+}
+
+/// What a [`Node`] reports to its observer.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum NodeEvent<'a> {
+    /// The directory is shared: users in the group with this ID may run trainers.
+    SharedWithGroup(u32),
+    /// The node begins to join, with the key in this file. The operator should back that up.
+    Joining(&'a Path),
+    /// A member has described the federation, and this machine has been checked for it.
+    Welcomed {
+        /// The federation's name.
+        name: &'a str,
+        /// Its identity.
+        federation: Hash,
+        /// The local UDP port.
+        port: u16,
+        /// The results for the clock, the disk and the data. A bad one ends the start.
+        checks: &'a [(&'static str, Readiness)],
+    },
+    /// The admission is postponed. The reason is untrusted text from another node.
+    Postponed(&'a str),
+    /// Members with more than a third of the stake must [accept](NodeDir::accept) this node.
+    AwaitingApproval {
+        /// This node's key.
+        key: PeerId,
+        /// The stake of the members that have accepted it.
+        approving: Amount,
+        /// The stake of all members.
+        all: Amount,
+    },
+    /// The node is a member, and has the ledger.
+    Joined {
+        /// The height of the ledger's last block.
+        height: u64,
+        /// The number of members.
+        members: usize,
+    },
+    /// The node is about to open its ports.
+    Starting(&'a NodeInfo),
+    /// A line of the node's log. It may quote untrusted text from other nodes.
+    Log(&'a str),
+}
+
+/// Who a node is, and where it listens.
+#[derive(Clone, Debug)]
+pub struct NodeInfo {
+    /// The member's public key.
+    pub member: PeerId,
+    /// Its name, from the genesis file or from [`NodeConfig::name`].
+    pub name: Option<String>,
+    /// The federation's identity.
+    pub federation: Hash,
+    /// The federation's name.
+    pub federation_name: String,
+    /// The UDP address that it binds.
+    pub listen: SocketAddr,
+    /// The TCP address of its relay, if it runs one.
+    pub relay: Option<SocketAddr>,
+    /// The addresses that it announces, besides those of its machine.
+    pub advertised: Vec<NodeAddress>,
+    /// The address of its dashboard, if it has one.
+    pub dashboard: Option<SocketAddr>,
+}
+
+/// A member's running node, which signs, takes part in consensus and exchanges updates. It does not
+/// train: a [`TrainerJob`](super::TrainerJob) does, in this process or in another.
+///
+/// The node runs on threads of its own. Dropping this handle stops it.
+#[derive(Debug)]
+#[must_use = "dropping the handle stops the node"]
+pub struct Node {
+    /// Stops only this node, unlike the caller's signal.
+    stop: StopSignal,
+    thread: Option<JoinHandle<Result<(), node::Error>>>,
+}
+
+impl Node {
+    /// Locks the directory, joins the federation if necessary, and returns once the node listens.
+    /// The node runs until `stop` is requested, [`Self::stop`] is called, its membership ends or it
+    /// fails. `observer` is called from several threads, and blocks the node while it runs.
+    ///
+    /// Restricts the process's umask, as the methods of [`NodeDir`] do.
+    ///
+    /// # Errors
+    /// [`FederationError::NotAFounder`], [`FederationError::OtherFederation`] or
+    /// [`FederationError::NoNode`] if the directory and the entry do not match;
+    /// [`FederationError::Join`]; [`FederationError::Stopped`] after a stop request while joining;
+    /// [`FederationError::Node`] if the directory or the port is in use.
+    pub fn start(
+        config: &NodeConfig,
+        stop: &StopSignal,
+        observer: impl Fn(NodeEvent<'_>) + Send + Sync + 'static,
+    ) -> Result<Self, Error> {
+        if let Some(name) = &config.name {
+            check_name(name)?;
+        }
+        let lock = config.claim(&observer)?;
+        let network = config.network.resolve(config.dir.path())?;
+        let joiner = Joiner { config, network: &network, stop, observer: &observer };
+        let genesis = config.find_genesis(&joiner)?;
+        let observer = Arc::new(observer);
+        let log = observer.clone();
+        let setup = config.setup(genesis, network, Arc::new(move |it| log(NodeEvent::Log(it))))?;
+        observer(NodeEvent::Starting(&NodeInfo::new(&setup)));
+        Self::spawn(setup, lock, stop.clone())
+    }
+
+    fn spawn(setup: NodeSetup, lock: DirLock, shared_stop: StopSignal) -> Result<Self, Error> {
+        let stop = StopSignal::new();
+        let own_stop = stop.clone();
+        let (started, has_started) = mpsc::channel();
+        let run = move || {
+            let _lock = lock;
+            let is_stopped = || own_stop.is_requested() || shared_stop.is_requested();
+            node::run(setup, move || _ = started.send(()), is_stopped)
+        };
+        let thread = thread::Builder::new().name("node".into()).stack_size(STACK_BYTES).spawn(run);
+        let mut node = Self { stop, thread: Some(thread.map_err(node::Error::Runtime)?) };
+        // A start that fails drops the sender.
+        if has_started.recv().is_err() {
+            node.join()?;
+        }
+        Ok(node)
+    }
+
+    /// Whether the node still runs. If not, [`Self::wait`] returns at once.
+    pub fn is_running(&self) -> bool {
+        self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
+    }
+
+    /// Waits until the node has ended. It keeps running after the last round, to serve the others.
+    ///
+    /// # Errors
+    /// [`FederationError::Node`] if it has failed. It can be started again: all that it has signed
+    /// is on disk.
+    pub fn wait(mut self) -> Result<(), Error> {
+        self.join()
+    }
+
+    /// Stops this node, and waits until it has released its directory and its ports.
+    ///
+    /// # Errors
+    /// As for [`Self::wait`].
+    pub fn stop(self) -> Result<(), Error> {
+        self.stop.request();
+        self.wait()
+    }
+
+    fn join(&mut self) -> Result<(), Error> {
+        match self.thread.take().map(JoinHandle::join) {
+            None => Ok(()),
+            Some(Ok(outcome)) => Ok(outcome?),
+            Some(Err(panic)) => std::panic::resume_unwind(panic),
+        }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.stop.request();
+        if let Some(thread) = self.thread.take() {
+            // A failure is also recorded in the node's status.
+            _ = thread.join();
+        }
+    }
+}
+
+impl NodeConfig {
+    /// A restart of the node in `dir`, with the options of its last start.
+    pub fn new(dir: &NodeDir) -> Self {
+        Self {
+            dir: dir.clone(),
+            entry: None,
+            name: None,
+            data: None,
+            vote_at_once: false,
+            archive: false,
+            network: NodeNetwork::default(),
+        }
+    }
+
+    /// Starts from a genesis file.
+    #[must_use]
+    pub fn genesis(self, file: impl Into<PathBuf>) -> Self {
+        Self { entry: Some(NodeEntry::Genesis(file.into())), ..self }
+    }
+
+    /// Joins a running federation with the text of an invitation.
+    #[must_use]
+    pub fn invitation(self, text: impl Into<String>) -> Self {
+        Self { entry: Some(NodeEntry::Invitation(text.into())), ..self }
+    }
+
+    /// Locks the node's directory.
+    fn claim(&self, observer: &dyn Fn(NodeEvent<'_>)) -> Result<DirLock, Error> {
+        node::access::deny_writes_by_others();
+        if self.entry.is_none() {
+            // A mistyped path must not become a directory.
+            self.dir.genesis()?;
+        }
+        let dir = self.dir.path();
+        let lock = node::access::claim(dir)?;
+        if files::is_group_shared(dir) {
+            let metadata = dir.metadata().map_err(files::Error::new("read", dir))?;
+            observer(NodeEvent::SharedWithGroup(metadata.gid()));
+        }
+        Ok(lock)
+    }
+
+    /// The genesis file with which the node starts, after joining if necessary.
+    fn find_genesis(&self, joiner: &Joiner<'_>) -> Result<Genesis, Error> {
+        let file = match &self.entry {
+            None => return self.dir.genesis(),
+            Some(NodeEntry::Invitation(text)) => return joiner.join_invited(text),
+            Some(NodeEntry::Genesis(file)) => file,
+        };
+        let genesis = self.with_data(read_genesis(file)?)?;
+        let key = self.dir.create_key()?;
+        if genesis.members.iter().any(|member| member.key == key) {
+            return Ok(genesis);
+        }
+        if genesis.federation.admission == Admission::Open {
+            return joiner.join_open(genesis);
+        }
+        Err(FederationError::NotAFounder { key, dir: self.dir.path().to_owned() }.into())
+    }
+
+    /// Sets the local dataset directory: [`Self::data`], else that of `genesis` if it exists, else
+    /// the one that the node used before. It is absolute, because jobs start in other directories.
+    fn with_data(&self, mut genesis: Genesis) -> Result<Genesis, Error> {
+        let named = genesis.data.dir.take();
+        let found = self.data.clone().or(named.clone().filter(|dir| dir.is_dir()));
+        genesis.data.dir = match found {
+            Some(dir) => Some(std::path::absolute(&dir).map_err(files::Error::new("read", &dir))?),
+            None => self.dir.genesis().ok().and_then(|earlier| earlier.data.dir).or(named),
+        };
+        Ok(genesis)
+    }
+
+    /// Checks the directory against `genesis`, and stores the choices that later starts remember.
+    fn setup(
+        &self,
+        genesis: Genesis,
+        network: NetworkOptions,
+        report: node::Report,
+    ) -> Result<NodeSetup, Error> {
+        let dir = self.dir.path();
+        let genesis = self.with_data(genesis)?;
+        if self.data.is_some() {
+            // Fail now, not after the trainer's job has waited in its queue.
+            FederatedJob::open(&genesis)?;
+        }
+        let is_given = matches!(self.entry, Some(NodeEntry::Genesis(_)));
+        node::check_directory(dir, (!is_given).then(|| genesis.hash()))?;
+        let key = Arc::new(node::load_or_create_key(dir)?);
+        if self.vote_at_once {
+            NodeStatus::read(dir).ok_or(FederationError::NotSynced)?;
+            node::vote_at_once(dir)?;
+        }
+        if is_given || self.data.is_some() {
+            self.dir.set_genesis(&genesis)?;
+        }
+        // One start without the option must not delete an archive.
+        let archive_marker = dir.join(ARCHIVE_MARKER);
+        if self.archive {
+            let text = b"Remove this file to let the node delete old rounds.\n";
+            files::replace(&archive_marker, text)?;
+        }
+        let founder = genesis.members.iter().find(|member| member.key == key.public_key());
+        Ok(NodeSetup {
+            dir: dir.to_owned(),
+            outer: OuterSetup::new(&genesis, &genesis.member_plan(genesis.arithmetic(), 0)?)?,
+            name: founder.map(|member| member.name.clone()).or_else(|| self.name.clone()),
+            cpu: verifier_kernels()?,
+            pace: Pace::default(),
+            page: bind_dashboard(&network, &self.dir),
+            commands: self.dir.start_commands(),
+            archive: archive_marker.exists(),
+            genesis,
+            key,
+            network,
+            report,
+        })
+    }
+}
+
+impl NodeNetwork {
+    /// These choices, and the remembered ones that they do not replace.
+    fn resolve(&self, dir: &Path) -> Result<NetworkOptions, Error> {
+        let mut options =
+            if self.reset { NetworkOptions::default() } else { NetworkOptions::read(dir)? };
+        options.listen = self.listen.or(options.listen);
+        options.relay = self.relay.or(options.relay);
+        if !self.advertise.is_empty() {
+            options.advertise = self.advertise.clone();
+        }
+        if let Some(dashboard) = self.dashboard {
+            options.no_page = dashboard == Dashboard::Disabled;
+            options.page = match dashboard {
+                Dashboard::At(address) => Some(address),
+                Dashboard::Disabled => None,
+            };
+        }
+        Ok(options)
+    }
+}
+
+impl NodeInfo {
+    fn new(setup: &NodeSetup) -> Self {
+        let network = setup.network_config();
+        Self {
+            member: setup.key.public_key(),
+            name: setup.name.clone(),
+            federation: setup.genesis.hash(),
+            federation_name: setup.genesis.federation.name.clone(),
+            listen: network.listen,
+            relay: network.relay,
+            advertised: network.advertised,
+            dashboard: setup.page.as_ref().map(PageServer::address),
+        }
+    }
+}
+
+/// Binds the dashboard's port. The node also runs without it.
+fn bind_dashboard(options: &NetworkOptions, dir: &NodeDir) -> Option<PageServer> {
+    if options.no_page {
+        return None;
+    }
+    let bind = |address| PageServer::bind(address, dir.start_commands());
+    let address = options.page.unwrap_or(DASHBOARD_ADDRESS);
+    let mut bound = bind(address);
+    if bound.is_err() && options.page.is_none() {
+        bound = bind(SocketAddr::new(address.ip(), 0));
+    }
+    if let Err(error) = &bound {
+        tracing::warn!("the dashboard is unavailable: cannot listen on {address}: {error}");
+    }
+    bound.ok()
+}
+
+const ARCHIVE_MARKER: &str = "archive";
+const DASHBOARD_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);
+/// That of a main thread, because the event loop's state lives on the stack.
+const STACK_BYTES: usize = 8 << 20;
