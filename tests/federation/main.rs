@@ -7,7 +7,6 @@ mod lab;
 mod library;
 mod localnet;
 mod member_trainer;
-mod network;
 mod pool;
 
 #[path = "../support/program.rs"]
