@@ -37,7 +37,7 @@ pub use error::Error;
 pub use federation::FederationError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
-pub use federation::{ChainError, Task as PoolTask, verify_chain};
+pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub use model::{
     Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
     GenerationEvent, Model, ModelError, ModelOptions, Score,

@@ -6,11 +6,12 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+use neuroshard::job::federation::errors::{NodeError, RefusalReason};
 use neuroshard::job::federation::status::{NodeHealth, NodePhase, NodeStatus, unix_time};
 use neuroshard::job::federation::{
     Changes, Dashboard, FederationError, GenesisConfig, IdleLimit, MemberEnding, MemberEvent, Node,
-    NodeConfig, NodeDir, NodeError, NodeEvent, RefusalReason, SlowestMember, TrainerConfig,
-    TrainerJob, TrainingEvent, VoteOutcome, Withdrawal,
+    NodeConfig, NodeDir, NodeEvent, SlowestMember, TrainerConfig, TrainerJob, TrainingEvent,
+    VoteOutcome, Withdrawal,
 };
 use neuroshard::job::{Error, JobOptions, Model, StopReasons, StopSignal};
 

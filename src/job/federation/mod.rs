@@ -41,7 +41,7 @@ mod voting;
 pub(crate) use agreed_model::{AgreedModel, node_history};
 pub(crate) use archive::{Archive, ArchivedSpan};
 pub(crate) use archive_audit::{ArchiveAudit, SpanVerdict};
-pub use chain::ChainError;
+use chain::ChainError;
 #[doc(hidden)]
 pub use chain::verify_chain;
 pub use changes::Changes;
@@ -63,32 +63,49 @@ pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader};
+pub use private_text::PrivateText;
 pub(crate) use private_text::check_texts;
-pub use private_text::{InvalidPrivateText, PrivateText};
 pub(crate) use slashings::Slashings;
 pub use trainer::{IdleLimit, TrainerConfig, TrainerJob};
 pub use voting::{Agenda, OpenProposal, VoteEvent, VoteOutcome, Withdrawal};
 
-pub use crate::address::{AddressError, NodeAddress};
+pub use crate::address::NodeAddress;
 pub use crate::crypto::PeerId;
 pub use crate::data::{LeftOut, PrepareProgress, PrepareStage};
-pub use crate::export::Error as ExportError;
 pub use crate::genesis::GenesisMember;
-pub use crate::history::Error as HistoryError;
-pub use crate::member::{
-    Error as MemberError, MemberEnding, RoundReport, TrainerRole, TrainingEvent,
-};
-pub use crate::node::{
-    AdmissionRefusal, BindAddress, BindAddressError, Error as NodeError, InvitationError,
-    JoinError, Readiness,
-};
-pub use crate::pool::Error as PoolError;
+pub use crate::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
+pub use crate::node::{BindAddress, Readiness};
 pub use crate::protocol::{
-    ATOMS_PER_NEURO, Action, Amount, AmountParseError, ArithmeticId, ArithmeticSet, AuditFinding,
-    BlobRef, DisputeId, MoveError, Offence, Refusal, RefusalReason, RulesError, RulesUpgrade,
-    SpanId, WorkResult,
+    ATOMS_PER_NEURO, Action, Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, DisputeId,
+    Offence, RulesUpgrade, SpanId, WorkResult,
 };
-pub use crate::spool::Error as SpoolError;
+
+/// The errors within a [`FederationError`], and those of parsing an argument.
+pub mod errors {
+    pub use super::chain::ChainError;
+    pub use super::private_text::InvalidPrivateText;
+    pub use crate::address::AddressError;
+    pub use crate::codec::Error as CodecError;
+    pub use crate::collective::{Error as CollectiveError, RankFailure};
+    pub use crate::crypto::KeyError;
+    pub use crate::diloco::Error as DilocoError;
+    pub use crate::dispute::Error as DisputeError;
+    pub use crate::export::Error as ExportError;
+    pub use crate::files::Error as FileError;
+    pub use crate::history::Error as HistoryError;
+    pub use crate::member::{Error as MemberError, JobFailure};
+    pub use crate::node::{
+        AdmissionRefusal, BindAddressError, ChainFileError, Error as NodeError, InvitationError,
+        JoinError,
+    };
+    pub use crate::p2p::{RequestError, StartError};
+    pub use crate::pool::Error as PoolError;
+    pub use crate::protocol::consensus::ConsensusError;
+    pub use crate::protocol::{
+        AmountParseError, MoveError, Refusal, RefusalReason, RulesError, SnapshotError,
+    };
+    pub use crate::spool::Error as SpoolError;
+}
 
 /// What [`NodeDir::status`] returns: the contents of `neuroshard node status --json`.
 pub mod status {

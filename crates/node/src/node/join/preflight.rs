@@ -34,6 +34,7 @@ impl Readiness {
     }
 
     /// Checks the disk of `dir`, for a model that has grown `size` times.
+    #[doc(hidden)]
     pub fn of_disk(
         dir: &Path,
         genesis: &Genesis,

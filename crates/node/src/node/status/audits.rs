@@ -136,6 +136,7 @@ impl ConvictionStatus {
 
 impl OpenAudit {
     /// The spans of a ledger that are being audited, oldest first.
+    #[doc(hidden)]
     pub fn all(ledger: &Ledger) -> Vec<Self> {
         let member = |seat: &u32| Some(ledger.seated(*seat)?.0);
         let open = ledger.spans().iter().filter(|(_, it)| !it.draws.is_empty() || it.is_disputed());

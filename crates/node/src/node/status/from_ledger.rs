@@ -11,7 +11,7 @@ use crate::protocol::{
 
 impl RoundWait {
     /// What the ledger's open exchange waits for.
-    pub fn new(ledger: &Ledger) -> Self {
+    pub(crate) fn new(ledger: &Ledger) -> Self {
         if ledger.is_finished() {
             Self::Nothing
         } else if ledger.is_history_full() {
@@ -49,6 +49,7 @@ impl ProposalStatus {
 
 impl FundsStatus {
     /// The funds of a member; zero for any other key.
+    #[doc(hidden)]
     pub fn new(ledger: &Ledger, id: &PeerId) -> Self {
         let funds = ledger.member_funds(id).unwrap_or_default();
         Self {
