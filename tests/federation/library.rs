@@ -135,7 +135,7 @@ fn members_train_amend_and_agree_on_a_model() {
     let stopped_trainer = spawn_trainer(first, &stop);
     let other_trainer = spawn_trainer(second, &StopSignal::new());
     wait_for_status(first, "both updates count", |status| {
-        status.exchanges.iter().filter(|round| round.counted.len() == 2).count() >= 2
+        status.rounds.iter().filter(|round| round.counted.len() == 2).count() >= 2
     });
     assert_eq!(first.status().unwrap().health(unix_time()), NodeHealth::Healthy);
 
@@ -160,7 +160,7 @@ fn members_train_amend_and_agree_on_a_model() {
     let mut models = Vec::new();
     for dir in &founders.dirs {
         wait_for_status(dir, "the run ends", |status| {
-            status.phase == NodePhase::Finished && status.next_exchange == status.exchange
+            status.phase == NodePhase::Finished && status.next_round == status.round
         });
         let run = dir.path().with_extension("model");
         let rounds = dir.write_model(&run).unwrap();

@@ -78,13 +78,11 @@ pub struct NewArgs {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Set a value, such as outer.inner_steps=50. Can be repeated. Without train.steps or
-    /// train.tokens the run has 1000 rounds. Runs of fewer than 800 rounds default to
-    /// codec.kind=sign.
+    /// train.tokens the run has 1000 rounds.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the codec, the
-    /// length of a round and of its overlap, and federation.span_steps, snapshot_rounds and
-    /// slowest_round_s.
+    /// Bandwidth of the slowest member, in Mbit/s. With --tokens-per-s, it chooses the length of a
+    /// round and of its overlap, and federation.span_steps, snapshot_rounds and slowest_round_s.
     #[arg(long, value_name = "MBIT/S", value_parser = positive, requires = "tokens_per_s")]
     mbit: Option<f64>,
     /// Throughput of the slowest member. `neuroshard plan` on its machine estimates it.

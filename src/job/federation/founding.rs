@@ -38,7 +38,7 @@ pub struct GenesisConfig {
     /// The training speed of every member by name, in any unit. Unless this is empty, stakes are
     /// proportional to it, and the slowest member gets 1 NEURO.
     pub speeds: Vec<(String, f64)>,
-    /// If given, the codec and the lengths of rounds, spans and snapshots are fitted to it.
+    /// If given, the lengths of rounds, spans and snapshots are fitted to it.
     pub slowest: Option<SlowestMember>,
 }
 
@@ -201,18 +201,17 @@ impl GenesisConfig {
             let optimizer = given("optim", "kind")?;
             file = file.with_defaults(&model.defaults(optimizer.as_deref(), chats.is_some()));
         }
-        let load = |defaults: &'static str, derived: &[String]| {
-            let file = file.clone().with_defaults(defaults);
+        let load = |derived: &[String]| {
             Ok::<_, Error>(load_new_genesis(&file, &[derived, &self.overrides].concat())?)
         };
         let Some(SlowestMember { bits_per_s, tokens_per_s }) = self.slowest else {
-            return load("", &[]);
+            return load(&[]);
         };
         let mut errors = ValidationErrors::new();
         errors.require_positive("slowest.bits_per_s", bits_per_s);
         errors.require_positive("slowest.tokens_per_s", tokens_per_s);
         errors.into_result()?;
-        load("", &fit_rounds(bits_per_s, tokens_per_s, load)?)
+        load(&fit_rounds(bits_per_s, tokens_per_s, load)?)
     }
 }
 

@@ -110,10 +110,10 @@ pub mod errors {
 /// What [`NodeDir::status`] returns: the contents of `neuroshard node status --json`.
 pub mod status {
     pub use crate::node::{
-        AuditLogEntry, AuditsStatus, ConvictionStatus, ExchangeStatus, Fact, FundsStatus,
-        HeldoutLoss, KeptProof, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus,
-        OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus, RoundWait, Severity,
-        StartCommands, Topic, unix_time,
+        AuditLogEntry, AuditsStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, KeptProof,
+        MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute,
+        OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait, Severity, StartCommands,
+        Topic, unix_time,
     };
     pub use crate::spool::{NextSize, PoolMachine, PoolStatus};
 }

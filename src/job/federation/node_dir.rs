@@ -69,7 +69,7 @@ impl NodeDir {
         let mut model = AgreedModel::new(&genesis)?;
         model.read(&self.path)?;
         model.write_run(run)?;
-        Ok(model.exchanges())
+        Ok(model.rounds())
     }
 
     /// Creates a single-use [invitation](super::NodeConfig::invitation) that is valid for `hours`.

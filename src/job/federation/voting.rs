@@ -338,7 +338,7 @@ impl<'a> Voter<'a> {
         let members = ledger.members().iter();
         let upgrades = members.filter_map(|(id, it)| Some((self.names.name(id), it.upgrade?)));
         Agenda {
-            round: ledger.open_exchange(),
+            round: ledger.open_round(),
             settings: current.describe(ledger, &|id| self.names.name(id)),
             restore_points: self.stored_restore_points(),
             proposals: self.open_proposals(),
