@@ -241,10 +241,8 @@ impl Report<'_> {
         let equal = verdicts().filter(|it| **it == SpanVerdict::Equal).count();
         let different = verdicts().filter(|it| matches!(it, SpanVerdict::Different { .. })).count();
         let unchecked = verdicts().count() - equal - different;
-        // Whoever keeps an archive could leave out exactly the false rounds.
         let Archive { gaps, chain, .. } = self.archive;
-        let is_whole = gaps.is_empty() && chain.is_none_or(|chain| chain.later_records == 0);
-        let has_gaps = self.args.all && self.args.round.is_none() && !is_whole;
+        let has_gaps = self.args.all && self.args.round.is_none() && !self.archive.is_complete();
         if self.args.json {
             let spans: Vec<_> =
                 self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())).collect();

@@ -72,6 +72,12 @@ const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
 type Snapshots = BTreeMap<u64, Option<BlobRef>>;
 
 impl Archive {
+    /// Whether it has every closed round, and its chain covers them. Otherwise a replay of all its
+    /// spans clears nobody, because its keeper could have left out exactly the false rounds.
+    pub fn is_complete(&self) -> bool {
+        self.gaps.is_empty() && self.chain.is_none_or(|chain| chain.later_records == 0)
+    }
+
     /// Reads the history of the node in `dir`, and compares it with that node's chain.
     pub fn read_from_node(dir: &Path, genesis: &Genesis) -> Result<Self, Error> {
         let history = &node_history(dir);
