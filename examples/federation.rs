@@ -14,7 +14,7 @@ fn main() -> Result<(), Error> {
         .member("anna", anna.create_key()?, "127.0.0.1:4931")
         .member("ben", ben.create_key()?, "127.0.0.1:4932")
         .set("model.layers", 1)
-        .set("model.width", 32)
+        .set("model.width", 48)
         .set("train.seq_len", 16)
         .set("train.steps", 20)
         .set("outer.inner_steps", 4)

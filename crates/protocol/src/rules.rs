@@ -75,14 +75,14 @@ impl ByzantineFraction {
         u128::from(stake) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
     }
 
-    /// The index of a member with half of all `stakes` or more, unless f = 0. The others could not
-    /// outvote its updates, so neither a genesis file nor an amendment may grant such stakes.
-    pub fn dominant_member(self, stakes: &[u64]) -> Option<usize> {
-        if self == Self::ZERO {
+    /// A member with half of all stake or more, unless f = 0. The others could not outvote its
+    /// updates, so neither a genesis file nor an amendment may grant such stakes.
+    pub fn dominant_member<M>(self, members: &[M], stake: impl Fn(&M) -> u64) -> Option<&M> {
+        let all: u128 = members.iter().map(|member| u128::from(stake(member))).sum();
+        if self == Self::ZERO || all == 0 {
             return None;
         }
-        let all: u128 = stakes.iter().copied().map(u128::from).sum();
-        stakes.iter().position(|stake| *stake > 0 && 2 * u128::from(*stake) >= all)
+        members.iter().find(|member| 2 * u128::from(stake(member)) >= all)
     }
 
     /// Whether the model may grow if members with `stake` out of `all` claim that they can train

@@ -88,10 +88,9 @@ impl Genesis {
             );
             errors.push("aggregate.clip", reason);
         }
-        let stakes: Vec<u64> = self.members.iter().map(|member| member.stake).collect();
-        if let Some(index) = self.byzantine_fraction().dominant_member(&stakes) {
-            let GenesisMember { name, stake, .. } = &self.members[index];
-            let all: u128 = stakes.iter().copied().map(u128::from).sum();
+        let dominant = self.byzantine_fraction().dominant_member(&self.members, |it| it.stake);
+        if let Some(GenesisMember { name, stake, .. }) = dominant {
+            let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
             let reason = format!(
                 "{name} has {}% of the stake, so the others cannot outvote its updates; give it \
                  less than half, or {trusting}",

@@ -131,20 +131,19 @@ impl Ledger {
         if amendment.stakes.is_empty() && amendment.byzantine_fraction.is_none() {
             return Ok(());
         }
-        let mut ids = Vec::new();
-        let mut stakes = Vec::new();
+        let mut validators = Vec::new();
         for (id, member) in &self.members {
             if !member.is_validator() || amendment.remove == Some(member.first_key) {
                 continue;
             }
             let grant = amendment.stakes.iter().find(|grant| grant.id == member.first_key);
             let granted = grant.map_or(member.granted, |grant| grant.stake);
-            ids.push(*id);
-            stakes.push(member.stake.saturating_sub(member.granted).saturating_add(granted));
+            let stake = member.stake.saturating_sub(member.granted).saturating_add(granted);
+            validators.push(Member { id: *id, stake });
         }
         let fraction = amendment.byzantine_fraction.unwrap_or(self.byzantine_fraction());
-        match fraction.dominant_member(&stakes) {
-            Some(index) => Err(RefusalReason::DominantStake(ids[index])),
+        match fraction.dominant_member(&validators, |member| member.stake) {
+            Some(member) => Err(RefusalReason::DominantStake(member.id)),
             None => Ok(()),
         }
     }
