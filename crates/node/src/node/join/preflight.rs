@@ -11,6 +11,7 @@ use crate::node::unix_time;
 use crate::protocol::StorageBounds;
 
 /// The result of one check, with what was found and the remedy.
+#[derive(Clone, Debug)]
 pub enum Readiness {
     /// The check passed.
     Good(String),
@@ -33,6 +34,7 @@ impl Readiness {
     }
 
     /// Checks the disk of `dir`, for a model that has grown `size` times.
+    #[doc(hidden)]
     pub fn of_disk(
         dir: &Path,
         genesis: &Genesis,
