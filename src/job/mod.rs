@@ -3,6 +3,7 @@
 //! * [`Job`] trains a run that a [`JobConfig`] describes, on one [`Rank`] or on many.
 //! * [`Audit`] replays segments of a run against its receipts.
 //! * [`Model`] opens a checkpoint to generate and score text.
+//! * The module `federation` founds a federation, and runs and steers its members.
 //!
 //! To follow how a run starts, read `resolve.rs` (settings and first state), then `Job::open` in
 //! `train.rs` (device, dataset, plan, placement).
@@ -12,7 +13,7 @@ mod audit;
 mod device;
 mod error;
 #[cfg(feature = "federation")]
-pub(crate) mod federation;
+pub mod federation;
 mod growth;
 mod inherit;
 mod model;
@@ -36,7 +37,7 @@ pub use error::Error;
 pub use federation::FederationError;
 #[cfg(feature = "federation")]
 #[doc(hidden)]
-pub use federation::{ChainError, Task as PoolTask, verify_chain};
+pub use federation::{Task as PoolTask, errors::ChainError, verify_chain};
 pub use model::{
     Completion, EvalObserver, EvalOptions, EvalReport, GenerateOptions, Generation,
     GenerationEvent, Model, ModelError, ModelOptions, Score,
@@ -57,8 +58,8 @@ pub use neuroshard_train::model::{DecodingRequest, Dims, Sampling};
 pub use neuroshard_train::train::{
     Error as TrainError, Evaluation, Plan, RunEnding, StopReasons, StopSignal, TrainEvent,
 };
-pub use ranks::Rank;
-pub(crate) use ranks::{PeakMemory, RankMesh};
+pub(crate) use ranks::PeakMemory;
+pub use ranks::{Rank, RankMesh};
 pub use resolve::{JobConfig, ResumeMode};
 pub(crate) use self_test::SelfTest;
 pub(crate) use setup::{

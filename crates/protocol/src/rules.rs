@@ -74,6 +74,16 @@ impl ByzantineFraction {
         u128::from(stake) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
     }
 
+    /// A member with half of all stake or more, unless f = 0. The others could not outvote its
+    /// updates, so neither a genesis file nor an amendment may grant such stakes.
+    pub fn dominant_member<M>(self, members: &[M], stake: impl Fn(&M) -> u64) -> Option<&M> {
+        let all: u128 = members.iter().map(|member| u128::from(stake(member))).sum();
+        if self == Self::ZERO || all == 0 {
+            return None;
+        }
+        members.iter().find(|member| 2 * u128::from(stake(member)) >= all)
+    }
+
     /// Whether the model may grow if members with `stake` out of `all` claim that they can train
     /// it: three quarters of all stake, and at least 2f + 1/3. Claims about memory cannot be
     /// verified, so a quorum must remain without any coalition below a third (I4).

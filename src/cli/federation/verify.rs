@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use neuroshard_base::error_chain::one_line;
 use serde_json::json;
 
-use super::genesis;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::{CommandStatus, Failure};
-use crate::job::federation::verify_proof_file;
+use crate::job::federation::{read_genesis, verify_proof_file};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -29,7 +28,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let required = args.genesis.as_deref().map(genesis::load).transpose()?;
+    let required = args.genesis.as_deref().map(read_genesis).transpose()?;
     let (proof, fraud) = match verify_proof_file(&args.file, required.as_ref()) {
         Ok(verified) => verified,
         Err(error) if error.is_verdict() => {

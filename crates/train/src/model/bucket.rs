@@ -10,8 +10,7 @@ use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor};
 
 use super::config::Dims;
-use super::head::HeadParams;
-use super::params::{BlockParams, Params, is_embedding, is_norm};
+use super::params::{BlockParams, HeadParams, Params, is_embedding, is_norm};
 
 /// One value per weight of a bucket.
 #[derive(Clone, Debug, PartialEq)]

@@ -44,6 +44,7 @@ pub use growth::grow;
 pub use loss_trend::LossTrend;
 pub use memory::{peak_resident_bytes, resident_bytes};
 pub use observer::{Observer, SilentObserver, TrainEvent};
+pub use optimizer::decision::{StepMeans, StepSums, StepUpdate};
 pub use optimizer::loss_spike::{LossSpikeDetector, SpikeDecision};
 pub use optimizer::update::{SpanRate, WeightSteps};
 pub use passes::evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};

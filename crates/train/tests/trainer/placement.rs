@@ -3,9 +3,8 @@
 
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::{DeviceMemory, Precision, TensorCore};
-use neuroshard_kernels::tensor::Tensor;
 use neuroshard_train::model::{
-    ActivationMode, ActivationSpec, BlockActivations, Dims, MicroBatchActivations, Scratch,
+    ActivationMode, ActivationSizes, ActivationSpec, Dims, MicroBatchActivations, Scratch,
     WeightSizes,
 };
 use neuroshard_train::optim::{InnerOptimizer, Orthogonalizer};
@@ -343,17 +342,6 @@ fn rounded_weight_estimate_matches_the_model() {
 #[test]
 fn activation_estimate_matches_allocations() {
     let kernels = backend::select(&backend::Config::cpu()).unwrap();
-    let bytes = |tensor: &Tensor| tensor.size_bytes() as u64;
-    let of_block = |acts: &BlockActivations| {
-        let BlockActivations { attn_norm, attn_rstd, qkv, heads, lse, .. } = acts;
-        let BlockActivations { ffn_norm, ffn_rstd, ffn_in, swiglu, .. } = acts;
-        [attn_norm, attn_rstd, qkv, heads, lse, ffn_norm, ffn_rstd, ffn_in, swiglu]
-            .map(bytes)
-            .iter()
-            .sum::<u64>()
-            + acts.qk_norm.as_ref().map_or(0, |norm| bytes(&norm.inp) + bytes(&norm.rstd))
-    };
-    let all = |tensors: &[Tensor]| tensors.iter().map(bytes).sum::<u64>();
     for (nth, activation_mode) in
         [ActivationMode::Stored, ActivationMode::Recomputed, ActivationMode::ForwardOnly]
             .repeat(2)
@@ -384,28 +372,38 @@ fn activation_estimate_matches_allocations() {
                 precision,
             };
             let acts = MicroBatchActivations::new(kernels.as_ref(), &job.dims, &spec).unwrap();
-            let shared = Scratch::new(kernels.as_ref(), &job.dims, &spec).unwrap();
-            let mut kept = [&acts.tokens, &acts.targets, &acts.losses].map(bytes).iter().sum();
-            kept += all(&acts.residuals) + all(&acts.residual_mid) + all(&shared.residual_mid);
-            kept += acts.blocks.iter().chain(&shared.blocks).map(of_block).sum::<u64>();
-            kept += bytes(&shared.sublayer_out) + shared.qkv.size_bytes() as u64;
-            let mut logits = 0;
-            if let Some(head) = &shared.head {
-                kept += bytes(&head.final_norm) + bytes(&head.final_rstd);
-                logits = bytes(&head.logits);
-            }
-            let gradients = shared.backward.as_ref().map_or(0, |b| {
-                let all = [&b.dnorm, &b.dqkv, &b.dheads, &b.dffn_in, &b.dswiglu];
-                all.map(bytes).iter().sum()
-            });
+            let scratch = Scratch::new(kernels.as_ref(), &job.dims, &spec).unwrap();
             let layers = layers.len();
             let need =
                 RankMemory::predict(&job, &RankPosition { stages, stage, layers, dp_size: 1 });
-            let predicted = (need.activations, need.logits, need.scratch);
             assert_eq!(
-                predicted,
-                (kept, logits, gradients),
+                need.activations + need.logits + need.scratch,
+                (acts.size_bytes() + scratch.size_bytes()) as u64,
                 "{activation_mode:?} {stage} of {stages}"
+            );
+        }
+    }
+}
+
+/// The sizes follow from the model's program. This catches a buffer plan that wastes memory.
+#[test]
+fn activation_sizes_match_their_closed_forms() {
+    for (qkv_bias, qk_norm) in [(false, false), (true, false), (false, true)] {
+        let dims = Dims { qkv_bias, qk_norm, head_dim: 10, ..dims(3, 40_000, false) };
+        let c = dims.width;
+        let f = dims.ffn;
+        let w = dims.qkv_width();
+        let hd = dims.heads_width();
+        let normed_heads = if qk_norm { dims.heads + dims.kv_heads } else { 0 };
+        for (precision, each) in [(Precision::F32, 4), (Precision::Tc(TensorCore::Hopper), 2)] {
+            let block = each * (3 * c + w + hd + 3 * f + normed_heads * dims.head_dim)
+                + 4 * (2 + dims.heads + normed_heads);
+            let per_token = [block, each * c + 4, each * c, each * (c + w + hd + 3 * f)];
+            let sizes = ActivationSizes::new(&dims, precision, 3, 7);
+            assert_eq!(
+                [sizes.block, sizes.head, sizes.temporaries, sizes.gradients],
+                per_token.map(|bytes| 3 * 7 * bytes as u128),
+                "{precision:?} {dims:?}"
             );
         }
     }

@@ -22,10 +22,10 @@ use outcome::Outcome;
 use pools::Pools;
 use progress::RoundPrinter;
 
-use super::{genesis, node};
+use super::genesis;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary};
-use crate::job::federation::{AgreedModel, PrivateText, check_texts};
+use crate::job::federation::{AgreedModel, NodeDir, PrivateText, check_texts};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
@@ -98,7 +98,7 @@ fn start_member(
     limit_bytes: Option<u64>,
 ) -> Result<Member, Failure> {
     let member = &genesis.members[index];
-    node::set_genesis(dir, genesis)?;
+    NodeDir::new(dir).set_genesis(genesis)?;
     let node = Vec::from_iter((args.archive && index == 0).then(|| "--archive".to_owned()));
     let texts = args.private_text.iter().filter(|text| text.is_for(member, genesis));
     let mut trainer: Vec<_> = texts.map(PrivateText::argument).collect();
