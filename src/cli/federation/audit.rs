@@ -8,16 +8,14 @@ use neuroshard_diloco::genesis::{Genesis, arithmetic_name};
 use neuroshard_diloco::history::History;
 use serde_json::json;
 
-use super::genesis;
-use super::node::{GENESIS_FILE, has_genesis};
 use crate::cli::output::Stdout;
 use crate::cli::progress::SlowNotice;
 use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    Archive, ArchiveAudit, ArchivedSpan, PrivateText, SpanVerdict, federation_settings,
-    node_history,
+    Archive, ArchiveAudit, ArchivedSpan, GENESIS_FILE, NodeDir, PrivateText, SpanVerdict,
+    federation_settings, node_history, read_genesis,
 };
 
 #[derive(Debug, clap::Args)]
@@ -127,9 +125,10 @@ impl ArchiveArgs {
     }
 
     fn genesis(&self) -> Result<Genesis, Failure> {
+        let node = NodeDir::new(&self.archive);
         match &self.genesis {
-            Some(file) => genesis::load(file),
-            None if has_genesis(&self.archive) => genesis::load(&self.archive.join(GENESIS_FILE)),
+            Some(file) => Ok(read_genesis(file)?),
+            None if node.has_genesis() => Ok(node.genesis()?),
             None => {
                 let dir = self.archive.display();
                 Err(format!("{dir} has no {GENESIS_FILE}; name one with --genesis FILE").into())
@@ -249,10 +248,8 @@ impl Report<'_> {
         let equal = verdicts().filter(|it| **it == SpanVerdict::Equal).count();
         let different = verdicts().filter(|it| matches!(it, SpanVerdict::Different { .. })).count();
         let unchecked = verdicts().count() - equal - different;
-        // The owner of an archive could omit exactly the fraudulent rounds.
         let Archive { gaps, chain, .. } = self.archive;
-        let is_whole = gaps.is_empty() && chain.is_none_or(|chain| chain.later_records == 0);
-        let has_gaps = self.args.all && self.args.round.is_none() && !is_whole;
+        let has_gaps = self.args.all && self.args.round.is_none() && !self.archive.is_complete();
         if self.args.json {
             let spans: Vec<_> =
                 self.rows.iter().map(|(span, it)| self.json(span, it.as_ref())).collect();

@@ -12,11 +12,11 @@ use neuroshard_protocol::{Rules, StorageBounds};
 use serde::Serialize;
 use serde_json::json;
 
-use super::genesis::with_members;
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
 use crate::cli::values::positive;
 use crate::config::{ScenarioFile, load_new_genesis};
+use crate::job::federation::with_members;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\

@@ -1,6 +1,7 @@
 //! The program computes what the trainer computes, and a judge can recompute any tile of it.
 
-use neuroshard_data::{Manifest, Options, prepare};
+use neuroshard_data::Manifest;
+use neuroshard_kernels::tensor::DType;
 
 use super::*;
 
@@ -69,17 +70,7 @@ fn cuts_equal_the_trainer_and_have_a_judge() {
 #[test]
 fn loss_masks_equal_the_trainer_and_have_a_judge() {
     let temp = tempfile::tempdir().unwrap();
-    let [input, template, dir] = ["in.jsonl", "template", "data"].map(|it| temp.path().join(it));
-    let chat = |i| {
-        let turn = |role| format!(r#"{{"role": "{role}", "content": "{i}"}}"#);
-        format!("{{\"messages\": [{}, {}]}}\n", turn("user"), turn("assistant"))
-    };
-    fs::write(&input, (0..300).map(chat).collect::<String>()).unwrap();
-    fs::write(&template, "{% for m in messages %}{{ m.content }}<|eos|>{% endfor %}").unwrap();
-    let tokenizer = Some("tests/golden/chat/tokenizer.json".into());
-    let options =
-        Options { tokenizer, chat_template: Some(template), seq_len: 10, ..Options::default() };
-    prepare(&[input], &dir, &options, &|_| {}).unwrap();
+    let dir = prepare_chats(temp.path());
     let hash = format!("federation.dataset='{}'", Manifest::load(&dir).unwrap().dataset_hash());
     let data = [&*hash, &format!("data.dir={}", dir.display()), "model.vocab=512"];
     let span = Span::new(&[RAGGED, FEW_HEADS, &data].concat(), ArithmeticId(1), 0, 2);
@@ -110,6 +101,26 @@ fn a_span_that_diverges_equals_the_trainer() {
     super::games::convict(&span, span.transcript.clone(), LAYOUTS[0], &mut |transcript| {
         answered(span.play(transcript, LAYOUTS[0]))
     });
+}
+
+/// A fraud proof refers to an operation by its position, so the order is part of the protocol.
+#[test]
+fn the_order_of_operations_in_a_step_is_frozen() {
+    let digest = |variant: &[&str], arithmetic: u8| {
+        let span = Span::small(&[variant, CUTS].concat(), ArithmeticId(arithmetic), 0);
+        let mut hasher = blake3::Hasher::new();
+        let inspect = &mut |id: OperationId, output: &mut Tensor| {
+            hasher.update(&(id.operation as u64).to_le_bytes());
+            // Records are left out: they depend on the hash of the genesis file.
+            if matches!(output.dtype(), DType::F32 | DType::Bf16) {
+                hasher.update(output.view().host_bytes().unwrap());
+            }
+        };
+        span.interpret(&span.program(), 2, inspect, |_, _| Ok(())).unwrap();
+        hasher.finalize().to_hex()[..16].to_owned()
+    };
+    let digests = [digest(VARIANTS[0], 4), digest(VARIANTS[1], 4), digest(VARIANTS[2], 0)];
+    assert_eq!(digests, ["3b5de0f9dd0a601f", "35a4f72ab82e79bb", "7a42b779c11019f3"]);
 }
 
 /// A value without a judge would let the author cheat in it.

@@ -6,7 +6,7 @@
 use neuroshard_base::crypto::{Hash, ResumableHasher};
 use neuroshard_kernels::tensor::DType;
 use neuroshard_protocol::{ClaimedRound, MAX_BATCHES, MAX_SPAN_ROUNDS, SpanId, Transcript};
-use neuroshard_train::model::Params;
+use neuroshard_train::model::{ModelProgram, Params};
 use neuroshard_train::train::{Plan, SpanRate};
 
 use super::Error;
@@ -24,6 +24,7 @@ use crate::history::OuterSetup;
 #[derive(Debug)]
 pub struct TraceProgram {
     pub(super) plan: Plan,
+    pub(super) model: ModelProgram,
     pub(super) span: Span,
     /// The names and formats of the weights, in canonical order.
     pub(super) tensors: Vec<(String, Format)>,
@@ -131,7 +132,7 @@ impl TraceProgram {
             tensors.push((name.to_owned(), Format::matrix(DType::F32, rows, columns)));
             tensors.len() - 1
         });
-        Ok(Self { plan, span, tensors, weights, max_losses })
+        Ok(Self { model: ModelProgram::new(&plan.dims), plan, span, tensors, weights, max_losses })
     }
 
     pub fn stages(&self) -> usize {

@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_protocol::{
-    ATOMS_PER_NEURO, Amount, ByzantineFraction, Economy, MAX_SPAN_ROUNDS, MAX_STAKE,
-};
+use neuroshard_protocol::{ATOMS_PER_NEURO, Amount, Economy, MAX_SPAN_ROUNDS, MAX_STAKE};
 
 use super::{Genesis, GenesisMember, NO_KEY};
 use crate::aggregate::{Clip, MAX_PEERS};
@@ -92,12 +90,9 @@ impl Genesis {
             );
             errors.push("aggregate.clip", reason);
         }
-        let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
-        let largest = self.members.iter().max_by_key(|member| member.stake);
-        if let Some(GenesisMember { name, stake, .. }) = largest
-            && self.byzantine_fraction() > ByzantineFraction::ZERO
-            && 2 * u128::from(*stake) >= all.max(1)
-        {
+        let dominant = self.byzantine_fraction().dominant_member(&self.members, |it| it.stake);
+        if let Some(GenesisMember { name, stake, .. }) = dominant {
+            let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
             let reason = format!(
                 "{name} has {}% of the stake, so the others cannot outvote its updates; give it \
                  less than half, or {trusting}",

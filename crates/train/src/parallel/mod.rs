@@ -10,6 +10,7 @@
 //! rejected, before any large allocation. `neuroshard plan` runs the same functions for
 //! hypothetical machines (docs/reference/cost-model.md).
 
+mod activations;
 mod available;
 mod budget;
 mod config;

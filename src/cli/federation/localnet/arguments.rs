@@ -10,16 +10,15 @@ use neuroshard_data::Manifest;
 use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::member::MemberAttack;
-use neuroshard_node::node::{KEY_FILE, load_or_create_key};
+use neuroshard_node::node::KEY_FILE;
 use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
 use crate::cli::Failure;
-use crate::cli::federation::genesis;
 use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::values::positive;
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
-use crate::job::federation::{FederatedJob, PrivateText};
+use crate::job::federation::{FederatedJob, NodeDir, PrivateText, read_genesis, with_members};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -158,7 +157,7 @@ impl Args {
         check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
         for member in &mut genesis.members {
-            member.key = load_or_create_key(&dir.join(&member.name))?.public_key();
+            member.key = NodeDir::new(dir.join(&member.name)).create_key()?;
         }
         files::write_new(&path, &[genesis.to_toml().as_bytes()])?;
         Ok(genesis)
@@ -166,7 +165,7 @@ impl Args {
 
     /// The federation of an earlier `localnet` in `dir`, which no flag may contradict.
     fn existing_genesis(&self, dir: &Path) -> Result<Genesis, Failure> {
-        let genesis = genesis::load(&dir.join(GENESIS_FILE))?;
+        let genesis = read_genesis(&dir.join(GENESIS_FILE))?;
         // The directory of a single node has such a file too.
         let has_key = |member: &GenesisMember| dir.join(&member.name).join(KEY_FILE).exists();
         if !genesis.members.iter().all(has_key) {
@@ -198,7 +197,7 @@ impl Args {
             Some(path) => ScenarioFile::read(path)?,
             None => ScenarioFile::from_text("the settings of localnet", ""),
         };
-        let mut file = genesis::with_members(file, members)?;
+        let mut file = with_members(file, members)?;
         if self.grow {
             file = file.with_defaults(GROWING);
         } else if self.pool {

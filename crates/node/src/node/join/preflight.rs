@@ -12,6 +12,7 @@ use neuroshard_protocol::StorageBounds;
 use crate::node::unix_time;
 
 /// The result of one check, with what was found and the remedy.
+#[derive(Clone, Debug)]
 pub enum Readiness {
     /// The check passed.
     Good(String),
@@ -34,6 +35,7 @@ impl Readiness {
     }
 
     /// Checks the disk of `dir`, for a model that has grown `size` times.
+    #[doc(hidden)]
     pub fn of_disk(
         dir: &Path,
         genesis: &Genesis,
