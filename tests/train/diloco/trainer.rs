@@ -1,6 +1,6 @@
 //! A trainer's state as flat vectors.
 
-use neuroshard_diloco::diloco::{Partition, weights_layout};
+use neuroshard_diloco::diloco::{SlabPartition, weights_layout};
 use neuroshard_train::collective;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{StopReasons, Trainer, WeightRange};
@@ -30,7 +30,7 @@ fn weights_round_trip() {
         assert_eq!(a.replica_hash().unwrap(), b.replica_hash().unwrap());
         assert_ne!(a.state_hash().unwrap(), b.state_hash().unwrap(), "the moments must differ");
         // The same flat vector, slab by slab.
-        let partition = Partition::new(&job.plan.dims);
+        let partition = SlabPartition::new(&job.plan.dims);
         let values = Vec::from_iter((0..layout.elements()).map(|at| at as f32 * 1e-6));
         partition.write(&mut b, &values).unwrap();
         assert_eq!(partition.read(&b).unwrap(), values);

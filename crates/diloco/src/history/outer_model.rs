@@ -10,7 +10,7 @@ use super::replay::Replay;
 use super::round::{Locate, OpenRound};
 use super::setup::{combine_hashes, slab_hash};
 use super::{Error, OuterSetup};
-use crate::diloco::{OuterState, Partition, RankPlace};
+use crate::diloco::{OuterState, RankPlace, SlabPartition};
 
 /// A rank's slice of the outer weights and momentum, before a round. Nothing here
 /// communicates: the ranks only have to combine their [`SlabHashes`].
@@ -93,7 +93,7 @@ impl OuterModel {
     }
 
     /// The layout of its weights, and the slice of each rank.
-    pub fn partition(&self) -> &Partition {
+    pub fn partition(&self) -> &SlabPartition {
         self.setup.format.partition(self.size)
     }
 

@@ -15,7 +15,7 @@ use super::{Error, Scenario};
 use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
 use crate::diloco::{
-    self, Cluster, ClusterSetup, OuterState, Partition, Received, Settings, StepAssignment,
+    self, Cluster, ClusterSetup, OuterState, Received, Settings, SlabPartition, StepAssignment,
 };
 
 /// Encoded updates, by cluster.
@@ -29,7 +29,7 @@ pub(super) struct Simulation<'a> {
     codec: Arc<dyn Codec>,
     chain: Chain,
     clusters: Vec<Cluster>,
-    partition: Partition,
+    partition: SlabPartition,
     /// The outer state before the open round.
     outer: OuterState,
     evaluator: Trainer,
@@ -57,7 +57,7 @@ impl<'a> Simulation<'a> {
         let clusters = (0..count).map(cluster).collect::<Result<_, Error>>()?;
         let evaluator = setup.trainer()?;
         let chain = Chain::new(scenario);
-        let partition = Partition::new(&setup.plan.dims);
+        let partition = SlabPartition::new(&setup.plan.dims);
         let outer = OuterState::new(&settings, partition.read(&evaluator)?);
         Ok(Self { scenario, setup, settings, codec, chain, clusters, partition, outer, evaluator })
     }
