@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use neuroshard_train::collective::mpi::Mpi;
 use neuroshard_train::collective::{
-    Communicator, Link, SlabPartition, is_rank_zero, new_group, thread_ranks,
+    Communicator, Link, Partition, is_rank_zero, new_group, thread_ranks,
 };
 use unix_link::UnixLink;
 
@@ -93,7 +93,7 @@ fn measure(comm: &Arc<dyn Communicator>, amount: Amount, what: &str) {
         report(comm, &format!("{operation}, {what}"), moved, &times);
     };
     let mut data: Vec<f32> = (0..amount.bytes / 4).map(|i| (i % 7 + rank) as f32).collect();
-    let parts = SlabPartition::even(data.len(), size, 4096);
+    let parts = Partition::even(data.len(), size, 4096);
     let all = 2 * size * amount.bytes;
     let times = time(comm, amount.rounds, || comm.all_reduce(&mut data).unwrap());
     report("all-reduce", all, times);

@@ -33,24 +33,25 @@ pub mod replica;
 mod rules;
 mod transaction;
 
-pub use amendment::{Amendment, DataSource, LearningRate, MAX_SOURCES, TrainingChanges};
+pub(crate) use amendment::MAX_SOURCES;
+pub use amendment::{Amendment, DataSource, LearningRate, TrainingChanges};
 pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
-pub use block::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS};
+pub(crate) use block::MAX_TRANSACTIONS;
+pub use block::{Block, MAX_BLOCK_BYTES};
 pub use bounds::StorageBounds;
 pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
 pub use dispute::{
     Action, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
 };
-pub use economy::{
-    ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_REWARD_PERCENT, MAX_SUPPLY,
-};
+pub(crate) use economy::MAX_REWARD_PERCENT;
+pub use economy::{ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_SUPPLY};
 pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
+pub(crate) use ledger::MAX_DISPUTES;
 pub use ledger::{
-    Account, Conviction, DrawRecord, Ledger, LedgerEvent, MAX_CHALLENGES, MAX_DISPUTES,
-    MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES, MemberFunds, MemberRecord, MemberStanding, MissingPart,
-    ModelGrowths, NewcomerLimit, PayReason, PendingUpdate, Proposal, RULES_VERSION, Refusal,
-    RefusalReason, RestorePoint, RoundRecord, RulesUpgrade, SHARED_DISPUTES, SnapshotError,
-    SpanPhase, SpanRecord, Supply, UPGRADE_NOTICE, Window,
+    Conviction, Ledger, LedgerEvent, MAX_CHALLENGES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES,
+    MemberRecord, MemberStanding, MissingPart, PayReason, Proposal, RULES_VERSION, Refusal,
+    RefusalReason, RulesUpgrade, SHARED_DISPUTES, SnapshotError, SpanPhase, SpanRecord, Supply,
+    UPGRADE_NOTICE, Window,
 };
 pub use quorum::Quorum;
 pub use receipt::{

@@ -12,11 +12,12 @@ mod signature;
 mod vrf;
 
 pub use byte_tree::{ByteSlice, ByteTree, CHUNK_BYTES, GROUP_BYTES};
-pub use hash::{Domain, Hash, HashParseError, Hasher, hash_file};
+pub(crate) use hash::HashParseError;
+pub use hash::{Domain, Hash, Hasher, hash_file};
 pub use keys::{KeyError, SigningKey, random_bytes};
 pub use merkle_map::MerkleMap;
 pub use peer::PeerId;
 pub use resumable::ResumableHasher;
-pub use signature::{PeerSignature, Signature, SignatureParseError, SignatureScheme};
+pub use signature::{PeerSignature, Signature, SignatureScheme};
 #[cfg(feature = "vrf")]
 pub use vrf::VrfProof;

@@ -8,7 +8,7 @@ mod estimate;
 mod philox;
 
 pub use distribution::fill_normal;
-pub use philox::philox4x32;
+pub(crate) use philox::philox4x32;
 
 /// The purpose of a random number. The values are part of the format: never reuse or change one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

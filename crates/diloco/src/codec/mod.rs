@@ -22,16 +22,17 @@ mod update;
 
 use std::fmt;
 
-pub use codes::{Chunk, Codes, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT, Support};
+pub(crate) use codes::Chunk;
+pub use codes::{Codes, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT, Support};
 pub use config::{CodecKind, Config};
 pub use error::Error;
 pub use file::UpdateFile;
-pub use layout::{BLOCK, CHUNK, Layout, SLAB, Slab, TensorRange};
+pub use layout::{BLOCK, CHUNK, Layout, SLAB};
+pub(crate) use layout::{Slab, TensorRange};
 pub use reader::UpdateReader;
-pub use sign::{SignBlock, SignChunk};
-pub use update::{
-    MAX_HEADER_BYTES, Update, UpdateId, author_of, check_finite, encode, encode_slab, header,
-};
+pub(crate) use sign::{SignBlock, SignChunk};
+pub(crate) use update::{MAX_HEADER_BYTES, author_of, check_finite};
+pub use update::{Update, UpdateId, encode, encode_slab, header};
 
 /// A codec for blocks of an update. The same values give the same bytes on every machine, thread
 /// and instruction set.

@@ -21,12 +21,14 @@ mod outer;
 mod partition;
 mod settings;
 
-pub use aggregate_round::{AggregatedRound, Received, Rejection, aggregate_round};
+pub use aggregate_round::{Received, Rejection, aggregate_round};
 pub use assignment::StepAssignment;
-pub use cluster::{Cluster, ClusterSetup, execution_hasher};
+pub(crate) use cluster::execution_hasher;
+pub use cluster::{Cluster, ClusterSetup};
 pub use config::{Config, Optimizer};
 pub use error::Error;
 pub use inner::{InnerTrainer, RankPlace};
 pub use outer::OuterState;
 pub use partition::{SlabPartition, weights_layout};
-pub use settings::{Settings, lr_sum, scheduled_lr};
+pub(crate) use settings::lr_sum;
+pub use settings::{Settings, scheduled_lr};

@@ -28,10 +28,12 @@ mod turn;
 mod value;
 
 pub use error::Error;
-pub use interpreter::{INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, OperationId};
-pub use optimizer::SpanProgress;
-pub use program::{Slot, TraceProgram};
+pub(crate) use interpreter::INTERPRETER_TIMEOUT;
+pub use interpreter::{Interpreter, InterpreterSetup, OperationId};
+pub(crate) use optimizer::SpanProgress;
+pub(crate) use program::Slot;
+pub use program::TraceProgram;
 pub use proof::{Fraud, FraudProof};
 pub use state::TraceState;
-pub use trainer_state::{ReplayError, TrainerState};
+pub(crate) use trainer_state::TrainerState;
 pub use turn::{Need, NextMove, Replayed, Turn};

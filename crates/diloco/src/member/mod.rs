@@ -28,8 +28,9 @@ mod spans;
 mod trainer;
 
 pub use begun_rounds::BegunRounds;
-pub use behavior::{Behavior, Honest, OutgoingUpdate};
-pub use byzantine::{Byzantine, MemberAttack, TrainingAttack, UnknownAttack};
+pub(crate) use behavior::OutgoingUpdate;
+pub use behavior::{Behavior, Honest};
+pub use byzantine::{Byzantine, MemberAttack};
 pub use disputes::MoveOutcome;
 pub use engine::{EngineSetup, SpanEngine};
 pub use error::Error;

@@ -15,6 +15,6 @@ mod run;
 mod scenario;
 
 pub use error::Error;
-pub use grid::{GridAxis, GridError, expand};
+pub use grid::{GridAxis, expand};
 pub use run::{Record, SimulationOutcome, simulate};
 pub use scenario::{ClusterGroup, ProtocolConfig, Scenario, ScenarioInfo};

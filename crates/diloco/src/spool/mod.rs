@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-pub use audit::ClaimedAudit;
 pub use error::Error;
-pub use heartbeat::{Heartbeat, TrainerMonitor};
+pub(crate) use heartbeat::Heartbeat;
+pub use heartbeat::TrainerMonitor;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_base::files::{DirLock, Storage};

@@ -34,7 +34,7 @@ pub const KEY_TILE: usize = 128;
 pub const QUERY_TILE: usize = 64;
 
 /// Interleaved partial sums of a tile's probabilities in [`Precision::Tc`]. Results depend on it.
-pub const TILE_PARTIALS: usize = 8;
+pub(crate) const TILE_PARTIALS: usize = 8;
 
 /// The sizes of an attention operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

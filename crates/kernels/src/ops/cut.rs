@@ -14,7 +14,7 @@ use crate::tensor::{View, ViewMut};
 /// Elements that share a scale.
 pub const GROUP: usize = 32;
 /// Bytes of a packed group, besides one per element.
-pub const HEADER_BYTES: usize = 4;
+pub(crate) const HEADER_BYTES: usize = 4;
 
 /// Size of the packed form of a `(rows, width)` tensor of either type.
 pub fn packed_bytes(rows: usize, width: usize) -> usize {

@@ -294,7 +294,11 @@ pub enum OpError {
 }
 
 /// Checks one argument's shape.
-pub fn expect_shape(what: &'static str, got: &[usize], want: &[usize]) -> Result<(), OpError> {
+pub(crate) fn expect_shape(
+    what: &'static str,
+    got: &[usize],
+    want: &[usize],
+) -> Result<(), OpError> {
     if got == want {
         return Ok(());
     }
@@ -302,7 +306,7 @@ pub fn expect_shape(what: &'static str, got: &[usize], want: &[usize]) -> Result
 }
 
 /// Checks one argument's element type.
-pub fn expect_dtype(what: &'static str, got: DType, want: DType) -> Result<(), OpError> {
+pub(crate) fn expect_dtype(what: &'static str, got: DType, want: DType) -> Result<(), OpError> {
     if got == want { Ok(()) } else { Err(OpError::DTypeOrDevice { what, want, got }) }
 }
 
@@ -323,13 +327,16 @@ pub(crate) fn expect_matrix(what: &'static str, shape: &[usize]) -> Result<[usiz
 }
 
 /// The elements of an argument in host memory, for backends on the host.
-pub fn host_slice<'a, E: Element>(what: &'static str, view: View<'a>) -> Result<&'a [E], OpError> {
+pub(crate) fn host_slice<'a, E: Element>(
+    what: &'static str,
+    view: View<'a>,
+) -> Result<&'a [E], OpError> {
     let got = view.dtype();
     view.host().ok_or(OpError::DTypeOrDevice { what, want: E::DTYPE, got })
 }
 
 /// The elements of an argument in host memory, for backends on the host.
-pub fn host_slice_mut<'a, E: Element>(
+pub(crate) fn host_slice_mut<'a, E: Element>(
     what: &'static str,
     view: ViewMut<'a>,
 ) -> Result<&'a mut [E], OpError> {
@@ -338,7 +345,11 @@ pub fn host_slice_mut<'a, E: Element>(
 }
 
 /// Checks that all tokens are below `vocab`, for backends that can read the tokens.
-pub fn expect_tokens(what: &'static str, tokens: &[u32], vocab: usize) -> Result<(), OpError> {
+pub(crate) fn expect_tokens(
+    what: &'static str,
+    tokens: &[u32],
+    vocab: usize,
+) -> Result<(), OpError> {
     match tokens.iter().position(|&t| t as usize >= vocab) {
         None => Ok(()),
         Some(index) => Err(OpError::Token { what, index, token: tokens[index], vocab }),

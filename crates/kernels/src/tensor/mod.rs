@@ -9,7 +9,8 @@ mod dtype;
 mod shape;
 mod view;
 
-pub use buffer::{Buffer, DeviceBuffer, HostBuffer};
+pub(crate) use buffer::Buffer;
+pub use buffer::{DeviceBuffer, HostBuffer};
 pub use dtype::{DType, Element};
 pub use shape::Shape;
 pub use view::{Mem, MemMut, View, ViewMut};

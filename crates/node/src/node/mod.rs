@@ -33,7 +33,7 @@ pub use join::invitation::{Invitation, InvitationError};
 pub use join::preflight::Readiness;
 pub use join::{Entrance, JoinError, Newcomer};
 pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
-pub use member_list::{ListedMember, MemberList};
+pub use member_list::MemberList;
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;
 pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};

@@ -36,8 +36,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blobs::{BlobHandler, BlobProvider};
-pub use blobs::{BlobStore, FetchError, FetchReport, RangeRequest, SMALL_BLOB_BYTES, VerifiedFile};
-pub use channels::{Channel, ChannelEnd, ChannelNetwork};
+pub use blobs::{BlobStore, FetchError, RangeRequest, VerifiedFile};
+pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
+pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;
 use endpoint::{
     BLOB_PROTOCOL, Gate, MESSAGE_PROTOCOL, RELAY_PROTOCOL, REQUEST_PROTOCOL, protocol_name,
@@ -55,10 +56,12 @@ use peer::Peer;
 pub use peer::{PeerInfo, Route};
 use relay::{LinkTls, RelayDialer, RelayTransport};
 pub use relay::{RelayPass, Switch, read_proxy_response};
+pub(crate) use requests::MAX_REQUEST_BYTES;
 use requests::RequestHandler;
-pub use requests::{IncomingRequest, MAX_REQUEST_BYTES, RequestError};
+pub use requests::{IncomingRequest, RequestError};
 use routes::Routes;
-pub use streams::{SecureStream, StreamConnector, StreamListener};
+pub use streams::StreamListener;
+pub(crate) use streams::{SecureStream, StreamConnector};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 

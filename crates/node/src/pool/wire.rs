@@ -191,4 +191,4 @@ const PROTOCOL: u32 = 3;
 /// The limit of every message but a [`Command`].
 pub const MAX_BYTES: usize = 16 << 10;
 /// An assignment carries the settings of a run, or a genesis file.
-pub const MAX_COMMAND_BYTES: usize = 4 << 20;
+pub(crate) const MAX_COMMAND_BYTES: usize = 4 << 20;

@@ -78,7 +78,7 @@ pub trait Consensus {
 /// The factor by which intervals and timeouts grow with the number of validators: 1 for up to 15,
 /// and 8 for 64 or more. Each node handles two votes per validator and block, and timers that
 /// ignored this would answer a slow block with retransmissions and further rounds.
-pub fn pace_factor(validators: usize) -> u32 {
+pub(crate) fn pace_factor(validators: usize) -> u32 {
     (validators / 8).clamp(1, 8) as u32
 }
 

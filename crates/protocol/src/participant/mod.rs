@@ -22,7 +22,7 @@ pub use orders::{
     TrainingOrder, UpdateKey, WorkAssignment,
 };
 use storage::Storage;
-pub use stragglers::StragglerTimer;
+pub(crate) use stragglers::StragglerTimer;
 
 use super::{ArithmeticId, Ledger, MemberRecord, MemberStanding, Payload, SpanId, Window};
 

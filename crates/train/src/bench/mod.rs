@@ -33,4 +33,4 @@ pub mod tensor_core;
 pub use case::{Bound, Case, CaseTensor, Fill, Prepared, Traffic};
 pub use measure::{CeilingKind, Ceilings, Effort, Measured, measure};
 pub use row::{BenchRow, Failed, MeasuredOn};
-pub use selection::{OPERATIONS, Selection, SelectionError};
+pub use selection::{OPERATIONS, Selection};

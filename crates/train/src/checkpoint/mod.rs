@@ -29,16 +29,17 @@ mod verify;
 mod wire;
 mod write;
 
-pub use background::{BackgroundWriter, WrittenCheckpoint};
+pub use background::BackgroundWriter;
+pub(crate) use background::WrittenCheckpoint;
 pub use digest::{ARITHMETIC, Progress, ZeroHashes, hash_bytes, hash_range, state_hash};
-pub use dir::{Latest, find_latest, list_steps, path_for_step, remove_old, remove_unfinished};
+pub use dir::{find_latest, list_steps, path_for_step, remove_old, remove_unfinished};
 pub use error::Error;
-pub use manifest::{FORMAT, FileEntry, Manifest, TensorEntry, VERSION};
+pub use manifest::{Manifest, VERSION};
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::tensor::{Shape, View, ViewMut};
 pub use read::SavedCheckpoint;
-pub use roots::{StateRoots, state_roots};
-pub use seal::{UNSEALED, is_seal_valid, seal};
+pub(crate) use roots::{StateRoots, state_roots};
+pub use seal::{UNSEALED, seal};
 pub use write::{Attachment, Contents, write};
 
 /// The files of a checkpoint without attachments: the manifest, the weights, and both moments.
@@ -151,7 +152,7 @@ impl<'a> TensorSliceMut<'a> {
 
 /// Slices consist of whole blocks of this many elements (16 KiB): whole subtrees of BLAKE3. Only
 /// the last block of a tensor may be shorter.
-pub const SLICE_ELEMENTS: usize = 4096;
+pub(crate) const SLICE_ELEMENTS: usize = 4096;
 
 /// Name and shape of a weight that a model expects.
 pub type NamedShape = (String, Shape);

@@ -50,16 +50,17 @@ use std::time::Duration;
 
 pub use bind::{BindPreference, Binding, CpuAssignment, Oversubscription, bind};
 pub use channels::thread_links;
-pub use comm_thread::{CommThread, PendingResult};
+pub use comm_thread::CommThread;
+pub(crate) use comm_thread::PendingResult;
 pub use device::{
-    DeviceCommunicator, DeviceConnection, DeviceEvent, DeviceLink, DeviceRange, DeviceTransport,
-    PartitionedTensor, SendRecv, connect_devices, new_device_group,
+    DeviceCommunicator, DeviceEvent, DeviceTransport, PartitionedTensor, connect_devices,
 };
 pub use error::Error;
+pub(crate) use failure::agree_after_io;
 use failure::first_failure;
-pub use failure::{RankError, RankFailure, agree, agree_after_io};
+pub use failure::{RankError, RankFailure, agree};
 pub use group::new_group;
-pub use hosts::{Hosts, host_name};
+pub use hosts::host_name;
 pub use mailbox::Mailbox;
 use neuroshard_base::files::Storage;
 pub use open_mpi::{open_mpi_kill_timeout, skip_kill_timeout, skip_kill_timeout_at_exit};

@@ -22,13 +22,14 @@ mod tokenizer;
 mod unsupported;
 mod write;
 
-pub use config::{CONFIG_FILE, HfConfig, trained_context};
+pub(crate) use config::trained_context;
+pub use config::{CONFIG_FILE, HfConfig};
 pub use dir::HfDir;
 pub use dtype::ExportDtype;
 pub use error::Error;
 pub use gguf::{GgufContents, write_gguf};
 pub use kept::{KeptFile, KeptFiles};
-pub use tensors::{HfTensor, Weight, weights};
+pub use tensors::{Weight, weights};
 pub use tokenizer::{
     GENERATION_CONFIG, TOKENIZER_FILE, TextFiles, end_tokens, synthetic_tokenizer,
 };

@@ -32,7 +32,7 @@ pub use activations::{
     ActivationMode, ActivationSpec, Activations, MicroBatchActivations, Scratch, TC_LOGIT_ROWS,
 };
 pub use bucket::{Bucket, TiedHead};
-pub use config::{Config, Dims, PRESETS, Preset, shortest_decimal};
+pub use config::{Config, Dims, PRESETS, shortest_decimal};
 pub use decoding_batch::{DecodingBatch, DecodingRequest};
 pub use generate::{KvCache, NewTokens};
 pub use growth::{GrownState, Growth};
@@ -41,18 +41,17 @@ pub use memory::{ActivationSizes, WeightSizes};
 pub use neurollm::{Gradients, MicroBatch, NeuroLlm};
 use neuroshard_kernels::ops::OpError;
 pub use packed::PackedModel;
+pub(crate) use params::is_embedding;
 pub use params::{
-    BlockMatrix, BlockParams, HeadParams, Initialization, MatrixWeight, Params, compute_dtype,
-    fill_initial_weight, initial_weight, is_block_matrix, is_embedding, is_norm, is_vector,
-    to_compute_dtype,
+    BlockMatrix, BlockParams, HeadParams, Initialization, Params, compute_dtype,
+    fill_initial_weight, is_block_matrix, is_vector,
 };
-pub use pass::{ModelContext, Pass, rotary_tables};
-pub use program::{
-    BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, OpSignature, ValueId, ValueShape,
-    WeightId,
-};
+pub(crate) use pass::ModelContext;
+pub use pass::rotary_tables;
+pub use program::{BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
 pub use rope_scaling::RopeScaling;
-pub use sampling::{LogitBias, Sampling, sample_token};
+pub(crate) use sampling::sample_token;
+pub use sampling::{LogitBias, Sampling};
 
 /// Errors of the model.
 #[derive(Debug, thiserror::Error)]

@@ -7,13 +7,16 @@ mod muon;
 mod newton_schulz;
 mod schedule;
 
-pub use adamw::AdamWStep;
-pub use clip::{GradNorm, clip_scale};
-pub use defaults::{TrainingExtent, best_batch_tokens, is_short_run, suits_query_key_lr_factor};
+pub(crate) use adamw::AdamWStep;
+pub use clip::GradNorm;
+pub(crate) use clip::clip_scale;
+pub(crate) use defaults::TrainingExtent;
+pub use defaults::{best_batch_tokens, is_short_run, suits_query_key_lr_factor};
 pub use muon::{MuonStep, Orthogonalizer, norms};
 use neuroshard_base::validation::ValidationErrors;
 pub use newton_schulz::{NewtonSchulz, NewtonSchulzOp, ScaleAndShift};
-pub use schedule::{Schedule, new_layer_factor};
+pub use schedule::Schedule;
+pub(crate) use schedule::new_layer_factor;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -45,18 +45,17 @@ pub use loss_trend::LossTrend;
 pub use memory::{peak_resident_bytes, resident_bytes};
 pub use observer::{Observer, SilentObserver, TrainEvent};
 pub use optimizer::decision::{StepMeans, StepSums, StepUpdate};
-pub use optimizer::loss_spike::{LossSpikeDetector, SpikeDecision};
+pub use optimizer::loss_spike::LossSpikeDetector;
 pub use optimizer::update::{SpanRate, WeightSteps};
 pub use passes::evaluate::{EvalOutcome, Evaluation, evaluate, evaluate_sources};
 pub use persistence::attachments::{context_length, keep_context, merge as merge_attachments};
 pub use persistence::hugging_face::{ExportOptions, export_checkpoint};
 pub use persistence::parent::Parent;
-pub use persistence::receipts::{ReceiptHead, Receipts, SegmentReceipt};
+pub use persistence::receipts::{Receipts, SegmentReceipt};
 pub use persistence::resume::{expected_weights, saved_dims, state_table};
 pub use persistence::run_dir::check_unused;
 pub use private::{
     PoissonSampler, PrivacyConfig, PrivacySecret, PrivacyStatement, PrivateBatch, PrivateTraining,
-    UpdateNoise,
 };
 pub use run::{RunEnding, RunOutcome, run};
 pub use settings::config::{Config, Numerics, Profile, Run};

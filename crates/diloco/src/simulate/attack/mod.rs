@@ -20,9 +20,8 @@ mod stateless;
 #[cfg(test)]
 mod testing;
 
-pub use camouflage::AttackPayload;
 pub use config::Config;
-pub use forger::{UpdateForger, updates_in};
+pub(crate) use forger::{UpdateForger, updates_in};
 pub use kind::AttackKind;
 use neuroshard_base::rng::{Address, Purpose};
 

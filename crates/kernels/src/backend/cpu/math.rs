@@ -90,7 +90,7 @@ pub fn log(x: f32) -> f32 {
 
 /// Default number of partial sums in [`RowSum`]. Results depend on it
 /// (docs/reference/arithmetic.md).
-pub const PARTIALS: usize = 128;
+pub(crate) const PARTIALS: usize = 128;
 
 /// An unfinished row sum with `8 * N` partials. Element `i` of a row is added to partial `i % (8 *
 /// N)`.

@@ -18,7 +18,7 @@ mod digest;
 mod elementwise;
 mod embedding;
 mod flush;
-pub mod lanes;
+pub(crate) mod lanes;
 mod level;
 pub mod math;
 mod matmul;

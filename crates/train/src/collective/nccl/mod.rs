@@ -25,7 +25,8 @@ use std::time::Duration;
 use communicator::NcclCommunicator;
 pub use error::Error;
 use gpu_location::GpuLocation;
-pub use library::{LIBRARY_VARIABLE, Library, Version};
+pub(crate) use library::Library;
+pub use library::Version;
 use neuroshard_kernels::backend::cuda::device::CudaDevice;
 
 use super::Communicator;

@@ -131,7 +131,7 @@ fn text(stream: &mut impl Read, most: usize) -> Result<String, Failure> {
 const MAGIC: &[u8; 4] = b"NSRK";
 const VERSION: u32 = 1;
 /// Maximum bytes of one rank's addresses.
-pub const MAX_ADDRESSES: usize = 4096;
+pub(crate) const MAX_ADDRESSES: usize = 4096;
 /// Maximum bytes of the table of all ranks' addresses.
 const MAX_TABLE: usize = 16 << 20;
 

@@ -7,7 +7,7 @@ use super::rounded_sum;
 use crate::ops::TensorCore;
 
 /// Bits of the NaN that tensor cores return.
-pub const NOT_A_NUMBER: u32 = 0x7fff_ffff;
+pub(crate) const NOT_A_NUMBER: u32 = 0x7fff_ffff;
 
 /// `T(c; a, b)`: `c` plus one group of products.
 ///
