@@ -42,7 +42,7 @@ mod upgrade;
 
 use std::collections::BTreeMap;
 
-pub use account::{Account, MemberFunds, Supply};
+pub use account::{Account, Supply};
 pub use amendment::Proposal;
 pub use audit::Conviction;
 use borsh::{BorshDeserialize, BorshSerialize};

@@ -20,7 +20,7 @@ mod tree;
 
 use std::fmt::Debug;
 
-pub use choose::{DeviceConnection, DeviceTransport, connect_devices};
+pub use choose::{DeviceTransport, connect_devices};
 pub use group::new_device_group;
 use neuroshard_kernels::backend::cuda::device::{CudaDevice, DeviceAddress, Event};
 use neuroshard_kernels::tensor::ViewMut;

@@ -31,7 +31,7 @@ mod op;
 use OpKind::{Add, Attention, Linear, LmHead, QkNorm, QkvBias, RmsNorm, Rope, SwiGlu};
 use list::Builder;
 pub use list::{BackwardOp, OpGradient, OpList};
-pub use op::{Op, OpKind, OpSignature, ValueId, ValueShape, WeightId};
+pub use op::{Op, OpKind, ValueId, ValueShape, WeightId};
 
 use super::config::Dims;
 use super::params::{BlockParams, HeadParams};
