@@ -1,6 +1,6 @@
 // Matrix products of the `tc` profile on Hopper with TMA, warp groups and wgmma:
-// docs/reference/arithmetic.md, 16.4. Launcher: crates/kernels/src/backend/cuda/matmul.rs. matmul_tc.cu gives the
-// same bits.
+// docs/reference/arithmetic.md, 16.4. Launcher: crates/kernels/src/backend/cuda/matmul.rs.
+// matmul_tc.cu gives the same bits.
 //
 // A block owns 128 x 256 outputs for all of k. One warp group loads: its first thread waits for a
 // free stage and requests tiles of 64 elements of k from the TMA. Two other warp groups compute 64

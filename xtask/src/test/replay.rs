@@ -19,7 +19,7 @@ pub fn rustdoc() -> Result {
     for (name, rmeta) in build.libraries() {
         println!("documenting {name}");
         let mut command = replay("rustdoc", &Invocation::load(rmeta)?, |_, value| Some(value));
-        command.args(["--cfg", "internals", "--out-dir"]).arg(workspace::target().join("doc"));
+        command.arg("--out-dir").arg(workspace::target().join("doc"));
         if !command.status()?.success() {
             failed.push(name);
         }

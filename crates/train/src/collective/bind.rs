@@ -257,7 +257,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::collective::{Hosts, Link, new_group, thread_links};
+    use crate::collective::hosts::Hosts;
+    use crate::collective::{Link, new_group, thread_links};
 
     fn request(cpus: impl IntoIterator<Item = usize>, threads: usize) -> CpuRequest {
         CpuRequest { cpus: cpus.into_iter().collect(), threads, quota: 0 }
