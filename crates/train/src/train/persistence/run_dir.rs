@@ -1,0 +1,134 @@
+//! Opens the directory of a run, and finds the checkpoint that the run starts from.
+
+use std::fs;
+use std::time::Duration;
+
+use neuroshard_base::files::DirLock;
+use neuroshard_base::metrics::RunDir;
+
+use super::attachments;
+use crate::checkpoint;
+use crate::checkpoint::SavedCheckpoint;
+use crate::collective::agree;
+use crate::train::{Error, Observer, RunSetup, StartMode, TrainEvent, growth};
+
+/// Creates the run directory, or finds its latest complete checkpoint; the same on all ranks. Warns
+/// of incomplete checkpoints. If all are incomplete that is an error, since starting over would be
+/// a surprise. Rank 0 also locks the directory.
+pub(crate) fn open_run_dir(
+    setup: &RunSetup<'_>,
+    observer: &mut dyn Observer,
+) -> Result<(Option<SavedCheckpoint>, Option<DirLock>), Error> {
+    let world = setup.mesh.world().as_ref();
+    let dir = &setup.dir;
+    let checkpoints = dir.checkpoints();
+    let anew = setup.start != StartMode::Resume || !dir.has_run();
+    let mut anew = [u8::from(anew)];
+    world.broadcast(0, &mut anew)?;
+    let prepared = match (setup.mesh.is_rank_zero(), anew[0] == 1) {
+        (false, _) => Ok(None),
+        (true, true) => create_run_dir(dir, observer).map(Some),
+        // Lock first: another process's unfinished checkpoint must not be removed.
+        (true, false) => lock(dir, observer).and_then(|lock| {
+            checkpoint::remove_unfinished(&checkpoints)?;
+            Ok(Some(lock))
+        }),
+    };
+    let lock = agree(world, prepared)?;
+    if anew[0] == 1 {
+        return Ok((None, lock));
+    }
+    let mut latest = checkpoint::find_latest(&checkpoints, world)?;
+    for error in &latest.broken {
+        observer.observe(&TrainEvent::Warning(&error.to_string()));
+    }
+    if latest.found.is_none() && !latest.broken.is_empty() {
+        let path = checkpoints;
+        let source = latest.broken.swap_remove(0);
+        return Err(Error::NoValidCheckpoint { path, source });
+    }
+    match &latest.found {
+        Some(saved) => {
+            let step = saved.manifest().progress.step;
+            observer.observe(&TrainEvent::Resuming { step, path: saved.path() });
+        }
+        None => {
+            let why =
+                format!("{} has no checkpoint; training from the start", checkpoints.display());
+            observer.observe(&TrainEvent::Warning(&why));
+        }
+    }
+    Ok((latest.found, lock))
+}
+
+/// Locks the directory, waiting a little for a process that is just exiting.
+fn lock(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, Error> {
+    let path = dir.path();
+    let notify = |owner: &str| {
+        let path = path.display();
+        let seconds = LOCK_TIMEOUT.as_secs();
+        observer.observe(&TrainEvent::Warning(&format!(
+            "{path} is being trained by {owner}; waiting {seconds} s for its end"
+        )));
+    };
+    let taken = DirLock::take_within(path, LOCK_TIMEOUT, notify)?;
+    taken.map_err(|held| Error::RunBusy { path: path.to_owned(), owner: held.owner })
+}
+
+/// Opens the parent's checkpoint, if there is one, and inherits the attachments. Returns the run's
+/// own checkpoint and the parent's; a parent that must grow becomes the run's own.
+pub(crate) fn open_parent(
+    setup: &mut RunSetup<'_>,
+    found: Option<SavedCheckpoint>,
+) -> Result<(Option<SavedCheckpoint>, Option<SavedCheckpoint>), Error> {
+    let world = setup.mesh.world().as_ref();
+    let parent = match setup.start {
+        StartMode::From(path) => SavedCheckpoint::open_on_all_ranks(path, world).map(Some),
+        StartMode::New | StartMode::Resume => Ok(None),
+    };
+    let parent = agree(world, parent.map_err(Error::from))?;
+    let inherit =
+        |saved| attachments::inherit(&mut setup.attachments, saved, setup.plan.train.seq_len);
+    agree(world, found.as_ref().or(parent.as_ref()).map_or(Ok(()), inherit))?;
+    Ok(match parent {
+        Some(saved) if setup.plan.growth.is_some() => (Some(grow(setup, &saved)?), None),
+        parent => (found, parent),
+    })
+}
+
+/// Grows the checkpoint of a smaller model into the first one of this run. Collective.
+fn grow(setup: &RunSetup<'_>, saved: &SavedCheckpoint) -> Result<SavedCheckpoint, Error> {
+    let world = setup.mesh.world().as_ref();
+    let checkpoints = setup.dir.checkpoints();
+    let attachments = setup.attachments.clone();
+    let grown = if setup.mesh.is_rank_zero() {
+        growth::grow(saved, setup.plan, &setup.config, attachments, &checkpoints).map(drop)
+    } else {
+        Ok(())
+    };
+    agree(world, grown)?;
+    let path = checkpoint::path_for_step(&checkpoints, saved.manifest().progress.step);
+    Ok(SavedCheckpoint::open_on_all_ranks(&path, world)?)
+}
+
+/// Checks that a new run may use `dir`: it must not hold a run, or anything else.
+pub fn check_unused(dir: &RunDir) -> Result<(), Error> {
+    let path = dir.path().to_owned();
+    if dir.has_run() {
+        return Err(Error::RunExists { path });
+    }
+    dir.other_contents().map_or(Ok(()), |name| Err(Error::DirInUse { path, name }))
+}
+
+/// Creates and locks the directory of a new run.
+fn create_run_dir(dir: &RunDir, observer: &mut dyn Observer) -> Result<DirLock, Error> {
+    check_unused(dir)?;
+    fs::create_dir_all(dir.path()).map_err(Error::file("create", dir.path()))?;
+    let lock = lock(dir, observer)?;
+    // Another process may have started a run here at the same time.
+    check_unused(dir)?;
+    Ok(lock)
+}
+
+/// How long to wait for another process that holds the lock: it may be writing its last checkpoint.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
