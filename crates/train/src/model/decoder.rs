@@ -10,7 +10,7 @@ use super::head::to_host;
 use super::packed::{PackedModel, PackedParam};
 use super::program::{Op, OpKind, OpList, ValueShape};
 use super::qkv::{QkNormActivations, QkvScratch};
-use super::workspace::{Frame, Storage, Workspace};
+use super::workspace::{CallFrame, Storage, Workspace};
 use super::{ModelError, WithContext};
 use crate::ops::{Kernels, OpError, attention, elementwise, embedding, matmul, rope, swiglu};
 use crate::tensor::{DType, Tensor, View};
@@ -48,7 +48,7 @@ impl DecodingBuffers {
     ) -> Workspace<'a> {
         let streams = std::slice::from_mut(stream);
         let storage = Storage { streams, temporaries, ..Storage::default() };
-        let frame = Frame { plan: &self.plan, input: 0, output: 0, first_saved: 0 };
+        let frame = CallFrame { plan: &self.plan, input: 0, output: 0, first_saved: 0 };
         Workspace::new(kernels, storage, frame)
     }
 }

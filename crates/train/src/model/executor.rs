@@ -7,7 +7,7 @@ use super::head::LmHead;
 use super::pass::Pass;
 use super::program::{BackwardOp, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
 use super::qkv::{QkNormActivations, QkvScratch};
-use super::workspace::{Frame, Storage, Workspace};
+use super::workspace::{CallFrame, Storage, Workspace};
 use super::{ModelError, WithContext};
 use crate::ops::matmul::AccumulatorInit;
 use crate::ops::{OpError, attention, elementwise, matmul, rmsnorm, rope, swiglu};
@@ -21,7 +21,7 @@ pub(super) struct Executor<'a> {
     qkv: &'a mut QkvScratch,
     /// The block that is running, or the number of blocks for the head.
     layer: usize,
-    frames: Frames,
+    frames: CallFrames,
 }
 
 /// The gradients of the weights of a block or of the head.
@@ -41,7 +41,7 @@ impl<'a> Executor<'a> {
         scratch: &'a mut Scratch,
     ) -> Self {
         let blocks = if acts.blocks.is_empty() { &mut scratch.block } else { &mut acts.blocks };
-        let frames = Frames {
+        let frames = CallFrames {
             first_layer: acts.first_layer,
             streams: acts.residuals.len(),
             block_tensors: blocks.len(),
@@ -66,7 +66,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Continues with block `layer`, or with the head if that is the number of blocks.
-    pub fn enter(&mut self, layer: usize) {
+    pub fn switch_to(&mut self, layer: usize) {
         self.layer = layer;
         self.workspace.frame = self.frames.get(&self.pass, layer);
     }
@@ -291,15 +291,15 @@ impl WeightGradients<'_> {
 
 /// Locates each block and the head in the [`Storage`].
 #[derive(Clone, Copy)]
-struct Frames {
+struct CallFrames {
     first_layer: usize,
     streams: usize,
     /// The saved values of all blocks of the range, or of one if the blocks share them.
     block_tensors: usize,
 }
 
-impl Frames {
-    fn get<'a>(self, pass: &Pass<'a>, layer: usize) -> Frame<'a> {
+impl CallFrames {
+    fn get<'a>(self, pass: &Pass<'a>, layer: usize) -> CallFrame<'a> {
         let position = layer - self.first_layer;
         let (plan, first_saved) = if layer == pass.dims.layers {
             (&pass.buffers.head, self.block_tensors)
@@ -308,6 +308,6 @@ impl Frames {
             (plan, position * plan.saved.len() % self.block_tensors)
         };
         let input = position % self.streams;
-        Frame { plan, input, output: (input + 1) % self.streams, first_saved }
+        CallFrame { plan, input, output: (input + 1) % self.streams, first_saved }
     }
 }

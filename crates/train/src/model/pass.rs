@@ -158,7 +158,7 @@ impl Pass<'_> {
         let has_cuts = acts.mode != ActivationMode::ForwardOnly;
         let mut executor = Executor::new(*self, layers.start, acts, scratch);
         for (layer, weights) in layers.zip(weights) {
-            executor.enter(layer);
+            executor.switch_to(layer);
             executor.forward(&block.forward, &BlockParams::as_ref(weights).into_vec())?;
             let copied = executor.workspace.copy_to(block.output, BufferId::Output);
             copied.with_context(|| executor.place("output"))?;
@@ -167,7 +167,7 @@ impl Pass<'_> {
             }
         }
         if let Some(head) = head {
-            executor.enter(self.dims.layers);
+            executor.switch_to(self.dims.layers);
             executor.forward(self.program.head.recomputation(), &head.into_vec())?;
         }
         executor.workspace.flush().with_context(|| executor.place("residual add"))

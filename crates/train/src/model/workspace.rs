@@ -23,7 +23,7 @@ pub(super) struct Storage<'a> {
 
 /// The part of the [`Storage`] that one run of a list uses.
 #[derive(Clone, Copy)]
-pub(super) struct Frame<'a> {
+pub(super) struct CallFrame<'a> {
     pub plan: &'a BufferPlan,
     /// The index of [`BufferId::Input`] among the streams.
     pub input: usize,
@@ -37,7 +37,7 @@ pub(super) struct Frame<'a> {
 pub(super) struct Workspace<'a> {
     kernels: &'a dyn Kernels,
     storage: Storage<'a>,
-    pub frame: Frame<'a>,
+    pub frame: CallFrame<'a>,
     pending: Option<PendingAdd>,
 }
 
@@ -51,7 +51,7 @@ struct PendingAdd {
 }
 
 impl<'a> Workspace<'a> {
-    pub fn new(kernels: &'a dyn Kernels, storage: Storage<'a>, frame: Frame<'a>) -> Self {
+    pub fn new(kernels: &'a dyn Kernels, storage: Storage<'a>, frame: CallFrame<'a>) -> Self {
         Self { kernels, storage, frame, pending: None }
     }
 
