@@ -239,8 +239,7 @@ fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
 /// and is kept on disk.
 #[test]
 fn long_steps_and_large_tensors_take_more_answers() {
-    let large =
-        ["model.vocab=17000", "codec.kind=top_k", "outer.inner_steps=1", "train.batch_sequences=4"];
+    let large = ["model.vocab=17000", "outer.inner_steps=1", "train.batch_sequences=4"];
     let long = ["train.batch_sequences=600", "outer.inner_steps=1"];
     for (sets, stage, cell, operation) in [(&large[..], 2, 0, 3), (&long, 1, 2053, 2)] {
         let span = Span::new(&[RAGGED, sets].concat(), ArithmeticId(1), 0, 1);
