@@ -55,7 +55,7 @@ pub struct AttackerView<'a> {
 }
 
 impl AttackerView<'_> {
-    /// Random numbers for an update of up to 2^36 elements. They differ between clusters below 2^28.
+    /// Random numbers for an update of up to 2^36 elements, distinct for clusters below 2^28.
     fn rng_stream(&self, round: u64, cluster: u64) -> Address {
         let index = cluster << 36;
         Address { seed: self.seed, purpose: Purpose::Attack, step: round, index }

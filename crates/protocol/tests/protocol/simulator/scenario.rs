@@ -302,7 +302,7 @@ impl Scenario {
         let rounds = if random.chance(0.005) { 50 } else { 4 + random.below(7) };
         let steps = rounds * rules.inner_steps;
         rules.total_batches = steps * self.members.len() as u64;
-        if random.chance(0.12) {
+        if random.chance(0.2) {
             let bytes = rules.max_update_bytes;
             let size =
                 |scale| ModelSize { flops_per_token: scale, max_update_bytes: scale * bytes };
