@@ -50,6 +50,8 @@ const RAGGED: &[&str] = &[
     "parallel.shards=2",
     "optim.schedule=constant",
     "outer.inner_steps=2",
+    // Its error feedback adds operations and state to the program.
+    "codec.kind=top_k",
 ];
 /// They are multiples of it.
 const ALIGNED: &[&str] = &["model.head_dim=16", "model.ffn=32", "train.seq_len=32"];
