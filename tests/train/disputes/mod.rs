@@ -52,6 +52,8 @@ const RAGGED: &[&str] = &[
     "parallel.shards=2",
     "optim.schedule=constant",
     "outer.inner_steps=2",
+    // Its error feedback adds operations and state to the program.
+    "codec.kind=top_k",
 ];
 /// Heads, sequences and widths are multiples of the tile size.
 const ALIGNED: &[&str] = &["model.head_dim=16", "model.ffn=32", "train.seq_len=32"];
