@@ -1,7 +1,7 @@
 //! A trainer's state as flat vectors.
 
 use neuroshard::collective;
-use neuroshard::diloco::{Partition, weights_layout};
+use neuroshard::diloco::{SlabPartition, weights_layout};
 use neuroshard::parallel::Mesh;
 use neuroshard::train::{StopReasons, Trainer, WeightRange};
 
@@ -29,7 +29,7 @@ fn weights_come_back_as_they_were_written() {
         assert_eq!(a.replica_hash().unwrap(), b.replica_hash().unwrap());
         assert_ne!(a.state_hash().unwrap(), b.state_hash().unwrap(), "moments are others");
         // The same flat vector, slab by slab.
-        let partition = Partition::new(&job.plan.dims);
+        let partition = SlabPartition::new(&job.plan.dims);
         let values = Vec::from_iter((0..layout.elements()).map(|at| at as f32 * 1e-6));
         partition.write(&mut b, &values).unwrap();
         assert_eq!(partition.read(&b).unwrap(), values);

@@ -7,7 +7,8 @@ use rayon::prelude::*;
 
 use super::partition::SlabGroup;
 use super::{
-    Error, InnerTrainer, OuterState, Partition, RankPlace, Settings, StepAssignment, scheduled_lr,
+    Error, InnerTrainer, OuterState, RankPlace, Settings, SlabPartition, StepAssignment,
+    scheduled_lr,
 };
 use crate::codec::{self, BLOCK, Codec, UpdateId};
 use crate::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
@@ -28,7 +29,7 @@ pub struct Cluster<I = Trainer> {
     settings: Settings,
     codec: Arc<dyn Codec>,
     job: Hash,
-    partition: Partition,
+    partition: SlabPartition,
     /// This rank's slice of what has not been sent yet; empty without error feedback.
     residual: Vec<f32>,
     span: SpanId,
@@ -58,7 +59,7 @@ impl<I: InnerTrainer> Cluster<I> {
     pub fn new(setup: ClusterSetup<I>) -> Self {
         let ClusterSetup { trainer, settings, codec, job } = setup;
         Self {
-            partition: Partition::new(trainer.dims()),
+            partition: SlabPartition::new(trainer.dims()),
             residual: Vec::new(),
             span: SpanId { first: 0, author: PeerId([0; 32]) },
             first_step: 0,
@@ -73,7 +74,7 @@ impl<I: InnerTrainer> Cluster<I> {
     }
 
     /// Divides the slabs among the ranks by `partition`, which must be for the trainer's model.
-    pub fn with_partition(self, partition: Partition) -> Self {
+    pub fn with_partition(self, partition: SlabPartition) -> Self {
         Self { partition, ..self }
     }
 
@@ -206,7 +207,7 @@ impl<I: InnerTrainer> Cluster<I> {
     }
 
     /// The layout of the weights, and the slice of each rank.
-    pub fn partition(&self) -> &Partition {
+    pub fn partition(&self) -> &SlabPartition {
         &self.partition
     }
 

@@ -28,5 +28,5 @@ pub use config::{Config, Optimizer};
 pub use error::Error;
 pub use inner::{InnerTrainer, RankPlace};
 pub use outer::OuterState;
-pub use partition::{Partition, weights_layout};
+pub use partition::{SlabPartition, weights_layout};
 pub use settings::{Settings, lr_sum, scheduled_lr};

@@ -9,7 +9,7 @@ use crate::train::{self, WeightRange};
 
 /// Assigns every rank a slice of consecutive slabs of a model's flat vector.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Partition {
+pub struct SlabPartition {
     /// The model's tensors, in canonical order.
     pub layout: Layout,
     /// The slabs of each rank. Empty if the ranks divide them evenly.
@@ -23,7 +23,7 @@ pub(super) struct SlabGroup {
     pub own: Range<usize>,
 }
 
-impl Partition {
+impl SlabPartition {
     /// Divides the slabs of a model evenly among any number of ranks.
     pub fn new(dims: &Dims) -> Self {
         Self { layout: weights_layout(dims), slices: Vec::new() }
@@ -119,7 +119,7 @@ mod tests {
         let stages = [0..1, 1..5, 5..6];
         for tied in [false, true] {
             let dims = Dims { layers: 6, tied, ..default };
-            let mut partition = Partition::new(&dims);
+            let mut partition = SlabPartition::new(&dims);
             partition.align_with_stages(&dims, &stages);
             let layout = &partition.layout;
             let mut slabs = 0;

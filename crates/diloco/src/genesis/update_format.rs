@@ -9,7 +9,7 @@ use crate::aggregate::{DriftSampler, UpdateSample};
 use crate::codec;
 use crate::codec::{Codec, Layout, UpdateId, UpdateReader};
 use crate::crypto::{Domain, Hash, Hasher, PeerId};
-use crate::diloco::Partition;
+use crate::diloco::SlabPartition;
 use crate::model::{Dims, Initialization, fill_initial_weight};
 use crate::validation::ValidationErrors;
 
@@ -23,7 +23,7 @@ pub struct UpdateFormat {
     /// Bytes of the outer state per weight.
     pub(crate) state_bytes: u64,
     /// By size.
-    sizes: Vec<(Dims, Partition)>,
+    sizes: Vec<(Dims, SlabPartition)>,
 }
 
 impl UpdateFormat {
@@ -31,7 +31,7 @@ impl UpdateFormat {
     pub fn new(genesis: &Genesis) -> Result<Self, ValidationErrors> {
         let settings = genesis.outer_settings()?;
         let codec = genesis.codec.codec()?;
-        let with_partition = |dims: Dims| (dims, Partition::new(&dims));
+        let with_partition = |dims: Dims| (dims, SlabPartition::new(&dims));
         let sizes = genesis.model_sizes()?.into_iter().map(with_partition).collect();
         let state_bytes = if settings.has_momentum() { 8 } else { 4 };
         Ok(Self { job: genesis.hash(), codec: codec.into(), state_bytes, sizes })
@@ -71,11 +71,11 @@ impl UpdateFormat {
     }
 
     /// How the ranks divide that model.
-    pub fn partition(&self, size: usize) -> &Partition {
+    pub fn partition(&self, size: usize) -> &SlabPartition {
         &self.of(size).1
     }
 
-    /// See [`Partition::align_with_stages`].
+    /// See [`SlabPartition::align_with_stages`].
     pub(crate) fn align_with_stages(&mut self, size: usize, stages: &[Range<usize>]) {
         let (dims, partition) = &mut self.sizes[size];
         partition.align_with_stages(dims, stages);
@@ -105,7 +105,7 @@ impl UpdateFormat {
     }
 
     /// Clamps to the largest size.
-    fn of(&self, size: usize) -> &(Dims, Partition) {
+    fn of(&self, size: usize) -> &(Dims, SlabPartition) {
         &self.sizes[size.min(self.sizes.len() - 1)]
     }
 }

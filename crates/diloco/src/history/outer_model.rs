@@ -7,7 +7,7 @@ use super::round::{Locate, OpenRound};
 use super::setup::{combine_hashes, slab_hash};
 use super::{Error, OuterSetup};
 use crate::crypto::Hash;
-use crate::diloco::{OuterState, Partition, RankPlace};
+use crate::diloco::{OuterState, RankPlace, SlabPartition};
 use crate::model::Dims;
 use crate::parallel::available_bytes;
 use crate::protocol::ClosedRound;
@@ -92,7 +92,7 @@ impl OuterModel {
     }
 
     /// The layout of its weights, and the slice of each rank.
-    pub fn partition(&self) -> &Partition {
+    pub fn partition(&self) -> &SlabPartition {
         self.setup.format.partition(self.size)
     }
 

@@ -12,7 +12,7 @@ use crate::aggregate::{Aggregator, DriftSampler, RoundLimits};
 use crate::codec::{self, Codec, Update, UpdateId, UpdateReader};
 use crate::crypto::{Domain, Hash, Hasher};
 use crate::diloco::{
-    self, Cluster, ClusterSetup, OuterState, Partition, Received, Settings, StepAssignment,
+    self, Cluster, ClusterSetup, OuterState, Received, Settings, SlabPartition, StepAssignment,
 };
 use crate::protocol::{ClosedRound, RoundPlan, SpanId};
 use crate::train::{StopReasons, Trainer};
@@ -28,7 +28,7 @@ pub(super) struct Simulation<'a> {
     codec: Arc<dyn Codec>,
     chain: Chain,
     clusters: Vec<Cluster>,
-    partition: Partition,
+    partition: SlabPartition,
     /// The outer state before the open round.
     outer: OuterState,
     evaluator: Trainer,
@@ -52,7 +52,7 @@ impl<'a> Simulation<'a> {
         };
         let clusters = (0..count).map(cluster).collect::<Result<_, Error>>()?;
         let (evaluator, chain) = (setup.trainer()?, Chain::new(scenario));
-        let partition = Partition::new(&setup.plan.dims);
+        let partition = SlabPartition::new(&setup.plan.dims);
         let outer = OuterState::new(&settings, partition.read(&evaluator)?);
         Ok(Self { scenario, setup, settings, codec, chain, clusters, partition, outer, evaluator })
     }
