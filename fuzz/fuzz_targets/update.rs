@@ -5,35 +5,19 @@
 #[path = "../../crates/diloco/tests/diloco/codec/hostile.rs"]
 mod hostile;
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
-use neuroshard_diloco::codec::{Codec, Codes, encode};
+use neuroshard_diloco::codec::{Codes, Layout, header};
 
-thread_local! {
-    /// Headers cached by codec parameters: building one dominates the run time.
-    static HEADERS: RefCell<BTreeMap<Vec<u8>, Vec<u8>>> = RefCell::default();
-}
-
-/// The header that an update of `codec` must have.
-fn header(codec: &dyn Codec) -> Vec<u8> {
-    let make = || {
-        let layout = hostile::layout();
-        let mut values = vec![0.0; layout.elements()];
-        let mut whole = encode(codec, &layout, &hostile::UPDATE_ID, &mut values).expect("finite");
-        whole.truncate(5 + codec.spec().len() + 32 + 32 + 8 + 4);
-        whole
-    };
-    HEADERS.with_borrow_mut(|all| all.entry(codec.spec()).or_insert_with(make).clone())
-}
+static LAYOUT: LazyLock<Layout> = LazyLock::new(hostile::layout);
 
 fuzz_target!(|bytes: &[u8]| {
     let [a, b, c, bytes @ ..] = bytes else { return };
     let codec = hostile::codec([*a, *b, *c]);
     hostile::update(codec.as_ref(), bytes);
     // Prepend a valid header, so that most of the time is spent on the body.
-    let mut whole = header(codec.as_ref());
+    let mut whole = header(codec.as_ref(), &LAYOUT, &hostile::UPDATE_ID);
     whole.extend_from_slice(bytes);
     hostile::update(codec.as_ref(), &whole);
     codec.decode(bytes, 5000, &mut Codes::default()).ok();
