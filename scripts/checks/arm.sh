@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Cross-builds for 64-bit Arm on an x86-64 machine, and checks under qemu-user that it computes the same bits: the
-# operations, training runs, and a federation with both architectures. It also type-checks the crate for macOS.
+# operations, training runs, and a federation with both architectures. It also type-checks the workspace for macOS.
 #
 #   scripts/checks/arm.sh                    # the first build takes 25 minutes of CPU time
 #   ONLY=federation scripts/checks/arm.sh    # the checks that match a regular expression
@@ -188,5 +188,5 @@ check "training on the stand-in for a GH200" standin_gpu
 check "generated text" same_text
 check "training on two ranks" two_ranks
 check "a federation with a member of each architecture" mixed_federation
-check "the crate type-checks for macOS" type_check_macos
+check "the workspace type-checks for macOS" type_check_macos
 summary

@@ -54,7 +54,8 @@ pub fn check_minimal() -> Result {
     }
     if workspace::is_full_run() {
         let dir = workspace::target().join("no-features");
-        let mut check = cmd!("cargo", "check", "--locked", "--no-default-features");
+        let mut check = cmd!("cargo", "check", "--locked", "--package=neuroshard");
+        check.arg("--no-default-features");
         check.env_remove("RUSTC_WORKSPACE_WRAPPER").env("CARGO_TARGET_DIR", dir).run()?;
     }
     Ok(())
