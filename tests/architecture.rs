@@ -17,7 +17,6 @@ use neuroshard_kernels::ops::rmsnorm::{GROUP_PARTIALS, GROUP_ROWS};
 
 /// Where `unsafe` may stand.
 const UNSAFE: &[&str] = &[
-    "crates/base/src/crypto/",
     "crates/data/src/storage/shard.rs",
     "crates/kernels/src/backend/",
     "crates/train/src/collective/",

@@ -19,7 +19,8 @@
 //!    line to [`BlockParams`].
 //! 2. Follow the compile errors. No `match` on [`OpKind`] has a wildcard, so they lead to
 //!    [`OpKind::signature`] and to every executor.
-//! 3. Add it to the f64 reference, `tests/numerics/reference/`, which is independent on purpose.
+//! 3. Add it to the f64 reference, `crates/train/tests/numerics/reference/`, which is independent
+//!    on purpose.
 //!
 //! The tests then compare training with the reference, and decoding and the judge with training.
 //! A fraud proof refers to operations by position, so changing the lists of an existing
