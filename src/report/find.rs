@@ -64,7 +64,7 @@ pub(super) fn names(dirs: &[PathBuf]) -> Vec<String> {
         let mut is_clear = true;
         for ((name, path), n) in names.iter().zip(&paths).zip(&mut parts) {
             if count[name.as_str()] > 1 && *n < path.components().count() {
-                *n = *n + 1;
+                *n += 1;
                 is_clear = false;
             }
         }

@@ -149,8 +149,8 @@ fn a_planted_fault_is_proved_and_an_honest_author_is_never_convicted() {
         assert!(is_located || sentence.contains("of its receipt"));
         let error = against_honest_author(&span, &proof, ranks).verify(cpu()).unwrap_err();
         assert!(error.to_string().ends_with("the disputed result is correct"), "{error}");
-        played = played + 1;
-        located = located + usize::from(is_located);
+        played += 1;
+        located += usize::from(is_located);
     }
     println!("{played} games won by the honest party in each role; {located} named the operation");
 }

@@ -79,7 +79,7 @@ impl<V: BorshSerialize + Clone> MerkleMap<V> {
             && let Some(root) = &self.root
         {
             self.root = remove(root, key);
-            self.len = self.len - 1;
+            self.len -= 1;
         }
     }
 

@@ -167,7 +167,7 @@ impl RemoteFile {
             let bytes = &bytes[(offset - start) as usize..];
             let (now, later) = out.split_at_mut(out.len().min(bytes.len()));
             now.copy_from_slice(&bytes[..now.len()]);
-            offset = offset + now.len() as u64;
+            offset += now.len() as u64;
             out = later;
         }
         Ok(())

@@ -65,7 +65,7 @@ pub fn open(path: &Path, data_bytes: u64) -> Result<(TokenType, DocumentEnds), D
                      one ends at byte {at}, and the .bin has {data_bytes} bytes"
                 )));
             };
-            sequence = sequence + 1;
+            sequence += 1;
             at = next;
         }
         if i + 1 == count && at != data_bytes {

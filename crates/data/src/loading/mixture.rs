@@ -85,8 +85,8 @@ pub(crate) fn interleave(mut weights: &[u32], position: u64) -> (usize, u64) {
             position = before;
         } else {
             weights = right;
-            position = position - before;
-            source = source + left.len();
+            position -= before;
+            source += left.len();
         }
     }
     (source, position as u64)

@@ -24,7 +24,7 @@ impl SortingNetwork {
                     break;
                 }
                 d = q - p;
-                q = q / 2;
+                q /= 2;
                 r = p;
             }
             p /= 2;

@@ -81,7 +81,7 @@ impl InitialWeights {
             }
             let (now, later) = out.split_at_mut(out.len().min(elements - skipped));
             now.copy_from_slice(&stored[skipped..][..now.len()]);
-            first = first + now.len();
+            first += now.len();
             out = later;
         }
         Ok(())

@@ -263,7 +263,7 @@ impl CachedReplay {
             let values = &values[next - layout.slabs()[index].range.start..];
             let (own, rest) = out.split_at_mut(out.len().min(values.len()));
             own.copy_from_slice(&values[..own.len()]);
-            next = next + own.len();
+            next += own.len();
             out = rest;
         }
         Ok(())

@@ -242,8 +242,8 @@ impl Ledger {
         let unlocking = member.take_unbonding_bond();
         let own = member.take_own(bond);
         let granted = (bond - own).min(member.granted);
-        member.stake = member.stake - granted;
-        member.granted = member.granted - granted;
+        member.stake -= granted;
+        member.granted -= granted;
         member.lost_bonds = member.lost_bonds.saturating_add(1);
         self.convict(conviction, events);
         let rest = self.reward(loser, own.saturating_add(unlocking), winners, events);

@@ -96,8 +96,8 @@ impl Ledger {
         let all = self.members.values().fold(1, |sum: u64, m| sum.saturating_add(m.stake));
         let Some(member) = self.members.get_mut(id) else { return 0 };
         let amount = most.min(member.earned).min(MAX_STAKE.saturating_sub(all));
-        member.earned = member.earned - amount;
-        member.deposit = member.deposit - amount;
+        member.earned -= amount;
+        member.deposit -= amount;
         member.stake += amount;
         amount
     }

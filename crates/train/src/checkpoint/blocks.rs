@@ -69,9 +69,9 @@ fn batches<S: FileBacked>(slices: Vec<Block<S>>) -> Vec<Vec<Block<S>>> {
             };
             let len = span.len();
             batch.push(Block { tensor, total, first, span });
-            first = first + len;
+            first += len;
             rest = next;
-            batch_bytes = batch_bytes + len;
+            batch_bytes += len;
             if batch_bytes >= BATCH_BYTES {
                 batches.push(std::mem::take(&mut batch));
                 batch_bytes = 0;

@@ -210,8 +210,8 @@ impl<'a> DecodingBatch<'a> {
         let mut count = 0;
         let mut used_bytes = 0;
         for (_, request) in begun {
-            count = count + 1;
-            used_bytes = used_bytes + self.size_bytes(request);
+            count += 1;
+            used_bytes += self.size_bytes(request);
         }
         while let Some((text, request)) = self.waiting.pop_front() {
             used_bytes += self.size_bytes(&request);

@@ -120,7 +120,7 @@ impl PackedModel {
                     done += count;
                     break;
                 }
-                ended = ended + 1;
+                ended += 1;
                 done = 0;
             }
             logits.extend(run_in_pool(kernels, || decode(kernels, self, &mut pieces))?);

@@ -212,8 +212,8 @@ fn sample_likely(logits: &[f32], sampling: Sampling, uniform: f64) -> Option<u32
         None => (uniform * (sampling.top_p * low), uniform * high),
     };
     for (&rank, weight) in ranked.iter().zip(&weights).take(count.unwrap_or(ranked.len())) {
-        least_left = least_left - weight;
-        most_left = most_left - weight;
+        least_left -= weight;
+        most_left -= weight;
         if most_left < 0.0 {
             return Some(token_of(rank));
         }

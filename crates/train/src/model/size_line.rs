@@ -52,7 +52,7 @@ mod tests {
                 let factor = next.parameters() as f64 / dims.parameters() as f64;
                 assert!((1.05..2.2).contains(&factor), "{dims:?} to {next:?}: {factor}");
                 dims = next;
-                steps = steps + 1;
+                steps += 1;
             }
             assert!(steps < 60, "{steps} steps from {preset}");
         }

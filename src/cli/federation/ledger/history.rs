@@ -133,8 +133,8 @@ fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
         match event {
             LedgerEvent::Paid { member, owner, reason, amount, staked } => {
                 let (sum, into_stake, reasons) = paid.entry((*member, *owner)).or_default();
-                *sum = *sum + amount;
-                *into_stake = *into_stake + staked;
+                *sum += amount;
+                *into_stake += staked;
                 reasons.push(reason.words());
             }
             LedgerEvent::Burnt { member, amount } => entries.push(Entry {

@@ -92,7 +92,7 @@ impl Node {
         // A member that stalls is not asked first every time.
         let first = self.sync.attempts % members.len().max(1);
         members.rotate_left(first);
-        self.sync.attempts = self.sync.attempts + 1;
+        self.sync.attempts += 1;
         self.sync.not_before = Duration::MAX;
         let network = self.network.clone();
         let rules = ledger.rules().clone();

@@ -200,7 +200,7 @@ fn a_stranger_cannot_mute_the_auditors() {
     let stranger = MemberSetup { is_honest: false, ..MemberSetup::founder(0) };
     scenario.members.push(MemberSetup { admission: Admission::Newcomer, ..stranger });
     // A game takes several spans, because trainers move only between two.
-    scenario.rules.total_batches = 3 * scenario.rules.total_batches;
+    scenario.rules.total_batches *= 3;
     scenario.rules.is_open = true;
     let world = World::run(scenario);
     assert!(world.offences(4).len() > 1, "it is caught with every new key");

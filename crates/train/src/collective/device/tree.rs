@@ -130,7 +130,7 @@ fn pieces(spans: &[DeviceRange], most: usize) -> Vec<Vec<DeviceRange>> {
                 group.push(DeviceRange { at, bytes: taken });
             }
             at = at.plus(taken);
-            bytes = bytes - taken;
+            bytes -= taken;
             left -= taken.next_multiple_of(ALIGNMENT).min(left);
         }
     }

@@ -130,7 +130,7 @@ fn divide(args: DecodeAll<'_>) -> Result<Vec<Decode<'_>>, OpError> {
         let (out, others) = rest.split_host_rows(new_tokens).ok_or(on_device)?;
         let qkv = args.qkv.rows(row..row + new_tokens);
         rest = others;
-        row = row + new_tokens;
+        row += new_tokens;
         let extents = Extents { seq_len: new_tokens, ..extents };
         tasks.push(Decode { out, qkv, cache, first_position, extents, precision });
     }

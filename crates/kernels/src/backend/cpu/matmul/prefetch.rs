@@ -61,9 +61,9 @@ impl Prefetcher {
             }
             self.done += LINE_BYTES;
             if self.done >= self.length {
-                self.row = self.row + self.stride;
+                self.row += self.stride;
                 self.done = 0;
-                self.rows = self.rows - 1;
+                self.rows -= 1;
             }
         }
     }

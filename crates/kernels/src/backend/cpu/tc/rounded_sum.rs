@@ -79,8 +79,8 @@ fn rounded(exact: Exact) -> f32 {
     let mut kept = kept as u32 + u32::from(up);
     let mut exponent = exact.exponent + cut as i32;
     if kept == 1 << 24 {
-        kept = kept / 2;
-        exponent = exponent + 1;
+        kept /= 2;
+        exponent += 1;
     }
     let magnitude = match exponent + 150 {
         ..=0 => 0,
