@@ -19,7 +19,8 @@ skip() { echo "SKIPPED $1: ${*:2}"; }
 # reports a skip and fails.
 require() {
   PATH=${NEUROSHARD_TOOLS:-$REPOSITORY/target/tools}/bin:$PATH
-  xtask require "$@"
+  # xtask reports the reason, but callers exit with 0, so a crash of xtask must count as a skip too.
+  xtask require "$@" || { skip require "not available: $*"; return 1; }
 }
 
 # Installs Debian packages where root or sudo without a password is at hand. Tests that run at the same time take turns.

@@ -8,6 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{env, fmt, io};
 
+use neuroshard_kernels::backend;
 use neuroshard_train::collective;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
@@ -54,7 +55,7 @@ fn filter() -> EnvFilter {
         // missing.
         _ if collective::is_rank_zero() => EnvFilter::new("warn,iroh=error"),
         // All ranks have the same kind of device, so rank 0 warns for all.
-        _ => EnvFilter::new("warn,neuroshard::backend=error"),
+        _ => EnvFilter::new(format!("warn,{}=error", backend::LOG_TARGET)),
     }
 }
 

@@ -13,6 +13,7 @@ const MAX_FUNCTION_LINES: usize = 60;
 /// SIMD kernels whose loops share many registers and are easier to follow in one piece: (file
 /// under `backend/cpu`, function).
 const LONG_KERNELS: &[(&str, &str)] = &[
+    ("attention/backward.rs", "group"),
     ("attention/decode.rs", "single_query"),
     ("attention/forward.rs", "group"),
     ("matmul/gemm.rs", "run_task"),

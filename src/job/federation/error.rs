@@ -95,8 +95,8 @@ pub enum FederationError {
     Superseded,
     /// The node has no restore point from which a rollback could continue.
     #[error(
-        "--rollback {round}: this node has no such early restore point; {}",
-        .oldest.map_or("there is none yet".into(), |it| format!("the oldest is at round {it}"))
+        "--rollback {round}: this node has no restore point at or before that round; {}",
+        .oldest.map_or("it has none yet".into(), |it| format!("the oldest is at round {it}"))
     )]
     NoRestorePoint {
         /// The requested round.

@@ -68,6 +68,7 @@ impl NodeDir {
     /// # Errors
     /// If `run` is not empty, or the node lacks the dataset or the history.
     pub fn write_model(&self, run: &Path) -> Result<u64, Error> {
+        node::access::deny_writes_by_others();
         let genesis = with_local_data(&self.genesis()?, &node_history(&self.path))?;
         let mut model = AgreedModel::new(&genesis)?;
         model.read(&self.path)?;

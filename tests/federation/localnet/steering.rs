@@ -54,7 +54,7 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
         ("--set=outer.inner_steps=0", "inner_steps is 0"),
         ("--set=federation.byzantine_fraction=0.3", "half of the stake"),
         ("--stake=m7=1", "neither a member"),
-        ("--rollback=1", "no such early restore point"),
+        ("--rollback=1", "no restore point at or before"),
     ] {
         refused(&[&propose[..], &[change]].concat(), words);
     }

@@ -103,6 +103,9 @@ impl Config {
     }
 }
 
+/// The `tracing` target of this module's warnings, by which a log filter can select them.
+pub const LOG_TARGET: &str = module_path!();
+
 /// Warns that `auto` falls back to the CPU on a host with a GPU.
 pub fn warn_of_unused_gpu(why: &dyn Display) {
     tracing::warn!(

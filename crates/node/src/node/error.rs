@@ -89,8 +89,8 @@ pub enum Error {
     Ejected { offence: Offence, round: u64 },
     /// The command needs a running node.
     #[error(
-        "the node is not running; start it first. Without a node, sign with --sign, and let a \
-         member submit it"
+        "the node is not running; start it first. A payment can also be signed offline with \
+         `ledger ... --sign`, and submitted by a member"
     )]
     NotRunning,
     /// A transaction was rejected.
