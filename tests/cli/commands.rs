@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use crate::process::{metrics, neuroshard, shell, state_hash, train};
+use crate::process::{
+    metrics, neuroshard, neuroshard_with_resident_code, shell, state_hash, train,
+};
 
 #[test]
 fn a_run_dir_matches_the_guide() {
@@ -151,18 +153,19 @@ fn predicted_memory_matches_actual_use() {
         let dir = format!("run.dir={}", temp.path().join("run").display());
         let fixed = [&dir, "train.steps=2", "train.eval_sequences=1"];
         let sets: Vec<_> = fixed.iter().chain(sets).flat_map(|&set| ["--set", set]).collect();
-        let ran = neuroshard(&[&["train"][..], &sets].concat()).ok();
+        let (ran, code) = neuroshard_with_resident_code(&[&["train"][..], &sets].concat());
+        let ran = ran.ok();
         let line = ran.stdout.lines().find(|l| l.starts_with("peak memory")).unwrap();
         let numbers = line.split(|c: char| !c.is_ascii_digit()).filter(|w| !w.is_empty());
         let numbers: Vec<f64> = numbers.map(|w| w.parse().unwrap()).collect();
-        (numbers[0], numbers[1])
+        (numbers[0] - code, numbers[1])
     };
-    // The prediction is for a release build. This one has more code, and the system decides how
-    // much of it is resident.
+    // The prediction includes the code of a release build. This build has more, and how much of it
+    // is resident depends on the page cache, so each run is measured without it.
     let (used, predicted) =
         used_and_predicted(&["model.layers=1", "model.width=12", "model.ffn=8", "model.vocab=32"]);
-    let more_code = (used - predicted).max(0.0);
-    assert!(more_code < 20.0, "tiny model: {used} MiB, {predicted} predicted");
+    let release_code = predicted - used;
+    assert!(release_code > 0.0, "tiny model: {used} MiB without code, {predicted} predicted");
     for sets in [
         &[][..],
         &["parallel.shards=1", "model.tied=true"],
@@ -170,7 +173,7 @@ fn predicted_memory_matches_actual_use() {
         &["parallel.zero=3", "model.recompute=true"],
     ] {
         let (used, predicted) = used_and_predicted(sets);
-        let error = (used - more_code) / predicted - 1.0;
-        assert!(error.abs() < 0.1, "{sets:?}: {used} - {more_code} MiB, {predicted} predicted");
+        let error = (used + release_code) / predicted - 1.0;
+        assert!(error.abs() < 0.1, "{sets:?}: {used} + {release_code} MiB, {predicted} predicted");
     }
 }

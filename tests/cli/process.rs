@@ -2,6 +2,8 @@
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
+use std::{fs, thread};
 
 pub const PROGRAM: &str = env!("CARGO_BIN_EXE_neuroshard");
 
@@ -47,6 +49,24 @@ impl Ran {
 /// Runs the program and waits for it to exit.
 pub fn neuroshard(args: &[&str]) -> Ran {
     Ran::of(Command::new(PROGRAM).args(args).output().unwrap())
+}
+
+/// Runs the program, and samples how many MiB of mapped files, mostly its code, were resident.
+pub fn neuroshard_with_resident_code(args: &[&str]) -> (Ran, f64) {
+    let mut command = Command::new(PROGRAM);
+    command.args(args).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let child = command.spawn().unwrap();
+    let status_file = format!("/proc/{}/status", child.id());
+    let waiter = thread::spawn(|| child.wait_with_output().unwrap());
+    let mut peak_kib = 0.0f64;
+    while !waiter.is_finished() {
+        let status = fs::read_to_string(&status_file).unwrap_or_default();
+        if let Some(value) = status.lines().find_map(|line| line.strip_prefix("RssFile:")) {
+            peak_kib = peak_kib.max(value.trim_end_matches("kB").trim().parse().unwrap());
+        }
+        thread::sleep(Duration::from_millis(1));
+    }
+    (Ran::of(waiter.join().unwrap()), peak_kib / 1024.0)
 }
 
 /// Runs a shell script. `$PROGRAM` is the path of the program.
@@ -102,7 +122,7 @@ pub fn state_hash(path: &Path) -> String {
 
 /// The metrics of a run. Every line must be complete.
 pub fn metrics(dir: &Path) -> Vec<serde_json::Value> {
-    let text = std::fs::read_to_string(dir.join("metrics.jsonl")).unwrap();
+    let text = fs::read_to_string(dir.join("metrics.jsonl")).unwrap();
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 

@@ -3,7 +3,7 @@
 //! `flock` alone is not enough: on many cluster file systems it holds only within a host (Lustre
 //! with `localflock`, NFS with `nolock`), or fails. So the lock is also a lease. Its holder
 //! rewrites a counter every second, and a contender takes over only after watching the counter stay
-//! unchanged for [`LEASE`]. No clocks are compared. If both share a working `flock`, it decides
+//! unchanged for `LEASE`. No clocks are compared. If both share a working `flock`, it decides
 //! immediately.
 //!
 //! The lock is the file `.lock-N` with the highest N. Taking it means creating the next one, which
@@ -40,7 +40,7 @@ pub struct Locked {
 
 impl DirLock {
     /// Locks `dir`, or returns its holder. If that was on another host, this takes a second if it
-    /// is alive, and [`LEASE`] after its crash.
+    /// is alive, and `LEASE` after its crash.
     pub fn take(dir: &Path) -> Result<Result<Self, Locked>, Error> {
         Self::take_with_lease(dir, LEASE)
     }

@@ -322,7 +322,7 @@ fn describes_others(path: &Path) -> bool {
     stem.starts_with("readme") || names.contains(&stem)
 }
 
-/// Whether [`prepare`](crate::preparation::prepare()) created the directory.
+/// Whether [`prepare`](crate::prepare()) created the directory.
 pub fn is_prepared(dir: &Path) -> bool {
     [Manifest::FILE, Manifest::TOKENIZER_FILE].iter().all(|name| dir.join(name).is_file())
 }

@@ -52,7 +52,7 @@ pub trait Codec: Send + Sync + fmt::Debug {
     /// Maximum size of a block of `elements` elements.
     fn max_bytes(&self, elements: usize) -> usize;
 
-    /// Whether this is the `sign` codec, whose blocks can stay packed ([`SignBlock`]).
+    /// Whether this is the `sign` codec, whose blocks can stay packed (`SignBlock`).
     fn is_sign(&self) -> bool {
         false
     }

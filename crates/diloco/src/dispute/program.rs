@@ -162,7 +162,7 @@ impl TraceProgram {
         self.cell(stage, cell).operations.into_iter().map(|operation| operation.name).collect()
     }
 
-    /// The slots with a tensor that are filled between stages. So is [`Slot::Progress`].
+    /// The slots with a tensor that are filled between stages. So is `Slot::Progress`.
     pub fn lasting_tensors(&self) -> impl Iterator<Item = Slot> {
         (0..self.tensors.len()).flat_map(|tensor| self.lasting_slots(tensor))
     }

@@ -56,7 +56,7 @@ impl TraceState {
         self.set(program.index(slot), Some((format, Arc::new(matrix(values, &format)))))
     }
 
-    /// Fills [`Slot::Progress`].
+    /// Fills `Slot::Progress`.
     pub fn set_progress(
         &mut self,
         program: &TraceProgram,

@@ -13,7 +13,7 @@ use super::{Error, OuterSetup};
 use crate::diloco::{OuterState, RankPlace, SlabPartition};
 
 /// A rank's slice of the outer weights and momentum, before a round. Nothing here
-/// communicates: the ranks only have to combine their [`SlabHashes`].
+/// communicates: the ranks only have to combine their `SlabHashes`.
 #[derive(Clone, Debug)]
 pub struct OuterModel {
     setup: OuterSetup,

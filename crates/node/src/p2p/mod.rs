@@ -9,8 +9,8 @@
 //!   no larger than a message themselves.
 //! * Requests ([`Network::ask`]) have one response, and are all that non-members may send.
 //!
-//! [`StreamListener`] and [`StreamConnector`] connect a server to clients, without a federation.
-//! [`ChannelNetwork`] connects the machines of a pool.
+//! [`StreamListener`] and `StreamConnector` connect a server to clients, without a federation.
+//! `ChannelNetwork` connects the machines of a pool.
 //!
 //! This layer only authenticates senders: a message may be lost, or repeated by its sender.
 

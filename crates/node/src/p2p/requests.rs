@@ -29,7 +29,7 @@ pub const MAX_REQUEST_BYTES: usize = 4096;
 pub struct IncomingRequest {
     /// The requester: authenticated, but not necessarily a member.
     pub from: PeerId,
-    /// The request, at most [`MAX_REQUEST_BYTES`].
+    /// The request, at most `MAX_REQUEST_BYTES`.
     pub request: Vec<u8>,
     /// The channel for the response. Dropping it sends none.
     pub response: oneshot::Sender<Vec<u8>>,

@@ -228,7 +228,7 @@ mod tests {
             (r#"{"usage":1}"#, "`usage`"),
             // A client would show something that the replay does not cover.
             (r#"{"choices":[{"index":0,"text":"a","message":{"content":"b"}}]}"#, "\"text\""),
-            (r#"{"choices":[{"index":0,"message":{"content":["b"]}}]}"#, "no text"),
+            (r#"{"choices":[{"index":0,"message":{"content":["b"]}}]}"#, "not text"),
             (r#"{"choices":[{"index":0,"message":{"tool_calls":[1]}}]}"#, "tool_calls"),
             (r#"{"choices":[{"index":0,"message":{"role":"system"}}]}"#, "another role"),
             (r#"{"choices":[{"index":0,"text":"a"},{"index":0,"text":"b"}]}"#, "out of order"),

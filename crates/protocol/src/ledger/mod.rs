@@ -282,7 +282,7 @@ impl Ledger {
         &self.members
     }
 
-    /// The [`pace_factor`] of the current validators.
+    /// The `pace_factor` of the current validators.
     pub fn pace_factor(&self) -> u32 {
         pace_factor(self.members.values().filter(|member| member.is_validator()).count())
     }

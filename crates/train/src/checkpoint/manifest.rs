@@ -24,7 +24,7 @@ pub const VERSION: u64 = 2;
 pub struct Manifest {
     /// BLAKE3 (plain) of this file with zeros in place of this field's digits.
     pub seal: String,
-    /// [`FORMAT`].
+    /// `FORMAT`.
     pub format: String,
     /// The version of the layout, at most [`VERSION`].
     pub version: u64,

@@ -114,10 +114,10 @@ pub struct TensorSlice<'a> {
     pub name: String,
     /// The shape of the full tensor.
     pub shape: Shape,
-    /// The slice's offset in the flattened tensor, in elements: a multiple of [`SLICE_ELEMENTS`].
+    /// The slice's offset in the flattened tensor, in elements: a multiple of `SLICE_ELEMENTS`.
     pub first: usize,
     /// The f32 elements, of any shape: in host memory for writing, on any device for hashing or
-    /// copying. The slice ends at a multiple of [`SLICE_ELEMENTS`] or at the end of the tensor.
+    /// copying. The slice ends at a multiple of `SLICE_ELEMENTS` or at the end of the tensor.
     pub view: View<'a>,
 }
 
@@ -136,9 +136,9 @@ pub struct TensorSliceMut<'a> {
     pub name: String,
     /// The shape of the full tensor.
     pub shape: Shape,
-    /// The slice's offset in the flattened tensor, in elements: a multiple of [`SLICE_ELEMENTS`].
+    /// The slice's offset in the flattened tensor, in elements: a multiple of `SLICE_ELEMENTS`.
     pub first: usize,
-    /// Overwritten; f32, of any shape. It ends at a multiple of [`SLICE_ELEMENTS`] or with the
+    /// Overwritten; f32, of any shape. It ends at a multiple of `SLICE_ELEMENTS` or with the
     /// tensor.
     pub view: ViewMut<'a>,
 }

@@ -273,7 +273,7 @@ impl Params<Tensor> {
         Params::shapes(dims).try_map(|_, shape| kernels.zeros(DType::F32, &shape))
     }
 
-    /// Random initial weights; see [`initial_weight`].
+    /// Random initial weights; see `initial_weight`.
     pub fn random(kernels: &dyn Kernels, dims: &Dims, seed: u64) -> Result<Self, OpError> {
         let unscaled = Initialization { seed, embedding_scale: 1.0 };
         Params::shapes(dims).try_map(|name, shape| {

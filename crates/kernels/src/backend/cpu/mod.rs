@@ -1,6 +1,6 @@
 //! The CPU backend: one generic body per operation, compiled once per instruction set.
 //!
-//! Bodies are generic over [`lanes::Lanes`] and `#[inline(always)]`; `level::at_level!` wraps each
+//! Bodies are generic over `lanes::Lanes` and `#[inline(always)]`; `level::at_level!` wraps each
 //! in a function per instruction set. rayon splits independent outputs; no sum is ever split.
 //!
 //! A `SimdLevel` can only be obtained by detection, so it proves that the CPU has the instructions.

@@ -110,7 +110,7 @@ pub struct Op {
 }
 
 impl Op {
-    /// The value that holds entry `index` of [`OpSignature::extras`].
+    /// The value that holds entry `index` of `OpSignature::extras`.
     pub fn extra(&self, index: usize) -> ValueId {
         ValueId(self.out.0 + 1 + index)
     }
