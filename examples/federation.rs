@@ -1,5 +1,4 @@
-//! Founds a federation of two, amends it by a vote, and trains it to the end:
-//! `cargo run --release --example federation -- runs/federation`.
+//! Founds, amends and trains a federation of two: `cargo run --example federation -- DIR`.
 
 use neuroshard::job::federation::{
     Changes, GenesisConfig, Node, NodeConfig, NodeDir, TrainerConfig, TrainerJob,
