@@ -1,6 +1,6 @@
 //! Amendments: the changes to a running federation that its members can vote for.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::transaction::encode;
 use super::{
-    Amount, BlobRef, ByzantineFraction, Economy, GrowthRules, Ledger, MAX_REPLAY_FACTOR, Member,
-    Rules,
+    ArithmeticId, ArithmeticSet, BlobRef, ByzantineFraction, Economy, Grant, Ledger, Seat, Seats,
 };
 
 /// The maximum number of datasets in a mixture.
@@ -25,8 +24,8 @@ pub struct DataSource {
     pub bundle: BlobRef,
     /// Its share of the sequences, relative to the other sources; at least 1.
     pub weight: u32,
-    /// The first key of the member that is paid when it is trained on.
-    pub contributor: PeerId,
+    /// The member that is paid when it is trained on.
+    pub contributor: Seat,
 }
 
 /// A peak learning rate, as the bits of an `f64`. Positive floats are ordered like their bits.
@@ -52,45 +51,100 @@ impl LearningRate {
     }
 }
 
-/// Changes that take effect together, once more than two thirds of all stake back them. The
-/// default changes nothing, and withdraws a member's vote. Members are named by their first keys.
+/// Sets the named fields of the [`Epoch`](super::Epoch) to absolute values, once more than two
+/// thirds of the votes back it. It is the only way in which the configuration changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Amendment {
-    /// Rewards and fees. Applies at once, like the next five.
-    pub economy: Option<Economy>,
-    /// The share of all stake whose updates may be adversarial (f).
+    /// New members, by key. The ledger picks their seats.
+    pub join: BTreeMap<PeerId, Grant>,
+    /// Changes to the keys and grants of members.
+    pub members: BTreeMap<Seat, MemberChange>,
+    /// Members whose grants become zero. They are not slashed.
+    pub remove: Seats,
+    /// Slashed members whose suspension ends.
+    pub reinstate: Seats,
+    /// The share of the weight whose updates may be adversarial (f).
     pub byzantine_fraction: Option<ByzantineFraction>,
-    /// The granted stake of these validators, ordered by key.
-    pub stakes: Vec<Member>,
-    /// A member that must leave. It is not slashed.
-    pub remove: Option<PeerId>,
-    /// A member that has defaulted in a dispute: its funds are unlocked, and its updates count.
-    pub reinstate: Option<PeerId>,
-    /// A validator that trains on private text from now on, and its auditors.
-    pub private_member: Option<(PeerId, BTreeSet<PeerId>)>,
-    /// What changes for the rounds that have no plan yet.
-    pub training: TrainingChanges,
-    /// Cancels the open round, and continues from the snapshot before this earlier one.
-    /// `training` then applies at once.
-    pub rollback: Option<u64>,
-}
-
-/// The part of an amendment that waits for the open round to close.
-#[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct TrainingChanges {
+    /// The next model size.
+    pub model_size: Option<u8>,
     /// The peak learning rate. The whole schedule scales with it.
     pub lr: Option<LearningRate>,
-    /// The run's budget of batches. The schedule stretches with it.
+    /// The run's budget of batches, which ends or extends it. The schedule stretches with it.
     pub total_batches: Option<u64>,
     /// Inner steps of a round (H).
     pub inner_steps: Option<u64>,
-    /// Percentage of all work that is audited.
+    /// The base audit rate (p), in percent.
     pub audit_percent: Option<u8>,
     /// The data mixture.
     pub sources: Option<Vec<DataSource>>,
+    /// Rewards and fees.
+    pub economy: Option<Economy>,
+    /// The version of the ledger's rules, from the next block on.
+    pub version: Option<u32>,
+    /// Cancels the open round, and continues from the restore point before this earlier one, with
+    /// the model size of that time.
+    pub rollback: Option<u64>,
+}
+
+/// The fields of a member that an amendment sets. See [`Grant`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct MemberChange {
+    /// A new node key, in place of a lost or stolen one.
+    pub key: Option<PeerId>,
+    pub votes: Option<u32>,
+    pub batches: Option<u16>,
+    pub arithmetic: Option<ArithmeticId>,
+    pub replays: Option<ArithmeticSet>,
+    pub is_private: Option<bool>,
+}
+
+impl MemberChange {
+    /// `grant` with these changes.
+    pub fn applied_to(&self, grant: Grant) -> Grant {
+        Grant {
+            votes: self.votes.unwrap_or(grant.votes),
+            batches: self.batches.unwrap_or(grant.batches),
+            arithmetic: self.arithmetic.unwrap_or(grant.arithmetic),
+            replays: self.replays.unwrap_or(grant.replays),
+            is_private: self.is_private.unwrap_or(grant.is_private),
+        }
+    }
+
+    /// The changes that give a new member `grant`, instead of `default`.
+    fn between(default: Grant, grant: Grant) -> Self {
+        Self {
+            key: None,
+            votes: Some(grant.votes),
+            batches: Some(grant.batches),
+            arithmetic: Some(grant.arithmetic).filter(|it| *it != default.arithmetic),
+            replays: Some(grant.replays).filter(|it| *it != default.replays),
+            is_private: grant.is_private.then_some(true),
+        }
+    }
+
+    fn describe(&self) -> String {
+        let mut fields = Vec::new();
+        fields.extend(self.key.map(|key| format!("key = {key}")));
+        fields.extend(self.votes.map(|votes| format!("votes = {votes}")));
+        fields.extend(self.batches.map(|batches| format!("batches = {batches}")));
+        fields.extend(self.arithmetic.map(|it| format!("arithmetic = {}", it.name())));
+        fields.extend(self.replays.map(|replays| format!("replays = [{replays}]")));
+        fields.extend(self.is_private.map(|is_private| format!("private = {is_private}")));
+        fields.join(", ")
+    }
 }
 
 impl Amendment {
+    /// The amendment that removes one member. Backed by that member, it is a request to leave.
+    pub fn removal(seat: Seat) -> Self {
+        Self { remove: [seat].into(), ..Self::default() }
+    }
+
+    /// The amendment that ends one member's suspension.
+    pub fn reinstatement(seat: Seat) -> Self {
+        Self { reinstate: [seat].into(), ..Self::default() }
+    }
+
     /// Its identity, which members name when they vote.
     pub fn id(&self) -> Hash {
         Hash::digest(Domain::Transaction, &encode(&("amendment", self)))
@@ -102,48 +156,26 @@ impl Amendment {
         format!("{:.32}", self.id().to_string())
     }
 
-    /// What it changes in `ledger`, one line each, with the keys of the genesis file.
+    /// What it changes in `ledger`, one line each, with the keys of the genesis file. `name` gives
+    /// the name of a node key.
     pub fn describe(&self, ledger: &Ledger, name: &dyn Fn(&PeerId) -> String) -> Vec<String> {
         let rules = ledger.rules();
-        let name = &|id: &PeerId| match ledger.current_key(id) {
-            Ok(key) if key != *id => format!("{}, formerly {}", name(&key), name(id)),
-            _ => name(id),
+        let seated = |seat: &Seat| match ledger.members().get(*seat) {
+            Some(member) => name(&member.key),
+            None => seat.to_string(),
         };
         let mut lines = Vec::from_iter(self.rollback.map(|to| format!("roll back to round {to}")));
-        self.training.describe(rules, name, &mut lines);
-        lines.extend(self.byzantine_fraction.map(|ByzantineFraction(units)| {
-            let fraction = f64::from(units) / f64::from(ByzantineFraction::ONE);
-            format!("federation.byzantine_fraction = {fraction:.4}")
-        }));
-        let stake = |it: &Member| format!("stake of {} = {}", name(&it.id), Amount(it.stake));
-        lines.extend(self.stakes.iter().map(stake));
-        lines.extend(self.remove.map(|member| format!("remove {}", name(&member))));
-        lines.extend(self.reinstate.map(|member| format!("reinstate {}", name(&member))));
-        lines.extend(self.private_member.iter().map(|(member, auditors)| {
-            let auditors = Vec::from_iter(auditors.iter().map(name)).join(", ");
-            let auditors = if auditors.is_empty() { "nobody" } else { &auditors };
-            format!("{} trains on private text, audited by {auditors}", name(member))
-        }));
-        let values = self.economy.iter().flat_map(Economy::values);
-        let changed = values.zip(rules.economy.values()).filter(|(new, old)| new != old);
-        lines.extend(changed.map(|((key, value), _)| format!("economy.{key} = {value}")));
-        lines
-    }
-}
-
-impl TrainingChanges {
-    /// These changes, and those of `earlier` that they do not replace.
-    pub(super) fn or(self, earlier: Self) -> Self {
-        Self {
-            lr: self.lr.or(earlier.lr),
-            total_batches: self.total_batches.or(earlier.total_batches),
-            inner_steps: self.inner_steps.or(earlier.inner_steps),
-            audit_percent: self.audit_percent.or(earlier.audit_percent),
-            sources: self.sources.or(earlier.sources),
+        for (key, grant) in &self.join {
+            let grant = MemberChange::between(Grant::trainer(rules.arithmetic), *grant);
+            lines.push(format!("admit {}: {}", name(key), grant.describe()));
         }
-    }
-
-    fn describe(&self, rules: &Rules, name: &dyn Fn(&PeerId) -> String, lines: &mut Vec<String>) {
+        for (seat, change) in &self.members {
+            lines.push(format!("change {}: {}", seated(seat), change.describe()));
+        }
+        lines.extend(self.remove.iter().map(|seat| format!("remove {}", seated(seat))));
+        lines.extend(self.reinstate.iter().map(|seat| format!("reinstate {}", seated(seat))));
+        lines.extend(self.model_size.map(|size| format!("grow the model to size {size}")));
+        lines.extend(self.version.map(|it| format!("follow version {it} of the ledger's rules")));
         lines.extend(self.lr.map(|lr| format!("optim.lr = {:?}", lr.get())));
         let tokens = self.total_batches.map(|batches| batches.saturating_mul(rules.batch_tokens));
         lines.extend(tokens.map(|tokens| format!("federation.tokens = {tokens}")));
@@ -151,66 +183,18 @@ impl TrainingChanges {
         lines.extend(self.audit_percent.map(|it| format!("federation.audit_percent = {it}")));
         let sources = self.sources.as_deref().unwrap_or_default();
         let all: u64 = sources.iter().map(|source| u64::from(source.weight)).sum();
-        lines.extend(sources.iter().map(|DataSource { bundle, weight, contributor }| {
+        for DataSource { bundle, weight, contributor } in sources {
             let hash = bundle.hash.to_string();
-            let contributor = name(contributor);
-            format!("{weight}/{all} of the data: {hash:.32} from {contributor}")
-        }));
+            let contributor = seated(contributor);
+            lines.push(format!("{weight}/{all} of the data: {hash:.32} from {contributor}"));
+        }
+        if let Some(ByzantineFraction(units)) = self.byzantine_fraction {
+            let fraction = f64::from(units) / f64::from(ByzantineFraction::ONE);
+            lines.push(format!("federation.byzantine_fraction = {fraction:.4}"));
+        }
+        let values = self.economy.iter().flat_map(Economy::values);
+        let changed = values.zip(ledger.epoch().economy.values()).filter(|(new, old)| new != old);
+        lines.extend(changed.map(|((key, value), _)| format!("economy.{key} = {value}")));
+        lines
     }
 }
-
-impl Rules {
-    /// Applies `changes`, and scales the rules that were derived from the old values.
-    pub(super) fn amend(&mut self, changes: TrainingChanges) {
-        let scale = |value: u64, new: u64, old: u64| {
-            let scaled = u128::from(value) * u128::from(new) / u128::from(old.max(1));
-            u64::try_from(scaled).unwrap_or(u64::MAX)
-        };
-        if let Some(total) = changes.total_batches {
-            self.growth.last_batches = scale(self.growth.last_batches, total, self.total_batches);
-            self.total_batches = total;
-        }
-        if let Some(steps) = changes.inner_steps {
-            self.round_ms = scale(self.round_ms, steps, self.inner_steps).min(MAX_ROUND_MS);
-            // Spans get longer, so fewer of them fit the audit window.
-            let factor = scale(self.replay_factor.into(), self.inner_steps, steps);
-            self.replay_factor = factor.clamp(1, self.replay_factor.max(1).into()) as u16;
-            self.inner_steps = steps;
-        }
-        self.lr = changes.lr.or(self.lr);
-        self.audit_percent = changes.audit_percent.unwrap_or(self.audit_percent);
-        if let Some(sources) = changes.sources {
-            self.sources = sources;
-        }
-    }
-
-    /// Fixes f, with the limit on claimed work that distrust requires.
-    pub(super) fn set_byzantine_fraction(&mut self, fraction: ByzantineFraction) {
-        self.byzantine_fraction = Some(fraction);
-        if fraction > ByzantineFraction::ZERO {
-            self.replay_factor = self.replay_factor.min(MAX_REPLAY_FACTOR);
-        }
-    }
-
-    /// Whether these rules and `other` differ only in what amendments can change.
-    pub fn has_same_genesis(&self, other: &Self) -> bool {
-        let fixed = |rules: &Self| Self {
-            private_members: BTreeMap::new(),
-            inner_steps: 0,
-            total_batches: 0,
-            lr: None,
-            sources: Vec::new(),
-            byzantine_fraction: None,
-            replay_factor: 0,
-            round_ms: 0,
-            growth: GrowthRules { last_batches: 0, ..rules.growth.clone() },
-            audit_percent: 0,
-            economy: Economy::default(),
-            ..rules.clone()
-        };
-        fixed(self) == fixed(other)
-    }
-}
-
-/// One year, which overflows no timer.
-const MAX_ROUND_MS: u64 = 365 * 86_400_000;

@@ -62,8 +62,8 @@ pub struct Testimony {
     pub span: SpanId,
     pub finding: AuditFinding,
     /// A signature by the execution key at which the replay ended. It covers the auditor's
-    /// identity, so nobody else can reuse it. `None` for a private member's span.
-    pub proof: Option<PeerSignature>,
+    /// identity, so nobody else can reuse it.
+    pub proof: PeerSignature,
 }
 
 impl Testimony {
@@ -73,18 +73,17 @@ impl Testimony {
         auditor: PeerId,
         span: SpanId,
         finding: AuditFinding,
-        execution_key: Option<&SigningKey>,
+        execution_key: &SigningKey,
     ) -> Self {
         let signed = encode(&(federation, auditor, span, &finding));
-        let proof = execution_key.map(|key| PeerSignature::new(key, Domain::Testimony, &signed));
+        let proof = PeerSignature::new(execution_key, Domain::Testimony, &signed);
         Self { span, finding, proof }
     }
 
-    /// Whether the proof, if there is one, was made for this auditor.
+    /// Whether the proof was made for this auditor.
     pub(super) fn verify(&self, federation: Hash, auditor: PeerId) -> bool {
         let signed = encode(&(federation, auditor, self.span, &self.finding));
-        let is_valid = |proof| signature_cache::verify(proof, Domain::Testimony, &signed);
-        self.proof.as_ref().is_none_or(is_valid)
+        signature_cache::verify(&self.proof, Domain::Testimony, &signed)
     }
 }
 
@@ -109,7 +108,7 @@ impl AuditLot {
     }
 }
 
-/// What a member was convicted of.
+/// Why a member was slashed.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
 )]
@@ -121,19 +120,13 @@ pub enum Offence {
     FalseUpdate,
     /// It signed two conflicting consensus votes.
     DoubleVote,
-    /// It challenged a span and published an invalid proof. This costs its bond.
+    /// It challenged a span, and then conceded or published an invalid proof.
     FalseChallenge,
-    /// It bought a draw and never finished the audit. This costs its bond.
-    AbandonedDraw,
-    /// It repeatedly trained from a wrong outer state, as faulty hardware might. This suspends it.
-    WrongState,
-}
-
-impl Offence {
-    /// Whether the member loses all its funds and is ejected.
-    pub fn is_slashable(self) -> bool {
-        !matches!(self, Self::FalseChallenge | Self::AbandonedDraw | Self::WrongState)
-    }
+    /// As the author of a challenged span, it admitted that its receipt is wrong. Honest software
+    /// does so after a hardware fault.
+    Conceded,
+    /// It did not make its move in a dispute in time.
+    TimedOut,
 }
 
 impl fmt::Display for Offence {
@@ -143,8 +136,8 @@ impl fmt::Display for Offence {
             Self::FalseUpdate => "its update does not result from its training",
             Self::DoubleVote => "it signed two conflicting votes",
             Self::FalseChallenge => "it could not prove its challenge",
-            Self::AbandonedDraw => "it bought a draw and never finished the audit",
-            Self::WrongState => "it repeatedly trained from a wrong outer state",
+            Self::Conceded => "it conceded that its receipt is wrong",
+            Self::TimedOut => "it ran out of time in a dispute",
         })
     }
 }

@@ -3,7 +3,7 @@
 use neuroshard_base::crypto::Hash;
 
 use super::{
-    MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_CHALLENGES, MAX_DISPUTES, MAX_OPEN_DRAWS, Rules,
+    Epoch, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_BACKINGS, MAX_CHALLENGES, MAX_DISPUTES, Rules,
     SHARED_DISPUTES,
 };
 
@@ -14,8 +14,8 @@ pub struct StorageBounds {
     pub updates: u64,
     /// Snapshots of the outer state.
     pub snapshots: u64,
-    /// The encoded ledger, apart from its accounts (48 bytes each), its convictions (82 bytes
-    /// each) and the amendments that members back (below 16 KiB each).
+    /// The encoded ledger, apart from its accounts (48 bytes each), its convictions (100 bytes
+    /// each) and the amendments that members back (5 KiB each, and 100 bytes per member).
     pub ledger_bytes: u64,
 }
 
@@ -23,21 +23,23 @@ impl StorageBounds {
     /// The peak, just before a snapshot is complete, while no audit is open and snapshots keep up
     /// with the rounds. The history reaches back two snapshots, or to the one before the oldest
     /// span that can be drawn. Without a planned round time, a draw window counts as one round.
-    pub fn usual(rules: &Rules, members: u64) -> Self {
-        let window = (2_000 * rules.draw_window_s).checked_div(rules.round_ms).unwrap_or(0);
+    pub fn usual(rules: &Rules, epoch: &Epoch, members: u64) -> Self {
+        let round_ms = rules.planned_round_ms(epoch);
+        let window = (2_000 * rules.draw_window_s).checked_div(round_ms).unwrap_or(0);
         let drawable = (rules.span_rounds + window.max(1)).min(rules.max_history());
         let intervals = drawable.div_ceil(rules.snapshot_rounds).max(2);
-        let bounds = Self::new(rules, members, intervals * rules.snapshot_rounds, 1);
+        let bounds = Self::new(rules, epoch, members, intervals * rules.snapshot_rounds, 1);
         Self { snapshots: intervals + 1 + u64::from(rules.restore_points), ..bounds }
     }
 
     /// Under any attack: the recent history at its limit, and as much again for every draw and
-    /// dispute that the members can have open.
-    pub fn worst(rules: &Rules, members: u64) -> Self {
-        let ranges = 1 + (MAX_OPEN_DRAWS + MAX_CHALLENGES) as u64 * members;
-        let bounds = Self::new(rules, members, rules.max_history(), ranges);
-        // The snapshot before a fraud, and those of two proposed rollbacks.
-        Self { snapshots: bounds.snapshots + u64::from(rules.restore_points) + 3, ..bounds }
+    /// dispute that the members can have open. Spans of one round allow the most draws.
+    pub fn worst(rules: &Rules, epoch: &Epoch, members: u64) -> Self {
+        let ranges = 1 + (rules.max_drawn_rounds() + MAX_CHALLENGES as u64) * members;
+        let bounds = Self::new(rules, epoch, members, rules.max_history(), ranges);
+        // The snapshot before a fraud, and those of the rollbacks that a third of the votes backs.
+        let pinned = 1 + 3 * MAX_BACKINGS as u64;
+        Self { snapshots: bounds.snapshots + u64::from(rules.restore_points) + pinned, ..bounds }
     }
 
     /// The most disputes that these members can have open.
@@ -47,30 +49,28 @@ impl StorageBounds {
     }
 
     /// For `ranges` stretches of history, each of `length` closed rounds.
-    fn new(rules: &Rules, members: u64, length: u64, ranges: u64) -> Self {
+    fn new(rules: &Rules, epoch: &Epoch, members: u64, length: u64, ranges: u64) -> Self {
         // The open round and the next have records too.
         let rounds = ranges * length + 2;
-        let receipt_bytes = RECORD_BYTES + 4 * rules.inner_steps;
+        let receipt_bytes = RECORD_BYTES + 4 * epoch.inner_steps;
         // Every update may be a span of its own, which every other member has attested.
         let update_bytes = receipt_bytes + RECORD_BYTES + ATTESTATION_BYTES * members;
-        let challenge_bytes = (ranges - 1) * members * receipt_bytes;
         let disputes = (ranges - 1).min(Self::disputes(members));
         let answer_bytes = (MAX_ANSWERS * MAX_ANSWER_HASHES * size_of::<Hash>()) as u64;
         let dispute_bytes = answer_bytes + 2 * RECORD_BYTES + ATTESTATION_BYTES * members;
         // A round has its plan twice.
-        let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * rules.sources.len() as u64;
+        let plan_bytes = RECORD_BYTES * 3 / 2 + 2 * SOURCE_BYTES * epoch.sources.len() as u64;
         Self {
             updates: rounds * members,
             snapshots: ranges * (length / rules.snapshot_rounds + 2),
-            ledger_bytes: rounds * (plan_bytes + members * update_bytes)
-                + challenge_bytes
+            ledger_bytes: rounds.saturating_mul(plan_bytes + members * update_bytes)
                 + disputes * dispute_bytes
                 + (members + 8 + u64::from(rules.restore_points)) * 2 * RECORD_BYTES,
         }
     }
 }
 
-/// More than the fixed part of a round, a receipt or a span, and than half a member's record.
+/// More than the fixed part of a round, a receipt or a span, and than half a member's records.
 const RECORD_BYTES: u64 = 256;
 const ATTESTATION_BYTES: u64 = 16;
-const SOURCE_BYTES: u64 = 76;
+const SOURCE_BYTES: u64 = 48;

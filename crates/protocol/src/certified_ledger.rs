@@ -2,14 +2,15 @@
 //!
 //! A block commits to the root of the preceding ledger, whose validators sign its certificate.
 //! Anyone could forge a ledger with their own validators, so the signers must also hold more than a
-//! third of a previously trusted stake: then at least one is honest. Tendermint light clients do
+//! third of previously trusted votes: then at least one is honest. Tendermint light clients do
 //! the same (Braithwaite et al. 2020, arXiv:2010.07031).
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
 use super::consensus::{CertificateError, signers, verify_certificate};
-use super::{Block, Ledger, Member, Refusal, Rules, SnapshotError};
+use super::quorum::includes_honest;
+use super::{Block, Ledger, Refusal, Rules, SnapshotError, Validator};
 
 /// A ledger, and the decided block that follows it and proves it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -37,14 +38,14 @@ pub enum CertifiedLedgerError {
     /// The members run another version of the program.
     #[error("its block is invalid: {0}")]
     Block(#[from] Refusal),
-    /// Too little trusted stake has signed it.
+    /// Too few trusted votes have signed it.
     #[error(
-        "its signers hold only {signed} of the {total} stake that this node trusts, a third or less"
+        "its signers hold only {signed} of the {total} votes that this node trusts, a third or less"
     )]
     Unknown {
-        /// Trusted stake that has signed.
+        /// Trusted votes that have signed.
         signed: u64,
-        /// Total trusted stake.
+        /// All trusted votes.
         total: u64,
     },
 }
@@ -55,24 +56,22 @@ impl CertifiedLedger {
     pub fn verify(
         &self,
         rules: &Rules,
-        trusted: &[Member],
+        trusted: &[Validator],
     ) -> Result<Ledger, CertifiedLedgerError> {
         let ledger = Ledger::from_snapshot(&self.snapshot, self.block.ledger)?;
-        if !ledger.rules().has_same_genesis(rules) {
+        if *ledger.rules() != rules.without_balances() {
             return Err(CertifiedLedgerError::Rules);
         }
-        let federation = rules.federation;
-        let quorum = rules.quorum;
-        let validators = ledger.validators();
-        verify_certificate(federation, quorum, &self.block, &self.certificate, &validators)?;
+        let validators = ledger.members().validators();
+        verify_certificate(rules.federation, &self.block, &self.certificate, &validators)?;
         let signers = signers(&self.certificate)?;
-        let stake = |is_wanted: &dyn Fn(&Member) -> bool| {
-            let members = trusted.iter().filter(|member| is_wanted(member));
-            members.fold(0, |sum: u64, member| sum.saturating_add(member.stake))
+        let votes = |is_wanted: &dyn Fn(&Validator) -> bool| {
+            let validators = trusted.iter().filter(|validator| is_wanted(validator));
+            validators.fold(0, |sum: u64, validator| sum.saturating_add(validator.votes))
         };
-        let signed = stake(&|member| signers.contains(&member.id));
-        let total = stake(&|_| true);
-        match quorum.includes_honest(signed, total) {
+        let signed = votes(&|validator| signers.contains(&validator.id));
+        let total = votes(&|_| true);
+        match includes_honest(signed, total) {
             true => Ok(ledger.apply(&self.block)?.0),
             false => Err(CertifiedLedgerError::Unknown { signed, total }),
         }

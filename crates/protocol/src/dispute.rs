@@ -85,6 +85,8 @@ pub enum Action {
     Select(u32),
     /// The challenger publishes a fraud proof, whose bytes travel outside of blocks.
     Prove(BlobRef),
+    /// Either party gives up, and is slashed.
+    Concede,
 }
 
 impl Transcript {

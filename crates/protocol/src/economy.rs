@@ -11,8 +11,8 @@ use thiserror::Error;
 
 /// One NEURO. Every amount is a whole number of atoms.
 pub const ATOMS_PER_NEURO: u64 = 1_000_000_000;
-/// With a larger `reward_percent`, an attacker and a colluding auditor would keep too much.
-pub const MAX_REWARD_PERCENT: u8 = 50;
+/// The largest `dataset_percent`.
+pub const MAX_DATASET_PERCENT: u8 = 50;
 /// The maximum supply, in atoms.
 pub const MAX_SUPPLY: u64 = 1 << 63;
 
@@ -43,7 +43,7 @@ pub struct AmountParseError {
     text: String,
 }
 
-/// What a federation pays, and for what. Members with more than two thirds of the stake can change
+/// What a federation pays, and for what. Members with more than two thirds of the votes can change
 /// it.
 #[derive(
     Clone,
@@ -62,65 +62,46 @@ pub struct Economy {
     /// Reward in NEURO for a round with one batch per inner step. More batches earn more.
     #[schemars(with = "String")]
     pub round_pay: Amount,
-    /// Reward for confirming the outer state of a round, in NEURO per NEURO of stake.
+    /// Reward in NEURO per round for confirming snapshots of the outer state. The validators share
+    /// it by their votes.
     #[schemars(with = "String")]
-    pub vote_pay: Amount,
-    /// What a member gives for each GiB of updates, in NEURO, to those who have sent them.
-    #[schemars(with = "String")]
-    pub data_price: Amount,
+    pub uptime_pay: Amount,
     /// What the contributors of the datasets earn together, as a percentage of the training reward
     /// for the same tokens. At most 50.
     pub dataset_percent: u8,
     /// The transfer fee in NEURO, which is burnt.
     #[schemars(with = "String")]
     pub transfer_fee: Amount,
-    /// Percentage of a slashed member's earnings that goes to those who proved the fraud. The rest
-    /// is burnt.
-    pub reward_percent: u8,
 }
 
 impl Default for Economy {
     fn default() -> Self {
         Self {
             round_pay: Amount(ATOMS_PER_NEURO / 10_000),
-            vote_pay: Amount(ATOMS_PER_NEURO / 1_000_000),
-            data_price: Amount(ATOMS_PER_NEURO / 100_000),
+            uptime_pay: Amount(ATOMS_PER_NEURO / 100_000),
             dataset_percent: 10,
             transfer_fee: Amount(ATOMS_PER_NEURO / 100_000),
-            reward_percent: 10,
         }
     }
 }
 
 impl Economy {
     /// Its keys and values, as in a genesis file.
-    pub fn values(&self) -> [(&'static str, String); 6] {
+    pub fn values(&self) -> [(&'static str, String); 4] {
         [
             ("round_pay", self.round_pay.to_string()),
-            ("vote_pay", self.vote_pay.to_string()),
-            ("data_price", self.data_price.to_string()),
+            ("uptime_pay", self.uptime_pay.to_string()),
             ("dataset_percent", self.dataset_percent.to_string()),
             ("transfer_fee", self.transfer_fee.to_string()),
-            ("reward_percent", self.reward_percent.to_string()),
         ]
-    }
-
-    /// The maximum reward per span for `stake`. Slashing must outweigh the gain from fraud until
-    /// an audit detects it, after `100 / audit_percent` spans on average. Without audits there are
-    /// no rewards.
-    pub fn most_pay(stake: u64, audit_percent: u8) -> u64 {
-        (u128::from(stake) * u128::from(audit_percent) / (100 * SAFETY)) as u64
-    }
-
-    /// The minimum stake for a reward of `pay` per span.
-    pub fn least_stake(pay: u64, audit_percent: u8) -> Option<u64> {
-        let least = (u128::from(pay) * 100 * SAFETY).div_ceil(u128::from(audit_percent).max(1));
-        if audit_percent == 0 { None } else { u64::try_from(least).ok() }
     }
 }
 
-/// The ratio of fraud's expected cost to its gain.
-const SAFETY: u128 = 2;
+/// `amount · part / whole`, rounded down.
+pub(crate) fn share(amount: u64, part: u64, whole: u64) -> u64 {
+    let share = u128::from(amount) * u128::from(part) / u128::from(whole.max(1));
+    u64::try_from(share).unwrap_or(u64::MAX)
+}
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -227,18 +208,6 @@ mod tests {
         ] {
             let error = wrong.parse::<Amount>().unwrap_err().to_string();
             assert!(error.contains("not an amount"), "{wrong}: {error}");
-        }
-    }
-
-    #[test]
-    fn fraud_costs_twice_its_gain() {
-        assert_eq!(Economy::most_pay(1000, 2), 10);
-        assert_eq!(Economy::least_stake(10, 2), Some(1000));
-        assert_eq!((Economy::most_pay(u64::MAX, 0), Economy::least_stake(1, 0)), (0, None));
-        for (stake, percent) in [(999, 3), (1 << 62, 100), (7, 1)] {
-            let pay = Economy::most_pay(stake, percent);
-            assert!(Economy::least_stake(pay, percent).unwrap() <= stake);
-            assert!(Economy::least_stake(pay + 1, percent).unwrap() > stake);
         }
     }
 }

@@ -8,7 +8,8 @@ use neuroshard_base::crypto::{Hash, PeerSignature};
 use thiserror::Error;
 
 use super::{
-    Action, BlobRef, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
+    Action, BlobRef, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Seat,
+    Transcript,
 };
 
 /// The time for each move, and for the verdict on a proof, in ticks of the audit clock. A move may
@@ -54,7 +55,7 @@ pub enum MoveError {
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct DisputeRecord {
     pub id: DisputeId,
-    /// Orders the open disputes by the time of their challenges.
+    /// Orders the open disputes by the time since which their next moves are owed.
     pub sequence: u64,
     /// The round whose receipt is challenged.
     pub round: u64,
@@ -63,7 +64,9 @@ pub struct DisputeRecord {
     /// The challenger's fraud proof, which ends the moves.
     pub proof: Option<BlobRef>,
     /// Whether the proof convicts the author, by the seat of the member that has checked it.
-    pub verdicts: BTreeMap<u32, bool>,
+    pub verdicts: BTreeMap<Seat, bool>,
+    /// Whether the mover has conceded. The end of the block slashes it.
+    pub has_conceded: bool,
     answers: Vec<Vec<Hash>>,
     selections: Vec<u32>,
     signature: Option<PeerSignature>,
@@ -85,6 +88,7 @@ impl DisputeRecord {
             hash: Transcript { id, rounds, answers, selections, signature: None }.hash(),
             proof: None,
             verdicts: BTreeMap::new(),
+            has_conceded: false,
             answers: Vec::new(),
             selections: Vec::new(),
             signature: None,
@@ -97,6 +101,11 @@ impl DisputeRecord {
     /// may be withholding the bytes.
     pub fn mover(&self) -> Party {
         if self.answers.len() == self.selections.len() { Party::Author } else { Party::Challenger }
+    }
+
+    /// Whether the game goes on. Once there is a proof, only verdicts are missing.
+    pub fn awaits_move(&self) -> bool {
+        self.proof.is_none() && !self.has_conceded
     }
 
     /// The number of answers and selections so far.
@@ -120,7 +129,7 @@ impl DisputeRecord {
     pub fn examine_move(&self, party: Party, next: &Move) -> Result<(), MoveError> {
         let require = |holds, error| if holds { Ok(()) } else { Err(error) };
         require((next.dispute, next.after) == (self.id, self.hash), MoveError::Stale)?;
-        require(party == self.mover() && self.proof.is_none(), MoveError::OutOfTurn)?;
+        require(party == self.mover() && self.awaits_move(), MoveError::OutOfTurn)?;
         match (party, &next.action) {
             (Party::Author, Action::Answer(hashes)) => {
                 let count = hashes.len();
@@ -131,7 +140,7 @@ impl DisputeRecord {
                 let count = self.answers.last().map_or(0, Vec::len);
                 require((*index as usize) < count, MoveError::Index(*index))
             }
-            (Party::Challenger, Action::Prove(_)) => Ok(()),
+            (Party::Challenger, Action::Prove(_)) | (_, Action::Concede) => Ok(()),
             _ => Err(MoveError::OutOfTurn),
         }
     }
@@ -148,12 +157,13 @@ impl DisputeRecord {
             Action::Select(index) => self.selections.push(*index),
             // A proof is about the transcript, not part of it.
             Action::Prove(proof) => return self.proof = Some(*proof),
+            Action::Concede => return self.has_conceded = true,
         }
         self.hash = action.chain(self.hash);
     }
 
     /// Whether the member on a seat may state its verdict on `proof`.
-    pub fn examine_verdict(&self, seat: u32, proof: BlobRef) -> Result<(), MoveError> {
+    pub fn examine_verdict(&self, seat: Seat, proof: BlobRef) -> Result<(), MoveError> {
         if self.proof != Some(proof) {
             return Err(MoveError::UnknownProof);
         }
@@ -165,11 +175,15 @@ impl DisputeRecord {
         self.is_paused = true;
     }
 
-    /// Ends a tick of the audit clock. Returns the party that defaults, if one does.
-    pub fn tick(&mut self) -> Option<Party> {
+    /// Ends a tick of the audit clock.
+    pub fn tick(&mut self) {
         if !std::mem::take(&mut self.is_paused) {
             self.ticks_left = self.ticks_left.saturating_sub(1);
         }
-        (self.ticks_left == 0).then_some(self.mover())
+    }
+
+    /// Whether the mover has run out of time.
+    pub fn has_timed_out(&self) -> bool {
+        self.ticks_left == 0
     }
 }

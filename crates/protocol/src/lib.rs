@@ -6,9 +6,10 @@
 //!
 //! * [`Transaction`]: a signed statement. [`Block`]: transactions in consensus order.
 //! * [`Ledger`]: the replicated state. It only tallies what members state: which updates they hold,
-//!   that a window has passed, what a replay found. Thresholds are fractions of all stake.
+//!   that a window has passed, what a replay found. Thresholds are fractions of all grants.
 //! * [`DisputeRecord`]: the bisection game between the author of a span and its challenger.
-//! * [`Amendment`]: a change of the rules, or a rollback, that the members vote for.
+//! * [`Epoch`]: the members, their grants and every other setting that can change. [`Amendment`]:
+//!   the only way to change it. [`Rules`]: what the genesis file fixes for good.
 //! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
 //! * [`CertifiedLedger`]: a ledger snapshot with its proof, for state sync.
@@ -24,18 +25,21 @@ mod certified_ledger;
 pub mod consensus;
 mod dispute;
 mod economy;
+mod epoch;
 mod game;
 mod ledger;
+mod member;
 pub mod participant;
-mod quorum;
+pub mod quorum;
 mod receipt;
 pub mod replica;
 mod rules;
 mod signature_cache;
+mod tolerance;
 mod transaction;
 
 pub(crate) use amendment::MAX_SOURCES;
-pub use amendment::{Amendment, DataSource, LearningRate, TrainingChanges};
+pub use amendment::{Amendment, DataSource, LearningRate, MemberChange};
 pub use audit::{AuditFinding, AuditLot, Offence, SpanId, Testimony};
 pub(crate) use block::MAX_TRANSACTIONS;
 pub use block::{Block, MAX_BLOCK_BYTES};
@@ -44,23 +48,26 @@ pub use certified_ledger::{CertifiedLedger, CertifiedLedgerError};
 pub use dispute::{
     Action, ClaimedRound, DisputeId, MAX_ANSWER_HASHES, MAX_ANSWERS, Move, Transcript,
 };
-pub(crate) use economy::MAX_REWARD_PERCENT;
+pub(crate) use economy::MAX_DATASET_PERCENT;
 pub use economy::{ATOMS_PER_NEURO, Amount, AmountParseError, Economy, MAX_SUPPLY};
+pub use epoch::{ByzantineFraction, Epoch};
 pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
-pub(crate) use ledger::MAX_DISPUTES;
 pub use ledger::{
-    Conviction, Ledger, LedgerEvent, MAX_CHALLENGES, MAX_OPEN_DRAWS, MAX_SNAPSHOT_BYTES,
-    MemberRecord, MemberStanding, MissingPart, PayReason, Proposal, RULES_VERSION, Refusal,
-    RefusalReason, RulesUpgrade, SHARED_DISPUTES, SnapshotError, SpanPhase, SpanRecord, Supply,
-    UPGRADE_NOTICE, Window,
+    Account, Accounts, AuditState, Clocks, Conviction, Convictions, Deposit, Ledger, LedgerEvent,
+    MAX_BACKINGS, MAX_CHALLENGES, MAX_SNAPSHOT_BYTES, MemberFunds, MissingPart, PayReason,
+    PendingRound, PendingUpdate, Proposal, Proposals, Refusal, RefusalReason, RestorePoint,
+    RoundRecord, Rounds, SHARED_DISPUTES, SnapshotError, SnapshotRef, SpanPhase, SpanRecord, Spans,
+    Supply, TrainerRecord, Window,
 };
-pub use quorum::Quorum;
+pub(crate) use ledger::{MAX_ACCOUNTS, MAX_DISPUTES};
+pub use member::{Grant, Member, Members, Seat, Seats, Validator};
 pub use receipt::{
-    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, ClosedRound, DataShare, Receipt,
-    RoundPlan, SchedulePosition, UpdateScale, WorkResult,
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BATCH_WEIGHT, BlobRef, ClosedRound, DataShare,
+    Receipt, RoundPlan, SchedulePosition, UpdateScale, WorkResult,
 };
 pub use rules::{
-    ByzantineFraction, GrowthRules, MAX_BATCHES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_REPLAY_FACTOR,
-    MAX_ROUND_STEPS, MAX_SPAN_ROUNDS, MAX_STAKE, Member, ModelSize, Rules, RulesError,
+    GrowthRules, MAX_BATCHES, MAX_MEMBERS, MAX_MODEL_SIZES, MAX_ROUND_STEPS, MAX_SPAN_ROUNDS,
+    ModelSize, RULES_VERSION, Rules, RulesError,
 };
-pub use transaction::{Payload, Transaction};
+pub use tolerance::{FaultMargin, Tolerance};
+pub use transaction::{Payload, Recipient, Transaction};

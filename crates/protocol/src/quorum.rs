@@ -1,38 +1,26 @@
-//! Stake-weighted quorums.
+//! Thresholds of Byzantine fault tolerance, over votes or over weight.
 
-use borsh::{BorshDeserialize, BorshSerialize};
-
-/// The share of the validators' stake that decides, fixed at genesis.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum Quorum {
-    /// More than two thirds. Tolerates less than a third Byzantine or offline; with fewer than four
-    /// equal members, all are needed.
-    TwoThirds,
-    /// More than half. Tolerates less than half offline, but no Byzantine member.
-    Majority,
+/// Whether `part` is more than two thirds of `all`. With fewer than four equal members, that takes
+/// all of them.
+pub fn has_two_thirds(part: u64, all: u64) -> bool {
+    u128::from(part) * 3 > u128::from(all) * 2
 }
 
-impl Quorum {
-    /// Whether `stake` out of `all` is a quorum.
-    pub fn is_reached(self, stake: u64, all: u64) -> bool {
-        let (part, whole) = self.fraction();
-        u128::from(stake) * whole > u128::from(all) * part
-    }
+/// Whether `part` is more than a third of `all`, and so includes an honest member.
+pub fn includes_honest(part: u64, all: u64) -> bool {
+    u128::from(part) * 3 > u128::from(all)
+}
 
-    /// Whether at least one of the members with `stake` is honest.
-    pub fn includes_honest(self, stake: u64, all: u64) -> bool {
-        match self {
-            Self::TwoThirds => u128::from(stake) * 3 > u128::from(all),
-            Self::Majority => stake > 0,
-        }
-    }
-
-    fn fraction(self) -> (u128, u128) {
-        match self {
-            Self::TwoThirds => (2, 3),
-            Self::Majority => (1, 2),
-        }
-    }
+/// The highest of the `(value, power)` pairs that more than a third of `all` power reaches. An
+/// honest member reaches it, so a coalition cannot inflate it. `None` if too few have a value.
+pub fn honest_level<T: Ord>(values: impl IntoIterator<Item = (T, u64)>, all: u64) -> Option<T> {
+    let mut values = Vec::from_iter(values);
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    let mut sum = 0_u64;
+    values.into_iter().find_map(|(value, power)| {
+        sum = sum.saturating_add(power);
+        includes_honest(sum, all).then_some(value)
+    })
 }
 
 #[cfg(test)]
@@ -41,16 +29,21 @@ mod tests {
 
     #[test]
     fn thresholds_are_exact() {
-        for (all, two_thirds, majority, honest) in
-            [(1, 1, 1, 1), (2, 2, 2, 1), (3, 3, 2, 2), (4, 3, 3, 2), (7, 5, 4, 3), (9, 7, 5, 4)]
+        for (all, two_thirds, honest) in
+            [(1, 1, 1), (2, 2, 1), (3, 3, 2), (4, 3, 2), (7, 5, 3), (9, 7, 4)]
         {
-            for stake in 0..=all {
-                assert_eq!(Quorum::TwoThirds.is_reached(stake, all), stake >= two_thirds);
-                assert_eq!(Quorum::Majority.is_reached(stake, all), stake >= majority);
-                assert_eq!(Quorum::TwoThirds.includes_honest(stake, all), stake >= honest);
+            for part in 0..=all {
+                assert_eq!(has_two_thirds(part, all), part >= two_thirds);
+                assert_eq!(includes_honest(part, all), part >= honest);
             }
         }
-        assert!(!Quorum::TwoThirds.is_reached(0, 0));
-        assert!(Quorum::TwoThirds.is_reached(u64::MAX, u64::MAX));
+        assert!(!has_two_thirds(0, 0));
+        assert!(has_two_thirds(u64::MAX, u64::MAX));
+    }
+
+    #[test]
+    fn a_third_cannot_raise_the_honest_level() {
+        assert_eq!(honest_level([(900, 1), (5, 1), (7, 1)], 3), Some(7));
+        assert_eq!(honest_level([(900, 1)], 3), None);
     }
 }

@@ -1,11 +1,13 @@
 //! What a member is assigned in a round, what it claims to have computed, and the public record
 //! of the outcome. Together with the dataset, this is all that a replay needs.
 
+use std::fmt;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
-use super::{DataSource, LearningRate, MAX_ROUND_STEPS};
+use super::{DataSource, LearningRate, MAX_ROUND_STEPS, Seat};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
 #[derive(
@@ -47,7 +49,19 @@ pub struct ArithmeticId(pub u8);
 
 impl ArithmeticId {
     /// The number of arithmetics. No honest member could replay one with a higher id.
-    pub const COUNT: usize = 5;
+    pub const COUNT: usize = Self::NAMES.len();
+    /// Their names, by id. Receipts name the ids, so entries may only be appended.
+    pub const NAMES: [&str; 5] = ["bf16", "f32", "hopper", "ampere", "amx"];
+
+    /// The arithmetic with this name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        (0..).zip(Self::NAMES).find(|(_, known)| *known == name).map(|(id, _)| Self(id))
+    }
+
+    /// Its name, or `unknown`.
+    pub fn name(self) -> &'static str {
+        Self::NAMES.get(usize::from(self.0)).unwrap_or(&"unknown")
+    }
 }
 
 /// The arithmetics that a trainer can replay, one bit each.
@@ -69,6 +83,14 @@ impl ArithmeticSet {
     /// Whether it has this arithmetic.
     pub fn contains(self, arithmetic: ArithmeticId) -> bool {
         self.0.checked_shr(arithmetic.0.into()).is_some_and(|bits| bits & 1 == 1)
+    }
+}
+
+/// The names of the arithmetics, separated by commas.
+impl fmt::Display for ArithmeticSet {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let contained = (0..32).map(ArithmeticId).filter(|id| self.contains(*id));
+        f.write_str(&Vec::from_iter(contained.map(ArithmeticId::name)).join(", "))
     }
 }
 
@@ -115,7 +137,8 @@ impl SchedulePosition {
     }
 }
 
-/// The parameters of a round that are the same for all members. Fixed two closes earlier.
+/// The parameters of a round that are the same for all members. Fixed two closes earlier, or by the
+/// amendment before it.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct RoundPlan {
     pub round: u64,
@@ -192,11 +215,12 @@ pub struct Receipt {
     pub span_start: u64,
     /// Hash of the outer state before `round`, as the trainer has computed it.
     pub outer_state: Hash,
-    /// The arithmetic, which is constant within a span.
+    /// The arithmetic of the member's grant.
     pub arithmetic: ArithmeticId,
-    /// Batches per inner step: at least 1 and at most the assigned number.
+    /// Batches per inner step: at least 1 and at most the granted number.
     pub batches: u16,
-    /// The batches per inner step that the member asks for in later rounds.
+    /// The batches per inner step that its trainer could compute in the planned time of a round.
+    /// Like `largest_size`, this is only advice to the voters.
     pub requested_batches: u16,
     /// The largest model size for which its trainer has memory; the initial one is 0.
     pub largest_size: u8,
@@ -210,19 +234,25 @@ pub struct ClosedRound {
     pub plan: RoundPlan,
     /// Whether the model grows right after its outer step.
     pub grows: bool,
-    /// The weight that aggregation must tolerate as Byzantine: f times all stake.
+    /// The weight that aggregation must tolerate as Byzantine: f times the weight of all grants.
     pub byzantine_weight: u64,
-    /// The accepted updates, ordered by author.
+    /// The accepted updates, ordered by their authors' keys. A round that an amendment has closed
+    /// has none, and leaves the outer state as it is.
     pub updates: Vec<AcceptedUpdate>,
 }
+
+/// The aggregation weight of one batch. With this unit, f times a weight is a whole number.
+pub const BATCH_WEIGHT: u64 = 3000;
 
 /// An update of a closed round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 pub struct AcceptedUpdate {
-    /// Its author.
+    /// Its author's key at that time.
     pub member: PeerId,
-    /// Its weight in aggregation: stake, or batches if f = 0. A newcomer's update has weight 0: it
-    /// extends a span and is audited, but nobody fetches or aggregates it.
+    /// Its author.
+    pub seat: Seat,
+    /// Its weight in aggregation, in units of [`BATCH_WEIGHT`] per batch: the granted batches, or
+    /// the trained ones if f = 0.
     pub weight: u64,
     /// What the outer step multiplies it by. This affects neither quorums nor pay.
     pub scale: UpdateScale,
@@ -255,9 +285,9 @@ impl UpdateScale {
 }
 
 impl ClosedRound {
-    /// The updates that make up the outer step.
-    pub fn counted(&self) -> impl Iterator<Item = &AcceptedUpdate> {
-        self.updates.iter().filter(|update| update.weight > 0)
+    /// The hash of the outer state that all its updates name. `None` without updates.
+    pub fn outer_state(&self) -> Option<Hash> {
+        self.updates.first().map(|update| update.receipt.outer_state)
     }
 
     pub fn update_from(&self, member: &PeerId) -> Option<&AcceptedUpdate> {

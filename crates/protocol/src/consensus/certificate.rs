@@ -11,8 +11,9 @@ use thiserror::Error;
 use super::context::{Context, ValidatorSet, round_number};
 use super::proposal::{EngineVote, SignedEngineVote, signed_vote};
 use super::{SignedVote, Vote, VoteStep};
+use crate::quorum::has_two_thirds;
 use crate::transaction::encode;
-use crate::{Block, Member, Quorum};
+use crate::{Block, Validator};
 
 type EngineError = core_types::CertificateError<Context>;
 
@@ -40,23 +41,22 @@ pub enum CertificateError {
     /// A signature is not valid.
     #[error("the signature of {0} is not valid")]
     Signature(PeerId),
-    /// The signers have too little stake.
-    #[error("the signers hold {signed} of {total} stake, which is not a quorum")]
-    Stake {
-        /// Stake of the signers.
+    /// The signers have too few votes.
+    #[error("the signers hold {signed} of {total} votes, which is not a quorum")]
+    Votes {
+        /// Votes of the signers.
         signed: u64,
-        /// Total stake.
+        /// All votes.
         total: u64,
     },
 }
 
-/// Checks that enough stake has decided `block`. `validators` are those of its height.
+/// Checks that enough votes have decided `block`. `validators` are those of its height.
 pub fn verify_certificate(
     federation: Hash,
-    quorum: Quorum,
     block: &Block,
     certificate: &[u8],
-    validators: &[Member],
+    validators: &[Validator],
 ) -> Result<(), CertificateError> {
     let certificate = BlockCertificate::try_from_slice(certificate);
     let BlockCertificate { round, signatures } =
@@ -65,11 +65,11 @@ pub fn verify_certificate(
     let block = Some(block.id());
     let vote = Vote { height, round, step: VoteStep::Precommit, block };
     let votes = signatures.into_iter().map(|signature| SignedVote { vote, signature });
-    let signed = signed_stake(federation, votes, validators)?;
-    let total = validators.iter().fold(0, |sum: u64, v| sum.saturating_add(v.stake));
-    match quorum.is_reached(signed, total) {
+    let signed = signed_votes(federation, votes, validators)?;
+    let total = validators.iter().fold(0, |sum: u64, v| sum.saturating_add(v.votes));
+    match has_two_thirds(signed, total) {
         true => Ok(()),
-        false => Err(CertificateError::Stake { signed, total }),
+        false => Err(CertificateError::Votes { signed, total }),
     }
 }
 
@@ -80,14 +80,14 @@ pub(crate) fn signers(certificate: &[u8]) -> Result<Vec<PeerId>, CertificateErro
     Ok(certificate.signatures.iter().map(|signature| signature.signer).collect())
 }
 
-/// The stake that signed `votes`. Signatures must be valid and from distinct validators.
-fn signed_stake(
+/// The voting power that signed `votes`. Signatures must be valid and from distinct validators.
+fn signed_votes(
     federation: Hash,
     votes: impl Iterator<Item = SignedVote>,
-    validators: &[Member],
+    validators: &[Validator],
 ) -> Result<u64, CertificateError> {
     let mut signers: Vec<PeerId> = Vec::new();
-    let mut stake = 0u64;
+    let mut power = 0u64;
     for vote in votes {
         let signer = vote.signature.signer;
         let Some(validator) = validators.iter().find(|v| v.id == signer) else {
@@ -100,9 +100,9 @@ fn signed_stake(
             return Err(CertificateError::Signature(signer));
         }
         signers.push(signer);
-        stake = stake.saturating_add(validator.stake);
+        power = power.saturating_add(validator.votes);
     }
-    Ok(stake)
+    Ok(power)
 }
 
 /// Verifies a consensus round certificate: enough precommits end a round, and votes that include an
@@ -124,7 +124,7 @@ pub(super) fn verify_round(
     }
 }
 
-/// Checks that the signers of `votes` have enough stake.
+/// Checks that the signers of `votes` have enough votes.
 #[expect(clippy::result_large_err, reason = "the engine's type")]
 pub(super) fn verify_votes(
     federation: Hash,
@@ -133,7 +133,7 @@ pub(super) fn verify_votes(
     threshold: ThresholdParam,
 ) -> Result<(), EngineError> {
     let votes = votes.map(|vote| signed_vote(&vote));
-    let signed = signed_stake(federation, votes, validators.members()).map_err(|error| {
+    let signed = signed_votes(federation, votes, validators.members()).map_err(|error| {
         let error: Box<dyn std::error::Error + Send + Sync> = error.into();
         EngineError::VerificationError(Some(error.into()))
     })?;

@@ -10,7 +10,7 @@ use neuroshard_base::crypto::{Hash, PeerId, Signature};
 
 use super::proposal::{EngineProposal, EngineVote, ProposedBlock};
 use super::proposer_index;
-use crate::Member;
+use crate::Validator;
 
 #[derive(Clone, Debug)]
 pub(super) struct Context;
@@ -20,7 +20,7 @@ impl core_types::Context for Context {
     type Height = Height;
     type ProposalPart = NoPart;
     type Proposal = EngineProposal;
-    type Validator = Validator;
+    type Validator = EngineValidator;
     type ValidatorSet = ValidatorSet;
     type Timeouts = LinearTimeouts;
     type Value = ProposedBlock;
@@ -33,7 +33,7 @@ impl core_types::Context for Context {
         validators: &'a ValidatorSet,
         height: Height,
         round: Round,
-    ) -> &'a Validator {
+    ) -> &'a EngineValidator {
         // A set has at least one member.
         &validators.rotation
             [proposer_index(height.0, round_number(round), validators.rotation.len())]
@@ -126,20 +126,20 @@ impl core_types::Height for Height {
     }
 }
 
-/// A [`Member`] with stake, as the engine sees it.
+/// A [`Validator`] with votes, as the engine sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Validator {
+pub(super) struct EngineValidator {
     address: ValidatorAddress,
-    stake: u64,
+    votes: u64,
 }
 
-impl From<&Member> for Validator {
-    fn from(member: &Member) -> Self {
-        Self { address: ValidatorAddress(member.id), stake: member.stake }
+impl From<&Validator> for EngineValidator {
+    fn from(member: &Validator) -> Self {
+        Self { address: ValidatorAddress(member.id), votes: member.votes }
     }
 }
 
-impl core_types::Validator<Context> for Validator {
+impl core_types::Validator<Context> for EngineValidator {
     fn address(&self) -> &ValidatorAddress {
         &self.address
     }
@@ -149,36 +149,36 @@ impl core_types::Validator<Context> for Validator {
     }
 
     fn voting_power(&self) -> u64 {
-        self.stake
+        self.votes
     }
 }
 
 /// The validators of a height, ascending. There is at least one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ValidatorSet {
-    members: Arc<[Member]>,
+    members: Arc<[Validator]>,
     /// `members`, in the same order.
-    validators: Arc<[Validator]>,
+    validators: Arc<[EngineValidator]>,
     /// `members`, in the order in which they propose.
-    rotation: Arc<[Validator]>,
-    total_stake: u64,
+    rotation: Arc<[EngineValidator]>,
+    total_votes: u64,
 }
 
 impl ValidatorSet {
-    /// `members` propose in this order. Omits those without stake. `None` if the set is empty, has
-    /// a duplicate, or has enough stake to overflow the engine's arithmetic.
-    pub fn new(members: &[Member]) -> Option<Self> {
-        let mut members: Vec<Member> = members.iter().filter(|m| m.stake > 0).copied().collect();
-        let rotation = members.iter().map(Validator::from).collect();
+    /// `members` propose in this order. Omits those without votes. `None` if the set is empty, has
+    /// a duplicate, or has enough votes to overflow the engine's arithmetic.
+    pub fn new(members: &[Validator]) -> Option<Self> {
+        let mut members: Vec<Validator> = members.iter().filter(|m| m.votes > 0).copied().collect();
+        let rotation = members.iter().map(EngineValidator::from).collect();
         members.sort_by_key(|member| member.id);
-        let total_stake = members.iter().try_fold(0u64, |sum, m| sum.checked_add(m.stake))?;
+        let total_votes = members.iter().try_fold(0u64, |sum, m| sum.checked_add(m.votes))?;
         let distinct = members.windows(2).all(|pair| pair[0].id != pair[1].id);
-        let valid = distinct && (1..1 << 62).contains(&total_stake);
-        let validators = members.iter().map(Validator::from).collect();
-        valid.then(|| Self { members: members.into(), validators, rotation, total_stake })
+        let valid = distinct && (1..1 << 62).contains(&total_votes);
+        let validators = members.iter().map(EngineValidator::from).collect();
+        valid.then(|| Self { members: members.into(), validators, rotation, total_votes })
     }
 
-    pub fn members(&self) -> &[Member] {
+    pub fn members(&self) -> &[Validator] {
         &self.members
     }
 }
@@ -189,15 +189,15 @@ impl core_types::ValidatorSet<Context> for ValidatorSet {
     }
 
     fn total_voting_power(&self) -> u64 {
-        self.total_stake
+        self.total_votes
     }
 
-    fn get_by_address(&self, address: &ValidatorAddress) -> Option<&Validator> {
+    fn get_by_address(&self, address: &ValidatorAddress) -> Option<&EngineValidator> {
         let index = self.members.binary_search_by_key(&address.0, |member| member.id).ok()?;
         self.validators.get(index)
     }
 
-    fn get_by_index(&self, index: usize) -> Option<&Validator> {
+    fn get_by_index(&self, index: usize) -> Option<&EngineValidator> {
         self.validators.get(index)
     }
 }

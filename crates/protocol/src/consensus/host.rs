@@ -18,7 +18,6 @@ use super::log::LogEntry;
 use super::message::Message;
 use super::proposal::{SignedEngineProposal, SignedEngineVote, signed_proposal, signed_vote};
 use super::{Effect, SignedVote, Timer, pace_factor};
-use crate::Quorum;
 use crate::transaction::encode;
 
 /// Serves the engine's requests and collects effects for the node.
@@ -26,7 +25,6 @@ pub(super) struct Host {
     key: Arc<SigningKey>,
     pub id: PeerId,
     pub federation: Hash,
-    pub quorum: Quorum,
     /// Secret, so that nobody can predict where a vote is relayed.
     relay_secret: Signature,
     pub height: u64,
@@ -48,14 +46,13 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub fn new(key: Arc<SigningKey>, federation: Hash, quorum: Quorum) -> Self {
+    pub fn new(key: Arc<SigningKey>, federation: Hash) -> Self {
         // Never sent to anybody, and too short to be the signature of a vote.
         let relay_secret = PeerSignature::new(&key, Domain::Vote, b"relay").signature;
         Self {
             id: key.public_key(),
             key,
             federation,
-            quorum,
             relay_secret,
             height: 0,
             validators: None,

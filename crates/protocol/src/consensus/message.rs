@@ -19,9 +19,9 @@ const MAX_ROUND: Round = Round::new(1 << 30);
 pub(super) enum Message {
     Proposal(SignedEngineProposal),
     Vote(SignedEngineVote),
-    /// More than two thirds of the stake have prevoted a block.
+    /// More than two thirds of the votes have prevoted a block.
     PolkaCertificate(PolkaCertificate<Context>),
-    /// Enough stake has voted for a round to end, or for a later one to begin.
+    /// Enough validators have voted for a round to end, or for a later one to begin.
     RoundCertificate(RoundCertificate<Context>),
 }
 

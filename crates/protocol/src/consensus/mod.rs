@@ -1,4 +1,4 @@
-//! Byzantine fault tolerant consensus on the next block, while less than a third of the stake is
+//! Byzantine fault tolerant consensus on the next block, while less than a third of the votes is
 //! Byzantine or offline.
 //!
 //! A [`Consensus`] is a pure state machine without clock, socket or file. The node feeds it
@@ -30,7 +30,7 @@ pub use tendermint::Tendermint;
 use thiserror::Error;
 pub use vote::{SignedVote, Vote, VoteStep};
 
-use super::{Block, Member};
+use super::{Block, Validator};
 
 /// Agreement on the next block.
 ///
@@ -42,7 +42,7 @@ pub trait Consensus {
     fn start_height(
         &mut self,
         height: u64,
-        validators: &[Member],
+        validators: &[Validator],
         log: &[Vec<u8>],
         application: &mut dyn Application,
     ) -> Result<Vec<Effect>, ConsensusError>;
@@ -82,8 +82,8 @@ pub(crate) fn pace_factor(validators: usize) -> u32 {
     (validators / 8).clamp(1, 8) as u32
 }
 
-/// Which of `count` validators proposes in a consensus round. They take turns: neither keys nor
-/// stakes enter, because a member can change both in any block.
+/// Which of `count` validators proposes in a consensus round. They take turns: keys do not enter,
+/// so no member can grind one to propose more often.
 pub(crate) fn proposer_index(height: u64, round: u32, count: usize) -> usize {
     height.wrapping_add(round.into()).checked_rem(count as u64).unwrap_or(0) as usize
 }
@@ -159,7 +159,7 @@ pub enum ConsensusError {
         /// The height before.
         last: u64,
     },
-    /// There is no validator with stake, one occurs twice, or all stake is 2^62 or more.
+    /// There is no validator with votes, one occurs twice, or all votes are 2^62 or more.
     #[error("the validators of height {height} are not valid")]
     Validators { height: u64 },
     /// An entry of the log cannot be read.

@@ -9,7 +9,7 @@ use core_consensus::{
     Input, LocallyProposedValue, MisbehaviorEvidence, Params, ProposedValue, State,
     ThresholdParams, ValuePayload, process,
 };
-use core_types::{ThresholdParam, Validity, ValueOrigin, VoteExtensionPolicy};
+use core_types::{Validity, ValueOrigin, VoteExtensionPolicy};
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 
 use super::certificate::encode_certificate;
@@ -20,7 +20,7 @@ use super::log::LogEntry;
 use super::message::Message;
 use super::proposal::{ProposedBlock, SignedEngineProposal};
 use super::{Application, Consensus, ConsensusError, Effect, Timer, verify_certificate};
-use crate::{Block, Member, Quorum};
+use crate::{Block, Validator};
 
 /// A validator, or a node that only follows.
 pub struct Tendermint {
@@ -45,8 +45,8 @@ enum Progress {
 impl Tendermint {
     /// The node with this key, in the federation with this hash. It votes in heights where it is a
     /// validator.
-    pub fn new(key: Arc<SigningKey>, federation: Hash, quorum: Quorum) -> Self {
-        let host = Host::new(key, federation, quorum);
+    pub fn new(key: Arc<SigningKey>, federation: Hash) -> Self {
+        let host = Host::new(key, federation);
         let early = EarlyMessages::default();
         Self { engine: None, votes: true, host, early, progress: Progress::Deciding }
     }
@@ -202,7 +202,7 @@ impl Consensus for Tendermint {
     fn start_height(
         &mut self,
         height: u64,
-        validators: &[Member],
+        validators: &[Validator],
         log: &[Vec<u8>],
         application: &mut dyn Application,
     ) -> Result<Vec<Effect>, ConsensusError> {
@@ -301,9 +301,8 @@ impl Consensus for Tendermint {
             return Ok(Vec::new());
         }
         let federation = self.host.federation;
-        let quorum = self.host.quorum;
         let validators = validators.members();
-        if verify_certificate(federation, quorum, &block, certificate, validators).is_err() {
+        if verify_certificate(federation, &block, certificate, validators).is_err() {
             return Ok(Vec::new());
         }
         if !application.check(&block) {
@@ -318,14 +317,7 @@ impl Consensus for Tendermint {
 fn new_engine(host: &Host, height: u64, validators: ValidatorSet) -> State<Context> {
     let params = Params {
         address: ValidatorAddress(host.id),
-        threshold_params: match host.quorum {
-            Quorum::TwoThirds => ThresholdParams::default(),
-            // Nobody is Byzantine, so a single vote is enough to go to a later round.
-            Quorum::Majority => ThresholdParams {
-                quorum: ThresholdParam::new(1, 2),
-                honest: ThresholdParam::new(0, 1),
-            },
-        },
+        threshold_params: ThresholdParams::default(),
         // With `ProposalOnly`, the engine treats every block as valid.
         value_payload: ValuePayload::ProposalAndParts,
         enabled: true,

@@ -24,12 +24,12 @@ pub struct Vote {
 pub enum VoteStep {
     /// The proposer proposes the block.
     Propose {
-        /// The earlier round in which more than two thirds of the stake prevoted the block.
+        /// The earlier round in which more than two thirds of the votes prevoted the block.
         valid_round: Option<u32>,
     },
     /// The validator considers the block valid.
     Prevote,
-    /// The validator has seen prevotes for the block from more than two thirds of the stake.
+    /// The validator has seen prevotes for the block from more than two thirds of the votes.
     Precommit,
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::Ledger;
 use crate::transaction::encode;
-use crate::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Transaction};
+use crate::{Block, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Seat, Transaction};
 
 /// A block under construction, with its encoded size and the ledger that it leads to.
 struct Builder {
@@ -35,11 +35,11 @@ impl Ledger {
     /// accepted their signatures.
     ///
     /// The seats take turns, each with its most urgent statement, so no member's statements crowd
-    /// out another's. Joins and payments get the room that is left.
+    /// out another's. Payments get the room that is left.
     pub fn next_block<'a>(&self, mempool: impl IntoIterator<Item = &'a Transaction>) -> Block {
         let mut mempool: Vec<_> = mempool.into_iter().collect();
         mempool.sort_by_key(|transaction| priority(&transaction.payload));
-        let mut by_seat = BTreeMap::<u32, VecDeque<_>>::new();
+        let mut by_seat = BTreeMap::<Seat, VecDeque<_>>::new();
         let mut others = Vec::new();
         for transaction in mempool {
             match self.author_seat(transaction) {
@@ -47,7 +47,7 @@ impl Ledger {
                 None => others.push(transaction),
             }
         }
-        let height = self.height.saturating_add(1);
+        let height = self.next_height();
         let mut turns: VecDeque<_> = by_seat.into_values().collect();
         // Large statements can fill a block within one pass, so no seat is always the last.
         turns.rotate_left(height.checked_rem(turns.len() as u64).unwrap_or(0) as usize);
@@ -55,7 +55,6 @@ impl Ledger {
         let block =
             Block { height, parent: self.last_block, ledger: self.root(), transactions: vec![] };
         let mut builder = Builder { bytes: encode(&block).len(), block, ledger: self.clone() };
-        builder.ledger.begin_version(&mut Vec::new());
         while let Some(mut statements) = turns.pop_front() {
             while let Some(statement) = statements.pop_front() {
                 if builder.add(statement) {
@@ -70,9 +69,9 @@ impl Ledger {
         builder.block
     }
 
-    /// The seat whose statement a transaction is. `None` for a payment or a join.
-    pub(crate) fn author_seat(&self, transaction: &Transaction) -> Option<u32> {
-        let member = self.members.get(&transaction.member())?;
+    /// The seat whose statement a transaction is. `None` for a payment.
+    pub(crate) fn author_seat(&self, transaction: &Transaction) -> Option<Seat> {
+        let member = self.members().by_key(&transaction.member())?;
         (!transaction.payload.is_payment()).then_some(member.seat)
     }
 }

@@ -2,10 +2,10 @@
 
 use neuroshard_base::crypto::{Hash, PeerId};
 
-use super::{Conviction, MemberStanding, PayReason, RulesUpgrade};
-use crate::{BlobRef, DisputeId, Party, SpanId};
+use super::Conviction;
+use crate::{BlobRef, DisputeId, Party, Seat, SpanId};
 
-/// An event for the node or its dashboard.
+/// An event for the node or its dashboard. Members are named by their keys at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LedgerEvent {
     /// A member has published an update.
@@ -14,17 +14,18 @@ pub enum LedgerEvent {
         /// The update's author.
         member: PeerId,
     },
-    /// The updates of a round are fixed, and with them the next outer state.
+    /// The updates of a round are fixed, and with them the next outer state. After an amendment
+    /// there are none.
     RoundClosed { round: u64 },
     /// The run has used its token budget.
     Finished,
-    /// A member has trained from an outer state other than the agreed one.
+    /// A round has closed without an update, because that names another outer state.
     OuterStateDiffers { round: u64, member: PeerId },
     /// An auditor has posted its draw.
     SpanDrawn { span: SpanId, auditor: PeerId },
     /// A replay has reproduced a span.
     SpanAttested { span: SpanId, auditor: PeerId },
-    /// A replay differs from a span. Unless the span is private, this opens a dispute.
+    /// A replay differs from a span. This opens a dispute.
     SpanChallenged {
         span: SpanId,
         auditor: PeerId,
@@ -45,58 +46,37 @@ pub enum LedgerEvent {
     FraudProved { dispute: DisputeId, proof: BlobRef },
     /// The members have found a fraud proof invalid, so the author has won this dispute.
     ProofRejected { dispute: DisputeId, proof: BlobRef },
-    /// A party has used up its time. Its bond is locked; an author's whole stake, and it is
-    /// suspended.
-    Defaulted {
-        dispute: DisputeId,
-        party: Party,
-        /// Its current key.
-        member: PeerId,
-    },
-    /// A private member's auditors have found its challenged span correct.
-    SpanAcquitted { span: SpanId },
     /// An auditor has not finished within the audit window.
     DrawExpired { span: SpanId, auditor: PeerId },
-    /// A member was convicted.
+    /// A span can no longer be drawn or disputed.
+    SpanSettled { span: SpanId },
+    /// A member was slashed. Its unsettled spans are gone, and so are all its draws and disputes.
     Convicted(Conviction),
-    /// A member was admitted, became a validator, or is leaving.
-    StandingChanged {
-        member: PeerId,
-        /// Its new standing.
-        standing: MemberStanding,
+    /// A member backs the amendment with this ID.
+    Backed { member: PeerId, id: Hash },
+    /// A member no longer backs it.
+    BackingWithdrawn { member: PeerId, id: Hash },
+    /// An amendment was accepted. The events of its effects follow.
+    Amended {
+        id: Hash,
+        /// The first round of the new epoch.
+        from: u64,
     },
-    /// A member has left.
-    MemberLeft {
-        /// The former member.
-        member: PeerId,
-    },
-    /// The members have agreed on newer rules for a later block.
-    UpgradeAgreed(RulesUpgrade),
-    /// The ledger follows newer rules from this block on.
-    RulesChanged { version: u32 },
-    /// Enough members can train a larger model. It will grow after this round.
-    GrowthAgreed {
-        round: u64,
-        /// The number of the size.
-        size: u8,
-    },
-    /// The model has grown after this round.
+    /// An amendment has seated a member.
+    MemberJoined { seat: Seat, member: PeerId },
+    /// An amendment has given a member a new key.
+    KeyReplaced { old_key: PeerId, member: PeerId },
+    /// An amendment has ended a suspension.
+    Reinstated { member: PeerId },
+    /// An amendment has set a member's grant to zero.
+    MemberRemoved { member: PeerId },
+    /// The deposit of a removed member is paid out, and its record deleted.
+    MemberLeft { member: PeerId },
+    /// An amendment has made the model grow after this round.
     ModelGrown {
         round: u64,
         /// Its new size index.
         size: u8,
-    },
-    /// A member backs an amendment, or withdraws its vote with the default one.
-    Proposed {
-        member: PeerId,
-        /// The amendment's ID.
-        id: Hash,
-    },
-    /// An amendment was accepted; `Ledger::last_amendment` has it.
-    Amended {
-        id: Hash,
-        /// The first round whose plan follows it.
-        from: u64,
     },
     /// The open round was cancelled, and the next one starts from an earlier outer state.
     RolledBack {
@@ -105,21 +85,52 @@ pub enum LedgerEvent {
         /// The round before which the federation had that state.
         to: u64,
     },
-    /// A member's reward was paid to its owner.
+    /// Pay has gone into a member's deposit.
     Paid {
         member: PeerId,
-        /// The owner of the member.
-        owner: PeerId,
         reason: PayReason,
         /// In atoms.
         amount: u64,
-        /// The part of it that went into the member's deposit.
-        staked: u64,
     },
-    /// Funds of a member were burnt: slashed stake, a bond, or the pay of a void span.
-    Burnt {
+    /// Funds have flowed from a member's deposit to the account of its owner.
+    Released {
         member: PeerId,
+        owner: PeerId,
         /// In atoms.
         amount: u64,
     },
+}
+
+/// What a member is paid for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PayReason {
+    /// Its update in a round.
+    Training { round: u64 },
+    /// Confirming a snapshot of the outer state.
+    Uptime {
+        /// The round before which it was taken.
+        round: u64,
+    },
+    /// Contributing a dataset on which a span has trained.
+    Dataset { span: SpanId },
+    /// An attestation of another member's span, or a won challenge.
+    Audit { span: SpanId },
+    /// Its share of a forfeited deposit.
+    Reward {
+        /// The slashed member.
+        offender: PeerId,
+    },
+}
+
+impl PayReason {
+    /// A description for display.
+    pub fn words(self) -> String {
+        match self {
+            Self::Training { round } => format!("training in round {round}"),
+            Self::Uptime { round } => format!("confirming the weights before round {round}"),
+            Self::Dataset { span } => format!("its data in a span from round {}", span.first),
+            Self::Audit { span } => format!("an audit of the span from round {}", span.first),
+            Self::Reward { offender } => format!("the slashing of {offender:.8}"),
+        }
+    }
 }

@@ -1,153 +1,251 @@
-//! End-of-block processing, and membership changes.
+//! The end of a block, which decides everything that its transactions have made true.
 
-use std::collections::BTreeMap;
+use super::{AuditState, Conviction, Ledger, LedgerEvent, MissingPart, SpanPhase, Window};
+use crate::quorum::honest_level;
+use crate::{
+    AcceptedUpdate, BATCH_WEIGHT, BlobRef, ByzantineFraction, ClosedRound, DisputeId,
+    DisputeRecord, Member, Members, Offence, Party, Seat, SpanId,
+};
 
-use neuroshard_base::crypto::PeerId;
-
-use super::pay::Winners;
-use super::{Conviction, Ledger, LedgerEvent, MemberRecord, MemberStanding, Window};
-use crate::{ByzantineFraction, Member, Offence};
+/// The reason for a slashing.
+#[derive(Clone, Copy)]
+struct Fault {
+    seat: Seat,
+    offence: Offence,
+    round: u64,
+    /// The dispute that it has lost, and the proof that the validators have judged.
+    dispute: Option<DisputeId>,
+    proof: Option<BlobRef>,
+}
 
 impl Ledger {
-    /// Ends a block: decides everything that its transactions have made true.
     pub(super) fn finish_block(&mut self, events: &mut Vec<LedgerEvent>) {
-        self.height = self.height.saturating_add(1);
-        // A change of stakes can complete a tally, and no transaction may follow to reveal that.
+        self.height = self.next_height();
+        // New grants can complete a tally, and no transaction may follow to reveal that.
         loop {
-            let validators = self.validators();
             self.apply_tallies(events);
-            if self.validators() == validators {
+            if !self.accept_amendment(events) {
                 break;
             }
         }
         self.close_round(events);
-        self.release_funds(events);
-        self.pause_queued_disputes();
+        self.release_deposits(events);
+        self.spans.pause_queued_moves();
         self.prune_history();
-        self.rotate_restore_points();
+        self.drop_invalid_proposals();
     }
 
     fn apply_tallies(&mut self, events: &mut Vec<LedgerEvent>) {
-        self.agree_on_states(events);
-        self.judge_proofs(events);
-        self.judge_private_spans(events);
-        for (offender, reporter) in std::mem::take(&mut self.double_votes) {
-            let seats = self.members.get(&reporter).map(|member| member.seat).into_iter().collect();
-            let conviction = Conviction::new(offender, self.progress.open, Offence::DoubleVote);
-            self.slash(conviction, &Winners { seats, cost: 0 }, events);
+        for round in self.rounds.agree_on_snapshots(&self.epoch.members) {
+            let Some(record) = self.rounds.get(round) else { continue };
+            let votes = record.snapshot_votes.iter();
+            let right = votes.filter(|(_, snapshot)| record.snapshot == Some(**snapshot));
+            for seat in right.map(|(seat, _)| *seat).collect::<Vec<_>>() {
+                self.pay_uptime(seat, round, events);
+            }
         }
-        self.advance_clock(Window::Draw);
-        if self.advance_clock(Window::Audit) {
-            self.tick_disputes(events);
-            self.vest_pay();
+        self.clocks.advance(Window::Draw, &self.epoch.members);
+        if self.clocks.advance(Window::Audit, &self.epoch.members) {
+            self.spans.tick_disputes();
         }
-        self.settle_spans(events);
-        self.begin_leaving(events);
-        self.admit_invited(events);
-        self.promote_newcomers(events);
-        self.raise_byzantine_fraction();
-        self.decide_amendments(events);
-        self.agree_on_upgrade(events);
-    }
-
-    /// Unless genesis fixes f, it becomes a third with the fourth validator and never falls again.
-    pub(super) fn raise_byzantine_fraction(&mut self) {
-        if self.rules.byzantine_fraction.is_none() && self.validators().len() >= 4 {
-            self.progress.byzantine_fraction = ByzantineFraction::THIRD;
+        for fault in self.take_faults() {
+            // An earlier slashing may have ended this dispute.
+            if fault.dispute.is_none_or(|id| self.spans.dispute(&id).is_some()) {
+                self.slash(fault, events);
+            }
+        }
+        for (span, seat) in self.spans.expire_draws(&self.clocks) {
+            let auditor = self.members().get(seat).map(|member| member.key);
+            events.extend(auditor.map(|auditor| LedgerEvent::DrawExpired { span, auditor }));
+        }
+        for (id, span) in self.spans.settle(&self.clocks) {
+            self.pay_for_settled(&id, &span, events);
         }
     }
 
-    /// Takes the vote from members that want to leave, and from lapsed invitees and newcomers.
-    pub(super) fn begin_leaving(&mut self, events: &mut Vec<LedgerEvent>) {
-        let epoch = self.epoch(Window::Audit);
-        let leaves = |member: &MemberRecord| match member.standing {
-            MemberStanding::Validator => member.wants_to_leave,
-            MemberStanding::Leaving => false,
-            _ => member.wants_to_leave || member.lapses_at <= epoch,
+    /// The faults that this block has established. Concessions come last: only they can be
+    /// forgiven, so they must not preempt a verdict.
+    fn take_faults(&mut self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        for (_, span) in self.spans.iter() {
+            for (challenger, audit) in &span.audits {
+                let AuditState::Disputing { game, charge } = audit else { continue };
+                let verdict = verdict(game, self.members());
+                let (party, offence) = match (verdict, game.mover()) {
+                    (Some(true), _) => (Party::Author, *charge),
+                    (Some(false), _) => (Party::Challenger, Offence::FalseChallenge),
+                    (None, Party::Author) if game.has_conceded => {
+                        (Party::Author, Offence::Conceded)
+                    }
+                    (None, mover) if game.has_conceded => (mover, Offence::FalseChallenge),
+                    (None, mover) if game.has_timed_out() => (mover, Offence::TimedOut),
+                    (None, _) => continue,
+                };
+                let seat = span.party_seat(party, *challenger);
+                let proof = verdict.and(game.proof);
+                faults.push(Fault {
+                    seat,
+                    offence,
+                    round: game.round,
+                    dispute: Some(game.id),
+                    proof,
+                });
+            }
+        }
+        let round = self.open_round();
+        for seat in std::mem::take(&mut self.convictions.double_votes) {
+            let offence = Offence::DoubleVote;
+            faults.push(Fault { seat, offence, round, dispute: None, proof: None });
+        }
+        faults.sort_by_key(|fault| fault.offence == Offence::Conceded);
+        faults
+    }
+
+    /// The one penalty: the member forfeits its deposit and its unsettled spans, loses all its
+    /// disputes, and is suspended. Its grant stays.
+    fn slash(&mut self, fault: Fault, events: &mut Vec<LedgerEvent>) {
+        let Fault { seat, offence, round, .. } = fault;
+        let Some(member) = self.members().get(seat).map(|member| member.key) else { return };
+        let is_convicting = offence != Offence::FalseChallenge;
+        if let Some((dispute, proof)) = fault.dispute.zip(fault.proof) {
+            events.push(match is_convicting {
+                true => LedgerEvent::FraudProved { dispute, proof },
+                false => LedgerEvent::ProofRejected { dispute, proof },
+            });
+        }
+        let forfeited = self.deposits.get(seat).map_or(0, |deposit| deposit.balance);
+        let proof = fault.proof.filter(|_| is_convicting);
+        let conviction = Conviction { seat, member, round, offence, proof, forfeited };
+        self.convictions.add(conviction, self.height);
+        events.push(LedgerEvent::Convicted(conviction));
+        self.pending.remove(seat);
+        let accused = self.spans.challenged_by(seat).map(|span| span.seat).collect();
+        let spans = self.spans.forfeit(seat);
+        // Whatever the offence: a cheater must not erase an audit by getting itself slashed.
+        if let Some((id, _)) = spans.iter().find(|(_, span)| span.open_draws().next().is_some()) {
+            self.restore_points.pin(self.rounds.snapshot_before(id.first), &self.clocks);
+        }
+        self.forfeit_deposit(&conviction, &spans, accused, events);
+    }
+
+    /// Closes the open round if it has a quorum and nobody is worth waiting for.
+    fn close_round(&mut self, events: &mut Vec<LedgerEvent>) {
+        if self.is_finished() || !self.pending.has_quorum(&self.epoch) || self.is_history_full() {
+            return;
+        }
+        let missing = Vec::from_iter(self.missing().iter().map(|(member, _)| member.seat));
+        let is_late = self.members().has_two_thirds(|it| self.pending.late.contains(&it.seat));
+        let Some(closed) = self.accept_updates().filter(|_| missing.is_empty() || is_late) else {
+            return;
         };
-        let leaving = self.members.iter().filter(|(_, member)| leaves(member));
-        for id in leaving.map(|(&id, _)| id).collect::<Vec<_>>() {
-            let others = self.stake_where(|other, _| *other != id);
-            let Some(member) = self.members.get_mut(&id).filter(|_| others > 0) else { continue };
-            member.standing = MemberStanding::Leaving;
-            member.invites = None;
-            member.trainer.is_running = false;
-            events.push(LedgerEvent::StandingChanged { member: id, standing: member.standing });
-            let seat = member.seat;
-            self.pending.updates.remove(&id);
-            self.end_running_span(seat);
+        let round = closed.plan.round;
+        for (seat, update) in self.pending.iter() {
+            let is_outside = Some(update.receipt.outer_state) != closed.outer_state();
+            if is_outside && self.pending.missing_part(seat, self.members()) != MissingPart::Bytes {
+                events.push(LedgerEvent::OuterStateDiffers { round, member: update.author });
+            }
+        }
+        events.push(LedgerEvent::RoundClosed { round });
+        self.pending = Default::default();
+        for seat in missing {
+            self.trainers.note_miss(seat, round);
+        }
+        for update in &closed.updates {
+            self.trainers.note_accepted(update.seat, &update.receipt);
+            self.extend_span(&closed.plan, update, events);
+        }
+        let batches_per_step = counted_batches(&closed, self.members());
+        self.rounds.close(&self.rules, &self.epoch, closed, batches_per_step);
+        let is_finished = self.is_finished();
+        let length = self.rules.span_rounds;
+        self.spans.end(&self.clocks, |id: &SpanId, span| {
+            is_finished || span.end <= round || span.end.saturating_sub(id.first) >= length
+        });
+        self.note_finish(events);
+    }
+
+    /// Asks for a snapshot of the final state, if the round that has just ended was the last.
+    pub(super) fn note_finish(&mut self, events: &mut Vec<LedgerEvent>) {
+        let open = self.open_round();
+        let is_finished = self.is_finished();
+        if let Some(record) = self.rounds.get_mut(open).filter(|_| is_finished) {
+            record.is_snapshot_due = true;
+            events.push(LedgerEvent::Finished);
         }
     }
 
-    /// Removes a member with its statements and spans. Returns its record, and its funds in escrow
-    /// or unbonding. Its updates in closed rounds stay.
-    pub(super) fn remove_member(&mut self, id: &PeerId) -> Option<(MemberRecord, u64)> {
-        let member = self.members.remove(id)?;
-        let seat = member.seat;
-        self.pending.updates.remove(id);
-        for update in self.pending.updates.values_mut() {
-            update.holders.remove(&seat);
-            update.votes.remove(&seat);
-        }
-        self.pending.late.remove(&seat);
-        self.pending.traffic.remove(&seat);
-        for round in self.rounds.values_mut() {
-            round.forget(seat);
-        }
-        for window in Window::ALL {
-            self.clock_mut(window).ticked.remove(&seat);
-        }
-        let unlocking = member.unlocking.map_or(0, |unlocking| unlocking.amount);
-        let own = self.spans.extract_if(.., |_, span| span.seat == seat);
-        let escrow = own.fold(unlocking, |sum, (_, span)| sum.saturating_add(span.pay));
-        for span in self.spans.values_mut() {
-            span.draws.remove(&seat);
-            span.findings.remove(&seat);
-            span.disputes.remove(&seat);
-            for dispute in span.disputes.values_mut() {
-                dispute.verdicts.remove(&seat);
-            }
-            span.attested.retain(|auditor| *auditor != seat);
-        }
-        Some((member, escrow))
+    fn accept_updates(&self) -> Option<ClosedRound> {
+        let open = self.open_round();
+        let members = self.members();
+        let fraction = self.epoch.byzantine_fraction;
+        let accept = |seat| {
+            let member = members.get(seat)?;
+            let update = self.pending.get(seat)?;
+            let batches = match fraction {
+                ByzantineFraction::ZERO => update.receipt.batches,
+                _ => member.grant.batches,
+            };
+            Some(AcceptedUpdate {
+                member: member.key,
+                seat,
+                weight: u64::from(batches) * BATCH_WEIGHT,
+                scale: update.agreed_scale(&self.epoch),
+                data: self.rounds.data_share(open, members, member)?,
+                receipt: update.receipt.clone(),
+            })
+        };
+        let group = self.pending.heaviest_group(members);
+        let mut updates: Vec<_> = group.into_iter().map(accept).collect::<Option<_>>()?;
+        updates.sort_by_key(|update| update.member);
+        Some(ClosedRound {
+            plan: self.rounds.get(open)?.plan.clone(),
+            grows: false,
+            byzantine_weight: fraction.times(members.total_weight() * BATCH_WEIGHT),
+            updates,
+        })
     }
 
-    /// Adds a member from block `height` on, if a seat is free.
-    pub(super) fn admit(
-        &mut self,
-        member: Member,
-        standing: MemberStanding,
-        height: u64,
-        events: &mut Vec<LedgerEvent>,
-    ) {
-        let Some(seat) = self.free_seat() else { return };
-        let record = MemberRecord::new(&self.rules, member, seat, height);
-        let lapses_at = self.deadline(Window::Audit);
-        self.members.insert(member.id, MemberRecord { standing, lapses_at, ..record });
-        events.push(LedgerEvent::StandingChanged { member: member.id, standing });
+    /// Forgets the rounds that are neither recent nor pinned by an audit, and old restore points.
+    fn prune_history(&mut self) {
+        // A vote can take days, and an attacker can withdraw its own backing.
+        let targets = self.proposals.backed_rollbacks(self.members());
+        for target in &targets {
+            self.restore_points.pin(*target, &self.clocks);
+        }
+        let drawn = self.spans.iter().filter(|(_, span)| span.phase == SpanPhase::Drawn);
+        let pinned =
+            Vec::from_iter(drawn.map(|(id, it)| self.rounds.replay_range(id.first, it.end)));
+        self.rounds.prune(self.history_start(), &pinned);
+        self.restore_points.rotate(&self.rules, &self.rounds, &targets);
     }
+}
 
-    /// Admits the nodes that more than a third of the stake have invited.
-    fn admit_invited(&mut self, events: &mut Vec<LedgerEvent>) {
-        let Some(stake) = self.rules.invited_stake else { return };
-        let mut invited: BTreeMap<PeerId, u64> = BTreeMap::new();
-        for member in self.members.values().filter(|member| member.is_validator()) {
-            if let Some(id) = member.invites {
-                let inviting = invited.entry(id).or_default();
-                *inviting = inviting.saturating_add(member.stake);
-            }
-        }
-        for (id, inviting) in invited {
-            // An owner may have given its member this key in the meantime.
-            let is_new = self.examine_newcomer(&id).is_ok();
-            if !is_new || !self.includes_honest(inviting) || !self.has_room(stake) {
-                continue;
-            }
-            for member in self.members.values_mut().filter(|m| m.invites == Some(id)) {
-                member.invites = None;
-            }
-            let stake = self.mint(stake);
-            self.admit(Member { id, stake }, MemberStanding::Invited, self.height, events);
-        }
-    }
+/// Whether a dispute's proof convicts the author, once enough validators agree. One of them cannot
+/// decide by itself, unless it is a quorum anyway.
+fn verdict(game: &DisputeRecord, members: &Members) -> Option<bool> {
+    [false, true].into_iter().find(|is_fraud| {
+        let agrees =
+            |it: &Member| it.is_validator() && game.verdicts.get(&it.seat) == Some(is_fraud);
+        let count = members.iter().filter(|member| agrees(member)).count();
+        (count > 1 && members.includes_honest(agrees)) || members.has_two_thirds(agrees)
+    })
+}
+
+/// The batches per inner step by which a round advances the schedule.
+///
+/// A member's work counts up to twice what an honest member has trained with as much weight. More
+/// would add no weight, and would let unaudited claims use up the run. With f = 0 the weights are
+/// the batches, so nothing is capped.
+fn counted_batches(closed: &ClosedRound, members: &Members) -> u64 {
+    let rate = |update: &AcceptedUpdate| {
+        (u128::from(update.receipt.batches) << 64) / u128::from(update.weight.max(1))
+    };
+    let rates = closed.updates.iter().map(|update| (rate(update), update.data.batches.into()));
+    let honest = honest_level(rates, members.total_weight());
+    let honest = honest.or_else(|| closed.updates.iter().map(rate).min()).unwrap_or(0);
+    let credit = |update: &AcceptedUpdate| {
+        let most = (2 * honest).saturating_mul(update.weight.into()).div_ceil(1 << 64);
+        u128::from(update.receipt.batches).min(most) as u64
+    };
+    closed.updates.iter().map(credit).sum()
 }

@@ -4,75 +4,60 @@
 //! deterministic and only tallies what members state. `docs/reference/ledger.md` is its
 //! specification.
 //!
-//! * `statement`: transaction validation and effects. `finish`: the end of a block, and membership.
-//! * `round`: the open round. `history`: plans, agreed states, snapshots and pruning.
-//! * `span`: spans and draws. `clock`: their windows. `audit`: attestations and challenges.
-//! * `dispute`: bisection games, verdicts on their fraud proofs, and defaults.
-//! * `account`: balances and supply. `payment`: transfers and deposits. `pay`: rewards, slashing.
-//! * `amendment`: votes and their effects. `rollback`: restore points and rollbacks.
-//! * `probation`: open admission. `upgrade`: rules upgrades. `growth`: model growth.
-//! * `traffic`: bandwidth payments. `root`: the state root.
-//! * `block_building`: how an honest proposer fills a block.
+//! The state consists of the [`Epoch`] and of parts that know nothing of each other: [`Rounds`],
+//! [`PendingRound`], `Trainers`, [`Spans`], [`Clocks`], [`Proposals`], `RestorePoints`,
+//! [`Convictions`], `Deposits` and [`Accounts`]. The rules that connect them follow a block:
+//!
+//! * `examine` validates a transaction, and `record` stores it. Neither decides anything.
+//! * `finish` ends the block: it settles spans, slashes, and closes the round.
+//! * `amend` accepts an amendment, and `pay` moves funds.
+//!
+//! `block_building` fills a block as an honest proposer does, and `snapshot` encodes the state.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
-mod account;
-mod amendment;
-mod audit;
+mod amend;
 mod block_building;
-mod clock;
-mod dispute;
 mod event;
+mod examine;
 mod finish;
-mod growth;
-mod history;
-mod member;
 mod pay;
-mod payment;
-mod probation;
+mod record;
 mod refusal;
-mod rollback;
-mod root;
-mod round;
-mod scale;
 mod snapshot;
-mod span;
-mod statement;
-mod traffic;
-mod upgrade;
+mod state;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-pub use account::{Account, Supply};
-pub use amendment::Proposal;
-pub use audit::Conviction;
 use borsh::{BorshDeserialize, BorshSerialize};
-use clock::Clock;
-pub use clock::Window;
-pub use dispute::{MAX_CHALLENGES, MAX_DISPUTES, SHARED_DISPUTES};
-pub use event::LedgerEvent;
-pub use growth::ModelGrowths;
-pub use history::RoundRecord;
-pub use member::{MemberRecord, MemberStanding};
-use neuroshard_base::crypto::{Hash, MerkleMap, PeerId};
-pub use pay::PayReason;
-use payment::PaymentTotal;
-pub use probation::NewcomerLimit;
+pub use event::{LedgerEvent, PayReason};
+use neuroshard_base::crypto::{Hash, PeerId};
+pub use pay::{MemberFunds, Supply};
 pub use refusal::{Refusal, RefusalReason};
-use rollback::Governance;
-pub use rollback::RestorePoint;
-use round::OpenRound;
-pub use round::{MissingPart, PendingUpdate};
 pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
-pub use span::{DrawRecord, MAX_OPEN_DRAWS, SpanPhase, SpanRecord};
-pub use upgrade::{RULES_VERSION, RulesUpgrade, UPGRADE_NOTICE};
+pub use state::accounts::{Account, Accounts, MAX_ACCOUNTS};
+pub use state::clocks::{Clocks, Window};
+pub use state::convictions::{Conviction, Convictions};
+pub use state::deposits::Deposit;
+use state::deposits::Deposits;
+pub use state::pending::{MissingPart, PendingRound, PendingUpdate};
+pub use state::proposals::{MAX_BACKINGS, Proposal, Proposals};
+pub use state::restore_points::RestorePoint;
+use state::restore_points::RestorePoints;
+pub use state::rounds::{RoundRecord, Rounds, SnapshotRef};
+pub use state::spans::{
+    AuditState, MAX_CHALLENGES, MAX_DISPUTES, SHARED_DISPUTES, SpanPhase, SpanRecord, Spans,
+};
+pub use state::trainers::TrainerRecord;
+use state::trainers::Trainers;
 
 use super::consensus::pace_factor;
+use super::economy::share;
 use super::transaction::encode;
 use super::{
-    Block, ByzantineFraction, Economy, MAX_BLOCK_BYTES, MAX_TRANSACTIONS, Payload, Rules, SpanId,
-    Transaction,
+    AuditLot, BlobRef, Block, DataSource, DisputeId, Epoch, MAX_BLOCK_BYTES, MAX_TRANSACTIONS,
+    Member, Members, Payload, RULES_VERSION, Rules, Seat, SpanId, Transaction, Transcript,
 };
 
 /// The state that all members share, after a block.
@@ -82,79 +67,39 @@ pub struct Ledger {
     /// Height of the last block; 0 before the first.
     height: u64,
     last_block: Hash,
-    progress: Progress,
-    members: BTreeMap<PeerId, MemberRecord>,
-    rounds: BTreeMap<u64, RoundRecord>,
-    pending: OpenRound,
-    spans: BTreeMap<SpanId, SpanRecord>,
-    /// Of the draw window and of the audit window.
-    clocks: (Clock, Clock),
-    /// Offenders with their reporters. Empty between blocks.
-    double_votes: BTreeMap<PeerId, PeerId>,
-    convictions: Vec<Conviction>,
-    governance: Governance,
-    newcomer_limit: NewcomerLimit,
-    growths: ModelGrowths,
-    /// Version of the rules, and the next one if the members have agreed on it.
-    version: u32,
-    upgrade: Option<RulesUpgrade>,
-    /// The funds of each key that has some.
-    accounts: MerkleMap<Account>,
-    /// What each key has transferred to each member, in all.
-    payments: MerkleMap<PaymentTotal>,
-    /// Atoms minted, burnt and in accounts.
-    minted: u64,
-    burnt: u64,
-    liquid: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-struct Progress {
-    open: u64,
-    batches: u64,
-    byzantine_fraction: ByzantineFraction,
+    epoch: Epoch,
+    rounds: Rounds,
+    pending: PendingRound,
+    trainers: Trainers,
+    spans: Spans,
+    clocks: Clocks,
+    proposals: Proposals,
+    restore_points: RestorePoints,
+    convictions: Convictions,
+    deposits: Deposits,
+    accounts: Accounts,
 }
 
 impl Ledger {
     /// The ledger before the first block. [`Rules::check`] must have accepted the rules.
     pub fn new(rules: &Rules) -> Self {
-        let members = rules.members.iter().zip(0..).map(|(member, seat)| {
-            let mut record = MemberRecord::new(rules, *member, seat, 0);
-            // The first round waits for all founders.
-            record.standing = MemberStanding::Validator;
-            record.trainer.is_running = true;
-            (member.id, record)
-        });
-        let byzantine_fraction = rules.byzantine_fraction.unwrap_or(ByzantineFraction::ZERO);
-        let mut ledger = Self {
+        let epoch = &rules.first_epoch;
+        Self {
+            rules: rules.without_balances(),
             height: 0,
             last_block: rules.federation,
-            progress: Progress { open: 0, batches: 0, byzantine_fraction },
-            members: members.collect(),
-            rounds: BTreeMap::new(),
-            pending: OpenRound::default(),
-            spans: BTreeMap::new(),
-            clocks: Default::default(),
-            double_votes: BTreeMap::new(),
-            convictions: Vec::new(),
-            governance: Governance::default(),
-            newcomer_limit: NewcomerLimit::default(),
-            growths: ModelGrowths::default(),
-            version: 1,
-            upgrade: None,
-            accounts: MerkleMap::default(),
-            payments: MerkleMap::default(),
-            minted: rules.members.iter().fold(0, |sum: u64, m| sum.saturating_add(m.stake)),
-            burnt: 0,
-            liquid: 0,
-            rules: rules.clone(),
-        };
-        ledger.raise_byzantine_fraction();
-        let founders = ledger.validators().len() as u64;
-        for number in 0..2 {
-            ledger.plan_round(number, founders);
+            epoch: epoch.clone(),
+            rounds: Rounds::new(rules),
+            pending: PendingRound::default(),
+            trainers: Trainers::new(&epoch.members),
+            spans: Spans::default(),
+            clocks: Clocks::default(),
+            proposals: Proposals::default(),
+            restore_points: RestorePoints::default(),
+            convictions: Convictions::default(),
+            deposits: Deposits::new(&epoch.members),
+            accounts: Accounts::new(&rules.balances),
         }
-        ledger
     }
 
     /// As [`Ledger::check`], for a transaction whose signature was verified before.
@@ -172,6 +117,15 @@ impl Ledger {
         }
     }
 
+    /// Whether this program implements the rules of the next block.
+    pub fn check_version(&self) -> Result<(), Refusal> {
+        let version = self.epoch.version;
+        match version <= RULES_VERSION {
+            true => Ok(()),
+            false => Err(Refusal::Version { version, block: self.next_height() }),
+        }
+    }
+
     /// Applies the next block. Returns the ledger after it and what happened.
     pub fn apply(&self, block: &Block) -> Result<(Self, Vec<LedgerEvent>), Refusal> {
         self.apply_trusting(block, |_| false)
@@ -186,7 +140,6 @@ impl Ledger {
         self.check_header(block)?;
         let mut next = self.clone();
         let mut events = Vec::new();
-        next.begin_version(&mut events);
         for transaction in &block.transactions {
             match is_verified(transaction) {
                 true => next.check_content(transaction)?,
@@ -208,7 +161,6 @@ impl Ledger {
         statements: impl IntoIterator<Item = (PeerId, &'a Payload)>,
     ) -> Vec<LedgerEvent> {
         let mut events = Vec::new();
-        self.begin_version(&mut events);
         for (signer, payload) in statements {
             if self.examine(&signer, payload).is_ok()
                 && payload.verify_proofs(self.rules.federation, signer)
@@ -221,55 +173,9 @@ impl Ledger {
         events
     }
 
-    /// The rules in force: those of the genesis file, as amended.
-    pub fn rules(&self) -> &Rules {
-        &self.rules
-    }
-
-    /// Height of the last block; 0 before the first.
-    pub fn height(&self) -> u64 {
-        self.height
-    }
-
-    /// Identity of the last block; hash of the genesis file before the first.
-    pub fn last_block(&self) -> Hash {
-        self.last_block
-    }
-
-    /// The round that accepts updates: the number of closed rounds.
-    pub fn open_round(&self) -> u64 {
-        self.progress.open
-    }
-
-    /// The batches that have counted toward the schedule.
-    pub fn counted_batches(&self) -> u64 {
-        self.progress.batches
-    }
-
-    /// Whether the run has used its budget of batches or rounds. Audits and payments continue.
-    pub fn is_finished(&self) -> bool {
-        self.progress.batches >= self.rules.total_batches
-            || self.rules.max_rounds.is_some_and(|most| self.progress.open >= most)
-    }
-
-    /// All members, in the order of their keys.
-    pub fn members(&self) -> &BTreeMap<PeerId, MemberRecord> {
-        &self.members
-    }
-
-    /// The `pace_factor` of the current validators.
-    pub fn pace_factor(&self) -> u32 {
-        pace_factor(self.members.values().filter(|member| member.is_validator()).count())
-    }
-
-    /// Current rewards and fees.
-    pub fn economy(&self) -> &Economy {
-        &self.rules.economy
-    }
-
     fn check_header(&self, block: &Block) -> Result<(), Refusal> {
         let height = block.height;
-        let expected = self.height.saturating_add(1);
+        let expected = self.next_height();
         if height != expected {
             return Err(Refusal::Height { height, expected });
         }
@@ -291,5 +197,207 @@ impl Ledger {
             true => Err(Refusal::Size { height, count, bytes }),
             false => Ok(()),
         }
+    }
+}
+
+/// The parts of the state.
+impl Ledger {
+    /// What the genesis file fixes for good.
+    pub fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Height of the last block; 0 before the first.
+    pub fn height(&self) -> u64 {
+        self.height
+    }
+
+    pub fn next_height(&self) -> u64 {
+        self.height.saturating_add(1)
+    }
+
+    /// Identity of the last block; hash of the genesis file before the first.
+    pub fn last_block(&self) -> Hash {
+        self.last_block
+    }
+
+    /// The configuration in force.
+    pub fn epoch(&self) -> &Epoch {
+        &self.epoch
+    }
+
+    pub fn members(&self) -> &Members {
+        &self.epoch.members
+    }
+
+    pub fn rounds(&self) -> &Rounds {
+        &self.rounds
+    }
+
+    /// The round that accepts updates.
+    pub fn open_round(&self) -> u64 {
+        self.rounds.open()
+    }
+
+    /// The updates that are published for the open round.
+    pub fn pending(&self) -> &PendingRound {
+        &self.pending
+    }
+
+    /// What a member has said about its trainer.
+    pub fn trainer(&self, seat: Seat) -> TrainerRecord {
+        self.trainers.get(seat)
+    }
+
+    pub fn spans(&self) -> &Spans {
+        &self.spans
+    }
+
+    pub fn clocks(&self) -> &Clocks {
+        &self.clocks
+    }
+
+    pub fn proposals(&self) -> &Proposals {
+        &self.proposals
+    }
+
+    /// The snapshots to which the federation can roll back, by the round before which they
+    /// were taken.
+    pub fn restore_points(&self) -> &BTreeMap<u64, RestorePoint> {
+        self.restore_points.all()
+    }
+
+    pub fn convictions(&self) -> &Convictions {
+        &self.convictions
+    }
+
+    /// A member's deposit and its owner.
+    pub fn deposit(&self, seat: Seat) -> Option<&Deposit> {
+        self.deposits.get(seat)
+    }
+
+    pub fn accounts(&self) -> &Accounts {
+        &self.accounts
+    }
+}
+
+/// Questions that concern several parts.
+impl Ledger {
+    /// Whether the run has used its budget of batches or rounds. Audits, payments and amendments
+    /// continue.
+    pub fn is_finished(&self) -> bool {
+        !self.has_work_left(&self.epoch)
+    }
+
+    fn has_work_left(&self, epoch: &Epoch) -> bool {
+        self.rounds.counted_batches() < epoch.total_batches
+            && self.rules.max_rounds.is_none_or(|most| self.open_round() < most)
+    }
+
+    /// The factor by which intervals and timeouts grow with the number of validators.
+    pub fn pace_factor(&self) -> u32 {
+        pace_factor(self.members().iter().filter(|member| member.is_validator()).count())
+    }
+
+    /// The hash of the outer state before a round, if that is the initial state or a snapshot of
+    /// it is agreed.
+    pub fn agreed_state(&self, round: u64) -> Option<Hash> {
+        match round {
+            0 => Some(self.rules.outer_state),
+            _ => self.rounds.agreed_snapshot(round).map(|snapshot| snapshot.state),
+        }
+    }
+
+    /// The outer states before the open round that a correct member vouches for: that of its agreed
+    /// snapshot, and those that receipts with more than f of the weight name. Unless f = 0, there
+    /// is at most one.
+    pub fn supported_states(&self) -> BTreeSet<Hash> {
+        let mut states = self.pending.supported_states(&self.epoch);
+        states.extend(self.agreed_state(self.open_round()));
+        states
+    }
+
+    /// The oldest round that every node keeps: two snapshots back, so that a download of the
+    /// older one can finish, and far enough to replay every span that can still be drawn.
+    pub fn history_start(&self) -> u64 {
+        let newest = self.rounds.snapshot_before(self.open_round());
+        let drawable = self.spans.iter().find(|(_, span)| span.phase != SpanPhase::Drawn);
+        let oldest = drawable.map_or(u64::MAX, |(span, _)| span.first);
+        self.rounds.snapshot_before(oldest.min(newest.saturating_sub(1)))
+    }
+
+    /// Whether closing another round with updates would exceed the bound on every node's history.
+    pub fn is_history_full(&self) -> bool {
+        self.open_round().saturating_sub(self.history_start()) >= self.rules.max_history()
+    }
+
+    /// Whether a member may start a span now, and if not, why.
+    pub fn may_start_span(&self, member: &Member) -> Result<(), RefusalReason> {
+        if self.convictions.is_suspended(member.seat) {
+            Err(RefusalReason::Suspended)
+        } else if self.spans.owes_move_as_author(member.seat) {
+            Err(RefusalReason::OwesMove)
+        } else if !self.epoch.is_auditable(member) {
+            Err(RefusalReason::Unauditable(member.grant.arithmetic.name()))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The members for whose updates the open round waits, in seat order.
+    pub fn missing(&self) -> Vec<(&Member, MissingPart)> {
+        let accepted = self.pending.heaviest_group(self.members());
+        let is_awaited = |member: &&Member| {
+            let may_publish = self.pending.get(member.seat).is_some()
+                || self.spans.running(member.seat).is_some()
+                || self.may_start_span(member).is_ok();
+            member.is_trainer()
+                && may_publish
+                && self.trainers.get(member.seat).is_awaited(self.open_round())
+                && !accepted.contains(&member.seat)
+        };
+        let missing = self.members().iter().filter(is_awaited);
+        missing.map(|it| (it, self.pending.missing_part(it.seat, self.members()))).collect()
+    }
+
+    /// A member's ticket for a span in its draw window. The auditors share the span's audit rate by
+    /// weight, so splitting into many seats dilutes nothing.
+    pub fn audit_lot(&self, auditor: &Member, id: &SpanId) -> Option<AuditLot> {
+        let span = self.spans.get(id)?;
+        let is_auditor = |member: &Member| {
+            member.seat != span.seat
+                && member.is_trainer()
+                && member.key_epoch <= span.epoch
+                && member.grant.replays.contains(span.arithmetic)
+                && !self.convictions.is_suspended(member.seat)
+        };
+        if !matches!(span.phase, SpanPhase::Drawing { .. }) || !is_auditor(auditor) {
+            return None;
+        }
+        let weight = self.members().weight_where(is_auditor);
+        let chance = share(span.audit_rate, auditor.grant.batches.into(), weight);
+        Some(AuditLot { input: encode(&(self.rules.federation, span.seat, id.first)), chance })
+    }
+
+    /// The claim and the moves of an open dispute.
+    pub fn transcript(&self, id: &DisputeId) -> Option<Transcript> {
+        let dispute = self.spans.dispute(id)?;
+        Some(dispute.transcript(self.rounds.claimed_rounds(&id.span, dispute.round)?))
+    }
+
+    /// The data mixture. Empty for the synthetic language.
+    pub fn sources(&self) -> &[DataSource] {
+        self.mixture(&self.epoch.sources)
+    }
+
+    /// The bundles of the genesis dataset, of the mixture, and of all known rounds.
+    pub fn datasets_in_use(&self) -> BTreeSet<BlobRef> {
+        let planned = self.rounds.iter().flat_map(|(_, record)| &record.plan.sources);
+        planned.chain(self.sources()).chain(&self.rules.data).map(|source| source.bundle).collect()
+    }
+
+    /// `sources`, or the genesis dataset if there is none.
+    fn mixture<'a>(&'a self, sources: &'a [DataSource]) -> &'a [DataSource] {
+        if sources.is_empty() { self.rules.data.as_slice() } else { sources }
     }
 }

@@ -1,7 +1,7 @@
-//! Ledger snapshots, for restarts and state sync.
+//! The state root, to which every block commits, and ledger snapshots for restarts and state sync.
 
-use borsh::BorshDeserialize;
-use neuroshard_base::crypto::Hash;
+use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash};
 use thiserror::Error;
 
 use super::Ledger;
@@ -10,7 +10,7 @@ use crate::transaction::encode;
 /// The largest accepted snapshot.
 pub const MAX_SNAPSHOT_BYTES: usize = 128 << 20;
 
-const VERSION: u32 = 17;
+const VERSION: u32 = 18;
 
 /// Why a snapshot is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -35,6 +35,33 @@ pub enum SnapshotError {
 }
 
 impl Ledger {
+    /// The hash of the ledger. Equal ledgers have equal roots, and different ones different roots.
+    pub fn root(&self) -> Hash {
+        // Without `..`, so that a new part cannot be left out.
+        let Self {
+            rules,
+            height,
+            last_block,
+            epoch,
+            rounds,
+            pending,
+            trainers,
+            spans,
+            clocks,
+            proposals,
+            restore_points,
+            convictions,
+            deposits,
+            accounts,
+        } = self;
+        digest(&(
+            (digest(rules), height, last_block, digest(epoch)),
+            (digest(rounds), digest(pending), digest(trainers), digest(spans), clocks),
+            (digest(proposals), digest(restore_points), digest(convictions)),
+            (digest(deposits), accounts.commitment()),
+        ))
+    }
+
     /// The ledger as bytes. Equal ledgers have equal bytes.
     pub fn to_snapshot(&self) -> Vec<u8> {
         encode(&(VERSION, self))
@@ -57,4 +84,8 @@ impl Ledger {
             found => Err(SnapshotError::Root { found, expected: root }),
         }
     }
+}
+
+fn digest(value: &impl BorshSerialize) -> Hash {
+    Hash::digest(Domain::Ledger, &encode(value))
 }

@@ -9,6 +9,7 @@
 
 mod audits;
 mod orders;
+mod policy;
 mod storage;
 mod stragglers;
 
@@ -21,10 +22,11 @@ pub use orders::{
     AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainerOffer,
     TrainingOrder, UpdateKey, WorkAssignment,
 };
+pub use policy::Policy;
 use storage::Storage;
 pub(crate) use stragglers::StragglerTimer;
 
-use super::{ArithmeticId, Ledger, MemberRecord, MemberStanding, Payload, SpanId, Window};
+use super::{Ledger, Member, Payload, Seat, SnapshotRef, SpanId, Window};
 
 /// The protocol logic of an honest node.
 #[derive(Debug)]
@@ -36,8 +38,8 @@ pub struct Participant {
     stragglers: StragglerTimer,
     /// Since when this node has had updates that it has not stated yet.
     held_since: Option<Duration>,
-    /// The epoch of each clock, and when this node first saw it.
-    epochs: BTreeMap<Window, (u64, Duration)>,
+    /// The value of each clock, and when this node first saw it.
+    clocks: BTreeMap<Window, (u64, Duration)>,
     /// The VRF evaluations for the spans that can be drawn.
     lots: BTreeMap<SpanId, (VrfProof, Hash)>,
     /// The snapshot that is being downloaded to catch up.
@@ -53,7 +55,7 @@ impl Participant {
             in_flight: Vec::new(),
             stragglers: StragglerTimer::default(),
             held_since: None,
-            epochs: BTreeMap::new(),
+            clocks: BTreeMap::new(),
             lots: BTreeMap::new(),
             target: None,
         }
@@ -63,32 +65,29 @@ impl Participant {
     /// changed, and at [`Orders::wake_at`], but only once the replica has caught up.
     pub fn step(&mut self, now: Duration, ledger: &Ledger, inventory: &Inventory) -> Orders {
         let mut orders = Orders::default();
-        let Some(own) = ledger.members().get(&self.id) else { return orders };
+        let Some(own) = ledger.members().by_key(&self.id) else { return orders };
         let id = self.id;
         self.in_flight.retain(|(payload, since)| {
             now < *since + RESEND_INTERVAL && ledger.examine(&id, payload).is_ok()
         });
         let storage = Storage::new(id, ledger, inventory);
         storage.plan(&mut self.target, &mut orders);
-        orders.training = storage.base().map(|snapshot| self.training_order(ledger, own, snapshot));
-        let mut wanted = Vec::new();
-        if own.standing == MemberStanding::Invited {
-            wanted.push(Payload::Present { height: ledger.height().saturating_add(1) });
-        } else {
-            wanted.extend(announcement(ledger, own, inventory));
-            wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
-        }
+        orders.training = storage.base().map(|snapshot| training_order(ledger, own, snapshot));
+        let mut wanted = Vec::from_iter(announcement(ledger, own.seat, inventory));
+        wanted.extend(inventory.receipt.clone().map(Payload::Receipt));
         if own.is_validator() {
             wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
-            wanted.extend(snapshots(ledger, inventory).filter(|_| !storage.has_diverged));
-            wanted.extend(self.draws(ledger, own));
+            wanted.extend(snapshots(inventory).filter(|_| !storage.has_diverged));
             wanted.extend(audits::order_verdicts(own.seat, &storage, &mut orders));
+            // A block takes one `Back` per member.
+            if !self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Back { .. })) {
+                wanted.extend(inventory.policy.next_backing(ledger, own.seat));
+            }
         }
+        wanted.extend(self.draws(ledger, own, inventory));
         wanted.extend(audits::order_moves(own.seat, &storage, &mut orders));
-        if own.is_validator() || own.is_leaving() {
-            wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
-            audits::order_replays(own.seat, &storage, &mut orders);
-        }
+        wanted.extend(inventory.testimonies.values().cloned().map(Payload::Audited));
+        audits::order_replays(own.seat, &storage, &mut orders);
         for payload in wanted {
             let is_new = self.in_flight.iter().all(|(sent, _)| *sent != payload);
             if is_new && ledger.examine(&id, &payload).is_ok() {
@@ -101,30 +100,8 @@ impl Participant {
         orders
     }
 
-    fn training_order(&self, ledger: &Ledger, own: &MemberRecord, snapshot: u64) -> TrainingOrder {
-        let open = ledger.open_round();
-        let may_train = !ledger.is_finished() && (own.is_validator() || own.is_newcomer());
-        let planned = ledger.rounds().range(open.max(own.counts_from)..).filter(|_| may_train);
-        let assignments = planned.filter_map(|(&round, record)| {
-            let data = ledger.data_share(round, own)?;
-            Some((round, WorkAssignment { plan: record.plan.clone(), data }))
-        });
-        let announced = (0..32).map(ArithmeticId).filter(|it| own.trainer.replays.contains(*it));
-        let refused = announced.filter(|it| ledger.refuses_arithmetic(&self.id, *it));
-        TrainingOrder {
-            open,
-            is_finished: ledger.is_finished(),
-            snapshot,
-            agreed_state: ledger.agreed_state(open),
-            published: ledger.pending().get(&self.id).map(|update| update.receipt.clone()),
-            refused_arithmetics: refused.collect(),
-            private_members: ledger.rules().private_members.clone(),
-            assignments: assignments.collect(),
-        }
-    }
-
     /// The statement about the valid updates that this member has not stated yet.
-    fn held(&self, ledger: &Ledger, own: &MemberRecord, inventory: &Inventory) -> Option<Payload> {
+    fn held(&self, ledger: &Ledger, own: &Member, inventory: &Inventory) -> Option<Payload> {
         let is_in_flight = |id: &Hash| {
             let mut sent = self.in_flight.iter();
             sent.any(
@@ -132,29 +109,19 @@ impl Participant {
             )
         };
         let mut receipts = Vec::new();
-        let mut received = BTreeMap::<PeerId, u64>::new();
         let mut scales = Vec::new();
-        for (author, update) in ledger.pending() {
-            let key = UpdateKey::new(*author, &update.receipt);
-            let Some(StoredUpdate::Valid(senders)) = inventory.updates.get(&key) else { continue };
-            if update.is_held_by(own) || is_in_flight(&update.id) {
-                continue;
-            }
-            receipts.push(update.id);
-            scales.extend(inventory.scales.get(&key).map(|scale| (update.id, *scale)));
-            // Retries can add up to more than the update's size, which the ledger would refuse.
-            let mut rest = if *author == self.id { 0 } else { key.blob.size_bytes };
-            for (sender, bytes) in senders.iter().filter(|(sender, _)| **sender != self.id) {
-                let bytes = rest.min(*bytes);
-                rest -= bytes;
-                *received.entry(*sender).or_default() += bytes;
+        for (_, update) in ledger.pending().iter() {
+            let key = UpdateKey::new(update.author, &update.receipt);
+            let is_valid = inventory.updates.get(&key) == Some(&StoredUpdate::Valid);
+            if is_valid && !update.is_held_by(own.seat) && !is_in_flight(&update.id) {
+                receipts.push(update.id);
+                scales.extend(inventory.scales.get(&key).map(|scale| (update.id, *scale)));
             }
         }
         receipts.sort_unstable();
         scales.sort_unstable();
         let round = ledger.open_round();
-        let received = received.into_iter().collect();
-        (!receipts.is_empty()).then_some(Payload::Held { round, receipts, received, scales })
+        (!receipts.is_empty()).then_some(Payload::Held { round, receipts, scales })
     }
 
     /// The `Held`, `Late` and `Tick` statements that are due. Orders a wake-up for the next one.
@@ -162,7 +129,7 @@ impl Participant {
         &mut self,
         now: Duration,
         ledger: &Ledger,
-        own: &MemberRecord,
+        own: &Member,
         inventory: &Inventory,
         orders: &mut Orders,
     ) -> Vec<Payload> {
@@ -175,68 +142,89 @@ impl Participant {
         let held_at = since + HELD_DELAY * (ledger.pace_factor() - 1) * u32::from(is_fetching);
         self.held_since = (held.is_some() && now < held_at).then_some(since);
         let mut timed = Vec::from_iter(held.map(|held| (held_at, held)));
-        let is_malformed = |id: &PeerId| {
-            let key = ledger.pending().get(id).map(|it| UpdateKey::new(*id, &it.receipt));
+        let is_malformed = |seat: Seat| {
+            let key = ledger.pending().get(seat).map(|it| UpdateKey::new(it.author, &it.receipt));
             key.and_then(|key| inventory.updates.get(&key)) == Some(&StoredUpdate::Invalid)
         };
         let late_at = self.stragglers.deadline(now, ledger, is_malformed);
         timed.extend(late_at.map(|at| (at, Payload::Late { round })));
         for window in Window::ALL {
-            let epoch = ledger.epoch(window);
-            let seen = self.epochs.entry(window).or_insert((epoch, now));
-            if seen.0 != epoch {
-                *seen = (epoch, now);
+            let ticks = ledger.clocks().ticks(window);
+            let seen = self.clocks.entry(window).or_insert((ticks, now));
+            if seen.0 != ticks {
+                *seen = (ticks, now);
             }
-            if ledger.needs_tick(window) {
-                timed.push((seen.1 + window.tick(ledger.rules()), Payload::Tick { window, epoch }));
+            if ledger.spans().needs_tick(window) {
+                timed.push((seen.1 + window.tick(ledger.rules()), Payload::Tick { window, ticks }));
             }
         }
         orders.wake_at = timed.iter().map(|(at, _)| *at).filter(|at| *at > now).min();
         timed.into_iter().filter(|(at, _)| *at <= now).map(|(_, payload)| payload).collect()
     }
 
-    /// The draws that the lottery gives this member. They do not wait for the span's history: its
-    /// transfer can outlast the draw window, and a draw pins it.
-    fn draws(&mut self, ledger: &Ledger, own: &MemberRecord) -> Vec<Payload> {
-        self.lots.retain(|span, _| ledger.spans().contains_key(span));
+    /// The draws that the lottery gives this member, as far as it can replay them in one audit
+    /// window. They do not wait for the span's history: its transfer can outlast the draw window,
+    /// and a draw pins it.
+    fn draws(&mut self, ledger: &Ledger, own: &Member, inventory: &Inventory) -> Vec<Payload> {
+        let spans = ledger.spans();
+        self.lots.retain(|span, _| spans.get(span).is_some());
+        let window = Duration::from_secs(ledger.rules().audit_window_s).as_nanos();
+        let batch = inventory.batch_time.unwrap_or_default().as_nanos();
+        let capacity = window.checked_div(batch).unwrap_or(u128::MAX);
+        let mut owed: u128 =
+            spans.replayed_by(own.seat).map(|(_, it)| u128::from(it.batches)).sum();
         let mut draws = Vec::new();
-        for (span, _) in ledger.spans().iter().filter(|(_, it)| !it.involves(own.seat)) {
-            let Some(lot) = ledger.audit_lot(&self.id, span) else { continue };
+        for (id, span) in spans.iter().filter(|(_, span)| !span.audits.contains_key(&own.seat)) {
+            let Some(lot) = ledger.audit_lot(own, id) else { continue };
             let (proof, output) =
-                self.lots.entry(*span).or_insert_with(|| VrfProof::new(&self.key, &lot.input));
-            if lot.is_drawn_by(output) {
-                draws.push(Payload::Draw { span: *span, proof: Some(*proof) });
+                self.lots.entry(*id).or_insert_with(|| VrfProof::new(&self.key, &lot.input));
+            if lot.is_drawn_by(output) && owed + u128::from(span.batches) <= capacity {
+                owed += u128::from(span.batches);
+                draws.push(Payload::Draw { span: *id, proof: *proof });
             }
         }
         draws
     }
 }
 
+fn training_order(ledger: &Ledger, own: &Member, snapshot: u64) -> TrainingOrder {
+    let open = ledger.open_round();
+    let rounds = ledger.rounds();
+    let may_train = !ledger.is_finished() && !ledger.convictions().is_suspended(own.seat);
+    let assignments = rounds.iter().filter(|_| may_train).filter_map(|(round, record)| {
+        let data = rounds.data_share(round, ledger.members(), own)?;
+        Some((round, WorkAssignment { plan: record.plan.clone(), data }))
+    });
+    let supported_states = ledger.supported_states();
+    let published = ledger.pending().get(own.seat).filter(|update| {
+        update.is_replacement || supported_states.iter().all(|it| *it == update.receipt.outer_state)
+    });
+    TrainingOrder {
+        open,
+        is_finished: ledger.is_finished(),
+        snapshot,
+        published: published.map(|update| update.receipt.clone()),
+        supported_states,
+        grant: own.grant,
+        span_refusal: ledger.may_start_span(own).err().map(|reason| reason.to_string()),
+        assignments: assignments.collect(),
+    }
+}
+
 /// The statement of what the trainer does. The ledger refuses it if nothing has changed.
-fn announcement(ledger: &Ledger, own: &MemberRecord, inventory: &Inventory) -> Option<Payload> {
-    let sequence = own.trainer.sequence;
-    let replays = own.trainer.replays;
-    let offer = inventory.trainer.unwrap_or(TrainerOffer { is_training: false, replays });
+fn announcement(ledger: &Ledger, seat: Seat, inventory: &Inventory) -> Option<Payload> {
+    let known = ledger.trainer(seat);
+    let is_training = inventory.trainer.is_some_and(|offer| offer.is_training);
     // The first round waits a little for founders whose trainers are still starting.
-    let is_running = offer.is_training || (ledger.open_round() == 0 && own.trainer.is_running);
-    (!ledger.is_finished() || offer.replays != replays).then_some(Payload::Trainer {
-        sequence,
-        is_running,
-        replays: offer.replays,
-    })
+    let is_running = is_training || (ledger.open_round() == 0 && known.is_running);
+    (!ledger.is_finished()).then_some(Payload::Trainer { sequence: known.sequence, is_running })
 }
 
 /// The statements about the snapshots that this node has computed.
-fn snapshots<'a>(
-    ledger: &'a Ledger,
-    inventory: &'a Inventory,
-) -> impl Iterator<Item = Payload> + 'a {
-    let most = usize::try_from(ledger.rules().snapshot_rounds).unwrap_or(usize::MAX);
-    inventory.snapshots.iter().map(move |(&round, &blob)| {
-        let known = (1..=round).rev().map_while(|n| inventory.states.get(&n).copied());
-        let mut states: Vec<_> = known.take(most).collect();
-        states.reverse();
-        Payload::Snapshot { round, blob, states }
+fn snapshots(inventory: &Inventory) -> impl Iterator<Item = Payload> {
+    inventory.snapshots.iter().filter_map(|(&round, &blob)| {
+        let state = *inventory.states.get(&round)?;
+        Some(Payload::Snapshot { round, snapshot: SnapshotRef { blob, state } })
     })
 }
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
+use super::Policy;
 use crate::{
-    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, DisputeId, Move, Payload,
-    Receipt, RoundPlan, SpanId, Testimony, Transcript, UpdateScale,
+    AcceptedUpdate, ArithmeticId, ArithmeticSet, BlobRef, DataShare, DisputeId, Grant, Move,
+    Payload, Receipt, RoundPlan, SpanId, Testimony, Transcript, UpdateScale,
 };
 
 /// What a node has. The node keeps this up to date as its background work finishes.
@@ -17,6 +18,11 @@ use crate::{
 pub struct Inventory {
     /// The member's trainer, while one is alive.
     pub trainer: Option<TrainerOffer>,
+    /// How long its trainer takes for one batch of the current model, if that is known. The node
+    /// posts no draw that it could not replay in an audit window.
+    pub batch_time: Option<Duration>,
+    /// Which amendments the node backs without asking its operator.
+    pub policy: Policy,
     /// The trainer's newest receipt, once its update is among `updates`.
     pub receipt: Option<Receipt>,
     /// The updates that have been downloaded completely, or read from the spool.
@@ -27,8 +33,8 @@ pub struct Inventory {
     pub snapshots: BTreeMap<u64, BlobRef>,
     /// Hashes of the node's own outer states, by the round before which it had them. The last
     /// is its current state. Loading a snapshot starts the list anew. The node keeps the entries
-    /// from `Ledger::history_start` on, because the ledger may still need them. Empty if the node
-    /// has no state yet.
+    /// from `Ledger::history_start` on, to state its snapshots and to compare them with the agreed
+    /// ones. Empty if the node has no state yet.
     pub states: BTreeMap<u64, Hash>,
     /// The results of finished audits.
     pub testimonies: BTreeMap<SpanId, Testimony>,
@@ -70,10 +76,10 @@ impl UpdateKey {
 }
 
 /// A downloaded update.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoredUpdate {
-    /// It is well-formed. This many bytes came from each member.
-    Valid(BTreeMap<PeerId, u64>),
+    /// It is well-formed.
+    Valid,
     /// It is malformed, or its header names another round or author.
     Invalid,
 }
@@ -131,14 +137,16 @@ pub struct TrainingOrder {
     pub is_finished: bool,
     /// The snapshot from which a starting trainer replays the outer steps; 0: the initial state.
     pub snapshot: u64,
-    /// The hash of the outer state before `open`, if it is agreed.
-    pub agreed_state: Option<Hash>,
-    /// The member's receipt for `open`, if the ledger has one. It cannot be replaced.
+    /// [`Ledger::supported_states`](crate::Ledger::supported_states). If one of them is not its
+    /// own, the trainer reloads its state, once per round. With f = 0 they may be wrong, so it then
+    /// trains from whatever state the reload gives.
+    pub supported_states: BTreeSet<Hash>,
+    /// The member's receipt for `open`, if the ledger has one that cannot be replaced.
     pub published: Option<Receipt>,
-    /// The arithmetics that its trainer has announced, but in which it cannot begin a span now.
-    pub refused_arithmetics: ArithmeticSet,
-    /// The private members, and the auditors of each.
-    pub private_members: BTreeMap<PeerId, BTreeSet<PeerId>>,
+    /// The member's grant, which names its arithmetic and whether it trains on private text.
+    pub grant: Grant,
+    /// Why the ledger would refuse a receipt that starts a span now, if it would.
+    pub span_refusal: Option<String>,
     /// The member's work in `open` and in the next round, unless it has none there.
     pub assignments: BTreeMap<u64, WorkAssignment>,
 }

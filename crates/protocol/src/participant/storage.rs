@@ -28,7 +28,7 @@ impl<'a> Storage<'a> {
         };
         let has_diverged = inventory.states.iter().any(differs);
         let mut storage = Self { id, ledger, inventory, start, has_diverged, complete: Vec::new() };
-        let closed = ledger.rounds().keys().copied().filter(|n| ledger.closed(*n).is_some());
+        let closed = ledger.rounds().iter().filter(|(_, it)| it.closed.is_some()).map(|(n, _)| n);
         let is_complete = |n: &u64| storage.missing(*n).next().is_none();
         storage.complete = closed.filter(is_complete).collect();
         storage
@@ -36,7 +36,7 @@ impl<'a> Storage<'a> {
 
     /// The newest snapshot here from which the recent history continues.
     pub fn base(&self) -> Option<u64> {
-        self.snapshot_within(self.start, self.first_unagreed())
+        self.snapshot_within(self.start, self.ledger.open_round())
     }
 
     /// Orders the downloads, deletions and outer steps. `target` is the snapshot that is being
@@ -44,10 +44,7 @@ impl<'a> Storage<'a> {
     pub fn plan(&self, target: &mut Option<u64>, orders: &mut Orders) {
         let ledger = self.ledger;
         let open = self.ledger.open_round();
-        let pending = ledger.pending().iter().filter(|(author, _)| {
-            ledger.members().get(author).is_some_and(|author| author.is_validator())
-        });
-        let pending = pending.map(|(author, update)| UpdateKey::new(*author, &update.receipt));
+        let pending = ledger.pending().iter().map(|(_, it)| UpdateKey::new(it.author, &it.receipt));
         orders
             .fetch_updates
             .extend(pending.filter(|key| !self.inventory.updates.contains_key(key)));
@@ -56,12 +53,12 @@ impl<'a> Storage<'a> {
             Some(_) => None,
             None => target
                 .filter(|n| *n >= self.start)
-                .or_else(|| Some(ledger.snapshot_before(self.first_unagreed()))),
+                .or_else(|| Some(ledger.rounds().snapshot_before(open))),
         };
         let first = base.or(*target).unwrap_or(0);
         self.fetch(first..open, orders);
         // No outer step leads past a cancelled round. The snapshot after it is usually on disk.
-        for cancelled in (first..open).filter(|n| ledger.is_cancelled(*n)) {
+        for cancelled in (first..open).filter(|n| ledger.rounds().is_cancelled(*n)) {
             self.fetch(cancelled + 1..cancelled + 1, orders);
         }
         orders.outer = base.and_then(|base| self.outer_order(base));
@@ -80,35 +77,27 @@ impl<'a> Storage<'a> {
         let Some(&SpanRecord { end, arithmetic, .. }) = self.ledger.spans().get(&span) else {
             return;
         };
-        let agreed = self.ledger.snapshot_before(span.first);
+        let agreed = self.ledger.rounds().snapshot_before(span.first);
         match self.snapshot_within(agreed.min(self.start), span.first) {
             Some(snapshot) if (snapshot..end).all(|n| self.is_complete(n)) => {
                 orders.audits.push(AuditOrder { span, end, snapshot, arithmetic, dispute });
             }
-            _ => self.fetch(self.ledger.replay_range(span.first, end), orders),
+            _ => self.fetch(self.ledger.rounds().replay_range(span.first, end), orders),
         }
     }
 
     /// Orders the download of whatever is missing of these rounds, and of the snapshot before.
     fn fetch(&self, rounds: Range<u64>, orders: &mut Orders) {
-        let record = self.ledger.rounds().get(&rounds.start);
-        if let Some(blob) = record.and_then(|record| record.agreed_snapshot())
+        if let Some(snapshot) = self.ledger.rounds().agreed_snapshot(rounds.start)
             && !self.inventory.snapshots.contains_key(&rounds.start)
         {
-            orders.fetch_snapshots.insert(rounds.start, blob);
+            orders.fetch_snapshots.insert(rounds.start, snapshot.blob);
         }
         for key in rounds.filter(|n| !self.is_complete(*n)).flat_map(|n| self.missing(n)) {
             if !orders.fetch_updates.contains(&key) {
                 orders.fetch_updates.push(key);
             }
         }
-    }
-
-    /// The round beyond which no snapshot may take this node. It must not skip a state that is
-    /// not agreed yet, because the ledger needs its hash of it to tell whether a span is void.
-    fn first_unagreed(&self) -> u64 {
-        let open = self.ledger.open_round();
-        (self.start..open).find(|n| self.ledger.agreed_state(*n).is_none()).unwrap_or(open)
     }
 
     fn outer_order(&self, base: u64) -> Option<OuterOrder> {
@@ -119,7 +108,8 @@ impl<'a> Storage<'a> {
             return Some(OuterOrder::Load(base));
         };
         let mut ends = (next..).take_while(|n| self.is_complete(*n)).map(|n| n + 1);
-        ends.find(|end| self.ledger.is_snapshot_due(*end)).map(|end| OuterOrder::Apply(next..end))
+        ends.find(|end| self.ledger.rounds().is_snapshot_due(*end))
+            .map(|end| OuterOrder::Apply(next..end))
     }
 
     fn snapshot_within(&self, oldest: u64, newest: u64) -> Option<u64> {
@@ -129,10 +119,9 @@ impl<'a> Storage<'a> {
 
     /// Whether a stored snapshot is the agreed one, or at least not known to be wrong.
     fn is_usable(&self, round: u64) -> bool {
-        let record = self.ledger.rounds().get(&round);
         let point = self.ledger.restore_points().get(&round).map(|point| point.snapshot);
-        match record.and_then(|record| record.agreed_snapshot()).or(point) {
-            Some(agreed) => self.inventory.snapshots.get(&round) == Some(&agreed),
+        match self.ledger.rounds().agreed_snapshot(round).or(point) {
+            Some(agreed) => self.inventory.snapshots.get(&round) == Some(&agreed.blob),
             None => !self.has_diverged,
         }
     }
@@ -140,7 +129,7 @@ impl<'a> Storage<'a> {
     /// Every node keeps all that the ledger does. The parties to an audit would not be enough: an
     /// author whose node lags may never have had the agreed snapshot before its span.
     fn keeps(&self, round: u64) -> bool {
-        self.ledger.rounds().contains_key(&round)
+        self.ledger.rounds().get(round).is_some()
             || self.ledger.restore_points().contains_key(&round)
     }
 
@@ -149,23 +138,25 @@ impl<'a> Storage<'a> {
     }
 
     fn missing(&self, round: u64) -> impl Iterator<Item = UpdateKey> {
-        let counted = self.ledger.closed(round).into_iter().flat_map(|closed| closed.counted());
+        let counted =
+            self.ledger.rounds().closed(round).into_iter().flat_map(|closed| &closed.updates);
         let is_valid =
-            |key: &_| matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)));
+            |key: &_| matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid));
         counted.map(UpdateKey::from_accepted).filter(move |key| !is_valid(key))
     }
 
     fn needs(&self, key: &UpdateKey, stored: &StoredUpdate) -> bool {
         if key.round < self.ledger.open_round() {
             // A counted update that seems invalid was damaged here, and is fetched again.
-            let counted = self.ledger.closed(key.round).and_then(|it| it.update_from(&key.author));
+            let counted =
+                self.ledger.rounds().closed(key.round).and_then(|it| it.update_from(&key.author));
             return *stored != StoredUpdate::Invalid
-                && counted.is_some_and(|it| it.weight > 0 && UpdateKey::from_accepted(it) == *key);
+                && counted.is_some_and(|it| UpdateKey::from_accepted(it) == *key);
         }
         // A restarted trainer may replace a receipt that is already on its way to the ledger. If
         // that one's bytes were gone, a round that needs this member could never close.
-        let published = self.ledger.pending().get(&key.author);
+        let mut published = self.ledger.pending().iter();
         key.author == self.id
-            || published.is_some_and(|it| UpdateKey::new(key.author, &it.receipt) == *key)
+            || published.any(|(_, it)| UpdateKey::new(it.author, &it.receipt) == *key)
     }
 }

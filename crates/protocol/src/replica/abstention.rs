@@ -1,8 +1,8 @@
 //! How long a member that lost its files abstains from voting.
 //!
 //! A new vote could conflict with one that it has forgotten. Let S be the last height at which it
-//! may have voted. It then knew that S - 1 was decided, by more than two thirds of the stake, whose
-//! members knew S - 2. Among any other members with more than two thirds of the stake, more than a
+//! may have voted. It then knew that S - 1 was decided, by more than two thirds of the votes, whose
+//! members knew S - 2. Among any other members with more than two thirds of the votes, more than a
 //! third are such members, and one of those is honest. So a member that is at most one block behind
 //! all of them has S - 3, and starts at S - 2 or later. It abstains at that height and the next
 //! three. Only responses to its challenge count, because an announcement may predate its vote.
@@ -37,10 +37,11 @@ impl Abstention {
         self.heights.entry(member).or_insert(height);
     }
 
-    /// Whether others with more than two thirds of the stake were at most one block past `ledger`.
+    /// Whether others with more than two thirds of the votes were at most one block past `ledger`.
     pub fn is_level(&self, ledger: &Ledger) -> bool {
         let next = ledger.height().saturating_add(1);
-        ledger.is_decided(|id, _| self.heights.get(id).is_some_and(|height| *height <= next))
+        let is_level = |key| self.heights.get(&key).is_some_and(|height| *height <= next);
+        ledger.members().has_two_thirds(|member| is_level(member.key))
     }
 
     /// Starts `height`. Returns the first voting height, if that is determined now.

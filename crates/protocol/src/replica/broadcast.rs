@@ -1,6 +1,5 @@
 //! Gossips a replica's statements and its height.
 
-use std::mem::take;
 use std::time::Duration;
 
 use super::chain::Chain;
@@ -8,12 +7,11 @@ use super::mempool::MAX_OF_MEMBER;
 use super::message::Message;
 use super::{Outcome, Replica, ReplicaEffect, ReplicaTimer};
 use crate::consensus::{Consensus, convict};
-use crate::{MemberStanding, Payload, Transaction};
+use crate::{Payload, Transaction};
 
 impl<O: Consensus> Replica<O> {
     /// Adds transactions to the mempool and broadcasts them.
     pub(super) fn say(&mut self, now: Duration, new: Vec<Transaction>) -> Outcome {
-        let new = self.withhold_or_release(new);
         let new = self.held_ticks.hold_or_release(now, &self.chain, new);
         if new.is_empty() {
             return Ok(Vec::new());
@@ -35,9 +33,12 @@ impl<O: Consensus> Replica<O> {
         evidence: Vec<u8>,
     ) -> Option<ReplicaEffect> {
         let federation = self.ledger().rules().federation;
-        let offender = convict(federation, &evidence).filter(|_| !self.is_withholding())?;
-        let report =
-            Transaction::new(&self.key, federation, Payload::DoubleVote { offender, evidence });
+        let (offender, height) = convict(federation, &evidence)?;
+        let report = Transaction::new(
+            &self.key,
+            federation,
+            Payload::DoubleVote { offender, height, evidence },
+        );
         self.chain.add(report.clone(), now);
         Some(ReplicaEffect::Broadcast(Message::Transactions(vec![report]).encode()))
     }
@@ -72,33 +73,12 @@ impl<O: Consensus> Replica<O> {
             let waiting = mempool.waiting_since(since, ledger, |it| (it.member() == id) == is_own);
             (!waiting.is_empty()).then(|| Message::Transactions(waiting).encode())
         });
-        let peers = ledger.validators().into_iter().map(|it| it.id).filter(|peer| *peer != id);
+        let peers =
+            ledger.members().validators().into_iter().map(|it| it.id).filter(|peer| *peer != id);
         let next = peers.min_by_key(|peer| (*peer <= self.gossiped_to, *peer));
         self.gossiped_to = next.unwrap_or(id);
         let gossip = next.zip(others).map(|(to, message)| ReplicaEffect::Send(to, message));
         own.map(ReplicaEffect::Broadcast).into_iter().chain(gossip).collect()
-    }
-
-    /// Whether this member's statements, except payments, are withheld.
-    ///
-    /// Any statement makes an invited member a validator. If it is still
-    /// abstaining, the others might then need its vote for those very blocks.
-    pub fn is_withholding(&self) -> bool {
-        let standing = self.ledger().members().get(&self.id()).map(|member| member.standing);
-        standing == Some(MemberStanding::Invited) && !self.is_voting()
-    }
-
-    /// The statements to send now, from `new` and the withheld ones.
-    fn withhold_or_release(&mut self, mut new: Vec<Transaction>) -> Vec<Transaction> {
-        let ledger = &self.chain.ledger;
-        self.withheld.retain(|old| {
-            !new.contains(old) && ledger.check(old).err().is_none_or(|refusal| refusal.is_early())
-        });
-        if self.is_withholding() {
-            self.withheld.extend(new.extract_if(.., |said| !said.payload.is_payment()));
-            return new;
-        }
-        take(&mut self.withheld).into_iter().chain(new).collect()
     }
 }
 

@@ -15,6 +15,7 @@ use super::message::Message;
 use super::{Outcome, Replica, ReplicaEffect};
 use crate::Block;
 use crate::consensus::{Consensus, proposer_index};
+use crate::quorum::honest_level;
 use crate::transaction::encode;
 
 #[derive(Default)]
@@ -67,18 +68,10 @@ const RESPONSE_INTERVAL: Duration = Duration::from_millis(10);
 impl<O: Consensus> Replica<O> {
     /// How many blocks this replica is behind, according to at least one honest member.
     pub fn blocks_behind(&self) -> u64 {
-        let quorum = self.ledger().rules().quorum;
-        let validators = self.ledger().validators();
-        let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
+        let members = self.ledger().members();
         let height = |id: &PeerId| self.catch_up.heights.get(id).copied().unwrap_or(0);
-        let mut said: Vec<_> = validators.iter().map(|m| (height(&m.id), m.stake)).collect();
-        said.sort_unstable_by(|a, b| b.cmp(a));
-        let mut stake = 0_u64;
-        let is_true = |(_, more): &(u64, u64)| {
-            stake = stake.saturating_add(*more);
-            quorum.includes_honest(stake, all)
-        };
-        let height = said.into_iter().find(is_true).map_or(0, |(height, _)| height);
+        let announced = members.iter().map(|it| (height(&it.key), it.grant.votes.into()));
+        let height = honest_level(announced, members.total_votes()).unwrap_or(0);
         height.saturating_sub(self.chain.ledger.height())
     }
 
@@ -89,7 +82,7 @@ impl<O: Consensus> Replica<O> {
         self.catch_up.is_current
     }
 
-    /// Drops what is kept about former keys, of which a member can have one per block.
+    /// Drops what is kept about former keys.
     pub(super) fn forget_former_members(&mut self) {
         let members = self.chain.ledger.members();
         self.catch_up.requests.retain(|id, _| members.contains_key(id));
@@ -107,7 +100,7 @@ impl<O: Consensus> Replica<O> {
 
     /// Who proposes first at a height, unless the validators change until then.
     fn first_proposer(&self, height: u64) -> Option<PeerId> {
-        let proposers = self.ledger().proposers();
+        let proposers = self.ledger().members().validators();
         proposers.get(proposer_index(height, 0, proposers.len())).map(|member| member.id)
     }
 
@@ -117,16 +110,16 @@ impl<O: Consensus> Replica<O> {
         self.check_current();
     }
 
-    /// Notes whether this replica has caught up. More than two thirds of the stake, including its
+    /// Notes whether this replica has caught up. More than two thirds of the votes, including its
     /// own, must have announced a height, and a few attackers cannot hold it back.
     pub(super) fn check_current(&mut self) {
         let ledger = self.ledger();
         let heights = &self.catch_up.heights;
         let is_ahead = |id: &PeerId| heights.get(id).is_some_and(|h| *h > ledger.height() + 1);
-        let ahead = ledger.stake_where(|id, _| is_ahead(id));
-        let all = ledger.stake_where(|_, _| true);
-        let is_level = ledger.is_decided(|id, _| *id == self.id() || heights.contains_key(id))
-            && !ledger.rules().quorum.includes_honest(ahead, all);
+        let members = ledger.members();
+        let is_level = members
+            .has_two_thirds(|it| it.key == self.id() || heights.contains_key(&it.key))
+            && !members.includes_honest(|member| is_ahead(&member.key));
         self.catch_up.is_current |= is_level;
     }
 

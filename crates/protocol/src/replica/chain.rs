@@ -75,7 +75,7 @@ impl Chain {
 
     /// Whether a member votes about the next block.
     pub fn is_validator(&self, id: &PeerId) -> bool {
-        self.ledger.members().get(id).is_some_and(|member| member.is_validator())
+        self.ledger.members().by_key(id).is_some_and(|member| member.is_validator())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Learns the other members' heights by challenge and response.
 //!
-//! A starting member needs the heights of more than two thirds of the stake, and must not accept
+//! A starting member needs the heights of more than two thirds of the votes, and must not accept
 //! replayed messages. It sends a fresh random challenge, which the others sign with their height,
 //! so anyone may relay the response.
 

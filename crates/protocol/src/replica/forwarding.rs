@@ -31,7 +31,7 @@ impl<O: Consensus> Replica<O> {
         connected: &BTreeSet<PeerId>,
     ) -> Vec<(PeerId, Vec<u8>)> {
         let id = self.id();
-        let validators = self.ledger().validators();
+        let validators = self.ledger().members().validators();
         let others = validators.iter().map(|member| member.id).filter(|other| *other != id);
         let (near, far): (Vec<_>, Vec<_>) = others.partition(|other| connected.contains(other));
         if near.is_empty() || far.is_empty() || !self.may_pass_on(id, message) {

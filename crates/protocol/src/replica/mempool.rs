@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::transaction::encode;
-use crate::{Ledger, MAX_BLOCK_BYTES, Payload, Transaction};
+use crate::{Ledger, MAX_BLOCK_BYTES, Transaction};
 
 /// The maximum transactions per member, and per message. An honest member has a few per round in
 /// flight.
@@ -18,9 +18,6 @@ const MAX_TRANSACTION_BYTES: usize = 128 << 10;
 const MAX_OF_ACCOUNT: usize = 4;
 const MAX_PAYMENTS: usize = 1 << 13;
 
-/// The maximum join requests. A block includes one of them.
-const MAX_JOINS: usize = 16;
-
 /// Transactions with valid signatures, by identity.
 #[derive(Default)]
 pub(super) struct Mempool {
@@ -30,7 +27,6 @@ pub(super) struct Mempool {
     payments: BTreeMap<PeerId, usize>,
     /// All payments together.
     payment_count: usize,
-    join_count: usize,
 }
 
 struct Waiting {
@@ -51,12 +47,9 @@ impl Mempool {
     /// Whether another transaction of this kind and from this signer can wait.
     pub fn has_room(&self, transaction: &Transaction) -> bool {
         let of = |counts: &BTreeMap<_, _>| counts.get(&transaction.member()).copied().unwrap_or(0);
-        match &transaction.payload {
-            Payload::Join { .. } => self.join_count < MAX_JOINS,
-            payload if payload.is_payment() => {
-                self.payment_count < MAX_PAYMENTS && of(&self.payments) < MAX_OF_ACCOUNT
-            }
-            _ => of(&self.statements) < MAX_OF_MEMBER,
+        match transaction.payload.is_payment() {
+            true => self.payment_count < MAX_PAYMENTS && of(&self.payments) < MAX_OF_ACCOUNT,
+            false => of(&self.statements) < MAX_OF_MEMBER,
         }
     }
 
@@ -65,8 +58,6 @@ impl Mempool {
         let counts = if is_payment { &mut self.payments } else { &mut self.statements };
         *counts.entry(transaction.member()).or_default() += 1;
         self.payment_count += usize::from(is_payment);
-        let is_join = matches!(transaction.payload, Payload::Join { .. });
-        self.join_count += usize::from(is_join);
     }
 
     /// Adds a transaction, if there is room for it.
@@ -135,7 +126,7 @@ mod tests {
     use neuroshard_base::crypto::SigningKey;
 
     use super::*;
-    use crate::Amount;
+    use crate::{Amount, Payload, Recipient};
 
     #[test]
     fn a_pending_transaction_does_not_vouch_for_another_signature() {
@@ -155,8 +146,11 @@ mod tests {
         let key = SigningKey::from_secret(&[1; 32]);
         let sign = |payload| Transaction::new(&key, Hash([1; 32]), payload);
         let pay = |amount| {
-            let payload =
-                Payload::Transfer { to: PeerId([2; 32]), amount: Amount(amount), height: 1 };
+            let payload = Payload::Transfer {
+                to: Recipient::Account(PeerId([2; 32])),
+                amount: Amount(amount),
+                height: 1,
+            };
             sign(payload)
         };
         let mut mempool = Mempool::default();

@@ -119,8 +119,6 @@ pub struct Replica<O> {
     pace: Pace,
     consensus: O,
     abstention: Abstention,
-    /// Statements that wait until the member votes again.
-    withheld: Vec<Transaction>,
     held_ticks: HeldTicks,
     chain: Chain,
     /// Whether the consensus engine works on the next block.
@@ -156,7 +154,6 @@ impl<O: Consensus> Replica<O> {
             forwarding: Forwarding::default(),
             challenge: None,
             abstention: Abstention::new(votes_from),
-            withheld: Vec::new(),
             held_ticks: HeldTicks::default(),
             chain: Chain::new(ledger),
             is_deciding: false,
@@ -320,7 +317,7 @@ impl<O: Consensus> Replica<O> {
         self.is_deciding = true;
         let ledger = &self.chain.ledger;
         let height = ledger.height().saturating_add(1);
-        let validators = ledger.proposers();
+        let validators = ledger.members().validators();
         self.ordered_height = height;
         let begins = self.abstention.begin(height, self.abstention.is_level(ledger));
         self.consensus.set_voting(self.abstention.votes(height));

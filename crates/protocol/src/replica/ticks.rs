@@ -1,6 +1,6 @@
 //! Holds back a member's ticks while statements wait for a block.
 //!
-//! A clock ticks only with more than two thirds of the stake. So a statement that the honest nodes
+//! A clock ticks only with more than two thirds of the votes. So a statement that the honest nodes
 //! hold misses at most one tick, however long hostile proposers leave it out.
 
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ impl HeldTicks {
         self.0.retain(|_, held| ledger.check_content(&held.transaction).is_ok());
         let released = self.0.extract_if(.., |window, held| {
             // Another number of validators shifts the rotation.
-            let validators = ledger.validators().len() as u64;
+            let validators = ledger.members().validators().len() as u64;
             if held.validators != validators {
                 held.validators = validators;
                 held.since = height;

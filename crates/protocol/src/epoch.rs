@@ -1,0 +1,185 @@
+//! The epoch: all of a federation's configuration that can change, in one value.
+
+use std::collections::BTreeSet;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use super::rules::require_range;
+use super::{
+    Amendment, ArithmeticId, DataSource, Economy, LearningRate, MAX_BATCHES, MAX_DATASET_PERCENT,
+    MAX_ROUND_STEPS, MAX_SOURCES, Member, Members, Rules, RulesError, Seat,
+};
+
+/// The configuration in force. Only an accepted [`Amendment`] replaces it.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Epoch {
+    /// The number of amendments so far.
+    pub number: u64,
+    /// The first round that follows it.
+    pub first_round: u64,
+    pub members: Members,
+    /// The share of the weight whose updates may be adversarial (f).
+    pub byzantine_fraction: ByzantineFraction,
+    /// How often the model has grown.
+    pub model_size: u8,
+    /// The peak learning rate, if it is not that of the genesis file.
+    pub lr: Option<LearningRate>,
+    /// The run ends when this many batches have counted.
+    pub total_batches: u64,
+    /// Inner steps of a round (H).
+    pub inner_steps: u64,
+    /// The base audit rate (p), in percent. 0: no audits and no pay.
+    pub audit_percent: u8,
+    /// The data mixture. Empty: the genesis dataset alone.
+    pub sources: Vec<DataSource>,
+    /// Rewards and fees.
+    pub economy: Economy,
+    /// The version of the ledger's rules.
+    pub version: u32,
+}
+
+impl Epoch {
+    /// The next epoch, with the fields that `amendment` names. What depends on the rest of the
+    /// ledger, such as rollbacks and reinstatements, is left to
+    /// [`Ledger::epoch_after`](super::Ledger::epoch_after).
+    pub(crate) fn amended(&self, amendment: &Amendment) -> Result<Self, RulesError> {
+        let mut next = self.clone();
+        next.number = self.number.saturating_add(1);
+        next.amend_members(amendment)?;
+        next.byzantine_fraction = amendment.byzantine_fraction.unwrap_or(self.byzantine_fraction);
+        next.model_size = amendment.model_size.unwrap_or(self.model_size);
+        next.lr = amendment.lr.or(self.lr);
+        next.total_batches = amendment.total_batches.unwrap_or(self.total_batches);
+        next.inner_steps = amendment.inner_steps.unwrap_or(self.inner_steps);
+        next.audit_percent = amendment.audit_percent.unwrap_or(self.audit_percent);
+        next.economy = amendment.economy.unwrap_or(self.economy);
+        next.version = amendment.version.unwrap_or(self.version);
+        if let Some(sources) = &amendment.sources {
+            require_range("the number of datasets", sources.len() as u64, 1..=MAX_SOURCES as u64)?;
+            next.sources.clone_from(sources);
+        }
+        let size = u64::from(self.model_size);
+        require_range("the model size", next.model_size.into(), size..=size + 1)?;
+        require_range("the rules version", next.version.into(), self.version.into()..=u64::MAX)?;
+        Ok(next)
+    }
+
+    fn amend_members(&mut self, amendment: &Amendment) -> Result<(), RulesError> {
+        let number = self.number;
+        for (seat, change) in &amendment.members {
+            let member = self.active_member(*seat)?;
+            member.grant = change.applied_to(member.grant);
+            if let Some(key) = change.key.filter(|key| *key != member.key) {
+                member.key = key;
+                member.key_epoch = number;
+            }
+            if member.is_removed() {
+                return Err(NO_GRANT);
+            }
+        }
+        for seat in &amendment.remove {
+            let member = self.active_member(*seat)?;
+            member.grant.votes = 0;
+            member.grant.batches = 0;
+        }
+        for (key, grant) in &amendment.join {
+            if grant.is_empty() {
+                return Err(NO_GRANT);
+            }
+            self.members.add(*key, *grant, number);
+        }
+        let new_keys = self.members.iter().filter(|member| member.key_epoch == number);
+        match new_keys.map(|member| member.key).find(|key| !key.is_valid_key()) {
+            Some(key) => Err(RulesError::NoKey(key)),
+            None => Ok(()),
+        }
+    }
+
+    /// A removal is final: otherwise an older proposal could undo it.
+    fn active_member(&mut self, seat: Seat) -> Result<&mut Member, RulesError> {
+        let member = self.members.get_mut(seat).filter(|member| !member.is_removed());
+        member.ok_or(RulesError::UnknownSeat(seat))
+    }
+
+    /// Checks that every value is in its range, and that the members' keys differ.
+    pub(crate) fn check(&self, rules: &Rules) -> Result<(), RulesError> {
+        let sizes = rules.growth.sizes.len().max(1) as u64;
+        let most_members = rules.max_members.into();
+        let third = ByzantineFraction::THIRD.0.into();
+        let dataset_percent = self.economy.dataset_percent.into();
+        require_range("the number of members", self.members.len() as u64, 1..=most_members)?;
+        require_range(
+            "byzantine_fraction in 3000ths",
+            self.byzantine_fraction.0.into(),
+            0..=third,
+        )?;
+        require_range("the model size", self.model_size.into(), 0..=sizes - 1)?;
+        require_range("total_batches", self.total_batches, 1..=u64::MAX)?;
+        require_range("inner_steps", self.inner_steps, 1..=MAX_ROUND_STEPS)?;
+        require_range("audit_percent", self.audit_percent.into(), 0..=100)?;
+        require_range("dataset_percent", dataset_percent, 0..=MAX_DATASET_PERCENT.into())?;
+        if self.members.total_votes() == 0 {
+            return Err(RulesError::Invalid("no member would have a vote; keep one validator"));
+        }
+        if self.lr.is_some_and(|lr| !lr.is_valid()) {
+            return Err(RulesError::Invalid("optim.lr must be from 1e-12 to 10"));
+        }
+        let bundles = BTreeSet::from_iter(self.sources.iter().map(|source| source.bundle.hash));
+        if bundles.len() < self.sources.len() || self.sources.iter().any(|it| it.weight == 0) {
+            return Err(RulesError::Invalid(
+                "a mixture has different datasets, with weights above 0",
+            ));
+        }
+        let mut keys = BTreeSet::new();
+        for Member { key, grant, .. } in self.members.iter() {
+            let last = ArithmeticId::COUNT as u64 - 1;
+            require_range("a grant of batches", grant.batches.into(), 0..=MAX_BATCHES.into())?;
+            require_range("the id of an arithmetic", grant.arithmetic.0.into(), 0..=last)?;
+            if !keys.insert(key) {
+                return Err(RulesError::MemberTwice(*key));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the ledger accepts this member's receipts: another trainer must be able to audit
+    /// them, unless there is no other trainer or nothing to audit.
+    pub fn is_auditable(&self, author: &Member) -> bool {
+        let mut others = self.members.iter().filter(|it| it.seat != author.seat && it.is_trainer());
+        self.audit_percent == 0
+            || author.grant.is_private
+            || others.clone().next().is_none()
+            || others.any(|other| other.grant.replays.contains(author.grant.arithmetic))
+    }
+}
+
+const NO_GRANT: RulesError =
+    RulesError::Invalid("a member needs votes or batches; to take both away, remove it");
+
+/// The share of the weight whose updates may be adversarial (f), in units of 1/3000.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
+pub struct ByzantineFraction(pub u16);
+
+impl ByzantineFraction {
+    /// Every update is trusted, and any one of them closes a round.
+    pub const ZERO: Self = Self(0);
+    /// The maximum, which consensus itself always tolerates.
+    pub const THIRD: Self = Self(1000);
+    /// The denominator.
+    pub const ONE: u16 = 3000;
+
+    /// f times `all`, rounded down.
+    pub fn times(self, all: u64) -> u64 {
+        (u128::from(all) * u128::from(self.0) / u128::from(Self::ONE)) as u64
+    }
+
+    /// Whether `weight` out of `all` is more than f, and so includes a correct trainer.
+    pub fn is_exceeded_by(self, weight: u64, all: u64) -> bool {
+        weight > self.times(all)
+    }
+
+    /// Whether updates with `weight` out of `all` close a round: more than 2f.
+    pub fn is_quorum(self, weight: u64, all: u64) -> bool {
+        u128::from(weight) * u128::from(Self::ONE) > 2 * u128::from(self.0) * u128::from(all)
+    }
+}

@@ -1,0 +1,150 @@
+//! Amendments: whether one is valid, and what accepting it does.
+
+use neuroshard_base::crypto::PeerId;
+
+use super::{Ledger, LedgerEvent, RestorePoint};
+use crate::{Amendment, ByzantineFraction, Epoch, Grant, Member, RulesError};
+
+/// An invitation proposes f = 1/3 from this many trainers on.
+const TRAINERS_FOR_A_THIRD: usize = 4;
+
+impl Ledger {
+    /// The epoch that would follow if `amendment` were accepted now.
+    ///
+    /// # Errors
+    /// If the amendment is invalid, or changes nothing.
+    pub fn epoch_after(&self, amendment: &Amendment) -> Result<Epoch, RulesError> {
+        let invalid = |why| Err(RulesError::Invalid(why));
+        let mut next = self.epoch.amended(amendment)?;
+        for seat in &amendment.reinstate {
+            if next.members.get(*seat).is_none_or(Member::is_removed) {
+                return Err(RulesError::UnknownSeat(*seat));
+            }
+            if !self.convictions.is_suspended(*seat) {
+                return invalid("the member to reinstate is not suspended");
+            }
+        }
+        let grows = next.model_size > self.epoch.model_size;
+        if grows && (amendment.rollback.is_some() || !self.has_work_left(&next)) {
+            return invalid("the model cannot grow in a rollback, or once the run has finished");
+        }
+        if amendment.rollback.is_some() {
+            let Some(point) = self.rollback_target(amendment) else {
+                return invalid(
+                    "there is no such restore point; `neuroshard node vote` lists them",
+                );
+            };
+            next.model_size = point.size;
+        }
+        next.check(&self.rules)?;
+        let is_same = Epoch { number: self.epoch.number, ..next.clone() } == self.epoch;
+        if is_same && amendment.reinstate.is_empty() && amendment.rollback.is_none() {
+            return invalid("the amendment changes nothing");
+        }
+        Ok(next)
+    }
+
+    /// The amendment that admits `key`. From the fourth trainer on it also sets f to a third,
+    /// unless the founders have chosen f.
+    pub fn invitation(&self, key: PeerId, grant: Grant) -> Amendment {
+        let trainers = self.members().iter().filter(|member| member.is_trainer()).count();
+        let raises_fraction = grant.batches > 0
+            && trainers + 1 >= TRAINERS_FOR_A_THIRD
+            && self.epoch.byzantine_fraction == ByzantineFraction::ZERO
+            && !self.rules.has_explicit_fraction;
+        Amendment {
+            join: [(key, grant)].into(),
+            byzantine_fraction: raises_fraction.then_some(ByzantineFraction::THIRD),
+            ..Amendment::default()
+        }
+    }
+
+    fn rollback_target(&self, amendment: &Amendment) -> Option<RestorePoint> {
+        self.restore_points().get(&amendment.rollback?).copied()
+    }
+
+    /// Drops the proposals that can no longer take effect, and the backings of members that have
+    /// lost their votes.
+    pub(super) fn drop_invalid_proposals(&mut self) {
+        let invalid = self.proposals.iter().filter(|it| self.epoch_after(&it.amendment).is_err());
+        for id in invalid.map(|proposal| proposal.amendment.id()).collect::<Vec<_>>() {
+            self.proposals.remove(&id);
+        }
+        self.proposals.retain_backings(|seat, amendment| {
+            self.epoch.members.get(seat).is_some_and(Member::is_validator)
+                || *amendment == Amendment::removal(seat)
+        });
+    }
+
+    /// Accepts an amendment that more than two thirds of the votes back, if there is one.
+    pub(super) fn accept_amendment(&mut self, events: &mut Vec<LedgerEvent>) -> bool {
+        let Some(amendment) = self.proposals.take_accepted(&self.epoch.members) else {
+            return false;
+        };
+        let Ok(next) = self.epoch_after(&amendment) else { return true };
+        let has_open_round =
+            !self.is_finished() || self.has_work_left(&next) || amendment.rollback.is_some();
+        let before = std::mem::replace(&mut self.epoch, next);
+        self.epoch.first_round = self.open_round().saturating_add(has_open_round.into());
+        events.push(LedgerEvent::Amended { id: amendment.id(), from: self.epoch.first_round });
+        self.follow_members(&before, &amendment, events);
+        if has_open_round {
+            self.end_epoch(&before, &amendment, events);
+        }
+        self.drop_invalid_proposals();
+        true
+    }
+
+    /// Updates the other parts after a change of members.
+    fn follow_members(
+        &mut self,
+        before: &Epoch,
+        amendment: &Amendment,
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        for member in self.epoch.members.iter() {
+            let Member { seat, key, .. } = *member;
+            let old_key = before.members.get(seat).map(|old| old.key);
+            self.deposits.follow(member, old_key, self.height);
+            if old_key != Some(key) {
+                self.trainers.note_key(seat, self.height);
+                self.proposals.note_key(seat, self.height);
+                self.convictions.note_key(seat, self.height);
+                events.push(match old_key {
+                    Some(old_key) => LedgerEvent::KeyReplaced { old_key, member: key },
+                    None => LedgerEvent::MemberJoined { seat, member: key },
+                });
+            }
+            if amendment.remove.contains(&seat) {
+                events.push(LedgerEvent::MemberRemoved { member: key });
+            }
+            if amendment.reinstate.contains(&seat) {
+                self.convictions.reinstate(seat);
+                events.push(LedgerEvent::Reinstated { member: key });
+            }
+        }
+    }
+
+    /// Ends the open round and all spans, so that nothing runs under two epochs. An amendment cannot
+    /// wait for a close: it may be what the round needs, as after a divergence or a lost quorum.
+    fn end_epoch(&mut self, before: &Epoch, amendment: &Amendment, events: &mut Vec<LedgerEvent>) {
+        let round = self.open_round();
+        let size = self.epoch.model_size;
+        self.pending = Default::default();
+        self.spans.end(&self.clocks, |_, _| true);
+        if size != before.model_size {
+            self.trainers.forget_speeds();
+        }
+        if let Some((to, point)) = amendment.rollback.zip(self.rollback_target(amendment)) {
+            self.rounds.roll_back(&self.rules, &self.epoch, point.snapshot, point.batches);
+            events.push(LedgerEvent::RolledBack { cancelled: round, to });
+        } else {
+            self.rounds.close_empty(&self.rules, &self.epoch);
+            events.push(LedgerEvent::RoundClosed { round });
+            events.extend(
+                (size > before.model_size).then_some(LedgerEvent::ModelGrown { round, size }),
+            );
+        }
+        self.note_finish(events);
+    }
+}

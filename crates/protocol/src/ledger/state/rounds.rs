@@ -1,0 +1,242 @@
+//! The rounds that the ledger knows: their plans, their outcomes, and the agreed snapshots.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::Hash;
+
+use crate::{
+    BlobRef, ClaimedRound, ClosedRound, DataShare, Epoch, Member, Members, RoundPlan, Rules,
+    SchedulePosition, Seat, SpanId,
+};
+
+/// A snapshot of the outer state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
+pub struct SnapshotRef {
+    /// Its file.
+    pub blob: BlobRef,
+    /// The hash of its outer state, as receipts name it.
+    pub state: Hash,
+}
+
+/// A closed round, the open one, or the one after it.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct RoundRecord {
+    pub plan: RoundPlan,
+    /// Its outcome, once it has closed.
+    pub closed: Option<ClosedRound>,
+    /// Whether a rollback has cancelled it. It then never closes, and no replay crosses it.
+    pub is_cancelled: bool,
+    /// Whether nodes write a snapshot of the outer state before it.
+    pub is_snapshot_due: bool,
+    /// That snapshot, once more than a third of the votes have named it.
+    pub snapshot: Option<SnapshotRef>,
+    /// The snapshot that each validator has named.
+    pub(crate) snapshot_votes: BTreeMap<Seat, SnapshotRef>,
+    /// The batches that had counted when it opened.
+    pub(crate) counted_before: u64,
+    /// The loader steps that earlier rounds have used.
+    first_batch: u64,
+    /// The loader steps of each of its inner steps: the weight of its epoch.
+    slots: u64,
+}
+
+/// Recent rounds, those that audits pin, the open one and the next.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Rounds {
+    records: BTreeMap<u64, RoundRecord>,
+    open: u64,
+    counted_batches: u64,
+}
+
+impl Rounds {
+    pub(crate) fn new(rules: &Rules) -> Self {
+        let mut rounds = Self { records: BTreeMap::new(), open: 0, counted_batches: 0 };
+        rounds.plan_epoch(rules, &rules.first_epoch);
+        rounds
+    }
+
+    /// The round that accepts updates. All earlier ones are closed or cancelled.
+    pub fn open(&self) -> u64 {
+        self.open
+    }
+
+    /// The batches that have counted toward the schedule.
+    pub fn counted_batches(&self) -> u64 {
+        self.counted_batches
+    }
+
+    pub fn get(&self, round: u64) -> Option<&RoundRecord> {
+        self.records.get(&round)
+    }
+
+    /// The known rounds, ascending.
+    pub fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &RoundRecord)> + Clone {
+        self.records.iter().map(|(round, record)| (*round, record))
+    }
+
+    /// The record of a closed round, while the ledger knows it.
+    pub fn closed(&self, round: u64) -> Option<&ClosedRound> {
+        self.get(round)?.closed.as_ref()
+    }
+
+    /// Whether a rollback has cancelled this round, as far as the ledger still knows.
+    pub fn is_cancelled(&self, round: u64) -> bool {
+        self.get(round).is_some_and(|record| record.is_cancelled)
+    }
+
+    /// Whether nodes write a snapshot of the outer state before this round.
+    pub fn is_snapshot_due(&self, round: u64) -> bool {
+        self.get(round).is_some_and(|record| record.is_snapshot_due)
+    }
+
+    pub fn agreed_snapshot(&self, round: u64) -> Option<SnapshotRef> {
+        self.get(round)?.snapshot
+    }
+
+    /// The newest agreed snapshot at or before a round. 0 stands for the initial state, which
+    /// everyone derives from the genesis file.
+    pub fn snapshot_before(&self, round: u64) -> u64 {
+        let mut earlier = self.records.range(..=round).rev();
+        earlier.find(|(_, record)| record.snapshot.is_some()).map_or(0, |(n, _)| *n)
+    }
+
+    /// The rounds that a replay of the rounds `first..end` needs.
+    pub fn replay_range(&self, first: u64, end: u64) -> Range<u64> {
+        self.snapshot_before(first)..end
+    }
+
+    /// A trainer's data in the open or the next round, both of which follow the current `members`.
+    pub fn data_share(&self, round: u64, members: &Members, member: &Member) -> Option<DataShare> {
+        let record = self.get(round).filter(|_| round >= self.open && member.is_trainer())?;
+        Some(DataShare {
+            slot: members.weight_where(|other| other.seat < member.seat),
+            batches: member.grant.batches,
+            slots: record.slots,
+            first: record.first_batch,
+        })
+    }
+
+    /// The rounds of a span up to `last`: what its author was assigned, and what it claims.
+    pub fn claimed_rounds(&self, span: &SpanId, last: u64) -> Option<Vec<ClaimedRound>> {
+        let claimed = |round| {
+            let closed = self.closed(round)?;
+            let update = closed.update_from(&span.author)?;
+            let plan = closed.plan.clone();
+            Some(ClaimedRound { plan, data: update.data, receipt: update.receipt.clone() })
+        };
+        (span.first..=last).map(claimed).collect()
+    }
+
+    pub(crate) fn get_mut(&mut self, round: u64) -> Option<&mut RoundRecord> {
+        self.records.get_mut(&round)
+    }
+
+    /// Closes the open round, in which `batches_per_step` have counted, and plans the one after the
+    /// next.
+    pub(crate) fn close(
+        &mut self,
+        rules: &Rules,
+        epoch: &Epoch,
+        closed: ClosedRound,
+        batches_per_step: u64,
+    ) {
+        let batches = batches_per_step.saturating_mul(closed.plan.steps);
+        self.records.entry(self.open).and_modify(|record| record.closed = Some(closed));
+        self.open = self.open.saturating_add(1);
+        self.counted_batches = self.counted_batches.saturating_add(batches);
+        self.records.entry(self.open).and_modify(|it| it.counted_before = self.counted_batches);
+        self.plan(rules, epoch, self.open.saturating_add(1), batches_per_step);
+    }
+
+    /// Closes the open round without updates, and plans the next two for the new `epoch`.
+    pub(crate) fn close_empty(&mut self, rules: &Rules, epoch: &Epoch) {
+        self.records.entry(self.open).and_modify(|record| {
+            let plan = record.plan.clone();
+            let grows = epoch.model_size > plan.size;
+            record.closed = Some(ClosedRound { plan, grows, byzantine_weight: 0, updates: vec![] });
+        });
+        self.open = self.open.saturating_add(1);
+        self.plan_epoch(rules, epoch);
+    }
+
+    /// Cancels the open round, and declares an old file the agreed snapshot before the next. The
+    /// schedule goes back to `batches`. The data does not, so batches that caused a spike are
+    /// skipped.
+    pub(crate) fn roll_back(
+        &mut self,
+        rules: &Rules,
+        epoch: &Epoch,
+        snapshot: SnapshotRef,
+        batches: u64,
+    ) {
+        self.records.entry(self.open).and_modify(|record| record.is_cancelled = true);
+        self.open = self.open.saturating_add(1);
+        self.counted_batches = batches;
+        self.plan_epoch(rules, epoch);
+        self.records.entry(self.open).and_modify(|record| record.snapshot = Some(snapshot));
+    }
+
+    /// Marks the snapshots that more than a third of the votes have now named. Returns their
+    /// rounds.
+    pub(crate) fn agree_on_snapshots(&mut self, members: &Members) -> Vec<u64> {
+        let mut agreed = Vec::new();
+        for (round, record) in self.records.iter_mut().filter(|(_, it)| it.snapshot.is_none()) {
+            let votes = &record.snapshot_votes;
+            record.snapshot = votes.values().copied().find(|snapshot| {
+                members.includes_honest(|member| votes.get(&member.seat) == Some(snapshot))
+            });
+            agreed.extend(record.snapshot.map(|_| *round));
+        }
+        agreed
+    }
+
+    /// Forgets the rounds before `start` that none of the `pinned` ranges contains.
+    pub(crate) fn prune(&mut self, start: u64, pinned: &[Range<u64>]) {
+        self.records.retain(|n, _| *n >= start || pinned.iter().any(|range| range.contains(n)));
+    }
+
+    /// Plans the open round and the next, expecting every member to train its whole grant.
+    fn plan_epoch(&mut self, rules: &Rules, epoch: &Epoch) {
+        for round in [self.open, self.open.saturating_add(1)] {
+            self.plan(rules, epoch, round, epoch.members.total_weight());
+        }
+    }
+
+    /// Fixes the parameters of a round, expecting `batches_per_step` in it and the one before.
+    fn plan(&mut self, rules: &Rules, epoch: &Epoch, round: u64, batches_per_step: u64) {
+        let before = round.checked_sub(1).and_then(|before| self.get(before));
+        let batches_before = match before.filter(|_| round > self.open) {
+            Some(RoundRecord { plan, .. }) => {
+                let estimate = batches_per_step.saturating_mul(plan.steps);
+                self.counted_batches.saturating_add(estimate).max(plan.schedule.batches_before)
+            }
+            None => self.counted_batches,
+        };
+        let total_batches = epoch.total_batches;
+        let lr = epoch.lr;
+        let plan = RoundPlan {
+            round,
+            first_step: before.map_or(0, |it| it.plan.first_step.saturating_add(it.plan.steps)),
+            steps: epoch.inner_steps,
+            size: epoch.model_size,
+            schedule: SchedulePosition { batches_before, batches_per_step, total_batches, lr },
+            sources: epoch.sources.clone(),
+        };
+        let record = RoundRecord {
+            plan,
+            closed: None,
+            is_cancelled: false,
+            is_snapshot_due: round > 0 && round.is_multiple_of(rules.snapshot_rounds),
+            snapshot: None,
+            snapshot_votes: BTreeMap::new(),
+            counted_before: self.counted_batches,
+            first_batch: before.map_or(0, |before| {
+                before.first_batch.saturating_add(before.slots.saturating_mul(before.plan.steps))
+            }),
+            slots: epoch.members.total_weight(),
+        };
+        self.records.insert(round, record);
+    }
+}

@@ -1,0 +1,115 @@
+//! Local policy: the amendments that a validator's node backs without its operator.
+//!
+//! None of this is part of the ledger's rules. Each wish is an amendment of its own, and all nodes
+//! rank them alike, so that their backings meet.
+
+use crate::economy::share;
+use crate::{
+    Amendment, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
+    RULES_VERSION, Seat,
+};
+
+/// What an operator allows its node to back. Whatever this says, a node backs requests to leave, a
+/// member's first reinstatement after a concession, and its removal after any other slashing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Policy {
+    /// Amendments that the operator has approved, such as its own invitations.
+    pub approved: Vec<Amendment>,
+    /// Whether it backs other validators' invitations with the default grant, which has no vote.
+    pub backs_invitations: bool,
+    /// Whether it backs a growth of the model once enough trainers report the capacity for it.
+    pub backs_growth: bool,
+}
+
+impl Policy {
+    /// The valid amendments that this policy backs now, most urgent first.
+    pub fn wanted(&self, ledger: &Ledger) -> Vec<Amendment> {
+        let members = ledger.members().iter();
+        let mut wanted = Vec::from_iter(members.clone().filter_map(|it| sanction(ledger, it.seat)));
+        let proposed = ledger.proposals().iter();
+        let leaving = proposed.clone().filter(|proposal| {
+            proposal.backers.iter().any(|seat| proposal.amendment == Amendment::removal(*seat))
+        });
+        wanted.extend(leaving.map(|proposal| proposal.amendment.clone()));
+        wanted.extend(self.approved.iter().cloned());
+        if self.backs_invitations {
+            let amendments = proposed.map(|proposal| &proposal.amendment);
+            wanted.extend(amendments.filter(|it| is_default_invitation(ledger, it)).cloned());
+        }
+        if self.backs_growth {
+            wanted.extend(growth(ledger));
+        }
+        wanted.retain(|amendment| {
+            amendment.version.is_none_or(|version| version <= RULES_VERSION)
+                && ledger.epoch_after(amendment).is_ok()
+        });
+        wanted
+    }
+
+    /// The validator's next `Back`. If it has no room for the most urgent amendment, it withdraws
+    /// from a less urgent one, but never from one that only its operator wants.
+    pub(super) fn next_backing(&self, ledger: &Ledger, seat: Seat) -> Option<Payload> {
+        let proposals = ledger.proposals();
+        let mut wanted = self.wanted(ledger).into_iter();
+        let first = wanted.find(|amendment| !proposals.is_backed_by(amendment, seat))?;
+        let height = ledger.next_height();
+        if proposals.backed_by(seat).count() < MAX_BACKINGS {
+            return Some(Payload::Back { amendment: Box::new(first), is_backed: true, height });
+        }
+        let last = wanted.rfind(|amendment| {
+            proposals.is_backed_by(amendment, seat) && *amendment != Amendment::removal(seat)
+        })?;
+        Some(Payload::Back { amendment: Box::new(last), is_backed: false, height })
+    }
+}
+
+/// A hardware fault can make anybody concede once. Any other slashing ends the membership.
+fn sanction(ledger: &Ledger, seat: Seat) -> Option<Amendment> {
+    let convictions = ledger.convictions();
+    match (convictions.suspended_for(seat)?, convictions.slashings(seat)) {
+        (Offence::Conceded, 1) => Some(Amendment::reinstatement(seat)),
+        _ => Some(Amendment::removal(seat)),
+    }
+}
+
+fn is_default_invitation(ledger: &Ledger, amendment: &Amendment) -> bool {
+    let grant = Grant::trainer(ledger.rules().arithmetic);
+    let was_slashed = |key| ledger.convictions().recent().iter().any(|it| it.member == key);
+    let key = amendment.join.keys().next().copied();
+    key.is_some_and(|key| !was_slashed(key) && *amendment == ledger.invitation(key, grant))
+}
+
+/// The growth to the next size, once enough trainers report that they have the memory for it and
+/// could train one batch per step in time. The epoch must have lasted long enough to measure that.
+fn growth(ledger: &Ledger) -> Option<Amendment> {
+    let rules = ledger.rules();
+    let epoch = ledger.epoch();
+    let size = epoch.model_size.checked_add(1)?;
+    let is_able = |member: &Member| {
+        let trainer = ledger.trainer(member.seat);
+        trainer.largest_size >= size
+            && rules.scale_work(trainer.requested_batches.into(), epoch.model_size, size) > 0
+    };
+    // An f that the founders have not chosen can still rise to a third.
+    let fraction = if rules.has_explicit_fraction {
+        epoch.byzantine_fraction
+    } else {
+        ByzantineFraction::THIRD
+    };
+    let able = epoch.members.weight_where(is_able);
+    let last_batches =
+        share(rules.growth.last_batches, epoch.total_batches, rules.first_epoch.total_batches);
+    let is_due = ledger.open_round().saturating_sub(epoch.first_round) >= rules.growth.rounds
+        && ledger.rounds().counted_batches() < last_batches
+        && allows_growth(fraction, able, epoch.members.total_weight());
+    is_due.then(|| Amendment { model_size: Some(size), ..Amendment::default() })
+}
+
+/// Whether `able` out of `all` weight is three quarters, and at least 2f + 1/3. Reports cannot be
+/// verified, so a quorum must remain without any coalition below a third (I4).
+fn allows_growth(fraction: ByzantineFraction, able: u64, all: u64) -> bool {
+    let one = u64::from(ByzantineFraction::ONE);
+    let third = u64::from(ByzantineFraction::THIRD.0);
+    let needed = (2 * u64::from(fraction.0) + third).max(one * 3 / 4);
+    able > 0 && able * one >= needed * all
+}
