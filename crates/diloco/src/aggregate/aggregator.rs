@@ -77,9 +77,9 @@ impl Aggregator {
     ) -> Result<AggregationStats, Error> {
         assert_eq!(out.len(), slab.range.len(), "elements of a slab");
         let inputs = sorted_by_peer(inputs)?;
-        let stakes: Vec<u64> = inputs.iter().map(|input| input.weight).collect();
-        let weights = Weights::new(&stakes, limits.byzantine_weight)?;
-        let config = if weights.faulty() == 0.0 { Config::plain_mean() } else { self.config };
+        let each: Vec<u64> = inputs.iter().map(|input| input.weight).collect();
+        let weights = Weights::new(&each, limits.byzantine_weight)?;
+        let config = self.config_for(&weights);
         let vectors: Vec<_> = inputs.iter().map(|input| input.update).collect();
         let blocks = slab.blocks.clone();
 
@@ -119,6 +119,18 @@ impl Aggregator {
             elements: out.len() as u64,
             capped_chunks: stats.capped_steps,
         })
+    }
+
+    /// The rule for updates with these weights.
+    fn config_for(&self, weights: &Weights) -> Config {
+        if weights.faulty() == 0.0 {
+            Config::plain_mean()
+        } else if weights.has_majority() {
+            // Every robust rule would return the heaviest update, and waste all others.
+            Config { clip: self.config.clip, ..Config::plain_mean() }
+        } else {
+            self.config
+        }
     }
 }
 

@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 use std::io::Read;
+use std::ops::Range;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{ClosedRound, Ledger, UpdateScale};
+use neuroshard_protocol::{ClosedRound, Ledger, Seat, UpdateScale};
 
 use super::{Clip, Config};
 use crate::codec::{self, Layout, UpdateReader};
@@ -88,8 +89,8 @@ pub struct DriftMonitor {
     is_enabled: bool,
     /// The first round that the sums do not include yet.
     next: u64,
-    /// The samples of the updates for that round, with their authors' seats.
-    pending: BTreeMap<UpdateKey, (u32, UpdateSample)>,
+    /// The samples of the updates for that round.
+    pending: BTreeMap<UpdateKey, UpdateSample>,
     /// `None` before the first update.
     sums: Option<MemberSums>,
 }
@@ -103,9 +104,9 @@ struct MemberSums {
     /// The `presence` of a member that has counted fully in every round since.
     rounds: f64,
     /// The seats that counted in the last round, and their weights, of which most is honest.
-    weights: Vec<(u32, u64)>,
+    weights: Vec<(Seat, u64)>,
     /// By seat, so that a new key does not start afresh.
-    members: BTreeMap<u32, MovingSum>,
+    members: BTreeMap<Seat, MovingSum>,
 }
 
 /// The moving sum of one member's scaled samples.
@@ -141,58 +142,49 @@ impl DriftMonitor {
         key: UpdateKey,
         sample: UpdateSample,
     ) -> UpdateScale {
-        // The author may replace its key as soon as the round has closed.
-        let Some(seat) = ledger.seat_of(&key.author).filter(|_| self.is_enabled) else {
-            return UpdateScale::FULL;
-        };
-        self.follow(ledger);
-        if key.round != self.next {
-            self.add(ledger, &key, seat, &sample);
+        if !self.is_enabled {
             return UpdateScale::FULL;
         }
+        self.follow(ledger);
+        if key.round != self.next {
+            self.add(ledger, &key, &sample);
+            return UpdateScale::FULL;
+        }
+        let Some(author) = ledger.members().by_key(&key.author) else { return UpdateScale::FULL };
         self.sums.take_if(|sums| sums.layout != sample.layout);
         let sums = self.sums.get_or_insert_with(|| MemberSums::new(sample.layout, key.round));
-        let scale = sums.scale(seat, &sample);
-        self.pending.insert(key, (seat, sample));
+        let scale = sums.scale(author.seat, &sample);
+        self.pending.insert(key, sample);
         UpdateScale((scale * f64::from(UpdateScale::FULL.0)).round() as u8)
     }
 
-    /// Accounts for the rounds that have closed since the last call.
+    /// Accounts for the rounds that have ended since the last call.
     fn follow(&mut self, ledger: &Ledger) {
         let open = ledger.open_round();
         if self.next >= open {
             return;
         }
-        // Otherwise the node has skipped history, and the sums are stale.
-        if ledger.closed(self.next).is_none() {
-            self.sums = None;
-            self.next = open;
+        let ended = std::mem::replace(&mut self.next, open)..open;
+        // If the node has skipped history, the sums are stale.
+        self.sums.take_if(|_| ended.clone().any(|round| ledger.rounds().get(round).is_none()));
+        if let Some(sums) = &mut self.sums {
+            trained_rounds(ledger, ended).for_each(|closed| sums.close(closed));
+            sums.members.retain(|seat, _| ledger.members().get(*seat).is_some());
         }
-        for round in std::mem::replace(&mut self.next, open)..open {
-            if let Some(sums) = &mut self.sums {
-                sums.close(ledger, ledger.closed(round));
-            }
-        }
-        for (key, (seat, sample)) in std::mem::take(&mut self.pending) {
-            self.add(ledger, &key, seat, &sample);
+        for (key, sample) in std::mem::take(&mut self.pending) {
+            self.add(ledger, &key, &sample);
         }
     }
 
     /// Adds an update of a closed round with its agreed scale, if it has counted.
-    fn add(
-        &mut self,
-        ledger: &Ledger,
-        key: &UpdateKey,
-        seat: u32,
-        sample: &UpdateSample,
-    ) -> Option<()> {
+    fn add(&mut self, ledger: &Ledger, key: &UpdateKey, sample: &UpdateSample) -> Option<()> {
         let round = key.round;
-        let accepted = ledger.closed(round)?.update_from(&key.author)?;
+        let accepted = ledger.rounds().closed(round)?.update_from(&key.author)?;
         let sums = self.sums.as_mut()?;
-        let sum = sums.members.entry(seat).or_default();
+        let sum = sums.members.entry(accepted.seat).or_default();
         let is_new = (sums.since.max(sum.next)..self.next).contains(&round);
         if is_new && sums.layout == sample.layout && UpdateKey::from_accepted(accepted) == *key {
-            let age = self.next - 1 - round;
+            let age = trained_rounds(ledger, round + 1..self.next).count();
             sum.add(sample, factor(accepted.scale) * libm::pow(DECAY, age as f64));
             sum.next = round + 1;
         }
@@ -205,10 +197,8 @@ impl MemberSums {
         Self { layout, since, rounds: 0.0, weights: Vec::new(), members: BTreeMap::new() }
     }
 
-    fn close(&mut self, ledger: &Ledger, closed: Option<&ClosedRound>) {
-        let counted = closed.into_iter().flat_map(ClosedRound::counted);
-        let seats = counted.filter_map(|it| Some((ledger.seat_of(&it.member)?, it.weight)));
-        self.weights = seats.collect();
+    fn close(&mut self, closed: &ClosedRound) {
+        self.weights = closed.updates.iter().map(|update| (update.seat, update.weight)).collect();
         self.rounds = DECAY * self.rounds + 1.0;
         for sum in self.members.values_mut() {
             sum.presence *= DECAY;
@@ -221,7 +211,7 @@ impl MemberSums {
 
     /// The largest scale, at most 1, with which a member's next sum is within the limit in every
     /// tensor. If there is none, the scale that comes closest.
-    fn scale(&self, seat: u32, sample: &UpdateSample) -> f64 {
+    fn scale(&self, seat: Seat, sample: &UpdateSample) -> f64 {
         let sums = self.members.get(&seat).into_iter().flat_map(|sum| &sum.tensors);
         let scales = sums.zip(&sample.tensors).enumerate().map(|(tensor, (sum, new))| {
             // The larger root of |DECAY sum + scale new|^2 = limit^2, where |new| = 1.
@@ -250,7 +240,7 @@ impl MemberSums {
     }
 
     /// The weighted median over the members of the last round, which lies between honest values.
-    fn median(&self, value: impl Fn(u32) -> f64) -> f64 {
+    fn median(&self, value: impl Fn(Seat) -> f64) -> f64 {
         let mut values: Vec<_> = self.weights.iter().map(|(seat, w)| (value(*seat), *w)).collect();
         values.sort_by(|a, b| a.0.total_cmp(&b.0));
         let all = values.iter().map(|it| u128::from(it.1)).sum::<u128>();
@@ -276,6 +266,13 @@ impl MovingSum {
             sum.error = if energy > 0.0 { dot(&squares, &squares).sqrt() / energy } else { 1.0 };
         }
     }
+}
+
+/// The `rounds` that have had updates. Empty and cancelled rounds must not age the sums, or every
+/// amendment would give an attacker more room.
+fn trained_rounds(ledger: &Ledger, rounds: Range<u64>) -> impl Iterator<Item = &ClosedRound> {
+    let closed = rounds.filter_map(|round| ledger.rounds().closed(round));
+    closed.filter(|closed| !closed.updates.is_empty())
 }
 
 /// A scale as a number from 0 to 1.

@@ -72,6 +72,11 @@ impl Weights {
         self.each.iter().all(|weight| *weight == 1)
     }
 
+    /// Whether one update has more than half of the weight.
+    pub fn has_majority(&self) -> bool {
+        self.each.iter().any(|weight| 2 * u128::from(*weight) > self.total)
+    }
+
     pub fn all(&self) -> Group {
         self.each().enumerate().collect()
     }
@@ -132,7 +137,7 @@ mod tests {
     fn the_byzantine_weight_is_never_lowered() {
         assert_eq!(weights(&[30; 3], 39), weights(&[1; 3], 1));
         assert_eq!(weights(&[25, 25, 24], 33).faulty(), 33.0);
-        // Of stakes 25, 25, 24 and 26, two are absent, and the attacker has most of the rest.
+        // Of weights 25, 25, 24 and 26, two are absent, and the attacker has most of the rest.
         let error = Error::NoQuorum { total: 51, byzantine: 33 };
         assert_eq!(Weights::new(&[25, 26], 33), Err(error));
         assert!(Weights::new(&[33, 33], 33).is_err() && Weights::new(&[33, 34], 33).is_ok());

@@ -56,7 +56,7 @@ impl Settings {
 
     /// The rates of the outer step of a closed round.
     pub fn round_rates(&self, closed: &ClosedRound) -> OuterRates {
-        let weights = closed.counted().map(|update| update.weight);
+        let weights = closed.updates.iter().map(|update| update.weight);
         self.rates(closed.plan.round, planned_rounds(&closed.plan), weights)
     }
 

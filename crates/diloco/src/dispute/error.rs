@@ -22,6 +22,9 @@ pub enum Error {
     /// A party's replay differs from the one behind its earlier moves.
     #[error("the replay contradicts this member's earlier moves; check this machine's memory")]
     Inconsistent,
+    /// The challenger's replay reproduces the answer that it should dispute.
+    #[error("the replay agrees with the author's answer")]
+    NoDifference,
     /// The caller has cancelled the computation.
     #[error("cancelled")]
     Cancelled,

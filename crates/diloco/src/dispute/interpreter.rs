@@ -232,8 +232,7 @@ impl Operands for Interpreter<'_> {
 }
 
 impl TraceProgram {
-    /// Replaces the output of the very last operation with the author's claim. This is the only way
-    /// to answer for a false receipt without being provably wrong at once.
+    /// Replaces the output of the very last operation with the author's claim, as a cheater would.
     pub fn substitute_claim(&self, id: OperationId, output: &mut Tensor) {
         if self.is_last_cell(id.stage, id.cell) {
             *output = encode_record(self.claim(), &self.format(Slot::Result));

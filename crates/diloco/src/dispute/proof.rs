@@ -98,7 +98,7 @@ impl FraudProof {
         }
         let ProofFile { genesis: text, transcript, witness } =
             borsh::from_slice(contents).map_err(|_| Error::Invalid("the file is malformed"))?;
-        let parsed = (text.len() <= MAX_GENESIS_BYTES).then(|| toml::from_str::<Genesis>(&text));
+        let parsed = (text.len() <= Genesis::MAX_BYTES).then(|| toml::from_str::<Genesis>(&text));
         let genesis = parsed.and_then(Result::ok).filter(|genesis| genesis.to_toml() == text);
         let genesis = genesis.ok_or(Error::Invalid("its genesis file is malformed"))?;
         Ok(Self { genesis, transcript, witness })
@@ -280,8 +280,7 @@ impl Operands for Judge<'_> {
 }
 
 /// The format and its version.
-const TAG: &[u8] = b"neuroshard fraud proof 3\n";
+const TAG: &[u8] = b"neuroshard fraud proof 4\n";
 const MAX_LAYERS: usize = 4096;
 /// Of all sizes through which a model can grow, together.
 const MAX_PARAMETERS: f64 = 4e12;
-const MAX_GENESIS_BYTES: usize = 1 << 20;

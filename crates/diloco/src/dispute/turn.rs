@@ -70,13 +70,14 @@ impl<'a> Turn<'a> {
     /// The move.
     ///
     /// # Errors
-    /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves.
+    /// [`Error::Inconsistent`] if the replay contradicts this party's earlier moves, and
+    /// [`Error::NoDifference`] if it shows that the challenge was wrong.
     pub fn play(self, genesis: &Genesis, replayed: Replayed<'_>) -> Result<NextMove, Error> {
         let kernels = if let Replayed::State(it) = &replayed { Some(it.kernels()) } else { None };
         let Self { transcript, program, disputed, answer } = self;
         let prove = |witness| {
             let proof = FraudProof::new(genesis, transcript, witness);
-            // A proof that does not hold would cost the bond.
+            // A proof that does not hold would get this member slashed.
             if let Some(kernels) = kernels {
                 proof.verify(kernels).map_err(|_| Error::Inconsistent)?;
             }
@@ -102,7 +103,7 @@ impl<'a> Turn<'a> {
                 .ok_or(Error::Inconsistent);
         };
         let first = own.iter().zip(answer).position(|(own, other)| own != other);
-        let selection = first.ok_or(Error::Inconsistent)?;
+        let selection = first.ok_or(Error::NoDifference)?;
         let next = disputed.select(program, answer, selection)?;
         let selection = selection as u32;
         match interpreter.filter(|_| next.is_leaf()) {

@@ -11,15 +11,7 @@ use neuroshard_train::train::{self, Numerics, Plan, PlanSections, Profile};
 
 use super::Genesis;
 
-/// Indexed by id. Receipts name these, so entries may only be appended.
-const ARITHMETICS: [(&str, Profile, TensorCore); ArithmeticId::COUNT] = [
-    ("bf16", Profile::Bf16, TensorCore::Hopper),
-    ("f32", Profile::F32, TensorCore::Hopper),
-    ("hopper", Profile::Tc, TensorCore::Hopper),
-    ("ampere", Profile::Tc, TensorCore::Ampere),
-    ("amx", Profile::Tc, TensorCore::Amx),
-];
-
+/// The id of the arithmetic that `numerics` describe.
 pub fn arithmetic_id(numerics: &Numerics) -> ArithmeticId {
     let found = all().find(|(_, other)| other.precision() == numerics.precision());
     found.map_or_else(ArithmeticId::default, |(id, _)| id)
@@ -27,13 +19,15 @@ pub fn arithmetic_id(numerics: &Numerics) -> ArithmeticId {
 
 /// The arithmetic with this id. `None` if this version does not know it.
 pub fn arithmetic_numerics(id: ArithmeticId) -> Option<Numerics> {
-    let &(_, profile, tensor_core) = ARITHMETICS.get(usize::from(id.0))?;
+    let (profile, tensor_core) = match id.name() {
+        "bf16" => (Profile::Bf16, TensorCore::Hopper),
+        "f32" => (Profile::F32, TensorCore::Hopper),
+        "hopper" => (Profile::Tc, TensorCore::Hopper),
+        "ampere" => (Profile::Tc, TensorCore::Ampere),
+        "amx" => (Profile::Tc, TensorCore::Amx),
+        _ => return None,
+    };
     Some(Numerics { profile, tensor_core })
-}
-
-/// Its display name: `bf16`, `f32`, `hopper`, `ampere`, `amx` or `unknown`.
-pub fn arithmetic_name(id: ArithmeticId) -> &'static str {
-    ARITHMETICS.get(usize::from(id.0)).map_or("unknown", |(name, ..)| name)
 }
 
 /// The arithmetics that a device can replay. A CPU emulates every tensor core, whereas a GPU has
@@ -85,6 +79,7 @@ mod tests {
                 assert_eq!(found.precision(), numerics.precision());
             }
         }
+        assert_eq!(all().count(), ArithmeticId::COUNT);
         assert_eq!(arithmetic_numerics(ArithmeticId(31)), None);
     }
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use neuroshard_data::{Corpus, DataError, Dataset, Manifest, SETTINGS_FILES, TOKENIZER_CONFIG};
-use neuroshard_protocol::DataSource;
+use neuroshard_protocol::{DataSource, Seat};
 
 use super::Genesis;
 
@@ -11,8 +11,7 @@ impl Genesis {
     /// The genesis dataset as a part of a mixture. It counts as the first founder's.
     pub fn data_source(&self) -> Option<DataSource> {
         let bundle = self.federation.data_bundle?;
-        let contributor = self.members.first()?.key;
-        Some(DataSource { bundle, weight: 1, contributor })
+        Some(DataSource { bundle, weight: 1, contributor: Seat(0) })
     }
 
     /// Checks every byte of a dataset, and that no trainer can fail on it. A contributed dataset

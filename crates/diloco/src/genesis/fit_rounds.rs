@@ -61,18 +61,13 @@ fn timing(
              (docs/reference/cost-model.md)"
         );
     }
-    let mut settings = vec![
+    let span_steps = times.span_steps(genesis).max(federation.span_steps);
+    Ok(vec![
         format!("federation.snapshot_rounds={rounds}"),
         format!("federation.slowest_round_s={round_s}"),
-    ];
-    if genesis.max_growths() == 0 {
-        let span_steps = times.span_steps(genesis).max(federation.span_steps);
-        settings.extend([
-            format!("outer.overlap_steps={}", times.overlap_steps(genesis)),
-            format!("federation.span_steps={span_steps}"),
-        ]);
-    }
-    Ok(settings)
+        format!("outer.overlap_steps={}", times.overlap_steps(genesis)),
+        format!("federation.span_steps={span_steps}"),
+    ])
 }
 
 /// Above this round length, halving it with one bit per weight gains more than the coarser updates

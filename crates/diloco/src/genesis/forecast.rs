@@ -20,6 +20,7 @@ const BYTES_PER_MEMBER: u64 = 2_000_000;
 /// The typical sizes of what a member transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct TrafficForecast {
+    /// The members that train, and so send updates.
     pub members: u64,
     /// One member's update.
     pub update_bytes: u64,
@@ -33,7 +34,7 @@ impl TrafficForecast {
         let outer = genesis.outer_settings()?;
         let parameters = genesis.model.dims()?.parameters();
         Ok(Self {
-            members: genesis.members.len() as u64,
+            members: genesis.trainers() as u64,
             update_bytes: update_bytes(genesis.codec.codec().as_ref(), parameters),
             snapshot_bytes: parameters.saturating_mul(if outer.has_momentum() { 8 } else { 4 }),
         })

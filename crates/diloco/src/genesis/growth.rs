@@ -85,16 +85,6 @@ impl Genesis {
             &format!("at most {} are possible", MAX_MODEL_SIZES - 1),
         );
         check(
-            self.max_batches() > 1,
-            "members prove their capacity for a larger model by training on several batches per \
-             step; set federation.round_s, the target round time",
-        );
-        check(
-            self.outer.overlap_steps == 0,
-            "a model can grow only if its outer step comes at the end of a round; leave out \
-             outer.overlap_steps",
-        );
-        check(
             self.rounds_before_decay() > 0,
             "new layers would learn little while the learning rate falls; set optim.schedule = \
              \"wsd\" or \"constant\"",

@@ -5,23 +5,26 @@ mod datasets;
 mod fit_rounds;
 mod forecast;
 mod growth;
-mod private;
+mod members;
 mod round_times;
 mod rules;
 mod update_format;
 mod validate;
 
-pub use arithmetic::{arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics};
+use std::collections::BTreeMap;
+
+pub use arithmetic::{arithmetic_id, arithmetic_numerics, replayable_arithmetics};
 pub use fit_rounds::{MIN_ROUNDS, fit_rounds};
 pub use forecast::{NodeFootprint, TrafficForecast};
-use neuroshard_base::address::NodeAddress;
+pub use members::GenesisMember;
 use neuroshard_base::crypto::{Domain, Hash, PeerId};
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data as data;
-use neuroshard_protocol::{BlobRef, Economy};
+use neuroshard_protocol::{Amount, BlobRef, Economy};
 use neuroshard_train::train::Plan;
 use neuroshard_train::{checkpoint, model, optim, parallel, train};
 pub use round_times::RoundTimes;
+pub(crate) use rules::initial_fraction;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 pub use update_format::UpdateFormat;
@@ -59,6 +62,9 @@ pub struct Genesis {
     pub economy: Economy,
     /// The first members.
     pub members: Vec<GenesisMember>,
+    /// The initial accounts of a federation that continues another.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub balances: BTreeMap<PeerId, Amount>,
 }
 
 /// `[federation]`: name and rules.
@@ -90,18 +96,14 @@ pub struct FederationConfig {
     #[schemars(with = "Option<serde_json::Map<String, serde_json::Value>>")]
     pub model_files: Option<BlobRef>,
     /// The run ends when this many tokens have counted, from all members together. Default: what
-    /// the founders read in `train.steps` steps of one batch each.
+    /// the founders read in `train.steps` steps with their granted batches.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tokens: Option<f64>,
-    /// The share of all stake (f) whose updates may be adversarial, from 0 to 0.3333. A round waits
-    /// for updates from more than 2f of the stake; with 0, one member alone advances the model.
-    /// Default: a third once there are four validators, and 0 until then.
+    /// The share of all granted batches (f) whose updates may be adversarial, from 0 to 0.3333. A
+    /// round waits for updates from more than 2f of them; with 0, one member alone advances the
+    /// model. Default: a third from the fourth trainer on, and 0 until then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub byzantine_fraction: Option<f64>,
-    /// Who may join later.
-    pub admission: Admission,
-    /// The stake that members get when they join later, in NEURO.
-    pub invited_stake: u64,
     /// Maximum number of members, up to 256.
     pub max_members: u32,
     /// Inner steps after which a trainer restarts from the outer weights with zero optimizer state,
@@ -120,47 +122,28 @@ pub struct FederationConfig {
     /// nodes rely on `round_s` and on their own measurements.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub slowest_round_s: Option<u64>,
-    /// How many seconds the trainers should compute in a round. A fast member then reads up to 4096
-    /// batches of `train.batch_sequences` sequences in every inner step, as many as fit this time.
-    /// Default: all members read one batch.
+    /// How many seconds the trainers should compute in a round. One that is too slow for its
+    /// granted batches trains fewer, and every trainer reports how many would fit this time.
+    /// Default: all members train their whole grant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub round_s: Option<u64>,
     /// How often the model may grow, each time to about a third more (docs/how-to/grow-a-model.md).
-    /// It does when enough members (all, if `byzantine_fraction` is a third) have shown that they
-    /// can train the larger one in the time of a round. Needs `round_s`. Default: never.
+    /// Each growth is an amendment. With `round_s`, nodes can back it automatically once enough
+    /// trainers report that they could train the larger model in that time. Default: never.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_growths: Option<u8>,
-    /// The number of consecutive rounds that must show this. Default: 16.
+    /// The rounds since the last amendment after which nodes may back a growth automatically.
+    /// Default: 16.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub growth_rounds: Option<u64>,
-    /// Percentage of all spans that other members draw at random and replay. Fraud
-    /// is slashed. 0: no audits and no rewards.
+    /// The base audit rate: the percentage of spans that other members draw at random and replay.
+    /// Members with a small deposit are audited more often. 0: no audits and no rewards.
     pub audit_percent: u8,
     /// Seconds after the end of a span in which nodes post their draws. A span that nobody has
     /// drawn is then paid.
     pub draw_window_s: u64,
     /// Seconds that an auditor has for its replay, including its wait in a batch queue.
     pub audit_window_s: u64,
-    /// Whether updates count, unpaid, if no other member can replay their author's arithmetic.
-    pub allow_unaudited: bool,
-}
-
-/// Who may join a federation later.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum Admission {
-    /// Nobody.
-    Closed,
-    /// Invitees whom other members approve with `neuroshard node accept`. Together these members
-    /// need more than a third of the stake.
-    #[default]
-    Confirmed,
-    /// Anyone whom a member invites; the other nodes approve automatically. Only for members that
-    /// trust each other, because each can mount a Sybil attack.
-    Automatic,
-    /// Anyone, without an invitation: a newcomer earns its stake by useful work, and cannot vote
-    /// until then. Invitations work as with `confirmed`.
-    Open,
 }
 
 impl Default for FederationConfig {
@@ -174,8 +157,6 @@ impl Default for FederationConfig {
             model_files: None,
             tokens: None,
             byzantine_fraction: None,
-            admission: Admission::default(),
-            invited_stake: 1,
             max_members: 64,
             span_steps: 400,
             snapshot_rounds: 6,
@@ -187,68 +168,20 @@ impl Default for FederationConfig {
             audit_percent: 2,
             draw_window_s: 60,
             audit_window_s: 3 * 86_400,
-            allow_unaudited: false,
         }
     }
 }
-
-/// `[[members]]`: a first member.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct GenesisMember {
-    /// The name in dashboards and logs.
-    pub name: String,
-    /// The public key of its node: 64 hexadecimal digits, as `neuroshard node key` prints them.
-    #[schemars(with = "String")]
-    pub key: PeerId,
-    /// Its stake, in NEURO. All decisions count stake, and the updates of members with more stake
-    /// weigh more.
-    pub stake: u64,
-    /// Where its node can be reached: `HOST:PORT` with a host name or an IP address, and
-    /// `tcp://HOST:PORT` if it runs a relay there.
-    pub addresses: Vec<String>,
-    /// Whether it trains on text of its own, which it does not share. With `[privacy]`, its updates
-    /// are differentially private (docs/how-to/differential-privacy.md). Default: `false`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub private: bool,
-    /// The names of those members that may have the text of a private member. Only they check its
-    /// work. Default: none.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub auditors: Vec<String>,
-}
-
-impl GenesisMember {
-    /// Its addresses. In a valid genesis file, all of them parse.
-    pub fn parsed_addresses(&self) -> Vec<NodeAddress> {
-        self.addresses.iter().filter_map(|text| text.parse().ok()).collect()
-    }
-}
-
-impl Default for GenesisMember {
-    fn default() -> Self {
-        Self {
-            name: "member".into(),
-            key: NO_KEY,
-            stake: 1,
-            addresses: Vec::new(),
-            private: false,
-            auditors: Vec::new(),
-        }
-    }
-}
-
-/// A placeholder for which no signature is valid.
-const NO_KEY: PeerId = PeerId([0; 32]);
 
 impl Genesis {
+    /// The maximum size of its text, in bytes. Every fraud proof contains it.
+    pub(crate) const MAX_BYTES: usize = 1 << 20;
+
     /// The federation's identity: a hash of the file without names and addresses, which may change.
     pub fn hash(&self) -> Hash {
         let mut genesis = self.without_locations();
         genesis.federation.name = String::new();
         for member in &mut genesis.members {
             member.name = String::new();
-            let keys = member.auditors.iter().filter_map(|name| self.key_of(name));
-            member.auditors = keys.map(|key| key.to_string()).collect();
         }
         let text = format!("{}\n{}", checkpoint::ARITHMETIC, genesis.to_toml());
         Hash::digest(Domain::Genesis, text.as_bytes())
@@ -292,12 +225,6 @@ impl Genesis {
         Plan::new(&self.parts(&run), dataset)
     }
 
-    /// A founder's name, or the first digits of any other key.
-    pub fn member_name(&self, key: &PeerId) -> String {
-        let founder = self.members.iter().find(|member| member.key == *key);
-        founder.map_or_else(|| format!("{:.8}", key.to_string()), |member| member.name.clone())
-    }
-
     /// Tokens in a batch. A member reads one or more of them in an inner step.
     pub fn tokens_per_batch(&self) -> u64 {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
@@ -330,13 +257,6 @@ mod tests {
     }
 
     #[test]
-    fn members_are_named_briefly() {
-        let genesis = genesis();
-        assert_eq!(genesis.member_name(&genesis.members[0].key), genesis.members[0].name);
-        assert_eq!(genesis.member_name(&PeerId([0xab; 32])), "abababab");
-    }
-
-    #[test]
     fn only_names_and_addresses_may_change() {
         let first = genesis();
         let mut moved = genesis();
@@ -347,7 +267,12 @@ mod tests {
         other.outer.inner_steps += 1;
         assert_ne!(first.hash(), other.hash());
         other = genesis();
-        other.members[2].stake = 2;
+        other.members[2].votes = 2;
         assert_ne!(first.hash(), other.hash());
+        other = genesis();
+        other.balances.insert(PeerId::from_index(1), Amount(1));
+        assert_ne!(first.hash(), other.hash());
+        assert_eq!(toml::from_str(&other.to_toml()), Ok(other));
+        assert!(!first.to_toml().contains("balances"));
     }
 }

@@ -1,52 +1,53 @@
 //! Derives the ledger's rules from a genesis file.
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::{
-    ATOMS_PER_NEURO, ByzantineFraction, MAX_BATCHES, MAX_REPLAY_FACTOR, Member, Quorum, Rules,
-};
+use neuroshard_protocol::{ByzantineFraction, Epoch, Rules};
 
-use super::{Admission, Genesis, GenesisMember};
+use super::Genesis;
 
 impl Genesis {
     /// The ledger's rules. `outer_state` is the hash of the initial outer state, and
     /// `max_update_bytes` the largest update for each model size.
     pub fn rules(&self, outer_state: Hash, max_update_bytes: &[u64]) -> Rules {
         let federation = &self.federation;
-        let atoms = |stake: u64| stake.saturating_mul(ATOMS_PER_NEURO);
-        let member = |member: &GenesisMember| Member { id: member.key, stake: atoms(member.stake) };
         let round_s = federation.slowest_round_s.max(federation.round_s).unwrap_or(0);
         Rules {
             federation: self.hash(),
-            members: self.members.iter().map(member).collect(),
-            private_members: self.private_members(),
+            first_epoch: self.first_epoch(),
+            balances: self.balances.iter().map(|(key, amount)| (*key, amount.0)).collect(),
             outer_state,
-            inner_steps: self.outer.inner_steps,
             batch_tokens: self.tokens_per_batch(),
-            total_batches: self.total_batches(),
-            lr: None,
             data: self.data_source(),
-            sources: Vec::new(),
             max_rounds: self.max_rounds(),
             span_rounds: self.span_rounds(),
             snapshot_rounds: federation.snapshot_rounds,
             restore_points: federation.restore_points,
-            byzantine_fraction: self.fixed_byzantine_fraction(),
-            max_batches: self.max_batches(),
-            replay_factor: self.replay_factor(),
+            has_explicit_fraction: federation.byzantine_fraction.is_some(),
             round_ms: round_s.saturating_mul(1000),
             max_update_bytes: max_update_bytes.first().copied().unwrap_or(0),
             growth: self.growth_rules(max_update_bytes),
-            invited_stake: (federation.admission != Admission::Closed)
-                .then_some(atoms(federation.invited_stake)),
-            is_open: federation.admission == Admission::Open,
             max_members: federation.max_members,
-            audit_percent: federation.audit_percent,
             arithmetic: self.arithmetic(),
-            allows_unaudited: federation.allow_unaudited,
             draw_window_s: federation.draw_window_s,
             audit_window_s: federation.audit_window_s,
-            quorum: Quorum::TwoThirds,
+        }
+    }
+
+    /// The founders, and the initial values of the settings that amendments can change.
+    pub fn first_epoch(&self) -> Epoch {
+        Epoch {
+            number: 0,
+            first_round: 0,
+            members: self.founders(),
+            byzantine_fraction: self.byzantine_fraction(),
+            model_size: 0,
+            lr: None,
+            total_batches: self.total_batches(),
+            inner_steps: self.outer.inner_steps,
+            audit_percent: self.federation.audit_percent,
+            sources: Vec::new(),
             economy: self.economy,
+            version: FIRST_RULES_VERSION,
         }
     }
 
@@ -54,7 +55,7 @@ impl Genesis {
     pub fn total_batches(&self) -> u64 {
         match self.federation.tokens {
             Some(tokens) => (tokens / self.tokens_per_batch().max(1) as f64).ceil() as u64,
-            None => self.train.steps.saturating_mul(self.members.len() as u64),
+            None => self.train.steps.saturating_mul(self.total_weight()),
         }
     }
 
@@ -62,20 +63,16 @@ impl Genesis {
     /// others do not form a quorum, so must the run, or a missed round would leave it waiting
     /// forever.
     fn max_rounds(&self) -> Option<u64> {
-        let stake = |members: &mut dyn Iterator<Item = &GenesisMember>| {
-            members.map(|member| member.stake).fold(0, u64::saturating_add)
-        };
-        let all = stake(&mut self.members.iter());
-        let public = stake(&mut self.members.iter().filter(|member| !member.private));
+        let public = self.founders().weight_where(|member| !member.grant.is_private);
+        let has_public_quorum = self.byzantine_fraction().is_quorum(public, self.total_weight());
         let rounds = self.train.steps.div_ceil(self.outer.inner_steps.max(1));
-        (self.privacy.is_on() && !self.byzantine_fraction().is_quorum(public, all))
-            .then_some(rounds)
+        (self.privacy.is_on() && !has_public_quorum).then_some(rounds)
     }
 
-    /// The rounds of the run if every founder reads one batch in every step. Absent members make it
-    /// longer, and fast or new members shorter.
+    /// The rounds of the run if every founder trains its whole grant. Absent or slow members make
+    /// it longer, and new members shorter.
     pub fn rounds(&self) -> u64 {
-        let per_round = self.outer.inner_steps.saturating_mul(self.members.len() as u64);
+        let per_round = self.outer.inner_steps.saturating_mul(self.total_weight());
         self.total_batches().div_ceil(per_round.max(1))
     }
 
@@ -84,53 +81,42 @@ impl Genesis {
         self.federation.span_steps.div_ceil(self.outer.inner_steps.max(1))
     }
 
-    /// The maximum number of batches that a member may read in an inner step.
-    pub fn max_batches(&self) -> u16 {
-        match self.federation.round_s {
-            None | Some(0) => 1,
-            Some(_) => MAX_BATCHES,
-        }
-    }
-
-    /// The percentage of all work that is audited.
+    /// The base audit rate at the start of the run, in percent.
     pub fn audit_percent(&self) -> u8 {
         self.federation.audit_percent
     }
 
     /// f at the start of the run.
     pub fn byzantine_fraction(&self) -> ByzantineFraction {
-        let validators = self.members.iter().filter(|member| member.stake > 0).count();
-        let default =
-            if validators >= 4 { ByzantineFraction::THIRD } else { ByzantineFraction::ZERO };
-        self.fixed_byzantine_fraction().unwrap_or(default)
+        initial_fraction(self.federation.byzantine_fraction, self.trainers())
     }
 
     /// Whether f is above 0, or will be once more members have joined.
     pub(super) fn may_distrust_updates(&self) -> bool {
-        let may_grow =
-            self.federation.admission != Admission::Closed && self.federation.max_members >= 4;
-        self.byzantine_fraction() > ByzantineFraction::ZERO
-            || (self.federation.byzantine_fraction.is_none() && may_grow)
-    }
-
-    fn fixed_byzantine_fraction(&self) -> Option<ByzantineFraction> {
-        let units = |fraction: f64| (fraction * f64::from(ByzantineFraction::ONE)).round() as u16;
-        self.federation.byzantine_fraction.map(|fraction| ByzantineFraction(units(fraction)))
-    }
-
-    /// How many times its own span a member can replay in a quarter of the audit window. It may
-    /// have two draws open, and must also wait in its batch queue.
-    fn replay_factor(&self) -> u16 {
-        let span_s = self.federation.round_s.unwrap_or(0).saturating_mul(self.span_rounds());
-        let factor = self.federation.audit_window_s / 4 / span_s.max(1);
-        let most = if self.may_distrust_updates() { MAX_REPLAY_FACTOR } else { MAX_BATCHES };
-        factor.clamp(1, most.into()) as u16
+        let federation = &self.federation;
+        let most_trainers = self.trainers().max(federation.max_members as usize);
+        initial_fraction(federation.byzantine_fraction, most_trainers) > ByzantineFraction::ZERO
     }
 }
 
+/// f for a new federation with this many trainers, unless its founders have `chosen` one.
+pub(crate) fn initial_fraction(chosen: Option<f64>, trainers: usize) -> ByzantineFraction {
+    match chosen {
+        Some(f) => ByzantineFraction((f * f64::from(ByzantineFraction::ONE)).round() as u16),
+        None if trainers >= 4 => ByzantineFraction::THIRD,
+        None => ByzantineFraction::ZERO,
+    }
+}
+
+/// Not the newest version: programs of all versions must derive the same ledger from one file.
+const FIRST_RULES_VERSION: u32 = 1;
+
 #[cfg(test)]
 mod tests {
+    use neuroshard_base::crypto::PeerId;
+
     use super::*;
+    use crate::genesis::GenesisMember;
     use crate::genesis::tests::genesis;
 
     #[test]
@@ -141,8 +127,8 @@ mod tests {
         let rules = |genesis: &Genesis| genesis.rules(Hash([0; 32]), &[0]);
         let first = rules(&genesis);
         assert_eq!((first.span_rounds, first.snapshot_rounds), (14, 6));
-        assert_eq!((first.total_batches, genesis.rounds()), (900, 10));
-        assert_eq!((first.max_batches, first.round_ms, first.max_rounds), (1, 0, None));
+        assert_eq!((first.first_epoch.total_batches, genesis.rounds()), (900, 10));
+        assert_eq!((first.round_ms, first.max_rounds), (0, None));
         let mut private = genesis.clone();
         for member in &mut private.members {
             member.private = true;
@@ -155,12 +141,25 @@ mod tests {
         genesis.federation.round_s = Some(60);
         genesis.federation.slowest_round_s = Some(90);
         let paced = rules(&genesis);
-        assert_eq!((paced.total_batches, genesis.rounds()), (91, 2));
-        assert_eq!((paced.round_ms, paced.replay_factor), (90_000, MAX_REPLAY_FACTOR));
-        // A quarter of three days, in spans of 14 minutes.
-        genesis.federation.byzantine_fraction = Some(0.0);
-        assert_eq!(rules(&genesis).replay_factor, 77);
-        genesis.federation.byzantine_fraction = Some(0.3333);
-        assert_eq!(rules(&genesis).byzantine_fraction, Some(ByzantineFraction::THIRD));
+        assert_eq!((paced.first_epoch.total_batches, genesis.rounds()), (91, 2));
+        assert_eq!(paced.round_ms, 90_000);
+    }
+
+    #[test]
+    fn the_defaults_follow_the_founders_batches() {
+        let mut genesis = genesis();
+        let key = PeerId::from_index(4);
+        genesis.members.push(GenesisMember { key, batches: 0, ..GenesisMember::default() });
+        let rules = |genesis: &Genesis| genesis.rules(Hash([0; 32]), &[0]);
+        assert_eq!(rules(&genesis).first_epoch.byzantine_fraction, ByzantineFraction::ZERO);
+        genesis.members[3].batches = 5;
+        let four = rules(&genesis);
+        assert_eq!(four.first_epoch.byzantine_fraction, ByzantineFraction::THIRD);
+        assert_eq!(four.first_epoch.total_batches, 8 * genesis.train.steps);
+        assert_eq!(genesis.rounds(), genesis.train.steps / genesis.outer.inner_steps);
+        assert!(!four.has_explicit_fraction);
+        genesis.federation.byzantine_fraction = Some(0.1);
+        assert_eq!(rules(&genesis).first_epoch.byzantine_fraction, ByzantineFraction(300));
+        assert!(rules(&genesis).has_explicit_fraction);
     }
 }

@@ -1,17 +1,14 @@
 //! Validation of a genesis file.
 
-use std::collections::BTreeSet;
-
-use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_protocol::{ATOMS_PER_NEURO, Amount, Economy, MAX_SPAN_ROUNDS, MAX_STAKE};
+use neuroshard_protocol::MAX_SPAN_ROUNDS;
 
-use super::{Genesis, GenesisMember, NO_KEY};
+use super::{Genesis, is_plain_name};
 use crate::aggregate::{Clip, MAX_PEERS};
-use crate::genesis::is_plain_name;
 
 impl Genesis {
+    /// Checks every setting, and reports all errors at once.
     pub fn validate(&self) -> Result<(), ValidationErrors> {
         let mut errors = ValidationErrors::new();
         errors.merge(self.plan(Hash([0; 32])));
@@ -25,23 +22,19 @@ impl Genesis {
             errors.push("train.steps", reason);
         }
         errors.merge(self.validate_growth());
-        errors.merge(self.validate_privacy());
-        let rounds = self.validate_rounds();
-        let are_rounds_valid = rounds.is_ok();
-        errors.merge(rounds);
-        self.validate_robustness(&mut errors);
-        if let Some(reason) = self.excessive_pay() {
-            errors.push("economy.round_pay", reason);
-        }
-        if self.members.is_empty() {
-            errors.push("members", "a federation needs at least one [[members]] table");
-        } else if let Some(reason) = self.stake_overflow() {
-            errors.push("members.stake", reason);
-        } else if are_rounds_valid
+        errors.merge(self.privacy.validate(&self.train.without_losses()));
+        let are_rounds_valid = errors.merge(self.validate_rounds()).is_some();
+        let are_members_valid = errors.merge(self.validate_members()).is_some();
+        if are_rounds_valid
+            && are_members_valid
             && let Err(error) = self.rules(Hash([0; 32]), &vec![0; 1 + self.max_growths()]).check()
         {
             errors.push("federation", error);
         }
+        let reason = "\"none\" lets one member move the model arbitrarily; leave it out, or set \
+            federation.byzantine_fraction = 0 to trust every update";
+        let is_unbounded = self.aggregate.clip == Clip::None && self.may_distrust_updates();
+        errors.require(!is_unbounded, "aggregate.clip", reason);
         let most = self.federation.max_members;
         let reason = format!("{most} is above {MAX_PEERS}, the most updates that are aggregated");
         errors.require(most as usize <= MAX_PEERS, "federation.max_members", reason);
@@ -52,7 +45,8 @@ impl Genesis {
         errors.require(self.data.mixture.is_empty(), "data.mixture", reason);
         let reason = "members do not share these directories; use `neuroshard eval --data`";
         errors.require(self.data.validation.is_empty(), "data.validation", reason);
-        self.validate_members(&mut errors);
+        let reason = "the file exceeds the 1 MiB that a fraud proof can carry; drop small balances";
+        errors.require(self.to_toml().len() <= Self::MAX_BYTES, "balances", reason);
         errors.into_result()
     }
 
@@ -80,100 +74,30 @@ impl Genesis {
         }
         errors.into_result()
     }
-
-    /// Refuses settings under which the aggregation rule could not bound a Byzantine member.
-    fn validate_robustness(&self, errors: &mut ValidationErrors) {
-        let trusting = "set federation.byzantine_fraction = 0 to trust every update";
-        if self.aggregate.clip == Clip::None && self.may_distrust_updates() {
-            let reason = format!(
-                "\"none\" lets one member move the model arbitrarily; leave it out, or {trusting}"
-            );
-            errors.push("aggregate.clip", reason);
-        }
-        let dominant = self.byzantine_fraction().dominant_member(&self.members, |it| it.stake);
-        if let Some(GenesisMember { name, stake, .. }) = dominant {
-            let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
-            let reason = format!(
-                "{name} has {}% of the stake, so the others cannot outvote its updates; give it \
-                 less than half, or {trusting}",
-                100 * u128::from(*stake) / all
-            );
-            errors.push("members.stake", reason);
-        }
-    }
-
-    fn validate_members(&self, errors: &mut ValidationErrors) {
-        let mut seen = BTreeSet::new();
-        for member in &self.members {
-            let name = &member.name;
-            for text in member.addresses.iter().chain([name]) {
-                let reason = format!("two members share {text:?}; each needs its own");
-                errors.require(seen.insert(text), "members", reason);
-            }
-            let reason = format!("{name} has none; `neuroshard node key` on its machine prints it");
-            errors.require(member.key != NO_KEY, "members.key", reason);
-            for address in &member.addresses {
-                if let Err(error) = address.parse::<NodeAddress>() {
-                    errors.push("members.addresses", format!("{name}: {error}"));
-                }
-            }
-        }
-    }
-
-    /// Whether the total stake would overflow.
-    fn stake_overflow(&self) -> Option<String> {
-        let all: u128 = self.members.iter().map(|member| u128::from(member.stake)).sum();
-        let most = (MAX_STAKE - 1) / ATOMS_PER_NEURO;
-        (all > u128::from(most))
-            .then(|| format!("all members have {all} NEURO together; at most {most} are possible"))
-    }
-
-    /// Whether rewards would be capped below the configured amount to keep fraud unprofitable.
-    fn excessive_pay(&self) -> Option<String> {
-        let pay = self.economy.round_pay;
-        let percent = self.audit_percent();
-        let stake =
-            self.members.iter().map(|member| member.stake).filter(|stake| *stake > 0).min()?;
-        let most = Economy::most_pay(stake.saturating_mul(ATOMS_PER_NEURO), percent)
-            / self.span_rounds().max(1);
-        // The default was not chosen by the user, and deposits soon lift the cap on it.
-        (percent > 0 && pay.0 > most && pay > Economy::default().round_pay).then(|| {
-            format!(
-                "with a stake of {stake} NEURO and {percent}% audits, a round pays {} at most; \
-                 lower it, or raise the stakes (members.stake)",
-                Amount(most)
-            )
-        })
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::PeerId;
+    use neuroshard_protocol::Amount;
+    use neuroshard_train::train::PrivacyConfig;
 
     use super::*;
+    use crate::genesis::GenesisMember;
     use crate::genesis::tests::genesis;
 
-    #[test]
-    fn pay_that_would_make_fraud_profitable_is_rejected() {
-        let mut genesis = genesis();
-        genesis.federation.span_steps = 10 * genesis.outer.inner_steps;
-        genesis.economy.round_pay = Amount(ATOMS_PER_NEURO / 1000);
-        assert_eq!(genesis.validate(), Ok(()));
-        genesis.economy.round_pay.0 += 1;
-        let errors = genesis.validate().unwrap_err().to_string();
-        assert!(errors.contains("a round pays 0.001 at most"), "{errors}");
-        for member in &mut genesis.members {
-            member.stake = 2;
-        }
-        assert_eq!(genesis.validate(), Ok(()));
+    /// Makes a member differentially private, and returns the settings for that.
+    fn private(genesis: &mut Genesis) -> &mut PrivacyConfig {
+        genesis.members[1].private = true;
+        genesis.privacy.epsilon = Some(8.0);
+        &mut genesis.privacy
     }
 
     #[test]
     fn all_errors_are_reported_at_once() {
         assert_eq!(genesis().validate(), Ok(()));
         let mut wrong = genesis();
-        wrong.members[0].key = NO_KEY;
+        wrong.members[0].key = PeerId([0; 32]);
         wrong.members[1].addresses = vec!["example.org".into()];
         wrong.federation.name = String::new();
         wrong.outer.inner_steps = 0;
@@ -193,7 +117,7 @@ mod tests {
     #[test]
     fn settings_that_the_protocol_cannot_honor_are_rejected() {
         type Change = fn(&mut Genesis);
-        let changes: [(&str, Change); 9] = [
+        let changes: [(&str, Change); 14] = [
             ("federation.span_steps: 0", |g| g.federation.span_steps = 0),
             ("federation.snapshot_rounds: 5000", |g| g.federation.snapshot_rounds = 5000),
             ("federation.draw_window_s: 60", |g| g.federation.audit_window_s = 59),
@@ -201,7 +125,16 @@ mod tests {
             ("byzantine_fraction: 0.4", |g| g.federation.byzantine_fraction = Some(0.4)),
             ("byzantine_fraction: -1", |g| g.federation.byzantine_fraction = Some(-1.0)),
             ("aggregate.clip", |g| g.aggregate.clip = Clip::None),
-            ("members.stake: m4 has 50% of the stake", |g| g.members[3].stake = 3),
+            ("privacy.update_noise: must be", |g| private(g).update_noise = Some(1e300)),
+            ("set privacy.update_noise too", |g| private(g).update_clip = Some(1.0)),
+            ("privacy.noise: must be", |g| private(g).noise = Some(0.0)),
+            ("privacy.clip: must be", |g| private(g).clip = Some(0.0)),
+            ("the sum of the balances", |g| {
+                g.balances.insert(PeerId::from_index(9), Amount(u64::MAX));
+            }),
+            ("balances: the file exceeds", |g| {
+                g.balances = (0..20_000).map(|key| (PeerId::from_index(key), Amount(1))).collect();
+            }),
             ("outer.overlap_steps: 50 must be below", |g| g.outer.overlap_steps = 50),
         ];
         let mut four = genesis();
@@ -213,7 +146,8 @@ mod tests {
             let errors = wrong.validate().unwrap_err().to_string();
             assert!(errors.contains(words), "no {words} in {errors}");
         }
-        four.members[3].stake = 30;
+        four.members[3].batches = 30;
+        assert_eq!(four.validate(), Ok(()));
         four.aggregate.clip = Clip::None;
         four.federation.byzantine_fraction = Some(0.0);
         assert_eq!(four.validate(), Ok(()));

@@ -135,14 +135,14 @@ impl History {
         slot.ok_or(Error::Missing { path })
     }
 
-    /// Adds or repairs a round. `locate` gives the file of each counted update, which is
+    /// Adds or repairs a round. `locate` gives the file of each update, which is
     /// hard-linked if possible and else copied.
     pub fn add_round(
         &self,
         closed: &ClosedRound,
         locate: impl Fn(Hash) -> Option<PathBuf>,
     ) -> Result<(), Error> {
-        for hash in closed.counted().map(|update| update.receipt.result.update.hash) {
+        for hash in closed.updates.iter().map(|update| update.receipt.result.update.hash) {
             let path = self.update_path(hash);
             link(&locate(hash).ok_or_else(|| Error::Missing { path: path.clone() })?, &path)?;
         }
@@ -157,7 +157,7 @@ impl History {
     pub fn remove_round(&self, round: u64) -> Result<(), Error> {
         let closed = self.closed(round).ok().flatten();
         remove(&self.round_path(round))?;
-        let mut updates = closed.iter().flat_map(ClosedRound::counted);
+        let mut updates = closed.iter().flat_map(|closed| &closed.updates);
         updates.try_for_each(|update| remove(&self.update_path(update.receipt.result.update.hash)))
     }
 
@@ -238,6 +238,6 @@ pub(super) fn remove(path: &Path) -> Result<(), Error> {
 const ROUNDS: &str = "rounds";
 const UPDATES: &str = "updates";
 const SNAPSHOTS: &str = "snapshots";
-const FORMAT: [u8; 4] = *b"NSX2";
+const FORMAT: [u8; 4] = *b"NSX3";
 /// Above the losses of the longest round in the largest federation (32 MiB).
 const MAX_RECORD_BYTES: u64 = 1 << 26;

@@ -31,12 +31,12 @@ pub(super) struct OpenRound {
 pub struct OuterStep {
     /// Outliers, to which the rule gave almost no weight.
     pub outvoted: Vec<PeerId>,
-    /// Why there was no outer step.
+    /// Why its updates gave no outer step. `None` for a round without updates.
     pub skipped: Option<String>,
 }
 
 impl OpenRound {
-    /// Opens the counted updates. The ranks divide the work of verifying them against their
+    /// Opens the accepted updates. The ranks divide the work of verifying them against their
     /// receipts, so none may use a result before all have succeeded.
     pub fn new(
         setup: &OuterSetup,
@@ -59,7 +59,7 @@ impl OpenRound {
             let file = UpdateFile::open(&setup.storage, &path, format.codec.as_ref(), layout, &id);
             Ok((update.clone(), file.map_err(|source| Error::from_update(&path, source))?))
         };
-        let updates = closed.counted().enumerate().map(open).collect::<Result<_, Error>>()?;
+        let updates = closed.updates.iter().enumerate().map(open).collect::<Result<_, Error>>()?;
         let limits = setup.limits(closed);
         let rates = setup.settings.round_rates(closed);
         let stats = AggregationStats::default();
@@ -69,6 +69,10 @@ impl OpenRound {
     /// Overwrites `out` with the aggregate of a slab. Returns `false` if there is none, which
     /// depends only on the record of the round.
     pub fn aggregate(&mut self, slab: &Slab, out: &mut Vec<f32>) -> Result<bool, Error> {
+        // An amendment has closed the round. Even the momentum stays as it is.
+        if self.updates.is_empty() {
+            return Ok(false);
+        }
         let codec = self.setup.format.codec.as_ref();
         let mut opened = Vec::new();
         let layout = self.setup.format.layout(self.size);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use neuroshard_base::error_chain;
 use neuroshard_protocol::participant::AuditOrder;
-use neuroshard_protocol::{AuditFinding, Move, Testimony, Transcript};
+use neuroshard_protocol::{Action, AuditFinding, Move, Testimony, Transcript};
 
 use super::trainer::{Exit, Report};
 use super::{Error, MemberTrainer, MoveOutcome, ReplayOutcome, TrainingEvent, from_rank_zero};
@@ -79,7 +79,7 @@ impl MemberTrainer<'_> {
             Ok(Some(ReplayOutcome::Finished { finding, key })) => {
                 let federation = self.engine.setup.genesis.hash();
                 let peer = self.setup.peer;
-                let testimony = Testimony::new(federation, peer, span, finding, key.as_ref());
+                let testimony = Testimony::new(federation, peer, span, finding, &key);
                 let write = || Ok(self.setup.spool.write_testimony(&testimony)?);
                 from_rank_zero(self.engine.world(), write)?;
                 testified = Some(testimony.finding);
@@ -99,7 +99,7 @@ impl MemberTrainer<'_> {
         observed
     }
 
-    /// Replays a span, twice if that leads to a challenge: a false one costs a bond, and a bit flip
+    /// Replays a span, twice if that leads to a challenge: a false one is slashed, and a bit flip
     /// does not repeat. `None` if the two differ.
     fn confirmed_replay(&mut self, order: &AuditOrder) -> Result<Option<ReplayOutcome>, Error> {
         let (_, first) = self.engine.claim(order.span, order.span.first)?;
@@ -114,7 +114,7 @@ impl MemberTrainer<'_> {
             }
             outcome => return Ok(Some(outcome)),
         };
-        self.engine.outer.forget();
+        self.engine.unload();
         Ok(match self.engine.replay(order, &mut is_wanted)? {
             ReplayOutcome::Finished { finding: again, .. } if again != finding => None,
             outcome => Some(outcome),
@@ -154,18 +154,21 @@ impl MemberTrainer<'_> {
         let mut is_wanted = || is_pending(spool, order);
         let outcome = match self.setup.behavior.move_without_replay(transcript) {
             Some(outcome) => Ok(outcome),
-            None => self.engine.play(order, transcript, &mut is_wanted),
+            None => self.engine.play(order, transcript, self.setup.behavior, &mut is_wanted),
         };
         match outcome {
             Ok(MoveOutcome::Played(action, proof)) => {
                 let own = Move { dispute, after: transcript.hash(), action };
                 from_rank_zero(self.engine.world(), || Ok(spool.write_move(&own, &proof)?))?;
+                if own.action == Action::Concede && self.engine.world().rank() == 0 {
+                    warn_of_concession(transcript);
+                }
                 played = Some(own.action);
             }
             // The dispute has ended, or the turn stays pending for the next trainer.
             Ok(MoveOutcome::Interrupted) => return self.observe(report),
             Ok(MoveOutcome::Withheld(why)) => {
-                self.engine.outer.forget();
+                self.engine.unload();
                 warn(&why);
             }
             Err(error) => retry = retry_after(error, warn)?,
@@ -177,6 +180,17 @@ impl MemberTrainer<'_> {
         report(&TrainingEvent::Moved { dispute, action: played, time: self.now - begun });
         observed
     }
+}
+
+/// Tells the operator why the member gives up, and what to do about it.
+fn warn_of_concession(transcript: &Transcript) {
+    let first = transcript.id.span.first;
+    let contradicted = if transcript.is_authors_turn() { "receipt" } else { "challenge" };
+    tracing::warn!(
+        "conceding the dispute about the span from round {first}: two replays contradict this \
+         member's {contradicted}. Suspect a hardware fault, such as a memory error, and test the \
+         machine that computed it before it trains again"
+    );
 }
 
 /// Whether the node still waits for the result of an order, as far as the spool can be read.

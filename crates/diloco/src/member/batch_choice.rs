@@ -1,5 +1,5 @@
-//! Chooses how many batches per inner step this member requests: as many as fit the target round
-//! time. The ledger assigns them a few rounds later.
+//! Chooses how many batches per inner step this member trains: its whole grant, as far as the
+//! memory and the target round time allow.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -7,40 +7,44 @@ use std::time::Duration;
 /// Chooses from the measured times of the last rounds.
 #[derive(Debug)]
 pub(super) struct BatchChoice {
-    /// The target time of an inner step, in seconds.
-    step_s: f64,
+    /// The target time of an inner step, in seconds, if the federation has one.
+    step_s: Option<f64>,
     max_batches: u16,
     /// Compute time per batch in seconds, for each recent round.
     times: VecDeque<f64>,
+    /// The most batches that fit the memory and, once measured, the target time.
     chosen: u16,
 }
 
 impl BatchChoice {
-    /// For rounds of `inner_steps` that should take `round_s` seconds. One batch until
-    /// [`Self::reset`].
+    /// For rounds of `inner_steps` that should take `round_s` seconds; 0 for any time. One batch
+    /// until [`Self::reset`].
     pub fn new(round_s: u64, inner_steps: u64) -> Self {
-        let step_s = round_s as f64 / inner_steps as f64;
+        let step_s = (round_s > 0).then(|| round_s as f64 / inner_steps as f64);
         Self { step_s, max_batches: 1, times: VecDeque::new(), chosen: 1 }
     }
 
-    /// Starts over for a new model size, at which a step may have `max_batches`.
+    /// Starts over for a new job, in which a step may have `max_batches`.
     pub fn reset(&mut self, max_batches: u16) {
         self.times.clear();
         self.max_batches = max_batches.max(1);
         self.chosen = self.max_batches;
     }
 
-    /// The batches per step to request, and the most to train on. A trainer that has moved to a
-    /// slower machine would otherwise miss every round, and never get to request fewer.
-    pub fn chosen(&self) -> u16 {
-        self.chosen
+    /// The batches per step to train, out of the `granted` ones.
+    pub fn batches(&self, granted: u16) -> u16 {
+        self.chosen.min(granted)
+    }
+
+    /// What to report after a round with `trained` batches per step: how many would fit the target
+    /// time, whatever the grant. Without a target there is nothing to add.
+    pub fn requested(&self, trained: u16) -> u16 {
+        if self.step_s.is_some() { self.chosen } else { trained }
     }
 
     /// Records that `steps` steps of `batches` batches took `time`.
     pub fn add(&mut self, time: Duration, steps: u64, batches: u16) {
-        if steps == 0 {
-            return;
-        }
+        let Some(step_s) = self.step_s.filter(|_| steps > 0) else { return };
         if self.times.is_empty() {
             self.chosen = batches;
         } else if self.times.len() == MEASURED_UPDATES {
@@ -50,10 +54,8 @@ impl BatchChoice {
         let mut sorted: Vec<f64> = self.times.iter().copied().collect();
         sorted.sort_by(f64::total_cmp);
         // The median ignores one slow round, such as a trainer's first.
-        let chosen = choose(self.step_s / sorted[sorted.len() / 2], self.chosen.into());
-        // If rounds lengthened abruptly, members would time each other out.
-        let most = self.max_batches.min(batches.saturating_mul(2)).max(1);
-        self.chosen = u16::try_from(chosen).unwrap_or(most).clamp(1, most);
+        let chosen = choose(step_s / sorted[sorted.len() / 2], self.chosen.into());
+        self.chosen = u16::try_from(chosen).unwrap_or(u16::MAX).clamp(1, self.max_batches);
     }
 }
 
@@ -74,33 +76,40 @@ const SLACK: f64 = 0.05;
 mod tests {
     use super::*;
 
-    /// The choice of a trainer that needs `batch_ms` for a batch, after some rounds.
-    fn after(choice: &mut BatchChoice, rounds: u64, batch_ms: u64) -> u16 {
+    const GRANT: u16 = 2;
+
+    /// What a trainer that needs `batch_ms` for a batch trains and requests, after some rounds.
+    fn after(choice: &mut BatchChoice, rounds: u64, batch_ms: u64) -> (u16, u16) {
         for _ in 0..rounds {
-            let batches = if choice.times.is_empty() { 1 } else { choice.chosen() };
+            let batches = choice.batches(GRANT);
             choice.add(Duration::from_millis(10 * u64::from(batches) * batch_ms), 10, batches);
         }
-        choice.chosen()
+        let batches = choice.batches(GRANT);
+        (batches, choice.requested(batches))
+    }
+
+    fn choice(round_s: u64, max_batches: u16) -> BatchChoice {
+        let mut choice = BatchChoice::new(round_s, 10);
+        choice.reset(max_batches);
+        choice
+    }
+
+    #[test]
+    fn without_a_target_time_only_the_memory_limits_the_grant() {
+        assert_eq!(after(&mut choice(0, 12), 3, 5000), (GRANT, GRANT));
+        assert_eq!(after(&mut choice(0, 1), 3, 1), (1, 1));
     }
 
     #[test]
     fn the_choice_follows_the_measured_speed() {
-        let round_s = |round_s| {
-            let mut choice = BatchChoice::new(round_s, 10);
-            choice.reset(12);
-            choice
-        };
-        assert_eq!(after(&mut round_s(0), 3, 1), 1);
         // 10 inner steps in 10 s: a second for each.
-        let mut choice = round_s(10);
-        assert_eq!([1, 1, 3].map(|updates| after(&mut choice, updates, 300)), [2, 3, 3]);
+        let mut choice = choice(10, 12);
+        assert_eq!(choice.batches(GRANT), GRANT);
+        assert_eq!([1, 4].map(|rounds| after(&mut choice, rounds, 190)), [(GRANT, 5); 2]);
         // A few slow rounds change nothing, but a slower machine does.
-        assert_eq!([2, 1].map(|updates| after(&mut choice, updates, 900)), [3, 1]);
-        assert_eq!(after(&mut choice, 5, 5000), 1);
-        assert_eq!(
-            [3, 1, 1, 1, 1].map(|updates| after(&mut choice, updates, 0)),
-            [2, 4, 8, 12, 12]
-        );
+        assert_eq!([2, 1].map(|rounds| after(&mut choice, rounds, 900)), [(GRANT, 5), (1, 1)]);
+        assert_eq!(after(&mut choice, 5, 5000), (1, 1));
+        assert_eq!(after(&mut choice, 3, 0), (GRANT, 12));
     }
 
     #[test]

@@ -1,9 +1,12 @@
 //! The only points at which a trainer can deviate from the protocol.
 
+use neuroshard_base::crypto::Hash;
+use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::{Receipt, RoundPlan, Transcript};
 
 use super::{Error, MoveOutcome, ReplayOutcome};
 use crate::diloco::Cluster;
+use crate::dispute::{OperationId, TraceProgram};
 
 /// Hooks for testing a federation with a [`Byzantine`](super::Byzantine) member. The defaults do
 /// nothing, and audit replay never calls them.
@@ -28,6 +31,20 @@ pub trait Behavior {
     fn move_without_replay(&self, transcript: &Transcript) -> Option<MoveOutcome> {
         None
     }
+
+    /// How to go on as an author whose replay contradicts its receipt. `None`: concede.
+    fn bluff(&self) -> Option<&dyn Bluff> {
+        None
+    }
+}
+
+/// Falsifies the trace of an author that defends a false receipt.
+pub trait Bluff {
+    /// Called with the hashes of the states that the author is asked for, if these include the last.
+    fn forge_hashes(&self, program: &TraceProgram, hashes: &mut [Hash]);
+
+    /// Called on rank 0 with the output of every operation of the last stage.
+    fn forge_output(&self, program: &TraceProgram, id: OperationId, output: &mut Tensor);
 }
 
 /// An update that is about to be published.

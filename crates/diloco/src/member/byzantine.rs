@@ -7,12 +7,14 @@ use std::str::FromStr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::{Action, AuditFinding, Receipt, RoundPlan, Transcript};
 
 use super::engine::blob_ref;
-use super::{Behavior, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
+use super::{Behavior, Bluff, Error, MoveOutcome, OutgoingUpdate, ReplayOutcome};
 use crate::diloco::{Cluster, StepAssignment};
+use crate::dispute::{OperationId, TraceProgram};
 use crate::genesis::Genesis;
 use crate::simulate::attack::{AttackKind, UpdateForger, updates_in};
 
@@ -52,7 +54,7 @@ impl FromStr for MemberAttack {
     }
 }
 
-/// How a trainer cheats.
+/// How a trainer cheats. Unless stated otherwise, it defends its receipts to the last move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TrainingAttack {
     /// It computes half of the steps, and claims all.
@@ -69,10 +71,15 @@ pub enum TrainingAttack {
     FalseAccusation,
     /// It approves every update without replaying it.
     SleepingAuditor,
+    /// It takes a false step, and never moves in a dispute.
+    Staller,
+    /// It takes a false step, and concedes like an honest member with faulty hardware. It goes on
+    /// cheating once it is reinstated.
+    Conceder,
 }
 
 impl TrainingAttack {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::FewerSteps,
         Self::SameBatch,
         Self::FalseStep,
@@ -80,6 +87,8 @@ impl TrainingAttack {
         Self::ForgedMoments,
         Self::FalseAccusation,
         Self::SleepingAuditor,
+        Self::Staller,
+        Self::Conceder,
     ];
 
     pub fn name(self) -> &'static str {
@@ -91,6 +100,8 @@ impl TrainingAttack {
             Self::ForgedMoments => "forged_moments",
             Self::FalseAccusation => "false_accusation",
             Self::SleepingAuditor => "sleeping_auditor",
+            Self::Staller => "staller",
+            Self::Conceder => "conceder",
         }
     }
 }
@@ -159,7 +170,9 @@ impl Behavior for Byzantine {
                 cluster.inner_mut().restart(done)?
             }
             Some(TrainingAttack::FewerSteps) if step == 0 => cluster.skip(plan.steps / 2),
-            Some(TrainingAttack::FalseStep) if step == plan.steps / 2 => {
+            Some(
+                TrainingAttack::FalseStep | TrainingAttack::Staller | TrainingAttack::Conceder,
+            ) if step == plan.steps / 2 => {
                 let partition = cluster.partition().clone();
                 let mut weights = partition.read(cluster.inner())?;
                 weights.iter_mut().for_each(|weight| *weight *= 1.0001);
@@ -185,14 +198,13 @@ impl Behavior for Byzantine {
 
     fn outcome_without_replay(&self, first: &Receipt) -> Option<ReplayOutcome> {
         // Without computing, it can only invent an execution key.
-        let invented = SigningKey::from_secret(first.result.update.hash.as_bytes());
-        let key = first.result.execution_key.map(|_| invented);
+        let key = SigningKey::from_secret(first.result.update.hash.as_bytes());
         let finding = match self.training_attack()? {
             TrainingAttack::SleepingAuditor => AuditFinding::Correct,
             TrainingAttack::FalseAccusation => {
                 let mut result = first.result.clone();
                 result.update.hash.0[0] ^= 1;
-                result.execution_key = key.as_ref().map(SigningKey::public_key);
+                result.execution_key = Some(key.public_key());
                 AuditFinding::Differs { round: first.round, result }
             }
             _ => return None,
@@ -201,11 +213,33 @@ impl Behavior for Byzantine {
     }
 
     fn move_without_replay(&self, transcript: &Transcript) -> Option<MoveOutcome> {
-        let is_accuser = self.training_attack() == Some(TrainingAttack::FalseAccusation);
-        (is_accuser && !transcript.is_authors_turn()).then(|| {
-            let proof = transcript.hash().as_bytes().to_vec();
-            MoveOutcome::Played(Action::Prove(blob_ref(&proof)), proof)
-        })
+        match self.training_attack()? {
+            TrainingAttack::FalseAccusation if !transcript.is_authors_turn() => {
+                let proof = transcript.hash().as_bytes().to_vec();
+                Some(MoveOutcome::Played(Action::Prove(blob_ref(&proof)), proof))
+            }
+            TrainingAttack::Staller => Some(MoveOutcome::Withheld("it stalls on purpose".into())),
+            _ => None,
+        }
+    }
+
+    fn bluff(&self) -> Option<&dyn Bluff> {
+        let concedes = self.training_attack() == Some(TrainingAttack::Conceder);
+        (!concedes).then_some(self)
+    }
+}
+
+/// Tells the truth up to the very last operation, whose output it replaces with its receipt. This
+/// is the only way to answer for a false receipt without being provably wrong at once.
+impl Bluff for Byzantine {
+    fn forge_hashes(&self, program: &TraceProgram, hashes: &mut [Hash]) {
+        if let Some(last) = hashes.last_mut() {
+            *last = program.final_hash(program.claim());
+        }
+    }
+
+    fn forge_output(&self, program: &TraceProgram, id: OperationId, output: &mut Tensor) {
+        program.substitute_claim(id, output);
     }
 }
 

@@ -14,7 +14,7 @@ use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::engine::{Advance, RoundRun, blob_ref};
-use super::{Error, Honest, SpanEngine, from_rank_zero};
+use super::{Behavior, Bluff, Error, Honest, JobSpec, SpanEngine, from_rank_zero};
 use crate::dispute::{
     self, INTERPRETER_TIMEOUT, Interpreter, InterpreterSetup, Need, NextMove, Replayed,
     TraceProgram, TraceState, TrainerState, Turn,
@@ -32,9 +32,29 @@ pub enum MoveOutcome {
     Interrupted,
 }
 
+/// What one replay makes of a turn. A concession keeps its reason, which a second replay must
+/// confirm.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Attempt {
+    Outcome(MoveOutcome),
+    /// The author has reached this outer state before a round, and its receipt names another.
+    OtherState {
+        round: u64,
+        state: Hash,
+    },
+    /// The author has computed this result for a round, and its receipt has another.
+    OtherResult {
+        round: u64,
+        result: WorkResult,
+    },
+    /// The challenger has reproduced the author's answer.
+    NoDifference,
+}
+
 /// A dispute that is being replayed.
 struct Replay<'a> {
     program: &'a TraceProgram,
+    is_author: bool,
     need: Need,
     /// The stages that are done.
     stages: usize,
@@ -49,8 +69,8 @@ impl SpanEngine<'_> {
     /// Computes the move of the party whose turn it is in `transcript`. `proceed` runs on rank 0
     /// from time to time, and cancels by returning `false`. Collective.
     ///
-    /// An author answers even for a false receipt. It computes every answer twice, because one
-    /// flipped bit in it would cost the stake.
+    /// A party concedes as soon as its replay contradicts its own claim. Answers and concessions are
+    /// computed twice, because one flipped bit in either would get the member slashed.
     ///
     /// # Errors
     /// If the replay fails for a local reason, as in [`Self::replay`].
@@ -58,28 +78,34 @@ impl SpanEngine<'_> {
         &mut self,
         order: &AuditOrder,
         transcript: &Transcript,
+        behavior: &dyn Behavior,
         proceed: &mut dyn FnMut() -> bool,
     ) -> Result<MoveOutcome, Error> {
-        let first = self.play_once(order, transcript, proceed)?;
-        if !matches!(first, MoveOutcome::Played(Action::Answer(_), _)) {
-            return Ok(first);
-        }
-        // A flipped bit in the cached outer weights would give the same false answer again.
-        self.outer.forget();
-        Ok(match self.play_once(order, transcript, proceed)? {
-            second @ MoveOutcome::Played(..) if second != first => {
-                withheld(&dispute::Error::Inconsistent)
+        let first = match self.attempt(order, transcript, behavior, proceed)? {
+            answer @ Attempt::Outcome(MoveOutcome::Played(Action::Answer(_), _)) => answer,
+            Attempt::Outcome(outcome) => return Ok(outcome),
+            concession => concession,
+        };
+        self.unload();
+        Ok(match self.attempt(order, transcript, behavior, proceed)? {
+            Attempt::Outcome(outcome @ (MoveOutcome::Interrupted | MoveOutcome::Withheld(_))) => {
+                outcome
             }
-            second => second,
+            second if second != first => {
+                MoveOutcome::Withheld("two replays differ; check this machine's memory".into())
+            }
+            Attempt::Outcome(answer) => answer,
+            _ => MoveOutcome::Played(Action::Concede, Vec::new()),
         })
     }
 
-    fn play_once(
+    fn attempt(
         &mut self,
         order: &AuditOrder,
         transcript: &Transcript,
+        behavior: &dyn Behavior,
         proceed: &mut dyn FnMut() -> bool,
-    ) -> Result<MoveOutcome, Error> {
+    ) -> Result<Attempt, Error> {
         let program = match TraceProgram::new(self.setup.genesis, transcript) {
             Ok(program) => program,
             Err(error) => return Ok(withheld(&error)),
@@ -88,13 +114,28 @@ impl SpanEngine<'_> {
             Ok(turn) => turn,
             Err(error) => return Ok(withheld(&error)),
         };
-        let (stages, hashes, state, result) = Default::default();
-        let mut replay =
-            Replay { program: &program, need: turn.need(), stages, hashes, state, result };
-        if let Some(outcome) = self.replay_stages(order, transcript, &mut replay, proceed)? {
-            return Ok(outcome);
+        let mut replay = Replay {
+            program: &program,
+            is_author: transcript.is_authors_turn(),
+            need: turn.need(),
+            stages: 0,
+            hashes: Vec::new(),
+            state: None,
+            result: None,
+        };
+        if let Some(attempt) = self.replay_stages(order, transcript, &mut replay, proceed)? {
+            return Ok(attempt);
         }
-        self.decide_on_rank_zero(order, turn, replay, transcript.is_authors_turn(), proceed)
+        let mut bluff = None;
+        let is_false = |result: &WorkResult| replay.is_author && result != program.claim();
+        if let Some(result) = replay.result.take().filter(is_false) {
+            bluff = behavior.bluff();
+            if bluff.is_none() {
+                let round = transcript.id.span.first + transcript.rounds.len() as u64 - 1;
+                return Ok(Attempt::OtherResult { round, result });
+            }
+        }
+        self.decide_on_rank_zero(order, turn, replay, bluff, proceed)
     }
 
     /// Makes the move from what has been replayed, interpreting a stage if need be. Collective.
@@ -103,13 +144,12 @@ impl SpanEngine<'_> {
         order: &AuditOrder,
         turn: Turn<'_>,
         replay: Replay<'_>,
-        is_author: bool,
+        bluff: Option<&dyn Bluff>,
         proceed: &mut dyn FnMut() -> bool,
-    ) -> Result<MoveOutcome, Error> {
-        let Replay { program, need, mut hashes, state, result, .. } = replay;
-        let is_bluffing = is_author && result.is_some_and(|it| it != *program.claim());
-        if let (Some(last), true) = (hashes.last_mut(), is_bluffing) {
-            *last = program.final_hash(program.claim());
+    ) -> Result<Attempt, Error> {
+        let Replay { program, need, mut hashes, state, .. } = replay;
+        if let Some(bluff) = bluff {
+            bluff.forge_hashes(program, &mut hashes);
         }
         // The interpreter needs the trainer's memory.
         let inputs = matches!(need, Need::State(_)).then(|| self.release_trainer());
@@ -117,8 +157,8 @@ impl SpanEngine<'_> {
         let mut proof = Vec::new();
         let mut asked = Instant::now();
         let mut inspect = |id: dispute::OperationId, output: &mut _| {
-            if is_bluffing {
-                program.substitute_claim(id, output);
+            if let Some(bluff) = bluff {
+                bluff.forge_output(program, id, output);
             }
             if asked.elapsed() < PROCEED_INTERVAL {
                 return Ok(());
@@ -146,20 +186,22 @@ impl SpanEngine<'_> {
         });
         self.world().set_timeout(self.setup.timeouts.disk_timeout());
         Ok(match decision? {
-            MoveOutcome::Played(action, _) => MoveOutcome::Played(action, proof),
-            outcome => outcome,
+            Attempt::Outcome(MoveOutcome::Played(action, _)) => {
+                Attempt::Outcome(MoveOutcome::Played(action, proof))
+            }
+            attempt => attempt,
         })
     }
 
-    /// Runs the trainer until the need is met. Returns an outcome if it cannot be.
+    /// Runs the trainer until the need is met. Returns the reason if it cannot be.
     fn replay_stages(
         &mut self,
         order: &AuditOrder,
         transcript: &Transcript,
         replay: &mut Replay<'_>,
         proceed: &mut dyn FnMut() -> bool,
-    ) -> Result<Option<MoveOutcome>, Error> {
-        let stop = |outcome| Ok(Some(outcome));
+    ) -> Result<Option<Attempt>, Error> {
+        let stop = |outcome| Ok(Some(Attempt::Outcome(outcome)));
         if replay.need == Need::Nothing {
             return Ok(None);
         }
@@ -167,9 +209,12 @@ impl SpanEngine<'_> {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return stop(MoveOutcome::Interrupted);
             }
-            self.prepare(None, receipt.arithmetic, plan)?;
+            self.prepare(JobSpec::for_replay(plan, receipt), plan)?;
             match self.reach(plan.round, order.snapshot)? {
                 Some(state) if state == receipt.outer_state => {}
+                Some(state) if replay.is_author => {
+                    return Ok(Some(Attempt::OtherState { round: plan.round, state }));
+                }
                 Some(_) => return stop(MoveOutcome::Withheld("its outer state differs".into())),
                 None => return stop(MoveOutcome::Interrupted),
             }
@@ -183,8 +228,8 @@ impl SpanEngine<'_> {
             }
             let work = WorkAssignment { plan: plan.clone(), data: *data };
             let run = self.begin_round(work, receipt.batches);
-            if let Break(outcome) = self.replay_stages_of(run, replay)? {
-                return Ok(outcome);
+            if let Break(attempt) = self.replay_stages_of(run, replay)? {
+                return Ok(attempt);
             }
         }
         Ok(None)
@@ -194,13 +239,15 @@ impl SpanEngine<'_> {
         &mut self,
         mut run: RoundRun,
         replay: &mut Replay<'_>,
-    ) -> Result<ControlFlow<Option<MoveOutcome>>, Error> {
+    ) -> Result<ControlFlow<Option<Attempt>>, Error> {
         let last = replay.program.stages();
         let is_last_round = replay.stages + run.work.plan.steps as usize + 1 == last;
         while !replay.is_done() {
             match self.advance(&mut run, &Honest)? {
                 Advance::Stepped(StopReasons::NONE) => self.record(replay, &run.losses, false)?,
-                Advance::Stepped(_) => return Ok(Break(Some(MoveOutcome::Interrupted))),
+                Advance::Stepped(_) => {
+                    return Ok(Break(Some(Attempt::Outcome(MoveOutcome::Interrupted))));
+                }
                 Advance::NeedsOuterStep => unreachable!("a replay reaches the round first"),
                 Advance::Done(result, _) | Advance::Diverged(result, _) if is_last_round => {
                     // After a step that is not finite, the state stays as it is.
@@ -216,6 +263,11 @@ impl SpanEngine<'_> {
                     break;
                 }
                 Advance::Done(..) => return self.record(replay, &run.losses, false).map(Continue),
+                // The ledger accepts no receipt for a round that has diverged.
+                Advance::Diverged(result, _) if replay.is_author => {
+                    let round = run.work.plan.round;
+                    return Ok(Break(Some(Attempt::OtherResult { round, result })));
+                }
                 Advance::Diverged(_, error) => return Ok(Break(Some(withheld(&error)))),
             }
         }
@@ -265,7 +317,7 @@ impl Replay<'_> {
 }
 
 /// Turns rank 0's reply into an outcome for all ranks, and moves the bytes of a proof to `proof`.
-fn decide(reply: Result<NextMove, dispute::Error>, proof: &mut Vec<u8>) -> MoveOutcome {
+fn decide(reply: Result<NextMove, dispute::Error>, proof: &mut Vec<u8>) -> Attempt {
     let action = match reply {
         Ok(NextMove::Answer(hashes)) => Action::Answer(hashes),
         Ok(NextMove::Select(index)) => Action::Select(index),
@@ -273,14 +325,15 @@ fn decide(reply: Result<NextMove, dispute::Error>, proof: &mut Vec<u8>) -> MoveO
             *proof = made.to_bytes();
             Action::Prove(blob_ref(proof))
         }
-        Err(dispute::Error::Cancelled) => return MoveOutcome::Interrupted,
+        Err(dispute::Error::Cancelled) => return Attempt::Outcome(MoveOutcome::Interrupted),
+        Err(dispute::Error::NoDifference) => return Attempt::NoDifference,
         Err(error) => return withheld(&error),
     };
-    MoveOutcome::Played(action, Vec::new())
+    Attempt::Outcome(MoveOutcome::Played(action, Vec::new()))
 }
 
-fn withheld(error: &dyn std::error::Error) -> MoveOutcome {
-    MoveOutcome::Withheld(error_chain::one_line(error))
+fn withheld(error: &dyn std::error::Error) -> Attempt {
+    Attempt::Outcome(MoveOutcome::Withheld(error_chain::one_line(error)))
 }
 
 /// How often the interpreter checks for cancellation, which reads the spool.

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::crypto::{Domain, Hash, Hasher, PeerId};
+use neuroshard_base::crypto::{Domain, Hash, Hasher};
 use neuroshard_data::Loader;
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_protocol::participant::WorkAssignment;
-use neuroshard_protocol::{ArithmeticId, BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
+use neuroshard_protocol::{BlobRef, DataSource, RoundPlan, SpanId, WorkResult};
 use neuroshard_train::collective::Communicator;
 use neuroshard_train::train;
 use neuroshard_train::train::{PrivateTraining, StopReasons, StopSignal, Timeouts};
@@ -119,9 +119,15 @@ impl<'a> SpanEngine<'a> {
         &worker.cluster
     }
 
+    /// The job of the current span.
+    pub(super) fn job(&self) -> JobSpec {
+        let Some(worker) = &self.worker else { unreachable!("a span has begun") };
+        worker.spec
+    }
+
     /// The data of the current span, unless that is private.
     pub(super) fn public_data(&self) -> Loader {
-        let public = self.worker.as_ref().filter(|worker| worker.spec.private_member.is_none());
+        let public = self.worker.as_ref().filter(|worker| !worker.spec.is_private);
         public.map_or_else(|| self.setup.jobs.public_data(), |worker| &worker.loader).clone()
     }
 
@@ -139,6 +145,13 @@ impl<'a> SpanEngine<'a> {
     pub(super) fn release_trainer(&mut self) -> (Arc<dyn Kernels>, Loader) {
         let Some(worker) = self.worker.take() else { unreachable!("a trainer is prepared") };
         (worker.cluster.into_inner().into_kernels(), worker.loader)
+    }
+
+    /// Ends the span and drops all cached state, so that a flipped bit in it cannot affect the next
+    /// computation.
+    pub(super) fn unload(&mut self) {
+        self.worker = None;
+        self.outer.forget();
     }
 
     /// Ends the span, and gives the prepared trainer the weights that were reached. Collective.
@@ -164,17 +177,11 @@ impl<'a> SpanEngine<'a> {
     }
 
     /// Sets up the trainer for a span, unless the previous one can be reused. Collective.
-    pub(super) fn prepare(
-        &mut self,
-        private_member: Option<PeerId>,
-        arithmetic: ArithmeticId,
-        plan: &RoundPlan,
-    ) -> Result<(), Error> {
-        let spec = JobSpec { size: plan.size, arithmetic, private_member };
+    pub(super) fn prepare(&mut self, spec: JobSpec, plan: &RoundPlan) -> Result<(), Error> {
         if self.worker.as_ref().is_some_and(|it| it.spec == spec && it.sources == plan.sources) {
             return Ok(());
         }
-        if private_member.is_none() {
+        if !spec.is_private {
             let mut bundles = plan.sources.iter().map(|source| source.bundle);
             self.read_history(plan.round, |it| bundles.try_for_each(|id| it.require_bundle(id)))?;
         }
@@ -331,7 +338,7 @@ impl Worker<'_> {
     /// What the receipt says. Steps that were not taken repeat the last loss.
     fn result(&self, run: &RoundRun, update: BlobRef) -> WorkResult {
         let plan = &run.work.plan;
-        if self.spec.private_member.is_some() {
+        if self.spec.is_private {
             // An upper bound, as if the member had taken every step of the run so far.
             let steps = plan.first_step + plan.steps;
             let epsilon_millionths =

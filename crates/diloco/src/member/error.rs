@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use neuroshard_base::files;
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_protocol::SpanId;
+use neuroshard_protocol::{ArithmeticId, ArithmeticSet, SpanId};
 use neuroshard_train::collective::{RankError, RankFailure};
 use neuroshard_train::{collective, train};
 
@@ -15,12 +15,23 @@ use crate::{diloco, dispute, spool};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An amendment has made the member private.
-    #[error("this member trains on private text now; restart with --private-text {name}=DIR")]
-    BecamePrivate { name: String },
-    /// A private member or its auditor was given a different dataset or secret than before.
+    #[error("this member trains on private text now; restart with --private-text DIR")]
+    BecamePrivate,
+    /// An amendment has made the member public.
+    #[error("this member trains on the federation's text now; restart without --private-text")]
+    BecamePublic,
+    /// The trainer cannot compute in the arithmetic of the member's grant.
+    #[error(
+        "this member is granted the arithmetic {}, but its device and settings allow only \
+         [{possible}]; change those, or have a validator run `neuroshard node propose \
+         --arithmetic {name}=ARITHMETIC`",
+        .granted.name()
+    )]
+    OtherArithmetic { name: String, granted: ArithmeticId, possible: ArithmeticSet },
+    /// A private member was given a different dataset or secret than before.
     #[error(
         "{}: it belongs to another text or another secret; a private member must keep both, \
-         because nothing accounts for what several leak together, and its auditors hold copies",
+         because nothing accounts for what several leak together",
         .path.display()
     )]
     OtherPrivateText {
@@ -45,8 +56,8 @@ pub enum Error {
         /// The error of the first rank that failed.
         cause: String,
     },
-    /// The history has no such span.
-    #[error("round {round} is not in the span of {} from {}", .span.author, .span.first)]
+    /// The history has no such public span.
+    #[error("round {round} is not in a public span of {} from {}", .span.author, .span.first)]
     NoSuchSpan {
         span: SpanId,
         /// The round that should belong to it.

@@ -15,7 +15,7 @@ pub enum MemberEnding {
     Stopped(StopReasons),
     /// It has had nothing to do for too long.
     Idle,
-    /// The member has left the federation or was ejected.
+    /// The member has left the federation or was removed.
     NoMember,
 }
 
@@ -34,14 +34,23 @@ pub enum TrainingEvent {
     Round(RoundReport),
     /// The steps taken for this round were wasted, usually because it closed without them.
     Abandoned(u64),
-    /// The trainer's outer state before this round is not the agreed one, so it reloads.
+    /// Other members support another outer state before this round, so the trainer reloads its own.
     Reloading(u64),
+    /// The ledger would refuse a new span for this reason, so the trainer waits. Not repeated until
+    /// a span has begun.
+    SpanRefused(String),
     /// A private member withholds its update for this round, because it may have released
     /// another one before.
     LeftOut(u64),
     /// A private member has used up its privacy budget, and only audits from now on.
     BudgetSpent,
+    /// The model is larger than in the previous span.
     Grown {
+        /// Its new number of parameters.
+        parameters: u64,
+    },
+    /// A rollback has restored a smaller model.
+    Shrunk {
         /// Its new number of parameters.
         parameters: u64,
     },

@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use neuroshard_base::metrics::{EvalRecord, MetricsRecord, SourceEvalRecord};
+use neuroshard_protocol::Seat;
 use neuroshard_train::train::{EvalOutcome, evaluate_sources};
 
 use super::trainer::{Exit, Report};
@@ -20,7 +21,7 @@ impl MemberTrainer<'_> {
     /// Evaluates the final weights, if this process has trained. Returns `false` while the node
     /// lacks a file for them. Collective.
     pub(super) fn evaluate_final_weights(&mut self, report: Report<'_>) -> Result<bool, Exit> {
-        let Some((order, plan)) = self.order.clone().zip(self.last_plan.clone()) else {
+        let Some((order, (spec, plan))) = self.order.clone().zip(self.last_job.clone()) else {
             return Ok(true);
         };
         if self.engine.setup.genesis.train.eval_sequences == 0 {
@@ -31,7 +32,7 @@ impl MemberTrainer<'_> {
         }
         // The model may have grown since this trainer's last span, beyond its memory.
         if self.engine.outer.size() == Some(plan.size) {
-            self.engine.prepare(self.setup.private_member(), self.setup.arithmetic, &plan)?;
+            self.engine.prepare(spec, &plan)?;
             self.engine.load_outer_weights()?;
             self.evaluate(order.open, report)?;
         }
@@ -78,7 +79,11 @@ impl SpanEngine<'_> {
         for (index, source) in self.sources().iter().enumerate() {
             let prefix = format!("{index}-");
             if let Some(record) = sources.iter_mut().find(|it| it.source.starts_with(&prefix)) {
-                record.source = prefix + &self.setup.genesis.member_name(&source.contributor);
+                let Seat(seat) = source.contributor;
+                record.source = match self.setup.genesis.members.get(seat as usize) {
+                    Some(founder) => prefix + &founder.name,
+                    None => format!("{prefix}seat{seat}"),
+                };
             }
         }
         let record = EvalRecord {

@@ -1,8 +1,7 @@
 //! What a member's trainer can compute: its own spans and those of the members that it audits.
 
-use neuroshard_base::crypto::PeerId;
 use neuroshard_data::Loader;
-use neuroshard_protocol::{ArithmeticId, DataSource};
+use neuroshard_protocol::{ArithmeticId, DataSource, Receipt, RoundPlan};
 use neuroshard_train::train::{PrivateTraining, Trainer};
 
 /// Everything about a span that determines its trainer and its dataset.
@@ -11,8 +10,15 @@ pub struct JobSpec {
     /// How often the model has grown.
     pub size: u8,
     pub arithmetic: ArithmeticId,
-    /// The span's author, if it is a private member.
-    pub private_member: Option<PeerId>,
+    /// Whether it is the member's own span on its private text. Nobody replays such a span.
+    pub is_private: bool,
+}
+
+impl JobSpec {
+    /// The job that replays a public member's receipt for the round of `plan`.
+    pub(super) fn for_replay(plan: &RoundPlan, receipt: &Receipt) -> Self {
+        Self { size: plan.size, arithmetic: receipt.arithmetic, is_private: false }
+    }
 }
 
 /// The trainer and the data for a [`JobSpec`], on this rank.

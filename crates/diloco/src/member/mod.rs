@@ -29,7 +29,7 @@ mod trainer;
 
 pub use begun_rounds::BegunRounds;
 pub(crate) use behavior::OutgoingUpdate;
-pub use behavior::{Behavior, Honest};
+pub use behavior::{Behavior, Bluff, Honest};
 pub use byzantine::{Byzantine, MemberAttack};
 pub use disputes::MoveOutcome;
 pub use engine::{EngineSetup, SpanEngine};

@@ -6,7 +6,7 @@ use neuroshard_protocol::{AuditFinding, Receipt, SpanId};
 use neuroshard_train::train::StopReasons;
 
 use super::engine::Advance;
-use super::{Error, Honest, SpanEngine, from_rank_zero};
+use super::{Error, Honest, JobSpec, SpanEngine, from_rank_zero};
 
 /// How a replay has ended.
 #[derive(Debug)]
@@ -16,11 +16,11 @@ pub enum ReplayOutcome {
     Finished {
         /// What to testify.
         finding: AuditFinding,
-        /// The execution key at which the replay ended; `None` for a private member's span.
-        key: Option<SigningKey>,
+        /// The execution key at which the replay ended.
+        key: SigningKey,
     },
-    /// A receipt names an outer state other than the one that follows from the history. The ledger
-    /// voids such a span, and takes no testimony.
+    /// A receipt names an outer state other than the one that follows from the history. A quorum
+    /// has agreed on that state, so unless f = 0 the fault is local, and there is no testimony.
     WrongState {
         /// The receipt's round.
         round: u64,
@@ -45,19 +45,14 @@ impl SpanEngine<'_> {
             return Err(Error::NoSuchSpan { span, round: span.first });
         }
         let mut previous = None;
-        let mut is_private = false;
         let mut finding = AuditFinding::Correct;
         for round in span.first..order.end {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
             let (work, receipt) = self.claim(span, round)?;
-            // The ledger has checked this against what the member was at the time.
-            is_private = receipt.result.execution_key.is_none();
             match previous.replace(work.plan.clone()) {
-                None => {
-                    self.prepare(is_private.then_some(span.author), receipt.arithmetic, &work.plan)?
-                }
+                None => self.prepare(JobSpec::for_replay(&work.plan, &receipt), &work.plan)?,
                 Some(previous) if work.plan.continues(&previous) => {}
                 Some(_) => return Err(Error::NoSuchSpan { span, round }),
             }
@@ -85,11 +80,10 @@ impl SpanEngine<'_> {
                 break;
             }
         }
-        let key = (!is_private).then(|| self.cluster().execution_key());
-        Ok(ReplayOutcome::Finished { finding, key })
+        Ok(ReplayOutcome::Finished { finding, key: self.cluster().execution_key() })
     }
 
-    /// What a span's author was assigned in a round, and what it has claimed. Collective.
+    /// What a public span's author was assigned in a round, and what it has claimed. Collective.
     pub(super) fn claim(
         &self,
         span: SpanId,
@@ -102,7 +96,9 @@ impl SpanEngine<'_> {
             Ok(update.map(|update| (work(update.data), update.receipt.clone())))
         })?;
         let belongs = |(work, receipt): &(WorkAssignment, Receipt)| {
-            receipt.span_start == span.first && work.plan.is_plausible()
+            receipt.span_start == span.first
+                && receipt.result.execution_key.is_some()
+                && work.plan.is_plausible()
         };
         claim.filter(belongs).ok_or(Error::NoSuchSpan { span, round })
     }

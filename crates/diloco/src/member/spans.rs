@@ -1,15 +1,17 @@
 //! The member's own spans: when one begins, how its updates are published, and when it ends.
 
+use std::cmp::Ordering;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_protocol::participant::{TrainingOrder, WorkAssignment};
-use neuroshard_protocol::{Receipt, SpanId, WorkResult};
+use neuroshard_protocol::participant::WorkAssignment;
+use neuroshard_protocol::{ArithmeticSet, Grant, Receipt, SpanId, WorkResult};
 
 use super::engine::{Advance, RoundRun};
 use super::trainer::{Exit, Outstanding, Report};
-use super::{Error, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero};
-use crate::genesis::arithmetic_name;
+use super::{
+    Error, JobSpec, MemberTrainer, OutgoingUpdate, RoundReport, TrainingEvent, from_rank_zero,
+};
 use crate::spool::UpdateWork;
 
 impl MemberTrainer<'_> {
@@ -56,15 +58,21 @@ impl MemberTrainer<'_> {
         let Some(order) = self.order.clone().filter(|_| self.is_order_current) else {
             return Ok(None);
         };
-        if order.private_members.contains_key(&self.setup.peer) && !self.setup.is_private {
-            let name = self.engine.setup.genesis.member_name(&self.setup.peer);
-            return Err(Error::BecamePrivate { name }.into());
+        // This may free the round of the outstanding update for a replacement.
+        self.reload_if_contradicted(report)?;
+        if let Some(reason) = order.span_refusal {
+            self.announce(false);
+            if self.refusals.insert(reason.clone()) {
+                report(&TrainingEvent::SpanRefused(reason));
+            }
+            return Ok(None);
         }
-        // A receipt cannot be replaced, even one that a killed trainer has left.
+        // The ledger may have a final receipt that a killed trainer has left.
         let is_free = order.open >= self.not_before && order.published.is_none();
         let Some(work) = self.assignment(order.open).filter(|_| is_free).cloned() else {
             return Ok(None);
         };
+        let spec = self.own_job(order.grant, work.plan.size)?;
         if !self.has_budget(&work) {
             self.announce(false);
             self.not_before = u64::MAX;
@@ -72,29 +80,24 @@ impl MemberTrainer<'_> {
             return Ok(None);
         }
         let begun = self.now;
-        let size = work.plan.size;
-        if !self.reach_agreed_state(&order, report)? {
+        if self.try_reach(order.open, order.snapshot)?.is_none()
+            || self.reload_if_contradicted(report)?
+        {
             return Ok(None);
         }
-        match self.engine.prepare(self.setup.private_member(), self.setup.arithmetic, &work.plan) {
+        match self.engine.prepare(spec, &work.plan) {
             Err(Error::History { is_missing: true, cause, .. }) => {
                 self.await_dataset(&cause);
                 return Ok(None);
             }
             prepared => prepared?,
         }
-        let before = self.last_plan.replace(work.plan.clone()).map(|plan| plan.size);
-        if before != Some(size) {
-            self.choice.reset(self.setup.max_batches.get(usize::from(size)).map_or(1, |it| *it));
-        }
-        if before.is_some_and(|before| before != size) {
-            let parameters = self.engine.cluster().inner().plan().dims.parameters();
-            report(&TrainingEvent::Grown { parameters });
-        }
+        self.note_job(spec, &work, report);
         let span = SpanId { first: order.open, author: self.setup.peer };
         self.engine.begin_span(span, work.plan.first_step)?;
         self.observe(report)?;
         self.announce(true);
+        self.refusals.clear();
         self.busy_at = self.now;
         let step = work.plan.first_step;
         let loading = self.now - begun;
@@ -103,6 +106,41 @@ impl MemberTrainer<'_> {
             self.evaluate(order.open, report)?;
         }
         Ok(Some(work))
+    }
+
+    /// The job that `grant` asks for at a model size. Fails if this process cannot train it.
+    fn own_job(&self, grant: Grant, size: u8) -> Result<JobSpec, Error> {
+        let genesis = self.engine.setup.genesis;
+        match (grant.is_private, self.setup.is_private) {
+            (true, false) => return Err(Error::BecamePrivate),
+            (false, true) => return Err(Error::BecamePublic),
+            _ => {}
+        }
+        let mut possible = self.setup.trains;
+        // The noise does not depend on the arithmetic, and must never mask two different gradients.
+        if self.has_differential_privacy() {
+            possible.0 &= ArithmeticSet::from_iter([genesis.arithmetic()]).0;
+        }
+        if !possible.contains(grant.arithmetic) {
+            let name = genesis.member_name(&self.setup.peer);
+            return Err(Error::OtherArithmetic { name, granted: grant.arithmetic, possible });
+        }
+        Ok(JobSpec { size, arithmetic: grant.arithmetic, is_private: grant.is_private })
+    }
+
+    /// Records the prepared job. The speed of another one says nothing about it.
+    fn note_job(&mut self, spec: JobSpec, work: &WorkAssignment, report: Report<'_>) {
+        let before = self.last_job.replace((spec, work.plan.clone())).map(|(spec, _)| spec);
+        if before != Some(spec) {
+            let max_batches = self.setup.max_batches.get(usize::from(spec.size));
+            self.choice.reset(max_batches.copied().unwrap_or(1));
+        }
+        let parameters = self.engine.cluster().inner().plan().dims.parameters();
+        match before.map(|before| spec.size.cmp(&before.size)) {
+            Some(Ordering::Greater) => report(&TrainingEvent::Grown { parameters }),
+            Some(Ordering::Less) => report(&TrainingEvent::Shrunk { parameters }),
+            _ => {}
+        }
     }
 
     /// Lets the others continue without this member, and logs the reason once a minute.
@@ -114,25 +152,36 @@ impl MemberTrainer<'_> {
         }
     }
 
-    /// Whether the engine has the outer state before the open round, and nothing contradicts it.
-    fn reach_agreed_state(
-        &mut self,
-        order: &TrainingOrder,
-        report: Report<'_>,
-    ) -> Result<bool, Error> {
-        let Some(state) = self.try_reach(order.open, order.snapshot)? else { return Ok(false) };
-        if order.agreed_state.is_none_or(|agreed| agreed == state) {
-            return Ok(true);
-        }
-        self.announce(false);
+    /// Reloads the outer state before the open round if other members support another one. Returns
+    /// `true` if that did not confirm it, which ends the span and frees the round for a new update.
+    /// Collective.
+    ///
+    /// With f = 0 the others may be the ones that are wrong. So this happens once per round, and a
+    /// confirmed state costs neither the span nor the member's place in the round.
+    fn reload_if_contradicted(&mut self, report: Report<'_>) -> Result<bool, Error> {
+        let Some(order) = &self.order else { return Ok(false) };
+        let open = order.open;
+        let snapshot = order.snapshot;
+        // An audit may have moved the engine's state since the update was published.
+        let published = self.outstanding.as_ref().filter(|own| own.receipt.round == open);
+        let published = published.map(|own| own.receipt.outer_state);
+        let Some(own) = published.or(self.engine.outer.hash_before(open)) else { return Ok(false) };
+        let is_contradicted = order.supported_states.iter().any(|state| *state != own);
         // If the node's snapshot is wrong too, only a newer one can help.
-        let attempt = Some((order.open, order.snapshot));
-        if self.reloaded != attempt {
-            self.reloaded = attempt;
-            self.engine.outer.forget();
-            report(&TrainingEvent::Reloading(order.open));
+        if !is_contradicted || self.reloaded == Some((open, snapshot)) {
+            return Ok(false);
         }
-        Ok(false)
+        self.reloaded = Some((open, snapshot));
+        report(&TrainingEvent::Reloading(open));
+        self.engine.outer.forget();
+        if self.try_reach(open, snapshot)? == Some(own) {
+            return Ok(false);
+        }
+        if published.is_some() {
+            self.outstanding = None;
+            self.not_before = open;
+        }
+        Ok(true)
     }
 
     /// The hash of the state before `round`, or `None` while the node lacks a file for it.
@@ -146,11 +195,11 @@ impl MemberTrainer<'_> {
     /// Trains a round and publishes its update. Returns `false` if that ends the span.
     fn train_round(&mut self, work: &WorkAssignment, report: Report<'_>) -> Result<bool, Exit> {
         let round = work.plan.round;
-        let batches = work.data.batches.min(self.choice.chosen());
+        let batches = self.choice.batches(work.data.batches);
         let mut run = self.engine.begin_round(work.clone(), batches);
         let mut busy = Duration::ZERO;
         let update = loop {
-            if self.is_in_vain(work) {
+            if self.is_in_vain(work) || self.reload_if_contradicted(report)? {
                 break None;
             }
             if let Some(order) = self.order.as_ref().filter(|_| self.outstanding.is_none()) {
@@ -191,10 +240,9 @@ impl MemberTrainer<'_> {
         let is_linked = round == self.engine.cluster().span().first
             || self.outstanding.is_some()
             || self.accepted == Some(round - 1);
-        let states = order.agreed_state.zip(self.engine.outer.hash_before(round));
-        let is_taken = order.published.is_some() || states.is_some_and(|(all, own)| all != own);
+        let is_taken = order.open == round && order.published.is_some();
         // The order has no assignment for a round that is closed.
-        !is_linked || self.assignment(round) != Some(work) || (order.open == round && is_taken)
+        !is_linked || self.assignment(round) != Some(work) || is_taken
     }
 
     /// Waits for the round before `work` to close, and takes its outer step. Returns `false` if
@@ -204,7 +252,7 @@ impl MemberTrainer<'_> {
         work: &WorkAssignment,
         report: Report<'_>,
     ) -> Result<bool, Exit> {
-        while !self.is_in_vain(work) {
+        while !self.is_in_vain(work) && !self.reload_if_contradicted(report)? {
             if self.outstanding.is_none() {
                 let snapshot = self.order.as_ref().map_or(0, |order| order.snapshot);
                 let begun = self.now;
@@ -244,9 +292,9 @@ impl MemberTrainer<'_> {
             round,
             span_start: self.engine.cluster().span().first,
             outer_state,
-            arithmetic: self.setup.arithmetic,
+            arithmetic: self.engine.job().arithmetic,
             batches,
-            requested_batches: self.choice.chosen(),
+            requested_batches: self.choice.requested(batches),
             largest_size: (self.setup.max_batches.len().saturating_sub(1) as u8).max(plan.size),
             result,
         };
@@ -257,7 +305,6 @@ impl MemberTrainer<'_> {
             computed_ms: computed.as_millis() as u64,
             waited_ms: waited.as_millis() as u64,
         };
-        self.warn_if_refused(&receipt);
         let receipt = from_rank_zero(self.engine.world(), || self.release(receipt, work, bytes))?;
         self.not_before = round + 1;
         let Some(receipt) = receipt else {
@@ -269,25 +316,8 @@ impl MemberTrainer<'_> {
         let loss = receipt.result.mean_loss();
         let report =
             RoundReport { round, step, loss, batches, computed, waited, is_accepted: false };
-        self.outstanding = Some(Outstanding { receipt, report, published_at: self.now });
+        self.outstanding = Some(Outstanding { receipt, report });
         Ok(true)
-    }
-
-    /// Logs why an update will wait. Others may still announce that they can replay it.
-    fn warn_if_refused(&self, receipt: &Receipt) {
-        let refused = self.order.as_ref().map(|order| order.refused_arithmetics);
-        if self.engine.world().rank() == 0
-            && receipt.span_start == receipt.round
-            && refused.is_some_and(|all| all.contains(receipt.arithmetic))
-        {
-            tracing::warn!(
-                "the update for round {} does not count yet: no other member can replay {}. One \
-                 needs a trainer or auditor job on such GPUs or on CPUs; or pass --set \
-                 numerics.profile=bf16, which is far slower on GPUs",
-                receipt.round,
-                arithmetic_name(receipt.arithmetic)
-            );
-        }
     }
 
     /// Writes an update to the spool, on rank 0. Returns its receipt, unless it was withheld.

@@ -1,17 +1,18 @@
 //! The main loop of a member's trainer, and its view of the node.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::{AuditOrder, TrainerOffer, TrainingOrder};
-use neuroshard_protocol::{ArithmeticId, ArithmeticSet, Receipt, RoundPlan};
+use neuroshard_protocol::{ArithmeticSet, Receipt, RoundPlan};
 use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::batch_choice::BatchChoice;
 use super::{
-    BegunRounds, Behavior, Error, MemberEnding, RoundReport, SpanEngine, TrainingEvent,
+    BegunRounds, Behavior, Error, JobSpec, MemberEnding, RoundReport, SpanEngine, TrainingEvent,
     from_rank_zero,
 };
 use crate::spool::{Heartbeat, Spool};
@@ -25,12 +26,13 @@ pub struct MemberSetup<'a> {
     pub is_private: bool,
     /// What this process does for it.
     pub role: TrainerRole,
-    /// The arithmetic of the member's own spans.
-    pub arithmetic: ArithmeticId,
+    /// The arithmetics in which these ranks and their settings allow it to train. Its grant must
+    /// name one of them.
+    pub trains: ArithmeticSet,
     /// The arithmetics that these ranks can replay.
     pub replays: ArithmeticSet,
     /// For each model size for which the ranks have memory, the most batches per inner step that
-    /// the federation and the memory allow.
+    /// the memory allows. The member's grant limits them further.
     pub max_batches: &'a [u16],
     /// How long to wait with nothing to do before ending; `None` for no limit.
     pub idle: Option<Duration>,
@@ -38,12 +40,6 @@ pub struct MemberSetup<'a> {
     pub begun_rounds: Option<&'a BegunRounds>,
     /// [`Honest`](super::Honest), unless the member is testing a federation.
     pub behavior: &'a dyn Behavior,
-}
-
-impl MemberSetup<'_> {
-    pub(super) fn private_member(&self) -> Option<PeerId> {
-        self.is_private.then_some(self.peer)
-    }
 }
 
 /// What a process does for its member.
@@ -89,8 +85,10 @@ pub struct MemberTrainer<'a> {
     /// When it last reported that it waits.
     reported_at: Duration,
     pub(super) choice: BatchChoice,
-    /// The plan with which the last span began.
-    pub(super) last_plan: Option<RoundPlan>,
+    /// The job and the plan with which the last span began.
+    pub(super) last_job: Option<(JobSpec, RoundPlan)>,
+    /// The ledger's reasons for refusing a span that were reported since the last one began.
+    pub(super) refusals: BTreeSet<String>,
     /// The round and the snapshot of the last reload, which is not worth repeating.
     pub(super) reloaded: Option<(u64, u64)>,
     /// When the next message about a missing dataset may be logged.
@@ -102,7 +100,6 @@ pub struct MemberTrainer<'a> {
 pub(super) struct Outstanding {
     pub receipt: Receipt,
     pub report: RoundReport,
-    pub published_at: Duration,
 }
 
 /// Why the main loop unwinds.
@@ -150,7 +147,8 @@ impl<'a> MemberTrainer<'a> {
             evaluating: Duration::ZERO,
             reported_at: Duration::ZERO,
             choice: BatchChoice::new(round_s, genesis.outer.inner_steps),
-            last_plan: None,
+            last_job: None,
+            refusals: BTreeSet::new(),
             reloaded: None,
             next_notice: Duration::ZERO,
             postponed: Vec::new(),
@@ -249,10 +247,6 @@ impl<'a> MemberTrainer<'a> {
                 is_accepted,
                 ..published
             }));
-        } else if self.is_refused()
-            && let Some(Outstanding { receipt, .. }) = self.outstanding.take()
-        {
-            self.not_before = receipt.round;
         }
         if seen.has_membership_ended {
             return Err(Exit::Ended(MemberEnding::NoMember));
@@ -278,17 +272,6 @@ impl<'a> MemberTrainer<'a> {
         let has_membership_ended = spool.has_membership_ended();
         let wants_replacement = !self.engine.setup.stop.replacement().is_empty();
         Ok(Observation { now, has_membership_ended, wants_replacement, order, is_accepted })
-    }
-
-    /// Whether the ledger will not take the outstanding receipt, so that a new span must replace
-    /// it: it names a wrong outer state, or seems to extend a span that the ledger has ended.
-    fn is_refused(&self) -> bool {
-        let (Some(own), Some(order)) = (&self.outstanding, &self.order) else { return false };
-        let Outstanding { receipt, published_at, .. } = own;
-        let is_wrong = order.agreed_state.is_some_and(|agreed| agreed != receipt.outer_state);
-        let is_overdue =
-            receipt.span_start != receipt.round && self.now > *published_at + self.patience();
-        order.open == receipt.round && order.published.is_none() && (is_wrong || is_overdue)
     }
 
     /// How long a span is worth keeping while its round does not close.

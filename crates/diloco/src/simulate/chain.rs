@@ -5,9 +5,10 @@
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::UpdateKey;
+use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{
-    ArithmeticId, BlobRef, ClosedRound, Ledger, MemberRecord, Payload, Receipt, RoundPlan,
-    UpdateScale, WorkResult,
+    ArithmeticId, BlobRef, ClosedRound, Ledger, Member, Payload, Receipt, RoundPlan, Seat,
+    SnapshotRef, UpdateScale, WorkResult,
 };
 
 use super::Scenario;
@@ -53,13 +54,14 @@ impl Chain {
     }
 
     /// A cluster's record. Every cluster is a founder, and stays a member.
-    pub fn member(&self, cluster: usize) -> &MemberRecord {
-        &self.ledger.members()[&id(cluster)]
+    pub fn member(&self, cluster: usize) -> &Member {
+        let member = self.ledger.members().get(Seat(cluster as u32));
+        member.unwrap_or_else(|| unreachable!("a simulation has no amendments"))
     }
 
     /// The first round of the span in which a cluster trains now.
     pub fn span_start(&self, cluster: usize) -> u64 {
-        let running = self.ledger.running_span(self.member(cluster).seat);
+        let running = self.ledger.spans().running(self.member(cluster).seat);
         running.map_or(self.ledger.open_round(), |(span, _)| span.first)
     }
 
@@ -82,7 +84,7 @@ impl Chain {
             held.extend(self.hold(*author, scales, index + 1 == votes.len()));
         }
         self.commit(&held);
-        self.ledger.closed(plan.round).cloned()
+        self.ledger.rounds().closed(plan.round).cloned()
     }
 
     /// States which trainers to wait for, and the snapshot without which the history would fill up.
@@ -90,16 +92,15 @@ impl Chain {
         let hash = self.ledger.rules().outer_state;
         let mut block = Vec::new();
         for cluster in 0..self.is_honest.len() {
-            if round > 0 && self.ledger.is_snapshot_due(round) {
-                let blob = BlobRef { hash, size_bytes: 0 };
-                block.push((id(cluster), Payload::Snapshot { round, blob, states: vec![hash] }));
+            if self.ledger.rounds().is_snapshot_due(round) {
+                let snapshot = SnapshotRef { blob: BlobRef { hash, size_bytes: 0 }, state: hash };
+                block.push((id(cluster), Payload::Snapshot { round, snapshot }));
             }
             let is_running = updates.iter().any(|update| update.author == cluster);
-            let known = &self.member(cluster).trainer;
+            let known = self.ledger.trainer(self.member(cluster).seat);
             if known.is_running != is_running {
                 let sequence = known.sequence;
-                let replays = known.replays;
-                block.push((id(cluster), Payload::Trainer { sequence, is_running, replays }));
+                block.push((id(cluster), Payload::Trainer { sequence, is_running }));
             }
         }
         self.commit(&block);
@@ -107,13 +108,14 @@ impl Chain {
 
     fn receipt(&self, author: usize, plan: &RoundPlan, size_bytes: u64) -> Receipt {
         let placeholder = self.ledger.rules().outer_state;
+        let batches = self.member(author).grant.batches;
         Receipt {
             round: plan.round,
             span_start: self.span_start(author),
             outer_state: placeholder,
             arithmetic: ArithmeticId::default(),
-            batches: 1,
-            requested_batches: 1,
+            batches,
+            requested_batches: batches,
             largest_size: 0,
             result: WorkResult {
                 update: BlobRef { hash: placeholder, size_bytes },
@@ -128,9 +130,12 @@ impl Chain {
     /// real federation, the round closes once its last update has a quorum of holders, so the
     /// other nodes get no vote on that one.
     fn hold(&self, author: usize, votes: &[UpdateScale], is_last: bool) -> Vec<(PeerId, Payload)> {
-        let Some(update) = self.ledger.pending().get(&id(author)) else { return Vec::new() };
+        let Some(update) = self.ledger.pending().get(self.member(author).seat) else {
+            return Vec::new();
+        };
         let round = self.ledger.open_round();
-        let mut stake = 0;
+        let all_votes = self.ledger.members().total_votes();
+        let mut holders_votes = 0;
         let mut statements = Vec::new();
         let others = (0..self.is_honest.len()).filter(|node| *node != author);
         for node in std::iter::once(author).chain(others) {
@@ -142,10 +147,9 @@ impl Chain {
             };
             let scales = Vec::from_iter((vote < UpdateScale::FULL).then_some((update.id, vote)));
             let receipts = vec![update.id];
-            let received = Vec::new();
-            statements.push((id(node), Payload::Held { round, receipts, received, scales }));
-            stake += self.member(node).stake;
-            if is_last && self.ledger.rules().quorum.is_reached(stake, self.ledger.all_stake()) {
+            statements.push((id(node), Payload::Held { round, receipts, scales }));
+            holders_votes += u64::from(self.member(node).grant.votes);
+            if is_last && has_two_thirds(holders_votes, all_votes) {
                 break;
             }
         }

@@ -29,7 +29,7 @@ pub enum Error {
     File(#[from] neuroshard_base::files::Error),
     /// A real federation would wait forever in this round.
     #[error(
-        "round {0} has valid updates from too little stake; add honest clusters or lower \
+        "round {0} has valid updates from too little weight; add honest clusters or lower \
          protocol.byzantine_fraction"
     )]
     NoQuorum(u64),

@@ -82,7 +82,10 @@ impl<'a> Simulation<'a> {
         let mut attackers = attacker_groups(self.scenario);
         loop {
             let ledger = self.chain.ledger();
-            let plan = ledger.rounds()[&ledger.open_round()].plan.clone();
+            let Some(open) = ledger.rounds().get(ledger.open_round()) else {
+                unreachable!("the open round has a plan")
+            };
+            let plan = open.plan.clone();
             let mut record = self.round(&plan, &mut attackers)?;
             let is_stopped = (1..=record.step).contains(&self.scenario.train.stop_after);
             let is_last = is_stopped || self.chain.ledger().is_finished();
@@ -145,17 +148,14 @@ impl<'a> Simulation<'a> {
     fn train(&mut self, number: usize, plan: &RoundPlan) -> Result<f64, Error> {
         let id = self.update_id(plan, number);
         let first = self.chain.span_start(number);
-        let data = self.chain.ledger().data_share(plan.round, self.chain.member(number));
+        let ledger = self.chain.ledger();
+        let member = self.chain.member(number);
+        let data = ledger.rounds().data_share(plan.round, ledger.members(), member);
         let Some(data) = data else { unreachable!("founders have data in every round") };
-        let peer = data.slot;
-        let peers = data.slots;
-        let since = plan.first_step;
         let cluster = &mut self.clusters[number];
-        let batches = data.batches.into();
-        let share = StepAssignment { peer, peers, since, first: data.first, batches };
-        cluster.assign(share, plan.schedule);
+        cluster.assign(StepAssignment::new(plan, &data, data.batches), plan.schedule);
         if first == plan.round {
-            cluster.restart(SpanId { first, author: id.author }, since, &self.outer)?;
+            cluster.restart(SpanId { first, author: id.author }, plan.first_step, &self.outer)?;
         }
         let mut loss = 0.0;
         for step in 0..plan.steps {

@@ -93,7 +93,7 @@ impl InnerSetup {
             let why = format!("{vocab}, but the data has {} tokens", dataset.vocab_size());
             return Err(ValidationErrors::single("model.vocab", why).into());
         }
-        let batches = if scenario.scenario.control { scenario.members().count() } else { 1 };
+        let batches = if scenario.scenario.control { scenario.total_weight() } else { 1 };
         let mut scenario = scenario.clone();
         scenario.train.batch_sequences = scenario.train.batch_sequences.saturating_mul(batches);
         let plan = Plan::new(&scenario.parts(&scenario.run()), dataset.hash())?;

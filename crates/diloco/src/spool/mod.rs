@@ -102,7 +102,7 @@ impl Spool {
         Ok(files::replace(&self.dir.join(NO_MEMBER), &[])?)
     }
 
-    /// Whether the member has left the federation or was ejected.
+    /// Whether the member has left the federation or was removed.
     pub fn has_membership_ended(&self) -> bool {
         self.refresh(&self.dir);
         self.dir.join(NO_MEMBER).exists()
@@ -212,7 +212,7 @@ const MAX_JSON_BYTES: u64 = 1 << 24;
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use neuroshard_base::crypto::Hash;
+    use neuroshard_base::crypto::{Hash, SigningKey};
     use neuroshard_protocol::participant::{AuditOrder, TrainerOffer};
     use neuroshard_protocol::{ArithmeticId, ArithmeticSet, AuditFinding, SpanId, Testimony};
 
@@ -238,7 +238,7 @@ mod tests {
             PeerId([2; 32]),
             order(4).span,
             AuditFinding::Correct,
-            None,
+            &SigningKey::from_secret(&[3; 32]),
         );
         spool.write_testimony(&testimony).unwrap();
         drop((first, second));

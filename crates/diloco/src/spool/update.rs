@@ -3,6 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
+use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::files;
@@ -17,6 +18,15 @@ pub struct UpdateWork {
     pub computed_ms: u64,
     /// Waiting for rounds to close, encoding and merging, in milliseconds.
     pub waited_ms: u64,
+}
+
+impl UpdateWork {
+    /// The time for one batch, if the update took `steps` inner steps of `batches` batches each.
+    /// `None` if that is no batch at all.
+    pub fn batch_time(&self, steps: u64, batches: u16) -> Option<Duration> {
+        let all = u32::try_from(steps.saturating_mul(batches.into())).ok()?;
+        Duration::from_millis(self.computed_ms).checked_div(all)
+    }
 }
 
 /// An update that a trainer has handed to its node.

@@ -4,7 +4,6 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Dataset, Manifest};
 use neuroshard_train::parallel;
 
-use super::validate::MAX_STAKE;
 use super::{ClusterGroup, ProtocolConfig, Scenario, ScenarioInfo};
 use crate::genesis::{Genesis, GenesisMember};
 use crate::simulate::Error;
@@ -55,15 +54,16 @@ impl Scenario {
     }
 }
 
-/// One group for each run of founders with equal stakes. Only proportions matter, so stakes beyond
-/// a scenario's range are scaled down.
+/// One group for each run of trainers with equal grants. A simulated cluster always trains, so
+/// the other founders are left out, and if they have all the votes, each trainer gets one.
 fn founders(genesis: &Genesis) -> Vec<ClusterGroup> {
-    let largest = genesis.members.iter().map(|member| member.stake).max().unwrap_or(0);
-    let unit = largest.div_ceil(MAX_STAKE).max(1);
-    let groups = genesis.members.chunk_by(|a, b| a.stake == b.stake);
-    let group = |members: &[GenesisMember]| ClusterGroup {
+    let trainers = Vec::from_iter(genesis.members.iter().filter(|member| member.batches > 0));
+    let has_votes = trainers.iter().any(|member| member.votes > 0);
+    let groups = trainers.chunk_by(|a, b| a.votes == b.votes && a.batches == b.batches);
+    let group = |members: &[&GenesisMember]| ClusterGroup {
         count: members.len(),
-        stake: members[0].stake.div_ceil(unit),
+        votes: if has_votes { members[0].votes } else { 1 },
+        batches: members[0].batches,
         ..ClusterGroup::default()
     };
     groups.map(group).collect()

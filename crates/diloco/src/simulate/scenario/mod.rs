@@ -71,9 +71,11 @@ impl Default for ScenarioInfo {
 pub struct ClusterGroup {
     /// Number of clusters in the group. 0 removes the group.
     pub count: usize,
-    /// Stake of each cluster in NEURO, 1 to 1000000. It counts toward quorums, and
-    /// weights updates unless `protocol.byzantine_fraction` is 0.
-    pub stake: u64,
+    /// Votes of each cluster. They decide when an update is available, and its drift scale.
+    pub votes: u32,
+    /// Batches that each cluster trains per inner step, 1 to 4096. This is its weight in the quorum
+    /// of a round and in aggregation.
+    pub batches: u16,
     /// Counts each of the group's updates this many rounds after its own, up to 16. This is for
     /// experiments: real nodes discard a late update.
     pub late_rounds: u64,
@@ -84,7 +86,7 @@ pub struct ClusterGroup {
 
 impl Default for ClusterGroup {
     fn default() -> Self {
-        Self { count: 1, stake: 1, late_rounds: 0, attack: None }
+        Self { count: 1, votes: 1, batches: 1, late_rounds: 0, attack: None }
     }
 }
 
@@ -111,6 +113,11 @@ impl Scenario {
         let each =
             groups.flat_map(|(group, config)| std::iter::repeat_n((group, config), config.count));
         each.enumerate().map(|(cluster, (group, config))| Member { cluster, group, config })
+    }
+
+    /// The batches per inner step of all clusters together.
+    pub fn total_weight(&self) -> usize {
+        self.members().map(|member| usize::from(member.config.batches)).sum()
     }
 
     /// The inner run of a cluster, or of all clusters as one job.
@@ -140,7 +147,7 @@ impl Scenario {
         }
     }
 
-    /// Number of tokens in an inner step of one cluster.
+    /// Number of tokens in an inner step of a cluster with one batch.
     pub fn tokens_per_step(&self) -> u64 {
         (self.train.batch_sequences as u64).saturating_mul(self.train.seq_len as u64)
     }

@@ -1,7 +1,7 @@
 //! Validates a scenario, collecting all errors at once.
 
 use neuroshard_base::validation::ValidationErrors;
-use neuroshard_protocol::MAX_ROUND_STEPS;
+use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_train::parallel;
 
 use super::Scenario;
@@ -51,8 +51,10 @@ fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
     errors.require(count > 0, "clusters", "there are none; add [[clusters]] with a count");
     let why = format!("{count} is too many; at most {MAX_PEERS}");
     errors.require(count <= MAX_PEERS, "clusters", why);
+    let has_votes = scenario.clusters.iter().any(|group| group.count > 0 && group.votes > 0);
+    errors.require(count == 0 || has_votes, "clusters", "none has a vote; set `votes` above 0");
     for (index, group) in scenario.clusters.iter().enumerate() {
-        errors.require_within(format!("clusters.{index}.stake"), group.stake, 1..=MAX_STAKE);
+        errors.require_within(format!("clusters.{index}.batches"), group.batches, 1..=MAX_BATCHES);
         let key = format!("clusters.{index}.late_rounds");
         errors.require_within(&key, group.late_rounds, 0..=MAX_LATE_ROUNDS);
         let is_honest_or_timely = group.attack.is_none() || group.late_rounds == 0;
@@ -64,7 +66,5 @@ fn clusters(scenario: &Scenario) -> Result<(), ValidationErrors> {
     errors.into_result()
 }
 
-/// With the largest number of clusters, all stake stays far below the ledger's limit.
-pub(super) const MAX_STAKE: u64 = 1_000_000;
 /// Each round of delay keeps one more update in memory.
 const MAX_LATE_ROUNDS: u64 = 16;

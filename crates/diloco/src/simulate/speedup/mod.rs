@@ -25,6 +25,7 @@ pub struct SpeedupStudy<'a> {
 /// A federation and its baselines. Losses are means over the seeds, in nats per token.
 #[derive(Clone, Debug)]
 pub struct SpeedupReport {
+    /// The size of the federation. A member counts once for each of its batches per step.
     pub members: usize,
     pub federation: Curve,
     /// One trainer with the batches of all members.
@@ -71,7 +72,7 @@ impl<'a> SpeedupStudy<'a> {
     /// error of a run, except that a baseline may diverge while tuning.
     pub fn measure(&mut self, federation: &Scenario) -> Result<SpeedupReport, Error> {
         check_study(federation, self.seeds)?;
-        let members = federation.members().count();
+        let members = federation.total_weight();
         let steps = federation.steps();
         let seed = self.seeds[0];
         let together = self.mean(RunKind::Federation, federation)?;
