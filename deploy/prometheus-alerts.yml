@@ -21,18 +21,18 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: Too little stake is online for consensus. `neuroshard node status` names who is missing.
+          summary: Too few validators are online for consensus. `neuroshard node status` names who is missing.
       - alert: NeuroShardRoundStalled
         expr: neuroshard_stalled == 1
         for: 15m
         labels: {severity: critical}
         annotations:
           summary: Enough trainers run, but the round does not close. `neuroshard node status` says what it waits for.
-      - alert: NeuroShardEjected
-        expr: neuroshard_ejected == 1
+      - alert: NeuroShardSuspended
+        expr: neuroshard_suspended == 1
         labels: {severity: critical}
         annotations:
-          summary: This member was slashed and ejected.
+          summary: This member was slashed, and is suspended. Its log says why, and what follows.
       - alert: NeuroShardAbstaining
         expr: neuroshard_abstaining == 1
         for: 1h
@@ -45,15 +45,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Another member's node is offline. The dashboard shows which.
-      # The trainers that can replay it may just be queued.
       - alert: NeuroShardArithmeticRefused
-        expr: neuroshard_arithmetic_refused == 1 unless neuroshard_waiting_for_trainers == 1
+        expr: neuroshard_arithmetic_refused == 1
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: Too few members can replay this member's arithmetic, so its updates do not count.
+          summary: No other trainer's grant replays this member's arithmetic, so its updates are refused.
+      - alert: NeuroShardCannotReplay
+        expr: neuroshard_cannot_replay == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: This member's grant replays an arithmetic that its trainer cannot, so the spans that it draws go unaudited.
       - alert: NeuroShardTrainerAbsent
-        expr: neuroshard_trainer_up == 0 unless neuroshard_finished == 1
+        expr: neuroshard_trainer_up == 0 unless neuroshard_finished == 1 unless neuroshard_granted_batches == 0
         for: 2d
         labels: {severity: warning}
         annotations:

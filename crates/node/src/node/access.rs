@@ -17,7 +17,7 @@ use rustix::process::umask;
 
 use super::{Error, SPOOL};
 
-/// Keeps a umask of 002 from letting the group approve newcomers or modify the chain.
+/// Keeps a umask of 002 from letting the group create invitations or modify the chain.
 pub fn deny_writes_by_others() {
     change_umask(|mask| mask | Mode::WGRP | Mode::WOTH);
 }

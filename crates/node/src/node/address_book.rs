@@ -3,7 +3,7 @@
 //! The genesis file lists the founding members. Every node also signs and gossips its own entry, so
 //! later members are found too and addresses may change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -11,7 +11,7 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, is_plain_name};
-use neuroshard_protocol::Ledger;
+use neuroshard_protocol::{Ledger, Members};
 
 use super::Error;
 use super::request::encode;
@@ -61,7 +61,10 @@ impl SignedContact {
 pub(super) struct AddressBook {
     path: PathBuf,
     federation: Hash,
-    first: BTreeMap<PeerId, GenesisMember>,
+    /// The founders, in seat order.
+    founders: Vec<GenesisMember>,
+    /// The keys that have replaced those of founders, with their indices in `founders`.
+    successors: BTreeMap<PeerId, usize>,
     contacts: BTreeMap<PeerId, SignedContact>,
     /// Other members' current invitees. They are neither stored nor passed on, because one member
     /// can invite any number of keys in turn.
@@ -72,14 +75,34 @@ impl AddressBook {
     /// Reads the file, if there is one.
     pub fn open(path: PathBuf, genesis: &Genesis) -> Result<Self, Error> {
         let federation = genesis.hash();
-        let first = genesis.members.iter().map(|member| (member.key, member.clone())).collect();
-        let (contacts, invitees) = Default::default();
-        let mut book = Self { path, federation, first, contacts, invitees };
+        let mut book = Self {
+            path,
+            federation,
+            founders: genesis.members.clone(),
+            successors: BTreeMap::new(),
+            contacts: BTreeMap::new(),
+            invitees: BTreeMap::new(),
+        };
         if let Some(bytes) = files::read(&book.path)? {
             // Damaged entries are fetched again from peers.
             book.merge(borsh::from_slice(&bytes).unwrap_or_default(), |_| true)?;
         }
         Ok(book)
+    }
+
+    /// Lets a founder keep its name and its addresses when its key is replaced.
+    pub fn follow(&mut self, members: &Members) {
+        let seats = members.iter().map(|member| (member.key, member.seat.0 as usize));
+        self.successors = seats
+            .filter(|(key, seat)| self.founders.get(*seat).is_some_and(|it| it.key != *key))
+            .collect();
+    }
+
+    fn founder(&self, id: &PeerId) -> Option<&GenesisMember> {
+        match self.successors.get(id) {
+            Some(index) => self.founders.get(*index),
+            None => self.founders.iter().find(|founder| founder.key == *id),
+        }
     }
 
     /// Adopts newer contacts of wanted nodes. Returns whether there were any.
@@ -113,7 +136,8 @@ impl AddressBook {
 
     /// Adopts the contacts of the ledger's invitees, and forgets those of earlier ones.
     pub fn merge_invitees(&mut self, contacts: &[SignedContact], ledger: &Ledger) {
-        let is_invited = |id: PeerId| ledger.members().values().any(|it| it.invites() == Some(id));
+        let invited = proposed_keys(ledger);
+        let is_invited = |id: PeerId| invited.contains(&id);
         self.invitees.retain(|id, _| is_invited(*id));
         let new =
             contacts.iter().filter(|it| is_invited(it.member()) && it.is_valid(self.federation));
@@ -130,9 +154,10 @@ impl AddressBook {
 
     /// A member's name, or a prefix of its key; both if it reuses a founding member's name.
     pub fn name(&self, id: &PeerId) -> String {
-        match (self.first.get(id), self.contact(id)) {
+        let is_reserved = |name: &str| self.founders.iter().any(|founder| founder.name == name);
+        match (self.founder(id), self.contact(id)) {
             (Some(member), _) => member.name.clone(),
-            (None, Some(Contact { name, .. })) if self.first.values().any(|m| m.name == *name) => {
+            (None, Some(Contact { name, .. })) if is_reserved(name) => {
                 format!("{name:.50}-{}", short_id(id))
             }
             (None, Some(contact)) => contact.name.clone(),
@@ -143,7 +168,7 @@ impl AddressBook {
     /// Where a member can be reached.
     pub fn address(&self, peer: PeerId) -> PeerAddress {
         let mut addresses = self.contact(&peer).map(|it| it.addresses.clone()).unwrap_or_default();
-        for address in self.first.get(&peer).into_iter().flat_map(GenesisMember::parsed_addresses) {
+        for address in self.founder(&peer).into_iter().flat_map(GenesisMember::parsed_addresses) {
             if !addresses.contains(&address) {
                 addresses.push(address);
             }
@@ -153,16 +178,23 @@ impl AddressBook {
 
     /// Whether any member's contact is missing.
     pub fn is_incomplete(&self, ledger: &Ledger) -> bool {
-        ledger.members().keys().any(|id| !self.contacts.contains_key(id))
+        ledger.members().keys().any(|id| !self.contacts.contains_key(&id))
     }
+}
+
+/// The keys that the open proposals would admit.
+pub(super) fn proposed_keys(ledger: &Ledger) -> BTreeSet<PeerId> {
+    ledger.proposals().iter().flat_map(|proposal| proposal.amendment.join.keys().copied()).collect()
 }
 
 #[cfg(test)]
 mod tests {
+    use neuroshard_protocol::{ArithmeticId, Grant};
+
     use super::*;
 
     #[test]
-    fn names_of_founding_members_are_reserved() {
+    fn a_founders_name_is_reserved_for_its_seat() {
         let dir = tempfile::tempdir().unwrap();
         let key = SigningKey::from_secret(&[1; 32]);
         let jena = GenesisMember { name: "jena".into(), ..GenesisMember::default() };
@@ -172,6 +204,8 @@ mod tests {
         book.merge(vec![SignedContact::new(&key, genesis.hash(), contact)], |_| true).unwrap();
         assert_eq!(book.name(&jena.key), "jena");
         assert!(book.name(&key.public_key()).starts_with("jena-"));
+        book.follow(&Members::founders([(key.public_key(), Grant::founder(ArithmeticId(0)))]));
+        assert_eq!(book.name(&key.public_key()), "jena");
     }
 
     #[test]

@@ -70,23 +70,35 @@ pub enum Error {
     },
     /// The key is not that of a member.
     #[error(
-        "this node's key {id} is not a member of the federation; ask a member for an invitation, \
-         and start with `--join FILE` and a new --dir. Keep this directory: its key may own \
-         NEURO"
+        "this node's key {id} is not a member of the federation; ask a validator for an \
+         invitation, and start with `--join FILE`. Keep this directory: its key may own NEURO"
     )]
     NotMember { id: PeerId },
     /// The node missed the block that ended its membership.
     #[error(
-        "this member left or was ejected while its node was offline; to rejoin, ask for an \
-         invitation, and use a new --dir. Keep this directory: its key may own NEURO"
+        "this member was removed, or its key replaced, while its node was offline; to rejoin, ask \
+         for an invitation, and start with `--join FILE`. Keep this directory: its key may own NEURO"
     )]
     MembershipEnded,
     /// This program is too old for the next block.
     #[error("{0}")]
     OldProgram(Refusal),
-    /// This member was convicted of fraud.
-    #[error("this member was slashed and ejected: {offence}, in round {round}")]
-    Ejected { offence: Offence, round: u64 },
+    /// This member was slashed, and an amendment has removed it.
+    #[error("this member was slashed and removed: {offence}, in round {round}")]
+    Removed { offence: Offence, round: u64 },
+    /// An amendment has given this member's seat to another key.
+    #[error(
+        "an amendment has replaced this member's key with {new_key}, so this node cannot run any \
+         more; ask any validator for an invitation, and start the node that has the new key with \
+         `--join FILE`. Keep this directory: its key may own NEURO"
+    )]
+    KeyReplaced { new_key: PeerId },
+    /// Only a validator can invite.
+    #[error("this member has no votes, so it cannot invite; ask a validator for the invitation")]
+    NotValidator,
+    /// An invitation would grant nothing.
+    #[error("an invitation must grant at least one vote or one batch")]
+    EmptyGrant,
     /// The command needs a running node.
     #[error(
         "the node is not running; start it first. A payment can also be signed offline with \

@@ -6,53 +6,52 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
-use neuroshard_protocol::{Ledger, Member, MemberStanding};
+use neuroshard_protocol::{Grant, Ledger, Seat, Validator};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
-use super::address_book::AddressBook;
+use super::address_book::{AddressBook, proposed_keys};
 
 /// The members after a block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
     /// Height of the block.
     pub height: u64,
-    /// All members, in the order of their keys.
+    /// All members, in seat order.
     pub members: Vec<ListedMember>,
-    /// Invitees that await approval, with the names that they have chosen, once these are known.
+    /// The keys that open proposals would admit, with their chosen names, once these are known.
     pub invited: BTreeMap<PeerId, Option<String>>,
 }
 
+/// A member with its name and addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedMember {
     pub key: PeerId,
+    pub seat: Seat,
     pub name: String,
-    pub stake: u64,
-    /// Whether it votes.
-    pub is_validator: bool,
+    pub grant: Grant,
     /// Where it can be reached.
     pub addresses: Vec<NodeAddress>,
 }
 
 impl MemberList {
     pub(super) fn new(ledger: &Ledger, book: &AddressBook) -> Self {
-        let members = ledger.members().iter();
-        let members = members.map(|(&key, record)| ListedMember {
-            key,
-            name: book.name(&key),
-            stake: record.stake,
-            is_validator: record.standing == MemberStanding::Validator,
-            addresses: book.address(key).addresses,
+        let members = ledger.members().iter().map(|member| ListedMember {
+            key: member.key,
+            seat: member.seat,
+            name: book.name(&member.key),
+            grant: member.grant,
+            addresses: book.address(member.key).addresses,
         });
-        let invited = ledger.members().values().filter_map(|member| member.invites());
+        let invited = proposed_keys(ledger).into_iter();
         let invited = invited.map(|id| (id, book.contact(&id).map(|_| book.name(&id)))).collect();
         Self { height: ledger.height(), members: members.collect(), invited }
     }
 
-    /// The voting members.
-    pub fn validators(&self) -> Vec<Member> {
-        let decide = self.members.iter().filter(|member| member.is_validator && member.stake > 0);
-        decide.map(|member| Member { id: member.key, stake: member.stake }).collect()
+    /// The members with votes, in seat order.
+    pub fn validators(&self) -> Vec<Validator> {
+        let validators = self.members.iter().filter(|member| member.grant.votes > 0);
+        validators.map(|it| Validator { id: it.key, votes: it.grant.votes.into() }).collect()
     }
 
     /// Reads the file in the directory of a node. `None` if the node has not run yet.

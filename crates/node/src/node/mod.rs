@@ -5,7 +5,7 @@
 //! [network](crate::p2p), disk and clock. The member's trainer is a separate process without key or
 //! socket: it exchanges orders and updates through a [`Spool`](neuroshard_diloco::spool::Spool).
 //!
-//! * [`Invitation`], [`Newcomer`]: joining a running federation.
+//! * [`Invitation`], [`Invitee`]: joining a running federation.
 //! * `store`: the chain on disk. [`ChainFile`]: its export.
 //! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
 
@@ -23,28 +23,32 @@ mod request;
 mod runtime;
 mod status;
 mod store;
+#[cfg(test)]
+mod test_ledger;
 
 pub use address_book::SignedContact;
 pub use chain_file::{ChainFile, ChainFileError, append_proofs};
 pub use directory::{KEY_FILE, check_directory, load_or_create_key};
 pub use error::Error;
 pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
-pub use join::invitation::{Invitation, InvitationError};
+pub use join::invitation::{Invitation, InvitationError, InvitationTerms};
 pub use join::preflight::Readiness;
-pub use join::{Entrance, JoinError, Newcomer};
+pub use join::{Invitee, JoinError};
 pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
-pub use member_list::MemberList;
+pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};
 pub use request::NodeRequest;
-pub use runtime::{BLOBS, NodeSetup, Report, SPOOL, accept_newcomer, invite, run, vote_at_once};
+pub use runtime::{AutoBack, BLOBS, NodeSetup, Report, SPOOL, database, invite, run, vote_at_once};
 pub use status::audits::{
     AuditLogEntry, AuditsStatus, ConvictionStatus, KeptProof, OpenAudit, OpenDispute,
 };
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
+pub use status::members::{FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus};
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
 pub use status::page::PageServer;
+pub use status::suggestions::Suggestion;
 pub use status::{
-    FundsStatus, MemberStatus, NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus,
-    RoundStatus, RoundWait, describe_batches, short_id, unix_time,
+    NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait,
+    describe_batches, short_id, unix_time,
 };

@@ -2,7 +2,6 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::Transaction;
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -14,19 +13,10 @@ pub enum NodeRequest {
     Ledger,
     /// Names and addresses, as a list of [`SignedContact`]. For members.
     Contacts,
-    /// The federation's [`Welcome`](super::Welcome), or a refusal. For invitees, or for anyone if
-    /// the federation is open.
+    /// The federation's [`Welcome`](super::Welcome), or a refusal. For invitees.
     Welcome {
         /// The invitation's ID.
-        invitation: Option<Hash>,
-    },
-    /// Admission without an invitation. The response is an
-    /// [`AdmissionProgress`](super::AdmissionProgress) or a refusal.
-    JoinOpenly {
-        /// [`Payload::Join`](neuroshard_protocol::Payload::Join), signed by the requester.
-        join: Box<Transaction>,
-        /// The requester's contact.
-        contact: SignedContact,
+        invitation: Hash,
     },
     /// Admission. The response is an [`AdmissionProgress`](super::AdmissionProgress) or a refusal.
     Join {

@@ -90,13 +90,18 @@ impl Store {
     /// The node's state at its last sync.
     pub fn restore(&self) -> Result<Restored, Error> {
         let chain = self.chain()?;
-        let (log, votes_from) = chain.read(|transaction| {
+        let log = chain.read(|transaction| {
             let log = transaction.open_table(LOG)?;
-            let log = log.iter()?.map(|entry| Ok(entry?.1.value().to_vec()));
-            let log = log.collect::<Result<_, redb::Error>>()?;
-            Ok((log, transaction.open_table(VOTES_FROM)?.get(())?.map(|from| from.value())))
+            log.iter()?.map(|entry| Ok(entry?.1.value().to_vec())).collect()
         })?;
-        Ok(Restored { ledger: chain.replay(u64::MAX)?, log, votes_from })
+        Ok(Restored { ledger: chain.replay(u64::MAX)?, log, votes_from: self.votes_from()? })
+    }
+
+    /// The height from which the member votes. `None` if its earlier votes are unknown.
+    pub fn votes_from(&self) -> Result<Option<u64>, Error> {
+        self.chain()?.read(|transaction| {
+            Ok(transaction.open_table(VOTES_FROM)?.get(())?.map(|from| from.value()))
+        })
     }
 
     /// Remembers from which height on the member votes.
@@ -295,47 +300,11 @@ const KEPT_BLOCKS: u64 = 8192;
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_base::crypto::SigningKey;
-    use neuroshard_protocol::{ArithmeticId, Economy, GrowthRules, Member, Quorum, Rules};
-
     use super::*;
+    use crate::node::test_ledger;
 
     fn first() -> Ledger {
-        let id = SigningKey::from_secret(&[1; 32]).public_key();
-        let rules = Rules {
-            federation: Hash([7; 32]),
-            members: vec![Member { id, stake: 1 }],
-            private_members: Default::default(),
-            outer_state: Hash([2; 32]),
-            inner_steps: 1,
-            batch_tokens: 1,
-            total_batches: 100,
-            lr: None,
-            data: None,
-            sources: Vec::new(),
-            max_rounds: None,
-            restore_points: 0,
-            span_rounds: 4,
-            snapshot_rounds: 4,
-            byzantine_fraction: None,
-            max_batches: 16,
-            replay_factor: 4,
-            round_ms: 1000,
-            max_update_bytes: 100,
-            growth: GrowthRules::default(),
-            invited_stake: None,
-            is_open: false,
-            max_members: 4,
-            audit_percent: 0,
-            arithmetic: ArithmeticId(0),
-            allows_unaudited: false,
-            draw_window_s: 60,
-            audit_window_s: 600,
-            quorum: Quorum::TwoThirds,
-            economy: Economy::default(),
-        };
-        rules.check().unwrap();
-        Ledger::new(&rules)
+        test_ledger::founded(&[(1, 1)])
     }
 
     fn extend(store: &mut Store, ledger: &mut Ledger, blocks: u64) {

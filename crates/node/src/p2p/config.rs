@@ -21,7 +21,7 @@ pub struct Config {
     pub advertised: Vec<NodeAddress>,
     /// Address and TCP port of this node's relay, if it runs one.
     pub relay: Option<SocketAddr>,
-    /// What a newcomer shows to relays.
+    /// What an invitee shows to relays.
     pub relay_pass: Option<RelayPass>,
     /// A peer that is silent for this time is disconnected. With 16 members or more it gets this
     /// time for every 8 members, at most 8 times.

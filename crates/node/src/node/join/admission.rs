@@ -1,53 +1,51 @@
-//! The admission handshake: a newcomer's requests and a member's responses.
+//! The admission handshake: an invitee's requests and its inviter's responses.
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_protocol::Member;
+use neuroshard_protocol::{Amendment, Grant, Validator};
 
 use crate::node::address_book::SignedContact;
 
-/// What a newcomer needs before it joins. It trusts only what its invitation or genesis file
-/// commits to.
+/// What an invitee needs before it joins. It trusts only what its invitation commits to.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Welcome {
     /// The text of the genesis file.
     pub genesis: String,
-    /// The validators when the invitation was created. Without one, the founding members apply.
-    pub validators: Vec<Member>,
+    /// The validators when the invitation was created.
+    pub validators: Vec<Validator>,
     /// Names and addresses of the members.
     pub contacts: Vec<SignedContact>,
     /// The member's Unix time.
     pub time: u64,
     /// How often the model has grown.
     pub model_size: u32,
+    /// What the invitation grants. `None` if the invitee needs no new seat, because its key has one
+    /// or is proposed as the replacement of a member's key.
+    pub grant: Option<Grant>,
 }
 
 /// The state of an admission.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub enum AdmissionProgress {
-    /// The newcomer is a member now.
+    /// The invitee is a member now.
     Member,
-    /// The admission awaits a block. An uninvited node must sign again for this one.
-    Joining {
-        /// Height of the next block.
-        next_block: u64,
-    },
-    /// Uninvited: the newcomer must wait.
-    Postponed { reason: String },
-    /// Members with more than a third of the stake must invite it.
+    /// The admission has enough votes, and awaits a block.
+    Joining,
+    /// More than two thirds of the votes must back this amendment. Another one takes its place if
+    /// the federation changes meanwhile.
     Waiting {
-        /// Stake of the inviting members.
-        inviting: u64,
-        /// Total stake.
-        all: u64,
+        amendment: Box<Amendment>,
+        /// The votes that back it.
+        votes: u64,
+        total_votes: u64,
     },
 }
 
-/// Why a member rejects a newcomer.
+/// Why an inviter rejects an invitee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum AdmissionRefusal {
     #[error("the member does not know this invitation; ask for a new one")]
     Unknown,
-    #[error("the invitation expired {} minutes ago; ask for a new one", .seconds / 60)]
+    #[error("the invitation expired or was withdrawn {} minutes ago; ask for a new one", .seconds / 60)]
     Expired {
         /// Seconds since it expired.
         seconds: u64,
@@ -58,18 +56,12 @@ pub enum AdmissionRefusal {
          node was yours, use its directory"
     )]
     Used,
-    /// The genesis file admits nobody.
-    #[error(
-        "this federation admits no new members: its genesis file has federation.admission = \
-         \"closed\""
-    )]
-    Closed,
-    /// An invitation is required.
-    #[error("joining this federation requires an invitation; ask a member for one")]
-    InvitationNeeded,
-    /// The node was a member, and was convicted of fraud.
-    #[error("this node was convicted of fraud and ejected from the federation")]
-    Ejected,
+    /// The inviter has lost its votes since it created the invitation.
+    #[error("the inviting member no longer has votes; ask a validator for a new invitation")]
+    NotValidator,
+    /// The ledger would refuse the invitation's grant.
+    #[error("the federation cannot grant what this invitation offers; ask for a new one")]
+    InvalidGrant,
     /// The federation is full.
     #[error("the federation has {members} members, its maximum; try again when one has left")]
     Full {

@@ -1,17 +1,16 @@
-//! Invitations: single-use tokens for joining, and the inviting member's records of them.
+//! Invitations: single-use tokens for joining.
 //!
 //! An invitation carries addresses and a trust anchor: the federation's hash and its validators. It
 //! expires after some hours. Unless it names a key, it is a bearer token like a password.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use data_encoding::BASE32_NOPAD;
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, random_bytes};
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use neuroshard_base::files;
-use neuroshard_protocol::Member;
+use neuroshard_protocol::{Grant, Validator};
 
 use crate::node::Error;
 use crate::node::request::encode;
@@ -34,6 +33,17 @@ pub struct Invitation {
     pub relays: Vec<PeerAddress>,
     /// The credential that those relays require.
     pub pass: RelayPass,
+}
+
+/// What an invitation offers, to whom, and for how long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvitationTerms {
+    /// How long it is valid. The validators must accept the invitee within this time.
+    pub hours: u64,
+    /// The only key that may use it. `None`: its bearer.
+    pub only_for: Option<PeerId>,
+    /// What the invitee gets, unless its key has a seat. Usually [`Grant::trainer`].
+    pub grant: Grant,
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -83,84 +93,20 @@ impl Invitation {
             && signature.verify(Domain::Invitation, &encode(&invitation));
         if is_valid { Ok((invitation, signature.signer)) } else { Err(InvitationError::Damaged) }
     }
+
+    /// Whether the node in `dir` has joined with this invitation, so that it can simply start.
+    pub fn is_redeemed_in(&self, dir: &Path) -> bool {
+        std::fs::read(dir.join(REDEEMED)).is_ok_and(|id| id == self.id.to_string().as_bytes())
+    }
+
+    pub(super) fn redeem_in(&self, dir: &Path) -> Result<(), Error> {
+        Ok(files::replace_private(&dir.join(REDEEMED), self.id.to_string().as_bytes())?)
+    }
 }
 
 /// The hash of a list of validators.
-pub fn hash_validators(validators: &[Member]) -> Hash {
+pub fn hash_validators(validators: &[Validator]) -> Hash {
     Hash::digest(Domain::Validators, &encode(&validators))
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub(crate) struct InvitationRecord {
-    pub expires: u64,
-    pub validators: Vec<Member>,
-    /// The node that has used it.
-    pub used_by: Option<PeerId>,
-    /// The only node that may use it.
-    pub only_for: Option<PeerId>,
-}
-
-/// A member's invitations, one file each in its node's directory.
-#[derive(Clone, Debug)]
-pub(crate) struct Invitations {
-    dir: PathBuf,
-}
-
-impl Invitations {
-    pub fn open(dir: &Path) -> Result<Self, Error> {
-        let dir = dir.join("invitations");
-        fs::create_dir_all(&dir).map_err(files::Error::new("create", &dir))?;
-        Ok(Self { dir })
-    }
-
-    /// Creates an invitation that is valid until `expires`. Returns its ID.
-    pub fn create(
-        &self,
-        expires: u64,
-        validators: Vec<Member>,
-        only_for: Option<PeerId>,
-    ) -> Result<Hash, Error> {
-        let id = Hash(random_bytes().map_err(files::Error::new("read", "/dev/urandom".as_ref()))?);
-        self.write(id, &InvitationRecord { expires, validators, used_by: None, only_for })?;
-        Ok(id)
-    }
-
-    pub fn find(&self, id: Hash) -> Result<Option<InvitationRecord>, Error> {
-        Ok(files::read(&self.path(id))?.and_then(|bytes| borsh::from_slice(&bytes).ok()))
-    }
-
-    pub fn write(&self, id: Hash, record: &InvitationRecord) -> Result<(), Error> {
-        Ok(files::replace_private(&self.path(id), &encode(record))?)
-    }
-
-    /// The users of valid invitations. Removes expired ones.
-    ///
-    /// An invitation expires once its user `has_joined`; otherwise leaving would invite it again.
-    pub fn users(
-        &self,
-        now: u64,
-        has_joined: impl Fn(&PeerId) -> bool,
-    ) -> Result<Vec<PeerId>, Error> {
-        let mut users = Vec::new();
-        for name in files::list_names(&self.dir)? {
-            let Ok(id) = name.parse::<Hash>() else { continue };
-            let record = self.find(id)?;
-            if record.as_ref().is_none_or(|record| record.expires + KEPT_SECONDS < now) {
-                // A failed removal is retried later.
-                _ = fs::remove_file(self.path(id));
-            } else if let Some(record) = record.filter(|record| record.expires > now) {
-                match record.used_by.as_ref().is_some_and(&has_joined) {
-                    true => self.write(id, &InvitationRecord { expires: now, ..record })?,
-                    false => users.extend(record.used_by),
-                }
-            }
-        }
-        Ok(users)
-    }
-
-    fn path(&self, id: Hash) -> PathBuf {
-        self.dir.join(id.to_string())
-    }
 }
 
 /// The prefix of every invitation, with the format version.
@@ -168,8 +114,8 @@ const PREFIX: &str = "neuroshard2";
 const MAX_CHARS: usize = 8192;
 /// The most relays of other members in an invitation.
 pub(crate) const MAX_RELAYS: usize = 3;
-/// How long an expired invitation is kept, to report that it has expired.
-const KEPT_SECONDS: u64 = 30 * 24 * 3600;
+/// The file with the ID of the invitation with which a node has joined last.
+const REDEEMED: &str = "redeemed";
 
 #[cfg(test)]
 mod tests {
@@ -198,26 +144,5 @@ mod tests {
             assert_eq!(Invitation::from_text(&text[..at]), Err(InvitationError::Damaged));
         }
         assert_eq!(Invitation::from_text("hello"), Err(InvitationError::Other));
-    }
-
-    #[test]
-    fn expired_invitations_are_forgotten_later() {
-        let dir = tempfile::tempdir().unwrap();
-        let invitations = Invitations::open(dir.path()).unwrap();
-        let id = invitations.create(100, Vec::new(), None).unwrap();
-        assert_eq!(invitations.users(50, |_| false).unwrap(), []);
-        let user = PeerId::from_index(1);
-        let record = invitations.find(id).unwrap().unwrap();
-        invitations.write(id, &InvitationRecord { used_by: Some(user), ..record }).unwrap();
-        assert_eq!(
-            (invitations.users(99, |_| false).unwrap(), invitations.users(100, |_| false).unwrap()),
-            (vec![user], vec![])
-        );
-        // It joins, and leaves.
-        assert_eq!(invitations.users(60, |_| true).unwrap(), []);
-        assert_eq!(invitations.users(61, |_| false).unwrap(), []);
-        assert!(invitations.find(id).unwrap().is_some());
-        invitations.users(101 + KEPT_SECONDS, |_| false).unwrap();
-        assert_eq!(invitations.find(id).unwrap(), None);
     }
 }

@@ -1,14 +1,17 @@
-//! Joins a running federation, with an invitation or, if it is open, with its genesis file.
+//! Joins a running federation with an invitation.
 //!
-//! The newcomer asks a member to describe the federation, then requests admission. It trusts only
-//! what the invitation or genesis file commits to. Once admitted it fetches the ledger; its node
-//! then starts normally and fetches the weights.
+//! The invitee asks its inviter to describe the federation, then requests admission. It trusts only
+//! what the invitation commits to. Once admitted it fetches the ledger; its node then starts
+//! normally and fetches the weights.
+//!
+//! A key that has a seat joins in the same way, without an amendment. That is how a replacement key
+//! gets the genesis file, and how a node whose validators are all gone learns whom to trust.
 
 pub(super) mod admission;
 pub(super) mod invitation;
+pub(super) mod invitations;
 pub(super) mod preflight;
 
-use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
@@ -18,55 +21,29 @@ use admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 use borsh::BorshDeserialize;
 use invitation::{Invitation, hash_validators};
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
-use neuroshard_diloco::genesis::{Genesis, GenesisMember};
-use neuroshard_protocol::{Ledger, Payload, Rules, Transaction};
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_protocol::quorum::has_two_thirds;
+use neuroshard_protocol::{Ledger, Rules};
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};
 use super::request::NodeRequest;
-use super::runtime::{BLOBS, CONTACTS, SyncedLedger, database, fetch_ledger, new_runtime};
+use super::runtime::{
+    BLOBS, CONTACTS, SyncFailure, SyncedLedger, database, fetch_ledger, new_runtime,
+};
 use super::status::unix_time;
 use super::store::Store;
 use super::{Error, NetworkOptions};
 use crate::p2p::{BlobStore, Network, PeerAddress, RequestError, StartError};
 
-/// What a newcomer knows of a federation before it joins.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entrance {
-    /// Hash of the genesis file.
-    pub federation: Hash,
-    invitation: Option<Invitation>,
-    /// The members to try, in order.
-    members: Vec<PeerAddress>,
-}
-
-impl Entrance {
-    /// From an invitation by this member.
-    pub fn invited(invitation: Invitation, inviting: PeerId) -> Self {
-        let members = vec![PeerAddress { peer: inviting, addresses: invitation.addresses.clone() }];
-        Self { federation: invitation.federation, invitation: Some(invitation), members }
-    }
-
-    /// From the genesis file, which lists the founding members' addresses.
-    pub fn open(genesis: &Genesis) -> Self {
-        let address = |member: &GenesisMember| PeerAddress {
-            peer: member.key,
-            addresses: member.parsed_addresses(),
-        };
-        let members = genesis.members.iter().map(address).filter(|m| !m.addresses.is_empty());
-        Self { federation: genesis.hash(), invitation: None, members: members.collect() }
-    }
-}
-
-/// A joining node and its connection to a member. Its port stays open until it is dropped.
+/// A joining node and its connection to its inviter. Its port stays open until it is dropped.
 #[derive(Debug)]
-pub struct Newcomer {
+pub struct Invitee {
     dir: PathBuf,
     key: Arc<SigningKey>,
-    entrance: Entrance,
-    /// The member that responded last.
-    asked: Cell<usize>,
+    invitation: Invitation,
+    inviter: PeerAddress,
     network: Network,
     runtime: Runtime,
 }
@@ -77,20 +54,14 @@ pub enum JoinError {
     /// The port cannot be opened.
     #[error(transparent)]
     Network(#[from] StartError),
-    /// No known member responds.
+    /// The inviter does not respond.
     #[error(
         "no member responds at {}; check that its node is running and its port is open. If its \
          addresses are private, it needs --advertise; if UDP is blocked, a member needs --relay",
         NodeAddress::list(.addresses)
     )]
     Unreachable { addresses: Vec<NodeAddress>, source: RequestError },
-    /// No member has a known address.
-    #[error(
-        "the genesis file has no address of a member; ask one for its `HOST:PORT`, and add it \
-         there"
-    )]
-    NoAddress,
-    /// The member rejects the newcomer.
+    /// The inviter rejects the invitee.
     #[error(transparent)]
     Refused(#[from] AdmissionRefusal),
     /// The response does not match the invitation.
@@ -102,31 +73,37 @@ pub enum JoinError {
          rerun the same command, and if that fails, ask for a new invitation"
     )]
     NoLedger,
+    /// The invitee would abstain, and the other validators could not continue without its votes.
+    #[error(
+        "this invitation grants votes that the federation would need at once, but this directory \
+         has no record of what its key has signed, so the node would abstain and halt the chain; \
+         join with a new --dir, which gets a new key, or ask for an invitation without votes"
+    )]
+    UnrecordedKey,
     /// A file cannot be written.
     #[error(transparent)]
     Node(#[from] Error),
 }
 
-impl Newcomer {
-    /// Opens the port.
+impl Invitee {
+    /// Opens the port. `inviter` has signed the invitation.
     pub fn start(
         dir: &Path,
         key: Arc<SigningKey>,
-        entrance: Entrance,
+        invitation: Invitation,
+        inviter: PeerId,
         options: &NetworkOptions,
     ) -> Result<Self, JoinError> {
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS)).map_err(Error::from)?);
-        let mut config = options.config(entrance.federation, &[]);
-        config.relay_pass = entrance.invitation.as_ref().map(|known| known.pass.clone());
+        let mut config = options.config(invitation.federation, &[]);
+        config.relay_pass = Some(invitation.pass.clone());
         let runtime = new_runtime()?;
         let (network, _) = runtime.block_on(Network::start(config, &key, blobs))?;
-        let relays = entrance.invitation.iter().flat_map(|known| &known.relays);
-        for member in relays.chain(&entrance.members) {
+        let inviter = PeerAddress { peer: inviter, addresses: invitation.addresses.clone() };
+        for member in invitation.relays.iter().chain([&inviter]) {
             network.add_addresses(member);
         }
-        let dir = dir.to_owned();
-        let asked = Cell::new(0);
-        Ok(Self { dir, key, entrance, asked, network, runtime })
+        Ok(Self { dir: dir.to_owned(), key, invitation, inviter, network, runtime })
     }
 
     /// The local UDP port.
@@ -136,40 +113,37 @@ impl Newcomer {
 
     /// Requests a description of the federation. The caller must check the genesis file's hash
     /// against the invitation.
+    ///
+    /// # Errors
+    /// Among others, [`JoinError::UnrecordedKey`] if joining with this key would halt the chain.
     pub fn ask_for_welcome(&self) -> Result<Welcome, JoinError> {
-        let invitation = self.entrance.invitation.as_ref();
-        let request = NodeRequest::Welcome { invitation: invitation.map(|known| known.id) };
+        let request = NodeRequest::Welcome { invitation: self.invitation.id };
         let welcome: Welcome = self.ask(&request)?;
-        match invitation {
-            // Without an invitation, the founding members come from the genesis file.
-            None => Ok(welcome),
-            Some(known) if hash_validators(&welcome.validators) == known.validators => Ok(welcome),
-            Some(_) => Err(JoinError::Other("a validator set that differs from the invitation's")),
+        if hash_validators(&welcome.validators) != self.invitation.validators {
+            return Err(JoinError::Other("a validator set that differs from the invitation's"));
         }
+        // A key that was generated here votes at once. Any other may have lost its files, and the
+        // inviter's word that it never had a seat must not make it risk a double vote.
+        let others = welcome.validators.iter().fold(0, |sum: u64, it| sum.saturating_add(it.votes));
+        let own = welcome.grant.map_or(0, |grant| grant.votes);
+        let is_needed = !has_two_thirds(others, others.saturating_add(own.into()));
+        if is_needed && Store::open(&database(&self.dir))?.votes_from()?.is_none() {
+            return Err(JoinError::UnrecordedKey);
+        }
+        Ok(welcome)
     }
 
-    /// Requests admission under this name. `next_block` is from the previous response.
-    pub fn ask_for_admission(
-        &self,
-        name: &str,
-        next_block: u64,
-    ) -> Result<AdmissionProgress, JoinError> {
-        let name = name.to_owned();
+    /// Requests admission under this name. Repeat this every second until the node is a member:
+    /// an inviter backs a grant of votes only while its invitee keeps asking.
+    pub fn ask_for_admission(&self, name: &str) -> Result<AdmissionProgress, JoinError> {
         let addresses = self.network.address().addresses;
-        let contact = Contact { name, addresses, version: unix_time() };
-        let federation = self.entrance.federation;
-        let contact = SignedContact::new(&self.key, federation, contact);
-        self.ask(&match &self.entrance.invitation {
-            Some(known) => NodeRequest::Join { invitation: known.id, contact },
-            None => {
-                let payload = Payload::Join { height: next_block };
-                let join = Box::new(Transaction::new(&self.key, federation, payload));
-                NodeRequest::JoinOpenly { join, contact }
-            }
-        })
+        let contact = Contact { name: name.to_owned(), addresses, version: unix_time() };
+        let contact = SignedContact::new(&self.key, self.invitation.federation, contact);
+        self.ask(&NodeRequest::Join { invitation: self.invitation.id, contact })
     }
 
-    /// Fetches the ledger from the members, and stores it for the node. Then the node can start.
+    /// Fetches the ledger from the validators, and stores it unless the node has a later one. Then
+    /// the node can start, and the invitation [is redeemed](Invitation::is_redeemed_in).
     pub fn fetch_ledger(
         &self,
         genesis: &Genesis,
@@ -177,50 +151,54 @@ impl Newcomer {
         welcome: &Welcome,
     ) -> Result<Ledger, JoinError> {
         let (mut store, restored) = Store::load(&database(&self.dir), &Ledger::new(rules))?;
-        let known = restored.ledger;
+        let mut known = restored.ledger;
         let id = self.key.public_key();
-        if known.members().contains_key(&id) {
-            return Ok(known);
-        }
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
         book.merge(welcome.contacts.clone(), |_| true)?;
-        let first = self.entrance.members.get(self.asked.get());
-        let is_first = |id: PeerId| first.is_some_and(|first| first.peer == id);
-        let others = welcome.validators.iter().filter(|member| !is_first(member.id));
-        let others = others.map(|member| book.address(member.id));
-        let members: Vec<_> = first.cloned().into_iter().chain(others).collect();
+        let others =
+            welcome.validators.iter().filter(|it| ![self.inviter.peer, id].contains(&it.id));
+        let mut members = vec![self.inviter.clone()];
+        members.extend(others.map(|validator| book.address(validator.id)));
         for _ in 0..MAX_LEDGER_TRIES {
             let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators, 0);
-            match self.runtime.block_on(fetched) {
-                Some(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
-                    store.adopt(&certified)?;
-                    return Ok(ledger);
+            let is_seated = match self.runtime.block_on(fetched) {
+                Ok(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
+                    if ledger.height() > known.height() {
+                        store.adopt(&certified)?;
+                        known = ledger;
+                    }
+                    known.members().contains_key(&id)
+                }
+                Err(SyncFailure::OldProgram(why)) => return Err(Error::OldProgram(why).into()),
+                // Before the first block there is no ledger to fetch, and a founder needs none.
+                Err(SyncFailure::Unavailable) => {
+                    known.height() == 0 && known.members().contains_key(&id)
                 }
                 // A member may be a block behind.
-                _ => sleep(PAUSE),
+                _ => false,
+            };
+            if is_seated {
+                self.invitation.redeem_in(&self.dir)?;
+                return Ok(known);
             }
+            sleep(PAUSE);
         }
         Err(JoinError::NoLedger)
     }
 
     fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
-        let members = &self.entrance.members;
+        let request = request.encode();
         let mut tries = 0;
         let response = loop {
-            let Some(member) = members.get(self.asked.get()) else {
-                return Err(JoinError::NoAddress);
-            };
-            let request = request.encode();
-            let response = self.network.ask(member, &request, MAX_RESPONSE_BYTES);
+            let response = self.network.ask(&self.inviter, &request, MAX_RESPONSE_BYTES);
             match self.runtime.block_on(response) {
                 Ok(response) => break response,
-                Err(source) if tries >= MAX_TRIES.max(members.len()) => {
-                    let addresses = members.iter().flat_map(|m| m.addresses.clone()).collect();
+                Err(source) if tries >= MAX_TRIES => {
+                    let addresses = self.inviter.addresses.clone();
                     return Err(JoinError::Unreachable { addresses, source });
                 }
                 Err(_) => tries += 1,
             }
-            self.asked.set((self.asked.get() + 1) % members.len());
             sleep(PAUSE);
         };
         let response: Result<T, AdmissionRefusal> =
@@ -229,7 +207,7 @@ impl Newcomer {
     }
 }
 
-impl Drop for Newcomer {
+impl Drop for Invitee {
     /// Closes the port, so that the node can open it.
     fn drop(&mut self) {
         // Peers also detect an unannounced disconnect.

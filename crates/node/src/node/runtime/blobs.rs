@@ -36,10 +36,10 @@ impl Node {
         let ledger = self.replica.ledger();
         let blobs = self.network.blobs();
         let is_here = |blob: &BlobRef| blobs.size_bytes(blob.hash) == Some(blob.size_bytes);
-        let closed = ledger.rounds().values().filter_map(|record| record.closed.as_ref());
-        let counted = closed.flat_map(|closed| closed.counted().map(UpdateKey::from_accepted));
+        let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
+        let counted = closed.flat_map(|closed| closed.updates.iter().map(UpdateKey::from_accepted));
         let stored = counted.filter(|key| is_here(&key.blob));
-        self.inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid([].into()))));
+        self.inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid)));
         let index = files::read(&self.dir.join(SNAPSHOT_INDEX))?.unwrap_or_default();
         // A lost index costs a download.
         let mut snapshots: BTreeMap<_, _> = serde_json::from_slice(&index).unwrap_or_default();

@@ -42,9 +42,6 @@ pub(super) enum Download {
     ConvictingProof(BlobRef),
 }
 
-/// How many bytes of a blob came from each member.
-pub(super) type Senders = BTreeMap<PeerId, u64>;
-
 impl Downloads {
     pub fn new() -> Self {
         let [backlog, checks] = [MAX_BACKLOG, MAX_CHECKS].map(|n| Arc::new(Semaphore::new(n)));
@@ -96,20 +93,20 @@ impl Node {
         let network = self.network.clone();
         let format = self.format.clone();
         let ledger = self.replica.ledger();
-        let size = ledger.growths().size(key.round).into();
+        // A rollback can shrink the model, so only the round's own plan has its size.
+        let size = ledger.rounds().get(key.round).map_or(0, |record| record.plan.size.into());
         let is_closed = key.round < ledger.open_round();
         let sampler = self.sampler;
         let backlog = self.downloads.backlog.clone();
         let checks = self.downloads.checks.clone();
         self.tasks.spawn(async move {
             let turns = is_closed.then_some(&*backlog);
-            let senders =
-                fetch(&network, key.blob, Some(key.author), turns, MAX_UPDATE_PAUSE).await;
+            fetch(&network, key.blob, Some(key.author), turns, MAX_UPDATE_PAUSE).await;
             let turn = checks.acquire_owned().await;
             let check = move || -> Result<Done, Error> {
                 let _turn = turn;
                 Ok(match check_update(network.blobs(), &format, key, size, sampler)? {
-                    Some(checked) => Done::Update(key, senders, checked),
+                    Some(checked) => Done::Update(key, checked),
                     None => Done::LostUpdate(key),
                 })
             };
@@ -132,7 +129,7 @@ impl Node {
                 }
             };
             tokio::select! {
-                _ = fetch(&network, blob, None, None, MAX_SNAPSHOT_PAUSE) => {}
+                () = fetch(&network, blob, None, None, MAX_SNAPSHOT_PAUSE) => {}
                 () = report_progress => {}
             }
             report(&format!("synced the weights before round {round}"));
@@ -144,7 +141,6 @@ impl Node {
     pub(super) fn take_update(
         &mut self,
         key: UpdateKey,
-        senders: Senders,
         checked: Result<UpdateSample, codec::Error>,
     ) {
         self.downloads.finish(Download::Update(key));
@@ -157,10 +153,10 @@ impl Node {
                 if scale < UpdateScale::FULL {
                     scales.insert(key, scale);
                 }
-                StoredUpdate::Valid(senders)
+                StoredUpdate::Valid
             }
             Err(why) => {
-                self.reporter.refuse(key.round, key.author, one_line(&why));
+                self.reporter.rounds.refuse(key.round, key.author, one_line(&why));
                 StoredUpdate::Invalid
             }
         };
@@ -202,8 +198,7 @@ pub(super) async fn fetch(
     author: Option<PeerId>,
     turns: Option<&Semaphore>,
     max_pause: Duration,
-) -> Senders {
-    let mut senders = Senders::new();
+) {
     let mut pause = FIRST_PAUSE;
     loop {
         let turn = match turns {
@@ -217,8 +212,7 @@ pub(super) async fn fetch(
         drop(turn);
         match &fetched {
             Ok(report) | Err(FetchError::Unavailable { report, .. }) => {
-                for (sender, bytes) in &report.received_bytes {
-                    *senders.entry(*sender).or_default() += bytes;
+                if !report.received_bytes.is_empty() {
                     pause = FIRST_PAUSE;
                 }
             }
@@ -228,7 +222,7 @@ pub(super) async fn fetch(
             }
         }
         if fetched.is_ok() {
-            return senders;
+            return;
         }
         sleep(pause).await;
         pause = (pause * 2).min(max_pause);

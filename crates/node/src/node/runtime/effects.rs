@@ -3,7 +3,6 @@
 use neuroshard_protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
-use neuroshard_protocol::{Conviction, LedgerEvent, MemberStanding, Offence, RulesUpgrade};
 
 use super::Node;
 use crate::node::Error;
@@ -39,6 +38,7 @@ impl Node {
                 ReplicaEffect::Store { block, certificate } => {
                     self.store.store(&block, &certificate, self.replica.previous_ledger())?;
                     self.has_changed = true;
+                    self.reporter.note_block(&block);
                     self.confirm_submitted(&block)?;
                 }
                 ReplicaEffect::SendBlocks { to, heights: (first, last) } => {
@@ -51,75 +51,11 @@ impl Node {
                 }
                 ReplicaEffect::VoteFrom(height) => {
                     self.store.set_votes_from(height)?;
-                    (self.report)(&format!("votes from block {height} on"));
+                    (self.report)(&format!("this node stops abstaining at block {height}"));
                 }
-                ReplicaEffect::Happened(event) => self.notice(&event),
+                ReplicaEffect::Happened(event) => self.reporter.note_event(&self.replica, &event),
             }
         }
         Ok(())
     }
-
-    /// Warns the operator that an agreed upgrade needs a newer program.
-    pub(super) fn warn_of_upgrade(&self) {
-        let ledger = self.replica.ledger();
-        if let Some(RulesUpgrade { version, block }) = ledger.unknown_upgrade() {
-            (self.report)(&format!(
-                "UPGRADE REQUIRED: from block {block} on, the federation follows version {version} \
-                 of the rules, which this program does not support. The node will stop before that \
-                 block; the current height is {}",
-                ledger.height()
-            ));
-        }
-    }
-
-    /// Tells the operator about an event.
-    fn notice(&mut self, event: &LedgerEvent) {
-        self.reporter.note_event(&self.replica, event);
-        match event {
-            LedgerEvent::OuterStateDiffers { round, member } => {
-                let name = self.membership.book.name(member);
-                tracing::warn!("{name} has trained from a wrong outer state in round {round}");
-            }
-            LedgerEvent::Convicted(Conviction { member, round, offence, .. }) => {
-                let name = match *member == self.replica.id() {
-                    true => "THIS MEMBER".to_owned(),
-                    false => self.membership.book.name(member),
-                };
-                let what = match offence {
-                    Offence::WrongState => "is suspended",
-                    _ if offence.is_slashable() => "is slashed and ejected",
-                    _ => "loses its bond",
-                };
-                (self.report)(&format!("{name} {what}: {offence}, round {round}"));
-            }
-            LedgerEvent::MemberLeft { member } if *member == self.replica.id() => {
-                (self.report)(if self.is_on_probation { LOST_PLACE } else { HAS_LEFT });
-                self.has_left = true;
-            }
-            LedgerEvent::StandingChanged { member, standing: MemberStanding::Validator }
-                if *member == self.replica.id() =>
-            {
-                (self.report)("this member votes, and its updates count");
-                self.is_on_probation = false;
-            }
-            LedgerEvent::UpgradeAgreed(_) => self.warn_of_upgrade(),
-            LedgerEvent::GrowthAgreed { round, size } => {
-                let now = size.saturating_sub(1) as usize;
-                let then = *size as usize;
-                (self.report)(&format!(
-                    "the model grows after round {round}, from {} to {} parameters: enough \
-                     members can train the larger one",
-                    self.format.dims(now).parameters(),
-                    self.format.dims(then).parameters()
-                ));
-            }
-            _ => tracing::debug!("{event:?}"),
-        }
-    }
 }
-
-const HAS_LEFT: &str =
-    "this member has left the federation, and its earnings were paid to its owner";
-const LOST_PLACE: &str = "this node has lost its place as a newcomer: none of its updates has \
-    passed an audit for too long; check that its trainer is running, and rejoin with a new \
-    directory";

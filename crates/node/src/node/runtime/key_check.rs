@@ -22,7 +22,7 @@ pub(super) async fn claim_key(
 ) -> Result<Arc<Network>, Error> {
     let network = Arc::new(network);
     for member in ledger.members().keys() {
-        network.add_addresses(&book.address(*member));
+        network.add_addresses(&book.address(member));
     }
     let is_connected = |address| {
         let network = network.clone();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
-use neuroshard_protocol::{Block, RefusalReason, Transaction};
+use neuroshard_protocol::{Block, Payload, RefusalReason, Transaction};
 
 use super::Node;
 use crate::node::Error;
@@ -68,6 +68,11 @@ impl Node {
                 if let Some(refused) = self.refuse(&transaction) {
                     return respond(path, &encode(&refused));
                 }
+                if let Payload::Back { amendment, is_backed: false, .. } = &transaction.payload
+                    && transaction.member() == self.replica.id()
+                {
+                    self.cancel_invitation(amendment)?;
+                }
                 self.local.submitted.push((*transaction.clone(), path.to_owned()));
                 let effects = self.replica.submit(self.now(), *transaction)?;
                 self.perform(effects)
@@ -81,11 +86,6 @@ impl Node {
     fn refuse(&self, transaction: &Transaction) -> Option<SubmitResponse> {
         if !transaction.verify(self.federation) {
             return Some(SubmitResponse::Refused(RefusalReason::Signature.to_string()));
-        }
-        if self.replica.is_withholding() && !transaction.payload.is_payment() {
-            let why =
-                "this node abstains for a few blocks before it signs anything; see `node status`";
-            return Some(SubmitResponse::Refused(why.into()));
         }
         // Identical payments would collapse into one, so the second needs a later block.
         if self.local.submitted.iter().any(|(other, _)| other == transaction) {

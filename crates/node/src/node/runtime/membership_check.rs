@@ -14,7 +14,8 @@ impl Node {
         let ledger = self.replica.ledger();
         let id = self.replica.id();
         let connected = self.network.connected();
-        let has_quorum = ledger.is_decided(|other, _| *other == id || connected.contains(other));
+        let has_quorum =
+            ledger.members().has_two_thirds(|it| it.key == id || connected.contains(&it.key));
         if has_quorum || !ledger.members().contains_key(&id) || now < self.membership.next_check {
             return;
         }

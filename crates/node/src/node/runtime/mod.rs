@@ -5,7 +5,8 @@
 //! * `downloads`, `blobs`: fetching, recovering and deleting updates and snapshots.
 //! * `bundles`: datasets and the initial model. `proofs`: fraud proofs.
 //! * `outer_state`: outer steps and snapshots. `spool_reader`, `spool_writer`: the trainer.
-//! * `admission`: membership. `state_sync`: the ledger from other members.
+//! * `membership`: members and their addresses. `admission`: this member's invitees.
+//! * `state_sync`: the ledger from other members. `ending`: when the node stops by itself.
 //! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
 //! * `local_requests`: requests from commands.
 
@@ -15,8 +16,10 @@ mod bundles;
 mod disk_budget;
 mod downloads;
 mod effects;
+mod ending;
 mod key_check;
 mod local_requests;
+mod membership;
 mod membership_check;
 mod outer_state;
 mod poll;
@@ -32,18 +35,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admission::Membership;
-pub use admission::{accept_newcomer, invite};
+pub use admission::invite;
 use blobs::BlobCollector;
 use bundles::Bundles;
 use downloads::Downloads;
 use local_requests::LocalRequests;
+use membership::Membership;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, UpdateFormat};
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_diloco::spool::{PoolStatus, Spool};
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_protocol::Seat;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::participant::{Inventory, Orders, Participant};
 use neuroshard_protocol::replica::{Pace, Replica, ReplicaTimer};
@@ -51,10 +55,11 @@ use outer_state::OuterWorker;
 pub(super) use proofs::PROOFS;
 use proofs::Proofs;
 use reconcile::Done;
+use serde::{Deserialize, Serialize};
 use spool_reader::SpoolReader;
 use spool_writer::SpoolWriter;
 use state_sync::StateSync;
-pub(super) use state_sync::{SyncedLedger, fetch_ledger};
+pub(super) use state_sync::{SyncFailure, SyncedLedger, fetch_ledger};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -85,10 +90,23 @@ pub struct NodeSetup {
     pub name: Option<String>,
     /// Whether to keep all blocks, rounds, updates and snapshots.
     pub archive: bool,
+    /// What the node backs without its operator.
+    pub auto_back: AutoBack,
     /// Receives log lines for the operator.
     pub report: Report,
     /// The commands that those lines suggest.
     pub commands: StartCommands,
+}
+
+/// The optional amendments that a validator's node backs without its operator. See
+/// [`Policy`](neuroshard_protocol::participant::Policy) for those that it always backs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct AutoBack {
+    /// Other validators' invitations, if they grant one batch and no vote.
+    pub invitations: bool,
+    /// A growth of the model, once enough trainers report the capacity for it.
+    pub growth: bool,
 }
 
 impl NodeSetup {
@@ -104,7 +122,11 @@ impl NodeSetup {
 pub type Report = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Runs the node on its own async runtime until `stop` returns true. Calls `started` once the node
-/// listens and has published its addresses.
+/// listens and has published its addresses. Also returns once the record of a removed member is
+/// deleted.
+///
+/// # Errors
+/// Among others, [`Error::KeyReplaced`] and [`Error::OldProgram`] after such amendments.
 pub fn run(setup: NodeSetup, started: impl FnOnce(), stop: impl Fn() -> bool) -> Result<(), Error> {
     let runtime = new_runtime()?;
     let outcome = runtime.block_on(run_node(setup, started, stop));
@@ -140,6 +162,8 @@ async fn run_node(
 struct Node {
     dir: PathBuf,
     key: Arc<SigningKey>,
+    /// This member's seat, which outlasts its key.
+    seat: Seat,
     federation: Hash,
     begun: Instant,
     replica: Replica<Tendermint>,
@@ -181,9 +205,8 @@ struct Node {
     /// The last status of the trainer's pool.
     pool: Option<PoolStatus>,
     is_archive: bool,
-    is_on_probation: bool,
-    /// The membership has ended.
-    has_left: bool,
+    /// Since when the node has been unable to follow the chain any further.
+    ending_since: Option<Duration>,
     report: Report,
 }
 
@@ -199,7 +222,7 @@ impl Node {
 
     async fn work(&mut self, stop: &impl Fn() -> bool) -> Result<(), Error> {
         let mut polled = Duration::ZERO;
-        while !stop() && !self.has_left {
+        while !stop() {
             let poll_at = polled + POLL_INTERVAL * self.replica.ledger().pace_factor();
             let next = self.timers.values().copied().fold(poll_at, Duration::min);
             let pause = next.saturating_sub(self.now());
@@ -215,7 +238,9 @@ impl Node {
                 Some(request) = self.requests.recv() => self.respond(request)?,
                 () = sleep(pause) => {}
             }
-            self.replica.ledger().check_version().map_err(Error::OldProgram)?;
+            if let Some(outcome) = self.outcome() {
+                return self.dismiss_trainer().and(outcome);
+            }
             while let Some((&timer, &at)) = self.timers.iter().min_by_key(|(_, at)| **at)
                 && at <= self.now()
             {
@@ -248,26 +273,25 @@ impl Node {
         self.dismiss_trainer()
     }
 
-    /// Stops the trainer if the membership has ended.
-    fn dismiss_trainer(&self) -> Result<(), Error> {
-        match self.is_member() || self.spool.has_membership_ended() {
-            true => Ok(()),
-            false => Ok(self.spool.end_membership()?),
-        }
-    }
-
     /// Writes the status if it is due, or if the node has come to this `end`.
     fn write_status(&mut self, end: Option<&Result<(), Error>>) -> Result<(), Error> {
         let Self { replica, network, inventory, orders, reporter, .. } = self;
-        let proofs = &self.proofs.kept;
-        let has_trainer = self.has_trainer;
-        let pool = self.pool.as_ref();
-        let view = NodeView { replica, network, inventory, orders, proofs, has_trainer, pool };
+        let view = NodeView {
+            replica,
+            network,
+            inventory,
+            orders,
+            proofs: &self.proofs.kept,
+            has_trainer: self.has_trainer,
+            has_untrusted_ledger: self.sync.untrusted_at == Some(replica.ledger().height()),
+            pool: self.pool.as_ref(),
+        };
         reporter.write(&view, end)
     }
 }
 
-pub(super) fn database(dir: &Path) -> PathBuf {
+/// The file with the chain and the voting record of the node in `dir`.
+pub fn database(dir: &Path) -> PathBuf {
     dir.join("chain.redb")
 }
 

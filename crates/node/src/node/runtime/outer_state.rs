@@ -73,13 +73,14 @@ impl Node {
         // Audits need the older files too, and nothing else would notice their damage.
         let updates = self.inventory.updates.keys().map(|key| key.blob);
         let stored = updates.chain(self.inventory.snapshots.values().copied());
+        let rounds = self.replica.ledger().rounds();
         let job = OuterJob {
             stored: stored.filter(|_| draft.is_none()).collect(),
             setup: self.outer.setup.clone(),
             first,
             snapshot: self.inventory.snapshots.get(&first).copied(),
             initial: self.spool.history().base_path(&self.outer.setup, 0),
-            rounds: (first..end).map_while(|n| self.replica.ledger().closed(n).cloned()).collect(),
+            rounds: (first..end).map_while(|n| rounds.closed(n).cloned()).collect(),
         };
         let blobs = self.network.blobs().clone();
         self.outer.is_busy = true;
@@ -115,7 +116,7 @@ impl Node {
             OuterProgress::Loaded(round, state) => self.inventory.states = [(round, state)].into(),
             OuterProgress::Applied(rounds, StreamedStates { hashes, steps }, blob) => {
                 for ((round, state), step) in rounds.clone().zip(hashes).zip(steps) {
-                    self.reporter.note_outer_step(round, &step, state);
+                    self.reporter.rounds.note_outer_step(round, &step, state);
                     self.inventory.states.insert(round + 1, state);
                 }
                 let start = self.replica.ledger().history_start().min(rounds.end - 1);
@@ -184,7 +185,7 @@ impl OuterJob {
     }
 
     fn updates(&self) -> impl Iterator<Item = BlobRef> {
-        self.rounds.iter().flat_map(ClosedRound::counted).map(|it| it.receipt.result.update)
+        self.rounds.iter().flat_map(|closed| &closed.updates).map(|it| it.receipt.result.update)
     }
 }
 

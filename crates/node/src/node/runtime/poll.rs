@@ -2,6 +2,7 @@
 
 use neuroshard_base::crypto::{PeerId, random_bytes};
 use neuroshard_protocol::Ledger;
+use neuroshard_protocol::quorum::includes_honest;
 use tokio::task::JoinSet;
 
 use crate::node::address_book::AddressBook;
@@ -21,27 +22,26 @@ where
     Ask: Fn(PeerAddress) -> Reply,
     Reply: Future<Output = bool> + Send + 'static,
 {
-    let quorum = ledger.rules().quorum;
-    let validators = ledger.validators();
-    let all = validators.iter().fold(0, |sum: u64, member| sum.saturating_add(member.stake));
+    let validators = ledger.members().validators();
+    let all = ledger.members().total_votes();
     let others = validators.iter().filter(|member| member.id != own);
-    let mut sample: Vec<_> = others.map(|it| (book.address(it.id), it.stake)).collect();
+    let mut sample: Vec<_> = others.map(|it| (book.address(it.id), it.votes)).collect();
     sample.sort_by_cached_key(|_| random_bytes().ok());
     let rest = sample.split_off(SAMPLE.min(sample.len()));
     async move {
         let mut agreeing = 0;
         for group in [sample, rest] {
             let mut asked = JoinSet::new();
-            for (address, stake) in group {
+            for (address, votes) in group {
                 let response = ask(address);
-                asked.spawn(async move { if response.await { stake } else { 0 } });
+                asked.spawn(async move { if response.await { votes } else { 0 } });
             }
             agreeing = asked.join_all().await.into_iter().fold(agreeing, u64::saturating_add);
             if agreeing == 0 {
                 break;
             }
         }
-        quorum.includes_honest(agreeing, all)
+        includes_honest(agreeing, all)
     }
 }
 

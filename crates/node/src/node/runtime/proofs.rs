@@ -61,11 +61,9 @@ impl Proofs {
 impl Node {
     /// The open disputes in which this member is a party, with the arithmetic of each.
     pub(super) fn own_disputes(&self) -> BTreeMap<DisputeId, ArithmeticId> {
-        let ledger = self.replica.ledger();
-        let Some(own) = ledger.members().get(&self.replica.id()) else { return BTreeMap::new() };
-        let disputes = ledger.spans().values().flat_map(|span| {
-            let played = span.disputes.iter().filter(|it| [span.seat, *it.0].contains(&own.seat));
-            played.map(|(_, dispute)| (dispute.id, span.arithmetic))
+        let disputes = self.replica.ledger().spans().iter().flat_map(|(_, span)| {
+            let own = span.disputes().filter(|(seat, _)| [span.seat, *seat].contains(&self.seat));
+            own.map(|(_, dispute)| (dispute.id, span.arithmetic))
         });
         disputes.collect()
     }
@@ -74,7 +72,8 @@ impl Node {
     pub(super) fn wanted_proofs(&self) -> impl Iterator<Item = Download> {
         let ordered = self.orders.proofs.iter().map(|it| (it.transcript.id, it.proof));
         let unchecked = ordered.filter(|key| !self.inventory.verdicts.contains_key(key));
-        let convicting = self.replica.ledger().convictions().iter().filter_map(|it| it.proof);
+        let convictions = self.replica.ledger().convictions().recent();
+        let convicting = convictions.iter().filter_map(|it| it.proof);
         let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
         let unchecked = unchecked.map(|(dispute, proof)| Download::Proof(dispute, proof));
         unchecked.chain(missing.map(Download::ConvictingProof))

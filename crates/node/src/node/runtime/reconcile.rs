@@ -9,18 +9,17 @@ use neuroshard_diloco::dispute::Fraud;
 use neuroshard_protocol::participant::UpdateKey;
 use neuroshard_protocol::{BlobRef, DisputeId};
 
-use super::downloads::Senders;
 use super::outer_state::OuterProgress;
 use super::proofs::Rejection;
 use super::spool_reader::{SpoolNews, SpoolReader};
 use super::spool_writer::SpoolWriter;
-use super::{Node, SyncedLedger};
+use super::{Node, SyncFailure, SyncedLedger};
 use crate::node::{Error, KeptProof, SignedContact};
 
 /// The result of a background task.
 pub(super) enum Done {
     /// An update was downloaded and validated.
-    Update(UpdateKey, Senders, Result<UpdateSample, codec::Error>),
+    Update(UpdateKey, Result<UpdateSample, codec::Error>),
     /// The snapshot before this round was downloaded.
     Snapshot(u64, BlobRef),
     /// The transfer of a bundle has ended, and whether it has succeeded.
@@ -38,7 +37,7 @@ pub(super) enum Done {
     /// The node's side of the spool was written, unless this blob was missing.
     SpoolWritten(Box<SpoolWriter>, Option<BlobRef>),
     /// Another member's ledger, if a valid one was found.
-    Ledger(Option<Box<SyncedLedger>>),
+    Ledger(Result<Box<SyncedLedger>, SyncFailure>),
     /// Contacts from another member.
     Contacts(Vec<SignedContact>),
     /// The validators report that this node's membership has ended.
@@ -53,11 +52,12 @@ impl Node {
         let now = self.now();
         let is_due = self.has_changed || self.orders.wake_at.is_some_and(|at| at <= now);
         // The participant's decisions need a recent ledger.
-        if !is_due || !self.replica.is_current() || !self.is_member() {
+        if !is_due || !self.replica.is_current() || self.is_ending() {
             return Ok(());
         }
         self.has_changed = false;
         self.recover_inventory()?;
+        self.inventory.batch_time = self.reporter.rounds.batch_time(self.replica.ledger());
         self.orders = self.participant.step(now, self.replica.ledger(), &self.inventory);
         self.drop_files()?;
         self.update_downloads();
@@ -70,7 +70,7 @@ impl Node {
 
     fn drop_files(&mut self) -> Result<(), Error> {
         let ledger = self.replica.ledger();
-        self.inventory.verdicts.retain(|(dispute, _), _| ledger.dispute(dispute).is_some());
+        self.inventory.verdicts.retain(|(dispute, _), _| ledger.spans().dispute(dispute).is_some());
         let dropped = BTreeSet::from_iter(&self.orders.drop_updates);
         self.inventory.updates.retain(|key, _| !dropped.contains(key));
         self.has_changed |= !dropped.is_empty();
@@ -85,7 +85,7 @@ impl Node {
     /// Handles the result of a background task.
     pub(super) fn take_done(&mut self, done: Done) -> Result<(), Error> {
         match done {
-            Done::Update(key, senders, checked) => self.take_update(key, senders, checked),
+            Done::Update(key, checked) => self.take_update(key, checked),
             Done::Snapshot(round, blob) => self.take_snapshot(round, blob)?,
             Done::Bundle(id, is_ready) => self.take_bundle(id, is_ready),
             Done::LostUpdate(key) => self.take_lost_update(key)?,

@@ -157,10 +157,10 @@ impl Node {
         let id = self.replica.id();
         let round = ledger.open_round();
         let inventory = &self.inventory;
-        let size = ledger.growths().size(round);
+        let size = ledger.epoch().model_size;
         let is_stored = |it: &Receipt| inventory.updates.contains_key(&UpdateKey::new(id, it));
         let known = inventory.receipt.clone().filter(is_stored);
-        let max_bytes = ledger.max_update_bytes(size);
+        let max_bytes = ledger.rules().max_update_bytes(size);
         let sampler = self.sampler;
         let wanted = WantedUpdate { round, size: size.into(), max_bytes, sampler, known };
         self.tasks.spawn_blocking(move || {
@@ -183,9 +183,9 @@ impl Node {
             self.reporter.add_evaluation(self.replica.ledger(), &evaluation);
         }
         if let Some(OwnUpdate { receipt, work, checked }) = news.update {
-            self.reporter.add_work(self.replica.ledger(), &receipt, &work);
+            self.reporter.rounds.add_work(self.replica.ledger(), &receipt, &work);
             let key = UpdateKey::new(self.replica.id(), &receipt);
-            self.take_update(key, BTreeMap::new(), checked);
+            self.take_update(key, checked);
             self.inventory.receipt = Some(receipt);
             self.has_changed = true;
         }

@@ -72,7 +72,7 @@ impl SpoolWriter {
         }
         for closed in added {
             if let Err(error) = history.add_round(closed, |hash| blobs.path(hash)) {
-                let lost = closed.counted().map(|it| it.receipt.result.update).find(is_lost);
+                let lost = closed.updates.iter().map(|it| it.receipt.result.update).find(is_lost);
                 return lost.map(Some).ok_or(error.into());
             }
         }
@@ -115,18 +115,14 @@ impl Node {
     pub(super) fn write_spool(&mut self) {
         let ledger = self.replica.ledger();
         let orders = &self.orders;
+        let cancelled = ledger.rounds().iter().filter(|(_, record)| record.is_cancelled);
         let wanted = SpoolContents {
             training: orders.training.clone(),
             audits: orders.audits.clone(),
-            spans: ledger.spans().keys().copied().collect(),
+            spans: ledger.spans().iter().map(|(span, _)| *span).collect(),
             disputes: self.own_disputes(),
             rounds: orders.history.iter().copied().collect(),
-            cancelled: ledger
-                .rounds()
-                .keys()
-                .copied()
-                .filter(|n| ledger.is_cancelled(*n))
-                .collect(),
+            cancelled: cancelled.map(|(round, _)| round).collect(),
             snapshots: self.inventory.snapshots.clone(),
             start: ledger.history_start(),
             lost_blobs: self.lost_blobs,
@@ -134,7 +130,7 @@ impl Node {
         let is_stale = |writer: &mut SpoolWriter| writer.written.as_ref() != Some(&wanted);
         let Some(mut writer) = self.spool_writer.take_if(is_stale) else { return };
         let added = writer.begin_write(&wanted).into_iter();
-        let added: Vec<_> = added.filter_map(|n| ledger.closed(n).cloned()).collect();
+        let added: Vec<_> = added.filter_map(|n| ledger.rounds().closed(n).cloned()).collect();
         self.tasks.spawn_blocking(move || {
             let lost = writer.write(wanted, &added)?;
             Ok(Done::SpoolWritten(Box::new(writer), lost))

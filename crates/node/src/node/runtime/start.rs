@@ -4,27 +4,28 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, random_bytes};
+use neuroshard_base::crypto::{Domain, Hash, SigningKey, random_bytes};
 use neuroshard_base::files;
 use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_protocol::consensus::Tendermint;
-use neuroshard_protocol::participant::Participant;
+use neuroshard_protocol::participant::{Inventory, Participant, Policy};
 use neuroshard_protocol::replica::{Pace, Replica};
-use neuroshard_protocol::{Conviction, Ledger, MemberRecord, Rules};
+use neuroshard_protocol::{Ledger, Member, Rules};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use super::ending::own_seat;
 use super::key_check::claim_key;
 use super::{
-    BLOBS, CONTACTS, Downloads, Membership, Node, NodeSetup, OuterWorker, Report, SPOOL,
+    AutoBack, BLOBS, CONTACTS, Downloads, Membership, Node, NodeSetup, OuterWorker, Report, SPOOL,
     SpoolReader, SpoolWriter, database,
 };
-use crate::node::Error;
 use crate::node::address_book::AddressBook;
-use crate::node::join::invitation::Invitations;
+use crate::node::join::invitations::Invitations;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::{Restored, Store};
+use crate::node::{Error, NodeStatus};
 use crate::p2p::{BlobStore, Network};
 
 impl Node {
@@ -36,7 +37,8 @@ impl Node {
         let format = outer.format().clone();
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
-        let is_on_probation = own_record(&restored.ledger, id)?.is_newcomer();
+        let last_run = NodeStatus::read(&dir).filter(|status| status.member == id);
+        let seat = own_seat(&restored.ledger, id, last_run.map(|status| status.seat))?;
         store.kept_blocks = if archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = open_spool(&dir)?;
@@ -50,7 +52,14 @@ impl Node {
         let (replica, log) = restore_replica(&key, &rules, restored, pace, &report)?;
         let node = Self {
             membership: Membership::new(book, Invitations::open(&dir)?, &genesis, name),
-            reporter: Reporter::new(dir.clone(), &genesis, id, setup.commands, report.clone()),
+            reporter: Reporter::new(
+                dir.clone(),
+                &genesis,
+                id,
+                seat,
+                setup.commands,
+                report.clone(),
+            ),
             participant: Participant::new(key.clone()),
             sampler: DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0)),
             drift: DriftMonitor::new(&genesis.aggregate),
@@ -65,7 +74,7 @@ impl Node {
             bundles: super::Bundles::new(&genesis, &format, spool.history()),
             proofs: super::Proofs::new(&genesis, cpu),
             collector: Default::default(),
-            inventory: Default::default(),
+            inventory: empty_inventory(setup.auto_back),
             orders: Default::default(),
             local: Default::default(),
             sync: Default::default(),
@@ -73,9 +82,9 @@ impl Node {
             has_changed: true,
             has_trainer: false,
             pool: None,
-            has_left: false,
+            ending_since: None,
             is_archive: archive,
-            is_on_probation,
+            seat,
             dir,
             key,
             report,
@@ -96,20 +105,17 @@ impl Node {
         self.publish_members()?;
         let effects = self.replica.start(Duration::ZERO, log)?;
         self.perform(effects)?;
-        self.warn_of_upgrade();
         Ok(self)
     }
 }
 
-/// This member's record, or why it is not a member.
-fn own_record(ledger: &Ledger, id: PeerId) -> Result<&MemberRecord, Error> {
-    let is_ejection = |it: &&Conviction| it.member == id && it.offence.is_slashable();
-    let conviction = ledger.convictions().iter().find(is_ejection);
-    match (ledger.members().get(&id), conviction) {
-        (Some(member), _) => Ok(member),
-        (None, Some(&Conviction { offence, round, .. })) => Err(Error::Ejected { offence, round }),
-        (None, None) => Err(Error::NotMember { id }),
-    }
+fn empty_inventory(auto_back: AutoBack) -> Inventory {
+    let policy = Policy {
+        approved: Vec::new(),
+        backs_invitations: auto_back.invitations,
+        backs_growth: auto_back.growth,
+    };
+    Inventory { policy, ..Inventory::default() }
 }
 
 /// The replica as it was stored, and its consensus log.
@@ -121,8 +127,9 @@ fn restore_replica(
     report: &Report,
 ) -> Result<(Replica<Tendermint>, Vec<Vec<u8>>), Error> {
     let Restored { ledger, log, votes_from } = restored;
-    let consensus = Tendermint::new(key.clone(), rules.federation, rules.quorum);
-    if votes_from.is_none() {
+    let consensus = Tendermint::new(key.clone(), rules.federation);
+    let is_validator = ledger.members().by_key(&key.public_key()).is_some_and(Member::is_validator);
+    if votes_from.is_none() && is_validator {
         report(FILES_LOST);
     }
     let mut replica = Replica::new(key.clone(), consensus, ledger, votes_from, pace);

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{CertifiedLedger, Ledger, MAX_SNAPSHOT_BYTES, Member, Rules};
+use neuroshard_protocol::{
+    CertifiedLedger, CertifiedLedgerError, Ledger, MAX_SNAPSHOT_BYTES, Refusal, Rules, Validator,
+};
 
 use super::{Done, Node};
 use crate::node::Error;
@@ -21,6 +23,18 @@ pub(super) struct StateSync {
     /// When the next attempt may start.
     not_before: Duration,
     attempts: usize,
+    /// This node's height when it was last offered only ledgers that it cannot trust.
+    pub untrusted_at: Option<u64>,
+}
+
+/// Why no member's ledger was adopted.
+pub(in crate::node) enum SyncFailure {
+    /// None has sent a valid one that is recent enough.
+    Unavailable,
+    /// The validators have changed too much: at most a third of the trusted votes has signed it.
+    Untrusted,
+    /// Trusted validators follow rules that this program does not implement.
+    OldProgram(Refusal),
 }
 
 /// A verified ledger from another member.
@@ -49,9 +63,6 @@ impl Node {
             Some(NodeRequest::Join { invitation, contact }) => {
                 Some(encode(&self.admit(from, invitation, contact)?))
             }
-            Some(NodeRequest::JoinOpenly { join, contact }) => {
-                Some(encode(&self.admit_stranger(from, *join, contact)?))
-            }
             _ => None,
         };
         if let Some(bytes) = bytes {
@@ -76,8 +87,12 @@ impl Node {
     pub(super) fn sync_if_behind(&mut self) {
         let now = self.now();
         let ledger = self.replica.ledger();
-        let behind = self.replica.blocks_behind();
         let height = ledger.height();
+        // Without a third of the trusted votes, no announcement shows how far behind it is. The
+        // members that it reaches may still have a ledger with enough trusted signatures.
+        let connected = self.network.connected();
+        let is_isolated = !self.replica.is_current() && !connected.is_empty();
+        let behind = self.replica.blocks_behind().max(is_isolated.into());
         let since = self.sync.behind.filter(|(at, _)| *at == height).map_or(now, |(_, at)| at);
         self.sync.behind = (behind > 0).then_some((height, since));
         // State sync leaves a gap in an archive.
@@ -88,7 +103,7 @@ impl Node {
         if behind == 0 || !is_needed || now < self.sync.not_before {
             return;
         }
-        let mut members: Vec<_> = self.network.connected().into_iter().map(address).collect();
+        let mut members: Vec<_> = connected.into_iter().map(address).collect();
         // A member that stalls is not asked first every time.
         let first = self.sync.attempts % members.len().max(1);
         members.rotate_left(first);
@@ -96,7 +111,7 @@ impl Node {
         self.sync.not_before = Duration::MAX;
         let network = self.network.clone();
         let rules = ledger.rules().clone();
-        let trusted = ledger.validators();
+        let trusted = ledger.members().validators();
         let above = height + behind / 2;
         self.tasks.spawn(async move {
             let synced = fetch_ledger(&network, &members, &rules, &trusted, above).await;
@@ -105,10 +120,19 @@ impl Node {
     }
 
     /// Continues from a fetched ledger.
-    pub(super) fn adopt_ledger(&mut self, synced: Option<Box<SyncedLedger>>) -> Result<(), Error> {
+    pub(super) fn adopt_ledger(
+        &mut self,
+        synced: Result<Box<SyncedLedger>, SyncFailure>,
+    ) -> Result<(), Error> {
         self.sync.not_before = self.now() + STALL_TIMEOUT;
         let height = self.replica.ledger().height();
-        let Some(synced) = synced.filter(|it| it.ledger.height() > height) else { return Ok(()) };
+        // Any member can forge an untrusted ledger, so that is reported but does not stop the node.
+        self.sync.untrusted_at = matches!(synced, Err(SyncFailure::Untrusted)).then_some(height);
+        let synced = match synced {
+            Ok(synced) if synced.ledger.height() > height => synced,
+            Err(SyncFailure::OldProgram(why)) => return Err(Error::OldProgram(why)),
+            _ => return Ok(()),
+        };
         let SyncedLedger { ledger, certified } = *synced;
         (self.report)(&format!("synced the ledger from block {height} to {}", ledger.height()));
         if self.is_archive {
@@ -126,22 +150,32 @@ pub(in crate::node) async fn fetch_ledger(
     network: &Network,
     members: &[PeerAddress],
     rules: &Rules,
-    trusted: &[Member],
+    trusted: &[Validator],
     above: u64,
-) -> Option<SyncedLedger> {
+) -> Result<SyncedLedger, SyncFailure> {
+    let mut failure = SyncFailure::Unavailable;
     for member in members {
         let request = NodeRequest::Ledger.encode();
         let Ok(response) = network.ask(member, &request, MAX_LEDGER_BYTES).await else { continue };
         let Ok(certified) = borsh::from_slice::<CertifiedLedger>(&response) else { continue };
         match certified.verify(rules, trusted) {
             Ok(ledger) if ledger.height() > above => {
-                return Some(SyncedLedger { ledger, certified });
+                return Ok(SyncedLedger { ledger, certified });
             }
             Ok(_) => {}
-            Err(why) => tracing::warn!("the ledger of {} was rejected: {why}", member.peer),
+            // Its block is applied only after the signatures are verified.
+            Err(CertifiedLedgerError::Block(why @ Refusal::Version { .. })) => {
+                return Err(SyncFailure::OldProgram(why));
+            }
+            Err(why) => {
+                tracing::warn!("the ledger of {} was rejected: {why}", member.peer);
+                if matches!(why, CertifiedLedgerError::Unknown { .. }) {
+                    failure = SyncFailure::Untrusted;
+                }
+            }
         }
     }
-    None
+    Err(failure)
 }
 
 pub(super) fn address(peer: PeerId) -> PeerAddress {

@@ -6,8 +6,8 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::plot::format_duration;
 use neuroshard_protocol::participant::Orders;
 use neuroshard_protocol::{
-    Amount, AuditFinding, BlobRef, Conviction, DisputeId, DisputeRecord, Ledger, LedgerEvent,
-    Offence, Party, SpanId, SpanPhase, Window,
+    Amount, AuditState, BlobRef, Conviction, DisputeId, DisputeRecord, Ledger, LedgerEvent,
+    Offence, Party, Seat, SpanId, SpanPhase, Window,
 };
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +45,7 @@ pub struct OpenAudit {
     pub attesting: Vec<PeerId>,
     /// The members whose replay differs.
     pub challenging: Vec<PeerId>,
-    /// The open disputes with them. A private member's auditors vote instead.
+    /// The open disputes with them.
     #[serde(default)]
     pub disputes: Vec<OpenDispute>,
 }
@@ -81,7 +81,7 @@ pub struct ConvictionStatus {
     /// The round that it is about.
     pub round: u64,
     pub offence: Offence,
-    /// What it has lost, if this node has seen it.
+    /// The deposit that it has forfeited.
     pub lost: Amount,
     /// The hash of the fraud proof on which it rests, if any.
     pub proof_hash: Option<Hash>,
@@ -99,15 +99,13 @@ pub struct KeptProof {
 }
 
 impl ConvictionStatus {
-    /// `fines` has what convictions have cost, by member and round.
     pub(super) fn new(
         conviction: &Conviction,
         name: String,
-        fines: &BTreeMap<(PeerId, u64), u64>,
         proofs: &BTreeMap<BlobRef, KeptProof>,
     ) -> Self {
-        let Conviction { member: id, round, offence, proof } = *conviction;
-        let lost = Amount(fines.get(&(id, round)).copied().unwrap_or(0));
+        let Conviction { member: id, round, offence, proof, forfeited, .. } = *conviction;
+        let lost = Amount(forfeited);
         let proof_hash = proof.map(|proof| proof.hash);
         let proof = proof.and_then(|proof| proofs.get(&proof).cloned());
         Self { id, name, round, offence, lost, proof_hash, proof }
@@ -116,16 +114,7 @@ impl ConvictionStatus {
     /// Describes the conviction and its consequences.
     pub fn line(&self) -> String {
         let Self { round, offence, lost, .. } = self;
-        let lost = match lost.0 {
-            0 => String::new(),
-            _ => format!("; slashed {} NEURO", round_amount(*lost)),
-        };
-        let what = match offence {
-            _ if offence.is_slashable() => "ejected",
-            Offence::WrongState => "suspended",
-            _ => "lost its bond",
-        };
-        format!("{what}: {offence}, in round {round}{lost}")
+        format!("slashed {} NEURO and suspended: {offence}, in round {round}", round_amount(*lost))
     }
 }
 
@@ -133,22 +122,20 @@ impl OpenAudit {
     /// The spans of a ledger that are being audited, oldest first.
     #[doc(hidden)]
     pub fn all(ledger: &Ledger) -> Vec<Self> {
-        let member = |seat: &u32| Some(ledger.seated(*seat)?.0);
-        let open = ledger.spans().iter().filter(|(_, it)| !it.draws.is_empty() || it.is_disputed());
+        let member = |seat: &Seat| Some(ledger.members().get(*seat)?.key);
+        let open = ledger.spans().iter().filter(|(_, span)| span.open_draws().next().is_some());
         let audits = open.map(|(span, record)| {
-            let found = |is_correct: bool| {
-                let findings = record.findings.iter();
-                let same = findings.filter(|(_, it)| (**it == AuditFinding::Correct) == is_correct);
-                same.filter_map(|(seat, _)| member(seat)).collect()
+            let auditors = |is_so: fn(&AuditState) -> bool| {
+                let audits = record.audits.iter().filter(|(_, audit)| is_so(audit));
+                audits.filter_map(|(seat, _)| member(seat)).collect()
             };
-            let replaying = record.draws.keys().filter(|seat| !record.findings.contains_key(seat));
             Self {
                 span: *span,
                 end: record.end,
-                replaying: replaying.filter_map(member).collect(),
-                attesting: found(true),
-                challenging: found(false),
-                disputes: record.disputes.values().map(|it| OpenDispute::new(ledger, it)).collect(),
+                replaying: auditors(|audit| matches!(audit, AuditState::Replaying { .. })),
+                attesting: auditors(|audit| *audit == AuditState::Attested),
+                challenging: auditors(|audit| audit.dispute().is_some()),
+                disputes: record.disputes().map(|(_, it)| OpenDispute::new(ledger, it)).collect(),
             }
         });
         audits.collect()
@@ -174,13 +161,13 @@ impl OpenDispute {
     fn new(ledger: &Ledger, record: &DisputeRecord) -> Self {
         let party = record.mover();
         let tick = Window::Audit.tick(ledger.rules());
-        let seat = ledger.party_seat(&record.id, party).filter(|_| record.proof.is_none());
+        let seat = ledger.spans().party_seat(&record.id, party).filter(|_| record.proof.is_none());
         // The current tick may be almost over.
         let ticks = record.ticks_left(party).saturating_sub(1);
         Self {
             challenger: record.id.challenger,
             moves: record.moves(),
-            turn: seat.and_then(|seat| Some(ledger.seated(seat)?.0)),
+            turn: seat.and_then(|seat| Some(ledger.members().get(seat)?.key)),
             seconds_left: tick.saturating_mul(ticks).as_secs(),
         }
     }
@@ -201,12 +188,12 @@ impl AuditsStatus {
         self.own_pending = orders.audits.len();
         self.due_moves = orders.audits.iter().filter(|it| it.dispute.is_some()).count();
         let spans = ledger.spans();
-        self.running_spans = spans.values().filter(|it| it.phase == SpanPhase::Running).count();
-        self.ended_spans = spans.len() - self.running_spans;
+        self.running_spans = spans.iter().filter(|(_, it)| it.phase == SpanPhase::Running).count();
+        self.ended_spans = spans.iter().count() - self.running_spans;
         self.open = OpenAudit::all(ledger);
     }
 
-    /// Logs an event if it is about an audit, and returns its entry. `time` is Unix time.
+    /// Logs an event if it is about an audit or a sanction, and returns its entry. `time` is Unix time.
     pub(super) fn note(
         &mut self,
         event: &LedgerEvent,
@@ -227,11 +214,19 @@ impl AuditsStatus {
                 let span = of(span);
                 ("challenged", format!("{auditor} replayed {span}: round {round} differs"))
             }
-            LedgerEvent::SpanAcquitted { span } => {
-                ("acquitted", format!("its auditors found {} correct", of(span)))
-            }
             LedgerEvent::DrawExpired { span, auditor } => {
                 ("expired", format!("{} did not replay {} in time", name(auditor), of(span)))
+            }
+            LedgerEvent::Convicted(conviction) => {
+                let name = name(&conviction.member);
+                let status = ConvictionStatus::new(conviction, name, &BTreeMap::new());
+                ("slashed", format!("{} is {}", status.name, status.line()))
+            }
+            LedgerEvent::Reinstated { member } => {
+                ("reinstated", format!("{} is reinstated", name(member)))
+            }
+            LedgerEvent::MemberRemoved { member } => {
+                ("removed", format!("{} is removed", name(member)))
             }
             _ => describe_dispute(event, &name, of)?,
         };
@@ -265,13 +260,6 @@ fn describe_dispute(
         }
         LedgerEvent::ProofRejected { dispute, .. } => {
             ("verdict", format!("{}: the fraud proof is invalid", about(dispute)))
-        }
-        LedgerEvent::Defaulted { dispute, party, member } => {
-            let result = match party {
-                Party::Author => "it is suspended, and its funds are locked",
-                Party::Challenger => "its bond is locked",
-            };
-            ("default", format!("{}: {} ran out of time; {result}", about(dispute), name(member)))
         }
         _ => return None,
     })

@@ -1,13 +1,16 @@
 //! A status for tests.
 
 use neuroshard_diloco::spool::{NextSize, PoolMachine};
+use neuroshard_protocol::Amount;
 
+use super::members::MarginStatus;
 use super::*;
 
 /// A test status: four members with hostile names after three rounds, one of them disconnected and
 /// one Byzantine.
 pub(super) fn example() -> NodeStatus {
     let id = PeerId::from_index;
+    let margin = MarginStatus { members: 4, offline: 1, byzantine: 1, essential: Vec::new() };
     NodeStatus {
         time: 1_000_003,
         started: 999_990,
@@ -16,15 +19,20 @@ pub(super) fn example() -> NodeStatus {
         model: "1 M parameters".into(),
         process: NodeProcess::default(),
         member: id(1),
+        seat: Seat(1),
         page: None,
         port: 4919,
         phase: NodePhase::Training,
         has_trainer: true,
         pool: Some(example_pool()),
         refused_arithmetic: None,
+        unreplayable_arithmetics: Vec::new(),
+        has_untrusted_ledger: false,
         stalled_seconds: None,
         failure: None,
         height: 12,
+        epoch: 0,
+        tolerance: ToleranceStatus { consensus: margin.clone(), training: margin },
         round: 3,
         missing: vec![(id(4), "computing".into())],
         members: vec![
@@ -42,10 +50,13 @@ pub(super) fn example() -> NodeStatus {
         audits: AuditsStatus::default(),
         next_round: 3,
         proposals: Vec::new(),
+        suggestions: Vec::new(),
         convictions: Vec::new(),
         contribution: OwnContribution {
             updates: 3,
             tokens: 9000,
+            others_tokens: 18_000,
+            replayed_tokens: 4500,
             computed_seconds: 4.5,
             waited_seconds: 1.5,
         },
@@ -87,6 +98,7 @@ fn example_round(round: u64) -> RoundStatus {
         tokens: 9000,
         own: Some(OwnWork {
             tokens: 3000,
+            model_size: 0,
             batches_per_step: 2,
             loss: Some(2.5),
             epsilon: None,
@@ -105,12 +117,15 @@ fn member(index: u64, name: &str, route: Option<&str>) -> MemberStatus {
     MemberStatus {
         id: PeerId::from_index(index),
         name: name.into(),
-        standing: "votes".into(),
-        stake_share: 0.25,
-        escrowed: Amount(0),
-        earned: Amount(index * 5_000_000),
+        seat: Seat(index as u32),
+        standing: Standing::Active,
+        votes: 1,
+        batches: 2,
+        is_private: false,
+        audit_rate: 0.5,
+        funds: FundsStatus { deposit: Amount(index * 5_000_000), ..FundsStatus::default() },
         is_training: index != 4,
-        arithmetic: Some("bf16".into()),
+        arithmetic: "bf16".into(),
         is_unaudited: index == 3,
         last_update: Some(if route.is_some() || index == 1 { 2 } else { 0 }),
         epsilon: (index == 2).then_some(0.75),

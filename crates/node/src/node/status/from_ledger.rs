@@ -1,14 +1,13 @@
 //! The parts of a status that follow from the ledger alone.
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_diloco::genesis::arithmetic_name;
+use neuroshard_protocol::participant::TrainerOffer;
 use neuroshard_protocol::{
-    Amount, ByzantineFraction, ClosedRound, Ledger, MemberRecord, MemberStanding, MissingPart,
-    Receipt,
+    ArithmeticId, ByzantineFraction, ClosedRound, Ledger, Member, MissingPart, Seat,
 };
 
-use super::overview::round_amount;
-use super::{FundsStatus, MemberStatus, ProposalStatus, RoundStatus, RoundWait};
+use super::members::is_training;
+use super::{ProposalStatus, RoundStatus, RoundWait};
 
 impl RoundWait {
     /// What the ledger's open round waits for.
@@ -17,19 +16,19 @@ impl RoundWait {
             Self::Nothing
         } else if ledger.is_history_full() {
             Self::History
-        } else if ledger.has_quorum() {
+        } else if ledger.pending().has_quorum(ledger.epoch()) {
             Self::Stragglers
         } else {
-            let ready = ledger.stake_where(|id, _| ledger.is_ready(id));
-            let f = f64::from(ledger.byzantine_fraction().0) / f64::from(ByzantineFraction::ONE);
-            let expected =
-                ledger.stake_where(|id, it| is_training(ledger, id, it) || ledger.is_ready(id));
-            let all = ledger.all_stake();
-            let lacks_trainers = !ledger.byzantine_fraction().is_quorum(expected, all);
+            let members = ledger.members();
+            let fraction = ledger.epoch().byzantine_fraction;
+            let group = ledger.pending().heaviest_group(members);
+            let is_ready = |member: &Member| group.contains(&member.seat);
+            let expected = members.weight_where(|it| is_training(ledger, it) || is_ready(it));
+            let all = members.total_weight();
             Self::Quorum {
-                ready: ready as f64 / all.max(1) as f64,
-                needed: 2.0 * f,
-                lacks_trainers,
+                ready: members.weight_where(is_ready) as f64 / all.max(1) as f64,
+                needed: 2.0 * f64::from(fraction.0) / f64::from(ByzantineFraction::ONE),
+                lacks_trainers: !fraction.is_quorum(expected, all),
             }
         }
     }
@@ -38,34 +37,24 @@ impl RoundWait {
 impl ProposalStatus {
     /// The open proposals. `name` gives the names of members.
     pub(super) fn all(ledger: &Ledger, name: &dyn Fn(&PeerId) -> String) -> Vec<Self> {
-        let proposals = ledger.proposals().into_iter().map(|proposal| Self {
+        let members = ledger.members();
+        let key = |seat: &Seat| Some(members.get(*seat)?.key);
+        let proposals = ledger.proposals().iter().map(|proposal| Self {
             id: proposal.amendment.short_id(),
             changes: proposal.amendment.describe(ledger, name).join(", "),
-            stake_share: proposal.stake as f64 / ledger.all_stake().max(1) as f64,
-            backers: proposal.backers,
+            backers: proposal.backers.iter().filter_map(key).collect(),
+            votes: proposal.votes(members),
+            total_votes: members.total_votes(),
         });
         proposals.collect()
-    }
-}
-
-impl FundsStatus {
-    /// The funds of a member; zero for any other key.
-    #[doc(hidden)]
-    pub fn new(ledger: &Ledger, id: &PeerId) -> Self {
-        let funds = ledger.member_funds(id).unwrap_or_default();
-        Self {
-            stake: Amount(funds.stake),
-            deposit: Amount(ledger.members().get(id).map_or(0, |member| member.deposit)),
-            escrowed: Amount(funds.escrowed),
-            balance: Amount(funds.balance),
-        }
     }
 }
 
 impl RoundStatus {
     /// A round that has closed at Unix time `time`, without what only this node knows.
     pub(super) fn new(ledger: &Ledger, closed: &ClosedRound, time: u64) -> Self {
-        let batches: u64 = closed.counted().map(|update| u64::from(update.receipt.batches)).sum();
+        let batches: u64 =
+            closed.updates.iter().map(|update| u64::from(update.receipt.batches)).sum();
         let per_batch = closed.plan.steps.saturating_mul(ledger.rules().batch_tokens);
         Self {
             round: closed.plan.round,
@@ -76,9 +65,9 @@ impl RoundStatus {
             loss: median_loss(closed),
             tokens: batches.saturating_mul(per_batch),
             own: None,
-            counted: closed.counted().map(|update| update.member).collect(),
+            counted: closed.updates.iter().map(|update| update.member).collect(),
             refused: Vec::new(),
-            skipped: None,
+            skipped: closed.updates.is_empty().then(|| "an amendment closed the round".into()),
             outer_state: None,
             grown_to: None,
         }
@@ -88,7 +77,7 @@ impl RoundStatus {
 /// The weighted median of the claimed losses. One Byzantine member could set a mean to anything.
 fn median_loss(closed: &ClosedRound) -> Option<f64> {
     let claims =
-        closed.counted().filter_map(|it| Some((it.receipt.result.mean_loss()?, it.weight)));
+        closed.updates.iter().filter_map(|it| Some((it.receipt.result.mean_loss()?, it.weight)));
     // JSON has no NaN.
     let mut claims: Vec<_> = claims.filter(|(loss, _)| loss.is_finite()).collect();
     claims.sort_by(|a, b| a.0.total_cmp(&b.0));
@@ -100,101 +89,45 @@ fn median_loss(closed: &ClosedRound) -> Option<f64> {
     })
 }
 
-impl MemberStatus {
-    /// A member without its connection. `before` is its previous status, which remembers its last
-    /// update for longer than the ledger does.
-    pub(super) fn new(ledger: &Ledger, id: PeerId, name: String, before: Option<&Self>) -> Self {
-        let member = ledger.members().get(&id);
-        let receipt = last_receipt(ledger, &id);
-        let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
-        let mut spans = ledger.spans().iter().rev().filter(|(span, _)| span.author == id);
-        let is_unaudited = spans.next().map(|(_, span)| !span.is_audited);
-        let funds = ledger.member_funds(&id).unwrap_or_default();
-        let stake = member.filter(|it| it.is_validator()).map_or(0, |it| it.stake);
-        Self {
-            id,
-            name,
-            standing: member.map_or_else(String::new, |member| standing(ledger, member)),
-            stake_share: stake as f64 / ledger.all_stake().max(1) as f64,
-            earned: Amount(funds.earned().saturating_sub(funds.escrowed)),
-            escrowed: Amount(funds.escrowed),
-            is_training: member.is_some_and(|member| is_training(ledger, &id, member)),
-            arithmetic: receipt
-                .map(|receipt| arithmetic_name(receipt.arithmetic).to_owned())
-                .or_else(|| before?.arithmetic.clone()),
-            is_unaudited: is_unaudited.or(before.map(|it| it.is_unaudited)).unwrap_or(false),
-            last_update: receipt.map(|receipt| receipt.round).or_else(|| before?.last_update),
-            epsilon: epsilon.map(|millionths| millionths as f64 / 1e6).or_else(|| before?.epsilon),
-            route: None,
-            round_trip: None,
-            reached_us: None,
-            received_bytes: 0,
-            sent_bytes: 0,
-            last_error: None,
-        }
-    }
-}
-
-/// Whether a member's trainer runs. The first round also waits for founders whose trainers have
-/// never announced themselves, and may be queued for a day.
-fn is_training(ledger: &Ledger, id: &PeerId, member: &MemberRecord) -> bool {
-    let has_appeared = member.trainer.sequence > 0 || ledger.pending().contains_key(id);
-    member.trainer.is_running && (has_appeared || ledger.open_round() > 0)
-}
-
 /// The members that the open round waits for, and what it lacks from each.
 pub(super) fn missing(ledger: &Ledger) -> Vec<(PeerId, String)> {
     let missing = ledger.missing().into_iter().filter(|_| !ledger.is_finished());
-    let is_absent =
-        |id: &PeerId| ledger.members().get(id).is_some_and(|it| !is_training(ledger, id, it));
-    let words = |id: &PeerId, part| match part {
-        MissingPart::Receipt if is_absent(id) => "no trainer yet",
+    let words = |member: &Member, part| match part {
+        MissingPart::Receipt if !is_training(ledger, member) => "no trainer yet",
         MissingPart::Receipt => "computing",
         MissingPart::Bytes => "uploading",
+        MissingPart::OuterState => "reloading its outer state",
     };
-    missing.map(|(id, part)| (id, words(&id, part).to_owned())).collect()
+    missing.map(|(member, part)| (member.key, words(member, part).to_owned())).collect()
 }
 
-/// The arithmetic of a member's newest `receipt`, if the ledger lets it begin no span in that.
-pub(super) fn refused_arithmetic(ledger: &Ledger, id: PeerId, receipt: &Receipt) -> Option<String> {
-    let is_refused = ledger.refuses_arithmetic(&id, receipt.arithmetic)
-        && ledger.running_span(ledger.members().get(&id)?.seat).is_none()
-        && !ledger.pending().contains_key(&id)
-        && !ledger.is_finished();
-    is_refused.then(|| arithmetic_name(receipt.arithmetic).to_owned())
+/// The arithmetic of a trainer's grant, if the ledger refuses its receipts for lack of an auditor.
+pub(super) fn refused_arithmetic(ledger: &Ledger, own: &Member) -> Option<String> {
+    let is_refused = own.is_trainer() && !ledger.epoch().is_auditable(own) && !ledger.is_finished();
+    is_refused.then(|| own.grant.arithmetic.name().to_owned())
 }
 
-/// A member's newest receipt that the ledger still has.
-fn last_receipt<'a>(ledger: &'a Ledger, id: &PeerId) -> Option<&'a Receipt> {
-    let mut closed = ledger.rounds().values().rev().filter_map(|it| it.closed.as_ref());
-    let pending = ledger.pending().get(id).map(|update| &update.receipt);
-    pending.or_else(|| closed.find_map(|closed| Some(&closed.update_from(id)?.receipt)))
+/// The arithmetics in which the lottery assigns audits to a member that its trainer cannot replay.
+pub(super) fn unreplayable_arithmetics(
+    own: Option<&Member>,
+    offer: Option<TrainerOffer>,
+) -> Vec<String> {
+    let Some((own, offer)) = own.zip(offer) else { return Vec::new() };
+    let all = (0..ArithmeticId::COUNT as u8).map(ArithmeticId);
+    let granted = all.filter(|id| own.is_trainer() && own.grant.replays.contains(*id));
+    granted.filter(|id| !offer.replays.contains(*id)).map(|id| id.name().to_owned()).collect()
 }
 
-fn standing(ledger: &Ledger, member: &MemberRecord) -> String {
-    match member.standing {
-        MemberStanding::Invited => "invited, but has not joined yet".into(),
-        MemberStanding::Newcomer => {
-            let [earned, stake] =
-                [member.deposit, ledger.first_stake()].map(Amount).map(round_amount);
-            format!("on probation, earning its first stake: {earned} of {stake} NEURO")
-        }
-        MemberStanding::Leaving => "has left, but its audits are open or its funds locked".into(),
-        MemberStanding::Validator if member.is_suspended() => {
-            "suspended until an amendment: it ran out of time in a dispute".into()
-        }
-        MemberStanding::Validator if member.counts_from > ledger.open_round() => {
-            format!("suspended: its updates count again from round {}", member.counts_from)
-        }
-        MemberStanding::Validator => "votes".into(),
-    }
+/// The tokens that have counted toward the schedule.
+pub(super) fn counted_tokens(ledger: &Ledger) -> u64 {
+    ledger.rounds().counted_batches().saturating_mul(ledger.rules().batch_tokens)
 }
 
 #[cfg(test)]
 mod tests {
     use neuroshard_base::crypto::Hash;
     use neuroshard_protocol::{
-        AcceptedUpdate, ArithmeticId, BlobRef, DataShare, RoundPlan, SchedulePosition, WorkResult,
+        AcceptedUpdate, BlobRef, DataShare, RoundPlan, SchedulePosition, WorkResult,
     };
 
     use super::*;
@@ -215,6 +148,7 @@ mod tests {
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
         AcceptedUpdate {
             member: PeerId::from_index(0),
+            seat: Seat(0),
             weight,
             scale: neuroshard_protocol::UpdateScale::FULL,
             data,
@@ -223,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_minority_of_the_stake_cannot_set_the_displayed_loss() {
+    fn a_minority_of_the_weight_cannot_set_the_displayed_loss() {
         let shown = |claims: &[(f32, u64)]| {
             let schedule = SchedulePosition {
                 batches_before: 0,
@@ -243,9 +177,22 @@ mod tests {
             median_loss(&ClosedRound { plan, grows: false, byzantine_weight: 0, updates })
         };
         assert_eq!(shown(&[(3.0, 1), (1e30, 1), (2.0, 1)]), Some(3.0));
-        // Only stake counts, not the number of identities.
+        // Only weight counts, not the number of members.
         assert_eq!(shown(&[(0.0, 1), (0.0, 1), (0.0, 0), (3.0, 3)]), Some(3.0));
         assert_eq!(shown(&[(f32::NAN, 5), (2.0, 1)]), Some(2.0));
         assert_eq!(shown(&[(f32::INFINITY, 1)]), None);
+    }
+
+    #[test]
+    fn granted_replays_are_compared_with_the_trainers() {
+        let ledger = crate::node::test_ledger::founded(&[(1, 1), (1, 0)]);
+        let lacking = |seat, id| {
+            let replays = [ArithmeticId(id)].into_iter().collect();
+            let member = ledger.members().get(Seat(seat));
+            unreplayable_arithmetics(member, Some(TrainerOffer { is_training: true, replays }))
+        };
+        assert_eq!(lacking(0, 1), ["bf16"]);
+        // A member without batches draws nothing.
+        assert!(lacking(0, 0).is_empty() && lacking(1, 1).is_empty());
     }
 }

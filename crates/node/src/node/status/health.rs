@@ -4,12 +4,16 @@ use std::fs;
 use std::path::Path;
 
 use neuroshard_base::plot::{format_duration, format_si};
+use neuroshard_protocol::quorum::includes_honest;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use serde::{Deserialize, Serialize};
 
+use super::events::explain_own_slashing;
 use super::overview::list;
-use crate::node::{Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, StartCommands};
+use crate::node::{
+    Fact, MemberStatus, NodePhase, NodeStatus, RoundWait, Severity, Standing, StartCommands,
+};
 
 /// The verdict of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -68,10 +72,12 @@ impl NodeStatus {
     pub fn state(&self, commands: &StartCommands, now: u64) -> Fact {
         let state = |value, severity| Fact::new("phase", value).with_severity(severity);
         let critical = |value| state(value, Severity::Critical);
-        let is_member = self.members.iter().any(|member| member.id == self.member);
+        let is_member = self.own().is_some();
         let open = self.round;
         match self.phase {
-            NodePhase::Stopped if !is_member => critical("stopped").detail("no longer a member"),
+            NodePhase::Stopped if !is_member => {
+                critical("stopped").detail(self.failure.as_deref().unwrap_or("no longer a member"))
+            }
             NodePhase::Stopped => match &self.failure {
                 Some(why) => critical("failed").detail(why).fix_with(&commands.node),
                 None => critical("stopped").fix_with(&commands.node),
@@ -79,12 +85,15 @@ impl NodeStatus {
             _ if !self.is_alive(now) => {
                 critical("crashed or hung").at(self.time).fix_with(&commands.node)
             }
-            NodePhase::TooFewMembers => self.explain_halt(critical("no consensus quorum")),
-            NodePhase::Ejected => {
-                let own = self.convictions.iter().rev().find(|it| it.id == self.member);
-                let otherwise = || "its key has left, or was removed or replaced".into();
-                critical("ejected").detail(own.map_or_else(otherwise, |own| own.line()))
+            NodePhase::TooFewMembers | NodePhase::CatchingUp if self.has_untrusted_ledger => {
+                critical("needs a new invitation")
+                    .detail(UNTRUSTED)
+                    .fix_with(&format!("{} --join FILE", commands.node))
             }
+            NodePhase::TooFewMembers => self.explain_halt(critical("no consensus quorum")),
+            NodePhase::Suspended => critical("suspended").detail(self.explain_suspension()),
+            NodePhase::Removed if is_member => state("removed", Severity::Waiting).detail(REMOVED),
+            NodePhase::Removed => state("no longer a member", Severity::Waiting),
             NodePhase::Abstaining => critical("abstaining")
                 .detail(ABSTAINING)
                 .fix_with(&format!("{} --vote-at-once", commands.node)),
@@ -112,12 +121,23 @@ impl NodeStatus {
         matches!(self.wait, RoundWait::Quorum { lacks_trainers: true, .. })
     }
 
+    fn explain_suspension(&self) -> String {
+        let own = Vec::from_iter(self.convictions.iter().filter(|it| it.id == self.member));
+        let Some(last) = own.last() else { return "until an amendment reinstates it".into() };
+        format!("{}. {}", last.line(), explain_own_slashing(last.offence, own.len()))
+    }
+
     fn explain_halt(&self, state: Fact) -> Fact {
-        let absent = self.others().filter(|member| member.route.is_none());
-        let detail = format!(
-            "more than two thirds of the stake must be online and voting; not connected: {}",
+        let absent = self.others().filter(|member| member.votes > 0 && member.route.is_none());
+        let absent_votes: u64 = absent.clone().map(|member| u64::from(member.votes)).sum();
+        let all = self.members.iter().map(|member| u64::from(member.votes)).sum();
+        let mut detail = format!(
+            "more than two thirds of the votes must be online; not connected: {}",
             list(absent.map(|member| member.name.clone()))
         );
+        if !includes_honest(all - absent_votes, all) {
+            detail.push_str(VALIDATORS_GONE);
+        }
         if self.others().any(|member| member.route.is_some()) {
             return state.detail(detail);
         }
@@ -133,15 +153,15 @@ impl NodeStatus {
         let missing = self.missing.iter().map(|(id, what)| format!("{} ({what})", self.name(id)));
         let what = match self.wait {
             RoundWait::History => "a snapshot or the end of a draw window, because the history is \
-                full; nodes with more than a third of the stake must keep up with the outer steps"
+                full; nodes with more than a third of the votes must keep up with the outer steps"
                 .to_owned(),
             RoundWait::Quorum { needed, lacks_trainers: true, .. } => {
-                let idle = self.members.iter().filter(|member| !member.is_training);
+                let idle = self.members.iter().filter(|it| it.batches > 0 && !it.is_training);
                 let idle = list(idle.map(|member| member.name.clone()));
                 match needed > 0.0 {
                     true => {
                         format!(
-                            "more than {:.0}% of the stake; not training: {idle}",
+                            "more than {:.0}% of the granted batches; not training: {idle}",
                             100.0 * needed
                         )
                     }
@@ -156,20 +176,22 @@ impl NodeStatus {
     /// This member's trainer.
     pub(super) fn trainer(&self, commands: &StartCommands) -> Fact {
         let trainer = |value| Fact::new("trainer", value);
-        let is_needed = self.wait != RoundWait::Nothing || self.audits.own_pending > 0;
+        let has_batches = self.own().is_some_and(|own| own.batches > 0);
+        let is_over = self.wait == RoundWait::Nothing;
+        let is_needed = (has_batches && !is_over) || self.audits.own_pending > 0;
         if let Some(arithmetic) = &self.refused_arithmetic {
-            return trainer("its updates are refused")
-                .with_severity(Severity::Warning)
-                .detail(format!(
-                    "no other member can replay its arithmetic, {arithmetic}. One of them needs a \
-                     trainer or auditor job on such GPUs or on CPUs; or train \
-                     in bf16, which is far slower on GPUs"
-                ))
-                .fix_with(&format!("{} --set numerics.profile=bf16", commands.trainer));
+            return trainer("its updates are refused").with_severity(Severity::Warning).detail(
+                format!(
+                    "no other trainer's grant replays its arithmetic, {arithmetic}; a validator \
+                     must propose `--replays NAME={arithmetic}` for another member, or another \
+                     `--arithmetic` for this one"
+                ),
+            );
         }
         match (self.has_trainer, is_needed) {
             (true, _) => trainer("running"),
-            (false, false) => trainer("done"),
+            (false, false) if is_over => trainer("done"),
+            (false, false) => trainer("not needed").detail("this member has no batches"),
             (false, true) if self.audits.due_moves > 0 => trainer("needed for a dispute")
                 .with_severity(Severity::Warning)
                 .detail("start it or an auditor job before this member's time is up")
@@ -181,6 +203,17 @@ impl NodeStatus {
         }
     }
 
+    /// A warning if the lottery assigns this member audits that it cannot do.
+    pub(super) fn replay_warning(&self) -> Option<Fact> {
+        let lacking = Some(self.unreplayable_arithmetics.join(", ")).filter(|it| !it.is_empty())?;
+        let fact = Fact::new("audits", format!("cannot replay {lacking}"));
+        Some(fact.with_severity(Severity::Warning).detail(
+            "this member's grant replays that, but its trainer cannot, so the spans that it draws \
+             go unaudited; run an auditor job that can, or have a validator propose other \
+             `--replays` for it",
+        ))
+    }
+
     /// Whether a validator is offline. Two nodes without open ports never connect, and messages
     /// between them are relayed, so a missing connection alone does not show that.
     pub(super) fn is_offline(&self, member: &MemberStatus) -> bool {
@@ -188,7 +221,7 @@ impl NodeStatus {
         let could_connect =
             member.received_bytes > 0 || self.others().any(|other| other.reached_us.is_some());
         member.id != self.member
-            && member.stake_share > 0.0
+            && member.votes > 0
             && member.route.is_none()
             && (is_halted || (could_connect && !member.is_training))
     }
@@ -210,8 +243,14 @@ impl NodeStatus {
         let state = if self.is_offline(member) {
             let severity = if is_over { Severity::Waiting } else { Severity::Critical };
             Fact::new(&member.name, "offline").with_severity(severity)
+        } else if member.standing == Standing::Removed {
+            state("removed").with_severity(Severity::Waiting)
+        } else if member.standing == Standing::Suspended {
+            state("suspended").with_severity(Severity::Warning)
         } else if is_over {
             state("done")
+        } else if member.batches == 0 {
+            state("validating")
         } else if refused.is_some() {
             state("update rejected").with_severity(Severity::Warning)
         } else if !member.is_training {
@@ -221,13 +260,13 @@ impl NodeStatus {
         } else {
             state("training")
         };
-        let standing = Some(member.standing.clone()).filter(|standing| standing != "votes");
+        let private = member.is_private.then(|| "trains on private text".to_owned());
         let epsilon = member.epsilon.map(|spent| format!("has spent epsilon {spent:.4}"));
-        let notes: Vec<_> = [error, refused, standing, epsilon].into_iter().flatten().collect();
+        let notes: Vec<_> = [error, refused, private, epsilon].into_iter().flatten().collect();
         state.detail(notes.join("; "))
     }
 
-    pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> {
+    pub(super) fn others(&self) -> impl Iterator<Item = &MemberStatus> + Clone {
         self.members.iter().filter(|member| member.id != self.member)
     }
 }
@@ -247,5 +286,12 @@ fn firewall_command(port: u16) -> Option<String> {
 
 const ABSTAINING: &str = "its files were lost, so it waits until it cannot vote twice; if the \
     chain stays halted, --vote-at-once takes that risk";
+const REMOVED: &str = "keep the node running: it stops by itself once no audit involves this \
+    member, and the deposit is then paid out";
+const UNTRUSTED: &str = "the validators have changed too much since this node was last online: a \
+    third or less of the votes that it trusts has signed the ledger that it is offered. Ask any \
+    validator for an invitation; this member keeps its seat";
+const VALIDATORS_GONE: &str = "; if they were replaced while this node was offline, it needs a new \
+    invitation from any validator (`--join FILE`)";
 /// A node that has written nothing for this long is considered hung.
 const SILENCE_SECONDS: u64 = 15;

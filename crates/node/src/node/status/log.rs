@@ -15,11 +15,14 @@ pub(super) struct StatusLog {
     progress: Option<(u64, u64)>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Member(PeerId),
     Trainer,
+    Replays,
     Vote(PeerId),
+    /// By its summary.
+    Suggestion(String),
     Node,
 }
 
@@ -52,19 +55,22 @@ impl StatusLog {
             let name = format!("member {}", member.name);
             facts.insert(Subject::Member(member.id), Fact { name, ..status.member_state(member) });
         }
-        for member in &status.members {
-            let subject = Subject::Vote(member.id);
-            let name = format!("vote of {}", member.name);
-            let backed = status.proposals.iter().find(|it| it.backers.contains(&member.id));
-            if let Some(proposal) = backed {
-                facts.insert(subject, Fact { name, ..status.proposal(proposal, commands) });
-            } else if self.subjects.contains_key(&subject) {
-                facts.insert(subject, Fact::new(name, "decided or withdrawn"));
-            }
+        facts.extend(status.replay_warning().map(|warning| (Subject::Replays, warning)));
+        facts.extend(self.votes(status, commands));
+        for suggestion in &status.suggestions {
+            let subject = Subject::Suggestion(suggestion.summary.clone());
+            facts.insert(subject, suggestion.fact(commands));
         }
-        let gone = self.subjects.extract_if(.., |subject, _| !facts.contains_key(subject));
+        // The others stay, so that a suggestion that comes and goes is logged once.
+        let is_gone = |subject: &Subject| match subject {
+            Subject::Member(id) | Subject::Vote(id) => status.members.iter().all(|it| it.id != *id),
+            Subject::Replays => !facts.contains_key(subject),
+            _ => false,
+        };
+        let gone = self.subjects.extract_if(.., |subject, _| is_gone(subject));
+        let left = gone.filter(|(subject, _)| matches!(subject, Subject::Member(_)));
         let mut lines: Vec<_> =
-            gone.map(|(_, it)| format!("{}: no longer in the federation", it.fact.name)).collect();
+            left.map(|(_, it)| format!("{}: no longer in the federation", it.fact.name)).collect();
         lines.extend(facts.into_iter().filter_map(|(subject, it)| self.update(subject, it, now)));
         let (at, round) = *self.progress.get_or_insert((now, status.round));
         if now >= at + PROGRESS_SECONDS && status.round > round {
@@ -74,6 +80,26 @@ impl StatusLog {
             lines.push(summary.collect::<Vec<_>>().join(", "));
         }
         lines
+    }
+
+    /// What each member backs. A subject per member, not per proposal, bounds what one can log.
+    fn votes(&self, status: &NodeStatus, commands: &StartCommands) -> Vec<(Subject, Fact)> {
+        let votes = status.members.iter().filter_map(|member| {
+            let subject = Subject::Vote(member.id);
+            let backed = status.proposals.iter().filter(|it| it.backers.contains(&member.id));
+            let fact = match &Vec::from_iter(backed)[..] {
+                [] if !self.subjects.contains_key(&subject) => return None,
+                [] => Fact::new("", "decided or withdrawn"),
+                [proposal] => status.proposal(proposal, commands),
+                several => {
+                    let changes = Vec::from_iter(several.iter().map(|it| it.changes.as_str()));
+                    let fact = Fact::new("", changes.join("; ")).with_severity(Severity::Waiting);
+                    fact.fix_with(&commands.vote)
+                }
+            };
+            Some((subject, Fact { name: format!("vote of {}", member.name), ..fact }))
+        });
+        votes.collect()
     }
 
     /// The line for a subject, if its state has changed or a problem has lasted.

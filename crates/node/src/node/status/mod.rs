@@ -2,15 +2,19 @@
 
 pub(super) mod audits;
 pub(super) mod curves;
+mod events;
 #[cfg(test)]
 mod example;
 mod from_ledger;
 pub(super) mod health;
 mod log;
+pub(super) mod members;
 pub(super) mod overview;
 pub(super) mod page;
 mod pool;
 pub(super) mod reporter;
+mod round_log;
+pub(super) mod suggestions;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -24,12 +28,14 @@ use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
 use health::NodeProcess;
+use members::{FundsStatus, MemberStatus, Standing, ToleranceStatus};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::metrics::StepRecord;
 use neuroshard_diloco::spool::PoolStatus;
-use neuroshard_protocol::Amount;
+use neuroshard_protocol::Seat;
 use serde::{Deserialize, Serialize};
+use suggestions::Suggestion;
 
 use super::Error;
 
@@ -47,6 +53,8 @@ pub struct NodeStatus {
     pub model: String,
     pub process: NodeProcess,
     pub member: PeerId,
+    /// This member's seat, which outlasts its key.
+    pub seat: Seat,
     pub page: Option<SocketAddr>,
     /// The UDP port that other members connect to.
     pub port: u16,
@@ -56,12 +64,20 @@ pub struct NodeStatus {
     /// The trainer's machines, if it is a pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<PoolStatus>,
-    /// The arithmetic of its last update, if no other member can replay that, so it does not count.
+    /// The arithmetic of its grant, if no other trainer's grant replays that, so it cannot train.
     pub refused_arithmetic: Option<String>,
+    /// The arithmetics that its grant replays, but neither its trainer nor its auditor job can.
+    pub unreplayable_arithmetics: Vec<String>,
+    /// Whether it is behind, and was offered only ledgers of validators that it does not know.
+    pub has_untrusted_ledger: bool,
     /// Why it has ended, if it failed.
     pub failure: Option<String>,
     /// Height of the last block.
     pub height: u64,
+    /// The number of amendments so far.
+    pub epoch: u64,
+    /// How many members may be offline, and how many Byzantine.
+    pub tolerance: ToleranceStatus,
     /// The round whose updates the members wait for.
     pub round: u64,
     /// Why it has not closed yet.
@@ -87,6 +103,8 @@ pub struct NodeStatus {
     pub next_round: u64,
     /// The amendments that are open for votes.
     pub proposals: Vec<ProposalStatus>,
+    /// Amendments that this validator may want to propose.
+    pub suggestions: Vec<Suggestion>,
     /// Spans, draws and disputes.
     pub audits: AuditsStatus,
     /// Convictions, newest last.
@@ -107,11 +125,11 @@ pub struct NodeStatus {
 pub enum RoundWait {
     /// More updates, for however long that takes.
     Quorum {
-        /// The share of all stake whose updates are available, from 0 to 1.
+        /// The share of all granted batches whose updates are available, from 0 to 1.
         ready: f64,
         /// The share that must be exceeded: 2f.
         needed: f64,
-        /// Whether the running trainers have too little stake for that.
+        /// Whether the running trainers have too few batches for that.
         lacks_trainers: bool,
     },
     /// It has a quorum, and waits a bounded time for the remaining trainers.
@@ -131,32 +149,20 @@ pub struct ProposalStatus {
     pub changes: String,
     /// The members that back it.
     pub backers: Vec<PeerId>,
-    /// Their share of the stake, from 0 to 1.
-    pub stake_share: f64,
-}
-
-/// The funds of a member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FundsStatus {
-    /// Its voting stake.
-    pub stake: Amount,
-    /// Its own funds that can be slashed, but do not vote.
-    pub deposit: Amount,
-    /// Rewards for spans that can still be audited, and unbonding funds.
-    pub escrowed: Amount,
-    /// In the account of its owner.
-    pub balance: Amount,
+    /// Their votes. More than two thirds of `total_votes` accept it.
+    pub votes: u64,
+    pub total_votes: u64,
 }
 
 /// What a node is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodePhase {
-    /// Too few members are online and voting for consensus.
+    /// Too few validators are online and voting for consensus.
     TooFewMembers,
     /// It is catching up on past rounds.
     CatchingUp,
-    /// The files of this member are lost, so it does not vote yet.
+    /// The files of this validator are lost, so it does not vote yet.
     Abstaining,
     /// The trainers compute, and updates come in.
     Training,
@@ -164,48 +170,12 @@ pub enum NodePhase {
     Auditing,
     /// The run is complete.
     Finished,
-    /// This member was slashed and ejected.
-    Ejected,
+    /// This member was slashed. It still votes, but cannot train or audit until an amendment.
+    Suspended,
+    /// An amendment has removed this member. The node stops once no audit involves it.
+    Removed,
     /// It has stopped.
     Stopped,
-}
-
-/// A member, as this node sees it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct MemberStatus {
-    pub id: PeerId,
-    pub name: String,
-    /// A description of its standing, such as whether it votes.
-    pub standing: String,
-    /// Its share of the voting stake, from 0 to 1.
-    pub stake_share: f64,
-    /// The rewards that it has been paid and still has, free or staked.
-    pub earned: Amount,
-    /// Funds that it loses if an audit convicts it: rewards for recent spans, and unbonding stake.
-    pub escrowed: Amount,
-    /// Whether it has announced a trainer for which rounds wait.
-    pub is_training: bool,
-    /// The arithmetic of its last update.
-    pub arithmetic: Option<String>,
-    /// Whether no other member can replay its last update, which therefore earns nothing.
-    pub is_unaudited: bool,
-    /// The round of its last update.
-    pub last_update: Option<u64>,
-    /// For a private member: the epsilon in the latest receipt seen since this node started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub epsilon: Option<f64>,
-    /// The network path, if it is connected.
-    pub route: Option<String>,
-    /// Round-trip time in seconds.
-    pub round_trip: Option<f64>,
-    /// When it last opened a connection to this node.
-    pub reached_us: Option<u64>,
-    /// Bytes from the member, since this node started.
-    pub received_bytes: u64,
-    /// Bytes to the member, since this node started.
-    pub sent_bytes: u64,
-    /// Why the last connection failed.
-    pub last_error: Option<String>,
 }
 
 /// A member's contribution over all rounds.
@@ -215,6 +185,10 @@ pub struct OwnContribution {
     pub updates: u64,
     /// Training tokens in these updates.
     pub tokens: u64,
+    /// Training tokens in the other members' updates, since the run began.
+    pub others_tokens: u64,
+    /// Those of them in spans that this member has replayed and attested.
+    pub replayed_tokens: u64,
     /// Seconds in which the trainer computed.
     pub computed_seconds: f64,
     /// Seconds in which the trainer waited for the other members.
@@ -256,6 +230,8 @@ pub struct RoundStatus {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct OwnWork {
     pub tokens: u64,
+    /// How often the model had grown.
+    pub model_size: u8,
     /// Batches per inner step.
     pub batches_per_step: u64,
     /// Mean training loss, in nats per token. `None` for a private member.
@@ -284,9 +260,26 @@ impl NodeStatus {
         serde_json::from_slice(&std::fs::read(dir.join(STATUS_FILE)).ok()?).ok()
     }
 
-    /// Whether a member was convicted of fraud, and so ejected.
-    pub fn is_ejected(&self, id: PeerId) -> bool {
-        self.convictions.iter().any(|it| it.id == id && it.offence.is_slashable())
+    /// This member, unless its record is deleted or its key replaced.
+    pub fn own(&self) -> Option<&MemberStatus> {
+        self.members.iter().find(|member| member.id == self.member)
+    }
+
+    /// Whether a member was ever slashed, even if it has been reinstated or removed since.
+    pub fn is_slashed(&self, id: PeerId) -> bool {
+        self.convictions.iter().any(|conviction| conviction.id == id)
+    }
+
+    /// Whether a key has no grant: its member was removed, or it has no seat at all.
+    pub fn is_removed(&self, id: PeerId) -> bool {
+        !self.members.iter().any(|member| member.id == id && member.standing != Standing::Removed)
+    }
+
+    /// The share of the other members' counted tokens that this member has replayed itself, from 0
+    /// to 1. `None` while they have trained nothing.
+    pub fn coverage(&self) -> Option<f64> {
+        let OwnContribution { others_tokens, replayed_tokens, .. } = self.contribution;
+        (others_tokens > 0).then(|| replayed_tokens as f64 / others_tokens as f64)
     }
 
     /// The name of a member, or the first digits of its key.
@@ -333,7 +326,7 @@ impl RoundStatus {
             "round {:>4}  loss {loss}  {:>5.1} s{own}  counted {}{}{}{}",
             self.round,
             self.seconds,
-            counted.join(" "),
+            if counted.is_empty() { "nobody".to_owned() } else { counted.join(" ") },
             refused.collect::<String>(),
             skipped.unwrap_or_default(),
             grown.unwrap_or_default()

@@ -5,7 +5,10 @@ use std::fmt::Display;
 use neuroshard_base::plot::{format_duration, format_number, format_si};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
-use crate::node::{FundsStatus, NodePhase, NodeStatus, ProposalStatus, RoundStatus, RoundWait};
+use crate::node::{
+    FundsStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus, ProposalStatus, RoundStatus,
+    RoundWait, Suggestion,
+};
 use crate::p2p::SMALL_BLOB_BYTES;
 
 /// Facts under a heading.
@@ -55,6 +58,8 @@ pub struct StartCommands {
     pub trainer: String,
     /// Backs the proposal whose ID follows.
     pub vote: String,
+    /// Proposes the amendment whose arguments follow.
+    pub propose: String,
 }
 
 impl Fact {
@@ -93,24 +98,60 @@ impl NodeStatus {
         if is_alive {
             node.push(self.trainer(commands));
         }
-        node.extend(self.proposals.iter().map(|it| self.proposal(it, commands)));
-        let members = self.members.iter().map(|member| self.member_state(member)).collect();
+        node.extend(self.notices(commands));
+        let members = self.members.iter().map(|member| self.member_line(member)).collect();
         let title = if is_alive { "Members" } else { "Members, as last seen" };
         let first = [("Node", node), ("Training", self.summary()), (title, members)];
         let first = first.into_iter().map(|(title, facts)| Topic { title, facts });
-        let last = [self.audit_topic(), self.own_topic(), self.reward_topic()];
+        let last =
+            [self.tolerance_topic(), self.audit_topic(), self.own_topic(), self.reward_topic()];
         first.chain(self.pool_topic()).chain(last).collect()
     }
 
+    /// What awaits a decision of the operator.
+    pub(super) fn notices(&self, commands: &StartCommands) -> Vec<Fact> {
+        let proposals = self.proposals.iter().map(|it| self.proposal(it, commands));
+        let suggestions = self.suggestions.iter().map(|it| it.fact(commands));
+        self.replay_warning().into_iter().chain(proposals).chain(suggestions).collect()
+    }
+
     pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {
-        let ProposalStatus { id, changes, backers, stake_share } = proposal;
+        let ProposalStatus { id, changes, backers, votes, total_votes } = proposal;
         let names = list(backers.iter().map(|id| self.name(id)));
-        let percent = 100.0 * stake_share;
         let detail =
-            format!("backed by {names}: {percent:.0}% of the stake; needs over two thirds");
+            format!("backed by {names}: {votes} of {total_votes} votes; needs over two thirds");
         let fact = Fact::new("proposal", changes).detail(detail).with_severity(Severity::Waiting);
-        let command = format!("{} {id}", commands.vote);
-        if backers.contains(&self.member) { fact } else { fact.fix_with(&command) }
+        let can_back = self.own().is_some_and(|own| own.votes > 0 && !backers.contains(&own.id));
+        if can_back { fact.fix_with(&format!("{} {id}", commands.vote)) } else { fact }
+    }
+
+    /// A member's state with its grant.
+    fn member_line(&self, member: &MemberStatus) -> Fact {
+        let state = self.member_state(member);
+        let grant = member.describe_grant();
+        let detail =
+            if state.detail.is_empty() { grant } else { format!("{}; {grant}", state.detail) };
+        state.detail(detail)
+    }
+
+    pub(super) fn tolerance_topic(&self) -> Topic {
+        let fact = |name, kind, margin: &MarginStatus| {
+            let MarginStatus { members, offline, byzantine, essential } = margin;
+            let plural = if *members == 1 { "" } else { "s" };
+            let value = format!(
+                "{offline} of {members} {kind}{plural} may be offline, {byzantine} Byzantine"
+            );
+            if essential.is_empty() {
+                return Fact::new(name, value);
+            }
+            let names = list(essential.iter().map(|id| self.name(id)));
+            Fact::new(name, value).detail(format!("each of these is needed: {names}"))
+        };
+        let facts = vec![
+            fact("consensus", "validator", &self.tolerance.consensus),
+            fact("rounds", "trainer", &self.tolerance.training),
+        ];
+        Topic { title: "Fault tolerance", facts }
     }
 
     /// Progress, losses, learning rate and throughput.
@@ -179,6 +220,10 @@ impl NodeStatus {
         let audits = &self.audits;
         let passed = Fact::new("audits passed", audits.attestations);
         let passed = passed.detail(format!("{} pending for this member", audits.own_pending));
+        let coverage = self.coverage().map(|share| {
+            Fact::new("coverage", format!("{:.1}%", 100.0 * share))
+                .detail("the share of the others' tokens that this member has replayed itself")
+        });
         let open = audits.open.iter().map(|audit| {
             let author = self.name(&audit.span.author);
             let first = audit.span.first;
@@ -194,14 +239,22 @@ impl NodeStatus {
         });
         let log = audits.log.iter().rev().take(SHOWN_EVENTS);
         let log = log.map(|entry| Fact::new(&entry.kind, &entry.text).at(entry.time));
-        let facts = [passed].into_iter().chain(convicted).chain(open).chain(log).collect();
-        Topic { title: "Audits and disputes", facts }
+        let facts = [passed].into_iter().chain(coverage).chain(convicted).chain(open).chain(log);
+        Topic { title: "Audits and disputes", facts: facts.collect() }
     }
 
     pub(super) fn own_topic(&self) -> Topic {
         let given = &self.contribution;
         let tokens = format!("{} tokens", format_si(given.tokens as f64, ""));
         let mut facts = vec![Fact::new("updates counted", given.updates).detail(tokens)];
+        if let Some(own) = self.own() {
+            let detail = format!("{}, arithmetic {}", own.seat, own.arithmetic);
+            facts.push(Fact::new("grant", own.describe_grant()).detail(detail));
+            if own.batches > 0 {
+                let rate = Fact::new("audit rate", format!("{:.0}%", 100.0 * own.audit_rate));
+                facts.push(rate.detail("the chance that its next span is replayed"));
+            }
+        }
         if let Some(own) = self.rounds.iter().rev().find_map(|done| done.own) {
             let computed = own.computed_seconds;
             let waited = own.waited_seconds;
@@ -236,14 +289,23 @@ impl NodeStatus {
     }
 
     pub(super) fn reward_topic(&self) -> Topic {
-        let FundsStatus { stake, deposit, escrowed, balance } = self.funds;
+        let FundsStatus { deposit, unsettled, reserve, balance } = self.funds;
         let fact = |name, amount| Fact::new(name, format!("{} NEURO", round_amount(amount)));
         let facts = vec![
             fact("balance", balance),
-            fact("in escrow", escrowed).detail("paid unless an audit fails"),
-            fact("stake", stake).detail(format!("and a deposit of {}", round_amount(deposit))),
+            fact("deposit", deposit).detail("all pay goes here first, and a slashing takes it"),
+            fact("unsettled", unsettled).detail("the deposit's pay for spans that can be audited"),
+            fact("reserve", reserve).detail("what the deposit keeps besides; the rest is paid out"),
         ];
         Topic { title: "Rewards", facts }
+    }
+}
+
+impl Suggestion {
+    pub(super) fn fact(&self, commands: &StartCommands) -> Fact {
+        let fact = Fact::new("suggestion", &self.summary).detail(&self.detail);
+        let command = format!("{} {}", commands.propose, self.arguments);
+        fact.with_severity(Severity::Waiting).fix_with(&command)
     }
 }
 

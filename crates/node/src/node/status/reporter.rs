@@ -1,6 +1,6 @@
 //! Collects what a node does, and writes its status.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,29 +12,31 @@ use neuroshard_base::metrics::{MetricsRecord, StepRecord};
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::diloco::scheduled_lr;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::OuterStep;
-use neuroshard_diloco::spool::{PoolStatus, UpdateWork};
+use neuroshard_diloco::spool::PoolStatus;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::participant::{Inventory, Orders};
 use neuroshard_protocol::replica::Replica;
 use neuroshard_protocol::{
-    BlobRef, Conviction, Ledger, LedgerEvent, MAX_MEMBERS, Offence, PayReason, Receipt,
+    Amendment, BlobRef, Block, Ledger, LedgerEvent, MAX_MEMBERS, Member, Payload, Seat,
 };
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::Plan;
 use tokio::sync::watch;
 
 use super::curves::CurveLog;
-use super::from_ledger::{missing, refused_arithmetic};
+use super::events::{describe_amendment, describe_effect, explain_own_slashing};
+use super::from_ledger::{counted_tokens, missing, refused_arithmetic, unreplayable_arithmetics};
 use super::health::NodeProcess;
 use super::log::StatusLog;
 use super::overview::MeanRound;
+use super::round_log::{Closing, RoundLog};
+use super::suggestions::{Speeds, reported_capacities};
 use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
 use crate::node::{
     AuditsStatus, ConvictionStatus, Error, FundsStatus, KeptProof, MemberStatus, NodePhase,
-    NodeStatus, OwnContribution, OwnWork, PageServer, ProposalStatus, Report, RoundStatus,
-    RoundWait, StartCommands,
+    NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands, Suggestion,
+    ToleranceStatus,
 };
 use crate::p2p::Network;
 
@@ -42,6 +44,7 @@ pub(crate) struct Reporter {
     dir: PathBuf,
     federation: Hash,
     member: PeerId,
+    seat: Seat,
     names: BTreeMap<PeerId, String>,
     genesis: Genesis,
     /// The model's sizes.
@@ -57,23 +60,13 @@ pub(crate) struct Reporter {
     begun: Instant,
     started: u64,
     page: Option<SocketAddr>,
-    contribution: OwnContribution,
-    /// The last rounds, the newest last.
-    rounds: VecDeque<RoundStatus>,
-    /// Updates that this node rejects, by round.
-    refused: BTreeMap<u64, Vec<(PeerId, String)>>,
-    /// The trainer's work for pending rounds, and when it was submitted.
-    trained: BTreeMap<u64, (OwnWork, Instant)>,
+    pub rounds: RoundLog,
+    speeds: Speeds,
     audits: AuditsStatus,
-    /// What convictions have cost, by member and round.
-    fines: BTreeMap<(PeerId, u64), u64>,
-    /// The conviction whose rewards and burn are the next events.
-    sentenced: Option<Conviction>,
+    /// The amendments that the last block names.
+    backed: Vec<Amendment>,
     /// The members in the last status.
     members: Vec<MemberStatus>,
-    done_at: Instant,
-    /// Whether the node was current when the last round closed.
-    was_current: bool,
     written_at: Instant,
     /// The last status, for the page.
     latest: watch::Sender<Option<Arc<NodeStatus>>>,
@@ -88,6 +81,7 @@ pub(crate) struct NodeView<'a> {
     pub proofs: &'a BTreeMap<BlobRef, KeptProof>,
     /// Whether the trainer's heartbeat is running.
     pub has_trainer: bool,
+    pub has_untrusted_ledger: bool,
     pub pool: Option<&'a PoolStatus>,
 }
 
@@ -97,17 +91,17 @@ impl Reporter {
         dir: PathBuf,
         genesis: &Genesis,
         member: PeerId,
+        seat: Seat,
         commands: StartCommands,
         report: Report,
     ) -> Self {
         let federation = genesis.hash();
         let earlier = NodeStatus::read(&dir).filter(|status| status.federation == federation);
         let convictions = earlier.iter().flat_map(|status| &status.convictions);
-        let fines = convictions.clone().map(|it| ((it.id, it.round), it.lost.0)).collect();
-        // The member list no longer has those who were ejected.
+        // The member list no longer has those who were removed.
         let convicted: Vec<_> = convictions.map(|it| (it.id, it.name.clone())).collect();
         let (rounds, contribution, audits, members) = earlier
-            .map(|it| (it.rounds.into(), it.contribution, it.audits, it.members))
+            .map(|it| (it.rounds, it.contribution, it.audits, it.members))
             .unwrap_or_default();
         let names = genesis.members.iter().map(|member| (member.key, member.name.clone()));
         Self {
@@ -115,6 +109,7 @@ impl Reporter {
             dir,
             federation,
             member,
+            seat,
             names: convicted.into_iter().chain(names).collect(),
             genesis: genesis.clone(),
             sizes: genesis.model_sizes().unwrap_or_default(),
@@ -127,16 +122,11 @@ impl Reporter {
             begun: Instant::now(),
             started: unix_time(),
             page: None,
-            contribution,
-            rounds,
-            refused: BTreeMap::new(),
-            trained: BTreeMap::new(),
+            rounds: RoundLog::new(rounds, contribution),
+            speeds: Speeds::default(),
             audits,
-            fines,
-            sentenced: None,
+            backed: Vec::new(),
             members,
-            done_at: Instant::now(),
-            was_current: false,
             written_at: Instant::now(),
             latest: watch::Sender::default(),
         }
@@ -172,139 +162,78 @@ impl Reporter {
         }
     }
 
-    /// An update that this node does not hold, and why.
-    pub fn refuse(&mut self, round: u64, member: PeerId, why: String) {
-        let refused = self.refused.entry(round).or_default();
-        if !refused.iter().any(|(id, _)| *id == member) {
-            refused.push((member, why));
-        }
+    /// Notes a decided block, before its events.
+    pub fn note_block(&mut self, block: &Block) {
+        let backed = block.transactions.iter().filter_map(|signed| match &signed.payload {
+            Payload::Back { amendment, .. } => Some(Amendment::clone(amendment)),
+            _ => None,
+        });
+        self.backed = backed.collect();
     }
 
-    /// The trainer of this member has worked for a round.
-    pub fn add_work(&mut self, ledger: &Ledger, receipt: &Receipt, work: &UpdateWork) {
-        let round = receipt.round;
-        let batches = u64::from(receipt.batches);
-        let steps = ledger.rounds().get(&round).map_or(0, |record| record.plan.steps);
-        let own = OwnWork {
-            tokens: (batches * steps).saturating_mul(ledger.rules().batch_tokens),
-            batches_per_step: batches,
-            loss: receipt.result.mean_loss().filter(|loss| loss.is_finite()),
-            epsilon: receipt.result.epsilon_millionths.map(|epsilon| epsilon as f64 / 1e6),
-            computed_seconds: work.computed_ms as f64 / 1e3,
-            waited_seconds: 0.0,
-        };
-        // What the trainer has waited before this update belongs to the previous round.
-        let before = self.rounds.iter_mut().find(|done| done.round + 1 == round);
-        if let Some(before) = before.and_then(|done| done.own.as_mut()) {
-            let measured = work.waited_ms as f64 / 1e3;
-            self.contribution.waited_seconds += measured - before.waited_seconds;
-            before.waited_seconds = measured;
-        }
-        // The round may have ended without it, and a restart finds old updates in the spool.
-        let Some(done) = self.rounds.iter_mut().find(|done| done.round == round) else {
-            self.trained.insert(round, (own, Instant::now()));
-            return;
-        };
-        if done.own.is_none() {
-            done.own = Some(own);
-            self.contribution.add_seconds(&own);
-        }
-    }
-
-    /// Records an event. The replica has applied its block.
+    /// Records an event, and logs it if it matters. The replica has applied its block.
     pub fn note_event(&mut self, replica: &Replica<Tendermint>, event: &LedgerEvent) {
         let ledger = replica.ledger();
-        let names = &self.names;
-        // A node that catches up sees rounds close faster than they did.
-        let is_current = replica.is_current() && replica.blocks_behind() <= 1;
-        if let Some(entry) = self.audits.note(event, unix_time(), |id| name_in(names, id)) {
+        let before = replica.previous_ledger().unwrap_or(ledger);
+        let name = |id: &PeerId| name_in(&self.names, id);
+        if let Some(entry) = self.audits.note(event, unix_time(), name) {
             (self.report)(&format!("audit: {}", entry.text));
         }
+        match describe_effect(event, &self.sizes, name) {
+            Some(line) => (self.report)(&line),
+            None => tracing::debug!("{event:?}"),
+        }
         match *event {
-            LedgerEvent::RoundClosed { round } => self.add_round(ledger, round, is_current),
+            LedgerEvent::ReceiptAdded { member, .. } => {
+                if let Some(author) = ledger.members().by_key(&member) {
+                    self.speeds.note_receipt(author.seat, self.begun.elapsed());
+                }
+            }
+            LedgerEvent::RoundClosed { round } => self.add_round(replica, round),
             LedgerEvent::OuterStateDiffers { round, member } => {
-                self.refuse(round, member, "it started from a wrong outer state".into());
+                self.rounds.refuse(round, member, "it started from another outer state".into());
             }
-            LedgerEvent::Convicted(conviction) => {
-                self.sentenced = Some(conviction).filter(|it| it.offence != Offence::WrongState);
+            LedgerEvent::SpanAttested { span, auditor } if auditor == self.member => {
+                // The attestation may have settled it.
+                let record = ledger.spans().get(&span).or(before.spans().get(&span));
+                let batches = record.map_or(0, |record| record.batches);
+                self.rounds.add_replay(batches.saturating_mul(ledger.rules().batch_tokens));
             }
-            LedgerEvent::Paid { reason: PayReason::Reward { offender }, amount, .. } => {
-                self.add_fine(offender, amount);
+            LedgerEvent::Convicted(own) if own.seat == self.seat => {
+                let convictions = ledger.convictions().recent().iter();
+                let slashings = convictions.filter(|it| it.seat == self.seat).count();
+                (self.report)(&format!(
+                    "warning: THIS MEMBER was slashed and suspended: {}, in round {}. {}",
+                    own.offence,
+                    own.round,
+                    explain_own_slashing(own.offence, slashings)
+                ));
             }
             LedgerEvent::Amended { id, from } => {
-                // A later block may have replaced it already.
-                let amendment = ledger.last_amendment().filter(|it| it.id() == id);
-                let changes = amendment.map(|it| it.describe(ledger, &|id| self.name(id)));
-                let changes = changes.map_or_else(|| id.to_string(), |lines| lines.join(", "));
+                let changes = describe_amendment(id, before, &self.backed, &name);
                 (self.report)(&format!("amendment accepted: {changes} (in force by round {from})"));
                 self.curves.annotate(from, changes);
-            }
-            LedgerEvent::RolledBack { cancelled, to } => (self.report)(&format!(
-                "rollback: round {cancelled} is cancelled; training resumes from the weights \
-                 before round {to}"
-            )),
-            LedgerEvent::Burnt { member, amount } => {
-                self.add_fine(member, amount);
-                self.sentenced = None;
+                self.speeds = Speeds::default();
             }
             _ => {}
         }
     }
 
-    fn add_fine(&mut self, member: PeerId, amount: u64) {
-        if let Some(conviction) = self.sentenced.filter(|it| it.member == member) {
-            *self.fines.entry((member, conviction.round)).or_default() += amount;
-        }
-    }
-
-    fn add_round(&mut self, ledger: &Ledger, round: u64, is_current: bool) {
-        let is_new = self.rounds.back().is_none_or(|last| last.round < round);
-        let Some(closed) = ledger.closed(round).filter(|_| is_new) else { return };
-        let mut done = RoundStatus::new(ledger, closed, unix_time());
-        done.seconds = std::mem::replace(&mut self.done_at, Instant::now()).elapsed().as_secs_f64();
-        let is_next = self.rounds.back().is_some_and(|last| last.round + 1 == round);
-        done.is_timed =
-            std::mem::replace(&mut self.was_current, is_current) && is_current && is_next;
+    fn add_round(&mut self, replica: &Replica<Tendermint>, round: u64) {
+        let ledger = replica.ledger();
+        let Some(closed) = ledger.rounds().closed(round) else { return };
+        let is_current = replica.is_current() && replica.blocks_behind() <= 1;
+        let overlap = self.genesis.outer.overlap_steps as f64 / closed.plan.steps.max(1) as f64;
+        self.speeds.note_close(closed, is_current.then(|| self.begun.elapsed()), overlap);
+        let closing = Closing { seat: self.seat, is_current, overlap };
+        let Some(done) = self.rounds.close(ledger, closed, &closing) else { return };
         let lr = |plan| scheduled_lr(plan, &closed.plan.schedule, 0);
         done.lr = self.plan.as_ref().map_or(0.0, lr);
+        let next_size = usize::from(closed.plan.size) + 1;
+        done.grown_to = self.sizes.get(next_size).map(Dims::parameters).filter(|_| closed.grows);
         if round >= self.curves.curves.borrow().last_step {
             self.curves.add(&MetricsRecord::Step(done.record(counted_tokens(ledger))));
         }
-        // The part of its steps that a trainer takes before the previous round has closed.
-        let overlap = self.genesis.outer.overlap_steps as f64 / closed.plan.steps.max(1) as f64;
-        done.refused = self.refused.remove(&round).unwrap_or_default();
-        // Its author may have replaced it, or only this node's copy was damaged.
-        done.refused.retain(|(id, _)| !done.counted.contains(id));
-        // An estimate, until the trainer's next update brings its own measurement.
-        done.own = self.trained.remove(&round).map(|(own, since)| {
-            let idle = since.elapsed().as_secs_f64() - overlap * own.computed_seconds;
-            OwnWork { waited_seconds: idle.max(0.0), ..own }
-        });
-        let next_size = usize::from(closed.plan.size) + 1;
-        done.grown_to = self.sizes.get(next_size).map(Dims::parameters).filter(|_| closed.grows);
-        self.refused.retain(|&number, _| number > round);
-        self.trained.retain(|&number, _| number > round);
-        if let Some(own) = &done.own {
-            self.contribution.add_seconds(own);
-        }
-        if let Some(update) = closed.counted().find(|update| update.member == self.member) {
-            let batches = u64::from(update.receipt.batches) * closed.plan.steps;
-            let tokens = batches.saturating_mul(ledger.rules().batch_tokens);
-            self.contribution.updates += 1;
-            self.contribution.tokens = self.contribution.tokens.saturating_add(tokens);
-        }
-        self.rounds.push_back(done);
-        self.rounds.drain(..self.rounds.len().saturating_sub(SHOWN_ROUNDS));
-    }
-
-    /// Records the outer step that this node has taken for a round.
-    pub fn note_outer_step(&mut self, round: u64, step: &OuterStep, state_after: Hash) {
-        let mut newest = self.rounds.iter_mut().rev();
-        let Some(done) = newest.find(|done| done.round == round) else { return };
-        done.outer_state = Some(state_after);
-        done.skipped.clone_from(&step.skipped);
-        done.refused.extend(step.outvoted.iter().map(|member| (*member, OUTVOTED.to_owned())));
-        done.counted.retain(|id| !step.outvoted.contains(id));
     }
 
     /// The name of a member, or the first digits of its key.
@@ -343,6 +272,7 @@ impl Reporter {
         self.audits.follow(ledger, view.orders);
         let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view) };
         let rules = ledger.rules();
+        let own = ledger.members().by_key(&self.member);
         let state = view.inventory.states.keys().next_back().copied();
         let snapshot = view.orders.training.as_ref().map(|order| order.snapshot);
         let next_round = view.orders.first_incomplete(state.max(snapshot).unwrap_or(0));
@@ -357,47 +287,70 @@ impl Reporter {
             model: self.describe_model(ledger),
             process: self.process.clone(),
             member: self.member,
+            seat: self.seat,
             page: self.page.filter(|_| phase != NodePhase::Stopped),
             port: view.network.port(),
             phase,
             has_trainer: view.has_trainer,
             pool: view.pool.cloned(),
-            refused_arithmetic: (view.inventory.receipt.as_ref())
-                .and_then(|receipt| refused_arithmetic(ledger, self.member, receipt)),
+            refused_arithmetic: own.and_then(|own| refused_arithmetic(ledger, own)),
+            unreplayable_arithmetics: unreplayable_arithmetics(own, view.inventory.trainer),
+            has_untrusted_ledger: view.has_untrusted_ledger,
             failure: end.and_then(|end| end.as_ref().err()).map(|error| one_line(error)),
             height: ledger.height(),
+            epoch: ledger.epoch().number,
+            tolerance: ToleranceStatus::new(ledger),
             round: ledger.open_round(),
             wait: RoundWait::new(ledger),
             stalled_seconds: self.stalled_seconds(ledger, phase),
             missing: missing(ledger),
             members: self.members.clone(),
             counted_tokens: counted_tokens(ledger),
-            total_tokens: rules.total_batches.saturating_mul(rules.batch_tokens),
+            total_tokens: ledger.epoch().total_batches.saturating_mul(rules.batch_tokens),
             outer_state: view.inventory.states.get(&next_round).copied(),
-            max_update_bytes: rules.max_update_bytes,
+            max_update_bytes: rules.max_update_bytes(ledger.epoch().model_size),
             missing_snapshot_bytes: view.orders.fetch_snapshots.values().map(missing_bytes).sum(),
             next_round,
             proposals: ProposalStatus::all(ledger, &|id| self.name(id)),
+            suggestions: self.suggestions(view, phase),
             audits: self.audits.clone(),
-            convictions: (ledger.convictions().iter())
-                .map(|it| {
-                    ConvictionStatus::new(it, self.name(&it.member), &self.fines, view.proofs)
-                })
-                .collect(),
-            contribution: self.contribution,
+            convictions: self.convictions(view),
+            contribution: self.rounds.contribution(ledger),
             funds: FundsStatus::new(ledger, &self.member),
             heldout: self.curves.curves.borrow().heldout.clone(),
-            rounds: self.rounds.iter().cloned().collect(),
+            rounds: self.rounds.closed.iter().cloned().collect(),
         }
+    }
+
+    /// What this member could propose. Only a validator can.
+    fn suggestions(&self, view: &NodeView, phase: NodePhase) -> Vec<Suggestion> {
+        let ledger = view.replica.ledger();
+        let is_validator = ledger.members().by_key(&self.member).is_some_and(Member::is_validator);
+        if !is_validator || phase != NodePhase::Training {
+            return Vec::new();
+        }
+        let capacities = match self.genesis.federation.round_s {
+            Some(_) => reported_capacities(ledger),
+            None => self.speeds.capacities(ledger),
+        };
+        let batches = Suggestion::batches(ledger, &capacities, &self.members);
+        batches.into_iter().chain(Suggestion::growth(ledger, &view.inventory.policy)).collect()
+    }
+
+    fn convictions(&self, view: &NodeView) -> Vec<ConvictionStatus> {
+        let convictions = view.replica.ledger().convictions().recent().iter();
+        convictions
+            .map(|it| ConvictionStatus::new(it, self.name(&it.member), view.proofs))
+            .collect()
     }
 
     fn members(&self, view: &NodeView) -> Vec<MemberStatus> {
         let ledger = view.replica.ledger();
         let peers = view.network.peers();
-        let member = |id: &PeerId| {
-            let before = self.members.iter().find(|member| member.id == *id);
-            let member = MemberStatus::new(ledger, *id, self.name(id), before);
-            let Some(peer) = peers.get(id) else { return member };
+        let member = |record: &Member| {
+            let before = self.members.iter().find(|member| member.seat == record.seat);
+            let member = MemberStatus::new(ledger, record, self.name(&record.key), before);
+            let Some(peer) = peers.get(&record.key) else { return member };
             MemberStatus {
                 route: peer.route.map(|address| address.to_string()),
                 round_trip: peer.round_trip.map(|time| time.as_secs_f64()),
@@ -408,7 +361,7 @@ impl Reporter {
                 ..member
             }
         };
-        let mut members: Vec<_> = ledger.members().keys().map(member).collect();
+        let mut members: Vec<_> = ledger.members().iter().map(member).collect();
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
     }
@@ -417,22 +370,28 @@ impl Reporter {
         let replica = view.replica;
         let ledger = view.replica.ledger();
         let connected = view.network.connected();
-        let has_quorum = ledger.is_decided(|id, _| *id == self.member || connected.contains(id));
+        let has_quorum = ledger
+            .members()
+            .has_two_thirds(|it| it.key == self.member || connected.contains(&it.key));
         let is_relayed =
             self.watchdog.has_survived(connected, ledger.height()) && replica.is_current();
         let deciding = replica.is_deciding().then(|| ledger.height());
         let is_halted =
             self.watchdog.is_halted(deciding, ledger.pace_factor(), self.begun.elapsed());
         let has_last_state = view.inventory.states.contains_key(&ledger.open_round());
-        if !ledger.members().contains_key(&self.member) {
-            NodePhase::Ejected
-        } else if ledger.is_finished() && ledger.spans().is_empty() && has_last_state {
+        let Some(own) = ledger.members().by_key(&self.member) else { return NodePhase::Removed };
+        let is_abstaining = own.is_validator() && !replica.is_voting();
+        if ledger.is_finished() && ledger.spans().iter().next().is_none() && has_last_state {
             NodePhase::Finished
-        } else if !(has_quorum || is_relayed) || (is_halted && replica.is_voting()) {
+        } else if !(has_quorum || is_relayed) || (is_halted && !is_abstaining) {
             NodePhase::TooFewMembers
+        } else if own.is_removed() {
+            NodePhase::Removed
+        } else if ledger.convictions().is_suspended(own.seat) {
+            NodePhase::Suspended
         } else if view.orders.training.is_none() {
             NodePhase::CatchingUp
-        } else if !replica.is_voting() {
+        } else if is_abstaining {
             NodePhase::Abstaining
         } else if ledger.is_finished() {
             NodePhase::Auditing
@@ -448,15 +407,15 @@ impl Reporter {
             wait => wait == RoundWait::History,
         };
         let round = (is_due && phase == NodePhase::Training).then(|| ledger.open_round());
-        let measured = MeanRound::new(self.rounds.make_contiguous());
+        let measured = MeanRound::new(self.rounds.closed.make_contiguous());
         let measured = measured.and_then(|mean| Duration::try_from_secs_f64(mean.seconds).ok());
-        let planned = Some(ledger.rules().round_ms).filter(|ms| *ms > 0);
+        let planned = Some(ledger.rules().planned_round_ms(ledger.epoch())).filter(|ms| *ms > 0);
         let usual = measured.max(planned.map(Duration::from_millis));
         Some(self.watchdog.stall(round, usual, self.begun.elapsed())?.as_secs())
     }
 
     fn describe_model(&self, ledger: &Ledger) -> String {
-        let size = usize::from(ledger.growths().size(ledger.open_round()));
+        let size = usize::from(ledger.epoch().model_size);
         self.sizes.get(size).map_or_else(String::new, |dims| {
             let parameters = dims.parameters() as f64;
             let context = self.genesis.train.seq_len;
@@ -467,25 +426,12 @@ impl Reporter {
     }
 }
 
-fn counted_tokens(ledger: &Ledger) -> u64 {
-    ledger.counted_batches().saturating_mul(ledger.rules().batch_tokens)
-}
-
 fn name_in(names: &BTreeMap<PeerId, String>, id: &PeerId) -> String {
     names.get(id).cloned().unwrap_or_else(|| short_id(id))
-}
-
-impl OwnContribution {
-    fn add_seconds(&mut self, work: &OwnWork) {
-        self.computed_seconds += work.computed_seconds;
-        self.waited_seconds += work.waited_seconds;
-    }
 }
 
 fn seconds_since_1970(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
-const OUTVOTED: &str = "an outlier among the members' updates";
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
-const SHOWN_ROUNDS: usize = 256;

@@ -1,6 +1,6 @@
 //! Tests of the human-readable status, the health check and the log.
 
-use neuroshard_protocol::SpanId;
+use neuroshard_protocol::{Amount, Offence, SpanId};
 
 use super::log::StatusLog;
 use super::*;
@@ -15,6 +15,7 @@ fn commands() -> StartCommands {
         node: "start node".into(),
         trainer: "start trainer".into(),
         vote: "vote".into(),
+        propose: "propose".into(),
     }
 }
 
@@ -29,12 +30,13 @@ fn only_faults_are_unhealthy() {
     let queued = NodeStatus { wait: NO_TRAINERS, has_trainer: false, ..example() };
     for (status, health, words) in [
         (example(), NodeHealth::Healthy, "training (round 3 waits for david (computing))"),
-        (queued, NodeHealth::Healthy, "more than 67% of the stake; not training: david"),
+        (queued, NodeHealth::Healthy, "more than 67% of the granted batches; not training: david"),
         (in_phase(NodePhase::CatchingUp), NodeHealth::Healthy, "catching up"),
         (in_phase(NodePhase::Finished), NodeHealth::Healthy, "node model"),
         (in_phase(NodePhase::TooFewMembers), NodeHealth::Unhealthy, "not connected: david"),
         (in_phase(NodePhase::Abstaining), NodeHealth::Unhealthy, "--vote-at-once"),
-        (in_phase(NodePhase::Ejected), NodeHealth::Unhealthy, "ejected"),
+        (in_phase(NodePhase::Suspended), NodeHealth::Unhealthy, "suspended"),
+        (in_phase(NodePhase::Removed), NodeHealth::Healthy, "keep the node running"),
         (NodeStatus { stalled_seconds: Some(90), ..example() }, NodeHealth::Unhealthy, "1 min 30"),
         (in_phase(NodePhase::Stopped), NodeHealth::Down, "stopped"),
         (NodeStatus { time: NOW - 60, ..example() }, NodeHealth::Down, "crashed or hung"),
@@ -62,7 +64,7 @@ fn the_forecast_ignores_pauses_and_rounds_that_were_not_timed() {
 fn members_and_disputes_are_shown() {
     let mut status = example();
     let id = PeerId::from_index;
-    assert_eq!(fact(&status, "david").text(), "offline (the peer is silent)");
+    assert_eq!(fact(&status, "david").text(), "offline (the peer is silent; 1 vote, 2 batches)");
     assert_eq!(fact(&status, "<!-- sections -->").value, "connected, update rejected");
     // Two nodes without open ports.
     for it in &mut status.members {
@@ -87,6 +89,59 @@ fn members_and_disputes_are_shown() {
     status.audits.own_pending = 1;
     status.audits.due_moves = 1;
     assert_eq!(fact(&status, "trainer").severity, Severity::Warning);
+}
+
+#[test]
+fn a_suspended_member_learns_what_follows() {
+    let mut status = NodeStatus { phase: NodePhase::Suspended, ..example() };
+    let concession = ConvictionStatus {
+        id: status.member,
+        name: "anna".into(),
+        round: 2,
+        offence: Offence::Conceded,
+        lost: Amount(0),
+        proof_hash: None,
+        proof: None,
+    };
+    for sanction in ["reinstate it this once", "back its removal"] {
+        status.convictions.push(concession.clone());
+        let detail = fact(&status, "phase").detail;
+        assert!(detail.contains(sanction) && detail.contains("faulty hardware"), "{detail}");
+    }
+}
+
+#[test]
+fn a_node_without_a_third_of_its_validators_asks_for_an_invitation() {
+    let mut status = NodeStatus { phase: NodePhase::TooFewMembers, ..example() };
+    assert!(!fact(&status, "phase").detail.contains("invitation"));
+    for member in &mut status.members {
+        member.route = None;
+    }
+    assert!(fact(&status, "phase").detail.contains("it needs a new invitation"));
+    status.has_untrusted_ledger = true;
+    assert_eq!(fact(&status, "phase").command.unwrap(), "start node --join FILE");
+}
+
+#[test]
+fn only_validators_are_asked_to_vote_and_suggestions_are_logged_once() {
+    let mut status = example();
+    let backers = vec![PeerId::from_index(4)];
+    let changes = "admit eve".into();
+    status.proposals =
+        vec![ProposalStatus { id: "7".into(), changes, backers, votes: 1, total_votes: 4 }];
+    assert_eq!(fact(&status, "proposal").command.unwrap(), "vote 7");
+    status.members[0].votes = 0;
+    assert_eq!(fact(&status, "proposal").command, None);
+
+    let mut log = StatusLog::default();
+    let growth =
+        Suggestion { summary: "grow".into(), detail: "".into(), arguments: "--grow".into() };
+    let lines = (0..4).flat_map(|turn| {
+        status.suggestions = vec![growth.clone(); turn % 2];
+        log.lines(&status, &commands())
+    });
+    let suggested = Vec::from_iter(lines.filter(|line| line.contains("grow")));
+    assert_eq!(suggested, ["suggestion: grow; run: propose --grow"]);
 }
 
 #[test]

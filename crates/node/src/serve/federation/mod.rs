@@ -14,7 +14,7 @@ use std::time::Duration;
 pub use customer_key::CustomerKey;
 use neuroshard_base::crypto::SigningKey;
 pub use proxy::{Proxy, ServerDescription};
-pub use sales::{FindPayments, Sales};
+pub use sales::{FindPayments, Sales, SellerAccount};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 

@@ -1,8 +1,12 @@
 //! Billing: each customer's prepaid balance and usage.
+//!
+//! The ledger sums payments by the seller's seat, so the accounts stay valid when its key is
+//! replaced. A seller that is removed serves what was prepaid, and asks for no further payment.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -11,15 +15,34 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::error_chain::one_line;
 use neuroshard_base::files;
 use neuroshard_base::files::DirLock;
-use neuroshard_protocol::Amount;
+use neuroshard_protocol::{Amount, Ledger, Seat};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::CustomerKey;
 use crate::serve::{ApiError, Billing, Charge};
 
-/// Reads from the ledger what each key has paid the seller so far, in atoms.
-pub type FindPayments = Box<dyn Fn() -> Result<BTreeMap<PeerId, u64>, LedgerError> + Send + Sync>;
+/// What the ledger says about a seller.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SellerAccount {
+    pub seat: Seat,
+    /// What each key has paid to that seat so far, in atoms.
+    pub payments: BTreeMap<PeerId, u64>,
+    /// Whether the member was removed, so that the ledger refuses further payments.
+    pub is_removed: bool,
+}
+
+impl SellerAccount {
+    /// The account of the member with this key. `None` if the key has no seat.
+    pub fn find(ledger: &Ledger, key: &PeerId) -> Option<Self> {
+        let member = ledger.members().by_key(key)?;
+        let payments = ledger.accounts().payments_to(member.seat);
+        Some(Self { seat: member.seat, payments, is_removed: member.is_removed() })
+    }
+}
+
+/// Reads the seller's account from the current ledger.
+pub type FindPayments = Box<dyn Fn() -> Result<Option<SellerAccount>, LedgerError> + Send + Sync>;
 /// An error of the node, which this module does not depend on.
 type LedgerError = Box<dyn Error + Send + Sync>;
 
@@ -35,6 +58,15 @@ pub enum SalesError {
     /// The accounts file is damaged.
     #[error("{0}: {1}; restore it from a backup, or remove it")]
     Damaged(PathBuf, serde_json::Error),
+    /// The accounts file has another version.
+    #[error("{0} has version {1}, but this program reads version {VERSION}; remove it")]
+    Version(PathBuf, u32),
+    /// The accounts are those of another seat, whose payments say nothing about this one's.
+    #[error("{path} has the customers of {found}, but this node has {own}; move it elsewhere")]
+    OtherSeat { path: PathBuf, found: Seat, own: Seat },
+    /// The ledger would refuse payments to this key.
+    #[error("the key {0} is not that of a current member, so it cannot be paid; omit --price")]
+    NotMember(PeerId),
     /// The chain cannot be read.
     #[error(transparent)]
     Ledger(LedgerError),
@@ -43,6 +75,9 @@ pub enum SalesError {
 /// The price and the customer accounts of a server.
 pub struct Sales {
     seller: PeerId,
+    seat: Seat,
+    /// Whether the last poll found that the seller can no longer be paid.
+    is_closed: AtomicBool,
     /// In atoms per thousand prompt or completion tokens.
     price: u64,
     /// If the server is killed, open reservations stay charged.
@@ -57,6 +92,11 @@ pub struct Sales {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Book {
+    #[serde(default)]
+    version: u32,
+    /// The seat that the customers have paid.
+    #[serde(default)]
+    seat: Seat,
     customers: BTreeMap<String, Customer>,
     #[serde(skip)]
     polled: Option<Instant>,
@@ -91,16 +131,13 @@ impl Sales {
         let lock = DirLock::take(dir)?;
         let lock = lock.map_err(|_| SalesError::InUse(dir.to_owned()))?;
         let path = dir.join("customers.json");
-        let book = if let Some(bytes) = files::read(&path)? {
-            serde_json::from_slice(&bytes).map_err(|e| SalesError::Damaged(path.clone(), e))?
-        } else {
-            let spent =
-                |(payer, paid): (PeerId, _)| (payer.to_string(), Customer { paid, used: paid });
-            let earlier = find_payments().map_err(SalesError::Ledger)?;
-            Book { customers: earlier.into_iter().map(spent).collect(), polled: None }
-        };
+        let account = find_payments().map_err(SalesError::Ledger)?;
+        let account = account.filter(|it| !it.is_removed).ok_or(SalesError::NotMember(seller))?;
+        let book = Book::open(&path, account)?;
         let sales = Self {
             seller,
+            seat: book.seat,
+            is_closed: AtomicBool::new(false),
             price: price.0,
             path,
             find_payments,
@@ -127,9 +164,17 @@ impl Sales {
         let customer = payer.to_string();
         let mut book = self.book();
         if book.free(&customer) < cost {
-            book.poll(&self.find_payments)?;
+            self.poll(&mut book)?;
         }
         let free = book.free(&customer);
+        if free < cost && self.is_closed.load(Ordering::Relaxed) {
+            let message = format!(
+                "this server's key has left the federation, so it takes no further payments; {} \
+                 NEURO are left",
+                Amount(free)
+            );
+            return Err(ApiError::new(StatusCode::GONE, message));
+        }
         if free < cost {
             let needed = match free {
                 0 => format!("a thousand tokens cost {}", Amount(self.price)),
@@ -144,6 +189,26 @@ impl Sales {
             return Err(ApiError::new(StatusCode::PAYMENT_REQUIRED, message));
         }
         Ok((customer, book))
+    }
+
+    /// Polls for new payments, rate-limited.
+    fn poll(&self, book: &mut Book) -> Result<(), ApiError> {
+        if book.polled.is_some_and(|polled| polled.elapsed() < POLL_INTERVAL) {
+            return Ok(());
+        }
+        book.polled = Some(Instant::now());
+        let account = (self.find_payments)().map_err(|why| {
+            let message = format!("the seller cannot see payments now: {}", one_line(&*why));
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
+        })?;
+        let account = account.filter(|account| account.seat == self.seat);
+        self.is_closed.store(account.as_ref().is_none_or(|it| it.is_removed), Ordering::Relaxed);
+        for (payer, amount) in account.map(|account| account.payments).unwrap_or_default() {
+            let customer = book.customers.entry(payer.to_string()).or_default();
+            // A node that is catching up may report an older total.
+            customer.paid = customer.paid.max(amount);
+        }
+        Ok(())
     }
 
     fn cost(&self, tokens: u64) -> u64 {
@@ -173,32 +238,44 @@ impl Billing for Sales {
 
     fn describe(&self, model: &mut Value) {
         model["neuro_per_1000_tokens"] = json!(Amount(self.price));
-        model["pay_to"] = json!(self.seller);
+        if !self.is_closed.load(Ordering::Relaxed) {
+            model["pay_to"] = json!(self.seller);
+            model["pay_to_seat"] = json!(self.seat);
+        }
     }
 }
 
 impl Book {
+    /// Reads the file. Without one, the payments so far count as spent.
+    fn open(path: &Path, account: SellerAccount) -> Result<Self, SalesError> {
+        let SellerAccount { seat, payments, .. } = account;
+        let Some(bytes) = files::read(path)? else {
+            if !payments.is_empty() {
+                tracing::warn!(
+                    "{} is missing, so earlier payments count as spent; after a key replacement, \
+                     copy it from the old key's directory",
+                    path.display()
+                );
+            }
+            let spent =
+                |(payer, paid): (PeerId, _)| (payer.to_string(), Customer { paid, used: paid });
+            let customers = payments.into_iter().map(spent).collect();
+            return Ok(Self { version: VERSION, seat, customers, polled: None });
+        };
+        let path = path.to_owned();
+        match serde_json::from_slice::<Self>(&bytes) {
+            Err(error) => Err(SalesError::Damaged(path, error)),
+            Ok(book) if book.version != VERSION => Err(SalesError::Version(path, book.version)),
+            Ok(book) if book.seat != seat => {
+                Err(SalesError::OtherSeat { path, found: book.seat, own: seat })
+            }
+            Ok(book) => Ok(book),
+        }
+    }
+
     fn free(&self, customer: &str) -> u64 {
         let customer = self.customers.get(customer).copied().unwrap_or_default();
         customer.paid.saturating_sub(customer.used)
-    }
-
-    /// Polls for new payments, rate-limited.
-    fn poll(&mut self, find_payments: &FindPayments) -> Result<(), ApiError> {
-        if self.polled.is_some_and(|polled| polled.elapsed() < POLL_INTERVAL) {
-            return Ok(());
-        }
-        self.polled = Some(Instant::now());
-        let amounts = find_payments().map_err(|why| {
-            let message = format!("the seller cannot see payments now: {}", one_line(&*why));
-            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message)
-        })?;
-        for (payer, amount) in amounts {
-            let customer = self.customers.entry(payer.to_string()).or_default();
-            // A node that is catching up may report an older total.
-            customer.paid = customer.paid.max(amount);
-        }
-        Ok(())
     }
 }
 
@@ -221,16 +298,26 @@ impl Drop for Reservation {
     }
 }
 
+/// The version of the accounts file.
+const VERSION: u32 = 2;
 /// Retrying clients cannot make the seller poll more often than this.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::AtomicU64;
 
     use neuroshard_base::crypto::SigningKey;
 
     use super::*;
+
+    fn account(seat: u32, payer: PeerId, paid: u64) -> Option<SellerAccount> {
+        Some(SellerAccount {
+            seat: Seat(seat),
+            payments: [(payer, paid)].into(),
+            is_removed: false,
+        })
+    }
 
     #[test]
     fn usage_is_limited_to_payments_across_restarts() {
@@ -244,8 +331,8 @@ mod tests {
             let polls = polls.clone();
             // 1000 atoms before the first sale, and then 100.
             let find = move || match polls.fetch_add(1, Ordering::Relaxed) {
-                0 => Ok([(id, 1000)].into()),
-                _ => Ok([(id, 1100)].into()),
+                0 => Ok(account(0, id, 1000)),
+                _ => Ok(account(0, id, 1100)),
             };
             Sales::open(dir.path(), seller, Amount(1000), Box::new(find)).map(Arc::new)
         };
@@ -267,5 +354,42 @@ mod tests {
         let sales = open().unwrap();
         assert!(sales.reserve(&key, 91).is_err(), "a payment counts twice");
         assert!(sales.reserve(&key, 90).is_ok());
+    }
+
+    #[test]
+    fn credit_follows_the_seat_and_a_former_member_stops_selling() {
+        let dir = tempfile::tempdir().unwrap();
+        let payer = SigningKey::from_secret(&[1; 32]);
+        let id = payer.public_key();
+        let ledger = Arc::new(Mutex::new(account(3, id, 0)));
+        let set = |account| *ledger.lock().unwrap() = account;
+        let open = |seller| {
+            let ledger = ledger.clone();
+            let find = Box::new(move || Ok(ledger.lock().unwrap().clone()));
+            Sales::open(dir.path(), seller, Amount(1000), find).map(Arc::new)
+        };
+        let [old, new] = [1, 2].map(PeerId::from_index);
+        let key = |seller| CustomerKey::new(&payer, seller, u64::MAX).to_text();
+        let sales = open(old).unwrap();
+        set(account(3, id, 100));
+        sales.reserve(&key(old), 60).unwrap().add_tokens(60);
+        drop(sales);
+
+        // The key is replaced, and the customer pays 10 more.
+        set(account(3, id, 110));
+        let sales = open(new).unwrap();
+        assert!(sales.reserve(&key(new), 50).is_ok() && sales.reserve(&key(new), 51).is_err());
+
+        set(None);
+        sales.book().polled = None;
+        assert_eq!(sales.reserve(&key(new), 51).err().unwrap().status, StatusCode::GONE);
+        assert!(sales.reserve(&key(new), 50).is_ok(), "prepaid credit is lost");
+        let mut model = json!({});
+        sales.describe(&mut model);
+        assert!(model.get("pay_to").is_none());
+        drop(sales);
+        assert!(matches!(open(new), Err(SalesError::NotMember(_))));
+        set(account(4, id, 5));
+        assert!(matches!(open(new), Err(SalesError::OtherSeat { .. })));
     }
 }

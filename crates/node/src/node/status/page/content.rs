@@ -9,7 +9,7 @@ use crate::node::status::curves::{
     Curves, HELDOUT_LOSS, LEARNING_RATE, SOURCE_LOSS, THROUGHPUT, TRAINING_LOSS,
 };
 use crate::node::status::pool;
-use crate::node::{Fact, MemberStatus, NodeStatus, Severity, StartCommands, Topic};
+use crate::node::{Fact, MemberStatus, NodeStatus, Severity, StartCommands, Topic, round_amount};
 
 /// Refreshes the page.
 pub(super) const SCRIPT: &str = include_str!("page.js");
@@ -48,8 +48,8 @@ pub(super) fn sections(
     for it in problems.filter(|it| it.severity > Severity::Good) {
         add_fact(&mut out, &it);
     }
-    for it in &status.proposals {
-        add_fact(&mut out, &status.proposal(it, commands));
+    for it in &status.notices(commands) {
+        add_fact(&mut out, it);
     }
     let _ = write!(
         out,
@@ -66,7 +66,8 @@ pub(super) fn sections(
     out.push_str(
         "</section>\n<section id=\"members\"><h2>Members</h2><div class=\"scroll\" role=\"region\" \
          aria-label=\"Members\" tabindex=\"0\"><table><thead><tr><th>member</th><th>state</th>\
-         <th>recent updates</th><th>stake</th><th>arithmetic</th><th>latency</th></tr></thead>\n",
+         <th>recent updates</th><th>votes</th><th>batches</th><th>arithmetic</th>\
+         <th>audit rate</th><th>deposit</th><th>latency</th></tr></thead>\n",
     );
     for member in &status.members {
         add_member(&mut out, status, member);
@@ -76,8 +77,12 @@ pub(super) fn sections(
          rejected <i></i> no update</p></section>\n",
     );
     add_pool(&mut out, status);
-    let topics = [status.audit_topic(), status.own_topic(), status.reward_topic()];
-    for (Topic { title, facts }, id) in topics.into_iter().zip(["audits", "own", "rewards"]) {
+    for (id, Topic { title, facts }) in [
+        ("tolerance", status.tolerance_topic()),
+        ("audits", status.audit_topic()),
+        ("own", status.own_topic()),
+        ("rewards", status.reward_topic()),
+    ] {
         let _ = writeln!(out, "<section id=\"{id}\"><h2>{title}</h2><dl>");
         for fact in facts.iter() {
             add_fact(&mut out, fact);
@@ -134,9 +139,12 @@ fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
     let latency = member.round_trip.map(|seconds| format!("{:.0} ms", 1e3 * seconds));
     let _ = writeln!(
         out,
-        "</td><td>{:.0}%</td><td>{}</td><td>{}</td></tr>",
-        100.0 * member.stake_share,
-        escape_html(member.arithmetic.as_deref().unwrap_or("–")),
+        "</td><td>{}</td><td>{}</td><td>{}</td><td>{:.0}%</td><td>{}</td><td>{}</td></tr>",
+        member.votes,
+        member.batches,
+        escape_html(&member.arithmetic),
+        100.0 * member.audit_rate,
+        round_amount(member.funds.deposit),
         latency.as_deref().unwrap_or("–")
     );
 }

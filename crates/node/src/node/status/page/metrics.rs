@@ -2,6 +2,7 @@
 
 use std::fmt::{Display, Write};
 
+use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 use neuroshard_train::train::resident_bytes;
 
 use crate::node::{MemberStatus, NodePhase, NodeStatus, RoundWait};
@@ -19,6 +20,7 @@ pub(super) fn render(status: &NodeStatus) -> String {
     add_health(&mut out, status);
     add_training(&mut out, status);
     add_protocol(&mut out, status);
+    add_membership(&mut out, status);
     if let Some(done) = last {
         out.add("round_seconds", "gauge", "Duration of the last round.", done.seconds);
         out.add("last_round_time_seconds", "gauge", "Unix time at which it completed.", done.time);
@@ -58,11 +60,16 @@ fn add_health(out: &mut Metrics, status: &NodeStatus) {
     for (name, when, is_so) in [
         ("too_few_members", "there is no consensus quorum", is_in(NodePhase::TooFewMembers)),
         ("abstaining", "the node abstains after losing its files", is_in(NodePhase::Abstaining)),
-        ("ejected", "this member was ejected", is_in(NodePhase::Ejected)),
+        ("suspended", "this member is slashed and suspended", is_in(NodePhase::Suspended)),
+        (
+            "cannot_replay",
+            "its trainer lacks a granted arithmetic",
+            status.replay_warning().is_some(),
+        ),
         ("stalled", "a round is overdue despite its trainers", status.stalled_seconds.is_some()),
         (
             "arithmetic_refused",
-            "nobody can replay this member",
+            "no other grant replays this member",
             status.refused_arithmetic.is_some(),
         ),
         ("finished", "training is complete", is_over),
@@ -135,11 +142,40 @@ fn add_protocol(out: &mut Metrics, status: &NodeStatus) {
         ("open_audits", "Spans with an open draw or a dispute.", audits.open.len()),
         ("open_disputes", "Disputes that are being played or await a verdict.", disputes),
         ("due_moves", "Disputes in which this member is to move.", audits.due_moves),
-        ("unaudited_members", "Members whose work nobody else can replay.", unaudited),
+        ("unaudited_members", "Trainers whose spans nobody can draw.", unaudited),
         ("convictions", "Convictions on the ledger.", status.convictions.len()),
         ("proven_convictions", "Those that rest on a fraud proof.", proven),
     ] {
         out.add(name, "gauge", help, value);
+    }
+}
+
+/// Adds this member's grant, funds and coverage, and the federation's fault tolerance.
+fn add_membership(out: &mut Metrics, status: &NodeStatus) {
+    let neuro = |amount: Amount| amount.0 as f64 / ATOMS_PER_NEURO as f64;
+    let own = status.own();
+    let funds = status.funds;
+    for (name, help, value) in [
+        ("granted_votes", "This member's votes.", own.map(|own| own.votes.into())),
+        ("granted_batches", "Its granted batches per step.", own.map(|own| own.batches.into())),
+        ("audit_rate", "The chance that its next span is drawn.", own.map(|own| own.audit_rate)),
+        ("deposit_neuro", "Its deposit.", Some(neuro(funds.deposit))),
+        ("reserve_neuro", "What that keeps besides unsettled pay.", Some(neuro(funds.reserve))),
+        ("balance_neuro", "The balance of its owner.", Some(neuro(funds.balance))),
+        ("coverage_ratio", "The share of others' tokens that it has replayed.", status.coverage()),
+    ] {
+        if let Some(value) = value {
+            out.add(name, "gauge", help, value);
+        }
+    }
+    out.add("epoch", "gauge", "Amendments that have been accepted.", status.epoch);
+    let tolerance = &status.tolerance;
+    for (kind, margin) in [("validators", &tolerance.consensus), ("trainers", &tolerance.training)]
+    {
+        let help = format!("How many {kind} may be offline.");
+        out.add(&format!("tolerated_offline_{kind}"), "gauge", &help, margin.offline);
+        let help = format!("How many {kind} may be Byzantine.");
+        out.add(&format!("tolerated_byzantine_{kind}"), "gauge", &help, margin.byzantine);
     }
 }
 
@@ -201,6 +237,8 @@ mod tests {
             "neuroshard_source_heldout_loss{source=\"books\"} 1.25",
             "neuroshard_counted_tokens_total 27000",
             "neuroshard_unaudited_members 1",
+            "neuroshard_coverage_ratio 0.25",
+            "neuroshard_tolerated_offline_validators 1",
             "neuroshard_batches_per_step 2",
             "neuroshard_computed_seconds_total 4.5",
             "neuroshard_received_bytes_total{member=\"david\"} 16",

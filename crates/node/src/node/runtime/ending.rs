@@ -1,0 +1,72 @@
+//! Why a node cannot follow the chain any further, and how it stops.
+
+use std::time::Duration;
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::{Conviction, Ledger, Offence, Seat};
+
+use super::Node;
+use crate::node::Error;
+
+impl Node {
+    /// Whether the node's membership has ended, or the rules have outgrown this program.
+    pub(super) fn is_ending(&self) -> bool {
+        !self.is_member() || self.replica.ledger().check_version().is_err()
+    }
+
+    /// The node's outcome, once it has been ending for a moment. Until then it serves its last
+    /// block, which the others may be unable to decide without this node's votes.
+    pub(super) fn outcome(&mut self) -> Option<Result<(), Error>> {
+        if !self.is_ending() {
+            return None;
+        }
+        let now = self.now();
+        let ledger = self.replica.ledger();
+        if now < *self.ending_since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor() {
+            return None;
+        }
+        if self.is_member() {
+            return Some(ledger.check_version().map_err(Error::OldProgram));
+        }
+        if let Some(successor) = ledger.members().get(self.seat) {
+            return Some(Err(Error::KeyReplaced { new_key: successor.key }));
+        }
+        (self.report)(HAS_LEFT);
+        Some(Ok(()))
+    }
+
+    /// Stops the trainer if the membership has ended.
+    pub(super) fn dismiss_trainer(&self) -> Result<(), Error> {
+        match self.is_member() || self.spool.has_membership_ended() {
+            true => Ok(()),
+            false => Ok(self.spool.end_membership()?),
+        }
+    }
+}
+
+/// The seat of the key `id`, or why its node cannot start. `last_seat` is that of its last run.
+pub(super) fn own_seat(
+    ledger: &Ledger,
+    id: PeerId,
+    last_seat: Option<Seat>,
+) -> Result<Seat, Error> {
+    ledger.check_version().map_err(Error::OldProgram)?;
+    if let Some(own) = ledger.members().by_key(&id) {
+        return Ok(own.seat);
+    }
+    if let Some(successor) = last_seat.and_then(|seat| ledger.members().get(seat)) {
+        return Err(Error::KeyReplaced { new_key: successor.key });
+    }
+    // A member that was reinstated after a concession may have left of its own accord.
+    let mut own = ledger.convictions().recent().iter().filter(|it| it.member == id).peekable();
+    own.next_if(|first| first.offence == Offence::Conceded);
+    match own.last() {
+        Some(&Conviction { offence, round, .. }) => Err(Error::Removed { offence, round }),
+        None => Err(Error::NotMember { id }),
+    }
+}
+
+/// Long enough to announce a block, and to answer the requests for it.
+const LINGER_TIME: Duration = Duration::from_secs(3);
+const HAS_LEFT: &str =
+    "this member has left the federation, and the rest of its deposit was paid to its owner";

@@ -1,0 +1,204 @@
+//! The part of a node's status about the members: their grants, their funds, and the faults that
+//! the federation tolerates.
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::{Amount, AuditLot, FaultMargin, Ledger, Member, Receipt, Seat};
+use serde::{Deserialize, Serialize};
+
+/// A member, as this node sees it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct MemberStatus {
+    pub id: PeerId,
+    pub seat: Seat,
+    pub name: String,
+    pub standing: Standing,
+    /// Its granted votes. A member with votes is a validator.
+    pub votes: u32,
+    /// Its granted batches per inner step.
+    pub batches: u16,
+    /// The arithmetic of its grant.
+    pub arithmetic: String,
+    /// Whether it trains on its own text.
+    pub is_private: bool,
+    /// The chance that a span that it starts now is drawn for an audit, from 0 to 1.
+    pub audit_rate: f64,
+    /// Whether it has batches, but nobody can draw its spans.
+    pub is_unaudited: bool,
+    pub funds: FundsStatus,
+    /// Whether it has announced a trainer for which rounds wait.
+    pub is_training: bool,
+    /// The round of its last update.
+    pub last_update: Option<u64>,
+    /// For a private member: the epsilon in the latest receipt seen since this node started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epsilon: Option<f64>,
+    /// The network path, if it is connected.
+    pub route: Option<String>,
+    /// Round-trip time in seconds.
+    pub round_trip: Option<f64>,
+    /// When it last opened a connection to this node.
+    pub reached_us: Option<u64>,
+    /// Bytes from the member, since this node started.
+    pub received_bytes: u64,
+    /// Bytes to the member, since this node started.
+    pub sent_bytes: u64,
+    /// Why the last connection failed.
+    pub last_error: Option<String>,
+}
+
+/// Whether a member may use its grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Standing {
+    /// It may.
+    Active,
+    /// It was slashed. It still votes, but cannot train or audit until an amendment.
+    Suspended,
+    /// Its grant is zero. Its record is deleted once no audit involves it.
+    Removed,
+}
+
+/// The funds of a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FundsStatus {
+    /// What a slashing would cost it.
+    pub deposit: Amount,
+    /// The part of the deposit that is the pay of spans that can still be audited.
+    pub unsettled: Amount,
+    /// What the deposit retains besides that, before anything flows to the owner.
+    pub reserve: Amount,
+    /// In the account of its owner.
+    pub balance: Amount,
+}
+
+/// The faults that the federation survives, whichever members they hit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ToleranceStatus {
+    /// For blocks and amendments, among the validators.
+    pub consensus: MarginStatus,
+    /// For rounds and aggregation, among the members with batches.
+    pub training: MarginStatus,
+}
+
+/// The faults that one mechanism survives.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MarginStatus {
+    /// The members that take part in it.
+    pub members: usize,
+    /// How many of them may be offline.
+    pub offline: usize,
+    /// How many of them may be Byzantine.
+    pub byzantine: usize,
+    /// The members whose absence alone stops it.
+    pub essential: Vec<PeerId>,
+}
+
+impl MemberStatus {
+    /// A member without its connection. `before` is its previous status, which remembers its last
+    /// update for longer than the ledger does.
+    pub(super) fn new(
+        ledger: &Ledger,
+        member: &Member,
+        name: String,
+        before: Option<&Self>,
+    ) -> Self {
+        let Member { seat, key, grant, .. } = *member;
+        let receipt = last_receipt(ledger, seat);
+        let epsilon = receipt.and_then(|receipt| receipt.result.epsilon_millionths);
+        let has_auditor = ledger.members().iter().any(|other| {
+            other.seat != seat
+                && other.is_trainer()
+                && other.grant.replays.contains(grant.arithmetic)
+        });
+        let rate = if member.is_trainer() && has_auditor { ledger.audit_rate(member) } else { 0 };
+        let standing = if member.is_removed() {
+            Standing::Removed
+        } else if ledger.convictions().is_suspended(seat) {
+            Standing::Suspended
+        } else {
+            Standing::Active
+        };
+        Self {
+            id: key,
+            seat,
+            name,
+            standing,
+            votes: grant.votes,
+            batches: grant.batches,
+            arithmetic: grant.arithmetic.name().to_owned(),
+            is_private: grant.is_private,
+            audit_rate: rate as f64 / AuditLot::CERTAIN as f64,
+            is_unaudited: member.is_trainer() && rate == 0,
+            funds: FundsStatus::new(ledger, &key),
+            is_training: is_training(ledger, member),
+            last_update: receipt.map(|receipt| receipt.round).or_else(|| before?.last_update),
+            epsilon: epsilon.map(|millionths| millionths as f64 / 1e6).or_else(|| before?.epsilon),
+            route: None,
+            round_trip: None,
+            reached_us: None,
+            received_bytes: 0,
+            sent_bytes: 0,
+            last_error: None,
+        }
+    }
+
+    /// Its votes and batches in words.
+    pub(super) fn describe_grant(&self) -> String {
+        let votes = if self.votes == 1 { "vote" } else { "votes" };
+        let batches = if self.batches == 1 { "batch" } else { "batches" };
+        format!("{} {votes}, {} {batches}", self.votes, self.batches)
+    }
+}
+
+impl FundsStatus {
+    /// The funds of the member with this key. Any other key has only a balance.
+    #[doc(hidden)]
+    pub fn new(ledger: &Ledger, id: &PeerId) -> Self {
+        match ledger.members().by_key(id).and_then(|member| ledger.member_funds(member.seat)) {
+            Some(funds) => Self {
+                deposit: Amount(funds.deposit),
+                unsettled: Amount(funds.unsettled),
+                reserve: Amount(funds.reserve),
+                balance: Amount(funds.balance),
+            },
+            None => Self { balance: Amount(ledger.accounts().balance(id)), ..Self::default() },
+        }
+    }
+
+    /// The deposit and the balance.
+    pub fn total(&self) -> Amount {
+        Amount(self.deposit.0.saturating_add(self.balance.0))
+    }
+}
+
+impl ToleranceStatus {
+    pub(super) fn new(ledger: &Ledger) -> Self {
+        let tolerance = ledger.epoch().tolerance();
+        let status = |FaultMargin { members, offline, byzantine, essential }| {
+            let essential = essential.iter().filter_map(|seat| ledger.members().get(*seat));
+            let essential = essential.map(|member| member.key).collect();
+            MarginStatus { members, offline, byzantine, essential }
+        };
+        Self { consensus: status(tolerance.consensus), training: status(tolerance.training) }
+    }
+}
+
+/// Whether a member's trainer runs, and may publish. The first round also waits for founders whose
+/// trainers have never announced themselves, and may be queued for a day.
+pub(super) fn is_training(ledger: &Ledger, member: &Member) -> bool {
+    let trainer = ledger.trainer(member.seat);
+    let has_appeared = trainer.sequence > 0 || ledger.pending().get(member.seat).is_some();
+    trainer.is_running
+        && (has_appeared || ledger.open_round() > 0)
+        && member.is_trainer()
+        && !ledger.convictions().is_suspended(member.seat)
+        && ledger.epoch().is_auditable(member)
+}
+
+/// A member's newest receipt that the ledger still has.
+fn last_receipt(ledger: &Ledger, seat: Seat) -> Option<&Receipt> {
+    let closed = ledger.rounds().iter().rev().filter_map(|(_, record)| record.closed.as_ref());
+    let mut accepted = closed.flat_map(|closed| &closed.updates);
+    let pending = ledger.pending().get(seat).map(|update| &update.receipt);
+    pending.or_else(|| accepted.find(|update| update.seat == seat).map(|update| &update.receipt))
+}

@@ -1,0 +1,63 @@
+//! Small ledgers for tests.
+
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_protocol::{
+    Amendment, ArithmeticId, ByzantineFraction, Economy, Epoch, Grant, GrowthRules, Ledger,
+    Members, Payload, RULES_VERSION, Rules,
+};
+
+/// The key of the founder on a seat, or of an outsider.
+pub(super) fn key(index: u8) -> PeerId {
+    SigningKey::from_secret(&[index; 32]).public_key()
+}
+
+/// A new ledger whose founders have these votes and batches.
+pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
+    let arithmetic = ArithmeticId(0);
+    let founders = (0..).zip(grants).map(|(index, &(votes, batches))| {
+        (key(index), Grant { votes, batches, ..Grant::founder(arithmetic) })
+    });
+    let first_epoch = Epoch {
+        number: 0,
+        first_round: 0,
+        members: Members::founders(founders),
+        byzantine_fraction: ByzantineFraction::ZERO,
+        model_size: 0,
+        lr: None,
+        total_batches: 100,
+        inner_steps: 1,
+        audit_percent: 5,
+        sources: Vec::new(),
+        economy: Economy::default(),
+        version: RULES_VERSION,
+    };
+    let rules = Rules {
+        federation: Hash([7; 32]),
+        first_epoch,
+        balances: Default::default(),
+        outer_state: Hash([2; 32]),
+        batch_tokens: 1,
+        data: None,
+        max_rounds: None,
+        span_rounds: 4,
+        snapshot_rounds: 4,
+        restore_points: 0,
+        has_explicit_fraction: false,
+        round_ms: 1000,
+        max_update_bytes: 100,
+        growth: GrowthRules::default(),
+        max_members: 8,
+        arithmetic,
+        draw_window_s: 60,
+        audit_window_s: 600,
+    };
+    rules.check().unwrap();
+    Ledger::new(&rules)
+}
+
+/// Applies a block in which the members with these key indices back an amendment.
+pub(super) fn back(ledger: &mut Ledger, backers: &[u8], amendment: &Amendment) {
+    let amendment = Box::new(amendment.clone());
+    let payload = Payload::Back { amendment, is_backed: true, height: ledger.next_height() };
+    ledger.apply_unsigned(Hash([0; 32]), backers.iter().map(|index| (key(*index), &payload)));
+}
