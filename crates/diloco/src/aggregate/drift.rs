@@ -165,8 +165,6 @@ impl DriftMonitor {
             return;
         }
         let ended = std::mem::replace(&mut self.next, open)..open;
-        // If the node has skipped history, the sums are stale.
-        self.sums.take_if(|_| ended.clone().any(|round| ledger.rounds().get(round).is_none()));
         if let Some(sums) = &mut self.sums {
             trained_rounds(ledger, ended).for_each(|closed| sums.close(closed));
             sums.members.retain(|seat, _| ledger.members().get(*seat).is_some());
@@ -269,7 +267,7 @@ impl MovingSum {
 }
 
 /// The `rounds` that have had updates. Empty and cancelled rounds must not age the sums, or every
-/// amendment would give an attacker more room.
+/// amendment would give an attacker more room. Nor do pruned rounds, which all sums lack alike.
 fn trained_rounds(ledger: &Ledger, rounds: Range<u64>) -> impl Iterator<Item = &ClosedRound> {
     let closed = rounds.filter_map(|round| ledger.rounds().closed(round));
     closed.filter(|closed| !closed.updates.is_empty())

@@ -40,7 +40,7 @@ pub trait Behavior {
 
 /// Falsifies the trace of an author that defends a false receipt.
 pub trait Bluff {
-    /// Called with the hashes of the states that the author is asked for, if these include the last.
+    /// Called with the state hashes that the author is asked for, if these include the last.
     fn forge_hashes(&self, program: &TraceProgram, hashes: &mut [Hash]);
 
     /// Called on rank 0 with the output of every operation of the last stage.

@@ -69,8 +69,8 @@ impl SpanEngine<'_> {
     /// Computes the move of the party whose turn it is in `transcript`. `proceed` runs on rank 0
     /// from time to time, and cancels by returning `false`. Collective.
     ///
-    /// A party concedes as soon as its replay contradicts its own claim. Answers and concessions are
-    /// computed twice, because one flipped bit in either would get the member slashed.
+    /// A party concedes as soon as its replay contradicts its own claim. Answers and concessions
+    /// are computed twice, because one flipped bit in either would get the member slashed.
     ///
     /// # Errors
     /// If the replay fails for a local reason, as in [`Self::replay`].

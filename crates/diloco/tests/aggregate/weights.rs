@@ -1,7 +1,8 @@
 //! Updates of unequal weight: an update of weight w must count like w equal updates of weight 1.
 
-use neuroshard_diloco::aggregate::{Clip, Input, Rule};
+use neuroshard_diloco::aggregate::{Clip, Input, Mix, Rule};
 use neuroshard_diloco::codec::{CHUNK, CodecKind, Layout};
+use neuroshard_protocol::UpdateScale;
 use proptest::prelude::*;
 
 use super::reference::{Vectors, expected};
@@ -114,7 +115,7 @@ fn many_small_attackers_have_little_weight() {
     }
 }
 
-/// Stakes in atoms can exceed the integers of f64. A majority by one atom must still hold.
+/// Weights can exceed the integers of f64. A majority by one unit must still hold.
 #[test]
 fn huge_weights_with_a_narrow_majority() {
     let layout = Layout::new([("a", 20)]);
@@ -128,6 +129,37 @@ fn huge_weights_with_a_narrow_majority() {
     for case in all_cases(2 * half).iter().filter(|case| case.clip != Clip::None) {
         assert!(case.run(&layout, &inputs).0.iter().all(|x| x.abs() < 4.0), "{case:?}");
     }
+}
+
+/// A robust rule would drop all others.
+#[test]
+fn an_update_with_most_of_the_weight_makes_every_rule_the_clipped_mean() {
+    let layout = Layout::new([("a", 100)]);
+    let mut values = honest(&layout, 3, 5);
+    values[1] = honest(&layout, 1, 50).remove(0);
+    for x in &mut values[2] {
+        *x *= -1e6;
+    }
+    let vectors = dense(&layout, &values);
+    let values: Vectors = vectors.iter().map(|v| v.values(&layout)).collect();
+    let error = |case: Case, weights: [u64; 3]| {
+        let clipped_mean = Case { rule: Rule::Mean, mix: Mix::None, ..case };
+        let (expected, _) = expected(&clipped_mean, &copies(&values, &weights));
+        let (out, _) = case.run(&layout, &weighted(&vectors, &weights));
+        distance(&wide(&out), &expected) / distance(&expected, &[0.0; 100])
+    };
+    for case in all_cases(1) {
+        assert!(error(case, [4, 2, 1]) < 1e-6, "{case:?}");
+    }
+    let default = Case::new(Rule::default(), 1);
+    assert!(error(default, [3, 2, 1]) > 0.01, "exactly half is no majority");
+
+    // The drift limit still applies.
+    let mut inputs = weighted(&vectors, &[4, 2, 1]);
+    let (full, _) = default.run(&layout, &inputs);
+    inputs.iter_mut().for_each(|input| input.scale = UpdateScale(51));
+    let fifth: Vec<_> = full.iter().map(|x| x / 5.0).collect();
+    assert!(difference(&default.run(&layout, &inputs).0, &fifth) < 1e-6);
 }
 
 #[test]
@@ -167,6 +199,8 @@ proptest! {
         let mut split = weights;
         whole[who] = parts.iter().sum();
         whole.push(1);
+        // A majority changes the rule, and is more than a Byzantine member has.
+        prop_assume!(whole.iter().all(|weight| 2 * weight <= whole.iter().sum()));
         split[who] = parts[0];
         split.push(1);
         values.push(honest(&layout, 1, seed + 77).remove(0));

@@ -7,21 +7,22 @@ use neuroshard_diloco::aggregate::{
 };
 use neuroshard_diloco::codec::{self, CodecKind, Layout, Update, UpdateId, UpdateReader};
 use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{Payload, RefusalReason, UpdateScale, Window};
+use neuroshard_protocol::{Amendment, Payload, RefusalReason, Rules, UpdateScale, Window};
 
-use crate::federation::{ALL, Federation, GENESIS, Statement, hash, key, rules};
+use crate::federation::{ALL, Federation, GENESIS, Statement, hash, rules};
 
 /// A member's `Held` with the same vote for the updates of all `authors`.
 fn vote(f: &Federation, member: usize, authors: &[usize], scale: u8) -> Statement {
     let mut held = f.held(member);
     let Payload::Held { scales, .. } = &mut held.1 else { unreachable!() };
-    scales.extend(authors.iter().map(|m| (f.ledger.pending()[&f.id(*m)].id, UpdateScale(scale))));
+    let id = |author: &usize| f.ledger.pending().get(f.seat(*author)).unwrap().id;
+    scales.extend(authors.iter().map(|author| (id(author), UpdateScale(scale))));
     scales.sort();
     held
 }
 
 fn agreed(f: &Federation, author: usize) -> u8 {
-    f.ledger.closed(f.open() - 1).unwrap().update_from(&f.id(author)).unwrap().scale.0
+    f.ledger.rounds().closed(f.open() - 1).unwrap().update_from(&f.id(author)).unwrap().scale.0
 }
 
 #[test]
@@ -43,6 +44,10 @@ fn votes_are_about_the_statements_own_receipts() {
     let mut held = vote(&f, 0, &ALL, 0);
     let Payload::Held { receipts, .. } = &mut held.1 else { unreachable!() };
     receipts.pop();
+    assert_eq!(f.examine(&held), Err(RefusalReason::ReceiptList));
+    let mut held = f.held(0);
+    let Payload::Held { receipts, .. } = &mut held.1 else { unreachable!() };
+    *receipts = vec![hash(1)];
     assert_eq!(f.examine(&held), Err(RefusalReason::UnknownReceipt));
 }
 
@@ -55,77 +60,87 @@ struct Watched {
     drift: f32,
     /// Whether member 3's updates reach the monitor only after their round has closed.
     is_late: bool,
-    /// Whether member 3 replaces its key after every other close.
-    replaces_key: bool,
+    /// What happens after every close, before a late update arrives.
+    after_close: fn(&mut Federation),
+    /// The elements of the second tensor.
+    width: usize,
+    /// The rounds with updates so far.
+    rounds: u64,
 }
 
 impl Watched {
     fn new(kind: CodecKind, drift: f32) -> Self {
-        let f = Federation::new(&rules(4));
+        let f = Federation::new(&Rules { restore_points: 2, ..rules(4) });
         let monitor = DriftMonitor::new(&Config::default());
-        Self { f, monitor, kind, drift, is_late: false, replaces_key: false }
+        Self {
+            f,
+            monitor,
+            kind,
+            drift,
+            is_late: false,
+            after_close: |_| (),
+            width: 4096,
+            rounds: 0,
+        }
     }
 
     /// All members push the first tensor the same way, as they do a final norm.
     fn observe(&mut self, key: UpdateKey, member: usize) -> u8 {
-        let layout = Layout::new([("norm", 64), ("matrix", 4096)]);
+        let layout = Layout::new([("norm", 64), ("matrix", self.width)]);
         let mut values = vec![0.0; layout.elements()];
         let seed = member as u64;
-        let step = key.round;
+        let step = self.rounds;
         fill_normal(Address { seed, purpose: Purpose::Test, step, index: 0 }, 1.0, &mut values);
         values[..64].iter_mut().for_each(|x| *x += 2.0);
         if member == 3 {
             values[64..].iter_mut().for_each(|x| *x += self.drift);
         }
         let codec = codec::Config { kind: self.kind }.codec();
-        let id = UpdateId { job: GENESIS, round: step, author: key.author };
+        let id = UpdateId { job: GENESIS, round: key.round, author: key.author };
         let bytes = codec::encode(codec.as_ref(), &layout, &id, &mut values).unwrap();
         let reader = UpdateReader::open(bytes.as_slice(), codec.as_ref(), &layout, &id).unwrap();
         let sample = DriftSampler::new(hash(7)).read(reader).unwrap();
         self.monitor.observe(&self.f.ledger, key, sample).0
     }
 
-    /// Runs `count` rounds with these `members`, and returns their last scales.
-    fn run(&mut self, count: usize, members: &[usize]) -> Vec<u8> {
+    /// Runs `count` rounds with the members on these `seats`, and returns their last scales.
+    fn run(&mut self, count: usize, seats: &[usize]) -> Vec<u8> {
         let mut last = Vec::new();
         for _ in 0..count {
-            self.f.each(members, Federation::receipt);
+            let all = self.f.validators();
+            let members = Vec::from_iter(seats.iter().map(|seat| all[*seat]));
+            self.f.each(&members, Federation::receipt);
             let mut scales = Vec::new();
             let mut late = None;
-            for &member in members {
-                let update = &self.f.ledger.pending()[&self.f.id(member)];
+            for &seat in seats {
+                let update = self.f.ledger.pending().get(self.f.seat(all[seat])).unwrap();
                 let id = update.id;
-                let key = UpdateKey::new(self.f.id(member), &update.receipt);
-                if member == 3 && self.is_late {
+                let key = UpdateKey::new(update.author, &update.receipt);
+                if seat == 3 && self.is_late {
                     late = Some(key);
                 } else {
-                    scales.push((id, UpdateScale(self.observe(key, member))));
+                    scales.push((id, UpdateScale(self.observe(key, seat))));
                 }
             }
             scales.sort();
             let open = self.f.open();
-            self.f.each(&ALL, |f, m| {
+            self.f.each(&all, |f, m| {
                 let mut held = f.held(m);
                 let Payload::Held { scales: votes, .. } = &mut held.1 else { unreachable!() };
                 votes.clone_from(&scales);
                 held
             });
-            self.f.offer(ALL.map(|m| (m, Payload::Late { round: open })));
-            self.f.offer(ALL.map(|m| self.f.snapshot(m, open + 1)));
+            self.f.offer(all.iter().map(|m| (*m, Payload::Late { round: open })));
+            self.f.offer(Vec::from_iter(all.iter().map(|m| self.f.snapshot(*m, open + 1))));
             assert_eq!(self.f.open(), open + 1);
-            let mut honest = members.iter().filter(|m| **m != 3 || self.drift == 0.0);
+            let mut honest = seats.iter().filter(|seat| **seat != 3 || self.drift == 0.0);
             assert!(honest.all(|m| agreed(&self.f, *m) == 255), "round {open}");
             last = members.iter().map(|m| agreed(&self.f, *m)).collect();
-            if self.replaces_key && open.is_multiple_of(2) {
-                // The first key stays the owner.
-                self.f.keys[6] = key(3);
-                self.f.keys[7] = key(100 + open as usize);
-                self.f.block([self.f.replace_key(6, 3, 7)]);
-                self.f.keys.swap(3, 7);
-            }
+            (self.after_close)(&mut self.f);
             if let Some(key) = late {
                 self.observe(key, 3);
             }
+            self.rounds += 1;
             self.f.pass(Window::Draw);
         }
         last
@@ -152,31 +167,45 @@ fn an_update_that_arrives_after_the_vote_still_counts() {
     assert_eq!(watched.run(1, &ALL)[3], 0);
 }
 
-#[test]
-fn an_update_counts_toward_the_limit_after_its_author_has_replaced_its_key() {
-    for is_late in [false, true] {
-        let mut watched =
-            Watched { is_late, replaces_key: true, ..Watched::new(CodecKind::Sign, 2.0) };
-        watched.run(12, &ALL);
-        watched.is_late = false;
-        assert!(watched.run(1, &ALL)[3] < 200);
-    }
+/// The scales of a member that drifts, with `after_close` following each round from the tenth on.
+fn scales_with(after_close: fn(&mut Federation), is_late: bool) -> Vec<u8> {
+    let mut watched = Watched::new(CodecKind::Sign, 2.0);
+    watched.run(9, &ALL);
+    watched.after_close = after_close;
+    watched.is_late = is_late;
+    watched.run(2, &ALL);
+    watched.is_late = false;
+    (0..3).map(|_| watched.run(1, &ALL)[3]).collect()
 }
 
-/// The votes were about the drift of the first seat, and anyone can replay them.
 #[test]
-fn a_receipt_that_moves_to_another_seat_with_its_key_has_no_effect() {
-    let mut f = Federation::new(&rules(4));
-    f.block([f.replace_key(2, 2, 6)]);
-    f.round(&[0, 1, 3]);
-    // Its trainer has published nothing yet, so it has no span.
-    let receipt = f.receipt(6);
-    f.block([receipt.clone()]);
-    f.block([f.replace_key(2, 6, 7)]);
-    f.block([f.replace_key(3, 3, 6)]);
-    f.block([receipt]);
-    f.round(&[0, 1]);
-    assert_eq!((agreed(&f, 6), agreed(&f, 0)), (0, 255));
+fn new_keys_empty_rounds_and_rollbacks_do_not_loosen_the_limit() {
+    let replace_key = |f: &mut Federation| {
+        let old = f.validators()[3];
+        f.replace_key(old, old + 1);
+    };
+    let roll_back = |f: &mut Federation| {
+        let rollback = f.ledger.restore_points().keys().next_back().copied();
+        f.amend(&Amendment { rollback, ..Amendment::default() });
+    };
+    for is_late in [false, true] {
+        let undisturbed = scales_with(|_| (), is_late);
+        assert!(undisturbed.iter().all(|scale| *scale < 200), "{undisturbed:?}");
+        assert_eq!(scales_with(replace_key, is_late), undisturbed);
+    }
+    // A rollback can prune the last round before the monitor has seen it close.
+    let scales = scales_with(roll_back, false);
+    assert!(scales.iter().all(|scale| *scale < 100), "{scales:?}");
+}
+
+#[test]
+fn the_limit_starts_over_when_the_model_grows_or_shrinks() {
+    let mut watched = Watched::new(CodecKind::Sign, 2.0);
+    for width in [4096, 8192, 4096] {
+        watched.width = width;
+        assert_eq!(watched.run(1, &ALL)[3], 255);
+        assert!(watched.run(8, &ALL)[3] < 100);
+    }
 }
 
 #[test]

@@ -3,13 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::crypto::PeerId;
 use neuroshard_data::{
     self, Dataset, Loader, Manifest, Options, WeightedDir, prepare, verify_tokens,
 };
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
 use neuroshard_diloco::history::{Bundle, History, SequenceOpening};
-use neuroshard_protocol::DataSource;
+use neuroshard_protocol::{DataSource, Seat};
 
 use crate::mutations::assert_binding;
 
@@ -104,7 +103,7 @@ fn sequences_of_a_mixture_with_chats_are_opened() {
         let bundle = Bundle::from_dataset(dir, &Manifest::load(dir).unwrap()).unwrap();
         let accept = |_: &Path| Ok::<_, neuroshard_diloco::history::Error>(());
         let bundle = history.add_bundle(&bundle, |file| dir.join(&file.name), accept).unwrap();
-        DataSource { bundle, weight, contributor: PeerId([0; 32]) }
+        DataSource { bundle, weight, contributor: Seat(0) }
     };
     let sources = [source(&text, 3), source(&chats, 2)];
     let on_mixture = |sources: &[DataSource]| {

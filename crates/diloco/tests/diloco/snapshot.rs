@@ -15,7 +15,7 @@ use neuroshard_diloco::history::{
     WEIGHTS_FILE, write_initial_weights,
 };
 use neuroshard_protocol::{
-    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition,
+    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, Seat,
     UpdateScale, WorkResult,
 };
 use neuroshard_train::model::{self, GrownState, Growth};
@@ -49,12 +49,23 @@ impl Run {
     }
 
     /// Closes a round with two updates.
-    fn close(&mut self, grows: bool) {
-        self.close_with(2, grows);
+    fn close(&mut self) {
+        self.close_with(2);
+    }
+
+    /// Closes a round as an amendment does.
+    fn close_empty(&mut self, grows: bool) {
+        let plan = self.plan(self.rounds.len() as u64);
+        let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates: Vec::new() };
+        self.history.add_round(&closed, |_| None).unwrap();
+        self.rounds.push(closed);
+        if grows {
+            self.grow();
+        }
     }
 
     /// Closes a round with `updates` updates, at most six. Returns its outer momentum.
-    fn close_with(&mut self, updates: u64, grows: bool) -> f32 {
+    fn close_with(&mut self, updates: u64) -> f32 {
         let round = self.rounds.len() as u64;
         let format = self.setup.format().clone();
         let codec = self.genesis.codec.codec();
@@ -85,7 +96,7 @@ impl Run {
         let received: Vec<_> = (0..updates).map(update).collect();
         let plan = self.plan(round);
         let accepted = received.iter().map(|it| self.store(round, it)).collect();
-        let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates: accepted };
+        let closed = ClosedRound { plan, grows: false, byzantine_weight: 0, updates: accepted };
         self.history
             .add_round(&closed, |hash| Some(self.temp.path().join(hash.to_string())))
             .unwrap();
@@ -97,9 +108,6 @@ impl Run {
         let settings = self.genesis.outer_settings().unwrap();
         let rates = settings.round_rates(&self.rounds[self.rounds.len() - 1]);
         self.expected.step(rates, 0, &aggregated.aggregate);
-        if grows {
-            self.grow();
-        }
         rates.momentum
     }
 
@@ -136,6 +144,7 @@ impl Run {
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
         AcceptedUpdate {
             member: received.peer,
+            seat: Seat(0),
             weight: received.weight,
             scale: received.scale,
             data,
@@ -203,7 +212,7 @@ impl Run {
 #[test]
 fn a_node_and_any_ranks_reach_the_reference_state() {
     let mut run = Run::new(64, |it| it.train.steps = 10 * it.outer.inner_steps);
-    let momenta = [2, 4, 1, 4, 2].map(|updates| run.close_with(updates, false));
+    let momenta = [2, 4, 1, 4, 2].map(|updates| run.close_with(updates));
     // The momentum warms up, and falls again with fewer updates.
     assert!(momenta[2] < momenta[1] && momenta[4] < momenta[3], "{momenta:?}");
     run.check();
@@ -211,14 +220,47 @@ fn a_node_and_any_ranks_reach_the_reference_state() {
 
 #[test]
 fn a_tensor_of_several_slabs_grows_in_the_middle_of_a_pass() {
-    let mut run = Run::new(SLAB / 96 + 50, |genesis| {
-        genesis.federation.max_growths = Some(2);
-        genesis.federation.round_s = Some(60);
-    });
-    for grows in [false, true, true, false] {
-        run.close(grows);
-    }
+    let mut run = Run::new(SLAB / 96 + 50, |it| it.federation.max_growths = Some(2));
+    run.close();
+    run.close_empty(true);
+    run.close_empty(true);
+    run.close();
     run.check();
+}
+
+#[test]
+fn an_empty_round_keeps_the_weights_and_the_momentum() {
+    let mut run = Run::new(64, |it| it.outer.momentum = Some(0.5));
+    run.close_empty(false);
+    run.close();
+    run.close_empty(false);
+    run.close();
+    run.close_empty(false);
+    run.check();
+    let StreamedStates { hashes, steps } = run.stream(0, 5).unwrap();
+    assert!(hashes[0] != hashes[1] && hashes[1] == hashes[2] && hashes[3] == hashes[4]);
+    assert!(steps.iter().all(|step| step.skipped.is_none()), "{steps:?}");
+    for rounds in [0..1, 1..3] {
+        check_openings(&run.setup, &run.history, rounds, &[(8, 255..258)]);
+    }
+}
+
+#[test]
+fn a_rollback_restores_a_smaller_model() {
+    let mut run = Run::new(64, |it| it.federation.max_growths = Some(1));
+    run.close();
+    let small = run.expected.clone();
+    run.stream(0, 1).unwrap();
+    run.close_empty(true);
+    run.close();
+    // Round 3 is cancelled. The rank may have got up to it, or be one round behind.
+    run.history.add_snapshot(4, &run.snapshot(1)).unwrap();
+    for next in [2, 3] {
+        let mut slot = Some(run.history.load(&run.setup, 1..next).unwrap());
+        assert_eq!(slot.as_ref().unwrap().size(), 1);
+        run.history.catch_up(&run.setup, &mut slot, RankPlace::SINGLE, 4..4, &|| true).unwrap();
+        assert!(slot.is_some_and(|model| model.size() == 0 && *model.slice() == small));
+    }
 }
 
 #[test]
@@ -253,7 +295,7 @@ fn any_range_of_a_grown_weight_matches_the_whole_tensor() {
 fn corruption_is_reported_with_its_file_and_leaves_no_snapshot() {
     let mut run = Run::new(64, |_| ());
     for _ in 0..2 {
-        run.close(false);
+        run.close();
     }
     run.stream(0, 1).unwrap();
     let update = run.history.update_path(run.rounds[1].updates[1].receipt.result.update.hash);
@@ -320,7 +362,7 @@ fn check_openings(
 fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
     let mut run = Run::new(67, |it| it.codec.kind = CodecKind::Int2);
     for _ in 0..3 {
-        run.close(false);
+        run.close();
     }
     run.stream(0, 1).unwrap();
     // A rollback names an old file as a later snapshot.
@@ -334,13 +376,11 @@ fn outer_weights_are_opened_from_any_snapshot_and_after_a_rollback() {
 
 #[test]
 fn outer_weights_are_opened_across_slabs_and_a_growth() {
-    let mut run = Run::new(SLAB / 96 + 50, |genesis| {
-        genesis.federation.max_growths = Some(1);
-        genesis.federation.round_s = Some(60);
-    });
-    run.close(true);
+    let mut run = Run::new(SLAB / 96 + 50, |it| it.federation.max_growths = Some(1));
+    run.close();
+    run.close_empty(true);
     let ranges = [(0, SLAB - 3..SLAB + 2), (14, 5..90), (0, SLAB + 9..SLAB + 700)];
-    check_openings(&run.setup, &run.history, 0..1, &ranges);
+    check_openings(&run.setup, &run.history, 0..2, &ranges);
 }
 
 #[test]
