@@ -20,8 +20,8 @@ use neuroshard_diloco::member::JobFailure;
 use neuroshard_diloco::spool::{Spool, UpdateWork};
 use neuroshard_node::p2p::BlobStore;
 use neuroshard_protocol::{
-    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, SpanId,
-    UpdateScale, WorkResult,
+    AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, Seat,
+    SpanId, UpdateScale, WorkResult,
 };
 use neuroshard_train::model::Dims;
 use neuroshard_train::train::{self, WeightRange, peak_resident_bytes};
@@ -224,7 +224,7 @@ fn accepted(member: PeerId, round: u64, update: BlobRef) -> AcceptedUpdate {
         },
     };
     let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
-    AcceptedUpdate { member, weight: 1, scale: UpdateScale::FULL, data, receipt }
+    AcceptedUpdate { member, seat: Seat(0), weight: 1, scale: UpdateScale::FULL, data, receipt }
 }
 
 impl ProcessCosts {

@@ -66,10 +66,10 @@ fn the_default_rule_survives_every_attack() {
 }
 
 #[test]
-fn updates_are_weighted_by_stake() {
+fn updates_are_weighted_by_granted_batches() {
     let outnumbered = ["clusters.0.count=2", "clusters.1.count=3"];
     assert!(loss(&outnumbered) > 5.0);
-    assert!(loss(&[&outnumbered[..], &["clusters.0.stake=5"]].concat()) < 1.5);
+    assert!(loss(&[&outnumbered[..], &["clusters.0.batches=4"]].concat()) < 1.5);
 }
 
 #[test]
@@ -127,13 +127,13 @@ fn a_token_budget_stretches_the_schedule_as_on_real_nodes() {
     assert_eq!((train.steps, optim.warmup_steps, optim.decay_steps), (200, 20, 100));
 }
 
-/// What `genesis new` writes for founders with these stakes.
-fn new_genesis(stakes: &[u64], sets: &[&str]) -> Genesis {
-    let member = |(index, stake): (usize, &u64)| {
+/// What `genesis new` writes for founders with these batches.
+fn new_genesis(batches: &[u16], sets: &[&str]) -> Genesis {
+    let member = |(index, batches): (usize, &u16)| {
         let key = SigningKey::from_secret(&[index as u8; 32]).public_key();
-        format!("[[members]]\nname = 'm{index}'\nkey = '{key}'\nstake = {stake}\n")
+        format!("[[members]]\nname = 'm{index}'\nkey = '{key}'\nbatches = {batches}\n")
     };
-    let text: String = stakes.iter().enumerate().map(member).collect();
+    let text: String = batches.iter().enumerate().map(member).collect();
     let sets: Vec<_> = sets.iter().map(ToString::to_string).collect();
     load_new_genesis(&ScenarioFile::from_text("genesis", &text), &sets).unwrap()
 }
@@ -152,10 +152,10 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
         "codec.kind=sign",
         "aggregate.rule=median",
     ];
-    let genesis = new_genesis(&[2, 2, 3], &sets);
-    for (members, stakes) in [(None, &[2, 2, 3][..]), (Some(4), &[1; 4])] {
+    let genesis = new_genesis(&[2, 0, 2, 3], &sets);
+    for (members, batches) in [(None, &[2, 2, 3][..]), (Some(4), &[1; 4])] {
         let found = Scenario::from_genesis(&genesis, members).unwrap();
-        assert_eq!(Vec::from_iter(found.members().map(|it| it.config.stake)), stakes);
+        assert_eq!(Vec::from_iter(found.members().map(|it| it.config.batches)), batches);
         assert_eq!(found.steps(), genesis.rounds() * genesis.outer.inner_steps);
         // This includes the length of the run, on which the default momentum depends.
         assert_eq!(found.outer, genesis.outer);
@@ -173,7 +173,7 @@ fn the_scenario_of_a_genesis_file_has_its_settings() {
 
 #[test]
 fn a_genesis_file_with_initial_weights_growth_or_private_data_has_no_scenario() {
-    let mut genesis = new_genesis(&[1, 1], &["federation.max_growths=1", "federation.round_s=60"]);
+    let mut genesis = new_genesis(&[1, 1], &["federation.max_growths=1"]);
     genesis.federation.initial_weights = Some(BlobRef { hash: Hash([1; 32]), size_bytes: 63 });
     genesis.members[1].private = true;
     let error = Scenario::from_genesis(&genesis, None).unwrap_err().to_string();

@@ -6,8 +6,8 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::codec::encode;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{
-    Action, ArithmeticSet, AuditFinding, BlobRef, ClaimedRound, DisputeId, Testimony, Transcript,
-    WorkResult,
+    Action, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, ClaimedRound, DisputeId, Testimony,
+    Transcript, WorkResult,
 };
 
 use crate::member_trainer::{ADAMW, Member};
@@ -29,7 +29,7 @@ fn challenge(testimony: Option<Testimony>, lie: &str) -> (u64, WorkResult) {
     else {
         panic!("{lie}: {testimony:?}")
     };
-    assert_eq!(proof.map(|proof| proof.signer), result.execution_key, "{lie}");
+    assert_eq!(Some(proof.signer), result.execution_key, "{lie}");
     (round, result)
 }
 
@@ -61,23 +61,56 @@ fn an_auditor_cannot_sign_with_an_execution_key_that_it_has_not_computed() {
     let claim = &member.receipts[0].result;
     let asleep = member.audit(&["--lie", "sleeping_auditor"]).remove(0).unwrap();
     assert_eq!(asleep.finding, AuditFinding::Correct);
-    assert_ne!(asleep.proof.map(|proof| proof.signer), claim.execution_key);
+    assert_ne!(Some(asleep.proof.signer), claim.execution_key);
     let accused = member.audit(&["--lie", "false_accusation"]).remove(0);
     assert_ne!(&challenge(accused, "false_accusation").1, claim);
+}
+
+/// A new dispute about the member's first round.
+fn first_turn(member: &Member, audit: &AuditOrder, challenger: u64) -> Transcript {
+    let work = member.work(0);
+    let receipt = member.receipts[0].clone();
+    Transcript {
+        id: DisputeId { span: audit.span, challenger: PeerId::from_index(challenger) },
+        rounds: vec![ClaimedRound { plan: work.plan, data: work.data, receipt }],
+        answers: Vec::new(),
+        selections: Vec::new(),
+        signature: None,
+    }
+}
+
+#[test]
+fn the_author_of_a_false_receipt_concedes_unless_it_bluffs_or_stalls() {
+    let member = trained(&Member::new(&[]), &["--lie", "conceder"], 1);
+    let staller = trained(&member, &["--lie", "staller"], 1);
+    assert_eq!(staller.receipts, member.receipts);
+    let audit = member.order_audits().remove(0);
+    let turn = first_turn(&member, &audit, 1);
+    member
+        .spool
+        .write_audit_orders(&[AuditOrder { dispute: Some(turn.clone()), ..audit }])
+        .unwrap();
+    let play = |args: &[&str]| {
+        member.spool.retain_disputes(|_| false).unwrap();
+        let mut command = member.command(&[]);
+        command.arg("--audits-only").args(args);
+        let mut job = member.start(command);
+        member.wait("the end", || job.0.try_wait().unwrap());
+        member.spool.last_move(&turn.id).unwrap().map(|played| played.action)
+    };
+    assert_eq!(play(&["--ranks", "2"]), Some(Action::Concede));
+    member.wait_for_words("hardware fault, such as a memory error");
+    assert_eq!(play(&["--lie", "conceder"]), Some(Action::Concede));
+    assert!(matches!(play(&["--lie", "false_step"]), Some(Action::Answer(_))));
+    assert_eq!(play(&["--lie", "staller"]), None);
+    member.wait_for_words("it stalls on purpose");
 }
 
 #[test]
 fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open() {
     let member = trained(&Member::new(&[]), &[], 1);
     let audit = member.order_audits().remove(0);
-    let work = member.work(0);
-    let receipt = member.receipts[0].clone();
-    let rounds = vec![ClaimedRound { plan: work.plan, data: work.data, receipt }];
-    let turns = [1, 2].map(|index| {
-        let id = DisputeId { span: audit.span, challenger: PeerId::from_index(index) };
-        let (answers, selections, signature) = Default::default();
-        Transcript { id, rounds: rounds.clone(), answers, selections, signature }
-    });
+    let turns = [1, 2].map(|challenger| first_turn(&member, &audit, challenger));
     let orders = turns.clone().map(|turn| AuditOrder { dispute: Some(turn), ..audit.clone() });
     member.spool.write_audit_orders(&orders).unwrap();
     member.spool.write_disputed_arithmetics([audit.arithmetic].into_iter().collect()).unwrap();
@@ -110,18 +143,19 @@ fn an_author_answers_each_challenger_and_is_not_finished_while_a_dispute_is_open
 }
 
 #[test]
-fn a_span_is_replayed_in_the_arithmetic_of_its_receipts() {
+fn a_span_is_trained_and_replayed_in_the_granted_arithmetic() {
     // Tensor cores need heads of at least 32.
     let mut member = Member::new(&["numerics.profile=f32", "model.head_dim=32", ADAMW]);
-    for profile in ["bf16", "f32", "tc"] {
-        let trainer = member.start_ranks(1, &[&format!("numerics.profile={profile}")]);
-        member.round(1);
-        let last = member.update();
-        drop(trainer);
-        member.close(Some(last));
+    let trainer = member.start_ranks(1, &[]);
+    member.round(2);
+    for name in ["bf16", "hopper"] {
+        member.grant.arithmetic = ArithmeticId::from_name(name).unwrap();
+        member.close(None);
+        member.round(2);
     }
-    let [a, b, c] = [0, 2, 4].map(|index| member.receipts[index].arithmetic);
-    assert!(a != b && b != c && a != c && b == member.genesis.arithmetic());
+    drop(trainer);
+    let names = Vec::from_iter(member.receipts.iter().map(|receipt| receipt.arithmetic.name()));
+    assert_eq!(names, ["f32", "f32", "bf16", "bf16", "hopper", "hopper"]);
     member.assert_correct(&[]);
 }
 

@@ -1,14 +1,15 @@
 //! A member that trains on chats.
 
 use crate::chat_data::prepare_chats;
-use crate::member_trainer::{BY_SPEED, Member};
+use crate::member_trainer::{Member, THREE_BATCHES};
 
 #[test]
 fn a_span_on_masked_data_is_the_same_on_any_ranks_and_passes_its_audit() {
     let temp = tempfile::tempdir().unwrap();
     prepare_chats(temp.path());
     let data = format!("data.dir={}", temp.path().join("chats").display());
-    let small = ["model.vocab=292", "train.seq_len=64", "train.batch_sequences=2", BY_SPEED, &data];
+    let small =
+        ["model.vocab=292", "train.seq_len=64", "train.batch_sequences=2", THREE_BATCHES, &data];
     let mut one = Member::new(&small);
     let mut many = one.twin();
     for (member, ranks) in [(&mut one, 1), (&mut many, 2)] {

@@ -27,8 +27,8 @@ use neuroshard_diloco::history::{OuterModel, OuterSetup, SnapshotWriter};
 use neuroshard_diloco::spool::{self, Spool};
 use neuroshard_protocol::participant::{AuditOrder, TrainingOrder, WorkAssignment};
 use neuroshard_protocol::{
-    AcceptedUpdate, AuditFinding, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition,
-    SpanId, Testimony, UpdateScale,
+    AcceptedUpdate, ArithmeticId, AuditFinding, ClosedRound, DataShare, Grant, Receipt, RoundPlan,
+    SchedulePosition, Seat, SpanId, Testimony, UpdateScale,
 };
 use rustix::process::Signal;
 
@@ -60,8 +60,8 @@ const OVERLAP: &[&str] = &["outer.overlap_steps=2"];
 const MUON: &str = "optim.kind=muon";
 const ADAMW: &str = "optim.kind=adamw";
 
-/// Members may read several batches in an inner step, and even a busy machine has time for them.
-const BY_SPEED: &str = "federation.round_s=3000";
+/// The member may read up to three batches in an inner step.
+const THREE_BATCHES: &str = "members.0.batches=3";
 
 /// The model may grow once.
 const GROWING: &str = "federation.max_growths=1";
@@ -75,14 +75,14 @@ fn slowdown() -> u32 {
 struct Member {
     temp: tempfile::TempDir,
     key: PeerId,
+    /// The grant that orders name.
+    grant: Grant,
     genesis: Genesis,
     setup: OuterSetup,
     model: OuterModel,
     spool: Spool,
     /// The snapshot that orders name.
     snapshot: u64,
-    /// The model grows after this round.
-    grows_with: Option<u64>,
     /// The member's accepted receipts.
     receipts: Vec<Receipt>,
 }
@@ -107,7 +107,7 @@ impl Member {
         let temp = tempfile::tempdir().unwrap();
         fs::create_dir(temp.path().join("member")).unwrap();
         fs::copy(self.dir().join("genesis.toml"), temp.path().join("member/genesis.toml")).unwrap();
-        Self { grows_with: self.grows_with, ..Self::open(temp) }
+        Self::open(temp)
     }
 
     fn open(temp: tempfile::TempDir) -> Self {
@@ -119,8 +119,8 @@ impl Member {
         let dataset = Dataset::open(&genesis.data, genesis.model.dims().unwrap().vocab).unwrap();
         let setup = OuterSetup::new(&genesis, &genesis.plan(dataset.hash()).unwrap()).unwrap();
         let model = spool.history().load(&setup, 0..0).unwrap();
-        let (snapshot, grows_with, receipts) = Default::default();
-        Self { temp, key, genesis, setup, model, spool, snapshot, grows_with, receipts }
+        let grant = genesis.grant(&genesis.members[0]);
+        Self { temp, key, grant, genesis, setup, model, spool, snapshot: 0, receipts: Vec::new() }
     }
 
     fn dir(&self) -> PathBuf {
@@ -196,12 +196,17 @@ impl Member {
         self.wait(words, || fs::read_to_string(self.log()).unwrap().contains(words).then_some(()));
     }
 
+    /// How often the trainer has printed `words`.
+    fn count_words(&self, words: &str) -> usize {
+        fs::read_to_string(self.log()).unwrap_or_default().matches(words).count()
+    }
+
     /// The member's work in a round: 1 to 3 of 5 slots.
     fn work(&self, round: u64) -> WorkAssignment {
         let steps = self.genesis.outer.inner_steps;
         let first_step = round * steps;
         let first = 5 * first_step;
-        let size = self.grows_with.is_some_and(|last| round > last).into();
+        let size = self.model.size() as u8;
         let total_batches = 5 * self.genesis.train.steps;
         let schedule = SchedulePosition {
             batches_before: first,
@@ -209,7 +214,7 @@ impl Member {
             total_batches,
             lr: None,
         };
-        let batches = (1 + round as u16 % 3).min(self.genesis.max_batches());
+        let batches = (1 + round as u16 % 3).min(self.grant.batches);
         WorkAssignment {
             plan: RoundPlan { round, first_step, steps, size, schedule, sources: Vec::new() },
             data: DataShare { slot: 1, batches, slots: 5, first },
@@ -223,10 +228,10 @@ impl Member {
             open,
             is_finished: false,
             snapshot: self.snapshot,
-            agreed_state: Some(self.model.hash()),
+            supported_states: [self.model.hash()].into(),
             published: None,
-            refused_arithmetics: Default::default(),
-            private_members: self.genesis.private_members(),
+            grant: self.grant,
+            span_refusal: None,
             assignments: [open, open + 1].map(|round| (round, self.work(round))).into(),
         };
         change(&mut order);
@@ -256,6 +261,28 @@ impl Member {
 
     /// The same without a new order.
     fn close_quietly(&mut self, update: Option<SpooledUpdate>) {
+        self.add_round(update, false);
+    }
+
+    /// Grows the model as an amendment does, once the trainer is through with the open round.
+    #[track_caller]
+    fn grow(&mut self) {
+        self.update();
+        self.add_round(None, true);
+        self.order(|_| ());
+    }
+
+    /// Cancels the open round, and continues from an earlier state.
+    fn roll_back(&mut self, to: &OuterModel) {
+        self.snapshot = self.model.next() + 1;
+        let history = self.spool.history();
+        self.write_snapshot(to);
+        history.add_snapshot(self.snapshot, &history.snapshot_path(to.next())).unwrap();
+        self.model = history.load(&self.setup, self.snapshot..self.snapshot).unwrap();
+        self.order(|_| ());
+    }
+
+    fn add_round(&mut self, update: Option<SpooledUpdate>, grows: bool) {
         let round = self.model.next();
         let file = self.temp.path().join("update");
         let WorkAssignment { plan, data } = self.work(round);
@@ -263,10 +290,10 @@ impl Member {
             assert_eq!(receipt.outer_state, self.model.hash());
             fs::write(&file, bytes).unwrap();
             self.receipts.push(receipt.clone());
-            AcceptedUpdate { member: self.key, weight: 1, scale: UpdateScale::FULL, data, receipt }
+            let scale = UpdateScale::FULL;
+            AcceptedUpdate { member: self.key, seat: Seat(0), weight: 1, scale, data, receipt }
         };
         let updates = Vec::from_iter(update.map(accept));
-        let grows = self.grows_with == Some(round);
         let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates };
         self.spool.history().add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
@@ -294,9 +321,8 @@ impl Member {
 
     fn write_snapshot(&self, model: &OuterModel) {
         let next = model.next();
-        let size = self.work(model.next()).plan.size.into();
         let path = self.spool.history().snapshot_path(next);
-        let mut writer = SnapshotWriter::create(&self.setup, &path, next, size).unwrap();
+        let mut writer = SnapshotWriter::create(&self.setup, &path, next, model.size()).unwrap();
         let state = model.slice();
         for (_, range) in model.partition().owned_slabs(RankPlace::SINGLE) {
             let momentum = state.momentum.get(range.clone()).unwrap_or_default().to_vec();
@@ -350,7 +376,7 @@ impl Member {
                 panic!("no testimony:\n{}", fs::read_to_string(self.log()).unwrap())
             };
             assert_eq!(finding, AuditFinding::Correct, "from {}", span[0].round);
-            assert_eq!(proof.map(|proof| proof.signer), span[span.len() - 1].result.execution_key);
+            assert_eq!(Some(proof.signer), span[span.len() - 1].result.execution_key);
         }
     }
 }
@@ -375,19 +401,24 @@ fn refused(mut command: Command, words: &str) {
 #[test]
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
 fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
-    let sets = [GROWING, BY_SPEED, "outer.inner_steps=1", "parallel.shards=2", "model.layers=1"];
+    let sets =
+        [GROWING, THREE_BATCHES, "outer.inner_steps=1", "parallel.shards=2", "model.layers=1"];
     let sets = [&sets[..], &["model.heads=1", "model.head_dim=32"]].concat();
-    let mut gpu = Member { grows_with: Some(1), ..Member::new(&sets) };
+    let mut gpu = Member::new(&sets);
     let mut cpu = gpu.twin();
+    gpu.grant.arithmetic = ArithmeticId::from_name("ampere").unwrap();
+    cpu.grant = gpu.grant;
     let trainer = gpu.start_ranks(1, &[]);
     let first = gpu.update();
     stop(trainer, Signal::KILL);
     gpu.close(Some(first));
     let trainer = gpu.start_processes(2, &["parallel.zero=3", "parallel.device_link=nccl"]);
-    gpu.round(3);
+    gpu.round(1);
+    gpu.grow();
+    gpu.round(2);
     drop(trainer);
     gpu.wait_for_words("trains in ampere, replays bf16, f32, ampere\n");
-    assert_eq!(gpu.span_starts(), [0, 1, 2, 2]);
+    assert_eq!(gpu.span_starts(), [0, 1, 3, 3]);
     gpu.assert_correct(&["--set", "device.kind=cpu"]);
     let ampere = ["device.kind=cpu", "numerics.profile=tc", "numerics.tensor_core=ampere"];
     let trainer = cpu.start_ranks(1, &ampere);
@@ -402,7 +433,9 @@ fn a_gpu_member_trains_restarts_grows_and_audits_bitwise_like_a_cpu() {
 #[ignore = "needs the stand-in driver: cargo xtask check-emulator"]
 fn a_gpu_member_neither_takes_nor_announces_tc_without_kernels_for_its_heads() {
     let member = Member::new(&[]);
-    refused(member.command(&["numerics.profile=tc"]), "model.head_dim: 8");
+    member.order(|order| order.grant.arithmetic = ArithmeticId::from_name("ampere").unwrap());
+    refused(member.command(&[]), "model.head_dim: 8");
+    member.order(|_| ());
     let _trainer = member.start_ranks(1, &[]);
     member.wait_for_words("trains in bf16, replays bf16, f32\n");
     member.wait_for_words("60 times slower");

@@ -1,10 +1,8 @@
 //! The trainer of a private member, whose dataset must not leak.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use neuroshard_protocol::AuditFinding;
-use neuroshard_protocol::participant::TrainingOrder;
 use rustix::process::Signal;
 
 use crate::member_trainer::{Member, ok, refused, stop};
@@ -39,7 +37,7 @@ impl Texts {
 
     /// The argument for the trainer of the private member.
     fn argument(&self, name: &str) -> String {
-        format!("--private-text=anna={}", self.dir(name).display())
+        format!("--private-text={}", self.dir(name).display())
     }
 
     /// A member of a federation that trains on the public text. It is private itself.
@@ -58,15 +56,8 @@ impl Texts {
     }
 }
 
-/// What an auditor needs beside the text.
-fn copy_secret(member: &Member, to: &Path) {
-    for name in ["privacy-secret", "privacy-rounds.json"] {
-        fs::copy(member.dir().join("trainer").join(name), to.join(name)).unwrap();
-    }
-}
-
 #[test]
-fn a_private_member_stops_at_its_budget_and_only_its_auditors_can_replay_it() {
+fn a_private_member_stops_at_its_budget_and_cannot_be_replayed() {
     let texts = Texts::new();
     let mut member = texts.member(&["outer.inner_steps=3", "outer.overlap_steps=1"]);
     let trainer = texts.start(&member, &["--ranks", "2", "--set", "parallel.zero=1"]);
@@ -79,25 +70,24 @@ fn a_private_member_stops_at_its_budget_and_only_its_auditors_can_replay_it() {
     let spent: Vec<_> = results.map(|result| result.epsilon_millionths.unwrap()).collect();
     assert!(spent[0] > 0 && spent.is_sorted_by(|a, b| a < b), "{spent:?}");
     assert_eq!(member.audit(&[]), [None, None]);
-    copy_secret(&member, &texts.dir("private"));
-    member.assert_correct(&[&texts.argument("private")]);
+    member.wait_for_words("not in a public span");
 }
 
 #[test]
-fn auditors_compute_the_steps_the_update_noise_and_the_epsilon_of_a_private_member() {
+fn a_noisy_update_depends_on_the_secret_but_not_on_the_ranks() {
     let texts = Texts::new();
-    let mut member = texts.member(&["privacy.update_noise=10", "privacy.update_clip=0.1"]);
-    for (args, understatement) in [(&[][..], 0), (&["--lie", "false_step"], 0), (&[], 1)] {
-        let trainer = texts.start(&member, args);
-        let mut update = member.update();
-        stop(trainer, Signal::KILL);
-        *update.receipt.result.epsilon_millionths.as_mut().unwrap() -= understatement;
-        member.close(Some(update));
-    }
-    copy_secret(&member, &texts.dir("private"));
-    let testimonies = member.audit(&[&texts.argument("private")]).into_iter();
-    let differs = testimonies.map(|testimony| testimony.unwrap().finding != AuditFinding::Correct);
-    assert_eq!(differs.collect::<Vec<_>>(), [false, true, true]);
+    let federation = texts.member(&["privacy.update_noise=10", "privacy.update_clip=0.1"]);
+    let update = |secret: u8, ranks: &str| {
+        let member = federation.twin();
+        let dir = member.dir().join("trainer");
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join("privacy-secret"), [secret; 32]).unwrap();
+        let _trainer = texts.start(&member, &["--ranks", ranks]);
+        member.update().receipt.result
+    };
+    let first = update(7, "1");
+    assert_eq!(update(7, "2"), first);
+    assert_ne!(update(8, "1").update, first.update);
 }
 
 #[test]
@@ -121,7 +111,7 @@ fn a_private_member_never_releases_two_updates_for_one_round() {
     let trainer = texts.start(&member, &[]);
     assert_eq!(member.update().bytes, released.bytes);
     stop(trainer, Signal::KILL);
-    // Without its secret, it needs another one, which its auditors know.
+    // Without its secret, it must not go on: nothing accounts for what two secrets leak.
     let dir = member.dir().join("trainer");
     fs::remove_dir_all(&dir).unwrap();
     let mut command = member.command(&[]);
@@ -140,14 +130,11 @@ fn private_members_need_their_text_and_the_same_tokenizer() {
     let texts = Texts::new();
     let other = Texts::new();
     let member = texts.member(&[]);
-    refused(member.command(&[]), "--private-text anna=DIR");
+    refused(member.command(&[]), "--private-text DIR");
     other.prepare("own", 3, &["--vocab-size", "270"]);
     let mut command = member.command(&[]);
     command.arg(other.argument("own"));
     refused(command, "prepare it again with --tokenizer");
-    let mut command = member.command(&[]);
-    command.arg("--private-text=berta=x");
-    refused(command, "berta is not a private member");
 }
 
 #[test]
@@ -155,21 +142,20 @@ fn an_amendment_makes_a_member_private_without_differential_privacy() {
     let texts = Texts::new();
     let data = format!("data.dir={}", texts.dir("public").display());
     let mut member = Member::new(&["model.vocab=270", &data]);
-    let trainer = vec![member.start(member.command(&[]))];
+    let mut trainer = member.start(member.command(&[]));
     member.round(1);
-    stop(trainer, Signal::KILL);
-    _ = fs::remove_file(member.dir().join("spool/update"));
-    let key = member.key;
-    let amend = |it: &mut TrainingOrder| it.private_members = [(key, [].into())].into();
-    member.order(amend);
-    refused(member.command(&[]), "--private-text anna=DIR");
-    let trainer = texts.start(&member, &[]);
-    let update = member.update();
-    stop(trainer, Signal::KILL);
-    let result = &update.receipt.result;
+    member.grant.is_private = true;
+    member.close(None);
+    assert_eq!(member.wait("the end", || trainer.0.try_wait().unwrap()).code(), Some(1));
+    member.wait_for_words("restart with --private-text");
+    refused(member.command(&[]), "--private-text DIR");
+    let mut trainer = texts.start(&member, &[]);
+    let result = member.update().receipt.result;
     assert!(result.losses.is_empty() && result.epsilon_millionths.is_none());
-    member.close_quietly(Some(update));
-    member.order(amend);
-    // The earlier span is still replayed on the public text.
-    member.assert_correct(&[&texts.argument("private")]);
+    // Its private text must not enter a public span.
+    member.grant.is_private = false;
+    member.close(None);
+    assert_eq!(member.wait("the end", || trainer[0].0.try_wait().unwrap()).code(), Some(1));
+    member.wait_for_words("restart without --private-text");
+    member.assert_correct(&[]);
 }

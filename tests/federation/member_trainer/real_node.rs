@@ -5,30 +5,28 @@ use std::fs;
 use neuroshard_node::node::NodeStatus;
 use rustix::process::Signal;
 
-use crate::member_trainer::{Member, OVERLAP, slowdown, stop};
+use crate::member_trainer::{Member, OVERLAP, THREE_BATCHES, slowdown, stop};
 use crate::program::{Process, program};
 
 /// Starts the node and then a trainer, which sees only the node's orders.
 fn start(member: &Member, ranks: usize) -> (Process, Vec<Process>) {
     let mut node = program(&[]);
     let mut trainer = member.command(&[]);
-    node.args(["node", "--listen", "127.0.0.1:0", "--dir"]).arg(member.dir());
+    node.args(["node", "--listen", "127.0.0.1:0", "--auto-back", "growth", "--dir"])
+        .arg(member.dir());
     trainer.args(["--ranks", &ranks.to_string()]);
     (Process::start(&member.log(), node), vec![Process::start(&member.log(), trainer)])
 }
 
 #[test]
 fn rounds_overlap_with_training_through_a_real_node() {
-    let round = format!("federation.round_s={}", 4 * slowdown());
-    let member = Member::new(&[OVERLAP, &[&round]].concat());
+    let member = Member::new(&[OVERLAP, &[THREE_BATCHES]].concat());
     let _running = start(&member, 2);
-    member.wait("six rounds, and several batches a step", || {
+    member.wait("six rounds, with the granted batches", || {
         let done = NodeStatus::read(&member.dir())?.rounds;
         let counted = done.iter().filter(|done| done.counted == [member.key]);
-        // A round takes far less, even on a busy machine, so the trainer requests ever more
-        // batches.
         let most = done.iter().filter_map(|done| done.own).map(|own| own.batches_per_step).max();
-        (counted.count() >= 6 && most > Some(1)).then_some(())
+        (counted.count() >= 6 && most == Some(3)).then_some(())
     });
 }
 
@@ -36,9 +34,10 @@ fn rounds_overlap_with_training_through_a_real_node() {
 fn the_model_of_a_real_node_grows_and_training_resumes_after_a_restart() {
     let sets = [
         "outer.inner_steps=2",
+        "outer.overlap_steps=1",
         &format!("federation.round_s={}", 2 * slowdown()),
         "federation.growth_rounds=1",
-        "federation.span_steps=2",
+        "federation.span_steps=6",
     ];
     let member = Member::new(&[&sets[..], &["federation.max_growths=2"]].concat());
     let grown = |times: usize| {

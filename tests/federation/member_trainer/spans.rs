@@ -4,29 +4,40 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use neuroshard_base::crypto::Hash;
 use neuroshard_diloco::spool::TrainerMonitor;
 use neuroshard_protocol::participant::AuditOrder;
-use neuroshard_protocol::{AuditFinding, Receipt};
+use neuroshard_protocol::{ArithmeticId, AuditFinding, Receipt};
 use rustix::process::Signal;
 
-use crate::member_trainer::{ADAMW, BY_SPEED, GROWING, MUON, Member, OVERLAP, refused, stop};
+use crate::member_trainer::{ADAMW, GROWING, MUON, Member, OVERLAP, THREE_BATCHES, refused, stop};
 
 #[test]
 fn spans_are_rank_independent_and_replay_reproduces_them() {
-    let overlapping = [OVERLAP, &[MUON, BY_SPEED, "codec.kind=int2", "parallel.shards=4"]].concat();
-    let growing = [GROWING, ADAMW, BY_SPEED, "parallel.shards=4"];
-    for (sets, grows_with, starts) in [
-        (&overlapping[..], None, [0, 0, 0, 0, 4, 4, 4, 4]),
-        (&growing, Some(5), [0, 0, 0, 0, 4, 4, 6, 6]),
+    let overlapping =
+        [OVERLAP, &[MUON, THREE_BATCHES, "codec.kind=int2", "parallel.shards=4"]].concat();
+    let growing = [OVERLAP, &[GROWING, ADAMW, THREE_BATCHES, "parallel.shards=4"]].concat();
+    for (sets, grows, starts) in [
+        (overlapping, false, &[0, 0, 0, 0, 4, 4, 4, 4][..]),
+        (growing, true, &[0, 0, 0, 0, 4, 6, 6]),
     ] {
-        let mut alone = Member { grows_with, ..Member::new(sets) };
+        let last_four_rounds = |member: &mut Member| {
+            member.round(1);
+            if grows {
+                member.grow()
+            } else {
+                member.round(1)
+            }
+            member.round(2);
+        };
+        let mut alone = Member::new(&sets);
         let trainer = alone.start_ranks(1, &[]);
-        alone.round(8);
+        alone.round(4);
+        last_four_rounds(&mut alone);
         drop(trainer);
         assert_eq!(alone.span_starts(), starts);
-        let batches: Vec<_> = alone.receipts.iter().map(|receipt| receipt.batches).collect();
-        assert_eq!(batches, [1, 2, 3, 1, 2, 3, 1, 2]);
-        assert_eq!(alone.model.dims() != alone.setup.format().dims(0), grows_with.is_some());
+        assert!(alone.receipts.iter().all(|it| u64::from(it.batches) == 1 + it.round % 3));
+        assert_eq!(alone.model.dims() != alone.setup.format().dims(0), grows);
 
         let mut many = alone.twin();
         let trainer = many.start_processes(2, &["parallel.stages=2"]);
@@ -37,7 +48,7 @@ fn spans_are_rank_independent_and_replay_reproduces_them() {
         many.take_snapshot();
         many.order(|_| ());
         let trainer = many.start_ranks(4, &["parallel.zero=3"]);
-        many.round(4);
+        last_four_rounds(&mut many);
         assert_eq!(stop(trainer, Signal::USR1), [Some(85)]);
         let results = |member: &Member| {
             member.receipts.iter().map(|receipt| receipt.result.clone()).collect::<Vec<_>>()
@@ -49,7 +60,7 @@ fn spans_are_rank_independent_and_replay_reproduces_them() {
 
 #[test]
 fn a_kill_at_any_moment_loses_only_the_open_round() {
-    let mut member = Member::new(&[OVERLAP, &[BY_SPEED]].concat());
+    let mut member = Member::new(&[OVERLAP, &[THREE_BATCHES]].concat());
     for delay_ms in [0, 1, 3, 6, 12, 25] {
         let trainer = member.start_ranks(1, &[]);
         member.round(1);
@@ -121,7 +132,7 @@ fn a_trainer_with_a_wrong_outer_state_reloads_and_replaces_its_receipt() {
     wrong.close(None);
     member.take_snapshot();
     member.write_snapshot(&wrong.model);
-    member.order(|order| order.agreed_state = None);
+    member.order(|order| order.supported_states.clear());
     let _trainer = member.start_ranks(2, &[]);
     assert_eq!(member.update().receipt.outer_state, wrong.model.hash());
     member.take_snapshot();
@@ -131,6 +142,43 @@ fn a_trainer_with_a_wrong_outer_state_reloads_and_replaces_its_receipt() {
     member.wait_for_words("reloading");
     member.round(2);
     assert_eq!(member.span_starts(), [0, 1, 1]);
+}
+
+/// With f = 0, any member's receipt supports a state.
+#[test]
+fn a_false_supported_state_costs_one_reload_per_round_and_not_the_span() {
+    let mut member = Member::new(OVERLAP);
+    let contradict = |member: &Member| {
+        member.order(|order| order.supported_states = [Hash([9; 32])].into());
+    };
+    contradict(&member);
+    let _trainer = member.start_ranks(2, &[]);
+    for reloads in 1..=3 {
+        let update = member.update();
+        member.wait("a reload", || (member.count_words("reloading") >= reloads).then_some(()));
+        sleep(Duration::from_millis(100));
+        assert_eq!(member.count_words("reloading"), reloads);
+        member.close_quietly(Some(update));
+        contradict(&member);
+    }
+    assert_eq!(member.span_starts(), [0; 3]);
+}
+
+#[test]
+fn a_trainer_and_an_auditor_follow_a_rollback_to_a_smaller_model() {
+    let mut member = Member::new(&[OVERLAP, &[GROWING]].concat());
+    let trainer = member.start_ranks(2, &[]);
+    member.round(1);
+    let small = member.model.clone();
+    member.grow();
+    member.round(2);
+    member.update();
+    member.roll_back(&small);
+    member.round(2);
+    drop(trainer);
+    assert_eq!(member.span_starts(), [0, 2, 2, 5, 5]);
+    assert_eq!(member.receipts[3].outer_state, small.hash());
+    member.assert_correct(&[]);
 }
 
 #[test]
@@ -168,11 +216,50 @@ fn a_trainer_audits_between_spans_and_after_the_end_of_the_run() {
 }
 
 #[test]
-fn a_trainer_says_why_its_arithmetic_is_refused() {
-    let member = Member::new(&[]);
-    member.order(|order| order.refused_arithmetics.0 = u32::MAX);
+fn a_trainer_waits_while_spans_are_refused_and_says_why_once() {
+    let mut member = Member::new(OVERLAP);
+    member.order(|order| order.span_refusal = Some("it owes a move".into()));
+    let _trainer = member.start_ranks(2, &[]);
+    member.wait_for_words("it owes a move");
+    sleep(Duration::from_millis(200));
+    assert!(member.spooled().is_none());
+    assert_eq!(member.count_words("it owes a move"), 1);
+    member.order(|_| ());
+    member.round(1);
+    member.update();
+    member.order(|order| {
+        order.span_refusal = Some("it was slashed".into());
+        order.assignments.clear();
+    });
+    member.wait_for_words("it was slashed");
+    let mut monitor = TrainerMonitor::default();
+    member.wait("the announcement", || {
+        monitor.poll(&member.spool, Instant::now()).unwrap().filter(|offer| !offer.is_training)
+    });
+    // The reinstatement closes the round.
+    member.close(None);
+    member.round(1);
+    assert_eq!(member.span_starts(), [0, 2]);
+}
+
+#[test]
+fn a_trainer_that_cannot_use_its_granted_arithmetic_names_the_remedy() {
+    let mut member = Member::new(&[]);
+    let mut trainer = member.start_ranks(1, &["numerics.profile=bf16"]);
+    member.update();
+    member.grant.arithmetic = ArithmeticId::from_name("f32").unwrap();
+    member.close(None);
+    assert_eq!(member.wait("the end", || trainer[0].0.try_wait().unwrap()).code(), Some(1));
+    member.wait_for_words("node propose --arithmetic anna=");
+    refused(member.command(&["numerics.profile=bf16"]), "node propose");
+}
+
+#[test]
+fn a_fast_trainer_keeps_to_its_grant_and_requests_more() {
+    let member = Member::new(&["federation.round_s=3000"]);
     let _trainer = member.start_ranks(1, &[]);
-    member.wait_for_words("round 0 does not count yet: no other member can replay bf16");
+    let Receipt { batches, requested_batches, .. } = member.update().receipt;
+    assert!(batches == 1 && requested_batches > 2, "{batches}, {requested_batches}");
 }
 
 #[test]
@@ -199,10 +286,7 @@ fn a_trainer_waits_until_its_node_starts_for_the_first_time() {
     let file = member.dir().join("genesis.toml");
     let away = member.dir().join("later.toml");
     fs::rename(&file, &away).unwrap();
-    let count = || {
-        let log = fs::read_to_string(member.log()).unwrap_or_default();
-        log.matches("waiting for the node").count()
-    };
+    let count = || member.count_words("waiting for the node");
     let trainer = member.start_ranks(1, &[]);
     member.wait("a line", || (count() == 1).then_some(()));
     assert_eq!(stop(trainer, Signal::TERM), [Some(85)]);

@@ -215,9 +215,46 @@ fn the_true_hashes_of_another_job_are_convicted_by_the_public_inputs() {
         let (_, sentence) = convict(&span, claim, LAYOUTS[1], &mut |transcript| {
             let answers = transcript.answers.clone();
             let selections = transcript.selections.clone();
-            answered(span.play(&Transcript { answers, selections, ..other.clone() }, LAYOUTS[0]))
+            span.bluff(&Transcript { answers, selections, ..other.clone() })
         });
         assert!(sentence.starts_with("anna (key ") && sentence.contains(finding), "{sentence}");
+    }
+}
+
+const CONCESSION: MoveOutcome = MoveOutcome::Played(Action::Concede, Vec::new());
+
+#[test]
+fn an_honest_author_concedes_a_false_receipt_at_its_first_move() {
+    let span = Span::small(VARIANTS[2], ArithmeticId(0), 1);
+    type Change = fn(&mut Vec<ClaimedRound>);
+    let changes: [Change; 4] = [
+        |rounds| rounds[1].receipt.result.update.hash.0[0] ^= 1,
+        |rounds| rounds[1].receipt.result.losses[0] ^= 1,
+        |rounds| rounds[1].receipt.outer_state.0[0] ^= 1,
+        // The replay diverges before the challenged round.
+        |rounds| rounds[0].plan.schedule.lr = Some(LearningRate::new(1e38)),
+    ];
+    for (change, ranks) in changes.into_iter().zip(LAYOUTS) {
+        let mut transcript = span.transcript.clone();
+        change(&mut transcript.rounds);
+        assert_eq!(span.play(&transcript, ranks), CONCESSION, "{ranks:?}");
+    }
+}
+
+#[test]
+fn a_party_whose_two_replays_differ_withholds_its_move() {
+    let span = Span::small(VARIANTS[2], ArithmeticId(0), 0);
+    let mut false_claim = span.transcript.clone();
+    false_claim.rounds[1].receipt.result.losses[0] ^= 1;
+    let mut challengers_turn = span.transcript.clone();
+    span.answer(&mut challengers_turn, answered(span.play(&span.transcript, LAYOUTS[0])));
+    for (transcript, job) in
+        [(&span.transcript, 0), (&span.transcript, 1), (&false_claim, 1), (&challengers_turn, 1)]
+    {
+        let outcome = span.play_as(transcript, Party { faulty_job: Some(job), ..HONEST });
+        assert!(
+            matches!(&outcome, MoveOutcome::Withheld(why) if why.contains("two replays differ"))
+        );
     }
 }
 
@@ -230,7 +267,12 @@ fn a_challenger_may_select_anything_and_a_faulty_one_withholds_its_proof() {
         let hashes = answered(span.play(&transcript, LAYOUTS[3]));
         let index = random.below(hashes.len()) as u32;
         span.answer(&mut transcript, hashes);
-        assert!(matches!(span.play(&transcript, LAYOUTS[0]), MoveOutcome::Withheld(_)));
+        // Past a leaf there is nothing to replay, and so nothing that could confirm a concession.
+        let is_past_leaf = Turn::new(&span.program(), &transcript).unwrap().need() == Need::Nothing;
+        match span.play(&transcript, LAYOUTS[0]) {
+            MoveOutcome::Withheld(_) => assert!(is_past_leaf),
+            outcome => assert_eq!(outcome, CONCESSION),
+        }
         transcript.selections.push(index);
     }
     let fault = PlantedFault { at: OperationId { stage: 1, cell: 0, operation: 1 }, byte: 2 };
@@ -274,7 +316,7 @@ fn gpu_and_cpu_give_the_same_answers() {
     let mut transcript = span.transcript.clone();
     let gpu = || Arc::new(FakeDevice(Cpu::new(SimdLevel::best(), 1).unwrap(), 0.into())) as _;
     for turn in 0..4 {
-        let hashes = answered(span.play_on(&transcript, LAYOUTS[0], &gpu));
+        let hashes = answered(span.play_as(&transcript, Party { kernels: gpu, ..HONEST }));
         assert_eq!(hashes, answered(span.play(&transcript, LAYOUTS[0])));
         transcript.selections.push(if turn == 0 { 1 } else { random.below(hashes.len()) as u32 });
         transcript.answers.push(hashes);

@@ -5,6 +5,7 @@ mod program;
 mod proofs;
 mod random_settings;
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, thread};
@@ -21,7 +22,8 @@ use neuroshard_diloco::dispute::{
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{History, OuterSetup};
 use neuroshard_diloco::member::{
-    EngineSetup, JobFailure, JobSource, JobSpec, MemberJob, MoveOutcome, SpanEngine,
+    Behavior, Byzantine, EngineSetup, Honest, JobFailure, JobSource, JobSpec, MemberAttack,
+    MemberJob, MoveOutcome, SpanEngine,
 };
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};
 use neuroshard_kernels::ops::Kernels;
@@ -29,7 +31,7 @@ use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{
     AcceptedUpdate, Action, ArithmeticId, BlobRef, ClaimedRound, ClosedRound, DataShare, DisputeId,
-    LearningRate, Move, Payload, Receipt, RoundPlan, SchedulePosition, SpanId, Transaction,
+    LearningRate, Move, Payload, Receipt, RoundPlan, SchedulePosition, Seat, SpanId, Transaction,
     Transcript, UpdateScale, WorkResult,
 };
 use neuroshard_train::collective;
@@ -118,11 +120,23 @@ struct Span {
     transcript: Transcript,
 }
 
+/// A party with a real trainer.
+#[derive(Clone, Copy)]
+struct Party {
+    ranks: Ranks,
+    kernels: fn() -> Arc<dyn Kernels>,
+    attack: Option<MemberAttack>,
+    /// The number, from 0, of a job in which its machine computes wrongly.
+    faulty_job: Option<usize>,
+}
+
+const HONEST: Party = Party { ranks: LAYOUTS[0], kernels: cpu, attack: None, faulty_job: None };
+
 struct Jobs<'a> {
     span: &'a Span,
     mesh: Mesh,
-    zero: Zero,
-    kernels: Arc<dyn Kernels>,
+    party: Party,
+    opened: Cell<usize>,
 }
 
 impl JobSource for Jobs<'_> {
@@ -132,12 +146,16 @@ impl JobSource for Jobs<'_> {
         _: &[neuroshard_protocol::DataSource],
     ) -> Result<MemberJob<'_>, JobFailure> {
         let mut plan = self.span.genesis.member_plan(spec.arithmetic, spec.size)?;
-        plan.parallel.zero = self.zero;
+        if self.party.faulty_job == Some(self.opened.replace(self.opened.get() + 1)) {
+            plan.optim.lr *= 2.0;
+        }
+        plan.parallel.zero = self.party.ranks.zero;
         plan.parallel.stages = self.mesh.stages();
         let each = plan.dims.layers / self.mesh.stages();
         let stage = self.mesh.stage();
         let layers = stage * each..(stage + 1) * each;
-        let trainer = Trainer::with_zero_weights(self.kernels.clone(), &plan, &self.mesh, layers)?;
+        let trainer =
+            Trainer::with_zero_weights((self.party.kernels)(), &plan, &self.mesh, layers)?;
         Ok(MemberJob { trainer, loader: self.span.loader.clone(), private: None })
     }
 
@@ -152,7 +170,7 @@ struct RoundSpec {
     data: DataShare,
     /// Batches per step.
     batches: u16,
-    /// Whether the model grows after it.
+    /// Whether an amendment closes it without updates, to grow the model.
     grows: bool,
 }
 
@@ -245,6 +263,10 @@ impl Span {
         let mut claimed = Vec::new();
         for spec in rounds {
             let RoundSpec { ref plan, data, batches, .. } = *spec;
+            if spec.grows {
+                self.close(spec, None, &[]);
+                continue;
+            }
             let outer = self.history.load(&self.setup, 0..plan.round).unwrap();
             if plan.round == span.first {
                 cluster.restart(span, plan.first_step, outer.slice())?;
@@ -272,7 +294,7 @@ impl Span {
                 largest_size: 0,
                 result: WorkResult { update, losses, execution_key, epsilon_millionths: None },
             };
-            self.close(spec, receipt.clone(), &bytes);
+            self.close(spec, Some(receipt.clone()), &bytes);
             claimed.push(ClaimedRound { plan: plan.clone(), data, receipt });
         }
         Ok(claimed)
@@ -291,13 +313,15 @@ impl Span {
         })
     }
 
-    fn close(&self, spec: &RoundSpec, receipt: Receipt, bytes: &[u8]) {
+    fn close(&self, spec: &RoundSpec, receipt: Option<Receipt>, bytes: &[u8]) {
         let RoundSpec { ref plan, data, grows, .. } = *spec;
         let file = self._temp.path().join("update");
         fs::write(&file, bytes).unwrap();
         let member = self.key.public_key();
-        let updates =
-            vec![AcceptedUpdate { member, weight: 1, scale: UpdateScale::FULL, data, receipt }];
+        let scale = UpdateScale::FULL;
+        let accept =
+            |receipt| AcceptedUpdate { member, seat: Seat(0), weight: 1, scale, data, receipt };
+        let updates = Vec::from_iter(receipt.map(accept));
         let closed = ClosedRound { plan: plan.clone(), grows, byzantine_weight: 0, updates };
         self.history.add_round(&closed, |_| Some(file.clone())).unwrap();
         _ = fs::remove_file(&file);
@@ -307,17 +331,18 @@ impl Span {
         TraceProgram::new(&self.genesis, &self.transcript).unwrap()
     }
 
-    /// The move of a party with a real trainer.
+    /// The move of an honest party.
     fn play(&self, transcript: &Transcript, ranks: Ranks) -> MoveOutcome {
-        self.play_on(transcript, ranks, &cpu)
+        self.play_as(transcript, Party { ranks, ..HONEST })
     }
 
-    fn play_on(
-        &self,
-        transcript: &Transcript,
-        ranks: Ranks,
-        kernels: &(dyn Fn() -> Arc<dyn Kernels> + Sync),
-    ) -> MoveOutcome {
+    /// The answer of an author that defends a false receipt.
+    fn bluff(&self, transcript: &Transcript) -> Vec<Hash> {
+        let attack = Some("false_step".parse().unwrap());
+        answered(self.play_as(transcript, Party { attack, ..HONEST }))
+    }
+
+    fn play_as(&self, transcript: &Transcript, party: Party) -> MoveOutcome {
         let last = &transcript.rounds.last().unwrap().receipt;
         let span = transcript.id.span;
         let end = last.round + 1;
@@ -325,20 +350,26 @@ impl Span {
         let order = AuditOrder { span, end, snapshot: 0, arithmetic, dispute: None };
         let shards = self.genesis.member_plan(arithmetic, 0).unwrap().parallel.shards;
         let rank = |world: Arc<dyn collective::Communicator>| {
-            let mesh = Mesh::new(world.clone(), ranks.stages, shards).unwrap();
-            let jobs = &Jobs { span: self, mesh, zero: ranks.zero, kernels: kernels() };
+            let mesh = Mesh::new(world.clone(), party.ranks.stages, shards).unwrap();
+            let jobs = &Jobs { span: self, mesh, party, opened: Cell::new(0) };
             let outer = self.setup.clone();
             let history = self.history.clone();
             let genesis = &self.genesis;
             let stop = &StopSignal::new();
             let timeouts = Timeouts::new(None);
             let setup = EngineSetup { genesis, outer, history, jobs, world, stop, timeouts };
-            SpanEngine::new(setup).unwrap().play(&order, transcript, &mut || true).unwrap()
+            let cheater =
+                party.attack.map(|it| Byzantine::new(it, genesis, span.author, "".into()));
+            let behavior = cheater.as_ref().map_or::<&dyn Behavior, _>(&Honest, |it| it);
+            SpanEngine::new(setup)
+                .unwrap()
+                .play(&order, transcript, behavior, &mut || true)
+                .unwrap()
         };
         thread::scope(|scope| {
             let spawn = |world| scope.spawn(|| rank(world));
             let all: Vec<_> =
-                collective::thread_ranks(ranks.count).into_iter().map(spawn).collect();
+                collective::thread_ranks(party.ranks.count).into_iter().map(spawn).collect();
             Vec::from_iter(all.into_iter().map(|rank| rank.join().unwrap())).swap_remove(0)
         })
     }

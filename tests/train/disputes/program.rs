@@ -99,7 +99,7 @@ fn a_span_that_diverges_equals_the_trainer() {
     let last = Action::Select(hashes.len() as u32 - 1);
     assert_eq!(span.play(&transcript, LAYOUTS[0]), MoveOutcome::Played(last, Vec::new()));
     super::games::convict(&span, span.transcript.clone(), LAYOUTS[0], &mut |transcript| {
-        answered(span.play(transcript, LAYOUTS[0]))
+        span.bluff(transcript)
     });
 }
 

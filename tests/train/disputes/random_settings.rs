@@ -107,7 +107,7 @@ impl Case {
             }
         }
         if grows {
-            sets.extend(["federation.max_growths=1".into(), "federation.round_s=10".into()]);
+            sets.push("federation.max_growths=1".into());
         }
         let mut mixture = Vec::new();
         if random.below(2) == 0 {
@@ -187,7 +187,7 @@ impl Case {
             let bundle = added.unwrap();
             data.dir = None;
             data.mixture.push(WeightedDir { dir: span.history.bundle_dir(bundle), weight });
-            sources.push(DataSource { bundle, weight, contributor: span.key.public_key() });
+            sources.push(DataSource { bundle, weight, contributor: Seat(0) });
         }
         let dataset = Dataset::open(&data, plan.dims.vocab).unwrap();
         span.loader = plan.loader(Arc::new(dataset)).unwrap();
@@ -201,7 +201,7 @@ fn required_settings(random: &mut Random, grows: bool) -> Vec<String> {
     let shards = random.pick(&[1, 2, 3, 4, 5]);
     let micro_batch = random.pick(&[1, 2, 3]);
     let inner_steps = random.pick(&[2, 3, 4]);
-    let overlap_steps = if grows { 0 } else { random.below(inner_steps) };
+    let overlap_steps = random.below(inner_steps);
     let schedule = random.pick(&["cosine", "wsd", "linear", "constant"]);
     let codec = random.pick(&["f32", "sign", "int2", "int2"]);
     let momentum = random.pick(&[None, None, Some(0.0), Some(0.9)]);
