@@ -1,13 +1,11 @@
-//! Members that join later, and one that returns after a long absence.
+//! Members that join later, leave, get a new key, or return after a long absence.
 
 use std::fs;
 
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{MemberList, SPOOL};
+use neuroshard_node::node::{MemberList, NodeStatus, SPOOL};
 
 use super::{Federation, Process, ok, program, refused, save_invitation};
-
-const AUTOMATIC: &[&str] = &["federation.admission=automatic"];
 
 impl Federation {
     /// Creates the directory of another member. Returns its index.
@@ -39,12 +37,12 @@ impl Federation {
     fn invite_with(&self, index: usize, args: &[&str]) -> String {
         // Its first member list has its address.
         self.wait("a list of members", |this| MemberList::read(&this.path(index)).is_some());
-        let text = ok(&[&["node", "invite", "--dir", &self.dir(index)], args].concat());
+        let text = ok(&[&["node", "invite", "--yes", "--dir", &self.dir(index)], args].concat());
         save_invitation(self.temp.path(), &text)
     }
 
     /// Starts the node, and waits until it is a member.
-    pub(super) fn start_newcomer(&mut self, index: usize, invitation: &str) {
+    pub(super) fn start_invitee(&mut self, index: usize, invitation: &str) {
         self.start_joining(index, invitation);
         self.wait("it is a member", |this| this.path(index).join("genesis.toml").exists());
     }
@@ -58,23 +56,63 @@ impl Federation {
         self.nodes[index] =
             Some(Process::start(&self.path(index).join("node.log"), program(&args)));
     }
+
+    /// Has the first of the `validators` propose an amendment, and the others vote for it.
+    pub(super) fn pass_amendment(&self, validators: &[usize], args: &[&str]) {
+        let dir = self.dir(validators[0]);
+        let printed = ok(&[&["node", "propose", "--yes", "--dir", &dir], args].concat());
+        let id = printed.split_whitespace().nth(1).unwrap();
+        for index in &validators[1..] {
+            self.vote_when_listed(*index, id);
+        }
+    }
+
+    fn vote_when_listed(&self, index: usize, id: &str) {
+        self.wait("the proposal", |this| {
+            this.shows(index, |status| status.proposals.iter().any(|it| it.id == id))
+        });
+        ok(&["node", "vote", id, "--yes", "--dir", &self.dir(index)]);
+    }
+
+    /// Waits until an invitee has printed the amendment that would admit it. Returns its ID.
+    fn awaited_amendment(&self, index: usize) -> String {
+        let find = |this: &Self| {
+            let log = fs::read_to_string(this.path(index).join("node.log")).unwrap();
+            let id = log.split_once("node vote ")?.1.get(..32)?;
+            Some(id.to_owned())
+        };
+        self.wait("the invitee names an amendment", |this| find(this).is_some());
+        find(self).unwrap()
+    }
+
+    /// Waits until a node has exited with `code`, and checks that its log has `words`.
+    #[track_caller]
+    fn expect_exit(&mut self, index: usize, code: i32, words: &str) {
+        let path = self.path(index).join("node.log");
+        self.wait(words, |_| fs::read_to_string(&path).unwrap().contains(words));
+        assert_eq!(self.nodes[index].take().unwrap().0.wait().unwrap().code(), Some(code));
+    }
 }
 
 #[test]
 fn later_members_join_with_an_invitation_and_count() {
-    let mut federation = Federation::with(3, 3, AUTOMATIC);
-    federation.start_all();
+    let mut federation = Federation::new(3, 3);
+    for index in 0..3 {
+        federation.start_node_with(index, &["--auto-back", "invitations"]);
+        federation.start_trainer(index);
+    }
     federation.wait_until_pruned(0);
 
     let first = federation.invite(0);
     let fourth = federation.add_dir();
-    federation.start_newcomer(fourth, &first);
+    federation.start_invitee(fourth, &first);
     federation.start_trainer(fourth);
     federation.wait_until_counted(fourth);
-    // Its invitation comes from another member.
+    refused(&["node", "invite", "--yes", "--dir", &federation.dir(fourth)], "no votes");
+    // Its invitation comes from another validator.
     let second = federation.invite(1);
     let fifth = federation.add_dir();
-    federation.start_newcomer(fifth, &second);
+    federation.start_invitee(fifth, &second);
     federation.start_trainer(fifth);
     federation.wait_until_counted(fifth);
     federation.check_agreement();
@@ -87,33 +125,42 @@ fn later_members_join_with_an_invitation_and_count() {
         names.filter(|member| member.name.starts_with('m')).count() == 5
     };
     federation.wait("all names", |this| (0..5).all(|index| knows_all(this, index)));
+    // A member without votes audits, and remembers how much.
+    let replayed = |this: &Federation| {
+        NodeStatus::read(&this.path(fourth)).unwrap().contribution.replayed_tokens
+    };
+    federation.wait("its first audit", |this| replayed(this) > 0);
+    let before = replayed(&federation);
     federation.nodes[fourth] = None;
     federation.wait_for_rounds(0, 1);
-    federation.start_newcomer(fourth, &first);
+    federation.start_invitee(fourth, &first);
     federation.wait_until_counted(fourth);
+    assert!(replayed(&federation) >= before);
 
     // A leaving member stays until its updates cannot be disputed. Then its node exits.
-    ok(&["ledger", "leave", "--dir", &federation.dir(fifth)]);
-    let mut leaving = federation.nodes[fifth].take().unwrap();
-    assert_eq!(leaving.0.wait().unwrap().code(), Some(0));
+    ok(&["node", "leave", "--yes", "--dir", &federation.dir(fifth)]);
+    federation.expect_exit(fifth, 0, "has left the federation");
     // Its trainer exits too, and its invitation cannot readmit it.
     assert_eq!(federation.trainers[fifth].take().unwrap().0.wait().unwrap().code(), Some(0));
     federation.wait_for_rounds(0, 6);
     assert_eq!(MemberList::read(&federation.path(0)).unwrap().members.len(), 4);
+    check_refusals(&mut federation, &first, &second);
+}
 
-    // Requests from a stranger are refused.
+/// Checks that a stranger cannot join with used invitations, or with invalid ones.
+fn check_refusals(federation: &mut Federation, used: &str, other_used: &str) {
     let stranger = federation.add_dir();
     let listen = "127.0.0.1:0";
     let dir = federation.dir(stranger);
     let join = |file: &str, words| {
         refused(&["node", "--dir", &dir, "--join", file, "--listen", listen], words);
     };
-    join(&first, "another node has used this invitation");
+    join(used, "another node has used this invitation");
     join(&federation.invite_with(2, &["--hours", "0"]), "invitation expired");
     let other_key = neuroshard_base::crypto::PeerId::from_index(1).to_string();
     join(&federation.invite_with(2, &[&other_key]), "for another key");
     let save = |text: &str| save_invitation(federation.temp.path(), text);
-    let mut text = fs::read_to_string(&second).unwrap();
+    let mut text = fs::read_to_string(other_used).unwrap();
     join(&text, "`ps` shows arguments");
     text.replace_range(60..61, if &text[60..61] == "a" { "b" } else { "a" });
     join(&save(&text), "corrupt or was modified");
@@ -128,7 +175,7 @@ fn later_members_join_with_an_invitation_and_count() {
 
 #[test]
 fn a_node_catches_up_after_a_long_absence() {
-    let mut federation = Federation::with(4, 4, AUTOMATIC);
+    let mut federation = Federation::new(4, 4);
     federation.start_all();
     federation.wait_for_rounds(3, 1);
     federation.nodes[3] = None;
@@ -153,18 +200,26 @@ fn a_node_catches_up_after_a_long_absence() {
     federation.start_node(3);
     federation.wait_for_rounds(3, 2);
     assert!(federation.logs().contains("is damaged"), "{}", federation.logs());
+
+    // A member can learn the current validators from an invitation, which gives it no second seat.
+    federation.nodes[3] = None;
+    federation.wait_for_rounds(0, 1);
+    let invitation = federation.invite(0);
+    federation.start_joining(3, &invitation);
     federation.start_trainer(3);
     federation.wait_until_counted(3);
+    assert!(federation.path(3).join("redeemed").exists());
+    assert!(federation.shows(0, |status| status.epoch == 0 && status.proposals.is_empty()));
     federation.check_agreement();
 }
 
 #[test]
 fn a_node_that_misses_the_end_of_its_membership_stops() {
-    let mut federation = Federation::with(9, 4, AUTOMATIC);
+    let mut federation = Federation::new(9, 4);
     federation.start_all();
     federation.wait_for_rounds(3, 1);
-    ok(&["ledger", "leave", "--dir", &federation.dir(3)]);
     federation.nodes[3] = None;
+    federation.pass_amendment(&[0, 1, 2], &["--remove", "m3"]);
     let is_gone =
         |this: &Federation, index| MemberList::read(&this.path(index)).unwrap().members.len() == 3;
     federation.wait("it has left", |this| (0..3).all(|index| is_gone(this, index)));
@@ -177,43 +232,78 @@ fn a_node_that_misses_the_end_of_its_membership_stops() {
         federation.wait_for_rounds(index, 1);
     }
     federation.start_node(3);
-    federation.wait("it hears of it", |this| this.logs().contains("while its node was offline"));
-    assert_eq!(federation.nodes[3].take().unwrap().0.wait().unwrap().code(), Some(1));
+    federation.expect_exit(3, 1, "while its node was offline");
     assert_eq!(federation.trainers[3].take().unwrap().0.wait().unwrap().code(), Some(0));
 }
 
+/// Each of two validators is needed for every block, so neither may ever abstain.
 #[test]
-fn a_third_member_with_a_key_from_a_backup_does_not_stop_the_others() {
-    let mut federation = Federation::with(10, 2, AUTOMATIC);
+fn a_new_validator_and_a_replaced_key_vote_at_once() {
+    let mut federation = Federation::new(10, 1);
     federation.start_all();
     federation.wait_for_rounds(0, 1);
-    let invitation = federation.invite(0);
-    let third = federation.add_dir();
-    fs::remove_file(federation.path(third).join("chain.redb")).unwrap();
-    federation.start_newcomer(third, &invitation);
-    federation.start_trainer(third);
-    federation.wait_until_counted(third);
-    federation.wait_for_rounds(0, 2);
+    let invitation = federation.invite_with(0, &["--votes", "1"]);
+    let restored = federation.add_dir();
+    let dir = federation.dir(restored);
+    fs::remove_file(federation.path(restored).join("chain.redb")).unwrap();
+    let join = ["node", "--dir", &dir, "--join", &invitation, "--listen", "127.0.0.1:0"];
+    refused(&join, "has no record of what its key has signed");
+    let second = federation.add_dir();
+    federation.start_invitee(second, &invitation);
+    federation.start_trainer(second);
+    federation.wait_until_counted(second);
+
+    // The founder's new key asks before the vote, and gets no seat of its own.
+    let successor = federation.add_dir();
+    let change = format!("m0={}", federation.keys[successor]);
+    ok(&["node", "propose", "--yes", "--dir", &federation.dir(second), "--key", &change]);
+    let invitation = federation.invite(second);
+    federation.start_joining(successor, &invitation);
+    federation.vote_when_listed(0, &federation.awaited_amendment(successor));
+    let replaced = "has replaced this member's key";
+    federation.expect_exit(0, 1, replaced);
+    refused(&["node", "--dir", &federation.dir(0)], replaced);
+    federation.wait("it has the seat", |this| this.path(successor).join("genesis.toml").exists());
+    federation.start_trainer(successor);
+    federation.wait_until_counted(successor);
+    let members = MemberList::read(&federation.path(second)).unwrap().members;
+    let seats = Vec::from_iter(members.iter().map(|member| (member.key, member.name.as_str())));
+    assert_eq!(seats, [(federation.keys[successor], "m0"), (federation.keys[second], "m2")]);
+
+    // Without votes, a key from a backup does no harm.
+    let invitation = federation.invite(second);
+    federation.start_joining(restored, &invitation);
+    federation.vote_when_listed(successor, &federation.awaited_amendment(restored));
+    federation.wait("it is a member", |this| this.path(restored).join("genesis.toml").exists());
+    federation.wait_for_rounds(restored, 2);
     federation.check_agreement();
 }
 
 #[test]
-fn operators_accept_a_newcomer() {
-    let sets = ["federation.admission=confirmed"];
-    let mut federation = Federation::with(5, 3, &sets);
-    federation.start_all();
-    federation.wait_for_rounds(0, 1);
+fn validators_vote_on_an_invitee_and_its_inviter_can_withdraw() {
+    let mut federation = Federation::new(5, 2);
+    for index in 0..2 {
+        federation.start_node(index);
+    }
+    let invitee = federation.add_dir();
     let invitation = federation.invite(0);
-    let newcomer = federation.add_dir();
-    federation.start_joining(newcomer, &invitation);
-    let key = federation.keys[newcomer].to_string();
-    let accept = |this: &Federation| ok(&["node", "accept", "--dir", &this.dir(1)]);
-    let listed = format!("{key}  calls itself m{newcomer}");
-    federation.wait("it waits", |this| accept(this).lines().next() == Some(&listed));
-    ok(&["node", "accept", "--dir", &federation.dir(1), &key]);
-    federation.wait("it is a member", |this| this.path(newcomer).join("genesis.toml").exists());
-    federation.start_trainer(newcomer);
-    federation.wait_until_counted(newcomer);
+    federation.start_joining(invitee, &invitation);
+    let id = federation.awaited_amendment(invitee);
+    let listed = |this: &Federation| ok(&["node", "vote", "--dir", &this.dir(1)]);
+    federation.wait("its name", |this| listed(this).contains("admit m2"));
+    assert!(listed(&federation).contains(&id));
+    ok(&["node", "vote", &id, "--withdraw", "--dir", &federation.dir(0)]);
+    federation.expect_exit(invitee, 1, "expired or was withdrawn");
+    federation.wait("no proposal", |this| this.shows(1, |status| status.proposals.is_empty()));
+
+    let invitation = federation.invite(0);
+    federation.start_joining(invitee, &invitation);
+    federation.vote_when_listed(1, &id);
+    federation.wait("it is a member", |this| {
+        this.shows(invitee, |status| {
+            status.own().is_some_and(|it| (it.votes, it.batches) == (0, 1))
+        })
+    });
 }
 
 /// The trainer runs elsewhere, so a login node must not be refused for it.
@@ -221,30 +311,10 @@ fn operators_accept_a_newcomer() {
 fn a_node_joins_from_a_machine_that_could_not_train() {
     let terabytes = ["seq_len=16384", "batch_sequences=65536", "micro_batch_sequences=65536"];
     let terabytes = terabytes.map(|set| format!("train.{set}"));
-    let sets: Vec<_> = terabytes.iter().map(String::as_str).chain([AUTOMATIC[0]]).collect();
+    let sets: Vec<_> = terabytes.iter().map(String::as_str).collect();
     let mut federation = Federation::with(22, 1, &sets);
     federation.start_node(0);
     let invitation = federation.invite(0);
-    let newcomer = federation.add_dir();
-    federation.start_newcomer(newcomer, &invitation);
-}
-
-#[test]
-fn a_stranger_with_the_genesis_file_joins_and_earns_its_stake() {
-    // So audited work of two spans is enough.
-    let sets = ["federation.admission=open", "federation.audit_percent=100"];
-    let mut federation = Federation::with(8, 3, &sets);
-    federation.start_all();
-    federation.wait_for_rounds(0, 3);
-    let stranger = federation.add_dir();
-    federation.start_node(stranger);
-    federation.start_trainer(stranger);
-    let shown = |this: &Federation| fs::read_to_string(this.path(0).join("status.json")).unwrap();
-    federation.wait("it works", |this| shown(this).contains("earning its first stake"));
-    federation.wait_until_counted(stranger);
-    // It restarts like any other member.
-    federation.nodes[stranger] = None;
-    federation.start_node(stranger);
-    federation.wait_until_counted(stranger);
-    federation.check_agreement();
+    let invitee = federation.add_dir();
+    federation.start_invitee(invitee, &invitation);
 }

@@ -77,7 +77,8 @@ pub enum Error {
     /// The node missed the block that ended its membership.
     #[error(
         "this member was removed, or its key replaced, while its node was offline; to rejoin, ask \
-         for an invitation, and start with `--join FILE`. Keep this directory: its key may own NEURO"
+         for an invitation, and start with `--join FILE`. Keep this directory: its key may own \
+         NEURO"
     )]
     MembershipEnded,
     /// This program is too old for the next block.

@@ -19,7 +19,7 @@ pub struct Welcome {
     /// How often the model has grown.
     pub model_size: u32,
     /// What the invitation grants. `None` if the invitee needs no new seat, because its key has one
-    /// or is proposed as the replacement of a member's key.
+    /// or the inviter backs it as the replacement of a member's key.
     pub grant: Option<Grant>,
 }
 
@@ -45,7 +45,7 @@ pub enum AdmissionProgress {
 pub enum AdmissionRefusal {
     #[error("the member does not know this invitation; ask for a new one")]
     Unknown,
-    #[error("the invitation expired or was withdrawn {} minutes ago; ask for a new one", .seconds / 60)]
+    #[error("the invitation expired or was withdrawn {} min ago; ask for a new one", .seconds / 60)]
     Expired {
         /// Seconds since it expired.
         seconds: u64,

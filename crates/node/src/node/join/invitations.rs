@@ -98,7 +98,7 @@ impl Invitations {
             }
             // A validator that is absent from its first block on could halt the chain.
             let is_present = record.grant.votes == 0 || is_asking(&user);
-            if now < record.expires && is_present && key_replacement(ledger, user).is_none() {
+            if now < record.expires && is_present && key_replacement(ledger, seat, user).is_none() {
                 backings.approved.push(ledger.invitation(user, record.grant));
             }
             backings.stale.extend(backed);
@@ -140,12 +140,11 @@ impl Invitations {
     }
 }
 
-/// The open proposal that would give an existing seat to `key`, which then needs no new one.
-pub(crate) fn key_replacement(ledger: &Ledger, key: PeerId) -> Option<&Amendment> {
-    let proposals = ledger.proposals().iter();
-    let replacing =
-        proposals.filter(|it| it.amendment.members.values().any(|change| change.key == Some(key)));
-    replacing.max_by_key(|it| it.votes(ledger.members())).map(|proposal| &proposal.amendment)
+/// The amendment that `inviter` backs to give an existing seat to `key`, which then needs no new
+/// one. Other proposals do not count, or any validator could block an admission with one.
+pub(crate) fn key_replacement(ledger: &Ledger, inviter: Seat, key: PeerId) -> Option<&Amendment> {
+    let mut backed = ledger.proposals().backed_by(inviter);
+    backed.find(|amendment| amendment.members.values().any(|change| change.key == Some(key)))
 }
 
 /// The version of a record's file.
@@ -251,6 +250,8 @@ mod tests {
         let change = MemberChange { key: Some(key(9)), ..MemberChange::default() };
         let replacement = Amendment { members: [(Seat(1), change)].into(), ..Amendment::default() };
         back(&mut inviter.ledger, &[1], &replacement);
+        assert_eq!(inviter.review(0).approved.len(), 1, "another validator blocks the admission");
+        back(&mut inviter.ledger, &[0], &replacement);
         assert_eq!(inviter.review(0), Backings::default());
     }
 }

@@ -142,8 +142,8 @@ impl Invitee {
         self.ask(&NodeRequest::Join { invitation: self.invitation.id, contact })
     }
 
-    /// Fetches the ledger from the validators, and stores it unless the node has a later one. Then
-    /// the node can start, and the invitation [is redeemed](Invitation::is_redeemed_in).
+    /// Fetches the ledger from the validators, and stores it unless the node can catch up by itself.
+    /// Then the node can start, and the invitation [is redeemed](Invitation::is_redeemed_in).
     pub fn fetch_ledger(
         &self,
         genesis: &Genesis,
@@ -151,6 +151,8 @@ impl Invitee {
         welcome: &Welcome,
     ) -> Result<Ledger, JoinError> {
         let (mut store, restored) = Store::load(&database(&self.dir), &Ledger::new(rules))?;
+        // The node may keep an archive. If not, it prunes its old blocks later.
+        store.kept_blocks = u64::MAX;
         let mut known = restored.ledger;
         let id = self.key.public_key();
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
@@ -163,7 +165,9 @@ impl Invitee {
             let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators, 0);
             let is_seated = match self.runtime.block_on(fetched) {
                 Ok(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
-                    if ledger.height() > known.height() {
+                    let can_catch_up = known.members().contains_key(&id)
+                        && certified.verify(rules, &known.members().validators()).is_ok();
+                    if ledger.height() > known.height() && !can_catch_up {
                         store.adopt(&certified)?;
                         known = ledger;
                     }

@@ -60,8 +60,8 @@ impl Node {
         invitation: Hash,
     ) -> Result<Result<Welcome, AdmissionRefusal>, Error> {
         let ledger = self.replica.ledger();
-        let needs_seat =
-            !ledger.members().contains_key(&from) && key_replacement(ledger, from).is_none();
+        let needs_seat = !ledger.members().contains_key(&from)
+            && key_replacement(ledger, self.seat, from).is_none();
         Ok(self.examine(from, invitation)?.map(|record| Welcome {
             genesis: self.membership.genesis.clone(),
             validators: record.validators,
@@ -94,7 +94,7 @@ impl Node {
         if members.contains_key(&from) {
             return Ok(Ok(AdmissionProgress::Member));
         }
-        let replacement = key_replacement(ledger, from);
+        let replacement = key_replacement(ledger, self.seat, from);
         let amendment =
             replacement.cloned().unwrap_or_else(|| ledger.invitation(from, record.grant));
         // This member's backing of its own invitation needs no operator, and may be enough.
@@ -129,7 +129,8 @@ impl Node {
             Some(AdmissionRefusal::Used)
         } else if record.expires <= now && !has_joined {
             Some(AdmissionRefusal::Expired { seconds: now - record.expires })
-        } else if members.contains_key(&from) || key_replacement(ledger, from).is_some() {
+        } else if members.contains_key(&from) || key_replacement(ledger, self.seat, from).is_some()
+        {
             None
         } else if !members.by_key(&self.replica.id()).is_some_and(Member::is_validator) {
             Some(AdmissionRefusal::NotValidator)

@@ -1,12 +1,13 @@
 //! Why a node cannot follow the chain any further, and how it stops.
 
+use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Conviction, Ledger, Offence, Seat};
+use neuroshard_protocol::{Conviction, Ledger, Member, Offence};
 
 use super::Node;
-use crate::node::Error;
+use crate::node::{Error, NodeStatus};
 
 impl Node {
     /// Whether the node's membership has ended, or the rules have outgrown this program.
@@ -44,17 +45,14 @@ impl Node {
     }
 }
 
-/// The seat of the key `id`, or why its node cannot start. `last_seat` is that of its last run.
-pub(super) fn own_seat(
-    ledger: &Ledger,
-    id: PeerId,
-    last_seat: Option<Seat>,
-) -> Result<Seat, Error> {
+/// The member with the key `id`, or why its node in `dir` cannot start.
+pub(super) fn own_record(ledger: &Ledger, id: PeerId, dir: &Path) -> Result<Member, Error> {
     ledger.check_version().map_err(Error::OldProgram)?;
     if let Some(own) = ledger.members().by_key(&id) {
-        return Ok(own.seat);
+        return Ok(*own);
     }
-    if let Some(successor) = last_seat.and_then(|seat| ledger.members().get(seat)) {
+    let last_run = NodeStatus::read(dir).filter(|status| status.member == id);
+    if let Some(successor) = last_run.and_then(|status| ledger.members().get(status.seat)) {
         return Err(Error::KeyReplaced { new_key: successor.key });
     }
     // A member that was reinstated after a concession may have left of its own accord.

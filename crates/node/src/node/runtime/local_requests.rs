@@ -84,7 +84,7 @@ impl Node {
 
     /// Why a transaction cannot be submitted now.
     fn refuse(&self, transaction: &Transaction) -> Option<SubmitResponse> {
-        if !transaction.verify(self.federation) {
+        if !transaction.verify(self.replica.ledger().rules().federation) {
             return Some(SubmitResponse::Refused(RefusalReason::Signature.to_string()));
         }
         // Identical payments would collapse into one, so the second needs a later block.

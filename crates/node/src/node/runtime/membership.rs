@@ -130,7 +130,11 @@ impl Node {
         }
         // After a loss of the directory, peers may know a contact with a higher number.
         let version = unix_time().max(version + 1);
-        let signed = SignedContact::new(&self.key, self.federation, Contact { version, ..contact });
+        let signed = SignedContact::new(
+            &self.key,
+            self.replica.ledger().rules().federation,
+            Contact { version, ..contact },
+        );
         book.merge(vec![signed], |_| true)?;
         Ok(())
     }

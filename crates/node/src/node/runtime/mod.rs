@@ -41,7 +41,7 @@ use bundles::Bundles;
 use downloads::Downloads;
 use local_requests::LocalRequests;
 use membership::Membership;
-use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_diloco::aggregate::{DriftMonitor, DriftSampler};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, UpdateFormat};
 use neuroshard_diloco::history::OuterSetup;
@@ -164,7 +164,6 @@ struct Node {
     key: Arc<SigningKey>,
     /// This member's seat, which outlasts its key.
     seat: Seat,
-    federation: Hash,
     begun: Instant,
     replica: Replica<Tendermint>,
     store: Store,

@@ -15,17 +15,17 @@ use neuroshard_protocol::{Ledger, Member, Rules};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::ending::own_seat;
+use super::ending::own_record;
 use super::key_check::claim_key;
 use super::{
     AutoBack, BLOBS, CONTACTS, Downloads, Membership, Node, NodeSetup, OuterWorker, Report, SPOOL,
     SpoolReader, SpoolWriter, database,
 };
+use crate::node::Error;
 use crate::node::address_book::AddressBook;
 use crate::node::join::invitations::Invitations;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::{Restored, Store};
-use crate::node::{Error, NodeStatus};
 use crate::p2p::{BlobStore, Network};
 
 impl Node {
@@ -33,12 +33,10 @@ impl Node {
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
         let mut config = setup.network_config();
         let NodeSetup { dir, genesis, outer, cpu, key, pace, name, report, archive, .. } = setup;
-        let id = key.public_key();
         let format = outer.format().clone();
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
-        let last_run = NodeStatus::read(&dir).filter(|status| status.member == id);
-        let seat = own_seat(&restored.ledger, id, last_run.map(|status| status.seat))?;
+        let own = own_record(&restored.ledger, key.public_key(), &dir)?;
         store.kept_blocks = if archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = open_spool(&dir)?;
@@ -46,28 +44,21 @@ impl Node {
         let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
         config.requests = Some(asked);
         let (network, inbox) = Network::start(config, &key, blobs.clone()).await?;
-        let network = claim_key(network, &restored.ledger, &book, id).await?;
+        let network = claim_key(network, &restored.ledger, &book, own.key).await?;
         setup.network.write(&dir)?;
-        let name = name.unwrap_or_else(|| book.name(&id));
+        let name = name.unwrap_or_else(|| book.name(&own.key));
         let (replica, log) = restore_replica(&key, &rules, restored, pace, &report)?;
+        let reader = SpoolReader::new(spool.clone(), own.key, format.clone(), blobs.clone());
         let node = Self {
             membership: Membership::new(book, Invitations::open(&dir)?, &genesis, name),
-            reporter: Reporter::new(
-                dir.clone(),
-                &genesis,
-                id,
-                seat,
-                setup.commands,
-                report.clone(),
-            ),
+            reporter: Reporter::new(dir.clone(), &genesis, own, setup.commands, report.clone()),
             participant: Participant::new(key.clone()),
             sampler: DriftSampler::new(key.derive(Domain::DriftSample, &rules.federation.0)),
             drift: DriftMonitor::new(&genesis.aggregate),
-            spool_reader: Some(SpoolReader::new(spool.clone(), id, format.clone(), blobs.clone())),
+            spool_reader: Some(reader),
             spool_writer: Some(SpoolWriter::new(spool.clone(), blobs, archive)),
             lost_blobs: 0,
             outer: OuterWorker::new(outer),
-            federation: rules.federation,
             begun: Instant::now(),
             tasks: JoinSet::new(),
             downloads: Downloads::new(),
@@ -84,7 +75,7 @@ impl Node {
             pool: None,
             ending_since: None,
             is_archive: archive,
-            seat,
+            seat: own.seat,
             dir,
             key,
             report,

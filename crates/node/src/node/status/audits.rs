@@ -193,7 +193,7 @@ impl AuditsStatus {
         self.open = OpenAudit::all(ledger);
     }
 
-    /// Logs an event if it is about an audit or a sanction, and returns its entry. `time` is Unix time.
+    /// Logs an event about an audit or a sanction, and returns its entry. `time` is Unix time.
     pub(super) fn note(
         &mut self,
         event: &LedgerEvent,

@@ -52,14 +52,7 @@ pub(super) fn example() -> NodeStatus {
         proposals: Vec::new(),
         suggestions: Vec::new(),
         convictions: Vec::new(),
-        contribution: OwnContribution {
-            updates: 3,
-            tokens: 9000,
-            others_tokens: 18_000,
-            replayed_tokens: 4500,
-            computed_seconds: 4.5,
-            waited_seconds: 1.5,
-        },
+        contribution: CONTRIBUTION,
         funds: FundsStatus { balance: Amount(5_000_000), ..FundsStatus::default() },
         heldout: Some(HeldoutLoss {
             rounds: 2,
@@ -69,6 +62,15 @@ pub(super) fn example() -> NodeStatus {
         rounds: (0..3).map(example_round).collect(),
     }
 }
+
+const CONTRIBUTION: OwnContribution = OwnContribution {
+    updates: 3,
+    tokens: 9000,
+    others_tokens: 18_000,
+    replayed_tokens: 4500,
+    computed_seconds: 4.5,
+    waited_seconds: 1.5,
+};
 
 /// Two stages and a spare machine.
 fn example_pool() -> PoolStatus {
@@ -102,6 +104,7 @@ fn example_round(round: u64) -> RoundStatus {
             batches_per_step: 2,
             loss: Some(2.5),
             epsilon: None,
+            batch_seconds: Some(0.25),
             computed_seconds: 1.5,
             waited_seconds: 0.5,
         }),

@@ -127,7 +127,7 @@ pub(super) fn counted_tokens(ledger: &Ledger) -> u64 {
 mod tests {
     use neuroshard_base::crypto::Hash;
     use neuroshard_protocol::{
-        AcceptedUpdate, BlobRef, DataShare, RoundPlan, SchedulePosition, WorkResult,
+        AcceptedUpdate, BlobRef, DataShare, Receipt, RoundPlan, SchedulePosition, WorkResult,
     };
 
     use super::*;

@@ -239,6 +239,8 @@ pub struct OwnWork {
     /// The privacy budget spent so far, if the member is private.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epsilon: Option<f64>,
+    /// Its time for one batch.
+    pub batch_seconds: Option<f64>,
     /// Seconds in which it computed.
     pub computed_seconds: f64,
     /// Seconds in which it then waited for this round to close.

@@ -90,8 +90,7 @@ impl Reporter {
     pub fn new(
         dir: PathBuf,
         genesis: &Genesis,
-        member: PeerId,
-        seat: Seat,
+        own: Member,
         commands: StartCommands,
         report: Report,
     ) -> Self {
@@ -108,8 +107,8 @@ impl Reporter {
             curves: CurveLog::open(&dir),
             dir,
             federation,
-            member,
-            seat,
+            member: own.key,
+            seat: own.seat,
             names: convicted.into_iter().chain(names).collect(),
             genesis: genesis.clone(),
             sizes: genesis.model_sizes().unwrap_or_default(),

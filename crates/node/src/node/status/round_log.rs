@@ -60,12 +60,14 @@ impl RoundLog {
         let round = receipt.round;
         let Some(plan) = ledger.rounds().get(round).map(|record| &record.plan) else { return };
         let batches = u64::from(receipt.batches);
+        let batch_time = work.batch_time(plan.steps, receipt.batches);
         let own = OwnWork {
             tokens: (batches * plan.steps).saturating_mul(ledger.rules().batch_tokens),
             model_size: plan.size,
             batches_per_step: batches,
             loss: receipt.result.mean_loss().filter(|loss| loss.is_finite()),
             epsilon: receipt.result.epsilon_millionths.map(|epsilon| epsilon as f64 / 1e6),
+            batch_seconds: batch_time.map(|time| time.as_secs_f64()),
             computed_seconds: work.computed_ms as f64 / 1e3,
             waited_seconds: 0.0,
         };
@@ -93,10 +95,9 @@ impl RoundLog {
         let rules = ledger.rules();
         let pending = self.trained.values().rev().map(|(own, _)| *own);
         let recent = pending.chain(self.closed.iter().rev().filter_map(|done| done.own));
-        let nanos = recent.take(TIMED_ROUNDS).map(|own| {
-            let batches = own.tokens as f64 / rules.batch_tokens as f64;
-            let nanos = (1e9 * own.computed_seconds / batches) as u64;
-            rules.scale_work(nanos, ledger.epoch().model_size, own.model_size)
+        let nanos = recent.take(TIMED_ROUNDS).filter_map(|own| {
+            let nanos = (1e9 * own.batch_seconds?) as u64;
+            Some(rules.scale_work(nanos, ledger.epoch().model_size, own.model_size))
         });
         let mut nanos: Vec<_> = nanos.collect();
         nanos.sort_unstable();
@@ -199,9 +200,8 @@ mod tests {
         let ledger = founded(&[(1, 1)]);
         assert_eq!(RoundLog::new(Vec::new(), OwnContribution::default()).batch_time(&ledger), None);
         let mut status = example();
-        status.rounds[2].own.as_mut().unwrap().computed_seconds = 900.0;
-        // 3000 batches of one token in 1.5 s.
+        status.rounds[2].own.as_mut().unwrap().batch_seconds = Some(900.0);
         let time = RoundLog::new(status.rounds, status.contribution).batch_time(&ledger);
-        assert_eq!(time, Some(Duration::from_micros(500)));
+        assert_eq!(time, Some(Duration::from_millis(250)));
     }
 }

@@ -62,20 +62,8 @@ pub(super) fn sections(
     }
     out.push_str("</dl></section>\n<section id=\"charts\">");
     out.extend(charts.iter().map(Chart::figure));
-    // The table is focusable, so that arrow keys scroll it.
-    out.push_str(
-        "</section>\n<section id=\"members\"><h2>Members</h2><div class=\"scroll\" role=\"region\" \
-         aria-label=\"Members\" tabindex=\"0\"><table><thead><tr><th>member</th><th>state</th>\
-         <th>recent updates</th><th>votes</th><th>batches</th><th>arithmetic</th>\
-         <th>audit rate</th><th>deposit</th><th>latency</th></tr></thead>\n",
-    );
-    for member in &status.members {
-        add_member(&mut out, status, member);
-    }
-    out.push_str(
-        "</table></div><p class=\"key\"><i class=\"good\"></i> counted <i class=\"critical\"></i> \
-         rejected <i></i> no update</p></section>\n",
-    );
+    out.push_str("</section>\n");
+    add_members(&mut out, status);
     add_pool(&mut out, status);
     for (id, Topic { title, facts }) in [
         ("tolerance", status.tolerance_topic()),
@@ -121,6 +109,23 @@ fn add_fact(out: &mut String, fact: &Fact) {
         let _ = write!(out, "<code>{}</code>", escape_html(command));
     }
     out.push_str("</dd></div>\n");
+}
+
+fn add_members(out: &mut String, status: &NodeStatus) {
+    // The table is focusable, so that arrow keys scroll it.
+    out.push_str(
+        "<section id=\"members\"><h2>Members</h2><div class=\"scroll\" role=\"region\" \
+         aria-label=\"Members\" tabindex=\"0\"><table><thead><tr><th>member</th><th>state</th>\
+         <th>recent updates</th><th>votes</th><th>batches</th><th>arithmetic</th>\
+         <th>audit rate</th><th>deposit</th><th>latency</th></tr></thead>\n",
+    );
+    for member in &status.members {
+        add_member(out, status, member);
+    }
+    out.push_str(
+        "</table></div><p class=\"key\"><i class=\"good\"></i> counted <i class=\"critical\"></i> \
+         rejected <i></i> no update</p></section>\n",
+    );
 }
 
 fn add_member(out: &mut String, status: &NodeStatus, member: &MemberStatus) {
