@@ -25,8 +25,9 @@ fn main() -> Result<(), Error> {
     let _anna_node = Node::start(&NodeConfig::new(&anna).genesis(&genesis), &stop, |_| ())?;
     let _ben_node = Node::start(&NodeConfig::new(&ben).genesis(&genesis), &stop, |_| ())?;
 
-    let proposal = anna.propose(&Changes::default().set("optim.lr", 0.002), &stop, |_| ())?;
-    let vote = ben.vote(&proposal.id, &stop, |_| ())?;
+    let changes = Changes::default().set("optim.lr", 0.002);
+    let proposal = anna.draft_proposal(&changes, &stop, |_| ())?.cast()?;
+    let vote = ben.draft_vote(&proposal.id, &stop, |_| ())?.cast()?;
     println!("amendment {} accepted: {}", vote.id, vote.is_accepted());
 
     let anna_job = TrainerJob::open(&TrainerConfig::new(&anna), JobOptions::default())?;

@@ -1,14 +1,17 @@
 //! Loads genesis files: the settings that a federation agrees on before it starts.
 
+use std::collections::BTreeMap;
+
+use neuroshard_base::crypto::PeerId;
 use neuroshard_data as data;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::{aggregate, codec, diloco, genesis};
-use neuroshard_protocol::Economy;
+use neuroshard_protocol::{Amount, Economy};
 use neuroshard_train::{model, optim, parallel, train};
 
 use super::Error;
 use super::scenario::ScenarioFile;
-use super::sections::{Section, list_section, section};
+use super::sections::{Section, list_section, map_section, section};
 
 /// The tables of a genesis file.
 pub(super) const GENESIS_SECTIONS: &[Section] = &[
@@ -25,6 +28,7 @@ pub(super) const GENESIS_SECTIONS: &[Section] = &[
     section::<aggregate::Config>("aggregate"),
     section::<Economy>("economy"),
     list_section::<genesis::GenesisMember>("members"),
+    map_section::<BTreeMap<PeerId, Amount>>("balances"),
 ];
 
 /// Loads and validates a genesis file with `overrides` (`section.key=value`).
@@ -66,6 +70,31 @@ mod tests {
             let error = load_genesis(&file, &[]).unwrap_err().to_string();
             assert!(error.contains(&format!("outer.{key}: removed")), "{error}");
         }
+    }
+
+    #[test]
+    fn the_keys_of_protocol_2_say_what_replaces_them() {
+        let text = "federation = { admission = 'open', invited_stake = 1, allow_unaudited = true }
+            economy = { vote_pay = '1', data_price = '1', reward_percent = 10 }
+            members = [{ stake = 1, auditors = [] }]";
+        let error = load_genesis(&ScenarioFile::from_text("old.toml", text), &[]).unwrap_err();
+        let error = error.to_string();
+        assert_eq!(error.matches(": removed: ").count(), 8, "{error}");
+        assert!(error.contains("members.0.stake: removed: use `votes`"), "{error}");
+    }
+
+    #[test]
+    fn balances_map_public_keys_to_amounts() {
+        let key = PeerId::from_index(1);
+        let load = |balance: &str| {
+            let text = format!("[balances]\n{balance}\n[[members]]\nkey = '{key}'\n");
+            load_genesis(&ScenarioFile::from_text("g.toml", &text), &[])
+        };
+        let balances = load(&format!("{key} = '0.25'")).unwrap().balances;
+        assert_eq!(balances, [(key, Amount(250_000_000))].into());
+        assert!(load("anna = 1").unwrap_err().to_string().contains("g.toml:2: balances.anna"));
+        let error = load(&format!("{key} = -1")).unwrap_err().to_string();
+        assert!(error.contains("not an amount"), "{error}");
     }
 
     #[test]

@@ -46,15 +46,15 @@ fn fit_length(genesis: &mut Genesis, given: &BTreeSet<String>, mut rounds: u64) 
     if given.contains("train.steps") {
         return;
     }
+    let batches = genesis.total_weight().max(1) as f64;
     let train = &mut genesis.train;
     let inner_steps = genesis.outer.inner_steps;
     if let Some(tokens) = train.tokens.take_if(|tokens| (1.0..=MAX_TOKENS).contains(tokens)) {
-        let members = genesis.members.len().max(1) as f64;
         if !given.contains("train.batch_sequences") {
             train.batch_sequences =
-                batch_sequences_near(best_batch_tokens(tokens) / members, train);
+                batch_sequences_near(best_batch_tokens(tokens) / batches, train);
         }
-        let of_step = members * train.batch_sequences as f64 * train.seq_len as f64;
+        let of_step = batches * train.batch_sequences as f64 * train.seq_len as f64;
         rounds = (tokens / (of_step * inner_steps as f64).max(1.0)).ceil() as u64;
     }
     train.steps = inner_steps.saturating_mul(rounds);
@@ -88,7 +88,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     }
     if is_open("weight_decay") {
         // All members decay alike, so the outer step amplifies the decay in full.
-        let gain = outer.gain(genesis.members.len(), genesis.rounds()).max(1.0);
+        let gain = outer.gain(genesis.trainers(), genesis.rounds()).max(1.0);
         optim.weight_decay = two_digits(optim.weight_decay / gain);
     }
     if is_open("betas") && optim.kind == InnerOptimizer::Muon {

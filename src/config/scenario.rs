@@ -118,11 +118,12 @@ mod tests {
     fn lists_of_tables_are_read_and_set() {
         let text =
             "[[clusters]]\ncount = 3\n[[clusters]]\ncount = 1\nattack = { kind = \"zero\" }\n";
-        let overrides = ["clusters.1.count=2", "clusters.0.stake=7", "clusters.1.attack.kind=copy"];
+        let overrides =
+            ["clusters.1.count=2", "clusters.0.batches=7", "clusters.1.attack.kind=copy"];
         let scenario = of(text, &overrides).expect("valid");
         let counts: Vec<_> = scenario.clusters.iter().map(|g| g.count).collect();
         assert_eq!(counts, [3, 2]);
-        assert_eq!(scenario.clusters[0].stake, 7);
+        assert_eq!(scenario.clusters[0].batches, 7);
         let kind = scenario.clusters[1].attack.as_ref().map(|attack| attack.kind.name());
         assert_eq!(kind, Some("copy"));
     }

@@ -20,6 +20,8 @@ pub struct Section {
     name: &'static str,
     /// Whether it is an array of tables, written `[[name]]` and addressed as `name.0` and so on.
     is_list: bool,
+    /// Whether its keys are data, so that it has no fields.
+    is_map: bool,
     fields: fn() -> &'static [&'static str],
     /// Whether the module that owns the section accepts this value for this key.
     probe: fn(&str, &Value) -> Result<(), toml::de::Error>,
@@ -47,6 +49,7 @@ pub const fn section<T: DeserializeOwned + JsonSchema>(name: &'static str) -> Se
     Section {
         name,
         is_list: false,
+        is_map: false,
         fields: field_names::<T>,
         probe: probe::<T>,
         schema: schema_of::<T>,
@@ -56,6 +59,19 @@ pub const fn section<T: DeserializeOwned + JsonSchema>(name: &'static str) -> Se
 /// The tables that `T` owns, any number of them, each called `name`.
 pub const fn list_section<T: DeserializeOwned + JsonSchema>(name: &'static str) -> Section {
     Section { is_list: true, ..section::<T>(name) }
+}
+
+/// A table called `name` that deserializes as the map `T`. The reference describes it by hand.
+#[cfg(feature = "federation")]
+pub const fn map_section<T: DeserializeOwned>(name: &'static str) -> Section {
+    Section {
+        name,
+        is_list: false,
+        is_map: true,
+        fields: field_names::<T>,
+        probe: probe::<T>,
+        schema: Schema::default,
+    }
 }
 
 /// Returns the valid values of `document`, and adds a diagnostic for each invalid one.
@@ -84,7 +100,7 @@ pub fn validate(
             None => Err(unknown_section(sections, name, key)),
             Some(_) if key.is_empty() && entry.value.is_table() => continue,
             Some(_) if key.is_empty() => Err(format!("is a table: write [{name}] on its own line")),
-            Some(section) if !section.keys().contains(&key) => {
+            Some(section) if !section.is_map && !section.keys().contains(&key) => {
                 Err(unknown_key(sections, section, key))
             }
             Some(section) => {
@@ -187,7 +203,7 @@ const REMOVED_KEYS: [(&[&str], &str); 5] = [
     (
         &["aggregate.faulty", "federation.min_stake_percent"],
         "use federation.byzantine_fraction (in a scenario: protocol.byzantine_fraction), a share \
-         of all stake",
+         of all batches",
     ),
     (&["federation.grace_blocks"], "use federation.slowest_round_s"),
     (&["federation.kept_exchanges"], "use federation.snapshot_rounds, or `node --archive`"),
@@ -218,17 +234,35 @@ const NEW_HASH: &str = "That changes the hash of a genesis file, so an existing 
     the program that founded it; or export its model with that program, and found a new federation \
     from it";
 
+/// Why a key that earlier versions wrote into genesis files no longer exists.
+fn why_removed(section: &str, key: &str) -> Option<&'static str> {
+    Some(match (section, key) {
+        ("outer", "fragments") => "every round now sends the whole model",
+        ("outer", "optimizer") => "it is always Nesterov; set outer.momentum = 0 for SGD",
+        ("outer", "residual_decay") => "the quantization error now stays in the weights",
+        ("outer", "restart_ramp_steps") => "a span no longer needs a ramp",
+        ("codec", "k") => "the codec top_k no longer exists",
+        ("members", "stake") => {
+            "use `votes` for a member's power in consensus, and `batches` for its weight"
+        }
+        ("clusters", "stake") => "use `votes` and `batches`",
+        ("members", "auditors") => "private members are neither audited nor paid",
+        ("federation", "admission") => {
+            "the validators vote on every invitation; see `neuroshard node --auto-back`"
+        }
+        ("federation", "invited_stake") => "use `neuroshard node invite --votes N --batches N`",
+        ("federation", "allow_unaudited") => {
+            "an update counts only if another trainer replays its arithmetic (members.replays)"
+        }
+        ("economy", "vote_pay") => "use economy.uptime_pay, which the validators share",
+        ("economy", "data_price") => "members no longer pay each other for transfers",
+        ("economy", "reward_percent") => "the auditors share a tenth of a forfeited deposit",
+        _ => return None,
+    })
+}
+
 fn unknown_key(sections: &[Section], section: &Section, key: &str) -> String {
-    // Earlier versions wrote these keys into every genesis file.
-    let why_removed = match (section.name, key) {
-        ("outer", "fragments") => Some("every round now sends the whole model"),
-        ("outer", "optimizer") => Some("it is always Nesterov; set outer.momentum = 0 for SGD"),
-        ("outer", "residual_decay") => Some("the quantization error now stays in the weights"),
-        ("outer", "restart_ramp_steps") => Some("a span no longer needs a ramp"),
-        ("codec", "k") => Some("the codec top_k no longer exists"),
-        _ => None,
-    };
-    if let Some(why) = why_removed {
+    if let Some(why) = why_removed(section.name, key) {
         return format!("removed: {why}. Delete this key. {NEW_HASH}");
     }
     let is_named =
@@ -279,13 +313,13 @@ impl Section {
     }
 }
 
-/// Asserts that the sections are the fields of `T`, in order, and that each has fields.
+/// Asserts that the sections are the fields of `T`, in order, and that all but maps have fields.
 #[cfg(test)]
 pub fn assert_fields_of<T: DeserializeOwned>(sections: &[Section]) {
     let names: Vec<_> = sections.iter().map(|s| s.name).collect();
     assert_eq!(field_names::<T>(), names);
     for section in sections {
-        assert!(!(section.fields)().is_empty(), "{}", section.name);
+        assert_eq!((section.fields)().is_empty(), section.is_map, "{}", section.name);
     }
 }
 

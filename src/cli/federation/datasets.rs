@@ -29,7 +29,7 @@ impl DatasetPrinter {
             DatasetEvent::Prepared => *preparation = None,
             DatasetEvent::Fetching(hash) => print(format!(
                 "the node fetches {}. It continues if you stop this command, until `node vote \
-                 --withdraw`",
+                 --withdraw ID`",
                 name(hash)
             )),
             DatasetEvent::FetchProgress(state) => print(format!("  {state}")),

@@ -6,18 +6,20 @@ use clap::Subcommand;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Dataset;
-use neuroshard_diloco::genesis::{Admission, Genesis, GenesisMember, RoundTimes};
-use neuroshard_protocol::ByzantineFraction;
+use neuroshard_diloco::genesis::{Genesis, GenesisMember, RoundTimes};
+use neuroshard_protocol::{Amount, ByzantineFraction, Grant};
 use neuroshard_train::model::Dims;
 use neuroshard_train::parallel::{RankMemory, RankPosition, TrainingJob};
 
 use super::datasets::DatasetPrinter;
-use super::{genesis_plan, speedup};
+use super::{genesis_plan, speedup, succession};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::values::positive;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::federation::{Founder, GenesisConfig, NodeDir, SlowestMember, read_genesis};
+use crate::job::federation::{
+    FaultTolerance, Founder, GenesisConfig, NodeDir, Predecessor, SlowestMember, read_genesis,
+};
 
 /// What to do with a genesis file.
 #[derive(Debug, Subcommand)]
@@ -41,7 +43,11 @@ Examples:
   neuroshard genesis new founded.toml --dir founder --from runs/books --data books/
   neuroshard genesis new federation.toml --set model.preset=tiny \\
       --member bern=KEY@130.92.0.7:4919 --member jena=KEY@141.35.0.9:4919
-Every member prints its KEY with `neuroshard node key --dir DIR`.")]
+  neuroshard genesis new next.toml --continue bern --dir bern-next --member jena
+Every member prints its KEY with `neuroshard node key --dir DIR`.
+
+A member gets one vote and one batch. To change that, count the members from 0, yourself first
+unless --member lists your key: --set members.1.votes=0 --set members.1.batches=4")]
 pub struct NewArgs {
     /// The file to write.
     #[arg(value_name = "FILE")]
@@ -61,16 +67,22 @@ pub struct NewArgs {
     /// directory. It determines [model] and the tokenizer.
     #[arg(long, value_name = "MODEL", requires = "dir")]
     from: Option<PathBuf>,
+    /// Found a successor of the federation of the node in this directory, as after a lost quorum.
+    /// It has the weights of the last agreed snapshot, the amended settings, the remaining budget,
+    /// and all balances and deposits. --dir must be new, and gets a copy of the old key.
+    #[arg(long = "continue", value_name = "OLD_DIR", requires = "dir", conflicts_with = "from")]
+    predecessor: Option<PathBuf>,
     /// The text to train on: a prepared dataset or, with --dir, anything that `data prepare` reads.
     /// Default: synthetic stories.
     #[arg(long, value_name = "TEXT")]
     data: Option<PathBuf>,
     /// A founding member: its name, its node's public key, and its host name or public address
-    /// with the port. Append `,tcp://HOST:PORT` if it runs a relay. Can be repeated.
+    /// with the port. Append `,tcp://HOST:PORT` if it runs a relay. Can be repeated. With
+    /// --continue, NAME or NAME@HOST:PORT is enough for an old member, which keeps its grant.
     #[arg(long = "member", value_name = "NAME=KEY@HOST:PORT", required_unless_present = "dir")]
     members: Vec<String>,
-    /// A founder's training speed, in any unit. Stakes, and with them the weights of updates, are
-    /// then proportional to it. Give it for all members or none; default: equal stakes.
+    /// A founder's training speed, in any unit. The grants of batches are then proportional to it.
+    /// Give it for all members or none; default: one batch each.
     #[arg(long, value_name = "NAME=SPEED")]
     compute: Vec<String>,
     /// A config file in the format of a genesis file, without members. It replaces the built-in
@@ -106,21 +118,27 @@ fn new(args: &NewArgs, out: &mut Stdout) -> Result<(), Failure> {
     let printer = DatasetPrinter::default();
     config.create(&args.file, |event| printer.print(event))?;
     let genesis = read_genesis(&args.file)?;
-    let mut next = Vec::new();
-    if let Some(dir) = &args.dir {
-        next.push(("start your node", command_line(["node", "--dir", &dir.to_string_lossy()])));
-    }
-    if genesis.members.len() > next.len() {
-        let file = args.file.display().to_string();
-        next.push((
-            "start each member",
-            command_line(["node", "--dir", "DIR", "--genesis", &file]),
-        ));
-    }
     show(&genesis, out)?;
     speedup::print_expected(&genesis, out)?;
     if let Some(slowest) = config.slowest {
         show_forecast(&genesis, slowest, out)?;
+    }
+    let mut next = Vec::new();
+    let dir = args.dir.as_ref().map(|dir| dir.display().to_string());
+    if let Some(dir) = &dir {
+        next.push(("start your node", command_line(["node", "--dir", dir])));
+    }
+    if genesis.members.len() > next.len() {
+        let file = args.file.display().to_string();
+        let mut start = vec!["node", "--dir", "DIR", "--genesis", &file];
+        if config.predecessor.is_some() {
+            start.extend(["--continue", "OLD_DIR"]);
+        }
+        next.push(("start each member", command_line(start)));
+    }
+    if let Some((predecessor, dir)) = config.predecessor.as_ref().zip(dir.as_ref()) {
+        succession::print(predecessor, out)?;
+        next.extend(succession::mixture_commands(predecessor, dir));
     }
     next_commands(out, &next)
 }
@@ -134,9 +152,16 @@ impl NewArgs {
             model: self.from.clone(),
         });
         let slowest = self.mbit.zip(self.tokens_per_s);
+        let old_dir = self.predecessor.as_ref().map(NodeDir::new);
+        let predecessor = old_dir.as_ref().map(Predecessor::open).transpose()?;
+        let members = self.members.iter().map(|text| match &predecessor {
+            Some(predecessor) if !text.contains('=') => old_member(text, predecessor),
+            _ => parse_member(text),
+        });
         Ok(GenesisConfig {
-            members: self.members.iter().map(|it| parse_member(it)).collect::<Result<_, _>>()?,
+            members: members.collect::<Result<_, _>>()?,
             founder,
+            predecessor,
             file: self.config.clone(),
             overrides: self.overrides.clone(),
             data: self.data.clone(),
@@ -159,6 +184,12 @@ fn parse_member(text: &str) -> Result<GenesisMember, Failure> {
     })?;
     let addresses = address.map(split_addresses).unwrap_or_default();
     Ok(GenesisMember { name: name.to_owned(), key, addresses, ..GenesisMember::default() })
+}
+
+/// Parses `NAME` or `NAME@HOST:PORT`, for a member of the predecessor.
+fn old_member(text: &str, predecessor: &Predecessor) -> Result<GenesisMember, Failure> {
+    let Some((name, address)) = text.split_once('@') else { return Ok(predecessor.member(text)?) };
+    Ok(GenesisMember { addresses: split_addresses(address), ..predecessor.member(name)? })
 }
 
 fn split_addresses(text: &str) -> Vec<String> {
@@ -200,7 +231,7 @@ pub fn print_model(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     ))?;
     show_growth(genesis, out)?;
     out.line(format_args!(
-        "rounds      {} if all take part, each of {} inner steps of {} tokens per member",
+        "rounds      {} if all take part, each of {} inner steps of {} tokens per batch",
         genesis.rounds(),
         genesis.outer.inner_steps,
         genesis.tokens_per_batch()
@@ -211,32 +242,15 @@ fn show(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("federation  {}", genesis.federation.name))?;
     out.line(format_args!("identity    {}", genesis.hash()))?;
     print_model(genesis, out)?;
-    if let Some(seconds) = genesis.federation.round_s.filter(|_| genesis.max_batches() > 1) {
-        let most = genesis.max_batches();
+    if let Some(seconds) = genesis.federation.round_s {
         out.line(format_args!(
-            "            fast members read up to {most} times as many, as fits {seconds} s of \
-             computing"
+            "            a member trains fewer batches if they take longer than {seconds} s"
         ))?;
     }
     show_training(genesis, out)?;
     show_protocol(genesis, out)?;
     show_membership(genesis, out)?;
-    for member in &genesis.members {
-        out.line(format_args!(
-            "member      {}  stake {}  {}  {}",
-            member.name,
-            member.stake,
-            member.addresses.join(" "),
-            member.key
-        ))?;
-        if member.private {
-            let auditors = match &member.auditors[..] {
-                [] => "nobody".to_owned(),
-                names => names.join(", "),
-            };
-            out.line(format_args!("            trains on private data, audited by {auditors}"))?;
-        }
-    }
+    show_members(genesis, out)?;
     show_update_noise(genesis, genesis.model.dims()?.parameters(), out)
 }
 
@@ -270,8 +284,8 @@ fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         "optimizer   {kind}, peak learning rate {}, {} warm-up steps, schedule {schedule}",
         optim.lr, optim.warmup_steps
     ))?;
-    let stakes = genesis.members.iter().map(|member| member.stake);
-    let rates = genesis.outer_settings()?.rates(genesis.rounds(), genesis.rounds(), stakes);
+    let weights = genesis.members.iter().map(|member| member.batches.into());
+    let rates = genesis.outer_settings()?.rates(genesis.rounds(), genesis.rounds(), weights);
     let follows = if genesis.outer.momentum.is_none() { " (follows amendments)" } else { "" };
     let codec = toml::Value::try_from(genesis.codec.kind)?;
     out.line(format_args!(
@@ -285,15 +299,40 @@ fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
 /// Prints who may join, and what members earn.
 fn show_membership(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let Genesis { federation, economy, .. } = genesis;
-    let who = match federation.admission {
-        Admission::Closed => "nobody can join",
-        Admission::Confirmed => "by invitation, accepted by more than a third of the stake",
-        Admission::Automatic => "by the invitation of any one member",
-        Admission::Open => "anyone can join, and earns a stake by working",
-    };
-    out.line(format_args!("admission   {who}; at most {} members", federation.max_members))?;
+    out.line(format_args!(
+        "admission   by invitation, with more than two thirds of the votes; at most {} members",
+        federation.max_members
+    ))?;
     let rates = toml::to_string(economy)?.replace('"', "");
-    out.line(format_args!("economy     {}", Vec::from_iter(rates.lines()).join(", ")))
+    out.line(format_args!("economy     {}", Vec::from_iter(rates.lines()).join(", ")))?;
+    if !genesis.balances.is_empty() {
+        let total = Amount(genesis.balances.values().map(|amount| amount.0).sum());
+        out.line(format_args!("balances    {total} NEURO of {} keys", genesis.balances.len()))?;
+    }
+    Ok(())
+}
+
+/// Prints the founders with their grants, and the faults that they survive.
+fn show_members(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    let default = Grant::founder(genesis.arithmetic());
+    for member in &genesis.members {
+        let Grant { votes, batches, arithmetic, replays, is_private } = genesis.grant(member);
+        out.line(format_args!(
+            "member      {}  votes {votes}  batches {batches}  {}  {}",
+            member.name,
+            member.addresses.join(" "),
+            member.key
+        ))?;
+        if arithmetic != default.arithmetic || replays != default.replays {
+            let arithmetic = arithmetic.name();
+            out.line(format_args!("            trains in {arithmetic}, and replays [{replays}]"))?;
+        }
+        if is_private {
+            out.line("            trains on private data, without audits or pay")?;
+        }
+    }
+    let [blocks, rounds] = FaultTolerance::of_genesis(genesis).lines();
+    out.line(format_args!("tolerance   {blocks}\n            {rounds}"))
 }
 
 /// Prints the budget, the quorum and the audits.
@@ -304,12 +343,14 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         100.0 * f64::from(genesis.byzantine_fraction().0) / f64::from(ByzantineFraction::ONE);
     out.line(match genesis.byzantine_fraction() {
         ByzantineFraction::ZERO if genesis.federation.byzantine_fraction.is_none() => {
-            "quorum      any one member; every update is trusted (f = 0) until there are four"
+            "quorum      any one trainer; every update is trusted (f = 0) until there are four"
                 .to_owned()
         }
-        ByzantineFraction::ZERO => "quorum      any one member; every update is trusted".to_owned(),
+        ByzantineFraction::ZERO => {
+            "quorum      any one trainer; every update is trusted".to_owned()
+        }
         _ => format!(
-            "quorum      more than {:.0}% of the stake; {percent:.0}% may be Byzantine",
+            "quorum      more than {:.0}% of the batches; {percent:.0}% may be Byzantine",
             2.0 * percent
         ),
     })?;
@@ -317,7 +358,9 @@ fn show_protocol(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     out.line(match federation.audit_percent {
         0 => "audits      none, and no rewards".to_owned(),
         percent => format!(
-            "audits      {percent}% of all compute, in spans of {} rounds, each within {}",
+            "audits      {percent}% of the spans, more for new members, {:.1}% in all; a span has \
+             {} rounds, an audit {}",
+            100.0 * genesis_plan::audited_share(genesis),
             genesis.span_rounds(),
             format_duration(federation.audit_window_s as f64)
         ),

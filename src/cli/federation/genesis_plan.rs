@@ -8,7 +8,7 @@ use neuroshard_diloco::aggregate::MAX_PEERS;
 use neuroshard_diloco::genesis::{
     Genesis, GenesisMember, NodeFootprint, TrafficForecast, UpdateFormat,
 };
-use neuroshard_protocol::{Rules, StorageBounds};
+use neuroshard_protocol::{Amount, Rules, StorageBounds};
 use serde::Serialize;
 use serde_json::json;
 
@@ -60,6 +60,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
             "parameters": parameters,
             "update_bytes": traffic.update_bytes,
             "snapshot_bytes": traffic.snapshot_bytes,
+            "audited_share": audited_share(&genesis),
             "mbit": args.mbit,
             "federations": rows,
         }));
@@ -86,6 +87,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<(), Failure> {
         out.line(row(columns.chain(seconds.into_iter().map(format_duration))))?;
     }
     print_formulas(&rules, out)?;
+    print_audits(&genesis, out)?;
     out.line("\nThe rounds are those of --config and --set; --mbit does not choose them.")
 }
 
@@ -116,8 +118,8 @@ impl Args {
         let max_snapshot = format.snapshot_bytes(largest);
         let row = |&members: &u64| {
             let traffic = TrafficForecast { members, ..traffic };
-            let usual = StorageBounds::usual(rules, members);
-            let worst = StorageBounds::worst(rules, members);
+            let usual = StorageBounds::usual(rules, &rules.first_epoch, members);
+            let worst = StorageBounds::worst(rules, &rules.first_epoch, members);
             PlanRow {
                 members,
                 round_bytes: traffic.round_bytes(),
@@ -137,9 +139,10 @@ impl Args {
 
 /// Prints how the columns follow from the number of members.
 fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
-    let usual = StorageBounds::usual(rules, 1);
+    let usual = StorageBounds::usual(rules, &rules.first_epoch, 1);
     // The worst case is linear in the number of members, apart from the factor n for updates.
-    let [none, one, two] = [0, 1, 2].map(|members| StorageBounds::worst(rules, members));
+    let worst = |members| StorageBounds::worst(rules, &rules.first_epoch, members);
+    let [none, one, two] = [0, 1, 2].map(worst);
     let rounds = two.updates / 2 - one.updates;
     out.line("\nfor n members, per node:")?;
     out.line("memory      300 MB + 2 n MB + 3 ledgers, for any model")?;
@@ -148,12 +151,56 @@ fn print_formulas(rules: &Rules, out: &mut Stdout) -> Result<(), Failure> {
         usual.updates, usual.snapshots
     ))?;
     out.line(format_args!(
-        "worst disk  ({} + {rounds} n) n updates + ({} + {} n) snapshots + ledger",
+        "worst disk  ({} + {rounds} n) n updates + ({} + {} n) snapshots + ledger, under \
+         any attack",
         one.updates - rounds,
         none.snapshots,
         one.snapshots - none.snapshots
     ))
 }
+
+/// Prints what audits add to a member's training.
+fn print_audits(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
+    let percent = genesis.audit_percent();
+    if percent == 0 {
+        return out.line("audits      none");
+    }
+    out.line(format_args!(
+        "audits      replays add {:.1}% to the compute of {} spans; a member's audit rate falls \
+         from {:.0}% to {percent}%",
+        100.0 * audited_share(genesis),
+        spans(genesis),
+        100.0 * audit_rate(genesis, 0)
+    ))
+}
+
+/// The expected share of an honest founder's spans that the others replay over the whole run.
+/// Rewards for audits and uptime fill its deposit sooner, so this errs on the high side.
+pub fn audited_share(genesis: &Genesis) -> f64 {
+    let spans = spans(genesis);
+    let early = spans.min(SPANS_TO_BASE_RATE);
+    let early_draws: f64 = (0..early).map(|paid| audit_rate(genesis, paid)).sum();
+    let later_draws = (spans - early) as f64 * audit_rate(genesis, SPANS_TO_BASE_RATE);
+    (early_draws + later_draws) / spans as f64
+}
+
+/// The spans of one member in the whole run.
+fn spans(genesis: &Genesis) -> u64 {
+    genesis.rounds().div_ceil(genesis.span_rounds().max(1)).max(1)
+}
+
+/// The audit rate of a member whose deposit holds the pay of `paid` spans, as in
+/// [`Ledger::audit_rate`](neuroshard_protocol::Ledger::audit_rate).
+fn audit_rate(genesis: &Genesis, paid: u64) -> f64 {
+    let base = f64::from(genesis.audit_percent()) / 100.0;
+    if base == 0.0 || genesis.economy.round_pay == Amount(0) {
+        return base;
+    }
+    base.max((2.0 / paid as f64).min(0.5))
+}
+
+/// After this many paid spans, even an audit rate of 1% is the base rate.
+const SPANS_TO_BASE_RATE: u64 = 200;
 
 fn row(columns: impl Iterator<Item = String>) -> String {
     columns.map(|column| format!("{column:>12}")).collect::<String>().split_off(4)

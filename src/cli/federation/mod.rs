@@ -16,6 +16,8 @@ mod serve;
 mod simulate;
 mod speedup;
 mod steer;
+mod succession;
+mod tolerance;
 mod train;
 mod train_report;
 pub mod verify;

@@ -4,14 +4,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::PeerId;
 
 use super::network::NetworkArgs;
 use super::{join, node_status, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
-use crate::job::federation::{Node, NodeConfig, NodeDir, NodeEntry, NodeEvent, NodeInfo};
+use crate::job::federation::{
+    AutoBack, Grant, Node, NodeConfig, NodeDir, NodeEntry, NodeEvent, NodeInfo,
+};
 use crate::job::{self, FederationError, StopSignal};
 
 /// Arguments of `node`.
@@ -25,8 +26,7 @@ Examples:
   neuroshard train --node member
 The first command generates the node's key and prints its public half. The last starts the trainer,
 in another terminal or job. To join a running federation, ask a member for an invitation
-(`neuroshard node invite`), and start with `--join FILE` instead of `--genesis`. An open
-federation needs no invitation."
+(`neuroshard node invite`), and start with `--join FILE` instead of `--genesis`."
 )]
 pub struct Args {
     #[command(subcommand)]
@@ -34,16 +34,19 @@ pub struct Args {
     /// The node's directory: its key, its copy of the chain, and the spool for its trainer.
     #[arg(long, value_name = "DIR", required = true)]
     dir: Option<PathBuf>,
-    /// The federation's genesis file; required for the first start. A node that is not listed in it
-    /// joins if the federation is open.
-    #[arg(long, value_name = "FILE")]
+    /// The federation's genesis file; required for the first start of a founder.
+    #[arg(long, value_name = "FILE", group = "entry")]
     genesis: Option<PathBuf>,
     /// Join a running federation with the invitation in this file, or `-` for standard input. Only
     /// for the first start.
-    #[arg(long, value_name = "FILE", conflicts_with = "genesis")]
+    #[arg(long, value_name = "FILE", group = "entry")]
     join: Option<PathBuf>,
-    /// Write an invitation for one newcomer to this file, unless the file exists. For more, use
-    /// `node invite`.
+    /// Your directory in the federation that this one continues (`genesis new --continue`). --dir
+    /// must be a new one. It gets a copy of the old key, which owns your old funds.
+    #[arg(long = "continue", value_name = "OLD_DIR", requires = "entry")]
+    previous_dir: Option<PathBuf>,
+    /// Write an invitation with one batch and no vote to this file, unless the file exists. For
+    /// more, use `node invite`.
     #[arg(long, value_name = "FILE")]
     invite: Option<PathBuf>,
     /// The name that others see, if this member is not in the genesis file.
@@ -61,8 +64,21 @@ pub struct Args {
     /// offline. The directory then grows with every round. Later starts remember it.
     #[arg(long)]
     archive: bool,
+    /// Back these proposals without asking. Later starts do not remember it. A validator's node
+    /// always backs requests to leave, and the reinstatement or removal of a slashed member.
+    #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
+    auto_back: Vec<ProposalKind>,
     #[command(flatten)]
     network: NetworkArgs,
+}
+
+/// What `--auto-back` can name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum ProposalKind {
+    /// Other validators' invitations with one batch and no vote.
+    Invitations,
+    /// A growth of the model, once enough trainers report the capacity for it.
+    Growth,
 }
 
 /// Subcommands of `node`.
@@ -84,32 +100,14 @@ pub enum Command {
         out: PathBuf,
     },
     /// Print a single-use invitation to join the federation. Treat it like a password.
-    Invite {
-        /// The node's directory; it must have run before.
-        #[arg(long, value_name = "DIR")]
-        dir: PathBuf,
-        /// Validity period.
-        #[arg(long, value_name = "HOURS", default_value_t = join::INVITATION_HOURS)]
-        hours: u64,
-        /// The newcomer's public key, from `neuroshard node key`. The invitation is then useless to
-        /// anyone else.
-        #[arg(value_name = "KEY")]
-        key: Option<PeerId>,
-    },
-    /// Approve a newcomer that another member invited. Without KEY, list those who are waiting.
-    Accept {
-        /// The directory of the running node.
-        #[arg(long, value_name = "DIR")]
-        dir: PathBuf,
-        /// The public key of the newcomer.
-        #[arg(value_name = "KEY")]
-        key: Option<PeerId>,
-    },
-    /// Propose an amendment: new settings or stakes, a removal, or a rollback. It takes effect once
-    /// members with more than two thirds of the stake back it.
-    Propose(steer::ProposeArgs),
-    /// Back a proposal. Without ID, list the open ones.
+    Invite(join::InviteArgs),
+    /// Propose an amendment: new settings, grants or keys, a removal, a growth, or a rollback. It
+    /// takes effect once more than two thirds of the votes back it.
+    Propose(Box<steer::ProposeArgs>),
+    /// Back a proposal, such as another validator's invitation. Without ID, list the open ones.
     Vote(steer::VoteArgs),
+    /// Leave the federation. This cannot be undone. The member's deposit is paid to its owner.
+    Leave(steer::LeaveArgs),
     /// Print the node's status, and exit with its health.
     #[command(after_help = node_status::EXIT_CODES)]
     Status {
@@ -131,14 +129,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Key { dir } => out.line(NodeDir::new(dir).create_key()?)?,
         Command::Model { dir, out: run } => model(&NodeDir::new(dir), run, out)?,
-        Command::Invite { dir, hours, key } => out.line(NodeDir::new(dir).invite(*hours, *key)?)?,
-        Command::Accept { dir, key: None } => list_invitees(&NodeDir::new(dir), out)?,
-        Command::Accept { dir, key: Some(key) } => {
-            NodeDir::new(dir).accept(*key)?;
-            out.line(format_args!("this member accepts {key}"))?;
-        }
+        Command::Invite(args) => join::invite(args, out)?,
         Command::Propose(args) => steer::propose(args, out)?,
         Command::Vote(args) => steer::vote(args, out)?,
+        Command::Leave(args) => steer::leave(args, out)?,
         Command::Status { dir, json } => return node_status::run(&NodeDir::new(dir), *json, out),
     }
     Ok(CommandStatus::Done)
@@ -155,10 +149,15 @@ fn start(args: &Args, dir: NodeDir) -> Result<CommandStatus, Failure> {
     let config = NodeConfig {
         dir: dir.clone(),
         entry,
+        previous_dir: args.previous_dir.as_ref().map(NodeDir::new),
         name: args.name.clone(),
         data: args.data.clone(),
         vote_at_once: args.vote_at_once,
         archive: args.archive,
+        auto_back: AutoBack {
+            invitations: args.auto_back.contains(&ProposalKind::Invitations),
+            growth: args.auto_back.contains(&ProposalKind::Growth),
+        },
         network: args.network.choices(),
     };
     let stop = StopSignal::with_signal_handlers()?;
@@ -186,15 +185,17 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
             "key     {}: this member's identity; back it up",
             key_file.display()
         )),
-        NodeEvent::Welcomed { name, federation, port, checks } => {
+        NodeEvent::Welcomed { name, federation, port, grant, checks } => {
             out.line(format_args!("joins   {name} ({federation})"))?;
+            if let Some(Grant { votes, batches, .. }) = grant {
+                out.line(format_args!("grant   votes = {votes}, batches = {batches}"))?;
+            }
             join::print_checks(checks, port, out)
         }
-        NodeEvent::Postponed(reason) => out.line(format_args!("waits   {}", reason.escape_debug())),
-        NodeEvent::AwaitingApproval { key, approving, all } => out.line(format_args!(
-            "waits   until members with more than a third of the stake accept this node; now \
-             {approving} of {all} NEURO. Their operators run\n        neuroshard node accept --dir \
-             DIR {key}"
+        NodeEvent::AwaitingApproval { id, votes, total_votes } => out.line(format_args!(
+            "waits   until more than two thirds of the votes admit this node; now {votes} of \
+             {total_votes}. The validators' operators run\n        neuroshard node vote --dir DIR \
+             {id}"
         )),
         NodeEvent::Joined { height, members } => {
             out.line(format_args!("ledger  block {height}, {members} members"))
@@ -227,19 +228,4 @@ fn model(dir: &NodeDir, run: &Path, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("{} has the model after {rounds} rounds", run.display()))?;
     let run = run.display().to_string();
     next_commands(out, &[("generate text", command_line(["generate", &run]))])
-}
-
-fn list_invitees(dir: &NodeDir, out: &mut Stdout) -> Result<(), Failure> {
-    let waiting = dir.waiting_invitees()?;
-    if waiting.is_empty() {
-        return out.line("nobody is waiting");
-    }
-    for (key, name) in &waiting {
-        match name {
-            Some(name) => out.line(format_args!("{key}  calls itself {name}"))?,
-            None => out.line(key)?,
-        }
-    }
-    let dir = dir.path().display().to_string();
-    next_commands(out, &[("accept one", command_line(["node", "accept", "--dir", &dir, "KEY"]))])
 }

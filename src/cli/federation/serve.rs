@@ -7,7 +7,7 @@ use std::sync::Arc;
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_node::node::{self, KEY_FILE};
 use neuroshard_node::p2p::PeerAddress;
-use neuroshard_node::serve::federation::{EncryptedServer, FindPayments, Sales};
+use neuroshard_node::serve::federation::{EncryptedServer, FindPayments, Sales, SellerAccount};
 use neuroshard_node::serve::{Server, ServerOptions};
 use neuroshard_protocol::Amount;
 
@@ -44,7 +44,7 @@ impl ServeArgs {
         }
         let node_dir = dir.clone();
         let find: FindPayments =
-            Box::new(move || Ok(node::read_ledger(&node_dir)?.payments_to(&seller)));
+            Box::new(move || Ok(SellerAccount::find(&node::read_ledger(&node_dir)?, &seller)));
         options.billing = Some(Arc::new(Sales::open(&dir.join("sales"), seller, price, find)?));
         Ok(ServerOptions { charge_all: self.charge_all, ..options })
     }

@@ -1,16 +1,18 @@
-//! `neuroshard node propose` and `node vote`: amendments to a running federation.
+//! `neuroshard node propose`, `node vote` and `node leave`: amendments to a running federation.
 
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use super::datasets::DatasetPrinter;
 use super::ledger::print_committed;
+use super::tolerance::{ConsentArgs, change_lines, titled_lines};
 use crate::cli::Failure;
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Agenda, Amount, Changes, NodeDir, OpenProposal, RulesUpgrade, VoteEvent, VoteOutcome,
-    Withdrawal,
+    Agenda, ArithmeticId, ArithmeticSet, Ballot, Changes, MemberChange, NodeDir, OpenProposal,
+    PeerId, ToleranceChange, VoteOutcome, Withdrawal,
 };
 
 /// Arguments of `node propose`.
@@ -18,8 +20,11 @@ use crate::job::federation::{
 #[command(
     group = clap::ArgGroup::new("change").required(true).multiple(true),
     after_help = "\
-Settings that can be amended: optim.lr, federation.tokens, outer.inner_steps,
-federation.audit_percent, federation.byzantine_fraction, and all of [economy]."
+All changes of one command form one amendment. MEMBER is a name, a public key, or seat:N, and every
+flag with a MEMBER can be repeated.
+
+Settings that can be amended: optim.lr, federation.tokens (which ends or extends the run),
+outer.inner_steps, federation.audit_percent, federation.byzantine_fraction, and all of [economy]."
 )]
 pub struct ProposeArgs {
     /// The directory of a running node.
@@ -38,30 +43,40 @@ pub struct ProposeArgs {
     /// Continue from the newest restore point at or before this round.
     #[arg(long, value_name = "ROUND", group = "change")]
     rollback: Option<u64>,
-    /// Set the stake that a member was granted, in NEURO. Can be repeated.
-    #[arg(long = "stake", value_name = "MEMBER=AMOUNT", group = "change")]
-    stakes: Vec<String>,
+    /// Grow the model to its next size.
+    #[arg(long, group = "change")]
+    grow: bool,
+    /// Set a member's votes. A member with votes is a validator, and should always be online.
+    #[arg(long, value_name = "MEMBER=N", group = "change")]
+    votes: Vec<String>,
+    /// Set the batches that a member trains per inner step, which are also its weight.
+    #[arg(long, value_name = "MEMBER=N", group = "change")]
+    batches: Vec<String>,
+    /// Set the arithmetic in which a member trains: bf16, f32, hopper, ampere or amx. Another
+    /// trainer must replay it.
+    #[arg(long, value_name = "MEMBER=A", group = "change")]
+    arithmetic: Vec<String>,
+    /// Set the arithmetics whose spans a member audits.
+    #[arg(long, value_name = "MEMBER=A,B", group = "change")]
+    replays: Vec<String>,
+    /// Replace a member's lost or stolen key with a new one from `node key`.
+    #[arg(long, value_name = "MEMBER=KEY", group = "change")]
+    key: Vec<String>,
+    /// Let a member train on text that it does not share, without audits or pay
+    /// (docs/how-to/differential-privacy.md). MEMBER=false ends that.
+    #[arg(long, value_name = "MEMBER", group = "change")]
+    private: Vec<String>,
     /// Remove a member. It keeps its earnings.
     #[arg(long, value_name = "MEMBER", group = "change")]
-    remove: Option<String>,
-    /// Reinstate a member that has defaulted in a dispute, and unlock its funds.
+    remove: Vec<String>,
+    /// End the suspension of a slashed member.
     #[arg(long, value_name = "MEMBER", group = "change")]
-    reinstate: Option<String>,
-    /// Let a member train on text that it does not share (docs/how-to/differential-privacy.md). It
-    /// must have no unpaid spans.
-    #[arg(long, value_name = "MEMBER", group = "change")]
-    private: Option<String>,
-    /// A member that gets the private member's text, and audits it. Can be repeated.
-    #[arg(long = "auditor", value_name = "MEMBER", requires = "private")]
-    auditors: Vec<String>,
-    /// Upgrade to this version of the ledger's rules, instead of any other change.
-    #[arg(long, value_name = "VERSION", group = "change", requires = "from_block")]
-    #[arg(conflicts_with_all = ["settings", "data", "rollback", "stakes", "remove", "private"])]
-    #[arg(conflicts_with = "reinstate")]
+    reinstate: Vec<String>,
+    /// Switch to this version of the ledger's rules. Upgrade the program first.
+    #[arg(long, value_name = "VERSION", group = "change")]
     rules_version: Option<u32>,
-    /// The upgrade's activation block. All members must propose the same one.
-    #[arg(long, value_name = "HEIGHT", requires = "rules_version")]
-    from_block: Option<u64>,
+    #[command(flatten)]
+    consent: ConsentArgs,
 }
 
 /// Arguments of `node vote`.
@@ -73,80 +88,161 @@ pub struct VoteArgs {
     /// The proposal to back. Without it, list the proposals, settings and restore points.
     #[arg(value_name = "ID")]
     id: Option<String>,
-    /// Withdraw this member's vote.
-    #[arg(long, conflicts_with = "id")]
+    /// Withdraw this member's vote for ID. A member can back eight proposals at a time.
+    #[arg(long, requires = "id")]
     withdraw: bool,
+    #[command(flatten)]
+    consent: ConsentArgs,
+}
+
+/// Arguments of `node leave`.
+#[derive(Debug, clap::Args)]
+pub struct LeaveArgs {
+    /// The directory of a running node.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    #[command(flatten)]
+    consent: ConsentArgs,
 }
 
 /// Runs `node propose`.
 pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<(), Failure> {
-    let dir = NodeDir::new(&args.dir);
-    if let Some((version, block)) = args.rules_version.zip(args.from_block) {
-        return print_committed(dir.propose_upgrade(RulesUpgrade { version, block })?, out);
-    }
     let changes = Changes {
         settings: args.settings.clone(),
-        stakes: args.stakes.iter().map(|text| parse_stake(text)).collect::<Result<_, _>>()?,
+        members: args.member_changes()?,
         remove: args.remove.clone(),
         reinstate: args.reinstate.clone(),
-        private_member: args.private.clone().map(|member| (member, args.auditors.clone())),
+        grow: args.grow,
+        rules_version: args.rules_version,
         rollback: args.rollback,
         data: args.data.clone().map(|text| (text, args.weight)),
     };
-    print_outcome(&dir.propose(&changes, &StopSignal::new(), event_printer())?, out)
+    let datasets = DatasetPrinter::default();
+    let dir = NodeDir::new(&args.dir);
+    let ballot = dir.draft_proposal(&changes, &StopSignal::new(), |event| datasets.print(event))?;
+    print_outcome(&cast(ballot, &args.consent, out)?, out)
 }
 
 /// Runs `node vote`.
 pub fn vote(args: &VoteArgs, out: &mut Stdout) -> Result<(), Failure> {
     let dir = NodeDir::new(&args.dir);
+    let Some(id) = &args.id else { return print_agenda(&dir.agenda()?, out) };
     if args.withdraw {
-        return match dir.withdraw_vote()? {
+        return match dir.withdraw_vote(id)? {
             Withdrawal::Vote(height) => print_committed(height, out),
             Withdrawal::Download => out.line("the node no longer fetches the proposed data"),
         };
     }
-    match &args.id {
-        Some(id) => print_outcome(&dir.vote(id, &StopSignal::new(), event_printer())?, out),
-        None => print_agenda(&dir.agenda()?, out),
-    }
-}
-
-fn parse_stake(text: &str) -> Result<(String, Amount), Failure> {
-    let expected = || format!("--stake {text}: expected MEMBER=AMOUNT, such as jena=2");
-    let (member, amount) = text.split_once('=').ok_or_else(expected)?;
-    Ok((member.to_owned(), amount.parse()?))
-}
-
-/// The vote is cast even if nobody reads the output.
-fn event_printer() -> impl Fn(VoteEvent<'_>) + Sync {
     let datasets = DatasetPrinter::default();
-    move |event| match event {
-        VoteEvent::Dataset(event) => datasets.print(event),
-        VoteEvent::Voting { id, changes } => _ = print_changes(id, changes, &mut Stdout::new()),
-        VoteEvent::Committed(height) => _ = print_committed(height, &mut Stdout::new()),
+    let ballot = dir.draft_vote(id, &StopSignal::new(), |event| datasets.print(event))?;
+    print_outcome(&cast(ballot, &args.consent, out)?, out)
+}
+
+/// Runs `node leave`.
+pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<(), Failure> {
+    cast(NodeDir::new(&args.dir).draft_leave()?, &args.consent, out)?;
+    out.line(
+        "this member has asked to leave, and the validators' nodes accept that automatically. Keep \
+         its node and trainer running until they stop, so that its last spans can be audited. Then \
+         its deposit is paid to its owner",
+    )
+}
+
+impl ProposeArgs {
+    fn member_changes(&self) -> Result<Vec<(String, MemberChange)>, Failure> {
+        let none = MemberChange::default();
+        let mut changes = Vec::new();
+        let arithmetics = format!("with A one of {}", ArithmeticId::NAMES.join(", "));
+        for text in &self.votes {
+            let (member, votes) = assignment("--votes", text, "N, such as jena=1", parse)?;
+            changes.push((member, MemberChange { votes: Some(votes), ..none }));
+        }
+        for text in &self.batches {
+            let (member, batches) = assignment("--batches", text, "N, such as jena=2", parse)?;
+            changes.push((member, MemberChange { batches: Some(batches), ..none }));
+        }
+        for text in &self.arithmetic {
+            let expected = format!("A, {arithmetics}");
+            let (member, id) =
+                assignment("--arithmetic", text, &expected, ArithmeticId::from_name)?;
+            changes.push((member, MemberChange { arithmetic: Some(id), ..none }));
+        }
+        for text in &self.replays {
+            let expected = format!("A,A,..., {arithmetics}");
+            let (member, replays) = assignment("--replays", text, &expected, parse_arithmetics)?;
+            changes.push((member, MemberChange { replays: Some(replays), ..none }));
+        }
+        for text in &self.key {
+            let expected = "KEY, with a public key from `neuroshard node key`";
+            let (member, key) = assignment("--key", text, expected, parse::<PeerId>)?;
+            changes.push((member, MemberChange { key: Some(key), ..none }));
+        }
+        for text in &self.private {
+            let text = if text.contains('=') { text.clone() } else { format!("{text}=true") };
+            let (member, is_private) = assignment("--private", &text, "false, or MEMBER", parse)?;
+            changes.push((member, MemberChange { is_private: Some(is_private), ..none }));
+        }
+        Ok(changes)
     }
+}
+
+/// Parses the `MEMBER=VALUE` of a flag.
+fn assignment<T>(
+    flag: &str,
+    text: &str,
+    expected: &str,
+    parse_value: impl Fn(&str) -> Option<T>,
+) -> Result<(String, T), Failure> {
+    let wrong = || format!("{flag} {text}: expected MEMBER={expected}");
+    let (member, value) = text.split_once('=').ok_or_else(wrong)?;
+    Ok((member.to_owned(), parse_value(value).ok_or_else(wrong)?))
+}
+
+fn parse<T: FromStr>(text: &str) -> Option<T> {
+    text.parse().ok()
+}
+
+fn parse_arithmetics(text: &str) -> Option<ArithmeticSet> {
+    text.split(',').filter(|name| !name.is_empty()).map(ArithmeticId::from_name).collect()
+}
+
+/// Shows a ballot, asks if it lowers the fault tolerance, and casts it.
+fn cast(ballot: Ballot, consent: &ConsentArgs, out: &mut Stdout) -> Result<VoteOutcome, Failure> {
+    // The vote is cast even if nobody reads the output.
+    _ = print_amendment(&ballot.id, &ballot.changes, ballot.tolerance.as_ref(), out);
+    consent.confirm(ballot.tolerance.as_ref())?;
+    let outcome = ballot.cast()?;
+    if let Some(height) = outcome.height {
+        print_committed(height, out)?;
+    }
+    Ok(outcome)
 }
 
 fn print_outcome(outcome: &VoteOutcome, out: &mut Stdout) -> Result<(), Failure> {
-    if let Some(earlier) = &outcome.replaced {
-        out.line(format_args!("this replaces your vote for {earlier}"))?;
-    }
     let Some(proposal) = &outcome.open else { return out.line("accepted") };
     print_backers(proposal, out)?;
     let vote = command_line(["node", "vote", "--dir", "DIR", &proposal.id]);
     next_commands(out, &[("the others vote with", vote)])
 }
 
-fn print_changes(id: &str, changes: &[String], out: &mut Stdout) -> Result<(), Failure> {
+fn print_amendment(
+    id: &str,
+    changes: &[String],
+    tolerance: Option<&ToleranceChange>,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
     out.line(format_args!("proposal {id}"))?;
-    changes.iter().try_for_each(|line| out.line(format_args!("  {line}")))
+    let tolerance = tolerance.map(|change| change_lines(change, "if it is accepted"));
+    let mut lines = changes.iter().chain(tolerance.iter().flatten());
+    lines.try_for_each(|line| out.line(format_args!("  {line}")))
 }
 
 fn print_backers(proposal: &OpenProposal, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!(
-        "  backed by {}: {:.1}% of the stake; it needs more than two thirds",
+        "  backed by {}: {} of {} votes; it needs more than two thirds",
         proposal.backers.join(", "),
-        100.0 * proposal.stake_share
+        proposal.votes,
+        proposal.total_votes
     ))
 }
 
@@ -155,18 +251,16 @@ fn print_agenda(agenda: &Agenda, out: &mut Stdout) -> Result<(), Failure> {
     for line in &agenda.settings {
         out.line(format_args!("  {line}"))?;
     }
+    out.line(titled_lines("fault tolerance", &agenda.tolerance).join("\n"))?;
     let points: Vec<_> = agenda.restore_points.iter().map(u64::to_string).collect();
     let points = if points.is_empty() { "none".to_owned() } else { points.join(", ") };
     out.line(format_args!("restore points (rounds): {points}"))?;
     for proposal in &agenda.proposals {
-        print_changes(&proposal.id, &proposal.changes, out)?;
+        print_amendment(&proposal.id, &proposal.changes, proposal.tolerance.as_ref(), out)?;
         print_backers(proposal, out)?;
     }
     if agenda.proposals.is_empty() {
         out.line("no amendment is proposed")?;
-    }
-    for (name, RulesUpgrade { version, block }) in &agenda.upgrades {
-        out.line(format_args!("{name} proposes --rules-version {version} --from-block {block}"))?;
     }
     Ok(())
 }

@@ -27,14 +27,18 @@ pub(super) fn describe_files(text: &mut String) {
         describe(text, &heading, section, |_| None);
     }
     attacks(text);
-    let is_own = |s: &&Section| ["federation", "economy", "members"].contains(&s.name());
+    let own_names = ["federation", "economy", "members", "balances"];
+    let is_own = |s: &&Section| own_names.contains(&s.name());
     let shared = GENESIS_SECTIONS.iter().filter(|s| !is_own(s));
     let shared: Vec<_> = shared.map(|s| format!("`{}`", s.heading())).collect();
     let lead = GENESIS_FILES.replace("SHARED", &shared.join(" "));
     let own = || GENESIS_SECTIONS.iter().filter(is_own);
     text.push_str(&format!("\n## Genesis files\n\n{lead}\n{}\n", contents(own())));
     for section in own() {
-        describe(text, &section.heading(), section, |_| None);
+        match section.name() {
+            "balances" => text.push_str(BALANCES),
+            _ => describe(text, &section.heading(), section, |_| None),
+        }
     }
 }
 
@@ -67,4 +71,12 @@ const GENESIS_FILES: &str = "\
 A genesis file has the tables SHARED
 of config and scenario files, which describe the job that all members train, and the tables below.
 `neuroshard genesis new` creates one.
+";
+
+const BALANCES: &str = "
+### `[balances]`
+
+The initial accounts: each key is a public key of 64 hexadecimal digits, and its value an amount of
+NEURO, such as `\"0.25\"`. `neuroshard genesis new --continue` writes the balances and deposits of
+the old federation here. By default there are none.
 ";

@@ -5,25 +5,31 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use neuroshard_protocol::{Amendment, Amount, ByzantineFraction, Economy, LearningRate, Rules};
+use neuroshard_protocol::{
+    Amendment, ByzantineFraction, Economy, LearningRate, Ledger, MemberChange,
+};
 
+use super::FederationError;
+use super::agenda::LedgerView;
 use crate::job::Error;
 
 /// What an amendment changes: the arguments of `neuroshard node propose`. All parts take effect
-/// together. A member is given by its name or its public key.
+/// together. A member is given by its name, by its public key, or as `seat:N`.
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     /// Settings as `section.key=value`: `optim.lr`, `federation.tokens`, `outer.inner_steps`,
     /// `federation.audit_percent`, `federation.byzantine_fraction`, and all of `[economy]`.
     pub settings: Vec<String>,
-    /// Members, and the stake that each is granted from now on.
-    pub stakes: Vec<(String, Amount)>,
-    /// A member that must leave. It keeps its earnings.
-    pub remove: Option<String>,
-    /// A member that has defaulted in a dispute, and whose funds are unlocked.
-    pub reinstate: Option<String>,
-    /// A member that trains on private text from now on, and the members that audit it.
-    pub private_member: Option<(String, Vec<String>)>,
+    /// Changes to the grants and keys of members. A member may occur several times.
+    pub members: Vec<(String, MemberChange)>,
+    /// Members that must leave. They keep their earnings.
+    pub remove: Vec<String>,
+    /// Slashed members whose suspension ends.
+    pub reinstate: Vec<String>,
+    /// Whether the model grows to its next size.
+    pub grow: bool,
+    /// A newer version of the ledger's rules.
+    pub rules_version: Option<u32>,
     /// Continues from the newest restore point at or before this round.
     pub rollback: Option<u64>,
     /// A text or a prepared dataset, and its weight in the mixture; 0 removes it. All members can
@@ -33,33 +39,80 @@ pub struct Changes {
 
 impl Changes {
     /// Changes the setting `key`, such as `optim.lr`.
-    /// [`NodeDir::propose`](super::NodeDir::propose) validates it.
+    /// [`NodeDir::draft_proposal`](super::NodeDir::draft_proposal) validates it.
     #[must_use]
     pub fn set(mut self, key: &str, value: impl Display) -> Self {
         self.settings.push(format!("{key}={value}"));
         self
     }
+
+    /// Changes the grant or the key of `member`.
+    #[must_use]
+    pub fn member(mut self, member: &str, change: MemberChange) -> Self {
+        self.members.push((member.to_owned(), change));
+        self
+    }
+
+    /// The amendment for all changes but the data.
+    pub(super) fn resolve(&self, view: &LedgerView<'_>) -> Result<Amendment, Error> {
+        let ledger = &view.ledger;
+        let seat = |name: &String| view.names.member(ledger, name).map(|member| member.seat);
+        let mut amendment = Amendment {
+            remove: self.remove.iter().map(seat).collect::<Result<_, _>>()?,
+            reinstate: self.reinstate.iter().map(seat).collect::<Result<_, _>>()?,
+            model_size: self.grow.then(|| next_size(ledger)).transpose()?,
+            version: self.rules_version,
+            rollback: self.rollback.map(|round| restore_point(view, round)).transpose()?,
+            ..Amendment::default()
+        };
+        for setting in &self.settings {
+            add_setting(&mut amendment, setting, ledger)?;
+        }
+        for (name, change) in &self.members {
+            let merged = amendment.members.entry(seat(name)?).or_default();
+            *merged = MemberChange {
+                key: change.key.or(merged.key),
+                votes: change.votes.or(merged.votes),
+                batches: change.batches.or(merged.batches),
+                arithmetic: change.arithmetic.or(merged.arithmetic),
+                replays: change.replays.or(merged.replays),
+                is_private: change.is_private.or(merged.is_private),
+            };
+        }
+        Ok(amendment)
+    }
 }
 
-/// Adds `key=value` to an amendment of `rules`.
-pub(super) fn add_setting(
-    amendment: &mut Amendment,
-    setting: &str,
-    rules: &Rules,
-) -> Result<(), Error> {
+fn next_size(ledger: &Ledger) -> Result<u8, Error> {
+    let size = ledger.epoch().model_size.saturating_add(1);
+    if usize::from(size) >= ledger.rules().growth.sizes.len() {
+        let reason = "federation.max_growths in the genesis file allows no further growth";
+        return Err(Error::invalid("--grow", reason));
+    }
+    Ok(size)
+}
+
+/// The newest restore point at or before `round` whose file this node can serve.
+fn restore_point(view: &LedgerView<'_>, round: u64) -> Result<u64, FederationError> {
+    let points = view.stored_restore_points();
+    let found = points.iter().copied().rfind(|point| *point <= round);
+    found.ok_or(FederationError::NoRestorePoint { round, oldest: points.first().copied() })
+}
+
+/// Adds `key=value` to an amendment.
+fn add_setting(amendment: &mut Amendment, setting: &str, ledger: &Ledger) -> Result<(), Error> {
     let Some((key, text)) = setting.split_once('=') else {
         return Err(Error::invalid(setting, "expected KEY=VALUE"));
     };
     let setting = Setting { key, text };
-    let training = &mut amendment.training;
     match key {
-        "optim.lr" => training.lr = Some(LearningRate::new(setting.number(LearningRate::RANGE)?)),
+        "optim.lr" => amendment.lr = Some(LearningRate::new(setting.number(LearningRate::RANGE)?)),
         "federation.tokens" => {
-            let batches = setting.number(1.0..=1e18)? / rules.batch_tokens as f64;
-            training.total_batches = Some(batches.ceil() as u64);
+            let batches = setting.number(1.0..=1e18)? / ledger.rules().batch_tokens as f64;
+            amendment.total_batches = Some(batches.ceil() as u64);
         }
-        "outer.inner_steps" => training.inner_steps = Some(setting.parse("a whole number")?),
-        "federation.audit_percent" => training.audit_percent = Some(setting.parse("0 to 100")?),
+        "outer.inner_steps" => amendment.inner_steps = Some(setting.parse("a whole number")?),
+        "federation.audit_percent" => amendment.audit_percent = Some(setting.parse("0 to 100")?),
         "federation.byzantine_fraction" => {
             let units = setting.number(0.0..=0.3334)? * f64::from(ByzantineFraction::ONE);
             amendment.byzantine_fraction = Some(ByzantineFraction(units.round() as u16));
@@ -69,7 +122,7 @@ pub(super) fn add_setting(
             return Err(Error::invalid(key, reason));
         }
         _ => {
-            let economy = amendment.economy.unwrap_or(rules.economy);
+            let economy = amendment.economy.unwrap_or(ledger.epoch().economy);
             amendment.economy = Some(setting.apply_to(economy)?);
         }
     }

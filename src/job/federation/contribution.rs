@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_data::{self as data, Manifest, Options, PrepareProgress};
 use neuroshard_diloco::history::BundleState;
 use neuroshard_node::node::{self, NodeStatus, unix_time};
-use neuroshard_protocol::{BlobRef, DataSource};
+use neuroshard_protocol::{BlobRef, DataSource, Seat};
 use neuroshard_train::train::StopSignal;
 
 use super::datasets::{add_dataset, check_mixture};
@@ -96,7 +96,7 @@ impl MixtureFiles<'_> {
         sources: &[DataSource],
         text: &Path,
         weight: u32,
-        contributor: PeerId,
+        contributor: Seat,
     ) -> Result<Vec<DataSource>, Error> {
         let genesis = self.dir.genesis()?;
         let history = node_history(self.dir.path());

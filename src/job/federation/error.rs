@@ -6,7 +6,7 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::{diloco, history, member, spool};
 use neuroshard_node::node::{InvitationError, JoinError};
 use neuroshard_node::{node, pool};
-use neuroshard_protocol::RefusalReason;
+use neuroshard_protocol::{RULES_VERSION, RefusalReason};
 use neuroshard_train::export;
 
 use super::ChainError;
@@ -34,7 +34,7 @@ pub enum FederationError {
     /// This directory has the genesis file of another federation.
     #[error("{0} belongs to another federation; use another directory")]
     OtherFederation(PathBuf),
-    /// The genesis file does not list the node, and the federation is not open.
+    /// The genesis file does not list the node.
     #[error(
         "the genesis file has no member with the key {key} of {dir}; add it with `genesis new`, or \
          ask a member for an invitation if the federation is already running"
@@ -54,24 +54,21 @@ pub enum FederationError {
     /// The text is not a valid invitation.
     #[error(transparent)]
     Invitation(InvitationError),
-    /// The members cannot be reached, or do not admit a newcomer.
+    /// The members cannot be reached, or do not admit the node.
     #[error(transparent)]
     Join(Box<JoinError>),
-    /// The genesis file that a newcomer has received does not match its invitation.
+    /// The genesis file that an invitee has received does not match its invitation.
     #[error(
         "the inviting member sent the genesis file of another federation, or runs another version \
          of this program; ask for a new invitation"
     )]
     OtherGenesis,
-    /// A newcomer's machine has failed the checks with these names.
+    /// An invitee's machine has failed the checks with these names.
     #[error(
         "this machine cannot run a node yet: {}; see above. An invitation stays valid",
         .0.join(", ")
     )]
     NotReady(Vec<&'static str>),
-    /// No invitee with this key waits for approval.
-    #[error("{0} is not waiting; omit the key to list who is")]
-    NotWaiting(PeerId),
     /// The node has failed, is not running, or has rejected a transaction.
     #[error(transparent)]
     Node(Box<node::Error>),
@@ -82,16 +79,34 @@ pub enum FederationError {
     #[error("{0:?} is neither a member nor a public key of 64 hexadecimal digits")]
     UnknownMember(String),
     /// Several members have this name.
-    #[error("two members have the name {0}; write a key")]
+    #[error("two members have the name {0}; write a key, or seat:N")]
     AmbiguousName(String),
+    /// No member has this key.
+    #[error("no member has the key {0}; `neuroshard ledger show` lists the members")]
+    NotAMember(PeerId),
     /// The ledger's rules forbid an amendment.
     #[error("cannot amend: {0}")]
     CannotAmend(RefusalReason),
+    /// An amendment names this version of the ledger's rules, which this program does not know.
+    #[error(
+        "this program implements the ledger's rules up to version {RULES_VERSION}, not {0}; \
+         upgrade it and restart the node first, and then vote"
+    )]
+    UnknownRules(u32),
+    /// This member does not back the amendment with this ID.
+    #[error("this member backs no proposal with the ID {0}; `neuroshard node vote` lists them")]
+    NotBacked(String),
+    /// A withdrawal would not last.
+    #[error(
+        "nodes back requests to leave, and the reinstatement or removal of a slashed member, \
+         without their operators; such a vote cannot be withdrawn"
+    )]
+    BackedByPolicy,
     /// No member backs an amendment with this ID.
     #[error("no open proposal has the ID {0}; omit the ID to list them")]
     UnknownProposal(String),
     /// The federation has changed before the vote could count.
-    #[error("another amendment was accepted first; propose it again")]
+    #[error("another amendment was accepted first; check with `node vote`, and try again")]
     Superseded,
     /// The node has no restore point from which a rollback could continue.
     #[error(
@@ -104,6 +119,17 @@ pub enum FederationError {
         /// The round of its oldest restore point.
         oldest: Option<u64>,
     },
+    /// A node lacks an intact copy of the snapshot from which a successor would start.
+    #[error(
+        "{dir} has no intact copy of the last agreed snapshot, before round {round}; run its node \
+         until it has caught up, or continue from another member's directory"
+    )]
+    NoSnapshot {
+        /// The node's directory.
+        dir: PathBuf,
+        /// The round before which the snapshot was taken.
+        round: u64,
+    },
     /// Text cannot be contributed to a federation whose nodes do not serve its first dataset.
     #[error(
         "this federation has no dataset that nodes share, and so no tokenizer for other text; \
@@ -115,7 +141,7 @@ pub enum FederationError {
     UnusableDataset(Hash, String),
     /// Other transactions of the same key took every block.
     #[error(
-        "other payments of the same key keep winning the race; nothing has changed, so try again"
+        "other transactions of the same key keep winning the race; nothing has changed; try again"
     )]
     Contended,
     /// The local dataset is not the federation's.
@@ -153,22 +179,13 @@ pub enum FederationError {
     )]
     SyntheticData,
     /// A private member was not given its own dataset.
-    #[error("{0} is a private member; pass its dataset with --private-text {0}=DIR")]
+    #[error("{0} is a private member; pass its dataset with --private-text DIR")]
     NoPrivateText(String),
-    /// An auditor lacks a file of the private member with this name.
-    #[error(
-        "{}: missing; copy all files privacy-* from the trainer directory of {}, which has them \
-         once it has started",
-        .0.display(), .1
-    )]
-    MissingCopy(PathBuf, String),
     /// A private member that has published updates has lost its secret.
     #[error(
-        "{file} is lost; restore it from a backup or from an auditor, but no other file privacy-*, \
-         since those copies are outdated. If nobody has it, first stop the trainers of all \
-         auditors, which would report the next updates as fraud. Then create a new secret \
-         (head -c 32 /dev/urandom > {file}), start this trainer, and give its files privacy-* to \
-         the auditors",
+        "{file} is lost; restore it from a backup, but no other file privacy-*, since those copies \
+         are outdated. Without a backup, remove the other files privacy-*, and create a new secret \
+         (head -c 32 /dev/urandom > {file})",
         file = .0.display()
     )]
     LostSecret(PathBuf),
@@ -181,9 +198,8 @@ pub enum FederationError {
     Outgrown(u64, Box<Error>),
     /// The device cannot compute in the member's arithmetic.
     #[error(
-        "{device} cannot compute in the arithmetic `{arithmetic}`; choose this device's own with \
-         --set numerics.profile=tc --set numerics.tensor_core=hopper (or ampere), or use --set \
-         numerics.profile=bf16"
+        "{device} cannot compute in the arithmetic `{arithmetic}`; use device.kind=cpu, or have a \
+         validator grant another one with `neuroshard node propose --arithmetic NAME=ARITHMETIC`"
     )]
     Unsupported {
         /// The description of the device.

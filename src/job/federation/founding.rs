@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
@@ -9,26 +10,31 @@ use neuroshard_base::validation::ValidationErrors;
 use neuroshard_data::{Manifest, Options};
 use neuroshard_diloco::genesis::{Genesis, GenesisMember, fit_rounds};
 use neuroshard_diloco::spool::Spool;
-use neuroshard_node::node::SPOOL;
+use neuroshard_node::node::{self, KEY_FILE, SPOOL};
+use neuroshard_protocol::{MAX_BATCHES, MAX_ROUND_STEPS};
 use neuroshard_train::model::Dims;
 
 use super::contribution::{DatasetEvent, DatasetObserver, PreparedText};
 use super::names::check_name;
-use super::{FederationError, InitialModel, NodeDir, node_history, set_dataset};
+use super::{FederationError, InitialModel, NodeDir, Predecessor, node_history, set_dataset};
 use crate::config::{RunConfig, ScenarioFile, load_new_genesis};
 use crate::job::Error;
 
 /// The members and settings of a new federation: the arguments of `neuroshard genesis new`.
 /// docs/reference/configuration.md lists all settings.
 ///
-/// A setting comes from `overrides`, else from `file`, else from a default that is fitted to the
-/// model, the data and the members.
+/// A setting comes from `overrides`, else from `file`, else from the `predecessor`, else from a
+/// default that is fitted to the model, the data and the members.
 #[derive(Clone, Debug, Default)]
 pub struct GenesisConfig {
     /// The founding members. Each gets its key from [`NodeDir::create_key`], on its own machine.
     pub members: Vec<GenesisMember>,
     /// The member on this machine, if its node should serve the dataset and the initial weights.
     pub founder: Option<Founder>,
+    /// The federation that this one continues. It needs a `founder` with a new directory, which
+    /// gets the key of the old node unless it has one. Members keep the grants of their keys,
+    /// unless `overrides` or `speeds` set others.
+    pub predecessor: Option<Predecessor>,
     /// A config file in the format of a genesis file, without members.
     pub file: Option<PathBuf>,
     /// Settings as `section.key=value`.
@@ -36,8 +42,8 @@ pub struct GenesisConfig {
     /// The text to train on: a prepared dataset or, with a `founder`, anything that
     /// `neuroshard data prepare` reads. Default: synthetic stories.
     pub data: Option<PathBuf>,
-    /// The training speed of every member by name, in any unit. Unless this is empty, stakes are
-    /// proportional to it, and the slowest member gets 1 NEURO.
+    /// The training speed of every member by name, in any unit. Unless this is empty, the grants of
+    /// batches are proportional to it, and the slowest member gets one.
     pub speeds: Vec<(String, f64)>,
     /// If given, the lengths of rounds, spans and snapshots are fitted to it.
     pub slowest: Option<SlowestMember>,
@@ -48,7 +54,8 @@ pub struct GenesisConfig {
 pub struct Founder {
     /// Its directory, which gets a key, the genesis file, the dataset and the initial weights.
     pub dir: NodeDir,
-    /// Its name, unless [`GenesisConfig::members`] lists its key. Default: that of the directory.
+    /// Its name, unless [`GenesisConfig::members`] lists its key. Default: its name in the
+    /// predecessor, or that of the directory.
     pub name: Option<String>,
     /// Where others reach it, as `HOST:PORT`, unless [`GenesisConfig::members`] lists its key.
     pub addresses: Vec<String>,
@@ -67,7 +74,7 @@ pub struct SlowestMember {
 }
 
 impl GenesisConfig {
-    /// Adds a member with a stake of 1 NEURO, whose node the others reach at `HOST:PORT`.
+    /// Adds a member with one vote and one batch, whose node the others reach at `HOST:PORT`.
     #[must_use]
     pub fn member(mut self, name: &str, key: PeerId, address: &str) -> Self {
         self.members.push(GenesisMember {
@@ -88,12 +95,13 @@ impl GenesisConfig {
 
     /// Writes the genesis file to `path`, and returns the federation's identity. Every member then
     /// starts its [`Node`](super::Node) with a copy of the file. `observer` sees the preparation of
-    /// [`Self::data`].
+    /// [`Self::data`]. After an error, neither the file nor a new directory is left.
     ///
     /// # Errors
-    /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings or stakes;
+    /// [`Error::Config`] or [`Error::InvalidSettings`] for invalid settings or grants;
     /// [`FederationError::GenesisExists`]; [`FederationError::OtherFederation`] if the founder's
-    /// directory is in use; others if the data or the model cannot be read.
+    /// directory is in use; [`FederationError::NoSnapshot`]; others if
+    /// the data or the model cannot be read.
     pub fn create(
         &self,
         path: &Path,
@@ -102,36 +110,98 @@ impl GenesisConfig {
         if path.exists() {
             return Err(FederationError::GenesisExists(path.to_owned()).into());
         }
-        let members = self.all_members()?;
-        let file = match &self.file {
+        let new_files = self.founder.as_ref().map(|founder| NewFiles::before(&founder.dir));
+        let written = self.write(path, &observer);
+        if let (Err(_), Some(new_files)) = (&written, new_files) {
+            new_files.remove();
+        }
+        written
+    }
+
+    fn write(&self, path: &Path, observer: DatasetObserver<'_>) -> Result<Hash, Error> {
+        let mut file = match &self.file {
             Some(path) => ScenarioFile::read(path)?,
             // Any error that no override caused depends on the members.
             None => ScenarioFile::from_text("the command line", ""),
         };
-        let model = self.founder.as_ref().and_then(|founder| founder.model.as_deref());
-        let model = model.map(InitialModel::open).transpose()?;
-        let genesis = self.build(&with_members(file, members)?, model.as_ref(), &observer)?;
-        files::write_new(path, &[genesis.to_toml().as_bytes()])?;
-        if let Some(founder) = &self.founder {
-            founder.dir.set_genesis(&genesis)?;
+        let model = self.initial_model()?;
+        if let Some(predecessor) = &self.predecessor {
+            file = file.with_defaults(&self.inherited_settings(predecessor)?.to_toml());
         }
+        let file = with_members(file, self.all_members()?)?;
+        let genesis = self.build(&file, model.as_ref(), observer)?;
+        files::write_new(path, &[genesis.to_toml().as_bytes()])?;
+        self.install(&genesis).inspect_err(|_| _ = fs::remove_file(path))?;
         Ok(genesis.hash())
     }
 
-    /// The members with their stakes. The founder comes first, unless it is listed.
+    /// Makes the founder's directory ready to start.
+    fn install(&self, genesis: &Genesis) -> Result<(), Error> {
+        let Some(Founder { dir, .. }) = &self.founder else { return Ok(()) };
+        if let Some(predecessor) = &self.predecessor {
+            warn_of_privacy(genesis);
+            dir.vote_at_once_in_successor(predecessor.dir(), genesis.hash())?;
+        }
+        dir.set_genesis(genesis)
+    }
+
+    fn initial_model(&self) -> Result<Option<InitialModel>, Error> {
+        let trained = self.founder.as_ref().and_then(|founder| founder.model.as_deref());
+        let Some(predecessor) = &self.predecessor else {
+            return trained.map(InitialModel::open).transpose();
+        };
+        if self.founder.is_none() || trained.is_some() {
+            let reason = "needs --dir with a new directory, and cannot be combined with --from";
+            return Err(Error::invalid("--continue", reason));
+        }
+        predecessor.model().map(Some)
+    }
+
+    /// The predecessor's settings, fitted to a given budget and H. Invalid ones are reported later.
+    fn inherited_settings(&self, predecessor: &Predecessor) -> Result<Genesis, Error> {
+        for key in ["steps", "tokens"] {
+            if self.given("train", key)?.is_some() {
+                let reason = "the length of a continued run is federation.tokens";
+                return Err(Error::invalid(&format!("train.{key}"), reason));
+            }
+        }
+        let tokens = self.given("federation", "tokens")?.and_then(|text| text.parse().ok());
+        let inner_steps = self.given("outer", "inner_steps")?.and_then(|text| text.parse().ok());
+        predecessor.settings(
+            tokens.filter(|tokens| (1.0..=1e18).contains(tokens)),
+            inner_steps.filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
+        )
+    }
+
+    /// The value of a setting in the overrides or the file, as text.
+    fn given(&self, section: &str, key: &str) -> Result<Option<String>, Error> {
+        Ok(RunConfig::given_text(self.file.as_deref(), &self.overrides, section, key)?)
+    }
+
+    /// The members with their grants. The founder comes first, unless it is listed.
     fn all_members(&self) -> Result<Vec<GenesisMember>, Error> {
         let mut members = self.members.clone();
         if let Some(founder) = &self.founder {
-            let own = founder.enroll()?;
+            let own = founder.enroll(self.predecessor.as_ref())?;
             if members.iter().all(|member| member.key != own.key) {
                 members.insert(0, own);
+            }
+        }
+        if let Some(predecessor) = &self.predecessor {
+            for member in &mut members {
+                predecessor.restore_grant(member);
+            }
+            // All validators may be gone.
+            let has_validator = members.iter().any(|member| member.votes > 0);
+            if let Some(first) = members.first_mut().filter(|_| !has_validator) {
+                first.votes = 1;
             }
         }
         for member in &members {
             check_name(&member.name)?;
         }
         if !self.speeds.is_empty() {
-            set_stakes(&mut members, &self.speeds)?;
+            set_batches(&mut members, &self.speeds)?;
         }
         Ok(members)
     }
@@ -148,11 +218,12 @@ impl GenesisConfig {
         if let Some(model) = model
             && (Dims { cut_every: model.dims.cut_every, ..genesis.model.dims()? }) != model.dims
         {
-            let reason = "--from determines the model; leave out the keys of [model]";
+            let flag = if self.predecessor.is_some() { "--continue" } else { "--from" };
+            let reason = format!("{flag} determines the model; leave out the keys of [model]");
             return Err(Error::invalid("model", reason));
         }
         let options = Options {
-            tokenizer: model.and_then(InitialModel::tokenizer),
+            tokenizer: model.and_then(|model| model.tokenizer.clone()),
             vocab_size: genesis.model.vocab.unwrap_or(Options::default().vocab_size),
             seq_len: genesis.train.seq_len as u64,
             ..Options::default()
@@ -187,19 +258,16 @@ impl GenesisConfig {
         model: Option<&InitialModel>,
         chats: Option<&Manifest>,
     ) -> Result<Genesis, Error> {
-        let given = |section, key| {
-            RunConfig::given_text(self.file.as_deref(), &self.overrides, section, key)
-        };
         let mut file = file.clone();
         if let Some(chats) = chats {
             file = file.with_defaults(&format!("train.seq_len = {}", chats.split.block_tokens - 1));
-            if given("train", "steps")?.is_none() {
+            if self.given("train", "steps")?.is_none() {
                 let tokens = chats.fine_tuning_tokens();
                 file = file.with_defaults(&format!("train.tokens = {tokens}"));
             }
         }
         if let Some(model) = model {
-            let optimizer = given("optim", "kind")?;
+            let optimizer = self.given("optim", "kind")?;
             file = file.with_defaults(&model.defaults(optimizer.as_deref(), chats.is_some()));
         }
         let load = |derived: &[String]| {
@@ -218,21 +286,59 @@ impl GenesisConfig {
 
 impl Founder {
     /// Prepares its directory, and returns it as a member.
-    fn enroll(&self) -> Result<GenesisMember, Error> {
+    fn enroll(&self, predecessor: Option<&Predecessor>) -> Result<GenesisMember, Error> {
         let path = self.dir.path();
         if self.dir.has_genesis() {
             return Err(FederationError::OtherFederation(path.to_owned()).into());
+        }
+        if let Some(predecessor) = predecessor {
+            self.dir.copy_key(predecessor.dir())?;
         }
         let key = self.dir.create_key()?;
         // The dataset goes into the spool, which needs the permissions that the node insists on.
         Spool::open(&path.join(SPOOL))?;
         let folder = path.file_name().unwrap_or_default().to_string_lossy();
-        Ok(GenesisMember {
-            name: self.name.clone().unwrap_or_else(|| folder.into_owned()),
-            key,
-            addresses: self.addresses.clone(),
-            ..GenesisMember::default()
-        })
+        let new = || GenesisMember { name: folder.into_owned(), key, ..GenesisMember::default() };
+        let mut member = predecessor.and_then(|it| it.own_member(key)).unwrap_or_else(new);
+        if let Some(name) = &self.name {
+            member.name.clone_from(name);
+        }
+        if !self.addresses.is_empty() {
+            member.addresses.clone_from(&self.addresses);
+        }
+        Ok(member)
+    }
+}
+
+/// What a founding would create in and above the founder's directory.
+struct NewFiles {
+    entries: Vec<PathBuf>,
+    /// Innermost first.
+    dirs: Vec<PathBuf>,
+}
+
+impl NewFiles {
+    fn before(founder: &NodeDir) -> Self {
+        let dir = founder.path();
+        let is_absent = |path: &Path| {
+            path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        };
+        // A directory that belongs to a federation is refused, and its node may be starting.
+        let entries = [dir.join(KEY_FILE), dir.join(SPOOL), node::database(dir)].into_iter();
+        Self {
+            entries: entries.filter(|path| !founder.has_genesis() && is_absent(path)).collect(),
+            dirs: dir.ancestors().take_while(|path| is_absent(path)).map(Path::to_owned).collect(),
+        }
+    }
+
+    /// Ignores failures, because the founding's own error matters more.
+    fn remove(self) {
+        for path in self.entries {
+            _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        }
+        for dir in self.dirs {
+            _ = fs::remove_dir(dir);
+        }
     }
 }
 
@@ -249,8 +355,8 @@ pub fn with_members(
     Ok(file.with_appended(&text.map_err(|error| Error::invalid("members", error))?))
 }
 
-/// Sets stakes in proportion to `speeds`; the slowest member gets 1 NEURO.
-fn set_stakes(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result<(), Error> {
+/// Grants batches in proportion to `speeds`; the slowest member gets one.
+fn set_batches(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result<(), Error> {
     let invalid = || Error::invalid("--compute", "give a speed above 0, once for each member");
     let is_valid = |(_, speed): &(String, f64)| speed.is_finite() && *speed > 0.0;
     if speeds.len() != members.len() || !speeds.iter().all(is_valid) {
@@ -260,20 +366,29 @@ fn set_stakes(members: &mut [GenesisMember], speeds: &[(String, f64)]) -> Result
     for member in members {
         let (_, speed) =
             speeds.iter().find(|(name, _)| *name == member.name).ok_or_else(invalid)?;
-        member.stake = (speed / slowest).round().min(f64::from(u32::MAX)) as u64;
+        member.batches = (speed / slowest).round().min(f64::from(MAX_BATCHES)) as u16;
     }
     Ok(())
 }
 
 /// A single round may be too long for a few chats.
 fn warn_of_epochs(genesis: &Genesis, chat_tokens: u64) {
-    let train = &genesis.train;
-    let per_step = (genesis.members.len() * train.batch_sequences * train.seq_len) as f64;
-    let epochs = train.steps as f64 * per_step / chat_tokens as f64;
+    let tokens = genesis.total_batches() as f64 * genesis.tokens_per_batch() as f64;
+    let epochs = tokens / chat_tokens as f64;
     if epochs > 10.0 {
         tracing::warn!(
             "this is {epochs:.0} epochs of the chats, so the model will memorize them; unless \
              members bring more, lower train.steps, train.batch_sequences or outer.inner_steps"
+        );
+    }
+}
+
+/// The privacy accountant of a successor starts from zero, but its weights do not.
+fn warn_of_privacy(successor: &Genesis) {
+    if successor.privacy.is_on() {
+        tracing::warn!(
+            "the successor's privacy budget is a new one: a private member's epsilon and delta \
+             add to what it has spent in the old federation"
         );
     }
 }

@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::files::{self, StagedDir};
 use neuroshard_data::Dataset;
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::history::{Bundle, History, WEIGHTS_FILE, write_initial_weights};
+use neuroshard_diloco::history::{
+    Bundle, History, OuterModel, WEIGHTS_FILE, write_initial_weights,
+};
 use neuroshard_protocol::BlobRef;
 use neuroshard_train::checkpoint::{Attachment, SavedCheckpoint, TensorGroup};
 use neuroshard_train::export::{CONFIG_FILE, HfDir};
@@ -18,10 +20,10 @@ use crate::job::inherit::{DERIVED, derived_keys};
 use crate::job::model::check_tokenizer_of;
 use crate::job::{Error, TOKENIZER_FILE, find_checkpoint};
 
-/// A run, a checkpoint or a Hugging Face directory.
+/// A run, a checkpoint, a Hugging Face directory, or a snapshot of another federation.
 pub struct InitialModel {
-    /// The directory with its files.
-    dir: PathBuf,
+    /// Its `tokenizer.json`. `None` for a model of the synthetic language.
+    pub tokenizer: Option<PathBuf>,
     pub dims: Dims,
     source: Source,
 }
@@ -29,6 +31,8 @@ pub struct InitialModel {
 enum Source {
     Run(Box<SavedCheckpoint>, Box<RunConfig>),
     HuggingFace(HfDir),
+    /// With the files that came with that federation's initial model.
+    Snapshot(Box<OuterModel>, Vec<Attachment>),
 }
 
 impl InitialModel {
@@ -41,7 +45,11 @@ impl InitialModel {
                 return Err(Error::invalid("--from", reason));
             }
             let dims = source.model().dims;
-            return Ok(Self { dir: path.to_owned(), dims, source: Source::HuggingFace(source) });
+            return Ok(Self {
+                tokenizer: tokenizer_in(path),
+                dims,
+                source: Source::HuggingFace(source),
+            });
         }
         let saved = find_checkpoint(path)?;
         let dims = saved_dims(&saved)?;
@@ -50,13 +58,18 @@ impl InitialModel {
         if config.privacy.is_on() || PrivacyStatement::is_in(saved.manifest()) {
             return Err(Error::PrivateParent(saved.path().to_owned()));
         }
-        let dir = saved.path().to_owned();
-        Ok(Self { dir, dims, source: Source::Run(Box::new(saved), Box::new(config)) })
+        let tokenizer = tokenizer_in(saved.path());
+        Ok(Self { tokenizer, dims, source: Source::Run(Box::new(saved), Box::new(config)) })
     }
 
-    /// Its `tokenizer.json`. `None` for a model of the synthetic language.
-    pub fn tokenizer(&self) -> Option<PathBuf> {
-        Some(self.dir.join(TOKENIZER_FILE)).filter(|path| path.is_file())
+    /// The outer `weights` of a federation, with its model's other `files` and its `dataset`.
+    pub fn from_snapshot(
+        weights: OuterModel,
+        files: Vec<Attachment>,
+        dataset: Option<PathBuf>,
+    ) -> Self {
+        let tokenizer = dataset.as_deref().and_then(tokenizer_in);
+        Self { tokenizer, dims: *weights.dims(), source: Source::Snapshot(weights.into(), files) }
     }
 
     /// The defaults that it implies for a genesis file, as TOML. Like `train --from`, a federation
@@ -71,6 +84,8 @@ impl InitialModel {
         let mut query_key = 1.0;
         let mut synthetic_seed = 1;
         match &self.source {
+            // The predecessor's genesis file has all settings.
+            Source::Snapshot(..) => return String::new(),
             Source::HuggingFace(source) => {
                 train.fit_to_model(&self.dims, |_| false);
                 train.seq_len = train.seq_len.min(source.model().positions.max(2) & !1);
@@ -107,10 +122,15 @@ impl InitialModel {
 
     /// Checks that the tokens of `dataset` are the model's.
     pub fn check_dataset(&self, dataset: &Dataset) -> Result<(), Error> {
-        let (corpus, path) = match (dataset.corpus(), self.tokenizer()) {
+        let (corpus, path) = match (dataset.corpus(), self.tokenizer.clone()) {
             (None, None) => return Ok(()),
             (Some(corpus), None) => {
-                return Ok(check_tokenizer_of(&self.dir, dataset, corpus.dir())?);
+                let Source::Run(saved, _) = &self.source else {
+                    let reason = "the model knows only the tokens of the synthetic language; \
+                                  leave this out";
+                    return Err(Error::invalid("--data", reason));
+                };
+                return Ok(check_tokenizer_of(saved.path(), dataset, corpus.dir())?);
             }
             (None, Some(_)) => {
                 let reason = "the model has its own tokenizer, and synthetic text would destroy \
@@ -138,6 +158,7 @@ impl InitialModel {
         genesis.federation.initial_weights = Some(add(vec![WEIGHTS_FILE.into()])?);
         let mut kept = match &self.source {
             Source::Run(saved, _) => saved.attachments()?,
+            Source::Snapshot(_, files) => files.clone(),
             Source::HuggingFace(source) => {
                 let kept = source.kept_files().map_err(FederationError::Export)?.files.into_iter();
                 kept.map(|it| Attachment { name: it.checkpoint_name(), bytes: it.bytes }).collect()
@@ -163,8 +184,20 @@ impl InitialModel {
                 let read = weight.try_for_each(|weight| source.read(weight, values));
                 Ok(read.map_err(FederationError::Export)?)
             }
+            Source::Snapshot(outer, _) => {
+                let tensors = outer.partition().layout.tensors();
+                let tensor = tensors.iter().find(|tensor| tensor.name == name);
+                let unknown = || Error::invalid("--continue", format!("no tensor is named {name}"));
+                let range = tensor.ok_or_else(unknown)?.range.clone();
+                values.copy_from_slice(&outer.slice().weights[range]);
+                Ok(())
+            }
         }
     }
+}
+
+fn tokenizer_in(dir: &Path) -> Option<PathBuf> {
+    Some(dir.join(TOKENIZER_FILE)).filter(|path| path.is_file())
 }
 
 /// The files that came with the initial model, for a checkpoint of its successor.

@@ -1,4 +1,4 @@
-//! Joins a running federation, with an invitation or, if it is open, with its genesis file.
+//! Joins a running federation with an invitation.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -9,10 +9,9 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
-    AdmissionProgress, Entrance, Invitation, KEY_FILE, NetworkOptions, Newcomer, Readiness,
-    Welcome, load_or_create_key, short_id,
+    self, AdmissionProgress, Invitation, Invitee, KEY_FILE, NetworkOptions, Readiness, Welcome,
+    load_or_create_key, short_id,
 };
-use neuroshard_protocol::Amount;
 use neuroshard_train::train::StopSignal;
 
 use super::{FederatedJob, FederationError, NodeConfig, NodeEvent};
@@ -29,27 +28,18 @@ pub(super) struct Joiner<'a> {
 
 impl Joiner<'_> {
     /// Joins with the text of an invitation. Returns the genesis file.
-    pub fn join_invited(&self, text: &str) -> Result<Genesis, Error> {
-        let (invitation, inviting) =
+    pub fn join(&self, text: &str) -> Result<Genesis, Error> {
+        let (invitation, inviter) =
             Invitation::from_text(text).map_err(FederationError::Invitation)?;
-        let entrance = Entrance::invited(invitation, inviting);
-        match self.joined_before(entrance.federation)? {
-            Some(genesis) => Ok(genesis),
-            None => self.join(entrance, None),
+        // The genesis file is written last, so it marks a completed join. A member uses a further
+        // invitation to learn validators that it can trust.
+        match self.stored_genesis(invitation.federation)? {
+            Some(genesis) if invitation.is_redeemed_in(self.config.dir.path()) => Ok(genesis),
+            stored => self.redeem(invitation, inviter, stored),
         }
     }
 
-    /// Joins an open federation.
-    pub fn join_open(&self, genesis: Genesis) -> Result<Genesis, Error> {
-        match self.joined_before(genesis.hash())? {
-            // Names and addresses may have changed since.
-            Some(_) => Ok(genesis),
-            None => self.join(Entrance::open(&genesis), Some(genesis)),
-        }
-    }
-
-    /// The stored genesis file, which is written last, so that it marks a completed join.
-    fn joined_before(&self, federation: Hash) -> Result<Option<Genesis>, Error> {
+    fn stored_genesis(&self, federation: Hash) -> Result<Option<Genesis>, Error> {
         let dir = &self.config.dir;
         if !dir.has_genesis() {
             return Ok(None);
@@ -61,37 +51,38 @@ impl Joiner<'_> {
         Ok(Some(genesis))
     }
 
-    /// `open` is the genesis file of an open federation. With an invitation, a member sends it.
-    fn join(&self, entrance: Entrance, open: Option<Genesis>) -> Result<Genesis, Error> {
+    fn redeem(
+        &self,
+        invitation: Invitation,
+        inviter: PeerId,
+        stored: Option<Genesis>,
+    ) -> Result<Genesis, Error> {
         let dir = self.config.dir.path();
-        let federation = entrance.federation;
-        let is_invited = open.is_none();
+        let federation = invitation.federation;
+        node::check_directory(dir, None)?;
         let key = Arc::new(load_or_create_key(dir)?);
         let id = key.public_key();
         (self.observer)(NodeEvent::Joining(&dir.join(KEY_FILE)));
-        let newcomer = Newcomer::start(dir, key, entrance, self.network)?;
-        let mut welcome = newcomer.ask_for_welcome()?;
-        let genesis = match open {
+        let invitee = Invitee::start(dir, key, invitation, inviter, self.network)?;
+        let welcome = invitee.ask_for_welcome()?;
+        let genesis = match stored {
             Some(genesis) => genesis,
             None => self.received_genesis(&welcome, federation)?,
         };
         let format = UpdateFormat::new(&genesis)?;
         let checks = check_machine(dir, &genesis, &format, &welcome)?;
         let name = &genesis.federation.name;
-        let port = newcomer.port();
-        (self.observer)(NodeEvent::Welcomed { name, federation, port, checks: &checks });
+        let port = invitee.port();
+        let grant = welcome.grant;
+        (self.observer)(NodeEvent::Welcomed { name, federation, port, grant, checks: &checks });
         let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
         let failed: Vec<_> = failed.map(|(name, _)| *name).collect();
         if !failed.is_empty() {
             return Err(FederationError::NotReady(failed).into());
         }
-        self.wait_for_admission(&newcomer, id)?;
+        self.wait_for_admission(&invitee, id)?;
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
-        if !is_invited {
-            // Without an invitation, nothing vouches for the member's list.
-            welcome.validators = rules.members.clone();
-        }
-        let ledger = newcomer.fetch_ledger(&genesis, &rules, &welcome)?;
+        let ledger = invitee.fetch_ledger(&genesis, &rules, &welcome)?;
         let members = ledger.members().len();
         (self.observer)(NodeEvent::Joined { height: ledger.height(), members });
         self.config.dir.set_genesis(&genesis)?;
@@ -111,28 +102,24 @@ impl Joiner<'_> {
     }
 
     /// Polls until the node is a member.
-    fn wait_for_admission(&self, newcomer: &Newcomer, key: PeerId) -> Result<(), Error> {
+    fn wait_for_admission(&self, invitee: &Invitee, key: PeerId) -> Result<(), Error> {
         let name = self.config.name.clone().unwrap_or_else(|| short_id(&key));
-        let mut block = 1;
-        let mut reported_stake = None;
-        let mut reported_reason = String::new();
+        let mut reported = None;
         while !self.stop.is_requested() {
-            match newcomer.ask_for_admission(&name, block)? {
+            let progress = invitee.ask_for_admission(&name)?;
+            match &progress {
                 AdmissionProgress::Member => return Ok(()),
-                AdmissionProgress::Joining { next_block } => block = next_block,
-                AdmissionProgress::Postponed { reason } if reason != reported_reason => {
-                    (self.observer)(NodeEvent::Postponed(&reason));
-                    reported_reason = reason;
-                }
-                AdmissionProgress::Waiting { inviting, all }
-                    if reported_stake != Some(inviting) =>
+                AdmissionProgress::Waiting { amendment, votes, total_votes }
+                    if reported.as_ref() != Some(&progress) =>
                 {
-                    let approving = Amount(inviting);
-                    let event = NodeEvent::AwaitingApproval { key, approving, all: Amount(all) };
-                    (self.observer)(event);
-                    reported_stake = Some(inviting);
+                    (self.observer)(NodeEvent::AwaitingApproval {
+                        id: &amendment.short_id(),
+                        votes: *votes,
+                        total_votes: *total_votes,
+                    });
+                    reported = Some(progress);
                 }
-                AdmissionProgress::Postponed { .. } | AdmissionProgress::Waiting { .. } => {}
+                AdmissionProgress::Joining | AdmissionProgress::Waiting { .. } => {}
             }
             sleep(POLL_PERIOD);
         }

@@ -4,6 +4,8 @@
 //!
 //! * [`NodeDir`] creates a member's key, reads its [status], invites others, proposes and votes.
 //! * [`GenesisConfig`] founds a federation: it writes the genesis file that all members agree to.
+//!   With a [`Predecessor`], it continues one that has lost its quorum.
+//! * A [`Ballot`] says what an amendment does to the [`FaultTolerance`], before it is cast.
 //! * [`Node`] runs a member's node in the background, and joins the federation if necessary.
 //! * [`TrainerJob`] trains and audits for a member, on one [`Rank`](super::Rank) or on many.
 //!
@@ -14,6 +16,7 @@
 #![doc = include_str!("../../../examples/federation.rs")]
 //! ```
 
+mod agenda;
 mod agreed_model;
 mod archive;
 mod archive_audit;
@@ -26,6 +29,7 @@ mod error;
 mod founding;
 mod fraud_proof;
 mod initial_model;
+mod inviting;
 mod job;
 mod joining;
 mod member_run;
@@ -33,11 +37,13 @@ mod names;
 mod node;
 mod node_dir;
 mod pool;
-mod private_text;
+mod predecessor;
 mod slashings;
+mod tolerance;
 mod trainer;
 mod voting;
 
+pub use agenda::{Agenda, OpenProposal};
 pub(crate) use agreed_model::{AgreedModel, node_history};
 pub(crate) use archive::{Archive, ArchivedSpan};
 pub(crate) use archive_audit::{ArchiveAudit, SpanVerdict};
@@ -53,6 +59,7 @@ pub use founding::{Founder, GenesisConfig, SlowestMember};
 use fraud_proof::verifier_kernels;
 pub(crate) use fraud_proof::verify_proof_file;
 use initial_model::InitialModel;
+pub use inviting::InvitationConfig;
 pub(crate) use job::{FederatedJob, federation_settings};
 pub use member_run::MemberEvent;
 use member_run::MemberRun;
@@ -62,10 +69,10 @@ pub use neuroshard_base::crypto::PeerId;
 pub use neuroshard_data::{LeftOut, PrepareProgress, PrepareStage};
 pub use neuroshard_diloco::genesis::GenesisMember;
 pub use neuroshard_diloco::member::{MemberEnding, RoundReport, TrainerRole, TrainingEvent};
-pub use neuroshard_node::node::{BindAddress, Readiness};
+pub use neuroshard_node::node::{AutoBack, BindAddress, Readiness};
 pub use neuroshard_protocol::{
     ATOMS_PER_NEURO, Action, Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, DisputeId,
-    Offence, RulesUpgrade, SpanId, WorkResult,
+    Grant, MemberChange, Offence, RULES_VERSION, Seat, SpanId, WorkResult,
 };
 pub use node::{Dashboard, Node, NodeConfig, NodeEntry, NodeEvent, NodeInfo, NodeNetwork};
 pub use node_dir::NodeDir;
@@ -73,11 +80,11 @@ pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
 #[doc(hidden)]
 pub use pool::Task;
 pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader};
-pub use private_text::PrivateText;
-pub(crate) use private_text::check_texts;
+pub use predecessor::Predecessor;
 pub(crate) use slashings::Slashings;
+pub use tolerance::{FaultTolerance, ToleranceChange, ToleratedFaults};
 pub use trainer::{IdleLimit, TrainerConfig, TrainerJob};
-pub use voting::{Agenda, OpenProposal, VoteEvent, VoteOutcome, Withdrawal};
+pub use voting::{Ballot, VoteOutcome, Withdrawal};
 
 /// The errors within a [`FederationError`], and those of parsing an argument.
 pub mod errors {
@@ -104,7 +111,6 @@ pub mod errors {
     pub use neuroshard_train::export::Error as ExportError;
 
     pub use super::chain::ChainError;
-    pub use super::private_text::InvalidPrivateText;
 }
 
 /// What [`NodeDir::status`] returns: the contents of `neuroshard node status --json`.
@@ -112,8 +118,8 @@ pub mod status {
     pub use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
     pub use neuroshard_node::node::{
         AuditLogEntry, AuditsStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, KeptProof,
-        MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit, OpenDispute,
-        OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait, Severity, StartCommands,
-        Topic, unix_time,
+        MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit,
+        OpenDispute, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait, Severity,
+        Standing, StartCommands, Suggestion, ToleranceStatus, Topic, unix_time,
     };
 }

@@ -9,12 +9,12 @@ use std::thread::{self, JoinHandle};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, DirLock};
-use neuroshard_diloco::genesis::{Admission, Genesis};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_node::node::{
-    self, BindAddress, NetworkOptions, NodeSetup, NodeStatus, PageServer, Readiness,
+    self, AutoBack, BindAddress, NetworkOptions, NodeSetup, NodeStatus, PageServer, Readiness,
 };
-use neuroshard_protocol::Amount;
+use neuroshard_protocol::Grant;
 use neuroshard_protocol::replica::Pace;
 use neuroshard_train::train::StopSignal;
 
@@ -30,6 +30,9 @@ pub struct NodeConfig {
     pub dir: NodeDir,
     /// How it finds its federation. Required for the first start, and harmless later.
     pub entry: Option<NodeEntry>,
+    /// This member's directory in the federation that this one continues. [`Self::dir`] gets a copy
+    /// of its key, which owns the member's old funds. Only for the first start.
+    pub previous_dir: Option<NodeDir>,
     /// The name that others see, if this member is not in the genesis file.
     pub name: Option<String>,
     /// A copy of the federation's dataset on this machine, which saves its download.
@@ -39,6 +42,9 @@ pub struct NodeConfig {
     pub vote_at_once: bool,
     /// Keeps every update, snapshot and block for offline audits. Later starts remember it.
     pub archive: bool,
+    /// What the node backs without its operator, besides requests to leave and the reinstatement or
+    /// removal of a slashed member. Later starts do not remember it.
+    pub auto_back: AutoBack,
     /// Its ports and addresses.
     pub network: NodeNetwork,
 }
@@ -46,7 +52,7 @@ pub struct NodeConfig {
 /// How a node finds its federation at its first start.
 #[derive(Clone)]
 pub enum NodeEntry {
-    /// The genesis file. A node that is not listed in it joins if the federation is open.
+    /// The genesis file, which must list the node.
     Genesis(PathBuf),
     /// The text of an invitation from [`NodeDir::invite`].
     Invitation(String),
@@ -92,19 +98,19 @@ pub enum NodeEvent<'a> {
         federation: Hash,
         /// The local UDP port.
         port: u16,
+        /// What the invitation grants. `None` if this key has or gets an existing seat.
+        grant: Option<Grant>,
         /// The results for the clock, the disk and the data. A bad one ends the start.
         checks: &'a [(&'static str, Readiness)],
     },
-    /// The admission is postponed. The reason is untrusted text from another node.
-    Postponed(&'a str),
-    /// Members with more than a third of the stake must [accept](NodeDir::accept) this node.
+    /// More than two thirds of the votes must [back](NodeDir::draft_vote) this node's admission.
     AwaitingApproval {
-        /// This node's key.
-        key: PeerId,
-        /// The stake of the members that have accepted it.
-        approving: Amount,
-        /// The stake of all members.
-        all: Amount,
+        /// The ID of the proposal. It can change while the node waits.
+        id: &'a str,
+        /// The votes that back it.
+        votes: u64,
+        /// The votes of all members.
+        total_votes: u64,
     },
     /// The node is a member, and has the ledger.
     Joined {
@@ -249,10 +255,12 @@ impl NodeConfig {
         Self {
             dir: dir.clone(),
             entry: None,
+            previous_dir: None,
             name: None,
             data: None,
             vote_at_once: false,
             archive: false,
+            auto_back: AutoBack::default(),
             network: NodeNetwork::default(),
         }
     }
@@ -287,20 +295,23 @@ impl NodeConfig {
 
     /// The genesis file with which the node starts, after joining if necessary.
     fn find_genesis(&self, joiner: &Joiner<'_>) -> Result<Genesis, Error> {
+        if let Some(previous) = &self.previous_dir {
+            self.dir.copy_key(previous)?;
+        }
         let file = match &self.entry {
             None => return self.dir.genesis(),
-            Some(NodeEntry::Invitation(text)) => return joiner.join_invited(text),
+            Some(NodeEntry::Invitation(text)) => return joiner.join(text),
             Some(NodeEntry::Genesis(file)) => file,
         };
         let genesis = self.with_data(read_genesis(file)?)?;
         let key = self.dir.create_key()?;
-        if genesis.members.iter().any(|member| member.key == key) {
-            return Ok(genesis);
+        if genesis.members.iter().all(|member| member.key != key) {
+            return Err(FederationError::NotAFounder { key, dir: self.dir.path().into() }.into());
         }
-        if genesis.federation.admission == Admission::Open {
-            return joiner.join_open(genesis);
+        if let Some(previous) = &self.previous_dir {
+            self.dir.vote_at_once_in_successor(previous, genesis.hash())?;
         }
-        Err(FederationError::NotAFounder { key, dir: self.dir.path().to_owned() }.into())
+        Ok(genesis)
     }
 
     /// Sets the local dataset directory: [`Self::data`], else that of `genesis` if it exists, else
@@ -354,6 +365,7 @@ impl NodeConfig {
             page: bind_dashboard(&network, &self.dir),
             commands: self.dir.start_commands(),
             archive: archive_marker.exists(),
+            auto_back: self.auto_back,
             genesis,
             key,
             network,

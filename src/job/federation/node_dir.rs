@@ -1,17 +1,13 @@
 //! [`NodeDir`]: the operator's handle on a member's node.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
-use neuroshard_base::address::NodeAddress;
-use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_base::files;
-use neuroshard_diloco::genesis::{Admission, Genesis};
-use neuroshard_node::node::{
-    self, AdmissionRefusal, JoinError, MemberList, NodeStatus, StartCommands,
-};
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_node::node::{self, NodeStatus, StartCommands};
 use neuroshard_protocol::{Ledger, Payload, Transaction};
 
 use super::{AgreedModel, FederationError, node_history, with_local_data};
@@ -76,50 +72,42 @@ impl NodeDir {
         Ok(model.rounds())
     }
 
-    /// Creates a single-use [invitation](super::NodeConfig::invitation) that is valid for `hours`.
-    /// Without `only_for` it admits any key, so treat it like a password.
-    ///
-    /// # Errors
-    /// If the federation admits nobody, or the node has never run.
-    pub fn invite(&self, hours: u64, only_for: Option<PeerId>) -> Result<String, Error> {
-        node::access::deny_writes_by_others();
-        let genesis = self.genesis()?;
-        if genesis.federation.admission == Admission::Closed {
-            return Err(JoinError::Refused(AdmissionRefusal::Closed).into());
+    /// Copies the key of the node in `old`, unless this directory has a key.
+    pub(super) fn copy_key(&self, old: &NodeDir) -> Result<(), Error> {
+        let path = self.path.join(node::KEY_FILE);
+        if path.exists() {
+            return Ok(());
         }
-        let key = self.signing_key()?;
-        let invitation = node::invite(&self.path, &genesis, &key, hours, only_for)?;
-        let relays = invitation.relays.iter().flat_map(|relay| &relay.addresses);
-        if invitation.addresses.iter().chain(relays).all(NodeAddress::is_private) {
+        node::access::deny_writes_by_others();
+        node::check_directory(&self.path, None)?;
+        old.signing_key()?;
+        let key = files::read(&old.path.join(node::KEY_FILE))?.unwrap_or_default();
+        node::access::create(&self.path)?;
+        Ok(files::replace_private(&path, &key)?)
+    }
+
+    /// Lets a key that was copied from `old` vote from the first block of the federation
+    /// `successor`. A copied key otherwise abstains, because it may have votes that it does not
+    /// remember. So this works once for each successor, and `old` keeps the record of that.
+    pub(super) fn vote_at_once_in_successor(
+        &self,
+        old: &NodeDir,
+        successor: Hash,
+    ) -> Result<(), Error> {
+        if self.has_genesis() || self.signing_key()?.public_key() != old.signing_key()?.public_key()
+        {
+            return Ok(());
+        }
+        let record = old.path.join(format!("continued-{successor}"));
+        if record.exists() || old.genesis()?.hash() == successor {
             tracing::warn!(
-                "this invitation has only private addresses ({}); for a newcomer in another \
-                 network, restart the node with --advertise HOST:PORT and invite again",
-                NodeAddress::list(&invitation.addresses)
+                "this key may have voted in this federation from another directory, so its node \
+                 abstains at first; `neuroshard node status` then says what to do"
             );
+            return Ok(());
         }
-        Ok(invitation.to_text(&key))
-    }
-
-    /// The invitees that wait for approval, with the names that they have chosen, once known.
-    ///
-    /// # Errors
-    /// If the node has never run.
-    pub fn waiting_invitees(&self) -> Result<BTreeMap<PeerId, Option<String>>, Error> {
-        let members = MemberList::read(&self.path).ok_or(node::Error::NotStarted)?;
-        Ok(members.invited)
-    }
-
-    /// Approves one of the [`Self::waiting_invitees`]. It joins once members with more than a third
-    /// of the stake have approved it.
-    ///
-    /// # Errors
-    /// [`FederationError::NotWaiting`] if no member has invited this key.
-    pub fn accept(&self, invitee: PeerId) -> Result<(), Error> {
-        node::access::deny_writes_by_others();
-        if !self.waiting_invitees()?.contains_key(&invitee) {
-            return Err(FederationError::NotWaiting(invitee).into());
-        }
-        Ok(node::accept_newcomer(&self.path, &invitee)?)
+        node::vote_at_once(&self.path)?;
+        Ok(files::replace(&record, b"")?)
     }
 
     pub(crate) fn has_genesis(&self) -> bool {
@@ -159,16 +147,12 @@ impl NodeDir {
         key: &SigningKey,
         payload: impl Fn(u64) -> Payload,
     ) -> Result<u64, Error> {
-        for _ in 0..MAX_SUBMIT_TRIES {
+        retry_while_busy(|| {
             let ledger = self.ledger()?;
-            let payload = payload(ledger.height() + 1);
+            let payload = payload(ledger.next_height());
             let transaction = Transaction::new(key, ledger.rules().federation, payload);
-            if let Some(height) = node::submit_transaction(&self.path, &transaction)? {
-                return Ok(height);
-            }
-            sleep(SUBMIT_PAUSE);
-        }
-        Err(FederationError::Contended.into())
+            Ok(node::submit_transaction(&self.path, &transaction)?)
+        })
     }
 
     /// The commands that the status suggests, for any working directory.
@@ -179,8 +163,22 @@ impl NodeDir {
             node: command_line(["node", "--dir", &dir]),
             trainer: command_line(["train", "--node", &dir]),
             vote: command_line(["node", "vote", "--dir", &dir]),
+            propose: command_line(["node", "propose", "--dir", &dir]),
         }
     }
+}
+
+/// Repeats `attempt` while it returns `None`, because another transaction has taken its block.
+pub(super) fn retry_while_busy<T>(
+    attempt: impl Fn() -> Result<Option<T>, Error>,
+) -> Result<T, Error> {
+    for _ in 0..MAX_SUBMIT_TRIES {
+        if let Some(outcome) = attempt()? {
+            return Ok(outcome);
+        }
+        sleep(SUBMIT_PAUSE);
+    }
+    Err(FederationError::Contended.into())
 }
 
 /// Reads and validates a genesis file.

@@ -3,82 +3,57 @@
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::aggregate::Clip;
-use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
+use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Amendment, Amount, ByzantineFraction, LearningRate, Ledger, Member, Payload, Proposal,
-    RulesUpgrade, TrainingChanges,
+    Amendment, ByzantineFraction, DataSource, Payload, RULES_VERSION, Seat, Transaction,
 };
 use neuroshard_train::train::StopSignal;
 
-use super::changes::add_setting;
+use super::agenda::LedgerView;
 use super::contribution::MixtureFiles;
-use super::{Changes, DatasetEvent, FederationError, Names, NodeDir, node_history};
+use super::node_dir::retry_while_busy;
+use super::{
+    Changes, DatasetEvent, FederationError, NodeDir, OpenProposal, ToleranceChange, node_history,
+};
 use crate::job::Error;
 
-/// What the members can vote on, and the settings in force.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Agenda {
-    /// The open round.
-    pub round: u64,
-    /// The settings that can be amended, one line each, with all accepted changes.
-    pub settings: Vec<String>,
-    /// The rounds to which this node can roll back, oldest first.
-    pub restore_points: Vec<u64>,
-    /// The amendments that at least one member backs.
-    pub proposals: Vec<OpenProposal>,
-    /// The members that propose a new version of the ledger's rules, by name.
-    pub upgrades: Vec<(String, RulesUpgrade)>,
-}
-
-/// An amendment that is open for votes.
-#[derive(Clone, Debug, PartialEq)]
-pub struct OpenProposal {
-    /// What [`NodeDir::vote`] takes.
+/// A vote for a valid amendment that is not cast yet, so that its effects can be reviewed.
+#[derive(Clone, Debug)]
+#[must_use = "nothing is signed until the ballot is cast"]
+pub struct Ballot {
+    /// The amendment's ID.
     pub id: String,
-    /// What it would change, one line each.
+    /// What it would change, one line each. Empty if it has been accepted already.
     pub changes: Vec<String>,
-    /// The names of the members that back it.
-    pub backers: Vec<String>,
-    /// Their share of all stake, from 0 to 1. It needs more than two thirds.
-    pub stake_share: f64,
+    /// Its effect on the fault tolerance, if it changes members or the Byzantine fraction.
+    pub tolerance: Option<ToleranceChange>,
+    dir: NodeDir,
+    /// `None` if it has been accepted already.
+    amendment: Option<Amendment>,
+    /// The number of the epoch in which it was drafted.
+    epoch: u64,
+    /// The data mixture of that epoch.
+    sources: Vec<DataSource>,
 }
 
 /// The state of an amendment after this member's vote.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VoteOutcome {
-    /// What the other members pass to [`NodeDir::vote`].
+    /// What the other members pass to [`NodeDir::draft_vote`].
     pub id: String,
+    /// The height of the block with the vote. `None` if no further vote was needed.
+    pub height: Option<u64>,
     /// The proposal while it needs more votes. `None` once it is accepted.
     pub open: Option<OpenProposal>,
-    /// The ID of the amendment that this member backed before, and no longer does.
-    pub replaced: Option<String>,
 }
 
 impl VoteOutcome {
-    /// Whether members with more than two thirds of the stake have backed the amendment.
+    /// Whether more than two thirds of the votes have backed the amendment.
     pub fn is_accepted(&self) -> bool {
         self.open.is_none()
     }
-}
-
-/// Progress of [`NodeDir::propose`] and [`NodeDir::vote`].
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum VoteEvent<'a> {
-    /// A proposed dataset is being prepared or downloaded.
-    Dataset(DatasetEvent<'a>),
-    /// The amendment is valid, and the member is about to sign its vote.
-    Voting {
-        /// The amendment's ID.
-        id: &'a str,
-        /// What it would change, one line each.
-        changes: &'a [String],
-    },
-    /// The vote is in the block with this height.
-    Committed(u64),
 }
 
 /// What [`NodeDir::withdraw_vote`] has undone.
@@ -90,262 +65,263 @@ pub enum Withdrawal {
     Download,
 }
 
-/// Governance. The node must be running, except for [`Self::agenda`]. A member backs one amendment
-/// at a time, and accepting one clears all votes.
+/// Governance. A validator backs up to eight amendments, each until it is accepted, invalid or
+/// withdrawn. A member without votes can only ask to leave.
 impl NodeDir {
-    /// Proposes an amendment, and casts this member's vote for it. Blocks until the vote is
-    /// committed. `stop` ends the wait for a dataset's download.
+    /// Drafts this member's vote for a new amendment. `observer` sees the preparation of a
+    /// dataset, and `stop` ends the wait for the download of one.
     ///
     /// # Errors
     /// [`Error::InvalidSettings`] for a setting that cannot be amended;
-    /// [`FederationError::CannotAmend`] if the ledger's rules forbid the amendment;
-    /// [`FederationError::Node`] if the node is not running, or commits no block for two minutes.
-    pub fn propose(
+    /// [`FederationError::CannotAmend`] if the ledger's rules forbid the amendment or this vote;
+    /// [`FederationError::UnknownRules`] for rules that this program does not implement.
+    pub fn draft_proposal(
         &self,
         changes: &Changes,
         stop: &StopSignal,
-        observer: impl Fn(VoteEvent<'_>) + Sync,
-    ) -> Result<VoteOutcome, Error> {
+        observer: impl Fn(DatasetEvent<'_>) + Sync,
+    ) -> Result<Ballot, Error> {
         node::access::deny_writes_by_others();
-        let mut voter = Voter::open(self)?;
-        let mut amendment = voter.resolve(changes)?;
+        let mut view = LedgerView::open(self)?;
+        let mut amendment = changes.resolve(&view)?;
         if let Some((text, weight)) = &changes.data {
-            let report = |event: DatasetEvent<'_>| observer(VoteEvent::Dataset(event));
-            let files = MixtureFiles { dir: self, stop, observer: &report };
-            let contributor = voter.first_key(self.signing_key()?.public_key());
-            let before = voter.ledger.sources().to_vec();
-            let sources = files.with_text(&before, text, *weight, contributor)?;
-            amendment.training.sources = Some(sources);
+            let files = MixtureFiles { dir: self, stop, observer: &observer };
+            let before = view.ledger.sources().to_vec();
+            amendment.sources = Some(files.with_text(&before, text, *weight, view.own_seat()?)?);
             // The preparation can take hours.
-            voter = Voter::open(self)?;
-            if voter.ledger.sources() != before {
+            view = LedgerView::open(self)?;
+            if view.ledger.sources() != before {
                 return Err(FederationError::Superseded.into());
             }
         }
-        // The ledger would take this for a withdrawal.
-        if amendment == Amendment::default() {
-            return Err(Error::invalid("changes", "the proposal changes nothing"));
-        }
-        voter.back(&amendment, &observer)
+        Ballot::draft(&view, amendment)
     }
 
-    /// Backs the proposal with this ID. If it adds a dataset, the node first downloads and verifies
-    /// that; `stop` ends the wait. Succeeds without a vote if it is the last accepted amendment.
+    /// Drafts a vote for the open proposal with this ID, or for one that was accepted recently. If
+    /// it adds a dataset, the node first downloads and verifies that; `stop` ends the wait.
     ///
     /// # Errors
     /// [`FederationError::UnknownProposal`], [`FederationError::UnusableDataset`], and those of
-    /// [`Self::propose`].
-    pub fn vote(
+    /// [`Self::draft_proposal`].
+    pub fn draft_vote(
         &self,
         id: &str,
         stop: &StopSignal,
-        observer: impl Fn(VoteEvent<'_>) + Sync,
-    ) -> Result<VoteOutcome, Error> {
+        observer: impl Fn(DatasetEvent<'_>) + Sync,
+    ) -> Result<Ballot, Error> {
         node::access::deny_writes_by_others();
-        let mut voter = Voter::open(self)?;
+        let mut view = LedgerView::open(self)?;
         // The proposer's node may have committed its block a moment before this one.
         let deadline = Instant::now() + PROPOSAL_DELAY;
-        while voter.find(id).is_none() && !voter.has_accepted(id) && Instant::now() < deadline {
+        while view.find(id).is_none() && !view.has_accepted(id, 1) && Instant::now() < deadline {
             sleep(POLL_PERIOD);
-            voter = Voter::open(self)?;
+            view = LedgerView::open(self)?;
         }
-        if let Some(sources) = voter.find(id).and_then(|it| it.training.sources.as_deref()) {
-            let report = |event: DatasetEvent<'_>| observer(VoteEvent::Dataset(event));
-            MixtureFiles { dir: self, stop, observer: &report }.fetch_all(sources)?;
+        if let Some(sources) = view.find(id).and_then(|it| it.amendment.sources.as_deref()) {
+            MixtureFiles { dir: self, stop, observer: &observer }.fetch_all(sources)?;
             // The others may have decided during the download.
-            voter = Voter::open(self)?;
+            view = LedgerView::open(self)?;
         }
-        if let Some(amendment) = voter.find(id) {
-            return voter.back(amendment, &observer);
+        match view.find(id) {
+            Some(proposal) => Ballot::draft(&view, proposal.amendment.clone()),
+            None if view.has_accepted(id, usize::MAX) => Ok(Ballot::blank(&view, id.to_owned())),
+            None => Err(FederationError::UnknownProposal(id.to_owned()).into()),
         }
-        if voter.has_accepted(id) {
-            return Ok(VoteOutcome { id: id.to_owned(), open: None, replaced: None });
-        }
-        Err(FederationError::UnknownProposal(id.to_owned()).into())
     }
 
-    /// Withdraws this member's vote, and ends the download of a proposed dataset.
+    /// Drafts this member's request to leave, which cannot be withdrawn. The validators' nodes back
+    /// it without their operators. The member's deposit is paid out once no audit involves it.
     ///
     /// # Errors
-    /// [`FederationError::Node`] if there is neither, or the node is not running.
-    pub fn withdraw_vote(&self) -> Result<Withdrawal, Error> {
+    /// [`FederationError::CannotAmend`] if it is the only validator, or was removed already.
+    pub fn draft_leave(&self) -> Result<Ballot, Error> {
+        let view = LedgerView::open(self)?;
+        Ballot::draft(&view, Amendment::removal(view.own_seat()?))
+    }
+
+    /// Withdraws this member's vote for the proposal with this ID, and ends the downloads of
+    /// datasets that no other proposal names. Blocks until the withdrawal is committed.
+    ///
+    /// # Errors
+    /// [`FederationError::NotBacked`] if there is neither a vote nor a download;
+    /// [`FederationError::BackedByPolicy`]; [`FederationError::Node`] if the node is not running.
+    pub fn withdraw_vote(&self, id: &str) -> Result<Withdrawal, Error> {
         node::access::deny_writes_by_others();
-        let voter = Voter::open(self)?;
-        let history = node_history(self.path());
-        let requested = history.requested_bundles()?;
-        for bundle in &requested {
-            history.end_request(*bundle)?;
+        let view = LedgerView::open(self)?;
+        let seat = view.own_seat()?;
+        let has_ended_download = end_downloads(&view, id)?;
+        let amendment = match view.find(id) {
+            Some(proposal) if proposal.backers.contains(&seat) => &proposal.amendment,
+            _ if has_ended_download => return Ok(Withdrawal::Download),
+            _ => return Err(FederationError::NotBacked(id.to_owned()).into()),
+        };
+        if Policy::default().wanted(&view.ledger).contains(amendment) {
+            return Err(FederationError::BackedByPolicy.into());
         }
-        if !requested.is_empty() && voter.own_vote()?.is_none() {
-            return Ok(Withdrawal::Download);
-        }
-        Ok(Withdrawal::Vote(voter.submit(&Amendment::default())?))
-    }
-
-    /// Proposes a new version of the ledger's rules. It is scheduled once members with more than
-    /// two thirds of the stake propose the same. Returns the height of the proposal's block.
-    ///
-    /// # Errors
-    /// [`FederationError::Node`] if the ledger refuses it, or the node is not running.
-    pub fn propose_upgrade(&self, upgrade: RulesUpgrade) -> Result<u64, Error> {
-        self.submit(&self.signing_key()?, |height| Payload::Upgrade { upgrade, height })
-    }
-
-    /// The open proposals, the current settings and the restore points.
-    ///
-    /// # Errors
-    /// If the node has never run.
-    pub fn agenda(&self) -> Result<Agenda, Error> {
-        Ok(Voter::open(self)?.agenda())
+        let payload = |height| Payload::Back {
+            amendment: Box::new(amendment.clone()),
+            is_backed: false,
+            height,
+        };
+        Ok(Withdrawal::Vote(self.submit(&self.signing_key()?, payload)?))
     }
 }
 
-/// A member's view of its federation after one block.
-struct Voter<'a> {
-    dir: &'a NodeDir,
-    genesis: Genesis,
-    ledger: Ledger,
-    names: Names,
-}
-
-impl<'a> Voter<'a> {
-    fn open(dir: &'a NodeDir) -> Result<Self, Error> {
-        let genesis = dir.genesis()?;
-        let names = Names::read(dir.path()).with_genesis(&genesis);
-        Ok(Self { dir, genesis, ledger: dir.ledger()?, names })
+impl Ballot {
+    /// Whether the amendment would make the federation's fault tolerance worse.
+    pub fn lowers_tolerance(&self) -> bool {
+        self.tolerance.as_ref().is_some_and(|change| change.is_worse)
     }
 
-    /// The amendment for all of `changes` but the data.
-    fn resolve(&self, changes: &Changes) -> Result<Amendment, Error> {
-        let member = |name: &String| Ok::<_, Error>(self.first_key(self.names.find(name)?));
-        let mut amendment = Amendment::default();
-        for setting in &changes.settings {
-            add_setting(&mut amendment, setting, self.ledger.rules())?;
+    /// Signs the vote, and blocks until it is committed. Succeeds without a vote if the member
+    /// backs the amendment already, or the others have accepted it.
+    ///
+    /// # Errors
+    /// [`FederationError::Superseded`] if another amendment has changed what this one would do;
+    /// [`FederationError::Node`] if the node is not running, or commits no block for two minutes.
+    pub fn cast(self) -> Result<VoteOutcome, Error> {
+        node::access::deny_writes_by_others();
+        let Some(amendment) = &self.amendment else {
+            return Ok(VoteOutcome { id: self.id, height: None, open: None });
+        };
+        // A member has one `Back` per block, and the node's policy may take it.
+        retry_while_busy(|| self.try_cast(amendment))
+    }
+
+    /// Returns `None` if the vote must be signed again for a later block.
+    fn try_cast(&self, amendment: &Amendment) -> Result<Option<VoteOutcome>, Error> {
+        let view = LedgerView::open(&self.dir)?;
+        if let Some(outcome) = self.outcome(&view, None) {
+            return Ok(Some(outcome));
         }
-        for (name, Amount(stake)) in &changes.stakes {
-            amendment.stakes.push(Member { id: member(name)?, stake: *stake });
+        self.check_unchanged(&view, amendment)?;
+        let payload = backing(&view, amendment);
+        let federation = view.ledger.rules().federation;
+        let vote = Transaction::new(&self.dir.signing_key()?, federation, payload);
+        let height = match node::submit_transaction(self.dir.path(), &vote) {
+            Ok(Some(height)) => height,
+            Ok(None) => return Ok(None),
+            // The node's policy, or the other validators, may have been faster.
+            Err(error @ node::Error::Refused { .. }) => {
+                let outcome = self.outcome(&LedgerView::open(&self.dir)?, None);
+                return Ok(Some(outcome.ok_or(error)?));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let outcome = self.outcome(&LedgerView::open(&self.dir)?, Some(height));
+        Ok(Some(outcome.ok_or(FederationError::Superseded)?))
+    }
+
+    /// The outcome, if the amendment has been accepted since the draft, or this member backs it.
+    fn outcome(&self, view: &LedgerView<'_>, height: Option<u64>) -> Option<VoteOutcome> {
+        let id = self.id.clone();
+        let amendments_since = view.ledger.epoch().number.saturating_sub(self.epoch);
+        if view.has_accepted(&id, amendments_since as usize) {
+            return Some(VoteOutcome { id, height, open: None });
         }
-        amendment.stakes.sort_by_key(|member| member.id);
-        amendment.remove = changes.remove.as_ref().map(member).transpose()?;
-        amendment.reinstate = changes.reinstate.as_ref().map(member).transpose()?;
-        if let Some((name, auditors)) = &changes.private_member {
-            let auditors = auditors.iter().map(member).collect::<Result<_, _>>()?;
-            amendment.private_member = Some((member(name)?, auditors));
+        let seat = view.own_seat().ok()?;
+        let proposal = view.find(&id).filter(|proposal| proposal.backers.contains(&seat))?;
+        Some(VoteOutcome { id, height, open: Some(view.summarize(proposal)) })
+    }
+
+    /// Checks that no amendment since the draft has made this one more harmful than it was shown.
+    fn check_unchanged(&self, view: &LedgerView<'_>, amendment: &Amendment) -> Result<(), Error> {
+        if view.ledger.epoch().number == self.epoch {
+            return Ok(());
         }
-        amendment.rollback = changes.rollback.map(|round| self.restore_point(round)).transpose()?;
-        Ok(amendment)
-    }
-
-    /// How an amendment names the member with this node key.
-    fn first_key(&self, id: PeerId) -> PeerId {
-        self.ledger.members().get(&id).map_or(id, |member| member.first_key)
-    }
-
-    fn find(&self, id: &str) -> Option<&Amendment> {
-        let mut amendments = self.ledger.proposals().into_iter().map(|it| it.amendment);
-        amendments.find(|amendment| amendment.short_id() == id)
-    }
-
-    fn has_accepted(&self, id: &str) -> bool {
-        self.ledger.last_amendment().is_some_and(|last| last.short_id() == id)
-    }
-
-    fn own_vote(&self) -> Result<Option<&Amendment>, Error> {
-        let own = self.ledger.members().get(&self.dir.signing_key()?.public_key());
-        Ok(own.and_then(|member| member.proposes.as_deref()))
-    }
-
-    /// The newest restore point at or before `round` whose file this node can serve.
-    fn restore_point(&self, round: u64) -> Result<u64, FederationError> {
-        let points = self.stored_restore_points();
-        let found = points.iter().copied().rfind(|point| *point <= round);
-        found.ok_or(FederationError::NoRestorePoint { round, oldest: points.first().copied() })
-    }
-
-    fn stored_restore_points(&self) -> Vec<u64> {
-        let history = node_history(self.dir.path());
-        let points = self.ledger.restore_points().keys().copied();
-        points.filter(|point| history.snapshot_path(*point).exists()).collect()
-    }
-
-    /// Checks an amendment, and votes for it.
-    fn back(
-        &self,
-        amendment: &Amendment,
-        observer: &dyn Fn(VoteEvent<'_>),
-    ) -> Result<VoteOutcome, Error> {
-        self.ledger.examine_amendment(amendment).map_err(FederationError::CannotAmend)?;
-        // The ledger does not know the aggregation rule, so every voter checks this.
-        let distrusts = amendment.byzantine_fraction.is_some_and(|f| f > ByzantineFraction::ZERO);
-        if distrusts && self.genesis.aggregate.clip == Clip::None {
-            let reason = "must stay 0 with aggregate.clip = \"none\"";
-            return Err(Error::invalid("federation.byzantine_fraction", reason));
-        }
-        let id = amendment.short_id();
-        observer(VoteEvent::Voting { id: &id, changes: &self.describe(amendment) });
-        if amendment.rollback.is_some_and(|it| !self.stored_restore_points().contains(&it)) {
-            tracing::warn!(
-                "this node lacks that snapshot; training waits until a member serves it"
-            );
-        }
-        let earlier = self.own_vote()?;
-        if earlier != Some(amendment) {
-            observer(VoteEvent::Committed(self.submit(amendment)?));
-        }
-        let replaced = earlier.filter(|earlier| *earlier != amendment).map(Amendment::short_id);
-        let after = Self::open(self.dir)?;
-        let open = after.open_proposals().into_iter().find(|proposal| proposal.id == id);
-        if open.is_none() && !after.has_accepted(&id) {
+        let tolerance = view.tolerance_change(amendment)?;
+        let is_riskier = tolerance != self.tolerance && tolerance.is_some_and(|it| it.is_worse);
+        let undoes_mixture = amendment.sources.is_some() && view.ledger.sources() != self.sources;
+        if is_riskier || undoes_mixture {
             return Err(FederationError::Superseded.into());
         }
-        Ok(VoteOutcome { id, open, replaced })
+        Ok(())
     }
 
-    fn submit(&self, amendment: &Amendment) -> Result<u64, Error> {
-        let payload = |height| Payload::Propose { amendment: Box::new(amendment.clone()), height };
-        self.dir.submit(&self.dir.signing_key()?, payload)
+    fn draft(view: &LedgerView<'_>, amendment: Amendment) -> Result<Self, Error> {
+        let tolerance = view.tolerance_change(&amendment)?;
+        check_supported(view, &amendment)?;
+        check_may_back(view, view.own_seat()?, &amendment)?;
+        warn_of_stalls(view, &amendment);
+        Ok(Self {
+            changes: view.describe(&amendment),
+            tolerance,
+            amendment: Some(amendment.clone()),
+            ..Self::blank(view, amendment.short_id())
+        })
     }
 
-    fn describe(&self, amendment: &Amendment) -> Vec<String> {
-        // Members choose their names, so a name alone could be another's.
-        let name = |id: &PeerId| format!("{} (key {:.16})", self.names.name(id), id.to_string());
-        amendment.describe(&self.ledger, &name)
-    }
-
-    fn open_proposals(&self) -> Vec<OpenProposal> {
-        let summarize = |proposal: &Proposal<'_>| OpenProposal {
-            id: proposal.amendment.short_id(),
-            changes: self.describe(proposal.amendment),
-            backers: proposal.backers.iter().map(|id| self.names.name(id)).collect(),
-            stake_share: proposal.stake as f64 / self.ledger.all_stake() as f64,
-        };
-        self.ledger.proposals().iter().map(summarize).collect()
-    }
-
-    fn agenda(&self) -> Agenda {
-        let ledger = &self.ledger;
-        let rules = ledger.next_rules();
-        let current = Amendment {
-            byzantine_fraction: Some(ledger.byzantine_fraction()),
-            training: TrainingChanges {
-                lr: rules.lr.or(Some(LearningRate::new(self.genesis.optim.lr))),
-                total_batches: Some(rules.total_batches),
-                inner_steps: Some(rules.inner_steps),
-                audit_percent: Some(rules.audit_percent),
-                sources: Some(ledger.sources().to_vec()),
-            },
-            ..Amendment::default()
-        };
-        let members = ledger.members().iter();
-        let upgrades = members.filter_map(|(id, it)| Some((self.names.name(id), it.upgrade?)));
-        Agenda {
-            round: ledger.open_round(),
-            settings: current.describe(ledger, &|id| self.names.name(id)),
-            restore_points: self.stored_restore_points(),
-            proposals: self.open_proposals(),
-            upgrades: upgrades.collect(),
+    /// A ballot that casts no vote.
+    fn blank(view: &LedgerView<'_>, id: String) -> Self {
+        Self {
+            id,
+            changes: Vec::new(),
+            tolerance: None,
+            dir: view.dir.clone(),
+            amendment: None,
+            epoch: view.ledger.epoch().number,
+            sources: view.ledger.sources().to_vec(),
         }
     }
+}
+
+fn backing(view: &LedgerView<'_>, amendment: &Amendment) -> Payload {
+    let amendment = Box::new(amendment.clone());
+    Payload::Back { amendment, is_backed: true, height: view.ledger.next_height() }
+}
+
+/// Checks what the ledger cannot know: this program's version, and the aggregation rule.
+fn check_supported(view: &LedgerView<'_>, amendment: &Amendment) -> Result<(), Error> {
+    if let Some(version) = amendment.version.filter(|version| *version > RULES_VERSION) {
+        return Err(FederationError::UnknownRules(version).into());
+    }
+    let distrusts = amendment.byzantine_fraction.is_some_and(|f| f > ByzantineFraction::ZERO);
+    if distrusts && view.genesis.aggregate.clip == Clip::None {
+        let reason = "must stay 0 with aggregate.clip = \"none\"";
+        return Err(Error::invalid("federation.byzantine_fraction", reason));
+    }
+    Ok(())
+}
+
+/// Checks that the ledger would accept the member's vote, before its operator is asked anything.
+fn check_may_back(view: &LedgerView<'_>, seat: Seat, amendment: &Amendment) -> Result<(), Error> {
+    if view.ledger.proposals().is_backed_by(amendment, seat) {
+        return Ok(());
+    }
+    let key = view.dir.signing_key()?.public_key();
+    let examined = view.ledger.examine(&key, &backing(view, amendment));
+    Ok(examined.map_err(FederationError::CannotAmend)?)
+}
+
+/// Warns if a valid amendment would keep members from training.
+fn warn_of_stalls(view: &LedgerView<'_>, amendment: &Amendment) {
+    if amendment.rollback.is_some_and(|round| !view.stored_restore_points().contains(&round)) {
+        tracing::warn!("this node lacks that snapshot; training waits until a member serves it");
+    }
+    let Ok(next) = view.ledger.epoch_after(amendment) else { return };
+    for member in next.members.iter().filter(|it| it.is_trainer() && !next.is_auditable(it)) {
+        tracing::warn!(
+            "the updates of {} would be refused, because no other trainer replays {}; grant that \
+             to one with --replays",
+            view.names.name(&member.key),
+            member.grant.arithmetic.name()
+        );
+    }
+}
+
+/// Ends the downloads that only the proposal `id` needs, or none. Returns whether there were any.
+fn end_downloads(view: &LedgerView<'_>, id: &str) -> Result<bool, Error> {
+    let amendments = view.ledger.proposals().iter().map(|proposal| &proposal.amendment);
+    let others = amendments.filter(|amendment| amendment.short_id() != id);
+    let sources = others.flat_map(|amendment| amendment.sources.iter().flatten());
+    let needed = Vec::from_iter(sources.map(|source| source.bundle));
+    let history = node_history(view.dir.path());
+    let mut requested = history.requested_bundles()?;
+    requested.retain(|bundle| !needed.contains(bundle));
+    for bundle in &requested {
+        history.end_request(*bundle)?;
+    }
+    Ok(!requested.is_empty())
 }
 
 /// How long a vote waits for an unknown proposal to reach this node.

@@ -30,7 +30,7 @@ mod trainer;
 pub use begun_rounds::BegunRounds;
 pub(crate) use behavior::OutgoingUpdate;
 pub use behavior::{Behavior, Bluff, Honest};
-pub use byzantine::{Byzantine, MemberAttack};
+pub use byzantine::{Byzantine, MemberAttack, TrainingAttack};
 pub use disputes::MoveOutcome;
 pub use engine::{EngineSetup, SpanEngine};
 pub use error::Error;

@@ -9,7 +9,7 @@ use neuroshard_base::files::ScratchDir;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node;
 use neuroshard_node::node::ChainFile;
-use neuroshard_protocol::{Amount, Block, LedgerEvent, Payload};
+use neuroshard_protocol::{Amount, Block, Ledger, LedgerEvent, Payload, Recipient};
 use serde_json::json;
 
 use super::Names;
@@ -93,7 +93,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     }
     while let Some((block, _)) = chain.next_block()? {
         let (next, events) = ledger.apply(&block)?;
-        for entry in entries(&block, &events) {
+        for entry in entries(&ledger, &block, &events) {
             if only.is_none_or(|id| [entry.from, entry.to, entry.owner].contains(&Some(id))) {
                 is_empty = false;
                 match args.json {
@@ -110,51 +110,54 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     Ok(CommandStatus::Done)
 }
 
-fn entries(block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
-    let height = block.height;
-    let said = block.transactions.iter().filter_map(|transaction| {
-        let signer = transaction.member();
-        let (from, to, amount, what) = match &transaction.payload {
-            Payload::Transfer { to, amount, .. } => (signer, *to, amount, "transfer"),
-            Payload::Stake { member, amount, .. } => (signer, *member, amount, "into its deposit"),
-            Payload::Unstake { member, amount, .. } => {
-                (*member, signer, amount, "out of its deposit, unbonding")
+/// The payments of a block. `ledger` is the state before it.
+fn entries(ledger: &Ledger, block: &Block, events: &[LedgerEvent]) -> Vec<Entry> {
+    let entry = |from, to, amount, what: &str| Entry {
+        height: block.height,
+        from,
+        to,
+        amount,
+        what: what.to_owned(),
+        owner: None,
+    };
+    let mut entries = Vec::new();
+    for transaction in &block.transactions {
+        let Payload::Transfer { to, amount, .. } = transaction.payload else { continue };
+        let payer = Some(transaction.member());
+        entries.push(match to {
+            Recipient::Account(key) => entry(payer, Some(key), amount.0, "transfer"),
+            Recipient::Member(seat) => {
+                let member = ledger.members().get(seat).map(|member| member.key);
+                let owner = ledger.deposit(seat).map(|deposit| deposit.owner);
+                Entry { owner, ..entry(payer, member, amount.0, &format!("transfer to {seat}")) }
             }
-            _ => return None,
-        };
-        let from = Some(from);
-        let to = Some(to);
-        Some(Entry { height, from, to, amount: amount.0, what: what.into(), owner: None })
-    });
-    let mut entries: Vec<Entry> = said.collect();
+        });
+    }
     // A member's rewards in one block are merged into one payment.
-    let mut paid: BTreeMap<(PeerId, PeerId), (u64, u64, Vec<String>)> = BTreeMap::new();
+    let mut paid: BTreeMap<PeerId, (u64, Vec<String>)> = BTreeMap::new();
+    let mut debits = Vec::new();
     for event in events {
-        match event {
-            LedgerEvent::Paid { member, owner, reason, amount, staked } => {
-                let (sum, into_stake, reasons) = paid.entry((*member, *owner)).or_default();
+        match *event {
+            LedgerEvent::Paid { member, reason, amount } => {
+                let (sum, reasons) = paid.entry(member).or_default();
                 *sum += amount;
-                *into_stake += staked;
                 reasons.push(reason.words());
             }
-            LedgerEvent::Burnt { member, amount } => entries.push(Entry {
-                height,
-                from: Some(*member),
-                to: None,
-                amount: *amount,
-                what: "burnt".into(),
-                owner: None,
-            }),
+            LedgerEvent::Released { member, owner, amount } => {
+                debits.push(entry(Some(member), Some(owner), amount, "out of its deposit"));
+            }
+            LedgerEvent::Convicted(conviction) => {
+                let what = format!("deposit forfeited: {}", conviction.offence);
+                debits.push(entry(Some(conviction.member), None, conviction.forfeited, &what));
+            }
             _ => {}
         }
     }
-    entries.extend(paid.into_iter().map(|((member, owner), (amount, staked, reasons))| {
-        let mut what = reasons.join(", ");
-        if staked > 0 {
-            what.push_str(&format!("; {} of it into its deposit", Amount(staked)));
-        }
-        Entry { height, from: None, to: Some(member), amount, what, owner: Some(owner) }
-    }));
+    for (member, (amount, reasons)) in paid {
+        let what = format!("into its deposit: {}", reasons.join(", "));
+        entries.push(entry(None, Some(member), amount, &what));
+    }
+    entries.extend(debits);
     entries
 }
 
@@ -222,7 +225,8 @@ pub fn verify(args: &ChainCheckArgs, out: &mut Stdout) -> Result<CommandStatus, 
     ))?;
     if first > 0 {
         out.line(format_args!(
-            "not checked blocks 1 to {first}; a third of the founding stake has signed their result"
+            "not checked blocks 1 to {first}; founders with over a third of the votes have signed \
+             their result"
         ))?;
     }
     out.line(format_args!("ledger      {}", ledger.root()))?;

@@ -1,4 +1,4 @@
-//! `neuroshard ledger`: a federation's balances, stakes and chain.
+//! `neuroshard ledger`: a federation's members, funds and chain.
 
 mod history;
 mod payment;
@@ -16,24 +16,14 @@ use crate::job::federation::{Names, NodeDir};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show the NEURO supply, the reward schedule, each member's funds, and unpaid spans.
+    /// Show the NEURO supply, the rewards, each member's grant and funds, and unsettled spans.
     Show(show::Args),
     /// Print the balance of a key.
     Balance(show::BalanceArgs),
-    /// Transfer NEURO to another key.
+    /// Transfer NEURO to a member or to an account.
     Transfer(payment::TransferArgs),
-    /// Add NEURO to a member's deposit, which raises the cap on its pay but does not vote.
-    Stake(payment::StakeArgs),
-    /// Withdraw NEURO from a member's deposit, once the spans that it backs are paid.
-    Unstake(payment::StakeArgs),
-    /// Audit a span that the lottery did not assign to this member, against a bond.
-    Draw(spans::DrawArgs),
-    /// Assign a member and its future rewards to an owner key, such as a cold key.
+    /// Assign a member's deposit and its future rewards to an owner key, such as a cold key.
     Owner(payment::OwnerArgs),
-    /// Replace a member's node key after it was lost or stolen.
-    ReplaceKey(payment::KeyArgs),
-    /// Leave the federation. The member's earnings are paid to its owner.
-    Leave(payment::LeaveArgs),
     /// Submit a transaction that was signed offline with --sign.
     Submit(payment::SubmitArgs),
     /// Print an API key that pays a seller for inference from your prepaid balance.
@@ -51,12 +41,7 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
         Command::Show(args) => show::run(args, out),
         Command::Balance(args) => show::balance(args, out),
         Command::Transfer(args) => payment::transfer(args, out),
-        Command::Stake(args) => payment::stake(args, out),
-        Command::Unstake(args) => payment::unstake(args, out),
-        Command::Draw(args) => spans::draw(args, out),
         Command::Owner(args) => payment::set_owner(args, out),
-        Command::ReplaceKey(args) => payment::replace_key(args, out),
-        Command::Leave(args) => payment::leave(args, out),
         Command::Submit(args) => payment::submit(args, out),
         Command::CustomerKey(args) => payment::customer_key(args, out),
         Command::History(args) => history::run(args, out),
@@ -68,6 +53,15 @@ pub fn run(command: &Command, out: &mut Stdout) -> Result<CommandStatus, Failure
 /// Prints that a transaction is in the block with this height.
 pub(super) fn print_committed(height: u64, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("done, in block {height}"))
+}
+
+/// The names that the node in `dir` knows, including those of founders that have left.
+fn read_names(dir: &Path) -> Names {
+    match NodeDir::new(dir).genesis() {
+        Ok(genesis) => Names::read(dir).with_genesis(&genesis),
+        // An offline signer has only a key.
+        Err(_) => Names::read(dir),
+    }
 }
 
 /// The key in a file, or that of the node in `dir`.

@@ -1,15 +1,15 @@
-//! The commands that sign something: transfers, stakes and keys.
+//! The commands that sign something: transfers, owners and API keys.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_node::node;
 use neuroshard_node::serve::federation::CustomerKey;
-use neuroshard_protocol::{Amount, Payload, Transaction};
+use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
 
-use super::{Names, NodeDir, print_committed, signing_key};
+use super::{Names, NodeDir, print_committed, read_names, signing_key};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -36,28 +36,20 @@ pub struct SigningArgs {
 pub struct TransferArgs {
     #[command(flatten)]
     signing: SigningArgs,
-    /// The recipient: a public key, or a member's name.
+    /// The recipient. A member (its name, its key, or seat:N) is paid through its seat: its owner
+    /// gets the funds, and it can credit them as a seller. Any other key is an account. With
+    /// --sign, a member must be given as seat:N.
     #[arg(long, value_name = "KEY")]
     to: String,
+    /// Pay into the account of a member's node key, and not to its seat.
+    #[arg(long)]
+    account: bool,
     /// The amount, in NEURO.
     #[arg(value_name = "AMOUNT")]
     amount: Amount,
     /// Allow a recipient that the ledger does not know yet. This guards against typos.
     #[arg(long)]
     new: bool,
-}
-
-/// Arguments of `ledger stake` and `ledger unstake`.
-#[derive(Debug, clap::Args)]
-pub struct StakeArgs {
-    #[command(flatten)]
-    signing: SigningArgs,
-    /// The amount, in NEURO.
-    #[arg(value_name = "AMOUNT")]
-    amount: Amount,
-    /// The member: the public key of its node, or its name. Default: that of the node in DIR.
-    #[arg(long, value_name = "KEY")]
-    member: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -67,31 +59,12 @@ pub struct OwnerArgs {
     /// The new owner's public key, or its member's name.
     #[arg(value_name = "KEY")]
     owner: String,
-    /// The member: the public key of its node, or its name. Default: that of the node in DIR.
-    #[arg(long, value_name = "KEY")]
+    /// The member: its name, its key, or seat:N, which --sign needs. Default: the node in DIR.
+    #[arg(long, value_name = "MEMBER")]
     member: Option<String>,
-    /// Allow an owner that the ledger does not know yet. A typo loses the member.
+    /// Allow an owner that the ledger does not know yet. A typo loses the member's funds.
     #[arg(long)]
     new: bool,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct KeyArgs {
-    #[command(flatten)]
-    signing: SigningArgs,
-    /// The file with the new secret key: NEW_DIR/key, after `neuroshard node key --dir NEW_DIR`.
-    #[arg(value_name = "FILE")]
-    new_key: PathBuf,
-    /// The member: the public key of its node, or its name. Default: that of the node in DIR.
-    #[arg(long, value_name = "KEY")]
-    member: Option<String>,
-}
-
-#[derive(Debug, clap::Args)]
-pub struct LeaveArgs {
-    /// The directory of a running node.
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
@@ -118,6 +91,9 @@ pub struct SubmitArgs {
     /// Allow a recipient or owner that the ledger does not know yet.
     #[arg(long)]
     new: bool,
+    /// Allow a transfer into the account of a member's node key, and not to its seat.
+    #[arg(long)]
+    account: bool,
 }
 
 impl SigningArgs {
@@ -129,7 +105,8 @@ impl SigningArgs {
     ) -> Result<CommandStatus, Failure> {
         let key = signing_key(&self.dir, self.key.as_ref())?;
         let (Some(file), Some(at)) = (&self.sign, &self.at) else {
-            return sign_and_submit(&self.dir, &key, payload, out);
+            print_committed(NodeDir::new(&self.dir).submit(&key, payload)?, out)?;
+            return Ok(CommandStatus::Done);
         };
         let (federation, height) = parse_at(at)?;
         let transaction = Transaction::new(&key, federation, payload(height));
@@ -144,29 +121,67 @@ impl SigningArgs {
         Ok(CommandStatus::Done)
     }
 
-    fn member(&self, member: Option<&String>) -> Result<PeerId, Failure> {
-        match member {
-            Some(text) => Ok(Names::read(&self.dir).find(text)?),
-            None if self.sign.is_some() => Err("--sign needs --member with the node's key".into()),
-            None => Ok(signing_key(&self.dir, None)?.public_key()),
-        }
+    /// The node's ledger, unless the transaction is signed offline.
+    fn ledger(&self) -> Result<Option<Ledger>, Failure> {
+        Ok(self.sign.is_none().then(|| node::read_ledger(&self.dir)).transpose()?)
     }
 }
 
 pub fn transfer(args: &TransferArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let to = Names::read(&args.signing.dir).find(&args.to)?;
-    if args.signing.sign.is_none() && !args.new {
-        check_known(&args.signing.dir, to)?;
+    let signing = &args.signing;
+    let payer = signing_key(&signing.dir, signing.key.as_ref())?.public_key();
+    let ledger = signing.ledger()?;
+    let to = args.recipient(ledger.as_ref())?;
+    check_not_payer(ledger.as_ref(), payer, to)?;
+    if let (Some(ledger), Recipient::Account(key), false) = (&ledger, to, args.new) {
+        check_known(ledger, key)?;
     }
     let amount = args.amount;
-    args.signing.send(|height| Payload::Transfer { to, amount, height }, out)
+    signing.send(|height| Payload::Transfer { to, amount, height }, out)
+}
+
+impl TransferArgs {
+    fn recipient(&self, ledger: Option<&Ledger>) -> Result<Recipient, Failure> {
+        let names = read_names(&self.signing.dir);
+        if self.account {
+            return Ok(Recipient::Account(names.find(&self.to)?));
+        }
+        match self.to.parse() {
+            Ok(key) if ledger.is_none_or(|it| !it.members().contains_key(&key)) => {
+                Ok(Recipient::Account(key))
+            }
+            _ => Ok(Recipient::Member(find_seat(&names, ledger, &self.to)?)),
+        }
+    }
+}
+
+/// The seat of a member. Without a ledger, only `seat:N` identifies one.
+fn find_seat(names: &Names, ledger: Option<&Ledger>, text: &str) -> Result<Seat, Failure> {
+    match ledger {
+        Some(ledger) => Ok(names.member(ledger, text)?.seat),
+        None => Ok(Names::parse_seat(text).ok_or(OFFLINE_MEMBER)?),
+    }
+}
+
+/// Refuses a transfer that would only burn its fee.
+fn check_not_payer(ledger: Option<&Ledger>, payer: PeerId, to: Recipient) -> Result<(), Failure> {
+    let account = match to {
+        Recipient::Account(key) => Some(key),
+        Recipient::Member(seat) => ledger.and_then(|it| it.deposit(seat)).map(|it| it.owner),
+    };
+    if account == Some(payer) {
+        return Err("the payer's own account would receive this; name another recipient".into());
+    }
+    Ok(())
 }
 
 /// Checks that the ledger knows a recipient.
-fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
-    let ledger = node::read_ledger(dir)?;
-    let owns = ledger.members().iter().any(|(id, member)| *id == key || member.owner == key);
-    if owns || ledger.account(&key).is_some() {
+fn check_known(ledger: &Ledger, key: PeerId) -> Result<(), Failure> {
+    let mut deposits = ledger.members().iter().filter_map(|member| ledger.deposit(member.seat));
+    let is_known = ledger.members().contains_key(&key)
+        || ledger.accounts().get(&key).is_some()
+        || deposits.any(|deposit| deposit.owner == key);
+    if is_known {
         return Ok(());
     }
     Err(format!(
@@ -176,47 +191,20 @@ fn check_known(dir: &Path, key: PeerId) -> Result<(), Failure> {
     .into())
 }
 
-pub fn stake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let member = args.signing.member(args.member.as_ref())?;
-    let amount = args.amount;
-    args.signing.send(|height| Payload::Stake { member, amount, height }, out)
-}
-
-pub fn unstake(args: &StakeArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let member = args.signing.member(args.member.as_ref())?;
-    let amount = args.amount;
-    args.signing.send(|height| Payload::Unstake { member, amount, height }, out)
-}
-
 pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let owner = Names::read(&args.signing.dir).find(&args.owner)?;
-    if args.signing.sign.is_none() && !args.new {
-        check_known(&args.signing.dir, owner)?;
-    }
-    let member = args.signing.member(args.member.as_ref())?;
-    args.signing.send(|height| Payload::SetOwner { member, owner, height }, out)
-}
-
-pub fn replace_key(args: &KeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let signing = &args.signing;
-    let key = SigningKey::load(&args.new_key)?;
-    let owner = signing_key(&signing.dir, signing.key.as_ref())?.public_key();
-    let member = signing.member(args.member.as_ref())?;
-    let federation = match &signing.at {
-        Some(at) => parse_at(at)?.0,
-        None => node::read_ledger(&signing.dir)?.rules().federation,
+    let names = read_names(&signing.dir);
+    let owner = names.find(&args.owner)?;
+    let ledger = signing.ledger()?;
+    if let Some(ledger) = ledger.as_ref().filter(|_| !args.new) {
+        check_known(ledger, owner)?;
+    }
+    let member = match &args.member {
+        Some(member) => member.clone(),
+        None => signing_key(&signing.dir, None)?.public_key().to_string(),
     };
-    signing.send(|height| Payload::replace_key(owner, member, &key, federation, height), out)
-}
-
-pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let key = signing_key(&args.dir, None)?;
-    sign_and_submit(&args.dir, &key, |height| Payload::Leave { height }, out)?;
-    out.line(
-        "this member has left; keep its node running until it stops by itself, so that its last \
-         spans can be audited. Then its earnings are paid to its owner",
-    )?;
-    Ok(CommandStatus::Done)
+    let seat = find_seat(&names, ledger.as_ref(), &member)?;
+    signing.send(|height| Payload::SetOwner { seat, owner, height }, out)
 }
 
 pub fn customer_key(args: &CustomerKeyArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
@@ -233,13 +221,7 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     let transaction = bytes.strip_prefix(MAGIC).and_then(|bytes| borsh::from_slice(bytes).ok());
     let transaction: Transaction = transaction
         .ok_or_else(|| format!("{shown} is not a transaction signed by `neuroshard ledger`"))?;
-    // The offline signer could not check this.
-    if let Payload::Transfer { to: key, .. } | Payload::SetOwner { owner: key, .. } =
-        transaction.payload
-        && !args.new
-    {
-        check_known(&args.dir, key)?;
-    }
+    args.check(&transaction)?;
     let height = node::submit_transaction(&args.dir, &transaction)?.ok_or_else(|| {
         format!(
             "{shown} is no longer valid: it is in a block already, or another payment with the \
@@ -250,15 +232,33 @@ pub fn submit(args: &SubmitArgs, out: &mut Stdout) -> Result<CommandStatus, Fail
     Ok(CommandStatus::Done)
 }
 
-/// Signs `payload(next height)`, and waits until it is committed.
-pub fn sign_and_submit(
-    dir: &Path,
-    key: &SigningKey,
-    payload: impl Fn(u64) -> Payload,
-    out: &mut Stdout,
-) -> Result<CommandStatus, Failure> {
-    print_committed(NodeDir::new(dir).submit(key, payload)?, out)?;
-    Ok(CommandStatus::Done)
+impl SubmitArgs {
+    /// Checks what the offline signer could not.
+    fn check(&self, transaction: &Transaction) -> Result<(), Failure> {
+        let ledger = node::read_ledger(&self.dir)?;
+        if let Payload::Transfer { to, .. } = transaction.payload {
+            check_not_payer(Some(&ledger), transaction.member(), to)?;
+            if let Recipient::Account(key) = to
+                && let Some(member) = ledger.members().by_key(&key).filter(|_| !self.account)
+            {
+                let seat = member.seat.0;
+                return Err(format!(
+                    "{key} is a member's key, and a seller would not see this payment; sign again \
+                     with --to seat:{seat}, or add --account"
+                )
+                .into());
+            }
+        }
+        match transaction.payload {
+            Payload::Transfer { to: Recipient::Account(key), .. }
+            | Payload::SetOwner { owner: key, .. }
+                if !self.new =>
+            {
+                check_known(&ledger, key)
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 fn parse_at(text: &str) -> Result<(Hash, u64), Failure> {
@@ -267,4 +267,6 @@ fn parse_at(text: &str) -> Result<(Hash, u64), Failure> {
     parsed.ok_or_else(|| format!("--at {text}: copy it from `neuroshard ledger show`").into())
 }
 
-const MAGIC: &[u8] = b"neuroshard transaction 2\n";
+const OFFLINE_MEMBER: &str =
+    "--sign needs the member as seat:N; `neuroshard ledger show` lists them";
+const MAGIC: &[u8] = b"neuroshard transaction 3\n";

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use neuroshard_node::node::{self, FundsStatus};
-use neuroshard_protocol::{Amount, Ledger, RulesUpgrade};
+use neuroshard_node::node;
+use neuroshard_protocol::{Amount, Conviction, Grant, Ledger, Member};
 use serde_json::json;
 
-use super::{Names, signing_key, spans};
+use super::{Names, read_names, signing_key, spans};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 
@@ -32,116 +32,161 @@ pub struct BalanceArgs {
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let ledger = node::read_ledger(&args.dir)?;
-    let names = Names::read(&args.dir);
+    let names = read_names(&args.dir);
     if args.json {
         out.json(&as_json(&ledger, &names))?;
         return Ok(CommandStatus::Done);
     }
     let supply = ledger.supply();
-    let economy = ledger.economy();
+    let economy = ledger.epoch().economy;
     out.line(format_args!("block       {}", ledger.height()))?;
     out.line(format_args!("to sign elsewhere: --at {}", at(&ledger)))?;
-    out.line(format_args!(
-        "rules       version {}{}",
-        ledger.rules_version(),
-        next_rules(&ledger)
-    ))?;
+    out.line(format_args!("epoch       {}", ledger.epoch().number))?;
+    let remedy = match ledger.check_version() {
+        Ok(()) => "",
+        Err(_) => "; this program does not implement it: upgrade",
+    };
+    out.line(format_args!("rules       version {}{remedy}", ledger.epoch().version))?;
     out.line("\nNEURO")?;
     for (what, atoms) in [
         ("minted", supply.minted),
         ("liquid", supply.liquid),
-        ("staked", supply.staked),
-        ("in escrow", supply.escrowed),
+        ("in deposits", supply.deposited),
         ("burnt", supply.burnt),
     ] {
         out.line(format_args!("  {what:12} {:>20}", Amount(atoms)))?;
     }
     out.line("\nrewards and fees")?;
-    out.line(format_args!("  round reward, for one batch per step     {}", economy.round_pay))?;
-    out.line(format_args!("  snapshot reward, per round and stake     {}", economy.vote_pay))?;
-    out.line(format_args!("  bandwidth price between members, per GiB {}", economy.data_price))?;
-    out.line(format_args!("  transfer fee, which is burnt             {}", economy.transfer_fee))?;
-    out.line(format_args!(
-        "  bounty for proving fraud                 {}% of the slashed earnings",
-        economy.reward_percent
-    ))?;
-    print_funds(&ledger, &names, out)?;
+    out.line(format_args!("  round reward, for one batch per step      {}", economy.round_pay))?;
+    out.line(format_args!("  uptime reward per round, shared by votes  {}", economy.uptime_pay))?;
+    let percent = economy.dataset_percent;
+    out.line(format_args!("  dataset reward, of the round reward       {percent}%"))?;
+    out.line(format_args!("  transfer fee, which is burnt              {}", economy.transfer_fee))?;
+    print_members(&ledger, &names, out)?;
+    print_accounts(&ledger, &names, out)?;
+    print_slashings(&ledger, &names, out)?;
     spans::print(&ledger, &names, out)?;
     Ok(CommandStatus::Done)
 }
 
-fn print_funds(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
+fn print_members(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!(
-        "\n{:16} {:>16} {:>16} {:>16}",
-        "member", "stake", "deposit", "in escrow"
+        "\n{:16} {:>4} {:>5} {:>7} {:>14} {:>14} {:>10}  state",
+        "member", "seat", "votes", "batches", "deposit", "reserve", "audit rate"
     ))?;
-    for id in ledger.members().keys() {
-        let FundsStatus { stake, deposit, escrowed, .. } = FundsStatus::new(ledger, id);
-        out.line(format_args!("{:16} {stake:>16} {deposit:>16} {escrowed:>16}", names.name(id)))?;
+    for member in ledger.members().iter() {
+        let Grant { votes, batches, .. } = member.grant;
+        let funds = ledger.member_funds(member.seat).unwrap_or_default();
+        out.line(format_args!(
+            "{:16} {:>4} {votes:>5} {batches:>7} {:>14} {:>14} {:>9.1}%  {}",
+            names.name(&member.key),
+            member.seat.0,
+            Amount(funds.deposit),
+            Amount(funds.reserve),
+            100.0 * audit_rate(ledger, member),
+            state(ledger, member)
+        ))?;
     }
-    if ledger.accounts().next().is_some() {
+    Ok(())
+}
+
+/// The chance that a member's next span is audited, from 0 to 1.
+fn audit_rate(ledger: &Ledger, member: &Member) -> f64 {
+    if member.is_trainer() { spans::probability(ledger.audit_rate(member)) } else { 0.0 }
+}
+
+fn state(ledger: &Ledger, member: &Member) -> &'static str {
+    if member.is_removed() {
+        "removed"
+    } else if ledger.convictions().is_suspended(member.seat) {
+        "suspended"
+    } else if member.grant.is_private {
+        "private"
+    } else {
+        "active"
+    }
+}
+
+fn print_accounts(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
+    if ledger.accounts().iter().next().is_some() {
         out.line(format_args!("\n{:16} {:>16}", "account", "NEURO"))?;
     }
-    for (id, account) in ledger.accounts() {
+    for (key, account) in ledger.accounts().iter() {
+        out.line(format_args!("{:16} {:>16}", names.name(&key), Amount(account.balance)))?;
+    }
+    Ok(())
+}
+
+fn print_slashings(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
+    let convictions = ledger.convictions().recent();
+    if !convictions.is_empty() {
         out.line(format_args!(
-            "{:16} {:>16}",
-            names.name(&id),
-            Amount(account.balance).to_string()
+            "\n{:16} {:>4} {:>8} {:>14}  reason",
+            "slashed", "seat", "round", "forfeited"
         ))?;
+    }
+    for Conviction { seat, member, round, offence, forfeited, .. } in convictions {
+        let name = names.name(ledger.members().get(*seat).map_or(member, |now| &now.key));
+        let forfeited = Amount(*forfeited);
+        out.line(format_args!("{name:16} {:>4} {round:>8} {forfeited:>14}  {offence}", seat.0))?;
     }
     Ok(())
 }
 
 pub fn balance(args: &BalanceArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let key = match &args.key {
-        Some(text) => Names::read(&args.dir).find(text)?,
+        Some(text) => read_names(&args.dir).find(text)?,
         None => signing_key(&args.dir, None)?.public_key(),
     };
     let ledger = node::read_ledger(&args.dir)?;
-    out.line(Amount(ledger.account(&key).map_or(0, |account| account.balance)))?;
+    out.line(Amount(ledger.accounts().balance(&key)))?;
     Ok(CommandStatus::Done)
-}
-
-fn next_rules(ledger: &Ledger) -> String {
-    let Some(RulesUpgrade { version, block }) = ledger.upgrade() else { return String::new() };
-    let remedy = match ledger.unknown_upgrade() {
-        Some(_) => "; this program does not support it: upgrade before then",
-        None => "",
-    };
-    format!(", and version {version} from block {block} on{remedy}")
 }
 
 /// What an offline signer needs to know.
 fn at(ledger: &Ledger) -> String {
-    format!("{}:{}", ledger.rules().federation, ledger.height() + 1)
+    format!("{}:{}", ledger.rules().federation, ledger.next_height())
 }
 
 fn as_json(ledger: &Ledger, names: &Names) -> serde_json::Value {
     let supply = ledger.supply();
     let amount = |atoms| Amount(atoms).to_string();
-    let members = ledger.members().iter().map(|(id, member)| {
-        let funds = ledger.member_funds(id).unwrap_or_default();
-        json!({
-            "key": id, "name": names.name(id), "owner": member.owner, "stake": amount(funds.stake),
-            "deposit": amount(member.deposit), "escrowed": amount(funds.escrowed),
-            "balance": amount(funds.balance),
-        })
+    let members = ledger.members().iter().map(|member| member_json(ledger, member, names));
+    let accounts = ledger.accounts().iter().map(|(key, account)| {
+        json!({ "key": key, "name": names.name(&key), "balance": amount(account.balance) })
     });
-    let accounts = ledger.accounts().map(|(id, account)| {
-        json!({ "key": id, "name": names.name(&id), "balance": amount(account.balance) })
+    let slashings = ledger.convictions().recent().iter().map(|it| {
+        json!({
+            "seat": it.seat, "key": it.member, "round": it.round, "offence": it.offence,
+            "forfeited": amount(it.forfeited),
+        })
     });
     json!({
         "height": ledger.height(),
         "supply": {
             "minted": amount(supply.minted), "liquid": amount(supply.liquid),
-            "staked": amount(supply.staked), "escrowed": amount(supply.escrowed),
-            "burnt": amount(supply.burnt),
+            "deposited": amount(supply.deposited), "burnt": amount(supply.burnt),
         },
-        "economy": ledger.economy(),
-        "rules_version": ledger.rules_version(),
-        "upgrade": ledger.upgrade().map(|u| json!({ "version": u.version, "block": u.block })),
+        "epoch": ledger.epoch().number,
+        "economy": ledger.epoch().economy,
+        "rules_version": ledger.epoch().version,
         "members": members.collect::<Vec<_>>(),
+        "slashings": slashings.collect::<Vec<_>>(),
         "spans": spans::as_json(ledger, names),
         "accounts": accounts.collect::<Vec<_>>(),
+    })
+}
+
+fn member_json(ledger: &Ledger, member: &Member, names: &Names) -> serde_json::Value {
+    let Member { seat, key, grant, .. } = *member;
+    let funds = ledger.member_funds(seat).unwrap_or_default();
+    json!({
+        "seat": seat, "key": key, "name": names.name(&key), "state": state(ledger, member),
+        "votes": grant.votes, "batches": grant.batches, "private": grant.is_private,
+        "arithmetic": grant.arithmetic.name(), "replays": grant.replays.to_string(),
+        "owner": ledger.deposit(seat).map(|deposit| deposit.owner),
+        "deposit": Amount(funds.deposit), "unsettled": Amount(funds.unsettled),
+        "reserve": Amount(funds.reserve), "balance": Amount(funds.balance),
+        "audit_rate": audit_rate(ledger, member),
     })
 }

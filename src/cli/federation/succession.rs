@@ -1,0 +1,41 @@
+//! What `neuroshard genesis new --continue` tells the founder of a successor.
+
+use crate::cli::Failure;
+use crate::cli::next::command_line;
+use crate::cli::output::Stdout;
+use crate::job::federation::Predecessor;
+
+/// Prints where the successor starts, and what becomes of the old keys and directories.
+pub fn print(predecessor: &Predecessor, out: &mut Stdout) -> Result<(), Failure> {
+    let weights = match predecessor.round() {
+        0 => "its initial weights, because no snapshot was agreed".to_owned(),
+        round => format!("the weights before round {round}"),
+    };
+    out.line(format_args!("continues   federation {}", predecessor.federation()))?;
+    out.line(format_args!(
+        "            with the funds after block {}, and {weights}",
+        predecessor.height()
+    ))?;
+    out.line(KEYS_AND_DIRECTORIES)
+}
+
+/// The amendments that restore the predecessor's mixture through the node in `dir`.
+pub fn mixture_commands(predecessor: &Predecessor, dir: &str) -> Vec<(&'static str, String)> {
+    let mixture = predecessor.mixture();
+    if mixture.len() < 2 {
+        return Vec::new();
+    }
+    let mut commands = Vec::new();
+    for (data, weight) in mixture {
+        let data = data.display().to_string();
+        let weight = weight.to_string();
+        let propose = ["node", "propose", "--dir", dir, "--data", &data, "--weight", &weight];
+        commands.push(("restore the mixture", command_line(propose)));
+    }
+    commands
+}
+
+const KEYS_AND_DIRECTORIES: &str = "\
+keys        stay the same, and own their old funds. Every member stops its old node and trainer, and
+            starts with a new directory, into which --continue copies its key. Your node serves the
+            weights and the dataset. Keep the old directories: they have the old chain and history";

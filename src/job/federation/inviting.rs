@@ -1,0 +1,85 @@
+//! Invites a new member to a running federation.
+
+use neuroshard_base::address::NodeAddress;
+use neuroshard_base::crypto::PeerId;
+use neuroshard_node::node::{self, InvitationTerms};
+use neuroshard_protocol::{ArithmeticId, Grant};
+
+use super::agenda::LedgerView;
+use super::{FederationError, NodeDir, ToleranceChange};
+use crate::job::Error;
+
+/// What an invitation offers: the arguments of `neuroshard node invite`.
+#[derive(Clone, Copy, Debug)]
+pub struct InvitationConfig {
+    /// How many hours it is valid. Default: 48.
+    pub hours: u64,
+    /// The only key that can use it. Default: any, so treat the invitation like a password.
+    pub only_for: Option<PeerId>,
+    /// The invitee's votes. Default: none, so that its absence cannot halt the chain.
+    pub votes: u32,
+    /// The batches that it trains per inner step. Default: 1.
+    pub batches: u16,
+}
+
+impl Default for InvitationConfig {
+    fn default() -> Self {
+        Self { hours: 48, only_for: None, votes: 0, batches: 1 }
+    }
+}
+
+impl InvitationConfig {
+    fn grant(&self, arithmetic: ArithmeticId) -> Grant {
+        Grant { votes: self.votes, batches: self.batches, ..Grant::trainer(arithmetic) }
+    }
+}
+
+/// Only a validator can invite. Its node proposes the admission once the invitee connects.
+impl NodeDir {
+    /// What the invitee's admission would do to the fault tolerance, if it happened now. `None` if
+    /// the invitation is for the key of a member, which then keeps its grant.
+    ///
+    /// # Errors
+    /// [`FederationError::CannotAmend`] if the grant is invalid, or the federation is full;
+    /// [`FederationError::Node`] if the node has never run.
+    pub fn tolerance_after_invitation(
+        &self,
+        config: &InvitationConfig,
+    ) -> Result<Option<ToleranceChange>, Error> {
+        let LedgerView { ledger, names, .. } = LedgerView::open(self)?;
+        let members = ledger.members();
+        // Any key that no member has can stand in for the bearer of an invitation.
+        let is_unused = |key: &PeerId| key.is_valid_key() && !members.contains_key(key);
+        let key = config.only_for.or_else(|| (1..).map(PeerId::from_index).find(is_unused));
+        let Some(invitee) = key.filter(|key| !members.contains_key(key)) else { return Ok(None) };
+        let amendment = ledger.invitation(invitee, config.grant(ledger.rules().arithmetic));
+        let name =
+            |key: &PeerId| if *key == invitee { "the invitee".into() } else { names.name(key) };
+        let change = ToleranceChange::of_amendment(&ledger, &amendment, &name);
+        Ok(change.map_err(|error| FederationError::CannotAmend(error.into()))?)
+    }
+
+    /// Creates a single-use [invitation](super::NodeConfig::invitation). Check
+    /// [`Self::tolerance_after_invitation`] first.
+    ///
+    /// # Errors
+    /// [`FederationError::Node`] if this member has no votes, the grant is empty, or the node has
+    /// never run.
+    pub fn invite(&self, config: &InvitationConfig) -> Result<String, Error> {
+        node::access::deny_writes_by_others();
+        let genesis = self.genesis()?;
+        let key = self.signing_key()?;
+        let grant = config.grant(genesis.arithmetic());
+        let terms = InvitationTerms { hours: config.hours, only_for: config.only_for, grant };
+        let invitation = node::invite(self.path(), &genesis, &key, terms)?;
+        let relays = invitation.relays.iter().flat_map(|relay| &relay.addresses);
+        if invitation.addresses.iter().chain(relays).all(NodeAddress::is_private) {
+            tracing::warn!(
+                "this invitation has only private addresses ({}); for an invitee in another \
+                 network, restart the node with --advertise HOST:PORT and invite again",
+                NodeAddress::list(&invitation.addresses)
+            );
+        }
+        Ok(invitation.to_text(&key))
+    }
+}

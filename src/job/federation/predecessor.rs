@@ -1,0 +1,285 @@
+//! [`Predecessor`]: the federation that a new one continues, usually after a lost quorum.
+
+use std::path::PathBuf;
+
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_diloco::genesis::{Genesis, GenesisMember};
+use neuroshard_diloco::history::{OuterSetup, verify_blob};
+use neuroshard_node::node::MemberList;
+use neuroshard_protocol::{
+    Amount, ArithmeticId, ByzantineFraction, DataSource, Ledger, Member, RestorePoint,
+};
+use neuroshard_train::optim::{self, Schedule};
+
+use super::agenda::LedgerView;
+use super::initial_model::model_files;
+use super::{FederationError, InitialModel, Names, NodeDir, node_history, with_local_data};
+use crate::job::Error;
+
+/// The last agreed state of a federation, as one of its nodes knows it.
+///
+/// A successor starts from the weights of the last agreed snapshot, and has the remaining token
+/// budget. Its settings are the old ones with all amendments, its learning-rate schedule continues
+/// where that snapshot was taken, and a new seed reshuffles the data. Balances and deposits become
+/// its initial balances. The outer momentum starts from zero.
+#[derive(Clone, Debug)]
+pub struct Predecessor {
+    dir: NodeDir,
+    genesis: Genesis,
+    ledger: Ledger,
+    names: Names,
+    /// The last agreed snapshot, and the round before which it was taken.
+    snapshot: Option<(u64, RestorePoint)>,
+}
+
+impl Predecessor {
+    /// Reads the state of the node in `dir`, which may be running.
+    ///
+    /// # Errors
+    /// [`FederationError::NoNode`], or [`FederationError::Node`] if the node has never run.
+    pub fn open(dir: &NodeDir) -> Result<Self, Error> {
+        let LedgerView { genesis, ledger, names, .. } = LedgerView::open(dir)?;
+        let snapshot = ledger.restore_points().last_key_value().map(|(round, it)| (*round, *it));
+        Ok(Self { dir: dir.clone(), genesis, ledger, names, snapshot })
+    }
+
+    /// The directory of its node.
+    pub fn dir(&self) -> &NodeDir {
+        &self.dir
+    }
+
+    /// Its identity.
+    pub fn federation(&self) -> Hash {
+        self.ledger.rules().federation
+    }
+
+    /// The height of the last block that the node knows.
+    pub fn height(&self) -> u64 {
+        self.ledger.height()
+    }
+
+    /// The round before which the last agreed snapshot was taken; 0 for the initial weights.
+    pub fn round(&self) -> u64 {
+        self.snapshot.map_or(0, |(round, _)| round)
+    }
+
+    /// The directories and weights of the datasets in its mixture. A genesis file has only one
+    /// dataset, so the successor's members must propose the others again.
+    pub fn mixture(&self) -> Vec<(PathBuf, u32)> {
+        let history = node_history(self.dir.path());
+        let sources = self.ledger.sources().iter();
+        sources.map(|source| (history.bundle_dir(source.bundle), source.weight)).collect()
+    }
+
+    /// The member with this name or key, with its last grant and its addresses in the genesis file.
+    ///
+    /// # Errors
+    /// [`FederationError::UnknownMember`] or [`FederationError::AmbiguousName`].
+    pub fn member(&self, name: &str) -> Result<GenesisMember, Error> {
+        Ok(self.describe(self.names.member(&self.ledger, name)?))
+    }
+
+    /// The member whose node this is, at the addresses that the node has announced unless the
+    /// genesis file has some.
+    pub(super) fn own_member(&self, key: PeerId) -> Option<GenesisMember> {
+        let mut member = self.describe(self.ledger.members().by_key(&key)?);
+        if member.addresses.is_empty() {
+            let listed = MemberList::read(self.dir.path()).map(|list| list.members);
+            let own = listed.into_iter().flatten().filter(|listed| listed.key == key);
+            member.addresses = own.flat_map(|it| it.addresses).map(|it| it.to_string()).collect();
+        }
+        Some(member)
+    }
+
+    fn describe(&self, member: &Member) -> GenesisMember {
+        let founder = self.genesis.members.get(member.seat.0 as usize);
+        let mut described = GenesisMember {
+            name: self.names.name(&member.key),
+            key: member.key,
+            addresses: founder.map(|founder| founder.addresses.clone()).unwrap_or_default(),
+            ..GenesisMember::default()
+        };
+        self.restore_grant(&mut described);
+        described
+    }
+
+    /// Gives `member` the grant that its key had, if it had one.
+    pub(super) fn restore_grant(&self, member: &mut GenesisMember) {
+        let old = self.ledger.members().by_key(&member.key).filter(|old| !old.is_removed());
+        let Some(Member { grant, .. }) = old else { return };
+        let default = self.ledger.rules().arithmetic;
+        let known = (0..ArithmeticId::COUNT as u8).map(ArithmeticId);
+        let replays = Vec::from_iter(known.filter(|id| grant.replays.contains(*id)));
+        member.votes = grant.votes;
+        member.batches = grant.batches;
+        member.private = grant.is_private;
+        member.arithmetic = (grant.arithmetic != default).then(|| grant.arithmetic.name().into());
+        member.replays =
+            (replays != [default]).then(|| replays.iter().map(|id| id.name().into()).collect());
+    }
+
+    /// Loads the weights of the last agreed snapshot.
+    pub(super) fn model(&self) -> Result<InitialModel, Error> {
+        let history = node_history(self.dir.path());
+        let round = self.round();
+        if let Some((_, point)) = self.snapshot {
+            let missing = |_| FederationError::NoSnapshot { dir: self.dir.path().into(), round };
+            verify_blob(&history.snapshot_path(round), point.snapshot.blob).map_err(missing)?;
+        }
+        let plan = self.genesis.member_plan(self.genesis.arithmetic(), 0)?;
+        let weights = history.load(&OuterSetup::new(&self.genesis, &plan)?, round..round)?;
+        let files = model_files(&self.genesis, &history)?;
+        Ok(InitialModel::from_snapshot(weights, files, self.dataset_dir()?))
+    }
+
+    /// The genesis dataset or, if an amendment has dropped that, the one with the most weight.
+    /// `None` for the synthetic language.
+    fn dataset_dir(&self) -> Result<Option<PathBuf>, Error> {
+        let history = node_history(self.dir.path());
+        let original = self.genesis.federation.data_bundle;
+        let rank = |source: &&DataSource| (Some(source.bundle) == original, source.weight);
+        match self.ledger.sources().iter().max_by_key(rank) {
+            Some(source) if Some(source.bundle) != original => {
+                history.require_bundle(source.bundle)?;
+                Ok(Some(history.bundle_dir(source.bundle)))
+            }
+            _ => Ok(with_local_data(&self.genesis, &history)?.data.dir),
+        }
+    }
+
+    /// The successor's settings, without members and bundles. `tokens` and `inner_steps` replace
+    /// the remaining budget and the old H.
+    pub(super) fn settings(
+        &self,
+        tokens: Option<f64>,
+        inner_steps: Option<u64>,
+    ) -> Result<Genesis, Error> {
+        let rules = self.ledger.rules();
+        let epoch = self.ledger.epoch();
+        let size = self.snapshot.map_or(0, |(_, point)| point.size);
+        let mut next = self.genesis.clone();
+        next.members.clear();
+        next.model = self.genesis.model_at(size)?;
+        next.data.dir = self.dataset_dir()?;
+        next.economy = epoch.economy;
+        next.economy.round_pay = Amount(rules.scale_work(epoch.economy.round_pay.0, size, 0));
+        let balances = self.ledger.final_balances().into_iter();
+        next.balances = balances.map(|(key, atoms)| (key, Amount(atoms))).collect();
+        let federation = &mut next.federation;
+        federation.seed = (federation.seed + 1) % (1 << 63);
+        federation.dataset = None;
+        federation.data_bundle = None;
+        federation.initial_weights = None;
+        federation.model_files = None;
+        federation.audit_percent = epoch.audit_percent;
+        federation.byzantine_fraction = self.chosen_fraction();
+        federation.max_growths = federation.max_growths.map(|most| most.saturating_sub(size));
+        self.resize_rounds(&mut next, inner_steps.unwrap_or(epoch.inner_steps).max(1));
+        self.continue_schedule(&mut next, tokens)?;
+        Ok(next)
+    }
+
+    /// f, unless it has only followed the number of trainers, as the successor's will.
+    fn chosen_fraction(&self) -> Option<f64> {
+        let fraction = self.ledger.epoch().byzantine_fraction;
+        let is_default = !self.ledger.rules().has_explicit_fraction
+            && [ByzantineFraction::ZERO, ByzantineFraction::THIRD].contains(&fraction);
+        (!is_default).then(|| f64::from(fraction.0) / f64::from(ByzantineFraction::ONE))
+    }
+
+    /// Sets H, and what an amendment of H scales with it.
+    fn resize_rounds(&self, next: &mut Genesis, inner_steps: u64) {
+        let rules = self.ledger.rules();
+        let scale = |seconds: u64| {
+            seconds.saturating_mul(inner_steps).div_ceil(rules.first_epoch.inner_steps)
+        };
+        next.outer.inner_steps = inner_steps;
+        next.outer.overlap_steps = next.outer.overlap_steps.min(inner_steps - 1);
+        let federation = &mut next.federation;
+        federation.span_steps = rules.span_rounds.saturating_mul(inner_steps);
+        federation.round_s = federation.round_s.map(scale);
+        federation.slowest_round_s = federation.slowest_round_s.map(scale);
+    }
+
+    /// Sets the budget, and the part of the learning-rate schedule that follows the snapshot.
+    fn continue_schedule(&self, next: &mut Genesis, tokens: Option<f64>) -> Result<(), Error> {
+        let epoch = self.ledger.epoch();
+        let batch_tokens = self.ledger.rules().batch_tokens as f64;
+        let batches = self.snapshot.map_or(0, |(_, point)| point.batches);
+        let left = epoch.total_batches.saturating_sub(batches) as f64 * batch_tokens;
+        let tokens = tokens.unwrap_or(left);
+        if tokens < 1.0 {
+            let reason = "the run has used its budget; give the successor one of its own";
+            return Err(Error::invalid("federation.tokens", reason));
+        }
+        // Like an amendment, another budget stretches the whole schedule.
+        let done = batches as f64 * batch_tokens;
+        let steps = self.genesis.train.steps;
+        let step = ((steps as f64 * done / (done + tokens)) as u64).min(steps - 1);
+        if let Some(peak) = epoch.lr {
+            next.optim.min_lr = (next.optim.min_lr * peak.get() / next.optim.lr).min(peak.get());
+            next.optim.lr = peak.get();
+        }
+        next.optim = remaining_schedule(&next.optim, step, steps);
+        next.train.steps = (steps - step).next_multiple_of(next.outer.inner_steps);
+        next.federation.tokens = Some(tokens);
+        // New layers would learn little while the learning rate falls.
+        let is_decaying = next.optim.is_decaying(next.outer.inner_steps, next.train.steps);
+        if next.max_growths() == 0 || is_decaying {
+            next.federation.max_growths = None;
+            next.federation.growth_rounds = None;
+        }
+        Ok(())
+    }
+}
+
+/// The schedule whose first step is `step` of `steps` in `optim`. An unfinished warm-up starts
+/// again, but ends as early. A cosine that has begun is a new, lower cosine.
+fn remaining_schedule(optim: &optim::Config, step: u64, steps: u64) -> optim::Config {
+    let peak_steps = optim.constant_steps(steps);
+    let mut rest = optim.clone();
+    rest.finetune_from = optim.finetune_from.map(|_| 0);
+    rest.warmup_steps = peak_steps.start.saturating_sub(step);
+    if optim.schedule == Schedule::Wsd && step < peak_steps.end {
+        rest.decay_steps = steps.saturating_sub(peak_steps.end);
+    } else if step >= peak_steps.start {
+        rest.lr = optim.learning_rate(step, steps).max(optim.min_lr);
+        if optim.schedule == Schedule::Wsd {
+            rest.schedule = Schedule::Linear;
+            rest.decay_steps = 0;
+        }
+    }
+    rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(schedule: Schedule) -> optim::Config {
+        optim::Config { lr: 1.0, min_lr: 0.1, warmup_steps: 10, schedule, ..Default::default() }
+    }
+
+    #[test]
+    fn the_remaining_schedule_has_the_old_rates_after_the_warm_up() {
+        for schedule in [Schedule::Constant, Schedule::Wsd, Schedule::Linear] {
+            let old = config(schedule);
+            for done in [0, 4, 10, 50, 80, 93, 99] {
+                let rest = remaining_schedule(&old, done, 100);
+                for step in done.max(10)..100 {
+                    let rate = rest.learning_rate(step - done, 100 - done);
+                    let expected = old.learning_rate(step, 100);
+                    assert!((rate - expected).abs() < 1e-12, "{schedule:?}, {done}, {step}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_cosine_continues_from_its_rate_to_its_end() {
+        let old = config(Schedule::Cosine);
+        let rest = remaining_schedule(&old, 55, 100);
+        assert!((rest.learning_rate(0, 45) - 0.55).abs() < 1e-12);
+        assert!((rest.learning_rate(45, 45) - 0.1).abs() < 1e-12);
+    }
+}
