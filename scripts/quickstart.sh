@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Builds NeuroShard and runs a federation of four members on this machine, over real connections. One member is
-# Byzantine: its updates are rejected, an auditor challenges one of its spans and wins the dispute with a fraud proof,
-# and its stake is slashed. `neuroshard audit verify FILE` checks that proof offline; its path is printed at the end.
+# Byzantine: its updates are rejected, and an auditor challenges one of its spans and wins the dispute with a fraud proof.
+# It is slashed and suspended, and the other nodes vote to remove it. `neuroshard audit verify FILE` checks the proof
+# offline; its path is printed at the end. With --lie staller or --lie conceder, the member avoids the proof instead.
 # After the build it takes three minutes, and prints samples from the model before, during and after training.
 #
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard localnet`]

@@ -41,9 +41,9 @@ pub struct Args {
     /// With --node: passed to `train`, which gives up its allocation after waiting this long.
     #[arg(long, value_name = "SECONDS", requires = "node", conflicts_with = "audits_only")]
     idle: Option<u64>,
-    /// With --node: passed to `train`, as the dataset of a private member. Can be repeated.
-    #[arg(long, value_name = "NAME=DIR", requires = "node")]
-    private_text: Vec<String>,
+    /// With --node: passed to `train`, as the dataset of a private member.
+    #[arg(long, value_name = "DIR", requires = "node", conflicts_with = "audits_only")]
+    private_text: Option<PathBuf>,
     /// Number of compute nodes.
     #[arg(long, value_name = "N", default_value = "1", value_parser = count())]
     nodes: usize,
@@ -137,7 +137,9 @@ fn member_flags(args: &Args) -> Result<Vec<String>, Failure> {
         flags.push("--audits-only".to_owned());
     }
     flags.extend(args.idle.map(|seconds| format!("--idle={seconds}")));
-    flags.extend(args.private_text.iter().flat_map(|text| ["--private-text".into(), text.clone()]));
+    if let Some(text) = &args.private_text {
+        flags.push(format!("--private-text={}", std::path::absolute(text)?.display()));
+    }
     Ok(flags)
 }
 

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use neuroshard_diloco::genesis::{Genesis, arithmetic_name};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::History;
+use neuroshard_protocol::{Seat, Seats};
 use serde_json::json;
 
 use crate::cli::output::Stdout;
@@ -14,8 +15,8 @@ use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    Archive, ArchiveAudit, ArchivedSpan, GENESIS_FILE, NodeDir, PrivateText, SpanVerdict,
-    federation_settings, node_history, read_genesis,
+    Archive, ArchiveAudit, ArchivedSpan, GENESIS_FILE, NodeDir, SpanVerdict, federation_settings,
+    node_history, read_genesis,
 };
 
 #[derive(Debug, clap::Args)]
@@ -32,7 +33,8 @@ pub struct ArchiveArgs {
     /// node's own, or ARCHIVE/chain. Without one, the archive is taken on trust.
     #[arg(long, value_name = "FILE")]
     chain: Option<PathBuf>,
-    /// Only spans of this member: a name, or the beginning of a public key.
+    /// Only spans of this member, under all its keys: a founder's name, or the beginning of a
+    /// public key.
     #[arg(long, value_name = "MEMBER")]
     member: Option<String>,
     /// Only spans that contain this round, numbered as in the logs. Replays all of them.
@@ -56,9 +58,6 @@ pub struct ArchiveArgs {
     /// Repeatable.
     #[arg(long = "set", value_name = "SECTION.KEY=VALUE")]
     overrides: Vec<String>,
-    /// The dataset of a private member, with its `privacy-*` files. Repeatable.
-    #[arg(long, value_name = "NAME=DIR")]
-    private_text: Vec<PrivateText>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -92,7 +91,7 @@ pub fn run(args: &ArchiveArgs, out: &mut Stdout) -> Result<CommandStatus, Failur
             }
             return report.finish(out);
         }
-        let audit = ArchiveAudit::open(&genesis, &history, &config, &args.private_text, rank)?;
+        let audit = ArchiveAudit::open(&genesis, &history, &config, rank)?;
         let count = spans.len();
         let spans = match args.sample.or((!args.all && args.round.is_none()).then_some(1)) {
             Some(size) => audit.sample(spans, size)?,
@@ -153,13 +152,12 @@ impl ArchiveArgs {
     ) -> Result<Vec<ArchivedSpan>, job::Error> {
         let mut spans = archive.spans.clone();
         if let Some(member) = &self.member {
-            let key = genesis.key_of(member).map_or(member.clone(), |key| key.to_string());
-            spans.retain(|span| span.id.author.to_string().starts_with(&key));
-            if spans.is_empty() || spans.iter().any(|span| span.id.author != spans[0].id.author) {
+            let seat = author_seat(member, &spans, genesis).ok_or_else(|| {
                 let reason =
                     format!("{member} does not name one author in the archive; see --list");
-                return Err(job::Error::invalid("--member", reason));
-            }
+                job::Error::invalid("--member", reason)
+            })?;
+            spans.retain(|span| span.seat == seat);
         }
         if let Some(round) = self.round {
             spans.retain(|span| (span.id.first..span.end).contains(&round));
@@ -173,6 +171,17 @@ impl ArchiveArgs {
         }
         Ok(spans)
     }
+}
+
+/// The seat of the one author of `spans` that has this name, or a key that begins with it.
+fn author_seat(member: &str, spans: &[ArchivedSpan], genesis: &Genesis) -> Option<Seat> {
+    let founder = genesis.members.iter().position(|founder| founder.name == member);
+    let is_meant = |span: &&ArchivedSpan| match founder {
+        Some(index) => span.seat.0 as usize == index,
+        None => span.id.author.to_string().starts_with(member),
+    };
+    let seats: Seats = spans.iter().filter(is_meant).map(|span| span.seat).collect();
+    seats.first().copied().filter(|_| seats.len() == 1)
 }
 
 /// Prints results as they arrive, or collects them for `--json`.
@@ -223,14 +232,14 @@ impl Report<'_> {
         replay: Option<(SpanVerdict, f64)>,
         out: &mut Stdout,
     ) -> Result<(), Failure> {
-        let name = self.genesis.member_name(&span.id.author);
-        let arithmetic = span.arithmetic;
+        let name = span.author_name(self.genesis);
         let mut about = format!("{name}, rounds {} to {}", span.id.first, span.end - 1);
-        about += &format!(" ({}, {} batches)", arithmetic_name(arithmetic), span.batches);
+        about += &format!(" ({}, {} batches)", span.arithmetic.name(), span.batches);
         if self.archive.chain.is_some() && !self.archive.confirms(span) {
             about += ", NOT IN THE CHAIN";
         }
         let text = match &replay {
+            None if span.is_private => format!("span        {about}: private text"),
             None if span.snapshot.is_some() => format!("span        {about}"),
             None => format!("span        {about}: its history is incomplete"),
             Some((SpanVerdict::Equal, seconds)) => format!("equal       {about}; {seconds:.1} s"),
@@ -271,12 +280,14 @@ impl Report<'_> {
 
     fn json(&self, span: &ArchivedSpan, verdict: Option<&SpanVerdict>) -> serde_json::Value {
         json!({
-            "member": self.genesis.member_name(&span.id.author),
+            "member": span.author_name(self.genesis),
+            "seat": span.seat,
             "key": span.id.author,
             "first_round": span.id.first,
             "last_round": span.end - 1,
-            "arithmetic": arithmetic_name(span.arithmetic),
+            "arithmetic": span.arithmetic.name(),
             "batches": span.batches,
+            "is_private": span.is_private,
             "has_history": span.snapshot.is_some(),
             "is_in_chain": self.archive.confirms(span),
             "replay": verdict,

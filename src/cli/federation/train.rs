@@ -15,17 +15,16 @@ use crate::cli::{CommandStatus, Failure, ranks};
 use crate::config::RunConfig;
 use crate::job;
 use crate::job::federation::{
-    IdleLimit, MemberEnding, NodeDir, PrivateText, TrainerConfig, TrainerJob, TrainerRole,
+    IdleLimit, MemberEnding, NodeDir, TrainerConfig, TrainerJob, TrainerRole,
 };
 use crate::job::{JobOptions, Rank};
 
 #[derive(Debug, clap::Args)]
 pub struct MemberArgs {
     /// Train for the federation member whose node runs in this directory. The federation fixes all
-    /// settings that affect results, except numerics.profile and numerics.tensor_core, which on
-    /// GPUs default to their tensor cores; the member chooses the rest, such as device.kind or
-    /// parallel.zero. The trainer keeps no state: stop it at any time, and run the same command to
-    /// continue.
+    /// settings that affect results, and the member's grant names its arithmetic and its batches
+    /// per step; the member chooses the rest, such as device.kind or parallel.zero. The trainer
+    /// keeps no state: stop it at any time, and run the same command to continue.
     #[arg(long, value_name = "DIR", conflicts_with_all = NOT_WITH_NODE)]
     node: Option<PathBuf>,
     /// With --node: replay the spans that the node has drawn for audits, play the member's
@@ -41,11 +40,10 @@ pub struct MemberArgs {
     /// With --node: shorthand for --set device.threads=N.
     #[arg(long, value_name = "N", requires = "node", default_value_t = 0)]
     threads: usize,
-    /// With --node: the dataset of a private member, if this member is that one or audits it. For
-    /// audits, the directory must also hold the member's `privacy-*` files. Repeatable. See
+    /// With --node: the prepared dataset on which a private member trains. See
     /// docs/how-to/differential-privacy.md.
-    #[arg(long, value_name = "NAME=DIR", requires = "node")]
-    private_text: Vec<PrivateText>,
+    #[arg(long, value_name = "DIR", requires = "node", conflicts_with = "audits_only")]
+    private_text: Option<PathBuf>,
     /// With --node: act as a Byzantine member, to test a federation.
     #[arg(long, value_name = "KIND", requires = "node", hide = true)]
     lie: Option<MemberAttack>,
@@ -59,7 +57,7 @@ impl MemberArgs {
     pub fn node(&self) -> Result<Option<&Path>, Failure> {
         let misplaced = if self.node.is_some() {
             return Ok(self.node.as_deref());
-        } else if !self.private_text.is_empty() {
+        } else if self.private_text.is_some() {
             "--private-text: only with --node, for a member of a federation; for a private run, \
              set data.dir and privacy.epsilon"
         } else if self.threads > 0 {
@@ -165,7 +163,7 @@ impl MemberArgs {
                 Some(0) => IdleLimit::Unlimited,
                 Some(seconds) => IdleLimit::After(Duration::from_secs(seconds)),
             },
-            private_texts: self.private_text.clone(),
+            private_text: self.private_text.clone(),
         };
         if self.threads > 0 { config.set("device.threads", self.threads) } else { config }
     }

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use neuroshard_base::plot::format_duration;
-use neuroshard_diloco::genesis::{Genesis, arithmetic_name};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{RoundReport, TrainingEvent};
 use neuroshard_node::node::{NodeStatus, StartCommands, describe_batches};
-use neuroshard_protocol::{Action, ArithmeticId, AuditFinding, DisputeId};
+use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Failure, summary};
@@ -48,13 +48,8 @@ impl<'a> MemberPrinter<'a> {
                 format!("waiting for the node of {dir}, which is starting or not running")
             }
             MemberEvent::WaitingForFiles(what) => format!("waiting for the node to fetch {what}"),
-            MemberEvent::MissingText(name) => format!(
-                "audits    of {name} need its dataset; restart with --private-text {name}=DIR"
-            ),
             MemberEvent::Arithmetic { own, replays } => {
-                let replays = (0..32).map(ArithmeticId).filter(|id| replays.contains(*id));
-                let replays = replays.map(arithmetic_name).collect::<Vec<_>>().join(", ");
-                let own = own.map(|own| format!("trains in {}, ", arithmetic_name(own)));
+                let own = own.map(|own| format!("trains in {}, ", own.name()));
                 format!("numerics  {}replays {replays}", own.unwrap_or_default())
             }
             MemberEvent::SingleBatch(0) => "memory    for only one batch per step".into(),
@@ -84,8 +79,9 @@ impl<'a> MemberPrinter<'a> {
                 format!("round {round:>4}  abandoned: it closed before this trainer had finished")
             }
             TrainingEvent::Reloading(round) => {
-                format!("round {round:>4}  the outer state is not the agreed one; reloading it")
+                format!("round {round:>4}  other members name another outer state; reloading it")
             }
+            TrainingEvent::SpanRefused(reason) => format!("cannot start a span: {reason}"),
             TrainingEvent::LeftOut(round) => format!(
                 "round {round:>4}  left out: another update may have been released for it, and \
                  the privacy budget covers only one"
@@ -93,6 +89,9 @@ impl<'a> MemberPrinter<'a> {
             TrainingEvent::BudgetSpent => "the privacy budget is spent; only audits remain".into(),
             TrainingEvent::Grown { parameters } => {
                 format!("the model has grown to {parameters} parameters")
+            }
+            TrainingEvent::Shrunk { parameters } => {
+                format!("a rollback has restored the model with {parameters} parameters")
             }
             TrainingEvent::Evaluated(record) => {
                 let loss = record.loss;
@@ -104,24 +103,32 @@ impl<'a> MemberPrinter<'a> {
                 format!("waiting   for {}: {}", format_duration(time.as_secs_f64()), self.cause())
             }
             TrainingEvent::Audited { span, end, finding, time } => {
-                self.auditing += *time;
-                *(if finding.is_some() { &mut self.audits } else { &mut self.failed_audits }) += 1;
-                let found = match finding {
-                    Some(AuditFinding::Correct) => "correct".to_owned(),
-                    Some(AuditFinding::Differs { round, .. }) => {
-                        format!("round {round} DIFFERS")
-                    }
-                    None => "it could not be replayed".to_owned(),
-                };
-                let name = self.genesis.member_name(&span.author);
-                let seconds = time.as_secs_f64();
-                let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
-                format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
+                self.audit_line(span, *end, finding.as_ref(), *time)
             }
             TrainingEvent::Moved { dispute, action, time } => {
                 self.move_line(dispute, action.as_ref(), *time)
             }
         })
+    }
+
+    fn audit_line(
+        &mut self,
+        span: &SpanId,
+        end: u64,
+        finding: Option<&AuditFinding>,
+        time: Duration,
+    ) -> String {
+        self.auditing += time;
+        *(if finding.is_some() { &mut self.audits } else { &mut self.failed_audits }) += 1;
+        let found = match finding {
+            Some(AuditFinding::Correct) => "correct".to_owned(),
+            Some(AuditFinding::Differs { round, .. }) => format!("round {round} DIFFERS"),
+            None => "it could not be replayed".to_owned(),
+        };
+        let name = self.genesis.member_name(&span.author);
+        let seconds = time.as_secs_f64();
+        let rounds = format!("rounds {} to {}", span.first, end.saturating_sub(1));
+        format!("audit of {name}, {rounds}: {found}; {seconds:.1} s")
     }
 
     fn move_line(
@@ -136,6 +143,9 @@ impl<'a> MemberPrinter<'a> {
             Some(Action::Answer(hashes)) => format!("answered with {} hashes", hashes.len()),
             Some(Action::Select(index)) => format!("selected hash {index}"),
             Some(Action::Prove(proof)) => format!("wrote a proof of {} bytes", proof.size_bytes),
+            Some(Action::Concede) => {
+                "conceded, because its replay contradicts its claim".to_owned()
+            }
             None => "the move could not be computed".to_owned(),
         };
         let [author, challenger] =

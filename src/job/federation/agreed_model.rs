@@ -37,8 +37,9 @@ pub struct AgreedModel {
     /// The job of the federation.
     pub job: FederatedJob,
     genesis: Genesis,
-    /// `genesis` with the current model.
+    /// `genesis` with the current model, which a rollback can also make smaller.
     grown: Genesis,
+    outer: OuterSetup,
     trainer: Trainer,
     rounds: u64,
     hash: Option<Hash>,
@@ -51,16 +52,16 @@ impl AgreedModel {
     pub fn new(genesis: &Genesis) -> Result<Self, Error> {
         let job = FederatedJob::open(genesis)?;
         let trainer = job.trainer(&backend::Config::cpu())?;
+        let outer = OuterSetup::new(genesis, job.plan())?;
         let grown = genesis.clone();
         let genesis = genesis.clone();
-        Ok(Self { job, genesis, grown, trainer, rounds: 0, hash: None, kept: Vec::new() })
+        Ok(Self { job, genesis, grown, outer, trainer, rounds: 0, hash: None, kept: Vec::new() })
     }
 
     /// Loads the weights after the last round that the node in `dir` has. It may be running.
     pub fn read(&mut self, dir: &Path) -> Result<(), Error> {
-        let setup = OuterSetup::new(&self.genesis, self.job.plan())?;
         let history = node_history(dir);
-        let outer = history.load(&setup, newest_rounds(&history)?)?;
+        let outer = history.load(&self.outer, newest_rounds(&history)?)?;
         self.kept = model_files(&self.genesis, &history)?;
         let dims = *outer.dims();
         let last = history.rounds()?.pop().map(|last| history.closed(last)).transpose()?;
@@ -85,10 +86,9 @@ impl AgreedModel {
     /// The hash of the outer state before `round` that follows from the history of the node in
     /// `dir`, if that reaches it.
     pub fn hash_in(&self, dir: &Path, round: u64) -> Option<Hash> {
-        let setup = OuterSetup::new(&self.genesis, self.job.plan()).ok()?;
         let history = node_history(dir);
         let first = history.snapshots().ok()?.into_iter().rfind(|n| *n <= round).unwrap_or(0);
-        Some(history.load(&setup, first..round).ok()?.hash())
+        Some(history.load(&self.outer, first..round).ok()?.hash())
     }
 
     /// The hash of the outer state, once it has been read.

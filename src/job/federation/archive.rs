@@ -10,9 +10,10 @@ use neuroshard_base::files::{self, ScratchDir};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{self, History, WEIGHTS_FILE};
 use neuroshard_node::node::{self, ChainFile, NodeStatus};
-use neuroshard_protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, SpanId};
+use neuroshard_protocol::{ArithmeticId, BlobRef, Ledger, LedgerEvent, Seat, SpanId};
 use serde::{Deserialize, Serialize};
 
+use super::chain::seat_name;
 use super::{FederationError, node_history, verify_chain};
 use crate::job::Error;
 
@@ -33,10 +34,14 @@ pub struct Archive {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ArchivedSpan {
     pub id: SpanId,
+    /// Its author, whose key may differ from span to span.
+    pub seat: Seat,
     /// The round after its last.
     pub end: u64,
     pub arithmetic: ArithmeticId,
-    /// Whether its author trained on private text.
+    /// How often the model had grown.
+    pub size: u8,
+    /// Whether its author trained on private text, so that nobody can replay it.
     pub is_private: bool,
     /// The batches that a replay trains on.
     pub batches: u64,
@@ -56,7 +61,7 @@ pub struct ChainCoverage {
     pub height: u64,
     /// The root of its last ledger.
     pub root: Hash,
-    /// The archive's round records that equal the chain's. The others are outside of it.
+    /// The archive's round records that equal the chain's. The others are ignored.
     pub confirmed: u64,
     /// The first round that has closed in it.
     pub first: u64,
@@ -70,6 +75,15 @@ const ARCHIVING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Snapshots by round, with their agreed file if that is known.
 type Snapshots = BTreeMap<u64, Option<BlobRef>>;
+
+/// What a verified chain says about the rounds of an archive.
+#[derive(Default)]
+struct ChainRounds {
+    /// Those whose records equal the chain's.
+    confirmed: BTreeSet<u64>,
+    /// Those that rollbacks have cancelled.
+    cancelled: BTreeSet<u64>,
+}
 
 impl Archive {
     /// Whether it has every closed round, and its chain covers them. Otherwise a replay of all its
@@ -102,9 +116,9 @@ impl Archive {
     fn await_last_round(dir: &Path, history: &History) {
         let is_running = || NodeStatus::read(dir).is_some_and(|it| it.is_alive(node::unix_time()));
         let Ok(ledger) = node::read_ledger(dir) else { return };
-        let last = ledger.rounds().keys().rfind(|n| ledger.closed(**n).is_some());
+        let last = ledger.rounds().iter().rfind(|(_, record)| record.closed.is_some());
         let deadline = Instant::now() + ARCHIVING_TIMEOUT;
-        while last.is_some_and(|n| !history.round_path(*n).exists())
+        while last.is_some_and(|(round, _)| !history.round_path(round).exists())
             && is_running()
             && Instant::now() < deadline
         {
@@ -117,9 +131,8 @@ impl Archive {
         let rounds = &history.rounds()?;
         let mut snapshots: Snapshots =
             history.snapshots()?.into_iter().map(|n| (n, None)).collect();
-        let mut cancelled = BTreeSet::new();
-        let compare =
-            |path| compare(history, rounds, &mut snapshots, &mut cancelled, genesis, path);
+        let mut signed = ChainRounds::default();
+        let compare = |path| compare(history, rounds, &mut snapshots, &mut signed, genesis, path);
         let chain = chain.map(compare).transpose()?;
         if chain.is_some_and(|chain| chain.base == 0) {
             // A forged snapshot could cover for a member that names the same forged state.
@@ -128,9 +141,9 @@ impl Archive {
         snapshots.insert(0, None);
         let mut spans = BTreeMap::new();
         let mut present = BTreeSet::new();
-        // Nobody has signed a record outside of the chain. A forged one could frame a member, or
-        // extend a false span so that it cannot be replayed.
-        let is_signed = |n: &&u64| chain.is_none_or(|it| (it.first..it.closed).contains(*n));
+        // Nobody has signed a record outside of the chain, or one of a cancelled round. A forged one
+        // could frame a member, or extend a false span so that it cannot be replayed.
+        let is_signed = |round: &&u64| chain.is_none() || signed.confirmed.contains(round);
         for &round in rounds.iter().filter(is_signed) {
             // A running node may have pruned it since.
             let Some(closed) = history.closed(round)? else { continue };
@@ -139,8 +152,10 @@ impl Archive {
                 let id = SpanId { first: update.receipt.span_start, author: update.member };
                 let span = spans.entry(id).or_insert(ArchivedSpan {
                     id,
+                    seat: update.seat,
                     end: 0,
                     arithmetic: update.receipt.arithmetic,
+                    size: closed.plan.size,
                     is_private: update.receipt.result.execution_key.is_none(),
                     batches: 0,
                     snapshot: None,
@@ -162,7 +177,8 @@ impl Archive {
             }
         }
         // No replay crosses a cancelled round, but nothing is missing there.
-        let gaps = self::gaps(&(&present | &cancelled), chain.map_or(0, |chain| chain.closed));
+        let gaps =
+            self::gaps(&(&present | &signed.cancelled), chain.map_or(0, |chain| chain.closed));
         let rounds = present.len() as u64;
         let spans = spans.into_values().collect();
         Ok(Self { rounds, gaps, spans, chain })
@@ -175,6 +191,11 @@ impl Archive {
 }
 
 impl ArchivedSpan {
+    /// The name of its author: a founder's, or else the first digits of its key.
+    pub fn author_name(&self, genesis: &Genesis) -> String {
+        seat_name(genesis, self.seat, &self.id.author)
+    }
+
     /// Checks that the span's snapshot is the agreed one, if the chain names it.
     pub(super) fn check_snapshot(&self, genesis: &Genesis, history: &History) -> Result<(), Error> {
         let (path, blob) =
@@ -198,37 +219,38 @@ impl ArchivedSpan {
 }
 
 /// Verifies the chain in `path`, compares the records with it, and notes its agreed snapshots and
-/// the rounds that rollbacks have cancelled.
+/// what it has `signed`.
 fn compare(
     history: &History,
     rounds: &[u64],
     snapshots: &mut Snapshots,
-    cancelled: &mut BTreeSet<u64>,
+    signed: &mut ChainRounds,
     genesis: &Genesis,
     path: &Path,
 ) -> Result<ChainCoverage, FederationError> {
     let mut chain = ChainFile::open(path).map_err(super::ChainError::from)?;
     let base = chain.base.height();
     let first = chain.base.open_round();
-    let mut confirmed = 0;
     let visit = |_: &_, events: &[LedgerEvent], ledger: &Ledger| {
         for event in events {
             let LedgerEvent::RoundClosed { round } = *event else { continue };
             let record = rounds.binary_search(&round).ok().map(|_| history.closed(round));
-            match record.transpose()?.flatten().zip(ledger.closed(round)) {
-                Some((record, committed)) if record == *committed => confirmed += 1,
+            match record.transpose()?.flatten().zip(ledger.rounds().closed(round)) {
+                Some((record, committed)) if record == *committed => {
+                    _ = signed.confirmed.insert(round)
+                }
                 Some(_) => {
                     return Err(FederationError::ForgedArchive(history.round_path(round)));
                 }
                 None => {}
             }
         }
-        for (round, record) in ledger.rounds() {
+        for (round, record) in ledger.rounds().iter() {
             if record.is_cancelled {
-                cancelled.insert(*round);
+                signed.cancelled.insert(round);
             }
-            if let Some((agreed, slot)) = record.agreed_snapshot().zip(snapshots.get_mut(round)) {
-                *slot = Some(agreed);
+            if let Some((agreed, slot)) = record.snapshot.zip(snapshots.get_mut(&round)) {
+                *slot = Some(agreed.blob);
             }
         }
         Ok(())
@@ -237,6 +259,7 @@ fn compare(
     let height = ledger.height();
     let root = ledger.root();
     let closed = ledger.open_round();
+    let confirmed = signed.confirmed.len() as u64;
     let later_records = rounds.iter().filter(|round| **round >= closed).count() as u64;
     Ok(ChainCoverage { base, height, root, confirmed, first, closed, later_records })
 }

@@ -13,8 +13,8 @@ use neuroshard_train::train::{StopSignal, Timeouts};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::ArchivedSpan;
 use super::catalog::JobCatalog;
-use super::{ArchivedSpan, PrivateText};
 use crate::config::RunConfig;
 use crate::job::{Error, Rank};
 
@@ -45,11 +45,9 @@ impl<'a> ArchiveAudit<'a> {
         genesis: &'a Genesis,
         history: &'a History,
         config: &RunConfig,
-        private_texts: &[PrivateText],
         rank: &'a Rank,
     ) -> Result<Self, Error> {
-        let mut catalog = JobCatalog::new(genesis, history, config, rank)?;
-        catalog.add_private_texts(&genesis.private_members(), private_texts, None)?;
+        let catalog = JobCatalog::new(genesis, history, config, rank)?;
         Ok(Self { genesis, history, rank, catalog })
     }
 
@@ -60,11 +58,13 @@ impl<'a> ArchiveAudit<'a> {
 
     /// Why a span cannot be replayed here, if it cannot.
     pub fn obstacle(&self, span: &ArchivedSpan) -> Option<String> {
+        if span.is_private {
+            return Some("its author trained on private text, which cannot be audited".into());
+        }
         if span.snapshot.is_none() {
             return Some("the archive lacks a part of the history before it".into());
         }
-        let private_member = span.is_private.then_some(span.id.author);
-        let spec = JobSpec { size: 0, arithmetic: span.arithmetic, private_member };
+        let spec = JobSpec { size: span.size, arithmetic: span.arithmetic, is_private: false };
         self.catalog.place(spec).err().map(|error| error.to_string())
     }
 
@@ -136,7 +136,7 @@ impl<'a> ArchiveAudit<'a> {
             }
             ReplayOutcome::WrongState { round } => SpanVerdict::NotChecked(format!(
                 "in round {round} its author started from another outer state than the \
-                 archive's; the ledger does not pay such a span"
+                 archive's"
             )),
             ReplayOutcome::Interrupted(by) => SpanVerdict::NotChecked(format!("stopped by {by}")),
         })
@@ -167,10 +167,8 @@ fn difference(claim: &WorkResult, replay: &WorkResult, first_step: u64) -> Strin
         format!("step {step} has the loss {found}, but the receipt claims {claimed}")
     } else if claim.execution_key != replay.execution_key {
         "the execution key does not result from the assigned training".into()
-    } else if claim.update != replay.update {
-        "the published update does not result from the assigned training".into()
     } else {
-        "the receipt misstates the privacy budget".into()
+        "the published update does not result from the assigned training".into()
     }
 }
 

@@ -1,16 +1,14 @@
 //! The jobs of all members on these ranks: any model size, any arithmetic, and any dataset that
 //! this machine has.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_data::Loader;
 use neuroshard_diloco::genesis::{
-    Genesis, arithmetic_id, arithmetic_name, arithmetic_numerics, replayable_arithmetics,
+    Genesis, arithmetic_id, arithmetic_numerics, replayable_arithmetics,
 };
 use neuroshard_diloco::history::{History, OuterSetup};
 use neuroshard_diloco::member::{
@@ -21,15 +19,14 @@ use neuroshard_protocol::{ArithmeticId, ArithmeticSet, DataSource};
 use neuroshard_train::parallel::{HostState, MemoryBudget, Placement};
 use neuroshard_train::train;
 use neuroshard_train::train::{
-    Plan, PrivacySecret, PrivateTraining, StopSignal, Timeouts, Trainer,
+    Numerics, Plan, PrivacySecret, PrivateTraining, Profile, StopSignal, Timeouts, Trainer,
 };
 
-use super::private_text::{PrivateMembers, invalid};
-use super::{FederatedJob, FederationError, PrivateText, check_texts, with_local_data};
+use super::{FederatedJob, FederationError, with_local_data};
 use crate::config::RunConfig;
 use crate::job::{
-    Error, Rank, RankMesh, check_head_dim, memory_of_ranks, native_tensor_core, place_in_memory,
-    warn_of_reference_profile,
+    Error, REFERENCE_SLOWDOWN, Rank, RankMesh, check_head_dim, memory_of_ranks, native_tensor_core,
+    place_in_memory,
 };
 
 /// The jobs that these ranks can compute.
@@ -48,18 +45,20 @@ pub(super) struct JobCatalog<'a> {
     /// The arithmetics that the devices of all ranks support.
     supported: ArithmeticSet,
     public: FederatedJob,
-    private: BTreeMap<PeerId, FederatedJob>,
+    /// The job on this member's own text, if it is private.
+    private: Option<FederatedJob>,
     /// The rounds that this member has begun, if it is private.
     pub begun_rounds: Option<BegunRounds>,
 }
 
-/// The member for which a catalog trains.
+/// A private member for which a catalog trains.
 #[derive(Clone, Copy)]
-pub(super) struct OwnMember<'a> {
-    pub peer: PeerId,
-    /// The directory of its trainer, which holds a private member's secret.
+pub(super) struct PrivateMember<'a> {
+    /// The directory of its dataset.
+    pub text: &'a Path,
+    /// The directory of its trainer, which holds its secret.
     pub dir: &'a Path,
-    /// Whether it has ever handed its node an update.
+    /// Whether the last update that it has handed its node was a private one.
     pub has_published: bool,
 }
 
@@ -88,8 +87,6 @@ impl<'a> JobCatalog<'a> {
         let unsupported = !replayable_arithmetics(kernels.as_ref()).0;
         let supported = ArithmeticSet(!train::all_reduce_or(world, unsupported.into())? as u32);
         let has_gpus = train::all_reduce_or(world, kernels.is_gpu().into())? != 0;
-        let private = BTreeMap::new();
-        let begun_rounds = None;
         Ok(Self {
             genesis,
             history: history.clone(),
@@ -101,59 +98,29 @@ impl<'a> JobCatalog<'a> {
             arithmetic: arithmetic_id(&config.numerics),
             supported,
             public,
-            private,
-            begun_rounds,
+            private: None,
+            begun_rounds: None,
         })
     }
 
-    /// Opens the datasets of private members: `own`'s to train, and the others' to audit.
-    /// Collective.
-    pub fn add_private_texts(
-        &mut self,
-        members: &PrivateMembers,
-        texts: &[PrivateText],
-        own: Option<OwnMember<'_>>,
-    ) -> Result<(), Error> {
+    /// Opens a private member's dataset and, with differential privacy, its secret. Collective.
+    pub fn add_private_text(&mut self, member: PrivateMember<'_>) -> Result<(), Error> {
         let genesis = self.genesis;
         let rank = self.rank;
-        rank.agree(check_texts(
-            genesis,
-            members,
-            own.map_or(PeerId([0; 32]), |own| own.peer),
-            texts,
-        ))?;
-        let on_gpu = genesis.privacy.is_on() && !texts.is_empty() && self.kernels.is_gpu();
+        let on_gpu = genesis.privacy.is_on() && self.kernels.is_gpu();
         let reason = "differentially private steps run on CPUs only; set device.kind = \"cpu\"";
-        rank.agree(if on_gpu { Err(invalid(reason)) } else { Ok(()) })?;
-        for &member in members.keys() {
-            let name = genesis.member_name(&member);
-            let Some(text) = texts.iter().find(|text| text.name == name) else { continue };
-            let mut job = rank.agree(self.public.on_private_text(genesis, &text.dir))?;
-            if !genesis.privacy.is_on() {
-                self.private.insert(member, job);
-                continue;
-            }
-            let own = own.filter(|own| own.peer == member);
-            let dir = own.map_or(text.dir.as_path(), |own| own.dir);
-            let file = RunDir::new(dir).privacy_secret();
-            let missing =
-                |file: &Path| FederationError::MissingCopy(file.into(), text.name.clone());
-            rank.agree(match own {
-                _ if !rank.is_rank_zero() || file.exists() => Ok(()),
-                Some(own) => make_secret(own, &file),
-                None => Err(missing(&file).into()),
-            })?;
+        rank.agree(if on_gpu { Err(Error::invalid("--private-text", reason)) } else { Ok(()) })?;
+        let mut job = rank.agree(self.public.on_private_text(genesis, member.text))?;
+        if genesis.privacy.is_on() {
+            let file = RunDir::new(member.dir).privacy_secret();
+            let needs_secret = rank.is_rank_zero() && !file.exists();
+            rank.agree(needs_secret.then(|| make_secret(member, &file)).transpose())?;
             let secret = PrivacySecret::share(rank.world.as_ref(), || PrivacySecret::read(&file))?;
             let training = PrivateTraining::new(secret, job.plan(), job.loader.num_train());
-            let begun = rank.agree(BegunRounds::open(dir, training.name()))?;
-            if own.is_some() {
-                self.begun_rounds = Some(begun);
-            } else if begun.is_empty() {
-                return Err(missing(begun.path()).into());
-            }
+            self.begun_rounds = Some(rank.agree(BegunRounds::open(member.dir, training.name()))?);
             job.private = Some(training);
-            self.private.insert(member, job);
         }
+        self.private = Some(job);
         Ok(())
     }
 
@@ -170,8 +137,7 @@ impl<'a> JobCatalog<'a> {
         outer.storage = world.storage();
         let sizes = if self.rank.is_in_pool() { outer.format().sizes() } else { 0 };
         for size in 0..sizes {
-            let spec =
-                JobSpec { size: size as u8, arithmetic: self.arithmetic, private_member: None };
+            let spec = public_job(size as u8, self.arithmetic);
             if let Ok((_, placed)) = self.place(spec) {
                 outer.align_with_stages(size, &placed.stages);
             }
@@ -180,27 +146,30 @@ impl<'a> JobCatalog<'a> {
         Ok(SpanEngine::new(setup)?)
     }
 
-    /// The arithmetic in which a member with `config` trains: that of its GPUs' tensor cores,
-    /// unless it sets another or they cannot compute the model. Collective.
-    pub fn choose_arithmetic(&self, config: &RunConfig) -> Result<ArithmeticId, Error> {
+    /// Warns if the GPUs of the member `name` would train in `own` without their tensor cores.
+    /// Collective.
+    pub fn warn_of_unused_tensor_cores(&self, name: &str, own: ArithmeticId) -> Result<(), Error> {
         let core = native_tensor_core(self.rank, self.kernels.as_ref())?;
-        let mut numerics = config.numerics.clone();
-        let mut fast = config.clone();
-        if core.is_some_and(|core| core != TensorCore::Amx && fast.take_gpu_tensor_core(core)) {
-            let arithmetic = arithmetic_id(&fast.numerics);
-            match self.place(JobSpec { size: 0, arithmetic, private_member: None }) {
-                Ok(_) => numerics = fast.numerics,
-                Err(why) if config.given.contains("numerics.profile") => return Err(why),
-                Err(why) if self.rank.is_rank_zero() => {
-                    tracing::warn!("this member cannot use its tensor cores: {why}");
-                }
-                Err(_) => {}
-            }
+        let uses_cores = arithmetic_numerics(own).is_some_and(|it| it.profile == Profile::Tc);
+        let Some(tensor_core) = core.filter(|core| *core != TensorCore::Amx) else { return Ok(()) };
+        if uses_cores || !self.rank.is_rank_zero() {
+            return Ok(());
         }
-        if self.has_gpus && self.rank.is_rank_zero() {
-            warn_of_reference_profile(numerics.precision());
-        }
-        Ok(arithmetic_id(&numerics))
+        let fast = arithmetic_id(&Numerics { profile: Profile::Tc, tensor_core });
+        let remedy = match self.place(public_job(0, fast)) {
+            Ok(_) => format!(
+                "a validator can run `neuroshard node propose --arithmetic {name}={}`, with \
+                 --replays for a member that can audit it",
+                fast.name()
+            ),
+            Err(why) => format!("they cannot compute this model: {why}"),
+        };
+        tracing::warn!(
+            "{} does not use the tensor cores of these GPUs, and is up to about \
+             {REFERENCE_SLOWDOWN} times slower; {remedy}",
+            own.name()
+        );
+        Ok(())
     }
 
     /// The device, for logs.
@@ -208,25 +177,21 @@ impl<'a> JobCatalog<'a> {
         self.kernels.describe()
     }
 
-    /// The largest model size at which these ranks can compute `own`, and also replay the
-    /// federation's default arithmetic.
-    pub fn largest_size(&self, own: JobSpec) -> u8 {
-        let default =
-            JobSpec { size: 0, arithmetic: self.genesis.arithmetic(), private_member: None };
+    /// The largest model size at which these ranks can compute `own`, and still replay those of the
+    /// `audited` arithmetics that they can replay at all.
+    pub fn largest_size(&self, own: JobSpec, audited: ArithmeticSet) -> u8 {
+        let audited = ArithmeticSet(audited.0 & self.replays(0).0);
         let fits = |size: &u8| {
-            [own, default]
-                .into_iter()
-                .all(|spec| self.place(JobSpec { size: *size, ..spec }).is_ok())
+            self.place(JobSpec { size: *size, ..own }).is_ok()
+                && audited.0 & !self.replays(*size).0 == 0
         };
         let larger = 1..=self.genesis.federation.max_growths.unwrap_or(0);
         larger.take_while(fits).last().unwrap_or(0)
     }
 
-    /// The arithmetics in which these ranks can compute the model up to this size. Announcing one
-    /// that stops fitting after a growth would let a cheater choose it, and outwait every audit.
+    /// The arithmetics in which these ranks can compute the model up to this size.
     pub fn replays(&self, size: u8) -> ArithmeticSet {
-        let spec = |arithmetic| JobSpec { size, arithmetic, private_member: None };
-        (0..32).map(ArithmeticId).filter(|id| self.place(spec(*id)).is_ok()).collect()
+        arithmetics().filter(|id| self.place(public_job(size, *id)).is_ok()).collect()
     }
 
     /// Places a job on the ranks, or says why they cannot compute it. The same on all ranks.
@@ -234,10 +199,10 @@ impl<'a> JobCatalog<'a> {
         let numerics = arithmetic_numerics(spec.arithmetic);
         let Some(numerics) = numerics.filter(|_| self.supported.contains(spec.arithmetic)) else {
             let device = self.device();
-            let arithmetic = arithmetic_name(spec.arithmetic);
+            let arithmetic = spec.arithmetic.name();
             return Err(FederationError::Unsupported { device, arithmetic }.into());
         };
-        let mut plan = self.job(spec)?.plan_at(self.genesis, spec.size, &numerics)?;
+        let mut plan = self.job(spec).plan_at(self.genesis, spec.size, &numerics)?;
         if self.has_gpus {
             check_head_dim(plan.precision, plan.dims.head_dim)?;
         }
@@ -254,18 +219,17 @@ impl<'a> JobCatalog<'a> {
         }
     }
 
-    fn job(&self, spec: JobSpec) -> Result<&FederatedJob, Error> {
-        let Some(member) = spec.private_member else { return Ok(&self.public) };
-        let missing = || FederationError::NoPrivateText(self.genesis.member_name(&member)).into();
-        self.private.get(&member).ok_or_else(missing)
+    /// The trainer asks for a private job only if it was given a private text.
+    fn job(&self, spec: JobSpec) -> &FederatedJob {
+        self.private.as_ref().filter(|_| spec.is_private).unwrap_or(&self.public)
     }
 
     fn open_job(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, Error> {
         let (plan, placement) = self.rank.agree(self.place(spec))?;
         let mesh = &self.ranks.mesh;
-        let job = self.job(spec)?;
+        let job = self.job(spec);
         let mut loader = job.loader.clone();
-        if spec.private_member.is_none() && !sources.is_empty() {
+        if !spec.is_private && !sources.is_empty() {
             loader = self.rank.agree(job.on_mixture(&self.history, sources))?.loader;
         }
         let layers = placement.stages[mesh.stage()].clone();
@@ -285,13 +249,22 @@ impl JobSource for JobCatalog<'_> {
     }
 }
 
+/// All arithmetics that this program knows.
+pub(super) fn arithmetics() -> impl Iterator<Item = ArithmeticId> {
+    (0..ArithmeticId::COUNT as u8).map(ArithmeticId)
+}
+
+fn public_job(size: u8, arithmetic: ArithmeticId) -> JobSpec {
+    JobSpec { size, arithmetic, is_private: false }
+}
+
 /// Creates a private member's secret, unless it once had one.
-fn make_secret(own: OwnMember<'_>, file: &Path) -> Result<(), Error> {
-    // Auditors with the old secret would report all later updates as fraud.
-    if own.has_published {
+fn make_secret(member: PrivateMember<'_>, file: &Path) -> Result<(), Error> {
+    // With other noise, a second update for the same round would exceed the privacy budget.
+    if member.has_published {
         return Err(FederationError::LostSecret(file.to_owned()).into());
     }
-    files::create_dir(own.dir, OWNER_ONLY)?;
+    files::create_dir(member.dir, OWNER_ONLY)?;
     PrivacySecret::read_or_make(file)?;
     Ok(())
 }
@@ -307,9 +280,9 @@ mod tests {
     use crate::config::{ScenarioFile, load_genesis};
     use crate::job::federation::federation_settings;
 
-    /// Claiming more would let fraud in a size or an arithmetic outwait every audit.
+    /// Reporting more would let the model grow beyond what its auditors can replay.
     #[test]
-    fn a_member_announces_only_what_it_can_replay_after_a_growth() {
+    fn a_member_reports_only_sizes_that_it_can_also_replay() {
         let key = SigningKey::from_secret(&[1; 32]).public_key();
         let text = format!(
             "federation = {{ max_growths = 2, round_s = 8 }}\nmodel.preset = 'nano'\n\
@@ -322,7 +295,7 @@ mod tests {
         let mut catalog = JobCatalog::new(&genesis, &history, &config, &rank).unwrap();
         let default = genesis.arithmetic();
         let hopper = ArithmeticId(2);
-        let spec = |size, arithmetic| JobSpec { size, arithmetic, private_member: None };
+        let audited = ArithmeticSet::from_iter([default]);
         let mut least_memory = |spec: JobSpec| {
             let mut enough = 1_u64 << 40;
             for bit in (0..40).rev() {
@@ -332,7 +305,7 @@ mod tests {
             enough
         };
         let needed = [1, 2].map(|size| {
-            let mut both = [default, hopper].map(|id| (least_memory(spec(size, id)), id));
+            let mut both = [default, hopper].map(|id| (least_memory(public_job(size, id)), id));
             both.sort();
             both
         });
@@ -340,12 +313,12 @@ mod tests {
             assert!(less < more, "{needed:?}");
             // Only one of the two arithmetics fits after this growth.
             catalog.memory = vec![less.into()];
-            assert_eq!(catalog.largest_size(spec(0, hopper)), size - 1);
+            assert_eq!(catalog.largest_size(public_job(0, hopper), audited), size - 1);
             assert!(catalog.replays(size - 1).contains(heavier));
             let replays = catalog.replays(size);
             assert!(replays.contains(lighter) && !replays.contains(heavier));
             catalog.memory = vec![more.into()];
-            assert_eq!(catalog.largest_size(spec(0, hopper)), size);
+            assert_eq!(catalog.largest_size(public_job(0, hopper), audited), size);
             assert!(catalog.replays(size).contains(heavier));
         }
     }

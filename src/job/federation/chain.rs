@@ -1,10 +1,10 @@
 //! Verifies an exported chain against a genesis file.
 
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{ChainFile, ChainFileError};
 use neuroshard_protocol::consensus::verify_certificate;
-use neuroshard_protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Refusal};
+use neuroshard_protocol::{Block, CertifiedLedger, Ledger, LedgerEvent, Refusal, Seat};
 
 /// Why a chain is not that of a federation.
 #[derive(Debug, thiserror::Error)]
@@ -18,9 +18,9 @@ pub enum ChainError {
     /// Its first ledger is not the initial one.
     #[error("the chain does not begin as its genesis file says")]
     OtherStart,
-    /// It begins after genesis, with a ledger that too few founding members have signed.
+    /// It begins after genesis, with a ledger that too few founders have signed.
     #[error(
-        "the chain begins after block {0}, and too little of the founding stake has signed its \
+        "the chain begins after block {0}, and too few of the founders' votes have signed its \
          first ledger; get the whole chain from a node that runs with --archive"
     )]
     UnknownStart(u64),
@@ -42,7 +42,7 @@ pub enum ChainError {
 
 /// Checks every certificate and applies every block. `visit` gets each block with its events and
 /// the ledger after it. Returns the last ledger. A first ledger above height 0 is verified as in
-/// state sync, against the founding members.
+/// state sync, against the founders' votes.
 pub fn verify_chain<E: From<ChainError>>(
     chain: &mut ChainFile,
     genesis: &Genesis,
@@ -53,16 +53,17 @@ pub fn verify_chain<E: From<ChainError>>(
     let sizes = rules.growth.sizes.iter().skip(1).map(|size| size.max_update_bytes);
     let sizes: Vec<u64> = std::iter::once(rules.max_update_bytes).chain(sizes).collect();
     let founding = genesis.rules(rules.outer_state, &sizes);
-    if !rules.has_same_genesis(&founding) {
+    let initial = Ledger::new(&founding);
+    if rules != initial.rules() {
         return Err(ChainError::OtherFederation(genesis.hash()).into());
     }
-    if ledger.height() == 0 && ledger != Ledger::new(&founding) {
+    if ledger.height() == 0 && ledger != initial {
         return Err(ChainError::OtherStart.into());
     }
     let mut entry = chain.next_block().map_err(ChainError::from)?;
     let is_signed = |(block, certificate)| {
         let first = CertifiedLedger { snapshot: ledger.to_snapshot(), block, certificate };
-        first.verify(&founding, &founding.members).is_ok()
+        first.verify(&founding, &initial.members().validators()).is_ok()
     };
     if ledger.height() > 0 && !entry.clone().is_some_and(is_signed) {
         return Err(ChainError::UnknownStart(ledger.height()).into());
@@ -76,18 +77,26 @@ pub fn verify_chain<E: From<ChainError>>(
     Ok(ledger)
 }
 
+/// The name of the member that had `key` on `seat`. A founder keeps its name when its key changes.
+pub(super) fn seat_name(genesis: &Genesis, seat: Seat, key: &PeerId) -> String {
+    match genesis.members.get(seat.0 as usize) {
+        Some(founder) => founder.name.clone(),
+        None => format!("{:.8}", key.to_string()),
+    }
+}
+
 fn apply(
     ledger: &Ledger,
     block: &Block,
     certificate: &[u8],
 ) -> Result<(Ledger, Vec<LedgerEvent>), ChainError> {
-    let rules = ledger.rules();
     let height = block.height;
-    verify_certificate(rules.federation, rules.quorum, block, certificate, &ledger.validators())
+    let validators = ledger.members().validators();
+    verify_certificate(ledger.rules().federation, block, certificate, &validators)
         .map_err(|error| ChainError::NotCommitted { height, why: error.to_string() })?;
     let (next, events) = ledger.apply(block)?;
     let supply = next.supply();
-    let parts = [supply.liquid, supply.staked, supply.escrowed, supply.burnt];
+    let parts = [supply.liquid, supply.deposited, supply.burnt];
     if parts.into_iter().map(u128::from).sum::<u128>() != u128::from(supply.minted) {
         return Err(ChainError::Supply(height));
     }

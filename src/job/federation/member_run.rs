@@ -11,15 +11,14 @@ use neuroshard_diloco::member::{
     Behavior, Byzantine, Honest, JobSpec, MemberAttack, MemberEnding, MemberSetup, MemberTrainer,
     TrainerRole, TrainingEvent, from_rank_zero,
 };
-use neuroshard_diloco::spool::Spool;
+use neuroshard_diloco::spool::{self, Spool};
 use neuroshard_node::node::{BLOBS, SPOOL};
-use neuroshard_protocol::{ArithmeticId, ArithmeticSet};
+use neuroshard_protocol::{ArithmeticId, ArithmeticSet, Grant, MAX_BATCHES};
 use neuroshard_train::train::{StopSignal, Timeouts};
 
-use super::catalog::{JobCatalog, OwnMember};
+use super::FederationError;
+use super::catalog::{JobCatalog, PrivateMember, arithmetics};
 use super::datasets::missing_dataset;
-use super::private_text::{PrivateMembers, invalid};
-use super::{FederationError, PrivateText};
 use crate::config::RunConfig;
 use crate::job::{Error, Rank, RankMesh, deadline};
 
@@ -34,8 +33,8 @@ pub struct MemberRun {
     pub role: TrainerRole,
     /// The longest wait without anything to compute, after which the trainer exits.
     pub idle: Option<Duration>,
-    /// The member's private dataset, and those of the members that it audits.
-    pub private_texts: Vec<PrivateText>,
+    /// The directory of a private member's dataset.
+    pub private_text: Option<PathBuf>,
     pub attack: Option<MemberAttack>,
     pub stop: StopSignal,
     /// The time limit counts from here.
@@ -52,21 +51,28 @@ pub enum MemberEvent<'a> {
     WaitingForNode,
     /// The node does not have these files yet; the text says which, and how far it is.
     WaitingForFiles(&'a str),
-    /// The private member with this name cannot be audited without its dataset.
-    MissingText(&'a str),
     /// The ranks have opened their devices, and are connected.
     Connected(&'a RankMesh),
-    /// The ranks have chosen their arithmetic.
+    /// The ranks know their arithmetics.
     Arithmetic {
-        /// The one in which they train. `None` for an auditor job.
+        /// The one in which they begin to train. `None` for an auditor job.
         own: Option<ArithmeticId>,
-        /// Those in which they offer to replay the spans of others.
+        /// Those in which they can replay the spans of others.
         replays: ArithmeticSet,
     },
     /// After this many growths, the ranks have no memory to accumulate gradients over batches.
     SingleBatch(usize),
     /// A span, a round, an audit or a move in a dispute.
     Training(&'a TrainingEvent),
+}
+
+/// What a member's ranks can compute.
+#[derive(Default)]
+struct Capacity {
+    /// See [`MemberSetup::trains`].
+    trains: ArithmeticSet,
+    /// See [`MemberSetup::max_batches`].
+    max_batches: Vec<u16>,
 }
 
 type Report<'a> = &'a mut dyn FnMut(MemberEvent<'_>);
@@ -162,32 +168,26 @@ impl MemberRun {
         rank.agree(is_shared.then_some(()).ok_or_else(unshared))?;
         let mut catalog = JobCatalog::new(genesis, spool.history(), config, rank)?;
         report(MemberEvent::Connected(&catalog.ranks));
-        let has_published = rank.is_rank_zero().then(|| spool.receipt());
-        let has_published = rank.agree(has_published.transpose())?.flatten().is_some();
-        let own = is_trainer.then_some(OwnMember { peer, dir: &config.run.dir, has_published });
-        let order = from_rank_zero(rank.world.as_ref(), || Ok(spool.training_order()?))?;
-        let private = order.map_or_else(|| genesis.private_members(), |it| it.private_members);
-        let is_private = private.contains_key(&peer);
-        catalog.add_private_texts(&private, &self.private_texts, own)?;
-        self.missing_texts(&private, peer).for_each(|name| report(MemberEvent::MissingText(&name)));
-        let arithmetic = if is_trainer {
-            rank.agree(catalog.choose_arithmetic(config))?
-        } else {
-            arithmetic_id(&config.numerics)
-        };
-        let private_member = (is_trainer && is_private).then_some(peer);
-        let spec = JobSpec { size: 0, arithmetic, private_member };
-        let largest_size = catalog.largest_size(spec);
-        let max_batches = match is_trainer {
-            true => rank.agree(self.max_batches(&catalog, spec, largest_size, report))?,
-            false => Vec::new(),
-        };
+        let grant = from_rank_zero(rank.world.as_ref(), || Ok(self.grant(peer, spool)?))?;
+        let is_private = is_trainer && self.private_text.is_some();
+        if is_trainer {
+            self.open_private_text(&mut catalog, peer, grant, spool, rank)?;
+        }
+        let mut spec = JobSpec { size: 0, arithmetic: arithmetic_id(&config.numerics), is_private };
+        if is_trainer && !self.has_numerics() {
+            spec.arithmetic = grant.arithmetic;
+        }
+        let largest_size = catalog.largest_size(spec, grant.replays);
         let replays = catalog.replays(largest_size);
-        if !is_trainer {
+        let mut capacity = Capacity::default();
+        if is_trainer {
+            capacity = rank.agree(self.capacity(&catalog, spec, largest_size, report))?;
+            catalog.warn_of_unused_tensor_cores(&genesis.member_name(&peer), spec.arithmetic)?;
+        } else {
             let declared = rank.is_rank_zero().then(|| spool.write_auditor_replays(replays));
             rank.agree(declared.transpose())?;
         }
-        report(MemberEvent::Arithmetic { own: is_trainer.then_some(arithmetic), replays });
+        report(MemberEvent::Arithmetic { own: is_trainer.then_some(spec.arithmetic), replays });
         let byzantine = |attack| Byzantine::new(attack, genesis, peer, self.dir.join(BLOBS));
         let byzantine = self.attack.map(byzantine);
         let timeouts = Timeouts::new(deadline(config.train.wall_clock_s, self.started));
@@ -197,9 +197,9 @@ impl MemberRun {
             peer,
             is_private,
             role: *role,
-            arithmetic,
+            trains: capacity.trains,
             replays,
-            max_batches: &max_batches,
+            max_batches: &capacity.max_batches,
             idle: *idle,
             begun_rounds: catalog.begun_rounds.as_ref(),
             behavior: byzantine.as_ref().map_or::<&dyn Behavior, _>(&Honest, |member| member),
@@ -208,46 +208,76 @@ impl MemberRun {
         Ok(trainer.run(&mut |event| report(MemberEvent::Training(event)))?)
     }
 
-    /// For each model size up to `largest_size`, the most batches per step for which the ranks have
-    /// memory. Fails if they cannot train at all.
-    fn max_batches(
+    /// Collective.
+    fn open_private_text(
+        &self,
+        catalog: &mut JobCatalog<'_>,
+        peer: PeerId,
+        grant: Grant,
+        spool: &Spool,
+        rank: &Rank,
+    ) -> Result<(), Error> {
+        let Some(text) = &self.private_text else {
+            let missing = FederationError::NoPrivateText(self.genesis.member_name(&peer));
+            return rank.agree(if grant.is_private { Err(Error::from(missing)) } else { Ok(()) });
+        };
+        let receipt = rank.agree(rank.is_rank_zero().then(|| spool.receipt()).transpose())?;
+        let has_published = receipt.flatten().is_some_and(|it| it.result.execution_key.is_none());
+        catalog.add_private_text(PrivateMember { text, dir: &self.config.run.dir, has_published })
+    }
+
+    /// The member's grant according to its node, or else the one with which it has probably begun.
+    /// The trainer checks it again before each span.
+    pub(super) fn grant(&self, peer: PeerId, spool: &Spool) -> Result<Grant, spool::Error> {
+        if let Some(order) = spool.training_order()? {
+            return Ok(order.grant);
+        }
+        let genesis = &self.genesis;
+        Ok(match genesis.members.iter().find(|founder| founder.key == peer) {
+            Some(founder) => genesis.grant(founder),
+            None => Grant::trainer(genesis.arithmetic()),
+        })
+    }
+
+    /// Whether the member's own settings name an arithmetic. It then trains in no other.
+    pub(super) fn has_numerics(&self) -> bool {
+        NUMERICS_KEYS.iter().any(|key| self.config.given.contains(*key))
+    }
+
+    /// What the ranks can train up to `largest_size`, starting with `spec`. Fails if they cannot
+    /// train that.
+    fn capacity(
         &self,
         catalog: &JobCatalog<'_>,
         spec: JobSpec,
         largest_size: u8,
         report: Report<'_>,
-    ) -> Result<Vec<u16>, Error> {
-        let genesis = &self.genesis;
-        let has_noise = spec.private_member.is_some() && genesis.privacy.is_on();
-        // Its noise does not depend on the arithmetic, and must never mask two different gradients.
-        if has_noise && spec.arithmetic != genesis.arithmetic() {
-            return Err(invalid("a private member must keep the federation's [numerics]"));
-        }
+    ) -> Result<Capacity, Error> {
         // The number of sequences in a private step is secret, and one batch on average.
-        let allowed = if has_noise { 1 } else { genesis.max_batches() };
-        let at_size = |size| {
-            let (_, placement) = catalog.place(JobSpec { size, ..spec })?;
-            Ok(if placement.fits_accumulation() { allowed } else { 1 })
+        let has_noise = spec.is_private && self.genesis.privacy.is_on();
+        let allowed = if has_noise { 1 } else { MAX_BATCHES };
+        let batches_in = |arithmetic| -> Result<Vec<u16>, Error> {
+            let at_size = |size| {
+                let (_, placement) = catalog.place(JobSpec { size, arithmetic, ..spec })?;
+                Ok(if placement.fits_accumulation() { allowed } else { 1 })
+            };
+            (0..=largest_size).map(at_size).collect()
         };
-        let max_batches: Vec<_> = (0..=largest_size).map(at_size).collect::<Result<_, Error>>()?;
+        let max_batches = batches_in(spec.arithmetic)?;
         if let Some(size) = max_batches.iter().position(|most| *most < allowed) {
             report(MemberEvent::SingleBatch(size));
         }
-        Ok(max_batches)
-    }
-
-    /// The private members that `peer` should audit, but whose datasets it was not given.
-    fn missing_texts(
-        &self,
-        private: &PrivateMembers,
-        peer: PeerId,
-    ) -> impl Iterator<Item = String> {
-        let audited = private.iter().filter(move |(_, auditors)| auditors.contains(&peer));
-        let names = audited.map(|(member, _)| self.genesis.member_name(member));
-        names.filter(|name| self.private_texts.iter().all(|text| text.name != *name))
+        // An amendment may change the arithmetic while the trainer runs.
+        let fits = |other: Vec<u16>| other.iter().zip(&max_batches).all(|(it, own)| it >= own);
+        let is_possible = |id: &ArithmeticId| {
+            *id == spec.arithmetic || (!self.has_numerics() && batches_in(*id).is_ok_and(fits))
+        };
+        Ok(Capacity { trains: arithmetics().filter(is_possible).collect(), max_batches })
     }
 }
 
+/// The settings that name an arithmetic.
+pub(super) const NUMERICS_KEYS: [&str; 2] = ["numerics.profile", "numerics.tensor_core"];
 /// How often the trainer checks whether its node has started.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(60);

@@ -12,14 +12,14 @@ use neuroshard_node::node::access::{self, AUDITOR, STATE};
 use neuroshard_train::train::StopSignal;
 
 use super::member_run::MemberRun;
-use super::{FederatedJob, MemberEvent, NodeDir, PrivateText, federation_settings};
+use super::{FederatedJob, MemberEvent, NodeDir, federation_settings};
 use crate::config::RunConfig;
 use crate::job::{Error, JobOptions, Rank};
 
 /// For which member a [`TrainerJob`] works, and how: the arguments of `neuroshard train --node`.
 ///
-/// The federation fixes all settings that affect results, except `[numerics]`. The member chooses
-/// the rest, such as `device.kind` or `parallel.zero`.
+/// The federation fixes all settings that affect results, and the member's grant names its
+/// arithmetic. The member chooses the rest, such as `device.kind` or `parallel.zero`.
 #[derive(Clone, Debug)]
 pub struct TrainerConfig {
     /// The directory of the member's node.
@@ -32,8 +32,8 @@ pub struct TrainerConfig {
     pub role: TrainerRole,
     /// When a trainer without work ends, to free its machines. An auditor job never waits.
     pub idle: IdleLimit,
-    /// The member's private dataset, and those of the private members that it audits.
-    pub private_texts: Vec<PrivateText>,
+    /// The directory of a private member's prepared dataset.
+    pub private_text: Option<PathBuf>,
 }
 
 /// How long a trainer waits with nothing to train or audit.
@@ -74,7 +74,7 @@ impl TrainerJob {
             dir: config.dir.path().to_owned(),
             role: config.role,
             idle: config.idle_limit(Some(&genesis)),
-            private_texts: config.private_texts.clone(),
+            private_text: config.private_text.clone(),
             attack: None,
             stop: options.stop,
             started: options.started.unwrap_or_else(Instant::now),
@@ -105,7 +105,7 @@ impl TrainerConfig {
             overrides: Vec::new(),
             role: TrainerRole::Trainer,
             idle: IdleLimit::default(),
-            private_texts: Vec::new(),
+            private_text: None,
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use clap::builder::RangedU64ValueParser;
 use neuroshard_base::crypto::PeerId;
@@ -9,7 +10,7 @@ use neuroshard_base::files;
 use neuroshard_data::Manifest;
 use neuroshard_diloco::codec::SLAB;
 use neuroshard_diloco::genesis::{Genesis, GenesisMember};
-use neuroshard_diloco::member::MemberAttack;
+use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::KEY_FILE;
 use neuroshard_train::parallel::{self, RankMemory, RankPosition};
 
@@ -18,12 +19,13 @@ use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::values::positive;
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
-use crate::job::federation::{FederatedJob, NodeDir, PrivateText, read_genesis, with_members};
+use crate::job::federation::{FederatedJob, NodeDir, read_genesis, with_members};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Example:
+Examples:
   neuroshard localnet --members 4 --liars 1 --minutes 3
+  neuroshard localnet --lie staller --minutes 2
 Each member runs a node process and a trainer process. The nodes talk over QUIC and reach consensus
 on every round. If you kill one of these processes, the others carry on, and it is restarted a few
 seconds later. Ctrl-C stops them all; the same --dir resumes.
@@ -42,7 +44,8 @@ pub struct Args {
     /// fixed_direction, norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike,
     /// blind_spike or camouflage. Fraud in training or audits (docs/explanation/trust-model.md):
     /// fewer_steps, same_batch, false_step, forged_loss, forged_moments,
-    /// false_accusation or sleeping_auditor.
+    /// false_accusation or sleeping_auditor. Fraud followed by silence or by a concession in the
+    /// dispute: staller or conceder.
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
     pub lie: MemberAttack,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
@@ -80,7 +83,55 @@ pub struct Args {
     pub json: bool,
 }
 
+/// A private member and the directory of its prepared dataset.
+#[derive(Clone, Debug)]
+pub struct PrivateText {
+    pub name: String,
+    pub dir: PathBuf,
+}
+
+impl FromStr for PrivateText {
+    type Err = Failure;
+
+    fn from_str(text: &str) -> Result<Self, Failure> {
+        match text.split_once('=') {
+            Some((name, dir)) if !name.is_empty() && !dir.is_empty() => {
+                Ok(Self { name: name.to_owned(), dir: dir.into() })
+            }
+            _ => Err("expected NAME=DIR".into()),
+        }
+    }
+}
+
 impl Args {
+    /// Checks the flags against the federation.
+    fn check(&self, genesis: &Genesis) -> Result<(), Failure> {
+        if let (MemberAttack::Training(lie), 0) = (self.lie, genesis.audit_percent()) {
+            let name = lie.name();
+            return Err(format!(
+                "--lie {name}: only audits can detect it; remove federation.audit_percent = 0"
+            )
+            .into());
+        }
+        let names: Vec<_> = genesis.members.iter().map(|member| member.name.as_str()).collect();
+        let mut owners = self.private_text.iter().map(|text| text.name.as_str());
+        if let Some(name) = owners.find(|name| !names.contains(name)) {
+            let problem = format!("{name} is not a member; the members are: {}", names.join(", "));
+            return Err(format!("--private-text: {problem}").into());
+        }
+        for GenesisMember { name, private, .. } in &genesis.members {
+            let texts = self.private_text.iter().filter(|text| text.name == *name).count();
+            let problem = match (private, texts) {
+                (false, 0) | (true, 1) => continue,
+                (false, _) => "is not a private member; use a new --dir".to_owned(),
+                (true, 0) => format!("is a private member; pass its dataset as {name}=DIR"),
+                (true, _) => "has two texts; leave out one".to_owned(),
+            };
+            return Err(format!("--private-text: {name} {problem}").into());
+        }
+        Ok(())
+    }
+
     /// The number of honest members.
     pub fn honest(&self, members: usize) -> Result<usize, Failure> {
         if self.byzantine == 0 && self.lie.name() != DEFAULT_ATTACK {
@@ -112,7 +163,9 @@ impl Args {
         if self.pool {
             words.push("--pool".to_owned());
         }
-        words.extend(self.private_text.iter().map(PrivateText::argument));
+        for PrivateText { name, dir } in &self.private_text {
+            words.push(format!("--private-text={name}={}", dir.display()));
+        }
         command_line(words)
     }
 
@@ -120,7 +173,9 @@ impl Args {
     pub fn genesis(&self, dir: &Path) -> Result<Genesis, Failure> {
         let path = dir.join(GENESIS_FILE);
         if path.exists() {
-            return self.existing_genesis(dir);
+            let genesis = self.existing_genesis(dir)?;
+            self.check(&genesis)?;
+            return Ok(genesis);
         }
         if files::is_occupied(dir)? {
             return Err(other_files(dir));
@@ -140,20 +195,11 @@ impl Args {
             let private = self.private_text.iter().any(|text| text.name == name);
             members.push(GenesisMember { name, key, addresses, private, ..Default::default() });
         }
-        let is_member = |text: &&PrivateText| members.iter().any(|m| m.name == text.name);
-        if let Some(text) = self.private_text.iter().find(|text| !is_member(text)) {
-            let names: Vec<_> = members.iter().map(|member| member.name.as_str()).collect();
-            let name = &text.name;
-            let names = names.join(", ");
-            return Err(format!(
-                "--private-text: {name} is not a member; the members are: {names}"
-            )
-            .into());
-        }
         let mut genesis = self.settings(members)?;
         if let Some(flag) = self.unmet_growth_flag(&genesis) {
             return Err(format!("{flag} has no effect with federation.max_growths = 0").into());
         }
+        self.check(&genesis)?;
         check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
         for member in &mut genesis.members {
@@ -212,6 +258,9 @@ impl Args {
         if self.pool && !is_set("model.preset") {
             file = file.with_defaults(POOL_SETTINGS);
         }
+        if self.lie == MemberAttack::Training(TrainingAttack::Staller) && !is_set("model.preset") {
+            file = file.with_defaults(STALLING);
+        }
         file = file.with_defaults(SETTINGS);
         // The demo's learning rate suits only its own model; a preset gets a fitted optimizer.
         let mut genesis = if is_set("model.preset") {
@@ -263,12 +312,15 @@ const DEMO_ROUNDS: u64 = 10_000;
 /// Keys that would have no effect with [`SETTINGS`], and the default that each implies instead.
 const IMPLIED: [(&str, &str); 2] =
     [("optim.decay_steps", "optim.schedule = 'wsd'"), ("optim.min_lr", "optim.schedule = 'wsd'")];
-/// The defaults of `--grow`: a round is long enough for several batches per step, and so for a
-/// larger model.
+/// The defaults of `--grow`: a round may take long enough for a larger model.
 const GROWING: &str = "federation = { max_growths = 1, growth_rounds = 2, round_s = 8 }";
 /// The same for `--pool`, whose stages may meet after any layer.
 const POOLING: &str =
     "federation = { max_growths = 2, growth_rounds = 2, round_s = 4 }\nmodel.cut_every = 1";
+/// The default of `--lie staller`: a move times out after two audit windows. A window must still
+/// hold two replays of a span on a busy machine, but no honest member owes a move, because the
+/// staller never makes the first.
+const STALLING: &str = "federation.audit_window_s = 20";
 /// The shared copy of the genesis file.
 const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;

@@ -101,7 +101,7 @@ impl Member {
                     *process = Process::start(process.log.clone(), process.arguments.clone())?;
                     out.line(format_args!("restarted   {name}'s {role}"))?;
                 }
-                (None, Some(_)) if shows(&|node| node.is_ejected(self.id)) => {}
+                (None, Some(_)) if shows(&|node| node.is_removed(self.id)) => {}
                 // A trainer exits normally at the end of the run, a node after SIGTERM.
                 (None, Some(status)) if role == "node" || !status.success() => {
                     if has_failed(status) {

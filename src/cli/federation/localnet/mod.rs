@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 pub use arguments::Args;
 use member::{Member, machine_arguments};
-use neuroshard_base::plot::format_bytes;
+use neuroshard_base::plot::{format_bytes, format_duration};
 use neuroshard_diloco::genesis::Genesis;
-use neuroshard_diloco::member::MemberAttack;
-use neuroshard_node::node::{NodePhase, NodeStatus, unix_time};
+use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
+use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
 use neuroshard_protocol::ByzantineFraction;
 use neuroshard_train::train::StopSignal;
 use outcome::Outcome;
@@ -25,7 +25,7 @@ use progress::RoundPrinter;
 use super::genesis;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary};
-use crate::job::federation::{AgreedModel, NodeDir, PrivateText, check_texts};
+use crate::job::federation::{AgreedModel, NodeDir};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
@@ -34,10 +34,9 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         args.dir.clone().unwrap_or_else(|| PathBuf::from(format!("runs/localnet-{}", unix_time())));
     let genesis = args.genesis(&dir)?;
     let honest = args.honest(genesis.members.len())?;
-    check(args, &genesis)?;
     let dirs: Vec<PathBuf> = genesis.members.iter().map(|member| dir.join(&member.name)).collect();
     let present = remaining_members(&genesis, &dirs[0]);
-    print_start(&genesis, &present, honest, args.lie.name(), &dir, out)?;
+    print_start(&genesis, &present, honest, args.lie, &dir, out)?;
     let mut pools = args.pool.then(|| Pools::new(&genesis)).transpose()?;
     let limit_bytes = pools.as_ref().map(|pools| pools.limit_bytes);
     if let Some(limit) = limit_bytes.map(format_bytes) {
@@ -66,26 +65,11 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let last = watch(&mut members, &mut model, pools.as_mut(), &times, &stop, out)?;
     out.line("\nstopping all members")?;
     let is_present = |member: &&Member| {
-        member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_ejected(member.id))
+        member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_removed(member.id))
     };
     let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
     Member::stop_all(members);
     Outcome::find(&dirs, model, pools)?.print(&dir, args.command(&dir), args.json, out)
-}
-
-/// Checks the flags against the federation.
-fn check(args: &Args, genesis: &Genesis) -> Result<(), Failure> {
-    if let (MemberAttack::Training(lie), 0) = (args.lie, genesis.audit_percent()) {
-        let name = lie.name();
-        return Err(format!(
-            "--lie {name}: only audits can detect it; remove federation.audit_percent = 0"
-        )
-        .into());
-    }
-    for member in &genesis.members {
-        check_texts(genesis, &genesis.private_members(), member.key, &args.private_text)?;
-    }
-    Ok(())
 }
 
 /// With `limit_bytes`, the trainer leads a pool.
@@ -99,9 +83,13 @@ fn start_member(
 ) -> Result<Member, Failure> {
     let member = &genesis.members[index];
     NodeDir::new(dir).set_genesis(genesis)?;
-    let node = Vec::from_iter((args.archive && index == 0).then(|| "--archive".to_owned()));
-    let texts = args.private_text.iter().filter(|text| text.is_for(member, genesis));
-    let mut trainer: Vec<_> = texts.map(PrivateText::argument).collect();
+    let mut node = Vec::from_iter((args.archive && index == 0).then(|| "--archive".to_owned()));
+    if genesis.max_growths() > 0 {
+        node.push("--auto-back=growth".to_owned());
+    }
+    let text = args.private_text.iter().find(|text| text.name == member.name);
+    let mut trainer =
+        Vec::from_iter(text.map(|text| format!("--private-text={}", text.dir.display())));
     trainer.extend(attack.map(|attack| format!("--lie={}", attack.name())));
     // All members share this host, and the demo's model is too small for a GPU's tensor cores.
     trainer.push("--set=device.kind=cpu".to_owned());
@@ -112,12 +100,12 @@ fn start_member(
     Member::start(member, dir, &node, &trainer)
 }
 
-/// The indices of the members that were not ejected, according to the first one's node in `dir`. An
-/// ejected member's node refuses to start; the first one's is started anyway, to report that.
+/// The indices of the members that were not removed, according to the first one's node in `dir`. A
+/// removed member's node refuses to start; the first one's is started anyway, to report that.
 fn remaining_members(genesis: &Genesis, dir: &Path) -> Vec<usize> {
     let status = NodeStatus::read(dir);
-    let is_ejected = |key| status.as_ref().is_some_and(|status| status.is_ejected(key));
-    (0..genesis.members.len()).filter(|&i| i == 0 || !is_ejected(genesis.members[i].key)).collect()
+    let is_removed = |key| status.as_ref().is_some_and(|status| status.is_removed(key));
+    (0..genesis.members.len()).filter(|&i| i == 0 || !is_removed(genesis.members[i].key)).collect()
 }
 
 struct Times {
@@ -145,7 +133,7 @@ fn watch(
     let mut last_round = None;
     while Instant::now() < times.end + SETTLE_TIME && !stop.is_requested() {
         sleep(POLL_PERIOD);
-        let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_ejected(member.id));
+        let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_removed(member.id));
         for member in members.iter_mut().filter(|member| is_member(member)) {
             member.supervise(out)?;
             if let Some(pools) = &pools {
@@ -173,9 +161,7 @@ fn watch(
             model.read(&observer.dir)?;
             print_sample("sample", model, out)?;
         }
-        // The report names the files of the fraud proofs.
-        is_over &=
-            status.convictions.iter().all(|it| it.proof.is_some() || it.proof_hash.is_none());
+        is_over &= are_slashings_settled(&status);
         last = Some(status);
         if is_over {
             break;
@@ -184,11 +170,18 @@ fn watch(
     Ok(last)
 }
 
+/// Whether the final report can name the file of every fraud proof, and what has become of every
+/// slashed member.
+fn are_slashings_settled(status: &NodeStatus) -> bool {
+    status.convictions.iter().all(|it| it.proof.is_some() || it.proof_hash.is_none())
+        && status.members.iter().all(|member| member.standing != Standing::Suspended)
+}
+
 fn print_start(
     genesis: &Genesis,
     present: &[usize],
     honest: usize,
-    attack: &str,
+    attack: MemberAttack,
     dir: &Path,
     out: &mut Stdout,
 ) -> Result<(), Failure> {
@@ -200,14 +193,18 @@ fn print_start(
         names.join(", ")
     ))?;
     if !byzantine.is_empty() {
-        out.line(describe_attackers(honest, byzantine, attack, genesis.byzantine_fraction()))?;
+        let fraction = genesis.byzantine_fraction();
+        out.line(describe_attackers(honest, byzantine, attack.name(), fraction))?;
+        if let Some(text) = describe_dispute(attack, genesis) {
+            out.line(format_args!("            {text}"))?;
+        }
     }
     genesis::print_model(genesis, out)?;
     out.line(format_args!("directory   {}", dir.display()))?;
     out.line(format_args!("federation  {}", genesis.hash()))
 }
 
-/// Describes the Byzantine members and whether they are tolerated, given equal stakes.
+/// Describes the Byzantine members and whether they are tolerated, given equal grants.
 fn describe_attackers(
     honest: &[&str],
     byzantine: &[&str],
@@ -220,6 +217,25 @@ fn describe_attackers(
     let verdict = if byzantine.len() <= most { "" } else { "TOO MANY: " };
     let names = byzantine.join(", ");
     format!("Byzantine   {names} ({attack}); {verdict}{members} members tolerate {most}")
+}
+
+/// What to watch for, if the attack avoids a fraud proof.
+fn describe_dispute(attack: MemberAttack, genesis: &Genesis) -> Option<String> {
+    match attack {
+        MemberAttack::Training(TrainingAttack::Staller) => {
+            let move_s = 2.0 * genesis.federation.audit_window_s as f64;
+            Some(format!(
+                "a staller cheats and ignores its challenge; it can start no span, and times out \
+                 after {}",
+                format_duration(move_s)
+            ))
+        }
+        MemberAttack::Training(TrainingAttack::Conceder) => Some(
+            "a conceder cheats and concedes when challenged; the others reinstate it only once"
+                .to_owned(),
+        ),
+        _ => None,
+    }
 }
 
 fn print_sample(what: &str, model: &AgreedModel, out: &mut Stdout) -> Result<(), Failure> {

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
 use neuroshard_node::node::{
-    ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, round_amount,
+    ConvictionStatus, KeptProof, MemberStatus, NodeStatus, RoundWait, Standing, round_amount,
 };
+use neuroshard_protocol::Amount;
 use neuroshard_train::train::{Evaluation, StopSignal};
 use serde_json::json;
 
@@ -26,7 +27,7 @@ pub struct Outcome {
     states: Vec<Option<Hash>>,
     /// Replays that have reproduced a span.
     attestations: u64,
-    /// Members that were convicted.
+    /// The slashings, oldest first.
     convictions: Vec<ConvictionStatus>,
     /// How often the updates of a member were rejected.
     refused: BTreeMap<String, u64>,
@@ -151,24 +152,51 @@ impl Outcome {
         if self.attestations > 0 {
             out.line(format_args!("audits         {} reproduced their span", self.attestations))?;
         }
-        let (earned, escrowed): (Vec<_>, Vec<_>) =
-            self.members.iter().map(|it| ((&it.name, it.earned), (&it.name, it.escrowed))).unzip();
+        let earned = self.amounts(|member| member.funds.total());
+        let deposits = self.amounts(|member| member.funds.deposit);
         for (what, amounts, remark) in [
-            ("NEURO paid", earned, "; also for rejected updates, until an audit convicts"),
-            ("in escrow", escrowed, "; lost if an audit convicts the member"),
+            ("NEURO earned", earned, ""),
+            ("deposits", deposits, "; a slashing would take this part"),
         ] {
-            if amounts.iter().any(|(_, amount)| amount.0 > 0) {
+            if amounts.values().any(|amount| amount.0 > 0) {
                 let all = amounts.iter().map(|(name, it)| format!("{name} {}", round_amount(*it)));
                 out.line(format_args!("{what:15}{}{remark}", all.collect::<Vec<_>>().join(", ")))?;
             }
         }
-        for conviction in &self.convictions {
-            out.line(format_args!("convicted      {}, {}", conviction.name, conviction.line()))?;
-            if let Some(KeptProof { path, finding }) = &conviction.proof {
+        for (index, conviction) in self.convictions.iter().enumerate() {
+            let ConvictionStatus { name, round, offence, lost, proof, .. } = conviction;
+            if let Some(KeptProof { path, finding }) = proof {
                 out.line(format_args!("fraud proof    {finding}\n               {path}"))?;
             }
+            out.line(format_args!(
+                "slashed        {name}, for round {round}: {offence}; it lost its deposit of {} \
+                 NEURO, and was suspended",
+                round_amount(*lost)
+            ))?;
+            let (what, how) = match self.standing_after(index) {
+                Standing::Active => ("reinstated", "by a vote, as after any first concession"),
+                Standing::Removed => ("removed", "by a vote of the nodes"),
+                Standing::Suspended => ("suspended", "until the nodes have voted"),
+            };
+            out.line(format_args!("{what:15}{name}, {how}"))?;
         }
         Ok(())
+    }
+
+    /// An amount for each member, by name.
+    fn amounts(&self, amount: impl Fn(&MemberStatus) -> Amount) -> BTreeMap<&str, Amount> {
+        self.members.iter().map(|member| (member.name.as_str(), amount(member))).collect()
+    }
+
+    /// What the slashing with this index has led to.
+    fn standing_after(&self, index: usize) -> Standing {
+        let id = self.convictions[index].id;
+        // A suspended member has no spans for which it could be slashed again.
+        if self.convictions[index + 1..].iter().any(|later| later.id == id) {
+            return Standing::Active;
+        }
+        let member = self.members.iter().find(|member| member.id == id);
+        member.map_or(Standing::Removed, |member| member.standing)
     }
 
     fn json(&self, agree: bool) -> serde_json::Value {
@@ -178,16 +206,17 @@ impl Outcome {
             "outer_hash": self.states,
             "agree": agree,
             "heldout_loss": self.evaluation.map(|found| found.loss),
-            "caught": self.convictions.iter().map(|conviction| json!({
+            "caught": self.convictions.iter().enumerate().map(|(index, conviction)| json!({
                 "member": conviction.name,
                 "round": conviction.round,
                 "kind": conviction.offence,
                 "lost": conviction.lost,
+                "standing": self.standing_after(index),
                 "fraud_proof": conviction.proof.as_ref().map(|proof| &proof.path),
             })).collect::<Vec<_>>(),
             "attestations": self.attestations,
-            "earned": BTreeMap::from_iter(self.members.iter().map(|m| (&m.name, m.earned))),
-            "escrowed": BTreeMap::from_iter(self.members.iter().map(|m| (&m.name, m.escrowed))),
+            "earned": self.amounts(|member| member.funds.total()),
+            "deposits": self.amounts(|member| member.funds.deposit),
             "refused": self.refused.values().sum::<u64>(),
             "refused_members": self.refused,
         });

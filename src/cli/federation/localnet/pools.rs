@@ -25,14 +25,14 @@ pub struct Pools {
 
 /// A growth during this run.
 struct GrowthRecord {
-    /// The last round of the smaller model.
+    /// The round that the amendment has closed, without updates.
     round: u64,
     /// The machines in a pool by then.
     machines: usize,
     parameters: u64,
-    /// The training loss of `round`.
+    /// The training loss of the last round with updates before it.
     loss_before: Option<f64>,
-    /// The training loss of the next round, once it has closed.
+    /// The training loss of the first round with updates after it, once that has closed.
     loss_after: Option<f64>,
 }
 
@@ -53,9 +53,11 @@ impl Pools {
     /// Records the growths in an observer's `status`.
     pub fn observe(&mut self, status: &NodeStatus) {
         let first_round = self.first_round.get_or_insert(status.round);
+        let mut last_loss = None;
         for done in &status.rounds {
-            if let Some(growth) = self.growths.last_mut().filter(|it| it.round + 1 == done.round) {
-                growth.loss_after = done.loss;
+            last_loss = done.loss.or(last_loss);
+            if let Some(growth) = self.growths.last_mut().filter(|it| it.round < done.round) {
+                growth.loss_after = growth.loss_after.or(done.loss);
             }
             if let Some(parameters) = done.grown_to.filter(|_| done.round >= *first_round) {
                 *first_round = done.round + 1;
@@ -63,7 +65,7 @@ impl Pools {
                     round: done.round,
                     machines: status.pool.as_ref().map_or(0, |pool| pool.machines.len()),
                     parameters,
-                    loss_before: done.loss,
+                    loss_before: last_loss,
                     loss_after: None,
                 });
             }

@@ -1,4 +1,4 @@
-//! Prints the rounds, audits and convictions of a running `localnet`, each once.
+//! Prints the rounds, audits and slashings of a running `localnet`, each once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,6 @@ pub struct RoundPrinter {
     next_round: u64,
     /// The first round whose rejected updates have not been printed.
     next_rejections: u64,
-    convictions: usize,
     /// The fraud proofs that were printed.
     proofs: BTreeSet<Hash>,
     /// The audit events that were printed last.
@@ -62,10 +61,6 @@ impl RoundPrinter {
             }
         }
         self.events.drain(..self.events.len().saturating_sub(REMEMBERED_EVENTS));
-        for member in status.convictions.iter().skip(self.convictions) {
-            out.line(format_args!("convicted   {}, {}", member.name, member.line()))?;
-        }
-        self.convictions = self.convictions.max(status.convictions.len());
         for conviction in &status.convictions {
             if let (Some(hash), Some(proof)) = (conviction.proof_hash, &conviction.proof)
                 && self.proofs.insert(hash)

@@ -7,7 +7,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::error_chain::one_line;
-use neuroshard_diloco::genesis::arithmetic_name;
 use neuroshard_diloco::spool::Spool;
 use neuroshard_node::p2p;
 use neuroshard_node::pool::{
@@ -109,7 +108,7 @@ impl PoolLeader {
             let reason = format!(
                 "its device cannot compute the pool's arithmetic, {}; join with a GPU that has \
                  these tensor cores, or with --set device.kind=cpu",
-                arithmetic_name(demand.arithmetic)
+                demand.arithmetic.name()
             );
             self.leader.dismiss(machine.id, &reason);
         }

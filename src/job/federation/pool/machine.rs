@@ -133,7 +133,6 @@ fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Erro
         TaskKind::Member { dir, genesis, is_auditor, idle } => {
             let role = if is_auditor { TrainerRole::Auditor } else { TrainerRole::Trainer };
             let genesis = *genesis;
-            let private_texts = Vec::new();
             let attack = None;
             let member = MemberRun {
                 dir,
@@ -141,7 +140,7 @@ fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Erro
                 config,
                 role,
                 idle,
-                private_texts,
+                private_text: None,
                 attack,
                 stop,
                 started,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use neuroshard_base::metrics::RunDir;
 use neuroshard_base::plot::format_bytes;
 use neuroshard_data::Manifest;
-use neuroshard_diloco::genesis::arithmetic_id;
+use neuroshard_diloco::genesis::{arithmetic_id, arithmetic_numerics};
 use neuroshard_diloco::member::{MemberEnding, TrainerRole};
 use neuroshard_diloco::spool::Spool;
 use neuroshard_kernels::ops::TensorCore;
@@ -19,6 +19,7 @@ use super::leader::{Demand, PoolLeader};
 use super::sizes::ModelSizes;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
+use crate::job::federation::member_run::NUMERICS_KEYS;
 use crate::job::federation::{FederatedJob, MemberEvent, MemberRun, with_local_data};
 use crate::job::setup::deadline;
 use crate::job::start::{Start, StateSource};
@@ -104,21 +105,25 @@ impl PoolLeader {
         member: &MemberRun,
         report: &mut dyn FnMut(MemberEvent<'_>),
     ) -> Result<MemberEnding, Error> {
-        if !member.private_texts.is_empty() {
+        if member.private_text.is_some() {
             return Err(Error::invalid("--private-text", NO_PRIVACY));
         }
         let mut member = MemberRun { config: for_pool(&member.config)?, ..member.clone() };
         let spool = Spool::open(&member.dir.join(SPOOL))?;
-        if let Err(ending) = member.await_node(&spool, &Rank::default(), report)? {
-            return Ok(ending);
+        let peer = match member.await_node(&spool, &Rank::default(), report)? {
+            Ok(peer) => peer,
+            Err(ending) => return Ok(ending),
+        };
+        // A pool admits its machines for one arithmetic.
+        let granted = arithmetic_numerics(member.grant(peer, &spool)?.arithmetic);
+        if let Some(numerics) = granted.filter(|_| !member.has_numerics()) {
+            member.config.numerics = numerics;
         }
         let config = &mut member.config;
         if config.given.insert("data.dir".into()) {
             config.data.dir = with_local_data(&member.genesis, spool.history())?.data.dir;
         }
-        let core = self.local.tensor_core.filter(|core| *core != TensorCore::Amx);
-        core.map(|core| choose_arithmetic(config, core, false));
-        config.given.extend(["numerics.profile", "numerics.tensor_core"].map(String::from));
+        config.given.extend(NUMERICS_KEYS.map(String::from));
         let demand = || Ok((member_demand(&member, &spool)?, ()));
         let ending = self.supervise(demand, |rank, ()| {
             let ending = member.run(&rank, report)?;
