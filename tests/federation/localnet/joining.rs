@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::history::History;
 use neuroshard_node::node::{MemberList, NodeStatus, SPOOL};
 
@@ -78,7 +79,7 @@ impl Federation {
     fn awaited_amendment(&self, index: usize) -> String {
         let find = |this: &Self| {
             let log = fs::read_to_string(this.path(index).join("node.log")).unwrap();
-            let id = log.split_once("node vote ")?.1.get(..32)?;
+            let id = log.split_once("node vote --dir DIR ")?.1.get(..32)?;
             Some(id.to_owned())
         };
         self.wait("the invitee names an amendment", |this| find(this).is_some());
@@ -157,7 +158,7 @@ fn check_refusals(federation: &mut Federation, used: &str, other_used: &str) {
     };
     join(used, "another node has used this invitation");
     join(&federation.invite_with(2, &["--hours", "0"]), "invitation expired");
-    let other_key = neuroshard_base::crypto::PeerId::from_index(1).to_string();
+    let other_key = SigningKey::from_secret(&[1; 32]).public_key().to_string();
     join(&federation.invite_with(2, &[&other_key]), "for another key");
     let save = |text: &str| save_invitation(federation.temp.path(), text);
     let mut text = fs::read_to_string(other_used).unwrap();

@@ -142,7 +142,7 @@ impl Invitee {
         self.ask(&NodeRequest::Join { invitation: self.invitation.id, contact })
     }
 
-    /// Fetches the ledger from the validators, and stores it unless the node can catch up by itself.
+    /// Fetches the ledger from the validators, and stores it unless the node can catch up alone.
     /// Then the node can start, and the invitation [is redeemed](Invitation::is_redeemed_in).
     pub fn fetch_ledger(
         &self,

@@ -32,7 +32,10 @@ impl Node {
         if let Some(successor) = ledger.members().get(self.seat) {
             return Some(Err(Error::KeyReplaced { new_key: successor.key }));
         }
-        (self.report)(HAS_LEFT);
+        match removal_after_slashing(ledger, self.replica.id()) {
+            Some(removal) => (self.report)(&removal.to_string()),
+            None => (self.report)(HAS_LEFT),
+        }
         Some(Ok(()))
     }
 
@@ -55,16 +58,37 @@ pub(super) fn own_record(ledger: &Ledger, id: PeerId, dir: &Path) -> Result<Memb
     if let Some(successor) = last_run.and_then(|status| ledger.members().get(status.seat)) {
         return Err(Error::KeyReplaced { new_key: successor.key });
     }
+    Err(removal_after_slashing(ledger, id).unwrap_or(Error::NotMember { id }))
+}
+
+/// [`Error::Removed`], if a slashing has ended the membership of the key `id`.
+fn removal_after_slashing(ledger: &Ledger, id: PeerId) -> Option<Error> {
     // A member that was reinstated after a concession may have left of its own accord.
     let mut own = ledger.convictions().recent().iter().filter(|it| it.member == id).peekable();
     own.next_if(|first| first.offence == Offence::Conceded);
-    match own.last() {
-        Some(&Conviction { offence, round, .. }) => Err(Error::Removed { offence, round }),
-        None => Err(Error::NotMember { id }),
-    }
+    own.last().map(|&Conviction { offence, round, .. }| Error::Removed { offence, round })
 }
 
 /// Long enough to announce a block, and to answer the requests for it.
 const LINGER_TIME: Duration = Duration::from_secs(3);
 const HAS_LEFT: &str =
     "this member has left the federation, and the rest of its deposit was paid to its owner";
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_protocol::{Amendment, RULES_VERSION};
+
+    use super::*;
+    use crate::node::test_ledger::{back, founded, key};
+
+    #[test]
+    fn a_node_does_not_start_under_rules_that_it_lacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ledger = founded(&[(1, 1)]);
+        assert!(own_record(&ledger, key(0), dir.path()).is_ok());
+        let upgrade = Amendment { version: Some(RULES_VERSION + 1), ..Amendment::default() };
+        back(&mut ledger, &[0], &upgrade);
+        let error = own_record(&ledger, key(0), dir.path()).unwrap_err().to_string();
+        assert!(error.contains("upgrade it, and restart"), "{error}");
+    }
+}

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::Policy;
-use neuroshard_protocol::{Amendment, ClosedRound, Ledger, MAX_BATCHES, MemberChange, Seat};
+use neuroshard_protocol::{Amendment, ClosedRound, Ledger, MAX_BATCHES, MemberChange, Seat, Seats};
 use serde::{Deserialize, Serialize};
 
 use super::members::MemberStatus;
@@ -84,13 +84,14 @@ impl Speeds {
     }
 }
 
-/// What the running trainers say that they could train in the target round time.
+/// What the authors of recent updates say that they could train in the target round time.
 pub(super) fn reported_capacities(ledger: &Ledger) -> BTreeMap<Seat, Capacity> {
-    let capacities = ledger.members().iter().filter_map(|member| {
-        let trainer = ledger.trainer(member.seat);
-        let possible = trainer.requested_batches;
-        let trained = possible.min(member.grant.batches);
-        (trainer.is_running && trained > 0).then_some((member.seat, Capacity { trained, possible }))
+    let closed = ledger.rounds().iter().filter_map(|(_, record)| record.closed.as_ref());
+    let authors = Seats::from_iter(closed.flat_map(|it| &it.updates).map(|update| update.seat));
+    let capacities = authors.into_iter().filter_map(|seat| {
+        let possible = ledger.trainer(seat).requested_batches;
+        let trained = possible.min(ledger.members().get(seat)?.grant.batches);
+        (trained > 0).then_some((seat, Capacity { trained, possible }))
     });
     capacities.collect()
 }
