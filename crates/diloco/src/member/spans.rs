@@ -262,6 +262,9 @@ impl MemberTrainer<'_> {
                     return Ok(true);
                 }
             }
+            if self.is_span_refused() {
+                return Ok(false);
+            }
             // An audit needs the span's memory, so it has to wait until the span seems lost anyway.
             let limit = self.patience().min(self.setup.idle.unwrap_or(Duration::MAX));
             if self.now - self.busy_at >= limit && self.has_audits()? {
@@ -271,6 +274,16 @@ impl MemberTrainer<'_> {
             self.observe(report)?;
         }
         Ok(false)
+    }
+
+    /// Whether the ledger refuses the first receipt of the current span, because a move has become
+    /// due since the span began. Waiting would delay that move, and the round with it.
+    fn is_span_refused(&self) -> bool {
+        self.order.as_ref().is_some_and(|order| {
+            order.open == self.engine.cluster().span().first
+                && order.published.is_none()
+                && order.span_refusal.is_some()
+        })
     }
 
     /// Hands the node an update and its receipt. Returns `false` if it was withheld.
