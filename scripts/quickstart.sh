@@ -3,7 +3,8 @@
 # Byzantine: its updates are rejected, and an auditor challenges one of its spans and wins the dispute with a fraud proof.
 # It is slashed and suspended, and the other nodes vote to remove it. `neuroshard audit verify FILE` checks the proof
 # offline; its path is printed at the end. With --lie staller or --lie conceder, the member avoids the proof instead.
-# After the build it takes three minutes, and prints samples from the model before, during and after training.
+# After the build it takes three minutes, or up to six if the audit lottery is slow to draw that member. It prints samples
+# from the model before, during and after training.
 #
 #   scripts/quickstart.sh [--resume] [ARGUMENTS of `neuroshard localnet`]
 #

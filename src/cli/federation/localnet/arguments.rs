@@ -49,6 +49,7 @@ pub struct Args {
     #[arg(long, value_name = "KIND", default_value = DEFAULT_ATTACK, alias = "attack")]
     pub lie: MemberAttack,
     /// Total running time, including startup and shutdown. Open audits may add half a minute.
+    /// Audits are random, so the time doubles at most if a Byzantine member is not removed by then.
     #[arg(long, value_name = "MINUTES", default_value = DEFAULT_MINUTES, value_parser = positive)]
     pub minutes: f64,
     /// Directory for the members: a new or empty one, or that of an earlier `localnet` to resume.
@@ -320,7 +321,7 @@ const POOLING: &str =
 /// The default of `--lie staller`: a move times out after two audit windows. A window must still
 /// hold two replays of a span on a busy machine, but no honest member owes a move, because the
 /// staller never makes the first.
-const STALLING: &str = "federation.audit_window_s = 20";
+const STALLING: &str = "federation.audit_window_s = 30";
 /// The shared copy of the genesis file.
 const GENESIS_FILE: &str = "genesis.toml";
 const DEFAULT_MEMBERS: usize = 4;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 pub use arguments::Args;
 use member::{Member, machine_arguments};
+use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::{format_bytes, format_duration};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
@@ -56,13 +57,15 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     print_sample(before, &model, out)?;
     let time = Duration::from_secs_f64(args.minutes * 60.0);
-    let times = Times {
+    let mut times = Times {
         started,
         middle: begun + time / 3,
         // The final report takes a few seconds.
         end: begun + time.saturating_sub(END_TIME.min(time / 10)),
+        overtime: Some(time),
+        attackers: detectable_attackers(&genesis, honest, args.lie),
     };
-    let last = watch(&mut members, &mut model, pools.as_mut(), &times, &stop, out)?;
+    let last = watch(&mut members, &mut model, pools.as_mut(), &mut times, &stop, out)?;
     out.line("\nstopping all members")?;
     let is_present = |member: &&Member| {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_removed(member.id))
@@ -115,6 +118,41 @@ struct Times {
     middle: Instant,
     /// When to stop the members, unless audits are open.
     end: Instant,
+    /// How much longer they may run while an attacker is still a member. `None` once that has begun.
+    overtime: Option<Duration>,
+    attackers: Vec<PeerId>,
+}
+
+impl Times {
+    /// Postpones the end until the attackers are removed, because the audit lottery can be slow.
+    fn follow(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
+        let now = Instant::now();
+        match (self.attackers.iter().find(|key| !status.is_removed(**key)), self.overtime) {
+            (Some(attacker), Some(overtime)) if now >= self.end => {
+                self.end += overtime;
+                self.overtime = None;
+                out.line(format_args!(
+                    "overtime    {} is still a member; continuing for up to {}, or until Ctrl-C",
+                    status.name(attacker),
+                    format_duration(overtime.as_secs_f64())
+                ))?;
+            }
+            (None, None) => self.end = self.end.min(now),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// The keys of the Byzantine members that an audit will expose sooner or later.
+fn detectable_attackers(genesis: &Genesis, honest: usize, attack: MemberAttack) -> Vec<PeerId> {
+    // The ledger refuses the testimonies of a sleeping auditor, but its training is correct.
+    let is_sleeping = attack == MemberAttack::Training(TrainingAttack::SleepingAuditor);
+    if is_sleeping || genesis.audit_percent() == 0 {
+        return Vec::new();
+    }
+    let public = genesis.members[honest..].iter().filter(|member| !member.private);
+    public.map(|member| member.key).collect()
 }
 
 /// Prints rounds and audits until the run ends, time is up or a stop is requested. Returns the last
@@ -123,7 +161,7 @@ fn watch(
     members: &mut [Member],
     model: &mut AgreedModel,
     mut pools: Option<&mut Pools>,
-    times: &Times,
+    times: &mut Times,
     stop: &StopSignal,
     out: &mut Stdout,
 ) -> Result<Option<NodeStatus>, Failure> {
@@ -151,6 +189,7 @@ fn watch(
         let is_finished = |status: NodeStatus| status.phase == NodePhase::Finished;
         let mut is_over = status.phase == NodePhase::Finished
             && remaining.all(|member| member.status(times.started).is_some_and(is_finished));
+        times.follow(&status, out)?;
         if Instant::now() >= times.end {
             // Training continues, so wait only for the spans that have already ended.
             let last_round = *last_round.get_or_insert(status.round);

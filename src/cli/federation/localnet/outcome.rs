@@ -152,16 +152,12 @@ impl Outcome {
         if self.attestations > 0 {
             out.line(format_args!("audits         {} reproduced their span", self.attestations))?;
         }
-        let earned = self.amounts(|member| member.funds.total());
-        let deposits = self.amounts(|member| member.funds.deposit);
-        for (what, amounts, remark) in [
-            ("NEURO earned", earned, ""),
-            ("deposits", deposits, "; a slashing would take this part"),
-        ] {
-            if amounts.values().any(|amount| amount.0 > 0) {
-                let all = amounts.iter().map(|(name, it)| format!("{name} {}", round_amount(*it)));
-                out.line(format_args!("{what:15}{}{remark}", all.collect::<Vec<_>>().join(", ")))?;
-            }
+        if self.members.iter().any(|member| member.funds.total().0 > 0) {
+            let describe = |MemberStatus { name, funds, .. }: &MemberStatus| {
+                format!("{name} {}", round_amount(funds.total()))
+            };
+            let earned = Vec::from_iter(self.members.iter().map(describe)).join(", ");
+            out.line(format_args!("NEURO earned   {earned}; pay goes into a deposit first"))?;
         }
         for (index, conviction) in self.convictions.iter().enumerate() {
             let ConvictionStatus { name, round, offence, lost, proof, .. } = conviction;

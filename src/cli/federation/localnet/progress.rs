@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_base::plot::format_duration;
 use neuroshard_node::node::NodeStatus;
+use neuroshard_protocol::SpanId;
 
 use crate::cli::Failure;
 use crate::cli::output::Stdout;
@@ -19,6 +21,8 @@ pub struct RoundPrinter {
     next_rejections: u64,
     /// The fraud proofs that were printed.
     proofs: BTreeSet<Hash>,
+    /// The challenged spans whose authors were reported to owe a move.
+    challenged: BTreeSet<SpanId>,
     /// The audit events that were printed last.
     events: Vec<String>,
 }
@@ -38,6 +42,10 @@ impl RoundPrinter {
         }
         let new = self.next_round..status.next_round;
         for round in status.rounds.iter().filter(|done| new.contains(&done.round)) {
+            // An amendment has closed it, and the slashing behind that comes first.
+            if round.counted.is_empty() {
+                self.print_audits(status, out)?;
+            }
             out.line(round.line(|id| status.name(id)))?;
         }
         self.next_round = new.start.max(new.end);
@@ -54,6 +62,10 @@ impl RoundPrinter {
         for ((id, why), rounds) in rejected {
             out.line(format_args!("rejected    {} in rounds {rounds:?}: {why}", status.name(id)))?;
         }
+        self.print_audits(status, out)
+    }
+
+    fn print_audits(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
         for event in status.audits.log.iter().filter(|event| event.time >= self.started) {
             if !self.events.contains(&event.text) {
                 out.line(format_args!("{:11} {}", event.kind, event.text))?;
@@ -61,6 +73,18 @@ impl RoundPrinter {
             }
         }
         self.events.drain(..self.events.len().saturating_sub(REMEMBERED_EVENTS));
+        for audit in &status.audits.open {
+            let author = audit.span.author;
+            if let Some(dispute) = audit.disputes.iter().find(|it| it.turn == Some(author))
+                && self.challenged.insert(audit.span)
+            {
+                out.line(format_args!(
+                    "dispute     {} must move within {}, and can start no span until it has",
+                    status.name(&author),
+                    format_duration(dispute.seconds_left as f64)
+                ))?;
+            }
+        }
         for conviction in &status.convictions {
             if let (Some(hash), Some(proof)) = (conviction.proof_hash, &conviction.proof)
                 && self.proofs.insert(hash)
