@@ -10,7 +10,7 @@
 # Afterwards one trainer gets all books and as many tokens.
 #
 # MINUTES (60) is how long the federation trains; the rest takes about half as long again. MODEL (nano) is the initial preset,
-# and ROUND_S (40) the target round time, in which each member must manage 20 batches of 512 tokens for the model to grow.
+# and ROUND_S (40) the target round time, in which each member must manage its 20 batches of 512 tokens for the model to grow.
 # Needs root. The new directory DIR keeps everything, including loss.svg and, with Chromium, pictures of the dashboard.
 set -euo pipefail
 project=$(realpath "$(dirname "$0")/..")

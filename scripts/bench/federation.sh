@@ -174,7 +174,7 @@ case $what in
     echo "trainer of n1: $(cat trainer.usage)"
     grep -H 'audit' n?.log || true
     for member in "${members[@]}"; do
-      for _ in $(seq 60); do grep -qE '"phase": "(finished|ejected)"' "$member/status.json" || sleep 1; done
+      for _ in $(seq 60); do grep -qE '"phase": "(finished|removed)"' "$member/status.json" || sleep 1; done
       echo "$member: $(grep -E '^  "(phase|outer_state)"' "$member/status.json" | tr -d ' \n')"
     done
     "$NEUROSHARD" node status --dir n1

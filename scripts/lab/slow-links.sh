@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Runs four members on slow links, with the rounds that `genesis new --mbit` chooses. Every round must count with every member,
-# audits must need no traffic beyond the updates, and a member that cheats must be convicted.
+# audits must need no traffic beyond the updates, and a member that cheats must be slashed.
 #
 #     scripts/lab/slow-links.sh [DIR]
 #
 # The scenario is tests/federation/lab/slow_links.rs. Needs root. DIR keeps all directories and logs. MBIT is each member's
 # bandwidth in both directions (default: 10), ROUNDS the length of a span (3), and NEUROSHARD the program (the development
-# build). DISPUTE=0 does not wait for the conviction.
+# build). DISPUTE=0 does not wait for that.
 set -euo pipefail
 [[ $# -le 1 && ${1:-} != -* ]] || { sed -n '2,/^set /s/^# \?//p' "$0"; exit 2; }
 if [ $# = 1 ]; then

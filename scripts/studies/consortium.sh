@@ -71,9 +71,10 @@ SECONDS=0
 job=(--set train.seq_len=128 --set train.batch_sequences=32 --set optim.kind=muon --set optim.lr=0.004)
 at bern genesis new federation.toml --dir bern --from ../base-hf --data text.txt "${job[@]}" \
   --set "train.tokens=$tokens" --set outer.inner_steps=10 >bern/genesis.log 2>&1
-at bern node --dir bern --genesis federation.toml --relay 443 --invite invitation.txt >bern/node.log 2>&1 &
-wait_for . bern/invitation.txt >/dev/null
-mv bern/invitation.txt jena/
+at bern node --dir bern --genesis federation.toml --relay 443 >bern/node.log 2>&1 &
+wait_for . bern/bern/status.json >/dev/null
+# Jena needs a vote to propose its data.
+at bern node invite --dir bern --votes 1 --yes >jena/invitation.txt 2>bern/invite.log
 at jena node --dir jena --join invitation.txt --name jena >>jena/node.log 2>&1 &
 wait_for dashboard jena/node.log >/dev/null
 wait_for . jena/jena/status.json >/dev/null

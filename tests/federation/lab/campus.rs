@@ -43,22 +43,25 @@ fn members_join_from_every_kind_of_network() {
 fn found(lab: &Lab) {
     set_address_of_bern("10.77.0.1");
     let member = format!("--member=bern={}@bern.example:4919", BERN.key());
-    let sets = SMALL.iter().chain(&["federation.admission=automatic"]);
+    // Bern decides alone, so the others can be offline although they have votes to invite with.
+    let sets = SMALL.iter().chain(&["members.0.votes=10"]);
     let sets: Vec<_> = sets.flat_map(|set| ["--set", set]).collect();
     BERN.neuroshard(&[&["genesis", "new", GENESIS, &member], &sets[..]].concat());
-    lab.start(BERN, Node, &[RESTART, &["--genesis", GENESIS, "--relay", "443"]].concat());
+    let options = ["--genesis", GENESIS, "--relay", "443", "--auto-back", "invitations"];
+    lab.start(BERN, Node, &[RESTART, &options].concat());
     lab.status(BERN);
 }
 
 fn tcp_only(lab: &Lab) {
     allow_only(JENA, "tcp dport 443");
     let key = JENA.key();
-    let invitation = BERN.neuroshard(&["node", "invite", "--dir", "member", &key.to_string()]);
+    let invite = ["node", "invite", "--dir", "member", "--votes=1", "--yes", &key.to_string()];
+    let invitation = BERN.neuroshard(&invite);
     fs::write(JENA.path("invitation"), invitation).unwrap();
     let join = "ulimit -v 1000000; exec neuroshard node --dir member --join - < invitation";
     lab.start_command(JENA, Node, &["bash", "-c", join]);
     wait_for_route(lab, JENA, BERN, "relay");
-    assert!(!JENA.log(Node).contains("node accept"), "the inviter's stake is enough");
+    assert!(!JENA.log(Node).contains("node vote"), "the inviter's votes are enough");
     for site in [BERN, JENA] {
         lab.start(site, Trainer, &["train", "--node", "member", "--set", "device.threads=1"]);
     }
@@ -75,7 +78,7 @@ fn proxy_only(lab: &Lab) {
         let proxy = format!("HTTPS_PROXY=http://basel:{password}@n5:3128");
         lab.start_command(BASEL, Node, &[&["env", &proxy, "neuroshard"], RESTART, args].concat());
     };
-    start("s%40cret", &["--join", &JENA.invite()]);
+    start("s%40cret", &["--join", &JENA.invite(0)]);
     wait_for_route(lab, BASEL, JENA, "relay");
 
     lab.stop(BASEL, Node, Signal::TERM);
@@ -95,7 +98,7 @@ fn forwarded_port(lab: &Lab) {
         add chain ip nat in { type nat hook prerouting priority -100; }
         add rule ip nat in iifname net0 udp dport 14919 dnat to 192.168.9.1:5000'";
     succeed(Command::new("bash").args(["-c", gateway]).arg(sites));
-    let options = ["--join", &BERN.invite(), "--listen", "5000", "--advertise", "n4:14919"];
+    let options = ["--join", &BERN.invite(1), "--listen", "5000", "--advertise", "n4:14919"];
     lab.start(GRAZ, Node, &[RESTART, &options].concat());
     // It has a link to the relay too. If both dial at once, the gateway changes Bern's port.
     wait_for_route(lab, GRAZ, BERN, "10.77.0.1:");
@@ -104,7 +107,7 @@ fn forwarded_port(lab: &Lab) {
     lab.stop(GRAZ, Node, Signal::TERM);
     lab.signal(BERN, Node, Signal::STOP);
     lab.start(GRAZ, Node, RESTART);
-    lab.start(LINZ, Node, &[RESTART, &["--join", &GRAZ.invite()]].concat());
+    lab.start(LINZ, Node, &[RESTART, &["--join", &GRAZ.invite(0)]].concat());
     lab.wait(30, "Linz reaches Graz", || LINZ.log(Node).contains("joins"));
     lab.stop(LINZ, Node, Signal::KILL);
     lab.signal(BERN, Node, Signal::CONT);

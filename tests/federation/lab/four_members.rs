@@ -9,7 +9,6 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{env, io, thread};
 
-use neuroshard_base::crypto::PeerId;
 use rustix::process::Signal;
 
 use super::Role::{Node, Trainer};
@@ -54,7 +53,7 @@ fn survive_failures() {
     lab.step("a node is frozen; of the others, two have no connection", || frozen(lab));
     lab.step("a node counts again after kill -9", || killed(lab, &invitation));
     lab.step("a node replaces its damaged updates and snapshots", || damaged(lab, &invitation));
-    lab.step("without half of the stake nothing is decided", || partition(lab));
+    lab.step("without half of the votes nothing is decided", || partition(lab));
     lab.step("a second node with the same key is rejected", || duplicate_key(lab));
     lab.step("a full disk stops one node until there is room", || full_disk(lab));
 }
@@ -216,24 +215,32 @@ fn join_command(site: Site, invitation: &str) -> [&str; 8] {
 
 /// "Join a federation that runs". Returns the invitation.
 fn join_basel(lab: &Lab) -> String {
-    let invitation = BERN.invite();
+    let invitation = BERN.invite(1);
     lab.start_command(BASEL, Node, &join_command(BASEL, &invitation));
+    approve_invitee(lab, JENA);
     lab.begin_training(BASEL);
     invitation
 }
 
-/// Bern's third of the stake is not enough to admit the fourth member: Jena must accept it too.
+/// Casts a site's vote for the member that Bern has invited.
+fn approve_invitee(lab: &Lab, voter: Site) {
+    let vote = ["node", "vote", "--dir", "member"];
+    let id = lab.wait_for(20, &format!("{} sees who waits", voter.name), || {
+        let agenda = voter.neuroshard(&vote);
+        agenda.lines().find_map(|line| line.strip_prefix("proposal ")).map(str::to_owned)
+    });
+    voter.neuroshard(&[&vote[..], &[&id, "--yes"]].concat());
+}
+
+/// Two of three votes are not more than two thirds, so the fourth member needs everybody's.
 fn join_graz(lab: &Lab, skewed_clock: bool) {
     let skew = ["env", "DONT_FAKE_MONOTONIC=1", "faketime", "-f", "-1d"];
     let skew = if skewed_clock { &skew[..] } else { &[] };
-    lab.start_command(GRAZ, Node, &[skew, &join_command(GRAZ, &BERN.invite())].concat());
-    let accept = ["node", "accept", "--dir", "member"];
-    let waiting = lab.wait_for(20, "Jena sees who waits", || {
-        JENA.neuroshard(&accept).lines().find_map(|line| line.get(..64)?.parse::<PeerId>().ok())
-    });
-    JENA.neuroshard(&[&accept[..], &[&waiting.to_string()]].concat());
+    lab.start_command(GRAZ, Node, &[skew, &join_command(GRAZ, &BERN.invite(1))].concat());
+    for voter in [JENA, BASEL] {
+        approve_invitee(lab, voter);
+    }
     lab.begin_training(GRAZ);
-    assert_eq!(lab.status(GRAZ).member, waiting);
     lab.wait_for_progress(ALL);
     lab.wait_until_disconnected(GRAZ, BASEL);
 }
@@ -299,13 +306,13 @@ fn partition(lab: &Lab) {
     let heights = || ALL.iter().map(|site| lab.status(*site).height).collect::<Vec<_>>();
     let before = heights();
     thread::sleep(Duration::from_secs(3));
-    assert_eq!(heights(), before, "half of the stake decided a block");
+    assert_eq!(heights(), before, "half of the votes decided a block");
     heal();
     lab.wait_for_progress(ALL);
 }
 
 /// Bern's key on another host: alone, and with the whole directory. That node must reach members
-/// with more than a third of the stake to learn that the key is in use, so Basel opens its port.
+/// with more than a third of the votes to learn that the key is in use, so Basel opens its port.
 fn duplicate_key(lab: &Lab) {
     switch(&["firewall", BASEL.host, "4919"]);
     for copied in ["member/key", "member/."] {

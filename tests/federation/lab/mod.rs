@@ -79,9 +79,10 @@ impl Site {
         self.neuroshard(&["node", "key", "--dir", "member"]).parse().unwrap()
     }
 
-    /// Returns the absolute path of a file with a new invitation.
-    fn invite(self) -> String {
-        save_invitation(".".as_ref(), &self.neuroshard(&["node", "invite", "--dir", "member"]))
+    /// Returns the absolute path of a file with a new invitation that grants so many votes.
+    fn invite(self, votes: u32) -> String {
+        let invite = ["node", "invite", "--dir", "member", "--yes", &format!("--votes={votes}")];
+        save_invitation(".".as_ref(), &self.neuroshard(&invite))
     }
 
     /// Whether its node has counted an update of `member` in round `since` or later.

@@ -14,7 +14,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_node::node::{NodePhase, NodeStatus};
 use neuroshard_node::pool::NETWORK_BYTES;
-use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
+use neuroshard_protocol::Amount;
 use neuroshard_train::parallel::{HostState, RankMemory, RankPosition, TrainingJob};
 use rustix::process::Signal;
 use serde::Deserialize;
@@ -44,7 +44,7 @@ const EVENTS: &[Event] = &[
     (5, "the model grows, and needs both machines of the pool", Scenario::growth),
     (30, "Jena's job is preempted", Scenario::preemption),
     (35, "Jena's job runs again", Scenario::queue),
-    (45, "Mallory poisons her updates, and is slashed by a fraud proof", Scenario::fraud),
+    (45, "Mallory poisons her updates, and is slashed and removed", Scenario::fraud),
     (65, "the members lower the learning rate", Scenario::learning_rate),
     (80, "the members set the end of the run, and reach it", Scenario::finish),
     (0, "the club buys a completion, and verifies it", Scenario::purchase),
@@ -84,12 +84,17 @@ impl Scenario {
     }
 
     fn genesis(&self) {
-        let options = ["--dir=member", "--data=../data/bern"].map(str::to_owned);
+        let mut options = ["--dir=member", "--data=../data/bern"].map(str::to_owned).to_vec();
+        options.extend((0..MEMBERS.len()).map(|index| format!("--set=members.{index}.batches=2")));
+        // Jena trains in an arithmetic of its own, which Bern audits.
+        options.push("--set=members.1.arithmetic=f32".to_owned());
+        options.push("--set=members.0.replays=['bf16','f32']".to_owned());
         let settings = option("SETTINGS");
         let settings = Vec::from_iter(settings.split_whitespace());
         println!("{}", create_genesis(&MEMBERS, &settings, &options));
         for site in MEMBERS {
             let mut node = vec!["node", "--dir", "member", "--genesis", GENESIS];
+            node.push("--auto-back=growth");
             if site == BERN {
                 node.push("--archive");
             }
@@ -108,8 +113,8 @@ impl Scenario {
 
     fn trainers(&self) {
         occupy(JENA);
-        submit_trainer(BERN, &[]);
-        submit_trainer(JENA, &["--set=numerics.profile=f32"]);
+        submit_trainer(BERN);
+        submit_trainer(JENA);
         self.start_trainer(MALLORY, &[]);
         let memory = format!("--memory={}MB", memory_for_initial_model() as f64 / 1e6);
         self.start_trainer(CLUB, &["--pool", "--advertise=10.77.0.3:4921", &memory]);
@@ -135,7 +140,8 @@ impl Scenario {
         });
         self.wait_until_counted(JENA, BERN);
         let members = self.lab.status(BERN).members;
-        let arithmetic = |name| members.iter().find(|it| it.name == name)?.arithmetic.as_deref();
+        let arithmetic =
+            |name| Some(members.iter().find(|it| it.name == name)?.arithmetic.as_str());
         assert_eq!(["bern", "jena"].map(arithmetic), [Some("bf16"), Some("f32")]);
     }
 
@@ -164,25 +170,43 @@ impl Scenario {
         });
         self.lab.stop(MALLORY, Trainer, Signal::TERM);
         self.start_trainer(MALLORY, &["--lie=sign_flip"]);
-        // Bern buys an audit when her updates stand out, unless the lottery is faster.
-        let since = self.lab.status(BERN).round + 1;
-        let draw = ["neuroshard", "ledger", "draw", "--dir", "member", "mallory"];
-        self.wait("Mallory is audited", || {
-            let NodeStatus { rounds, convictions, .. } = self.lab.status(BERN);
-            let is_suspect = rounds
-                .iter()
-                .any(|done| done.round >= since && done.refused.iter().any(|(id, _)| *id == key));
-            !convictions.is_empty() || (is_suspect && BERN.output(&draw).status.success())
+        let is_raised = self.raise_audit_rate(key);
+        let after = self.wait_for_ledger("Mallory is removed", |it| it.member(key).is_none());
+        let lost = self.lab.wait_for(self.patience(), "Bern reports the slashing", || {
+            Some(self.lab.status(BERN).convictions.pop()?.lost.0)
         });
-        let after = self.wait_for_ledger("Mallory is ejected", |it| it.member(key).is_none());
-        let before = before.supply.burnt;
-        let after = after.supply.burnt;
-        assert!(after.0 > before.0 + ATOMS_PER_NEURO, "burnt: {before} before, {after} after");
+        let burnt = after.supply.burnt.0 - before.supply.burnt.0;
+        assert!(lost > 0 && burnt >= lost - lost / 10, "{burnt} of {lost} atoms were burnt");
+        if is_raised {
+            self.set_audit_percent(genesis().audit_percent());
+        }
         let proof = self.lab.wait_for(self.patience(), "Jena has the proof", || {
             self.lab.status(JENA).convictions.pop()?.proof
         });
         copy(&JENA.path(&proof.path), "fraud.proof".as_ref());
         self.lab.wait_for_exit(self.patience(), MALLORY, Trainer);
+    }
+
+    /// When a member's updates stand out, the others vote to audit every span, unless the lottery
+    /// has already drawn one of its own. Returns whether they did.
+    fn raise_audit_rate(&self, suspect: PeerId) -> bool {
+        let since = self.lab.status(BERN).round + 1;
+        let status = self.lab.wait_for(self.patience(), "the attack is noticed", || {
+            let status = self.lab.status(BERN);
+            let recent = status.rounds.iter().filter(|done| done.round >= since);
+            let is_outlier = recent.flat_map(|done| &done.refused).any(|(id, _)| *id == suspect);
+            (is_outlier || !status.convictions.is_empty()).then_some(status)
+        });
+        let is_drawn = status.audits.open.iter().any(|audit| audit.span.author == suspect);
+        if is_drawn || !status.convictions.is_empty() {
+            return false;
+        }
+        self.set_audit_percent(100);
+        true
+    }
+
+    fn set_audit_percent(&self, percent: u8) {
+        self.amend(BERN, &format!("--set=federation.audit_percent={percent}"));
     }
 
     fn learning_rate(&self) {
@@ -224,9 +248,11 @@ impl Scenario {
         self.start_serving(BERN, Server, &serve);
         self.start_serving(CLUB, Proxy, &["proxy", &format!("{key}@10.77.0.1:8000")]);
         assert_eq!(request_completion(), "402");
-        // After a short run, all of its pay can still be collateral.
-        let deposit = Ledger::show(CLUB).unwrap().member(CLUB.key()).unwrap().deposit;
-        CLUB.neuroshard(&["ledger", "unstake", "--dir", "member", &deposit.to_string()]);
+        // After a short run, all of its pay is in its deposit until the last span has settled.
+        let club = CLUB.key();
+        self.wait("the club's deposit is paid out", || {
+            Ledger::show(CLUB).is_some_and(|it| it.member(club).unwrap().deposit.0 == 0)
+        });
         CLUB.neuroshard(&["ledger", "transfer", "--dir", "member", "--to", "bern", "0.001"]);
         self.lab.wait(10, "the payment arrives", || request_completion() == "200");
         let verified = CLUB.neuroshard(&["audit", "completion", COMPLETION, "--model", "sold"]);
@@ -241,7 +267,7 @@ impl Scenario {
         let ledger = Ledger::show(BERN).unwrap();
         let member = ledger.member(key).unwrap();
         let earned = member.balance.0 + member.deposit.0;
-        CLUB.neuroshard(&["ledger", "leave", "--dir", "member"]);
+        CLUB.neuroshard(&["node", "leave", "--dir", "member", "--yes"]);
         self.lab.wait_for_exit(60, CLUB, Node);
         self.wait_for_ledger("the club has its NEURO", |ledger| {
             let is_paid = |account: &Account| account.key == key && account.balance.0 >= earned;
@@ -252,8 +278,8 @@ impl Scenario {
     fn archive(&self) {
         let Ledger { supply, members, accounts } = Ledger::show(JENA).unwrap();
         let liquid: u64 = accounts.iter().map(|account| account.balance.0).sum();
-        let staked: u64 = members.iter().map(|member| member.stake.0 + member.deposit.0).sum();
-        assert_eq!(supply.minted.0, liquid + staked + supply.escrowed.0 + supply.burnt.0);
+        let deposited: u64 = members.iter().map(|member| member.deposit.0).sum();
+        assert_eq!(supply.minted.0, liquid + deposited + supply.burnt.0);
         copy(&BERN.path("member/spool/history"), "archive".as_ref());
         copy(&BERN.path(GENESIS), "archive/genesis.toml".as_ref());
         BERN.neuroshard(&["ledger", "export", "--dir", "member", "--out", "../archive/chain"]);
@@ -334,14 +360,12 @@ struct Ledger {
 #[derive(Deserialize)]
 struct Supply {
     minted: Amount,
-    escrowed: Amount,
     burnt: Amount,
 }
 
 #[derive(Deserialize)]
 struct Member {
     key: PeerId,
-    stake: Amount,
     deposit: Amount,
     balance: Amount,
 }
@@ -396,10 +420,10 @@ fn add_site(words: &[&str]) {
 const JOB: &str = "job";
 
 /// Submits a university's trainer, with one rank on each of its compute nodes.
-fn submit_trainer(site: Site, args: &[&str]) {
+fn submit_trainer(site: Site) {
     let script = format!("{}/trainer.sbatch", option("SCRIPTS"));
     let sbatch = ["sbatch", "--parsable", "-N2", "-c1", "--exclusive", "-t40", "-otrainer.log"];
-    let job = site.run(&[&sbatch[..], &[&script, "member"], args].concat());
+    let job = site.run(&[&sbatch[..], &[&script, "member"]].concat());
     fs::write(site.path(JOB), job).unwrap();
 }
 

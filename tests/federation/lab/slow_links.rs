@@ -40,7 +40,7 @@ fn every_round_counts_and_audits_finish() {
     });
     lab.step("an audit needs only the updates", || audit(lab, span_s));
     if option("DISPUTE") > 0 {
-        lab.step("the member that cheats is convicted", || convict(lab, span_s));
+        lab.step("the member that cheats is slashed and removed", || removal(lab, span_s));
     }
 }
 
@@ -90,8 +90,9 @@ fn audit(lab: &Lab, span_s: u64) {
 fn check_traffic(status: &NodeStatus) {
     let received = received_bytes();
     let history = History::new(&ANNA.path("member/spool/history"));
-    let closed = history.require_closed(history.rounds().unwrap()[0]).unwrap();
-    let update_bytes = closed.updates[0].receipt.result.update.size_bytes;
+    let closed = history.rounds().unwrap().into_iter().flat_map(|n| history.closed(n).unwrap());
+    let update = closed.flat_map(|closed| closed.updates).next().unwrap();
+    let update_bytes = update.receipt.result.update.size_bytes;
     for site in ALL {
         let own = site.status().unwrap();
         let payload: u64 = own.members.iter().map(|member| member.received_bytes).sum();
@@ -107,14 +108,14 @@ fn check_traffic(status: &NodeStatus) {
     }
 }
 
-fn convict(lab: &Lab, span_s: u64) {
+fn removal(lab: &Lab, span_s: u64) {
     let david = lab.status(DAVID).member;
     // Somebody draws a span with a probability of 70%. Each move of the dispute then takes a round
     // and a replay.
-    let status = lab.wait_for(16 * span_s, "David is ejected", || {
-        ANNA.status().filter(|status| status.is_ejected(david))
+    let status = lab.wait_for(16 * span_s, "David is removed", || {
+        ANNA.status().filter(|status| status.is_removed(david))
     });
-    println!("ejected in round {}", status.round);
+    println!("removed in round {}", status.round);
     let convicted: Vec<_> = status.convictions.iter().map(|it| (it.id, it.offence)).collect();
     assert_eq!(convicted, [(david, Offence::FalseTraining)]);
 }

@@ -24,14 +24,15 @@ fn exits(args: &[&str], code: i32, words: &[&str]) -> String {
     text
 }
 
-const AMX: [&str; 2] = ["--set=numerics.profile=tc", "--set=numerics.tensor_core=amx"];
+/// The grants of a member that trains in `amx`, and of one that audits it.
+const AMX: [&str; 2] = ["arithmetic = 'amx'", "replays = ['bf16', 'amx']"];
 
 #[test]
 fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
-    let mut federation = Federation::with(20, 2, &["federation.audit_percent=100"]);
+    let mut federation = Federation::with_grants(20, &["federation.audit_percent=100"], &AMX);
     let author = federation.dir(0);
     let auditor = federation.dir(1);
-    let train = [&["train", "--node", &author, "--threads=1", "--idle=1"], &AMX[..]].concat();
+    let train = ["train", "--node", &author, "--threads=1", "--idle=1"];
     let audit = ["train", "--node", &auditor, "--threads=1", "--audits-only"];
 
     // Alone, the first node cannot commit a block, so no round closes.
@@ -40,11 +41,13 @@ fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
     let usage = ["trains in amx", "\nidle: ", "\nallocation ", "waiting "];
     exits(&train, 85, &usage);
 
-    // The second member has no trainer. Its auditor job declares that it can replay `amx`.
+    // The second member has no trainer, but its node draws by its grant.
     federation.start_node(1);
     federation.wait("the node has its spool", |this| this.path(1).join("spool/member").exists());
     exits(&audit, 0, &["replays bf16, f32, hopper, ampere, amx", "0 done, 0 failed"]);
-    federation.start_attacker(0, &AMX);
+    let contradiction = ["train", "--node", &author, "--threads=1", "--set=numerics.profile=f32"];
+    exits(&contradiction, 1, &["granted the arithmetic amx", "node propose --arithmetic m0="]);
+    federation.start_trainer(0);
     let orders = federation.path(1).join("spool/audits.json");
     federation.wait("a span is drawn", |_| fs::read(&orders).is_ok_and(|list| list.len() > 2));
     federation.trainers[0] = None;
@@ -67,13 +70,13 @@ fn an_outsider_finds_the_false_spans_in_an_archive() {
         "model.layers=2",
         "outer.inner_steps=1",
     ];
-    let mut federation = Federation::with(21, 3, &sets);
+    let mut federation = Federation::with_grants(21, &sets, &[AMX[0], AMX[1], ""]);
     federation.start_node_with(0, &["--archive"]);
     for index in 1..3 {
         federation.start_node(index);
     }
     federation.start_trainer(2);
-    federation.start_attacker(0, &AMX);
+    federation.start_trainer(0);
     federation.start_attacker(1, &["--lie=same_batch"]);
     let history = History::new(&federation.path(0).join("spool/history"));
     federation.wait("the run ends", |_| history.snapshots().unwrap().contains(&12));

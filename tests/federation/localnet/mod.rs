@@ -8,6 +8,7 @@ mod data;
 mod jobs;
 mod joining;
 mod monitoring;
+mod penalties;
 mod pool;
 mod rewards;
 mod steering;
@@ -20,8 +21,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{KeptProof, NodePhase, NodeStatus, RoundWait};
-use neuroshard_protocol::{ATOMS_PER_NEURO, Offence};
+use neuroshard_node::node::{NodeStatus, RoundWait};
 use rustix::process::Signal;
 
 use crate::program::{Process, TIMEOUT, ok, program};
@@ -93,6 +93,17 @@ impl Federation {
             this.trainers.push(None);
         }
         ok(&args.iter().map(String::as_str).collect::<Vec<_>>());
+        this
+    }
+
+    /// As [`Self::with`], with one member for each of the `grants`, such as `batches = 2`.
+    fn with_grants(number: usize, sets: &[&str], grants: &[&str]) -> Self {
+        let this = Self::with(number, grants.len(), sets);
+        let mut file: toml::Table = fs::read_to_string(this.genesis()).unwrap().parse().unwrap();
+        for (member, grant) in file["members"].as_array_mut().unwrap().iter_mut().zip(grants) {
+            member.as_table_mut().unwrap().extend(grant.parse::<toml::Table>().unwrap());
+        }
+        fs::write(this.genesis(), file.to_string()).unwrap();
         this
     }
 
@@ -263,7 +274,7 @@ fn killed_frozen_and_stopped_members_recover() {
     federation.start_node(0);
     federation.wait_until_counted(0);
 
-    // With one trainer missing and one node hung, half the stake is not a quorum.
+    // With one trainer missing and one node hung, half the weight is not a quorum.
     federation.trainers[1] = None;
     federation.nodes[2].as_ref().unwrap().signal(Signal::STOP);
     federation.wait("the round waits", |this| {
@@ -298,70 +309,6 @@ fn killed_frozen_and_stopped_members_recover() {
     let status = NodeStatus::read(&federation.path(0)).unwrap();
     assert!(status.convictions.is_empty(), "{:?}\n{}", status.convictions, federation.logs());
     assert!(status.audits.attestations > 0, "{}", federation.logs());
-}
-
-#[test]
-fn a_lazy_member_is_ejected_and_the_others_continue() {
-    let mut federation = Federation::with(6, 4, &["federation.audit_percent=1"]);
-    for index in 0..4 {
-        federation.start_node(index);
-    }
-    for index in 0..3 {
-        federation.start_trainer(index);
-    }
-    federation.start_attacker(3, &["--lie", "fewer_steps"]);
-    let status = |this: &Federation, index| NodeStatus::read(&this.path(index));
-    // The lottery would rarely draw it, so a suspicious member buys a draw.
-    federation.wait_until_counted(3);
-    let draw = ["ledger", "draw", "--dir", &federation.dir(0)];
-    refused(&[&draw[..], &["m0"]].concat(), "this member cannot audit m0");
-    // It may miss a draw window of a second.
-    federation.wait("a bought draw", |this| {
-        this.shows(0, |status| status.is_ejected(this.keys[3]))
-            || program(&[&draw[..], &["m3"]].concat()).output().unwrap().status.success()
-    });
-    federation.wait("the liar is ejected", |this| {
-        (0..3).all(|index| status(this, index).is_some_and(|status| !status.convictions.is_empty()))
-    });
-    let convicted = status(&federation, 0).unwrap().convictions;
-    let found: Vec<_> =
-        convicted.iter().map(|convicted| (convicted.id, convicted.offence)).collect();
-    assert_eq!(found, [(federation.keys[3], Offence::FalseTraining)]);
-    assert!(convicted[0].lost.0 >= ATOMS_PER_NEURO, "{convicted:?}");
-    federation.wait("all nodes keep the fraud proof", |this| {
-        let is_kept = |proof: &KeptProof| Path::new(&proof.path).exists();
-        (0..3).all(|index| this.shows(index, |it| it.convictions[0].proof.iter().any(is_kept)))
-    });
-    for index in 0..3 {
-        federation.wait_for_rounds(index, 2);
-    }
-    federation.check_agreement();
-    // Its own node reports this too, and does not restart.
-    federation.wait("the liar knows", |this| {
-        status(this, 3).is_some_and(|status| status.phase == NodePhase::Ejected)
-    });
-    federation.nodes[3] = None;
-    let dir = federation.dir(3);
-    let genesis = federation.genesis();
-    refused(&["node", "--dir", &dir, "--genesis", &genesis], "slashed and ejected");
-}
-
-#[test]
-fn a_false_accuser_loses_its_bond() {
-    let mut federation = Federation::with(12, 3, &["federation.audit_percent=100"]);
-    for index in 0..3 {
-        federation.start_node(index);
-    }
-    for index in 0..2 {
-        federation.start_trainer(index);
-    }
-    federation.start_attacker(2, &["--lie", "false_accusation"]);
-    federation.wait("a verdict", |this| this.shows(0, |status| !status.convictions.is_empty()));
-    for conviction in NodeStatus::read(&federation.path(0)).unwrap().convictions {
-        let found = (conviction.id, conviction.offence, conviction.proof_hash);
-        assert_eq!(found, (federation.keys[2], Offence::FalseChallenge, None));
-    }
-    assert!(!federation.path(0).join("proofs").exists());
 }
 
 #[test]

@@ -1,0 +1,119 @@
+//! Members that cheat are slashed and suspended, and the nodes then reinstate or remove them.
+
+use std::fs;
+use std::path::Path;
+
+use neuroshard_node::node::{ConvictionStatus, KeptProof, NodeStatus};
+use neuroshard_protocol::Offence;
+
+use super::{Federation, refused};
+use crate::program::ok;
+
+impl Federation {
+    /// Starts all members, of which the last runs an attack. Every span has an audit rate of 100%.
+    fn with_attacker(number: usize, members: usize, attack: &str, sets: &[&str]) -> Self {
+        let sets = [&["federation.audit_percent=100"], sets].concat();
+        let mut federation = Self::with(number, members, &sets);
+        for index in 0..members {
+            federation.start_node(index);
+        }
+        for index in 0..members - 1 {
+            federation.start_trainer(index);
+        }
+        federation.start_attacker(members - 1, &["--lie", attack]);
+        federation
+    }
+
+    /// Waits until the last member is removed. Returns the slashings, which must all be its own.
+    #[track_caller]
+    fn wait_for_removal(&self) -> Vec<ConvictionStatus> {
+        let attacker = *self.keys.last().unwrap();
+        self.wait("the attacker is removed", |this| this.shows(0, |it| it.is_removed(attacker)));
+        let convictions = NodeStatus::read(&self.path(0)).unwrap().convictions;
+        assert!(convictions.iter().all(|it| it.id == attacker), "{convictions:?}\n{}", self.logs());
+        convictions
+    }
+
+    /// The slashings that `ledger verify` finds in the first node's chain.
+    fn verified_slashings(&self) -> Vec<String> {
+        let chain = self.temp.path().join("chain").display().to_string();
+        ok(&["ledger", "export", "--dir", &self.dir(0), "--out", &chain]);
+        let verified = ok(&["ledger", "verify", &chain]);
+        verified.lines().filter(|line| line.starts_with("slashed")).map(str::to_owned).collect()
+    }
+}
+
+/// The offence of each conviction, and whether it rests on a fraud proof.
+fn offences(convictions: &[ConvictionStatus]) -> Vec<(Offence, bool)> {
+    convictions.iter().map(|it| (it.offence, it.proof_hash.is_some())).collect()
+}
+
+#[test]
+fn a_fraud_proof_removes_a_lazy_member_and_the_others_continue() {
+    let mut federation = Federation::with_attacker(6, 4, "fewer_steps", &[]);
+    let convictions = federation.wait_for_removal();
+    assert_eq!(offences(&convictions), [(Offence::FalseTraining, true)]);
+    assert!(convictions[0].lost.0 > 0, "{convictions:?}");
+    federation.wait("all nodes keep the fraud proof", |this| {
+        let is_kept = |proof: &KeptProof| Path::new(&proof.path).exists();
+        let has_proof =
+            |status: NodeStatus| status.convictions.iter().flat_map(|it| &it.proof).any(is_kept);
+        (0..3).all(|index| this.shows(index, has_proof))
+    });
+    let slashings = federation.verified_slashings();
+    assert!(matches!(&slashings[..], [only] if only.contains("m3 for round")), "{slashings:?}");
+    for index in 0..3 {
+        federation.wait_for_rounds(index, 2);
+    }
+    federation.check_agreement();
+    // Its own node reports this too, and does not restart.
+    let log = federation.path(3).join("node.log");
+    let has_stopped = |_: &_| fs::read_to_string(&log).unwrap().contains("slashed and removed");
+    federation.wait("the liar knows", has_stopped);
+    federation.nodes[3] = None;
+    let dir = federation.dir(3);
+    let genesis = federation.genesis();
+    refused(&["node", "--dir", &dir, "--genesis", &genesis], "slashed and removed");
+}
+
+#[test]
+fn a_false_accuser_is_slashed_and_removed() {
+    let federation = Federation::with_attacker(12, 2, "false_accusation", &[]);
+    assert_eq!(offences(&federation.wait_for_removal()), [(Offence::FalseChallenge, false)]);
+    assert!(!federation.path(0).join("proofs").exists());
+}
+
+#[test]
+fn a_staller_loses_its_weight_and_then_times_out() {
+    // A move has twelve seconds. The honest member never owes one.
+    let federation = Federation::with_attacker(40, 2, "staller", &["federation.audit_window_s=6"]);
+    let staller = federation.keys[1];
+    let is_challenged = |status: NodeStatus| {
+        status.audits.open.iter().flat_map(|it| &it.disputes).any(|it| it.turn == Some(staller))
+    };
+    federation.wait("a challenge", |this| this.shows(0, is_challenged));
+    // Only the span that it has already begun can still count.
+    let first_without = NodeStatus::read(&federation.path(0)).unwrap().round + SPAN_ROUNDS;
+    assert_eq!(offences(&federation.wait_for_removal()), [(Offence::TimedOut, false)]);
+
+    federation.wait("further rounds", |this| this.next(0) > first_without);
+    let rounds = NodeStatus::read(&federation.path(0)).unwrap().rounds;
+    let mut later = rounds.iter().filter(|done| done.round >= first_without);
+    assert!(later.all(|done| !done.counted.contains(&staller)), "{rounds:?}");
+    let slashings = federation.verified_slashings();
+    assert!(matches!(&slashings[..], [only] if only.contains("out of time")), "{slashings:?}");
+}
+
+#[test]
+fn a_conceder_is_reinstated_only_once() {
+    let federation = Federation::with_attacker(41, 2, "conceder", &[]);
+    let convictions = federation.wait_for_removal();
+    assert_eq!(offences(&convictions), [(Offence::Conceded, false); 2]);
+    // A slashing ends all its spans, so it has trained again in between.
+    assert!(convictions[0].round < convictions[1].round, "{convictions:?}");
+    assert!(convictions.iter().all(|it| it.lost.0 > 0), "{convictions:?}");
+    federation.wait_for_rounds(0, 2);
+}
+
+/// The rounds of a span, with the fixture's settings.
+const SPAN_ROUNDS: u64 = 4;
