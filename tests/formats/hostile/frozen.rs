@@ -15,7 +15,7 @@ use neuroshard_diloco::spool::{Spool, TrainerMonitor};
 use neuroshard_node::node::{
     AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, Welcome,
 };
-use neuroshard_protocol::{BlobRef, Member};
+use neuroshard_protocol::{Amendment, ArithmeticId, BlobRef, Grant, Validator};
 
 use super::formats::federation::{GENESIS, SETUP};
 use super::formats::{GOLDEN, write_examples};
@@ -31,34 +31,33 @@ fn encode_messages(messages: &[impl BorshSerialize]) -> Vec<u8> {
 /// A round trip would not notice that two variants or fields were swapped.
 #[test]
 fn request_and_response_encodings_are_stable() {
-    use AdmissionProgress::{Joining, Postponed, Waiting};
+    use AdmissionProgress::{Joining, Member, Waiting};
     use AdmissionRefusal::*;
 
     let contacts: Vec<SignedContact> = borsh::from_slice(&golden("node/contacts")).unwrap();
-    let transaction = &golden("node/transaction")["neuroshard transaction 2\n".len()..];
-    let join = borsh::from_slice(transaction).unwrap();
     let invitation = Hash([1; 32]);
     let requests = [
         NodeRequest::Ledger,
         NodeRequest::Contacts,
-        NodeRequest::Welcome { invitation: Some(invitation) },
-        NodeRequest::JoinOpenly { join, contact: contacts[0].clone() },
+        NodeRequest::Welcome { invitation },
         NodeRequest::Join { invitation, contact: contacts[0].clone() },
         NodeRequest::MembershipEnded { height: 2 },
     ];
     assert_eq!(encode_messages(&requests), golden("node/requests"));
 
-    let validators = vec![Member { id: PeerId([1; 32]), stake: 2 }];
+    let validators = vec![Validator { id: PeerId([1; 32]), votes: 2 }];
     let genesis = "[federation]".into();
-    let welcome = Welcome { genesis, validators, contacts, time: 3, model_size: 4 };
+    let grant = Grant { votes: 5, batches: 6, ..Grant::trainer(ArithmeticId(2)) };
+    let welcome =
+        Welcome { genesis, validators, contacts, time: 3, model_size: 4, grant: Some(grant) };
     assert_eq!(borsh::to_vec(&Ok::<_, ()>(welcome)).unwrap(), golden("node/welcome"));
 
-    let postponed = Postponed { reason: "a".into() };
-    let waiting = Waiting { inviting: 2, all: 3 };
-    let progress = [AdmissionProgress::Member, Joining { next_block: 1 }, postponed, waiting];
+    let amendment = Amendment { join: [(PeerId([1; 32]), grant)].into(), ..Amendment::default() };
+    let waiting = Waiting { amendment: Box::new(amendment), votes: 2, total_votes: 3 };
+    let progress = [Member, Joining, waiting];
     let expired = Expired { seconds: 4 };
     let full = Full { members: 5 };
-    let refusals = [Unknown, expired, Used, Closed, InvitationNeeded, Ejected, full, OtherKey];
+    let refusals = [Unknown, expired, Used, NotValidator, InvalidGrant, full, OtherKey];
     let responses = [&progress.map(Ok)[..], &refusals.map(Err)].concat();
     assert_eq!(encode_messages(&responses), golden("node/admissions"));
 }

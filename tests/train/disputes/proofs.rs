@@ -107,6 +107,6 @@ fn a_small_file_cannot_make_a_judge_build_a_huge_model() {
 fn the_golden_proof_still_holds() {
     let proof = FraudProof::from_bytes(&fs::read("tests/golden/fraud.proof").unwrap()).unwrap();
     let sentence =
-        "david (key b6c179bb) miscomputed the update of its receipt (the end of round 1)";
+        "david (key 4722f200) miscomputed the update of its receipt (the end of round 0)";
     assert_eq!(proof.verify(cpu()).unwrap().to_string(), sentence);
 }

@@ -61,7 +61,7 @@ pub fn ledger(path: &Path) -> Outcome {
     let block = Block { ledger: ledger.root(), ..block };
     _ = ledger.apply(&block);
     let offered = CertifiedLedger { snapshot: ledger.to_snapshot(), block, certificate };
-    Ok(offered.verify(&RULES, &RULES.members).map(drop)?)
+    Ok(offered.verify(&RULES, &RULES.first_epoch.members.validators()).map(drop)?)
 }
 
 pub fn snapshot(path: &Path) -> Outcome {

@@ -1,0 +1,144 @@
+#!/usr/bin/env python3
+"""Writes the golden files of a federation: scripts/golden/make_federation.py PROGRAM
+
+Runs two tiny federations with the settings of tests/golden/formats/node/genesis.toml and throwaway keys, which takes
+about a minute. The messages are encoded here, independently of the program. Timing decides what the blocks contain, so
+no two runs write the same bytes. The test of the fraud proof needs the sentence that this prints.
+"""
+
+import base64
+import gzip
+import json
+import pathlib
+import shutil
+import struct
+import subprocess
+import sys
+import tempfile
+
+GOLDEN = pathlib.Path(__file__).resolve().parents[2] / "tests/golden"
+NODE = GOLDEN / "formats/node"
+HISTORY = GOLDEN / "formats/history"
+PROGRAM = str(pathlib.Path(sys.argv[1]).resolve())
+# A key, a hash or an ID.
+ONES = bytes([1] * 32)
+# The scheme, the signer and the signature itself.
+SIGNATURE_BYTES = 1 + 32 + 64
+
+
+def run(*arguments):
+    return subprocess.run([PROGRAM, *map(str, arguments)], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def localnet(work, *options):
+    """Returns its directory and its result."""
+    settings = work / "settings.toml"
+    settings.write_text((NODE / "genesis.toml").read_text().split("[[members]]")[0])
+    directory = pathlib.Path(tempfile.mkdtemp(dir=work))
+    printed = run("localnet", "--dir", directory, "--config", settings, "--json", *options)
+    return directory, json.loads(printed.splitlines()[-1])
+
+
+def write_node(work):
+    directory, _ = localnet(work, "--members=2", "--liars=0", "--archive")
+    anna = directory / "anna"
+    for name in "genesis.toml", "contacts":
+        shutil.copyfile(anna / name, NODE / name)
+    (NODE / "chain.redb.gz").write_bytes(gzip.compress((anna / "chain.redb").read_bytes(), mtime=0))
+    run("ledger", "export", "--dir", anna, "--out", work / "chain")
+    shutil.copyfile(work / "chain", NODE / "chain")
+    (NODE / "invitation").write_text(run("node", "invite", "--dir", anna, "--yes"))
+    seller = run("node", "key", "--dir", anna).strip()
+    customer_key = run("ledger", "customer-key", "--dir", directory / "ben", "--seller", seller)
+    (GOLDEN / "formats/serve/customer-key").write_text(customer_key.strip())
+    write_history(anna / "spool/history")
+
+    (anna / "key").write_text(f"neuroshard key 1 {'07' * 32}\n")
+    run("ledger", "transfer", 2, "--dir", anna, "--to", seller, "--at", f"{ONES.hex()}:5", "--sign", work / "transaction")
+    shutil.copyfile(work / "transaction", NODE / "transaction")
+
+
+def write_history(history):
+    """Two snapshots, with the rounds and updates between them."""
+    rounds = [history / f"rounds/{number:012}" for number in (2, 3)]
+    records = b"".join(path.read_bytes() for path in rounds)
+    updates = [path for path in history.glob("updates/[0-9a-f]*") if bytes.fromhex(path.name) in records]
+    shutil.rmtree(HISTORY)
+    for path in rounds + updates + [history / f"snapshots/{number:012}" for number in (2, 4)]:
+        (HISTORY / path.parent.name).mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(path, HISTORY / path.parent.name / path.name)
+
+
+def u32(number):
+    return struct.pack("<I", number)
+
+
+def u64(*numbers):
+    return struct.pack(f"<{len(numbers)}Q", *numbers)
+
+
+def sized(data):
+    return u32(len(data)) + data
+
+
+def first_contact(contacts):
+    """A name, addresses, a version and a signature."""
+    end = 4
+
+    def take_u32():
+        nonlocal end
+        end += 4
+        return struct.unpack_from("<I", contacts, end - 4)[0]
+
+    def skip_text():
+        nonlocal end
+        length = take_u32()
+        end += length
+
+    skip_text()
+    for _ in range(take_u32()):
+        skip_text()
+    return contacts[4:end + 8 + SIGNATURE_BYTES]
+
+
+def write_messages():
+    """The values of `request_and_response_encodings_are_stable`, in Borsh."""
+    contacts = (NODE / "contacts").read_bytes()
+    requests = [b"\0", b"\1", b"\2" + ONES, b"\3" + ONES + first_contact(contacts), b"\4" + u64(2)]
+    (NODE / "requests").write_bytes(b"".join(map(sized, requests)))
+
+    # Votes, batches, arithmetic, the set of replayed arithmetics, and whether it is private.
+    grant = struct.pack("<IHBI?", 5, 6, 2, 1 << 2, False)
+    welcome = sized(b"[federation]") + u32(1) + ONES + u64(2) + contacts + u64(3) + u32(4) + b"\1" + grant
+    (NODE / "welcome").write_bytes(b"\1" + welcome)
+
+    # One joining member, three empty collections and ten absent settings.
+    amendment = u32(1) + ONES + grant + 3 * u32(0) + bytes(10)
+    progress = [b"\0", b"\1", b"\2" + amendment + u64(2, 3)]
+    refusals = [b"\0", b"\1" + u64(4), b"\2", b"\3", b"\4", b"\5" + u64(5), b"\6"]
+    responses = [b"\1" + it for it in progress] + [b"\0" + it for it in refusals]
+    (NODE / "admissions").write_bytes(b"".join(map(sized, responses)))
+
+
+def write_relay_pass():
+    """Replaces the pass in the first frame of a relay link. An invitation ends with one, and with its own signature."""
+    digits = (NODE / "invitation").read_text().strip().removeprefix("neuroshard2").upper()
+    invitation = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-SIGNATURE_BYTES]
+    relay_pass = invitation[-(8 + SIGNATURE_BYTES):]
+    path = GOLDEN / "formats/p2p/relay"
+    frames = path.read_bytes()
+    # The frame's length and the tag of an option come first.
+    path.write_bytes(frames[:3] + relay_pass + frames[3 + len(relay_pass):])
+
+
+def write_fraud_proof(work):
+    _, result = localnet(work, "--lie=sign_flip", "--set=federation.audit_percent=100", "--set=train.steps=24")
+    shutil.copyfile(result["caught"][0]["fraud_proof"], GOLDEN / "fraud.proof")
+    print(run("audit", "verify", GOLDEN / "fraud.proof"))
+
+
+with tempfile.TemporaryDirectory() as temporary:
+    write_node(pathlib.Path(temporary))
+    write_messages()
+    write_relay_pass()
+    write_fraud_proof(pathlib.Path(temporary))
