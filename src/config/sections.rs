@@ -62,7 +62,6 @@ pub const fn list_section<T: DeserializeOwned + JsonSchema>(name: &'static str) 
 }
 
 /// A table called `name` that deserializes as the map `T`. The reference describes it by hand.
-#[cfg(feature = "federation")]
 pub const fn map_section<T: DeserializeOwned>(name: &'static str) -> Section {
     Section {
         name,

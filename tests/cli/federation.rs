@@ -26,6 +26,7 @@ fn an_invalid_member_is_rejected_with_a_remedy() {
     {
         assert!(shown.contains(words), "no {words} in {shown}");
     }
+    assert!(shown.contains("blocks: of 1 validator, 0 may be offline"), "{shown}");
     // Names are not resolved here, and stay names.
     assert!(fs::read_to_string(dir.join("f.toml")).unwrap().contains("\"node.invalid:4919\""));
     new("bern=KEY@10.0.0.1:4919").refused(1, &["f.toml already exists", "name another file"]);
@@ -104,7 +105,7 @@ fn a_slow_link_gets_one_bit_updates_and_a_run_keeps_enough_rounds() {
 }
 
 #[test]
-fn snapshots_and_stakes_follow_from_links_and_compute() {
+fn snapshots_and_batches_follow_from_links_and_compute() {
     let temp = tempfile::tempdir().unwrap();
     let new = pair_in(temp.path());
     // Synchronization takes 2.7 s, or 8 steps. A snapshot of 31 MB takes 126 s, or 13 rounds.
@@ -120,9 +121,49 @@ fn snapshots_and_stakes_follow_from_links_and_compute() {
     let (ran, file) = new(&[&large[..], &["--set=model.preset=7b", SIGN]].concat());
     assert!(ran.stdout.contains("member computes 97.") && file.contains("inner_steps = 170\n"));
     assert!(new(&[]).1.contains("overlap_steps = 5\n"));
-    let staked = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
-    assert!(staked.contains("stake = 3\n") && staked.contains("stake = 1\n"), "{staked}");
+    let granted = new(&["--compute=bern=1e6", "--compute=jena=3.2e5"]).1;
+    assert!(granted.contains("batches = 3\n") && granted.contains("batches = 1\n"), "{granted}");
     new(&["--compute=bern=1"]).0.refused(1, &["--compute", "once for each member"]);
+}
+
+#[test]
+fn a_genesis_file_shows_the_faults_that_its_grants_survive() {
+    let temp = tempfile::tempdir().unwrap();
+    let new = pair_in(temp.path());
+    let equal = new(&[]).0.ok().stdout;
+    assert!(equal.contains("0 Byzantine; they halt if bern or jena is offline\n"), "{equal}");
+    new(&["--set=members.1.votes=0", "--set=members.1.batches=4"]).0.ok();
+    let shown = run_in(temp.path(), &["genesis", "show", "f.toml"]).ok().stdout;
+    for words in [
+        "jena  votes 0  batches 4",
+        "blocks: of 1 validator, 0 may be offline and 0 Byzantine; they halt if bern is offline\n",
+        "rounds: of 2 trainers, 1 may be offline and 0 Byzantine\n",
+    ] {
+        assert!(shown.contains(words), "no {words} in {shown}");
+    }
+    new(&["--set=members.0.votes=0", "--set=members.1.votes=0"]).0.refused(1, &["vote"]);
+}
+
+#[test]
+fn a_rejected_genesis_new_leaves_no_files() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path();
+    let names = |path: &str| neuroshard_base::files::list_names(&dir.join(path)).unwrap();
+    for (file, flag, words) in [
+        ("f.toml", "--set=train.stebs=1", "train.stebs"),
+        ("f.toml", "--data=missing.txt", "missing.txt"),
+        ("f.toml", "--continue=missing", "missing has no node"),
+        ("missing/f.toml", "--name=bern", "missing/f.toml"),
+    ] {
+        run_in(dir, &["genesis", "new", file, "--dir=a/b", flag]).refused(1, &[words]);
+        assert_eq!(names(""), [""; 0], "{flag}");
+    }
+    // What was there before stays.
+    let key = run_in(dir, &["node", "key", "--dir=a"]).ok().stdout;
+    let before = names("a").len();
+    run_in(dir, &["genesis", "new", "f.toml", "--dir=a", "--set=train.stebs=1"]).refused(1, &[]);
+    assert_eq!(names("a").len(), before);
+    assert_eq!(run_in(dir, &["node", "key", "--dir=a"]).ok().stdout, key);
 }
 
 #[test]
@@ -216,7 +257,9 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     let first: Vec<_> = again.into_iter().chain(sets.iter().map(String::as_str)).collect();
     let printed = run_in(temp.path(), &[&first[..], &["--json"]].concat()).ok().stdout;
     let dispute = ["challenged ", "move 1: david answers", "the fraud proof holds"];
-    for words in dispute.iter().chain(&["will replay david's", "david, ejected", "all 3 members"]) {
+    for words in
+        dispute.iter().chain(&["will replay david's", "removed        david", "all 3 members"])
+    {
         assert!(printed.contains(words), "no `{words}` in {printed}");
     }
     let json: serde_json::Value = serde_json::from_str(printed.lines().last().unwrap()).unwrap();
@@ -227,8 +270,11 @@ fn a_localnet_ends_with_its_run_and_restarts_without_its_attacker() {
     // Every span was paid before the end.
     let ledger = run_in(temp.path(), &["ledger", "show", "--dir", "f/anna"]).ok().stdout;
     assert!(!ledger.contains("span of"), "{ledger}");
+    let (_, slashed) = ledger.split_once("\nslashed ").expect(&ledger);
+    assert!(slashed.contains("\ndavid "), "{ledger}");
     let printed = run_in(temp.path(), &again).ok().stdout;
-    assert!(printed.contains("david, ejected") && printed.contains("all 3 members"), "{printed}");
+    assert!(printed.contains("removed        david"), "{printed}");
+    assert!(printed.contains("all 3 members"), "{printed}");
     assert!(Path::new(proof).exists(), "the node restores the file");
 }
 
@@ -290,4 +336,16 @@ fn plan_bounds_the_storage_of_a_node() {
     let disk = number("/federations/0/usual/disk_bytes");
     assert_eq!(disk, files + number("/federations/0/usual/ledger_bytes"));
     assert!(number("/federations/0/worst/disk_bytes") > disk);
+}
+
+#[test]
+fn plan_counts_the_higher_audit_rate_of_new_members() {
+    let share = |sets: &[&str]| {
+        let json = neuroshard(&[&["genesis", "plan", "--json"], sets].concat()).ok().stdout;
+        serde_json::from_str::<serde_json::Value>(&json).unwrap()["audited_share"].as_f64().unwrap()
+    };
+    // A span has 400 steps. Five are audited at 1/2, the next 95 at 2/n, and the rest at 2%.
+    assert_eq!(share(&["--set=train.steps=2000"]), 0.5);
+    assert!((share(&["--set=train.steps=100000"]) - 0.0468).abs() < 1e-4);
+    assert_eq!(share(&["--set=federation.audit_percent=0"]), 0.0);
 }

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use neuroshard::job::federation::errors::{NodeError, RefusalReason};
 use neuroshard::job::federation::status::{NodeHealth, NodePhase, NodeStatus, unix_time};
 use neuroshard::job::federation::{
-    Changes, Dashboard, FederationError, GenesisConfig, IdleLimit, MemberEnding, MemberEvent, Node,
-    NodeConfig, NodeDir, NodeEvent, SlowestMember, TrainerConfig, TrainerJob, TrainingEvent,
-    VoteOutcome, Withdrawal,
+    Changes, Dashboard, FederationError, GenesisConfig, IdleLimit, InvitationConfig, MemberChange,
+    MemberEnding, MemberEvent, Node, NodeConfig, NodeDir, NodeEvent, RULES_VERSION, SlowestMember,
+    TrainerConfig, TrainerJob, TrainingEvent, VoteOutcome, Withdrawal,
 };
 use neuroshard::job::{Error, JobOptions, Model, StopReasons, StopSignal};
 
@@ -78,11 +78,11 @@ fn start(config: NodeConfig) -> Result<Node, Error> {
 }
 
 fn propose(dir: &NodeDir, changes: Changes) -> Result<VoteOutcome, Error> {
-    dir.propose(&changes, &StopSignal::new(), |_| ())
+    dir.draft_proposal(&changes, &StopSignal::new(), |_| ())?.cast()
 }
 
 fn vote(dir: &NodeDir, id: &str) -> Result<VoteOutcome, Error> {
-    dir.vote(id, &StopSignal::new(), |_| ())
+    dir.draft_vote(id, &StopSignal::new(), |_| ())?.cast()
 }
 
 /// Runs a trainer in the background. It returns how it ended, and how many of its updates counted.
@@ -140,8 +140,9 @@ fn members_train_amend_and_agree_on_a_model() {
     assert_eq!(first.status().unwrap().health(unix_time()), NodeHealth::Healthy);
 
     let proposed = propose(first, Changes::default().set("optim.lr", 0.25e-3)).unwrap();
-    let open = proposed.open.clone().expect("half of the stake cannot amend");
-    assert_eq!((open.backers, open.stake_share), (vec!["m0".to_owned()], 0.5));
+    let open = proposed.open.clone().expect("half of the votes cannot amend");
+    assert_eq!((open.backers, open.votes, open.total_votes), (vec!["m0".to_owned()], 1, 2));
+    assert_eq!(open.tolerance, None);
     assert_eq!(open.changes, ["optim.lr = 0.00025"]);
     assert!(vote(second, &proposed.id).unwrap().is_accepted());
     // A late vote is no error.
@@ -157,6 +158,16 @@ fn members_train_amend_and_agree_on_a_model() {
     let shorter = propose(second, Changes::default().set("federation.tokens", 1)).unwrap();
     assert!(vote(first, &shorter.id).unwrap().is_accepted());
     assert_eq!(other_trainer.join().unwrap().0, MemberEnding::Finished);
+
+    // A larger budget continues a finished run.
+    let tokens_per_round = 2 * 2 * 32;
+    let tokens = (second.agenda().unwrap().round + 1) * tokens_per_round;
+    let longer = propose(first, Changes::default().set("federation.tokens", tokens)).unwrap();
+    assert!(vote(second, &longer.id).unwrap().is_accepted());
+    wait_for_status(second, "the run continues", |status| status.phase != NodePhase::Finished);
+    let (ending, counted) = spawn_trainer(second, &StopSignal::new()).join().unwrap();
+    assert!(ending == MemberEnding::Finished && counted >= 1, "{ending:?} after {counted}");
+
     let mut models = Vec::new();
     for dir in &founders.dirs {
         wait_for_status(dir, "the run ends", |status| {
@@ -184,21 +195,22 @@ fn invalid_amendments_are_refused() {
     let set = |key, value| propose(dir, Changes::default().set(key, value));
     assert_invalid(set("model.width", "8"), "only these can be amended");
     assert_invalid(set("optim.lr", "fast"), "optim.lr: expected a number");
-    assert_invalid(propose(dir, Changes::default()), "changes nothing");
+    assert_refused!(
+        propose(dir, Changes::default()),
+        FederationError::CannotAmend(why) if why.to_string().contains("changes nothing")
+    );
     assert_refused!(
         set("outer.inner_steps", "0"),
         FederationError::CannotAmend(RefusalReason::Rules(_))
     );
-    let stake = |name: &str, amount: &str| {
-        let stakes = vec![(name.to_owned(), amount.parse().unwrap())];
-        propose(dir, Changes { stakes, ..Changes::default() })
-    };
-    let dominant = founders.dirs[1].create_key().unwrap();
+    let votes = MemberChange { votes: Some(2), ..MemberChange::default() };
+    let unknown = Changes::default().member("m7", votes);
+    assert_refused!(propose(dir, unknown), FederationError::UnknownMember(_));
+    assert_invalid(propose(dir, Changes { grow: true, ..Changes::default() }), "max_growths");
     assert_refused!(
-        stake("m1", "2"),
-        FederationError::CannotAmend(RefusalReason::DominantStake(key)) if key == dominant
+        propose(dir, Changes { rules_version: Some(RULES_VERSION + 1), ..Changes::default() }),
+        FederationError::UnknownRules(_)
     );
-    assert_refused!(stake("m7", "1"), FederationError::UnknownMember(_));
     assert_refused!(
         propose(dir, Changes { rollback: Some(1), ..Changes::default() }),
         FederationError::NoRestorePoint { round: 1, oldest: None }
@@ -210,19 +222,64 @@ fn invalid_amendments_are_refused() {
     assert_refused!(vote(dir, "0123"), FederationError::UnknownProposal(_));
     assert_eq!(dir.agenda().unwrap().proposals, []);
 
-    // A member backs one amendment at a time, or none.
-    let earlier = stake("m1", "1.9").unwrap();
-    let later = set("optim.lr", "0.01").unwrap();
-    assert_eq!(later.replaced, Some(earlier.id));
-    assert_eq!(dir.agenda().unwrap().proposals, [later.open.unwrap()]);
-    assert!(matches!(dir.withdraw_vote(), Ok(Withdrawal::Vote(_))));
-    assert_eq!(dir.agenda().unwrap().proposals, []);
-
     nodes.remove(0).stop().unwrap();
     assert_refused!(
         set("optim.lr", "0.01"),
         FederationError::Node(error) if matches!(*error, NodeError::NotRunning)
     );
+}
+
+#[test]
+fn a_member_backs_eight_amendments_and_withdraws_one_by_its_id() {
+    let founders = Founders::new(2);
+    let _nodes = founders.start(&[]);
+    let dir = &founders.dirs[0];
+    let set_steps = |steps: u64| propose(dir, Changes::default().set("outer.inner_steps", steps));
+    // These votes compete for the member's one `Back` per block.
+    let ids: Vec<String> = thread::scope(|scope| {
+        let voters = Vec::from_iter((3..11).map(|steps| scope.spawn(move || set_steps(steps))));
+        voters.into_iter().map(|voter| voter.join().unwrap().unwrap().id).collect()
+    });
+    assert_refused!(set_steps(11), FederationError::CannotAmend(RefusalReason::TooManyBackings));
+    assert_eq!(set_steps(3).unwrap().height, None);
+    assert!(matches!(dir.withdraw_vote(&ids[0]), Ok(Withdrawal::Vote(_))));
+    assert_refused!(dir.withdraw_vote(&ids[0]), FederationError::NotBacked(_));
+    let open = dir.agenda().unwrap().proposals;
+    assert!(open.len() == 7 && open.iter().all(|it| ids[1..].contains(&it.id)), "{open:?}");
+}
+
+#[test]
+fn ballots_and_invitations_tell_their_effect_on_the_fault_tolerance() {
+    let founders = Founders::new(3);
+    let _nodes = founders.start(&["members.2.votes=0"]);
+    let [first, _, trainer] = &founders.dirs[..] else { unreachable!() };
+    let draft = |dir: &NodeDir, name, votes| {
+        let changes = Changes::default().member(name, MemberChange { votes, ..Default::default() });
+        dir.draft_proposal(&changes, &StopSignal::new(), |_| ())
+    };
+    let promotion = draft(first, "seat:2", Some(1)).unwrap();
+    assert!(promotion.lowers_tolerance());
+    let change = promotion.tolerance.unwrap();
+    assert_eq!(change.before.blocks.essential, ["m0", "m1"]);
+    assert_eq!(change.after.blocks.essential, ["m0", "m1", "m2"]);
+    assert!(!draft(first, "m1", Some(0)).unwrap().lowers_tolerance());
+    assert_refused!(
+        draft(trainer, "m2", Some(1)),
+        FederationError::CannotAmend(RefusalReason::NoVotes)
+    );
+    assert_eq!(first.agenda().unwrap().proposals, [], "a draft signs nothing");
+
+    // The fourth trainer raises f to a third, so rounds need more of them.
+    let change = first.tolerance_after_invitation(&InvitationConfig::default()).unwrap().unwrap();
+    let rounds = [&change.before.rounds, &change.after.rounds];
+    assert_eq!(rounds.map(|it| (it.members, it.offline, it.byzantine)), [(3, 2, 0), (4, 1, 1)]);
+    assert!(change.is_worse && change.after.blocks == change.before.blocks);
+
+    // A member without votes can ask to leave, and the validators' nodes accept that.
+    let leaving = trainer.draft_leave().unwrap();
+    assert!(leaving.lowers_tolerance());
+    leaving.cast().unwrap();
+    wait_until("it has left", || first.agenda().unwrap().tolerance.rounds.members == 2);
 }
 
 #[test]
@@ -242,7 +299,7 @@ fn invalid_foundings_write_no_genesis_file() {
         change(&mut config);
         config.create(&file, |_| ())
     };
-    assert_invalid(create(|it| it.members[3].stake = 3), "m3 has 50% of the stake");
+    assert_invalid(create(|it| it.members[3].batches = u16::MAX), "batches");
     assert_invalid(create(|it| it.members.clear()), "at least one");
     assert_invalid(create(|it| it.overrides.push("train.stebs=1".into())), "train.stebs");
     assert_invalid(create(|it| it.speeds.push(("m0".into(), 1.0))), "once for each member");
@@ -311,19 +368,19 @@ fn a_node_starts_only_in_its_own_directory_and_federation() {
 }
 
 #[test]
-fn an_invitee_joins_once_enough_members_accept_it() {
-    let founders = Founders::new(3);
+fn an_invitee_joins_once_enough_votes_back_it() {
+    let founders = Founders::new(2);
     let _nodes = founders.start(&[]);
-    let dir = NodeDir::new(founders.path("newcomer"));
+    let dir = NodeDir::new(founders.path("invitee"));
     let key = dir.create_key().unwrap();
     let approver = &founders.dirs[1];
-    assert_refused!(approver.accept(key), FederationError::NotWaiting(_));
-    let invitation = founders.dirs[0].invite(1, Some(key)).unwrap();
+    let terms = InvitationConfig { only_for: Some(key), batches: 2, ..InvitationConfig::default() };
+    let invitation = founders.dirs[0].invite(&terms).unwrap();
     let mut config = node_config(&dir).invitation(invitation);
-    config.name = Some("newcomer".into());
+    config.name = Some("invitee".into());
     config.network.listen = "127.0.0.1:0".parse().ok();
 
-    // A third of the stake is too little, so the start waits until it is stopped.
+    // Half of the votes is too little, so the start waits until it is stopped.
     let stop = StopSignal::new();
     let request = stop.clone();
     let stop_when_waiting = move |event: NodeEvent<'_>| {
@@ -334,15 +391,22 @@ fn an_invitee_joins_once_enough_members_accept_it() {
     assert_refused!(Node::start(&config, &stop, stop_when_waiting), FederationError::Stopped);
 
     let (sender, joined) = mpsc::channel();
-    let report_members = move |event: NodeEvent<'_>| {
-        if let NodeEvent::Joined { members, .. } = event {
-            sender.send(members).unwrap();
-        }
+    let (id_sender, ids) = mpsc::channel();
+    let report = move |event: NodeEvent<'_>| match event {
+        NodeEvent::AwaitingApproval { id, .. } => id_sender.send(id.to_owned()).unwrap(),
+        NodeEvent::Joined { members, .. } => sender.send(members).unwrap(),
+        _ => {}
     };
-    let joining = thread::spawn(move || Node::start(&config, &StopSignal::new(), report_members));
-    wait_until("the invitee is listed", || approver.waiting_invitees().unwrap().contains_key(&key));
-    approver.accept(key).unwrap();
-    assert_eq!(joined.recv_timeout(TIMEOUT), Ok(4));
+    let joining = thread::spawn(move || Node::start(&config, &StopSignal::new(), report));
+    let id = ids.recv_timeout(TIMEOUT).unwrap();
+    wait_until("the proposal names the invitee", || {
+        approver.agenda().unwrap().proposals.iter().any(|proposal| {
+            let line = &proposal.changes[0];
+            line.starts_with("admit invitee") && line.ends_with("votes = 0, batches = 2")
+        })
+    });
+    assert!(vote(approver, &id).unwrap().is_accepted());
+    assert_eq!(joined.recv_timeout(TIMEOUT), Ok(3));
     let _node = joining.join().unwrap().unwrap();
-    wait_for_status(approver, "it is a member", |status| status.name(&key) == "newcomer");
+    wait_for_status(approver, "it is a member", |status| status.name(&key) == "invitee");
 }

@@ -40,7 +40,7 @@ impl ConsentArgs {
 pub fn change_lines(change: &ToleranceChange, when: &str) -> Vec<String> {
     let mut lines = titled_lines(&format!("fault tolerance {when}"), &change.after);
     if change.is_worse {
-        lines.extend(titled_lines("that is WORSE than now", &change.before));
+        lines.extend(titled_lines("that is WORSE than the present tolerance", &change.before));
     }
     lines
 }

@@ -126,7 +126,7 @@ impl GenesisConfig {
         };
         let model = self.initial_model()?;
         if let Some(predecessor) = &self.predecessor {
-            file = file.with_defaults(&self.inherited_settings(predecessor)?.to_toml());
+            file = file.with_defaults(&self.inherited_settings(predecessor)?);
         }
         let file = with_members(file, self.all_members()?)?;
         let genesis = self.build(&file, model.as_ref(), observer)?;
@@ -157,8 +157,9 @@ impl GenesisConfig {
         predecessor.model().map(Some)
     }
 
-    /// The predecessor's settings, fitted to a given budget and H. Invalid ones are reported later.
-    fn inherited_settings(&self, predecessor: &Predecessor) -> Result<Genesis, Error> {
+    /// The predecessor's settings as TOML, fitted to a given budget and H. If one of these is
+    /// invalid, loading the file reports it.
+    fn inherited_settings(&self, predecessor: &Predecessor) -> Result<String, Error> {
         for key in ["steps", "tokens"] {
             if self.given("train", key)?.is_some() {
                 let reason = "the length of a continued run is federation.tokens";
@@ -167,10 +168,14 @@ impl GenesisConfig {
         }
         let tokens = self.given("federation", "tokens")?.and_then(|text| text.parse().ok());
         let inner_steps = self.given("outer", "inner_steps")?.and_then(|text| text.parse().ok());
-        predecessor.settings(
+        let settings = predecessor.settings(
             tokens.filter(|tokens| (1.0..=1e18).contains(tokens)),
             inner_steps.filter(|steps| (1..=MAX_ROUND_STEPS).contains(steps)),
-        )
+        )?;
+        let invalid = |error| Error::invalid("--continue", error);
+        let mut tables = toml::Table::try_from(settings).map_err(invalid)?;
+        tables.remove("members");
+        Ok(tables.to_string())
     }
 
     /// The value of a setting in the overrides or the file, as text.

@@ -303,7 +303,7 @@ fn warn_of_stalls(view: &LedgerView<'_>, amendment: &Amendment) {
         tracing::warn!(
             "the updates of {} would be refused, because no other trainer replays {}; grant that \
              to one with --replays",
-            view.names.name(&member.key),
+            view.names.name(&view.ledger.members().get(member.seat).unwrap_or(member).key),
             member.grant.arithmetic.name()
         );
     }

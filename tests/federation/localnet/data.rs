@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use neuroshard_data::{Manifest, Options, prepare};
+use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::{Bundle, BundleState};
 use neuroshard_node::node::NodeStatus;
 use serde_json::Value;
@@ -16,7 +17,7 @@ const MODEL: &str = "model.width=24 model.layers=1 model.heads=3 model.kv_heads=
     device.threads=1";
 const RULES: &str = "train.steps=1000000 train.batch_sequences=2 optim.schedule=constant \
     optim.warmup_steps=0 optim.lr=0.01 outer.inner_steps=2 outer.overlap_steps=0 \
-    codec.kind=sign federation.admission=automatic federation.audit_percent=100";
+    codec.kind=sign federation.audit_percent=100";
 
 /// `args`, and `--set` for each of the `settings`.
 fn with_sets<'a>(args: &[&'a str], settings: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
@@ -52,7 +53,7 @@ impl Federation {
 }
 
 #[test]
-fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
+fn an_invitee_without_files_trains_a_given_model_and_contributes_its_text() {
     let (nodes, trainers, keys) = Default::default();
     let temp = tempfile::tempdir().unwrap();
     let mut federation = Federation { nodes, trainers, keys, temp, number: 17 };
@@ -81,12 +82,12 @@ fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
     federation.nodes[0] = Some(Process::start(&federation.path(0).join("node.log"), node));
     federation.wait_for_log("node.log", 0, "invitation: in");
     assert_eq!(fs::metadata(&invitation).unwrap().mode() & 0o777, 0o600);
-    let newcomer = federation.add_dir();
-    federation.start_newcomer(newcomer, &invitation);
+    let invitee = federation.add_dir();
+    federation.start_invitee(invitee, &invitation);
     for index in 0..2 {
         federation.start_trainer(index);
     }
-    federation.wait_until_counted(newcomer);
+    federation.wait_until_counted(invitee);
 
     contribute_text(&federation);
     federation.trainers.fill_with(|| None);
@@ -97,19 +98,42 @@ fn a_newcomer_without_files_trains_a_given_model_and_contributes_its_text() {
     // An outsider replays the first span, and one on the mixture.
     let history = federation.history(0);
     let is_mixed = |n: &u64| history.require_closed(*n).unwrap().plan.sources.len() == 2;
-    for round in [0, history.rounds().unwrap().into_iter().find(is_mixed).unwrap()] {
+    // The round in which an amendment is accepted has no updates.
+    let mut rounds = history.rounds().unwrap();
+    rounds.retain(|n| !history.require_closed(*n).unwrap().updates.is_empty());
+    for round in [rounds[0], rounds.iter().copied().find(is_mixed).unwrap()] {
         let round = format!("--round={round}");
         let audit = ok(&["audit", "federation", &founder, &round, "--set=device.threads=1"]);
         assert!(audit.contains("equal, 0 different, 0 not checked"), "{audit}");
     }
     export_and_continue(&federation);
+    continue_with_the_mixture(&federation);
 }
 
-/// The newcomer proposes its text, the founder votes, and both train and audit on the mixture.
+/// A successor has the old dataset and the model's files, and names the rest of the mixture.
+fn continue_with_the_mixture(federation: &Federation) {
+    let [file, dir, hf] = ["successor.toml", "successor", "its-hf"].map(|it| federation.file(it));
+    let shown = ok(&["genesis", "new", &file, "--continue", &federation.dir(1), "--dir", &dir]);
+    assert_eq!(shown.matches("restore the mixture").count(), 2, "{shown}");
+    let bundle = |path: &str| {
+        let genesis: Genesis = toml::from_str(&fs::read_to_string(path).unwrap()).unwrap();
+        genesis.federation.data_bundle.unwrap()
+    };
+    assert_eq!(bundle(&file), bundle(&federation.genesis()));
+    ok(&["export", &dir, "--hf", &hf]);
+    assert_eq!(fs::read(format!("{hf}/LICENSE")).unwrap(), b"terms");
+}
+
+/// The invitee proposes its text, the founder votes, and both train and audit on the mixture.
 fn contribute_text(federation: &Federation) {
-    let [founder, newcomer] = [0, 1].map(|index| federation.dir(index));
+    let [founder, invitee] = [0, 1].map(|index| federation.dir(index));
     let text = federation.write_text("second.txt", ["x ", "y ", "z "]);
-    let propose = ["node", "propose", "--dir", &newcomer, "--data"];
+    let propose = ["node", "propose", "--dir", &invitee, "--data"];
+    refused(&[&propose[..], &[&text]].concat(), "has no votes");
+    ok(&["node", "propose", "--dir", &founder, "--votes=m1=1", "--yes"]);
+    federation.wait("the invitee has a vote", |this| {
+        this.shows(1, |status| status.own().is_some_and(|own| own.votes == 1))
+    });
     refused(&[&propose[..], &[&text, "--weight=0"]].concat(), "is not in the mixture");
     let bundles = |index| federation.history(index).bundles().unwrap().len();
     let before = bundles(0);
@@ -147,7 +171,7 @@ fn correct_audit_start(line: &str) -> Option<u64> {
     rounds.split(' ').next()?.parse().ok().filter(|_| line.contains("correct"))
 }
 
-/// The newcomer's model has learnt both texts, keeps its files, and can seed another federation.
+/// The invitee's model has learnt both texts, keeps its files, and can seed another federation.
 fn export_and_continue(federation: &Federation) {
     let [run, hf, next, dir] = ["end", "end-hf", "next.toml", "next"].map(|it| federation.file(it));
     ok(&["node", "model", "--dir", &federation.dir(1), "--out", &run]);
@@ -240,7 +264,7 @@ fn a_contribution_cannot_bring_its_own_chat_settings() {
     make("a.txt", "more text", Some("text"), None);
     make("a.txt", "templated", Some("text"), Some("chatml"));
     make("a.jsonl", "chats", Some("templated"), None);
-    let mut genesis = neuroshard_diloco::genesis::Genesis::default();
+    let mut genesis = Genesis::default();
     genesis.train.seq_len = 64;
     for (contribution, original) in [("more text", "text"), ("chats", "templated")] {
         let check = || genesis.check_dataset(&path(contribution), Some(&path(original)));

@@ -2,11 +2,12 @@
 
 use std::fs;
 
-use neuroshard_node::node::NodeStatus;
+use neuroshard_node::node::{NodeStatus, read_ledger};
+use neuroshard_protocol::Seat;
 
 use super::{Federation, ok, refused};
 
-/// With the highest audit rate, the deposit is complete after two spans of ten rounds.
+/// With the highest audit rate, the reserve is complete after two spans of ten rounds.
 const PAYS_SOON: &[&str] = &["federation.audit_percent=100", "federation.span_steps=20"];
 
 #[test]
@@ -14,7 +15,7 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     let mut federation = Federation::with(7, 1, PAYS_SOON);
     federation.start_node_with(0, &["--archive"]);
     federation.start_trainer(0);
-    federation.wait("free money", |this| {
+    federation.wait("a balance", |this| {
         NodeStatus::read(&this.path(0)).is_some_and(|status| status.funds.balance.0 > 3_000_000)
     });
     let dir = federation.dir(0);
@@ -31,38 +32,48 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
 
     refused("transfer", &["--to", key, "0.001"], "add --new");
     refused("transfer", &["--to", "nobody", "0.001"], "nor a public key");
+    refused("transfer", &["--to", "m0", "0.001"], "the payer's own account");
     refused("transfer", &["--to", key, "--new", "1000"], "this costs 1000.00001");
     assert!(ledger("transfer", &["--to", key, "--new", "0.001"]).contains("done, in block"));
     assert_eq!(ledger("balance", &[key]), "0.001\n");
 
-    // The only member agrees with itself on rules that this program does not know.
-    let propose =
-        |block| ["node", "propose", "--dir", &dir, "--rules-version=2", "--from-block", block];
-    super::refused(&propose("5"), "an upgrade needs time");
-    ok(&propose("1000000"));
     let shown = ledger("show", &[]);
-    assert!(shown.contains("version 2 from block 1000000 on; this program does not"), "{shown}");
-    assert!(shown.contains("deposit") && shown.contains("span of"), "{shown}");
-    let log = fs::read_to_string(federation.path(0).join("node.log")).unwrap();
-    assert!(log.contains("UPGRADE REQUIRED"), "{log}");
+    let row = shown.lines().find(|line| line.starts_with("m0 ")).unwrap();
+    let row = Vec::from_iter(row.split_whitespace());
+    assert_eq!([&row[..4], &row[5..]].concat(), ["m0", "0", "1", "1", "0.002", "100.0%", "active"]);
+    assert!(shown.contains("span of"), "{shown}");
+
+    // A payment to a member, also by its key, counts for its seat.
+    let member = federation.keys[0].to_string();
+    let safe_key = format!("{safe}/key");
+    ledger("transfer", &["--key", &safe_key, "--to", &member, "0.0002"]);
+    ledger("transfer", &["--key", &safe_key, "--to", &member, "--account", "0.0001"]);
+    let payments = read_ledger(&federation.path(0)).unwrap().accounts().payments_to(Seat(0));
+    assert_eq!(payments, [(key.parse().unwrap(), 200_000)].into());
 
     // The key that owns the member is not on the machine of the node.
     let unknown = ok(&["node", "key", "--dir", &file("unknown")]);
     refused("owner", &[unknown.trim()], "add --new");
     ledger("owner", &[key]);
-    refused("unstake", &["0.001"], "another key owns");
+    refused("owner", &["m0"], "another key owns");
     let shown = ledger("show", &[]);
     let at = shown.lines().find_map(|line| line.strip_prefix("to sign elsewhere: --at ")).unwrap();
     let signed = file("signed");
-    let member = federation.keys[0].to_string();
-    let sign = ["--dir", &safe, "--at", at, "--sign", &signed, "--member", &member];
-    ok(&[&["ledger", "unstake"][..], &sign, &["0.001"]].concat());
+    let sign = ["ledger", "owner", "--dir", &safe, "--at", at, "--sign", &signed, &member];
+    super::refused(&sign, "needs the member as seat:N");
+    ok(&[&sign[..], &["--member=seat:0"]].concat());
     ledger("submit", &[&signed]);
-    refused("submit", &[&signed], "no longer valid");
-    let sign =
-        ["--dir", &safe, "--at", at, "--sign", &file("typo"), "--to", unknown.trim(), "0.0001"];
-    ok(&[&["ledger", "transfer"][..], &sign].concat());
-    refused("submit", &[&file("typo")], "add --new");
+    refused("submit", &[&signed], "another key owns");
+    let sign_transfer = |name: &str, to: &str| {
+        let sign = ["--dir", &safe, "--at", at, "--sign", &file(name), "--to", to, "0.0001"];
+        ok(&[&["ledger", "transfer"][..], &sign].concat());
+        file(name)
+    };
+    refused("submit", &[&sign_transfer("typo", unknown.trim())], "add --new");
+    refused("submit", &[&sign_transfer("by-key", &member)], "--to seat:0");
+    let payment = sign_transfer("payment", "seat:0");
+    ledger("submit", &[&payment]);
+    refused("submit", &[&payment], "no longer valid");
 
     // Anyone can check the whole chain.
     let chain = file("chain");
@@ -87,7 +98,9 @@ fn rewards_are_spent_proved_and_counted_to_the_atom() {
     // A stopped node can be queried, but submits nothing.
     federation.stop_all();
     let history = ledger("history", &["--of", "m0"]);
-    for words in ["training in rounds 0 to 9", "confirming the weights", "transfer"] {
+    for words in
+        ["training in round 9", "confirming the weights", "out of its deposit", "to seat 0"]
+    {
         assert!(history.contains(words), "no `{words}` in {history}");
     }
     refused("transfer", &["--to", key, "0.001"], "is not running");

@@ -1,17 +1,21 @@
-//! Two operators amend their running federation, and roll it back.
+//! Operators amend their federation, roll it back, and continue it after a lost quorum.
 
 use std::fs;
+use std::thread::sleep;
+use std::time::Duration;
 
-use neuroshard_node::node::read_ledger;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::OuterSetup;
+use neuroshard_node::node::{NodeStatus, read_ledger};
 
 use super::{Federation, refused};
-use crate::program::{ok, program};
+use crate::program::{Process, ok, program};
 
 impl Federation {
     /// The first member proposes, and the second backs it.
     fn amend(&self, change: &[&str]) {
         let proposed = ok(&[&["node", "propose", "--dir", &self.dir(0)], change].concat());
-        assert!(proposed.contains("backed by m0: 50.0% of the stake"), "{proposed}");
+        assert!(proposed.contains("backed by m0: 1 of 2 votes"), "{proposed}");
         let id = proposed.split_whitespace().nth(1).unwrap();
         let vote = ["node", "vote", "--dir", &self.dir(1), id];
         self.wait("the proposal arrives", |_| ok(&vote[..4]).contains(id));
@@ -29,6 +33,18 @@ impl Federation {
         let out = self.temp.path().join(name).display().to_string();
         ok(&["node", "model", "--dir", &self.dir(index), "--out", &out]);
         ok(&["checkpoint", "hash", &out])
+    }
+
+    fn read_genesis(&self) -> Genesis {
+        toml::from_str(&fs::read_to_string(self.genesis()).unwrap()).unwrap()
+    }
+
+    /// The weights in a snapshot of the first member.
+    fn weights_before(&self, round: u64) -> Vec<f32> {
+        let genesis = self.read_genesis();
+        let plan = genesis.member_plan(genesis.arithmetic(), 0).unwrap();
+        let setup = OuterSetup::new(&genesis, &plan).unwrap();
+        self.history(0).load(&setup, round..round).unwrap().slice().weights.clone()
     }
 
     fn open_round(&self) -> u64 {
@@ -58,8 +74,11 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
         ("--set=model.width=8", "only these can be amended: optim.lr"),
         ("--set=optim.lr=fast", "expected a number"),
         ("--set=outer.inner_steps=0", "inner_steps is 0"),
-        ("--set=federation.byzantine_fraction=0.3", "half of the stake"),
-        ("--stake=m7=1", "neither a member"),
+        ("--set=federation.byzantine_fraction=0.3", "add --yes"),
+        ("--votes=m7=1", "neither a member"),
+        ("--batches=m1=many", "expected MEMBER=N"),
+        ("--replays=m1=bf16,fp8", "one of bf16, f32"),
+        ("--rules-version=2", "upgrade it"),
         ("--rollback=1", "no restore point at or before"),
     ] {
         refused(&[&propose[..], &[change]].concat(), words);
@@ -122,4 +141,130 @@ fn amendments_and_rollbacks_reach_trainers_and_auditors() {
     federation.check_agreement();
     assert!(federation.shows(0, |it| it.convictions.is_empty() && it.audits.attestations > 0));
     assert!(!federation.logs().contains("the archive lacks"), "{}", federation.logs());
+}
+
+#[test]
+fn an_offline_invitee_does_not_halt_its_founder() {
+    let mut federation = Federation::new(61, 1);
+    federation.start_all();
+    federation.wait_for_rounds(0, 1);
+    let founder = federation.dir(0);
+    let with_vote = ["node", "invite", "--dir", &founder, "--votes=1"];
+    refused(&with_vote, "they halt if m0 or the invitee is offline");
+    refused(&with_vote, "add --yes");
+    assert_eq!(ok(&[&with_vote[..], &["--yes"]].concat()).lines().count(), 1);
+
+    let invitation = federation.invite(0);
+    let invitee = federation.add_dir();
+    federation.start_invitee(invitee, &invitation);
+    federation.start_trainer(invitee);
+    federation.wait_until_counted(invitee);
+    federation.nodes[invitee] = None;
+    federation.trainers[invitee] = None;
+    federation.wait_for_rounds(0, 4);
+
+    let remove = ["node", "propose", "--dir", &founder, "--remove=m1"];
+    refused(&remove, "add --yes");
+    assert!(ok(&[&remove[..], &["--yes"]].concat()).ends_with("accepted\n"));
+    federation.wait_for_rounds(0, 2);
+    refused(&["node", "leave", "--dir", &founder, "--yes"], "keep one validator");
+}
+
+#[test]
+fn a_successor_continues_after_a_lost_quorum() {
+    let sets = [
+        "optim.lr=0.02",
+        "optim.warmup_steps=4",
+        "federation.audit_percent=50",
+        "federation.max_growths=1",
+    ];
+    let mut old = Federation::with_grants(62, &sets, &["", "", "votes = 0\nbatches = 2"]);
+    for index in 0..3 {
+        old.start_node(index);
+    }
+    for index in 0..2 {
+        old.start_trainer(index);
+    }
+    old.amend(&["--set=optim.lr=0.01", "--set=outer.inner_steps=4", "--grow"]);
+    old.wait_for_rounds(0, 14);
+    // One of the two validators is gone for good.
+    old.nodes[1] = None;
+    old.trainers.fill_with(|| None);
+    let old_losses = losses(&old);
+
+    let mut new = successor_of(&old);
+    let ledger = read_ledger(&old.path(0)).unwrap();
+    let (round, point) = ledger.restore_points().last_key_value().unwrap();
+    let genesis = new.read_genesis();
+    assert!(new.weights_before(0) == old.weights_before(*round));
+    let settings = (genesis.optim.lr, genesis.optim.warmup_steps, genesis.outer.inner_steps);
+    assert_eq!((settings, genesis.federation.seed), ((0.01, 0, 4), 2));
+    assert_eq!(genesis.model_sizes().unwrap(), old.read_genesis().model_sizes().unwrap()[1..]);
+    assert_eq!(genesis.total_batches() + point.batches, ledger.epoch().total_batches);
+    let grants = genesis.members.iter().map(|it| (&*it.name, it.votes, it.batches));
+    assert_eq!(Vec::from_iter(grants), [("m0", 1, 1), ("m2", 1, 2)]);
+
+    old.nodes.fill_with(|| None);
+    let log = new.path(0).join("node.log");
+    let founder = program(&["node", "--dir", &new.dir(0), "--listen", &new.address(0)]);
+    new.nodes[0] = Some(Process::start(&log, founder));
+    fs::create_dir(new.path(1)).unwrap();
+    new.start_node_with(1, &["--continue", &old.dir(2)]);
+    new.wait("both nodes run", |this| (0..2).all(|index| this.shows(index, |_| true)));
+    let balances = ledger.final_balances();
+    assert!(balances[&old.keys[0]] > 0 && balances[&old.keys[1]] > 0, "{balances:?}");
+    assert_eq!(read_ledger(&new.path(1)).unwrap().final_balances(), balances);
+    // Both are validators, so this block also shows that neither abstains.
+    ok(&["ledger", "transfer", "--dir", &new.dir(0), "--to=m2", "0.0001"]);
+
+    // The second member has fetched the weights from the founder.
+    new.start_trainer(1);
+    new.wait("a snapshot", |this| {
+        this.shows(0, |it| it.rounds.iter().any(|r| r.outer_state.is_some()))
+    });
+    let first = losses(&new)[0];
+    let last = old_losses[old_losses.len() - 1];
+    assert!(first < last.midpoint(old_losses[0]), "{first} after {old_losses:?}");
+    new.check_agreement();
+
+    // The key has voted by now, so another copy of it must abstain.
+    new.nodes[1] = None;
+    fs::remove_dir_all(new.path(1)).and_then(|()| fs::create_dir(new.path(1))).unwrap();
+    new.start_node_with(1, &["--continue", &old.dir(2)]);
+    new.wait_for_log("node.log", 1, "its node abstains at first");
+}
+
+/// Founds a successor of the first and the third member of `old`, whose nodes still run.
+fn successor_of(old: &Federation) -> Federation {
+    let new = Federation {
+        nodes: vec![None, None],
+        trainers: vec![None, None],
+        keys: vec![old.keys[0], old.keys[2]],
+        temp: tempfile::tempdir().unwrap(),
+        number: old.number + 1,
+    };
+    let file = new.genesis();
+    let from = ["genesis", "new", &file, "--continue", &old.dir(0)];
+    refused(&[&from[..], &["--dir", &old.dir(0)]].concat(), "use another directory");
+    let member = format!("--member=m2@{}", new.address(1));
+    let dir = new.dir(0);
+    let address = format!("--address={}", new.address(0));
+    let found =
+        [&from[..], &["--dir", &dir, &address, &member, "--set=members.1.votes=1"]].concat();
+    refused(&[&found[..], &["--set=model.layers=7"]].concat(), "--continue determines the model");
+    assert!(!new.path(0).exists());
+    old.wait("the chain has halted", |this| {
+        let height = read_ledger(&this.path(0)).unwrap().height();
+        sleep(Duration::from_secs(1));
+        read_ledger(&this.path(0)).unwrap().height() == height
+    });
+    let shown = ok(&found);
+    assert!(shown.contains("the weights before round") && shown.contains("OLD_DIR"), "{shown}");
+    new
+}
+
+/// The training loss of each round with updates that the first node knows.
+fn losses(federation: &Federation) -> Vec<f64> {
+    let rounds = NodeStatus::read(&federation.path(0)).unwrap().rounds;
+    rounds.iter().filter_map(|round| round.loss).collect()
 }

@@ -55,15 +55,6 @@ pub(super) fn print_committed(height: u64, out: &mut Stdout) -> Result<(), Failu
     out.line(format_args!("done, in block {height}"))
 }
 
-/// The names that the node in `dir` knows, including those of founders that have left.
-fn read_names(dir: &Path) -> Names {
-    match NodeDir::new(dir).genesis() {
-        Ok(genesis) => Names::read(dir).with_genesis(&genesis),
-        // An offline signer has only a key.
-        Err(_) => Names::read(dir),
-    }
-}
-
 /// The key in a file, or that of the node in `dir`.
 fn signing_key(dir: &Path, file: Option<&PathBuf>) -> Result<SigningKey, Failure> {
     match file {

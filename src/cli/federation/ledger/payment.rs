@@ -9,7 +9,7 @@ use neuroshard_node::node;
 use neuroshard_node::serve::federation::CustomerKey;
 use neuroshard_protocol::{Amount, Ledger, Payload, Recipient, Seat, Transaction};
 
-use super::{Names, NodeDir, print_committed, read_names, signing_key};
+use super::{Names, NodeDir, print_committed, signing_key};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -142,7 +142,7 @@ pub fn transfer(args: &TransferArgs, out: &mut Stdout) -> Result<CommandStatus, 
 
 impl TransferArgs {
     fn recipient(&self, ledger: Option<&Ledger>) -> Result<Recipient, Failure> {
-        let names = read_names(&self.signing.dir);
+        let names = Names::read(&self.signing.dir);
         if self.account {
             return Ok(Recipient::Account(names.find(&self.to)?));
         }
@@ -193,7 +193,7 @@ fn check_known(ledger: &Ledger, key: PeerId) -> Result<(), Failure> {
 
 pub fn set_owner(args: &OwnerArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let signing = &args.signing;
-    let names = read_names(&signing.dir);
+    let names = Names::read(&signing.dir);
     let owner = names.find(&args.owner)?;
     let ledger = signing.ledger()?;
     if let Some(ledger) = ledger.as_ref().filter(|_| !args.new) {

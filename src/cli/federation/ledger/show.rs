@@ -6,7 +6,7 @@ use neuroshard_node::node;
 use neuroshard_protocol::{Amount, Conviction, Grant, Ledger, Member};
 use serde_json::json;
 
-use super::{Names, read_names, signing_key, spans};
+use super::{Names, NodeDir, signing_key, spans};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
 
@@ -32,7 +32,8 @@ pub struct BalanceArgs {
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let ledger = node::read_ledger(&args.dir)?;
-    let names = read_names(&args.dir);
+    // The genesis file also names the founders that have left.
+    let names = Names::read(&args.dir).with_genesis(&NodeDir::new(&args.dir).genesis()?);
     if args.json {
         out.json(&as_json(&ledger, &names))?;
         return Ok(CommandStatus::Done);
@@ -135,7 +136,7 @@ fn print_slashings(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(
 
 pub fn balance(args: &BalanceArgs, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let key = match &args.key {
-        Some(text) => read_names(&args.dir).find(text)?,
+        Some(text) => Names::read(&args.dir).find(text)?,
         None => signing_key(&args.dir, None)?.public_key(),
     };
     let ledger = node::read_ledger(&args.dir)?;
