@@ -1,68 +1,84 @@
 //! A ledger with numbered members, and the statements that honest ones would make.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
+use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amount, ArithmeticId, AuditFinding, BlobRef, Economy, GrowthRules, Ledger, LedgerEvent, Member,
-    MemberRecord, Offence, Payload, Quorum, Receipt, RefusalReason, RoundPlan, Rules, SpanId,
-    Supply, Testimony, Transaction, Window, WorkResult,
+    Amendment, Amount, ArithmeticId, AuditFinding, AuditLot, BlobRef, ByzantineFraction, Economy,
+    Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member, MemberChange, MemberFunds, Members,
+    Offence, Payload, RULES_VERSION, Receipt, RefusalReason, RoundPlan, Rules, Seat, SnapshotRef,
+    SpanId, Supply, Testimony, Transaction, Window, WorkResult,
 };
 
 pub const GENESIS: Hash = Hash([7; 32]);
-pub const STAKE: u64 = 1_000_000;
 pub const ALL: [usize; 4] = [0, 1, 2, 3];
 const KEYS: usize = 12;
 
 /// A payload with the number of its signer.
 pub type Statement = (usize, Payload);
 
-/// Rules for equal members. A round pays 1000 atoms, so the first stake is 20,000.
-pub fn rules(members: usize) -> Rules {
-    rules_with(&vec![STAKE; members])
+/// A grant in the federation's arithmetic.
+pub fn grant(votes: u32, batches: u16) -> Grant {
+    Grant { votes, batches, ..Grant::trainer(ArithmeticId(0)) }
 }
 
-pub fn rules_with(stakes: &[u64]) -> Rules {
-    let member = |(i, &stake)| Member { id: key(i).public_key(), stake };
+/// Rules for members with one vote and one batch each. A round pays 1000 atoms and a span has two
+/// rounds, so the reserve at p = 20% is 20,000.
+pub fn rules(members: usize) -> Rules {
+    rules_with(&vec![grant(1, 1); members])
+}
+
+/// As [`rules`], for founders with these grants. From four trainers on, f is a third.
+pub fn rules_with(grants: &[Grant]) -> Rules {
+    let founders = grants.iter().enumerate().map(|(i, grant)| (key(i).public_key(), *grant));
+    let trainers = grants.iter().filter(|grant| grant.batches > 0).count();
+    let first_epoch = Epoch {
+        number: 0,
+        first_round: 0,
+        members: Members::founders(founders),
+        byzantine_fraction: ByzantineFraction(if trainers >= 4 { 1000 } else { 0 }),
+        model_size: 0,
+        lr: None,
+        total_batches: 1 << 40,
+        inner_steps: 2,
+        audit_percent: 20,
+        sources: Vec::new(),
+        economy: Economy {
+            round_pay: Amount(1000),
+            uptime_pay: Amount(0),
+            dataset_percent: 10,
+            transfer_fee: Amount(2),
+        },
+        version: RULES_VERSION,
+    };
     Rules {
         federation: GENESIS,
-        members: stakes.iter().enumerate().map(member).collect(),
-        private_members: BTreeMap::new(),
+        first_epoch,
+        balances: BTreeMap::new(),
         outer_state: state(0),
-        inner_steps: 2,
         batch_tokens: 100,
-        total_batches: 1 << 40,
-        lr: None,
         data: None,
-        sources: Vec::new(),
         max_rounds: None,
-        restore_points: 0,
         span_rounds: 2,
         snapshot_rounds: 4,
-        byzantine_fraction: None,
-        max_batches: 16,
-        replay_factor: 16,
+        restore_points: 0,
+        has_explicit_fraction: false,
         round_ms: 0,
         max_update_bytes: 1000,
         growth: GrowthRules::default(),
-        invited_stake: Some(STAKE),
-        is_open: false,
-        max_members: KEYS as u32,
-        audit_percent: 20,
+        max_members: grants.len().max(KEYS) as u32,
         arithmetic: ArithmeticId(0),
-        allows_unaudited: false,
         draw_window_s: 4,
         audit_window_s: 40,
-        quorum: Quorum::TwoThirds,
-        economy: Economy {
-            round_pay: Amount(1000),
-            vote_pay: Amount(0),
-            data_price: Amount(0),
-            dataset_percent: 10,
-            transfer_fee: Amount(2),
-            reward_percent: 10,
-        },
     }
+}
+
+/// `rules` with a change to their first epoch.
+pub fn with_epoch(mut rules: Rules, change: impl FnOnce(&mut Epoch)) -> Rules {
+    change(&mut rules.first_epoch);
+    rules
 }
 
 pub fn key(index: usize) -> SigningKey {
@@ -79,47 +95,46 @@ pub fn state(round: u64) -> Hash {
     hash(1000 + round)
 }
 
-/// The true snapshot before a round.
+/// The file of the true snapshot before a round.
 pub fn snapshot(round: u64) -> BlobRef {
     BlobRef { hash: hash(2000 + round), size_bytes: 5000 }
 }
 
-/// What training yields: the result and its execution key. Only `variant` 0 is the truth.
-pub fn compute(
-    rules: &Rules,
-    author: PeerId,
-    plan: &RoundPlan,
-    variant: u8,
-) -> (WorkResult, Option<SigningKey>) {
+/// What training on public data yields: the result and its execution key. Only `variant` 0 is the
+/// truth.
+pub fn compute(author: PeerId, plan: &RoundPlan, variant: u8) -> (WorkResult, SigningKey) {
     let inputs = borsh::to_vec(&(author, plan.round, variant)).unwrap();
-    let secret = Hash::digest(Domain::ExecutionKey, &inputs);
-    let is_public = !rules.private_members.contains_key(&author);
-    let key = is_public.then(|| SigningKey::from_secret(&secret.0));
+    let key = SigningKey::from_secret(&Hash::digest(Domain::ExecutionKey, &inputs).0);
     let result = WorkResult {
         update: BlobRef { hash: Hash::digest(Domain::Update, &inputs), size_bytes: 100 },
-        losses: vec![3.0_f32.to_bits(); if is_public { plan.steps as usize } else { 0 }],
-        execution_key: key.as_ref().map(SigningKey::public_key),
-        epsilon_millionths: (!is_public).then_some(1),
+        losses: vec![3.0_f32.to_bits(); plan.steps as usize],
+        execution_key: Some(key.public_key()),
+        epsilon_millionths: None,
     };
     (result, key)
 }
 
-/// An honest receipt for the open round, with all assigned batches.
+/// A receipt for the open round, with all granted batches. It is honest for `variant` 0.
 pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
     let round = ledger.open_round();
-    let member = ledger.members().get(&author);
-    let running = member.and_then(|member| ledger.running_span(member.seat));
-    let running = running.filter(|(span, _)| span.author == author);
-    let data = member.and_then(|member| ledger.data_share(round, member));
+    let member = ledger.members().by_key(&author);
+    let grant = member.map_or(grant(0, 1), |member| member.grant);
+    let running = member.and_then(|member| ledger.spans().running(member.seat));
+    let (mut result, _) = compute(author, &ledger.rounds().get(round).unwrap().plan, variant);
+    if grant.is_private {
+        result.losses.clear();
+        result.execution_key = None;
+        result.epsilon_millionths = Some(1);
+    }
     Receipt {
         round,
         span_start: running.map_or(round, |(span, _)| span.first),
-        outer_state: state(round),
-        arithmetic: running.map_or(ledger.rules().arithmetic, |(_, span)| span.arithmetic),
-        batches: data.map_or(1, |data| data.batches),
+        outer_state: ledger.agreed_state(round).unwrap_or(state(round)),
+        arithmetic: grant.arithmetic,
+        batches: grant.batches.max(1),
         requested_batches: 1,
         largest_size: u8::MAX,
-        result: compute(ledger.rules(), author, &ledger.rounds()[&round].plan, variant).0,
+        result,
     }
 }
 
@@ -127,8 +142,8 @@ pub fn receipt(ledger: &Ledger, author: PeerId, variant: u8) -> Receipt {
 pub fn replay(ledger: &Ledger, auditor: PeerId, span: SpanId, variant: u8) -> Option<Testimony> {
     let mut outcome = None;
     for round in span.first..ledger.spans().get(&span)?.end {
-        let closed = ledger.closed(round).expect("an unpaid span keeps its history");
-        let (result, key) = compute(ledger.rules(), span.author, &closed.plan, variant);
+        let closed = ledger.rounds().closed(round).expect("an unsettled span keeps its history");
+        let (result, key) = compute(span.author, &closed.plan, variant);
         if result != closed.update_from(&span.author)?.receipt.result {
             outcome = Some((AuditFinding::Differs { round, result }, key));
             break;
@@ -136,40 +151,43 @@ pub fn replay(ledger: &Ledger, auditor: PeerId, span: SpanId, variant: u8) -> Op
         outcome = Some((AuditFinding::Correct, key));
     }
     let (finding, key) = outcome?;
-    Some(Testimony::new(ledger.rules().federation, auditor, span, finding, key.as_ref()))
+    Some(Testimony::new(ledger.rules().federation, auditor, span, finding, &key))
 }
 
-/// Checks that the supply is conserved, and that no member's books are inconsistent.
+/// Checks that the supply is conserved, and that exactly the members have deposits.
 pub fn check_supply(ledger: &Ledger) {
-    let Supply { minted, liquid, staked, escrowed, burnt } = ledger.supply();
-    assert_eq!(minted, liquid + staked + escrowed + burnt, "{:?}", ledger.supply());
-    let balances: Vec<_> = ledger.accounts().map(|(_, account)| account.balance).collect();
+    let Supply { minted, liquid, deposited, burnt } = ledger.supply();
+    assert_eq!(minted, liquid + deposited + burnt, "{:?}", ledger.supply());
+    let balances: Vec<_> = ledger.accounts().iter().map(|(_, account)| account.balance).collect();
     assert_eq!(liquid, balances.iter().sum::<u64>());
     assert!(!balances.contains(&0), "an empty account");
-    assert!(ledger.members().values().all(|m| m.granted <= m.stake && m.earned <= m.deposit));
+    let deposits = ledger.members().iter().map(|it| ledger.deposit(it.seat).unwrap().balance);
+    assert_eq!(deposited, deposits.sum::<u64>());
 }
 
-/// A ledger and twelve keys, of which the first are its founders.
+/// A ledger and at least twelve keys, of which the first are its founders.
+#[derive(Clone)]
 pub struct Federation {
-    pub keys: Vec<SigningKey>,
+    pub keys: Arc<[SigningKey]>,
     pub ledger: Ledger,
-    /// The batches per step that each member asks for.
-    pub requested_batches: [u16; KEYS],
+    /// The batches per step that each member reports it could train.
+    pub requested_batches: Vec<u16>,
     /// The largest model for which each has memory.
-    pub largest_size: [u8; KEYS],
+    pub largest_size: Vec<u8>,
     /// What each member's training computes; 0 is the truth.
-    pub variants: [u8; KEYS],
+    pub variants: Vec<u8>,
 }
 
 impl Federation {
     pub fn new(rules: &Rules) -> Self {
         assert_eq!(rules.check(), Ok(()));
+        let count = rules.first_epoch.members.len().max(KEYS);
         Self {
-            keys: (0..KEYS).map(key).collect(),
+            keys: (0..count).map(key).collect(),
             ledger: Ledger::new(rules),
-            requested_batches: [1; KEYS],
-            largest_size: [u8::MAX; KEYS],
-            variants: [0; KEYS],
+            requested_batches: vec![1; count],
+            largest_size: vec![u8::MAX; count],
+            variants: vec![0; count],
         }
     }
 
@@ -178,20 +196,50 @@ impl Federation {
         Self::new(&Rules { federation: hash(seed), ..rules.clone() })
     }
 
+    /// A federation in whose lottery each `(auditor, author, first round)` wins at the base audit
+    /// rate. The search for it is fast only for a few draws, or a high rate.
+    pub fn with_draws(rules: &Rules, draws: &[(usize, u32, u64)]) -> Self {
+        let epoch = &rules.first_epoch;
+        let keys = Vec::from_iter(draws.iter().map(|(auditor, ..)| key(*auditor)));
+        let is_lucky = |seed: &u64| {
+            draws.iter().zip(&keys).all(|(&(_, author, first), key)| {
+                let own = epoch.members.by_key(&key.public_key()).map_or(1, |it| it.grant.batches);
+                let all = epoch.members.weight_where(|member| member.seat != Seat(author));
+                let rate = AuditLot::CERTAIN * u64::from(epoch.audit_percent) / 100;
+                let input = borsh::to_vec(&(hash(*seed), Seat(author), first)).unwrap();
+                let lot = AuditLot { input, chance: rate * u64::from(own) / all };
+                lot.is_drawn_by(&VrfProof::new(key, &lot.input).1)
+            })
+        };
+        Self::with_seed(rules, (0..1_000_000).find(is_lucky).expect("too many draws"))
+    }
+
     pub fn id(&self, member: usize) -> PeerId {
         self.keys[member].public_key()
     }
 
-    pub fn member(&self, member: usize) -> &MemberRecord {
-        &self.ledger.members()[&self.id(member)]
+    /// The number of a key.
+    pub fn number(&self, id: PeerId) -> usize {
+        self.keys.iter().position(|key| key.public_key() == id).unwrap()
+    }
+
+    #[track_caller]
+    pub fn member(&self, member: usize) -> &Member {
+        self.ledger.members().by_key(&self.id(member)).expect("not a member")
+    }
+
+    #[track_caller]
+    pub fn seat(&self, member: usize) -> Seat {
+        self.member(member).seat
     }
 
     pub fn is_member(&self, member: usize) -> bool {
         self.ledger.members().contains_key(&self.id(member))
     }
 
+    /// The members with votes, in seat order.
     pub fn validators(&self) -> Vec<usize> {
-        (0..KEYS).filter(|&m| self.is_member(m) && self.member(m).is_validator()).collect()
+        self.ledger.members().validators().iter().map(|it| self.number(it.id)).collect()
     }
 
     pub fn open(&self) -> u64 {
@@ -200,32 +248,50 @@ impl Federation {
 
     /// The height that protects a statement for the next block against replay.
     pub fn height(&self) -> u64 {
-        self.ledger.height() + 1
+        self.ledger.next_height()
+    }
+
+    #[track_caller]
+    pub fn plan(&self, round: u64) -> RoundPlan {
+        self.ledger.rounds().get(round).expect("an unknown round").plan.clone()
     }
 
     pub fn span(&self, author: usize, first: u64) -> SpanId {
         SpanId { first, author: self.id(author) }
     }
 
-    /// The balance of a member's own account.
+    /// The balance of a key's account.
     pub fn balance(&self, member: usize) -> u64 {
-        self.ledger.account(&self.id(member)).map_or(0, |account| account.balance)
+        self.ledger.accounts().balance(&self.id(member))
     }
 
-    /// What a member has been paid and still has.
-    pub fn paid(&self, member: usize) -> u64 {
-        let own = self.ledger.members().get(&self.id(member)).map_or(0, MemberRecord::own_stake);
-        own + self.balance(member)
+    #[track_caller]
+    pub fn funds(&self, member: usize) -> MemberFunds {
+        self.ledger.member_funds(self.seat(member)).unwrap()
+    }
+
+    /// A key's balance, and its deposit if it is a member.
+    pub fn total(&self, member: usize) -> u64 {
+        self.balance(member) + if self.is_member(member) { self.funds(member).deposit } else { 0 }
     }
 
     /// The convictions so far, oldest first.
     pub fn convictions(&self) -> Vec<(usize, Offence)> {
-        let number = |id| (0..KEYS).find(|&m| self.id(m) == id).unwrap();
-        self.ledger.convictions().iter().map(|it| (number(it.member), it.offence)).collect()
+        let recent = self.ledger.convictions().recent().iter();
+        recent.map(|it| (self.number(it.member), it.offence)).collect()
     }
+}
 
+/// Statements.
+impl Federation {
     pub fn sign(&self, (member, payload): Statement) -> Transaction {
         Transaction::new(&self.keys[member], self.ledger.rules().federation, payload)
+    }
+
+    /// Announces that the member's trainer has started or stopped.
+    pub fn announce(&self, member: usize, is_running: bool) -> Statement {
+        let sequence = self.ledger.trainer(self.seat(member)).sequence;
+        (member, Payload::Trainer { sequence, is_running })
     }
 
     pub fn receipt(&self, member: usize) -> Statement {
@@ -242,24 +308,9 @@ impl Federation {
 
     /// States that the member has all updates of the open round.
     pub fn held(&self, member: usize) -> Statement {
-        let mut receipts: Vec<_> = self.ledger.pending().values().map(|it| it.id).collect();
+        let mut receipts: Vec<_> = self.ledger.pending().iter().map(|(_, it)| it.id).collect();
         receipts.sort();
-        (
-            member,
-            Payload::Held {
-                round: self.open(),
-                receipts,
-                received: Vec::new(),
-                scales: Vec::new(),
-            },
-        )
-    }
-
-    pub fn replace_key(&self, owner: usize, old: usize, new: usize) -> Statement {
-        let member = self.id(old);
-        let key = &self.keys[new];
-        let federation = self.ledger.rules().federation;
-        (owner, Payload::replace_key(self.id(owner), member, key, federation, self.height()))
+        (member, Payload::Held { round: self.open(), receipts, scales: Vec::new() })
     }
 
     pub fn late(&self, member: usize) -> Statement {
@@ -268,16 +319,27 @@ impl Federation {
 
     /// The true statement about the snapshot before a round.
     pub fn snapshot(&self, member: usize, round: u64) -> Statement {
-        let first = round.saturating_sub(self.ledger.rules().snapshot_rounds) + 1;
-        let states = (first..=round).map(state).collect();
-        (member, Payload::Snapshot { round, blob: snapshot(round), states })
+        let snapshot = SnapshotRef { blob: snapshot(round), state: state(round) };
+        (member, Payload::Snapshot { round, snapshot })
     }
 
     /// The member's draw, if the lottery has chosen it.
     pub fn lottery_draw(&self, member: usize, span: SpanId) -> Option<Statement> {
-        let lot = self.ledger.audit_lot(&self.id(member), &span)?;
+        let lot = self.ledger.audit_lot(self.ledger.members().by_key(&self.id(member))?, &span)?;
         let (proof, output) = VrfProof::new(&self.keys[member], &lot.input);
-        lot.is_drawn_by(&output).then_some((member, Payload::Draw { span, proof: Some(proof) }))
+        lot.is_drawn_by(&output).then_some((member, Payload::Draw { span, proof }))
+    }
+
+    /// The draw of a member that the lottery must have chosen; see [`Self::with_draws`].
+    #[track_caller]
+    pub fn draw(&self, member: usize, span: SpanId) -> Statement {
+        self.lottery_draw(member, span).expect("the member has lost the lottery")
+    }
+
+    /// A member's chance of drawing a span.
+    pub fn chance(&self, member: usize, span: SpanId) -> f64 {
+        let lot = self.ledger.audit_lot(self.member(member), &span);
+        lot.map_or(0.0, |lot| lot.chance as f64 / AuditLot::CERTAIN as f64)
     }
 
     /// The testimony of a member whose replay computes `variant`; 0 is the truth.
@@ -285,6 +347,36 @@ impl Federation {
         (member, Payload::Audited(replay(&self.ledger, self.id(member), span, variant).unwrap()))
     }
 
+    /// Reports two conflicting prevotes of `offender` at a height.
+    pub fn double_vote(&self, reporter: usize, offender: usize, height: u64) -> Statement {
+        let vote = |block| {
+            let vote = Vote { height, round: 0, step: VoteStep::Prevote, block };
+            SignedVote::new(&self.keys[offender], self.ledger.rules().federation, vote)
+        };
+        let evidence = borsh::to_vec(&(vote(None), vote(Some(hash(1))))).unwrap();
+        (reporter, Payload::DoubleVote { offender: self.id(offender), height, evidence })
+    }
+
+    pub fn back(&self, member: usize, amendment: &Amendment) -> Statement {
+        let amendment = Box::new(amendment.clone());
+        (member, Payload::Back { amendment, is_backed: true, height: self.height() })
+    }
+
+    pub fn withdraw(&self, member: usize, amendment: &Amendment) -> Statement {
+        let amendment = Box::new(amendment.clone());
+        (member, Payload::Back { amendment, is_backed: false, height: self.height() })
+    }
+
+    /// The amendment that changes a member's key or grant.
+    pub fn change(&self, member: usize, change: impl FnOnce(&mut MemberChange)) -> Amendment {
+        let mut amendment = Amendment::default();
+        change(amendment.members.entry(self.seat(member)).or_default());
+        amendment
+    }
+}
+
+/// Blocks.
+impl Federation {
     pub fn examine(&self, (member, payload): &Statement) -> Result<(), RefusalReason> {
         self.ledger.examine(&self.id(*member), payload)
     }
@@ -319,6 +411,22 @@ impl Federation {
         self.block(members.iter().map(|&m| statement(self, m)).collect::<Vec<_>>())
     }
 
+    /// All validators that do not back an amendment yet do so, which must accept it.
+    #[track_caller]
+    pub fn amend(&mut self, amendment: &Amendment) -> Vec<LedgerEvent> {
+        let mut others = self.validators();
+        others.retain(|m| !self.ledger.proposals().is_backed_by(amendment, self.seat(*m)));
+        let events = self.each(&others, |f, m| f.back(m, amendment));
+        assert!(self.ledger.proposals().accepted().contains(&amendment.id()));
+        events
+    }
+
+    /// Gives a member the key with the number `new`.
+    #[track_caller]
+    pub fn replace_key(&mut self, old: usize, new: usize) -> Vec<LedgerEvent> {
+        self.amend(&self.change(old, |change| change.key = Some(self.id(new))))
+    }
+
     /// The validators fetch the published updates, and give up on all others.
     pub fn close(&mut self) -> Vec<LedgerEvent> {
         let all = self.validators();
@@ -333,7 +441,7 @@ impl Federation {
         self.each(members, Self::receipt);
         let events = self.close();
         assert_eq!(self.open(), next, "the round has not closed");
-        if self.ledger.is_snapshot_due(next) {
+        if self.ledger.rounds().is_snapshot_due(next) {
             self.each(&self.validators(), |f, m| f.snapshot(m, next));
         }
         events
@@ -347,16 +455,19 @@ impl Federation {
         }
     }
 
-    /// Advances a clock by this many ticks.
-    pub fn tick(&mut self, window: Window, ticks: usize) {
-        for _ in 0..ticks {
-            let epoch = self.ledger.epoch(window);
-            self.each(&self.validators(), |_, m| (m, Payload::Tick { window, epoch }));
+    /// Advances a clock by this many ticks. Returns their events.
+    pub fn tick(&mut self, window: Window, count: usize) -> Vec<LedgerEvent> {
+        let mut events = Vec::new();
+        for _ in 0..count {
+            let ticks = self.ledger.clocks().ticks(window);
+            let tick = |_: &Self, m| (m, Payload::Tick { window, ticks });
+            events.extend(self.each(&self.validators(), tick));
         }
+        events
     }
 
     /// Lets a whole window pass.
-    pub fn pass(&mut self, window: Window) {
-        self.tick(window, if window == Window::Draw { 2 } else { 5 });
+    pub fn pass(&mut self, window: Window) -> Vec<LedgerEvent> {
+        self.tick(window, if window == Window::Draw { 2 } else { 5 })
     }
 }

@@ -15,7 +15,7 @@ pub fn replica(member: usize) -> Replica<Tendermint> {
     federation.each(&ALL, Federation::receipt);
     let key = Arc::new(key(member));
     let ledger = federation.ledger;
-    let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
+    let consensus = Tendermint::new(key.clone(), GENESIS);
     let pace = Pace::default();
     let mut replica = Replica::new(key, consensus, ledger, Some(0), pace);
     replica.start(Duration::ZERO, &[]).expect("the replica starts");
@@ -40,6 +40,7 @@ pub fn message(replica: &mut Replica<Tendermint>, bytes: &[u8]) {
 /// Feeds the bytes as an offered ledger. Returns whether it is accepted.
 pub fn ledger(bytes: &[u8]) -> bool {
     let rules = rules(4);
+    let trusted = rules.first_epoch.members.validators();
     let offered = borsh::from_slice::<CertifiedLedger>(bytes);
-    offered.is_ok_and(|offered| offered.verify(&rules, &rules.members).is_ok())
+    offered.is_ok_and(|offered| offered.verify(&rules, &trusted).is_ok())
 }

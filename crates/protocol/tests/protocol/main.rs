@@ -18,6 +18,7 @@ mod known_vulnerabilities;
 mod ledger;
 mod ledger_attacks;
 mod ledger_steps;
+mod moves;
 mod mutations;
 mod network;
 mod participant;
