@@ -1,4 +1,4 @@
-//! The wire format of version 2. A failure here means incompatibility with such nodes: see
+//! The wire format of version 3. A failure here means incompatibility with such nodes: see
 //! tests/golden/README.md.
 
 use std::collections::VecDeque;
@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use neuroshard_base::crypto::{Domain, PeerId, PeerSignature, VrfProof};
-use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard_protocol::{
-    Action, Amount, ArithmeticSet, AuditFinding, Block, CertifiedLedger, DisputeId, LearningRate,
-    Member, Move, Payload, RulesUpgrade, Testimony, Window,
+    Action, Amendment, Amount, ArithmeticId, ArithmeticSet, AuditFinding, Block, ByzantineFraction,
+    CertifiedLedger, DisputeId, LearningRate, MemberChange, Move, Payload, Recipient, Seat,
+    Testimony, UpdateScale, Window,
 };
 
-use crate::amendments::{source, training};
-use crate::federation::{Federation, GENESIS, compute, hash, rules, snapshot};
+use crate::federation::{Federation, GENESIS, compute, grant, hash, rules, snapshot};
 use crate::hostile;
+use crate::ledger::source;
 
 const GOLDEN: &str = include_str!("../../../../tests/golden/protocol.txt");
 
@@ -27,61 +27,69 @@ pub fn golden() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
     lines.map(|(name, hex)| (name, HEXLOWER.decode(hex.as_bytes()).unwrap()))
 }
 
+/// An amendment with most of its fields, which is valid for four founders.
+fn large_amendment(f: &Federation) -> Amendment {
+    let change = MemberChange {
+        key: Some(f.id(5)),
+        votes: Some(7),
+        batches: Some(3),
+        arithmetic: Some(ArithmeticId(1)),
+        replays: Some(ArithmeticSet(3)),
+        is_private: Some(false),
+    };
+    Amendment {
+        join: [4, 6].map(|member| (f.id(member), grant(0, 2))).into(),
+        members: [(Seat(1), change)].into(),
+        remove: [Seat(2), Seat(3)].into(),
+        byzantine_fraction: Some(ByzantineFraction(500)),
+        model_size: Some(0),
+        lr: Some(LearningRate::new(1e-3)),
+        total_batches: Some(900),
+        inner_steps: Some(3),
+        audit_percent: Some(5),
+        sources: Some(vec![source(1, 2)]),
+        economy: Some(f.ledger.epoch().economy),
+        version: Some(1),
+        rollback: f.ledger.restore_points().keys().next().copied(),
+        ..Amendment::default()
+    }
+}
+
 /// One payload of each kind, for the next block of a federation.
 pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
     let round = f.open();
     let height = f.height();
     let member = f.id(1);
-    let other = f.id(4);
-    let amount = Amount(300);
-    let upgrade = RulesUpgrade { version: 2, block: 5000 };
-    let span = f.ledger.spans().keys().next().copied().unwrap_or(f.span(2, 0));
-    let (result, key) = compute(f.ledger.rules(), span.author, &f.ledger.rounds()[&round].plan, 1);
-    let finding = AuditFinding::Differs { round: span.first, result };
-    let proof = Some(VrfProof::new(&f.keys[1], b"lot").0);
-    let vote = |block| {
-        let vote = Vote { height, round: 0, step: VoteStep::Prevote, block };
-        SignedVote::new(&f.keys[2], GENESIS, vote)
-    };
-    let evidence = borsh::to_vec(&(vote(None), vote(Some(hash(1))))).unwrap();
-    let mut amendment = training(|it| {
-        it.lr = Some(LearningRate::new(1e-3));
-        it.total_batches = Some(900);
-        it.inner_steps = Some(3);
-        it.audit_percent = Some(5);
-        it.sources = Some(vec![source(f, 1, 2)]);
-    });
-    amendment.economy = Some(*f.ledger.economy());
-    amendment.remove = Some(f.id(3));
-    amendment.stakes = vec![Member { id: member, stake: 7 }];
-    amendment.rollback = f.ledger.restore_points().keys().next().copied();
+    let span = f.ledger.spans().iter().next().map_or(f.span(2, 0), |(id, _)| *id);
+    let (result, key) = compute(span.author, &f.plan(round), 1);
+    let testify = |finding| Payload::Audited(Testimony::new(GENESIS, member, span, finding, &key));
+    let Payload::Held { receipts, .. } = f.held(1).1 else { unreachable!() };
+    let scales = Vec::from_iter(receipts.first().map(|id| (*id, UpdateScale(9))));
+    let transfer = |to| Payload::Transfer { to, amount: Amount(300), height };
     let dispute = DisputeId { span, challenger: member };
     let play = |action| Payload::Move(Move { dispute, after: hash(2), action });
+    let ticks = f.ledger.clocks().ticks(Window::Draw);
     vec![
-        ("trainer", Payload::Trainer { sequence: 0, is_running: false, replays: ArithmeticSet(5) }),
+        ("trainer", Payload::Trainer { sequence: 0, is_running: false }),
         ("receipt", f.receipt(3).1),
-        ("held", f.held(1).1),
+        ("held", Payload::Held { round, receipts, scales }),
         ("late", Payload::Late { round }),
         ("snapshot", f.snapshot(1, round.max(4) / 4 * 4).1),
-        ("tick", Payload::Tick { window: Window::Draw, epoch: f.ledger.epoch(Window::Draw) }),
-        ("draw", Payload::Draw { span, proof }),
-        ("audited", Payload::Audited(Testimony::new(GENESIS, member, span, finding, key.as_ref()))),
-        ("double_vote", Payload::DoubleVote { offender: f.id(2), evidence }),
-        ("invite", Payload::Invite { member: other, height }),
-        ("leave", Payload::Leave { height }),
-        ("join", Payload::Join { height }),
-        ("present", Payload::Present { height }),
-        ("propose", Payload::Propose { amendment: Box::new(amendment), height }),
-        ("upgrade", Payload::Upgrade { upgrade, height }),
-        ("transfer", Payload::Transfer { to: other, amount, height }),
-        ("stake", Payload::Stake { member, amount, height }),
-        ("unstake", Payload::Unstake { member, amount, height }),
-        ("set_owner", Payload::SetOwner { member, owner: other, height }),
-        ("replace_key", f.replace_key(1, 1, 4).1),
+        ("tick", Payload::Tick { window: Window::Draw, ticks }),
+        ("draw", Payload::Draw { span, proof: VrfProof::new(&f.keys[1], b"lot").0 }),
+        ("attest", testify(AuditFinding::Correct)),
+        ("challenge", testify(AuditFinding::Differs { round: span.first, result })),
+        ("double_vote", f.double_vote(1, 2, height).1),
+        ("back", f.back(1, &large_amendment(f)).1),
+        ("withdraw", f.withdraw(1, &Amendment::reinstatement(Seat(2))).1),
         ("answer", play(Action::Answer(vec![hash(3), hash(4)]))),
         ("select", play(Action::Select(1))),
         ("prove", play(Action::Prove(snapshot(1)))),
+        ("concede", play(Action::Concede)),
         ("verdict", Payload::Verdict { dispute, proof: snapshot(1), is_fraud: true }),
+        ("transfer", transfer(Recipient::Account(f.id(4)))),
+        ("pay_member", transfer(Recipient::Member(Seat(2)))),
+        ("set_owner", Payload::SetOwner { seat: Seat(1), owner: f.id(4), height }),
     ]
 }
 
@@ -141,7 +149,7 @@ fn written() -> String {
 }
 
 #[test]
-fn messages_keep_their_version_2_encoding() {
+fn messages_keep_their_version_3_encoding() {
     let text = written();
     let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/protocol.txt");
     if text != GOLDEN {

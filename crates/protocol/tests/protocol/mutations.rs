@@ -6,8 +6,8 @@ use neuroshard_base::rng::{Address, Purpose};
 use neuroshard_protocol::consensus::vote_of;
 use neuroshard_protocol::{Block, CertifiedLedger, Payload, Transaction, Window};
 
-use crate::audits::buy;
 use crate::federation::{ALL, Federation, rules};
+use crate::ledger::audited;
 use crate::sweep::{cases, seed};
 use crate::{frozen, hostile};
 
@@ -71,10 +71,10 @@ fn a_mutated_receipt_is_rejected() {
 
 #[test]
 fn no_mutated_move_or_verdict_is_accepted() {
-    let mut f = Federation::new(&rules(4));
+    let mut f = Federation::with_draws(&audited(4), &[(0, 3, 0)]);
     f.variants[3] = 1;
     f.train_to(2, &ALL);
-    f.block([buy(0, f.span(3, 0))]);
+    f.block([f.draw(0, f.span(3, 0))]);
     let id = f.challenge(0, f.span(3, 0), 0);
     let mut game = Vec::new();
     for verdict in [0, 1].into_iter().cycle() {
@@ -95,10 +95,10 @@ fn no_mutated_move_or_verdict_is_accepted() {
         if matches!(changed.payload, Payload::Move(_)) && ledger.check_content(&changed).is_ok() {
             f.ledger = ledger.clone();
             f.ledger.apply_unsigned(ledger.last_block(), [(changed.member(), &changed.payload)]);
-            assert_eq!(
-                f.ledger.transcript(&id).unwrap().hash(),
-                f.ledger.dispute(&id).unwrap().hash
-            );
+            match f.ledger.spans().dispute(&id) {
+                Some(game) => assert_eq!(f.ledger.transcript(&id).unwrap().hash(), game.hash),
+                None => assert_eq!(f.convictions().len(), 1, "only a concession ends it"),
+            }
         }
     }
     assert!(decoded > 0);

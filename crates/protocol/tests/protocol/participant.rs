@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::participant::{Inventory, Orders, Participant, StoredUpdate, UpdateKey};
-use neuroshard_protocol::{BlobRef, Payload, Rules, Window};
+use neuroshard_protocol::participant::{
+    Inventory, Orders, OuterOrder, Participant, StoredUpdate, UpdateKey,
+};
+use neuroshard_protocol::{Amendment, BlobRef, Payload, Window};
 
-use crate::audits::{buy, replays};
-use crate::federation::{ALL, Federation, key, rules};
-use crate::probation::{NEWCOMER, with_newcomer};
+use crate::federation::{ALL, Federation, grant, hash, key, rules, rules_with, snapshot, state};
+use crate::ledger::{amendment, audited};
 
 /// Member 0's node, which has no files.
 struct Node(Participant);
@@ -51,14 +52,32 @@ fn a_straggler_gets_twice_its_own_time_and_receipts_without_bytes_start_no_clock
 }
 
 #[test]
-fn an_unknown_member_delays_a_round_by_a_bounded_factor_and_a_newcomer_barely() {
-    for (straggler, wait) in [(3, 4 * 100), (NEWCOMER, 100 / 2)] {
-        let mut f = with_newcomer();
-        let mut node = Node::new();
-        f.block([replays(&f, straggler, 3)]);
-        node.watch(&mut f, &ALL[..straggler], 0, 100);
-        assert_eq!(node.states_at(&f, 100, &f.late(0).1), Some(100 + wait + 10));
-    }
+fn an_unknown_member_delays_a_round_by_a_bounded_factor() {
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
+    node.watch(&mut f, &[0, 1, 2], 0, 100);
+    assert_eq!(node.states_at(&f, 100, &f.late(0).1), Some(100 + 4 * 100 + 10));
+}
+
+#[test]
+fn the_usual_time_of_a_round_counts_by_weight() {
+    // The slow member 2 has most of the votes, but less than a third of the weight.
+    let grants = [grant(1, 3), grant(1, 3), grant(9, 1), grant(1, 1)];
+    let mut f = Federation::new(&rules_with(&grants));
+    let mut node = Node::new();
+    node.watch(&mut f, &[0, 1], 0, 10);
+    node.watch(&mut f, &[2], 10, 40);
+    assert_eq!(node.states_at(&f, 40, &f.late(0).1), Some(10 + 4 * 10 + 10));
+}
+
+#[test]
+fn a_round_that_an_amendment_has_ended_does_not_reset_the_measured_times() {
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
+    node.watch(&mut f, &ALL, 0, 100);
+    f.amend(&amendment(|it| it.audit_percent = Some(5)));
+    node.watch(&mut f, &[0, 1, 2], 100, 200);
+    assert_eq!(node.states_at(&f, 200, &f.late(0).1), Some(100 + 2 * 100 + 5));
 }
 
 #[test]
@@ -75,7 +94,7 @@ fn an_outage_is_not_waited_for_again() {
 fn a_tick_is_stated_a_full_tick_after_the_last_and_only_if_needed() {
     let mut f = Federation::new(&rules(4));
     let mut node = Node::new();
-    let tick = |epoch| Payload::Tick { window: Window::Draw, epoch };
+    let tick = |ticks| Payload::Tick { window: Window::Draw, ticks };
     assert_eq!(node.states_at(&f, 0, &tick(0)), None);
     f.train_to(2, &ALL);
     assert_eq!(node.states_at(&f, 1000, &tick(0)), Some(1000));
@@ -86,7 +105,7 @@ fn a_tick_is_stated_a_full_tick_after_the_last_and_only_if_needed() {
 /// On a slow link the last update arrives after the draw window, and its author can arrange that.
 #[test]
 fn a_draw_does_not_wait_for_the_history() {
-    let mut f = Federation::new(&Rules { audit_percent: 100, ..rules(2) });
+    let mut f = Federation::new(&audited(2));
     let mut node = Node::new();
     f.train_to(2, &[0, 1]);
     let draw = f.lottery_draw(0, f.span(1, 0)).unwrap();
@@ -100,14 +119,14 @@ fn a_draw_does_not_wait_for_the_history() {
 
 #[test]
 fn a_party_gets_the_history_then_moves_once_and_every_validator_checks_the_proof() {
-    let mut f = Federation::new(&rules(4));
+    let mut f = Federation::with_draws(&audited(4), &[(1, 0, 0), (0, 1, 0)]);
     let mut node = Node::new();
     f.train_to(2, &ALL);
-    f.block([buy(1, f.span(0, 0)), buy(0, f.span(1, 0))]);
+    f.block([f.draw(1, f.span(0, 0)), f.draw(0, f.span(1, 0))]);
     let id = f.challenge(1, f.span(0, 0), 1);
-    f.train_to(12, &ALL);
+    f.train_to(12, &[1, 2, 3]);
     f.pass(Window::Draw);
-    let valid = |key: &UpdateKey| (*key, StoredUpdate::Valid([].into()));
+    let valid = |key: &UpdateKey| (*key, StoredUpdate::Valid);
     let updates = node.step(&f, 0).fetch_updates.iter().map(valid).collect();
     let mut inventory = Inventory { updates, ..Inventory::default() };
     let mut step = |f: &Federation, inventory: &Inventory| {
@@ -131,6 +150,72 @@ fn a_party_gets_the_history_then_moves_once_and_every_validator_checks_the_proof
     assert!(orders.proofs.is_empty() && orders.statements.contains(&f.verdict(0, &id).unwrap().1));
 }
 
+/// The authors and first rounds of the spans that member 0's node draws, if a replay takes this
+/// share of the audit window.
+fn draws(f: &Federation, percent: u64) -> Vec<(usize, u64)> {
+    let batch_time = Some(Duration::from_millis(40_000 * percent / 100 / 4));
+    let inventory = Inventory { batch_time, ..Inventory::default() };
+    let orders = Node::new().0.step(Duration::ZERO, &f.ledger, &inventory);
+    let drawn = |payload: &Payload| match payload {
+        Payload::Draw { span, .. } => Some((f.number(span.author), span.first)),
+        _ => None,
+    };
+    orders.statements.iter().filter_map(drawn).collect()
+}
+
+#[test]
+fn a_node_posts_no_draw_that_it_cannot_replay_in_one_audit_window() {
+    let mut f = Federation::new(&audited(2));
+    f.train_to(4, &[0, 1]);
+    assert_eq!([50, 51, 101].map(|percent| draws(&f, percent).len()), [2, 1, 0]);
+    f.block([f.draw(0, f.span(1, 0))]);
+    assert_eq!([50, 51].map(|percent| draws(&f, percent)), [vec![(1, 2)], vec![]]);
+}
+
+#[test]
+fn a_member_without_votes_makes_only_a_trainers_statements() {
+    let mut f = Federation::new(&rules_with(&[grant(0, 1), grant(1, 1), grant(1, 1)]));
+    f.train_to(2, &[0, 1, 2]);
+    f.block([f.receipt(1), f.back(2, &Amendment::removal(f.seat(2)))]);
+    let (_, Payload::Receipt(receipt)) = f.receipt(0) else { unreachable!() };
+    let inventory = Inventory { receipt: Some(receipt), ..holding(&f, &[1], StoredUpdate::Valid) };
+    let mut node = Node::new();
+    for second in [0, 1000] {
+        let orders = node.0.step(Duration::from_secs(second), &f.ledger, &inventory);
+        assert!(orders.statements.contains(&f.receipt(0).1));
+        // It does not even try: the ledger would refuse the others.
+        assert_eq!(orders.wake_at, Some(Duration::from_secs(second + 30)));
+    }
+}
+
+#[test]
+fn a_trainer_is_told_to_replace_a_receipt_only_once_another_state_is_supported() {
+    let mut f = Federation::new(&rules(4));
+    f.round(&ALL);
+    f.block([f.receipt_with(0, |receipt| receipt.outer_state = hash(1)), f.receipt(1)]);
+    let order = |f: &Federation| Node::new().step(f, 0).training.unwrap();
+    assert!(order(&f).published.is_some() && order(&f).supported_states.is_empty());
+    f.block([f.receipt(2)]);
+    assert!(order(&f).published.is_none() && order(&f).supported_states.len() == 1);
+    f.block([f.receipt(0)]);
+    assert!(order(&f).published.is_some());
+}
+
+#[test]
+fn only_a_snapshot_shows_that_a_node_has_diverged() {
+    let mut f = Federation::new(&rules(4));
+    f.train_to(3, &ALL);
+    let outer = |f: &Federation, wrong: u64| {
+        let states = [(0, state(0)), (wrong, hash(1))].into();
+        let snapshots = [(wrong, snapshot(wrong))].into();
+        let inventory = Inventory { states, snapshots, ..Inventory::default() };
+        Node::new().0.step(Duration::ZERO, &f.ledger, &inventory).outer
+    };
+    assert_eq!(outer(&f, 2), None);
+    f.round(&ALL);
+    assert_eq!(outer(&f, 4), Some(OuterOrder::Load(4)));
+}
+
 /// The first receipt may still reach the ledger, and then nobody else would have its bytes.
 #[test]
 fn an_own_update_is_kept_after_a_restarted_trainer_has_replaced_it() {
@@ -138,16 +223,16 @@ fn an_own_update_is_kept_after_a_restarted_trainer_has_replaced_it() {
     let mut node = Node::new();
     let blob = BlobRef { hash: Hash([1; 32]), size_bytes: 1 };
     let [own, other] = [0, 1].map(|i| UpdateKey { round: 0, author: key(i).public_key(), blob });
-    let updates = [own, other].map(|key| (key, StoredUpdate::Valid([].into()))).into();
+    let updates = [own, other].map(|key| (key, StoredUpdate::Valid)).into();
     let orders =
         node.0.step(Duration::ZERO, &f.ledger, &Inventory { updates, ..Inventory::default() });
     assert_eq!(orders.drop_updates, [other]);
 }
 
 /// The inventory with the published updates of `members`.
-fn holding(f: &Federation, members: &[usize], stored: &StoredUpdate) -> Inventory {
-    let key = |id| UpdateKey::new(id, &f.ledger.pending()[&id].receipt);
-    let updates = members.iter().map(|&member| (key(f.id(member)), stored.clone())).collect();
+fn holding(f: &Federation, members: &[usize], stored: StoredUpdate) -> Inventory {
+    let key = |m| UpdateKey::new(f.id(m), &f.ledger.pending().get(f.seat(m)).unwrap().receipt);
+    let updates = members.iter().map(|&member| (key(member), stored)).collect();
     Inventory { updates, ..Inventory::default() }
 }
 
@@ -158,21 +243,20 @@ fn an_update_that_is_known_to_be_malformed_is_not_waited_for() {
     node.watch(&mut f, &[0, 1, 2], 0, 100);
     f.each(&[3], Federation::receipt);
     let mut is_late = |stored| {
-        let orders = node.0.step(Duration::from_secs(101), &f.ledger, &holding(&f, &[3], &stored));
+        let orders = node.0.step(Duration::from_secs(101), &f.ledger, &holding(&f, &[3], stored));
         orders.statements.contains(&f.late(0).1)
     };
-    assert!(!is_late(StoredUpdate::Valid([].into())));
+    assert!(!is_late(StoredUpdate::Valid));
     assert!(is_late(StoredUpdate::Invalid));
 }
 
 #[test]
 fn a_large_federation_batches_held_statements_for_a_bounded_time() {
-    let rules = Rules { max_members: 64, ..rules(64) };
-    let mut f = Federation::new(&rules);
+    let mut f = Federation::new(&rules(64));
     let mut node = Node::new();
     f.each(&[0, 1, 2, 3], Federation::receipt);
     let mut stated = |second, members: &[usize]| {
-        let inventory = holding(&f, members, &StoredUpdate::Valid([].into()));
+        let inventory = holding(&f, members, StoredUpdate::Valid);
         let orders = node.0.step(Duration::from_secs(second), &f.ledger, &inventory);
         let count = orders.statements.iter().find_map(|payload| match payload {
             Payload::Held { receipts, .. } => Some(receipts.len()),

@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 
 use borsh::BorshDeserialize;
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::Quorum;
 use neuroshard_protocol::consensus::{
     CertificateError, Consensus, Effect, MAX_MESSAGE_BYTES, SignedVote, Tendermint, Vote, VoteStep,
     convict, verify_certificate, vote_of,
 };
 
 use super::{
-    AnyBlock, Behaviour, FEDERATION, MINUTE, check, equal_stake, federation, honest, key, members,
+    AnyBlock, Behaviour, FEDERATION, MINUTE, check, equal_votes, federation, honest, key, members,
     run_to,
 };
 use crate::network::Random;
@@ -21,7 +20,7 @@ use crate::network::Random;
 #[test]
 fn an_equivocating_validator_is_convicted() {
     use Behaviour::*;
-    let mut network = federation(4, equal_stake(4), &[Twin, Honest, Honest, Honest]);
+    let mut network = federation(4, equal_votes(4), &[Twin, Honest, Honest, Honest]);
     network.set_link(0, 3, false);
     network.set_link(4, 1, false);
     network.set_link(4, 2, false);
@@ -34,7 +33,7 @@ fn an_equivocating_validator_is_convicted() {
 fn a_double_vote_is_logged_and_forwarded_once() {
     let four = members(&[1; 4]);
     let start = |index: usize| {
-        let mut validator = Tendermint::new(key(index), FEDERATION, Quorum::TwoThirds);
+        let mut validator = Tendermint::new(key(index), FEDERATION);
         let effects = validator.start_height(1, &four, &[], &mut AnyBlock(1)).unwrap();
         (validator, effects)
     };
@@ -81,7 +80,7 @@ fn only_two_conflicting_votes_convict() {
     let sign = |index: usize, vote| SignedVote::new(&key(index), FEDERATION, vote);
     let evidence = |a, b| borsh::to_vec(&(a, b)).unwrap();
     let proof = evidence(sign(0, vote), sign(0, other));
-    assert_eq!(convict(FEDERATION, &proof), Some(key(0).public_key()));
+    assert_eq!(convict(FEDERATION, &proof), Some((key(0).public_key(), 3)));
     assert_eq!(convict(Hash([8; 32]), &proof), None);
     for harmless in [
         evidence(sign(0, vote), sign(0, vote)),
@@ -102,20 +101,20 @@ fn only_two_conflicting_votes_convict() {
 }
 
 #[test]
-fn certificates_need_two_thirds_of_the_stake() {
+fn certificates_need_two_thirds_of_the_votes() {
     let mut network = honest(5, 4);
     assert!(run_to(&mut network, 1, MINUTE));
     let (block, certificate) = network.machines[0].disk.chain[0].clone();
-    let verify = |certificate: &[u8], stakes: &[u64]| {
-        verify_certificate(FEDERATION, Quorum::TwoThirds, &block, certificate, &members(stakes))
+    let verify = |certificate: &[u8], powers: &[u64]| {
+        verify_certificate(FEDERATION, &block, certificate, &members(powers))
     };
     assert_eq!(verify(&certificate, &[1; 4]), Ok(()));
     type Parts = (u32, Vec<neuroshard_base::crypto::PeerSignature>);
     let (round, signatures) = Parts::try_from_slice(&certificate).unwrap();
     let with = |signatures: &[_]| borsh::to_vec(&(round, signatures)).unwrap();
     let two = with(&signatures[..2]);
-    assert_eq!(verify(&two, &[1; 4]), Err(CertificateError::Stake { signed: 2, total: 4 }));
-    assert_eq!(verify(&with(&[]), &[]), Err(CertificateError::Stake { signed: 0, total: 0 }));
+    assert_eq!(verify(&two, &[1; 4]), Err(CertificateError::Votes { signed: 2, total: 4 }));
+    assert_eq!(verify(&with(&[]), &[]), Err(CertificateError::Votes { signed: 0, total: 0 }));
     let signer = signatures[0].signer;
     let repeated = with(&[&signatures[..], &signatures[..1]].concat());
     assert_eq!(verify(&repeated, &[1; 4]), Err(CertificateError::Repeated(signer)));
@@ -131,7 +130,7 @@ fn arbitrary_bytes_cannot_stop_a_validator() {
     let four = members(&[1; 4]);
     let mut messages = Vec::new();
     for index in 0..4 {
-        let mut peer = Tendermint::new(key(index), FEDERATION, Quorum::TwoThirds);
+        let mut peer = Tendermint::new(key(index), FEDERATION);
         let effects = peer.start_height(1, &four, &[], &mut AnyBlock(1)).unwrap();
         messages.extend(effects.into_iter().filter_map(|effect| match effect {
             Effect::Broadcast(message) => Some(message),
@@ -140,7 +139,7 @@ fn arbitrary_bytes_cannot_stop_a_validator() {
     }
     assert!(!messages.is_empty());
     let mut random = Random::new(6);
-    let mut validator = Tendermint::new(key(0), FEDERATION, Quorum::TwoThirds);
+    let mut validator = Tendermint::new(key(0), FEDERATION);
     validator.start_height(1, &four, &[], &mut AnyBlock(1)).unwrap();
     for _ in 0..20_000 {
         let mut message = messages[random.below(messages.len() as u64) as usize].clone();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::simulation::Federation;
-use super::{Behaviour, MINUTE, check, equal_stake, federation, lengths, run_to};
+use super::{Behaviour, MINUTE, check, equal_votes, federation, lengths, run_to};
 use crate::network::{Conditions, Random};
 use crate::sweep;
 
@@ -61,7 +61,7 @@ fn inject_faults(network: &mut Federation, validators: usize) {
 fn run_with_faults(seed: u64, validators: usize) -> Outcome {
     println!("{validators} validators, seed {seed}");
     let behaviours = draw_behaviours(&mut Random::new(!seed), validators);
-    let mut network = federation(seed, equal_stake(validators), &behaviours);
+    let mut network = federation(seed, equal_votes(validators), &behaviours);
     inject_faults(&mut network, validators);
     network.set_links(|_, _| true);
     network.conditions = Conditions::good();
@@ -102,7 +102,7 @@ fn random_faults_cause_no_fork_or_double_vote() {
 #[test]
 fn without_the_log_validators_vote_twice() {
     let double_votes = |seed| {
-        let mut network = federation(seed, equal_stake(4), &[Behaviour::ForgetsLog; 4]);
+        let mut network = federation(seed, equal_votes(4), &[Behaviour::ForgetsLog; 4]);
         inject_faults(&mut network, 4);
         network.machines.iter().map(|validator| validator.notes.double_votes).sum::<u64>()
     };

@@ -9,12 +9,12 @@ mod validator;
 use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::Block;
 use neuroshard_protocol::consensus::{
     Application, Consensus, ConsensusError, Effect, Tendermint, VoteStep, verify_certificate,
     vote_of,
 };
-use neuroshard_protocol::{Block, Quorum};
-use simulation::{check, equal_stake, federation, honest, key, lengths, members, run_to};
+use simulation::{check, equal_votes, federation, honest, key, lengths, members, run_to};
 use solo::Solo;
 use validator::{Behaviour, FEDERATION, Schedule};
 
@@ -49,48 +49,30 @@ fn four_validators_agree_and_stop_without_a_quorum() {
     check(&network);
 }
 
-/// From height 5 on, a fifth validator has 6 of 10 stake: nothing is decided without it.
+/// From height 5 on, a fifth validator has 6 of 10 votes: nothing is decided without it.
 #[test]
-fn stake_counts_from_the_height_where_it_changes() {
+fn votes_count_from_the_height_where_they_change() {
     let schedule = Schedule::from([(0, members(&[1; 4])), (5, members(&[1, 1, 1, 1, 6]))]);
     let mut network = federation(2, schedule, &[Behaviour::Honest; 5]);
     network.set_links(|a, _| a != 4);
     network.run_for(MINUTE);
     assert_eq!(lengths(&network), (0, 4));
     network.set_links(|a, b| a == 4 && b == 0);
-    assert!(!run_to(&mut network, 5, MINUTE), "7 of 10 stake, but two do not know the chain");
+    assert!(!run_to(&mut network, 5, MINUTE), "7 of 10 votes, but two do not know the chain");
     network.set_links(|_, _| true);
     assert!(run_to(&mut network, 10, MINUTE));
     network.set_links(|a, b| a == 4 && b == 0);
     let length = lengths(&network).1;
     network.run_for(MINUTE);
-    assert!(lengths(&network).1 > length + 3, "7 of 10 stake are enough");
+    assert!(lengths(&network).1 > length + 3, "7 of 10 votes are enough");
     check(&network);
-}
-
-/// Without Byzantine faults, two of three validators may decide.
-#[test]
-fn a_simple_majority_decides_if_configured() {
-    for (quorum, decides) in [(Quorum::TwoThirds, false), (Quorum::Majority, true)] {
-        let mut network = honest(8, 3);
-        for validator in &mut network.machines {
-            validator.quorum = quorum;
-        }
-        network.set_links(|a, _| a != 2);
-        network.run_for(MINUTE);
-        assert_eq!(lengths(&network).1 > 5, decides);
-        network.set_links(|_, _| true);
-        let length = lengths(&network).1 + 5;
-        assert!(run_to(&mut network, length, MINUTE));
-        check(&network);
-    }
 }
 
 #[test]
 fn invalid_blocks_cost_a_round_and_are_never_committed() {
     use Behaviour::*;
     let behaviours = [Honest, Honest, InvalidBlocks, Honest];
-    let mut network = federation(3, equal_stake(4), &behaviours);
+    let mut network = federation(3, equal_votes(4), &behaviours);
     assert!(run_to(&mut network, 20, 3 * MINUTE));
     check(&network);
     let chain = &network.machines[0].disk.chain;
@@ -98,7 +80,7 @@ fn invalid_blocks_cost_a_round_and_are_never_committed() {
 }
 
 /// Builds empty blocks without a parent, and accepts every block.
-struct AnyBlock(u64);
+pub struct AnyBlock(pub u64);
 
 impl Application for AnyBlock {
     fn build(&mut self) -> Block {
@@ -115,7 +97,7 @@ impl Application for AnyBlock {
 fn one_validator_decides_at_once() {
     let alone = members(&[5]);
     let solo: Box<dyn Consensus> = Box::new(Solo::new(key(0), FEDERATION));
-    let tendermint = Box::new(Tendermint::new(key(0), FEDERATION, Quorum::TwoThirds));
+    let tendermint = Box::new(Tendermint::new(key(0), FEDERATION));
     for mut consensus in [solo, tendermint] {
         for height in 1..4 {
             let effects = consensus.start_height(height, &alone, &[], &mut AnyBlock(height));
@@ -124,7 +106,7 @@ fn one_validator_decides_at_once() {
                 panic!("{effects:?}")
             };
             assert_eq!(block.height, height);
-            verify_certificate(FEDERATION, Quorum::TwoThirds, block, certificate, &alone).unwrap();
+            verify_certificate(FEDERATION, block, certificate, &alone).unwrap();
         }
         let again = consensus.start_height(3, &alone, &[], &mut AnyBlock(3));
         assert_eq!(again, Err(ConsensusError::Height { height: 3, last: 3 }));
@@ -137,7 +119,7 @@ fn one_validator_decides_at_once() {
 #[test]
 fn messages_received_before_the_start_count() {
     let four = members(&[1; 4]);
-    let new = |index| Tendermint::new(key(index), FEDERATION, Quorum::TwoThirds);
+    let new = |index| Tendermint::new(key(index), FEDERATION);
     let votes = |effects: Vec<Effect>| {
         effects.into_iter().filter_map(|effect| match effect {
             Effect::Broadcast(message) => Some((vote_of(&message)?.vote, message)),
@@ -170,12 +152,7 @@ fn messages_received_before_the_start_count() {
 #[test]
 fn validator_sets_and_logs_are_checked() {
     let start = |validators: &[_], log: &[Vec<u8>]| {
-        Tendermint::new(key(0), FEDERATION, Quorum::TwoThirds).start_height(
-            1,
-            validators,
-            log,
-            &mut AnyBlock(1),
-        )
+        Tendermint::new(key(0), FEDERATION).start_height(1, validators, log, &mut AnyBlock(1))
     };
     let refused = Err(ConsensusError::Validators { height: 1 });
     assert_eq!(start(&members(&[0, 0]), &[]), refused);

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
-use neuroshard_protocol::Member;
+use neuroshard_protocol::Validator;
 use neuroshard_protocol::consensus::{convict, verify_certificate};
 
-use super::validator::{Behaviour, FEDERATION, Schedule, Validator};
+use super::validator::{Behaviour, FEDERATION, Schedule, ValidatorNode};
 use crate::network::Network;
 
-pub type Federation = Network<Validator>;
+pub type Federation = Network<ValidatorNode>;
 
 pub fn key(index: usize) -> Arc<SigningKey> {
     Arc::new(SigningKey::from_secret(&[index as u8 + 1; 32]))
 }
 
-pub fn members(stakes: &[u64]) -> Vec<Member> {
-    let member = |(index, &stake)| Member { id: key(index).public_key(), stake };
-    stakes.iter().enumerate().map(member).collect()
+pub fn members(powers: &[u64]) -> Vec<Validator> {
+    let member = |(index, &votes)| Validator { id: key(index).public_key(), votes };
+    powers.iter().enumerate().map(member).collect()
 }
 
 /// A federation with these validators. A twin stands for two machines with one key; the second ones
@@ -28,18 +28,18 @@ pub fn federation(seed: u64, schedule: Schedule, behaviours: &[Behaviour]) -> Fe
     let schedule = Arc::new(schedule);
     let machine = |index: usize| {
         let key = key(index);
-        (key.public_key(), Validator::new(key, behaviours[index], schedule.clone()))
+        (key.public_key(), ValidatorNode::new(key, behaviours[index], schedule.clone()))
     };
     let twins = (0..behaviours.len()).filter(|&index| behaviours[index] == Behaviour::Twin);
     Network::new(seed, (0..behaviours.len()).chain(twins).map(machine).collect())
 }
 
-/// A federation of `count` honest validators with the same stake.
+/// A federation of `count` honest validators with the same votes.
 pub fn honest(seed: u64, count: usize) -> Federation {
-    federation(seed, equal_stake(count), &vec![Behaviour::Honest; count])
+    federation(seed, equal_votes(count), &vec![Behaviour::Honest; count])
 }
 
-pub fn equal_stake(count: usize) -> Schedule {
+pub fn equal_votes(count: usize) -> Schedule {
     Schedule::from([(0, members(&vec![1; count]))])
 }
 
@@ -60,7 +60,8 @@ pub fn run_to(federation: &mut Federation, length: usize, limit: Duration) -> bo
 pub fn check(federation: &Federation) -> BTreeSet<PeerId> {
     let mut blocks = BTreeMap::<u64, Hash>::new();
     let mut evidence = BTreeSet::new();
-    let honest: Vec<&Validator> = federation.machines.iter().filter(|v| v.is_honest()).collect();
+    let honest: Vec<&ValidatorNode> =
+        federation.machines.iter().filter(|v| v.is_honest()).collect();
     for validator in &honest {
         let mut parent = FEDERATION;
         for (height, (block, certificate)) in (1..).zip(&validator.disk.chain) {
@@ -71,14 +72,13 @@ pub fn check(federation: &Federation) -> BTreeSet<PeerId> {
                 assert_eq!(other, id, "two blocks at height {height}");
             } else {
                 let members = validator.members(height);
-                verify_certificate(FEDERATION, validator.quorum, block, certificate, members)
-                    .unwrap();
+                verify_certificate(FEDERATION, block, certificate, members).unwrap();
             }
         }
         assert_eq!(validator.notes.double_votes, 0, "an honest validator voted twice");
         evidence.extend(&validator.notes.evidence);
     }
-    let convicted = evidence.into_iter().map(|e| convict(FEDERATION, e).expect("no evidence"));
+    let convicted = evidence.into_iter().map(|e| convict(FEDERATION, e).expect("no evidence").0);
     let convicted: BTreeSet<PeerId> = convicted.collect();
     for (index, validator) in federation.machines.iter().enumerate() {
         let guilty = validator.is_honest() && convicted.contains(&key(index).public_key());

@@ -6,7 +6,7 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::consensus::{
     Application, Consensus, ConsensusError, Effect, SignedVote, Timer, Vote, VoteStep,
 };
-use neuroshard_protocol::{Block, Member};
+use neuroshard_protocol::{Block, Validator};
 
 /// The only validator of a federation. Every block is decided when its height begins.
 pub struct Solo {
@@ -26,14 +26,14 @@ impl Consensus for Solo {
     fn start_height(
         &mut self,
         height: u64,
-        validators: &[Member],
+        validators: &[Validator],
         _log: &[Vec<u8>],
         application: &mut dyn Application,
     ) -> Result<Vec<Effect>, ConsensusError> {
         if height <= self.height {
             return Err(ConsensusError::Height { height, last: self.height });
         }
-        let mut voters = validators.iter().filter(|validator| validator.stake > 0);
+        let mut voters = validators.iter().filter(|validator| validator.votes > 0);
         if voters.next().map(|validator| validator.id) != Some(self.key.public_key())
             || voters.next().is_some()
         {

@@ -9,7 +9,7 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::consensus::{
     Application, Consensus, ConsensusError, Effect, Tendermint, Timer, VoteStep, vote_of,
 };
-use neuroshard_protocol::{Block, Member, Quorum};
+use neuroshard_protocol::{Block, Validator};
 
 use crate::network::{Machine, Random, Request};
 
@@ -30,11 +30,10 @@ pub enum Behaviour {
 }
 
 /// The validators, from each height on.
-pub type Schedule = BTreeMap<u64, Vec<Member>>;
+pub type Schedule = BTreeMap<u64, Vec<Validator>>;
 
-pub struct Validator {
+pub struct ValidatorNode {
     key: Arc<SigningKey>,
-    pub quorum: Quorum,
     behaviour: Behaviour,
     schedule: Arc<Schedule>,
     pub disk: Disk,
@@ -113,11 +112,10 @@ pub enum ValidatorEffect {
     Network(Request<ValidatorTimer>),
 }
 
-impl Validator {
+impl ValidatorNode {
     pub fn new(key: Arc<SigningKey>, behaviour: Behaviour, schedule: Arc<Schedule>) -> Self {
         Self {
-            consensus: Tendermint::new(key.clone(), FEDERATION, Quorum::TwoThirds),
-            quorum: Quorum::TwoThirds,
+            consensus: Tendermint::new(key.clone(), FEDERATION),
             key,
             behaviour,
             schedule,
@@ -134,7 +132,7 @@ impl Validator {
     }
 
     /// The validators of a height.
-    pub fn members(&self, height: u64) -> &[Member] {
+    pub fn members(&self, height: u64) -> &[Validator] {
         self.schedule.range(..=height).next_back().expect("there are members").1
     }
 
@@ -157,7 +155,7 @@ impl Validator {
             Err(_) if !self.is_honest() => {
                 self.disk.log.clear();
                 self.disk.synced = 0;
-                self.consensus = Tendermint::new(self.key.clone(), FEDERATION, self.quorum);
+                self.consensus = Tendermint::new(self.key.clone(), FEDERATION);
                 self.start_height()
             }
             Err(error) => panic!("an honest validator stopped: {error}"),
@@ -186,12 +184,12 @@ fn packet(packet: &Packet) -> Vec<u8> {
     borsh::to_vec(packet).expect("memory")
 }
 
-impl Machine for Validator {
+impl Machine for ValidatorNode {
     type Timer = ValidatorTimer;
     type Effect = ValidatorEffect;
 
     fn start(&mut self, _: Duration, random: u64) -> Vec<ValidatorEffect> {
-        self.consensus = Tendermint::new(self.key.clone(), FEDERATION, self.quorum);
+        self.consensus = Tendermint::new(self.key.clone(), FEDERATION);
         self.application = Blocks { random: Some(Random::new(random)), ..Blocks::default() };
         let mut effects = self.start_height();
         let announce = Request::SetTimer(ValidatorTimer::Announce, BLOCK_PACE);

@@ -8,8 +8,8 @@ use neuroshard_protocol::{Ledger, Payload, Transaction, Window};
 
 use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
-use crate::amendments::training;
 use crate::federation::{Federation, GENESIS, rules};
+use crate::ledger::amendment;
 use crate::mutations::mutate;
 use crate::network::{Machine, Random};
 use crate::sweep;
@@ -119,7 +119,7 @@ fn far_future_statements_take_bounded_space_and_do_not_block_retransmission() {
     // The attacker fills its mempool quota, also with some statements as long as a block.
     let far = |round, bytes: usize| {
         let receipts = vec![Hash([0xff; 32]); bytes / 32];
-        sign(1, Payload::Held { round, receipts, received: Vec::new(), scales: Vec::new() })
+        sign(1, Payload::Held { round, receipts, scales: Vec::new() })
     };
     for round in 0..130 {
         let bytes = if round < 4 { 1 << 20 } else { 16 << 10 };
@@ -143,7 +143,7 @@ fn a_waiting_statement_holds_a_tick_back_but_not_forever() {
     let mut replica = replica(0, f.ledger.clone());
     let waiting = transactions(&[sign(1, Payload::Late { round: 0 })]);
     replica.receive(SECOND, f.id(1), &waiting).unwrap();
-    let tick = |window| Payload::Tick { window, epoch: 0 };
+    let tick = |window| Payload::Tick { window, ticks: 0 };
     let sent = |window| ReplicaEffect::Broadcast(transactions(&[sign(0, tick(window))]));
     // Half a tick is 2 s for draws and 5 s for audits.
     let now = 4 * SECOND;
@@ -167,8 +167,8 @@ fn a_message_has_no_more_signatures_than_an_honest_one() {
     let ledger = &ledgers[1];
     let proposals = |count: u64| {
         let propose = |pay| {
-            let amendment = Box::new(training(|it| it.total_batches = Some(pay + 1)));
-            sign(1, Payload::Propose { amendment, height: ledger.height() + 1 })
+            let amendment = Box::new(amendment(|it| it.total_batches = Some(pay + 1)));
+            sign(1, Payload::Back { amendment, is_backed: true, height: ledger.next_height() })
         };
         transactions(&(0..count).map(propose).collect::<Vec<_>>())
     };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::replica::ReplicaEffect;
-use neuroshard_protocol::{Payload, Transaction};
+use neuroshard_protocol::{Amendment, Payload, Seat, Transaction};
 
 use super::member::Member;
 use super::state_sync::replica;
@@ -75,8 +75,9 @@ fn a_member_forwards_only_messages_signed_by_the_sender() {
     for sender in [0, 2, 3] {
         let mut member = replica(sender, ledger.clone());
         let key = SigningKey::from_secret(&[sender + 1; 32]);
-        let invite = Payload::Invite { member: ids[0], height: ledger.height() + 1 };
-        let said = member.submit(SECOND, Transaction::new(&key, GENESIS, invite)).unwrap();
+        let amendment = Box::new(Amendment::removal(Seat(0)));
+        let backing = Payload::Back { amendment, is_backed: true, height: ledger.next_height() };
+        let said = member.submit(SECOND, Transaction::new(&key, GENESIS, backing)).unwrap();
         let mut effects = said.clone();
         for effect in said {
             if let ReplicaEffect::SetTimer(timer, _) = effect {

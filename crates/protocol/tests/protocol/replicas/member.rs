@@ -3,19 +3,19 @@
 //! This harness tests what the simulator leaves out: crashes between two effects, lost and corrupt
 //! messages, partitions, forwarding, and lost consensus logs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
 use neuroshard_protocol::consensus::{ConsensusError, Tendermint};
 use neuroshard_protocol::participant::{
-    Inventory, Orders, OuterOrder, Participant, StoredUpdate, TrainerOffer, UpdateKey,
+    Inventory, Orders, OuterOrder, Participant, Policy, StoredUpdate, TrainerOffer, UpdateKey,
 };
 use neuroshard_protocol::replica::{
     Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
-use neuroshard_protocol::{Block, Ledger, LedgerEvent, Payload, Rules, SpanId};
+use neuroshard_protocol::{Amendment, Block, Ledger, LedgerEvent, Payload, Rules, SpanId};
 
 use crate::federation::{hash, receipt, replay, snapshot, state};
 use crate::network::{Machine, Random, Request};
@@ -33,6 +33,7 @@ pub struct Member {
     key: Arc<SigningKey>,
     rules: Arc<Rules>,
     pub habits: Habits,
+    policy: Policy,
     pub disk: Disk,
     replica: Option<Replica<Tendermint>>,
     participant: Participant,
@@ -93,6 +94,7 @@ impl Member {
             key,
             rules,
             habits,
+            policy: Policy { backs_growth: true, ..Policy::default() },
             disk: Disk { votes_from: Some(0), ..Disk::default() },
             replica: None,
             orders: None,
@@ -128,7 +130,13 @@ impl Member {
 
     /// Makes an operator's statement, which carries the next height.
     pub fn state(&mut self, now: Duration, payload: impl Fn(u64) -> Payload) -> Vec<MemberEffect> {
-        self.with(now, |replica| replica.state(now, vec![payload(replica.ledger().height() + 1)]))
+        self.with(now, |replica| replica.state(now, vec![payload(replica.ledger().next_height())]))
+    }
+
+    /// Its operator approves an amendment, which the node backs from its next step on.
+    pub fn approve(&mut self, amendment: &Amendment) {
+        self.policy.approved.push(amendment.clone());
+        self.orders = None;
     }
 
     /// Calls the replica, then the participant if anything has changed, as a node does.
@@ -149,6 +157,7 @@ impl Member {
         let replays = [self.rules.arithmetic].into_iter().collect();
         inventory.trainer =
             self.habits.training.map(|_| TrainerOffer { is_training: true, replays });
+        inventory.policy.clone_from(&self.policy);
         let orders = self.participant.step(now, replica.ledger(), inventory);
         inventory.updates.retain(|key, _| !orders.drop_updates.contains(key));
         inventory.snapshots.retain(|round, _| !orders.drop_snapshots.contains(round));
@@ -188,7 +197,7 @@ impl Member {
         let id = self.id();
         let ledger = self.replica.as_ref().unwrap().ledger();
         let inventory = &mut self.disk.inventory;
-        let valid = StoredUpdate::Valid(BTreeMap::new());
+        let valid = StoredUpdate::Valid;
         match task {
             Task::FetchUpdate(key) => _ = inventory.updates.insert(key, valid),
             Task::FetchSnapshot(at) => _ = inventory.snapshots.insert(at, snapshot(at)),
@@ -197,7 +206,7 @@ impl Member {
                 Some(OuterOrder::Apply(rounds)) => {
                     let after = rounds.map(|round| round + 1);
                     inventory.states.extend(after.clone().map(|at| (at, state(at))));
-                    let due = after.filter(|at| ledger.is_snapshot_due(*at));
+                    let due = after.filter(|at| ledger.rounds().is_snapshot_due(*at));
                     inventory.snapshots.extend(due.map(|at| (at, snapshot(at))));
                 }
                 None => {}
@@ -231,7 +240,7 @@ impl Machine for Member {
         for (block, _) in &self.disk.chain {
             ledger = ledger.apply(block).expect("it was decided").0;
         }
-        let consensus = Tendermint::new(self.key.clone(), self.rules.federation, self.rules.quorum);
+        let consensus = Tendermint::new(self.key.clone(), self.rules.federation);
         let key = self.key.clone();
         let votes_from = self.disk.votes_from;
         let mut replica = Replica::new(key, consensus, ledger, votes_from, Pace::default());
@@ -268,7 +277,7 @@ impl Machine for Member {
         };
         match effect {
             ReplicaEffect::Broadcast(message) => {
-                let members = self.rules.members.iter().map(|member| member.id);
+                let members = self.rules.first_epoch.members.keys();
                 let connected = members.filter(|id| !self.separated.contains(id)).collect();
                 let replica = self.replica.as_mut().expect("it runs");
                 let wrapped = replica.forward(self.now, &message, &connected);

@@ -4,6 +4,7 @@ mod attacks;
 mod forwarding;
 mod member;
 mod state_sync;
+mod without_votes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,11 +12,10 @@ use std::time::Duration;
 
 use member::{Habits, Member};
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{
-    GrowthRules, Ledger, LedgerEvent, MemberRecord, ModelSize, Offence, Payload, Rules,
-};
+use neuroshard_protocol::{Amendment, Ledger, LedgerEvent, Offence, Rules};
 
-use crate::federation::{check_supply, key, rules};
+use crate::federation::{check_supply, grant, key, rules, with_epoch};
+use crate::ledger::{audited, growing};
 use crate::network::{Conditions, Network, Random};
 use crate::sweep;
 
@@ -23,15 +23,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const HONEST: Habits = Habits { training: Some(Duration::from_secs(2)), has_wrong_state: false };
 
 fn federation(seed: u64, habits: &[Habits]) -> Network<Member> {
-    federation_with(rules_of(habits.len()), seed, habits)
-}
-
-/// Rules under which the model grows again and again.
-fn rules_of(count: usize) -> Rules {
-    let size = |times| ModelSize { flops_per_token: 1_u64 << times, max_update_bytes: 1 << 20 };
-    let growth =
-        GrowthRules { sizes: (0..6).map(size).collect(), rounds: 2, last_batches: u64::MAX };
-    Rules { growth, ..rules(count) }
+    federation_with(rules(habits.len()), seed, habits)
 }
 
 /// One machine for each of the `habits`. Those beyond the founders are not members yet.
@@ -57,14 +49,14 @@ fn run_to(network: &mut Network<Member>, round: u64, limit: Duration) -> bool {
 
 /// The authors of the updates that counted in the last closed round.
 fn last_counted(ledger: &Ledger) -> Vec<PeerId> {
-    let closed = ledger.open_round().checked_sub(1).and_then(|last| ledger.closed(last));
-    closed.iter().flat_map(|closed| closed.counted()).map(|update| update.member).collect()
+    let closed = ledger.open_round().checked_sub(1).and_then(|last| ledger.rounds().closed(last));
+    closed.iter().flat_map(|closed| &closed.updates).map(|update| update.member).collect()
 }
 
 /// The convictions for an offence that any member knows of.
 fn convicted(network: &Network<Member>, offence: Offence) -> Vec<PeerId> {
     let ledgers = network.machines.iter().filter_map(Member::ledger);
-    let all = ledgers.max_by_key(|ledger| ledger.height()).unwrap().convictions().iter();
+    let all = ledgers.max_by_key(|ledger| ledger.height()).unwrap().convictions().recent().iter();
     all.filter(|it| it.offence == offence).map(|it| it.member).collect()
 }
 
@@ -78,7 +70,7 @@ fn check(network: &Network<Member>) {
         }
         let is_honest = !member.habits.has_wrong_state;
         for ledger in network.machines.iter().filter_map(Member::ledger) {
-            let own = ledger.convictions().iter().find(|it| it.member == member.id());
+            let own = ledger.convictions().recent().iter().find(|it| it.member == member.id());
             assert!(!is_honest || own.is_none(), "{own:?}");
         }
         if let Some(ledger) = member.ledger() {
@@ -95,12 +87,13 @@ fn four_members_train_one_model() {
     for member in &network.machines {
         let ledger = member.ledger().unwrap();
         let inventory = &member.disk.inventory;
-        let mut closed = ledger.rounds().values().filter_map(|it| it.closed.as_ref());
-        assert!(closed.all(|closed| closed.counted().count() == 4));
+        let mut closed = ledger.rounds().iter().filter_map(|(_, it)| it.closed.as_ref());
+        assert!(closed.all(|closed| closed.updates.len() == 4));
         // History is pruned, and work is paid.
         assert!(inventory.updates.keys().all(|key| key.round >= 8));
         assert!((2..=3).contains(&inventory.snapshots.len()), "{:?}", inventory.snapshots);
-        assert!(ledger.members()[&member.id()].deposit > 0);
+        let seat = ledger.members().by_key(&member.id()).unwrap().seat;
+        assert!(ledger.deposit(seat).unwrap().balance > 0);
     }
     // Two seconds of training, and not much more.
     assert!(network.now < 70 * SECOND, "{:?}", network.now);
@@ -108,13 +101,21 @@ fn four_members_train_one_model() {
     assert!(blocks < 200, "{blocks} blocks for 20 rounds");
 }
 
+#[test]
+fn the_nodes_grow_the_model_by_their_policy_and_train_on() {
+    let mut network = federation_with(growing(rules(4)), 1, &[HONEST; 4]);
+    assert!(run_to(&mut network, 10, 60 * SECOND), "{}", describe(&network));
+    check(&network);
+    assert_eq!(ledger(&network, 0).epoch().model_size, 2);
+    assert_eq!(last_counted(ledger(&network, 0)).len(), 4);
+}
+
 /// With timers that suit four members, every block would outlast them and cause a flood of
 /// retransmissions and further consensus rounds.
 #[test]
 fn slow_blocks_of_a_large_federation_cause_no_message_storm() {
     const COUNT: usize = 24;
-    let mut network =
-        federation_with(Rules { max_members: COUNT as u32, ..rules(COUNT) }, 1, &[HONEST; COUNT]);
+    let mut network = federation_with(rules(COUNT), 1, &[HONEST; COUNT]);
     network.conditions.delay = SECOND / 2..3 * SECOND / 2;
     assert!(run_to(&mut network, 1, 60 * SECOND), "at {:?}", network.now);
     check(&network);
@@ -126,14 +127,14 @@ fn slow_blocks_of_a_large_federation_cause_no_message_storm() {
 
 #[test]
 fn a_finished_run_pays_everything_and_stops_sending() {
-    let rules = Rules { total_batches: 4 * 2 * 5, audit_percent: 100, ..rules(4) };
+    let rules = with_epoch(audited(4), |epoch| epoch.total_batches = 4 * 2 * 5);
     let mut network = federation_with(rules, 1, &[HONEST; 4]);
     network.run_for(60 * SECOND);
     let last = height(&network);
     let supply = ledger(&network, 0).supply();
-    assert!(ledger(&network, 0).is_finished() && supply.escrowed == 0, "{supply:?}");
+    assert!(ledger(&network, 0).is_finished() && supply.deposited == 0, "{supply:?}");
     let open = ledger(&network, 0).open_round();
-    assert_eq!(ledger(&network, 0).snapshot_before(open), open);
+    assert_eq!(ledger(&network, 0).rounds().snapshot_before(open), open);
     network.run_for(120 * SECOND);
     assert_eq!(height(&network), last);
 }
@@ -192,9 +193,9 @@ fn lose_a_disk(seed: u64, votes_from: Option<u64>) -> bool {
         "seed {seed}, {votes_from:?}:\n{}",
         describe(&network)
     );
-    let is_slashed = !ledger(&network, 1).members().contains_key(&network.machines[0].id());
-    assert_eq!(convicted(&network, Offence::DoubleVote).len(), usize::from(is_slashed));
-    is_slashed
+    let slashed = convicted(&network, Offence::DoubleVote);
+    assert!(slashed.iter().all(|member| *member == network.machines[0].id()));
+    !slashed.is_empty()
 }
 
 #[test]
@@ -240,8 +241,8 @@ struct FaultRun {
     all_count: Duration,
 }
 
-/// Crashes at any effect, partitions, loss, slow disks, an attacker, a newcomer and a lost disk;
-/// then everything heals.
+/// Crashes at any effect, partitions, loss, slow disks, an attacker, growth, a joiner and a lost
+/// disk; then everything heals.
 fn inject_faults(seed: u64) -> FaultRun {
     println!("seed {seed}");
     let mut random = Random::new(!seed);
@@ -250,8 +251,10 @@ fn inject_faults(seed: u64) -> FaultRun {
         habits[random.below(4) as usize].has_wrong_state = true;
     }
     // The last one is not a member yet.
-    let mut network = federation_with(Rules { audit_window_s: 4000, ..rules_of(4) }, seed, &habits);
-    let newcomer = network.machines[4].id();
+    let rules = Rules { audit_window_s: 4000, ..growing(rules(4)) };
+    let joiner = (key(4).public_key(), grant(random.below(2) as u32, 1));
+    let invitation = Amendment { join: [joiner].into(), ..Amendment::default() };
+    let mut network = federation_with(rules, seed, &habits);
     if random.chance(0.2) {
         network.machines[random.below(4) as usize].loses_disk = Some(None);
     }
@@ -272,7 +275,7 @@ fn inject_faults(seed: u64) -> FaultRun {
             _ => network.set_crash(random.below(5) as usize, Some(random.below(200))),
         }
         if part == 4 {
-            invite(&mut network, newcomer);
+            approve(&mut network, &invitation);
         }
         network.run_for(Duration::from_millis(200 + random.below(6000)));
     }
@@ -287,16 +290,6 @@ fn inject_faults(seed: u64) -> FaultRun {
     let progress = |network: &Network<Member>| self::height(network) > height;
     assert!(network.run(600 * SECOND, progress), "no more blocks:\n{}", describe(&network));
     let next_block = network.now - healed;
-    let joined = |network: &Network<Member>| {
-        network
-            .machines
-            .iter()
-            .all(|m| m.ledger().is_some_and(|l| l.members().contains_key(&newcomer)))
-    };
-    if !joined(&network) {
-        network.run_for(10 * SECOND);
-        invite(&mut network, newcomer);
-    }
     let first = network.machines.iter().filter_map(Member::ledger).map(Ledger::open_round).max();
     // All trainers are repaired.
     for member in &mut network.machines {
@@ -320,8 +313,7 @@ fn inject_faults(seed: u64) -> FaultRun {
 fn describe(network: &Network<Member>) -> String {
     let line = |member: &Member| {
         let Some(ledger) = member.ledger() else { return format!("{}: away\n", member.id()) };
-        let describe = |m: &MemberRecord| (m.standing, m.trainer.is_running);
-        let members: Vec<_> = ledger.members().values().map(describe).collect();
+        let members = Vec::from_iter(ledger.members().iter().map(|it| ledger.trainer(it.seat)));
         let height = ledger.height();
         let open = ledger.open_round();
         let missing = ledger.missing();
@@ -332,11 +324,10 @@ fn describe(network: &Network<Member>) -> String {
     network.machines.iter().map(line).collect()
 }
 
-/// The first four members invite somebody.
-fn invite(network: &mut Network<Member>, newcomer: PeerId) {
-    let invite = |height| Payload::Invite { member: newcomer, height };
-    for node in 0..4 {
-        network.act(node, |member, now| member.state(now, invite));
+/// All operators approve an amendment.
+fn approve(network: &mut Network<Member>, amendment: &Amendment) {
+    for member in &mut network.machines {
+        member.approve(amendment);
     }
 }
 

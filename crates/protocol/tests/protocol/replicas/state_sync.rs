@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::{Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message};
-use neuroshard_protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger};
+use neuroshard_protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger, Validator};
 
 use super::{HONEST, SECOND, federation, run_to};
 use crate::federation::GENESIS;
@@ -29,7 +29,7 @@ pub fn history() -> (Chain, Vec<Ledger>) {
 fn only_a_ledger_signed_by_known_members_is_trusted() {
     let (chain, ledgers) = history();
     let rules = ledgers[0].rules();
-    let trusted = ledgers[0].validators();
+    let trusted = ledgers[0].members().validators();
     let last = chain.len() - 1;
     let (block, certificate) = chain[last].clone();
     let good = CertifiedLedger { snapshot: ledgers[last].to_snapshot(), block, certificate };
@@ -51,10 +51,7 @@ fn only_a_ledger_signed_by_known_members_is_trusted() {
     assert_eq!(good.verify(&rules, &trusted), Err(CertifiedLedgerError::Rules));
 
     // Unknown members can sign anything. One known member of four is too few.
-    let stranger = |index| neuroshard_protocol::Member {
-        id: PeerId::from_index(index),
-        stake: trusted[0].stake,
-    };
+    let stranger = |index| Validator { id: PeerId::from_index(index), votes: 1 };
     let mostly = [trusted[0], stranger(1), stranger(2)];
     let unknown = good.verify(ledgers[0].rules(), &mostly).unwrap_err();
     assert!(matches!(unknown, CertifiedLedgerError::Unknown { .. }), "{unknown}");
@@ -62,7 +59,7 @@ fn only_a_ledger_signed_by_known_members_is_trusted() {
 
 pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
     let key = Arc::new(SigningKey::from_secret(&[index + 1; 32]));
-    let consensus = Tendermint::new(key.clone(), GENESIS, ledger.rules().quorum);
+    let consensus = Tendermint::new(key.clone(), GENESIS);
     let mut replica = Replica::new(key, consensus, ledger, Some(0), Pace::default());
     replica.start(Duration::ZERO, &[]).unwrap();
     replica
@@ -107,7 +104,7 @@ fn a_liar_and_a_straggler_do_not_make_a_member_without_its_files_vote_on_old_blo
     let (chain, ledgers) = history();
     let key = Arc::new(SigningKey::from_secret(&[1; 32]));
     let nonce = Hash([9; 32]);
-    let consensus = Tendermint::new(key.clone(), GENESIS, ledgers[0].rules().quorum);
+    let consensus = Tendermint::new(key.clone(), GENESIS);
     let mut wiped = Replica::new(key, consensus, ledgers[0].clone(), None, Pace::default());
     wiped.set_challenge(nonce);
     let challenge = borsh::to_vec(&(6u8, wiped.id(), nonce)).unwrap();

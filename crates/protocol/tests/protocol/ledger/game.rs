@@ -4,7 +4,7 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::Party::{Author, Challenger};
 use neuroshard_protocol::{
     Action, DisputeId, DisputeRecord, MAX_ANSWER_HASHES, MAX_ANSWERS, MOVE_TICKS, Move, MoveError,
-    Party, SpanId,
+    Party, Seat, SpanId,
 };
 
 use crate::federation::{hash, snapshot};
@@ -26,9 +26,15 @@ fn step(game: &mut DisputeRecord, party: Party, action: Action) -> Result<(), Mo
     Ok(())
 }
 
-/// Ticks until a party defaults. Returns it, and the number of ticks.
+/// Ends a tick. Returns the party that has run out of time, if one has.
+fn tick(game: &mut DisputeRecord) -> Option<Party> {
+    game.tick();
+    game.has_timed_out().then(|| game.mover())
+}
+
+/// Ticks until a party has run out of time. Returns it, and the number of ticks.
 fn run_out(game: &mut DisputeRecord) -> (Party, u32) {
-    (1..1000).find_map(|ticks| Some((game.tick()?, ticks))).unwrap()
+    (1..1000).find_map(|ticks| Some((tick(game)?, ticks))).unwrap()
 }
 
 #[test]
@@ -59,8 +65,17 @@ fn the_parties_alternate_within_bounds_until_the_proof() {
         let moves = game.moves();
         assert_eq!(step(&mut game, party, action), expected, "{party:?} after {moves} moves");
     }
-    assert_eq!(game.examine_verdict(0, snapshot(2)), Err(MoveError::UnknownProof));
-    assert_eq!(game.examine_verdict(0, snapshot(1)), Ok(()));
+    assert_eq!(game.examine_verdict(Seat(0), snapshot(2)), Err(MoveError::UnknownProof));
+    assert_eq!(game.examine_verdict(Seat(0), snapshot(1)), Ok(()));
+}
+
+#[test]
+fn a_concession_ends_the_game() {
+    let mut game = game();
+    assert_eq!(step(&mut game, Challenger, Action::Concede), Err(MoveError::OutOfTurn));
+    assert_eq!(step(&mut game, Author, Action::Concede), Ok(()));
+    assert_eq!(step(&mut game, Author, answer(1)), Err(MoveError::OutOfTurn));
+    assert!(game.has_conceded && game.mover() == Author);
 }
 
 #[test]
@@ -70,10 +85,10 @@ fn each_move_and_the_verdict_have_two_full_windows() {
         let party = game.mover();
         assert_eq!(run_out(&mut game.clone()), (party, MOVE_TICKS + 1));
         for _ in 0..MOVE_TICKS {
-            assert_eq!(game.tick(), None);
+            assert_eq!(tick(&mut game), None);
         }
         game.pause();
-        assert_eq!((game.tick(), game.ticks_left(party)), (None, 1));
+        assert_eq!((tick(&mut game), game.ticks_left(party)), (None, 1));
         step(&mut game, party, action).unwrap();
     }
     assert_eq!(run_out(&mut game), (Challenger, MOVE_TICKS + 1));
@@ -87,7 +102,7 @@ fn the_longest_game_has_a_bounded_length() {
         let party = game.mover();
         // Each party moves only when another tick would be its last.
         loop {
-            assert_eq!(game.tick(), None);
+            assert_eq!(tick(&mut game), None);
             ticks += 1;
             if game.ticks_left(party) == 1 {
                 break;

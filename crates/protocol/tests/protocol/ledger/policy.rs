@@ -1,0 +1,175 @@
+//! Local policy: what a validator's node backs without its operator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_protocol::participant::{Inventory, Participant, Policy};
+use neuroshard_protocol::{
+    Amendment, GrowthRules, MAX_BACKINGS, Payload, RULES_VERSION, Rules, Seat,
+};
+
+use super::{SIX, amendment, drawn, growing, growth, steps, with_f};
+use crate::federation::{ALL, Federation, grant, key, rules, rules_with, with_epoch};
+
+fn wanted(f: &Federation) -> Vec<Amendment> {
+    Policy::default().wanted(&f.ledger)
+}
+
+/// The nodes of these members follow `policy` until it asks for nothing more.
+#[track_caller]
+fn follow(f: &mut Federation, members: &[usize], policy: &Policy) {
+    let inventory = Inventory { policy: policy.clone(), ..Inventory::default() };
+    for _ in 0..30 {
+        let mut backings = Vec::new();
+        for &member in members {
+            let mut node = Participant::new(Arc::new(key(member)));
+            let statements = node.step(Duration::ZERO, &f.ledger, &inventory).statements;
+            let own = statements.into_iter().filter(|it| matches!(it, Payload::Back { .. }));
+            backings.extend(own.map(|payload| (member, payload)));
+        }
+        if backings.is_empty() {
+            return;
+        }
+        f.block(backings);
+    }
+    panic!("the nodes never stop changing their backings");
+}
+
+#[test]
+fn nodes_back_a_request_to_leave_but_no_other_removal() {
+    let mut f = Federation::new(&rules_with(&[1, 1, 1, 0, 0].map(|votes| grant(votes, 1))));
+    f.block([f.back(0, &Amendment::removal(Seat(4))), f.back(1, &steps(3))]);
+    assert_eq!(wanted(&f), []);
+    f.block([f.back(3, &Amendment::removal(Seat(3)))]);
+    follow(&mut f, &[0, 1, 2], &Policy::default());
+    assert_eq!((f.is_member(3), f.is_member(4), f.ledger.epoch().number), (false, true, 1));
+}
+
+#[test]
+fn nodes_reinstate_an_author_after_its_first_concession_and_remove_it_after_the_second() {
+    let (mut f, span) = drawn(1, &[0]);
+    let id = f.challenge(0, span, 0);
+    f.concede(5, &id);
+    assert_eq!(wanted(&f), [Amendment::reinstatement(Seat(5))]);
+    follow(&mut f, &SIX, &Policy::default());
+    f.variants[5] = 1;
+    let (auditor, span) = loop {
+        let span = f.span(5, f.open());
+        f.train_to(span.first + 2, &SIX);
+        if let Some(draw) = (0..5).find_map(|m| f.lottery_draw(m, span)) {
+            f.block([draw.clone()]);
+            break (draw.0, span);
+        }
+    };
+    let id = f.challenge(auditor, span, 0);
+    f.concede(5, &id);
+    assert_eq!(wanted(&f), [Amendment::removal(Seat(5))]);
+}
+
+#[test]
+fn nodes_remove_a_member_after_any_other_slashing_each_with_an_amendment_of_its_own() {
+    let (mut f, span) = drawn(0, &[4]);
+    let id = f.challenge(4, span, 1);
+    f.block(f.next_move(&id));
+    f.concede(4, &id);
+    f.equivocate(3);
+    assert_eq!(wanted(&f), [3, 4].map(|seat| Amendment::removal(Seat(seat))));
+    follow(&mut f, &SIX, &Policy::default());
+    assert_eq!((f.validators(), f.ledger.epoch().number), (vec![0, 1, 2, 5], 2));
+}
+
+#[test]
+fn nodes_back_default_invitations_only_if_allowed_and_never_of_a_slashed_key() {
+    let mut f = Federation::new(&rules(5));
+    f.equivocate(4);
+    f.amend(&Amendment::removal(Seat(4)));
+    let default = f.ledger.invitation(f.id(7), grant(0, 1));
+    for proposed in [
+        default.clone(),
+        f.ledger.invitation(f.id(8), grant(1, 1)),
+        f.ledger.invitation(f.id(8), grant(0, 2)),
+        f.ledger.invitation(f.id(4), grant(0, 1)),
+        Amendment { inner_steps: Some(3), ..default.clone() },
+    ] {
+        f.block([f.back(3, &proposed)]);
+    }
+    assert_eq!(wanted(&f), []);
+    assert_eq!(
+        Policy { backs_invitations: true, ..Policy::default() }.wanted(&f.ledger),
+        [default]
+    );
+}
+
+#[test]
+fn a_node_never_backs_an_invalid_amendment_or_a_version_that_it_does_not_implement() {
+    let f = Federation::new(&rules(4));
+    let upgrade = amendment(|it| it.version = Some(RULES_VERSION + 1));
+    let policy = Policy { approved: vec![upgrade, steps(0), steps(3)], ..Policy::default() };
+    assert_eq!(policy.wanted(&f.ledger), [steps(3)]);
+}
+
+#[test]
+fn a_node_makes_room_for_a_removal_but_keeps_what_only_its_operator_has_backed() {
+    let mut f = Federation::new(&rules(4));
+    f.block([f.back(0, &steps(20))]);
+    let policy = Policy { approved: (3..12).map(steps).collect(), ..Policy::default() };
+    follow(&mut f, &[0], &policy);
+    f.equivocate(3);
+    follow(&mut f, &[0], &policy);
+    let proposals = f.ledger.proposals();
+    assert_eq!(proposals.backed_by(Seat(0)).count(), MAX_BACKINGS);
+    for kept in (3..9).map(steps).chain([steps(20), Amendment::removal(Seat(3))]) {
+        assert!(proposals.is_backed_by(&kept, Seat(0)), "{kept:?}");
+    }
+}
+
+/// Whether a node that may do so backs a growth after these rounds, in which everybody reports the
+/// speed for it, unless `report` changes that.
+fn backs_growth(rules: &Rules, rounds: u64, report: impl FnOnce(&mut Federation)) -> bool {
+    let mut f = Federation::new(rules);
+    f.requested_batches.fill(2);
+    report(&mut f);
+    f.train_to(rounds, &f.validators());
+    assert_eq!(wanted(&f), []);
+    Policy { backs_growth: true, ..Policy::default() }.wanted(&f.ledger) == [growth(1)]
+}
+
+#[test]
+fn nodes_back_a_growth_once_the_trainers_report_the_memory_and_the_speed() {
+    let rules = growing(rules(4));
+    assert!(backs_growth(&rules, 2, |_| {}));
+    assert!(!backs_growth(&rules, 1, |_| {}), "the epoch is too young");
+    assert!(!backs_growth(&rules, 2, |f| f.largest_size[0] = 0));
+    assert!(!backs_growth(&rules, 2, |f| f.requested_batches[0] = 1));
+    let decaying =
+        Rules { growth: GrowthRules { last_batches: 16, ..rules.growth.clone() }, ..rules };
+    assert!(!backs_growth(&decaying, 2, |_| {}));
+}
+
+#[test]
+fn a_false_report_of_memory_cannot_leave_the_honest_members_below_quorum() {
+    // If one of the other three lies, two remain: a quorum for f = 1/6, but not for 1/3. An f that
+    // the founders have not chosen may still become a third.
+    for (fraction, has_explicit_fraction, small, grows) in [
+        (500, true, 1, true),
+        (1000, true, 1, false),
+        (0, true, 1, true),
+        (0, true, 2, false),
+        (0, false, 1, false),
+    ] {
+        let rules = Rules { has_explicit_fraction, ..growing(with_f(fraction, rules(4))) };
+        assert_eq!(backs_growth(&rules, 2, |f| f.largest_size[..small].fill(0)), grows);
+    }
+}
+
+#[test]
+fn a_growth_needs_new_reports_for_the_next_one() {
+    let mut f = Federation::new(&growing(with_epoch(rules(4), |epoch| epoch.audit_percent = 0)));
+    let policy = Policy { backs_growth: true, ..Policy::default() };
+    f.requested_batches.fill(2);
+    for size in [1, 2, 2] {
+        f.train_to(f.open() + 2, &ALL);
+        follow(&mut f, &ALL, &policy);
+        assert_eq!(f.ledger.epoch().model_size, size);
+    }
+}
