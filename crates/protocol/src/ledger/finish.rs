@@ -119,6 +119,8 @@ impl Ledger {
         let conviction = Conviction { seat, member, round, offence, proof, forfeited };
         self.convictions.add(conviction, self.height);
         events.push(LedgerEvent::Convicted(conviction));
+        // Its reinstatement was backed for an earlier offence.
+        self.proposals.retain_backings(|_, amendment| !amendment.reinstate.contains(&seat));
         self.pending.remove(seat);
         let accused = self.spans.challenged_by(seat).map(|span| span.seat).collect();
         let spans = self.spans.forfeit(seat);

@@ -152,6 +152,19 @@ fn a_concession_to_an_accomplice_does_not_preempt_a_verdict_in_the_same_block() 
     assert_eq!(f.convictions(), [(5, Offence::FalseTraining)]);
 }
 
+/// Otherwise nodes would never see the offence for which they remove a member.
+#[test]
+fn a_reinstatement_does_not_forgive_a_later_offence() {
+    let (mut f, span) = drawn(1, &[0]);
+    let id = f.challenge(0, span, 0);
+    f.concede(5, &id);
+    let reinstatement = Amendment::reinstatement(Seat(5));
+    f.each(&SIX[..4], |f, m| f.back(m, &reinstatement));
+    f.block([f.double_vote(0, 5, f.height()), f.back(5, &reinstatement)]);
+    assert_eq!(f.ledger.convictions().suspended_for(Seat(5)), Some(Offence::DoubleVote));
+    assert_eq!(f.proposal_count(), 0);
+}
+
 #[test]
 fn an_accused_author_cannot_take_out_what_it_earns_during_the_game() {
     let (mut f, span) = drawn(1, &[0]);
