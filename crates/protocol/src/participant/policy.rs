@@ -3,6 +3,8 @@
 //! None of this is part of the ledger's rules. Each wish is an amendment of its own, and all nodes
 //! rank them alike, so that their backings meet.
 
+use std::collections::BTreeSet;
+
 use crate::economy::share;
 use crate::{
     Amendment, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
@@ -39,8 +41,11 @@ impl Policy {
         if self.backs_growth {
             wanted.extend(growth(ledger));
         }
+        // With a second, lower rank, a node would withdraw an amendment and back it again forever.
+        let mut seen = BTreeSet::new();
         wanted.retain(|amendment| {
-            amendment.version.is_none_or(|version| version <= RULES_VERSION)
+            seen.insert(amendment.id())
+                && amendment.version.is_none_or(|version| version <= RULES_VERSION)
                 && ledger.epoch_after(amendment).is_ok()
         });
         wanted

@@ -123,6 +123,15 @@ fn a_node_makes_room_for_a_removal_but_keeps_what_only_its_operator_has_backed()
     }
 }
 
+#[test]
+fn a_node_with_two_reasons_for_an_amendment_does_not_withdraw_it_to_make_room() {
+    let mut f = Federation::new(&rules(4));
+    f.block([f.back(3, &Amendment::removal(Seat(3)))]);
+    let approved = (3..11).map(steps).chain([Amendment::removal(Seat(3))]).collect();
+    follow(&mut f, &[0], &Policy { approved, ..Policy::default() });
+    assert!(f.ledger.proposals().is_backed_by(&Amendment::removal(Seat(3)), Seat(0)));
+}
+
 /// Whether a node that may do so backs a growth after these rounds, in which everybody reports the
 /// speed for it, unless `report` changes that.
 fn backs_growth(rules: &Rules, rounds: u64, report: impl FnOnce(&mut Federation)) -> bool {
