@@ -178,9 +178,12 @@ impl Participant {
             let Some(lot) = ledger.audit_lot(own, id) else { continue };
             let (proof, output) =
                 self.lots.entry(*id).or_insert_with(|| VrfProof::new(&self.key, &lot.input));
-            if lot.is_drawn_by(output) && owed + u128::from(span.batches) <= capacity {
+            let draw = Payload::Draw { span: *id, proof: *proof };
+            let fits = owed + u128::from(span.batches) <= capacity;
+            // A draw that the ledger refuses must not use up the time for others.
+            if lot.is_drawn_by(output) && fits && ledger.examine(&own.key, &draw).is_ok() {
                 owed += u128::from(span.batches);
-                draws.push(Payload::Draw { span: *id, proof: *proof });
+                draws.push(draw);
             }
         }
         draws

@@ -173,6 +173,17 @@ fn a_node_posts_no_draw_that_it_cannot_replay_in_one_audit_window() {
 }
 
 #[test]
+fn draws_that_the_ledger_refuses_leave_a_nodes_time_for_others() {
+    let mut f = Federation::with_draws(&audited(3), &[(0, 2, 0), (0, 2, 2), (0, 1, 4)]);
+    f.variants[2] = 1;
+    f.train_to(4, &[0, 2]);
+    f.train_to(6, &[0, 1]);
+    f.block([f.draw(0, f.span(2, 0))]);
+    f.challenge(0, f.span(2, 0), 0);
+    assert_eq!(draws(&f, 60), [(1, 4)]);
+}
+
+#[test]
 fn a_member_without_votes_makes_only_a_trainers_statements() {
     let mut f = Federation::new(&rules_with(&[grant(0, 1), grant(1, 1), grant(1, 1)]));
     f.train_to(2, &[0, 1, 2]);
