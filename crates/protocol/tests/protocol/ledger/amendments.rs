@@ -3,8 +3,8 @@
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{
     Amendment, Amount, ArithmeticId, ByzantineFraction, Economy, Epoch, LearningRate, LedgerEvent,
-    MAX_BACKINGS, Payload, RULES_VERSION, Refusal, RefusalReason, Rules, RulesError, Seat,
-    SpanPhase, Window,
+    MAX_BACKINGS, MemberChange, Payload, RULES_VERSION, Refusal, RefusalReason, Rules, RulesError,
+    Seat, SpanPhase, Window,
 };
 
 use super::{amendment, drawn, growth, rollback, source, steps};
@@ -130,6 +130,28 @@ fn an_amendment_sets_the_named_fields_and_no_others() {
     assert_eq!(*f.ledger.epoch(), expected);
     f.amend(&f.change(1, |it| it.batches = Some(3)));
     assert_eq!(ALL.map(|m| f.member(m).grant), [1, 3, 1, 1].map(|batches| grant(1, batches)));
+}
+
+#[test]
+fn an_amendment_has_one_encoding() {
+    let f = Federation::new(&rules(4));
+    let both = [Seat(1), Seat(2)];
+    let changes = both.map(|seat| (seat, MemberChange::default()));
+    let joiners = [4, 5].map(|m| (f.id(m), grant(0, 1)));
+    // Each with the offset and the size of its two entries.
+    for (valid, offset, size) in [
+        (amendment(|it| it.join = joiners.into()), 4, 44),
+        (amendment(|it| it.members = changes.into()), 8, 10),
+        (amendment(|it| it.remove = both.into()), 12, 4),
+        (amendment(|it| it.reinstate = both.into()), 16, 4),
+    ] {
+        let mut bytes = borsh::to_vec(&valid).unwrap();
+        assert_eq!(borsh::from_slice::<Amendment>(&bytes).unwrap(), valid);
+        bytes[offset..offset + 2 * size].rotate_left(size);
+        assert!(borsh::from_slice::<Amendment>(&bytes).is_err(), "out of order: {valid:?}");
+        bytes.copy_within(offset..offset + size, offset + size);
+        assert!(borsh::from_slice::<Amendment>(&bytes).is_err(), "repeated: {valid:?}");
+    }
 }
 
 #[test]

@@ -62,6 +62,21 @@ fn one_validator_decides_alone_only_if_it_is_a_quorum() {
 }
 
 #[test]
+fn a_challenger_does_not_time_out_once_more_than_a_third_has_confirmed_its_proof() {
+    let rules = rules_with(&[grant(4, 1), grant(1, 0), grant(1, 1)]);
+    let mut f = Federation::new(&with_epoch(rules, |epoch| epoch.audit_percent = 100));
+    f.variants[2] = 1;
+    f.train_to(2, &[0, 2]);
+    let span = f.draw_any(0);
+    let id = f.challenge(0, span, 0);
+    f.bisect(&id);
+    f.block(f.verdict(0, &id));
+    f.tick(Window::Audit, 2 * TIMEOUT);
+    f.block(f.verdict(1, &id));
+    assert_eq!(f.convictions(), [(2, Offence::FalseTraining)]);
+}
+
+#[test]
 fn honest_training_with_a_substituted_update_is_reported_as_such() {
     let mut f = Federation::with_draws(&audited(4), &[(0, 3, 0)]);
     f.round(&ALL);
