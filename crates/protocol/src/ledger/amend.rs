@@ -8,6 +8,9 @@ use crate::{Amendment, ByzantineFraction, Epoch, Grant, Member, RulesError};
 /// An invitation proposes f = 1/3 from this many trainers on.
 const TRAINERS_FOR_A_THIRD: usize = 4;
 
+const NO_RESTORE_POINT: RulesError =
+    RulesError::Invalid("there is no such restore point; `neuroshard node vote` lists them");
+
 impl Ledger {
     /// The epoch that would follow if `amendment` were accepted now.
     ///
@@ -29,12 +32,7 @@ impl Ledger {
             return invalid("the model cannot grow in a rollback, or once the run has finished");
         }
         if amendment.rollback.is_some() {
-            let Some(point) = self.rollback_target(amendment) else {
-                return invalid(
-                    "there is no such restore point; `neuroshard node vote` lists them",
-                );
-            };
-            next.model_size = point.size;
+            next.model_size = self.rollback_target(amendment).ok_or(NO_RESTORE_POINT)?.size;
         }
         next.check(&self.rules)?;
         let is_same = Epoch { number: self.epoch.number, ..next.clone() } == self.epoch;

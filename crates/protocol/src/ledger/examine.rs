@@ -213,17 +213,11 @@ impl Ledger {
         require(*amendment != Amendment::removal(seat), is_final.into())
     }
 
-    fn examine_transfer(
-        &self,
-        payer: &PeerId,
-        to: Recipient,
-        amount: u64,
-        height: u64,
-    ) -> Examined {
+    fn examine_transfer(&self, key: &PeerId, to: Recipient, amount: u64, height: u64) -> Examined {
         let account = match to {
             Recipient::Account(key) => key,
             Recipient::Member(seat) => {
-                require(self.accounts.has_room_for_payment(payer, seat), TooManyAccounts)?;
+                require(self.accounts.has_room_for_payment(key, seat), TooManyAccounts)?;
                 let member = self.members().get(seat).filter(|member| !member.is_removed());
                 member.and(self.deposits.get(seat)).ok_or(RulesError::UnknownSeat(seat))?.owner
             }
@@ -234,10 +228,10 @@ impl Ledger {
         let least = if self.accounts.get(&account).is_some() { 1 } else { fee.max(1) };
         require(amount >= least, TooLittle { least })?;
         require(self.accounts.has_room_for(&account), TooManyAccounts)?;
-        let balance = self.accounts.balance(payer);
+        let balance = self.accounts.balance(key);
         let cost = amount.saturating_add(fee);
         require(balance >= cost, NotEnough { balance, cost })?;
-        self.examine_height(self.accounts.get(payer).map_or(0, |it| it.used_height), height)
+        self.examine_height(self.accounts.get(key).map_or(0, |it| it.used_height), height)
     }
 
     fn examine_owner(&self, signer: &PeerId, seat: Seat, owner: &PeerId, height: u64) -> Examined {

@@ -84,13 +84,8 @@ impl Ledger {
                 };
                 let seat = span.party_seat(party, *challenger);
                 let proof = verdict.and(game.proof);
-                faults.push(Fault {
-                    seat,
-                    offence,
-                    round: game.round,
-                    dispute: Some(game.id),
-                    proof,
-                });
+                let dispute = Some(game.id);
+                faults.push(Fault { seat, offence, round: game.round, dispute, proof });
             }
         }
         let round = self.open_round();

@@ -180,11 +180,8 @@ impl Ledger {
             return Err(Refusal::Height { height, expected });
         }
         if block.parent != self.last_block {
-            return Err(Refusal::Parent {
-                height,
-                parent: block.parent,
-                expected: self.last_block,
-            });
+            let expected = self.last_block;
+            return Err(Refusal::Parent { height, parent: block.parent, expected });
         }
         self.check_version()?;
         let root = self.root();

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::PeerId;
 
-use super::{AuditState, Conviction, Ledger, LedgerEvent, PayReason, SpanPhase, SpanRecord};
+use super::{
+    Accounts, AuditState, Conviction, Ledger, LedgerEvent, PayReason, SpanPhase, SpanRecord,
+};
 use crate::economy::share;
 use crate::{AcceptedUpdate, AuditLot, Member, RoundPlan, Seat, Seats, SpanId};
 
@@ -74,13 +76,8 @@ impl Ledger {
     pub fn supply(&self) -> Supply {
         // The snapshot may not be verified yet.
         let deposited = self.deposits.iter().fold(0, |sum: u64, it| sum.saturating_add(it.balance));
-        let accounts = &self.accounts;
-        Supply {
-            minted: accounts.minted,
-            liquid: accounts.liquid,
-            deposited,
-            burnt: accounts.burnt,
-        }
+        let Accounts { minted, liquid, burnt, .. } = self.accounts;
+        Supply { minted, liquid, deposited, burnt }
     }
 
     /// What each key would have if all deposits were paid out: the initial balances of a federation

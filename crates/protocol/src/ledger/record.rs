@@ -58,12 +58,8 @@ impl Ledger {
             }
             Payload::Receipt(receipt) => {
                 self.trainers.get_mut(seat).is_running = true;
-                self.pending.publish(
-                    seat,
-                    member,
-                    transaction_id(&member, payload),
-                    receipt.clone(),
-                );
+                let id = transaction_id(&member, payload);
+                self.pending.publish(seat, member, id, receipt.clone());
                 events.push(LedgerEvent::ReceiptAdded { round: receipt.round, member });
             }
             Payload::Held { receipts, scales, .. } => self.pending.hold(seat, receipts, scales),
@@ -126,10 +122,8 @@ impl Ledger {
             return events.push(LedgerEvent::SpanAttested { span, auditor: auditor.key });
         };
         let Some(rounds) = self.rounds.claimed_rounds(&span, round) else { return };
-        let is_trained = rounds
-            .last()
-            .map(|last| &last.receipt.result)
-            .is_some_and(|claim| *claim == WorkResult { update: claim.update, ..result.clone() });
+        let Some(claim) = rounds.last().map(|last| &last.receipt.result) else { return };
+        let is_trained = *claim == WorkResult { update: claim.update, ..result.clone() };
         let charge = if is_trained { Offence::FalseUpdate } else { Offence::FalseTraining };
         let id = DisputeId { span, challenger: auditor.key };
         let game = Box::new(DisputeRecord::new(id, self.spans.next_sequence(), rounds));
