@@ -14,9 +14,9 @@ pub(super) fn new_evidence(first: &SignedVote, second: &SignedVote) -> Vec<u8> {
     encode(&(first, second))
 }
 
-/// The validator that `evidence` convicts, if it does, and the height of its votes. Whether it was a
-/// validator then is not checked. The order of the two votes does not matter, so the same fault can
-/// have several proofs.
+/// The validator that `evidence` convicts, if it does, and the height of its votes. Whether it was
+/// a validator then is not checked. The order of the two votes does not matter, so the same fault
+/// can have several proofs.
 pub fn convict(federation: Hash, evidence: &[u8]) -> Option<(PeerId, u64)> {
     let (first, second) = <(SignedVote, SignedVote)>::try_from_slice(evidence).ok()?;
     let guilty =

@@ -123,8 +123,8 @@ impl Ledger {
         }
     }
 
-    /// Ends the open round and all spans, so that nothing runs under two epochs. An amendment cannot
-    /// wait for a close: it may be what the round needs, as after a divergence or a lost quorum.
+    /// Ends the open round and all spans, so that nothing runs under two epochs. An amendment
+    /// cannot wait for a close: it may be what the round needs, as after a lost quorum.
     fn end_epoch(&mut self, before: &Epoch, amendment: &Amendment, events: &mut Vec<LedgerEvent>) {
         let round = self.open_round();
         let size = self.epoch.model_size;

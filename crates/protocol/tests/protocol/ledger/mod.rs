@@ -2,7 +2,7 @@
 //!
 //! * Configuration: [`members`], [`amendments`], [`rollbacks`], [`tolerance`] and local [`policy`].
 //! * Training: [`blocks`], [`rounds`] and [`history`].
-//! * Audits and funds: [`audits`], [`pay`], [`payments`], and the incentives of rational [`agents`].
+//! * Audits and funds: [`audits`], [`pay`], [`payments`], and the incentives of [`agents`].
 //! * Fraud: [`disputes`], the [`game`] of a single one, and the [`penalty`].
 //! * [`properties`]: what holds after any transactions.
 

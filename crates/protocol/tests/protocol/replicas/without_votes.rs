@@ -27,7 +27,10 @@ fn a_member_without_votes_follows_the_chain_and_its_statements_are_included() {
         let follower = network.machines[votes.len() - 1].id();
         let validator = &network.machines[0];
         assert_eq!(last_counted(ledger(&network, 0)).len(), votes.len());
-        let has_attested = |event: &LedgerEvent| matches!(event, LedgerEvent::SpanAttested { auditor, .. } if *auditor == follower);
+        let has_attested = |event: &LedgerEvent| match event {
+            LedgerEvent::SpanAttested { auditor, .. } => *auditor == follower,
+            _ => false,
+        };
         assert!(validator.events.iter().any(has_attested));
         // Skip each message's kind, height and length.
         let heard = network.machines.iter().flat_map(|member| &member.heard);
