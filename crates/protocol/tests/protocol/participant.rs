@@ -227,6 +227,31 @@ fn only_a_snapshot_shows_that_a_node_has_diverged() {
     assert_eq!(outer(&f, 4), Some(OuterOrder::Load(4)));
 }
 
+#[test]
+fn a_node_that_has_diverged_states_no_later_snapshot() {
+    let mut f = Federation::new(&rules(4));
+    f.train_to(7, &ALL);
+    f.each(&ALL, Federation::receipt);
+    f.close();
+    for (own, is_stated) in [(state(4), true), (hash(1), false)] {
+        let states = [(4, own), (8, state(8))].into();
+        let snapshots = [(8, snapshot(8))].into();
+        let inventory = Inventory { states, snapshots, ..Inventory::default() };
+        let orders = Node::new().0.step(Duration::ZERO, &f.ledger, &inventory);
+        assert_eq!(orders.statements.contains(&f.snapshot(0, 8).1), is_stated);
+    }
+}
+
+#[test]
+fn a_suspended_member_gets_no_work_and_is_told_why() {
+    let mut f = Federation::new(&rules(4));
+    let order = |f: &Federation| Node::new().step(f, 0).training.unwrap();
+    assert_eq!((order(&f).assignments.len(), order(&f).span_refusal), (2, None));
+    f.block([f.double_vote(1, 0, 1)]);
+    assert!(order(&f).assignments.is_empty());
+    assert!(order(&f).span_refusal.unwrap().contains("suspended"));
+}
+
 /// The first receipt may still reach the ledger, and then nobody else would have its bytes.
 #[test]
 fn an_own_update_is_kept_after_a_restarted_trainer_has_replaced_it() {

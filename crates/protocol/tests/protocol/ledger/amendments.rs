@@ -76,6 +76,7 @@ fn a_proposal_stays_backed_exactly_as_long_as_it_is_valid() {
     f.amend(&Amendment::removal(Seat(4)));
     let epoch = f.ledger.epoch();
     assert_eq!((f.proposal_count(), epoch.number, epoch.inner_steps), (0, 3, 3));
+    assert_eq!(f.ledger.proposals().accepted().len(), 3);
 }
 
 #[test]
@@ -250,7 +251,9 @@ fn a_joiner_trains_in_the_first_round_of_its_epoch() {
     let mut f = Federation::new(&rules(4));
     f.amend(&amendment(|it| it.join = [4, 5].map(|m| (f.id(m), grant(0, 1))).into()));
     assert_eq!(f.ledger.missing().len(), 4, "no round waits for a trainer that has not started");
-    f.round(&[0, 1, 2, 4, 5]);
+    f.block([f.receipt(4)]);
+    assert_eq!(f.ledger.missing().len(), 5, "a receipt announces its trainer");
+    f.round(&[0, 1, 2, 5]);
 }
 
 #[test]
@@ -297,6 +300,19 @@ fn a_member_with_an_unaudited_span_leaves_without_a_further_block() {
     f.round(&ALL);
     f.amend(&Amendment::removal(Seat(3)));
     assert!(!f.is_member(3));
+}
+
+#[test]
+fn members_that_come_and_go_do_not_make_the_ledger_grow() {
+    // After the run, amendments add no rounds.
+    let mut f = Federation::new(&Rules { max_rounds: Some(1), ..rules(4) });
+    f.run_to(1);
+    let sizes = [0; 10].map(|_| {
+        f.amend(&f.ledger.invitation(f.id(5), grant(1, 1)));
+        f.amend(&Amendment::removal(f.seat(5)));
+        f.ledger.to_snapshot().len()
+    });
+    assert_eq!(sizes[8], sizes[9]);
 }
 
 #[test]

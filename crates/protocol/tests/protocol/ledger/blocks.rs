@@ -7,7 +7,9 @@ use neuroshard_protocol::consensus::{Consensus, Effect, Tendermint, VoteStep, vo
 use neuroshard_protocol::{Block, Payload, Refusal, RefusalReason, Rules, Transaction, Window};
 
 use crate::consensus::AnyBlock;
-use crate::federation::{ALL, Federation, GENESIS, grant, hash, key, rules, rules_with};
+use crate::federation::{
+    ALL, Federation, GENESIS, grant, hash, key, rules, rules_with, with_epoch,
+};
 
 /// Who proposes the next block in its first three consensus rounds, if all proposals are lost.
 fn proposers(f: &Federation) -> Vec<usize> {
@@ -87,6 +89,22 @@ fn a_flood_of_valid_statements_does_not_crowd_out_another_seat() {
     let block = f.ledger.next_block(&mempool);
     assert_eq!(block.transactions.len(), 1024);
     assert!(block.transactions.contains(&honest));
+}
+
+#[test]
+fn large_statements_fill_a_block_up_to_its_size_and_no_seat_is_always_left_out() {
+    let mut f = Federation::new(&with_epoch(rules(32), |epoch| epoch.inner_steps = 8192));
+    let mempool = Vec::from_iter((0..32).map(|member| f.sign(f.receipt(member))));
+    let left_out = [0, 1].map(|_| {
+        f.block([]);
+        let mut block = f.ledger.next_block(&mempool);
+        assert_eq!(block.transactions.len(), 31);
+        let last = mempool.iter().find(|it| !block.transactions.contains(it)).unwrap();
+        block.transactions.push(last.clone());
+        assert!(matches!(f.ledger.apply(&block), Err(Refusal::Size { count: 32, .. })));
+        last.member()
+    });
+    assert_ne!(left_out[0], left_out[1]);
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! Disputes on the ledger: challenges, moves, their clocks, and verdicts.
 
 use neuroshard_protocol::{
-    Action, Amendment, AuditFinding, Ledger, LedgerEvent, MAX_ANSWER_HASHES, MAX_CHALLENGES,
-    MOVE_TICKS, Move, MoveError, Offence, Party, Payload, RefusalReason, SHARED_DISPUTES, Seat,
-    Testimony, Window, WorkResult,
+    Action, Amendment, AuditFinding, DisputeId, Ledger, LedgerEvent, MAX_ANSWER_HASHES,
+    MAX_CHALLENGES, MOVE_TICKS, Move, MoveError, Offence, Party, Payload, RefusalReason,
+    SHARED_DISPUTES, Seat, Testimony, Window, WorkResult,
 };
 
 use super::{SIX, TIMEOUT, audited, drawn, rollback};
@@ -46,16 +46,22 @@ fn a_third_cannot_force_a_verdict_either_way() {
     }
 }
 
+/// Three validators with these votes, of which the first has published its proof against the last.
+fn with_proof(votes: [u32; 3]) -> (Federation, DisputeId) {
+    let rules = rules_with(&[grant(votes[0], 1), grant(votes[1], 0), grant(votes[2], 1)]);
+    let mut f = Federation::new(&with_epoch(rules, |epoch| epoch.audit_percent = 100));
+    f.variants[2] = 1;
+    f.train_to(2, &[0, 2]);
+    let span = f.draw_any(0);
+    let id = f.challenge(0, span, 0);
+    f.bisect(&id);
+    (f, id)
+}
+
 #[test]
 fn one_validator_decides_alone_only_if_it_is_a_quorum() {
     for (votes, decides) in [(4, false), (5, true)] {
-        let rules = rules_with(&[grant(votes, 1), grant(1, 0), grant(1, 1)]);
-        let mut f = Federation::new(&with_epoch(rules, |epoch| epoch.audit_percent = 100));
-        f.variants[2] = 1;
-        f.train_to(2, &[0, 2]);
-        let span = f.draw_any(0);
-        let id = f.challenge(0, span, 0);
-        f.bisect(&id);
+        let (mut f, id) = with_proof([votes, 1, 1]);
         f.block(f.verdict(0, &id));
         assert_eq!(f.is_suspended(2), decides);
     }
@@ -63,17 +69,28 @@ fn one_validator_decides_alone_only_if_it_is_a_quorum() {
 
 #[test]
 fn a_challenger_does_not_time_out_once_more_than_a_third_has_confirmed_its_proof() {
-    let rules = rules_with(&[grant(4, 1), grant(1, 0), grant(1, 1)]);
-    let mut f = Federation::new(&with_epoch(rules, |epoch| epoch.audit_percent = 100));
-    f.variants[2] = 1;
-    f.train_to(2, &[0, 2]);
-    let span = f.draw_any(0);
-    let id = f.challenge(0, span, 0);
-    f.bisect(&id);
+    let (mut f, id) = with_proof([4, 1, 1]);
     f.block(f.verdict(0, &id));
     f.tick(Window::Audit, 2 * TIMEOUT);
     f.block(f.verdict(1, &id));
     assert_eq!(f.convictions(), [(2, Offence::FalseTraining)]);
+}
+
+#[test]
+fn the_verdict_of_a_member_that_has_lost_its_votes_is_no_second_verdict() {
+    let (mut f, id) = with_proof([4, 1, 2]);
+    f.block(f.verdict(1, &id));
+    f.amend(&f.change(1, |it| (it.votes, it.batches) = (Some(0), Some(1))));
+    f.block(f.verdict(0, &id));
+    assert_eq!(f.convictions(), []);
+}
+
+#[test]
+fn a_proof_that_as_many_votes_reject_as_confirm_does_not_stop_the_clock() {
+    let (mut f, dispute) = with_proof([4, 4, 1]);
+    let proof = f.ledger.spans().dispute(&dispute).unwrap().proof.unwrap();
+    f.each(&[0, 1], |_, m| (m, Payload::Verdict { dispute, proof, is_fraud: m == 0 }));
+    f.time_out(&dispute);
 }
 
 #[test]
@@ -141,6 +158,16 @@ fn an_author_that_owes_a_move_finishes_its_span_but_starts_no_other() {
     // A challenger that owes a move keeps its weight, and cannot take away the author's.
     f.block(f.next_move(&id));
     f.round(&SIX);
+}
+
+#[test]
+fn a_challenge_does_not_exclude_a_receipt_that_is_already_published() {
+    let (mut f, span) = drawn(1, &[0]);
+    f.block([f.receipt(5)]);
+    f.challenge(0, span, 0);
+    assert_eq!(f.ledger.missing().len(), 6);
+    f.round(&SIX[..5]);
+    assert_eq!(f.accepted(10).len(), 6);
 }
 
 #[test]

@@ -45,6 +45,16 @@ fn later_pay_queues_behind_an_unsettled_span_without_keeping_its_records() {
 }
 
 #[test]
+fn a_settled_span_passes_its_queue_on_to_an_older_one() {
+    let mut f = Federation::new(&audited(2));
+    f.train_to(12, &[0, 1]);
+    f.block([0, 2].map(|first| f.draw(0, f.span(1, first))));
+    f.pass(Window::Draw);
+    f.block([f.testimony(0, f.span(1, 2), 0)]);
+    assert_eq!((f.funds(1).unsettled, f.balance(1)), (12_000, 0));
+}
+
+#[test]
 fn no_amendment_lowers_the_reserve_behind_an_unsettled_span() {
     let mut before = Federation::new(&rules_with(&[grant(1, 2); 4]));
     before.run_to(20);

@@ -92,10 +92,14 @@ fn only_the_owner_assigns_a_seat_and_then_receives_its_pay() {
 fn a_replaced_key_loses_the_ownership_of_its_seat() {
     let mut f = rich();
     f.run_to(4);
+    let stolen = f.set_owner(3, 3, f.id(9));
     f.replace_key(3, 7);
     assert_eq!(f.examine(&f.set_owner(3, 3, f.id(9))), Err(RefusalReason::NotOwner(Seat(3))));
     f.run_to(7);
     assert_eq!((f.balance(3), f.total(7)), (0, 6000));
+    // What it has signed stays void if it returns.
+    f.replace_key(7, 3);
+    assert!(matches!(f.examine(&stolen), Err(RefusalReason::TooLate { .. })));
 }
 
 #[test]

@@ -126,9 +126,10 @@ fn a_slashing_pins_the_restore_point_before_the_oldest_span_with_an_open_draw() 
 
 #[test]
 fn a_later_slashing_does_not_unpin_an_older_restore_point_within_an_audit_window() {
-    for (ticks, kept) in [(4, 4), (5, 12)] {
-        let mut f = Federation::with_draws(&audited(7), &[(0, 6, 4), (0, 5, 12)]);
-        for (author, first) in [(6, 4), (5, 12)] {
+    // The initial state needs no pin, and so displaces none.
+    for (older, ticks, kept) in [(4, 4, 4), (4, 5, 12), (0, 0, 12)] {
+        let mut f = Federation::with_draws(&audited(7), &[(0, 6, older), (0, 5, 12)]);
+        for (author, first) in [(6, older), (5, 12)] {
             f.train_to(first + 2, &[0, 1, 2, 3, 4, author]);
             f.block([f.draw(0, f.span(author, first))]);
             f.equivocate(author);
@@ -190,7 +191,10 @@ fn a_double_vote_is_slashed_on_its_evidence_alone_and_earns_its_reporter_nothing
         assert!(f.ledger.check(&f.sign((0, forged))).is_err());
     }
     assert_eq!(f.examine(&f.double_vote(0, 9, 1)), Err(RefusalReason::NotMember));
-    f.block([f.double_vote(0, 2, 1), f.double_vote(1, 2, 2)]);
+    let reports = [f.double_vote(0, 2, 1), f.double_vote(1, 2, 2)];
+    let signed = reports.clone().map(|report| f.sign(report));
+    assert_eq!(f.ledger.next_block(&signed).transactions.len(), 1);
+    f.block(reports);
     assert_eq!(f.convictions(), [(2, Offence::DoubleVote)]);
     assert_eq!((ALL.map(|m| f.total(m)), f.ledger.supply().burnt), ([2000, 2000, 0, 2000], 2000));
 }
@@ -208,4 +212,14 @@ fn evidence_of_a_double_vote_must_be_from_after_the_last_slashing() {
         assert!(matches!(report(&f, height), Err(RefusalReason::TooLate { .. })));
     }
     assert_eq!(report(&f, slashed_at + 1), Ok(()));
+}
+
+#[test]
+fn the_ledger_keeps_a_bounded_number_of_convictions_and_counts_them_all() {
+    let mut f = Federation::new(&rules(1));
+    for _ in 0..1025 {
+        f.equivocate(0);
+    }
+    let convictions = f.ledger.convictions();
+    assert_eq!((convictions.recent().len(), convictions.slashings(Seat(0))), (1024, 1025));
 }

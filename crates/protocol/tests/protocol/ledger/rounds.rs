@@ -34,6 +34,8 @@ fn a_round_closes_when_more_than_two_thirds_hold_every_expected_update() {
     assert_eq!(f.weights(0), [0, 1, 2, 3].map(|seat| (seat, BATCH_WEIGHT)));
     assert_eq!(f.ledger.rounds().closed(0).unwrap().byzantine_weight, 4 * BATCH_WEIGHT / 3);
     assert!(matches!(f.examine(&late), Err(RefusalReason::TooLate { .. })));
+    assert!(f.ledger.rounds().closed(0).unwrap().updates.is_sorted_by_key(|it| it.member));
+    assert_eq!(f.ledger.rounds().data_share(0, f.ledger.members(), f.member(0)), None);
 }
 
 #[test]
@@ -88,6 +90,17 @@ fn a_straggler_costs_one_wait_and_then_exponentially_fewer() {
     assert_eq!(awaited, [1, 3, 7, 15, 31, 63, 127, 191]);
     f.round(&ALL);
     assert_eq!(missing(&f).len(), 4);
+}
+
+#[test]
+fn delivered_rounds_shorten_a_stragglers_backoff_again() {
+    let mut f = Federation::new(&rules(4));
+    for _ in 0..3 {
+        f.round(&[0, 1, 2]);
+        f.block([f.announce(3, true)]);
+        assert_eq!(missing(&f).len(), 4);
+        f.round(&ALL);
+    }
 }
 
 #[test]
