@@ -4,21 +4,22 @@
 
 use std::ops::Range;
 
-use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::participant::{StoredUpdate, UpdateKey, WorkAssignment};
 use neuroshard_protocol::{
-    Amendment, Amount, ArithmeticId, ArithmeticSet, AuditFinding, BlobRef, Economy, Ledger,
-    MemberRecord, Payload, Receipt, RulesUpgrade, SpanId, SpanRecord, Transaction, UPGRADE_NOTICE,
-    UpdateScale, Window,
+    Amendment, Amount, ArithmeticId, AuditFinding, AuditLot, AuditState, BlobRef, Economy, Grant,
+    LearningRate, Ledger, Member, MemberChange, Payload, RULES_VERSION, Receipt, Recipient,
+    SnapshotRef, SpanId, Transaction, UpdateScale, Window,
 };
 
 use super::links::Item;
 use super::node::{Context, Node};
 use super::proposer::{Censorship, Trick};
-use super::scenario::pick;
+use super::scenario::{node_key, pick};
 use super::tactics::Tactic;
 use super::work::{InnerState, Truth, digest};
+use crate::bisection;
 use crate::network::Random;
 
 #[derive(Clone, Debug, Default)]
@@ -26,8 +27,9 @@ pub struct Strategy {
     /// How its trainers cheat, and in what share of the rounds.
     pub lies: Vec<Lie>,
     pub lie_rate: f64,
-    /// Whether its trainers ask for as many batches as the rules allow, and take no time for them.
+    /// Whether its trainers claim their whole grants and any speed, and take no time.
     pub claims_batches: bool,
+    pub spans: SpanChoice,
     pub serving: Serving,
     /// The kinds of statements that its nodes suppress.
     pub silences: Vec<Move>,
@@ -39,7 +41,7 @@ pub struct Strategy {
     pub tactics: Vec<Tactic>,
     /// The probability that an identity adds an arbitrary transaction to a block.
     pub noise: f64,
-    /// Whether it abstains from consensus, so that blocks need all the more honest stake.
+    /// Whether it abstains from consensus, so that blocks need all the more honest votes.
     pub abstains: bool,
     /// The honest transactions that its proposers leave out.
     pub censors: Option<Censorship>,
@@ -63,6 +65,17 @@ pub enum Lie {
     OthersBlob,
     /// Training from another outer state.
     OuterState,
+}
+
+/// Where the coalition's trainers start their spans.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SpanChoice {
+    #[default]
+    Full,
+    /// In every round, which uses up the auditors' room for draws and disputes.
+    Short,
+    /// Wherever the member with this index wins the lottery. An auditor knows its lots in advance.
+    DrawnBy(usize),
 }
 
 /// How the coalition answers the downloads of honest nodes.
@@ -91,25 +104,20 @@ pub enum Move {
     Draw,
     Attest,
     Challenge,
+    /// Backs an amendment that an honest member backs, or one that favors the coalition.
+    Back,
     /// A false challenge in the last tick before its draw expires.
     LateChallenge,
-    DoubleVote,
-    Invite,
-    Leave,
-    Join,
-    Present,
-    Propose,
-    Upgrade,
+    Withdraw,
     Transfer,
-    Stake,
-    Unstake,
     SetOwner,
-    ReplaceKey,
+    DoubleVote,
+    Leave,
 }
 
 impl Move {
-    /// These leave the identity in the federation, so it can repeat them.
-    const REPEATABLE: [Self; 19] = [
+    /// The statements that the honest code makes.
+    const HONEST: [Self; 10] = [
         Self::Trainer,
         Self::Receipt,
         Self::Held,
@@ -119,19 +127,26 @@ impl Move {
         Self::Draw,
         Self::Attest,
         Self::Challenge,
+        Self::Back,
+    ];
+    /// These leave the identity in the federation, so it can repeat them.
+    const REPEATABLE: [Self; 14] = [
+        Self::Trainer,
+        Self::Receipt,
+        Self::Held,
+        Self::Late,
+        Self::Snapshot,
+        Self::Tick,
+        Self::Draw,
+        Self::Attest,
+        Self::Challenge,
+        Self::Back,
         Self::LateChallenge,
-        Self::Invite,
-        Self::Join,
-        Self::Present,
-        Self::Propose,
-        Self::Upgrade,
+        Self::Withdraw,
         Self::Transfer,
-        Self::Stake,
-        Self::Unstake,
         Self::SetOwner,
     ];
-    const ESCAPES: [Self; 5] =
-        [Self::Leave, Self::ReplaceKey, Self::DoubleVote, Self::Unstake, Self::Trainer];
+    const ESCAPES: [Self; 4] = [Self::Leave, Self::DoubleVote, Self::SetOwner, Self::Trainer];
 
     fn of(payload: &Payload) -> Option<Self> {
         Some(match payload {
@@ -144,13 +159,15 @@ impl Move {
             Payload::Draw { .. } => Self::Draw,
             Payload::Audited(it) if it.finding == AuditFinding::Correct => Self::Attest,
             Payload::Audited(_) => Self::Challenge,
+            Payload::Back { .. } => Self::Back,
             _ => return None,
         })
     }
 }
 
 impl Strategy {
-    pub fn random(random: &mut Random) -> Self {
+    /// A strategy for a coalition that includes the member with the index `accomplice`.
+    pub fn random(random: &mut Random, accomplice: usize) -> Self {
         fn some<T: Copy>(random: &mut Random, all: &[T], share: f64) -> Vec<T> {
             all.iter().copied().filter(|_| random.chance(share)).collect()
         }
@@ -161,10 +178,10 @@ impl Strategy {
         let servings = [Serving::Never, Serving::Trickle, only, Serving::NoHistory];
         let silence = pick(random, &[0.0, 0.2, 0.6]);
         let habit = pick(random, &[0.0, 0.15, 0.4]);
-        let mut habits = some(random, &Move::REPEATABLE, habit);
-        habits.extend([Move::Join].into_iter().chain(some(random, &[Move::Draw], 0.3)));
-        // A stream of its own, so that a seed without a dispute does not depend on the tactics.
-        let tactics = some(&mut Random::new(random.clone().bits64()), &Tactic::ALL, 0.35);
+        let habits = some(random, &Move::REPEATABLE, habit);
+        let depth = random.below(bisection::DEPTH as u64) as usize;
+        let tactics = some(random, &Tactic::all(depth), 0.2);
+        let spans = [SpanChoice::Short, SpanChoice::DrawnBy(accomplice)];
         let censorships: [Censorship; 3] = [
             |_| true,
             |it| !matches!(it, Payload::Tick { .. }),
@@ -176,8 +193,9 @@ impl Strategy {
             lies: lies.concat(),
             lie_rate: pick(random, &[0.1, 0.3, 1.0]),
             claims_batches: random.chance(0.3),
+            spans: spans.get(random.below(5) as usize).copied().unwrap_or_default(),
             serving: servings.get(random.below(8) as usize).copied().unwrap_or_default(),
-            silences: some(random, &Move::REPEATABLE[..9], silence),
+            silences: some(random, &Move::HONEST, silence),
             habits,
             escapes: some(random, &Move::ESCAPES, 0.15),
             noise: pick(random, &[0.0, 0.1, 0.5]),
@@ -203,15 +221,10 @@ impl Strategy {
         ledger: &Ledger,
         context: &mut Context,
     ) -> Vec<(PeerId, Payload)> {
-        let Some(member) = ledger.members().get(&node.id) else {
-            let join = Payload::Join { height: ledger.height() + 1 };
-            let joins = ledger.rules().is_open && self.habits.contains(&Move::Join);
-            // Keys are free, so an ejected identity comes back with the next one.
-            let id = if ledger.examine(&node.id, &join).is_ok() { node.id } else { node.next_id };
-            return Vec::from_iter(joins.then_some((id, join)));
-        };
+        let Some(member) = ledger.members().by_key(&node.id) else { return Vec::new() };
+        let owner = ledger.deposit(member.seat).unwrap().owner;
         let mut moves = self.habits.clone();
-        if ledger.spans().values().any(|span| span.seat == member.seat && !span.draws.is_empty()) {
+        if ledger.spans().by_author(member.seat).any(|(_, it)| it.open_draws().next().is_some()) {
             moves.extend(&self.escapes);
         }
         if context.random.chance(self.noise) {
@@ -223,35 +236,57 @@ impl Strategy {
         }
         let id = node.id;
         let mut in_disputes = Vec::new();
-        for dispute in ledger.disputes() {
+        for dispute in ledger.spans().disputes() {
             let acts = self.tactics.iter().map(|it| it.act(dispute, node, ledger, context));
             in_disputes.extend(acts.flatten());
         }
         let mut identity = Identity { node, member, ledger, context };
         let payloads =
             moves.into_iter().filter_map(|kind| identity.payload(kind)).chain(in_disputes);
-        payloads.map(|it| (if it.is_payment() { member.owner } else { id }, it)).collect()
+        payloads.map(|it| (if it.is_payment() { owner } else { id }, it)).collect()
     }
 }
 
-/// As many free, valid transactions as a mempool takes from one member. Each depends on the one
-/// before, and their IDs ascend, because a proposer takes them in that order.
+/// As many free statements as a mempool takes from one member: announcements that follow each
+/// other, and backings that are all valid until the first of them is in a block.
 pub fn flood(key: &SigningKey, ledger: &Ledger) -> Vec<Transaction> {
-    let Some(member) = ledger.members().get(&key.public_key()) else { return Vec::new() };
-    let federation = ledger.rules().federation;
-    let mut probe = Transaction::new(key, federation, Payload::Late { round: 0 });
-    let statement = |index: u8| {
-        let sequence = member.trainer.sequence + u64::from(index);
-        for nonce in 1.. {
-            let replays = ArithmeticSet((sequence as u32) << 20 | nonce << 5);
-            probe.payload = Payload::Trainer { sequence, is_running: false, replays };
-            if probe.id().0[0] / 2 == index {
-                break;
-            }
-        }
-        Transaction::new(key, federation, probe.payload.clone())
-    };
-    (0..128).map(statement).collect()
+    let Some(member) = ledger.members().by_key(&key.public_key()) else { return Vec::new() };
+    let trainer = ledger.trainer(member.seat);
+    let announcements = (0..8).map(|index| Payload::Trainer {
+        sequence: trainer.sequence + index,
+        is_running: trainer.is_running == (index % 2 == 1),
+    });
+    let backings = (0..120).map(|index| {
+        let lr = Some(LearningRate(LearningRate::new(1.0).0 + 128 * ledger.height() + index));
+        back(ledger, Amendment { lr, ..Amendment::default() }, true)
+    });
+    let sign = |payload| Transaction::new(key, ledger.rules().federation, payload);
+    announcements.chain(backings).map(sign).collect()
+}
+
+/// The statement that backs an amendment in the block after `ledger`, or withdraws from it.
+pub fn back(ledger: &Ledger, amendment: Amendment, is_backed: bool) -> Payload {
+    Payload::Back { amendment: Box::new(amendment), is_backed, height: ledger.next_height() }
+}
+
+impl SpanChoice {
+    /// Whether a hostile trainer starts a new span in the open round although it could go on.
+    pub fn restarts(self, node: &Node) -> bool {
+        let Self::DrawnBy(index) = self else { return self == Self::Short };
+        let ledger = &node.ledger;
+        let members = ledger.members();
+        let key = node_key(index, 0);
+        let Some((author, auditor)) =
+            members.by_key(&node.id).zip(members.by_key(&key.public_key()))
+        else {
+            return false;
+        };
+        let others = members.weight_where(|member| member.seat != author.seat).max(1);
+        let chance = ledger.audit_rate(author) * u64::from(auditor.grant.batches) / others;
+        let input = (ledger.rules().federation, author.seat, ledger.open_round());
+        let lot = AuditLot { input: borsh::to_vec(&input).unwrap(), chance };
+        lot.is_drawn_by(&VrfProof::new(&key, &lot.input).1)
+    }
 }
 
 impl Serving {
@@ -270,6 +305,8 @@ impl Serving {
 
 impl Lie {
     pub const MISSING_BYTES: Hash = Hash([0xff; 32]);
+    /// What faulty hardware can do to an honest result.
+    pub const BIT_FLIPS: [Self; 2] = [Self::Training, Self::Update];
 
     /// Trains from `before`, honestly or not, and completes the receipt. Returns the state after.
     pub fn train(
@@ -286,10 +323,11 @@ impl Lie {
         let trained = before.train(work, receipt);
         let forged = InnerState(digest(&trained.0));
         let state = if lie == Some(Self::Training) { forged } else { trained };
-        receipt.result = truth.result(node.id, work, state);
+        let is_private = node.orders.training.as_ref().is_some_and(|it| it.grant.is_private);
+        receipt.result = truth.result(node.id, work, state, is_private);
         let update = &mut receipt.result.update;
         match lie {
-            Some(Self::Update) => *update = truth.result(node.id, work, forged).update,
+            Some(Self::Update) => *update = truth.result(node.id, work, forged, is_private).update,
             Some(Self::NoBytes) => update.hash = Self::MISSING_BYTES,
             Some(Self::Garbage) => update.hash = forged.0,
             Some(Self::OthersBlob) => {
@@ -306,7 +344,7 @@ impl Lie {
 /// Generates one identity's transactions. The ledger guides it, so that most of them are valid.
 struct Identity<'a, 'b> {
     node: &'a mut Node,
-    member: &'a MemberRecord,
+    member: &'a Member,
     ledger: &'a Ledger,
     context: &'a mut Context<'b>,
 }
@@ -314,147 +352,171 @@ struct Identity<'a, 'b> {
 impl Identity<'_, '_> {
     fn payload(&mut self, kind: Move) -> Option<Payload> {
         let ledger = self.ledger;
-        let member = self.node.id;
+        let seat = self.member.seat;
         let random = &mut *self.context.random;
-        let round = ledger.open_round();
-        let height = ledger.height() + 1;
-        let balance = ledger.account(&self.member.owner).map_or(0, |account| account.balance);
-        let stranger = self.node.next_id;
+        let height = ledger.next_height();
         Some(match kind {
-            Move::Trainer => Payload::Trainer {
-                sequence: self.member.trainer.sequence,
-                is_running: random.chance(0.7),
-                replays: ArithmeticSet(pick(random, &[0, 1, 3, u32::MAX])),
-            },
+            Move::Trainer => {
+                let trainer = ledger.trainer(seat);
+                Payload::Trainer { sequence: trainer.sequence, is_running: !trainer.is_running }
+            }
             Move::Receipt => Payload::Receipt(self.receipt()?),
-            Move::Held => self.held()?,
-            Move::Late => Payload::Late { round },
+            Move::Held => self.held(),
+            Move::Late => Payload::Late { round: ledger.open_round() },
             Move::Snapshot => self.snapshot()?,
             Move::Tick => {
                 let window = pick(random, &Window::ALL);
-                Payload::Tick { window, epoch: ledger.epoch(window) }
+                Payload::Tick { window, ticks: ledger.clocks().ticks(window) }
             }
-            Move::Draw => {
-                let buy = |span: &SpanId| Payload::Draw { span: *span, proof: None };
-                buy(&self.span(|span, _| ledger.examine(&member, &buy(span)).is_ok())?)
-            }
+            Move::Draw => self.draw()?,
             Move::Attest | Move::Challenge | Move::LateChallenge => self.testimony(kind)?,
+            Move::Back => back(ledger, self.amendment(), true),
+            Move::Withdraw => {
+                back(ledger, ledger.proposals().backed_by(seat).next()?.clone(), false)
+            }
+            Move::Leave => back(ledger, Amendment::removal(seat), true),
             Move::DoubleVote => self.double_vote(),
-            Move::Invite => Payload::Invite { member: stranger, height },
-            Move::Leave => Payload::Leave { height },
-            Move::Join => Payload::Join { height },
-            Move::Present => Payload::Present { height },
-            Move::Propose => {
-                let round_pay = Amount(random.bits64() >> random.below(64));
-                let economy = Some(Economy { round_pay, ..*ledger.economy() });
-                let rollback = ledger.restore_points().keys().next().copied();
-                let amendment = Box::new(Amendment { economy, rollback, ..Amendment::default() });
-                Payload::Propose { amendment, height }
-            }
-            Move::Upgrade => {
-                let upgrade = RulesUpgrade { version: 2, block: height + UPGRADE_NOTICE };
-                Payload::Upgrade { upgrade, height }
-            }
             Move::Transfer => {
-                let to = pick(random, &Vec::from_iter(ledger.members().keys().copied()));
-                Payload::Transfer { to, amount: Amount(random.below(balance + 1)), height }
-            }
-            Move::Stake => Payload::Stake { member, amount: Amount(balance), height },
-            Move::Unstake => {
-                let amount = Amount(self.member.own_stake() >> random.below(2));
-                Payload::Unstake { member, amount, height }
+                let amount = Amount(random.below(ledger.member_funds(seat)?.balance + 1));
+                let other = self.any_member();
+                let recipients = [Recipient::Account(other.key), Recipient::Member(other.seat)];
+                Payload::Transfer { to: pick(self.context.random, &recipients), amount, height }
             }
             Move::SetOwner => {
-                Payload::SetOwner { member, owner: pick(random, &[member, stranger]), height }
+                let owner = pick(random, &[self.node.id, self.node.next_id]);
+                let seats = [seat, seat, self.any_member().seat];
+                Payload::SetOwner { seat: pick(self.context.random, &seats), owner, height }
             }
-            Move::ReplaceKey => self.node.key_replacement(self.member.owner, height),
         })
     }
 
-    /// Any of the spans that satisfy a condition.
-    fn span(&mut self, is_meant: impl Fn(&SpanId, &SpanRecord) -> bool) -> Option<SpanId> {
-        let spans = self.ledger.spans().iter().filter(|(id, span)| is_meant(id, span));
-        let spans: Vec<_> = spans.map(|(id, _)| *id).collect();
-        (!spans.is_empty()).then(|| pick(self.context.random, &spans))
+    fn any_member(&mut self) -> Member {
+        pick(self.context.random, &Vec::from_iter(self.ledger.members().iter().copied()))
     }
 
-    /// A forged update whose receipt has arbitrary fields.
+    /// An open proposal, or an amendment that no honest operator has approved.
+    fn amendment(&mut self) -> Amendment {
+        let ledger = self.ledger;
+        let own = self.member.seat;
+        let other = self.any_member().seat;
+        let Context { scenario, random, .. } = &mut *self.context;
+        let mut amendment = Amendment::default();
+        let new_key = MemberChange { key: Some(self.node.next_id), ..MemberChange::default() };
+        let more_votes = MemberChange { votes: Some(1000), ..MemberChange::default() };
+        match random.below(10) {
+            0 if other != own => amendment.remove = [other].into(),
+            1 => amendment.reinstate = [own].into(),
+            2 => {
+                let round_pay = Amount(random.bits64() >> random.below(64));
+                amendment.economy = Some(Economy { round_pay, ..ledger.epoch().economy });
+            }
+            3 => amendment.rollback = ledger.restore_points().keys().next().copied(),
+            4 => amendment.version = Some(RULES_VERSION + 1),
+            5 => amendment.members = [(own, more_votes)].into(),
+            6 => amendment.members = [(other, new_key)].into(),
+            7 => {
+                // Operators who allow all default invitations trust every validator with these.
+                let votes = u32::from(scenario.policy.backs_invitations);
+                let grant = Grant { votes, ..Grant::trainer(ledger.rules().arithmetic) };
+                amendment = ledger.invitation(self.node.next_id, grant);
+            }
+            _ => {
+                let open: Vec<_> = ledger.proposals().iter().collect();
+                if !open.is_empty() {
+                    amendment = pick(random, &open).amendment.clone();
+                }
+            }
+        }
+        amendment
+    }
+
+    /// A forged update whose receipt has arbitrary fields. It may replace an earlier one.
     fn receipt(&mut self) -> Option<Receipt> {
         let ledger = self.ledger;
-        let id = self.node.id;
+        let Member { seat, key, grant, .. } = *self.member;
         let random = &mut *self.context.random;
         let round = ledger.open_round();
-        if ledger.pending().contains_key(&id) {
+        if ledger.pending().get(seat).is_some() && random.chance(0.7) {
             return None;
         }
-        let data = ledger.data_share(round, self.member)?;
-        let work = WorkAssignment { plan: ledger.rounds()[&round].plan.clone(), data };
-        let running = ledger.running_span(self.member.seat).map_or(round, |it| it.0.first);
+        let data = ledger.rounds().data_share(round, ledger.members(), self.member)?;
+        let work = WorkAssignment { plan: ledger.rounds().get(round)?.plan.clone(), data };
+        let running = ledger.spans().running(seat).map_or(round, |it| it.0.first);
         let any_start = random.below(round + 1);
-        let any_state = digest(&round);
         let state = self.context.truth.states[round as usize];
+        let inner = InnerState(digest(&random.bits64()));
+        let arithmetic = grant.arithmetic.0;
         let receipt = Receipt {
             round,
             span_start: pick(random, &[round, running, running, any_start]),
-            outer_state: pick(random, &[state, state, state, any_state]),
-            arithmetic: ArithmeticId(pick(random, &[0, 0, 0, 1, 200])),
+            outer_state: pick(random, &[state, state, state, digest(&state)]),
+            arithmetic: ArithmeticId(pick(random, &[arithmetic, arithmetic, arithmetic, 1, 200])),
             batches: pick(random, &[1, data.batches, data.batches, data.batches + 1, 4096]),
-            requested_batches: pick(random, &[1, ledger.rules().max_batches]),
+            requested_batches: pick(random, &[0, u16::MAX]),
             largest_size: random.bits64() as u8,
-            result: self.context.truth.result(id, &work, InnerState(digest(&random.bits64()))),
+            result: self.context.truth.result(key, &work, inner, grant.is_private),
         };
-        let inventory = self.node.change_inventory();
-        inventory.updates.insert(UpdateKey::new(id, &receipt), StoredUpdate::Valid([].into()));
-        inventory.receipt = Some(receipt.clone());
+        if ledger.examine(&key, &Payload::Receipt(receipt.clone())).is_ok() {
+            let inventory = self.node.change_inventory();
+            inventory.updates.insert(UpdateKey::new(key, &receipt), StoredUpdate::Valid);
+            inventory.receipt = Some(receipt.clone());
+        }
         Some(receipt)
     }
 
-    /// Claims to hold every update, and to have received all bytes from the coalition. Votes to
-    /// scale them all down.
-    fn held(&mut self) -> Option<Payload> {
-        let new = self.ledger.pending().values().filter(|it| !it.is_held_by(self.member));
-        let mut receipts: Vec<_> = new.map(|update| update.id).collect();
+    /// Claims to hold every update, and votes to scale them all down.
+    fn held(&self) -> Payload {
+        let new = self.ledger.pending().iter().filter(|(_, it)| !it.is_held_by(self.member.seat));
+        let mut receipts: Vec<_> = new.map(|(_, update)| update.id).collect();
         receipts.sort_unstable();
-        let sender = *self.ledger.members().keys().next()?;
-        let bytes = self.context.random.below(2) * self.ledger.rules().max_update_bytes;
-        let received = Vec::from_iter((bytes > 0).then_some((sender, bytes)));
         let scales = receipts.iter().map(|id| (*id, UpdateScale(id.0[0] & 0x8f))).collect();
-        Some(Payload::Held { round: self.ledger.open_round(), receipts, received, scales })
+        Payload::Held { round: self.ledger.open_round(), receipts, scales }
     }
 
-    /// Names a snapshot without having it: a wrong one, or the true one with wrong or few states.
+    /// Names a snapshot without having it: the true one, or one with a wrong file or state.
     fn snapshot(&mut self) -> Option<Payload> {
         let Context { scenario, truth, random, .. } = &mut *self.context;
-        let round = (0..=self.ledger.open_round()).rfind(|n| self.ledger.is_snapshot_due(*n))?;
+        let rounds = self.ledger.rounds();
+        let round = (0..=rounds.open()).rfind(|n| rounds.is_snapshot_due(*n))?;
         let blob = truth.snapshot(scenario, round);
         let blob = pick(random, &[blob, blob, BlobRef { hash: digest(&round), ..blob }]);
-        let count = 1 + random.below(scenario.rules.snapshot_rounds.min(round));
-        let states = truth.states[(round + 1 - count) as usize..=round as usize].iter();
-        let is_wrong = random.chance(0.5);
-        let states = states.map(|state| if is_wrong { digest(state) } else { *state }).collect();
-        Some(Payload::Snapshot { round, blob, states })
+        let state = truth.states[round as usize];
+        let state = pick(random, &[state, state, digest(&state)]);
+        Some(Payload::Snapshot { round, snapshot: SnapshotRef { blob, state } })
+    }
+
+    /// Posts a draw whether or not it has won the lottery, with a proof for the span or for none.
+    fn draw(&mut self) -> Option<Payload> {
+        let random = &mut *self.context.random;
+        let spans: Vec<_> = self.ledger.spans().iter().map(|(id, _)| *id).collect();
+        // Evaluating the VRF is slow.
+        let span = *spans.get(random.below(8 * spans.len() as u64 + 1) as usize)?;
+        let input = self.ledger.audit_lot(self.member, &span).map(|lot| lot.input);
+        let (proof, _) = VrfProof::new(self.node.key(), &input.unwrap_or_default());
+        Some(Payload::Draw { span, proof })
     }
 
     /// Attests a span without checking it, or challenges it with an invented result.
     fn testimony(&mut self, kind: Move) -> Option<Payload> {
         let ledger = self.ledger;
-        let seat = self.member.seat;
-        let id = self.node.id;
-        let is_due =
-            |until: u64| kind != Move::LateChallenge || until <= ledger.epoch(Window::Audit) + 1;
-        let span = self.span(|span, record| {
-            (record.awaits_vote() || record.draws.get(&seat).is_some_and(|draw| is_due(draw.until)))
-                && !record.findings.contains_key(&seat)
-                && ledger.may_audit(&id, span)
-        })?;
-        let end = ledger.spans()[&span].end;
+        let Member { seat, key, .. } = *self.member;
+        let last_tick = AuditState::Replaying { until: ledger.clocks().ticks(Window::Audit) + 1 };
+        let drawn = ledger.spans().replayed_by(seat);
+        let due =
+            drawn.filter(|(_, it)| kind != Move::LateChallenge || it.audits[&seat] == last_tick);
+        let due: Vec<(SpanId, u64)> = due.map(|(id, span)| (*id, span.end)).collect();
+        let (span, end) = (!due.is_empty()).then(|| pick(self.context.random, &due))?;
         let truth = &mut *self.context.truth;
         if kind == Move::Attest {
             let claim = &truth.closed[end as usize - 1].update_from(&span.author)?.receipt.result;
-            let state = claim.execution_key.and_then(|key| truth.secret(&key));
-            return Some(Payload::Audited(truth.testimony(id, span, AuditFinding::Correct, state)));
+            let state = truth.secret(&claim.execution_key?)?;
+            return Some(Payload::Audited(truth.testimony(
+                key,
+                span,
+                AuditFinding::Correct,
+                state,
+            )));
         }
-        // All identities invent the same result, so that their stakes add up.
         let state = InnerState(digest(&("challenge", span)));
         let round = span.first + u64::from(state.0.0[0]) % (end - span.first);
         let closed = &truth.closed[round as usize];
@@ -462,23 +524,20 @@ impl Identity<'_, '_> {
             plan: closed.plan.clone(),
             data: closed.update_from(&span.author)?.data,
         };
-        let finding =
-            AuditFinding::Differs { round, result: truth.result(span.author, &work, state) };
-        Some(Payload::Audited(truth.testimony(id, span, finding, Some(state))))
+        let result = truth.result(span.author, &work, state, false);
+        let finding = AuditFinding::Differs { round, result };
+        Some(Payload::Audited(truth.testimony(key, span, finding, state)))
     }
 
-    /// Reports its own double vote, to leave at once or to frame an honest member with it.
+    /// Reports its own double vote, to end its disputes or to frame an honest member with it.
     fn double_vote(&mut self) -> Payload {
+        let height = self.ledger.next_height();
         let vote = |block| {
-            let vote = Vote { height: 1, round: 0, step: VoteStep::Prevote, block };
+            let vote = Vote { height, round: 0, step: VoteStep::Prevote, block };
             SignedVote::new(self.node.key(), self.ledger.rules().federation, vote)
         };
         let evidence = borsh::to_vec(&(vote(None), vote(Some(digest(&0))))).unwrap();
-        let other =
-            pick(self.context.random, &Vec::from_iter(self.ledger.members().keys().copied()));
-        Payload::DoubleVote {
-            offender: pick(self.context.random, &[self.node.id, other]),
-            evidence,
-        }
+        let offenders = [self.node.id, self.any_member().key];
+        Payload::DoubleVote { offender: pick(self.context.random, &offenders), height, evidence }
     }
 }

@@ -1,21 +1,19 @@
 //! The attacks that broke the first version of the protocol, and other named scenarios. Every run
 //! checks all invariants too.
 
-use neuroshard_protocol::{ByzantineFraction, LedgerEvent, Offence, PayReason};
+use neuroshard_protocol::{ByzantineFraction, LedgerEvent, Offence, Seat};
 
-use super::adversary::{Lie, Move, Serving, Strategy};
-use super::scenario::{
-    Admission, BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario, first_id,
-};
+use super::adversary::{Lie, Move, Serving, SpanChoice, Strategy};
+use super::scenario::{BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario};
 use super::tactics::Tactic;
 use super::world::World;
 use crate::sweep;
 
 const ATTACKER: usize = 3;
 
-/// Three honest members, and an attacker with 26% of the stake.
+/// Three honest members, and an attacker.
 fn attack(strategy: Strategy) -> Scenario {
-    let mut scenario = Scenario { strategy, ..Scenario::new(&[25, 25, 24, 26]) };
+    let mut scenario = Scenario { strategy, ..Scenario::new(4) };
     scenario.members[ATTACKER].is_honest = false;
     scenario
 }
@@ -25,51 +23,50 @@ fn always(lies: &[Lie]) -> Strategy {
 }
 
 impl World {
-    fn offences(&self, node: usize) -> Vec<Offence> {
-        let own = self.ledger.convictions().iter().filter(|it| self.node_of[&it.member] == node);
-        own.map(|conviction| conviction.offence).collect()
-    }
-
-    fn stake(&self, node: usize) -> u64 {
-        self.ledger.members().get(&self.nodes[node].id).map_or(0, |member| member.stake)
+    pub fn offences(&self, node: usize) -> Vec<Offence> {
+        let all = self.ledger.convictions().recent().iter();
+        all.filter(|it| self.node_of[&it.member] == node).map(|it| it.offence).collect()
     }
 
     /// The rounds in which a node's update has counted.
-    fn counted(&self, node: usize) -> usize {
-        let updates = self.truth.closed.iter().flat_map(|closed| closed.counted());
+    pub fn counted(&self, node: usize) -> usize {
+        let updates = self.truth.closed.iter().flat_map(|closed| &closed.updates);
         updates.filter(|update| self.node_of[&update.member] == node).count()
     }
 
-    /// The rounds for which a node has been paid.
-    fn paid(&self, node: usize) -> usize {
-        let spans = self.events.iter().filter_map(|(_, event)| match event {
-            LedgerEvent::Paid { member, reason: PayReason::Training { first, end }, .. } => {
-                (self.node_of[member] == node).then_some((end - first) as usize)
-            }
-            _ => None,
-        });
-        spans.sum()
+    /// What is in the accounts of a node's keys.
+    fn balance(&self, node: usize) -> u64 {
+        let own = self.ledger.accounts().iter().filter(|(key, _)| self.node_of[key] == node);
+        own.map(|(_, account)| account.balance).sum()
     }
 
-    fn time_of(&self, event: LedgerEvent) -> Millis {
+    /// Whether a node's accounts have the pay of one batch for each of its counted updates.
+    pub fn is_paid_in_full(&self, node: usize) -> bool {
+        self.balance(node) >= self.counted(node) as u64 * self.ledger.epoch().economy.round_pay.0
+    }
+
+    fn is_removed(&self, node: usize) -> bool {
+        self.ledger.members().get(Seat(node as u32)).is_none()
+    }
+
+    pub fn time_of(&self, event: LedgerEvent) -> Millis {
         self.events.iter().find(|(_, it)| *it == event).unwrap().0
     }
 }
 
 #[test]
 fn false_findings_do_not_exclude_an_honest_auditor() {
-    let habits = vec![Move::Draw, Move::Attest, Move::Challenge];
+    let habits = vec![Move::Challenge, Move::Attest];
     let mut scenario = attack(Strategy { habits, ..Strategy::default() });
     // The silence of a member without a trainer used to count as a finding.
     scenario.members[1].first_wait = Some(DAY);
     let world = World::run(scenario);
     assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
-    assert!(world.stake(ATTACKER) < world.scenario.members[ATTACKER].stake);
-    assert!((0..3).all(|node| world.stake(node) == world.scenario.members[node].stake));
+    assert!(world.is_removed(ATTACKER) && (0..3).all(|node| world.is_paid_in_full(node)));
 }
 
 #[test]
-fn a_quarter_of_the_stake_cannot_move_the_model_while_two_trainers_are_queued() {
+fn a_quarter_of_the_weight_cannot_move_the_model_while_two_trainers_are_queued() {
     let mut scenario = attack(Strategy { habits: vec![Move::Late], ..always(&[Lie::Update]) });
     for node in 1..3 {
         scenario.members[node].first_wait = Some(DAY);
@@ -83,77 +80,84 @@ fn a_quarter_of_the_stake_cannot_move_the_model_while_two_trainers_are_queued() 
 }
 
 #[test]
-fn a_member_without_a_trainer_is_slashed_whatever_it_withholds() {
-    for escapes in [vec![], vec![Move::Leave], vec![Move::ReplaceKey, Move::Unstake]] {
+fn a_member_that_computes_nothing_is_slashed_whatever_it_withholds() {
+    for escapes in [vec![], vec![Move::Leave, Move::SetOwner]] {
         let serving = Serving::NoHistory;
         let world = World::run(attack(Strategy { serving, escapes, ..always(&[Lie::Training]) }));
         assert_eq!(world.offences(ATTACKER), [Offence::FalseTraining]);
-        assert_eq!(world.stake(ATTACKER), 0);
+        assert!(world.is_removed(ATTACKER) && !world.is_paid_in_full(ATTACKER));
     }
 }
 
+/// Two cheaters also challenge each other, and every honest span that they draw.
 #[test]
 fn no_tactic_saves_a_cheater_or_harms_an_honest_author() {
-    for tactic in Tactic::ALL {
-        let tactics = vec![tactic];
-        let habits = vec![Move::Draw, Move::Challenge];
-        let mut scenario = Scenario::new(&[25, 25, 20, 15, 15]);
-        for node in 3..5 {
-            scenario.members[node].is_honest = false;
+    for tactic in Tactic::all(1) {
+        let mut scenario = Scenario::new(5);
+        scenario.members[..3].fill(MemberSetup::founder(2, 2));
+        for member in &mut scenario.members[3..] {
+            member.is_honest = false;
         }
-        scenario.strategy = Strategy { tactics, habits, ..always(&[Lie::Training]) };
+        scenario.rules.first_epoch.total_batches /= 3;
+        scenario.strategy = Strategy {
+            tactics: vec![tactic],
+            habits: vec![Move::Challenge],
+            spans: SpanChoice::Short,
+            ..always(&[Lie::Training])
+        };
         let world = World::run(scenario);
-        for node in 3..5 {
-            let member = world.ledger.members().get(&world.nodes[node].id);
-            assert!(member.is_none_or(|it| it.is_suspended()), "{tactic:?}");
-        }
-        assert!(!world.coverage.contains_key("reinstatements"), "{tactic:?}");
-        assert!((0..3).all(|node| world.paid(node) == world.counted(node)), "{tactic:?}");
+        assert!((3..5).all(|node| !world.offences(node).is_empty()), "{tactic:?}");
+        assert!((0..3).all(|node| world.is_paid_in_full(node)), "{tactic:?}");
     }
 }
 
 #[test]
-fn a_trainer_that_queues_for_a_day_before_every_move_does_not_default() {
-    let habits = vec![Move::Draw, Move::Challenge];
+fn a_cheater_that_concedes_is_reinstated_once() {
+    let tactics = vec![Tactic::Concede(0)];
+    let mut scenario = attack(Strategy { tactics, ..always(&[Lie::Training]) });
+    scenario.rules.span_rounds = 2;
+    let world = World::run(scenario);
+    assert_eq!(world.offences(ATTACKER), [Offence::Conceded; 2]);
+    assert!(world.is_removed(ATTACKER));
+}
+
+#[test]
+fn a_trainer_that_queues_for_a_day_before_every_move_does_not_time_out() {
+    let habits = vec![Move::Challenge];
     let mut scenario = attack(Strategy { habits, ..Strategy::default() });
     let idle_exit = Some(MINUTE);
     scenario.queue = Some(BatchQueue { mean_allocation: 8 * HOUR, mean_wait: DAY, idle_exit });
-    scenario.rules.byzantine_fraction = Some(ByzantineFraction::ZERO);
+    scenario.rules.first_epoch.byzantine_fraction = ByzantineFraction::ZERO;
     scenario.rules.audit_window_s = 3 * 86_400;
     let world = World::run(scenario);
     assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
-    assert!(!world.coverage.contains_key("reinstatements"));
+    assert!(!world.coverage.contains_key("honest TimedOut"));
 }
 
 #[test]
-fn claimed_batches_do_not_take_over_the_ledger() {
-    for is_open in [false, true] {
-        let habits = vec![Move::Stake, Move::Propose];
-        let strategy = Strategy { claims_batches: true, habits, ..always(&[Lie::Training]) };
-        let mut scenario = attack(strategy);
-        let rules = &mut scenario.rules;
-        rules.is_open = is_open;
-        rules.audit_percent = 1;
-        rules.max_batches = 4096;
-        rules.total_batches *= 2;
-        let world = World::run(scenario);
-        let claims = world.truth.closed.iter().flat_map(|closed| closed.counted());
-        assert!(claims.map(|update| update.receipt.batches).max() > Some(2));
-        assert!(1000 * world.stake(ATTACKER) < 261 * world.ledger.all_stake());
-        assert_eq!(*world.ledger.economy(), world.scenario.rules.economy);
-        // Its claims count for at most twice an honest member's work.
-        assert!(world.counted(0) >= 16, "{}", world.counted(0));
+fn claimed_batches_neither_use_up_the_run_nor_amend_it() {
+    let habits = vec![Move::Back];
+    let mut scenario =
+        attack(Strategy { claims_batches: true, habits, ..always(&[Lie::Training]) });
+    for member in &mut scenario.members {
+        member.grant.batches = 64;
     }
+    scenario.rules.first_epoch.audit_percent = 0;
+    let world = World::run(scenario);
+    assert!(world.truth.closed[0].updates.iter().any(|update| update.receipt.batches == 64));
+    assert_eq!(world.ledger.epoch().number, 0);
+    // Its claims count for at most twice an honest member's work.
+    assert!(world.counted(0) >= 48 / 5, "{}", world.counted(0));
 }
 
 #[test]
 fn every_update_counts_on_slow_links() {
-    let mut scenario = Scenario::new(&[1; 4]);
+    let mut scenario = Scenario::new(4);
     for member in &mut scenario.members {
         member.mbit = 2.0;
     }
     // A member that audits sits out some rounds.
-    scenario.rules.audit_percent = 0;
+    scenario.rules.first_epoch.audit_percent = 0;
     // Three updates of 125 MB take 25 minutes, and a round is planned to compute three times that.
     scenario.compute_time = 75 * MINUTE;
     scenario.rules.round_ms = 100 * MINUTE;
@@ -182,30 +186,14 @@ fn receipts_without_updates_neither_halt_training_nor_cut_off_a_slow_member() {
 
 #[test]
 fn a_late_challenge_costs_the_challenger_and_burns_no_pay() {
-    let habits = vec![Move::Draw, Move::LateChallenge];
+    let habits = vec![Move::LateChallenge];
     let silences = vec![Move::Attest];
     let mut scenario = attack(Strategy { habits, silences, ..Strategy::default() });
     // The challenge comes long after the other nodes have deleted the span's history.
-    scenario.rules.audit_percent = 2;
     scenario.rules.audit_window_s = 3 * 3600;
     let world = World::run(scenario);
     assert!(world.offences(ATTACKER).contains(&Offence::FalseChallenge));
-    assert!((0..3).all(|node| world.paid(node) == world.counted(node)));
-}
-
-#[test]
-fn a_stranger_cannot_mute_the_auditors() {
-    let habits = vec![Move::Join, Move::Challenge, Move::Draw];
-    let strategy = Strategy { habits, serving: Serving::Never, ..always(&[Lie::Training]) };
-    let mut scenario = Scenario { strategy, ..Scenario::new(&[1; 4]) };
-    let stranger = MemberSetup { is_honest: false, ..MemberSetup::founder(0) };
-    scenario.members.push(MemberSetup { admission: Admission::Newcomer, ..stranger });
-    // A game takes several spans, because trainers move only between two.
-    scenario.rules.total_batches *= 4;
-    scenario.rules.is_open = true;
-    let world = World::run(scenario);
-    assert!(world.offences(4).len() > 1, "it is caught with every new key");
-    assert_eq!((world.paid(4), world.stake(4)), (0, 0));
+    assert!((0..3).all(|node| world.is_paid_in_full(node)));
 }
 
 #[test]
@@ -224,22 +212,22 @@ fn audits_end_on_slow_links_without_a_transfer_of_state() {
 
 #[test]
 fn a_slow_disk_costs_an_honest_member_no_pay() {
-    let mut scenario = Scenario::new(&[1; 4]);
+    let mut scenario = Scenario::new(4);
     // One pass over the outer state takes more than two rounds.
     scenario.members[3].disk_speed = 5.0;
     let world = World::run(scenario);
-    assert_eq!(world.ledger.convictions(), []);
+    assert_eq!(world.ledger.convictions().recent(), []);
     assert!(world.counted(3) > 0);
-    assert_eq!(world.paid(3), world.counted(3));
+    assert!(world.is_paid_in_full(3));
 }
 
 #[test]
 fn queued_jobs_use_up_no_rounds() {
-    let mut scenario = Scenario::new(&[1; 4]);
+    let mut scenario = Scenario::new(4);
     for member in &mut scenario.members {
         member.first_wait = Some(3 * DAY);
     }
-    scenario.rules.audit_percent = 2;
+    scenario.rules.first_epoch.audit_percent = 0;
     let world = World::run(scenario);
     assert_eq!(world.truth.closed[0].plan.schedule.batches_before, 0);
     assert!(world.time_of(LedgerEvent::RoundClosed { round: 0 }) > 3 * DAY);
@@ -247,35 +235,28 @@ fn queued_jobs_use_up_no_rounds() {
 }
 
 #[test]
-fn a_private_members_auditors_can_neither_slash_nor_tie_up_an_honest_one() {
-    // The honest auditor has less than a third of the auditors' stake, then more.
-    for honest in [10, 20] {
-        let mut scenario = Scenario::new(&[30, 30, honest, 25, 5]);
-        for node in 3..5 {
-            scenario.members[node].is_honest = false;
+fn a_private_member_is_neither_audited_nor_paid() {
+    let mut scenario = attack(Strategy { habits: vec![Move::Draw], ..Strategy::default() });
+    scenario.members[0].grant.is_private = true;
+    scenario.rules.first_epoch.total_batches /= 2;
+    let world = World::run(scenario);
+    assert!(world.counted(0) > 0 && world.coverage["SpanDrawn"] > 0);
+    for (_, event) in &world.events {
+        if let LedgerEvent::SpanDrawn { span, .. } | LedgerEvent::SpanSettled { span } = event {
+            assert_ne!(span.author, world.nodes[0].id);
         }
-
-        scenario.strategy.habits = vec![Move::LateChallenge];
-        scenario.strategy.silences = vec![Move::Attest];
-        scenario.rules.span_rounds = 1;
-        scenario.rules.total_batches /= 2;
-        scenario.rules.audit_window_s = 3600;
-        scenario.rules.private_members.insert(first_id(4), [first_id(2), first_id(3)].into());
-        let world = World::run(scenario);
-        assert!(world.paid(4) < world.counted(4));
-        assert_eq!(world.offences(2), []);
     }
 }
 
 #[test]
 fn rounds_wait_when_the_history_is_at_its_bound() {
-    let mut scenario = Scenario::new(&[1]);
+    let mut scenario = Scenario::new(1);
     // The first span keeps all history until its draw window has ended.
     let rules = &mut scenario.rules;
     rules.draw_window_s = 3 * 86_400;
     rules.span_rounds = 16;
     rules.snapshot_rounds = 4;
-    rules.total_batches = 4 * (rules.max_history() + 10);
+    rules.first_epoch.total_batches = 4 * (rules.max_history() + 10);
     assert!(World::run(scenario).coverage["history full"] > 0);
 }
 
@@ -295,11 +276,11 @@ fn members_in_batch_queues_finish_the_budget() {
             for seed in 0..seeds {
                 let queue =
                     BatchQueue { mean_allocation: 4 * HOUR, mean_wait: 6 * HOUR, idle_exit };
-                let mut scenario = Scenario { seed, queue: Some(queue), ..Scenario::new(&[1; 4]) };
+                let mut scenario = Scenario { seed, queue: Some(queue), ..Scenario::new(4) };
                 let rules = &mut scenario.rules;
-                rules.byzantine_fraction = Some(fraction);
-                rules.audit_percent = 2;
-                rules.total_batches = 4 * 4 * rounds;
+                rules.first_epoch.byzantine_fraction = fraction;
+                rules.first_epoch.audit_percent = 2;
+                rules.first_epoch.total_batches = 4 * 4 * rounds;
                 rules.snapshot_rounds = 16;
                 let world = World::run(scenario);
                 let updates: usize = (0..4).map(|node| world.counted(node)).sum();

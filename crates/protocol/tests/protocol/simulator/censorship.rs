@@ -1,17 +1,17 @@
-//! Attacks on block production: less than a third of the stake tries to decide what gets into
+//! Attacks on block production: less than a third of the votes tries to decide what gets into
 //! blocks. Each test prints what the attacker has achieved.
 
-use neuroshard_protocol::{Amendment, LedgerEvent, PayReason, Payload, Window};
+use neuroshard_protocol::{Amendment, LedgerEvent, Offence, Payload, Seat, Window};
 
 use super::adversary::{Lie, Move, Strategy};
 use super::proposer::{Censorship, Trick};
-use super::scenario::{SECOND, Scenario, first_id};
+use super::scenario::{MemberSetup, SECOND, Scenario};
 use super::tactics::Tactic;
 use super::world::World;
 
 /// A federation with rounds and windows of seconds, whose members from `honest` on are hostile.
-fn quick(stakes: &[u64], honest: usize, strategy: Strategy) -> Scenario {
-    let mut scenario = Scenario { strategy, ..Scenario::new(stakes) };
+fn quick(members: usize, honest: usize, strategy: Strategy) -> Scenario {
+    let mut scenario = Scenario { strategy, ..Scenario::new(members) };
     for member in &mut scenario.members[honest..] {
         member.is_honest = false;
     }
@@ -22,15 +22,21 @@ fn quick(stakes: &[u64], honest: usize, strategy: Strategy) -> Scenario {
     rules.max_update_bytes = 1000;
     rules.round_ms = 2 * SECOND;
     rules.span_rounds = 2;
-    rules.total_batches *= 100;
+    rules.first_epoch.total_batches *= 100;
     rules.draw_window_s = 4;
     rules.audit_window_s = 16;
     scenario
 }
 
-/// Proposers that censor, and try to keep their role.
+/// Three honest members with ten votes and batches each, and small hostile ones with one.
+fn dwarfs(hostile: usize, strategy: Strategy) -> Scenario {
+    let mut scenario = quick(3 + hostile, 3, strategy);
+    scenario.members[..3].fill(MemberSetup::founder(10, 10));
+    scenario
+}
+
 fn capture(censors: Censorship) -> Strategy {
-    Strategy { censors: Some(censors), tricks: vec![Trick::Grind], ..Strategy::default() }
+    Strategy { censors: Some(censors), ..Strategy::default() }
 }
 
 impl World {
@@ -41,8 +47,8 @@ impl World {
         is_hostile.split(|it| !it).map(<[bool]>::len).max().unwrap_or(0)
     }
 
-    fn vote_out(&mut self, node: usize) {
-        self.propose(&Amendment { remove: Some(first_id(node)), ..Amendment::default() });
+    fn vote_out(&mut self, seat: u32) {
+        self.approve(Amendment::removal(Seat(seat)));
     }
 
     fn count_events(&self, is_meant: impl Fn(&LedgerEvent) -> bool) -> usize {
@@ -56,7 +62,7 @@ impl World {
             self.ledger.height(),
             self.longest_capture(),
             self.ledger.open_round(),
-            self.ledger.validators().len(),
+            self.ledger.members().validators().len(),
             self.inclusion.longest
         );
     }
@@ -65,31 +71,26 @@ impl World {
 /// One of four censors everything. The others vote to remove it.
 #[test]
 fn one_proposer_cannot_halt_the_chain() {
-    let world = World::run_until(quick(&[1; 4], 3, capture(|_| true)), |world| {
+    let world = World::run_until(quick(4, 3, capture(|_| true)), |world| {
         if world.ledger.height() == 40 {
             world.vote_out(3);
         }
         world.ledger.height() == 60
     });
     world.report();
-    assert_eq!((world.longest_capture(), world.ledger.validators().len()), (1, 3));
+    assert_eq!((world.longest_capture(), world.ledger.members().validators().len()), (1, 3));
 }
 
 /// One of four challenges a correct span, and leaves out the author's answer.
 #[test]
 fn a_censor_cannot_frame_an_honest_author() {
-    let censors = |it: &_| matches!(it, Payload::Move(_) | Payload::Propose { .. });
-    let habits = vec![Move::Draw, Move::Challenge];
-    let mut scenario = quick(&[1; 4], 3, Strategy { habits, ..capture(censors) });
-    scenario.rules.audit_percent = 1;
-    let is_framed = |world: &World| {
-        let mut members = world.ledger.members().iter();
-        members.any(|(id, member)| world.is_honest(id) && member.is_suspended())
-    };
-    let world = World::run_until(scenario, |it| is_framed(it) || it.now > 70 * SECOND);
+    let censors = |it: &_| matches!(it, Payload::Move(_) | Payload::Back { .. });
+    let habits = vec![Move::Challenge];
+    let scenario = quick(4, 3, Strategy { habits, ..capture(censors) });
+    let is_decided = |world: &mut World| !world.ledger.convictions().recent().is_empty();
+    let world = World::run_until(scenario, is_decided);
     world.report();
-    assert!(world.count_events(|it| matches!(it, LedgerEvent::SpanChallenged { .. })) > 0);
-    assert!(!is_framed(&world));
+    assert_eq!(world.offences(3), [Offence::FalseChallenge]);
 }
 
 /// Two of seven compute nothing, and leave out all draws. The audit rate is 100%.
@@ -100,35 +101,25 @@ fn a_censor_cannot_shield_false_spans_from_audits() {
         lies: vec![Lie::Training],
         lie_rate: 1.0,
         silences: vec![Move::Draw],
-        tactics: vec![Tactic::StallAsAuthor],
+        tactics: vec![Tactic::StallAsAuthor(0)],
         ..capture(censors)
     };
-    let world = World::run_until(quick(&[1; 7], 5, strategy), |it| it.now > 30 * SECOND);
-    let paid = world.count_events(|it| match it {
-        LedgerEvent::Paid { member, reason: PayReason::Training { .. }, .. } => {
-            !world.is_honest(member)
-        }
-        _ => false,
-    });
+    let world = World::run_until(quick(7, 5, strategy), |it| it.now > 30 * SECOND);
     let drawn = world.count_events(|it| match it {
         LedgerEvent::SpanDrawn { span, .. } => !world.is_honest(&span.author),
         _ => false,
     });
     world.report();
-    println!("{paid} false spans paid, {drawn} drawn");
+    println!("{drawn} false spans drawn");
     assert!(drawn > 0);
 }
 
-/// Eight identities of one atom each send as much as a block holds.
+/// Eight small members fill their shares of every mempool.
 #[test]
 fn eight_identities_cannot_crowd_out_the_honest_members() {
     let floods = 3..7;
     let strategy = Strategy { floods: floods.clone(), ..Strategy::default() };
-    let mut scenario = quick(&[1; 11], 3, strategy);
-    for member in &mut scenario.members[3..] {
-        member.stake = 1;
-    }
-    let world = World::run_until(scenario, |world| {
+    let world = World::run_until(dwarfs(8, strategy), |world| {
         if world.ledger.height() + 1 == floods.start {
             world.vote_out(10);
         }
@@ -138,44 +129,52 @@ fn eight_identities_cannot_crowd_out_the_honest_members() {
     let honest = all.clone().filter(|it| world.is_honest(&it.member())).count();
     world.report();
     println!("{} transactions, {honest} of them honest", all.count());
-    assert_eq!(world.chain.block(3).transactions.len(), 1024);
-    assert_eq!(world.ledger.validators().len(), 10);
+    assert_eq!(world.ledger.members().validators().len(), 10);
 }
 
-/// Eight identities of one atom each propose in a row, and include nothing but ticks. A tick is
+/// Eight small members propose in a row, and include nothing but ticks. A tick is
 /// shorter than their turns, so the draws of a span would expire before an honest proposer's.
 #[test]
 fn the_clocks_wait_for_censored_statements() {
     let censors: Censorship = |it| !matches!(it, Payload::Tick { .. } | Payload::Held { .. });
     let strategy = Strategy { censors: Some(censors), ..Strategy::default() };
-    let mut scenario = quick(&[1; 11], 3, strategy);
-    for member in &mut scenario.members[3..] {
-        member.stake = 1;
-    }
+    let mut scenario = dwarfs(8, strategy);
     scenario.rules.span_rounds = 1;
     scenario.rules.draw_window_s = 1;
-    let world = World::run_until(scenario, |it| it.ledger.epoch(Window::Draw) == 6);
+    let world = World::run_until(scenario, |it| it.ledger.clocks().ticks(Window::Draw) == 6);
     world.report();
     assert!(world.inclusion.longest.blocks >= 6 && world.inclusion.longest.ticks <= 1);
 }
 
-/// Every validator has a turn, whatever its stake. So six identities of one atom each can let their
-/// turns time out, or leave one by one, which shifts the rotation back to the others.
+/// Every validator has a turn, however few its votes. So six small ones can let their turns time
+/// out, until the others take their votes away.
 #[test]
-fn known_vulnerability_many_small_identities_slow_the_chain() {
+fn known_vulnerability_many_small_validators_slow_the_chain() {
     let run = |strategy| {
-        let mut scenario = quick(&[1; 9], 3, strategy);
-        for member in &mut scenario.members[3..] {
-            member.stake = 1;
-        }
-        let world = World::run_until(scenario, |it| it.ledger.open_round() == 3);
+        let world = World::run_until(dwarfs(6, strategy), |it| it.ledger.open_round() == 3);
         world.report();
-        world
+        world.now
     };
     let usual = run(Strategy::default());
-    let silent = run(Strategy { tricks: vec![Trick::Withhold], ..Strategy::default() });
-    assert!(silent.now > 3 * usual.now);
-    assert!((7..=6 * 7 / 2).contains(&run(capture(|_| true)).longest_capture()));
+    assert!(run(Strategy { tricks: vec![Trick::Withhold], ..Strategy::default() }) > 3 * usual);
+}
+
+/// Ten members ask to leave at once, which is more than a validator can back. They fill their own
+/// backings, and withdraw whatever they can.
+#[test]
+fn requests_to_leave_do_not_use_up_the_honest_backings() {
+    let habits = vec![Move::Leave, Move::Back, Move::Withdraw];
+    let strategy = Strategy { habits, silences: vec![Move::Back], ..Strategy::default() };
+    let mut is_approved = false;
+    let world = World::run_until(dwarfs(10, strategy), |world| {
+        if !std::mem::replace(&mut is_approved, true) {
+            world.approve(Amendment { inner_steps: Some(3), ..Amendment::default() });
+        }
+        world.ledger.epoch().number == 11 || world.ledger.height() == 60
+    });
+    world.report();
+    assert_eq!(world.ledger.members().validators().len(), 3);
+    assert_eq!(world.ledger.epoch().inner_steps, 3);
 }
 
 /// Every honest seat follows a hostile one, which sends its block to all but that seat. An honest
@@ -183,8 +182,9 @@ fn known_vulnerability_many_small_identities_slow_the_chain() {
 #[test]
 fn isolating_the_next_proposer_does_not_cost_it_its_turn() {
     let strategy = Strategy { tricks: vec![Trick::Isolate], ..capture(|_| true) };
-    let mut scenario = quick(&[7, 3, 7, 3, 7, 3], 6, strategy);
+    let mut scenario = quick(6, 6, strategy);
     for seat in [1, 3, 5] {
+        scenario.members[seat - 1] = MemberSetup::founder(3, 3);
         scenario.members[seat].is_honest = false;
     }
     scenario.latency = 150;
@@ -197,11 +197,11 @@ fn isolating_the_next_proposer_does_not_cost_it_its_turn() {
 #[test]
 fn ten_hostile_seats_of_32_do_not_stop_a_round() {
     let tricks = vec![Trick::Reorder];
-    let mut scenario = quick(&[1; 32], 32, Strategy { tricks, ..capture(|_| true) });
+    let mut scenario = quick(32, 32, Strategy { tricks, ..capture(|_| true) });
     for member in &mut scenario.members[1..=10] {
         member.is_honest = false;
     }
     let world = World::run_until(scenario, |it| it.ledger.open_round() > 0);
     world.report();
-    assert_eq!((world.longest_capture(), world.truth.closed[0].counted().count()), (10, 32));
+    assert_eq!((world.longest_capture(), world.truth.closed[0].updates.len()), (10, 32));
 }

@@ -1,7 +1,7 @@
 //! The nodes' real replicas, and the network between them.
 //!
 //! A replica's timers repeat every second, and a run lasts for weeks. So timers are parked while
-//! they cannot change anything: all of them while too little stake is online to decide a block, and
+//! they cannot change anything: all of them while too few votes are online to decide a block, and
 //! announcements while every replica is idle and has the newest block.
 
 use std::cell::RefCell;
@@ -156,7 +156,7 @@ impl Chain {
     pub fn start(&mut self, now: Millis, node: usize, key: Arc<SigningKey>) {
         let host = &mut self.hosts[node];
         let coalition = (!host.is_honest).then(|| self.coalition.clone());
-        let engine = Engine::new(key.clone(), host.ledger.rules(), coalition);
+        let engine = Engine::new(key.clone(), host.ledger.rules().federation, coalition);
         host.id = key.public_key();
         host.has_reported = false;
         host.replica =
@@ -194,7 +194,7 @@ impl Chain {
         self.disturbed_at = self.disturbed_at.max(Some(until + CONGESTED_LATENCY));
     }
 
-    /// Says whether enough stake is online to decide blocks.
+    /// Says whether enough votes are online to decide blocks.
     pub fn set_live(&mut self, now: Millis, is_live: bool) {
         if !std::mem::replace(&mut self.is_live, is_live) {
             self.unpark(now);
@@ -216,7 +216,7 @@ impl Chain {
     }
 
     /// Delivers transactions to a node at once, which only the coalition can do.
-    pub fn deliver(&mut self, now: Millis, node: usize, transactions: &[Transaction]) {
+    fn deliver(&mut self, now: Millis, node: usize, transactions: &[Transaction]) {
         for part in transactions.chunks(MAX_IN_MESSAGE) {
             self.schedule(now, node, Event::Receive(part[0].member(), encode(part)));
         }

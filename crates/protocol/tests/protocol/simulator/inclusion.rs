@@ -2,13 +2,13 @@
 //! rotation of the proposers, and at most one tick of each clock passes meanwhile.
 //!
 //! The block that is being decided when the statement is made does not count. The network is timely
-//! while every honest validator runs and messages beat the first timeout. A change in the number of
-//! validators shifts the rotation, and so restarts the count of blocks, but not that of ticks.
+//! while every honest validator runs and messages beat the first timeout. A change of the validators
+//! shifts the rotation, and so restarts the count of blocks, but not that of ticks.
 
 use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::{Block, Ledger, Transaction, Window};
+use neuroshard_protocol::{Block, Ledger, Seat, Transaction, Window};
 
 /// How long a statement has been acceptable without being in a block.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,14 +43,10 @@ impl Inclusion {
         }
     }
 
-    pub fn waiting(&self) -> Vec<Transaction> {
-        self.waiting.values().map(|it| it.transaction.clone()).collect()
-    }
-
     /// Counts a block against the statements that it could have included.
     pub fn check_block(&mut self, before: &Ledger, after: &Ledger, block: &Block, is_timely: bool) {
-        let rotation = before.validators().len() as u64;
-        let is_shifted = after.validators().len() as u64 != rotation;
+        let rotation = before.members().validators().len() as u64;
+        let is_shifted = !seats(before).eq(seats(after));
         self.waiting.retain(|_, statement| {
             let transaction = &statement.transaction;
             if let Err(refusal) = before.check_content(transaction) {
@@ -67,7 +63,7 @@ impl Inclusion {
             }
             statement.blocks += 1;
             for (ticks, window) in statement.ticks.iter_mut().zip(Window::ALL) {
-                *ticks += after.epoch(window) - before.epoch(window);
+                *ticks += after.clocks().ticks(window) - before.clocks().ticks(window);
                 self.longest.ticks = self.longest.ticks.max(*ticks);
             }
             self.longest.blocks = self.longest.blocks.max(statement.blocks);
@@ -84,4 +80,9 @@ impl Inclusion {
             true
         });
     }
+}
+
+/// The seats that take turns to propose.
+fn seats(ledger: &Ledger) -> impl Iterator<Item = Seat> {
+    ledger.members().iter().filter(|member| member.is_validator()).map(|member| member.seat)
 }

@@ -1,7 +1,5 @@
 //! Downloads over links whose bandwidth is shared, from nodes that still have the bytes.
 
-use std::collections::BTreeMap;
-
 use neuroshard_protocol::BlobRef;
 use neuroshard_protocol::participant::{StoredUpdate, UpdateKey};
 
@@ -34,7 +32,6 @@ pub struct Links {
     updated_at: Millis,
     /// When the next download finishes.
     pub next_event: Option<Millis>,
-
     pub transferred_snapshots: u64,
 }
 
@@ -63,28 +60,25 @@ impl Links {
     /// Moves bytes until `now`, and stores the downloads that are complete.
     pub fn advance(&mut self, now: Millis, nodes: &mut [Node], truth: &Truth) {
         let elapsed = (now - std::mem::replace(&mut self.updated_at, now)) as f64;
-        for index in 0..nodes.len() {
+        for node in nodes {
             let is_complete = |download: &mut Download| {
                 download.missing_bytes -= download.rate * elapsed;
                 download.source.is_some() && download.missing_bytes <= 0.5
             };
-            let complete: Vec<_> = nodes[index].downloads.extract_if(.., is_complete).collect();
-            for Download { item, source, .. } in complete {
-                let sender = nodes[source.unwrap()].id;
-                let inventory = nodes[index].change_inventory();
+            let complete: Vec<_> = node.downloads.extract_if(.., is_complete).collect();
+            for Download { item, .. } in complete {
+                let inventory = node.change_inventory();
                 match item {
                     Item::Update(key) => {
-                        let senders = BTreeMap::from([(sender, key.blob.size_bytes)]);
                         let stored = match truth.is_well_formed(&key) {
-                            true => StoredUpdate::Valid(senders),
+                            true => StoredUpdate::Valid,
                             false => StoredUpdate::Invalid,
                         };
                         inventory.updates.insert(key, stored);
                     }
-                    Item::Proof(blob) => _ = nodes[index].proofs.insert(blob),
+                    Item::Proof(blob) => _ = node.proofs.insert(blob),
                     Item::Snapshot(round, blob) => {
                         inventory.snapshots.insert(round, blob);
-
                         self.transferred_snapshots += 1;
                     }
                 }

@@ -11,11 +11,13 @@ mod adversary;
 mod cases;
 mod censorship;
 mod chain;
+mod faults;
 mod inclusion;
 mod invariants;
 mod links;
 mod node;
 mod proposer;
+mod recovery;
 mod scenario;
 mod steering;
 mod tactics;
@@ -31,6 +33,7 @@ use std::sync::LazyLock;
 
 pub use proposer::proposes_next;
 use scenario::Scenario;
+pub use scenario::default_rules;
 use world::{Coverage, World};
 
 use crate::sweep;
@@ -39,17 +42,15 @@ static IS_TRACING: LazyLock<bool> =
     LazyLock::new(|| std::env::var_os("NEUROSHARD_SIMULATOR_TRACE").is_some());
 
 /// The events that a search must cover to be meaningful.
-const EXPECTED: &str = "attestations, expired draws, chain halted, departures, \
-    growths, snapshot downloads, wrong outer states, blocks below quorum with nobody to wait for, \
-    convicted: FalseTraining, convicted: FalseUpdate, convicted: FalseChallenge, \
-    convicted: AbandonedDraw, convicted: DoubleVote, \
-    fault: lost disk, fault: node crash, fault: preemption, fault: congestion, \
-    standing: Invited, standing: Newcomer, amendments, rollbacks, Author defaults, \
-    Challenger defaults";
+const EXPECTED: &str = "SpanAttested, DrawExpired, FraudProved, ProofRejected, OuterStateDiffers, \
+    MemberJoined, KeyReplaced, ModelGrown, RolledBack, Released, chain halted, snapshot downloads, \
+    blocks below quorum with nobody to wait for, hostile FalseTraining, hostile FalseUpdate, \
+    hostile FalseChallenge, hostile TimedOut, hostile Conceded, hostile DoubleVote, \
+    hostile Reinstated, hostile MemberLeft, honest Conceded, honest Reinstated, \
+    fault: lost disk, fault: node crash, fault: preemption, fault: congestion";
 /// Further events that a long search must cover.
-const EXPECTED_RARELY: &str = "reinstatements, convicted: WrongState, \
-    fault: replaced key, fault: honest member leaves, stake vested, \
-    newcomers promoted";
+const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receipt replaced, \
+    hostile receipt replaced, rollbacks across a growth, runs resumed after their end";
 /// Cheap seeds that together cover [`EXPECTED`]. A change of the rules or of the simulator may need
 /// others: `cargo xtask simulate seeds 1 SEED` prints what a seed covers.
 const SAMPLE: [u64; 8] = [34, 39, 89, 98, 99, 141, 144, 192];
@@ -83,7 +84,7 @@ fn a_seed_reproduces_its_run() {
     assert_eq!((first.ledger, first.events), (second.ledger, second.events));
 }
 
-/// The script takes minutes, so it does not run with the tests. This keeps its patches current.
+/// `cargo xtask simulate planted` takes minutes, so only this runs with the tests.
 #[test]
 fn every_invariant_has_a_planted_bug_that_still_applies() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -111,7 +112,7 @@ fn search(seeds: impl IntoIterator<Item = u64>) -> Coverage {
         if *IS_TRACING {
             println!("{scenario:?}");
         }
-        match catch_unwind(|| World::run(scenario).summary()) {
+        match catch_unwind(|| World::run(scenario).coverage) {
             Ok(counts) => {
                 for (what, n) in counts {
                     *coverage.entry(what).or_default() += n;

@@ -9,7 +9,7 @@ use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::participant::{
     Inventory, Orders, OuterOrder, Participant, ProofOrder, StoredUpdate, UpdateKey,
 };
-use neuroshard_protocol::{BlobRef, Ledger, Payload, SpanId};
+use neuroshard_protocol::{BlobRef, DisputeId, Ledger, Payload, SpanId};
 
 use super::links::{Download, Item};
 use super::scenario::{Millis, Scenario, node_key};
@@ -51,6 +51,8 @@ pub struct Node {
     pub up_from: Millis,
     /// When its trainer finished each audit.
     pub testified_at: BTreeMap<SpanId, Millis>,
+    /// When its trainer last computed a move in each dispute.
+    pub moved_at: BTreeMap<DisputeId, Millis>,
     /// The background work on its outer state, and when that is done.
     outer: Option<(Millis, OuterOrder)>,
     has_changed: bool,
@@ -70,7 +72,7 @@ impl Node {
             is_current: false,
             ledger: ledger.clone(),
             inbox: VecDeque::new(),
-            inventory: Inventory::default(),
+            inventory: Inventory { policy: scenario.policy.clone(), ..Inventory::default() },
             proofs: BTreeSet::new(),
             orders: Orders::default(),
             downloads: Vec::new(),
@@ -78,6 +80,7 @@ impl Node {
             is_up: true,
             up_from: 0,
             testified_at: BTreeMap::new(),
+            moved_at: BTreeMap::new(),
             outer: None,
             has_changed: true,
         }
@@ -91,25 +94,12 @@ impl Node {
         Arc::new(node_key(self.index, self.generation + 1))
     }
 
-    /// The payload with which `owner` gives this node its next key.
-    pub fn key_replacement(&self, owner: PeerId, height: u64) -> Payload {
-        Payload::replace_key(
-            owner,
-            self.id,
-            &self.next_key(),
-            self.ledger.rules().federation,
-            height,
-        )
-    }
-
-    /// Restarts the node and its trainer with another key.
-    pub fn replace_key(&mut self, now: Millis, key: Arc<SigningKey>) {
-        self.id = key.public_key();
-        self.key = key;
-        if self.id == self.next_id {
-            self.generation += 1;
-            self.next_id = self.next_key().public_key();
-        }
+    /// Restarts the node and its trainer with the next key.
+    pub fn replace_key(&mut self, now: Millis) {
+        self.key = self.next_key();
+        self.id = self.next_id;
+        self.generation += 1;
+        self.next_id = self.next_key().public_key();
         self.inventory.receipt = None;
         self.orders = Orders::default();
         self.inventory.testimonies.clear();
@@ -135,7 +125,11 @@ impl Node {
     /// Loses its updates and snapshots. Its blocks and its consensus log survive.
     pub fn lose_disk(&mut self, now: Millis, until: Millis) {
         self.crash(until);
-        (self.inventory, self.orders, self.proofs) = Default::default();
+        let policy = std::mem::take(&mut self.inventory.policy);
+        self.inventory = Inventory { policy, ..Inventory::default() };
+        self.orders = Orders::default();
+        self.proofs.clear();
+        self.moved_at.clear();
         self.testified_at.clear();
         self.trainer.requeue(now, until - now);
     }
@@ -147,9 +141,7 @@ impl Node {
 
     pub fn has(&self, item: &Item) -> bool {
         match item {
-            Item::Update(key) => {
-                matches!(self.inventory.updates.get(key), Some(StoredUpdate::Valid(_)))
-            }
+            Item::Update(key) => self.inventory.updates.get(key) == Some(&StoredUpdate::Valid),
             Item::Snapshot(round, blob) => self.inventory.snapshots.get(round) == Some(blob),
             Item::Proof(blob) => self.proofs.contains(blob),
         }
@@ -176,9 +168,9 @@ impl Node {
 
     fn has_updates(&self, first: u64, end: u64, truth: &Truth) -> bool {
         let closed = truth.closed[first as usize..end as usize].iter();
-        closed.clone().all(|it| !it.updates.is_empty())
+        truth.cancelled.range(first..end).next().is_none()
             && closed
-                .flat_map(|it| it.counted())
+                .flat_map(|it| &it.updates)
                 .all(|it| self.has(&Item::Update(UpdateKey::from_accepted(it))))
     }
 
@@ -227,7 +219,9 @@ impl Node {
 
     fn step(&mut self, context: &Context) -> Vec<Payload> {
         let now = Duration::from_millis(context.now);
-        self.inventory.testimonies.retain(|span, _| self.ledger.spans().contains_key(span));
+        self.inventory.testimonies.retain(|span, _| self.ledger.spans().get(span).is_some());
+        let batch = context.scenario.work_time(self.index, 1, self.ledger.epoch().model_size);
+        self.inventory.batch_time = self.is_honest.then(|| Duration::from_millis(batch));
         self.orders = self.participant.step(now, &self.ledger, &self.inventory);
         for (round, blob) in self.orders.fetch_snapshots.clone() {
             if self.has_bytes(&Item::Snapshot(round, blob)) {

@@ -1,7 +1,7 @@
 //! The coalition in consensus: the real engine, with other blocks and other recipients.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -9,14 +9,11 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::consensus::{
     Application, Consensus, ConsensusError, Effect, Tendermint, Timer, VoteStep, vote_of,
 };
-use neuroshard_protocol::{Block, Ledger, Member, Payload, Rules, Transaction};
+use neuroshard_protocol::{Block, Ledger, Payload, Transaction, Validator};
 
 use super::adversary::Strategy;
-use super::scenario::{Scenario, node_key};
+use super::scenario::Scenario;
 use crate::network::Random;
-
-/// The keys among which an identity chooses when it grinds.
-const SPARE_KEYS: u32 = 256;
 
 /// Whether a hostile proposer leaves out an honest member's transaction.
 pub type Censorship = fn(&Payload) -> bool;
@@ -26,8 +23,6 @@ pub type Censorship = fn(&Payload) -> bool;
 pub enum Trick {
     /// Shuffles its block.
     Reorder,
-    /// Changes the validator set so that the coalition also proposes the next block, if it can.
-    Grind,
     /// Proposes different blocks to two halves of the validators.
     Equivocate,
     /// Sends its proposal to nobody.
@@ -37,8 +32,7 @@ pub enum Trick {
 }
 
 impl Trick {
-    pub const ALL: [Self; 5] =
-        [Self::Reorder, Self::Grind, Self::Equivocate, Self::Withhold, Self::Isolate];
+    pub const ALL: [Self; 4] = [Self::Reorder, Self::Equivocate, Self::Withhold, Self::Isolate];
 }
 
 /// What the hostile proposers share.
@@ -46,10 +40,8 @@ pub struct Coalition {
     strategy: Strategy,
     /// After the newest block.
     pub ledger: Rc<Ledger>,
-    /// All its keys, with their nodes.
-    pub keys: BTreeMap<PeerId, (usize, Arc<SigningKey>)>,
-    /// The keys that each node grinds with.
-    pub spare_keys: Vec<Vec<Arc<SigningKey>>>,
+    /// All its keys.
+    pub keys: BTreeSet<PeerId>,
     /// The IDs of the blocks that it has proposed.
     pub built: BTreeSet<Hash>,
     random: Random,
@@ -57,20 +49,10 @@ pub struct Coalition {
 
 impl Coalition {
     pub fn new(scenario: &Scenario, ledger: Rc<Ledger>) -> Self {
-        let grinds = scenario.strategy.tricks.contains(&Trick::Grind);
-        // A new key ends a span, so the second identity keeps its key if it is to cheat.
-        let mut hostile = (0..scenario.members.len()).filter(|it| !scenario.members[*it].is_honest);
-        let trainer = hostile.nth(1).filter(|_| !scenario.strategy.lies.is_empty());
-        let spare_keys = |index: usize| {
-            let is_hostile = !scenario.members[index].is_honest;
-            let count = if grinds && is_hostile && Some(index) != trainer { SPARE_KEYS } else { 0 };
-            (0..count).map(|number| Arc::new(node_key(index, u32::MAX - number))).collect()
-        };
         Self {
             strategy: scenario.strategy.clone(),
             ledger,
-            keys: BTreeMap::new(),
-            spare_keys: (0..scenario.members.len()).map(spare_keys).collect(),
+            keys: BTreeSet::new(),
             built: BTreeSet::new(),
             random: Random::new(scenario.seed.rotate_left(32) ^ 2),
         }
@@ -80,18 +62,15 @@ impl Coalition {
         self.strategy.tricks.contains(&trick)
     }
 
-    /// The block that `proposer` proposes instead of the honest one.
-    fn build(&mut self, proposer: PeerId, mut block: Block) -> Block {
+    /// The block that it proposes instead of the honest one.
+    fn build(&mut self, mut block: Block) -> Block {
         if block.height != self.ledger.height() + 1 {
             return block;
         }
         if let Some(censors) = self.strategy.censors {
             let is_kept =
-                |it: &&Transaction| self.keys.contains_key(&it.member()) || !censors(&it.payload);
+                |it: &&Transaction| self.keys.contains(&it.member()) || !censors(&it.payload);
             block = self.ledger.next_block(block.transactions.iter().filter(is_kept));
-        }
-        if self.uses(Trick::Grind) {
-            block = self.grind(proposer, block);
         }
         if self.uses(Trick::Reorder) {
             let mut shuffled = block.clone();
@@ -105,55 +84,17 @@ impl Coalition {
         self.built.insert(block.id());
         block
     }
-
-    /// Adds a transaction that lets a grinding identity propose the next block: a new key for the
-    /// proposer, or its departure.
-    fn grind(&self, proposer: PeerId, mut block: Block) -> Block {
-        let keeps_role = |block: &Block| {
-            let Ok((ledger, _)) = self.ledger.apply(block) else { return false };
-            let validators = ledger.validators();
-            let own = validators.iter().filter_map(|it| self.keys.get(&it.id));
-            let mut grinders = own.filter(|(node, _)| !self.spare_keys[*node].is_empty());
-            grinders.any(|(_, key)| proposes_next(key, &ledger))
-        };
-        // A pending update would forbid a new key.
-        let is_receipt = |it: &Transaction| matches!(it.payload, Payload::Receipt(_));
-        block.transactions.retain(|it| it.member() != proposer || !is_receipt(it));
-        if keeps_role(&block) {
-            return block;
-        }
-        // One key for each place in the order of the members' keys.
-        let members = self.ledger.members();
-        let (node, _) = self.keys[&proposer];
-        let unused = self.spare_keys[node].iter();
-        let unused = unused.filter(|key| self.ledger.seat_of(&key.public_key()).is_none());
-        let spares: BTreeMap<_, _> =
-            unused.map(|key| (members.range(..key.public_key()).count(), key)).collect();
-        let federation = self.ledger.rules().federation;
-        let height = block.height;
-        let owner = members[&proposer].owner;
-        let replace = |key| (owner, Payload::replace_key(owner, proposer, key, federation, height));
-        let new_keys = spares.values().map(|key| replace(key));
-        let moves = new_keys.chain([(proposer, Payload::Leave { height })]);
-        let mut candidates = moves.map(|(signer, payload)| {
-            let mut candidate = block.clone();
-            let (_, key) = &self.keys[&signer];
-            candidate.transactions.push(Transaction::new(key, federation, payload));
-            candidate
-        });
-        candidates.find(keeps_role).unwrap_or(block)
-    }
 }
 
 /// Whether a key proposes first in the height after `ledger`. This asks the real engine, so it
 /// knows nothing of the rule.
 pub fn proposes_next(key: &Arc<SigningKey>, ledger: &Ledger) -> bool {
-    let rules = ledger.rules();
     let height = ledger.height() + 1;
     let block =
         Block { height, parent: Hash([0; 32]), ledger: Hash([0; 32]), transactions: vec![] };
-    let mut engine = Tendermint::new(key.clone(), rules.federation, rules.quorum);
-    let effects = engine.start_height(height, &ledger.proposers(), &[], &mut OneBlock(block));
+    let mut engine = Tendermint::new(key.clone(), ledger.rules().federation);
+    let validators = ledger.members().validators();
+    let effects = engine.start_height(height, &validators, &[], &mut OneBlock(block));
     effects.unwrap().iter().any(|effect| proposal_in(effect).is_some())
 }
 
@@ -174,12 +115,11 @@ impl Application for OneBlock {
 struct Hostile<'a> {
     honest: &'a mut dyn Application,
     coalition: &'a RefCell<Coalition>,
-    id: PeerId,
 }
 
 impl Application for Hostile<'_> {
     fn build(&mut self) -> Block {
-        self.coalition.borrow_mut().build(self.id, self.honest.build())
+        self.coalition.borrow_mut().build(self.honest.build())
     }
 
     fn check(&mut self, block: &Block) -> bool {
@@ -199,10 +139,10 @@ pub struct Engine {
 impl Engine {
     pub fn new(
         key: Arc<SigningKey>,
-        rules: &Rules,
+        federation: Hash,
         coalition: Option<Rc<RefCell<Coalition>>>,
     ) -> Self {
-        let inner = Tendermint::new(key.clone(), rules.federation, rules.quorum);
+        let inner = Tendermint::new(key.clone(), federation);
         Self { inner, key, coalition }
     }
 
@@ -212,7 +152,7 @@ impl Engine {
         body: impl FnOnce(&mut Tendermint, &mut dyn Application) -> Outcome,
     ) -> Outcome {
         let Some(coalition) = &self.coalition else { return body(&mut self.inner, honest) };
-        let mut application = Hostile { honest, coalition, id: self.key.public_key() };
+        let mut application = Hostile { honest, coalition };
         let mut effects = Vec::new();
         for effect in body(&mut self.inner, &mut application)? {
             match proposal_in(&effect) {
@@ -229,14 +169,13 @@ impl Engine {
             return Vec::new();
         }
         let ledger = &coalition.ledger;
-        let validators = ledger.proposers();
-        let is_own = |it: &Member| it.id == self.key.public_key();
+        let validators = ledger.members().validators();
+        let is_own = |it: &Validator| it.id == self.key.public_key();
         let after_own = validators.iter().position(is_own).map_or(0, |index| index + 1);
         let others = validators.iter().cycle().skip(after_own).take(validators.len() - 1);
-        let send = |to: &Member, message: &[u8]| Effect::Send(to.id, message.to_vec());
+        let send = |to: &Validator, message: &[u8]| Effect::Send(to.id, message.to_vec());
         if coalition.uses(Trick::Equivocate) {
-            let rules = ledger.rules();
-            let mut twin = Tendermint::new(self.key.clone(), rules.federation, rules.quorum);
+            let mut twin = Tendermint::new(self.key.clone(), ledger.rules().federation);
             let mut empty = OneBlock(ledger.next_block([]));
             let effects = twin.start_height(ledger.height() + 1, &validators, &[], &mut empty);
             if let Some(second) = effects.unwrap().iter().find_map(proposal_in) {
@@ -261,7 +200,7 @@ impl Consensus for Engine {
     fn start_height(
         &mut self,
         height: u64,
-        validators: &[Member],
+        validators: &[Validator],
         log: &[Vec<u8>],
         application: &mut dyn Application,
     ) -> Outcome {

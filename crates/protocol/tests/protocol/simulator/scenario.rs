@@ -1,15 +1,17 @@
 //! What a run simulates: the rules, the members' hardware, the faults and the coalition.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
+use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    ATOMS_PER_NEURO, ArithmeticId, ArithmeticSet, ByzantineFraction, Economy, GrowthRules, Member,
-    ModelSize, Payload, Quorum, Rules,
+    ArithmeticId, ArithmeticSet, ByzantineFraction, Economy, Epoch, Grant, GrowthRules, Members,
+    ModelSize, Payload, RULES_VERSION, Rules,
 };
 
 use super::adversary::{Lie, Move, Strategy};
 use super::proposer::Censorship;
+use super::tactics::Tactic;
 use super::work::digest;
 use crate::network::Random;
 
@@ -25,12 +27,14 @@ const MAX_SEATS: u32 = 32;
 
 /// The arithmetic that only some members can replay. All can replay the default one.
 pub const RARE_ARITHMETIC: ArithmeticId = ArithmeticId(1);
+pub const BOTH_ARITHMETICS: ArithmeticSet = ArithmeticSet(3);
 
 #[derive(Clone, Debug)]
 pub struct Scenario {
     pub seed: u64,
     /// Complete apart from the founders, which [`Scenario::rules`] adds.
     pub rules: Rules,
+    /// The founders in seat order, and then the invitees.
     pub members: Vec<MemberSetup>,
     pub parameters: u64,
     /// How long a member of speed 1 computes for a round with one batch per step.
@@ -45,24 +49,19 @@ pub struct Scenario {
     pub faults: u32,
     /// How often the honest members vote for an amendment.
     pub amendments: u32,
+    /// What the honest nodes back without their operators.
+    pub policy: Policy,
     /// Batch queues with random allocations, instead of trainers that run until a fault.
     pub queue: Option<BatchQueue>,
     pub strategy: Strategy,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Admission {
-    Founder,
-    Invited,
-    Newcomer,
-}
-
 #[derive(Clone, Debug)]
 pub struct MemberSetup {
     pub is_honest: bool,
-    pub admission: Admission,
-    /// A founder's stake.
-    pub stake: u64,
+    pub is_founder: bool,
+    /// Its first grant.
+    pub grant: Grant,
     /// Of its trainer, relative to [`Scenario::compute_time`].
     pub speed: f64,
     /// Of its node's link, in each direction.
@@ -71,8 +70,6 @@ pub struct MemberSetup {
     pub disk_speed: f64,
     /// How long its first job waits in the queue. `None`: until the federation needs it.
     pub first_wait: Option<Millis>,
-    pub arithmetic: ArithmeticId,
-    pub replays: ArithmeticSet,
 }
 
 /// Allocations and waits have exponentially distributed lengths.
@@ -85,17 +82,15 @@ pub struct BatchQueue {
 }
 
 impl MemberSetup {
-    pub fn founder(stake: u64) -> Self {
+    pub fn founder(votes: u32, batches: u16) -> Self {
         Self {
             is_honest: true,
-            admission: Admission::Founder,
-            stake,
+            is_founder: true,
+            grant: Grant { votes, batches, ..Grant::founder(ArithmeticId::default()) },
             speed: 1.0,
             mbit: 100.0,
             disk_speed: 500.0,
             first_wait: Some(0),
-            arithmetic: ArithmeticId::default(),
-            replays: [ArithmeticId::default()].into_iter().collect(),
         }
     }
 }
@@ -109,46 +104,55 @@ pub fn first_id(index: usize) -> PeerId {
     node_key(index, 0).public_key()
 }
 
+/// Rules for 12 rounds of `trainers` with one batch each. The founders are missing.
+pub fn default_rules(trainers: usize) -> Rules {
+    let first_epoch = Epoch {
+        number: 0,
+        first_round: 0,
+        members: Members::default(),
+        byzantine_fraction: match trainers {
+            4.. => ByzantineFraction::THIRD,
+            _ => ByzantineFraction::ZERO,
+        },
+        model_size: 0,
+        lr: None,
+        total_batches: 12 * 4 * trainers as u64,
+        inner_steps: 4,
+        audit_percent: 100,
+        sources: Vec::new(),
+        economy: Economy::default(),
+        version: RULES_VERSION,
+    };
+    Rules {
+        federation: digest(&"federation"),
+        first_epoch,
+        balances: BTreeMap::new(),
+        outer_state: Hash([0; 32]),
+        batch_tokens: 1 << 19,
+        data: None,
+        max_rounds: None,
+        span_rounds: 4,
+        snapshot_rounds: 4,
+        restore_points: 0,
+        has_explicit_fraction: true,
+        round_ms: 10 * MINUTE,
+        max_update_bytes: 125_000_000,
+        growth: GrowthRules::default(),
+        max_members: MAX_SEATS,
+        arithmetic: ArithmeticId::default(),
+        draw_window_s: 60,
+        audit_window_s: 3 * DAY / SECOND,
+    }
+}
+
 impl Scenario {
-    /// Honest founders with these stakes in NEURO, who train 1B parameters for 12 rounds of ten
-    /// minutes on 100 Mbit/s, without faults.
-    pub fn new(stakes: &[u64]) -> Self {
-        let rules = Rules {
-            federation: digest(&"federation"),
-            members: Vec::new(),
-            private_members: BTreeMap::new(),
-            outer_state: Hash([0; 32]),
-            inner_steps: 4,
-            batch_tokens: 1 << 19,
-            total_batches: 12 * 4 * stakes.len() as u64,
-            lr: None,
-            data: None,
-            sources: Vec::new(),
-            max_rounds: None,
-            restore_points: 0,
-            span_rounds: 4,
-            snapshot_rounds: 4,
-            byzantine_fraction: None,
-            max_batches: 1,
-            replay_factor: 16,
-            round_ms: 10 * MINUTE,
-            max_update_bytes: 125_000_000,
-            growth: GrowthRules::default(),
-            invited_stake: None,
-            is_open: false,
-            max_members: 12.max(stakes.len() as u32),
-            audit_percent: 100,
-            arithmetic: ArithmeticId::default(),
-            allows_unaudited: false,
-            draw_window_s: 60,
-            audit_window_s: 3 * DAY / SECOND,
-            quorum: Quorum::TwoThirds,
-            economy: Economy::default(),
-        };
+    /// Honest founders with one vote and one batch each, who train 1B parameters for 12 rounds of
+    /// ten minutes on 100 Mbit/s, without faults.
+    pub fn new(founders: usize) -> Self {
         Self {
             seed: 0,
-            rules,
-            members: stakes.iter().map(|it| MemberSetup::founder(it * ATOMS_PER_NEURO)).collect(),
+            rules: default_rules(founders),
+            members: vec![MemberSetup::founder(1, 1); founders],
             parameters: 1_000_000_000,
             compute_time: 10 * MINUTE,
             overlap: 0.0,
@@ -156,6 +160,7 @@ impl Scenario {
             max_lag: SECOND,
             faults: 0,
             amendments: 0,
+            policy: Policy::default(),
             queue: None,
             strategy: Strategy::default(),
         }
@@ -163,33 +168,48 @@ impl Scenario {
 
     pub fn random(seed: u64) -> Self {
         let random = &mut Random::new(seed);
-        let mut scenario = Self { seed, ..Self::new(&[]) };
-        scenario.draw_members(random);
+        let mut scenario = Self { seed, ..Self::new(0) };
+        scenario.rules.federation = digest(&("federation", seed));
+        scenario.draw_honest_founders(random);
+        scenario.draw_coalition(random);
         scenario.draw_hardware(random);
         scenario.draw_rules(random);
-        scenario.draw_admission(random);
-        scenario.rules.federation = digest(&("federation", seed));
-        scenario.rules.max_members = (scenario.members.len() as u32 + 1).clamp(12, MAX_SEATS);
+        scenario.draw_invitees(random);
         scenario.latency = log_uniform(random, 4.0, 150.0) as Millis;
         scenario.max_lag = log_uniform(random, 100.0, 40_000.0) as Millis;
         scenario.faults = pick(random, &[0, 1, 3, 6, 10]);
-        scenario.strategy = Strategy::random(random);
+        scenario.amendments = pick(random, &[0, 0, 0, 1, 3, 6]);
+        let accomplice = scenario.members.iter().rposition(|member| !member.is_honest);
+        scenario.strategy = Strategy::random(random, accomplice.unwrap_or(0));
+        if random.chance(0.2) {
+            scenario.allow_growth();
+            scenario.policy.backs_growth = random.chance(0.7);
+            scenario.amendments += 1;
+        }
         scenario.focus(random);
         if seed.is_multiple_of(200) {
             scenario.race_the_clock();
         }
-        if seed % 4 == 3 {
-            scenario.amendments = pick(random, &[1, 3, 6]);
-            scenario.rules.restore_points = pick(random, &[0, 1, 3]);
-        }
         scenario
+    }
+
+    /// Lets the model grow twice, and makes the trainers fast enough for that.
+    pub fn allow_growth(&mut self) {
+        let bytes = self.rules.max_update_bytes;
+        let size = |scale| ModelSize { flops_per_token: scale, max_update_bytes: scale * bytes };
+        let last_batches = self.rules.first_epoch.total_batches;
+        self.rules.growth =
+            GrowthRules { sizes: [1, 2, 4].map(size).into(), rounds: 2, last_batches };
+        for member in &mut self.members {
+            member.speed *= 4.0;
+        }
     }
 
     /// Hostile proposers in a row include only ticks, which are shorter than their turns.
     fn race_the_clock(&mut self) {
         self.rules.draw_window_s = 1;
         self.rules.span_rounds = 1;
-        self.rules.audit_percent = 100;
+        self.rules.first_epoch.audit_percent = 100;
         self.latency = 150;
         self.max_lag = 1;
         self.faults = 0;
@@ -200,16 +220,17 @@ impl Scenario {
     /// Sometimes combines the settings that an attack needs, which would rarely meet by chance.
     fn focus(&mut self, random: &mut Random) {
         let strategy = &mut self.strategy;
+        let epoch = &mut self.rules.first_epoch;
         match random.below(12) {
             // Few receipts name each outer state, and most nodes lag behind the snapshots.
             0 => {
-                self.rules.byzantine_fraction = Some(ByzantineFraction::ZERO);
+                epoch.byzantine_fraction = ByzantineFraction::ZERO;
                 self.rules.snapshot_rounds = 2;
                 strategy.lies = vec![Lie::OuterState];
                 strategy.habits.push(Move::Snapshot);
                 strategy.silences = vec![Move::Snapshot];
                 if random.chance(0.5) {
-                    strategy.habits.extend([Move::Draw, Move::LateChallenge]);
+                    strategy.habits.push(Move::LateChallenge);
                     strategy.silences.push(Move::Attest);
                 }
                 let slow = self.parameters as f64 * 8e-3 / (4 * self.compute_time) as f64;
@@ -217,25 +238,32 @@ impl Scenario {
                     member.disk_speed = slow;
                 }
             }
-            // The coalition cheats in an arithmetic that few honest members can replay.
+            // The coalition cheats in an arithmetic that few honest members replay.
             1 => {
                 strategy.lies = vec![Lie::Training];
                 strategy.silences = vec![Move::Challenge];
-                self.rules.audit_percent = 100;
                 for member in self.members.iter_mut().filter(|it| !it.is_honest) {
-                    member.arithmetic = RARE_ARITHMETIC;
-                    member.replays = ArithmeticSet(3);
+                    member.grant.arithmetic = RARE_ARITHMETIC;
+                    member.grant.replays = BOTH_ARITHMETICS;
                 }
+            }
+            // The coalition challenges every span that it draws, and lies about the proofs.
+            2 | 3 => {
+                epoch.audit_percent = 100;
+                strategy.habits.push(Move::Challenge);
+                strategy.silences = vec![Move::Attest];
+                strategy.tactics.push(Tactic::FalseVerdicts);
             }
             _ => {}
         }
     }
 
     pub fn rules(&self) -> Rules {
-        let members = self.members.iter().enumerate();
-        let founders = members.filter(|(_, member)| member.admission == Admission::Founder);
-        let members = founders.map(|(index, it)| Member { id: first_id(index), stake: it.stake });
-        Rules { members: members.collect(), ..self.rules.clone() }
+        let founders = self.members.iter().take_while(|member| member.is_founder).enumerate();
+        let mut rules = self.rules.clone();
+        rules.first_epoch.members =
+            Members::founders(founders.map(|(index, it)| (first_id(index), it.grant)));
+        rules
     }
 
     /// A time in which a timely federation reacts to a block with a statement in another block,
@@ -255,9 +283,14 @@ impl Scenario {
         8 * self.parameters * self.scale(size)
     }
 
+    /// The batches per step that a member can train in the planned time, and at least one.
+    pub fn capacity(&self, member: usize, size: u8) -> u16 {
+        (self.members[member].speed as u64 / self.scale(size)).max(1) as u16
+    }
+
     /// How long a member takes for `batches` in all, on a model of this size.
     pub fn work_time(&self, member: usize, batches: u64, size: u8) -> Millis {
-        let steps = self.rules.inner_steps as f64;
+        let steps = self.rules.first_epoch.inner_steps as f64;
         let work = (batches * self.scale(size)) as f64 / steps;
         (work * self.compute_time as f64 / self.members[member].speed) as Millis + 1
     }
@@ -267,31 +300,57 @@ impl Scenario {
         (self.snapshot_bytes(size) as f64 / self.members[member].disk_speed / 1000.0) as Millis + 1
     }
 
-    fn draw_members(&mut self, random: &mut Random) {
-        // With small stakes, pay is capped and vesting matters.
-        let unit = pick(random, &[ATOMS_PER_NEURO, ATOMS_PER_NEURO / 1000]);
-        let spread = pick(random, &[1.0, 1.0, 3.0, 10.0]);
-        // A block's cost is quadratic in the members, so few seeds have many.
-        let founders = match self.seed % 200 {
+    /// Whether the coalition has eight or ten seats. A block's cost is quadratic in the members, so
+    /// few seeds have many.
+    fn is_large(&self) -> bool {
+        matches!(self.seed % 200, 0 | 100 | 151)
+    }
+
+    fn draw_honest_founders(&mut self, random: &mut Random) {
+        let count = match self.seed % 200 {
             100 => pick(random, &[9, 14, 22]),
             _ => pick(random, &[2, 3, 3, 3, 3, 4, 4, 5]),
         };
-        for _ in 0..founders {
-            let stake = unit as f64 * log_uniform(random, 1.0, spread);
-            self.members.push(MemberSetup::founder(stake as u64));
+        let unit = if self.is_large() { 12.0 } else { pick(random, &[2.0, 3.0, 6.0]) };
+        let spread = pick(random, &[1.0, 1.0, 3.0, 10.0]);
+        for index in 0..count {
+            let votes = (12.0 * log_uniform(random, 1.0, spread)) as u32;
+            let batches = (unit * log_uniform(random, 1.0, spread)) as u16;
+            let mut member = MemberSetup::founder(votes, batches);
+            match random.below(10) {
+                0 if index > 1 => member.grant.votes = 0,
+                1 if index > 1 => member.grant.batches = 0,
+                _ => {}
+            }
+            self.members.push(member);
         }
-        let honest: u64 = self.members.iter().map(|member| member.stake).sum();
-        // Just under a third of all stake, a quarter, a sixth, or very little.
-        let coalition = (honest - 1) / pick(random, &[2, 2, 2, 3, 5, 5, 50]);
-        let identities = match self.seed % 200 {
-            0 | 100 | 151 => pick(random, &[8, 10, 10]),
-            _ => pick(random, &[0, 1, 1, 1, 1, 2, 2, 2, 3]),
+    }
+
+    /// It has just under a third of the votes, a quarter, a sixth, or little. So with the weight.
+    fn draw_coalition(&mut self, random: &mut Random) {
+        let honest = self.rules().first_epoch.members;
+        let seats = match self.is_large() {
+            true => pick(random, &[8, 10, 10]),
+            false => pick(random, &[0, 1, 1, 1, 1, 2, 2, 2, 3]),
         };
-        let mut rest = coalition;
-        for left in (0..identities).rev() {
-            let stake = if left == 0 { rest } else { rest / (1 + left + random.below(3)) };
-            rest -= stake;
-            self.members.push(MemberSetup { is_honest: false, ..MemberSetup::founder(stake) });
+        let mut split = |honest: u64| {
+            let most = (honest - 1) / 2;
+            let mut rest = ((honest - 1) / pick(random, &[2, 2, 2, 3, 5, 20])).max(seats).min(most);
+            let mut parts = Vec::new();
+            for left in (0..seats).rev() {
+                let part = if left == 0 { rest } else { rest.div_ceil(1 + left + random.below(2)) };
+                rest -= part;
+                parts.push(part);
+            }
+            parts
+        };
+        let votes = split(honest.total_votes());
+        for (votes, batches) in votes.into_iter().zip(split(honest.total_weight())) {
+            let has_votes = self.is_large() || batches == 0 || random.chance(0.85);
+            let member = MemberSetup::founder(votes as u32 * u32::from(has_votes), batches as u16);
+            if !member.grant.is_empty() {
+                self.members.push(MemberSetup { is_honest: false, ..member });
+            }
         }
         // The seats decide who proposes after whom. The first stays honest.
         if self.seed % 2 == 1 {
@@ -313,17 +372,19 @@ impl Scenario {
             member.mbit =
                 (mbit * log_uniform(random, 1.0 / link_spread, link_spread)).clamp(10.0, 1e4);
             member.speed = pick(random, &[1.0 / speed_spread, 1.0, 1.0, speed_spread]);
+            member.speed *= f64::from(member.grant.batches.max(1));
             member.disk_speed = log_uniform(random, 50.0, 5000.0);
             let wait = log_uniform(random, 1e3, (5 * DAY) as f64) as Millis;
             member.first_wait =
                 pick(random, &[Some(0), Some(0), Some(0), Some(0), Some(wait), None]);
             if everyone_replays_all || random.chance(0.4) {
-                member.replays = [ArithmeticId::default(), RARE_ARITHMETIC].into_iter().collect();
+                member.grant.replays = BOTH_ARITHMETICS;
                 // An honest operator checks that enough others can replay its arithmetic.
                 if (everyone_replays_all || !member.is_honest) && random.chance(0.3) {
-                    member.arithmetic = RARE_ARITHMETIC;
+                    member.grant.arithmetic = RARE_ARITHMETIC;
                 }
             }
+            member.grant.is_private = random.chance(0.05);
         }
         // From a third of the time that a round's transfers take, to thirty times as much.
         let bits = 8.0 * (self.rules.max_update_bytes * self.members.len() as u64) as f64;
@@ -335,79 +396,57 @@ impl Scenario {
     }
 
     fn draw_rules(&mut self, random: &mut Random) {
-        let rules = &mut self.rules;
-
-        rules.inner_steps = 1 + random.below(5);
-        rules.span_rounds = 1 + random.below(5);
-        rules.snapshot_rounds = 1 + random.below(5);
-        let fractions = [ByzantineFraction::ZERO, ByzantineFraction(500), ByzantineFraction::THIRD];
-        rules.byzantine_fraction = fractions.get(random.below(4) as usize).copied();
-        rules.max_batches = pick(random, &[1, 4, 4096]);
-        rules.replay_factor = pick(random, &[2, 16, 4096]);
-        rules.audit_percent = pick(random, &[2, 10, 50, 100, 100]);
-        rules.allows_unaudited = random.chance(0.2);
-        rules.draw_window_s = pick(random, &[60, 60, 600, 6000]);
-        rules.audit_window_s = pick(random, &[6000, 3 * DAY / SECOND]);
         let rounds = match self.members.len() {
             9.. => 3,
             _ if random.chance(0.005) => 50,
             _ => 4 + random.below(7),
         };
-        let steps = rounds * rules.inner_steps;
-        rules.total_batches = steps * self.members.len() as u64;
-        // Few runs grow by chance: nearly all members must first show that they are fast enough.
-        let is_ready_to_grow = self.seed % 25 == 17;
-        if is_ready_to_grow {
-            rules.span_rounds = 1;
-            rules.byzantine_fraction = Some(ByzantineFraction::ZERO);
-            rules.total_batches *= 3;
-            for member in &mut self.members {
-                member.speed = member.speed.max(1.0);
-                member.first_wait = Some(0);
-            }
-        }
-        if random.chance(0.2) || is_ready_to_grow {
-            let bytes = rules.max_update_bytes;
-            let size =
-                |scale| ModelSize { flops_per_token: scale, max_update_bytes: scale * bytes };
-            let last_batches = rules.total_batches;
-            rules.growth =
-                GrowthRules { sizes: [1, 2, 4].map(size).into(), rounds: 1, last_batches };
-            rules.max_batches = 4096;
-            for member in &mut self.members {
-                member.speed *= 4.0;
-            }
+        let trained = |index: usize| self.members[index].grant.batches.min(self.capacity(index, 0));
+        let batches: Vec<_> = (0..self.members.len()).map(|it| u64::from(trained(it))).collect();
+        let honest = (0..batches.len()).filter(|index| self.members[*index].is_honest);
+
+        let rules = &mut self.rules;
+        let epoch = &mut rules.first_epoch;
+        epoch.inner_steps = 1 + random.below(5);
+        let per_step: u64 = honest.clone().map(|index| batches[index]).sum();
+        epoch.total_batches = rounds * epoch.inner_steps * per_step;
+        epoch.byzantine_fraction = ByzantineFraction(pick(random, &[0, 500, 1000, 1000]));
+        epoch.audit_percent = pick(random, &[0, 2, 2, 10, 10, 50, 50, 100, 100, 100]);
+        rules.has_explicit_fraction = epoch.byzantine_fraction.0 > 0 || random.chance(0.5);
+        rules.span_rounds = pick(random, &[1, 1, 2, 2, 3, 5]);
+        rules.snapshot_rounds = 1 + random.below(5);
+        rules.restore_points = pick(random, &[0, 1, 3]);
+        rules.draw_window_s = pick(random, &[60, 60, 600, 6000]);
+        rules.audit_window_s = pick(random, &[6000, 3 * DAY / SECOND]);
+
+        // Most founders leave every member the time to replay its own spans.
+        let steps = rules.span_rounds * epoch.inner_steps;
+        let slowest = honest.map(|index| self.work_time(index, batches[index] * steps, 0)).max();
+        if random.chance(0.9) {
+            let window = (4 * slowest.unwrap()).min(365 * DAY) / SECOND;
+            self.rules.audit_window_s = self.rules.audit_window_s.max(window);
         }
     }
 
-    fn draw_admission(&mut self, random: &mut Random) {
+    fn draw_invitees(&mut self, random: &mut Random) {
         let founders = self.members.len();
-        let like_a_founder = |members: &[MemberSetup], random: &mut Random| MemberSetup {
-            first_wait: Some(0),
-            ..members[random.below(founders as u64) as usize].clone()
-        };
-        let has_room = founders + 3 <= MAX_SEATS as usize;
-        if has_room && random.chance(0.25) {
-            self.rules.invited_stake = Some(self.members[0].stake);
-            for _ in 0..1 + random.below(2) {
-                let setup = MemberSetup { is_honest: true, ..self.members[0].clone() };
-                self.members.push(MemberSetup { admission: Admission::Invited, ..setup });
-            }
+        if founders + 2 > MAX_SEATS as usize || random.chance(0.75) {
+            return;
         }
-        if has_room && random.chance(0.25) {
-            self.rules.is_open = true;
-            let setup = like_a_founder(&self.members, random);
-            self.members.push(MemberSetup { admission: Admission::Newcomer, ..setup });
-        }
-        if random.chance(0.2) {
-            // An honest private member names only trustworthy auditors.
-            let private = random.below(founders as u64) as usize;
-            let is_trusted =
-                |index: &usize| self.members[*index].is_honest || !self.members[private].is_honest;
-            let candidates = (0..founders).filter(|index| *index != private).filter(is_trusted);
-            let auditors: BTreeSet<_> =
-                candidates.filter(|_| random.chance(0.6)).map(first_id).collect();
-            self.rules.private_members.insert(first_id(private), auditors);
+        self.policy.backs_invitations = random.chance(0.5);
+        for _ in 0..pick(random, &[1, 1, 2]) {
+            let like = self.members[random.below(founders as u64) as usize].clone();
+            let own = Grant { arithmetic: self.rules.arithmetic, ..like.grant };
+            // With the default grant, it could not audit a founder in the rare arithmetic.
+            let is_mixed = self.members.iter().any(|it| it.grant.arithmetic == RARE_ARITHMETIC);
+            let is_default = !is_mixed && random.chance(0.7);
+            let grant = if is_default { Grant::trainer(self.rules.arithmetic) } else { own };
+            self.members.push(MemberSetup {
+                is_founder: false,
+                grant,
+                first_wait: Some(0),
+                ..like
+            });
         }
     }
 }

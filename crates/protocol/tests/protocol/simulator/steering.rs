@@ -1,97 +1,187 @@
-//! Honest operators who amend their federation at arbitrary moments.
+//! Honest operators who amend their federation at arbitrary moments. They approve amendments, and
+//! their nodes' local policy backs these.
 
+use std::collections::BTreeSet;
+
+use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
-    Amendment, BlobRef, ByzantineFraction, DataSource, LearningRate, Payload, Rules,
+    Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, Epoch, Grant, LearningRate,
+    LedgerEvent, Member, MemberChange, Seat,
 };
 
-use super::scenario::{Scenario, pick};
+use super::scenario::{BOTH_ARITHMETICS, Scenario, pick};
 use super::work::digest;
 use super::world::World;
 
 /// The most by which an amendment multiplies H.
 const MAX_STRETCH: u64 = 3;
-/// The lowest audit rate that an amendment sets, apart from keeping the original one.
-pub const LEAST_AUDIT_PERCENT: u8 = 2;
+/// The most datasets that an amendment mixes.
+const MAX_DATASETS: u64 = 2;
+
+/// What the honest operators have decided.
+#[derive(Default)]
+pub struct Operators {
+    /// The IDs of the amendments that they have approved, and that were not accepted since.
+    pub authorized: BTreeSet<Hash>,
+    /// Those of them that are still valid.
+    approved: Vec<Amendment>,
+    /// The invitees before this index in the scenario are invited, or have joined.
+    invited: usize,
+    /// How many random amendments they have drawn.
+    drawn: u32,
+}
 
 impl Scenario {
-    /// Rules whose bounds on storage and time also hold after any of the amendments below.
-    pub fn widest_rules(&self) -> Rules {
-        let mut rules = self.rules.clone();
+    /// An epoch whose bounds on storage and time also hold after any of the amendments below.
+    pub fn widest_epoch(&self) -> Epoch {
+        let mut epoch = self.rules.first_epoch.clone();
         if self.amendments > 0 {
-            rules.inner_steps *= MAX_STRETCH;
-            let source = |index| DataSource {
-                bundle: bundle(index),
-                weight: 1,
-                contributor: super::scenario::first_id(0),
-            };
-            rules.sources = (0..4).map(source).collect();
+            epoch.inner_steps *= MAX_STRETCH;
+            epoch.sources = (0..MAX_DATASETS).map(|index| source(index, Seat(0))).collect();
         }
-        rules
+        epoch
     }
 }
 
 impl World {
-    /// All honest validators vote for a random amendment.
-    pub fn amend(&mut self) {
-        let amendment = self.draw_amendment();
-        self.propose(&amendment);
+    /// All honest operators approve an amendment.
+    pub fn approve(&mut self, amendment: Amendment) {
+        if !self.operators.approved.contains(&amendment) {
+            self.operators.approved.push(amendment);
+        }
+        self.update_policies();
     }
 
-    /// They also reinstate an honest member that has defaulted, as often as it takes.
-    pub fn reinstate(&mut self) {
-        let mut members = self.ledger.members().iter();
-        let locked = members.find(|(id, member)| member.locked > 0 && self.is_honest(id));
-        if let Some((_, member)) = locked {
-            self.propose(&Amendment { reinstate: Some(member.first_key), ..Amendment::default() });
-            self.count("reinstatements");
+    /// Whether an amendment is valid, and leaves the honest members in control.
+    pub fn is_acceptable(&self, amendment: &Amendment) -> bool {
+        self.ledger.epoch_after(amendment).is_ok_and(|epoch| self.is_sound(&epoch))
+    }
+
+    /// What the operators do after a block.
+    pub fn steer(&mut self, events: &[LedgerEvent]) {
+        let mut chance = 0.06;
+        for event in events {
+            match event {
+                LedgerEvent::Amended { id, .. } => {
+                    self.operators.authorized.remove(id);
+                    self.operators.approved.retain(|amendment| amendment.id() != *id);
+                }
+                // These invite a rollback or an extension.
+                LedgerEvent::ModelGrown { .. } | LedgerEvent::Finished => chance = 0.5,
+                _ => {}
+            }
+        }
+        self.operators.approved.retain(|amendment| self.ledger.epoch_after(amendment).is_ok());
+        if self.operators.invited < self.nodes.len() && self.random.chance(0.1) {
+            let founders = self.scenario.members.iter().filter(|it| it.is_founder).count();
+            self.operators.invited = self.operators.invited.max(founders) + 1;
+        }
+        if self.operators.drawn < self.scenario.amendments && self.random.chance(chance) {
+            let amendment = self.draw_amendment();
+            if self.is_acceptable(&amendment) {
+                self.operators.drawn += 1;
+                self.approve(amendment);
+            }
+        }
+        self.update_policies();
+    }
+
+    /// Hands the approved amendments to the honest nodes. One validator's approval of a default
+    /// invitation is enough if the others' policy allows these.
+    fn update_policies(&mut self) {
+        let invitation = self.invitation();
+        let default = Grant::trainer(self.ledger.rules().arithmetic);
+        let is_automatic = self.scenario.policy.backs_invitations
+            && invitation.iter().flat_map(|it| it.join.values()).all(|grant| *grant == default);
+        let host = self.honest_validators().next().map(|node| node.index);
+        let all = self.operators.approved.iter().chain(&invitation);
+        self.operators.authorized.extend(all.map(Amendment::id));
+        for node in self.nodes.iter_mut().filter(|node| node.is_honest) {
+            let mut approved = self.operators.approved.clone();
+            approved
+                .extend(invitation.clone().filter(|_| !is_automatic || host == Some(node.index)));
+            if node.inventory.policy.approved != approved {
+                node.change_inventory().policy.approved = approved;
+            }
         }
     }
 
-    /// All honest validators vote for an amendment.
-    pub fn propose(&mut self, amendment: &Amendment) {
-        let height = self.ledger.height() + 1;
-        for id in self.honest_validators().map(|node| node.id).collect::<Vec<_>>() {
-            self.submit(id, Payload::Propose { amendment: Box::new(amendment.clone()), height });
-        }
+    /// The invitation of the first invitee that has not joined.
+    fn invitation(&self) -> Option<Amendment> {
+        let has_joined = |index: usize| {
+            self.events.iter().any(|(_, event)| {
+                matches!(event, LedgerEvent::MemberJoined { member, .. }
+                    if self.node_of[member] == index)
+            })
+        };
+        let mut invited = self.scenario.members.iter().take(self.operators.invited).enumerate();
+        let (index, setup) = invited.find(|(index, it)| !it.is_founder && !has_joined(*index))?;
+        let invitation = self.ledger.invitation(self.nodes[index].id, setup.grant);
+        self.is_acceptable(&invitation).then_some(invitation)
     }
 
     fn draw_amendment(&mut self) -> Amendment {
-        // An operator proposes only a snapshot that its node can serve.
-        let points = self.ledger.restore_points().iter().filter(|(round, point)| {
-            let mut nodes = self.honest_validators();
-            nodes.any(|node| node.inventory.snapshots.get(round) == Some(&point.snapshot))
-        });
-        let points: Vec<_> = points.map(|(round, _)| *round).collect();
-        let coalition = self.ledger.members().iter().find(|(id, _)| !self.is_honest(id));
-        let coalition = coalition.map(|(_, member)| member.first_key);
+        let ledger = self.ledger.clone();
+        let epoch = ledger.epoch();
+        let first = self.scenario.rules.first_epoch.clone();
+        let members: Vec<_> = ledger.members().iter().copied().collect();
+        let member = pick(&mut self.random, &members);
+        let mut amendment = Amendment { rollback: self.draw_rollback(), ..Amendment::default() };
         let random = &mut self.random;
-        let rules = &self.scenario.rules;
-        let mut amendment = Amendment::default();
-        if !points.is_empty() && random.chance(0.6) {
-            amendment.rollback = Some(pick(random, &points));
-        }
-        let training = &mut amendment.training;
-        match random.below(8) {
-            0 => training.lr = Some(LearningRate::new(1e-4)),
-            1 => training.total_batches = Some(1 + random.below(2 * rules.total_batches)),
-            2 | 3 => training.inner_steps = Some(1 + random.below(MAX_STRETCH * rules.inner_steps)),
-            4 => training.audit_percent = Some(pick(random, &[LEAST_AUDIT_PERCENT, 100])),
+        let kind = if ledger.is_finished() && random.chance(0.5) { 0 } else { random.below(16) };
+        match kind {
+            0 | 1 => amendment.total_batches = Some(1 + random.below(2 * first.total_batches)),
+            2 => amendment.lr = Some(LearningRate::new(1e-4)),
+            3 => amendment.inner_steps = Some(1 + random.below(MAX_STRETCH * first.inner_steps)),
+            4 => amendment.audit_percent = Some(pick(random, &[0, 2, 100])),
             5 => {
-                let contributor = super::scenario::first_id(0);
-                let weight = 1 + random.below(9) as u32;
-                let source = |index| DataSource { bundle: bundle(index), weight, contributor };
-                training.sources = Some((0..1 + random.below(2)).map(source).collect());
+                let datasets = 0..1 + random.below(MAX_DATASETS);
+                amendment.sources = Some(datasets.map(|it| source(it, member.seat)).collect());
             }
             6 => {
-                amendment.byzantine_fraction =
-                    Some(ByzantineFraction(pick(random, &[0, 500, 1000])))
+                let fraction = ByzantineFraction(pick(random, &[0, 500, 1000]));
+                amendment.byzantine_fraction = Some(fraction);
             }
-            _ => amendment.remove = coalition,
+            7 => {
+                let round_pay = Amount(first.economy.round_pay.0 * (1 + random.below(8)) / 4);
+                amendment.economy = Some(Economy { round_pay, ..epoch.economy });
+            }
+            8 => amendment.model_size = Some(epoch.model_size + 1),
+            9 => amendment.remove = [member.seat].into(),
+            _ => amendment.members = [(member.seat, self.draw_change(&member))].into(),
         }
         amendment
     }
+
+    /// Sometimes a restore point that an honest node can serve, if no other rollback is open.
+    fn draw_rollback(&mut self) -> Option<u64> {
+        let points = self.ledger.restore_points().iter().filter(|(round, point)| {
+            let mut nodes = self.honest_validators();
+            nodes.any(|node| node.inventory.snapshots.get(round) == Some(&point.snapshot.blob))
+        });
+        let points: Vec<_> = points.map(|(round, _)| *round).collect();
+        let is_open = self.operators.approved.iter().any(|it| it.rollback.is_some());
+        (!points.is_empty() && !is_open && self.random.chance(0.4))
+            .then(|| pick(&mut self.random, &points))
+    }
+
+    fn draw_change(&mut self, member: &Member) -> MemberChange {
+        let mut change = MemberChange::default();
+        match self.random.below(7) {
+            0 | 1 => change.key = Some(self.node(&member.key).next_id),
+            2 | 3 => change.votes = Some(pick(&mut self.random, &[0, 1, 12, 30])),
+            4 => change.batches = Some(pick(&mut self.random, &[0, 1, 3, 8])),
+            5 => change.is_private = Some(!member.grant.is_private),
+            _ => {
+                change.arithmetic = Some(self.ledger.rules().arithmetic);
+                change.replays = Some(BOTH_ARITHMETICS);
+            }
+        }
+        change
+    }
 }
 
-fn bundle(index: u64) -> BlobRef {
-    BlobRef { hash: digest(&("dataset", index)), size_bytes: 100 }
+fn source(index: u64, contributor: Seat) -> DataSource {
+    let bundle = BlobRef { hash: digest(&("dataset", index)), size_bytes: 100 };
+    DataSource { bundle, weight: 1 + index as u32, contributor }
 }

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use neuroshard_protocol::participant::{
     AuditOrder, StoredUpdate, TrainerOffer, TrainingOrder, UpdateKey, WorkAssignment,
 };
-use neuroshard_protocol::{Action, BlobRef, Receipt, SpanId, WorkResult};
+use neuroshard_protocol::{Action, BlobRef, Grant, Move, Receipt, SpanId, WorkResult};
 
 use super::adversary::Lie;
 use super::node::{Context, Node};
 use super::scenario::{Millis, exponential};
-use super::tactics::Tactic;
 use super::work::{InnerState, digest};
 use crate::bisection;
 
@@ -21,6 +20,8 @@ pub struct Trainer {
     job: Option<Job>,
     /// The spans that it has replayed without a testimony.
     given_up: BTreeSet<SpanId>,
+    /// The hardware fault that corrupts its next update.
+    pub fault: Option<Lie>,
     pub usage: Usage,
 }
 
@@ -93,7 +94,7 @@ impl Trainer {
                 node.trainer.starts_at = Some(now + exponential(context.random, queue.mean_wait));
             } else {
                 let is_training = job.loaded.is_some() && !matches!(job.task, Task::Audit(_));
-                let replays = context.scenario.members[node.index].replays;
+                let replays = context.scenario.members[node.index].grant.replays;
                 offer = Some(TrainerOffer { is_training, replays });
                 node.trainer.job = Some(job);
             }
@@ -167,17 +168,22 @@ impl Job {
                 let key = UpdateKey::new(node.id, &receipt);
                 let inventory = node.change_inventory();
                 if key.blob.hash != Lie::MISSING_BYTES {
-                    inventory.updates.insert(key, StoredUpdate::Valid([].into()));
+                    inventory.updates.insert(key, StoredUpdate::Valid);
                 }
                 inventory.receipt = Some(receipt.clone());
                 self.last = Some((receipt, state));
             }
             Task::Audit(AuditOrder { dispute: Some(transcript), .. }) => {
-                let next = bisection::play(&transcript, context.truth.is_false(&transcript));
+                let is_false = context.truth.is_false(&transcript);
+                let mut next = bisection::play(&transcript, is_false);
+                if node.is_honest && is_false && transcript.is_authors_turn() {
+                    next = Move { action: Action::Concede, ..next };
+                }
                 if let Action::Prove(proof) = next.action {
                     node.proofs.insert(proof);
                 }
                 node.change_inventory().moves.insert(transcript.id, next);
+                node.moved_at.insert(transcript.id, context.now);
             }
             Task::Audit(AuditOrder { span, .. }) => {
                 node.trainer.usage.auditing += context.now - self.since;
@@ -187,34 +193,36 @@ impl Job {
                     return;
                 }
                 let finding = replay.finding.clone();
-                let state = Some(replay.state);
-                let testimony = context.truth.testimony(node.id, span, finding, state);
+                let testimony = context.truth.testimony(node.id, span, finding, replay.state);
                 node.change_inventory().testimonies.insert(span, testimony);
                 node.testified_at.insert(span, context.now);
             }
         }
     }
 
-    /// Audits run between spans, and whenever the trainer has waited for long.
-    fn next_task(&mut self, node: &Node, context: &mut Context) -> Option<(Task, Millis)> {
+    /// Audits run between spans, and whenever the trainer has waited for long. A move in a dispute
+    /// waits only for the end of a round.
+    fn next_task(&mut self, node: &mut Node, context: &mut Context) -> Option<(Task, Millis)> {
+        self.drop_wrong_state(node, context);
         let order = node.orders.training.as_ref();
         let work = order.and_then(|order| Some((order, order.assignments.get(&order.open)?)));
-        let is_in_span = work.is_some_and(|(order, _)| {
-            self.has_published(order) || self.running_span(node, order.open, context).is_some()
-        });
-        if (!is_in_span || context.now >= self.since + patience(context))
-            && let Some(audit) = next_audit(node, context)
-        {
+        let running = work.and_then(|(order, _)| self.running_span(node, order.open, context));
+        let is_in_span =
+            running.is_some() || work.is_some_and(|(order, _)| self.has_published(order));
+        let is_free = !is_in_span || context.now >= self.since + patience(context);
+        if let Some(audit) = next_audit(node, is_free, context) {
             return Some(audit);
         }
         let (order, work) = work?;
-        if self.has_published(order) {
+        if self.has_published(order) || (running.is_none() && order.span_refusal.is_some()) {
             return None;
         }
         let is_here = |first: u64| (first..order.open).all(|n| node.orders.history.contains(&n));
         if self.loaded.is_some_and(is_here) {
             self.loaded = Some(order.open);
-            return Some(self.train(node, work, context));
+            let work = work.clone();
+            let grant = order.grant;
+            return Some(self.train(node, &work, grant, context));
         }
         if self.loaded.is_some_and(|loaded| loaded >= order.snapshot) {
             return None;
@@ -226,6 +234,20 @@ impl Job {
         })
     }
 
+    /// An honest trainer reloads its outer state when it sees that others support another one.
+    fn drop_wrong_state(&mut self, node: &Node, context: &Context) {
+        let Some((order, (receipt, _))) = node.orders.training.as_ref().zip(self.last.as_ref())
+        else {
+            return;
+        };
+        let is_wrong = receipt.outer_state != context.truth.states[receipt.round as usize];
+        let is_opposed = order.supported_states.iter().any(|it| *it != receipt.outer_state);
+        if node.is_honest && receipt.round == order.open && is_wrong && is_opposed {
+            self.loaded = None;
+            self.last = None;
+        }
+    }
+
     fn has_published(&self, order: &TrainingOrder) -> bool {
         order.published.is_some() || self.last.as_ref().is_some_and(|it| it.0.round == order.open)
     }
@@ -234,30 +256,33 @@ impl Job {
     fn running_span(&self, node: &Node, open: u64, context: &Context) -> Option<(u64, InnerState)> {
         let (receipt, state) = self.last.as_ref().filter(|it| it.0.round + 1 == open)?;
         let closed = &context.truth.closed[receipt.round as usize];
-        let is_void = !node.ledger.spans().contains_key(&span_of(node, receipt.span_start));
         let continues = closed.update_from(&node.id).is_some_and(|it| it.receipt == *receipt)
             && node.orders.training.as_ref()?.assignments[&open].plan.continues(&closed.plan)
-            && open - receipt.span_start < context.scenario.rules.span_rounds
-            && (node.is_honest || !is_void);
+            && open - receipt.span_start < context.scenario.rules.span_rounds;
         continues.then_some((receipt.span_start, *state))
     }
 
-    fn train(&self, node: &Node, work: &WorkAssignment, context: &mut Context) -> (Task, Millis) {
+    fn train(
+        &self,
+        node: &mut Node,
+        work: &WorkAssignment,
+        grant: Grant,
+        context: &mut Context,
+    ) -> (Task, Millis) {
         let scenario = context.scenario;
         let plan = &work.plan;
         let running = self.running_span(node, plan.round, context);
+        let running = running.filter(|_| node.is_honest || !scenario.strategy.spans.restarts(node));
         let start = (plan.round, InnerState::start(span_of(node, plan.round)));
         let (span_start, before) = running.unwrap_or(start);
-        let setup = &scenario.members[node.index];
-        let affordable = (setup.speed as u64 / scenario.scale(plan.size)).max(1) as u16;
         let claims_all = !node.is_honest && scenario.strategy.claims_batches;
-        let wanted = scenario.rules.max_batches.min(if claims_all { u16::MAX } else { affordable });
+        let wanted = if claims_all { u16::MAX } else { scenario.capacity(node.index, plan.size) };
         let update = BlobRef { hash: digest(&0), size_bytes: 0 };
         let mut receipt = Receipt {
             round: plan.round,
             span_start,
             outer_state: context.truth.states[plan.round as usize],
-            arithmetic: setup.arithmetic,
+            arithmetic: grant.arithmetic,
             batches: wanted.min(work.data.batches),
             requested_batches: wanted,
             largest_size: 2,
@@ -269,7 +294,8 @@ impl Job {
             },
         };
         let lie = scenario.strategy.lie(context.random).filter(|_| !node.is_honest);
-        let state = Lie::train(lie, node, work, &mut receipt, before, context.truth);
+        let flaw = lie.or(node.trainer.fault.take());
+        let state = Lie::train(flaw, node, work, &mut receipt, before, context.truth);
         let batches = u64::from(receipt.batches) * plan.steps;
         let time = scenario.work_time(node.index, batches, plan.size);
         let overlapped = running.map_or(0, |_| (time as f64 * scenario.overlap) as Millis);
@@ -290,17 +316,18 @@ fn patience(context: &Context) -> Millis {
     4 * context.scenario.compute_time
 }
 
-fn next_audit(node: &Node, context: &Context) -> Option<(Task, Millis)> {
+/// The most urgent move, or else a replay if the trainer `is_free`.
+fn next_audit(node: &Node, is_free: bool, context: &Context) -> Option<(Task, Millis)> {
     let is_open = |order: &&AuditOrder| match &order.dispute {
         Some(transcript) => {
-            let is_author = transcript.is_authors_turn();
-            let stall = if is_author { Tactic::StallAsAuthor } else { Tactic::StallAsChallenger };
+            let mut tactics = context.scenario.strategy.tactics.iter();
             let last = node.inventory.moves.get(&transcript.id);
-            last.is_none_or(|last| last.after != transcript.hash())
-                && (node.is_honest || !context.scenario.strategy.tactics.contains(&stall))
+            (node.is_honest || !tactics.any(|tactic| tactic.withholds(transcript)))
+                && last.is_none_or(|last| last.after != transcript.hash())
         }
         None => {
-            !node.trainer.given_up.contains(&order.span)
+            is_free
+                && !node.trainer.given_up.contains(&order.span)
                 && !node.inventory.testimonies.contains_key(&order.span)
         }
     };

@@ -1,6 +1,6 @@
 //! Training as a hash function of public data, and the ground truth about what was computed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::BorshSerialize;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey};
@@ -59,8 +59,11 @@ impl Replay {
 pub struct Truth {
     rules: Rules,
     pub closed: Vec<ClosedRound>,
-    /// The outer state before each round.
+    /// The rounds that rollbacks have cancelled.
+    pub cancelled: BTreeSet<u64>,
+    /// The outer state before each round, and the size of its model.
     pub states: Vec<Hash>,
+    sizes: Vec<u8>,
     pub replays: BTreeMap<SpanId, Replay>,
     /// The round and author in the header of every well-formed update.
     headers: BTreeMap<BlobRef, (u64, PeerId)>,
@@ -74,7 +77,9 @@ impl Truth {
         Self {
             rules: rules.clone(),
             closed: Vec::new(),
+            cancelled: BTreeSet::new(),
             states: vec![rules.outer_state],
+            sizes: vec![0],
             replays: BTreeMap::new(),
             headers: BTreeMap::new(),
             secrets: BTreeMap::new(),
@@ -88,12 +93,12 @@ impl Truth {
         author: PeerId,
         work: &WorkAssignment,
         state: InnerState,
+        is_private: bool,
     ) -> WorkResult {
-        let size = self.rules.growth.sizes.get(usize::from(work.plan.size));
-        let size_bytes = size.map_or(self.rules.max_update_bytes, |size| size.max_update_bytes);
+        let size_bytes = self.rules.max_update_bytes(work.plan.size);
         let update = BlobRef { hash: digest(&("update", state.0)), size_bytes };
         self.headers.insert(update, (work.plan.round, author));
-        if self.rules.private_members.contains_key(&author) {
+        if is_private {
             let epsilon_millionths = Some(work.plan.round);
             return WorkResult { update, losses: vec![], execution_key: None, epsilon_millionths };
         }
@@ -119,11 +124,9 @@ impl Truth {
         auditor: PeerId,
         span: SpanId,
         finding: AuditFinding,
-        state: Option<InnerState>,
+        state: InnerState,
     ) -> Testimony {
-        let is_public = !self.rules.private_members.contains_key(&span.author);
-        let key = state.filter(|_| is_public).map(InnerState::execution_key);
-        Testimony::new(self.rules.federation, auditor, span, finding, key.as_ref())
+        Testimony::new(self.rules.federation, auditor, span, finding, &state.execution_key())
     }
 
     /// Whether the claim of a dispute is false.
@@ -135,8 +138,7 @@ impl Truth {
 
     /// The model's size before a round.
     pub fn size(&self, round: u64) -> u8 {
-        let last = round.checked_sub(1).map(|last| &self.closed[last as usize]);
-        last.map_or(0, |last| last.plan.size + u8::from(last.grows))
+        self.sizes[round as usize]
     }
 
     pub fn snapshot(&self, scenario: &Scenario, round: u64) -> BlobRef {
@@ -151,15 +153,20 @@ impl Truth {
             self.replay(closed, update, before);
         }
         let counted: Vec<_> =
-            closed.counted().map(|it| (it.weight, it.receipt.result.update)).collect();
-        self.states.push(digest(&(before, counted, closed.byzantine_weight, closed.grows)));
+            closed.updates.iter().map(|it| (it.weight, it.receipt.result.update)).collect();
+        self.states.push(match counted.is_empty() && !closed.grows {
+            true => before,
+            false => digest(&(before, counted, closed.byzantine_weight, closed.grows)),
+        });
+        self.sizes.push(self.size(closed.plan.round) + u8::from(closed.grows));
         self.closed.push(closed.clone());
     }
 
     /// Records a cancelled round as one without updates, which leads to an earlier state.
     pub fn roll_back(&mut self, plan: &RoundPlan, to: u64) {
-        assert_eq!(plan.size, self.size(to), "I4: a rollback has changed the model's size");
+        self.cancelled.insert(plan.round);
         self.states.push(self.states[to as usize]);
+        self.sizes.push(self.size(to));
         let plan = plan.clone();
         let updates = Vec::new();
         self.closed.push(ClosedRound { plan, grows: false, byzantine_weight: 0, updates });
@@ -181,7 +188,8 @@ impl Truth {
             let work = WorkAssignment { plan: plan.clone(), data: update.data };
             replay.state = replay.state.train(&work, receipt);
             replay.batches += u64::from(receipt.batches) * plan.steps;
-            let result = self.result(update.member, &work, replay.state);
+            let is_private = receipt.result.execution_key.is_none();
+            let result = self.result(update.member, &work, replay.state, is_private);
             if result != receipt.result {
                 replay.finding = AuditFinding::Differs { round: plan.round, result };
             }

@@ -1,22 +1,21 @@
-//! The event loop, the honest operators, and the faults of honest members.
+//! The event loop, which connects the nodes, the chain, the coalition and the checks.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
-use neuroshard_protocol::participant::StoredUpdate;
-use neuroshard_protocol::{
-    Amount, Ledger, LedgerEvent, Payload, SpanPhase, SpanRecord, Transaction,
-};
+use neuroshard_protocol::{Epoch, Ledger, LedgerEvent, Payload, Transaction};
 
 use super::adversary::flood;
 use super::chain::{Chain, Commit};
 use super::inclusion::{Inclusion, Wait};
 use super::invariants::Checker;
-use super::links::{Item, Links};
+use super::links::Links;
 use super::node::{Context, Node};
-use super::scenario::{Admission, DAY, MINUTE, Millis, Scenario, log_uniform, pick};
+use super::scenario::{Millis, Scenario, log_uniform, pick};
+use super::steering::Operators;
 use super::trainer::Usage;
 use super::work::Truth;
 use crate::network::Random;
@@ -39,7 +38,7 @@ pub struct World {
     pub links: Links,
     /// The node behind every key.
     pub node_of: BTreeMap<PeerId, usize>,
-    /// Since when more than two thirds of the stake have been online, if they are.
+    /// Since when more than two thirds of the votes have been online, if they are.
     pub live_since: Option<Millis>,
     /// When the last fault ends.
     pub calm_from: Millis,
@@ -48,6 +47,7 @@ pub struct World {
     pub events: Vec<(Millis, LedgerEvent)>,
     /// What the trainers had used when the last round closed.
     pub usage: Vec<Usage>,
+    pub operators: Operators,
     pub random: Random,
     keys: BTreeMap<PeerId, Arc<SigningKey>>,
     /// The height for which the coalition has last signed transactions.
@@ -55,7 +55,6 @@ pub struct World {
     coalition_turn: Option<Millis>,
     coalition_blocks: u32,
     faults: u32,
-    amendments: u32,
 }
 
 impl World {
@@ -67,15 +66,13 @@ impl World {
     /// As [`World::run`], but calls `is_done` after every block, which may also steer the run.
     pub fn run_until(scenario: Scenario, mut is_done: impl FnMut(&mut Self) -> bool) -> Self {
         let mut world = Self::new(scenario);
-        let mut checker = Checker::new(&world);
+        let mut checker = Checker::default();
         loop {
             world.run_nodes();
             checker.check_nodes(&world);
             if world.is_over() {
                 checker.check_end(&world);
-                world
-                    .coverage
-                    .insert("snapshot downloads".to_owned(), world.links.transferred_snapshots);
+                world.count_records(&checker);
                 return world;
             }
             let next = world.next_event();
@@ -84,17 +81,16 @@ impl World {
             world.links.advance(world.now, &mut world.nodes, &world.truth);
             let Some(Commit { ledger, events }) = commit else { continue };
             let before = std::mem::replace(&mut world.ledger, ledger);
-            world.record_block(&before, &events);
-            if world.has_lost_honest_supermajority() {
-                // The coalition got there by paid work, or the check fails. No invariant applies
-                // from here on.
-                checker.check_votes(&world, &before, &events);
-                world.count("coalition earned a third");
+            world.record_block(&events);
+            if !world.is_sound(world.ledger.epoch()) {
+                // Honest members have left or were removed. No invariant applies from here on.
+                checker.check_safety(&world, &before, &events);
+                world.count("runs in which the coalition reached a third");
                 return world;
             }
             checker.check_block(&world, &before, &events);
             world.check_inclusion(&before);
-            world.count_gains(&before);
+            world.count_block(&before, &events);
             world.after_block(&events);
             if is_done(&mut world) {
                 return world;
@@ -128,12 +124,13 @@ impl World {
             coalition_turn: None,
             coalition_blocks: 0,
             faults: 0,
-            amendments: 0,
+            operators: Operators::default(),
             scenario,
         };
         for index in 0..world.nodes.len() {
             world.register_keys(index);
         }
+        assert!(world.is_sound(world.ledger.epoch()), "the coalition is too large");
         world.start_needed_trainers();
         world
     }
@@ -141,11 +138,10 @@ impl World {
     fn register_keys(&mut self, index: usize) {
         let node = &self.nodes[index];
         let mut coalition = self.chain.coalition.borrow_mut();
-        let spares = coalition.spare_keys[index].clone();
-        for key in [node.key().clone(), node.next_key()].into_iter().chain(spares) {
+        for key in [node.key().clone(), node.next_key()] {
             self.node_of.insert(key.public_key(), index);
             if !node.is_honest {
-                coalition.keys.insert(key.public_key(), (index, key.clone()));
+                coalition.keys.insert(key.public_key());
             }
             self.keys.insert(key.public_key(), key);
         }
@@ -162,48 +158,57 @@ impl World {
         }
     }
 
-    /// The coverage of a finished run, with the longest wait of an honest statement (I7).
-    pub fn summary(mut self) -> Coverage {
+    /// Adds the extremes of a finished run to its coverage.
+    fn count_records(&mut self, checker: &Checker) {
         let Wait { blocks, ticks } = self.inclusion.longest;
         self.count(&format!("runs with a longest wait of {blocks:2} blocks"));
         self.count(&format!("runs with a longest wait of {ticks} ticks"));
-        self.coverage
+        let spans = checker.most_after_challenge().div_ceil(self.scenario.rules.span_rounds);
+        self.count(&format!("runs with up to {spans:2}·K false updates after a challenge"));
+        self.coverage.insert("snapshot downloads".to_owned(), self.links.transferred_snapshots);
+    }
+
+    pub fn node(&self, id: &PeerId) -> &Node {
+        &self.nodes[self.node_of[id]]
     }
 
     pub fn is_honest(&self, id: &PeerId) -> bool {
-        self.nodes[self.node_of[id]].is_honest
+        self.node(id).is_honest
     }
 
-    pub fn coalition_stake(&self, ledger: &Ledger) -> u64 {
-        ledger.stake_where(|id, _| !self.is_honest(id))
+    pub fn coalition_weight(&self, epoch: &Epoch) -> u64 {
+        epoch.members.weight_where(|member| !self.is_honest(&member.key))
     }
 
-    pub fn has_lost_honest_supermajority(&self) -> bool {
-        3 * self.coalition_stake(&self.ledger) >= self.ledger.all_stake()
+    /// Whether the coalition has less than a third of the votes and of the weight. It may have more
+    /// than f of the weight, which only the checks of I3 exclude.
+    pub fn is_sound(&self, epoch: &Epoch) -> bool {
+        epoch.members.has_two_thirds(|member| self.is_honest(&member.key))
+            && 3 * self.coalition_weight(epoch) < epoch.members.total_weight()
+    }
+
+    /// The honest nodes that have a seat.
+    pub fn honest_members(&self) -> impl Iterator<Item = &Node> {
+        self.ledger.members().iter().map(|it| self.node(&it.key)).filter(|node| node.is_honest)
     }
 
     /// The honest nodes whose members vote.
     pub fn honest_validators(&self) -> impl Iterator<Item = &Node> {
-        let votes =
-            |node: &Node| self.ledger.members().get(&node.id).is_some_and(|it| it.is_validator());
-        self.nodes.iter().filter(move |node| node.is_honest && votes(node))
+        let validators = self.ledger.members().iter().filter(|member| member.is_validator());
+        validators.map(|member| self.node(&member.key)).filter(|node| node.is_honest)
     }
 
     /// Whether the run has finished, and nothing remains that honest members wait for.
     fn is_over(&self) -> bool {
         let ledger = &self.ledger;
-        let concerns_honest = |(_, span): (_, &SpanRecord)| {
-            let mut members = ledger.members().iter();
-            span.phase != SpanPhase::Drawn
-                || members.any(|(id, member)| self.is_honest(id) && span.involves(member.seat))
-        };
         let is_at_rest = |node: &Node| {
             node.ledger.height() == ledger.height()
                 && node.inbox.is_empty()
                 && node.inventory.states.contains_key(&ledger.open_round())
+                && node.inventory.policy.wanted(ledger).is_empty()
         };
         ledger.is_finished()
-            && !ledger.spans().iter().any(concerns_honest)
+            && ledger.spans().iter().next().is_none()
             && self.honest_validators().all(is_at_rest)
     }
 
@@ -230,8 +235,8 @@ impl World {
         } else if has_honest_statements && self.coalition_height <= self.ledger.height() {
             self.chain.riders = self.sign_for_coalition();
         }
-        let is_live = self.ledger.is_decided(|id, _| {
-            let node = &self.nodes[self.node_of[id]];
+        let is_live = self.ledger.members().has_two_thirds(|member| {
+            let node = self.node(&member.key);
             node.is_up && (node.is_honest || !self.scenario.strategy.abstains)
         });
         if !is_live && self.live_since.is_some() {
@@ -278,40 +283,25 @@ impl World {
     }
 
     /// Brings the ground truth and the nodes' keys up to date with the newest block.
-    fn record_block(&mut self, before: &Ledger, events: &[LedgerEvent]) {
+    fn record_block(&mut self, events: &[LedgerEvent]) {
         self.trace(events);
+        let ledger = self.ledger.clone();
         for event in events {
             match *event {
                 LedgerEvent::RoundClosed { round } => {
-                    self.truth.close(self.ledger.closed(round).unwrap());
+                    self.truth.close(ledger.rounds().closed(round).unwrap());
                 }
                 LedgerEvent::RolledBack { cancelled, to } => {
-                    self.truth.roll_back(&before.rounds()[&cancelled].plan, to);
+                    self.truth.roll_back(&ledger.rounds().get(cancelled).unwrap().plan, to);
+                }
+                LedgerEvent::KeyReplaced { old_key, member } => {
+                    let index = self.node_of[&old_key];
+                    assert_eq!(self.nodes[index].next_id, member, "I1: a key was stolen");
+                    self.nodes[index].replace_key(self.now);
+                    self.register_keys(index);
+                    self.chain.reinstall(index);
                 }
                 _ => {}
-            }
-        }
-        let ledger = self.ledger.clone();
-        for id in ledger.members().keys().filter(|id| !before.members().contains_key(id)) {
-            let index = self.node_of[id];
-            if self.nodes[index].id != *id {
-                self.nodes[index].replace_key(self.now, self.keys[id].clone());
-                self.register_keys(index);
-                self.chain.reinstall(index);
-            }
-        }
-    }
-
-    /// Restarts the hostile nodes with new keys in time to propose the next block.
-    fn restart_coalition(&mut self) {
-        for index in 0..self.nodes.len() {
-            if !self.nodes[index].is_honest && !self.chain.is_running(index) {
-                self.chain.start(self.now, index, self.nodes[index].key().clone());
-                let mut transactions = self.inclusion.waiting();
-                if !transactions.is_empty() {
-                    transactions.extend(self.sign_for_coalition());
-                }
-                self.chain.deliver(self.now, index, &transactions);
             }
         }
     }
@@ -370,63 +360,58 @@ impl World {
             let floods: Vec<_> = hostile.flat_map(|node| flood(node.key(), &self.ledger)).collect();
             self.chain.flood(now, &floods);
         }
-        for event in events {
-            self.events.push((now, *event));
-            self.count_event(event);
-            if *event == LedgerEvent::Finished {
-                self.usage = self.nodes.iter().map(|node| node.trainer.usage).collect();
-            }
+        self.events.extend(events.iter().map(|event| (now, *event)));
+        if events.contains(&LedgerEvent::Finished) {
+            self.usage = self.nodes.iter().map(|node| node.trainer.usage).collect();
         }
-        if !self.ledger.is_finished()
-            && !self.ledger.pending().is_empty()
-            && self.ledger.missing().is_empty()
-            && !self.ledger.has_quorum()
-        {
-            self.count("blocks below quorum with nobody to wait for");
-        }
-        if self.ledger.is_history_full() {
-            self.count("history full");
-        }
-        self.restart_coalition();
-        self.admit_honest();
-        self.reinstate();
+        self.steer(events);
         self.start_needed_trainers();
         if self.faults < self.scenario.faults && self.random.chance(0.08) {
             self.faults += 1;
             self.inject_fault();
         }
-        if self.amendments < self.scenario.amendments && self.random.chance(0.06) {
-            self.amendments += 1;
-            self.amend();
-        }
-        self.count("blocks");
     }
 
-    fn count_gains(&mut self, before: &Ledger) {
-        for (id, old) in before.members() {
-            if self.ledger.members().get(id).is_some_and(|new| new.stake > old.stake) {
-                self.count(if old.is_newcomer() { "newcomers promoted" } else { "stake vested" });
+    fn count_block(&mut self, before: &Ledger, events: &[LedgerEvent]) {
+        let ledger = self.ledger.clone();
+        let pending = ledger.pending();
+        self.count("blocks");
+        if !ledger.is_finished()
+            && pending.iter().next().is_some()
+            && ledger.missing().is_empty()
+            && !pending.has_quorum(ledger.epoch())
+        {
+            self.count("blocks below quorum with nobody to wait for");
+        }
+        if ledger.is_history_full() {
+            self.count("history full");
+        }
+        if ledger.epoch().model_size < before.epoch().model_size {
+            self.count("rollbacks across a growth");
+        }
+        if before.is_finished() && !ledger.is_finished() {
+            self.count("runs resumed after their end");
+        }
+        for event in events {
+            if let Some(what) = self.describe(before, event) {
+                self.count(&what);
             }
         }
     }
 
-    fn count_event(&mut self, event: &LedgerEvent) {
-        let what = match *event {
-            LedgerEvent::Convicted(it) => format!("convicted: {:?}", it.offence),
-            LedgerEvent::StandingChanged { standing, .. } => format!("standing: {standing:?}"),
-            LedgerEvent::RoundClosed { .. } => "rounds".to_owned(),
-            LedgerEvent::SpanAttested { .. } => "attestations".to_owned(),
-            LedgerEvent::SpanAcquitted { .. } => "acquittals".to_owned(),
-            LedgerEvent::Defaulted { party, .. } => format!("{party:?} defaults"),
-            LedgerEvent::DrawExpired { .. } => "expired draws".to_owned(),
-            LedgerEvent::OuterStateDiffers { .. } => "wrong outer states".to_owned(),
-            LedgerEvent::ModelGrown { .. } => "growths".to_owned(),
-            LedgerEvent::MemberLeft { .. } => "departures".to_owned(),
-            LedgerEvent::Amended { .. } => "amendments".to_owned(),
-            LedgerEvent::RolledBack { .. } => "rollbacks".to_owned(),
-            _ => return,
-        };
-        self.count(&what);
+    /// The name under which the coverage counts an event.
+    fn describe(&self, before: &Ledger, event: &LedgerEvent) -> Option<String> {
+        let whose = |id: &PeerId| if self.is_honest(id) { "honest" } else { "hostile" };
+        Some(match event {
+            LedgerEvent::Convicted(it) => format!("{} {:?}", whose(&it.member), it.offence),
+            LedgerEvent::ReceiptAdded { member, .. } => {
+                before.pending().get(before.members().by_key(member)?.seat)?;
+                format!("{} receipt replaced", whose(member))
+            }
+            LedgerEvent::Reinstated { member } => format!("{} Reinstated", whose(member)),
+            LedgerEvent::MemberLeft { member } => format!("{} MemberLeft", whose(member)),
+            _ => kind(event),
+        })
     }
 
     /// An honest operator signs a transaction, if the newest ledger accepts it.
@@ -434,124 +419,6 @@ impl World {
         if self.ledger.examine(&signer, &payload).is_ok() {
             self.chain.submit(self.now, self.sign(&signer, payload));
         }
-    }
-
-    /// The honest operators' part in admission: they invite, and they ask to join.
-    fn admit_honest(&mut self) {
-        let height = self.ledger.height() + 1;
-        let is_outside = |node: &&Node| {
-            let mut events = self.events.iter();
-            node.is_honest
-                && self.scenario.members[node.index].admission != Admission::Founder
-                && !self.ledger.members().contains_key(&node.id)
-                && !events.any(|(_, it)| *it == LedgerEvent::MemberLeft { member: node.id })
-        };
-        let Some(node) = self.nodes.iter().find(is_outside) else { return };
-        let member = node.id;
-        if self.scenario.members[node.index].admission == Admission::Newcomer {
-            self.submit(member, Payload::Join { height });
-        } else if self.random.chance(0.1) {
-            for id in self.honest_validators().map(|node| node.id).collect::<Vec<_>>() {
-                self.submit(id, Payload::Invite { member, height });
-            }
-        }
-    }
-
-    /// Absent trainers start only when those that are present have too little stake for a quorum,
-    /// and for the audits after the run. So I4 is tested at the edge of its precondition.
-    fn start_needed_trainers(&mut self) {
-        loop {
-            let present = self.ledger.stake_where(|id, _| {
-                let node = &self.nodes[self.node_of[id]];
-                node.is_honest && !node.trainer.is_absent()
-            });
-            // The others may have to wait for a trainer to say what it can replay.
-            let has_default =
-                self.scenario.members.iter().all(|it| !it.is_honest || it.arithmetic.0 == 0);
-            let all = u128::from(self.ledger.all_stake());
-            let is_enough = 3000 * u128::from(present)
-                > 2 * u128::from(self.ledger.byzantine_fraction().0) * all
-                && has_default
-                && !self.ledger.is_finished();
-            let absent = self
-                .nodes
-                .iter_mut()
-                .find(|it| it.trainer.is_absent() && (!is_enough || !it.is_honest));
-            let Some(node) = absent else { return };
-            node.trainer.starts_at = Some(self.now);
-        }
-    }
-
-    fn inject_fault(&mut self) {
-        let honest: Vec<_> =
-            self.nodes.iter().filter(|it| it.is_honest).map(|it| it.index).collect();
-        let index = pick(&mut self.random, &honest);
-        let now = self.now;
-        let longest = pick(&mut self.random, &[20 * self.scenario.compute_time, 5 * DAY, 5 * DAY]);
-        let length =
-            log_uniform(&mut self.random, longest as f64 / 300.0, longest as f64) as Millis;
-        let member = self.nodes[index].id;
-        let height = self.ledger.height() + 1;
-        let Some(record) = self.ledger.members().get(&member).filter(|_| self.nodes[index].is_up)
-        else {
-            return;
-        };
-        let owner = record.owner;
-        let amount = Amount(record.deposit - record.earned);
-        self.calm_from = self.calm_from.max(now + length);
-        let what = match self.random.below(16) {
-            0..=2 if self.has_copies(index) => {
-                self.nodes[index].lose_disk(now, now + length);
-                self.chain.crash(index);
-                "fault: lost disk"
-            }
-            0..=6 => {
-                self.nodes[index].crash(now + length);
-                self.chain.crash(index);
-                "fault: node crash"
-            }
-            7 => {
-                self.submit(owner, self.nodes[index].key_replacement(owner, height));
-                self.submit(owner, Payload::Unstake { member, amount, height });
-                "fault: replaced key"
-            }
-            8 if self.can_leave(index) => {
-                self.submit(member, Payload::Leave { height });
-                "fault: honest member leaves"
-            }
-            9 => {
-                self.chain.congest(now + length.min(MINUTE));
-                "fault: congestion"
-            }
-            _ => {
-                self.nodes[index].trainer.requeue(now, length);
-                "fault: preemption"
-            }
-        };
-        self.count(what);
-    }
-
-    /// Whether the federation is sound without this member: the rest is honest enough, has all its
-    /// bytes, and nobody depends on it in particular.
-    fn can_leave(&self, index: usize) -> bool {
-        let staying =
-            self.ledger.stake_where(|id, _| self.is_honest(id) && self.node_of[id] != index);
-        staying > 2 * self.coalition_stake(&self.ledger)
-            && self.honest_validators().count() > 2
-            && self.scenario.rules.private_members.is_empty()
-            && !self.coverage.contains_key("fault: honest member leaves")
-    }
-
-    /// Whether other honest nodes have everything that this one has. No protocol survives the loss
-    /// of the last copy.
-    fn has_copies(&self, index: usize) -> bool {
-        let node = &self.nodes[index];
-
-        let updates = node.inventory.updates.iter();
-        let updates = updates.filter(|(_, it)| **it != StoredUpdate::Invalid);
-        let snapshots = node.inventory.snapshots.iter().map(|(n, blob)| Item::Snapshot(*n, *blob));
-        let mut items = updates.map(|(key, _)| Item::Update(*key)).chain(snapshots);
-        items.all(|item| self.honest_validators().any(|it| it.index != index && it.has(&item)))
     }
 
     fn trace(&self, events: &[LedgerEvent]) {
@@ -575,7 +442,7 @@ impl World {
     }
 }
 
-/// The name of a payload's variant.
-fn kind(payload: &Payload) -> String {
-    format!("{payload:?}").chars().take_while(char::is_ascii_alphabetic).collect()
+/// The name of a payload's or an event's variant.
+fn kind(value: &impl Debug) -> String {
+    format!("{value:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }

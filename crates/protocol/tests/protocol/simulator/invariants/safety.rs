@@ -1,0 +1,128 @@
+//! **I1 (safety).** A member with correct software and hardware that makes each move in time loses
+//! nothing. Only an amendment removes anybody.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::{
+    Amendment, Conviction, DisputeId, DisputeRecord, Epoch, Ledger, LedgerEvent, Offence, Seat,
+};
+
+use super::super::scenario::{Millis, SECOND};
+use super::super::world::World;
+use super::grace;
+
+#[derive(Default)]
+pub struct Safety {
+    /// When the current turn of each dispute began.
+    turns: BTreeMap<DisputeId, Millis>,
+    /// The amendments that local policy may back: sanctions and requests to leave.
+    automatic: BTreeSet<Hash>,
+    slashed: BTreeSet<Seat>,
+    /// The IDs of all transactions in the chain.
+    included: BTreeSet<Hash>,
+}
+
+impl Safety {
+    pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
+        for transaction in &world.chain.last_block().transactions {
+            assert!(self.included.insert(transaction.id()), "I1: {transaction:?} was replayed");
+        }
+        for event in events {
+            match *event {
+                LedgerEvent::SpanChallenged { span, auditor: challenger, .. } => {
+                    self.turns.insert(DisputeId { span, challenger }, world.now);
+                }
+                LedgerEvent::DisputeMoved { dispute, .. }
+                | LedgerEvent::ProofPublished { dispute, .. } => {
+                    self.turns.insert(dispute, world.now);
+                }
+                LedgerEvent::Convicted(conviction) => {
+                    self.check_conviction(world, before, &conviction);
+                }
+                LedgerEvent::Backed { member, id } => {
+                    let seat = before.members().by_key(&member).unwrap().seat;
+                    self.automatic.extend((id == Amendment::removal(seat).id()).then_some(id));
+                }
+                LedgerEvent::Amended { id, .. } => self.check_amendment(world, before, id),
+                _ => {}
+            }
+        }
+        if !events.iter().any(|event| matches!(event, LedgerEvent::Amended { .. })) {
+            check_same_epoch(before.epoch(), world.ledger.epoch());
+        }
+        for (key, account) in before.accounts().iter().filter(|(key, _)| world.is_honest(key)) {
+            let balance = world.ledger.accounts().balance(&key);
+            assert!(balance >= account.balance, "I1: node {} lost funds", world.node_of[&key]);
+        }
+        for member in world.ledger.members().iter().filter(|it| world.is_honest(&it.key)) {
+            let owner = world.ledger.deposit(member.seat).unwrap().owner;
+            assert_eq!(owner, member.key, "I1: {} has another owner", member.seat);
+        }
+    }
+
+    /// An honest member is slashed only for a result that its hardware has corrupted, or for a move
+    /// that it has not made in two audit windows.
+    fn check_conviction(&mut self, world: &World, before: &Ledger, conviction: &Conviction) {
+        let Conviction { seat, offence, .. } = *conviction;
+        let is_forgiven = self.slashed.insert(seat) && offence == Offence::Conceded;
+        let sanction = if is_forgiven { Amendment::reinstatement } else { Amendment::removal };
+        self.automatic.insert(sanction(seat).id());
+
+        let spans = before.spans();
+        let is_mover = |it: &&DisputeRecord| spans.party_seat(&it.id, it.mover()) == Some(seat);
+        let mut owed = spans.disputes().filter(is_mover);
+        let is_honest = world.is_honest(&conviction.member);
+        let is_justified = match offence {
+            Offence::TimedOut => owed.any(|game| self.is_overdue(world, conviction, game)),
+            Offence::Conceded if is_honest => {
+                spans.by_author(seat).any(|(id, _)| !world.truth.replays[id].is_correct())
+            }
+            _ => !is_honest,
+        };
+        assert!(is_justified, "I1: node {}: {conviction:?}", world.node_of[&conviction.member]);
+    }
+
+    /// Whether the mover has had two audit windows, and has not done its part in them.
+    fn is_overdue(&self, world: &World, mover: &Conviction, game: &DisputeRecord) -> bool {
+        let node = world.node(&mover.member);
+        let since = self.turns[&game.id];
+        let has_moved = match game.proof {
+            // It has served the proof ever since.
+            Some(proof) => node.proofs.contains(&proof) && node.up_from <= since,
+            None => node.moved_at.get(&game.id).is_some_and(|moved_at| {
+                let able_from = node.up_from.max(*moved_at).max(world.live_since.unwrap_or(0));
+                *moved_at > since && world.now > able_from + grace(world)
+            }),
+        };
+        let windows = 2 * world.scenario.rules.audit_window_s * SECOND;
+        world.now >= since + windows && !(node.is_honest && has_moved)
+    }
+
+    /// An accepted amendment is one that the honest operators or their policy want.
+    fn check_amendment(&mut self, world: &World, before: &Ledger, id: Hash) {
+        let model_size = Some(before.epoch().model_size + 1);
+        let growth = Amendment { model_size, ..Amendment::default() };
+        let is_wanted = self.automatic.remove(&id)
+            || world.operators.authorized.contains(&id)
+            || (world.scenario.policy.backs_growth && id == growth.id());
+        assert!(is_wanted, "I1: no honest member wants the amendment {id}");
+    }
+}
+
+/// Without an amendment, the epoch loses only the records of removed members.
+fn check_same_epoch(before: &Epoch, after: &Epoch) {
+    let granted = |epoch: &Epoch| {
+        Vec::from_iter(epoch.members.iter().filter(|member| !member.is_removed()).copied())
+    };
+    let is_same = granted(before) == granted(after)
+        && Epoch { members: before.members.clone(), ..after.clone() } == *before;
+    assert!(is_same, "I1: the epoch has changed without an amendment");
+}
+
+/// After the run and its audits, every deposit is paid out, and every removed member has left.
+pub fn check_end(world: &World) {
+    let ledger = &world.ledger;
+    assert_eq!(ledger.supply().deposited, 0, "I1: deposits are kept after the end");
+    assert!(!ledger.members().iter().any(|it| it.is_removed()), "I1: a removed member is kept");
+}

@@ -1,0 +1,87 @@
+//! **I6 (storage).** A node's updates, snapshots and ledger stay within [`StorageBounds`].
+
+use neuroshard_protocol::{
+    Ledger, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_BACKINGS, MAX_CHALLENGES, StorageBounds,
+};
+
+use super::super::node::Node;
+use super::super::world::World;
+
+fn worst(world: &World) -> StorageBounds {
+    let scenario = &world.scenario;
+    StorageBounds::worst(&scenario.rules, &scenario.widest_epoch(), world.nodes.len() as u64)
+}
+
+/// An honest node never stores more than [`StorageBounds::worst`] allows.
+pub fn check_nodes(world: &World) {
+    let rules = &world.scenario.rules;
+    let bounds = StorageBounds::worst(rules, &rules.first_epoch, world.nodes.len() as u64);
+    for node in world.nodes.iter().filter(|node| node.is_honest) {
+        check_node(node, bounds);
+    }
+}
+
+/// Once no audit is open, nodes and ledger are within [`StorageBounds::usual`], however long the
+/// run was.
+pub fn check_end(world: &World) {
+    let ledger = &world.ledger;
+    let scenario = &world.scenario;
+    if ledger.rounds().snapshot_before(ledger.open_round()) == ledger.open_round() {
+        let nodes = world.nodes.len() as u64;
+        let bounds = StorageBounds::usual(&scenario.rules, &scenario.widest_epoch(), nodes);
+        // The last snapshot of a run may follow closely on a regular one.
+        let bounds = StorageBounds { snapshots: bounds.snapshots + 1, ..bounds };
+        for node in world.honest_validators() {
+            check_node(node, bounds);
+        }
+        assert!(ledger_bytes(ledger) <= bounds.ledger_bytes, "I6: the ledger stays large");
+    }
+}
+
+/// The recent history is at most `Rules::max_history` rounds, and each member pins a stretch with
+/// each draw and dispute.
+pub fn check_ledger(world: &World) {
+    let ledger = &world.ledger;
+    let rules = ledger.rules();
+    let spans = ledger.spans();
+    let recent = ledger.open_round() - ledger.history_start();
+    assert!(recent <= rules.max_history(), "I6: the recent history has {recent} rounds");
+    let nodes = world.nodes.len() as u64;
+    let disputes = StorageBounds::disputes(nodes) as usize;
+    assert!(spans.disputes().count() <= disputes, "I6: too many disputes are open");
+    for seat in ledger.members().iter().map(|member| member.seat) {
+        let drawn: u64 = spans.replayed_by(seat).map(|(id, span)| span.end - id.first).sum();
+        let is_bounded = drawn <= 2 * rules.span_rounds
+            && spans.challenged_by(seat).count() <= MAX_CHALLENGES
+            && ledger.proposals().backed_by(seat).count() <= MAX_BACKINGS;
+        assert!(is_bounded, "I6: {seat} has too many draws, disputes or backings");
+    }
+    // Encoding is slow, and the bound for the rounds that the ledger has is the tighter one.
+    if ledger.height().is_multiple_of(16) {
+        let worst = worst(world);
+        // Answers have a bound of their own, which would dwarf everything else.
+        let bytes = worst.ledger_bytes - (disputes * MAX_ANSWERS * MAX_ANSWER_HASHES * 32) as u64;
+        let share = bytes * (ledger.rounds().iter().count() as u64 + 8) / (worst.updates / nodes);
+        assert!(ledger_bytes(ledger) <= share.min(bytes), "I6: the ledger is large");
+    }
+}
+
+/// The size of the encoded ledger, without the parts that have bounds of their own.
+fn ledger_bytes(ledger: &Ledger) -> u64 {
+    let games = ledger.spans().disputes();
+    let answers = games.flat_map(|game| game.transcript(Vec::new()).answers).flatten();
+    let apart = borsh::object_length(&(ledger.accounts(), ledger.proposals())).unwrap()
+        + borsh::object_length(ledger.convictions().recent()).unwrap()
+        + 32 * answers.count();
+    (ledger.to_snapshot().len() - apart) as u64
+}
+
+fn check_node(node: &Node, bounds: StorageBounds) {
+    let updates = node.inventory.updates.len();
+    let snapshots = node.inventory.snapshots.len();
+    assert!(
+        updates as u64 <= bounds.updates && snapshots as u64 <= bounds.snapshots,
+        "I6: node {} stores {updates} updates and {snapshots} snapshots, above {bounds:?}",
+        node.index
+    );
+}
