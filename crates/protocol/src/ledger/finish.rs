@@ -78,6 +78,7 @@ impl Ledger {
                         (Party::Author, Offence::Conceded)
                     }
                     (None, mover) if game.has_conceded => (mover, Offence::FalseChallenge),
+                    (None, _) if is_vouched_for(game, self.members()) => continue,
                     (None, mover) if game.has_timed_out() => (mover, Offence::TimedOut),
                     (None, _) => continue,
                 };
@@ -229,6 +230,14 @@ fn verdict(game: &DisputeRecord, members: &Members) -> Option<bool> {
         let count = members.iter().filter(|member| agrees(member)).count();
         (count > 1 && members.includes_honest(agrees)) || members.has_two_thirds(agrees)
     })
+}
+
+/// Whether an honest validator has found a proof valid, and none invalid. The challenger has then
+/// done its part, and must not time out because the validators for a second verdict are offline.
+fn is_vouched_for(game: &DisputeRecord, members: &Members) -> bool {
+    let is_stated =
+        |is_fraud| members.includes_honest(|it| game.verdicts.get(&it.seat) == Some(&is_fraud));
+    is_stated(true) && !is_stated(false)
 }
 
 /// The batches per inner step by which a round advances the schedule.
