@@ -123,7 +123,7 @@ impl Ledger {
         let accused = self.spans.challenged_by(seat).map(|span| span.seat).collect();
         let spans = self.spans.forfeit(seat);
         // Whatever the offence: a cheater must not erase an audit by getting itself slashed.
-        if let Some((id, _)) = spans.iter().find(|(_, span)| span.open_draws().next().is_some()) {
+        for (id, _) in spans.iter().filter(|(_, span)| span.open_draws().next().is_some()) {
             self.restore_points.pin(self.rounds.snapshot_before(id.first), &self.clocks);
         }
         self.forfeit_deposit(&conviction, &spans, accused, events);

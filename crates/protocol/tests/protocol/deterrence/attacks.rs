@@ -1,6 +1,8 @@
 //! Attacks that once succeeded. `numbers` has the stalling cheater, and `income` the one that never
 //! computes.
 
+use std::collections::BTreeSet;
+
 use neuroshard_base::crypto::VrfProof;
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
@@ -28,11 +30,20 @@ fn claimed_batches_do_not_dilute_the_audit_rate() {
     assert!(chance > 0.15);
 }
 
-/// A double vote once rewarded the accomplice that reported it, and freed the restore point.
+/// A double vote once rewarded the accomplice that reported it, and freed the restore point. So did
+/// an open draw on a span before the first snapshot, which has no restore point.
 #[test]
 fn a_double_vote_does_not_erase_a_dispute() {
     for votes_twice in [false, true] {
         let mut script = Script::new(&audited_rules(7));
+        let mut early = script.train_span(6);
+        while (0..5).all(|auditor| script.draw(auditor, early).is_none()) {
+            early = script.train_span(6);
+        }
+        assert_eq!(script.ledger.rounds().snapshot_before(early.first), 0);
+        let draw = (0..5).rev().find_map(|auditor| script.draw(auditor, early)).unwrap();
+        let winners = BTreeSet::from([0, draw.0].map(|auditor| script.id(auditor)));
+        script.state(draw);
         for _ in 0..4 {
             script.train_span(6);
         }
@@ -53,7 +64,7 @@ fn a_double_vote_does_not_erase_a_dispute() {
             LedgerEvent::Paid { member, reason: PayReason::Reward { .. }, .. } => Some(*member),
             _ => None,
         });
-        assert_eq!(Vec::from_iter(rewarded), [script.id(0)]);
+        assert_eq!(BTreeSet::from_iter(rewarded), winners);
         for _ in 0..12 {
             script.pass(Window::Draw);
             script.train_span(0);
