@@ -217,10 +217,10 @@ fn a_challenge_stops_a_cheater_within_twelve_spans() {
         (Game { answers: 4, ..largest }, 8),
         (largest, 12),
         (Game { answers: MAX_ANSWERS, move_rounds: 0, ..largest }, 12),
-        // The bound does not cover a deeper game, or a challenger that owes other moves.
+        (Game { diversions: 1, ..largest }, 12),
+        // The bound does not cover a deeper game, or a challenger that owes several other moves.
         (Game { answers: MAX_ANSWERS, ..largest }, 24),
-        (Game { diversions: 1, ..largest }, 18),
-        (Game { diversions: 2, ..largest }, 24),
+        (Game { diversions: 2, ..largest }, 18),
     ];
     println!("| answers | rounds per move | other disputes | updates that count |");
     for (game, most_spans) in games {

@@ -44,6 +44,8 @@ impl World {
             log_uniform(&mut self.random, longest as f64 / 300.0, longest as f64) as Millis;
         let member = *self.ledger.members().by_key(&self.nodes[index].id).unwrap();
         let leave = Amendment::removal(member.seat);
+        // Two faulty members would name the same state, which hardware does not do.
+        let is_first_wrong_state = !self.coverage.contains_key("fault: wrong outer state");
         self.calm_from = self.calm_from.max(now + length);
         let what = match self.random.below(20) {
             0..=2 if self.has_copies(index) => {
@@ -67,7 +69,7 @@ impl World {
                 self.nodes[index].trainer.fault = Some(pick(&mut self.random, &Lie::BIT_FLIPS));
                 "fault: bit flip"
             }
-            12..=14 if self.tolerates_wrong_state(&member) => {
+            12..=14 if is_first_wrong_state && self.tolerates_wrong_state(&member) => {
                 self.nodes[index].trainer.fault = Some(Lie::OuterState);
                 "fault: wrong outer state"
             }
@@ -86,15 +88,25 @@ impl World {
         self.chain.crash(index);
     }
 
-    /// Whether the other honest trainers can show this one that its outer state is wrong. One such
-    /// fault is allowed per run, because two of them would name the same state.
+    /// Cancels a wrong outer state that has yet to strike, if an amendment has made it one fault too
+    /// many.
+    pub fn keep_faults_tolerable(&mut self) {
+        for member in Vec::from_iter(self.ledger.members().iter().copied()) {
+            let index = self.node_of[&member.key];
+            let is_due = self.nodes[index].trainer.fault == Some(Lie::OuterState);
+            if is_due && !self.tolerates_wrong_state(&member) {
+                self.nodes[index].trainer.fault = None;
+            }
+        }
+    }
+
+    /// Whether the other honest trainers have the weight to show this one that its state is wrong.
     fn tolerates_wrong_state(&self, faulty: &Member) -> bool {
         let epoch = self.ledger.epoch();
         let others = epoch.members.weight_where(|it| it.seat != faulty.seat && self.is_present(it));
         let fraction = epoch.byzantine_fraction;
-        !self.coverage.contains_key("fault: wrong outer state")
-            && (fraction == ByzantineFraction::ZERO
-                || fraction.is_exceeded_by(others, epoch.members.total_weight()))
+        fraction == ByzantineFraction::ZERO
+            || fraction.is_exceeded_by(others, epoch.members.total_weight())
     }
 
     /// Whether other honest nodes have everything that this one has. No protocol survives the loss

@@ -366,6 +366,7 @@ impl World {
         }
         self.steer(events);
         self.start_needed_trainers();
+        self.keep_faults_tolerable();
         if self.faults < self.scenario.faults && self.random.chance(0.08) {
             self.faults += 1;
             self.inject_fault();
