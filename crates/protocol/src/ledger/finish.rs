@@ -84,13 +84,8 @@ impl Ledger {
                 };
                 let seat = span.party_seat(party, *challenger);
                 let proof = verdict.and(game.proof);
-                faults.push(Fault {
-                    seat,
-                    offence,
-                    round: game.round,
-                    dispute: Some(game.id),
-                    proof,
-                });
+                let dispute = Some(game.id);
+                faults.push(Fault { seat, offence, round: game.round, dispute, proof });
             }
         }
         let round = self.open_round();
@@ -119,6 +114,8 @@ impl Ledger {
         let conviction = Conviction { seat, member, round, offence, proof, forfeited };
         self.convictions.add(conviction, self.height);
         events.push(LedgerEvent::Convicted(conviction));
+        // Its reinstatement was backed for an earlier offence.
+        self.proposals.retain_backings(|_, amendment| !amendment.reinstate.contains(&seat));
         self.pending.remove(seat);
         let accused = self.spans.challenged_by(seat).map(|span| span.seat).collect();
         let spans = self.spans.forfeit(seat);
