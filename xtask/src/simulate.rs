@@ -18,17 +18,11 @@ const USAGE: &str = "usage:
 /// Patches whose names start with the invariant that they break, such as `i3-`.
 const PLANTED: &str = "crates/protocol/tests/protocol/simulator/planted";
 /// A planted bug must be found within this many seeds. They are tried in batches.
-const PLANTED_SEEDS: usize = 2000;
-const BATCH: usize = 20;
+const PLANTED_SEEDS: usize = 200;
+const BATCH: usize = 5;
 
-/// Overflow checks stay on. Signatures and the VRF take about a third of the time.
-const PROFILE: &[&str] = &[
-    "profile.dev.debug=false",
-    "profile.dev.debug-assertions=false",
-    "profile.dev.overflow-checks=true",
-    "profile.dev.package.ed25519-dalek.opt-level=2",
-    "profile.dev.package.vrf-rfc9381.opt-level=2",
-];
+/// The cargo settings that make a search a third faster.
+const SETTINGS: &str = "xtask/simulate.toml";
 
 pub fn run(arguments: &[String]) -> Result {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
@@ -61,7 +55,7 @@ fn copy_sources() -> Result<PathBuf> {
 
 fn tests(copy: &Path) -> Command {
     let mut cargo = cmd!("cargo", "test", "--quiet", "--locked", "--target-dir", "target");
-    cargo.args(PROFILE.iter().map(|setting| format!("--config={setting}")));
+    cargo.args(["--config", SETTINGS]);
     cargo.args(["--package", "neuroshard-protocol", "--test", "protocol", "--"]).current_dir(copy);
     cargo
 }

@@ -2,10 +2,10 @@
 
 mod bisection;
 mod consensus;
+mod deterrence;
 mod federation;
 mod frozen;
 mod hostile;
-mod known_vulnerabilities;
 mod ledger;
 mod moves;
 mod mutations;

@@ -31,7 +31,6 @@ use std::panic::catch_unwind;
 use std::path::Path;
 use std::sync::LazyLock;
 
-pub use proposer::proposes_next;
 use scenario::Scenario;
 pub use scenario::default_rules;
 use world::{Coverage, World};

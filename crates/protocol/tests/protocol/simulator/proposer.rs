@@ -86,18 +86,6 @@ impl Coalition {
     }
 }
 
-/// Whether a key proposes first in the height after `ledger`. This asks the real engine, so it
-/// knows nothing of the rule.
-pub fn proposes_next(key: &Arc<SigningKey>, ledger: &Ledger) -> bool {
-    let height = ledger.height() + 1;
-    let block =
-        Block { height, parent: Hash([0; 32]), ledger: Hash([0; 32]), transactions: vec![] };
-    let mut engine = Tendermint::new(key.clone(), ledger.rules().federation);
-    let validators = ledger.members().validators();
-    let effects = engine.start_height(height, &validators, &[], &mut OneBlock(block));
-    effects.unwrap().iter().any(|effect| proposal_in(effect).is_some())
-}
-
 /// Proposes a given block, and accepts any.
 struct OneBlock(Block);
 
