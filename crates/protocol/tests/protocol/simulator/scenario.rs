@@ -10,7 +10,7 @@ use neuroshard_protocol::{
 };
 
 use super::adversary::{Lie, Move, Strategy};
-use super::proposer::Censorship;
+use super::proposer::{Censorship, Trick};
 use super::tactics::Tactic;
 use super::work::digest;
 use crate::network::Random;
@@ -49,6 +49,8 @@ pub struct Scenario {
     pub faults: u32,
     /// How often the honest members vote for an amendment.
     pub amendments: u32,
+    /// Whether faults and amendments come only while a dispute is open.
+    pub disturbs_disputes: bool,
     /// What the honest nodes back without their operators.
     pub policy: Policy,
     /// Batch queues with random allocations, instead of trainers that run until a fault.
@@ -160,6 +162,7 @@ impl Scenario {
             max_lag: SECOND,
             faults: 0,
             amendments: 0,
+            disturbs_disputes: false,
             policy: Policy::default(),
             queue: None,
             strategy: Strategy::default(),
@@ -187,6 +190,9 @@ impl Scenario {
             scenario.amendments += 1;
         }
         scenario.focus(random);
+        if seed % 4 == 3 && !scenario.is_large() {
+            scenario.disturb_disputes(random);
+        }
         if seed.is_multiple_of(200) {
             scenario.race_the_clock();
         }
@@ -203,6 +209,22 @@ impl Scenario {
         for member in &mut self.members {
             member.speed *= 4.0;
         }
+    }
+
+    /// The coalition stays, cheats and challenges, and everything else goes wrong meanwhile.
+    fn disturb_disputes(&mut self, random: &mut Random) {
+        self.disturbs_disputes = true;
+        self.faults = pick(random, &[3, 10]);
+        self.amendments = pick(random, &[2, 6]);
+        self.rules.first_epoch.audit_percent = 100;
+        let strategy = &mut self.strategy;
+        strategy.lies = Lie::BIT_FLIPS.into();
+        strategy.lie_rate = 0.7;
+        strategy.noise = 0.0;
+        strategy.tricks.retain(|trick| *trick != Trick::Equivocate);
+        strategy.escapes.retain(|escape| *escape != Move::DoubleVote);
+        strategy.habits.extend(random.chance(0.4).then_some(Move::Challenge));
+        strategy.habits.extend(random.chance(0.5).then_some(Move::Tick));
     }
 
     /// Hostile proposers in a row include only ticks, which are shorter than their turns.

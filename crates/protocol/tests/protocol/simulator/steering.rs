@@ -76,7 +76,7 @@ impl World {
             let founders = self.scenario.members.iter().filter(|it| it.is_founder).count();
             self.operators.invited = self.operators.invited.max(founders) + 1;
         }
-        if self.operators.drawn < self.scenario.amendments && self.random.chance(chance) {
+        if self.operators.drawn < self.scenario.amendments && self.is_time_to_disturb(chance) {
             let amendment = self.draw_amendment();
             if self.is_acceptable(&amendment) {
                 self.operators.drawn += 1;

@@ -367,9 +367,17 @@ impl World {
         self.steer(events);
         self.start_needed_trainers();
         self.keep_faults_tolerable();
-        if self.faults < self.scenario.faults && self.random.chance(0.08) {
+        if self.faults < self.scenario.faults && self.is_time_to_disturb(0.08) {
             self.faults += 1;
             self.inject_fault();
+        }
+    }
+
+    /// Whether a fault or an amendment follows this block, which usually has the given chance.
+    pub fn is_time_to_disturb(&mut self, chance: f64) -> bool {
+        match self.scenario.disturbs_disputes {
+            true => self.ledger.spans().disputes().next().is_some() && self.random.chance(0.2),
+            false => self.random.chance(chance),
         }
     }
 
