@@ -62,6 +62,38 @@ impl Ledger {
         ))
     }
 
+    /// A hash of the state without heights, block IDs and replay counters, and with deadlines
+    /// relative to their clocks. A model checker visits only one of the ledgers that share it.
+    ///
+    /// That is sound, because no rule computes anything else from these fields. A height or counter
+    /// only decides which number a statement must carry, and between blocks the current one is
+    /// always accepted. A deadline is only compared with its clock. So if two ledgers of one
+    /// federation have the same projection, each block for one has a renumbered counterpart for the
+    /// other, with the same events and the same projection after it.
+    pub fn projection(&self) -> Hash {
+        let Self {
+            rules: _,
+            height: _,
+            last_block: _,
+            epoch,
+            rounds,
+            pending,
+            trainers,
+            spans,
+            clocks,
+            proposals,
+            restore_points,
+            convictions,
+            deposits,
+            accounts,
+        } = self;
+        digest(&(
+            (epoch, rounds, pending, trainers.projected(), spans.projected(clocks)),
+            (clocks.projected(), proposals.projected(), restore_points.projected(clocks)),
+            (convictions.projected(), deposits.projected(), accounts.projected()),
+        ))
+    }
+
     /// The ledger as bytes. Equal ledgers have equal bytes.
     pub fn to_snapshot(&self) -> Vec<u8> {
         encode(&(VERSION, self))

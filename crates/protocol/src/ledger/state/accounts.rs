@@ -126,6 +126,13 @@ impl Accounts {
         }
     }
 
+    /// Without the heights that protect against replay.
+    pub(crate) fn projected(&self) -> impl BorshSerialize + use<> {
+        let Self { accounts, payments, minted, burnt, liquid } = self;
+        let balances = Vec::from_iter(accounts.iter().map(|(key, it)| (*key, it.balance)));
+        (balances, payments.root(), *minted, *burnt, *liquid)
+    }
+
     /// What the state root covers. The two maps keep their Merkle roots up to date.
     pub(crate) fn commitment(&self) -> impl BorshSerialize + use<> {
         (self.accounts.root(), self.payments.root(), self.minted, self.burnt, self.liquid)

@@ -96,6 +96,14 @@ impl Clocks {
         is_due
     }
 
+    /// With both clocks at 0.
+    pub(crate) fn projected(&self) -> Self {
+        let mut clocks = self.clone();
+        clocks.draw.ticks = 0;
+        clocks.audit.ticks = 0;
+        clocks
+    }
+
     fn clock(&self, window: Window) -> &Clock {
         match window {
             Window::Draw => &self.draw,

@@ -93,6 +93,13 @@ impl Convictions {
         self.standings.remove(&seat);
     }
 
+    /// Without the heights that protect against replay.
+    pub(crate) fn projected(&self) -> Self {
+        let mut convictions = self.clone();
+        convictions.standings.values_mut().for_each(|standing| standing.settled_height = 0);
+        convictions
+    }
+
     fn standing(&self, seat: Seat) -> Standing {
         self.standings.get(&seat).copied().unwrap_or_default()
     }

@@ -58,6 +58,13 @@ impl Deposits {
         }
     }
 
+    /// Without the heights that protect against replay.
+    pub fn projected(&self) -> Self {
+        let mut deposits = self.clone();
+        deposits.0.values_mut().for_each(|deposit| deposit.owner_height = 0);
+        deposits
+    }
+
     pub fn forget(&mut self, seat: Seat) {
         self.0.remove(&seat);
     }

@@ -106,6 +106,12 @@ impl Proposals {
         Some(proposal.amendment)
     }
 
+    /// Without the heights that protect against replay.
+    pub(crate) fn projected(&self) -> impl BorshSerialize {
+        let Self { open, used_heights: _, accepted } = self;
+        (open, accepted)
+    }
+
     pub(crate) fn forget(&mut self, seat: Seat) {
         self.used_heights.remove(&seat);
     }

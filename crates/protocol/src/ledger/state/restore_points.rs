@@ -46,6 +46,15 @@ impl RestorePoints {
         }
     }
 
+    /// With the pin's deadline relative to its clock.
+    pub fn projected(&self, clocks: &Clocks) -> Self {
+        let mut points = self.clone();
+        if let Some(pin) = &mut points.pinned {
+            pin.until = pin.until.saturating_sub(clocks.ticks(Window::Audit));
+        }
+        points
+    }
+
     /// Adds the newly agreed snapshots, and thins out those that have left the history, except the
     /// pinned one and the `wanted` ones.
     pub fn rotate(&mut self, rules: &Rules, rounds: &Rounds, wanted: &[u64]) {

@@ -207,6 +207,25 @@ impl Spans {
         })
     }
 
+    /// With deadlines relative to their clocks, and the disputes' sequence numbers as ranks.
+    pub(crate) fn projected(&self, clocks: &Clocks) -> Self {
+        let mut spans = self.clone();
+        for span in spans.0.values_mut() {
+            if let SpanPhase::Drawing { until } = &mut span.phase {
+                *until = until.saturating_sub(clocks.ticks(Window::Draw));
+            }
+            for audit in span.audits.values_mut() {
+                if let AuditState::Replaying { until } = audit {
+                    *until = until.saturating_sub(clocks.ticks(Window::Audit));
+                } else if let Some(game) = audit.dispute_mut() {
+                    let earlier = self.disputes().filter(|other| other.sequence < game.sequence);
+                    game.sequence = earlier.count() as u64;
+                }
+            }
+        }
+        spans
+    }
+
     /// The moves that are owed, each with its mover, oldest first.
     fn turns(&self) -> Vec<(Seat, &DisputeRecord)> {
         let mut turns = Vec::new();

@@ -82,6 +82,13 @@ impl Trainers {
         }
     }
 
+    /// Without the sequence numbers that protect against replay.
+    pub fn projected(&self) -> Self {
+        let mut trainers = self.clone();
+        trainers.0.values_mut().for_each(|trainer| trainer.sequence = 0);
+        trainers
+    }
+
     pub fn forget(&mut self, seat: Seat) {
         self.0.remove(&seat);
     }
