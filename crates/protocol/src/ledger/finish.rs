@@ -58,7 +58,7 @@ impl Ledger {
             let auditor = self.members().get(seat).map(|member| member.key);
             events.extend(auditor.map(|auditor| LedgerEvent::DrawExpired { span, auditor }));
         }
-        for (id, span) in self.spans.settle(&self.clocks) {
+        for (id, span) in self.spans.take_settled(&self.clocks) {
             self.pay_for_settled(&id, &span, events);
         }
     }

@@ -50,7 +50,7 @@ impl Federation {
     }
 
     /// Plays a game to its end, and returns the events of the block with the verdicts.
-    pub fn settle(&mut self, id: &DisputeId) -> Vec<LedgerEvent> {
+    pub fn play_out(&mut self, id: &DisputeId) -> Vec<LedgerEvent> {
         self.bisect(id);
         self.each(&self.validators(), |f, m| f.verdict(m, id).unwrap())
     }
@@ -59,6 +59,6 @@ impl Federation {
     #[track_caller]
     pub fn prove_fraud(&mut self, auditor: usize, span: SpanId) -> Vec<LedgerEvent> {
         let id = self.challenge(auditor, span, 0);
-        self.settle(&id)
+        self.play_out(&id)
     }
 }

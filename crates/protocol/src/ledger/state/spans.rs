@@ -311,7 +311,7 @@ impl Spans {
 
     /// Ends the draw windows that are over. Removes and returns the spans that nobody audits any
     /// more. Pay settles in order, so it queues behind an older span of the same author.
-    pub(crate) fn settle(&mut self, clocks: &Clocks) -> Vec<(SpanId, SpanRecord)> {
+    pub(crate) fn take_settled(&mut self, clocks: &Clocks) -> Vec<(SpanId, SpanRecord)> {
         let now = clocks.ticks(Window::Draw);
         for span in self.0.values_mut() {
             if matches!(span.phase, SpanPhase::Drawing { until } if until <= now) {

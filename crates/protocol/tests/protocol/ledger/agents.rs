@@ -67,7 +67,7 @@ impl Game {
         } else {
             // An author that has trained replays its span to defend it.
             self.worked[author] += 1;
-            f.settle(&dispute);
+            f.play_out(&dispute);
         }
     }
 }

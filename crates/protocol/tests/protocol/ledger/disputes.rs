@@ -127,7 +127,7 @@ fn an_author_that_throws_a_game_takes_no_honest_attestor_with_it() {
     f.block([f.testimony(0, span, 0)]);
     let id = f.challenge(4, span, 1);
     f.block([f.any_move(5, &id, Action::Answer(vec![hash(1)]))]);
-    f.settle(&id);
+    f.play_out(&id);
     assert_eq!((f.convictions(), f.total(0)), (vec![(5, Offence::FalseTraining)], 10_000));
 }
 
@@ -138,11 +138,11 @@ fn a_sacrificial_challenge_neither_settles_the_span_nor_ends_another_audit() {
     let sacrifice = f.challenge(4, span, 2);
     f.block(f.next_move(&sacrifice));
     f.block([f.any_move(4, &sacrifice, Action::Prove(snapshot(1)))]);
-    f.settle(&sacrifice);
+    f.play_out(&sacrifice);
     assert_eq!(f.convictions(), [(4, Offence::FalseChallenge)]);
     let open_draws = Vec::from_iter(f.ledger.spans().get(&span).unwrap().open_draws());
     assert_eq!(open_draws, [Seat(0), Seat(1)]);
-    f.settle(&honest);
+    f.play_out(&honest);
     assert!(f.is_suspended(5));
 }
 
@@ -201,7 +201,7 @@ fn moves_cannot_be_replayed_or_made_by_others_or_in_another_game() {
         f.block(f.next_move(&id));
     }
     assert_eq!(examine(&f, 5, &first), Err(MoveError::Stale.into()));
-    f.settle(&id);
+    f.play_out(&id);
     assert_eq!(examine(&f, 0, &moved), Err(RefusalReason::UnknownDispute));
 }
 
@@ -224,7 +224,7 @@ fn a_game_survives_new_keys_removals_a_rollback_and_state_sync() {
     f.bisect(&id);
     let transcript = f.ledger.transcript(&id).unwrap();
     assert_eq!(transcript.signer(f.ledger.rules().federation), Some(f.id(7)));
-    f.settle(&id);
+    f.play_out(&id);
     assert_eq!(f.convictions(), [(7, Offence::FalseTraining)]);
     assert!(!f.is_member(7) && !f.is_member(8));
     assert_eq!([7, 8].map(|m| f.balance(m)), [0, 4000 + 2600]);

@@ -17,7 +17,7 @@ fn an_author_that_concedes_stalls_loses_or_votes_twice_pays_the_same_penalty() {
     let endings: [(Ending, _); 4] = [
         (|f, id| _ = f.concede(5, id), Offence::Conceded),
         (|f, id| f.time_out(id), Offence::TimedOut),
-        (|f, id| _ = f.settle(id), Offence::FalseTraining),
+        (|f, id| _ = f.play_out(id), Offence::FalseTraining),
         (|f, _| _ = f.equivocate(5), Offence::DoubleVote),
     ];
     for (end, offence) in endings {
@@ -46,7 +46,7 @@ fn a_challenger_that_concedes_stalls_loses_or_votes_twice_pays_the_author() {
         (|f, id| _ = f.concede(4, id), Offence::FalseChallenge),
         (|f, id| f.time_out(id), Offence::TimedOut),
         (withhold_the_proof, Offence::TimedOut),
-        (|f, id| _ = f.settle(id), Offence::FalseChallenge),
+        (|f, id| _ = f.play_out(id), Offence::FalseChallenge),
         (|f, _| _ = f.equivocate(4), Offence::DoubleVote),
     ];
     for (end, offence) in endings {
@@ -175,7 +175,7 @@ fn an_accused_author_cannot_take_out_what_it_earns_during_the_game() {
     f.amend(&Amendment::removal(Seat(5)));
     f.pass(Window::Draw);
     assert_eq!((f.funds(5).deposit, f.balance(5)), (26_000, 4000));
-    f.settle(&id);
+    f.play_out(&id);
     assert_eq!((f.is_member(5), f.balance(5)), (false, 4000));
 }
 
