@@ -84,7 +84,9 @@ pub fn write_invitation(dir: &NodeDir, file: &Path) {
         }
         let config = InvitationConfig::default();
         if let Some(change) = dir.tolerance_after_invitation(&config)? {
-            change_lines(&change, AFTER_JOINING).iter().for_each(|line| log_line(line));
+            for line in change_lines(&change, AFTER_JOINING) {
+                log_line(&line);
+            }
             if change.is_worse {
                 return Err("the federation would survive fewer faults; use `node invite`".into());
             }

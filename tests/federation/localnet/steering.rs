@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::OuterSetup;
-use neuroshard_node::node::{NodeStatus, read_ledger};
+use neuroshard_node::node::{NodePhase, NodeStatus, read_ledger};
 
 use super::{Federation, refused};
 use crate::program::{Process, ok, program};
@@ -179,12 +179,7 @@ fn a_successor_continues_after_a_lost_quorum() {
         "federation.max_growths=1",
     ];
     let mut old = Federation::with_grants(62, &sets, &["", "", "votes = 0\nbatches = 2"]);
-    for index in 0..3 {
-        old.start_node(index);
-    }
-    for index in 0..2 {
-        old.start_trainer(index);
-    }
+    old.start_all();
     old.amend(&["--set=optim.lr=0.01", "--set=outer.inner_steps=4", "--grow"]);
     old.wait_for_rounds(0, 14);
     // One of the two validators is gone for good.
@@ -217,8 +212,11 @@ fn a_successor_continues_after_a_lost_quorum() {
     // Both are validators, so this block also shows that neither abstains.
     ok(&["ledger", "transfer", "--dir", &new.dir(0), "--to=m2", "0.0001"]);
 
-    // The second member has fetched the weights from the founder.
-    new.start_trainer(1);
+    // The second member fetches the weights from the founder.
+    for index in 0..2 {
+        new.start_trainer(index);
+    }
+    new.wait_until_counted(1);
     new.wait("a snapshot", |this| {
         this.shows(0, |it| it.rounds.iter().any(|r| r.outer_state.is_some()))
     });
@@ -228,10 +226,11 @@ fn a_successor_continues_after_a_lost_quorum() {
     new.check_agreement();
 
     // The key has voted by now, so another copy of it must abstain.
+    new.trainers[1] = None;
     new.nodes[1] = None;
     fs::remove_dir_all(new.path(1)).and_then(|()| fs::create_dir(new.path(1))).unwrap();
     new.start_node_with(1, &["--continue", &old.dir(2)]);
-    new.wait_for_log("node.log", 1, "its node abstains at first");
+    new.wait("it abstains", |this| this.shows(1, |it| it.phase == NodePhase::Abstaining));
 }
 
 /// Founds a successor of the first and the third member of `old`, whose nodes still run.
