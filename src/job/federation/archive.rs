@@ -141,8 +141,8 @@ impl Archive {
         snapshots.insert(0, None);
         let mut spans = BTreeMap::new();
         let mut present = BTreeSet::new();
-        // Nobody has signed a record outside of the chain, or one of a cancelled round. A forged one
-        // could frame a member, or extend a false span so that it cannot be replayed.
+        // Nobody has signed a record outside of the chain, or one of a cancelled round. A forged
+        // one could frame a member, or extend a false span so that it cannot be replayed.
         let is_signed = |round: &&u64| chain.is_none() || signed.confirmed.contains(round);
         for &round in rounds.iter().filter(is_signed) {
             // A running node may have pruned it since.

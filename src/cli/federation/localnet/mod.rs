@@ -118,7 +118,7 @@ struct Times {
     middle: Instant,
     /// When to stop the members, unless audits are open.
     end: Instant,
-    /// How much longer they may run while an attacker is still a member. `None` once that has begun.
+    /// How much longer they may run while an attacker is a member. `None` once that has begun.
     overtime: Option<Duration>,
     attackers: Vec<PeerId>,
 }
