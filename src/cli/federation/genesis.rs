@@ -43,11 +43,13 @@ Examples:
   neuroshard genesis new founded.toml --dir founder --from runs/books --data books/
   neuroshard genesis new federation.toml --set model.preset=tiny \\
       --member bern=KEY@130.92.0.7:4919 --member jena=KEY@141.35.0.9:4919
-  neuroshard genesis new next.toml --continue bern --dir bern-next --member jena
 Every member prints its KEY with `neuroshard node key --dir DIR`.
 
 A member gets one vote and one batch. To change that, count the members from 0, yourself first
-unless --member lists your key: --set members.1.votes=0 --set members.1.batches=4")]
+unless --member lists your key: --set members.1.votes=0 --set members.1.batches=4
+
+For a successor of the federation in the directory bern, with bern and jena as its members, pass
+--continue bern --dir bern-next --member jena")]
 pub struct NewArgs {
     /// The file to write.
     #[arg(value_name = "FILE")]
