@@ -80,7 +80,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: This member is to move in a dispute, and its clock is running. Check that its trainer or an auditor job runs.
+          summary: This member is to move in a dispute, and is slashed if its time runs out. Check that its trainer or an auditor job runs.
       # The mean over a mixture also rises when a harder dataset is added, so there each dataset counts by itself.
       - alert: NeuroShardHeldoutLossRising
         expr: >-
