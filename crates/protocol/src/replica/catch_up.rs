@@ -142,7 +142,13 @@ impl<O: Consensus> Replica<O> {
             request.highest = request.highest.max(height);
         }
         let waits = |request: &Request| (request.first..=request.last).contains(&next);
-        let helps = |request: &Request| waits(request) && now < request.at + MAX_RESPONSE_TIME;
+        // A member that understates its height would otherwise set the pace with tiny requests.
+        let covers = |request: &Request| {
+            request.last >= height.min(request.first.saturating_add(BLOCKS_OF_REQUEST - 1))
+        };
+        let helps = |request: &Request| {
+            waits(request) && covers(request) && now < request.at + MAX_RESPONSE_TIME
+        };
         let has_time =
             !is_urgent && now < *moved + RESPONSE_TIMEOUT && requests.values().any(helps);
         // In this time, each of the others can be asked.

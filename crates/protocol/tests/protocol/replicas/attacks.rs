@@ -31,9 +31,9 @@ fn sign(member: u8, payload: Payload) -> Transaction {
     Transaction::new(&SigningKey::from_secret(&[member + 1; 32]), GENESIS, payload)
 }
 
-/// Time until a replica has all blocks, which an attacker also advertises. The attacker announces
-/// first, and sends `respond` for the next block every 900 ms.
-fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
+/// Time until a replica has all blocks. An attacker is the first to announce, claims to be `lead`
+/// blocks ahead of it, and sends `respond` for the next block every 900 ms.
+fn catch_up(lead: u64, respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
     let (chain, ledgers) = history();
     let last = ledgers.len() - 1;
     let mut behind = replica(3, ledgers[1].clone());
@@ -42,7 +42,8 @@ fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
     let attacker = ids[1];
     for tick in 0..6000 {
         let now = SECOND + tick * Duration::from_millis(10);
-        let mut effects = behind.receive(now, attacker, &height(u64::MAX)).unwrap();
+        let claimed = behind.ledger().height().saturating_add(lead);
+        let mut effects = behind.receive(now, attacker, &height(claimed)).unwrap();
         if tick % 90 == 0
             && let Some(message) = respond(behind.ledger().height())
         {
@@ -74,18 +75,30 @@ fn catch_up(respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
 #[test]
 fn an_attacker_cannot_stall_block_sync() {
     let (chain, _) = history();
-    let silent = catch_up(|_| None);
-    let wrong = catch_up(|height| {
+    let silent = catch_up(u64::MAX, |_| None);
+    let wrong = catch_up(u64::MAX, |height| {
         let mut block = chain[height as usize].0.clone();
         block.ledger = Hash([9; 32]);
         Some(decided_message(block, vec![0; 100]))
     });
-    let slow = catch_up(|height| {
+    let slow = catch_up(u64::MAX, |height| {
         let (block, certificate) = chain[height as usize].clone();
         Some(decided_message(block, certificate))
     });
     println!("silent {silent:?}, wrong {wrong:?}, slow {slow:?}");
     assert!(silent.max(wrong) < 3 * SECOND && slow < 8 * SECOND);
+}
+
+/// An attacker that announces only a few blocks at a time completes every request in time. It must
+/// not keep a replica at its own pace, which is below that of the chain.
+#[test]
+fn an_attacker_cannot_pace_block_sync_by_understating_its_height() {
+    let (chain, _) = history();
+    let paced = catch_up(2, |height| {
+        let (block, certificate) = chain[height as usize].clone();
+        Some(decided_message(block, certificate))
+    });
+    assert!(paced < SECOND, "{paced:?} for {} blocks", chain.len());
 }
 
 /// Each request reserves a buffer for unverified blocks, and a member can have many former keys.
