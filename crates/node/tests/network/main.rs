@@ -1,6 +1,7 @@
 //! Nodes that talk over QUIC on the loopback interface, some of them broken or hostile.
 
 mod relay;
+mod stalling;
 
 use std::num::NonZeroU64;
 use std::ops::Range;

@@ -30,7 +30,7 @@ pub(in crate::p2p) struct BlobProvider {
     pub(super) max_blob_bytes: u64,
     pub(super) download_rate: Mutex<DownloadRate>,
     limit: UploadLimit,
-    /// One permit for each range that is sent. They bound memory.
+    /// One permit for each range that is sent, beyond one per peer. They bound memory.
     uploads: Semaphore,
 }
 
@@ -121,7 +121,8 @@ async fn send_range(
         return Err(RangeStatus::Invalid);
     }
     let _peer_permit = peer.uploads.try_acquire().map_err(|_| RangeStatus::Busy)?;
-    let _permit = provider.uploads.try_acquire().map_err(|_| RangeStatus::Busy)?;
+    let permit = peer.reserved_upload.try_acquire().or_else(|_| provider.uploads.try_acquire());
+    let _permit = permit.map_err(|_| RangeStatus::Busy)?;
     let store = provider.store.clone();
     let encoded = spawn_blocking(move || match store.verified(hash)? {
         Some(blob) => blob.encode(&range),
@@ -153,7 +154,7 @@ async fn send_range(
     Ok(())
 }
 
-/// Concurrent range uploads, over all peers.
+/// Concurrent range uploads over all peers, besides the one that is reserved for each.
 const MAX_UPLOADS: usize = 64;
 /// Bytes that are sent at once.
 const PART_BYTES: usize = 16 << 10;

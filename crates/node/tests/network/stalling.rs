@@ -1,0 +1,49 @@
+//! Hostile members that hold a node's resources by reading or writing slowly.
+
+use std::time::Duration;
+
+use iroh::endpoint::{QuicTransportConfig, VarInt, presets};
+use iroh::{Endpoint, RelayMode, SecretKey};
+use tokio::time::timeout;
+
+use super::{MIB, Node, address_of, blob, connect, protocol};
+
+/// An endpoint that takes only a kilobyte of each response until it reads.
+async fn slow_reader(number: u8) -> Endpoint {
+    let window = VarInt::from_u32(1024);
+    let transport = QuicTransportConfig::builder().stream_receive_window(window).build();
+    let builder = Endpoint::builder(presets::Minimal).secret_key(SecretKey::from([number; 32]));
+    let builder = builder.relay_mode(RelayMode::Disabled).clear_ip_transports();
+    builder.transport_config(transport).bind_addr("127.0.0.1:0").unwrap().bind().await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_readers_cannot_take_all_uploads() {
+    let holder = Node::start(1).await;
+    let node = Node::start(2).await;
+    let mut readers = Vec::new();
+    for number in 3..8 {
+        readers.push(slow_reader(number).await);
+    }
+    let mut members = vec![holder.network.address(), node.network.address()];
+    node.network.set_members(&members);
+    members.extend(readers.iter().map(address_of));
+    holder.network.set_members(&members);
+    let hash = holder.add_blob(&blob(MIB)).await;
+    let size = MIB as u64;
+    let request = [&hash.0[..], &size.to_le_bytes(), &[0; 8], &size.to_le_bytes()].concat();
+    let mut stalled = Vec::new();
+    for reader in &readers {
+        let connection = connect(reader, &holder, &protocol("blobs")).await.unwrap();
+        for _ in 0..16 {
+            let (mut send, mut receive) = connection.open_bi().await.unwrap();
+            send.write_all(&request).await.unwrap();
+            receive.read_exact(&mut [0]).await.unwrap();
+            stalled.push((connection.clone(), send, receive));
+        }
+    }
+    // A reader that takes nothing at all is dropped after 10 s, but it can ask again at once.
+    let holders = [holder.id];
+    let fetched = timeout(Duration::from_secs(6), node.network.fetch(hash, size, &holders)).await;
+    fetched.expect("the holder has no upload left for an honest member").unwrap();
+}
