@@ -68,6 +68,8 @@ pub(super) struct Peer {
     pub(super) uploads: Semaphore,
     /// One upload that needs no shared permit, because others can hold all of those.
     pub(super) reserved_upload: Semaphore,
+    /// Likewise, one request from the peer.
+    pub(super) reserved_request: Semaphore,
     /// The connection for fetching blobs, as long as a fetch uses it.
     pub(super) blob_connection: tokio::sync::Mutex<Option<WeakConnectionHandle>>,
     received_bytes: AtomicU64,
@@ -103,6 +105,7 @@ impl Peer {
             downloads: Semaphore::new(RANGES_IN_FLIGHT),
             uploads: Semaphore::new(2 * RANGES_IN_FLIGHT),
             reserved_upload: Semaphore::new(1),
+            reserved_request: Semaphore::new(1),
             blob_connection: tokio::sync::Mutex::default(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),

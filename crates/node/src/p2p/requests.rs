@@ -97,9 +97,11 @@ impl RequestHandler {
 impl ProtocolHandler for RequestHandler {
     async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
         let from = PeerId(*connection.remote_id().as_bytes());
-        let is_member = self.members.upgrade().is_some_and(|members| members.find(from).is_some());
-        let slots = if is_member { &self.of_members } else { &self.of_strangers };
-        let Ok(_slot) = slots.try_acquire() else {
+        let member = self.members.upgrade().and_then(|members| members.find(from));
+        let is_member = member.is_some();
+        let reserved = member.as_ref().and_then(|peer| peer.reserved_request.try_acquire().ok());
+        let shared = if is_member { &self.of_members } else { &self.of_strangers };
+        let Some(_slot) = reserved.or_else(|| shared.try_acquire().ok()) else {
             CloseReason::BUSY.close(&connection);
             return Ok(());
         };
@@ -157,7 +159,7 @@ async fn receive_response(
     }
 }
 
-/// Concurrent requests from members.
+/// Concurrent requests from members, besides the one that is reserved for each.
 const MEMBERS_AT_ONCE: usize = 16;
 /// Concurrent requests from non-members.
 const STRANGERS_AT_ONCE: usize = 4;

@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use iroh::endpoint::{QuicTransportConfig, VarInt, presets};
 use iroh::{Endpoint, RelayMode, SecretKey};
+use neuroshard_node::p2p::IncomingRequest;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{MIB, Node, address_of, blob, connect, protocol};
+use super::{MIB, Node, address_of, blob, connect, protocol, raw_endpoint};
 
 /// An endpoint that takes only a kilobyte of each response until it reads.
 async fn slow_reader(number: u8) -> Endpoint {
@@ -46,4 +48,23 @@ async fn slow_readers_cannot_take_all_uploads() {
     let holders = [holder.id];
     let fetched = timeout(Duration::from_secs(6), node.network.fetch(hash, size, &holders)).await;
     fetched.expect("the holder has no upload left for an honest member").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_member_cannot_take_all_request_slots() {
+    let (asked, mut requests) = mpsc::channel::<IncomingRequest>(1);
+    let server = Node::start_with(1, |config| config.requests = Some(asked)).await;
+    let honest = Node::start(2).await;
+    let hostile = raw_endpoint(3, &[]).await;
+    server.network.set_members(&[honest.network.address(), address_of(&hostile)]);
+    tokio::spawn(async move {
+        while let Some(request) = requests.recv().await {
+            _ = request.response.send(vec![7]);
+        }
+    });
+    let mut idle = Vec::new();
+    for _ in 0..20 {
+        idle.push(connect(&hostile, &server, &protocol("requests")).await);
+    }
+    assert_eq!(honest.network.ask(&server.network.address(), b"?", 1).await, Ok(vec![7]));
 }
