@@ -128,9 +128,17 @@ pub(super) async fn ask(
     let connection = timeout(CONNECT_TIMEOUT, endpoint.connect(address, protocol)).await;
     let connection = connection.map_err(|_| unreachable(&routes.note_silence(to.peer)))?;
     let connection = connection.map_err(|error| unreachable(&one_line(&error)))?;
-    let response = receive_response(&connection, request, limit).await;
+    let response = timeout(response_time(limit), receive_response(&connection, request, limit));
+    let response = response.await;
     connection.close(VarInt::from_u32(0), b"answered");
-    response
+    response.map_err(|elapsed| RequestError::NoResponse(one_line(&elapsed)))?
+}
+
+/// How long a response of `limit` bytes may take. An honest node gives up before that, so this
+/// stops only one that trickles.
+fn response_time(limit: usize) -> Duration {
+    let parts = u32::try_from(limit / PART_BYTES).unwrap_or(u32::MAX);
+    RESPONSE_TIMEOUT + STALL_TIMEOUT.saturating_mul(parts).min(MAX_RESPONSE_TIME)
 }
 
 async fn receive_response(

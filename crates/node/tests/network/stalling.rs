@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use iroh::endpoint::{QuicTransportConfig, VarInt, presets};
 use iroh::{Endpoint, RelayMode, SecretKey};
-use neuroshard_node::p2p::IncomingRequest;
+use neuroshard_node::p2p::{IncomingRequest, RequestError};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{MIB, Node, address_of, blob, connect, protocol, raw_endpoint};
 
@@ -67,4 +67,21 @@ async fn one_member_cannot_take_all_request_slots() {
         idle.push(connect(&hostile, &server, &protocol("requests")).await);
     }
     assert_eq!(honest.network.ask(&server.network.address(), b"?", 1).await, Ok(vec![7]));
+}
+
+/// State sync asks one member at a time, so a response without an end would stop it for good.
+#[tokio::test]
+async fn a_trickling_response_times_out() {
+    let node = Node::start(1).await;
+    let hostile = raw_endpoint(2, &["requests"]).await;
+    let address = address_of(&hostile);
+    tokio::spawn(async move {
+        let connection = hostile.accept().await.unwrap().await.unwrap();
+        let (mut send, _receive) = connection.accept_bi().await.unwrap();
+        while send.write_all(&[0]).await.is_ok() {
+            sleep(Duration::from_secs(2)).await;
+        }
+    });
+    let response = timeout(Duration::from_secs(25), node.network.ask(&address, b"?", 1000)).await;
+    assert!(matches!(response, Ok(Err(RequestError::NoResponse(_)))), "{response:?}");
 }
