@@ -97,9 +97,11 @@ impl RequestHandler {
 impl ProtocolHandler for RequestHandler {
     async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
         let from = PeerId(*connection.remote_id().as_bytes());
-        let is_member = self.members.upgrade().is_some_and(|members| members.find(from).is_some());
-        let slots = if is_member { &self.of_members } else { &self.of_strangers };
-        let Ok(_slot) = slots.try_acquire() else {
+        let member = self.members.upgrade().and_then(|members| members.find(from));
+        let is_member = member.is_some();
+        let reserved = member.as_ref().and_then(|peer| peer.reserved_request.try_acquire().ok());
+        let shared = if is_member { &self.of_members } else { &self.of_strangers };
+        let Some(_slot) = reserved.or_else(|| shared.try_acquire().ok()) else {
             CloseReason::BUSY.close(&connection);
             return Ok(());
         };
@@ -126,9 +128,17 @@ pub(super) async fn ask(
     let connection = timeout(CONNECT_TIMEOUT, endpoint.connect(address, protocol)).await;
     let connection = connection.map_err(|_| unreachable(&routes.note_silence(to.peer)))?;
     let connection = connection.map_err(|error| unreachable(&one_line(&error)))?;
-    let response = receive_response(&connection, request, limit).await;
+    let response = timeout(response_time(limit), receive_response(&connection, request, limit));
+    let response = response.await;
     connection.close(VarInt::from_u32(0), b"answered");
-    response
+    response.map_err(|elapsed| RequestError::NoResponse(one_line(&elapsed)))?
+}
+
+/// How long a response of `limit` bytes may take. An honest node gives up before that, so this
+/// stops only one that trickles.
+fn response_time(limit: usize) -> Duration {
+    let parts = u32::try_from(limit / PART_BYTES).unwrap_or(u32::MAX);
+    RESPONSE_TIMEOUT + STALL_TIMEOUT.saturating_mul(parts).min(MAX_RESPONSE_TIME)
 }
 
 async fn receive_response(
@@ -157,7 +167,7 @@ async fn receive_response(
     }
 }
 
-/// Concurrent requests from members.
+/// Concurrent requests from members, besides the one that is reserved for each.
 const MEMBERS_AT_ONCE: usize = 16;
 /// Concurrent requests from non-members.
 const STRANGERS_AT_ONCE: usize = 4;
