@@ -46,15 +46,6 @@ impl BegunRounds {
         }
     }
 
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Whether no update has been recorded yet.
-    pub fn is_empty(&self) -> bool {
-        !self.path.exists()
-    }
-
     /// Whether `update` may be released for `round`. Records it durably before returning `true`.
     pub fn release(&self, round: u64, update: Hash) -> Result<bool, Error> {
         let last = self.last()?;
@@ -91,7 +82,6 @@ mod tests {
         let [training, one, other] = [1, 2, 3].map(|byte| Hash([byte; 32]));
         let open = || BegunRounds::open(dir.path(), training);
         let release = |round, update| open().unwrap().release(round, update).unwrap();
-        assert!(open().unwrap().is_empty());
         // The first round is certainly new. A trainer that lost its record may have released an
         // update for any other.
         assert!(release(0, one) && release(0, one) && !release(0, other));
