@@ -78,7 +78,7 @@ groups:
       - alert: NeuroShardMoveDue
         expr: neuroshard_due_moves > 0
         for: 1h
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
           summary: This member is to move in a dispute, and is slashed if its time runs out. Check that its trainer or an auditor job runs.
       # The mean over a mixture also rises when a harder dataset is added, so there each dataset counts by itself.
