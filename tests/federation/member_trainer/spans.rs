@@ -242,6 +242,20 @@ fn a_trainer_waits_while_spans_are_refused_and_says_why_once() {
     assert_eq!(member.span_starts(), [0, 2]);
 }
 
+/// The ledger refuses that receipt until the move is made, and moves are made between spans.
+#[test]
+fn a_span_ends_if_a_move_becomes_due_before_its_first_receipt() {
+    let mut member = Member::new(OVERLAP);
+    let _trainer = member.start_ranks(2, &[]);
+    member.update();
+    member.order(|order| order.span_refusal = Some("it owes a move".into()));
+    // The trainer reports a refusal only between spans.
+    member.wait_for_words("it owes a move");
+    member.order(|_| ());
+    member.round(2);
+    assert_eq!(member.span_starts(), [0, 1]);
+}
+
 #[test]
 fn a_trainer_that_cannot_use_its_granted_arithmetic_names_the_remedy() {
     let mut member = Member::new(&[]);
