@@ -129,6 +129,13 @@ pub enum Offence {
     TimedOut,
 }
 
+impl Offence {
+    /// Whether an honest member can commit it, through faulty hardware or an absent trainer.
+    pub(crate) fn is_excusable(self) -> bool {
+        matches!(self, Self::Conceded | Self::TimedOut)
+    }
+}
+
 impl fmt::Display for Offence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -63,8 +63,8 @@ impl Ledger {
         }
     }
 
-    /// The faults that this block has established. Concessions come last: only they can be
-    /// forgiven, so they must not preempt a verdict.
+    /// The faults that this block has established. Timeouts and concessions come last: they do not
+    /// lead to a removal, so they must not preempt a verdict.
     fn take_faults(&mut self) -> Vec<Fault> {
         let mut faults = Vec::new();
         for (_, span) in self.spans.iter() {
@@ -93,7 +93,7 @@ impl Ledger {
             let offence = Offence::DoubleVote;
             faults.push(Fault { seat, offence, round, dispute: None, proof: None });
         }
-        faults.sort_by_key(|fault| fault.offence == Offence::Conceded);
+        faults.sort_by_key(|it| (it.offence.is_excusable(), it.offence == Offence::Conceded));
         faults
     }
 
@@ -119,8 +119,8 @@ impl Ledger {
         self.pending.remove(seat);
         let accused = self.spans.challenged_by(seat).map(|span| span.seat).collect();
         let spans = self.spans.forfeit(seat);
-        // Whatever the offence: a cheater must not erase an audit by getting itself slashed.
-        for (id, _) in spans.iter().filter(|(_, span)| span.open_draws().next().is_some()) {
+        // Whatever the offence: a cheater must not erase false spans by getting itself slashed.
+        for (id, _) in &spans {
             self.restore_points.pin(self.rounds.snapshot_before(id.first), &self.clocks);
         }
         self.forfeit_deposit(&conviction, &spans, accused, events);

@@ -162,15 +162,15 @@ impl Participant {
         timed.into_iter().filter(|(at, _)| *at <= now).map(|(_, payload)| payload).collect()
     }
 
-    /// The draws that the lottery gives this member, as far as it can replay them in one audit
-    /// window. They do not wait for the span's history: its transfer can outlast the draw window,
-    /// and a draw pins it.
+    /// The draws that the lottery gives this member, as far as it can challenge them in one
+    /// audit window. They do not wait for the span's history: its transfer can outlast the draw
+    /// window, and a draw pins it.
     fn draws(&mut self, ledger: &Ledger, own: &Member, inventory: &Inventory) -> Vec<Payload> {
         let spans = ledger.spans();
         self.lots.retain(|span, _| spans.get(span).is_some());
         let window = Duration::from_secs(ledger.rules().audit_window_s).as_nanos();
         let batch = inventory.batch_time.unwrap_or_default().as_nanos();
-        let capacity = window.checked_div(batch).unwrap_or(u128::MAX);
+        let capacity = window.checked_div(REPLAYS_PER_DRAW * batch).unwrap_or(u128::MAX);
         let mut owed: u128 =
             spans.replayed_by(own.seat).map(|(_, it)| u128::from(it.batches)).sum();
         let mut draws = Vec::new();
@@ -231,6 +231,8 @@ fn snapshots(inventory: &Inventory) -> impl Iterator<Item = Payload> {
     })
 }
 
+/// A trainer confirms a difference with a second replay before it challenges.
+const REPLAYS_PER_DRAW: u128 = 2;
 /// A statement that no block has included for this long is made again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 /// How much longer `Held` statements are batched for each step of the pace factor.

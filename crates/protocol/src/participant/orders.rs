@@ -19,7 +19,7 @@ pub struct Inventory {
     /// The member's trainer, while one is alive.
     pub trainer: Option<TrainerOffer>,
     /// How long its trainer takes for one batch of the current model, if that is known. The node
-    /// posts no draw that it could not replay in an audit window.
+    /// posts no draw that it could not replay twice in an audit window.
     pub batch_time: Option<Duration>,
     /// Which amendments the node backs without asking its operator.
     pub policy: Policy,

@@ -12,12 +12,14 @@ use crate::{
 };
 
 /// What an operator allows its node to back. Whatever this says, a node backs requests to leave, a
-/// member's first reinstatement after a concession, and its removal after any other slashing.
+/// member's first reinstatement after a concession, and its removal after any other slashing but a
+/// timeout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// Amendments that the operator has approved, such as its own invitations.
     pub approved: Vec<Amendment>,
-    /// Whether it backs other validators' invitations with the default grant, which has no vote.
+    /// Whether it backs other validators' invitations with the default grant, which has no vote,
+    /// once more than a third of the votes backs them.
     pub backs_invitations: bool,
     /// Whether it backs a growth of the model once enough trainers report the capacity for it.
     pub backs_growth: bool,
@@ -35,7 +37,11 @@ impl Policy {
         wanted.extend(leaving.map(|proposal| proposal.amendment.clone()));
         wanted.extend(self.approved.iter().cloned());
         if self.backs_invitations {
-            let amendments = proposed.map(|proposal| &proposal.amendment);
+            // Nodes only follow this threshold, so an honest operator was needed to reach it.
+            let approved = proposed.filter(|proposal| {
+                ledger.members().includes_honest(|it| proposal.backers.contains(&it.seat))
+            });
+            let amendments = approved.map(|proposal| &proposal.amendment);
             wanted.extend(amendments.filter(|it| is_default_invitation(ledger, it)).cloned());
         }
         if self.backs_growth {
@@ -68,10 +74,13 @@ impl Policy {
     }
 }
 
-/// A hardware fault can make anybody concede once. Any other slashing ends the membership.
+/// A hardware fault can make anybody concede once. A timeout is no evidence: an attacker can
+/// challenge members whose trainers are away, and any cut of their grants would raise its share.
+/// Any other slashing ends the membership.
 fn sanction(ledger: &Ledger, seat: Seat) -> Option<Amendment> {
     let convictions = ledger.convictions();
     match (convictions.suspended_for(seat)?, convictions.slashings(seat)) {
+        (Offence::TimedOut, _) => None,
         (Offence::Conceded, 1) => Some(Amendment::reinstatement(seat)),
         _ => Some(Amendment::removal(seat)),
     }

@@ -29,8 +29,8 @@ pub struct Ghost {
     waits: BTreeMap<(Hash, bool), u32>,
     /// Each member's training pay by round, from its oldest unsettled span on.
     pub unsettled_pay: BTreeMap<(Seat, u64), u64>,
-    /// The first round of the last span that was slashed during an audit, if a restore point
-    /// preceded it.
+    /// The first round of the oldest span that the last slashing ended, among those that a
+    /// restore point preceded.
     pub slashed_round: Option<u64>,
 }
 
@@ -107,8 +107,7 @@ impl State {
     fn slashed_round(&self, events: &[LedgerEvent]) -> Option<u64> {
         let ledger = &self.ledger;
         events.iter().find(|event| matches!(event, LedgerEvent::Convicted(_)))?;
-        let mut spans = ledger.spans().by_author(FAULTY);
-        let (id, _) = spans.find(|(_, span)| span.open_draws().next().is_some())?;
-        ledger.restore_points().range(..=id.first).next().map(|_| id.first)
+        let mut rounds = ledger.spans().by_author(FAULTY).map(|(id, _)| id.first);
+        rounds.find(|round| ledger.restore_points().range(..=round).next().is_some())
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use neuroshard_base::crypto::{PeerSignature, Signature};
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Action, Amendment, AuditFinding, DisputeRecord, Ledger, Move, Party, Payload, Seat,
+    Action, Amendment, AuditFinding, DisputeRecord, Ledger, Move, Offence, Party, Payload, Seat,
     Transaction, Window,
 };
 
@@ -137,6 +137,12 @@ impl Steps<'_> {
             let first = wanted.iter().find(|it| !proposals.is_backed_by(it, seat))?;
             Some(back(ledger, first, true))
         });
+        // The run must also complete if the operators never decide about a timeout.
+        let has_timed_out = ledger.convictions().suspended_for(FAULTY) == Some(Offence::TimedOut);
+        let removal = Amendment::removal(FAULTY);
+        if has_timed_out && ledger.epoch_after(&removal).is_ok() {
+            self.offer_by_groups(Cause::Operator, |_| Some(back(ledger, &removal, true)));
+        }
         for amendment in &world.scope.approved {
             let policy = Policy { approved: vec![amendment.clone()], ..Policy::default() };
             let was_accepted = proposals.accepted().contains(&amendment.id());

@@ -164,12 +164,12 @@ fn draws(f: &Federation, percent: u64) -> Vec<(usize, u64)> {
 }
 
 #[test]
-fn a_node_posts_no_draw_that_it_cannot_replay_in_one_audit_window() {
+fn a_node_posts_no_draw_that_it_cannot_replay_twice_in_one_audit_window() {
     let mut f = Federation::new(&audited(2));
     f.train_to(4, &[0, 1]);
-    assert_eq!([50, 51, 101].map(|percent| draws(&f, percent).len()), [2, 1, 0]);
+    assert_eq!([25, 26, 51].map(|percent| draws(&f, percent).len()), [2, 1, 0]);
     f.block([f.draw(0, f.span(1, 0))]);
-    assert_eq!([50, 51].map(|percent| draws(&f, percent)), [vec![(1, 2)], vec![]]);
+    assert_eq!([25, 26].map(|percent| draws(&f, percent)), [vec![(1, 2)], vec![]]);
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn draws_that_the_ledger_refuses_leave_a_nodes_time_for_others() {
     f.train_to(6, &[0, 1]);
     f.block([f.draw(0, f.span(2, 0))]);
     f.challenge(0, f.span(2, 0), 0);
-    assert_eq!(draws(&f, 60), [(1, 4)]);
+    assert_eq!(draws(&f, 30), [(1, 4)]);
 }
 
 #[test]

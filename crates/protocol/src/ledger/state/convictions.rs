@@ -29,8 +29,8 @@ pub struct Conviction {
 struct Standing {
     slashings: u32,
     suspended_for: Option<Offence>,
-    /// The block of its last slashing, or in which it got its key. Double votes up to this height
-    /// are not punished (again).
+    /// The block of its last slashing for an inexcusable offence, or in which it got its key.
+    /// Double votes up to this height are not punished (again).
     settled_height: u64,
 }
 
@@ -77,7 +77,10 @@ impl Convictions {
         let standing = self.standings.entry(conviction.seat).or_default();
         standing.slashings = standing.slashings.saturating_add(1);
         standing.suspended_for = Some(conviction.offence);
-        standing.settled_height = height;
+        // An excusable offence must not void the evidence of a double vote.
+        if !conviction.offence.is_excusable() {
+            standing.settled_height = height;
+        }
     }
 
     pub(crate) fn reinstate(&mut self, seat: Seat) {

@@ -124,12 +124,30 @@ fn a_slashing_pins_the_restore_point_before_the_oldest_span_with_an_open_draw() 
     assert_eq!(f.ledger.agreed_state(34), Some(state(4)));
 }
 
+/// A double vote must not erase false spans before anybody has drawn them.
+#[test]
+fn a_slashing_pins_the_restore_point_before_spans_that_nobody_has_drawn() {
+    // A running span, an ended one, and one after a span that only the initial state precedes.
+    for (settled, end) in [(4, 5), (4, 6), (2, 6)] {
+        let mut f = Federation::new(&audited(4));
+        f.run_to(settled);
+        f.train_to(end, &ALL);
+        f.equivocate(3);
+        f.train_to(25, &[0, 1, 2]);
+        f.pass(Window::Draw);
+        assert_eq!(f.restore_points(), [4, 20, 24]);
+    }
+}
+
 #[test]
 fn a_later_slashing_does_not_unpin_an_older_restore_point_within_an_audit_window() {
     // The initial state needs no pin, and so displaces none.
     for (older, ticks, kept) in [(4, 4, 4), (4, 5, 12), (0, 0, 12)] {
         let mut f = Federation::with_draws(&audited(7), &[(0, 6, older), (0, 5, 12)]);
         for (author, first) in [(6, older), (5, 12)] {
+            if first > 0 {
+                f.train_to(first, &SIX[..5]);
+            }
             f.train_to(first + 2, &[0, 1, 2, 3, 4, author]);
             f.block([f.draw(0, f.span(author, first))]);
             f.equivocate(author);
@@ -150,6 +168,28 @@ fn a_concession_to_an_accomplice_does_not_preempt_a_verdict_in_the_same_block() 
     f.bisect(&honest);
     let verdicts = [1, 2, 3].map(|m| f.verdict(m, &honest).unwrap());
     f.block([f.any_move(5, &accomplice, Action::Concede)].into_iter().chain(verdicts));
+    assert_eq!(f.convictions(), [(5, Offence::FalseTraining)]);
+}
+
+/// Nodes remove nobody for a timeout.
+#[test]
+fn a_timeout_against_an_accomplice_does_not_preempt_a_verdict_in_the_same_block() {
+    let (mut f, span) = drawn(1, &[0, 1]);
+    let honest = f.challenge(1, span, 0);
+    f.bisect(&honest);
+    f.challenge(0, span, 2);
+    let times_out = |f: &Federation| {
+        let mut next = f.clone();
+        next.tick(Window::Audit, 1);
+        next.is_suspended(5)
+    };
+    while !times_out(&f) {
+        f.tick(Window::Audit, 1);
+    }
+    let ticks = f.ledger.clocks().ticks(Window::Audit);
+    let tick = SIX.map(|m| (m, Payload::Tick { window: Window::Audit, ticks }));
+    let verdicts = [1, 2, 3].map(|m| f.verdict(m, &honest).unwrap());
+    f.block(tick.into_iter().chain(verdicts));
     assert_eq!(f.convictions(), [(5, Offence::FalseTraining)]);
 }
 

@@ -67,7 +67,33 @@ fn nodes_reinstate_an_author_after_its_first_concession_and_remove_it_after_the_
 }
 
 #[test]
-fn nodes_remove_a_member_after_any_other_slashing_each_with_an_amendment_of_its_own() {
+fn nodes_back_nothing_after_a_timeout() {
+    let (mut f, span) = drawn(0, &[4]);
+    let id = f.challenge(4, span, 1);
+    f.time_out(&id);
+    f.block([f.back(4, &Amendment::removal(Seat(5)))]);
+    assert!(f.is_suspended(5));
+    assert_eq!(wanted(&f), []);
+}
+
+#[test]
+fn neither_a_timeout_nor_a_concession_hides_an_earlier_or_later_double_vote() {
+    for (concedes, is_earlier) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut f, span) = drawn(1, &[0]);
+        let id = f.challenge(0, span, 0);
+        let before = f.height();
+        if concedes {
+            f.concede(5, &id);
+        } else {
+            f.time_out(&id);
+        }
+        f.block([f.double_vote(0, 5, if is_earlier { before } else { f.height() })]);
+        assert_eq!(wanted(&f), [Amendment::removal(Seat(5))]);
+    }
+}
+
+#[test]
+fn nodes_remove_a_member_after_a_proven_offence_each_with_an_amendment_of_its_own() {
     let (mut f, span) = drawn(0, &[4]);
     let id = f.challenge(4, span, 1);
     f.block(f.next_move(&id));
@@ -91,13 +117,32 @@ fn nodes_back_default_invitations_only_if_allowed_and_never_of_a_slashed_key() {
         f.ledger.invitation(f.id(4), grant(0, 1)),
         Amendment { inner_steps: Some(3), ..default.clone() },
     ] {
-        f.block([f.back(3, &proposed)]);
+        f.each(&[2, 3], |f, m| f.back(m, &proposed));
     }
     assert_eq!(wanted(&f), []);
     assert_eq!(
         Policy { backs_invitations: true, ..Policy::default() }.wanted(&f.ledger),
         [default]
     );
+}
+
+#[test]
+fn nodes_back_an_invitation_only_after_more_than_a_third_of_the_votes() {
+    let mut f = Federation::new(&rules(6));
+    let policy = Policy { backs_invitations: true, ..Policy::default() };
+    let invitation = f.ledger.invitation(f.id(7), grant(0, 1));
+    f.each(&[4, 5], |f, m| f.back(m, &invitation));
+    // Any one of these would tip the others, if it counted its own vote in advance.
+    follow(&mut f, &[0, 1, 2, 3], &policy);
+    assert_eq!(f.ledger.proposals().iter().next().unwrap().backers, [Seat(4), Seat(5)].into());
+    f.block([f.back(0, &invitation)]);
+    follow(&mut f, &[1, 2], &policy);
+    assert!(f.is_member(7));
+
+    // The approval does not carry over to a second admission of the same key.
+    f.amend(&Amendment::removal(f.seat(7)));
+    f.each(&[4, 5], |f, m| f.back(m, &invitation));
+    assert_eq!(policy.wanted(&f.ledger), []);
 }
 
 #[test]

@@ -399,7 +399,7 @@ impl Identity<'_, '_> {
         let ledger = self.ledger;
         let own = self.member.seat;
         let other = self.any_member().seat;
-        let Context { scenario, random, .. } = &mut *self.context;
+        let Context { random, .. } = &mut *self.context;
         let mut amendment = Amendment::default();
         let new_key = MemberChange { key: Some(self.node.next_id), ..MemberChange::default() };
         let more_votes = MemberChange { votes: Some(1000), ..MemberChange::default() };
@@ -415,9 +415,7 @@ impl Identity<'_, '_> {
             5 => amendment.members = [(own, more_votes)].into(),
             6 => amendment.members = [(other, new_key)].into(),
             7 => {
-                // Operators who allow all default invitations trust every validator with these.
-                let votes = u32::from(scenario.policy.backs_invitations);
-                let grant = Grant { votes, ..Grant::trainer(ledger.rules().arithmetic) };
+                let grant = Grant::trainer(ledger.rules().arithmetic);
                 amendment = ledger.invitation(self.node.next_id, grant);
             }
             _ => {

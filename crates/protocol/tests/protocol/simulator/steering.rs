@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
     Amendment, Amount, BlobRef, ByzantineFraction, DataSource, Economy, Epoch, Grant, LearningRate,
-    LedgerEvent, Member, MemberChange, Seat,
+    LedgerEvent, Member, MemberChange, Offence, Seat,
 };
 
 use super::scenario::{BOTH_ARITHMETICS, Scenario, pick};
@@ -66,6 +66,13 @@ impl World {
                     self.operators.authorized.remove(id);
                     self.operators.approved.retain(|amendment| amendment.id() != *id);
                 }
+                LedgerEvent::Convicted(it) if it.offence == Offence::TimedOut => {
+                    // Only the operators can tell an absent trainer from a staller.
+                    let is_honest = self.is_honest(&it.member);
+                    let decide =
+                        if is_honest { Amendment::reinstatement } else { Amendment::removal };
+                    self.approve(decide(it.seat));
+                }
                 // These invite a rollback or an extension.
                 LedgerEvent::ModelGrown { .. } | LedgerEvent::Finished => chance = 0.5,
                 _ => {}
@@ -86,20 +93,25 @@ impl World {
         self.update_policies();
     }
 
-    /// Hands the approved amendments to the honest nodes. One validator's approval of a default
-    /// invitation is enough if the others' policy allows these.
+    /// Hands the approved amendments to the honest nodes. A default invitation needs the approval
+    /// of only more than a third of the votes if the others' policy allows these.
     fn update_policies(&mut self) {
         let invitation = self.invitation();
         let default = Grant::trainer(self.ledger.rules().arithmetic);
         let is_automatic = self.scenario.policy.backs_invitations
             && invitation.iter().flat_map(|it| it.join.values()).all(|grant| *grant == default);
-        let host = self.honest_validators().next().map(|node| node.index);
+        let mut hosts = BTreeSet::new();
+        for node in self.honest_validators() {
+            if !self.ledger.members().includes_honest(|it| hosts.contains(&it.key)) {
+                hosts.insert(node.id);
+            }
+        }
         let all = self.operators.approved.iter().chain(&invitation);
         self.operators.authorized.extend(all.map(Amendment::id));
         for node in self.nodes.iter_mut().filter(|node| node.is_honest) {
             let mut approved = self.operators.approved.clone();
             approved
-                .extend(invitation.clone().filter(|_| !is_automatic || host == Some(node.index)));
+                .extend(invitation.clone().filter(|_| !is_automatic || hosts.contains(&node.id)));
             if node.inventory.policy.approved != approved {
                 node.change_inventory().policy.approved = approved;
             }

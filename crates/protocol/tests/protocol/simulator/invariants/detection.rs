@@ -58,7 +58,7 @@ impl Detection {
         self.challenges.retain(|id, _| spans.dispute(id).is_some());
         for (id, mut span) in self.spans.extract_if(.., |id, _| spans.get(id).is_none()) {
             if slashed.contains(&world.node_of[&id.author]) {
-                check_restore_point(world, before, &id, &span);
+                check_restore_point(world, before, &id);
             } else {
                 span.check_winners(world, &id);
                 check_settlement(world, &id, &span);
@@ -217,9 +217,9 @@ fn check_settlement(world: &World, id: &SpanId, span: &EndedSpan) {
     assert!(span.draws.is_empty(), "I2: {id:?} settled during an audit");
 }
 
-/// However a cheater gets itself slashed, the federation can still roll back an audited span.
-fn check_restore_point(world: &World, before: &Ledger, id: &SpanId, span: &EndedSpan) {
+/// However a cheater gets itself slashed, the federation can still roll back its spans.
+fn check_restore_point(world: &World, before: &Ledger, id: &SpanId) {
     let has_point = |ledger: &Ledger| ledger.restore_points().range(..=id.first).next().is_some();
-    let is_needed = !span.draws.is_empty() && before.rounds().snapshot_before(id.first) > 0;
+    let is_needed = before.rounds().snapshot_before(id.first) > 0;
     assert!(!is_needed || has_point(&world.ledger), "I2: no restore point precedes {id:?}");
 }

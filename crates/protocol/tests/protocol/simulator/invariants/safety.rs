@@ -67,7 +67,9 @@ impl Safety {
         let Conviction { seat, offence, .. } = *conviction;
         let is_forgiven = self.slashed.insert(seat) && offence == Offence::Conceded;
         let sanction = if is_forgiven { Amendment::reinstatement } else { Amendment::removal };
-        self.automatic.insert(sanction(seat).id());
+        if offence != Offence::TimedOut {
+            self.automatic.insert(sanction(seat).id());
+        }
 
         let spans = before.spans();
         let is_mover = |it: &&DisputeRecord| spans.party_seat(&it.id, it.mover()) == Some(seat);
