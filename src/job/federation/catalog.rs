@@ -244,6 +244,14 @@ impl JobSource for JobCatalog<'_> {
         Ok(self.open_job(spec, sources)?)
     }
 
+    fn check_memory(&self, spec: JobSpec, batches: u16) -> Result<(), JobFailure> {
+        let (_, placement) = self.place(spec)?;
+        if batches > 1 && !placement.fits_accumulation() {
+            return Err(FederationError::CannotAccumulate(batches).into());
+        }
+        Ok(())
+    }
+
     fn public_data(&self) -> &Loader {
         &self.public.loader
     }

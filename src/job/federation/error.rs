@@ -196,6 +196,12 @@ pub enum FederationError {
          consensus and serves data."
     )]
     Outgrown(u64, Box<Error>),
+    /// A span to replay has this many batches per step, and the ranks have memory for only one.
+    #[error(
+        "its steps have {0} batches, and these ranks lack the memory for a second copy of the \
+         gradients; run an auditor job (`train --node DIR --audits-only`) with more memory or ranks"
+    )]
+    CannotAccumulate(u16),
     /// The device cannot compute in the member's arithmetic.
     #[error(
         "{device} cannot compute in the arithmetic `{arithmetic}`; use device.kind=cpu, or have a \

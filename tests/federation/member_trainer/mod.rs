@@ -7,6 +7,7 @@
 mod audits;
 mod heldout;
 mod masks;
+mod memory;
 mod private;
 mod real_node;
 mod spans;

@@ -159,6 +159,10 @@ impl JobSource for Jobs<'_> {
         Ok(MemberJob { trainer, loader: self.span.loader.clone(), private: None })
     }
 
+    fn check_memory(&self, _: JobSpec, _: u16) -> Result<(), JobFailure> {
+        Ok(())
+    }
+
     fn public_data(&self) -> &Loader {
         &self.span.loader
     }

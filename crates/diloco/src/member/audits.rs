@@ -106,6 +106,7 @@ impl MemberTrainer<'_> {
         if let Some(outcome) = self.setup.behavior.outcome_without_replay(&first) {
             return Ok(Some(outcome));
         }
+        self.engine.check_memory(order.span, order.end)?;
         let spool = self.setup.spool;
         let mut is_wanted = || is_pending(spool, order);
         let finding = match self.engine.replay(order, &mut is_wanted)? {
@@ -151,12 +152,7 @@ impl MemberTrainer<'_> {
             let first = order.span.first;
             tracing::warn!("cannot move in the dispute about {author} from round {first}: {why}");
         };
-        let mut is_wanted = || is_pending(spool, order);
-        let outcome = match self.setup.behavior.move_without_replay(transcript) {
-            Some(outcome) => Ok(outcome),
-            None => self.engine.play(order, transcript, self.setup.behavior, &mut is_wanted),
-        };
-        match outcome {
+        match self.compute_move(order, transcript) {
             Ok(MoveOutcome::Played(action, proof)) => {
                 let own = Move { dispute, after: transcript.hash(), action };
                 from_rank_zero(self.engine.world(), || Ok(spool.write_move(&own, &proof)?))?;
@@ -179,6 +175,23 @@ impl MemberTrainer<'_> {
         self.conclude(order, played.is_none().then_some(retry.min(soon)));
         report(&TrainingEvent::Moved { dispute, action: played, time: self.now - begun });
         observed
+    }
+
+    fn compute_move(
+        &mut self,
+        order: &AuditOrder,
+        transcript: &Transcript,
+    ) -> Result<MoveOutcome, Error> {
+        if let Some(outcome) = self.setup.behavior.move_without_replay(transcript) {
+            return Ok(outcome);
+        }
+        // An author has trained its span, so an estimate must not keep it from answering.
+        if !transcript.is_authors_turn() {
+            let end = order.span.first + transcript.rounds.len() as u64;
+            self.engine.check_memory(order.span, end)?;
+        }
+        let spool = self.setup.spool;
+        self.engine.play(order, transcript, self.setup.behavior, &mut || is_pending(spool, order))
     }
 }
 

@@ -40,6 +40,10 @@ pub trait JobSource {
     /// Collective: it must fail on all ranks or on none.
     fn open(&self, spec: JobSpec, sources: &[DataSource]) -> Result<MemberJob<'_>, JobFailure>;
 
+    /// Fails if the ranks lack the memory for steps of `spec` on this many batches. The result
+    /// must be the same on all ranks.
+    fn check_memory(&self, spec: JobSpec, batches: u16) -> Result<(), JobFailure>;
+
     /// The genesis dataset, on which a private member measures the held-out loss.
     fn public_data(&self) -> &Loader;
 }

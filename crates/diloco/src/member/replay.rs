@@ -83,6 +83,17 @@ impl SpanEngine<'_> {
         Ok(ReplayOutcome::Finished { finding, key: self.cluster().execution_key() })
     }
 
+    /// Fails if the ranks lack the memory to replay a span up to the round `end`. Running out of it
+    /// during a step would end the trainer. Collective.
+    pub(super) fn check_memory(&self, span: SpanId, end: u64) -> Result<(), Error> {
+        for round in span.first..end {
+            let (work, receipt) = self.claim(span, round)?;
+            let spec = JobSpec::for_replay(&work.plan, &receipt);
+            self.setup.jobs.check_memory(spec, receipt.batches).map_err(Error::Job)?;
+        }
+        Ok(())
+    }
+
     /// What a public span's author was assigned in a round, and what it has claimed. Collective.
     pub(super) fn claim(
         &self,
