@@ -65,7 +65,8 @@ pub struct Args {
     #[arg(long)]
     archive: bool,
     /// Back these proposals without asking. Later starts do not remember it. A validator's node
-    /// always backs requests to leave, and the reinstatement or removal of a slashed member.
+    /// always backs requests to leave, and the reinstatement or removal of a slashed member, unless
+    /// that has only timed out.
     #[arg(long, value_name = "KIND,...", value_delimiter = ',')]
     auto_back: Vec<ProposalKind>,
     #[command(flatten)]
@@ -75,7 +76,8 @@ pub struct Args {
 /// What `--auto-back` can name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum ProposalKind {
-    /// Other validators' invitations with one batch and no vote.
+    /// Other validators' invitations with one batch and no vote, once more than a third of the
+    /// votes backs them.
     Invitations,
     /// A growth of the model, once enough trainers report the capacity for it.
     Growth,

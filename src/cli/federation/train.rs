@@ -148,7 +148,11 @@ impl MemberArgs {
             }
             MemberEnding::Idle => (IDLE.into(), CommandStatus::Stopped),
         };
-        _ = out.line(line).and_then(|()| out.line(printer.usage_line(started.elapsed())));
+        _ = out.line(line);
+        if let Some(notice) = printer.challenge_line() {
+            _ = out.line(notice);
+        }
+        _ = out.line(printer.usage_line(started.elapsed()));
         status
     }
 

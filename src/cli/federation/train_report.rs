@@ -11,7 +11,7 @@ use neuroshard_protocol::{Action, AuditFinding, DisputeId, SpanId};
 
 use crate::cli::output::{Stdout, print_to_stderr};
 use crate::cli::{Failure, summary};
-use crate::job::federation::MemberEvent;
+use crate::job::federation::{MemberEvent, NodeDir};
 
 /// Prints events, and adds up how the allocation was used.
 pub struct MemberPrinter<'a> {
@@ -165,6 +165,13 @@ impl<'a> MemberPrinter<'a> {
         self.status_time = Some(status.time);
         let now = if is_silent { u64::MAX } else { status.time };
         format!("the node's phase is {}", status.state(&StartCommands::default(), now).text())
+    }
+
+    /// The reminder that the member can still be challenged, if its node says so.
+    pub fn challenge_line(&self) -> Option<String> {
+        let commands = NodeDir::new(self.dir).start_commands();
+        let notice = NodeStatus::read(self.dir)?.challenge_notice(&commands)?;
+        Some(format!("{} {}; to answer: {}", notice.name, notice.text(), notice.command.as_ref()?))
     }
 
     /// How the `total` time of this process was used.

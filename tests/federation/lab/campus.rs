@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use rustix::thread::move_into_link_name_space;
 
 use super::Role::{Node, Trainer};
-use super::{GENESIS, Lab, Site, succeed};
+use super::{GENESIS, Lab, Site, approve_invitee, succeed};
 use crate::localnet::SMALL;
 
 /// Has open ports, and a host name.
@@ -47,7 +47,7 @@ fn found(lab: &Lab) {
     let sets = SMALL.iter().chain(&["members.0.votes=10"]);
     let sets: Vec<_> = sets.flat_map(|set| ["--set", set]).collect();
     BERN.neuroshard(&[&["genesis", "new", GENESIS, &member], &sets[..]].concat());
-    let options = ["--genesis", GENESIS, "--relay", "443", "--auto-back", "invitations"];
+    let options = ["--genesis", GENESIS, "--relay", "443"];
     lab.start(BERN, Node, &[RESTART, &options].concat());
     lab.status(BERN);
 }
@@ -79,6 +79,7 @@ fn proxy_only(lab: &Lab) {
         lab.start_command(BASEL, Node, &[&["env", &proxy, "neuroshard"], RESTART, args].concat());
     };
     start("s%40cret", &["--join", &JENA.invite(0)]);
+    approve_invitee(lab, BERN);
     wait_for_route(lab, BASEL, JENA, "relay");
 
     lab.stop(BASEL, Node, Signal::TERM);

@@ -12,7 +12,9 @@ use std::{env, io, thread};
 use rustix::process::Signal;
 
 use super::Role::{Node, Trainer};
-use super::{GENESIS, Lab, Probe, Site, copy, create_genesis, probe, succeed, switch};
+use super::{
+    GENESIS, Lab, Probe, Site, approve_invitee, copy, create_genesis, probe, succeed, switch,
+};
 use crate::localnet::SMALL;
 
 const BERN: Site = Site { name: "bern", host: "n1" };
@@ -220,16 +222,6 @@ fn join_basel(lab: &Lab) -> String {
     approve_invitee(lab, JENA);
     lab.begin_training(BASEL);
     invitation
-}
-
-/// Casts a site's vote for the member that Bern has invited.
-fn approve_invitee(lab: &Lab, voter: Site) {
-    let vote = ["node", "vote", "--dir", "member"];
-    let id = lab.wait_for(20, &format!("{} sees who waits", voter.name), || {
-        let agenda = voter.neuroshard(&vote);
-        agenda.lines().find_map(|line| line.strip_prefix("proposal ")).map(str::to_owned)
-    });
-    voter.neuroshard(&[&vote[..], &[&id, "--yes"]].concat());
 }
 
 /// Two of three votes are not more than two thirds, so the fourth member needs everybody's.

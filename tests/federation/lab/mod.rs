@@ -92,6 +92,16 @@ impl Site {
     }
 }
 
+/// Casts a site's vote for the member that has been invited.
+fn approve_invitee(lab: &Lab, voter: Site) {
+    let vote = ["node", "vote", "--dir", "member"];
+    let id = lab.wait_for(20, &format!("{} sees who waits", voter.name), || {
+        let agenda = voter.neuroshard(&vote);
+        agenda.lines().find_map(|line| line.strip_prefix("proposal ")).map(str::to_owned)
+    });
+    voter.neuroshard(&[&vote[..], &[&id, "--yes"]].concat());
+}
+
 /// The long-running processes of a site.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {

@@ -51,6 +51,9 @@ fn an_auditor_job_replays_another_arithmetic_and_an_idle_trainer_exits() {
     let orders = federation.path(1).join("spool/audits.json");
     federation.wait("a span is drawn", |_| fs::read(&orders).is_ok_and(|list| list.len() > 2));
     federation.trainers[0] = None;
+    federation.wait("its status", |this| this.shows(0, |it| it.audits.answer_seconds.is_some()));
+    let own = ["train", "--node", &author, "--threads=1", "--audits-only"];
+    exits(&own, 0, &["challenges may still come", "answers within ", " --audits-only\n"]);
     let ranks = ["--ranks=2", "--set=parallel.oversubscribe=true"];
     exits(&[&audit, &ranks[..]].concat(), 0, &["audit of m0, rounds ", ": correct", " 0 failed"]);
     federation.wait("the ledger has the attestation", |this| {

@@ -106,14 +106,17 @@ fn later_members_join_with_an_invitation_and_count() {
 
     let first = federation.invite(0);
     let fourth = federation.add_dir();
-    federation.start_invitee(fourth, &first);
+    // The inviter has exactly a third of the votes. After a second one, the last node follows.
+    federation.start_joining(fourth, &first);
+    federation.vote_when_listed(1, &federation.awaited_amendment(fourth));
     federation.start_trainer(fourth);
     federation.wait_until_counted(fourth);
     refused(&["node", "invite", "--yes", "--dir", &federation.dir(fourth)], "no votes");
     // Its invitation comes from another validator.
     let second = federation.invite(1);
     let fifth = federation.add_dir();
-    federation.start_invitee(fifth, &second);
+    federation.start_joining(fifth, &second);
+    federation.vote_when_listed(2, &federation.awaited_amendment(fifth));
     federation.start_trainer(fifth);
     federation.wait_until_counted(fifth);
     federation.check_agreement();

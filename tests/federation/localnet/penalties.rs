@@ -94,6 +94,14 @@ fn a_staller_loses_its_weight_and_then_times_out() {
     federation.wait("a challenge", |this| this.shows(0, is_challenged));
     // Only the span that it has already begun can still count.
     let first_without = NodeStatus::read(&federation.path(0)).unwrap().round + SPAN_ROUNDS;
+    let has_choices = |text: &str| text.contains("--reinstate m1") && text.contains("--remove m1");
+    federation.wait("the node asks its operator", |this| {
+        has_choices(&fs::read_to_string(this.path(0).join("node.log")).unwrap())
+    });
+    assert!(has_choices(&ok(&["node", "status", "--dir", &federation.dir(0)])));
+    let status = NodeStatus::read(&federation.path(0)).unwrap();
+    assert!(status.proposals.is_empty() && !status.is_removed(staller));
+    federation.pass_amendment(&[0, 1], &["--remove", "m1"]);
     assert_eq!(offences(&federation.wait_for_removal()), [(Offence::TimedOut, false)]);
 
     federation.wait("further rounds", |this| this.next(0) > first_without);

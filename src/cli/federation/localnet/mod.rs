@@ -17,7 +17,7 @@ use neuroshard_base::plot::{format_bytes, format_duration};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::member::{MemberAttack, TrainingAttack};
 use neuroshard_node::node::{NodePhase, NodeStatus, Standing, unix_time};
-use neuroshard_protocol::ByzantineFraction;
+use neuroshard_protocol::{ByzantineFraction, Offence};
 use neuroshard_train::train::StopSignal;
 use outcome::Outcome;
 use pools::Pools;
@@ -26,7 +26,7 @@ use progress::RoundPrinter;
 use super::genesis;
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary};
-use crate::job::federation::{AgreedModel, NodeDir};
+use crate::job::federation::{AgreedModel, Ballot, Changes, NodeDir};
 
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let begun = Instant::now();
@@ -169,6 +169,7 @@ fn watch(
     let mut last = None::<NodeStatus>;
     let mut is_middle_over = false;
     let mut last_round = None;
+    let mut voted_out = Vec::new();
     while Instant::now() < times.end + SETTLE_TIME && !stop.is_requested() {
         sleep(POLL_PERIOD);
         let is_member = |member: &Member| !last.as_ref().is_some_and(|it| it.is_removed(member.id));
@@ -183,6 +184,12 @@ fn watch(
         let observed = remaining.clone().find_map(|it| Some((it, it.status(times.started)?)));
         let Some((observer, status)) = observed else { continue };
         printer.print(&status, out)?;
+        let mut undecided = times.attackers.iter().filter(|key| !voted_out.contains(*key));
+        if let Some(&staller) = undecided.find(|key| has_timed_out(&status, key)) {
+            voted_out.push(staller);
+            let honest = remaining.clone().filter(|it| !times.attackers.contains(&it.id));
+            vote_for_removal(honest, staller, &status, stop, out)?;
+        }
         if let Some(pools) = &mut pools {
             pools.observe(&status);
         }
@@ -207,6 +214,38 @@ fn watch(
         }
     }
     Ok(last)
+}
+
+/// Whether a member is suspended for a timeout.
+fn has_timed_out(status: &NodeStatus, key: &PeerId) -> bool {
+    let last = status.convictions.iter().rfind(|it| it.id == *key);
+    last.is_some_and(|it| it.offence == Offence::TimedOut)
+        && status.members.iter().any(|it| it.id == *key && it.standing == Standing::Suspended)
+}
+
+/// Votes as the operator of the honest members: no node backs a removal after a timeout by itself.
+fn vote_for_removal<'a>(
+    honest: impl Iterator<Item = &'a Member>,
+    staller: PeerId,
+    status: &NodeStatus,
+    stop: &StopSignal,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    let name = status.name(&staller);
+    out.line(format_args!(
+        "operators   a timeout proves nothing, so people decide: localnet runs `node propose \
+         --remove {name}` for each honest member"
+    ))?;
+    let changes = Changes { remove: vec![staller.to_string()], ..Changes::default() };
+    for member in honest {
+        let ballot = NodeDir::new(&member.dir).draft_proposal(&changes, stop, |_| {});
+        match ballot.and_then(Ballot::cast) {
+            Ok(outcome) if outcome.is_accepted() => break,
+            Ok(_) => {}
+            Err(error) => out.line(format_args!("{} could not vote: {error}", member.name))?,
+        }
+    }
+    Ok(())
 }
 
 /// Whether the final report can name the file of every fraud proof, and what has become of every

@@ -7,7 +7,7 @@ use neuroshard_base::plot::format_duration;
 use neuroshard_protocol::participant::Orders;
 use neuroshard_protocol::{
     Amount, AuditState, BlobRef, Conviction, DisputeId, DisputeRecord, Ledger, LedgerEvent,
-    Offence, Party, Seat, SpanId, SpanPhase, Window,
+    MOVE_TICKS, Offence, Party, Seat, SpanId, SpanPhase, Window,
 };
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,9 @@ pub struct AuditsStatus {
     /// Those of them that are moves in disputes, so that this member's clock is running.
     #[serde(default)]
     pub due_moves: usize,
+    /// While a span of this member can still be challenged: the least time for an answer.
+    #[serde(default)]
+    pub answer_seconds: Option<u64>,
     /// Replays that have reproduced a span, as far as this node has seen them.
     pub attestations: u64,
     /// Recent events, newest last.
@@ -184,13 +187,18 @@ impl OpenDispute {
 
 impl AuditsStatus {
     /// Updates the spans from the ledger.
-    pub(super) fn follow(&mut self, ledger: &Ledger, orders: &Orders) {
+    pub(super) fn follow(&mut self, ledger: &Ledger, own: Seat, orders: &Orders) {
         self.own_pending = orders.audits.len();
         self.due_moves = orders.audits.iter().filter(|it| it.dispute.is_some()).count();
         let spans = ledger.spans();
         self.running_spans = spans.iter().filter(|(_, it)| it.phase == SpanPhase::Running).count();
         self.ended_spans = spans.iter().count() - self.running_spans;
         self.open = OpenAudit::all(ledger);
+        let is_audited = ledger.members().get(own).is_some_and(|it| !it.grant.is_private);
+        let may_be_challenged = spans.by_author(own).any(|(_, span)| span.audit_rate > 0)
+            || (is_audited && ledger.pending().get(own).is_some());
+        let move_time = Window::Audit.tick(ledger.rules()).saturating_mul(MOVE_TICKS);
+        self.answer_seconds = may_be_challenged.then_some(move_time.as_secs());
     }
 
     /// Logs an event about an audit or a sanction, and returns its entry. `time` is Unix time.

@@ -203,6 +203,18 @@ impl NodeStatus {
         }
     }
 
+    /// What an operator must know while its member can be challenged and no trainer runs.
+    pub fn challenge_notice(&self, commands: &StartCommands) -> Option<Fact> {
+        let time = format_duration(self.audits.answer_seconds? as f64);
+        let fact = Fact::new("challenges", "may still come").detail(format!(
+            "until this member's spans have settled; keep its node running and watch `node \
+             status`. It is slashed unless a trainer or an auditor job answers within {time} of a \
+             challenge"
+        ));
+        let command = format!("{} --audits-only", commands.trainer);
+        Some(fact.with_severity(Severity::Waiting).fix_with(&command))
+    }
+
     /// A warning if the lottery assigns this member audits that it cannot do.
     pub(super) fn replay_warning(&self) -> Option<Fact> {
         let lacking = Some(self.unreplayable_arithmetics.join(", ")).filter(|it| !it.is_empty())?;

@@ -112,7 +112,9 @@ impl NodeStatus {
     pub(super) fn notices(&self, commands: &StartCommands) -> Vec<Fact> {
         let proposals = self.proposals.iter().map(|it| self.proposal(it, commands));
         let suggestions = self.suggestions.iter().map(|it| it.fact(commands));
-        self.replay_warning().into_iter().chain(proposals).chain(suggestions).collect()
+        let challenges = self.challenge_notice(commands).filter(|_| !self.has_trainer);
+        let audits = challenges.into_iter().chain(self.replay_warning());
+        audits.chain(proposals).chain(suggestions).collect()
     }
 
     pub(super) fn proposal(&self, proposal: &ProposalStatus, commands: &StartCommands) -> Fact {

@@ -268,7 +268,7 @@ impl Reporter {
     fn status(&mut self, view: &NodeView, end: Option<&Result<(), Error>>) -> NodeStatus {
         let ledger = view.replica.ledger();
         self.members = self.members(view);
-        self.audits.follow(ledger, view.orders);
+        self.audits.follow(ledger, self.seat, view.orders);
         let phase = if end.is_some() { NodePhase::Stopped } else { self.phase(view) };
         let rules = ledger.rules();
         let own = ledger.members().by_key(&self.member);
@@ -325,15 +325,20 @@ impl Reporter {
     fn suggestions(&self, view: &NodeView, phase: NodePhase) -> Vec<Suggestion> {
         let ledger = view.replica.ledger();
         let is_validator = ledger.members().by_key(&self.member).is_some_and(Member::is_validator);
-        if !is_validator || phase != NodePhase::Training {
+        if !is_validator {
             return Vec::new();
+        }
+        let mut suggestions = Suggestion::after_timeouts(ledger, &self.members);
+        if phase != NodePhase::Training {
+            return suggestions;
         }
         let capacities = match self.genesis.federation.round_s {
             Some(_) => reported_capacities(ledger),
             None => self.speeds.capacities(ledger),
         };
-        let batches = Suggestion::batches(ledger, &capacities, &self.members);
-        batches.into_iter().chain(Suggestion::growth(ledger, &view.inventory.policy)).collect()
+        suggestions.extend(Suggestion::batches(ledger, &capacities, &self.members));
+        suggestions.extend(Suggestion::growth(ledger, &view.inventory.policy));
+        suggestions
     }
 
     fn convictions(&self, view: &NodeView) -> Vec<ConvictionStatus> {

@@ -1,15 +1,17 @@
-//! Amendments that a validator's node suggests to its operator: more batches for fast members, and
-//! a growth of the model. Both rest on what members report, so only a vote makes them count.
+//! Amendments that a validator's node suggests to its operator: more batches for fast members, a
+//! growth of the model, and what to do after a timeout. None rests on evidence, so people decide.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::participant::Policy;
-use neuroshard_protocol::{Amendment, ClosedRound, Ledger, MAX_BATCHES, MemberChange, Seat, Seats};
+use neuroshard_protocol::{
+    Amendment, ClosedRound, Ledger, MAX_BATCHES, MemberChange, Offence, Seat, Seats,
+};
 use serde::{Deserialize, Serialize};
 
-use super::members::MemberStatus;
+use super::members::{MemberStatus, Standing};
 
 /// An amendment that would be worth proposing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,43 +99,50 @@ pub(super) fn reported_capacities(ledger: &Ledger) -> BTreeMap<Seat, Capacity> {
 }
 
 impl Suggestion {
-    /// Larger grants for the members that could train more, if that would gain noticeably.
+    /// Larger grants for the members that could train more, if that would gain noticeably. They are
+    /// capped so that a false report gains no power over the others.
     pub(super) fn batches(
         ledger: &Ledger,
         capacities: &BTreeMap<Seat, Capacity>,
         members: &[MemberStatus],
     ) -> Option<Self> {
-        let mut amendment = Amendment::default();
+        let mut candidates = (2..=MAX_FACTOR).rev().map(|it| raise(capacities, members, it));
+        let amendment =
+            candidates.find(|it| is_safe(ledger, it)).filter(|it| is_new(ledger, it))?;
         let mut arguments = Vec::new();
         let mut gained = 0_u64;
-        for member in members.iter().filter(|member| !member.is_private) {
-            let Some(capacity) = capacities.get(&member.seat) else { continue };
-            let most = member.batches.saturating_mul(MAX_FACTOR).min(MAX_BATCHES);
-            let batches = capacity.possible.min(most);
-            if batches > member.batches {
-                gained += u64::from(batches - capacity.trained);
-                let change = MemberChange { batches: Some(batches), ..MemberChange::default() };
-                amendment.members.insert(member.seat, change);
-                let is_unique = members.iter().filter(|it| it.name == member.name).count() == 1;
-                // Commands read a name that looks like a key as that key.
-                let is_usable = is_unique && member.name.parse::<PeerId>().is_err();
-                let name = if is_usable { member.name.clone() } else { member.id.to_string() };
-                arguments.push(format!("--batches {name}={batches}"));
-            }
+        for member in members {
+            let Some(change) = amendment.members.get(&member.seat) else { continue };
+            let batches = change.batches?;
+            gained += u64::from(batches - capacities.get(&member.seat)?.trained);
+            arguments.push(format!("--batches {}={batches}", argument_for(member, members)));
         }
         let trained: u64 = capacities.values().map(|it| u64::from(it.trained)).sum();
         let percent = (100 * gained).checked_div(trained).filter(|it| *it >= MIN_GAIN_PERCENT)?;
-        let next = ledger.epoch_after(&amendment).ok().filter(|_| is_new(ledger, &amendment))?;
-        let is_riskier = next.tolerance().is_worse_than(&ledger.epoch().tolerance());
         Some(Self {
             summary: "more batches for fast members".into(),
             detail: format!(
                 "about {percent}% more tokens per round, judging by the members' own reports and \
-                 timing, which nobody has verified; batches are also weight in aggregation{}",
-                if is_riskier { ", and these would lower the fault tolerance" } else { "" }
+                 timing, which nobody has verified; batches are also weight in aggregation"
             ),
             arguments: arguments.join(" "),
         })
+    }
+
+    /// Both ways to end each suspension for a timeout, about which no node decides by itself.
+    pub(super) fn after_timeouts(ledger: &Ledger, members: &[MemberStatus]) -> Vec<Self> {
+        let timed_out = members.iter().filter(|member| {
+            member.standing == Standing::Suspended
+                && ledger.convictions().suspended_for(member.seat) == Some(Offence::TimedOut)
+        });
+        let choices = timed_out.flat_map(|member| {
+            TIMEOUT_CHOICES.map(|(verb, detail)| Self {
+                summary: format!("{verb} {}", member.name),
+                detail: detail.into(),
+                arguments: format!("--{verb} {}", argument_for(member, members)),
+            })
+        });
+        choices.collect()
     }
 
     /// The growth that this node would back if its operator allowed that.
@@ -150,11 +159,56 @@ impl Suggestion {
     }
 }
 
+/// The grants that the members could use, up to `factor` times their current ones.
+fn raise(
+    capacities: &BTreeMap<Seat, Capacity>,
+    members: &[MemberStatus],
+    factor: u16,
+) -> Amendment {
+    let changes = members.iter().filter(|member| !member.is_private).filter_map(|member| {
+        let most = member.batches.saturating_mul(factor).min(MAX_BATCHES);
+        let batches = capacities.get(&member.seat)?.possible.min(most);
+        let change = MemberChange { batches: Some(batches), ..MemberChange::default() };
+        (batches > member.batches).then_some((member.seat, change))
+    });
+    Amendment { members: changes.collect(), ..Amendment::default() }
+}
+
+/// Whether larger grants are valid, keep the fault tolerance, and raise nobody to a majority of the
+/// weight.
+fn is_safe(ledger: &Ledger, amendment: &Amendment) -> bool {
+    let Ok(next) = ledger.epoch_after(amendment) else { return false };
+    let largest = amendment.members.values().filter_map(|change| change.batches).max();
+    2 * u64::from(largest.unwrap_or(0)) <= next.members.total_weight()
+        && !next.tolerance().is_worse_than(&ledger.epoch().tolerance())
+}
+
+/// How a command names a member: by its name, or by its key if the name is ambiguous.
+fn argument_for(member: &MemberStatus, members: &[MemberStatus]) -> String {
+    let is_unique = members.iter().filter(|it| it.name == member.name).count() == 1;
+    // Commands read a name that looks like a key as that key.
+    let is_usable = is_unique && member.name.parse::<PeerId>().is_err();
+    if is_usable { member.name.clone() } else { member.id.to_string() }
+}
+
 /// Whether nobody has proposed this yet.
 fn is_new(ledger: &Ledger, amendment: &Amendment) -> bool {
     ledger.proposals().iter().all(|proposal| proposal.amendment != *amendment)
 }
 
+/// The options of `node propose` after a timeout, and when each is right.
+const TIMEOUT_CHOICES: [(&str, &str); 2] = [
+    (
+        "reinstate",
+        "it timed out in a dispute, which proves nothing; if its trainer was only away, end its \
+         suspension, and suspect the other party",
+    ),
+    (
+        "remove",
+        "if it has stalled on purpose; this raises every other member's share, including that of \
+         the other party",
+    ),
+];
 /// The window of the median, which ignores the rounds in which a trainer has audited.
 const TIMED_ROUNDS: usize = 9;
 /// Shorter times mostly measure blocks and polling.
@@ -166,7 +220,7 @@ const MAX_FACTOR: u16 = 4;
 
 #[cfg(test)]
 mod tests {
-    use neuroshard_protocol::Member;
+    use neuroshard_protocol::{ByzantineFraction, Member};
 
     use super::*;
     use crate::node::test_ledger::{back, founded};
@@ -179,6 +233,22 @@ mod tests {
         let status = |it: &Member| MemberStatus::new(ledger, it, format!("m{}", it.seat.0), None);
         let members = Vec::from_iter(ledger.members().iter().map(status));
         Suggestion::batches(ledger, &speeds.capacities(ledger), &members)
+    }
+
+    #[test]
+    fn a_suggestion_neither_makes_a_majority_nor_lowers_the_tolerance() {
+        let arguments = |ledger: &Ledger| {
+            let mut times = vec![(1, 60.0); ledger.members().len()];
+            times[0].1 = 3.0;
+            suggest(ledger, &times).map(|it| it.arguments)
+        };
+        assert_eq!(arguments(&founded(&[(1, 1); 2])), None);
+        let mut ledger = founded(&[(1, 1); 4]);
+        assert_eq!(arguments(&ledger).as_deref(), Some("--batches m0=3"));
+        let byzantine_fraction = Some(ByzantineFraction::THIRD);
+        back(&mut ledger, &[0, 1, 2], &Amendment { byzantine_fraction, ..Amendment::default() });
+        assert_eq!(ledger.epoch().tolerance().training.byzantine, 1);
+        assert_eq!(arguments(&ledger), None);
     }
 
     #[test]

@@ -92,6 +92,16 @@ fn members_and_disputes_are_shown() {
 }
 
 #[test]
+fn a_member_without_a_trainer_learns_that_it_can_still_be_challenged() {
+    let mut status = NodeStatus { has_trainer: false, ..example() };
+    assert_eq!(status.challenge_notice(&commands()), None);
+    status.audits.answer_seconds = Some(90);
+    let notice = fact(&status, "challenges");
+    assert!(notice.detail.contains("within 1 min 30 s"), "{notice:?}");
+    assert_eq!(notice.command.unwrap(), "start trainer --audits-only");
+}
+
+#[test]
 fn a_suspended_member_learns_what_follows() {
     let mut status = NodeStatus { phase: NodePhase::Suspended, ..example() };
     let concession = ConvictionStatus {
