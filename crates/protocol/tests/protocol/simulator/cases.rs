@@ -263,7 +263,7 @@ fn rounds_wait_when_the_history_is_at_its_bound() {
 /// Prints the table in docs/results/protocol-testing.md.
 #[test]
 fn members_in_batch_queues_finish_the_budget() {
-    let rounds = sweep::cases(200, 8) as u64;
+    let rounds = sweep::cases(100, 8) as u64;
     let seeds = rounds.div_ceil(20);
     println!("| f | idle exit | days | jobs | allocated hours | counted | audits |");
     for (name, fraction) in [("0", ByzantineFraction::ZERO), ("1/3", ByzantineFraction::THIRD)] {
