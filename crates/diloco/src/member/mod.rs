@@ -29,8 +29,8 @@ mod trainer;
 
 pub use begun_rounds::BegunRounds;
 pub(crate) use behavior::OutgoingUpdate;
-pub use behavior::{Behavior, Honest};
-pub use byzantine::{Byzantine, MemberAttack};
+pub use behavior::{Behavior, Bluff, Honest};
+pub use byzantine::{Byzantine, MemberAttack, TrainingAttack};
 pub use disputes::MoveOutcome;
 pub use engine::{EngineSetup, SpanEngine};
 pub use error::Error;

@@ -1,6 +1,7 @@
 //! Nodes that talk over QUIC on the loopback interface, some of them broken or hostile.
 
 mod relay;
+mod stalling;
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -102,7 +103,7 @@ async fn raw_endpoint(number: u8, protocols: &[&str]) -> Endpoint {
 }
 
 fn protocol(name: &str) -> Vec<u8> {
-    format!("neuroshard/{name}/20/{FEDERATION}").into_bytes()
+    format!("neuroshard/{name}/21/{FEDERATION}").into_bytes()
 }
 
 fn address_of(endpoint: &Endpoint) -> PeerAddress {

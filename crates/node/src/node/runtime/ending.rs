@@ -1,0 +1,94 @@
+//! Why a node cannot follow the chain any further, and how it stops.
+
+use std::path::Path;
+use std::time::Duration;
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::{Conviction, Ledger, Member, Offence};
+
+use super::Node;
+use crate::node::{Error, NodeStatus};
+
+impl Node {
+    /// Whether the node's membership has ended, or the rules have outgrown this program.
+    pub(super) fn is_ending(&self) -> bool {
+        !self.is_member() || self.replica.ledger().check_version().is_err()
+    }
+
+    /// The node's outcome, once it has been ending for a moment. Until then it serves its last
+    /// block, which the others may be unable to decide without this node's votes.
+    pub(super) fn outcome(&mut self) -> Option<Result<(), Error>> {
+        if !self.is_ending() {
+            return None;
+        }
+        let now = self.now();
+        let ledger = self.replica.ledger();
+        if now < *self.ending_since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor() {
+            return None;
+        }
+        if self.is_member() {
+            return Some(ledger.check_version().map_err(Error::OldProgram));
+        }
+        if let Some(successor) = ledger.members().get(self.seat) {
+            return Some(Err(Error::KeyReplaced { new_key: successor.key }));
+        }
+        match removal_after_slashing(ledger, self.replica.id()) {
+            Some(removal) => (self.report)(&removal.to_string()),
+            None => (self.report)(HAS_LEFT),
+        }
+        Some(Ok(()))
+    }
+
+    /// Stops the trainer if the membership has ended.
+    pub(super) fn dismiss_trainer(&self) -> Result<(), Error> {
+        match self.is_member() || self.spool.has_membership_ended() {
+            true => Ok(()),
+            false => Ok(self.spool.end_membership()?),
+        }
+    }
+}
+
+/// The member with the key `id`, or why its node in `dir` cannot start.
+pub(super) fn own_record(ledger: &Ledger, id: PeerId, dir: &Path) -> Result<Member, Error> {
+    ledger.check_version().map_err(Error::OldProgram)?;
+    if let Some(own) = ledger.members().by_key(&id) {
+        return Ok(*own);
+    }
+    let last_run = NodeStatus::read(dir).filter(|status| status.member == id);
+    if let Some(successor) = last_run.and_then(|status| ledger.members().get(status.seat)) {
+        return Err(Error::KeyReplaced { new_key: successor.key });
+    }
+    Err(removal_after_slashing(ledger, id).unwrap_or(Error::NotMember { id }))
+}
+
+/// [`Error::Removed`], if a slashing has ended the membership of the key `id`.
+fn removal_after_slashing(ledger: &Ledger, id: PeerId) -> Option<Error> {
+    // A member that was reinstated after a concession may have left of its own accord.
+    let mut own = ledger.convictions().recent().iter().filter(|it| it.member == id).peekable();
+    own.next_if(|first| first.offence == Offence::Conceded);
+    own.last().map(|&Conviction { offence, round, .. }| Error::Removed { offence, round })
+}
+
+/// Long enough to announce a block, and to answer the requests for it.
+const LINGER_TIME: Duration = Duration::from_secs(3);
+const HAS_LEFT: &str =
+    "this member has left the federation, and the rest of its deposit was paid to its owner";
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_protocol::{Amendment, RULES_VERSION};
+
+    use super::*;
+    use crate::node::test_ledger::{back, founded, key};
+
+    #[test]
+    fn a_node_does_not_start_under_rules_that_it_lacks() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut ledger = founded(&[(1, 1)]);
+        assert!(own_record(&ledger, key(0), dir.path()).is_ok());
+        let upgrade = Amendment { version: Some(RULES_VERSION + 1), ..Amendment::default() };
+        back(&mut ledger, &[0], &upgrade);
+        let error = own_record(&ledger, key(0), dir.path()).unwrap_err().to_string();
+        assert!(error.contains("upgrade it, and restart"), "{error}");
+    }
+}
