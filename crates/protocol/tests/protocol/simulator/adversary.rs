@@ -505,7 +505,10 @@ impl Identity<'_, '_> {
         let due =
             drawn.filter(|(_, it)| kind != Move::LateChallenge || it.audits[&seat] == last_tick);
         let due: Vec<(SpanId, u64)> = due.map(|(id, span)| (*id, span.end)).collect();
-        let (span, end) = (!due.is_empty()).then(|| pick(self.context.random, &due))?;
+        if due.is_empty() {
+            return None;
+        }
+        let (span, end) = pick(self.context.random, &due);
         let truth = &mut *self.context.truth;
         if kind == Move::Attest {
             let claim = &truth.closed[end as usize - 1].update_from(&span.author)?.receipt.result;

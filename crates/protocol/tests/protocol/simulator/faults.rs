@@ -88,8 +88,7 @@ impl World {
         self.chain.crash(index);
     }
 
-    /// Cancels a wrong outer state that has yet to strike, if an amendment has made it one fault too
-    /// many.
+    /// Cancels a wrong outer state that has yet to strike, if the others can no longer correct it.
     pub fn keep_faults_tolerable(&mut self) {
         for member in Vec::from_iter(self.ledger.members().iter().copied()) {
             let index = self.node_of[&member.key];

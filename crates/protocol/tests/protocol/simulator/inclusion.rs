@@ -2,7 +2,7 @@
 //! rotation of the proposers, and at most one tick of each clock passes meanwhile.
 //!
 //! The block that is being decided when the statement is made does not count. The network is timely
-//! while every honest validator runs and messages beat the first timeout. A change of the validators
+//! while every honest validator runs and messages beat the first timeout. A change of validators
 //! shifts the rotation, and so restarts the count of blocks, but not that of ticks.
 
 use std::collections::BTreeMap;

@@ -69,7 +69,8 @@ impl Tactic {
         };
         let transcript = is_due.then(|| ledger.transcript(&dispute).unwrap())?;
         let is_false = context.truth.is_false(&transcript);
-        if let (Self::FalseVerdicts, Some(proof)) = (self, record.proof) {
+        if self == Self::FalseVerdicts {
+            let proof = record.proof?;
             let is_fraud = !bisection::is_fraud(&transcript, proof, is_false);
             return Some(Payload::Verdict { dispute, proof, is_fraud });
         }
