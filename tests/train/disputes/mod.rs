@@ -172,9 +172,9 @@ impl JobSource for Jobs<'_> {
 struct RoundSpec {
     plan: RoundPlan,
     data: DataShare,
-    /// Batches per step.
+    /// Batches per step, or 0 if an amendment closes the round without updates.
     batches: u16,
-    /// Whether an amendment closes it without updates, to grow the model.
+    /// Whether that amendment grows the model.
     grows: bool,
 }
 
@@ -267,7 +267,7 @@ impl Span {
         let mut claimed = Vec::new();
         for spec in rounds {
             let RoundSpec { ref plan, data, batches, .. } = *spec;
-            if spec.grows {
+            if batches == 0 {
                 self.close(spec, None, &[]);
                 continue;
             }

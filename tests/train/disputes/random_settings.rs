@@ -1,8 +1,8 @@
 //! A property test: under random legal settings, the trace equals the trainer after every stage,
 //! and a judge recomputes sampled tiles of it.
 //!
-//! The settings include growth, amended round lengths and learning rates, mixtures, loss masks and
-//! several batches per step.
+//! The settings include growth, empty rounds, amended round lengths and learning rates, mixtures,
+//! loss masks, and grants of several batches that are used in full or in part.
 
 use neuroshard_data::{Manifest, WeightedDir};
 use neuroshard_diloco::history::{self, Bundle};
@@ -65,6 +65,10 @@ struct Case {
     sets: Vec<String>,
     /// Whether the model grows just before the span.
     grows: bool,
+    /// Whether an amendment closes the round before the span without updates, as growth does.
+    follows_empty_round: bool,
+    /// The most batches per step that the author may train.
+    granted_batches: u16,
     /// Datasets and their weights, which an amendment has put in place of the genesis file's.
     mixture: Vec<(PathBuf, u32)>,
 }
@@ -126,14 +130,17 @@ impl Case {
             }
         }
         let arithmetic = ArithmeticId(random.pick(&[0, 0, 0, 1, 1, 1, 4, 4, 2, 3]));
-        Self { arithmetic, sets, grows, mixture }
+        let follows_empty_round = grows || random.below(4) == 0;
+        let granted_batches = random.pick(&[1, 2, 3, 5]);
+        Self { arithmetic, sets, grows, follows_empty_round, granted_batches, mixture }
     }
 
     /// Trains a span of three rounds, after up to two others. `None` if the settings are not legal
     /// or too slow, or if training diverges.
     fn train(&self, random: &mut Random) -> Option<Span> {
         let (mut span, sources) = self.found_federation()?;
-        let first = if self.grows { 1 + random.below(2) } else { random.below(3) } as u64;
+        let first =
+            if self.follows_empty_round { 1 + random.below(2) } else { random.below(3) } as u64;
         span.transcript.id.span.first = first;
         let settings = span.genesis.outer_settings().unwrap();
         let mut first_step = 0;
@@ -151,10 +158,13 @@ impl Case {
             }
             plan.schedule.total_batches = 3 * span.genesis.train.steps;
             first_step += plan.steps;
-            let batches = random.pick(&[1, 1, 2, 3]);
-            let data = DataShare { slot: 1, batches: 3, slots: 5, first: 5 * plan.first_step };
-            let grows = self.grows && round + 1 == first;
-            plans.push(RoundSpec { plan, data, batches, grows });
+            let granted = self.granted_batches;
+            let slots = u64::from(granted) + 2;
+            let data =
+                DataShare { slot: 1, batches: granted, slots, first: slots * plan.first_step };
+            let is_empty = self.follows_empty_round && round + 1 == first;
+            let batches = if is_empty { 0 } else { random.pick(&[1, 1, 2, granted]).min(granted) };
+            plans.push(RoundSpec { plan, data, batches, grows: self.grows && is_empty });
         }
         let (earlier, disputed) = plans.split_at(first as usize);
         let trained = span.train(earlier, self.arithmetic);
