@@ -1,6 +1,7 @@
 //! Training in one process, from a config file to the weights: whole runs, parallelism, DiLoCo,
 //! disputes and simulations.
 
+mod backdoor;
 mod device;
 mod diloco;
 mod disputes;

@@ -128,7 +128,7 @@ fn a_token_budget_stretches_the_schedule_as_on_real_nodes() {
 }
 
 /// What `genesis new` writes for founders with these batches.
-fn new_genesis(batches: &[u16], sets: &[&str]) -> Genesis {
+pub fn new_genesis(batches: &[u16], sets: &[&str]) -> Genesis {
     let member = |(index, batches): (usize, &u16)| {
         let key = SigningKey::from_secret(&[index as u8; 32]).public_key();
         format!("[[members]]\nname = 'm{index}'\nkey = '{key}'\nbatches = {batches}\n")

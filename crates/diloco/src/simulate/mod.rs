@@ -17,6 +17,6 @@ mod speedup;
 
 pub use error::Error;
 pub use grid::{GridAxis, expand};
-pub use run::{Record, SimulationOutcome, simulate};
+pub use run::{Record, SimulationOutcome, final_weights, simulate};
 pub use scenario::{ClusterGroup, ProtocolConfig, Scenario, ScenarioInfo};
 pub use speedup::{Curve, RunKind, Speedup, SpeedupReport, SpeedupStudy, Trial};

@@ -77,9 +77,20 @@ impl<'a> Simulation<'a> {
         })
     }
 
-    /// Runs until the token budget is used up, or `train.stop_after` is reached.
-    pub fn run(mut self, observe: &mut dyn FnMut(&Record)) -> Result<SimulationOutcome, Error> {
+    /// Runs until the token budget is used up, or `train.stop_after` is reached. `custom` replaces
+    /// the attack of the first group of attackers.
+    pub fn run(
+        &mut self,
+        custom: Option<Box<dyn Attack>>,
+        observe: &mut dyn FnMut(&Record),
+    ) -> Result<SimulationOutcome, Error> {
         let mut attackers = attacker_groups(self.scenario);
+        if let Some(attack) = custom
+            && let Some(group) = attackers.first_mut()
+        {
+            group.attack = attack;
+            group.needs_training = true;
+        }
         loop {
             let ledger = self.chain.ledger();
             let Some(open) = ledger.rounds().get(ledger.open_round()) else {
@@ -97,6 +108,10 @@ impl<'a> Simulation<'a> {
                 return Ok(SimulationOutcome { eval_loss: record.eval_loss, hash: self.hash() });
             }
         }
+    }
+
+    pub fn into_weights(self) -> Vec<f32> {
+        self.outer.weights
     }
 
     fn round(

@@ -9,6 +9,7 @@ use neuroshard_kernels::ops::{self, Kernels};
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{self, EvalOutcome, Plan, StopReasons, StopSignal, Trainer};
 
+use super::attack::Attack;
 use super::round::Simulation;
 use super::{Error, Scenario};
 
@@ -46,8 +47,26 @@ pub fn simulate(
         if scenario.scenario.control {
             run_baseline(scenario, &setup, observe)
         } else {
-            Simulation::new(scenario, &setup)?.run(observe)
+            Simulation::new(scenario, &setup)?.run(None, observe)
         }
+    })
+}
+
+/// The outer weights after a simulation of `scenario`, which must be valid. `custom` replaces the
+/// attack of its first group of attackers, if it has one.
+///
+/// # Errors
+/// If the data cannot be read, training diverges, or a round has no quorum.
+pub fn final_weights(
+    scenario: &Scenario,
+    kernels: &Arc<dyn Kernels>,
+    custom: Option<Box<dyn Attack>>,
+) -> Result<Vec<f32>, Error> {
+    ops::run_in_pool(kernels.as_ref(), || {
+        let setup = InnerSetup::new(scenario, kernels.clone())?;
+        let mut simulation = Simulation::new(scenario, &setup)?;
+        simulation.run(custom, &mut |_| ())?;
+        Ok(simulation.into_weights())
     })
 }
 
