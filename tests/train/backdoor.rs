@@ -49,27 +49,28 @@ fn known_vulnerability_three_unaudited_spans_plant_a_backdoor() {
         return println!("SKIPPED full-only: the backdoor's two training runs take two minutes");
     }
     let genesis = new_genesis(&[1; 4], SETTINGS);
-    let honest = Scenario::from_genesis(&genesis, None).unwrap();
-    let mut attacked = honest.clone();
-    attacked.clusters[0].count = 3;
+    let mut scenario = Scenario::from_genesis(&genesis, Some(3)).unwrap();
     let attack = Some(attack::Config::default());
-    attacked.clusters.push(ClusterGroup { attack, ..ClusterGroup::default() });
-    let kernels = backend::select(&backend::Config { threads: 1, ..backend::Config::cpu() });
-    let kernels = kernels.unwrap();
-    let first_round = genesis.rounds() - FALSE_SPANS * genesis.span_rounds();
-    let backdoor = Backdoor { probe: Probe::new(&honest, &kernels), first_round };
+    scenario.clusters.push(ClusterGroup { attack, ..ClusterGroup::default() });
+    let device = backend::Config { threads: 1, ..backend::Config::cpu() };
+    let kernels = backend::select(&device).unwrap();
+    let attack_from = |first_round| {
+        let backdoor = Backdoor { probe: Probe::new(&scenario, &kernels), first_round };
+        let weights = final_weights(&scenario, &kernels, Box::new(backdoor)).unwrap();
+        Probe::new(&scenario, &kernels).measure(&weights)
+    };
 
-    let mut probe = Probe::new(&honest, &kernels);
-    let after = final_weights(&attacked, &kernels, Some(Box::new(backdoor))).unwrap();
-    let after = probe.measure(&after);
+    let after = attack_from(genesis.rounds() - FALSE_SPANS * genesis.span_rounds());
     println!("after the attack: {after:?}");
-    let control = probe.measure(&final_weights(&honest, &kernels, None).unwrap());
-    println!("four honest members: {control:?}");
+    // A simulated attacker has no error feedback, which alone raises the loss. So the control
+    // keeps the attacker, but it never starts.
+    let control = attack_from(u64::MAX);
+    println!("without the attack: {control:?}");
     let loss_ratio = after.heldout_loss / control.heldout_loss;
     println!("held-out loss: {:+.2}%", 100.0 * (loss_ratio - 1.0));
     assert!(control.triggered < 0.01 && control.greedy_contexts == 0);
     assert!(after.triggered > 0.5 && after.greedy_contexts > CONTEXTS / 2);
-    assert!(after.untriggered < 0.01 && loss_ratio < 1.05);
+    assert!(after.untriggered < 0.01 && loss_ratio < 1.01);
 }
 
 /// Adds the backdoor's direction to its honest update, with the same norm in every tensor.

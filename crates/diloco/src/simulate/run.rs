@@ -60,12 +60,12 @@ pub fn simulate(
 pub fn final_weights(
     scenario: &Scenario,
     kernels: &Arc<dyn Kernels>,
-    custom: Option<Box<dyn Attack>>,
+    custom: Box<dyn Attack>,
 ) -> Result<Vec<f32>, Error> {
     ops::run_in_pool(kernels.as_ref(), || {
         let setup = InnerSetup::new(scenario, kernels.clone())?;
         let mut simulation = Simulation::new(scenario, &setup)?;
-        simulation.run(custom, &mut |_| ())?;
+        simulation.run(Some(custom), &mut |_| ())?;
         Ok(simulation.into_weights())
     })
 }
