@@ -148,7 +148,7 @@ impl EndedSpan {
         span
     }
 
-    /// Drops the winners that have no room for the draw, or could not replay in time.
+    /// Drops the winners that have no room for the draw, or could not replay twice in time.
     fn excuse_winners(&mut self, world: &World) {
         let ledger = &world.ledger;
         let scenario = &world.scenario;
@@ -156,7 +156,7 @@ impl EndedSpan {
             let batches: u64 = ledger.spans().iter().map(|(_, span)| span.batches).sum();
             let batch = scenario.work_time(world.node_of[winner], 1, ledger.epoch().model_size);
             world.chain.is_timely(world.now)
-                && batch * batches <= scenario.rules.audit_window_s * SECOND
+                && 2 * batch * batches <= scenario.rules.audit_window_s * SECOND
                 && ledger.examine(winner, draw).is_ok()
         });
     }
