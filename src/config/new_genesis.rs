@@ -81,6 +81,7 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         // The gain of one member offsets the inner rate. More members then get longer outer steps,
         // as a synchronous trainer with more data gets a higher rate.
         let factor = (MUON_GAIN / outer.gain(1, genesis.rounds())).clamp(MIN_LR_FACTOR, 1.0);
+        let factor = factor * long_run_factor(genesis.rounds());
         optim.lr = two_digits(optim.lr * factor);
         if is_open("min_lr") {
             optim.min_lr *= factor;
@@ -97,11 +98,19 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     genesis.optim = optim;
 }
 
+/// Lowers Muon's rate in runs of more than [`DEFAULT_ROUNDS`] rounds, in which the outer momentum
+/// adds up the noise of many updates. It is fitted at 4,000 rounds (docs/results/speedup.md), and
+/// not extrapolated beyond 8,000.
+fn long_run_factor(rounds: u64) -> f64 {
+    let excess = (rounds as f64 / DEFAULT_ROUNDS as f64).clamp(1.0, 8.0);
+    libm::cbrt(excess * excess).recip()
+}
+
 /// The number of rounds if the length of the run is not set.
 const DEFAULT_ROUNDS: u64 = 1000;
 /// The best product of a single member's outer gain and Muon's rate, in units of its default rate.
 const MUON_GAIN: f64 = 1.5;
-/// The lowest inner rate, in the same units. Long runs gained nothing from a lower one.
+/// The lowest inner rate, in the same units, for runs of up to [`DEFAULT_ROUNDS`] rounds.
 const MIN_LR_FACTOR: f64 = 0.4;
 /// For the weights that use AdamW beside Muon. The outer momentum already smooths their steps, and
 /// a second delay makes them oscillate.

@@ -103,7 +103,8 @@ pub struct NodeSetup {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AutoBack {
-    /// Other validators' invitations, if they grant one batch and no vote.
+    /// Other validators' invitations, if they grant one batch and no vote, once more than a third
+    /// of the votes backs them.
     pub invitations: bool,
     /// A growth of the model, once enough trainers report the capacity for it.
     pub growth: bool,
