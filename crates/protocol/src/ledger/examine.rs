@@ -64,7 +64,7 @@ impl Ledger {
                 let member = member()?;
                 self.examine_height(self.proposals.used_height(member.seat), *height)?;
                 match is_backed {
-                    true => self.examine_backing(member, amendment),
+                    true => self.examine_backing(member, amendment, *height),
                     false => self.examine_withdrawal(member.seat, amendment),
                 }
             }
@@ -196,12 +196,16 @@ impl Ledger {
         Ok(dispute.examine_move(party.ok_or(MoveError::OutOfTurn)?, next)?)
     }
 
-    fn examine_backing(&self, member: &Member, amendment: &Amendment) -> Examined {
+    fn examine_backing(&self, member: &Member, amendment: &Amendment, height: u64) -> Examined {
         let is_leaving = *amendment == Amendment::removal(member.seat);
         require(member.is_validator() || is_leaving, NoVotes)?;
         require(!self.proposals.is_backed_by(amendment, member.seat), Repeated)?;
         require(self.proposals.backed_by(member.seat).count() < MAX_BACKINGS, TooManyBackings)?;
         self.epoch_after(amendment)?;
+        // A delayed backing must not forgive an offence that its signer has not seen.
+        for seat in &amendment.reinstate {
+            self.examine_height(self.convictions.settled_height(*seat), height)?;
+        }
         Ok(())
     }
 

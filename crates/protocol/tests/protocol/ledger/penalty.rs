@@ -206,6 +206,21 @@ fn a_reinstatement_does_not_forgive_a_later_offence() {
     assert_eq!(f.proposal_count(), 0);
 }
 
+/// A hostile proposer can put the evidence before the backings that are on their way.
+#[test]
+fn a_reinstatement_cannot_be_backed_with_votes_from_before_the_offence() {
+    let (mut f, span) = drawn(1, &[0]);
+    let id = f.challenge(0, span, 0);
+    f.concede(5, &id);
+    let reinstatement = Amendment::reinstatement(Seat(5));
+    let delayed = Vec::from_iter(SIX[..5].iter().map(|m| f.back(*m, &reinstatement)));
+    f.block([f.double_vote(5, 5, f.height())]);
+    f.offer(delayed);
+    assert_eq!(f.ledger.convictions().suspended_for(Seat(5)), Some(Offence::DoubleVote));
+    f.amend(&reinstatement);
+    assert!(!f.is_suspended(5));
+}
+
 #[test]
 fn an_accused_author_cannot_take_out_what_it_earns_during_the_game() {
     let (mut f, span) = drawn(1, &[0]);
