@@ -85,6 +85,9 @@ impl Ledger {
         let before = std::mem::replace(&mut self.epoch, next);
         self.epoch.first_round = self.open_round().saturating_add(has_open_round.into());
         events.push(LedgerEvent::Amended { id: amendment.id(), from: self.epoch.first_round });
+        for validator in before.members.iter().filter(|member| member.is_validator()) {
+            self.proposals.void_unrecorded(validator.seat, self.height);
+        }
         self.follow_members(&before, &amendment, events);
         if has_open_round {
             self.end_epoch(&before, &amendment, events);

@@ -28,7 +28,8 @@ impl Proposal {
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Proposals {
     open: BTreeMap<Hash, Proposal>,
-    /// The block of each member's last `Back`, or in which it got its key, for replay protection.
+    /// For replay protection: the last block with a member's `Back`, with its new key, or with an
+    /// accepted amendment on which it could vote.
     used_heights: BTreeMap<Seat, u64>,
     /// The IDs of the amendments that were accepted last, newest last.
     accepted: Vec<Hash>,
@@ -79,6 +80,12 @@ impl Proposals {
     /// have signed them.
     pub(crate) fn note_key(&mut self, seat: Seat, height: u64) {
         self.retain_backings(|backer, _| backer != seat);
+        self.used_heights.insert(seat, height);
+    }
+
+    /// Voids every `Back` that a member has signed up to `height` and that no block has. One that
+    /// came too late for its amendment could be replayed once that is valid again.
+    pub(crate) fn void_unrecorded(&mut self, seat: Seat, height: u64) {
         self.used_heights.insert(seat, height);
     }
 

@@ -145,6 +145,22 @@ fn nodes_back_an_invitation_only_after_more_than_a_third_of_the_votes() {
     assert_eq!(policy.wanted(&f.ledger), []);
 }
 
+/// The last backing often misses the block that accepts an amendment, and anybody can keep it.
+#[test]
+fn a_leftover_backing_does_not_readmit_a_removed_member() {
+    let mut f = Federation::new(&rules(4));
+    let policy = Policy { backs_invitations: true, ..Policy::default() };
+    let invitation = f.ledger.invitation(f.id(7), grant(0, 1));
+    let leftover = f.back(2, &invitation);
+    f.each(&[0, 1, 3], |f, m| f.back(m, &invitation));
+    let removal = Amendment::removal(f.seat(7));
+    f.each(&[0, 1, 3], |f, m| f.back(m, &removal));
+    assert!(!f.is_member(7));
+    f.offer([leftover, f.back(3, &invitation)]);
+    follow(&mut f, &[0, 1, 2], &policy);
+    assert!(!f.is_member(7));
+}
+
 #[test]
 fn a_node_never_backs_an_invalid_amendment_or_a_version_that_it_does_not_implement() {
     let f = Federation::new(&rules(4));
