@@ -58,7 +58,7 @@ wait_for() {
   done
 }
 # vote SITE: with the command that its node's log shows.
-vote() { at "$1" node vote --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+' "$1/node.log" | cut -d' ' -f5)" | tail -n 1; }
+vote() { at "$1" node vote --yes --dir "$1" "$(wait_for 'node vote --dir \S+ [0-9a-f]+' "$1/node.log" | cut -d' ' -f5)" | tail -n 1; }
 
 echo "== the model that they import"
 neuroshard data prepare base.txt --out base.data --vocab-size 2048 >base.log 2>&1

@@ -41,6 +41,10 @@ pub struct Args {
     /// for the first start.
     #[arg(long, value_name = "FILE", group = "entry")]
     join: Option<PathBuf>,
+    /// With --join, adopt only a ledger of the validators with this fingerprint. Get it from the
+    /// `node status` of several validators, not from your inviter alone.
+    #[arg(long, value_name = "FINGERPRINT", requires = "join", conflicts_with = "genesis")]
+    trust: Option<String>,
     /// Your directory in the federation that this one continues (`genesis new --continue`). --dir
     /// must be a new one. It gets a copy of the old key, which owns your old funds.
     #[arg(long = "continue", value_name = "OLD_DIR", requires = "entry")]
@@ -151,6 +155,7 @@ fn start(args: &Args, dir: NodeDir) -> Result<CommandStatus, Failure> {
     let config = NodeConfig {
         dir: dir.clone(),
         entry,
+        trust: args.trust.clone(),
         previous_dir: args.previous_dir.as_ref().map(NodeDir::new),
         name: args.name.clone(),
         data: args.data.clone(),
@@ -199,6 +204,11 @@ fn print_event(event: NodeEvent<'_>, dir: &Path, out: &mut Stdout) -> Result<(),
              {total_votes}. The validators' operators run\n        neuroshard node vote --dir DIR \
              {id}"
         )),
+        NodeEvent::Trusting { validators, fingerprint } => out.line(format_args!(
+            "trusts  {}\n        validators' fingerprint: {fingerprint}\n        \
+             {COMPARE_FINGERPRINT}",
+            validators.join("\n        ")
+        )),
         NodeEvent::Joined { height, members } => {
             out.line(format_args!("ledger  block {height}, {members} members"))
         }
@@ -231,3 +241,6 @@ fn model(dir: &NodeDir, run: &Path, out: &mut Stdout) -> Result<(), Failure> {
     let run = run.display().to_string();
     next_commands(out, &[("generate text", command_line(["generate", &run]))])
 }
+
+const COMPARE_FINGERPRINT: &str = "compare it with `neuroshard node status` or `ledger show` of a \
+    member other than your inviter. If it differs, stop this node: the ledger may be forged";

@@ -1,6 +1,8 @@
 //! `neuroshard node status`, and the lines of a node's log.
 
 use neuroshard_base::plot::format_duration;
+use neuroshard_node::node::validator_fingerprint;
+use neuroshard_protocol::Validator;
 
 use crate::cli::output::{Stdout, is_broken_pipe, printable};
 use crate::cli::progress::utc_time;
@@ -46,6 +48,10 @@ pub fn run(dir: &NodeDir, json: bool, out: &mut Stdout) -> Result<CommandStatus,
 fn print(status: &NodeStatus, dir: &NodeDir, now: u64, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!("{}: {}", status.federation_name, status.model))?;
     out.line(format_args!("member: {} ({})", status.name(&status.member), status.member))?;
+    let validators = status.members.iter().filter(|member| member.votes > 0);
+    let validators = validators.map(|it| Validator { id: it.id, votes: it.votes.into() });
+    let fingerprint = validator_fingerprint(&Vec::from_iter(validators));
+    out.line(format_args!("validators' fingerprint: {fingerprint}"))?;
     if let Some(page) = status.page.filter(|_| status.is_alive(now)) {
         out.line(format_args!("dashboard: http://{page}"))?;
     }

@@ -120,7 +120,7 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<(), Failure> {
     let datasets = DatasetPrinter::default();
     let dir = NodeDir::new(&args.dir);
     let ballot = dir.draft_proposal(&changes, &StopSignal::new(), |event| datasets.print(event))?;
-    print_outcome(&cast(ballot, &args.consent, out)?, out)
+    print_outcome(&cast(ballot, &[], &args.consent, out)?, out)
 }
 
 /// Runs `node vote`.
@@ -135,12 +135,14 @@ pub fn vote(args: &VoteArgs, out: &mut Stdout) -> Result<(), Failure> {
     }
     let datasets = DatasetPrinter::default();
     let ballot = dir.draft_vote(id, &StopSignal::new(), |event| datasets.print(event))?;
-    print_outcome(&cast(ballot, &args.consent, out)?, out)
+    // Unlike the flags of a proposal, an ID does not tell the operator what it signs.
+    let risks = ballot.risks.clone();
+    print_outcome(&cast(ballot, &risks, &args.consent, out)?, out)
 }
 
 /// Runs `node leave`.
 pub fn leave(args: &LeaveArgs, out: &mut Stdout) -> Result<(), Failure> {
-    cast(NodeDir::new(&args.dir).draft_leave()?, &args.consent, out)?;
+    cast(NodeDir::new(&args.dir).draft_leave()?, &[], &args.consent, out)?;
     out.line(
         "this member has asked to leave, and the validators' nodes accept that automatically. Keep \
          its node and trainer running until they stop, so that its last spans can be audited. Then \
@@ -206,11 +208,16 @@ fn parse_arithmetics(text: &str) -> Option<ArithmeticSet> {
     text.split(',').filter(|name| !name.is_empty()).map(ArithmeticId::from_name).collect()
 }
 
-/// Shows a ballot, asks if it lowers the fault tolerance, and casts it.
-fn cast(ballot: Ballot, consent: &ConsentArgs, out: &mut Stdout) -> Result<VoteOutcome, Failure> {
+/// Shows a ballot, asks if it lowers the fault tolerance or has `risks`, and casts it.
+fn cast(
+    ballot: Ballot,
+    risks: &[&str],
+    consent: &ConsentArgs,
+    out: &mut Stdout,
+) -> Result<VoteOutcome, Failure> {
     // The vote is cast even if nobody reads the output.
     _ = print_amendment(&ballot.id, &ballot.changes, ballot.tolerance.as_ref(), out);
-    consent.confirm(ballot.tolerance.as_ref())?;
+    consent.confirm_with_risks(ballot.tolerance.as_ref(), risks)?;
     let outcome = ballot.cast()?;
     if let Some(height) = outcome.height {
         print_committed(height, out)?;

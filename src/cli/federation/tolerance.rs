@@ -9,8 +9,9 @@ use crate::job::federation::{FaultTolerance, ToleranceChange};
 /// The flag of every command that can change grants.
 #[derive(Debug, clap::Args)]
 pub struct ConsentArgs {
-    /// Proceed without asking, even if the federation would then survive fewer faults. Without a
-    /// terminal, such a change needs this flag.
+    /// Proceed without asking, even if the federation would then survive fewer faults, or a
+    /// vote is for a new key, other votes, fewer audits, a lower f or a rollback. Without a
+    /// terminal, these need this flag.
     #[arg(long)]
     yes: bool,
 }
@@ -18,15 +19,33 @@ pub struct ConsentArgs {
 impl ConsentArgs {
     /// Fails if `change` is for the worse, unless the operator accepts that.
     pub fn confirm(&self, change: Option<&ToleranceChange>) -> Result<(), Failure> {
-        if self.yes || !change.is_some_and(|change| change.is_worse) {
+        self.confirm_with_risks(change, &[])
+    }
+
+    /// Like [`Self::confirm`], but also asks if the amendment has [`risks`][risks].
+    ///
+    /// [risks]: crate::job::federation::Ballot::risks
+    pub fn confirm_with_risks(
+        &self,
+        change: Option<&ToleranceChange>,
+        risks: &[&str],
+    ) -> Result<(), Failure> {
+        let mut reasons = Vec::new();
+        if !risks.is_empty() {
+            reasons.push(format!("this amendment {}", risks.join(" and ")));
+        }
+        if change.is_some_and(|change| change.is_worse) {
+            reasons.push("the federation would survive fewer faults than now".to_owned());
+        }
+        if self.yes || reasons.is_empty() {
             return Ok(());
         }
+        let reasons = reasons.join(", and ");
         if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-            let refusal = "the federation would survive fewer faults than now, so nothing has \
-                           changed; add --yes to accept that";
+            let refusal = format!("{reasons}, so nothing has changed; add --yes to accept that");
             return Err(refusal.into());
         }
-        print_to_stderr("The federation would survive fewer faults than now. Proceed? [y/N] ");
+        print_to_stderr(format_args!("Note that {reasons}. Proceed? [y/N] "));
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;
         match answer.trim().to_lowercase().as_str() {

@@ -9,8 +9,8 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_node::node::{
-    self, AdmissionProgress, Invitation, Invitee, KEY_FILE, NetworkOptions, Readiness, Welcome,
-    load_or_create_key, short_id,
+    self, AdmissionProgress, Invitation, Invitee, KEY_FILE, NetworkOptions, Readiness, TrustCheck,
+    Welcome, load_or_create_key, short_id,
 };
 use neuroshard_train::train::StopSignal;
 
@@ -82,7 +82,11 @@ impl Joiner<'_> {
         }
         self.wait_for_admission(&invitee, id)?;
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
-        let ledger = invitee.fetch_ledger(&genesis, &rules, &welcome)?;
+        let show = |validators: &[String], fingerprint: &str| {
+            (self.observer)(NodeEvent::Trusting { validators, fingerprint });
+        };
+        let trust = TrustCheck { expected: self.config.trust.as_deref(), show: &show };
+        let ledger = invitee.fetch_ledger(&genesis, &rules, &welcome, trust)?;
         let members = ledger.members().len();
         (self.observer)(NodeEvent::Joined { height: ledger.height(), members });
         self.config.dir.set_genesis(&genesis)?;

@@ -28,6 +28,7 @@ mod datasets;
 mod error;
 mod founding;
 mod fraud_proof;
+mod inheritance;
 mod initial_model;
 mod inviting;
 mod job;

@@ -20,7 +20,7 @@ use neuroshard_train::train::StopSignal;
 
 use super::joining::Joiner;
 use super::names::check_name;
-use super::{FederatedJob, FederationError, NodeDir, read_genesis, verifier_kernels};
+use super::{FederatedJob, FederationError, NodeDir, Predecessor, read_genesis, verifier_kernels};
 use crate::job::Error;
 
 /// How a [`Node`] starts: the arguments of `neuroshard node`.
@@ -30,6 +30,9 @@ pub struct NodeConfig {
     pub dir: NodeDir,
     /// How it finds its federation. Required for the first start, and harmless later.
     pub entry: Option<NodeEntry>,
+    /// The validators' fingerprint, from other members' `neuroshard node status`. A joining node
+    /// adopts no ledger of other validators. A key that has a seat may need it to join.
+    pub trust: Option<String>,
     /// This member's directory in the federation that this one continues. [`Self::dir`] gets a copy
     /// of its key, which owns the member's old funds. Only for the first start.
     pub previous_dir: Option<NodeDir>,
@@ -112,6 +115,14 @@ pub enum NodeEvent<'a> {
         /// The votes of all members.
         total_votes: u64,
     },
+    /// The node is about to adopt a ledger on the word of these validators, which its inviter has
+    /// named. The operator should compare the fingerprint with another member's.
+    Trusting {
+        /// Their names, keys and votes, one line each.
+        validators: &'a [String],
+        /// What [`NodeConfig::trust`] must be.
+        fingerprint: &'a str,
+    },
     /// The node is a member, and has the ledger.
     Joined {
         /// The height of the ledger's last block.
@@ -181,7 +192,14 @@ impl Node {
         let lock = config.claim(&observer)?;
         let network = config.network.resolve(config.dir.path())?;
         let joiner = Joiner { config, network: &network, stop, observer: &observer };
+        let is_first_start = !config.dir.has_genesis();
         let genesis = config.find_genesis(&joiner)?;
+        if let Some(previous) = config.previous_dir.as_ref().filter(|_| is_first_start) {
+            match Predecessor::open(previous) {
+                Ok(predecessor) => predecessor.warn_of_differences(&genesis)?,
+                Err(error) => tracing::warn!("--continue: nothing was compared: {error}"),
+            }
+        }
         let observer = Arc::new(observer);
         let log = observer.clone();
         let setup = config.setup(genesis, network, Arc::new(move |it| log(NodeEvent::Log(it))))?;
@@ -255,6 +273,7 @@ impl NodeConfig {
         Self {
             dir: dir.clone(),
             entry: None,
+            trust: None,
             previous_dir: None,
             name: None,
             data: None,

@@ -12,6 +12,7 @@ use neuroshard_protocol::{
 use neuroshard_train::optim::{self, Schedule};
 
 use super::agenda::LedgerView;
+use super::inheritance::{balance_differences, grant_differences, largest_balances};
 use super::initial_model::model_files;
 use super::{FederationError, InitialModel, Names, NodeDir, node_history, with_local_data};
 use crate::job::Error;
@@ -118,6 +119,19 @@ impl Predecessor {
             (replays != [default]).then(|| replays.iter().map(|id| id.name().into()).collect());
     }
 
+    /// Warns of the balances and grants that `successor` has changed. That is no error, because its
+    /// founder chooses the members, and may know later blocks than this node.
+    pub(super) fn warn_of_differences(&self, successor: &Genesis) -> Result<(), Error> {
+        let own = self.dir.signing_key()?.public_key();
+        let members = self.ledger.members().iter().filter(|member| !member.is_removed());
+        let members = Vec::from_iter(members.map(|member| self.describe(member)));
+        let balances = balance_differences(&self.ledger.final_balances(), successor, &own);
+        for line in grant_differences(&members, &successor.members).into_iter().chain(balances) {
+            tracing::warn!("compared with block {} of the old federation: {line}", self.height());
+        }
+        Ok(())
+    }
+
     /// Loads the weights of the last agreed snapshot.
     pub(super) fn model(&self) -> Result<InitialModel, Error> {
         let history = node_history(self.dir.path());
@@ -163,8 +177,7 @@ impl Predecessor {
         next.data.dir = self.dataset_dir()?;
         next.economy = epoch.economy;
         next.economy.round_pay = Amount(rules.scale_work(epoch.economy.round_pay.0, size, 0));
-        let balances = self.ledger.final_balances().into_iter();
-        next.balances = balances.map(|(key, atoms)| (key, Amount(atoms))).collect();
+        next.balances = largest_balances(self.ledger.final_balances());
         let federation = &mut next.federation;
         federation.seed = (federation.seed + 1) % (1 << 63);
         federation.dataset = None;

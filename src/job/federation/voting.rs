@@ -7,7 +7,7 @@ use neuroshard_diloco::aggregate::Clip;
 use neuroshard_node::node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, DataSource, Payload, RULES_VERSION, Seat, Transaction,
+    Amendment, ByzantineFraction, DataSource, Ledger, Payload, RULES_VERSION, Seat, Transaction,
 };
 use neuroshard_train::train::StopSignal;
 
@@ -29,6 +29,8 @@ pub struct Ballot {
     pub changes: Vec<String>,
     /// Its effect on the fault tolerance, if it changes members or the Byzantine fraction.
     pub tolerance: Option<ToleranceChange>,
+    /// What it does that needs a second look even if the tolerance stays, such as "replaces a key".
+    pub risks: Vec<&'static str>,
     dir: NodeDir,
     /// `None` if it has been accepted already.
     amendment: Option<Amendment>,
@@ -232,7 +234,8 @@ impl Ballot {
         let tolerance = view.tolerance_change(amendment)?;
         let is_riskier = tolerance != self.tolerance && tolerance.is_some_and(|it| it.is_worse);
         let undoes_mixture = amendment.sources.is_some() && view.ledger.sources() != self.sources;
-        if is_riskier || undoes_mixture {
+        let has_new_risk = risks(&view.ledger, amendment).iter().any(|it| !self.risks.contains(it));
+        if is_riskier || undoes_mixture || has_new_risk {
             return Err(FederationError::Superseded.into());
         }
         Ok(())
@@ -246,6 +249,7 @@ impl Ballot {
         Ok(Self {
             changes: view.describe(&amendment),
             tolerance,
+            risks: risks(&view.ledger, &amendment),
             amendment: Some(amendment.clone()),
             ..Self::blank(view, amendment.short_id())
         })
@@ -257,12 +261,31 @@ impl Ballot {
             id,
             changes: Vec::new(),
             tolerance: None,
+            risks: Vec::new(),
             dir: view.dir.clone(),
             amendment: None,
             epoch: view.ledger.epoch().number,
             sources: view.ledger.sources().to_vec(),
         }
     }
+}
+
+/// The ways in which an amendment moves control, weakens a defense, or undoes work.
+fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
+    let epoch = ledger.epoch();
+    let replaces_key = amendment.members.values().any(|change| change.key.is_some());
+    let changes_votes = amendment.join.values().any(|grant| grant.votes > 0)
+        || amendment.members.values().any(|change| change.votes.is_some());
+    let lowers_audits = amendment.audit_percent.is_some_and(|it| it < epoch.audit_percent);
+    let lowers_f = amendment.byzantine_fraction.is_some_and(|it| it < epoch.byzantine_fraction);
+    let risks = [
+        (replaces_key, "replaces a key"),
+        (changes_votes, "grants or changes votes"),
+        (lowers_audits, "lowers the audit rate"),
+        (lowers_f, "lowers the Byzantine fraction"),
+        (amendment.rollback.is_some(), "rolls the model back"),
+    ];
+    risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk)).collect()
 }
 
 fn backing(view: &LedgerView<'_>, amendment: &Amendment) -> Payload {

@@ -294,7 +294,7 @@ impl Scenario {
         let is_open = |site: Site| site.neuroshard(&vote[..4]).contains(id);
         for site in HONEST.into_iter().filter(|site| *site != proposer).take(2) {
             self.wait("the proposal arrives", || is_open(site));
-            site.neuroshard(&vote);
+            site.neuroshard(&[&vote[..], &["--yes"]].concat());
         }
         self.wait("it is accepted", || !HONEST.into_iter().any(is_open));
     }

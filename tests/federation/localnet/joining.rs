@@ -4,7 +4,7 @@ use std::fs;
 
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_diloco::history::History;
-use neuroshard_node::node::{MemberList, NodeStatus, SPOOL};
+use neuroshard_node::node::{MemberList, NodeStatus, SPOOL, read_ledger};
 
 use super::{Federation, Process, ok, program, refused, save_invitation};
 
@@ -49,11 +49,16 @@ impl Federation {
     }
 
     fn start_joining(&mut self, index: usize, invitation: &str) {
+        self.start_joining_with(index, invitation, &[]);
+    }
+
+    fn start_joining_with(&mut self, index: usize, invitation: &str, flags: &[&str]) {
         let dir = self.dir(index);
         let name = format!("m{index}");
         let listen = self.address(index);
         let args =
             ["node", "--dir", &dir, "--join", invitation, "--name", &name, "--listen", &listen];
+        let args = [&args, flags].concat();
         self.nodes[index] =
             Some(Process::start(&self.path(index).join("node.log"), program(&args)));
     }
@@ -84,6 +89,15 @@ impl Federation {
         };
         self.wait("the invitee names an amendment", |this| find(this).is_some());
         find(self).unwrap()
+    }
+
+    /// The validators' fingerprint, which a member's status and ledger both show.
+    fn fingerprint(&self, index: usize) -> String {
+        let ledger = ok(&["ledger", "show", "--dir", &self.dir(index)]);
+        let fingerprint = &ledger.split_once("fingerprint: ").unwrap().1[..32];
+        let status = program(&["node", "status", "--dir", &self.dir(index)]).output().unwrap();
+        assert!(String::from_utf8_lossy(&status.stdout).contains(fingerprint), "{status:?}");
+        fingerprint.to_owned()
     }
 
     /// Waits until a node has exited with `code`, and checks that its log has `words`.
@@ -121,7 +135,7 @@ fn later_members_join_with_an_invitation_and_count() {
     federation.wait_until_counted(fifth);
     federation.check_agreement();
     let log = fs::read_to_string(federation.path(fifth).join("node.log")).unwrap();
-    assert!(log.contains("back it up"), "{log}");
+    assert!(log.contains("back it up") && log.contains(&federation.fingerprint(0)), "{log}");
 
     // Members that joined later find each other, and reconnect by themselves.
     let knows_all = |this: &Federation, index| {
@@ -278,9 +292,37 @@ fn a_new_validator_and_a_replaced_key_vote_at_once() {
     let invitation = federation.invite(second);
     federation.start_joining(restored, &invitation);
     federation.vote_when_listed(successor, &federation.awaited_amendment(restored));
+    // But it may have a seat to lose, and no founder has signed the ledger.
+    federation.expect_exit(restored, 1, "`--trust FINGERPRINT`");
+    let join = ["node", "--dir", &dir, "--join", &invitation, "--listen", "127.0.0.1:0"];
+    refused(&[&join[..], &["--trust", &"0".repeat(32)]].concat(), "do not have the fingerprint");
+    let fingerprint = federation.fingerprint(successor);
+    federation.start_joining_with(restored, &invitation, &["--trust", &fingerprint]);
     federation.wait("it is a member", |this| this.path(restored).join("genesis.toml").exists());
     federation.wait_for_rounds(restored, 2);
     federation.check_agreement();
+}
+
+/// To the absent member, this is the same as a ledger that its inviter has forged.
+#[test]
+fn a_member_keeps_its_chain_unless_it_trusts_the_new_validators() {
+    let mut federation = Federation::with_grants(27, &[], &["", "votes = 0", "votes = 0"]);
+    for index in 0..3 {
+        federation.start_node(index);
+    }
+    federation.wait("all nodes run", |this| (0..3).all(|index| this.shows(index, |_| true)));
+    federation.nodes[2] = None;
+    federation.pass_amendment(&[0], &["--votes=m0=0", "--votes=m1=1"]);
+    federation.wait("m1 has the vote", |this| this.shows(1, |status| status.epoch == 1));
+    federation.pass_amendment(&[1], &["--set=optim.lr=0.001"]);
+    let known = read_ledger(&federation.path(2)).unwrap().height();
+    let invitation = federation.invite(1);
+    federation.start_joining(2, &invitation);
+    federation.expect_exit(2, 1, "could have forged it");
+    assert_eq!(read_ledger(&federation.path(2)).unwrap().height(), known);
+    federation.wait("m0 follows", |this| this.shows(0, |status| status.epoch == 2));
+    federation.start_joining_with(2, &invitation, &["--trust", &federation.fingerprint(0)]);
+    federation.wait("m2 follows", |this| this.shows(2, |status| status.epoch == 2));
 }
 
 #[test]

@@ -25,6 +25,11 @@ impl Federation {
             String::from_utf8_lossy(&status.stdout).contains(&command)
                 && fs::read_to_string(this.path(1).join("node.log")).unwrap().contains(&command)
         });
+        let mut vote = vote.to_vec();
+        if change[0].starts_with("--rollback") {
+            refused(&vote, "this amendment rolls the model back");
+            vote.push("--yes");
+        }
         assert!(ok(&vote).ends_with("accepted\n"));
     }
 
@@ -206,6 +211,9 @@ fn a_successor_continues_after_a_lost_quorum() {
     fs::create_dir(new.path(1)).unwrap();
     new.start_node_with(1, &["--continue", &old.dir(2)]);
     new.wait("both nodes run", |this| (0..2).all(|index| this.shows(index, |_| true)));
+    let log = fs::read_to_string(new.path(1).join("node.log")).unwrap();
+    let grant = "has votes = 1, batches = 2 instead of votes = 0, batches = 2";
+    assert!(log.contains(grant) && log.contains("is left out"), "{log}");
     let balances = ledger.final_balances();
     assert!(balances[&old.keys[0]] > 0 && balances[&old.keys[1]] > 0, "{balances:?}");
     assert_eq!(read_ledger(&new.path(1)).unwrap().final_balances(), balances);

@@ -90,8 +90,8 @@ pub enum Error {
     /// An amendment has given this member's seat to another key.
     #[error(
         "an amendment has replaced this member's key with {new_key}, so this node cannot run any \
-         more; ask any validator for an invitation, and start the node that has the new key with \
-         `--join FILE`. Keep this directory: its key may own NEURO"
+         more; ask a validator that you trust for an invitation, and start the node that has the \
+         new key with `--join FILE`. Keep this directory: its key may own NEURO"
     )]
     KeyReplaced { new_key: PeerId },
     /// Only a validator can invite.

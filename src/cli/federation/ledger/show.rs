@@ -48,6 +48,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Err(_) => "; this program does not implement it: upgrade",
     };
     out.line(format_args!("rules       version {}{remedy}", ledger.epoch().version))?;
+    let fingerprint = node::validator_fingerprint(&ledger.members().validators());
+    out.line(format_args!("validators' fingerprint: {fingerprint}"))?;
     out.line("\nNEURO")?;
     for (what, atoms) in [
         ("minted", supply.minted),

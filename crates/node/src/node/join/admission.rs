@@ -1,7 +1,8 @@
 //! The admission handshake: an invitee's requests and its inviter's responses.
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_protocol::{Amendment, Grant, Validator};
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::{Amendment, ByzantineFraction, Grant, MemberChange, Validator};
 
 use crate::node::address_book::SignedContact;
 
@@ -40,6 +41,20 @@ pub enum AdmissionProgress {
     },
 }
 
+/// Whether `amendment` does nothing but give `key` a new seat, with the f that this may imply, or
+/// an existing one.
+pub(super) fn only_seats(amendment: &Amendment, key: PeerId) -> bool {
+    if let Some(grant) = amendment.join.get(&key) {
+        let join = [(key, *grant)].into();
+        let byzantine_fraction = amendment.byzantine_fraction.map(|_| ByzantineFraction::THIRD);
+        return *amendment == Amendment { join, byzantine_fraction, ..Amendment::default() };
+    }
+    let change = MemberChange { key: Some(key), ..MemberChange::default() };
+    amendment.members.keys().next().is_some_and(|seat| {
+        *amendment == Amendment { members: [(*seat, change)].into(), ..Amendment::default() }
+    })
+}
+
 /// Why an inviter rejects an invitee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum AdmissionRefusal {
@@ -74,4 +89,26 @@ pub enum AdmissionRefusal {
          printed that key, or ask for a new one"
     )]
     OtherKey,
+}
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_protocol::{ArithmeticId, Seat};
+
+    use super::*;
+    use crate::node::test_ledger::{founded, key};
+
+    #[test]
+    fn an_invitee_names_no_amendment_that_does_more_than_seat_it() {
+        let admission = founded(&[(1, 1); 3]).invitation(key(9), Grant::trainer(ArithmeticId(0)));
+        let change = MemberChange { key: Some(key(9)), ..MemberChange::default() };
+        let replacement = Amendment { members: [(Seat(1), change)].into(), ..Amendment::default() };
+        for amendment in [admission, replacement] {
+            assert!(only_seats(&amendment, key(9)));
+            assert!(!only_seats(&amendment, key(8)));
+            let byzantine_fraction = Some(ByzantineFraction::ZERO);
+            assert!(!only_seats(&Amendment { byzantine_fraction, ..amendment.clone() }, key(9)));
+            assert!(!only_seats(&Amendment { audit_percent: Some(0), ..amendment }, key(9)));
+        }
+    }
 }

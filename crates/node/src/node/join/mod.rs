@@ -6,6 +6,9 @@
 //!
 //! A key that has a seat joins in the same way, without an amendment. That is how a replacement key
 //! gets the genesis file, and how a node whose validators are all gone learns whom to trust.
+//!
+//! The inviter alone chooses the invitation's validators, so it could forge the ledger, and what a
+//! node signs on a forged ledger is valid on the real one. [`TrustCheck`] guards against that.
 
 pub(super) mod admission;
 pub(super) mod invitation;
@@ -17,14 +20,14 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use admission::{AdmissionProgress, AdmissionRefusal, Welcome};
+use admission::{AdmissionProgress, AdmissionRefusal, Welcome, only_seats};
 use borsh::BorshDeserialize;
 use invitation::{Invitation, hash_validators};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
-use neuroshard_protocol::{Ledger, Rules};
+use neuroshard_protocol::{Ledger, Rules, Validator};
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};
@@ -34,7 +37,7 @@ use super::runtime::{
 };
 use super::status::unix_time;
 use super::store::Store;
-use super::{Error, NetworkOptions};
+use super::{Error, NetworkOptions, validator_fingerprint};
 use crate::p2p::{BlobStore, Network, PeerAddress, RequestError, StartError};
 
 /// A joining node and its connection to its inviter. Its port stays open until it is dropped.
@@ -46,6 +49,36 @@ pub struct Invitee {
     inviter: PeerAddress,
     network: Network,
     runtime: Runtime,
+}
+
+/// How the operator checks the validators whose ledger a joining node adopts.
+#[derive(Clone, Copy)]
+pub struct TrustCheck<'a> {
+    /// The [fingerprint](validator_fingerprint) that the operator has from other members.
+    pub expected: Option<&'a str>,
+    /// Shows the validators, one line each, and their fingerprint.
+    pub show: &'a dyn Fn(&[String], &str),
+}
+
+impl TrustCheck<'_> {
+    /// Shows `validators`, and compares their fingerprint if one is expected or `is_required`.
+    fn apply(
+        &self,
+        validators: &[Validator],
+        book: &AddressBook,
+        is_required: bool,
+    ) -> Result<(), JoinError> {
+        let describe = |Validator { id, votes }: &Validator| {
+            format!("{} (key {:.16}), votes = {votes}", book.name(id), id.to_string())
+        };
+        let fingerprint = validator_fingerprint(validators);
+        (self.show)(&Vec::from_iter(validators.iter().map(describe)), &fingerprint);
+        match self.expected {
+            Some(expected) if expected != fingerprint => Err(JoinError::OtherValidators),
+            None if is_required => Err(JoinError::UnknownValidators),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Why joining failed.
@@ -80,6 +113,28 @@ pub enum JoinError {
          join with a new --dir, which gets a new key, or ask for an invitation without votes"
     )]
     UnrecordedKey,
+    /// A key that may have a seat to lose is offered a ledger that it cannot verify by itself.
+    #[error(
+        "a third or less of the votes that this node knows has signed the ledger that it is \
+         offered, so the inviter could have forged it. Ask several validators, by another channel \
+         than the invitation, for the fingerprint in their `neuroshard node status`, and rerun \
+         this command with `--trust FINGERPRINT`. Do not copy it from this node's output"
+    )]
+    UnknownValidators,
+    /// The validators do not have the expected fingerprint.
+    #[error(
+        "the validators of the offered ledger do not have the fingerprint given with --trust. \
+         Unless they have changed since you got it, the ledger is forged; ask another validator \
+         for an invitation"
+    )]
+    OtherValidators,
+    /// The inviter asks for votes for an amendment that does more than seat this key.
+    #[error(
+        "the inviter asks for votes for an amendment that does more than give this key a seat; \
+         the validators should read it with `neuroshard node vote`. If they accept it, rerun this \
+         command"
+    )]
+    OtherAmendment,
     /// A file cannot be written.
     #[error(transparent)]
     Node(#[from] Error),
@@ -139,22 +194,38 @@ impl Invitee {
         let addresses = self.network.address().addresses;
         let contact = Contact { name: name.to_owned(), addresses, version: unix_time() };
         let contact = SignedContact::new(&self.key, self.invitation.federation, contact);
-        self.ask(&NodeRequest::Join { invitation: self.invitation.id, contact })
+        let progress = self.ask(&NodeRequest::Join { invitation: self.invitation.id, contact })?;
+        // The invitee's operator passes the amendment's ID on to the validators.
+        if let AdmissionProgress::Waiting { amendment, .. } = &progress
+            && !only_seats(amendment, self.key.public_key())
+        {
+            return Err(JoinError::OtherAmendment);
+        }
+        Ok(progress)
     }
 
     /// Fetches the ledger from the validators, and stores it unless the node can catch up alone.
     /// Then the node can start, and the invitation [is redeemed](Invitation::is_redeemed_in).
+    ///
+    /// # Errors
+    /// Among others, [`JoinError::UnknownValidators`] and [`JoinError::OtherValidators`].
     pub fn fetch_ledger(
         &self,
         genesis: &Genesis,
         rules: &Rules,
         welcome: &Welcome,
+        trust: TrustCheck<'_>,
     ) -> Result<Ledger, JoinError> {
         let (mut store, restored) = Store::load(&database(&self.dir), &Ledger::new(rules))?;
         // The node may keep an archive. If not, it prunes its old blocks later.
         store.kept_blocks = u64::MAX;
         let mut known = restored.ledger;
         let id = self.key.public_key();
+        // Only a key that was generated here, for a new seat, has nothing to lose.
+        let may_have_seat = known.height() > 0
+            || known.members().contains_key(&id)
+            || welcome.grant.is_none()
+            || store.votes_from()?.is_none();
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
         book.merge(welcome.contacts.clone(), |_| true)?;
         let others =
@@ -165,9 +236,16 @@ impl Invitee {
             let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators, 0);
             let is_seated = match self.runtime.block_on(fetched) {
                 Ok(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
-                    let can_catch_up = known.members().contains_key(&id)
-                        && certified.verify(rules, &known.members().validators()).is_ok();
+                    let is_signed_by = |set: &[Validator]| certified.verify(rules, set).is_ok();
+                    let is_verified = is_signed_by(&known.members().validators());
+                    let can_catch_up = known.members().contains_key(&id) && is_verified;
                     if ledger.height() > known.height() && !can_catch_up {
+                        // Other members show the current validators. But a forged block can seat
+                        // the true ones, so their fingerprint counts only if they have signed.
+                        let current = ledger.members().validators();
+                        let signers =
+                            if is_signed_by(&current) { &current } else { &welcome.validators };
+                        trust.apply(signers, &book, may_have_seat && !is_verified)?;
                         store.adopt(&certified)?;
                         known = ledger;
                     }

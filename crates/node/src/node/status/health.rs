@@ -301,9 +301,10 @@ const ABSTAINING: &str = "its files were lost, so it waits until it cannot vote 
 const REMOVED: &str = "keep the node running: it stops by itself once no audit involves this \
     member, and the deposit is then paid out";
 const UNTRUSTED: &str = "the validators have changed too much since this node was last online: a \
-    third or less of the votes that it trusts has signed the ledger that it is offered. Ask any \
-    validator for an invitation; this member keeps its seat";
+    third or less of the votes that it trusts has signed the ledger that it is offered. Ask a \
+    validator that you trust for an invitation, and several others for the validators' fingerprint \
+    (`--trust`); this member keeps its seat";
 const VALIDATORS_GONE: &str = "; if they were replaced while this node was offline, it needs a new \
-    invitation from any validator (`--join FILE`)";
+    invitation from a validator that you trust (`--join FILE`)";
 /// A node that has written nothing for this long is considered hung.
 const SILENCE_SECONDS: u64 = 15;
