@@ -1,9 +1,14 @@
 //! Hostile members that hold a node's resources by reading or writing slowly.
 
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
+use bao_tree::io::outboard::PreOrderMemOutboard;
+use bao_tree::io::sync::encode_ranges;
+use bao_tree::{BlockSize, ChunkNum, ChunkRanges};
 use iroh::endpoint::{QuicTransportConfig, VarInt, presets};
 use iroh::{Endpoint, RelayMode, SecretKey};
+use neuroshard_base::crypto::Hash;
 use neuroshard_node::p2p::{IncomingRequest, RequestError};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -84,4 +89,68 @@ async fn a_trickling_response_times_out() {
     });
     let response = timeout(Duration::from_secs(25), node.network.ask(&address, b"?", 1000)).await;
     assert!(matches!(response, Ok(Err(RequestError::NoResponse(_)))), "{response:?}");
+}
+
+/// Hostile holders that together send one range every 8 s, and are otherwise busy.
+struct Pacers {
+    data: Vec<u8>,
+    tree: PreOrderMemOutboard,
+    next_range: Mutex<Instant>,
+}
+
+impl Pacers {
+    fn respond(&self, request: &[u8]) -> Vec<u8> {
+        let mut next_range = self.next_range.lock().unwrap();
+        if Instant::now() < *next_range {
+            return vec![3];
+        }
+        *next_range = Instant::now() + Duration::from_secs(8);
+        let number = |at: usize| u64::from_le_bytes(request[at..at + 8].try_into().unwrap());
+        let chunks = ChunkNum::full_chunks(number(40))..ChunkNum::chunks(number(48));
+        let mut response = vec![0];
+        encode_ranges(&self.data[..], &self.tree, &ChunkRanges::from(chunks), &mut response)
+            .unwrap();
+        response
+    }
+
+    async fn serve(self: Arc<Self>, endpoint: Endpoint) {
+        while let Some(incoming) = endpoint.accept().await {
+            let Ok(connection) = incoming.await else { continue };
+            while let Ok((mut send, mut receive)) = connection.accept_bi().await {
+                let Ok(request) = receive.read_to_end(56).await else { continue };
+                _ = send.write_all(&self.respond(&request)).await;
+                _ = send.finish();
+            }
+        }
+    }
+}
+
+/// The honest holder lacks the blob at first, so eight hostile ones take all places. At their pace
+/// the fetch would take 56 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_holders_cannot_keep_all_places_of_a_fetch() {
+    let data = blob(8 * MIB);
+    let tree = PreOrderMemOutboard::create(&data, BlockSize::from_chunk_log(4));
+    let hash = Hash(*tree.root.as_bytes());
+    let pacers = Arc::new(Pacers { data, tree, next_range: Mutex::new(Instant::now()) });
+    let honest = Node::start(1).await;
+    let node = Node::start(2).await;
+    let mut members = vec![honest.network.address(), node.network.address()];
+    honest.network.set_members(&members);
+    let mut holders = vec![honest.id];
+    for number in 3..11 {
+        let endpoint = raw_endpoint(number, &["blobs"]).await;
+        members.push(address_of(&endpoint));
+        holders.push(address_of(&endpoint).peer);
+        tokio::spawn(pacers.clone().serve(endpoint));
+    }
+    node.network.set_members(&members);
+    let fetch = node.network.fetch(hash, pacers.data.len() as u64, &holders);
+    let add_later = async {
+        sleep(Duration::from_secs(3)).await;
+        honest.add_blob(&pacers.data).await
+    };
+    let (fetched, _) = tokio::join!(timeout(Duration::from_secs(40), fetch), add_later);
+    let report = fetched.expect("the honest holder was not asked again").unwrap();
+    assert!(report.received_bytes.contains_key(&honest.id), "{report:?}");
 }

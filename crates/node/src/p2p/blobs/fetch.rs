@@ -74,6 +74,36 @@ struct State {
     report: FetchReport,
     last_progress: Instant,
     error: Option<io::Error>,
+    /// The holders that get new ranges, oldest first.
+    sources: Vec<Source>,
+    last_rotation: Instant,
+}
+
+#[derive(Debug)]
+struct Source {
+    id: PeerId,
+    /// Verified bytes since the last rotation.
+    recent_bytes: u64,
+}
+
+impl State {
+    /// Returns whether the holder was a source.
+    fn remove_source(&mut self, id: PeerId) -> bool {
+        let index = self.sources.iter().position(|source| source.id == id);
+        index.map(|index| self.sources.remove(index)).is_some()
+    }
+
+    /// Frees the place of the least productive source, the oldest among equals. It still finishes
+    /// the ranges that it has begun, so no bytes are wasted.
+    fn rotate(&mut self) {
+        if let Some(slowest) = self.sources.iter().min_by_key(|source| source.recent_bytes) {
+            self.remove_source(slowest.id);
+        }
+        for source in &mut self.sources {
+            source.recent_bytes = 0;
+        }
+        self.last_rotation = Instant::now();
+    }
 }
 
 pub(in crate::p2p) async fn fetch(
@@ -113,6 +143,8 @@ pub(in crate::p2p) async fn fetch(
             report: FetchReport::default(),
             last_progress: Instant::now(),
             error: None,
+            sources: Vec::new(),
+            last_rotation: Instant::now(),
         }),
         ended: Notify::new(),
     });
@@ -134,40 +166,42 @@ impl Fetch {
     /// Requests ranges from the holders until the blob is complete.
     async fn run(self: &Arc<Self>, holders: Vec<Arc<Peer>>) -> Result<(), FetchError> {
         let mut spares = self.in_own_order(holders);
-        let mut sources = JoinSet::new();
+        let mut tasks = JoinSet::new();
         // Every source costs a handshake, which is wasted if no range is left for it.
         let mut max_sources = MAX_SOURCES.min(self.ranges());
         let mut retired = Vec::new();
         loop {
-            while sources.len() < max_sources
-                && let Some(peer) = spares.pop_front()
-            {
-                let source = fetch_from(self.clone(), peer.clone());
-                sources.spawn(async move {
-                    source.await;
-                    peer
-                });
-            }
+            self.add_sources(&mut tasks, &mut spares, max_sources);
             let is_last = tokio::select! {
                 () = sleep(HEDGE_DELAY), if max_sources < MAX_SOURCES => {
                     max_sources = MAX_SOURCES.min(2 * max_sources);
                     false
                 }
                 () = self.ended.notified() => true,
-                ended = sources.join_next() => {
+                ended = tasks.join_next() => {
                     let is_last = ended.is_none();
-                    retired.extend(ended.and_then(Result::ok));
+                    match ended {
+                        Some(Ok(peer)) if self.state().remove_source(peer.id) => retired.push(peer),
+                        // It was rotated out, and returns if no other holder takes its place.
+                        Some(Ok(peer)) => spares.push_back(peer),
+                        _ => {}
+                    }
                     is_last
                 }
                 () = sleep(STALL_TIMEOUT) => {
                     let stalled = self.state().last_progress.elapsed();
                     // Those that lacked the blob may have it by now.
-                    retired.retain(|peer| !self.state().report.wrong.contains_key(&peer.id));
                     spares.extend(retired.drain(..));
                     // A few stalling holders cannot lock out the others.
                     let patience = self.patience();
                     if stalled > STALL_TIMEOUT.max(patience) {
                         max_sources += MAX_SOURCES;
+                    }
+                    // Nor can holders that send just enough to avoid a stall.
+                    let mut state = self.state();
+                    let is_full = state.sources.len() >= max_sources && !spares.is_empty();
+                    if is_full && state.last_rotation.elapsed() > patience {
+                        state.rotate();
                     }
                     stalled > PROGRESS_TIMEOUT + 2 * patience
                 }
@@ -184,6 +218,32 @@ impl Fetch {
                 return Err(FetchError::Unavailable { missing_bytes, report });
             }
         }
+    }
+
+    /// Gives the free places to spare holders, except those that have sent invalid bytes.
+    fn add_sources(
+        self: &Arc<Self>,
+        tasks: &mut JoinSet<Arc<Peer>>,
+        spares: &mut VecDeque<Arc<Peer>>,
+        max_sources: usize,
+    ) {
+        let mut state = self.state();
+        spares.retain(|peer| !state.report.wrong.contains_key(&peer.id));
+        while state.sources.len() < max_sources
+            && let Some(peer) = spares.pop_front()
+        {
+            state.sources.push(Source { id: peer.id, recent_bytes: 0 });
+            let fetch = self.clone();
+            tasks.spawn(async move {
+                fetch_from(fetch, peer.clone()).await;
+                peer
+            });
+        }
+    }
+
+    /// Whether the holder may be asked for more ranges.
+    pub(super) fn is_source(&self, peer: &Peer) -> bool {
+        self.state().sources.iter().any(|source| source.id == peer.id)
     }
 
     /// The first holder, then a different order on every node, to spread the load.
@@ -239,7 +299,11 @@ impl Fetch {
             let missing_bytes = self.schedule().missing_bytes();
             self.provider.store.set_missing_bytes((self.hash(), self.size_bytes()), missing_bytes);
             let mut state = self.state();
-            *state.report.received_bytes.entry(peer.id).or_default() += range.end - range.start;
+            let bytes = range.end - range.start;
+            *state.report.received_bytes.entry(peer.id).or_default() += bytes;
+            if let Some(source) = state.sources.iter_mut().find(|source| source.id == peer.id) {
+                source.recent_bytes += bytes;
+            }
             state.last_progress = Instant::now();
         }
         if self.schedule().is_complete() {
@@ -276,11 +340,11 @@ async fn blocking<T: Send + 'static>(
     spawn_blocking(work).await.map_err(|_| FetchError::Stopped)?
 }
 
-/// Concurrent holders. Each may have 8 unverified ranges in memory.
+/// Holders that get new ranges at a time. Each may have 8 unverified ranges in memory.
 const MAX_SOURCES: usize = 8;
 /// A blob with fewer ranges begins with fewer holders, and doubles them after this long.
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
-/// More holders are added after this long without a new range.
+/// How often sources are rotated. More are added after this long without a new range.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A fetch fails after this long without a new range, plus what a slow link needs for one.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);

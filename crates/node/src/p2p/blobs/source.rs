@@ -21,7 +21,7 @@ use crate::p2p::{Peer, lock};
 /// Why a holder sends no more ranges.
 #[derive(Debug)]
 enum End {
-    /// The blob is complete.
+    /// The blob is complete, or the holder was rotated out.
     Complete,
     /// It did not respond, and may be retried.
     Failed(String),
@@ -31,7 +31,7 @@ enum End {
     Wrong(String),
 }
 
-/// Fetches ranges until the blob is complete or the holder fails.
+/// Fetches ranges until the blob is complete, or the holder fails or is rotated out.
 pub(super) async fn fetch_from(fetch: Arc<Fetch>, peer: Arc<Peer>) {
     let mut failures = 0;
     while failures < MAX_FAILURES {
@@ -102,6 +102,9 @@ async fn fetch_ranges(fetch: Arc<Fetch>, peer: Arc<Peer>, connection: Connection
     loop {
         // Other fetches from this peer may hold all permits.
         let Ok(permit) = peer.downloads.acquire().await else { return End::Complete };
+        if !fetch.is_source(&peer) {
+            return End::Complete;
+        }
         let patience = fetch.patience();
         let next = fetch.schedule().next(peer.id, Instant::now(), patience);
         let range = match next {
