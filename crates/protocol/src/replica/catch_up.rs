@@ -2,6 +2,7 @@
 //!
 //! A member may advertise blocks and then send none, invalid ones, or a trickle. Without progress,
 //! the next member to announce is asked too, and each gets a turn before any gets a second.
+//! Members without votes may be many, so a request to one never delays a request to a validator.
 //!
 //! A hostile proposer may send its block to all but the next proposer, so that this one misses its
 //! turn. So every node tells the next proposer of a decision, and that asks all of them at once.
@@ -149,8 +150,10 @@ impl<O: Consensus> Replica<O> {
         let helps = |request: &Request| {
             waits(request) && covers(request) && now < request.at + MAX_RESPONSE_TIME
         };
-        let has_time =
-            !is_urgent && now < *moved + RESPONSE_TIMEOUT && requests.values().any(helps);
+        let goes_first = |id| self.chain.is_validator(id) || !self.chain.is_validator(&from);
+        let has_time = !is_urgent
+            && now < *moved + RESPONSE_TIMEOUT
+            && requests.iter().any(|(id, request)| helps(request) && goes_first(id));
         // In this time, each of the others can be asked.
         let turns = MAX_RESPONSE_TIME + RESPONSE_TIMEOUT.saturating_mul(members);
         let had_turn = |request: &Request| waits(request) && now < request.at + turns;

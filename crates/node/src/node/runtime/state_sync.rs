@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use neuroshard_base::crypto::PeerId;
+use neuroshard_base::crypto::{PeerId, random_bytes};
 use neuroshard_protocol::{
     CertifiedLedger, CertifiedLedgerError, Ledger, MAX_SNAPSHOT_BYTES, Refusal, Rules, Validator,
 };
@@ -22,7 +22,8 @@ pub(super) struct StateSync {
     behind: Option<(u64, Duration)>,
     /// When the next attempt may start.
     not_before: Duration,
-    attempts: usize,
+    /// The last encoded ledger that was served, and its height.
+    served: Option<(u64, Vec<u8>)>,
     /// This node's height when it was last offered only ledgers that it cannot trust.
     pub untrusted_at: Option<u64>,
 }
@@ -50,9 +51,7 @@ impl Node {
         let IncomingRequest { from, request, response } = request;
         let is_member = self.replica.ledger().members().contains_key(&from);
         let bytes = match NodeRequest::decode(&request) {
-            Some(NodeRequest::Ledger) if is_member => {
-                self.certified_ledger()?.map(|ledger| encode(&ledger))
-            }
+            Some(NodeRequest::Ledger) if is_member => self.encoded_ledger()?,
             Some(NodeRequest::Contacts) if is_member => Some(encode(&self.membership.book.all())),
             Some(NodeRequest::MembershipEnded { height }) => {
                 Some(encode(&(!is_member && self.replica.ledger().height() > height)))
@@ -70,6 +69,16 @@ impl Node {
             _ = response.send(bytes);
         }
         Ok(())
+    }
+
+    /// The response to a request for the ledger. It is encoded once per height, because that
+    /// blocks the event loop.
+    fn encoded_ledger(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        let height = self.replica.ledger().height();
+        if self.sync.served.as_ref().is_none_or(|(at, _)| *at != height) {
+            self.sync.served = self.certified_ledger()?.map(|ledger| (height, encode(&ledger)));
+        }
+        Ok(self.sync.served.as_ref().map(|(_, bytes)| bytes.clone()))
     }
 
     /// The ledger before the last block, with that block.
@@ -104,14 +113,16 @@ impl Node {
             return;
         }
         let mut members: Vec<_> = connected.into_iter().map(address).collect();
-        // A member that stalls is not asked first every time.
-        let first = self.sync.attempts % members.len().max(1);
-        members.rotate_left(first);
-        self.sync.attempts += 1;
+        let trusted = ledger.members().validators();
+        // Each member that trickles its response costs minutes, and those without votes may be
+        // many. So validators are asked first, in an order that nobody can choose.
+        members.sort_by_cached_key(|member| {
+            let is_validator = trusted.iter().any(|validator| validator.id == member.peer);
+            (!is_validator, random_bytes().ok())
+        });
         self.sync.not_before = Duration::MAX;
         let network = self.network.clone();
         let rules = ledger.rules().clone();
-        let trusted = ledger.members().validators();
         let above = height + behind / 2;
         self.tasks.spawn(async move {
             let synced = fetch_ledger(&network, &members, &rules, &trusted, above).await;

@@ -8,7 +8,7 @@ use neuroshard_protocol::{Ledger, Payload, Transaction, Window};
 
 use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
-use crate::federation::{Federation, GENESIS, rules};
+use crate::federation::{Federation, GENESIS, grant, rules, rules_with};
 use crate::ledger::amendment;
 use crate::mutations::mutate;
 use crate::network::{Machine, Random};
@@ -99,6 +99,15 @@ fn an_attacker_cannot_pace_block_sync_by_understating_its_height() {
         Some(decided_message(block, certificate))
     });
     assert!(paced < SECOND, "{paced:?} for {} blocks", chain.len());
+}
+
+#[test]
+fn members_without_votes_cannot_hold_back_a_block_request_to_a_validator() {
+    let f = Federation::new(&rules_with(&[1, 1, 1, 0, 0].map(|votes| grant(votes, 1))));
+    let mut behind = replica(0, f.ledger.clone());
+    let is_asked = |member| !behind.receive(SECOND, f.id(member), &height(100)).unwrap().is_empty();
+    // One member of each kind is asked at a time.
+    assert_eq!([3, 4, 1, 2].map(is_asked), [true, false, true, false]);
 }
 
 /// Each request reserves a buffer for unverified blocks, and a member can have many former keys.
