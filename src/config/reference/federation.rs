@@ -77,6 +77,6 @@ const BALANCES: &str = "
 ### `[balances]`
 
 The initial accounts: each key is a public key of 64 hexadecimal digits, and its value an amount of
-NEURO, such as `\"0.25\"`. `neuroshard genesis new --continue` writes the balances and deposits of
+NEURO, such as `\"0.25\"`. `genesis new --continue` writes the balances and deposits of
 the old federation here. By default there are none.
 ";
