@@ -30,7 +30,7 @@ impl Chain {
             return;
         }
         match self.ledger.check(&transaction) {
-            Ok(()) => self.mempool.insert(id, transaction, now),
+            Ok(()) => self.mempool.insert(id, transaction, false, now),
             // The ledger has not verified an early transaction's signature. Those of non-members
             // are not kept: they could fill the mempool.
             Err(refusal)
@@ -39,7 +39,7 @@ impl Chain {
                     && !transaction.payload.is_payment()
                     && transaction.verify(self.ledger.rules().federation) =>
             {
-                self.mempool.insert(id, transaction, now);
+                self.mempool.insert(id, transaction, true, now);
             }
             Err(_) => {}
         }

@@ -8,8 +8,8 @@ use neuroshard_base::crypto::{Hash, PeerId};
 use crate::transaction::encode;
 use crate::{Ledger, MAX_BLOCK_BYTES, Transaction};
 
-/// The maximum transactions per member, and per message. An honest member has a few per round in
-/// flight.
+/// The maximum transactions per message, and per member those that are acceptable and those that
+/// are early. An honest member has a few per round in flight.
 pub(super) const MAX_OF_MEMBER: usize = 128;
 /// The maximum transaction size, enough for a statement about the updates of all members.
 const MAX_TRANSACTION_BYTES: usize = 128 << 10;
@@ -22,8 +22,11 @@ const MAX_PAYMENTS: usize = 1 << 13;
 #[derive(Default)]
 pub(super) struct Mempool {
     waiting: BTreeMap<Hash, Waiting>,
-    /// How many are from each signer: statements of members, and payments of accounts.
+    /// How many are from each signer: acceptable statements, early ones, and payments. A `Held`
+    /// about a receipt that is gone seems early, and anybody can replay it, so early statements
+    /// must not take the room of acceptable ones.
     statements: BTreeMap<PeerId, usize>,
+    early: BTreeMap<PeerId, usize>,
     payments: BTreeMap<PeerId, usize>,
     /// All payments together.
     payment_count: usize,
@@ -44,27 +47,37 @@ impl Mempool {
         self.waiting.get(&transaction.id()).is_some_and(|it| it.transaction == *transaction)
     }
 
-    /// Whether another transaction of this kind and from this signer can wait.
-    pub fn has_room(&self, transaction: &Transaction) -> bool {
+    /// Whether another transaction of this kind and from this signer can wait. `is_early`: only a
+    /// later block may have it.
+    pub fn has_room(&self, transaction: &Transaction, is_early: bool) -> bool {
         let of = |counts: &BTreeMap<_, _>| counts.get(&transaction.member()).copied().unwrap_or(0);
         match transaction.payload.is_payment() {
             true => self.payment_count < MAX_PAYMENTS && of(&self.payments) < MAX_OF_ACCOUNT,
+            false if is_early => of(&self.early) < MAX_OF_MEMBER,
             false => of(&self.statements) < MAX_OF_MEMBER,
         }
     }
 
-    fn count(&mut self, transaction: &Transaction) {
+    fn keep_if_room(&mut self, id: Hash, waiting: Waiting, is_early: bool) {
+        let transaction = &waiting.transaction;
+        if !self.has_room(transaction, is_early) {
+            return;
+        }
         let is_payment = transaction.payload.is_payment();
-        let counts = if is_payment { &mut self.payments } else { &mut self.statements };
+        let counts = match is_payment {
+            true => &mut self.payments,
+            false if is_early => &mut self.early,
+            false => &mut self.statements,
+        };
         *counts.entry(transaction.member()).or_default() += 1;
         self.payment_count += usize::from(is_payment);
+        self.waiting.insert(id, waiting);
     }
 
     /// Adds a transaction, if there is room for it.
-    pub fn insert(&mut self, id: Hash, transaction: Transaction, now: Duration) {
-        if self.has_room(&transaction) && encode(&transaction).len() <= MAX_TRANSACTION_BYTES {
-            self.count(&transaction);
-            self.waiting.insert(id, Waiting { transaction, since: now });
+    pub fn insert(&mut self, id: Hash, transaction: Transaction, is_early: bool, now: Duration) {
+        if encode(&transaction).len() <= MAX_TRANSACTION_BYTES {
+            self.keep_if_room(id, Waiting { transaction, since: now }, is_early);
         }
     }
 
@@ -109,13 +122,10 @@ impl Mempool {
     pub fn keep_acceptable(&mut self, ledger: &Ledger) {
         let waiting = std::mem::take(self).waiting.into_iter();
         for (id, waiting) in waiting {
-            let is_kept = match ledger.check_content(&waiting.transaction) {
-                Ok(()) => true,
-                Err(refusal) => refusal.is_early(),
-            };
-            if is_kept {
-                self.count(&waiting.transaction);
-                self.waiting.insert(id, waiting);
+            match ledger.check_content(&waiting.transaction) {
+                Ok(()) => self.keep_if_room(id, waiting, false),
+                Err(refusal) if refusal.is_early() => self.keep_if_room(id, waiting, true),
+                Err(_) => {}
             }
         }
     }
@@ -134,7 +144,7 @@ mod tests {
         let signed = Transaction::new(&key, Hash([1; 32]), Payload::Late { round: 0 });
         let mut mempool = Mempool::default();
         assert!(!mempool.has_verified(&signed));
-        mempool.insert(signed.id(), signed.clone(), Duration::ZERO);
+        mempool.insert(signed.id(), signed.clone(), false, Duration::ZERO);
         let mut forged = signed.clone();
         forged.signature.signature.0[0] ^= 1;
         assert_eq!(forged.id(), signed.id());
@@ -156,10 +166,10 @@ mod tests {
         let mut mempool = Mempool::default();
         for amount in 0..10 {
             let payment = pay(amount);
-            assert_eq!(mempool.has_room(&payment), amount < MAX_OF_ACCOUNT as u64);
-            mempool.insert(payment.id(), payment, Duration::ZERO);
+            assert_eq!(mempool.has_room(&payment, false), amount < MAX_OF_ACCOUNT as u64);
+            mempool.insert(payment.id(), payment, false, Duration::ZERO);
         }
         assert_eq!(mempool.transactions().count(), MAX_OF_ACCOUNT);
-        assert!(mempool.has_room(&sign(Payload::Late { round: 0 })));
+        assert!(mempool.has_room(&sign(Payload::Late { round: 0 }), false));
     }
 }

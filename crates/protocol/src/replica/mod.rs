@@ -241,9 +241,9 @@ impl<O: Consensus> Replica<O> {
         self.say(now, signed)
     }
 
-    /// Whether the mempool has room for a transaction.
+    /// Whether the mempool has room for an acceptable transaction.
     pub fn has_room(&self, transaction: &Transaction) -> bool {
-        self.chain.mempool.has_room(transaction)
+        self.chain.mempool.has_room(transaction, false)
     }
 
     /// Adds a transaction to the mempool and broadcasts it.

@@ -1,14 +1,16 @@
 //! A hostile member tries to stall a replica or exhaust its memory.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, SigningKey};
+use neuroshard_protocol::participant::{Inventory, Participant, StoredUpdate, UpdateKey};
 use neuroshard_protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message};
 use neuroshard_protocol::{Ledger, Payload, Transaction, Window};
 
 use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
-use crate::federation::{Federation, GENESIS, grant, rules, rules_with};
+use crate::federation::{Federation, GENESIS, grant, hash, key, rules, rules_with};
 use crate::ledger::amendment;
 use crate::mutations::mutate;
 use crate::network::{Machine, Random};
@@ -156,6 +158,39 @@ fn far_future_statements_take_bounded_space_and_do_not_block_retransmission() {
         _ => None,
     });
     assert_eq!(repeated, Some(&honest));
+}
+
+/// A `Held` about a receipt that is gone looks like one about a receipt that has yet to arrive, so
+/// mempools keep it until the round closes. Each hostile seat can make a validator sign two.
+#[test]
+fn replayed_statements_of_a_validator_do_not_crowd_out_its_new_ones() {
+    let grants = [vec![grant(1, 64); 4], vec![grant(0, 1); 64]].concat();
+    let mut f = Federation::new(&rules_with(&grants));
+    let mut validator = Participant::new(Arc::new(key(1)));
+    let mut publish = |f: &mut Federation, receipt| {
+        f.block([receipt]);
+        let keys = f.ledger.pending().iter().map(|(_, it)| UpdateKey::new(it.author, &it.receipt));
+        let updates = keys.map(|key| (key, StoredUpdate::Valid)).collect();
+        let inventory = Inventory { updates, ..Inventory::default() };
+        let statements = validator.step(SECOND, &f.ledger, &inventory).statements;
+        statements.into_iter().find(|it| matches!(it, Payload::Held { .. })).unwrap()
+    };
+    let mut stale = Vec::new();
+    for hostile in 4..grants.len() {
+        for receipt in [f.receipt_with(hostile, |it| it.outer_state = hash(1)), f.receipt(hostile)]
+        {
+            let held = publish(&mut f, receipt);
+            f.block([(1, held.clone())]);
+            stale.push(sign(1, held));
+        }
+        f.block([f.double_vote(hostile, hostile, f.height())]);
+    }
+    let receipt = f.receipt(0);
+    let held = sign(1, publish(&mut f, receipt));
+    let mut proposer = replica(0, f.ledger.clone());
+    assert_eq!(proposer.receive(SECOND, f.id(4), &transactions(&stale)).unwrap(), []);
+    proposer.receive(SECOND, f.id(1), &transactions(&[held])).unwrap();
+    assert!(proposer.is_deciding(), "the statement was dropped");
 }
 
 /// A statement that never gets into a block, as with a flood, delays a tick by two rotations.
