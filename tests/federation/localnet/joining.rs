@@ -267,7 +267,9 @@ fn a_new_validator_and_a_replaced_key_vote_at_once() {
     let join = ["node", "--dir", &dir, "--join", &invitation, "--listen", "127.0.0.1:0"];
     refused(&join, "has no record of what its key has signed");
     let second = federation.add_dir();
-    federation.start_invitee(second, &invitation);
+    // Its admission changes the fingerprint, and it can only know the earlier one.
+    federation.start_joining_with(second, &invitation, &["--trust", &federation.fingerprint(0)]);
+    federation.wait("it is a member", |this| this.path(second).join("genesis.toml").exists());
     federation.start_trainer(second);
     federation.wait_until_counted(second);
 

@@ -61,6 +61,12 @@ pub struct TrustCheck<'a> {
 }
 
 impl TrustCheck<'_> {
+    /// Whether the operator expects these validators. They may be those before the admission,
+    /// which changes the set if it grants votes or replaces a validator's key.
+    fn expects(&self, validators: &[Validator]) -> bool {
+        self.expected == Some(validator_fingerprint(validators).as_str())
+    }
+
     /// Shows `validators`, and compares their fingerprint if one is expected or `is_required`.
     fn apply(
         &self,
@@ -243,8 +249,9 @@ impl Invitee {
                         // Other members show the current validators. But a forged block can seat
                         // the true ones, so their fingerprint counts only if they have signed.
                         let current = ledger.members().validators();
-                        let signers =
-                            if is_signed_by(&current) { &current } else { &welcome.validators };
+                        let invited = &welcome.validators;
+                        let shows_current = !trust.expects(invited) && is_signed_by(&current);
+                        let signers = if shows_current { &current } else { invited };
                         trust.apply(signers, &book, may_have_seat && !is_verified)?;
                         store.adopt(&certified)?;
                         known = ledger;
