@@ -52,6 +52,12 @@ impl NodeDir {
         let is_unused = |key: &PeerId| key.is_valid_key() && !members.contains_key(key);
         let key = config.only_for.or_else(|| (1..).map(PeerId::from_index).find(is_unused));
         let Some(invitee) = key.filter(|key| !members.contains_key(key)) else { return Ok(None) };
+        // A key that this member backs as a replacement gets no seat of its own.
+        let inviter = members.by_key(&self.signing_key()?.public_key());
+        let backed = inviter.iter().flat_map(|it| ledger.proposals().backed_by(it.seat));
+        if backed.flat_map(|it| it.members.values()).any(|change| change.key == Some(invitee)) {
+            return Ok(None);
+        }
         let amendment = ledger.invitation(invitee, config.grant(ledger.rules().arithmetic));
         let name =
             |key: &PeerId| if *key == invitee { "the invitee".into() } else { names.name(key) };

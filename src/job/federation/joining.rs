@@ -33,10 +33,15 @@ impl Joiner<'_> {
             Invitation::from_text(text).map_err(FederationError::Invitation)?;
         // The genesis file is written last, so it marks a completed join. A member uses a further
         // invitation to learn validators that it can trust.
-        match self.stored_genesis(invitation.federation)? {
-            Some(genesis) if invitation.is_redeemed_in(self.config.dir.path()) => Ok(genesis),
-            stored => self.redeem(invitation, inviter, stored),
+        let dir = self.config.dir.path();
+        let genesis = match self.stored_genesis(invitation.federation)? {
+            Some(genesis) if invitation.is_redeemed_in(dir) => genesis,
+            stored => self.redeem(invitation, inviter, stored)?,
+        };
+        if let Some(expected) = &self.config.trust {
+            node::check_trusted_validators(dir, expected)?;
         }
+        Ok(genesis)
     }
 
     fn stored_genesis(&self, federation: Hash) -> Result<Option<Genesis>, Error> {

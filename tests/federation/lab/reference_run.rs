@@ -85,7 +85,6 @@ impl Scenario {
 
     fn genesis(&self) {
         let mut options = ["--dir=member", "--data=../data/bern"].map(str::to_owned).to_vec();
-        options.extend((0..MEMBERS.len()).map(|index| format!("--set=members.{index}.batches=2")));
         // Jena trains in an arithmetic of its own, which Bern audits.
         options.push("--set=members.1.arithmetic=f32".to_owned());
         options.push("--set=members.0.replays=['bf16','f32']".to_owned());

@@ -325,6 +325,10 @@ fn a_member_keeps_its_chain_unless_it_trusts_the_new_validators() {
     federation.wait("m0 follows", |this| this.shows(0, |status| status.epoch == 2));
     federation.start_joining_with(2, &invitation, &["--trust", &federation.fingerprint(0)]);
     federation.wait("m2 follows", |this| this.shows(2, |status| status.epoch == 2));
+    // A later start adopts no ledger, and must not seem to confirm other validators.
+    federation.nodes[2] = None;
+    federation.start_joining_with(2, &invitation, &["--trust", &"0".repeat(32)]);
+    federation.expect_exit(2, 1, "which it did not get from validators with the fingerprint");
 }
 
 #[test]

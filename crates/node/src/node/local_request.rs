@@ -136,7 +136,15 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
     files::replace_private(&path, &encode(request))?;
     let response = ResponseFile(response_path(&path));
     let begun = Instant::now();
+    let mut has_warned = false;
     while !response.0.exists() {
+        if !has_warned && begun.elapsed() > USUAL_WAIT {
+            has_warned = true;
+            tracing::warn!(
+                "no block has this transaction yet; `neuroshard node status` shows whether the \
+                 chain has a quorum. Interrupting this command does not take the transaction back"
+            );
+        }
         if begun.elapsed() > LONGEST_WAIT {
             _ = fs::remove_file(&path);
             return Err(Error::NoResponse { seconds: LONGEST_WAIT.as_secs() });
@@ -148,4 +156,5 @@ fn ask(dir: &Path, request: &LocalRequest) -> Result<ResponseFile, Error> {
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// Blocks commit within seconds if a quorum is online.
+const USUAL_WAIT: Duration = Duration::from_secs(20);
 const LONGEST_WAIT: Duration = Duration::from_secs(120);

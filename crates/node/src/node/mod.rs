@@ -35,7 +35,7 @@ pub use fingerprint::validator_fingerprint;
 pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 pub use join::invitation::{Invitation, InvitationError, InvitationTerms};
 pub use join::preflight::Readiness;
-pub use join::{Invitee, JoinError, TrustCheck};
+pub use join::{Invitee, JoinError, TrustCheck, check_trusted_validators};
 pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
 pub use member_list::{ListedMember, MemberList};
 pub use network_options::{BindAddress, BindAddressError, NetworkOptions};

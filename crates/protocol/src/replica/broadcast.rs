@@ -34,6 +34,16 @@ impl<O: Consensus> Replica<O> {
     ) -> Option<ReplicaEffect> {
         let federation = self.ledger().rules().federation;
         let (offender, height) = convict(federation, &evidence)?;
+        // One report suffices, and more would take the room of this member's other statements.
+        let is_report = |waiting: &Transaction| match waiting.payload {
+            Payload::DoubleVote { offender: accused, .. } => {
+                accused == offender && waiting.member() == self.id()
+            }
+            _ => false,
+        };
+        if self.chain.mempool.transactions().any(is_report) {
+            return None;
+        }
         let report = Transaction::new(
             &self.key,
             federation,

@@ -27,7 +27,7 @@ pub struct Args {
     /// Read a file written by `ledger export`.
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     chain: Option<PathBuf>,
-    /// Show only payments of this public key or member name.
+    /// Show only payments of this public key, or of the current key of this member.
     #[arg(long, value_name = "KEY")]
     of: Option<String>,
     /// Print one line of JSON per payment.

@@ -25,6 +25,7 @@ use borsh::BorshDeserialize;
 use invitation::{Invitation, hash_validators};
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
 use neuroshard_protocol::{Ledger, Rules, Validator};
@@ -87,6 +88,20 @@ impl TrustCheck<'_> {
     }
 }
 
+/// Checks that the node in `dir` took its ledger from the validators with the `expected`
+/// fingerprint. A join that adopts no ledger compares none, and must not seem to confirm the one
+/// that an earlier join has adopted.
+///
+/// # Errors
+/// [`JoinError::UncheckedTrust`] if it adopted the ledger of other validators, or none.
+pub fn check_trusted_validators(dir: &Path, expected: &str) -> Result<(), JoinError> {
+    let trusted = files::read(&dir.join(TRUSTED)).map_err(Error::from)?;
+    match trusted.is_some_and(|fingerprint| fingerprint == expected.as_bytes()) {
+        true => Ok(()),
+        false => Err(JoinError::UncheckedTrust),
+    }
+}
+
 /// Why joining failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
@@ -134,6 +149,12 @@ pub enum JoinError {
          for an invitation"
     )]
     OtherValidators,
+    /// The directory keeps a chain that it did not adopt from the expected validators.
+    #[error(
+        "this directory keeps its chain, which it did not get from validators with the fingerprint \
+         given with --trust. If you doubt that chain, join with a new --dir; otherwise omit --trust"
+    )]
+    UncheckedTrust,
     /// The inviter asks for votes for an amendment that does more than seat this key.
     #[error(
         "the inviter asks for votes for an amendment that does more than give this key a seat; \
@@ -254,6 +275,9 @@ impl Invitee {
                         let signers = if shows_current { &current } else { invited };
                         trust.apply(signers, &book, may_have_seat && !is_verified)?;
                         store.adopt(&certified)?;
+                        let fingerprint = validator_fingerprint(signers);
+                        files::replace_private(&self.dir.join(TRUSTED), fingerprint.as_bytes())
+                            .map_err(Error::from)?;
                         known = ledger;
                     }
                     known.members().contains_key(&id)
@@ -308,5 +332,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const MAX_TRIES: usize = 5;
 /// How often all members are asked for the ledger.
 const MAX_LEDGER_TRIES: u32 = 30;
+/// The file with the fingerprint of the validators whose ledger a node has adopted last.
+const TRUSTED: &str = "trusted";
 /// Room for a genesis file and the contacts of all members.
 const MAX_RESPONSE_BYTES: usize = 2 << 20;
