@@ -133,10 +133,12 @@ impl Ledger {
         let is_ordered = receipts.is_sorted_by(|a, b| a < b)
             && scales.is_sorted_by(|(a, _), (b, _)| a < b)
             && scales.iter().all(|(id, _)| is_named(id));
-        require(is_ordered, ReceiptList)?;
-        let mut named = self.pending.iter().filter(|(_, update)| is_named(&update.id));
-        require(named.clone().count() == receipts.len(), UnknownReceipt)?;
-        require(named.any(|(_, update)| !update.is_held_by(holder)), Repeated)
+        require(is_ordered && receipts.len() <= self.members().len(), ReceiptList)?;
+        // Receipts that are gone are ignored. Otherwise replacing one would void every statement
+        // that names it together with honest updates.
+        let named = self.pending.iter().filter(|(_, update)| is_named(&update.id));
+        let is_news = named.clone().any(|(_, update)| !update.is_held_by(holder));
+        require(is_news, if named.count() < receipts.len() { UnknownReceipt } else { Repeated })
     }
 
     fn examine_snapshot(&self, seat: Seat, round: u64) -> Examined {

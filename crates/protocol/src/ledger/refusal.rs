@@ -173,9 +173,9 @@ pub enum RefusalReason {
         start: u64,
     },
     /// The lists of a `Held` are malformed.
-    #[error("the receipts and the scales must be ascending, and each scale must name a receipt")]
+    #[error("receipts (at most one per member) and their scales must be ascending")]
     ReceiptList,
-    /// The open round has no such receipt.
+    /// The open round lacks a receipt, and the statement adds nothing about the others.
     #[error("the open round has no such receipt")]
     UnknownReceipt,
     /// Nodes write no snapshot before this round.

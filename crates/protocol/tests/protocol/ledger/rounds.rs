@@ -138,6 +138,7 @@ fn malformed_held_statements_are_refused() {
         (vec![low, low], vec![], ReceiptList),
         (vec![low, high], vec![high, low], ReceiptList),
         (vec![low], vec![high], ReceiptList),
+        ((1..=5).map(hash).collect::<BTreeSet<_>>().into_iter().collect(), vec![], ReceiptList),
         (vec![hash(1)], vec![], UnknownReceipt),
         (vec![], vec![], Repeated),
     ] {
@@ -214,6 +215,19 @@ fn a_receipt_is_replaced_once_and_only_toward_a_supported_state() {
     assert_eq!(f.examine(&faulty), Err(RefusalReason::Repeated));
     f.round(&[3, 4]);
     assert_eq!((f.accepted(1).len(), f.convictions()), (6, vec![]));
+}
+
+#[test]
+fn replacing_a_receipt_does_not_void_held_statements_in_flight() {
+    let mut f = Federation::new(&rules(6));
+    f.round(&SIX);
+    f.block([diverged(&f, 5), f.receipt(0), f.receipt(1), f.receipt(2)]);
+    let in_flight = SIX.map(|member| f.held(member));
+    f.block([f.receipt(5)]);
+    f.block(in_flight.clone());
+    let lacking_bytes = missing(&f).into_iter().filter(|(_, part)| *part == MissingPart::Bytes);
+    assert_eq!(lacking_bytes.map(|(member, _)| member).collect::<Vec<_>>(), [5]);
+    assert_eq!(f.examine(&in_flight[0]), Err(RefusalReason::UnknownReceipt));
 }
 
 #[test]
