@@ -67,9 +67,7 @@ impl Participant {
         let mut orders = Orders::default();
         let Some(own) = ledger.members().by_key(&self.id) else { return orders };
         let id = self.id;
-        self.in_flight.retain(|(payload, since)| {
-            now < *since + RESEND_INTERVAL && ledger.examine(&id, payload).is_ok()
-        });
+        orders.statements = self.review_in_flight(now, ledger);
         let storage = Storage::new(id, ledger, inventory);
         storage.plan(&mut self.target, &mut orders);
         orders.training = storage.base().map(|snapshot| training_order(ledger, own, snapshot));
@@ -98,6 +96,22 @@ impl Participant {
         let resends = self.in_flight.iter().map(|(_, since)| *since + RESEND_INTERVAL);
         orders.wake_at = resends.chain(orders.wake_at).min();
         orders
+    }
+
+    /// Forgets the statements that are obsolete or overdue, so that those still wanted are made
+    /// again. Returns the overdue `Held` statements to resend unchanged: regrouping their receipts
+    /// would fill this member's mempool quota with variants.
+    fn review_in_flight(&mut self, now: Duration, ledger: &Ledger) -> Vec<Payload> {
+        self.in_flight.retain(|(payload, _)| ledger.examine(&self.id, payload).is_ok());
+        let mut resent = Vec::new();
+        for (payload, since) in &mut self.in_flight {
+            if matches!(payload, Payload::Held { .. }) && now >= *since + RESEND_INTERVAL {
+                *since = now;
+                resent.push(payload.clone());
+            }
+        }
+        self.in_flight.retain(|(_, since)| now < *since + RESEND_INTERVAL);
+        resent
     }
 
     /// The statement about the valid updates that this member has not stated yet.

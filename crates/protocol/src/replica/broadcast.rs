@@ -34,7 +34,7 @@ impl<O: Consensus> Replica<O> {
     ) -> Option<ReplicaEffect> {
         let federation = self.ledger().rules().federation;
         let (offender, height) = convict(federation, &evidence)?;
-        // One report suffices, and more would take the room of this member's other statements.
+        // One report suffices, and more would take the room of reports about other offenders.
         let is_report = |waiting: &Transaction| match waiting.payload {
             Payload::DoubleVote { offender: accused, .. } => {
                 accused == offender && waiting.member() == self.id()

@@ -1,15 +1,15 @@
 //! The mempool: transactions that wait for a block.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::transaction::encode;
-use crate::{Ledger, MAX_BLOCK_BYTES, Transaction};
+use crate::{Ledger, MAX_BLOCK_BYTES, Payload, Transaction};
 
-/// The maximum transactions per message, and per member those that are acceptable and those that
-/// are early. An honest member has a few per round in flight.
+/// The maximum transactions per message, and statements per [`Quota`].
 pub(super) const MAX_OF_MEMBER: usize = 128;
 /// The maximum transaction size, enough for a statement about the updates of all members.
 const MAX_TRANSACTION_BYTES: usize = 128 << 10;
@@ -22,14 +22,32 @@ const MAX_PAYMENTS: usize = 1 << 13;
 #[derive(Default)]
 pub(super) struct Mempool {
     waiting: BTreeMap<Hash, Waiting>,
-    /// How many are from each signer: acceptable statements, early ones, and payments. A `Held`
-    /// about a receipt that is gone seems early, and anybody can replay it, so early statements
-    /// must not take the room of acceptable ones.
-    statements: BTreeMap<PeerId, usize>,
-    early: BTreeMap<PeerId, usize>,
-    payments: BTreeMap<PeerId, usize>,
+    /// How much of each signer's quotas is used. Never iterated, so its order has no effect.
+    used: HashMap<(PeerId, Quota), usize>,
     /// All payments together.
     payment_count: usize,
+}
+
+/// A signer's transactions that compete for room. An attacker can provoke many statements from an
+/// honest member, such as verdicts, and replay stale ones. So each kind has its own quota, which
+/// fits all that an honest member can have pending: one per dispute, or one per member.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Quota {
+    /// Statements of one kind that the next block may have.
+    Acceptable(Discriminant<Payload>),
+    /// Statements that only a later block may have. A `Held` about a replaced receipt looks so too.
+    Early,
+    Payments,
+}
+
+impl Quota {
+    fn of(transaction: &Transaction, is_early: bool) -> Self {
+        match &transaction.payload {
+            payload if payload.is_payment() => Self::Payments,
+            _ if is_early => Self::Early,
+            payload => Self::Acceptable(discriminant(payload)),
+        }
+    }
 }
 
 struct Waiting {
@@ -50,11 +68,11 @@ impl Mempool {
     /// Whether another transaction of this kind and from this signer can wait. `is_early`: only a
     /// later block may have it.
     pub fn has_room(&self, transaction: &Transaction, is_early: bool) -> bool {
-        let of = |counts: &BTreeMap<_, _>| counts.get(&transaction.member()).copied().unwrap_or(0);
-        match transaction.payload.is_payment() {
-            true => self.payment_count < MAX_PAYMENTS && of(&self.payments) < MAX_OF_ACCOUNT,
-            false if is_early => of(&self.early) < MAX_OF_MEMBER,
-            false => of(&self.statements) < MAX_OF_MEMBER,
+        let quota = Quota::of(transaction, is_early);
+        let used = self.used.get(&(transaction.member(), quota)).copied().unwrap_or(0);
+        match quota {
+            Quota::Payments => self.payment_count < MAX_PAYMENTS && used < MAX_OF_ACCOUNT,
+            Quota::Acceptable(_) | Quota::Early => used < MAX_OF_MEMBER,
         }
     }
 
@@ -63,14 +81,9 @@ impl Mempool {
         if !self.has_room(transaction, is_early) {
             return;
         }
-        let is_payment = transaction.payload.is_payment();
-        let counts = match is_payment {
-            true => &mut self.payments,
-            false if is_early => &mut self.early,
-            false => &mut self.statements,
-        };
-        *counts.entry(transaction.member()).or_default() += 1;
-        self.payment_count += usize::from(is_payment);
+        let quota = Quota::of(transaction, is_early);
+        *self.used.entry((transaction.member(), quota)).or_default() += 1;
+        self.payment_count += usize::from(quota == Quota::Payments);
         self.waiting.insert(id, waiting);
     }
 
@@ -136,7 +149,7 @@ mod tests {
     use neuroshard_base::crypto::SigningKey;
 
     use super::*;
-    use crate::{Amount, Payload, Recipient};
+    use crate::{Amount, Recipient};
 
     #[test]
     fn a_pending_transaction_does_not_vouch_for_another_signature() {
@@ -149,6 +162,21 @@ mod tests {
         forged.signature.signature.0[0] ^= 1;
         assert_eq!(forged.id(), signed.id());
         assert!(mempool.has_verified(&signed) && !mempool.has_verified(&forged));
+    }
+
+    #[test]
+    fn statements_of_one_kind_do_not_crowd_out_another() {
+        let key = SigningKey::from_secret(&[1; 32]);
+        let sign = |payload| Transaction::new(&key, Hash([1; 32]), payload);
+        let report = |height| {
+            sign(Payload::DoubleVote { offender: PeerId([2; 32]), height, evidence: Vec::new() })
+        };
+        let mut mempool = Mempool::default();
+        for report in (0..=MAX_OF_MEMBER as u64).map(report) {
+            mempool.insert(report.id(), report, false, Duration::ZERO);
+        }
+        assert_eq!(mempool.transactions().count(), MAX_OF_MEMBER);
+        assert!(mempool.has_room(&sign(Payload::Late { round: 0 }), false));
     }
 
     #[test]

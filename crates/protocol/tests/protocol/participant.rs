@@ -307,3 +307,22 @@ fn a_large_federation_batches_held_statements_for_a_bounded_time() {
     // Nothing else is on its way.
     assert_eq!(stated(9, &[0, 1, 2, 3]), Ok(2));
 }
+
+#[test]
+fn overdue_held_statements_are_resent_unchanged() {
+    let mut f = Federation::new(&rules(4));
+    let mut node = Node::new();
+    let mut held_at = |f: &Federation, members: &[usize], seconds| {
+        let inventory = holding(f, members, StoredUpdate::Valid);
+        let orders = node.0.step(Duration::from_secs(seconds), &f.ledger, &inventory);
+        Vec::from_iter(
+            orders.statements.into_iter().filter(|it| matches!(it, Payload::Held { .. })),
+        )
+    };
+    f.each(&[1, 2], Federation::receipt);
+    let first = [held_at(&f, &[1], 0), held_at(&f, &[1, 2], 1)].concat();
+    assert_eq!(first.len(), 2);
+    assert_eq!(held_at(&f, &[1, 2], 29), []);
+    assert_eq!(held_at(&f, &[1, 2], 31), first);
+    assert_eq!(held_at(&f, &[1, 2], 32), []);
+}
