@@ -3,6 +3,8 @@
 //! A member may advertise blocks and then send none, invalid ones, or a trickle. Without progress,
 //! the next member to announce is asked too, and each gets a turn before any gets a second.
 //! Members without votes may be many, so a request to one never delays a request to a validator.
+//! Hostile validators can still time their turns to mask the honest announcements. So a replica
+//! that is behind at its own announcement asks enough validators to include an honest one.
 //!
 //! A hostile proposer may send its block to all but the next proposer, so that this one misses its
 //! turn. So every node tells the next proposer of a decision, and that asks all of them at once.
@@ -135,7 +137,6 @@ impl<O: Consensus> Replica<O> {
             return Vec::new();
         }
         let next = self.ledger().height().saturating_add(1);
-        let members = u32::try_from(self.ledger().members().len()).unwrap_or(u32::MAX);
         let is_urgent =
             height == next && self.first_proposer(next.saturating_add(1)) == Some(self.id());
         let CatchUp { requests, moved, .. } = &mut self.catch_up;
@@ -154,19 +155,50 @@ impl<O: Consensus> Replica<O> {
         let has_time = !is_urgent
             && now < *moved + RESPONSE_TIMEOUT
             && requests.iter().any(|(id, request)| helps(request) && goes_first(id));
-        // In this time, each of the others can be asked.
-        let turns = MAX_RESPONSE_TIME + RESPONSE_TIMEOUT.saturating_mul(members);
-        let had_turn = |request: &Request| waits(request) && now < request.at + turns;
-        if height < next || has_time || requests.get(&from).is_some_and(had_turn) {
+        if height < next || has_time || self.was_asked(now, &from) {
             return Vec::new();
         }
-        let last = height.min(next.saturating_add(BLOCKS_OF_REQUEST - 1));
-        let highest = height;
+        vec![self.send_request(now, from, height)]
+    }
+
+    /// If this replica is behind, asks validators that are ahead until those that were asked for
+    /// the next block include an honest one.
+    pub(super) fn request_blocks_from_honest(&mut self, now: Duration) -> Vec<ReplicaEffect> {
+        let mut effects = Vec::new();
+        if self.blocks_behind() == 0 {
+            return effects;
+        }
+        for validator in self.ledger().members().validators() {
+            if self.ledger().members().includes_honest(|it| self.was_asked(now, &it.key)) {
+                break;
+            }
+            let height = self.catch_up.heights.get(&validator.id).copied().unwrap_or(0);
+            if height > self.ledger().height() && !self.was_asked(now, &validator.id) {
+                effects.push(self.send_request(now, validator.id, height));
+            }
+        }
+        effects
+    }
+
+    /// Whether a member has had its turn to send the next block.
+    fn was_asked(&self, now: Duration, member: &PeerId) -> bool {
+        let next = self.ledger().height().saturating_add(1);
+        let members = u32::try_from(self.ledger().members().len()).unwrap_or(u32::MAX);
+        // In this time, each of the others can be asked.
+        let turns = MAX_RESPONSE_TIME + RESPONSE_TIMEOUT.saturating_mul(members);
+        self.catch_up.requests.get(member).is_some_and(|request| {
+            (request.first..=request.last).contains(&next) && now < request.at + turns
+        })
+    }
+
+    fn send_request(&mut self, now: Duration, to: PeerId, highest: u64) -> ReplicaEffect {
+        let first = self.ledger().height().saturating_add(1);
+        let last = highest.min(first.saturating_add(BLOCKS_OF_REQUEST - 1));
         let early = BTreeMap::new();
-        *moved = now;
-        let request = Request { at: now, first: next, last, highest, early, early_bytes: 0 };
-        requests.insert(from, request);
-        vec![ReplicaEffect::Send(from, Message::Request { height: next }.encode())]
+        let request = Request { at: now, first, last, highest, early, early_bytes: 0 };
+        self.catch_up.moved = now;
+        self.catch_up.requests.insert(to, request);
+        ReplicaEffect::Send(to, Message::Request { height: first }.encode())
     }
 
     pub(super) fn serve_blocks(

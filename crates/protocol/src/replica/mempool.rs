@@ -30,7 +30,7 @@ pub(super) struct Mempool {
 
 /// A signer's transactions that compete for room. An attacker can provoke many statements from an
 /// honest member, such as verdicts, and replay stale ones. So each kind has its own quota, which
-/// fits all that an honest member can have pending: one per dispute, or one per member.
+/// fits one statement per dispute or per member.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Quota {
     /// Statements of one kind that the next block may have.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, SigningKey};
 use neuroshard_protocol::participant::{Inventory, Participant, StoredUpdate, UpdateKey};
-use neuroshard_protocol::replica::{ReplicaEffect, ReplicaTimer, decided_message};
+use neuroshard_protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided_message};
 use neuroshard_protocol::{Ledger, Payload, Transaction, Window};
 
 use super::state_sync::{history, replica};
@@ -101,6 +101,27 @@ fn an_attacker_cannot_pace_block_sync_by_understating_its_height() {
         Some(decided_message(block, certificate))
     });
     assert!(paced < SECOND, "{paced:?} for {} blocks", chain.len());
+}
+
+/// On an idle chain, the honest validators may not announce again within half a draw window.
+#[test]
+fn hostile_validators_cannot_mask_the_honest_announcements() {
+    let f = Federation::new(&rules(7));
+    let mut behind = replica(0, f.ledger.clone());
+    let asked_at_timer = |behind: &mut Replica<_>, now| {
+        let effects = behind.timer(now, ReplicaTimer::Announce).unwrap();
+        let is_asked = |it: &usize| effects.contains(&ReplicaEffect::Send(f.id(*it), request(1)));
+        Vec::from_iter((0..7).filter(is_asked))
+    };
+    for hostile in [1, 2] {
+        behind.receive(SECOND, f.id(hostile), &height(100)).unwrap();
+    }
+    assert!(asked_at_timer(&mut behind, SECOND).is_empty(), "no honest validator is ahead");
+    for honest in 3..7 {
+        assert_eq!(behind.receive(SECOND, f.id(honest), &height(1)).unwrap(), []);
+    }
+    assert_eq!(asked_at_timer(&mut behind, 2 * SECOND), [2, 3]);
+    assert!(asked_at_timer(&mut behind, 3 * SECOND).is_empty());
 }
 
 #[test]
