@@ -161,15 +161,19 @@ impl<O: Consensus> Replica<O> {
         vec![self.send_request(now, from, height)]
     }
 
-    /// If this replica is behind, asks validators that are ahead until those that were asked for
-    /// the next block include an honest one.
+    /// If this replica is behind, asks validators that are ahead until those that were recently
+    /// asked for the next block include an honest one. Older requests may have been lost.
     pub(super) fn request_blocks_from_honest(&mut self, now: Duration) -> Vec<ReplicaEffect> {
         let mut effects = Vec::new();
         if self.blocks_behind() == 0 {
             return effects;
         }
         for validator in self.ledger().members().validators() {
-            if self.ledger().members().includes_honest(|it| self.was_asked(now, &it.key)) {
+            let is_recent = |request: &Request| now < request.at + MAX_RESPONSE_TIME;
+            let is_awaited = |id| {
+                self.was_asked(now, &id) && self.catch_up.requests.get(&id).is_some_and(is_recent)
+            };
+            if self.ledger().members().includes_honest(|it| is_awaited(it.key)) {
                 break;
             }
             let height = self.catch_up.heights.get(&validator.id).copied().unwrap_or(0);

@@ -67,7 +67,7 @@ impl<O: Consensus> Replica<O> {
             Some(Message::Transactions(_)) => true,
             Some(Message::Consensus { height, message }) => {
                 vote_of(&message).is_some_and(|signed| {
-                    // The receiver will assume that the forwarder has reached this height.
+                    // Votes for the far future would only cost bandwidth.
                     height <= ledger.height().saturating_add(MAX_HEIGHTS_AHEAD)
                         && signed.vote.height == height
                         && signed.signature.signer == from

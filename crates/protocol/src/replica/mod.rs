@@ -342,7 +342,11 @@ impl<O: Consensus> Replica<O> {
             // Others have transactions that have not arrived here. The engine has buffered the
             // message.
             effects.extend(self.start_height(now, &[])?);
-        } else if height > next {
+        } else if height > next
+            && consensus::vote_of(message).is_none_or(|vote| vote.signature.signer == from)
+        {
+            // A forwarded vote says nothing about the forwarder's height, and a futile request
+            // would use up its turn.
             effects.extend(self.request_blocks(now, from, height.saturating_sub(1)));
         }
         Ok(effects)

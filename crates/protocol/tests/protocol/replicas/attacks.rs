@@ -122,6 +122,7 @@ fn hostile_validators_cannot_mask_the_honest_announcements() {
     }
     assert_eq!(asked_at_timer(&mut behind, 2 * SECOND), [2, 3]);
     assert!(asked_at_timer(&mut behind, 3 * SECOND).is_empty());
+    assert_eq!(asked_at_timer(&mut behind, 6 * SECOND), [4, 5, 6], "a request may be lost");
 }
 
 #[test]

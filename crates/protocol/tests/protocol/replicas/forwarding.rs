@@ -8,7 +8,7 @@ use neuroshard_protocol::replica::ReplicaEffect;
 use neuroshard_protocol::{Amendment, Payload, Seat, Transaction};
 
 use super::member::Member;
-use super::state_sync::replica;
+use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
 use crate::federation::GENESIS;
 use crate::network::Network;
@@ -121,4 +121,37 @@ fn the_response_to_a_forwarded_challenge_is_charged_to_the_member_that_asked() {
     let [ReplicaEffect::Forward { from, to, .. }] = sent[..] else { panic!("{sent:?}") };
     assert_eq!((from, to), (asker, forwarder));
     assert!(challenge(PeerId([9; 32])).is_empty());
+}
+
+/// Otherwise one early vote, forwarded by everyone, would use up all turns in block sync.
+#[test]
+fn a_forwarded_vote_is_no_reason_to_request_blocks_from_the_forwarder() {
+    let (_, ledgers) = history();
+    let ledger = &ledgers[2];
+    let amendment = Amendment::removal(Seat(0));
+    let height = ledger.next_height();
+    let backing = Payload::Back { amendment: Box::new(amendment), is_backed: true, height };
+    // Only the proposer of this height signs a consensus message at once.
+    let proposal_of = |index| {
+        let mut member = replica(index, ledger.clone());
+        let mut effects = member.state(SECOND, vec![backing.clone()]).unwrap();
+        for effect in effects.clone() {
+            if let ReplicaEffect::SetTimer(timer, _) = effect {
+                effects.extend(member.timer(2 * SECOND, timer).unwrap());
+            }
+        }
+        effects.into_iter().find_map(|effect| match effect {
+            ReplicaEffect::Broadcast(message) if message[0] == 0 => Some((index, message)),
+            _ => None,
+        })
+    };
+    let (signer, message) = (0..4).find_map(proposal_of).unwrap();
+    let mut behind = replica((signer + 1) % 4, ledgers[1].clone());
+    let mut is_asked = |index| {
+        let sender = replica(index, ledger.clone()).id();
+        let effects = behind.receive(SECOND, sender, &message).unwrap();
+        effects.iter().any(|it| matches!(it, ReplicaEffect::Send(_, sent) if sent[0] == 3))
+    };
+    assert!(!is_asked((signer + 2) % 4));
+    assert!(is_asked(signer));
 }
