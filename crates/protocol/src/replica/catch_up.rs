@@ -3,8 +3,9 @@
 //! A member may advertise blocks and then send none, invalid ones, or a trickle. Without progress,
 //! the next member to announce is asked too, and each gets a turn before any gets a second.
 //! Members without votes may be many, so a request to one never delays a request to a validator.
-//! Hostile validators can still time their turns to mask the honest announcements. So a replica
-//! that is behind at its own announcement asks enough validators to include an honest one.
+//! Hostile validators can still time their turns to mask the honest announcements. So at its own
+//! announcement, a replica asks enough of the validators that have offered more blocks to include
+//! an honest one. No third party can change or withdraw such an offer.
 //!
 //! A hostile proposer may send its block to all but the next proposer, so that this one misses its
 //! turn. So every node tells the next proposer of a decision, and that asks all of them at once.
@@ -29,6 +30,8 @@ pub(super) struct CatchUp {
     moved: Duration,
     /// The heights that the others have announced.
     heights: BTreeMap<PeerId, u64>,
+    /// The highest block that each member has offered over its own connection.
+    offers: BTreeMap<PeerId, u64>,
     /// When this replica last sent blocks to each member.
     responded: BTreeMap<PeerId, Duration>,
     /// See [`Replica::is_current`].
@@ -90,6 +93,7 @@ impl<O: Consensus> Replica<O> {
         let members = self.chain.ledger.members();
         self.catch_up.requests.retain(|id, _| members.contains_key(id));
         self.catch_up.heights.retain(|id, _| members.contains_key(id));
+        self.catch_up.offers.retain(|id, _| members.contains_key(id));
         self.catch_up.responded.retain(|id, _| members.contains_key(id));
         self.abstention.heights.retain(|id, _| members.contains_key(id));
     }
@@ -111,6 +115,12 @@ impl<O: Consensus> Replica<O> {
     pub(super) fn hear_height(&mut self, from: PeerId, height: u64) {
         self.catch_up.heights.insert(from, height);
         self.check_current();
+    }
+
+    /// Handles a height that a third party may have delivered, or replayed.
+    pub(super) fn hear_signed_height(&mut self, signer: PeerId, height: u64) {
+        let known = self.catch_up.heights.get(&signer).copied().unwrap_or(0);
+        self.hear_height(signer, height.max(known));
     }
 
     /// Notes whether this replica has caught up. More than two thirds of the votes, including its
@@ -139,7 +149,9 @@ impl<O: Consensus> Replica<O> {
         let next = self.ledger().height().saturating_add(1);
         let is_urgent =
             height == next && self.first_proposer(next.saturating_add(1)) == Some(self.id());
-        let CatchUp { requests, moved, .. } = &mut self.catch_up;
+        let CatchUp { requests, moved, offers, .. } = &mut self.catch_up;
+        let offer = offers.entry(from).or_default();
+        *offer = height.max(*offer);
         if let Some(request) = requests.get_mut(&from) {
             request.highest = request.highest.max(height);
         }
@@ -161,13 +173,10 @@ impl<O: Consensus> Replica<O> {
         vec![self.send_request(now, from, height)]
     }
 
-    /// If this replica is behind, asks validators that are ahead until those that were recently
-    /// asked for the next block include an honest one. Older requests may have been lost.
+    /// Asks validators that have offered the next block, until those that were recently asked for
+    /// it include an honest one. Older requests may have been lost.
     pub(super) fn request_blocks_from_honest(&mut self, now: Duration) -> Vec<ReplicaEffect> {
         let mut effects = Vec::new();
-        if self.blocks_behind() == 0 {
-            return effects;
-        }
         for validator in self.ledger().members().validators() {
             let is_recent = |request: &Request| now < request.at + MAX_RESPONSE_TIME;
             let is_awaited = |id| {
@@ -176,7 +185,7 @@ impl<O: Consensus> Replica<O> {
             if self.ledger().members().includes_honest(|it| is_awaited(it.key)) {
                 break;
             }
-            let height = self.catch_up.heights.get(&validator.id).copied().unwrap_or(0);
+            let height = self.catch_up.offers.get(&validator.id).copied().unwrap_or(0);
             if height > self.ledger().height() && !self.was_asked(now, &validator.id) {
                 effects.push(self.send_request(now, validator.id, height));
             }

@@ -54,7 +54,7 @@ impl<O: Consensus> Replica<O> {
         // An attacker can have this replica answer its own challenge.
         let is_other = signature.signer != self.id() && self.is_member(&signature.signer);
         if is_other && signature.verify(Domain::Height, &signed) {
-            self.hear_height(signature.signer, height);
+            self.hear_signed_height(signature.signer, height);
             self.abstention.hear_height(signature.signer, height);
         }
     }

@@ -113,13 +113,20 @@ fn hostile_validators_cannot_mask_the_honest_announcements() {
         let is_asked = |it: &usize| effects.contains(&ReplicaEffect::Send(f.id(*it), request(1)));
         Vec::from_iter((0..7).filter(is_asked))
     };
-    for hostile in [1, 2] {
-        behind.receive(SECOND, f.id(hostile), &height(100)).unwrap();
+    // Validator 1 is asked at once. Then both hostile ones deny that they are ahead.
+    for (hostile, claim) in [(1, 100), (2, 100), (1, 0), (2, 0)] {
+        behind.receive(SECOND, f.id(hostile), &height(claim)).unwrap();
     }
-    assert!(asked_at_timer(&mut behind, SECOND).is_empty(), "no honest validator is ahead");
+    behind.set_challenge(hash(1));
     for honest in 3..7 {
         assert_eq!(behind.receive(SECOND, f.id(honest), &height(1)).unwrap(), []);
+        // An attacker replays the height that this validator signed when the replica started.
+        let challenge = borsh::to_vec(&(6u8, f.id(1), hash(1))).unwrap();
+        let answer = replica(honest as u8, f.ledger.clone()).receive(SECOND, f.id(1), &challenge);
+        let [ReplicaEffect::Send(_, stale)] = &answer.unwrap()[..] else { panic!("no answer") };
+        behind.receive(SECOND, f.id(1), stale).unwrap();
     }
+    assert_eq!(behind.blocks_behind(), 1);
     assert_eq!(asked_at_timer(&mut behind, 2 * SECOND), [2, 3]);
     assert!(asked_at_timer(&mut behind, 3 * SECOND).is_empty());
     assert_eq!(asked_at_timer(&mut behind, 6 * SECOND), [4, 5, 6], "a request may be lost");
