@@ -17,7 +17,8 @@ project=$(realpath "$(dirname "$0")/..")
 . "$project/scripts/requirements.sh"
 
 # The members vote on the end when the time is nearly up, so `train.steps` is only an upper bound.
-SETTINGS="train.steps=1000000 optim.schedule=wsd optim.warmup_steps=20 model.cut_every=1 parallel.shards=2 codec.kind=sign
+# With Muon, a bound of more than 1,000 rounds would lower the default learning rate.
+SETTINGS="optim.schedule=wsd optim.warmup_steps=20 model.cut_every=1 parallel.shards=2 codec.kind=sign
   numerics.profile=bf16 federation.max_growths=1 federation.snapshot_rounds=4"
 if [[ ${1:-} = short && $# -le 2 ]]; then
   if [ $# = 2 ]; then
@@ -29,8 +30,8 @@ if [[ ${1:-} = short && $# -le 2 ]]; then
   books=("$project"/docs/{reference/arithmetic,reference/datasets,explanation/design-decisions,reference/cost-model}.md)
   MINUTES=0 DELAY_MS=1 SCRIPTS=$project/slurm vocab=320 seq_len=16 questions=4 tuning_steps=150 tuning_lr=0.005
   SETTINGS+=" model.width=32 model.layers=4 model.heads=2 model.kv_heads=1 model.ffn=64 train.batch_sequences=2
-    train.eval_sequences=2 optim.kind=adamw outer.inner_steps=2 federation.round_s=1
-    federation.growth_rounds=2 federation.span_steps=6 federation.audit_percent=25 federation.draw_window_s=2"
+    train.steps=1000000 train.eval_sequences=2 optim.kind=adamw outer.inner_steps=4 federation.round_s=1
+    federation.growth_rounds=2 federation.span_steps=12 federation.audit_percent=25 federation.draw_window_s=2"
 elif [ $# -ge 6 ]; then
   dir=$(realpath "$2") && mkdir "$dir" "$dir/release"
   tar -xf "$1" -C "$dir/release" --strip-components=1
@@ -39,7 +40,7 @@ elif [ $# -ge 6 ]; then
   NEUROSHARD=$dir/release/bin/neuroshard DELAY_MS=10 SCRIPTS=$dir/release/slurm
   vocab=4096 seq_len=128 questions=200 tuning_steps=300 tuning_lr=0.001
   SETTINGS+=" model.preset=${MODEL:-nano} train.batch_sequences=4 optim.kind=muon optim.newton_schulz_steps=2
-    outer.inner_steps=10 outer.momentum=0.5 federation.round_s=$ROUND_S federation.growth_rounds=4
+    train.steps=10000 outer.inner_steps=10 outer.momentum=0.5 federation.round_s=$ROUND_S federation.growth_rounds=4
     federation.span_steps=50 federation.audit_percent=5 federation.draw_window_s=$ROUND_S"
   # The lab runs as root, and Chromium then starts only without its sandbox.
   ! command -v chromium >/dev/null || export SCREENSHOT="timeout 60 chromium --headless --no-sandbox --no-proxy-server
