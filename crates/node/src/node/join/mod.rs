@@ -255,10 +255,7 @@ impl Invitee {
             || store.votes_from()?.is_none();
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
         book.merge(welcome.contacts.clone(), |_| true)?;
-        let others =
-            welcome.validators.iter().filter(|it| ![self.inviter.peer, id].contains(&it.id));
-        let mut members = vec![self.inviter.clone()];
-        members.extend(others.map(|validator| book.address(validator.id)));
+        let members = self.ledger_sources(welcome, &book);
         for _ in 0..MAX_LEDGER_TRIES {
             let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators, 0);
             let is_seated = match self.runtime.block_on(fetched) {
@@ -297,6 +294,15 @@ impl Invitee {
             sleep(PAUSE);
         }
         Err(JoinError::NoLedger)
+    }
+
+    /// The inviter, and then the other validators that it has named.
+    fn ledger_sources(&self, welcome: &Welcome, book: &AddressBook) -> Vec<PeerAddress> {
+        let skipped = [self.inviter.peer, self.key.public_key()];
+        let others = welcome.validators.iter().filter(|it| !skipped.contains(&it.id));
+        let mut members = vec![self.inviter.clone()];
+        members.extend(others.map(|validator| book.address(validator.id)));
+        members
     }
 
     fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
