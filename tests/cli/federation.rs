@@ -187,7 +187,7 @@ fn defaults_adapt_to_explicit_settings() {
         ("outer.momentum=0", "0.00,", 0.0048, 0.1),
         ("train.steps=500", "0.21 (follows amendments)", 0.0048, 0.079),
         ("train.steps=50000", "0.83 (follows amendments)", 0.0019, 0.017),
-        ("train.steps=200000", "0.89 (follows amendments)", 0.00076, 0.01),
+        ("train.steps=200000", "0.89 (follows amendments)", 0.00076, 0.011),
     ] {
         let (ran, genesis) = new(&["--set", set]);
         assert!(ran.stdout.contains(&format!("momentum {momentum}")), "{set}: {}", ran.stdout);
