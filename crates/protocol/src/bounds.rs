@@ -42,6 +42,15 @@ impl StorageBounds {
         Self { snapshots: bounds.snapshots + u64::from(rules.restore_points) + pinned, ..bounds }
     }
 
+    /// The largest ledger that state sync downloads, in bytes: the recent history at its limit with
+    /// all seats taken, and 128 MiB for all else, but at most 1 GiB. The [worst case](Self::worst)
+    /// would let any member fill a node's memory with a forged ledger.
+    pub fn synced_ledger_bytes(rules: &Rules) -> u64 {
+        let members = rules.max_members.into();
+        let recent = Self::new(rules, &rules.first_epoch, members, rules.max_history(), 1);
+        (recent.ledger_bytes + (128 << 20)).min(1 << 30)
+    }
+
     /// The most disputes that these members can have open.
     pub fn disputes(members: u64) -> u64 {
         let most = (MAX_CHALLENGES as u64 * members).min(SHARED_DISPUTES as u64 + members);

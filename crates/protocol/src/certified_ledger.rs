@@ -8,7 +8,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use thiserror::Error;
 
-use super::consensus::{CertificateError, signers, verify_certificate};
+use super::consensus::{CertificateError, trusted_votes, verify_certificate};
 use super::quorum::includes_honest;
 use super::{Block, Ledger, Refusal, Rules, SnapshotError, Validator};
 
@@ -58,22 +58,18 @@ impl CertifiedLedger {
         rules: &Rules,
         trusted: &[Validator],
     ) -> Result<Ledger, CertifiedLedgerError> {
+        // First, because a forged ledger may have any number of validators to check.
+        let signed = trusted_votes(rules.federation, &self.block, &self.certificate, trusted)?;
+        let total = trusted.iter().fold(0, |sum: u64, it| sum.saturating_add(it.votes));
+        if !includes_honest(signed, total) {
+            return Err(CertifiedLedgerError::Unknown { signed, total });
+        }
         let ledger = Ledger::from_snapshot(&self.snapshot, self.block.ledger)?;
         if *ledger.rules() != rules.without_balances() {
             return Err(CertifiedLedgerError::Rules);
         }
         let validators = ledger.members().validators();
         verify_certificate(rules.federation, &self.block, &self.certificate, &validators)?;
-        let signers = signers(&self.certificate)?;
-        let votes = |is_wanted: &dyn Fn(&Validator) -> bool| {
-            let validators = trusted.iter().filter(|validator| is_wanted(validator));
-            validators.fold(0, |sum: u64, validator| sum.saturating_add(validator.votes))
-        };
-        let signed = votes(&|validator| signers.contains(&validator.id));
-        let total = votes(&|_| true);
-        match includes_honest(signed, total) {
-            true => Ok(ledger.apply(&self.block)?.0),
-            false => Err(CertifiedLedgerError::Unknown { signed, total }),
-        }
+        Ok(ledger.apply(&self.block)?.0)
     }
 }

@@ -54,10 +54,10 @@ pub use epoch::{ByzantineFraction, Epoch};
 pub use game::{DisputeRecord, MOVE_TICKS, MoveError, Party};
 pub use ledger::{
     Account, Accounts, AuditState, Clocks, Conviction, Convictions, Deposit, Ledger, LedgerEvent,
-    MAX_BACKINGS, MAX_CHALLENGES, MAX_SNAPSHOT_BYTES, MemberFunds, MissingPart, PayReason,
-    PendingRound, PendingUpdate, Proposal, Proposals, Refusal, RefusalReason, RestorePoint,
-    RoundRecord, Rounds, SHARED_DISPUTES, SnapshotError, SnapshotRef, SpanPhase, SpanRecord, Spans,
-    Supply, TrainerRecord, Window,
+    MAX_BACKINGS, MAX_CHALLENGES, MemberFunds, MissingPart, PayReason, PendingRound, PendingUpdate,
+    Proposal, Proposals, Refusal, RefusalReason, RestorePoint, RoundRecord, Rounds,
+    SHARED_DISPUTES, SnapshotError, SnapshotRef, SpanPhase, SpanRecord, Spans, Supply,
+    TrainerRecord, Window,
 };
 pub(crate) use ledger::{MAX_ACCOUNTS, MAX_DISPUTES};
 pub use member::{Grant, Member, Members, Seat, Seats, Validator};

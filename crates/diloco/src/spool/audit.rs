@@ -8,7 +8,7 @@ use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_protocol::{SpanId, Testimony};
 use serde::de::DeserializeOwned;
 
-use super::{AUDITS, Error, MAX_JSON_BYTES, Spool, read_json, write_json};
+use super::{AUDITS, Error, Spool, read_json, write_json};
 
 /// An audit that no other process works on. Dropping it, or exiting, releases it.
 #[derive(Debug)]
@@ -19,15 +19,9 @@ pub struct ClaimedAudit {
 }
 
 impl Spool {
-    /// Lists the spans to replay, most urgent first. Those that exceed the size limit of the file
-    /// wait until earlier ones are done.
+    /// Lists the spans to replay, most urgent first.
     pub fn write_audit_orders(&self, orders: &[AuditOrder]) -> Result<(), Error> {
-        let mut bytes = 1;
-        let fits = |order: &&AuditOrder| {
-            bytes += serde_json::to_vec(order).map_or(0, |text| text.len() as u64 + 1);
-            bytes <= MAX_JSON_BYTES
-        };
-        write_json(&self.dir.join(ORDERS), &Vec::from_iter(orders.iter().take_while(fits)))
+        write_json(&self.dir.join(ORDERS), &orders)
     }
 
     /// The ordered audits that have no result yet, most urgent first, whether claimed or not.

@@ -146,11 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn many_long_disputes_cannot_make_the_orders_unreadable() {
+    fn a_dispute_of_any_size_reaches_the_trainer() {
         let dir = tempfile::tempdir().unwrap();
         let spool = Spool::open(dir.path()).unwrap();
-        let orders = [1, 2].map(|it| turn(it, vec![vec![Hash([1; 32]); 130_000]]));
+        let orders = [turn(1, vec![vec![Hash([1; 32]); 260_000]]), turn(2, Vec::new())];
         spool.write_audit_orders(&orders).unwrap();
-        assert!(spool.pending_audits().unwrap() == orders[..1]);
+        assert!(spool.pending_audits().unwrap() == orders);
     }
 }

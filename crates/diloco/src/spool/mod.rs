@@ -141,7 +141,7 @@ impl Spool {
 
     fn read_orders<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         self.refresh(&self.dir);
-        let orders = read_json(&self.dir.join(name))?;
+        let orders = read_limited_json(&self.dir.join(name), MAX_ORDERS_BYTES)?;
         for dir in self.history.parts().iter() {
             self.refresh(dir);
         }
@@ -179,10 +179,14 @@ fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Error> {
 
 /// Reads a file. `None` if it is absent or damaged; its writer then replaces it.
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Error> {
+    read_limited_json(path, MAX_JSON_BYTES)
+}
+
+fn read_limited_json<T: DeserializeOwned>(path: &Path, max_bytes: u64) -> Result<Option<T>, Error> {
     let Some(file) = open(path)? else { return Ok(None) };
     let mut text = Vec::new();
     // On NFS, reading fails if the other side has replaced the file since it was opened.
-    let read = file.take(MAX_JSON_BYTES).read_to_end(&mut text);
+    let read = file.take(max_bytes).read_to_end(&mut text);
     Ok(read.ok().and_then(|_| serde_json::from_slice(&text).ok()))
 }
 
@@ -205,8 +209,11 @@ const OWNER_ONLY: u32 = 0o700;
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a trainer waits for a previous one to exit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Far above the losses of the longest round, and the audits of the largest federation.
+/// Far above the losses of the longest round.
 const MAX_JSON_BYTES: u64 = 1 << 24;
+/// An unreadable order could get the member slashed, and a dispute about the longest span takes
+/// 200 MB. Orders come from the member's own node, which has held them in memory.
+const MAX_ORDERS_BYTES: u64 = u64::MAX;
 
 #[cfg(test)]
 mod tests {

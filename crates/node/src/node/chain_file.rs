@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::files;
-use neuroshard_protocol::{Block, Ledger, MAX_BLOCK_BYTES, MAX_SNAPSHOT_BYTES, SnapshotError};
+use neuroshard_protocol::{Block, Ledger, MAX_BLOCK_BYTES, SnapshotError};
 
 use super::Error;
 use super::runtime::PROOFS;
@@ -93,8 +93,8 @@ impl ChainFile {
             return Err(damaged("not a chain file that this program can read"));
         }
         let genesis = read_part(&mut reader, MAX_GENESIS_BYTES).map_err(damaged)?;
-        let (root, base): (_, Vec<u8>) =
-            read_part(&mut reader, MAX_SNAPSHOT_BYTES + 64).map_err(damaged)?;
+        // The rules do not limit a ledger to a fixed size, but the file has one.
+        let (root, base): (_, Vec<u8>) = read_part(&mut reader, usize::MAX).map_err(damaged)?;
         let base = Ledger::from_snapshot(&base, root)?;
         Ok(Self { path: path.to_owned(), reader, genesis, base })
     }

@@ -36,7 +36,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use blobs::{BlobHandler, BlobProvider};
-pub use blobs::{BlobStore, FetchError, RangeRequest, VerifiedFile};
+pub use blobs::{BlobPin, BlobStore, FetchError, RangeRequest, VerifiedFile};
 pub(crate) use blobs::{FetchReport, SMALL_BLOB_BYTES};
 pub(crate) use channels::{Channel, ChannelEnd, ChannelNetwork};
 pub use config::Config;

@@ -49,7 +49,7 @@ impl Node {
     }
 
     async fn add_blob(&self, bytes: &[u8]) -> Hash {
-        self.network.blobs().add_bytes(bytes).unwrap()
+        self.network.blobs().add_bytes(bytes).unwrap().hash()
     }
 
     async fn next_message(&mut self) -> (PeerId, Vec<u8>) {
@@ -103,7 +103,7 @@ async fn raw_endpoint(number: u8, protocols: &[&str]) -> Endpoint {
 }
 
 fn protocol(name: &str) -> Vec<u8> {
-    format!("neuroshard/{name}/21/{FEDERATION}").into_bytes()
+    format!("neuroshard/{name}/22/{FEDERATION}").into_bytes()
 }
 
 fn address_of(endpoint: &Endpoint) -> PeerAddress {

@@ -58,19 +58,38 @@ pub fn verify_certificate(
     certificate: &[u8],
     validators: &[Validator],
 ) -> Result<(), CertificateError> {
+    let signed = signed_votes(federation, decode_votes(block, certificate)?, validators)?;
+    let total = validators.iter().fold(0, |sum: u64, v| sum.saturating_add(v.votes));
+    match has_two_thirds(signed, total) {
+        true => Ok(()),
+        false => Err(CertificateError::Votes { signed, total }),
+    }
+}
+
+/// The voting power among `trusted` that has signed a block. Other signers are ignored, so this
+/// verifies at most one signature per trusted validator.
+pub(crate) fn trusted_votes(
+    federation: Hash,
+    block: &Block,
+    certificate: &[u8],
+    trusted: &[Validator],
+) -> Result<u64, CertificateError> {
+    let is_trusted = |vote: &SignedVote| trusted.iter().any(|it| it.id == vote.signature.signer);
+    signed_votes(federation, decode_votes(block, certificate)?.filter(is_trusted), trusted)
+}
+
+/// The unverified votes of a block's certificate.
+fn decode_votes(
+    block: &Block,
+    certificate: &[u8],
+) -> Result<impl Iterator<Item = SignedVote>, CertificateError> {
     let certificate = BlockCertificate::try_from_slice(certificate);
     let BlockCertificate { round, signatures } =
         certificate.map_err(|_| CertificateError::Malformed)?;
     let height = block.height;
     let block = Some(block.id());
     let vote = Vote { height, round, step: VoteStep::Precommit, block };
-    let votes = signatures.into_iter().map(|signature| SignedVote { vote, signature });
-    let signed = signed_votes(federation, votes, validators)?;
-    let total = validators.iter().fold(0, |sum: u64, v| sum.saturating_add(v.votes));
-    match has_two_thirds(signed, total) {
-        true => Ok(()),
-        false => Err(CertificateError::Votes { signed, total }),
-    }
+    Ok(signatures.into_iter().map(move |signature| SignedVote { vote, signature }))
 }
 
 /// The claimed signers of a certificate. Signatures are not verified.

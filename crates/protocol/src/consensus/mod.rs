@@ -21,8 +21,8 @@ mod vote;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-pub(super) use certificate::signers;
 pub use certificate::{CertificateError, verify_certificate};
+pub(super) use certificate::{signers, trusted_votes};
 pub use evidence::convict;
 pub use message::{MAX_MESSAGE_BYTES, vote_of};
 use neuroshard_base::crypto::PeerId;

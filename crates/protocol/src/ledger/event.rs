@@ -54,8 +54,6 @@ pub enum LedgerEvent {
     Convicted(Conviction),
     /// A member backs the amendment with this ID.
     Backed { member: PeerId, id: Hash },
-    /// A member no longer backs it.
-    BackingWithdrawn { member: PeerId, id: Hash },
     /// An amendment was accepted. The events of its effects follow.
     Amended {
         id: Hash,

@@ -35,7 +35,7 @@ pub use event::{LedgerEvent, PayReason};
 use neuroshard_base::crypto::{Hash, PeerId};
 pub use pay::{MemberFunds, Supply};
 pub use refusal::{Refusal, RefusalReason};
-pub use snapshot::{MAX_SNAPSHOT_BYTES, SnapshotError};
+pub use snapshot::SnapshotError;
 pub use state::accounts::{Account, Accounts, MAX_ACCOUNTS};
 pub use state::clocks::{Clocks, Window};
 pub use state::convictions::{Conviction, Convictions};

@@ -90,7 +90,6 @@ impl Ledger {
             }
             Payload::Back { amendment, is_backed: false, .. } => {
                 self.proposals.withdraw(seat, amendment, height);
-                events.push(LedgerEvent::BackingWithdrawn { member, id: amendment.id() });
             }
             Payload::Transfer { .. } | Payload::SetOwner { .. } => {}
         }

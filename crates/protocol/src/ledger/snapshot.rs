@@ -7,17 +7,11 @@ use thiserror::Error;
 use super::Ledger;
 use crate::transaction::encode;
 
-/// The largest accepted snapshot.
-pub const MAX_SNAPSHOT_BYTES: usize = 128 << 20;
-
 const VERSION: u32 = 18;
 
 /// Why a snapshot is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotError {
-    /// It is longer than any ledger.
-    #[error("the snapshot has {bytes} bytes; at most {MAX_SNAPSHOT_BYTES} are allowed")]
-    Size { bytes: usize },
     /// Another version wrote it.
     #[error("the snapshot has version {found}; this program reads version {VERSION}")]
     Version { found: u32 },
@@ -101,9 +95,6 @@ impl Ledger {
 
     /// Reads a ledger. `root` is the agreed root, which the next block contains.
     pub fn from_snapshot(bytes: &[u8], root: Hash) -> Result<Self, SnapshotError> {
-        if bytes.len() > MAX_SNAPSHOT_BYTES {
-            return Err(SnapshotError::Size { bytes: bytes.len() });
-        }
         let malformed = |error: std::io::Error| SnapshotError::Malformed(error.to_string());
         let mut rest = bytes;
         let found = u32::deserialize(&mut rest).map_err(malformed)?;

@@ -54,7 +54,7 @@ pub struct TrainerOffer {
 }
 
 /// Identifies an update. The same bytes are valid for only one round and author.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UpdateKey {
     pub round: u64,
     /// The author of the receipt.

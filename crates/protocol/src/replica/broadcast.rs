@@ -66,7 +66,7 @@ impl<O: Consensus> Replica<O> {
         if self.announced == Some((height, 0)) {
             effects.push(ReplicaEffect::Broadcast(Message::Height(height).encode()));
         }
-        effects.extend(self.request_blocks_from_honest(now));
+        effects.extend(self.request_blocks(now));
         effects.extend(self.challenge_others());
         effects.extend(self.retransmit(now.saturating_sub(interval * 2)));
         effects.extend(self.say(now, Vec::new())?);

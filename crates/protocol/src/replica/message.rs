@@ -22,11 +22,8 @@ pub(super) enum Message {
     Transactions(Vec<Transaction>),
     /// The sender has all blocks up to this height.
     Height(u64),
-    /// The sender wants the blocks from this height on.
-    Request {
-        /// Height of the first block.
-        height: u64,
-    },
+    /// The sender wants the blocks with these heights, inclusive.
+    Request { first: u64, last: u64 },
     /// A decided block with its commit certificate.
     Decided {
         block: Block,

@@ -4,7 +4,8 @@
 //! member's statements, each with the time since startup, and executes the returned
 //! [`ReplicaEffect`]s in order.
 //!
-//! * `chain`: the ledger and mempool; builds and validates blocks. `catch_up`: block sync.
+//! * `chain`: the ledger and mempool; builds and validates blocks.
+//! * `catch_up`, `block_sync`: whether this replica is behind, and fetching what it lacks.
 //! * `broadcast`: gossips transactions and this replica's height.
 //! * `forwarding`, `challenge`: votes and heights of members without a direct connection.
 //! * `abstention`: when a member that lost its files may vote again.
@@ -14,6 +15,7 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod abstention;
+mod block_sync;
 mod broadcast;
 mod catch_up;
 mod chain;
@@ -27,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use abstention::Abstention;
+use block_sync::BlockSync;
 use catch_up::CatchUp;
 use chain::Chain;
 use forwarding::Forwarding;
@@ -132,6 +135,7 @@ pub struct Replica<O> {
     /// The last validator in the rotation of retransmissions.
     gossiped_to: PeerId,
     catch_up: CatchUp,
+    block_sync: BlockSync,
     forwarding: Forwarding,
     challenge: Option<Hash>,
 }
@@ -151,6 +155,7 @@ impl<O: Consensus> Replica<O> {
     ) -> Self {
         Self {
             catch_up: CatchUp::default(),
+            block_sync: BlockSync::default(),
             forwarding: Forwarding::default(),
             challenge: None,
             abstention: Abstention::new(votes_from),
@@ -194,9 +199,9 @@ impl<O: Consensus> Replica<O> {
             }
             Message::Height(height) => {
                 self.hear_height(from, height);
-                Ok(self.request_blocks(now, from, height))
+                Ok(self.hear_offer(now, from, height))
             }
-            Message::Request { height } => Ok(self.serve_blocks(now, from, height)),
+            Message::Request { first, last } => Ok(self.serve_blocks(now, from, first, last)),
             Message::Decided { block, certificate } => {
                 self.receive_decided(now, from, block, certificate)
             }
@@ -263,6 +268,7 @@ impl<O: Consensus> Replica<O> {
         self.forget_former_members();
         self.check_current();
         let mut effects = vec![ReplicaEffect::CancelConsensusTimers];
+        effects.extend(self.request_blocks(now));
         // Immediately, so that the consensus engine does not decide a past height.
         effects.extend(self.start_height(now, &[])?);
         Ok(effects)
@@ -345,9 +351,8 @@ impl<O: Consensus> Replica<O> {
         } else if height > next
             && consensus::vote_of(message).is_none_or(|vote| vote.signature.signer == from)
         {
-            // A forwarded vote says nothing about the forwarder's height, and a futile request
-            // would use up its turn.
-            effects.extend(self.request_blocks(now, from, height.saturating_sub(1)));
+            // A forwarded vote says nothing about the forwarder's height.
+            effects.extend(self.hear_offer(now, from, height.saturating_sub(1)));
         }
         Ok(effects)
     }
@@ -397,6 +402,7 @@ impl<O: Consensus> Replica<O> {
         let mut effects = vec![ReplicaEffect::Store { block, certificate }];
         effects.extend(events.into_iter().map(ReplicaEffect::Happened));
         effects.extend(self.prompt_next_proposer());
+        effects.extend(self.request_blocks(now));
         effects.push(ReplicaEffect::SetTimer(ReplicaTimer::NextBlock, self.block_interval()));
         Ok(effects)
     }

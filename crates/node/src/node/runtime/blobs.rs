@@ -4,13 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::replace;
 use std::time::Duration;
 
+use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_diloco::aggregate::{DriftSampler, UpdateSample};
 use neuroshard_diloco::codec;
 use neuroshard_diloco::genesis::UpdateFormat;
 use neuroshard_diloco::history::verify_blob;
 use neuroshard_protocol::BlobRef;
-use neuroshard_protocol::participant::{StoredUpdate, UpdateKey};
+use neuroshard_protocol::participant::{Inventory, StoredUpdate, UpdateKey};
+use serde::{Deserialize, Serialize};
 
 use super::{Done, Node};
 use crate::node::Error;
@@ -26,9 +28,33 @@ pub(super) struct BlobCollector {
     collected_at: Duration,
 }
 
+/// The blobs whose purpose the ledger may not show after a restart.
+#[derive(Default, Serialize, Deserialize)]
+struct BlobIndex {
+    /// The ledger knows only the agreed ones.
+    snapshots: BTreeMap<u64, BlobRef>,
+    /// Their receipts may still be in the others' mempools, and nobody else has their bytes.
+    own_updates: Vec<UpdateKey>,
+}
+
+impl BlobIndex {
+    fn new(inventory: &Inventory, member: PeerId) -> Self {
+        let valid = inventory.updates.iter().filter(|(_, it)| **it == StoredUpdate::Valid);
+        let own_updates = valid.map(|(key, _)| *key).filter(|key| key.author == member).collect();
+        Self { snapshots: inventory.snapshots.clone(), own_updates }
+    }
+
+    fn restore(mut self, inventory: &mut Inventory, is_here: impl Fn(&BlobRef) -> bool) {
+        self.snapshots.retain(|_, blob| is_here(blob));
+        inventory.snapshots = self.snapshots;
+        let stored = self.own_updates.into_iter().filter(|key| is_here(&key.blob));
+        inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid)));
+    }
+}
+
 impl Node {
-    /// Rebuilds the inventory from disk, once. Updates of the open round are left out: their
-    /// download ends at once, and validates them again.
+    /// Rebuilds the inventory from disk, once. Others' updates of the open round are left out:
+    /// their download ends at once, and validates them again.
     pub(super) fn recover_inventory(&mut self) -> Result<(), Error> {
         if replace(&mut self.collector.is_recovered, true) {
             return Ok(());
@@ -40,22 +66,25 @@ impl Node {
         let counted = closed.flat_map(|closed| closed.updates.iter().map(UpdateKey::from_accepted));
         let stored = counted.filter(|key| is_here(&key.blob));
         self.inventory.updates.extend(stored.map(|key| (key, StoredUpdate::Valid)));
-        let index = files::read(&self.dir.join(SNAPSHOT_INDEX))?.unwrap_or_default();
-        // A lost index costs a download.
-        let mut snapshots: BTreeMap<_, _> = serde_json::from_slice(&index).unwrap_or_default();
-        snapshots.retain(|_, blob| is_here(blob));
-        self.inventory.snapshots = snapshots;
-        Ok(())
+        let index = files::read(&self.dir.join(BLOB_INDEX))?.unwrap_or_default();
+        let index: BlobIndex = serde_json::from_slice(&index).unwrap_or_default();
+        index.restore(&mut self.inventory, is_here);
+        self.save_blob_index()
     }
 
-    /// Records which blobs are snapshots. The ledger knows only the agreed ones.
-    pub(super) fn save_snapshot_index(&self) -> Result<(), Error> {
-        let index = serde_json::to_vec(&self.inventory.snapshots).unwrap_or_default();
-        Ok(files::replace(&self.dir.join(SNAPSHOT_INDEX), &index)?)
+    /// Saves the [`BlobIndex`]. Before the recovery that would erase it, and the node publishes
+    /// nothing until then.
+    pub(super) fn save_blob_index(&self) -> Result<(), Error> {
+        if !self.collector.is_recovered {
+            return Ok(());
+        }
+        let index = BlobIndex::new(&self.inventory, self.replica.id());
+        let index = serde_json::to_vec(&index).unwrap_or_default();
+        Ok(files::replace(&self.dir.join(BLOB_INDEX), &index)?)
     }
 
     /// Deletes the blobs and partial downloads to which nothing has referred for a whole interval.
-    /// The delay covers blobs that a background task has added but not reported yet.
+    /// The delay only saves a download if an order returns; correctness rests on pins.
     pub(super) fn collect_garbage(&mut self) {
         let now = self.now();
         if !self.collector.is_recovered || now < self.collector.collected_at + COLLECT_INTERVAL {
@@ -73,13 +102,15 @@ impl Node {
             .partition(|blob| self.collector.unreferenced.contains(blob));
         self.collector.unreferenced = unreferenced;
         self.collector.collected_at = now;
+        // Here and not in the background, where a download could find a blob just before it goes.
+        let retired = garbage.iter().filter(|blob| blobs.retire(blob.hash, blob.size_bytes));
+        let retired: Vec<_> = retired.map(|blob| blob.hash).collect();
         self.tasks.spawn_blocking(move || {
-            for BlobRef { hash, size_bytes } in garbage {
-                // A receipt may name a needed blob with a false size.
-                match blobs.size_bytes(hash) == Some(size_bytes) {
-                    true => blobs.remove(hash)?,
-                    false => blobs.remove_partial(hash, size_bytes)?,
-                }
+            for hash in retired {
+                blobs.purge(hash)?;
+            }
+            for blob in garbage {
+                blobs.remove_partial(blob.hash, blob.size_bytes)?;
             }
             Ok(Done::Nothing)
         });
@@ -105,5 +136,30 @@ pub(super) fn check_update(
     Ok(checked.filter(|checked| !matches!(checked, Err(codec::Error::Io { .. }))))
 }
 
-const SNAPSHOT_INDEX: &str = "snapshots.json";
+const BLOB_INDEX: &str = "blobs.json";
 const COLLECT_INTERVAL: Duration = Duration::from_secs(3);
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_base::crypto::Hash;
+
+    use super::*;
+
+    #[test]
+    fn all_valid_own_updates_of_a_round_survive_a_restart() {
+        let key = |author, byte| {
+            let blob = BlobRef { hash: Hash([byte; 32]), size_bytes: 1 };
+            UpdateKey { round: 3, author: PeerId::from_index(author), blob }
+        };
+        let [replaced, current, lost, invalid] = [1, 2, 3, 4].map(|byte| key(0, byte));
+        let valid = [replaced, current, lost, key(1, 5)].map(|key| (key, StoredUpdate::Valid));
+        let mut before = Inventory { updates: valid.into(), ..Inventory::default() };
+        before.updates.insert(invalid, StoredUpdate::Invalid);
+        let saved = serde_json::to_vec(&BlobIndex::new(&before, current.author)).unwrap();
+
+        let mut after = Inventory::default();
+        let index: BlobIndex = serde_json::from_slice(&saved).unwrap();
+        index.restore(&mut after, |blob| *blob != lost.blob);
+        assert_eq!(Vec::from_iter(after.updates.into_keys()), [replaced, current]);
+    }
+}

@@ -287,11 +287,11 @@ impl Transfer {
                 continue;
             }
             // The operator may edit a small file, such as a manifest.
-            let hash = match file.is_bulk() {
+            let added = match file.is_bulk() {
                 true => blobs.add_link(&path)?,
                 false => blobs.add_bytes(&files::read(&path)?.unwrap_or_default())?,
             };
-            if hash == file.blob.hash {
+            if added.hash() == file.blob.hash {
                 return Ok(true);
             }
         }

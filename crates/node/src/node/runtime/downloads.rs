@@ -167,7 +167,7 @@ impl Node {
     pub(super) fn take_snapshot(&mut self, round: u64, blob: BlobRef) -> Result<(), Error> {
         self.downloads.finish(Download::Snapshot(round, blob));
         self.inventory.snapshots.insert(round, blob);
-        self.save_snapshot_index()
+        self.save_blob_index()
     }
 
     /// Restarts a download that has found its update damaged on disk.

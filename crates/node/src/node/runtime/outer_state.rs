@@ -12,7 +12,7 @@ use neuroshard_protocol::{BlobRef, ClosedRound};
 
 use super::{Done, Node};
 use crate::node::Error;
-use crate::p2p::BlobStore;
+use crate::p2p::{BlobPin, BlobStore};
 
 /// The work on the outer state, one job at a time.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) enum OuterProgress {
     /// The snapshot before this round is intact, and has this state.
     Loaded(u64, Hash),
     /// These rounds have given these states, and this snapshot of the last.
-    Applied(Range<u64>, StreamedStates, BlobRef),
+    Applied(Range<u64>, StreamedStates, BlobPin),
     /// A file is missing or damaged.
     Lost(BlobRef, history::Error),
 }
@@ -114,13 +114,14 @@ impl Node {
         self.outer.is_busy = false;
         match progress {
             OuterProgress::Loaded(round, state) => self.inventory.states = [(round, state)].into(),
-            OuterProgress::Applied(rounds, StreamedStates { hashes, steps }, blob) => {
+            OuterProgress::Applied(rounds, StreamedStates { hashes, steps }, pin) => {
                 for ((round, state), step) in rounds.clone().zip(hashes).zip(steps) {
                     self.reporter.rounds.note_outer_step(round, &step, state);
                     self.inventory.states.insert(round + 1, state);
                 }
                 let start = self.replica.ledger().history_start().min(rounds.end - 1);
                 self.inventory.states.retain(|n, _| *n >= start);
+                let blob = BlobRef { hash: pin.hash(), size_bytes: pin.size_bytes() };
                 self.take_snapshot(rounds.end, blob)?;
                 self.outer.unreadable = None;
             }
@@ -179,9 +180,8 @@ impl OuterJob {
             return Ok(OuterProgress::Loaded(first, state));
         };
         let states = self.setup.stream(inputs, Some(draft))?;
-        let hash = blobs.move_file(draft).inspect_err(|_| _ = std::fs::remove_file(draft))?;
-        let blob = BlobRef { hash, size_bytes: blobs.size_bytes(hash).unwrap_or(0) };
-        Ok(OuterProgress::Applied(first..first + self.rounds.len() as u64, states, blob))
+        let pin = blobs.move_file(draft).inspect_err(|_| _ = std::fs::remove_file(draft))?;
+        Ok(OuterProgress::Applied(first..first + self.rounds.len() as u64, states, pin))
     }
 
     fn updates(&self) -> impl Iterator<Item = BlobRef> {

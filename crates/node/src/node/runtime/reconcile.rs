@@ -79,7 +79,7 @@ impl Node {
         }
         self.inventory.snapshots.retain(|n, _| !self.orders.drop_snapshots.contains(n));
         self.has_changed = true;
-        self.save_snapshot_index()
+        self.save_blob_index()
     }
 
     /// Handles the result of a background task.
@@ -96,10 +96,7 @@ impl Node {
                 self.spool_writer = Some(*writer);
                 lost.map_or(Ok(()), |blob| self.take_lost(blob))?;
             }
-            Done::SpoolRead(read) => {
-                self.take_spool_news(read.0, read.1);
-                return Ok(());
-            }
+            Done::SpoolRead(read) => return self.take_spool_news(read.0, read.1),
             Done::Ledger(synced) => return self.adopt_ledger(synced),
             Done::Contacts(contacts) => return self.take_contacts(contacts),
             Done::MembershipEnded => {

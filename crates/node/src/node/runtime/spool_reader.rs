@@ -20,7 +20,7 @@ use neuroshard_protocol::{Action, BlobRef, DisputeId, Move, Receipt, SpanId, Tes
 use super::blobs::check_update;
 use super::{Done, Node};
 use crate::node::Error;
-use crate::p2p::BlobStore;
+use crate::p2p::{BlobPin, BlobStore};
 
 /// The state between polls.
 #[derive(Debug)]
@@ -34,6 +34,8 @@ pub(super) struct SpoolReader {
     testimonies_at: Instant,
     /// A damaged update is not read again before this.
     update_at: Instant,
+    /// The blobs of the last poll. The inventory refers to them before the next one starts.
+    pins: Vec<BlobPin>,
 }
 
 /// The result of a poll.
@@ -77,11 +79,21 @@ impl SpoolReader {
     ) -> Self {
         let monitor = TrainerMonitor::default();
         let now = Instant::now();
-        Self { spool, member, format, blobs, monitor, testimonies_at: now, update_at: now }
+        Self {
+            spool,
+            member,
+            format,
+            blobs,
+            monitor,
+            testimonies_at: now,
+            update_at: now,
+            pins: Vec::new(),
+        }
     }
 
     fn poll(&mut self, wanted: &WantedUpdate) -> Result<SpoolNews, Error> {
         let now = Instant::now();
+        self.pins.clear();
         let mut results = None;
         if now >= self.testimonies_at {
             self.testimonies_at = now + TESTIMONY_INTERVAL;
@@ -97,7 +109,7 @@ impl SpoolReader {
     }
 
     /// The trainer's moves. The proofs that they name are in the blob store afterwards.
-    fn read_moves(&self) -> Result<BTreeMap<DisputeId, Move>, Error> {
+    fn read_moves(&mut self) -> Result<BTreeMap<DisputeId, Move>, Error> {
         let mut moves = BTreeMap::new();
         for played in self.spool.moves()? {
             if let Action::Prove(proof) = played.action
@@ -113,7 +125,8 @@ impl SpoolReader {
     }
 
     /// Returns whether the proof is intact.
-    fn store_proof(&self, dispute: &DisputeId, proof: BlobRef) -> Result<bool, Error> {
+    fn store_proof(&mut self, dispute: &DisputeId, proof: BlobRef) -> Result<bool, Error> {
+        self.pins.extend(self.blobs.pin(proof.hash));
         let is_stored = || self.blobs.size_bytes(proof.hash) == Some(proof.size_bytes);
         if !is_stored()
             && let Some(file) = self.spool.open_proof(dispute)?
@@ -121,7 +134,7 @@ impl SpoolReader {
             match self.blobs.add_stream(file.take(proof.size_bytes)) {
                 // On NFS, reading fails if the dispute has ended and its directory is gone.
                 Err(_) if self.spool.last_move(dispute)?.is_none() => {}
-                added => _ = added?,
+                added => self.pins.push(added?),
             }
         }
         Ok(is_stored())
@@ -136,8 +149,10 @@ impl SpoolReader {
             return Ok(None);
         };
         let key = UpdateKey::new(self.member, &receipt);
-        let is_stored = key.blob.size_bytes <= wanted.max_bytes
-            && self.blobs.add_stream(bytes)? == key.blob.hash;
+        let fits = key.blob.size_bytes <= wanted.max_bytes;
+        let pin = fits.then(|| self.blobs.add_stream(bytes)).transpose()?;
+        let is_stored = pin.as_ref().is_some_and(|pin| pin.hash() == key.blob.hash);
+        self.pins.extend(pin);
         let checked = is_stored
             .then(|| check_update(&self.blobs, &self.format, key, wanted.size, wanted.sampler));
         let Some(checked) = checked.transpose()?.flatten() else {
@@ -169,7 +184,11 @@ impl Node {
         });
     }
 
-    pub(super) fn take_spool_news(&mut self, reader: SpoolReader, news: SpoolNews) {
+    pub(super) fn take_spool_news(
+        &mut self,
+        reader: SpoolReader,
+        news: SpoolNews,
+    ) -> Result<(), Error> {
         self.has_trainer = reader.monitor.is_alive();
         self.spool_reader = Some(reader);
         self.has_changed |= self.inventory.trainer != news.trainer;
@@ -186,9 +205,11 @@ impl Node {
             self.reporter.rounds.add_work(self.replica.ledger(), &receipt, &work);
             let key = UpdateKey::new(self.replica.id(), &receipt);
             self.take_update(key, checked);
+            self.save_blob_index()?;
             self.inventory.receipt = Some(receipt);
             self.has_changed = true;
         }
+        Ok(())
     }
 }
 

@@ -148,7 +148,7 @@ mod tests {
         let blobs = Arc::new(BlobStore::open(&dir.path().join("blobs")).unwrap());
         let spool = Spool::open(&dir.path().join("spool")).unwrap();
         let path = spool.history().snapshot_path(4);
-        let blob = BlobRef { hash: blobs.add_bytes(b"state").unwrap(), size_bytes: 5 };
+        let blob = BlobRef { hash: blobs.add_bytes(b"state").unwrap().hash(), size_bytes: 5 };
         let mut writer = SpoolWriter::new(spool, blobs.clone(), false);
         let mut write = |lost_blobs| {
             let snapshots = [(4, blob)].into();

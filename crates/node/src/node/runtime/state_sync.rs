@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, random_bytes};
 use neuroshard_protocol::{
-    CertifiedLedger, CertifiedLedgerError, Ledger, MAX_SNAPSHOT_BYTES, Refusal, Rules, Validator,
+    CertifiedLedger, CertifiedLedgerError, Ledger, Refusal, Rules, StorageBounds, Validator,
 };
 
 use super::{Done, Node};
@@ -165,11 +165,14 @@ pub(in crate::node) async fn fetch_ledger(
     above: u64,
 ) -> Result<SyncedLedger, SyncFailure> {
     let mut failure = SyncFailure::Unavailable;
+    let limit = usize::try_from(StorageBounds::synced_ledger_bytes(rules)).unwrap_or(usize::MAX);
     for member in members {
         let request = NodeRequest::Ledger.encode();
-        let Ok(response) = network.ask(member, &request, MAX_LEDGER_BYTES).await else { continue };
+        let Ok(response) = network.ask(member, &request, limit).await else { continue };
         let Ok(certified) = borsh::from_slice::<CertifiedLedger>(&response) else { continue };
-        match certified.verify(rules, trusted) {
+        drop(response);
+        // Decoding and hashing a large ledger must not stall the network tasks.
+        match tokio::task::block_in_place(|| certified.verify(rules, trusted)) {
             Ok(ledger) if ledger.height() > above => {
                 return Ok(SyncedLedger { ledger, certified });
             }
@@ -198,5 +201,3 @@ const MANY_BLOCKS: u64 = 1024;
 /// How long a node that is behind waits for its next block.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 const ARCHIVE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// The largest ledger with its block and certificate.
-const MAX_LEDGER_BYTES: usize = MAX_SNAPSHOT_BYTES + (4 << 20);

@@ -24,7 +24,7 @@ pub use fetch::{FetchError, FetchReport};
 pub(super) use provide::{BlobHandler, BlobProvider};
 pub use request::RangeRequest;
 pub use source::SMALL_BLOB_BYTES;
-pub use store::BlobStore;
+pub use store::{BlobPin, BlobStore};
 pub use verified::VerifiedFile;
 
 /// Bytes of a range that is requested and verified as a whole.

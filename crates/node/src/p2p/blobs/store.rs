@@ -4,6 +4,9 @@
 //! Both are written atomically (temporary name, sync, rename). `HASH.SIZE.part` and
 //! `HASH.SIZE.part-tree` hold a fetch in progress, and survive a crash. Fetches are keyed by size
 //! too, so one with a false size can neither block nor truncate the true one.
+//!
+//! Garbage collection has two phases. [`BlobStore::retire`] hides a blob at once, unless it is
+//! [pinned](BlobPin). [`BlobStore::purge`] deletes its files later, unless it was added again.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,8 +31,10 @@ use crate::p2p::lock;
 #[derive(Debug)]
 pub struct BlobStore {
     dir: PathBuf,
-    /// Sizes of the complete blobs.
-    sizes: Mutex<BTreeMap<Hash, u64>>,
+    /// The complete blobs. One without another pin than this may be retired.
+    complete: Mutex<BTreeMap<Hash, BlobPin>>,
+    /// Held while the files with a blob's name are created or deleted.
+    names: Mutex<()>,
     drafts: AtomicU64,
     /// Blobs that are being fetched, with the number of their missing bytes.
     fetching: Mutex<BTreeMap<FetchKey, u64>>,
@@ -37,6 +42,25 @@ pub struct BlobStore {
     partial: Mutex<BTreeSet<FetchKey>>,
     /// Notified when a fetch ends.
     fetched: Notify,
+}
+
+/// Protects a stored blob from garbage collection. The task that adds a blob keeps this until the
+/// node has recorded what the blob is for, however long that takes.
+#[derive(Clone, Debug)]
+pub struct BlobPin(Arc<(Hash, u64)>);
+
+impl BlobPin {
+    fn new(hash: Hash, size_bytes: u64) -> Self {
+        Self(Arc::new((hash, size_bytes)))
+    }
+
+    pub fn hash(&self) -> Hash {
+        self.0.0
+    }
+
+    pub fn size_bytes(&self) -> u64 {
+        self.0.1
+    }
 }
 
 /// A blob's hash and its claimed size.
@@ -47,7 +71,7 @@ impl BlobStore {
     pub fn open(dir: &Path) -> Result<Self, Error> {
         // Other users who can read the node's directory must not access the store.
         neuroshard_base::files::create_dir(dir, 0o700)?;
-        let mut sizes = BTreeMap::new();
+        let mut complete = BTreeMap::new();
         let mut partial = BTreeSet::new();
         for name in files::list_names(dir)? {
             let path = dir.join(&name);
@@ -59,7 +83,7 @@ impl BlobStore {
                 let size = fs::metadata(&path).map_err(Error::new("read", &path))?.len();
                 let tree = fs::metadata(tree_path(&path)).map(|tree| tree.len());
                 if tree.is_ok_and(|bytes| bytes == tree_of(size).outboard_size()) {
-                    sizes.insert(hash, size);
+                    complete.insert(hash, BlobPin::new(hash, size));
                 } else {
                     tracing::warn!(
                         "{} is ignored: its .tree is missing or corrupt",
@@ -70,7 +94,8 @@ impl BlobStore {
         }
         Ok(Self {
             dir: dir.to_owned(),
-            sizes: Mutex::new(sizes),
+            complete: Mutex::new(complete),
+            names: Mutex::default(),
             drafts: AtomicU64::new(0),
             fetching: Mutex::default(),
             partial: Mutex::new(partial),
@@ -78,33 +103,33 @@ impl BlobStore {
         })
     }
 
-    /// Adds bytes. Returns their hash.
-    pub fn add_bytes(&self, bytes: &[u8]) -> Result<Hash, Error> {
+    /// Adds bytes.
+    pub fn add_bytes(&self, bytes: &[u8]) -> Result<BlobPin, Error> {
         self.add_stream(bytes)
     }
 
-    /// Adds all bytes of `source`, without holding them in memory. Returns their hash.
-    pub fn add_stream(&self, mut source: impl io::Read) -> Result<Hash, Error> {
+    /// Adds all bytes of `source`, without holding them in memory.
+    pub fn add_stream(&self, mut source: impl io::Read) -> Result<BlobPin, Error> {
         let draft = self.draft_path();
         let written = File::create(&draft).and_then(|mut file| io::copy(&mut source, &mut file));
         let written = written.map(drop).map_err(Error::new("write", &draft));
         written.and_then(|()| self.move_file(&draft)).inspect_err(|_| _ = fs::remove_file(&draft))
     }
 
-    /// Adds a file that will never change, as a hard link or else as a copy. Returns its hash.
-    pub fn add_link(&self, path: &Path) -> Result<Hash, Error> {
+    /// Adds a file that will never change, as a hard link or else as a copy.
+    pub fn add_link(&self, path: &Path) -> Result<BlobPin, Error> {
         let draft = self.draft_path();
         if fs::canonicalize(path).and_then(|path| fs::hard_link(path, &draft)).is_err() {
             return self.add_stream(File::open(path).map_err(Error::new("open", path))?);
         }
-        let hash = self.move_file(&draft);
+        let pin = self.move_file(&draft);
         // Renaming onto another link to the same file does nothing.
         _ = fs::remove_file(&draft);
-        hash
+        pin
     }
 
-    /// Moves a file of the same file system into the store, without copying it. Returns its hash.
-    pub fn move_file(&self, path: &Path) -> Result<Hash, Error> {
+    /// Moves a file of the same file system into the store, without copying it.
+    pub fn move_file(&self, path: &Path) -> Result<BlobPin, Error> {
         let tree = self.draft_path();
         self.move_with_tree(path, &tree).inspect_err(|_| _ = fs::remove_file(&tree))
     }
@@ -122,28 +147,53 @@ impl BlobStore {
 
     /// The size of a blob, if present.
     pub fn size_bytes(&self, hash: Hash) -> Option<u64> {
-        lock(&self.sizes).get(&hash).copied()
+        lock(&self.complete).get(&hash).map(BlobPin::size_bytes)
     }
 
-    /// Removes a blob, and what cancelled fetches have left of it.
+    /// Pins a blob, if present.
+    pub fn pin(&self, hash: Hash) -> Option<BlobPin> {
+        lock(&self.complete).get(&hash).cloned()
+    }
+
+    /// Removes a damaged blob, even if it is pinned.
     pub fn remove(&self, hash: Hash) -> Result<(), Error> {
-        lock(&self.sizes).remove(&hash);
-        let path = self.path_of(hash);
-        // The data first: without it the tree is never used.
-        remove_files(&[path.clone(), tree_path(&path)])?;
-        let partial: Vec<_> = lock(&self.partial).range(any_size(hash)).copied().collect();
-        partial.into_iter().try_for_each(|(_, size_bytes)| self.remove_partial(hash, size_bytes))
+        lock(&self.complete).remove(&hash);
+        self.purge(hash)
     }
 
-    /// Removes what a cancelled fetch has left, and nothing else.
-    pub fn remove_partial(&self, hash: Hash, size_bytes: u64) -> Result<(), Error> {
+    /// Makes a blob absent without touching the disk, unless it is pinned. Returns whether it did.
+    /// The size must match, because a receipt may name a needed blob with a false one.
+    pub fn retire(&self, hash: Hash, size_bytes: u64) -> bool {
+        let mut complete = lock(&self.complete);
+        let is_free = |it: &BlobPin| it.size_bytes() == size_bytes && Arc::strong_count(&it.0) == 1;
+        complete.get(&hash).is_some_and(is_free) && complete.remove(&hash).is_some()
+    }
+
+    /// Deletes the files of a retired blob, unless it has been added again.
+    pub fn purge(&self, hash: Hash) -> Result<(), Error> {
+        let names = lock(&self.names);
+        if self.size_bytes(hash).is_some() {
+            return Ok(());
+        }
+        let path = self.path_of(hash);
+        // Freeing a large file's blocks is slow. This defers it until the lock is released.
+        let _data = File::open(&path);
+        // The data first: without it the tree is never used.
+        let removed = remove_files(&[path.clone(), tree_path(&path)]);
+        drop(names);
+        removed
+    }
+
+    /// Removes what a cancelled fetch has left, unless that fetch has resumed.
+    pub fn remove_partial(self: &Arc<Self>, hash: Hash, size_bytes: u64) -> Result<(), Error> {
+        let Some(_fetch) = self.try_begin_fetch((hash, size_bytes)) else { return Ok(()) };
         lock(&self.partial).remove(&(hash, size_bytes));
         remove_files(&self.part_paths(hash, size_bytes))
     }
 
     /// All complete blobs with their sizes.
     pub fn list(&self) -> Vec<(Hash, u64)> {
-        lock(&self.sizes).iter().map(|(hash, size)| (*hash, *size)).collect()
+        lock(&self.complete).values().map(|pin| *pin.0).collect()
     }
 
     /// The hashes and sizes of incomplete blobs, whose fetch is running or was cancelled.
@@ -153,7 +203,7 @@ impl BlobStore {
 
     /// The total size of all complete blobs.
     pub fn total_bytes(&self) -> u64 {
-        lock(&self.sizes).values().sum()
+        lock(&self.complete).values().map(BlobPin::size_bytes).sum()
     }
 
     /// Opens a complete blob, to serve ranges of it.
@@ -169,12 +219,18 @@ impl BlobStore {
     pub(super) async fn begin_fetch(self: &Arc<Self>, key: FetchKey) -> FetchLock {
         loop {
             let fetched = self.fetched.notified();
-            if let Entry::Vacant(entry) = lock(&self.fetching).entry(key) {
-                entry.insert(0);
-                return FetchLock { store: self.clone(), key };
+            if let Some(fetch) = self.try_begin_fetch(key) {
+                return fetch;
             }
             fetched.await;
         }
+    }
+
+    fn try_begin_fetch(self: &Arc<Self>, key: FetchKey) -> Option<FetchLock> {
+        let mut fetching = lock(&self.fetching);
+        let Entry::Vacant(entry) = fetching.entry(key) else { return None };
+        entry.insert(0);
+        Some(FetchLock { store: self.clone(), key })
     }
 
     /// Bytes that are missing of a blob that is being fetched.
@@ -206,7 +262,7 @@ impl BlobStore {
         self.dir.join(format!("{DRAFT_PREFIX}{}", self.drafts.fetch_add(1, Ordering::Relaxed)))
     }
 
-    fn move_with_tree(&self, data_path: &Path, tree_path: &Path) -> Result<Hash, Error> {
+    fn move_with_tree(&self, data_path: &Path, tree_path: &Path) -> Result<BlobPin, Error> {
         let data = File::open(data_path).map_err(Error::new("open", data_path))?;
         let size_bytes = data.metadata().map_err(Error::new("read", data_path))?.len();
         let tree = File::create(tree_path).map_err(Error::new("create", tree_path))?;
@@ -218,8 +274,7 @@ impl BlobStore {
         let root = bao_tree::io::sync::outboard(&data, nodes.tree, nodes)
             .map_err(Error::new("write", tree_path))?;
         let hash = Hash(*root.as_bytes());
-        self.publish_files(hash, size_bytes, (&data, data_path), (&tree, tree_path))?;
-        Ok(hash)
+        self.publish_files(hash, size_bytes, (&data, data_path), (&tree, tree_path))
     }
 
     fn publish_files(
@@ -228,13 +283,20 @@ impl BlobStore {
         size_bytes: u64,
         data: (&File, &Path),
         tree: (&File, &Path),
-    ) -> Result<(), Error> {
+    ) -> Result<BlobPin, Error> {
+        // Flushing a large blob must not hold up the others.
+        data.0.sync_all().map_err(Error::new("write", data.1))?;
+        let _names = lock(&self.names);
         let path = self.path_of(hash);
         files::publish_file(tree.0, tree.1, &tree_path(&path))?;
         files::publish_file(data.0, data.1, &path)?;
         files::sync_dir(&self.dir)?;
-        lock(&self.sizes).insert(hash, size_bytes);
-        Ok(())
+        let mut complete = lock(&self.complete);
+        // Existing pins stay valid, unless they are for a truncated file that this one replaces.
+        let known = complete.remove(&hash).filter(|pin| pin.size_bytes() == size_bytes);
+        let pin = known.unwrap_or_else(|| BlobPin::new(hash, size_bytes));
+        complete.insert(hash, pin.clone());
+        Ok(pin)
     }
 
     /// Where a blob is, if it is present.
@@ -284,3 +346,67 @@ fn remove_files(paths: &[PathBuf]) -> Result<(), Error> {
 
 /// Files with these names are removed when the store is opened.
 const DRAFT_PREFIX: &str = "adding-";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn store() -> (tempfile::TempDir, Arc<BlobStore>) {
+        let dir = tempfile::tempdir().unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        (dir, Arc::new(store))
+    }
+
+    #[test]
+    fn a_blob_is_collected_only_after_its_last_pin() {
+        let (dir, store) = store();
+        let first = store.add_bytes(b"update").unwrap();
+        let hash = first.hash();
+        drop(store.add_bytes(b"update").unwrap());
+        assert!(!store.retire(hash, 6));
+        let second = store.pin(hash);
+        drop(first);
+        assert!(!store.retire(hash, 6));
+        drop(second);
+        assert!(!store.retire(hash, 7), "a false size names another blob");
+        assert!(store.retire(hash, 6));
+        assert_eq!(store.path(hash), None, "a fetch must not find a blob that will be deleted");
+        store.purge(hash).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_late_purge_spares_a_blob_that_was_added_again() {
+        let (_dir, store) = store();
+        let hash = store.add_bytes(b"update").unwrap().hash();
+        assert!(store.retire(hash, 6));
+        store.add_bytes(b"update").unwrap();
+        store.purge(hash).unwrap();
+        assert_eq!(store.read(hash).unwrap().unwrap(), b"update");
+    }
+
+    #[test]
+    fn a_repaired_blob_has_its_true_size() {
+        let (dir, store) = store();
+        let hash = store.add_bytes(b"update").unwrap().hash();
+        fs::write(store.path_of(hash), b"upd").unwrap();
+        let store = BlobStore::open(dir.path()).unwrap();
+        store.add_bytes(b"update").unwrap();
+        assert_eq!(store.list(), [(hash, 6)]);
+    }
+
+    #[test]
+    fn a_resumed_fetch_keeps_its_partial_files() {
+        let (_dir, store) = store();
+        let hash = Hash([1; 32]);
+        let fetch = store.try_begin_fetch((hash, 6));
+        store.open_partial(hash, 6).unwrap();
+        let survives = || {
+            store.remove_partial(hash, 6).unwrap();
+            store.part_paths(hash, 6)[0].exists()
+        };
+        assert!(survives());
+        drop(fetch);
+        assert!(!survives());
+    }
+}

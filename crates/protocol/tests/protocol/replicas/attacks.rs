@@ -8,6 +8,7 @@ use neuroshard_protocol::participant::{Inventory, Participant, StoredUpdate, Upd
 use neuroshard_protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided_message};
 use neuroshard_protocol::{Ledger, Payload, Transaction, Window};
 
+use super::block_sync::request_in;
 use super::state_sync::{history, replica};
 use super::{HONEST, SECOND, check, federation, run_to};
 use crate::federation::{Federation, GENESIS, grant, hash, key, rules, rules_with};
@@ -17,16 +18,20 @@ use crate::network::{Machine, Random};
 use crate::sweep;
 
 /// Encodes a height announcement, a block request or transactions.
-fn height(height: u64) -> Vec<u8> {
+pub fn height(height: u64) -> Vec<u8> {
     [&[2][..], &height.to_le_bytes()].concat()
 }
 
-fn request(height: u64) -> Vec<u8> {
-    [&[3][..], &height.to_le_bytes()].concat()
+fn request(first: u64, last: u64) -> Vec<u8> {
+    borsh::to_vec(&(3u8, first, last)).unwrap()
 }
 
 fn transactions(all: &[Transaction]) -> Vec<u8> {
     [&[1][..], &borsh::to_vec(all).unwrap()].concat()
+}
+
+fn has_request(effects: &[ReplicaEffect]) -> bool {
+    effects.iter().any(|effect| request_in(effect).is_some())
 }
 
 fn sign(member: u8, payload: Payload) -> Transaction {
@@ -56,12 +61,10 @@ fn catch_up(lead: u64, respond: impl Fn(u64) -> Option<Vec<u8>>) -> Duration {
         }
         // The honest one sends what it was asked for.
         while let Some(effect) = effects.pop() {
-            if let ReplicaEffect::Send(to, message) = effect
+            if let Some((to, heights)) = request_in(&effect)
                 && to == honest
-                && message[0] == 3
             {
-                let first = u64::from_le_bytes(message[1..].try_into().unwrap()) as usize;
-                for (block, certificate) in &chain[first - 1..] {
+                for (block, certificate) in heights.map(|height| &chain[height as usize - 1]) {
                     let message = decided_message(block.clone(), certificate.clone());
                     effects.extend(behind.receive(now, honest, &message).unwrap());
                 }
@@ -88,7 +91,7 @@ fn an_attacker_cannot_stall_block_sync() {
         Some(decided_message(block, certificate))
     });
     println!("silent {silent:?}, wrong {wrong:?}, slow {slow:?}");
-    assert!(silent.max(wrong) < 3 * SECOND && slow < 8 * SECOND);
+    assert!(silent.max(wrong).max(slow) < SECOND);
 }
 
 /// An attacker that announces only a few blocks at a time completes every request in time. It must
@@ -110,16 +113,18 @@ fn hostile_validators_cannot_mask_the_honest_announcements() {
     let mut behind = replica(0, f.ledger.clone());
     let asked_at_timer = |behind: &mut Replica<_>, now| {
         let effects = behind.timer(now, ReplicaTimer::Announce).unwrap();
-        let is_asked = |it: &usize| effects.contains(&ReplicaEffect::Send(f.id(*it), request(1)));
+        let is_asked =
+            |it: &usize| effects.contains(&ReplicaEffect::Send(f.id(*it), request(1, 1)));
         Vec::from_iter((0..7).filter(is_asked))
     };
-    // Validator 1 is asked at once. Then both hostile ones deny that they are ahead.
+    // Both hostile validators are asked at once, and then deny that they are ahead.
     for (hostile, claim) in [(1, 100), (2, 100), (1, 0), (2, 0)] {
         behind.receive(SECOND, f.id(hostile), &height(claim)).unwrap();
     }
     behind.set_challenge(hash(1));
     for honest in 3..7 {
-        assert_eq!(behind.receive(SECOND, f.id(honest), &height(1)).unwrap(), []);
+        let effects = behind.receive(SECOND, f.id(honest), &height(1)).unwrap();
+        assert_eq!(has_request(&effects), honest == 3);
         // An attacker replays the height that this validator signed when the replica started.
         let challenge = borsh::to_vec(&(6u8, f.id(1), hash(1))).unwrap();
         let answer = replica(honest as u8, f.ledger.clone()).receive(SECOND, f.id(1), &challenge);
@@ -127,18 +132,18 @@ fn hostile_validators_cannot_mask_the_honest_announcements() {
         behind.receive(SECOND, f.id(1), stale).unwrap();
     }
     assert_eq!(behind.blocks_behind(), 1);
-    assert_eq!(asked_at_timer(&mut behind, 2 * SECOND), [2, 3]);
     assert!(asked_at_timer(&mut behind, 3 * SECOND).is_empty());
-    assert_eq!(asked_at_timer(&mut behind, 6 * SECOND), [4, 5, 6], "a request may be lost");
+    assert_eq!(asked_at_timer(&mut behind, 4 * SECOND), [4, 5, 6], "a request may be lost");
 }
 
 #[test]
 fn members_without_votes_cannot_hold_back_a_block_request_to_a_validator() {
     let f = Federation::new(&rules_with(&[1, 1, 1, 0, 0].map(|votes| grant(votes, 1))));
     let mut behind = replica(0, f.ledger.clone());
-    let is_asked = |member| !behind.receive(SECOND, f.id(member), &height(100)).unwrap().is_empty();
-    // One member of each kind is asked at a time.
-    assert_eq!([3, 4, 1, 2].map(is_asked), [true, false, true, false]);
+    let is_asked =
+        |member| has_request(&behind.receive(SECOND, f.id(member), &height(100)).unwrap());
+    // Only one member without votes is asked at a time.
+    assert_eq!([3, 4, 1, 2].map(is_asked), [true, false, true, true]);
 }
 
 /// Each request reserves a buffer for unverified blocks, and a member can have many former keys.
@@ -148,7 +153,8 @@ fn only_current_members_are_asked_for_blocks() {
     let mut behind = replica(3, ledgers[1].clone());
     let former = SigningKey::from_secret(&[99; 32]).public_key();
     assert!(behind.receive(SECOND, former, &height(100)).unwrap().is_empty());
-    assert_eq!(behind.receive(SECOND, replica_id(0, &ledgers[1]), &height(100)).unwrap().len(), 1);
+    let current = replica_id(0, &ledgers[1]);
+    assert!(has_request(&behind.receive(SECOND, current, &height(100)).unwrap()));
 }
 
 /// A member that is 2000 blocks behind starts state sync. One attacker must not trigger that.
@@ -265,20 +271,24 @@ fn a_message_has_no_more_signatures_than_an_honest_one() {
     assert!(begins_block(128) && !begins_block(129));
 }
 
-/// A request has nine bytes, and its response may be 64 MiB.
+/// A request has 17 bytes, and its response may be 8 MiB.
 #[test]
 fn blocks_are_not_read_for_every_request() {
     let (_, ledgers) = history();
     let ledger = &ledgers[ledgers.len() - 1];
     let mut replica = replica(0, ledger.clone());
     let attacker = replica_id(1, ledger);
-    let mut responses = 0;
+    let all = request(1, u64::MAX);
+    let mut blocks = 0;
     for i in 0..1000 {
         let now = SECOND + i * Duration::from_micros(100);
-        responses += replica.receive(now, attacker, &request(1)).unwrap().len();
+        for effect in replica.receive(now, attacker, &all).unwrap() {
+            assert_eq!(effect, ReplicaEffect::SendBlocks { to: attacker, heights: (1, 8) });
+            blocks += 8;
+        }
     }
-    assert_eq!(responses, 10);
-    assert_eq!(replica.receive(2 * SECOND, replica_id(2, ledger), &request(1)).unwrap().len(), 1);
+    assert_eq!(blocks, 10 * 64);
+    assert_eq!(replica.receive(2 * SECOND, replica_id(2, ledger), &all).unwrap().len(), 1);
 }
 
 /// A member replays the others' messages, mutated or not, to try to stall or split them.

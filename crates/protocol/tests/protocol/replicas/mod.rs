@@ -1,6 +1,7 @@
 //! Whole members in a simulated network: replicas and participants together.
 
 mod attacks;
+mod block_sync;
 mod forwarding;
 mod member;
 mod state_sync;

@@ -8,6 +8,7 @@ use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::replica::{Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message};
 use neuroshard_protocol::{Block, CertifiedLedger, CertifiedLedgerError, Ledger, Validator};
 
+use super::block_sync::request_in;
 use super::{HONEST, SECOND, federation, run_to};
 use crate::federation::GENESIS;
 
@@ -55,6 +56,8 @@ fn only_a_ledger_signed_by_known_members_is_trusted() {
     let mostly = [trusted[0], stranger(1), stranger(2)];
     let unknown = good.verify(ledgers[0].rules(), &mostly).unwrap_err();
     assert!(matches!(unknown, CertifiedLedgerError::Unknown { .. }), "{unknown}");
+    let forged = CertifiedLedger { snapshot: Vec::new(), ..good };
+    assert_eq!(forged.verify(ledgers[0].rules(), &mostly), Err(unknown), "it was decoded");
 }
 
 pub fn replica(index: u8, ledger: Ledger) -> Replica<Tendermint> {
@@ -84,14 +87,17 @@ fn a_replica_resumes_from_a_later_ledger() {
             asked.extend(behind.receive(SECOND, ahead.id(), &message).unwrap());
         }
     }
-    for effect in asked {
+    while let Some(effect) = asked.pop() {
+        if request_in(&effect).is_none() {
+            continue;
+        }
         let ReplicaEffect::Send(to, message) = effect else { continue };
         assert_eq!(to, ahead.id());
         for effect in ahead.receive(SECOND, behind.id(), &message).unwrap() {
             let ReplicaEffect::SendBlocks { heights: (first, last), .. } = effect else { continue };
             for (block, certificate) in &chain[first as usize - 1..last as usize] {
                 let message = decided_message(block.clone(), certificate.clone());
-                behind.receive(SECOND, ahead.id(), &message).unwrap();
+                asked.extend(behind.receive(SECOND, ahead.id(), &message).unwrap());
             }
         }
     }

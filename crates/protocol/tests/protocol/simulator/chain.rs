@@ -12,16 +12,22 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::consensus::ConsensusError;
-use neuroshard_protocol::replica::{Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message};
+use neuroshard_protocol::replica::{
+    Pace, Replica, ReplicaEffect, ReplicaTimer, decided_message, separated_message,
+};
 use neuroshard_protocol::{Block, Ledger, LedgerEvent, Payload, Transaction};
 
 use super::proposer::{Coalition, Engine};
+use super::routing::{Delivery, HUB, Routing};
 use super::scenario::{Millis, SECOND, Scenario, first_id};
+use super::work::digest;
 use crate::network::Random;
 
 /// The first byte of a message with transactions, and the most that it may have.
 const TRANSACTIONS_TAG: u8 = 1;
 const MAX_IN_MESSAGE: usize = 128;
+/// The first byte of a height announcement.
+const HEIGHT_TAG: u8 = 2;
 /// The latency of a congested network, which exceeds the timeouts of the first consensus rounds.
 const CONGESTED_LATENCY: Millis = 3 * SECOND;
 /// After a restart or congestion, the network counts as timely again after this long, times the
@@ -36,6 +42,11 @@ pub struct Chain {
     pub riders: Vec<Transaction>,
     /// What honest nodes have broadcast since the caller last emptied this.
     pub broadcasts: Vec<Transaction>,
+    /// How many messages have gone through a forwarder.
+    pub forwarded: u64,
+    routing: Routing,
+    /// The first key of the [`HUB`], which every node knows.
+    hub: PeerId,
     /// The decided blocks with their certificates, and the ledger after the last.
     blocks: Vec<(Block, Vec<u8>)>,
     ledger: Rc<Ledger>,
@@ -112,6 +123,9 @@ impl Chain {
             coalition: Rc::new(RefCell::new(Coalition::new(scenario, ledger.clone()))),
             riders: Vec::new(),
             broadcasts: Vec::new(),
+            forwarded: 0,
+            routing: scenario.routing.clone(),
+            hub: first_id(HUB),
             blocks: Vec::new(),
             ledger: ledger.clone(),
             hosts: (0..scenario.members.len()).map(host).collect(),
@@ -159,8 +173,11 @@ impl Chain {
         let engine = Engine::new(key.clone(), host.ledger.rules().federation, coalition);
         host.id = key.public_key();
         host.has_reported = false;
-        host.replica =
-            Some(Replica::new(key, engine, host.ledger.clone(), Some(0), Pace::default()));
+        let mut replica = Replica::new(key, engine, host.ledger.clone(), Some(0), Pace::default());
+        if !self.routing.separated.is_empty() {
+            replica.set_challenge(digest(&(host.id, now)));
+        }
+        host.replica = Some(replica);
         if host.is_honest && now > 0 {
             self.disturbed_at = self.disturbed_at.max(Some(now));
         }
@@ -322,10 +339,20 @@ impl Chain {
                 ReplicaEffect::Broadcast(message) => self.broadcast(now, node, message),
                 ReplicaEffect::Send(to, message) => self.send_to(now, node, to, message),
                 ReplicaEffect::SendBlocks { to, heights: (first, last) } => {
+                    let delivery = self.delivery(node, &to, self.routing.serving);
                     for height in first..=last {
                         let (block, certificate) = self.blocks[height as usize - 1].clone();
-                        self.send_to(now, node, to, decided_message(block, certificate));
+                        self.send_with(
+                            delivery,
+                            now,
+                            node,
+                            to,
+                            &decided_message(block, certificate),
+                        );
                     }
+                }
+                ReplicaEffect::Forward { from, to, message } => {
+                    self.forward(now, node, from, to, &message)
                 }
                 ReplicaEffect::SetTimer(timer, after) => {
                     self.set_timer(now + after.as_millis() as Millis, node, timer);
@@ -345,16 +372,15 @@ impl Chain {
                     }
                 }
                 ReplicaEffect::Happened(event) => events.iter_mut().for_each(|it| it.push(event)),
-                // All nodes are connected, and their logs are never lost.
-                ReplicaEffect::Forward { .. }
-                | ReplicaEffect::Sync
-                | ReplicaEffect::VoteFrom(_) => {}
+                // Logs are never lost.
+                ReplicaEffect::Sync | ReplicaEffect::VoteFrom(_) => {}
             }
         }
         let events = events?;
         self.ledger = Rc::new(self.hosts[node].replica.as_ref()?.ledger().clone());
         self.coalition.borrow_mut().ledger = self.ledger.clone();
         self.floods.clear();
+        self.announce_for_coalition(now);
         self.events_since_block = 0;
         Some(Commit { ledger: self.ledger.clone(), events })
     }
@@ -372,16 +398,89 @@ impl Chain {
         for to in (0..self.hosts.len()).filter(|to| *to != from) {
             self.send(now, from, to, message.clone());
         }
+        if !self.routing.separated.is_empty() {
+            self.send_to_forwarders(now, from, &message);
+        }
+    }
+
+    fn send_to_forwarders(&mut self, now: Millis, from: usize, message: &[u8]) {
+        let connected = (0..self.hosts.len()).filter(|to| self.is_connected(from, *to));
+        let connected = connected.map(|to| self.hosts[to].id).collect();
+        let replica = self.hosts[from].replica.as_mut().expect("it runs");
+        for (via, wrapped) in replica.forward(Duration::from_millis(now), message, &connected) {
+            self.send_to(now, from, via, wrapped);
+        }
+    }
+
+    fn forward(&mut self, now: Millis, node: usize, from: PeerId, to: PeerId, message: &[u8]) {
+        if self.node(&to).is_some_and(|to| self.is_connected(node, to)) {
+            self.forwarded += 1;
+            let delivery = self.delivery(node, &to, self.routing.forwarding);
+            self.send_with(delivery, now, node, to, message);
+        } else {
+            self.send_to(now, node, from, separated_message(to));
+        }
+    }
+
+    /// The coalition offers the newest block before any honest node can.
+    fn announce_for_coalition(&mut self, now: Millis) {
+        let Some(lead) = self.routing.claimed_lead else { return };
+        let claim = self.ledger.height().saturating_add(lead);
+        let message: Rc<[u8]> = borsh::to_vec(&(HEIGHT_TAG, claim)).unwrap().into();
+        let (honest, hostile): (Vec<_>, Vec<_>) =
+            (0..self.hosts.len()).partition(|node| self.hosts[*node].is_honest);
+        for from in hostile {
+            for to in &honest {
+                self.schedule(now, *to, Event::Receive(self.hosts[from].id, message.clone()));
+            }
+        }
+    }
+
+    /// How a node treats a message for `to`. While blocks need the coalition's votes, an attack
+    /// would only halt the chain, which its abstention covers.
+    fn delivery(&self, node: usize, to: &PeerId, attack: Delivery) -> Delivery {
+        let is_honest_and_up = |id: &PeerId| {
+            self.node(id).is_some_and(|it| self.hosts[it].is_honest && self.is_running(it))
+        };
+        let attacks = !self.hosts[node].is_honest
+            && is_honest_and_up(to)
+            && self.ledger.members().has_two_thirds(|member| is_honest_and_up(&member.key));
+        if attacks { attack } else { Delivery::Prompt }
+    }
+
+    /// Nodes are separated only while the hub can forward for them. Otherwise it is a partition.
+    fn is_connected(&self, from: usize, to: usize) -> bool {
+        let is_separated = self.routing.separated.contains(&(from, to))
+            && self.is_running(HUB)
+            && self.ledger.members().by_key(&self.hub).is_some_and(|it| it.is_validator());
+        self.is_running(to) && !is_separated
+    }
+
+    fn node(&self, id: &PeerId) -> Option<usize> {
+        self.hosts.iter().position(|host| host.id == *id)
+    }
+
+    fn send_with(
+        &mut self,
+        delivery: Delivery,
+        now: Millis,
+        from: usize,
+        to: PeerId,
+        message: &[u8],
+    ) {
+        for delay in delivery.delays(&mut self.random) {
+            self.send_to(now + delay, from, to, message.to_vec());
+        }
     }
 
     fn send_to(&mut self, now: Millis, from: usize, to: PeerId, message: Vec<u8>) {
-        if let Some(to) = self.hosts.iter().position(|host| host.id == to) {
+        if let Some(to) = self.node(&to) {
             self.send(now, from, to, message.into());
         }
     }
 
     fn send(&mut self, now: Millis, from: usize, to: usize, message: Rc<[u8]>) {
-        if self.is_running(to) {
+        if self.is_connected(from, to) {
             let most = if now < self.congested_until { CONGESTED_LATENCY } else { self.latency };
             let delay = most - self.random.below(most / 2);
             self.schedule(now + delay, to, Event::Receive(self.hosts[from].id, message));

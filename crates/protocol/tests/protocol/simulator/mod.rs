@@ -18,6 +18,7 @@ mod links;
 mod node;
 mod proposer;
 mod recovery;
+mod routing;
 mod scenario;
 mod steering;
 mod tactics;
@@ -46,13 +47,13 @@ const EXPECTED: &str = "SpanAttested, DrawExpired, FraudProved, ProofRejected, O
     blocks below quorum with nobody to wait for, hostile FalseTraining, hostile FalseUpdate, \
     hostile FalseChallenge, hostile TimedOut, hostile Conceded, hostile DoubleVote, \
     hostile Reinstated, hostile MemberLeft, honest Conceded, honest Reinstated, \
-    fault: lost disk, fault: node crash, fault: preemption, fault: congestion";
+    fault: lost disk, fault: node crash, fault: preemption, fault: congestion, forwarded messages";
 /// Further events that a long search must cover.
 const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receipt replaced, \
     hostile receipt replaced, rollbacks across a growth, runs resumed after their end";
 /// Cheap seeds that together cover [`EXPECTED`]. A change of the rules or of the simulator may need
 /// others: `cargo xtask simulate seeds 1 SEED` prints what a seed covers.
-const SAMPLE: [u64; 10] = [67, 253, 294, 325, 355, 418, 456, 606, 1167, 1183];
+const SAMPLE: [u64; 12] = [1, 40, 67, 253, 294, 325, 355, 418, 456, 606, 1167, 1183];
 /// A search gives up after this many violations.
 const MAX_VIOLATIONS: u32 = 20;
 

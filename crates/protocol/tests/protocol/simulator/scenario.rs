@@ -11,6 +11,7 @@ use neuroshard_protocol::{
 
 use super::adversary::{Lie, Move, Strategy};
 use super::proposer::{Censorship, Trick};
+use super::routing::Routing;
 use super::tactics::Tactic;
 use super::work::digest;
 use crate::network::Random;
@@ -56,6 +57,7 @@ pub struct Scenario {
     /// Batch queues with random allocations, instead of trainers that run until a fault.
     pub queue: Option<BatchQueue>,
     pub strategy: Strategy,
+    pub routing: Routing,
 }
 
 #[derive(Clone, Debug)]
@@ -166,6 +168,7 @@ impl Scenario {
             policy: Policy::default(),
             queue: None,
             strategy: Strategy::default(),
+            routing: Routing::default(),
         }
     }
 
@@ -195,6 +198,10 @@ impl Scenario {
         }
         if seed.is_multiple_of(200) {
             scenario.race_the_clock();
+        }
+        scenario.routing = Routing::random(random, &scenario.members);
+        if scenario.routing.claimed_lead.is_some() && random.chance(0.7) {
+            scenario.strategy.tricks.push(Trick::Isolate);
         }
         scenario
     }

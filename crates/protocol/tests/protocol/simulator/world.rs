@@ -166,6 +166,7 @@ impl World {
         let spans = checker.most_after_challenge().div_ceil(self.scenario.rules.span_rounds);
         self.count(&format!("runs with up to {spans:2}·K false updates after a challenge"));
         self.coverage.insert("snapshot downloads".to_owned(), self.links.transferred_snapshots);
+        self.coverage.insert("forwarded messages".to_owned(), self.chain.forwarded);
     }
 
     pub fn node(&self, id: &PeerId) -> &Node {
