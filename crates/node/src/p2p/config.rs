@@ -53,7 +53,8 @@ impl Config {
             max_message_bytes: 2 << 20,
             queue_bytes: 16 << 20,
             inbox_messages: 256,
-            max_blob_bytes: 1 << 40,
+            // The snapshot of a trillion parameters.
+            max_blob_bytes: 1 << 43,
             upload_bytes_per_second: None,
             requests: None,
         }

@@ -85,6 +85,11 @@ impl MessageQueue {
         }
     }
 
+    /// Whether the messages of `origin` take half of the queue, above which they may be dropped.
+    pub(super) fn is_backlogged(&self, origin: Origin) -> bool {
+        lock(&self.state).flows.get(&origin).is_some_and(|flow| flow.bytes >= self.max_bytes / 2)
+    }
+
     /// How many messages were dropped since the start.
     pub(super) fn dropped(&self) -> u64 {
         lock(&self.state).dropped

@@ -247,6 +247,25 @@ impl Network {
         self.enqueue(Origin::Member(from), to, message)
     }
 
+    /// Queues `replies` to a member's request, until one fails or the member has a backlog of them.
+    /// They are computed one by one, so a member that requests more than it reads costs nothing.
+    pub fn reply<E>(
+        &self,
+        to: PeerId,
+        mut replies: impl Iterator<Item = Result<Vec<u8>, E>>,
+    ) -> Result<(), E> {
+        let origin = Origin::Member(to);
+        let has_room =
+            || self.members.find(to).is_some_and(|peer| !peer.queue.is_backlogged(origin));
+        while has_room()
+            && let Some(reply) = replies.next()
+        {
+            // A failed send is treated as message loss.
+            _ = self.enqueue(origin, to, reply?);
+        }
+        Ok(())
+    }
+
     fn enqueue(&self, origin: Origin, to: PeerId, message: Vec<u8>) -> Result<(), SendError> {
         self.check_size(&message)?;
         let peer = self.members.find(to).ok_or(SendError::NotAMember(to))?;

@@ -440,6 +440,20 @@ fn swap([a, b]: [Node; 2]) -> [Node; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_replies_are_computed_for_a_member_that_does_not_read_them() {
+    let node = Node::start_with(1, |config| config.queue_bytes = 1_000_000).await;
+    let silent = address_of(&raw_endpoint(2, &[]).await);
+    let member = silent.peer;
+    node.network.set_members(&[silent]);
+    let mut computed = 0;
+    for _ in 0..100 {
+        let replies = (0..8).inspect(|_| computed += 1).map(|_| Ok::<_, ()>(vec![0; 100_000]));
+        node.network.reply(member, replies).unwrap();
+    }
+    assert_eq!(computed, 5);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_messages_are_refused_and_unread_ones_dropped() {
     let small = |config: &mut Config| {
         config.max_message_bytes = 100_000;

@@ -92,6 +92,11 @@ fn decode_votes(
     Ok(signatures.into_iter().map(move |signature| SignedVote { vote, signature }))
 }
 
+/// Whether a certificate is from the first consensus round of its height.
+pub(crate) fn is_first_round(certificate: &[u8]) -> bool {
+    BlockCertificate::try_from_slice(certificate).is_ok_and(|it| it.round == 0)
+}
+
 /// The claimed signers of a certificate. Signatures are not verified.
 pub(crate) fn signers(certificate: &[u8]) -> Result<Vec<PeerId>, CertificateError> {
     let certificate = BlockCertificate::try_from_slice(certificate);

@@ -73,6 +73,11 @@ impl LogEntry {
 }
 
 impl Timer {
+    /// Whether the validator gives up on a step when it elapses. Otherwise it only retransmits.
+    pub(crate) fn is_timeout(self) -> bool {
+        self.kind != TimerKind::Rebroadcast
+    }
+
     /// `None` for the one kind that is not used: the node itself decides when a height begins.
     pub(super) fn new(height: u64, timeout: Timeout) -> Option<Self> {
         let kind = match timeout.kind {

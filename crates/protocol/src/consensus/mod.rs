@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 pub use certificate::{CertificateError, verify_certificate};
-pub(super) use certificate::{signers, trusted_votes};
+pub(super) use certificate::{is_first_round, signers, trusted_votes};
 pub use evidence::convict;
 pub use message::{MAX_MESSAGE_BYTES, vote_of};
 use neuroshard_base::crypto::PeerId;

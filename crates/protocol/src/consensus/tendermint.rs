@@ -14,7 +14,7 @@ use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 
 use super::certificate::encode_certificate;
 use super::context::{Context, Height, ValidatorAddress, ValidatorSet};
-use super::early::EarlyMessages;
+use super::early::{EarlyMessage, EarlyMessages};
 use super::host::Host;
 use super::log::LogEntry;
 use super::message::Message;
@@ -270,8 +270,14 @@ impl Consensus for Tendermint {
             cmp::Ordering::Less => {}
             cmp::Ordering::Equal => self.accept(from, decoded, application)?,
             cmp::Ordering::Greater => {
-                let is_forwarded = decoded.signer().is_some_and(|signer| signer != from);
-                self.early.keep(from, is_forwarded, self.host.height, decoded.height(), message);
+                let early = EarlyMessage {
+                    height: decoded.height(),
+                    signer: decoded.signer().unwrap_or(from),
+                    signatures: decoded.signature_count(),
+                    bytes: message.to_vec(),
+                };
+                let validators = self.host.validators.as_ref().map_or(&[][..], |set| set.members());
+                self.early.keep(from, early, self.host.height, validators);
             }
         }
         Ok(self.take_effects())

@@ -161,6 +161,7 @@ impl Ledger {
         events: &mut Vec<LedgerEvent>,
     ) {
         events.push(LedgerEvent::SpanSettled { span: *id });
+        self.spans.queue_pay(id, span.seat, span.pay.saturating_add(span.queued_pay));
         for (auditor, _) in span.audits.iter().filter(|(_, it)| **it == AuditState::Attested) {
             self.mint_pay(*auditor, PayReason::Audit { span: *id }, span.pay, events);
         }
@@ -170,7 +171,11 @@ impl Ledger {
         let total = share(span.pay, self.epoch.economy.dataset_percent.into(), 100);
         for source in sources {
             let amount = share(total, source.weight.into(), all);
-            self.mint_pay(source.contributor, PayReason::Dataset { span: *id }, amount, events);
+            let reason = PayReason::Dataset { span: *id };
+            let paid = self.mint_pay(source.contributor, reason, amount, events);
+            if source.contributor == span.seat {
+                self.spans.queue_pay(id, span.seat, paid);
+            }
         }
     }
 

@@ -122,8 +122,9 @@ impl Orders {
 /// Background work on the node's outer state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OuterOrder {
-    /// Start anew from the snapshot before this round, or for 0 from the initial state.
-    Load(u64),
+    /// Start anew with the states of the snapshots before these rounds, ascending; 0 is the initial
+    /// state. The node continues from the last, and the others still lack votes.
+    Load(Vec<u64>),
     /// From the snapshot before these rounds, take their outer steps and write the next one.
     Apply(Range<u64>),
 }

@@ -105,7 +105,11 @@ impl<'a> Storage<'a> {
         let has_file = |next: u64| next == 0 || self.inventory.snapshots.contains_key(&next);
         let Some(next) = next.filter(|it| *it >= base && has_file(*it) && !self.has_diverged)
         else {
-            return Some(OuterOrder::Load(base));
+            // A restart may have lost this node's votes. A full history would then never shrink.
+            let older = self.inventory.snapshots.range(self.start..base).map(|(n, _)| *n);
+            let lacks_votes =
+                |n: &u64| self.ledger.rounds().agreed_snapshot(*n).is_none() && self.is_usable(*n);
+            return Some(OuterOrder::Load(older.filter(lacks_votes).chain([base]).collect()));
         };
         let mut ends = (next..).take_while(|n| self.is_complete(*n)).map(|n| n + 1);
         ends.find(|end| self.ledger.rounds().is_snapshot_due(*end))

@@ -113,7 +113,7 @@ impl<O: Consensus> Replica<O> {
     }
 
     /// Who proposes first at a height, unless the validators change until then.
-    fn first_proposer(&self, height: u64) -> Option<PeerId> {
+    pub(super) fn first_proposer(&self, height: u64) -> Option<PeerId> {
         let proposers = self.ledger().members().validators();
         proposers.get(proposer_index(height, 0, proposers.len())).map(|member| member.id)
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 
 use super::mempool::Mempool;
+use super::rotations::Rotations;
 use crate::consensus::Application;
 use crate::{Block, Ledger, LedgerEvent, Refusal, Transaction};
 
@@ -14,13 +15,20 @@ pub(super) struct Chain {
     /// The ledger before the last block, if this replica has applied that block.
     pub previous: Option<Ledger>,
     pub mempool: Mempool,
+    pub rotations: Rotations,
     /// The last valid proposal and its outcome. Nearly always it is the block that is decided.
     checked: Option<(Block, Ledger, Vec<LedgerEvent>)>,
 }
 
 impl Chain {
     pub fn new(ledger: Ledger) -> Self {
-        Self { ledger, previous: None, mempool: Mempool::default(), checked: None }
+        Self {
+            ledger,
+            previous: None,
+            mempool: Mempool::default(),
+            rotations: Rotations::new(),
+            checked: None,
+        }
     }
 
     /// Adds a transaction to the mempool, if the next block or a later one may include it.

@@ -9,6 +9,7 @@
 //! * `broadcast`: gossips transactions and this replica's height.
 //! * `forwarding`, `challenge`: votes and heights of members without a direct connection.
 //! * `abstention`: when a member that lost its files may vote again.
+//! * `rotations`: longer timeouts while no honest proposer succeeds.
 //! * `ticks`: stops the ledger's clocks while statements wait for a block.
 
 #![forbid(unsafe_code)]
@@ -23,6 +24,7 @@ mod challenge;
 mod forwarding;
 mod mempool;
 mod message;
+mod rotations;
 mod ticks;
 
 use std::sync::Arc;
@@ -128,6 +130,8 @@ pub struct Replica<O> {
     is_deciding: bool,
     /// Height of the last block that the consensus engine has worked on.
     ordered_height: u64,
+    /// A height that another validator has started while this one was a block behind.
+    wanted_height: u64,
     /// When the last block was decided.
     decided_at: Duration,
     /// The last announced height, and the intervals since then.
@@ -163,6 +167,7 @@ impl<O: Consensus> Replica<O> {
             chain: Chain::new(ledger),
             is_deciding: false,
             ordered_height: 0,
+            wanted_height: 0,
             decided_at: Duration::ZERO,
             announced: None,
             gossiped_to: key.public_key(),
@@ -301,7 +306,8 @@ impl<O: Consensus> Replica<O> {
 
     /// Starts the next height if there is something to decide and it is due.
     fn continue_chain(&mut self, now: Duration) -> Outcome {
-        if self.is_deciding || !self.chain.wants_block() {
+        let is_wanted = self.wanted_height == self.ledger().next_height();
+        if self.is_deciding || !(is_wanted || self.chain.wants_block()) {
             return Ok(Vec::new());
         }
         let due = self.decided_at + self.block_interval();
@@ -329,8 +335,17 @@ impl<O: Consensus> Replica<O> {
         self.consensus.set_voting(self.abstention.votes(height));
         let effects = self.consensus.start_height(height, &validators, log, &mut self.chain)?;
         let mut all: Vec<_> = begins.map(ReplicaEffect::VoteFrom).into_iter().collect();
+        all.extend(self.wake_proposer(height));
         all.extend(self.follow(now, effects)?);
         Ok(all)
+    }
+
+    /// Tells the first proposer that this validator's timeout is running, with an empty message. A
+    /// hostile member may have started the height at all other nodes.
+    fn wake_proposer(&self, height: u64) -> Option<ReplicaEffect> {
+        let proposer = self.first_proposer(height).filter(|id| *id != self.id())?;
+        let message = Message::Consensus { height, message: Vec::new() }.encode();
+        self.chain.is_validator(&self.id()).then_some(ReplicaEffect::Send(proposer, message))
     }
 
     /// Handles a consensus message for this height.
@@ -341,14 +356,19 @@ impl<O: Consensus> Replica<O> {
         height: u64,
         message: &[u8],
     ) -> Outcome {
-        let effects = self.consensus.receive(from, message, &mut self.chain)?;
-        let mut effects = self.follow(now, effects)?;
-        let next = self.chain.ledger.height().saturating_add(1);
-        if height == next && !self.is_deciding && self.chain.is_validator(&from) {
-            // Others have transactions that have not arrived here. The engine has buffered the
-            // message.
-            effects.extend(self.start_height(now, &[])?);
-        } else if height > next
+        let next = self.ledger().next_height();
+        let mut effects = Vec::new();
+        // Others have transactions that have not arrived here.
+        if self.chain.is_validator(&from) {
+            if height == next && !self.is_deciding {
+                effects = self.start_height(now, &[])?;
+            } else if height == next.saturating_add(1) {
+                self.wanted_height = height;
+            }
+        }
+        let received = self.consensus.receive(from, message, &mut self.chain)?;
+        effects.extend(self.follow(now, received)?);
+        if height > next
             && consensus::vote_of(message).is_none_or(|vote| vote.signature.signer == from)
         {
             // A forwarded vote says nothing about the forwarder's height.
@@ -368,7 +388,9 @@ impl<O: Consensus> Replica<O> {
                 consensus::Effect::Broadcast(message) => ReplicaEffect::Broadcast(wrap(message)),
                 consensus::Effect::Send(to, message) => ReplicaEffect::Send(to, wrap(message)),
                 consensus::Effect::SetTimer(timer, after) => {
-                    ReplicaEffect::SetTimer(ReplicaTimer::Consensus(timer), after)
+                    let factor =
+                        if timer.is_timeout() { self.chain.rotations.timeout_factor } else { 1 };
+                    ReplicaEffect::SetTimer(ReplicaTimer::Consensus(timer), after * factor)
                 }
                 consensus::Effect::CancelTimer(timer) => {
                     ReplicaEffect::CancelTimer(ReplicaTimer::Consensus(timer))
@@ -393,6 +415,9 @@ impl<O: Consensus> Replica<O> {
     fn decide(&mut self, now: Duration, block: Block, certificate: Vec<u8>) -> Outcome {
         let height = block.height;
         self.abstention.check(height, &certificate, self.id())?;
+        let proposer =
+            self.first_proposer(height).filter(|_| consensus::is_first_round(&certificate));
+        self.chain.rotations.record(self.chain.ledger.members(), proposer);
         let refused = |_| ConsensusError::DecisionRefused { height };
         let events = self.chain.apply(&block).map_err(refused)?;
         self.is_deciding = false;

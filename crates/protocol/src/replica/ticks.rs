@@ -9,9 +9,10 @@ use std::time::Duration;
 use super::chain::Chain;
 use crate::{Payload, Transaction, Window};
 
-/// A tick waits for at most this many rotations of the proposers. An honest statement needs one,
-/// and a member that sends more than its share of the blocks must not be able to stop the clocks.
-const MAX_ROTATIONS: u64 = 2;
+/// A tick waits until at most this many [rotations](super::rotations) are completed. An honest
+/// statement needs one whole one, and a member that sends more than its share of the blocks must
+/// not be able to stop the clocks.
+const MAX_ROTATIONS: u64 = 3;
 
 /// This member's ticks that are due but have not been sent.
 #[derive(Default)]
@@ -19,8 +20,7 @@ pub(super) struct HeldTicks(BTreeMap<Window, HeldTick>);
 
 struct HeldTick {
     transaction: Transaction,
-    /// The number of validators, and the height from which the tick has waited with that many.
-    validators: u64,
+    /// The completed rotations before it was due.
     since: u64,
 }
 
@@ -32,15 +32,14 @@ impl HeldTicks {
         chain: &Chain,
         new: Vec<Transaction>,
     ) -> Vec<Transaction> {
-        let Chain { ledger, mempool, .. } = chain;
-        let height = ledger.height();
+        let Chain { ledger, mempool, rotations, .. } = chain;
         let mut sent = Vec::new();
         for transaction in new {
             match transaction.payload {
                 Payload::Tick { window, .. } if ledger.check(&transaction).is_ok() => {
                     // A repeated tick does not wait anew.
                     if self.0.get(&window).is_none_or(|held| held.transaction != transaction) {
-                        self.0.insert(window, HeldTick { transaction, validators: 0, since: 0 });
+                        self.0.insert(window, HeldTick { transaction, since: rotations.completed });
                     }
                 }
                 _ => sent.push(transaction),
@@ -48,15 +47,9 @@ impl HeldTicks {
         }
         self.0.retain(|_, held| ledger.check_content(&held.transaction).is_ok());
         let released = self.0.extract_if(.., |window, held| {
-            // Another number of validators shifts the rotation.
-            let validators = ledger.members().validators().len() as u64;
-            if held.validators != validators {
-                held.validators = validators;
-                held.since = height;
-            }
             let cutoff = now.checked_sub(window.tick(ledger.rules()) / 2);
             let is_overdue = cutoff.is_some_and(|time| mempool.has_statement_since(time, ledger));
-            !is_overdue || height > held.since.saturating_add(MAX_ROTATIONS * validators)
+            !is_overdue || rotations.completed >= held.since + MAX_ROTATIONS
         });
         sent.extend(released.map(|(_, held)| held.transaction));
         sent

@@ -224,7 +224,23 @@ fn only_a_snapshot_shows_that_a_node_has_diverged() {
     };
     assert_eq!(outer(&f, 2), None);
     f.round(&ALL);
-    assert_eq!(outer(&f, 4), Some(OuterOrder::Load(4)));
+    assert_eq!(outer(&f, 4), Some(OuterOrder::Load(vec![4])));
+}
+
+#[test]
+fn a_restarted_node_reloads_the_snapshots_that_still_lack_votes() {
+    let mut f = Federation::new(&rules(4));
+    f.train_to(4, &ALL);
+    while f.open() < 12 {
+        f.each(&ALL, Federation::receipt);
+        f.close();
+    }
+    let snapshots = [4, 8, 12].map(|round| (round, snapshot(round))).into();
+    let mut inventory = Inventory { snapshots, ..Inventory::default() };
+    let step = |inventory: &Inventory| Node::new().0.step(Duration::ZERO, &f.ledger, inventory);
+    assert_eq!(step(&inventory).outer, Some(OuterOrder::Load(vec![8, 12])));
+    inventory.states = [8, 12].map(|round| (round, state(round))).into();
+    assert!(step(&inventory).statements.contains(&f.snapshot(0, 8).1));
 }
 
 #[test]

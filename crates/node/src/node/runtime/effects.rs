@@ -43,11 +43,10 @@ impl Node {
                 }
                 ReplicaEffect::SendBlocks { to, heights: (first, last) } => {
                     let chain = self.store.chain()?;
-                    for height in first..=last {
-                        // A member that gets no blocks falls back on state sync.
-                        let Some((block, certificate)) = chain.block(height)? else { break };
-                        _ = self.network.send(to, decided_message(block, certificate));
-                    }
+                    // A member that gets no blocks falls back on state sync.
+                    let blocks = (first..=last).map_while(|height| chain.block(height).transpose());
+                    let encode = |(block, certificate)| decided_message(block, certificate);
+                    self.network.reply(to, blocks.map(|stored| stored.map(encode)))?;
                 }
                 ReplicaEffect::VoteFrom(height) => {
                     self.store.set_votes_from(height)?;

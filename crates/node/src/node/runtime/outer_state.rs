@@ -1,6 +1,6 @@
 //! The node's snapshots, each of which it streams from the previous one in the background.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -27,23 +27,23 @@ pub(super) struct OuterWorker {
 
 /// What a job did.
 pub(super) enum OuterProgress {
-    /// The snapshot before this round is intact, and has this state.
-    Loaded(u64, Hash),
+    /// The snapshots before these rounds are intact, and have these states.
+    Loaded(BTreeMap<u64, Hash>),
     /// These rounds have given these states, and this snapshot of the last.
     Applied(Range<u64>, StreamedStates, BlobPin),
     /// A file is missing or damaged.
     Lost(BlobRef, history::Error),
 }
 
-/// A snapshot and the rounds after it.
+/// An order with its files.
 struct OuterJob {
     setup: OuterSetup,
-    first: u64,
-    snapshot: Option<BlobRef>,
+    order: OuterOrder,
+    snapshots: BTreeMap<u64, BlobRef>,
     /// The initial weights, for a job without a snapshot.
     initial: PathBuf,
     rounds: Vec<ClosedRound>,
-    /// The blobs to verify first.
+    /// The blobs that a load verifies, and that any job may find lost.
     stored: Vec<BlobRef>,
 }
 
@@ -59,32 +59,33 @@ impl Node {
         let Some(order) = self.orders.outer.clone().filter(|_| !self.outer.is_busy) else {
             return Ok(());
         };
-        let (Range { start: first, end }, draft) = match order {
-            OuterOrder::Load(first) => {
+        let applied = match &order {
+            OuterOrder::Load(_) => {
                 self.check_divergence()?;
                 self.inventory.states.clear();
-                (first..first, None)
+                0..0
             }
             OuterOrder::Apply(Range { start: 0, .. }) if !self.bundles.has_initial_state() => {
                 return Ok(());
             }
-            OuterOrder::Apply(rounds) => (rounds, Some(self.dir.join(SNAPSHOT_DRAFT))),
+            OuterOrder::Apply(rounds) => rounds.clone(),
         };
         // Audits need the older files too, and nothing else would notice their damage.
         let updates = self.inventory.updates.keys().map(|key| key.blob);
         let stored = updates.chain(self.inventory.snapshots.values().copied());
         let rounds = self.replica.ledger().rounds();
         let job = OuterJob {
-            stored: stored.filter(|_| draft.is_none()).collect(),
+            stored: stored.collect(),
             setup: self.outer.setup.clone(),
-            first,
-            snapshot: self.inventory.snapshots.get(&first).copied(),
+            order,
+            snapshots: self.inventory.snapshots.clone(),
             initial: self.spool.history().base_path(&self.outer.setup, 0),
-            rounds: (first..end).map_while(|n| rounds.closed(n).cloned()).collect(),
+            rounds: applied.map_while(|n| rounds.closed(n).cloned()).collect(),
         };
         let blobs = self.network.blobs().clone();
+        let draft = self.dir.join(SNAPSHOT_DRAFT);
         self.outer.is_busy = true;
-        self.tasks.spawn_blocking(move || job.run(&blobs, draft).map(Box::new).map(Done::Outer));
+        self.tasks.spawn_blocking(move || job.run(&blobs, &draft).map(Box::new).map(Done::Outer));
         Ok(())
     }
 
@@ -113,7 +114,7 @@ impl Node {
     pub(super) fn take_outer_progress(&mut self, progress: OuterProgress) -> Result<(), Error> {
         self.outer.is_busy = false;
         match progress {
-            OuterProgress::Loaded(round, state) => self.inventory.states = [(round, state)].into(),
+            OuterProgress::Loaded(states) => self.inventory.states = states,
             OuterProgress::Applied(rounds, StreamedStates { hashes, steps }, pin) => {
                 for ((round, state), step) in rounds.clone().zip(hashes).zip(steps) {
                     self.reporter.rounds.note_outer_step(round, &step, state);
@@ -144,44 +145,47 @@ impl Node {
 }
 
 impl OuterJob {
-    fn run(&self, blobs: &BlobStore, draft: Option<PathBuf>) -> Result<OuterProgress, Error> {
+    fn run(&self, blobs: &BlobStore, draft: &Path) -> Result<OuterProgress, Error> {
         let members = self.rounds.iter().map(|closed| closed.updates.len()).max().unwrap_or(1);
         let pool = rayon::ThreadPoolBuilder::new().num_threads(NodeFootprint::threads(members));
         let pool = pool.build().map_err(|error| Error::Runtime(std::io::Error::other(error)))?;
-        let why = match pool.install(|| self.stream(blobs, draft.as_deref())) {
+        let why = match pool.install(|| self.stream(blobs, draft)) {
             Err(why) => why,
             Ok(progress) => return Ok(progress),
         };
         let is_lost = |blob: &BlobRef| why.lost_file() == Some(&blobs.path_of(blob.hash));
-        match self.updates().chain(self.snapshot).chain(self.stored.iter().copied()).find(is_lost) {
+        match self.updates().chain(self.stored.iter().copied()).find(is_lost) {
             Some(blob) => Ok(OuterProgress::Lost(blob, why)),
             None => Err(why.into()),
         }
     }
 
-    /// Writes the next snapshot to `draft` and stores it, or without one only checks the files.
-    fn stream(
-        &self,
-        blobs: &BlobStore,
-        draft: Option<&Path>,
-    ) -> Result<OuterProgress, history::Error> {
-        let first = self.first;
+    /// Carries out the order. A new snapshot is written to `draft`, and then stored.
+    fn stream(&self, blobs: &BlobStore, draft: &Path) -> Result<OuterProgress, history::Error> {
         let locate = &|blob: BlobRef| blobs.path_of(blob.hash);
-        let snapshot = &self.snapshot.map_or_else(|| self.initial.clone(), locate);
-        let inputs = ReplayInputs { first, snapshot, rounds: &self.rounds, locate };
-        let Some(draft) = draft else {
-            for blob in &self.stored {
-                verify_blob(&locate(*blob), *blob)?;
-            }
-            let state = match first {
-                0 => self.setup.format().initial_state(),
-                _ => self.setup.stream(inputs, None)?.hashes[0],
-            };
-            return Ok(OuterProgress::Loaded(first, state));
+        let stream_from = |first: u64, draft: Option<&Path>| {
+            let stored = self.snapshots.get(&first).copied();
+            let snapshot = &stored.map_or_else(|| self.initial.clone(), locate);
+            self.setup.stream(ReplayInputs { first, snapshot, rounds: &self.rounds, locate }, draft)
         };
-        let states = self.setup.stream(inputs, Some(draft))?;
-        let pin = blobs.move_file(draft).inspect_err(|_| _ = std::fs::remove_file(draft))?;
-        Ok(OuterProgress::Applied(first..first + self.rounds.len() as u64, states, pin))
+        match self.order {
+            OuterOrder::Load(ref rounds) => {
+                for blob in &self.stored {
+                    verify_blob(&locate(*blob), *blob)?;
+                }
+                let states = rounds.iter().map(|&round| match round {
+                    0 => Ok((0, self.setup.format().initial_state())),
+                    _ => Ok((round, stream_from(round, None)?.hashes[0])),
+                });
+                states.collect::<Result<_, _>>().map(OuterProgress::Loaded)
+            }
+            OuterOrder::Apply(Range { start, .. }) => {
+                let states = stream_from(start, Some(draft))?;
+                let pin =
+                    blobs.move_file(draft).inspect_err(|_| _ = std::fs::remove_file(draft))?;
+                Ok(OuterProgress::Applied(start..start + self.rounds.len() as u64, states, pin))
+            }
+        }
     }
 
     fn updates(&self) -> impl Iterator<Item = BlobRef> {

@@ -310,7 +310,7 @@ impl Spans {
     }
 
     /// Ends the draw windows that are over. Removes and returns the spans that nobody audits any
-    /// more. Pay settles in order, so it queues behind an older span of the same author.
+    /// more.
     pub(crate) fn take_settled(&mut self, clocks: &Clocks) -> Vec<(SpanId, SpanRecord)> {
         let now = clocks.ticks(Window::Draw);
         for span in self.0.values_mut() {
@@ -321,15 +321,16 @@ impl Spans {
         let is_final = |_: &SpanId, span: &mut SpanRecord| {
             span.phase == SpanPhase::Drawn && span.open_draws().next().is_none()
         };
-        let settled: Vec<_> = self.0.extract_if(.., is_final).collect();
-        for (id, span) in &settled {
-            let mut older = self.0.range_mut(..id).map(|(_, older)| older);
-            if let Some(older) = older.rfind(|older| older.seat == span.seat) {
-                let pay = span.pay.saturating_add(span.queued_pay);
-                older.queued_pay = older.queued_pay.saturating_add(pay);
-            }
+        self.0.extract_if(.., is_final).collect()
+    }
+
+    /// Keeps what `author` has earned with a settled span at stake while an older span of it is
+    /// open. Otherwise a cheater that has been drawn could cash further false spans.
+    pub(crate) fn queue_pay(&mut self, id: &SpanId, author: Seat, pay: u64) {
+        let mut older = self.0.range_mut(..id).map(|(_, older)| older);
+        if let Some(older) = older.rfind(|older| older.seat == author) {
+            older.queued_pay = older.queued_pay.saturating_add(pay);
         }
-        settled
     }
 
     /// Drops the audits of a slashed member, and removes and returns its own spans, oldest first.

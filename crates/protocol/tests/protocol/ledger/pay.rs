@@ -160,3 +160,17 @@ fn nothing_is_minted_for_a_contributor_that_has_left() {
     f.run_to(3);
     assert_eq!(f.ledger.supply().minted, 3 * 2000);
 }
+
+#[test]
+fn an_authors_own_dataset_pay_queues_behind_its_drawn_span() {
+    let queued = |contributor| {
+        let rules = Rules { data: Some(source(contributor, 1)), ..audited(4) };
+        let mut f = Federation::with_draws(&rules, &[(0, 3, 0)]);
+        f.train_to(2, &ALL);
+        f.block([f.draw(0, f.span(3, 0))]);
+        f.train_to(4, &ALL);
+        f.pass(Window::Draw);
+        f.ledger.spans().get(&f.span(3, 0)).unwrap().queued_pay
+    };
+    assert_eq!([queued(1), queued(3)], [2000, 2200]);
+}

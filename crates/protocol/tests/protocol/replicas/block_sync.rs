@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::Block;
 use neuroshard_protocol::consensus::{SignedVote, Tendermint, Vote, VoteStep};
 use neuroshard_protocol::replica::{Replica, ReplicaEffect, ReplicaTimer, decided_message};
 
@@ -177,15 +178,21 @@ impl Run {
 fn certified_chain(f: &Federation, blocks: u64) -> Chain {
     let mut ledger = f.ledger.clone();
     let mut chain = Vec::new();
-    for height in 1..=blocks {
+    for _ in 0..blocks {
         let block = ledger.next_block([]);
         ledger = ledger.apply(&block).unwrap().0;
-        let vote = Vote { height, round: 0, step: VoteStep::Precommit, block: Some(block.id()) };
-        let sign = |member: usize| SignedVote::new(&f.keys[member], GENESIS, vote).signature;
-        let signatures = Vec::from_iter(f.validators().into_iter().map(sign));
-        chain.push((block, borsh::to_vec(&(vote.round, signatures)).unwrap()));
+        let certificate = certificate(f, &block, 0);
+        chain.push((block, certificate));
     }
     chain
+}
+
+/// The precommits of all validators for `block` in this consensus round.
+pub fn certificate(f: &Federation, block: &Block, round: u32) -> Vec<u8> {
+    let height = block.height;
+    let vote = Vote { height, round, step: VoteStep::Precommit, block: Some(block.id()) };
+    let sign = |member: usize| SignedVote::new(&f.keys[member], GENESIS, vote).signature;
+    borsh::to_vec(&(round, Vec::from_iter(f.validators().into_iter().map(sign)))).unwrap()
 }
 
 fn pick<T: Copy>(random: &mut Random, values: &[T]) -> T {
@@ -216,7 +223,10 @@ fn no_coalition_exceeds_the_bounds_on_time_and_bytes() {
         let blocks = pick(&mut random, &[1, 1, 1, 2, 8, 9, 40]);
         let round_trip = pick(&mut random, &[2, 90, 300, 1500]);
         let mut run = Run::new(&members, blocks, round_trip, random);
-        run.finish_within(blocks.div_ceil(MAX_REQUEST_BLOCKS) * round_trip);
+        // The awaited honest request may be an old one that ends at the next block. After one round
+        // trip all those are answered, and any later one covers a whole range.
+        let round_trips = blocks.min(2 * blocks.div_ceil(MAX_REQUEST_BLOCKS));
+        run.finish_within(round_trips * round_trip);
         let total: u32 = members.iter().map(|(_, votes)| votes).sum();
         for (height, asked) in &run.asked {
             let before_last: u32 = asked.iter().rev().skip(1).map(|it| members[*it].1).sum();

@@ -202,7 +202,9 @@ impl Member {
             Task::FetchUpdate(key) => _ = inventory.updates.insert(key, valid),
             Task::FetchSnapshot(at) => _ = inventory.snapshots.insert(at, snapshot(at)),
             Task::Outer => match self.orders.take().and_then(|(orders, _)| orders.outer) {
-                Some(OuterOrder::Load(at)) => inventory.states = [(at, state(at))].into(),
+                Some(OuterOrder::Load(all)) => {
+                    inventory.states = all.into_iter().map(|at| (at, state(at))).collect()
+                }
                 Some(OuterOrder::Apply(rounds)) => {
                     let after = rounds.map(|round| round + 1);
                     inventory.states.extend(after.clone().map(|at| (at, state(at))));

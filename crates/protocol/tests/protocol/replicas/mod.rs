@@ -4,6 +4,7 @@ mod attacks;
 mod block_sync;
 mod forwarding;
 mod member;
+mod rotations;
 mod state_sync;
 mod without_votes;
 

@@ -250,7 +250,7 @@ impl Node {
 
     fn start_outer(&self, order: OuterOrder, context: &Context) -> (Millis, OuterOrder) {
         let (first, end) = match order {
-            OuterOrder::Load(round) => (round, round),
+            OuterOrder::Load(ref all) => (all[all.len() - 1], all[all.len() - 1]),
             OuterOrder::Apply(ref all) => (all.start, all.end),
         };
         assert!(self.has_history(first, end, context), "I4: {order:?} is not here");
@@ -262,7 +262,9 @@ impl Node {
     fn finish_outer(&mut self, order: OuterOrder, context: &Context) {
         let state = |round: u64| (round, context.truth.states[round as usize]);
         match order {
-            OuterOrder::Load(round) => self.change_inventory().states = [state(round)].into(),
+            OuterOrder::Load(all) => {
+                self.change_inventory().states = all.into_iter().map(state).collect()
+            }
             OuterOrder::Apply(rounds) => {
                 let end = rounds.end;
                 let snapshot = context.truth.snapshot(context.scenario, end);
