@@ -42,7 +42,10 @@ impl Epoch {
     /// The next epoch, with the fields that `amendment` names. What depends on the rest of the
     /// ledger, such as rollbacks and reinstatements, is left to
     /// [`Ledger::epoch_after`](super::Ledger::epoch_after).
-    pub(crate) fn amended(&self, amendment: &Amendment) -> Result<Self, RulesError> {
+    pub(crate) fn amended(&self, amendment: &Amendment, rules: &Rules) -> Result<Self, RulesError> {
+        // First, because each new key is expensive to check.
+        let seats = (self.members.len() + amendment.join.len()) as u64;
+        require_range("the number of members", seats, 1..=rules.max_members.into())?;
         let mut next = self.clone();
         next.number = self.number.saturating_add(1);
         next.amend_members(amendment)?;

@@ -141,7 +141,12 @@ impl Rules {
     /// The maximum number of recent rounds that nodes keep. No round with updates closes beyond
     /// it, until a snapshot is agreed or a draw window ends.
     pub fn max_history(&self) -> u64 {
-        3 * self.snapshot_rounds + self.span_rounds + DRAW_WINDOW_ROUNDS
+        self.max_snapshot_lag() + self.snapshot_rounds + self.span_rounds
+    }
+
+    /// The most rounds with updates after the newest agreed snapshot.
+    pub fn max_snapshot_lag(&self) -> u64 {
+        2 * self.snapshot_rounds + DRAW_WINDOW_ROUNDS
     }
 
     /// The most rounds that an auditor's open draws may cover, apart from those in a dispute.

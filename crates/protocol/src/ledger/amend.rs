@@ -18,7 +18,7 @@ impl Ledger {
     /// If the amendment is invalid, or changes nothing.
     pub fn epoch_after(&self, amendment: &Amendment) -> Result<Epoch, RulesError> {
         let invalid = |why| Err(RulesError::Invalid(why));
-        let mut next = self.epoch.amended(amendment)?;
+        let mut next = self.epoch.amended(amendment, &self.rules)?;
         for seat in &amendment.reinstate {
             if next.members.get(*seat).is_none_or(Member::is_removed) {
                 return Err(RulesError::UnknownSeat(*seat));

@@ -16,11 +16,13 @@ struct Builder {
 impl Builder {
     /// Adds a transaction if it fits and is acceptable. Returns whether it did.
     fn add(&mut self, transaction: &Transaction) -> bool {
-        if self.block.transactions.len() == MAX_TRANSACTIONS {
+        if self.block.transactions.len() == MAX_TRANSACTIONS
+            || self.ledger.examine(&transaction.member(), &transaction.payload).is_err()
+        {
             return false;
         }
         let bytes = self.bytes + encode(transaction).len();
-        if bytes > MAX_BLOCK_BYTES || self.ledger.check_content(transaction).is_err() {
+        if bytes > MAX_BLOCK_BYTES {
             return false;
         }
         self.ledger.record_signed(transaction, &mut Vec::new());

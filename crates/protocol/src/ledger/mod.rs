@@ -315,17 +315,25 @@ impl Ledger {
     }
 
     /// The oldest round that every node keeps: two snapshots back, so that a download of the
-    /// older one can finish, and far enough to replay every span that can still be drawn.
+    /// older one can finish, and far enough to replay every span that can still be drawn. The older
+    /// snapshot is given up before it would fill the history.
     pub fn history_start(&self) -> u64 {
         let newest = self.rounds.snapshot_before(self.open_round());
+        let previous = self.rounds.snapshot_before(newest.saturating_sub(1));
+        let fits = self.open_round() - previous < self.rules.max_history();
+        let kept = if fits { previous } else { newest };
         let drawable = self.spans.iter().find(|(_, span)| span.phase != SpanPhase::Drawn);
-        let oldest = drawable.map_or(u64::MAX, |(span, _)| span.first);
-        self.rounds.snapshot_before(oldest.min(newest.saturating_sub(1)))
+        drawable.map_or(kept, |(span, _)| kept.min(self.rounds.snapshot_before(span.first)))
     }
 
-    /// Whether closing another round with updates would exceed the bound on every node's history.
+    /// Whether closing another round with updates could exceed the bound on every node's history.
+    ///
+    /// This ends without any close: by the snapshots after the newest, which any node can compute,
+    /// and by the end of draw windows. The limit on the lag leaves every running span room to end.
     pub fn is_history_full(&self) -> bool {
-        self.open_round().saturating_sub(self.history_start()) >= self.rules.max_history()
+        let open = self.open_round();
+        open - self.rounds.snapshot_before(open) >= self.rules.max_snapshot_lag()
+            || open - self.history_start() >= self.rules.max_history()
     }
 
     /// Whether a member may start a span now, and if not, why.

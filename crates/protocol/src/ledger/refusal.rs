@@ -82,12 +82,16 @@ impl Refusal {
 
     /// Whether a later ledger may accept the transaction, so that it can wait in the mempool.
     pub fn is_early(&self) -> bool {
-        use RefusalReason::{TooEarly, UnknownReceipt};
-        matches!(self, Self::Transaction { reason: TooEarly { .. } | UnknownReceipt, .. })
+        matches!(self, Self::Transaction { reason, .. } if reason.is_early())
     }
 }
 
 impl RefusalReason {
+    /// See [`Refusal::is_early`].
+    pub(crate) fn is_early(&self) -> bool {
+        matches!(self, Self::TooEarly { .. } | Self::UnknownReceipt)
+    }
+
     /// Checks that a statement about `what` names its current number, `now`.
     pub(super) fn unless_current(what: &'static str, number: u64, now: u64) -> Result<(), Self> {
         match number.cmp(&now) {

@@ -78,7 +78,7 @@ impl Chain {
 
     /// Whether the members have something to decide.
     pub fn wants_block(&self) -> bool {
-        self.mempool.has_acceptable(&self.ledger)
+        self.mempool.has_acceptable()
     }
 
     /// Whether a member votes about the next block.

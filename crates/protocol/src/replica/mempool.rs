@@ -53,6 +53,8 @@ impl Quota {
 struct Waiting {
     transaction: Transaction,
     since: Duration,
+    /// Whether only a later block may have it. Cached, so that scans cost nothing per byte.
+    is_early: bool,
 }
 
 impl Mempool {
@@ -76,8 +78,8 @@ impl Mempool {
         }
     }
 
-    fn keep_if_room(&mut self, id: Hash, waiting: Waiting, is_early: bool) {
-        let transaction = &waiting.transaction;
+    fn keep_if_room(&mut self, id: Hash, waiting: Waiting) {
+        let Waiting { ref transaction, is_early, .. } = waiting;
         if !self.has_room(transaction, is_early) {
             return;
         }
@@ -90,7 +92,7 @@ impl Mempool {
     /// Adds a transaction, if there is room for it.
     pub fn insert(&mut self, id: Hash, transaction: Transaction, is_early: bool, now: Duration) {
         if encode(&transaction).len() <= MAX_TRANSACTION_BYTES {
-            self.keep_if_room(id, Waiting { transaction, since: now }, is_early);
+            self.keep_if_room(id, Waiting { transaction, since: now, is_early });
         }
     }
 
@@ -104,42 +106,45 @@ impl Mempool {
     pub fn waiting_since(
         &self,
         time: Duration,
-        ledger: &Ledger,
         is_wanted: impl Fn(&Transaction) -> bool,
     ) -> Vec<Transaction> {
-        let old = self.waiting.values().filter(|waiting| waiting.since <= time);
-        let old = old.map(|waiting| &waiting.transaction).filter(|it| is_wanted(it));
+        let old = self.acceptable_since(time).filter(|it| is_wanted(it));
         let mut room = MAX_BLOCK_BYTES;
         let fits = |transaction: &&Transaction| {
             let rest = room.checked_sub(encode(*transaction).len());
             room = rest.unwrap_or(room);
             rest.is_some()
         };
-        let useful = old.filter(|transaction| ledger.check_content(transaction).is_ok());
-        useful.filter(fits).take(MAX_OF_MEMBER).cloned().collect()
+        old.filter(fits).take(MAX_OF_MEMBER).cloned().collect()
     }
 
     /// Whether a member's statement that the next block may have has waited since `time`.
     pub fn has_statement_since(&self, time: Duration, ledger: &Ledger) -> bool {
-        let old = self.waiting.values().filter(|waiting| waiting.since <= time);
-        old.map(|waiting| &waiting.transaction)
-            .any(|it| ledger.author_seat(it).is_some() && ledger.check_content(it).is_ok())
+        self.acceptable_since(time).any(|it| ledger.author_seat(it).is_some())
     }
 
     /// Whether the next block may have one of them.
-    pub fn has_acceptable(&self, ledger: &Ledger) -> bool {
-        self.transactions().any(|transaction| ledger.check_content(transaction).is_ok())
+    pub fn has_acceptable(&self) -> bool {
+        self.acceptable_since(Duration::MAX).next().is_some()
     }
 
-    /// Removes those that neither the next block nor a later one may have.
+    fn acceptable_since(&self, time: Duration) -> impl Iterator<Item = &Transaction> {
+        let old = self.waiting.values().filter(move |it| !it.is_early && it.since <= time);
+        old.map(|waiting| &waiting.transaction)
+    }
+
+    /// Removes those that neither the next block nor a later one may have. Must follow every change
+    /// of the ledger.
     pub fn keep_acceptable(&mut self, ledger: &Ledger) {
         let waiting = std::mem::take(self).waiting.into_iter();
         for (id, waiting) in waiting {
-            match ledger.check_content(&waiting.transaction) {
-                Ok(()) => self.keep_if_room(id, waiting, false),
-                Err(refusal) if refusal.is_early() => self.keep_if_room(id, waiting, true),
-                Err(_) => {}
-            }
+            let transaction = &waiting.transaction;
+            let is_early = match ledger.examine(&transaction.member(), &transaction.payload) {
+                Ok(()) => false,
+                Err(reason) if reason.is_early() => true,
+                Err(_) => continue,
+            };
+            self.keep_if_room(id, Waiting { is_early, ..waiting });
         }
     }
 }

@@ -15,11 +15,14 @@ use crate::Members;
 
 /// Enough for the proposer to send a full block to 15 members at 10 Mbit/s.
 const MAX_TIMEOUT_FACTOR: u32 = 16;
+/// The first may be partial, a statement needs a whole one, and one is to spare for full blocks.
+const ENOUGH_FAIR: u64 = 3;
+/// A restarted node needs four to reach the longest timeouts. The rest allows for the nodes'
+/// rotations not being aligned, and for a whole one with those timeouts.
+const ENOUGH_UNFAIR: u64 = 8;
 
 pub(super) struct Rotations {
-    /// The rotations since the start that were fair, or had the longest timeouts. Ticks wait for
-    /// these, so the count must advance on any network.
-    pub completed: u64,
+    pub progress: Progress,
     /// Multiplies the consensus timeouts. An unfair rotation doubles it, and a fair one halves it.
     pub timeout_factor: u32,
     /// The blocks of the current rotation so far, and its successful proposers.
@@ -27,9 +30,29 @@ pub(super) struct Rotations {
     proposers: BTreeSet<PeerId>,
 }
 
+/// The rotations that have ended since this replica started.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Progress {
+    fair: u64,
+    unfair: u64,
+}
+
+impl Progress {
+    /// Whether a statement that has waited since `start` has had its chance. This becomes true on
+    /// any network, so a member that sends more than the blocks can take cannot stop the clocks.
+    pub fn suffices_since(self, start: Self) -> bool {
+        self.fair - start.fair >= ENOUGH_FAIR || self.unfair - start.unfair >= ENOUGH_UNFAIR
+    }
+}
+
 impl Rotations {
     pub fn new() -> Self {
-        Self { completed: 0, timeout_factor: 1, blocks: 0, proposers: BTreeSet::new() }
+        Self {
+            progress: Progress::default(),
+            timeout_factor: 1,
+            blocks: 0,
+            proposers: BTreeSet::new(),
+        }
     }
 
     /// Counts a block that `members` have decided. `proposer` is `None` after a later round, in
@@ -41,12 +64,11 @@ impl Rotations {
             return;
         }
         if members.includes_honest(|member| self.proposers.contains(&member.key)) {
-            self.completed += 1;
+            self.progress.fair += 1;
             self.timeout_factor = self.timeout_factor.div_ceil(2);
-        } else if self.timeout_factor == MAX_TIMEOUT_FACTOR {
-            self.completed += 1;
         } else {
-            self.timeout_factor *= 2;
+            self.progress.unfair += 1;
+            self.timeout_factor = MAX_TIMEOUT_FACTOR.min(2 * self.timeout_factor);
         }
         self.blocks = 0;
         self.proposers.clear();

@@ -7,12 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::chain::Chain;
+use super::rotations::Progress;
 use crate::{Payload, Transaction, Window};
-
-/// A tick waits until at most this many [rotations](super::rotations) are completed. An honest
-/// statement needs one whole one, and a member that sends more than its share of the blocks must
-/// not be able to stop the clocks.
-const MAX_ROTATIONS: u64 = 3;
 
 /// This member's ticks that are due but have not been sent.
 #[derive(Default)]
@@ -20,8 +16,8 @@ pub(super) struct HeldTicks(BTreeMap<Window, HeldTick>);
 
 struct HeldTick {
     transaction: Transaction,
-    /// The completed rotations before it was due.
-    since: u64,
+    /// The rotations before it was due.
+    since: Progress,
 }
 
 impl HeldTicks {
@@ -39,7 +35,7 @@ impl HeldTicks {
                 Payload::Tick { window, .. } if ledger.check(&transaction).is_ok() => {
                     // A repeated tick does not wait anew.
                     if self.0.get(&window).is_none_or(|held| held.transaction != transaction) {
-                        self.0.insert(window, HeldTick { transaction, since: rotations.completed });
+                        self.0.insert(window, HeldTick { transaction, since: rotations.progress });
                     }
                 }
                 _ => sent.push(transaction),
@@ -49,7 +45,7 @@ impl HeldTicks {
         let released = self.0.extract_if(.., |window, held| {
             let cutoff = now.checked_sub(window.tick(ledger.rules()) / 2);
             let is_overdue = cutoff.is_some_and(|time| mempool.has_statement_since(time, ledger));
-            !is_overdue || rotations.completed >= held.since + MAX_ROTATIONS
+            !is_overdue || rotations.progress.suffices_since(held.since)
         });
         sent.extend(released.map(|(_, held)| held.transaction));
         sent

@@ -1,6 +1,6 @@
 //! Snapshots of the outer state, the rounds that the ledger keeps, and its clocks.
 
-use neuroshard_protocol::{Payload, RefusalReason, SnapshotRef, Window};
+use neuroshard_protocol::{Payload, RefusalReason, Rules, SnapshotRef, Window};
 
 use super::{SIX, audited, steps};
 use crate::federation::{ALL, Federation, hash, rules, snapshot, state};
@@ -60,6 +60,24 @@ fn a_full_history_delays_a_close_but_not_an_amendment() {
     assert_eq!((amended.open(), amended.accepted(most)), (most + 1, vec![]));
     f.tick(Window::Draw, 1);
     assert_eq!((f.open(), f.accepted(most).len()), (most + 1, 4));
+}
+
+/// Nodes that jump to the newest snapshot never vote on those before it.
+#[test]
+fn a_gap_in_the_agreed_snapshots_cannot_keep_the_history_full() {
+    let mut f = Federation::new(&Rules { span_rounds: 31, ..rules(4) });
+    let most = f.ledger.rules().max_history();
+    while f.open() < 2 * most {
+        if f.ledger.is_history_full() {
+            let newest = f.open() - f.open() % f.ledger.rules().snapshot_rounds;
+            f.offer(ALL.map(|member| f.snapshot(member, newest)));
+            f.pass(Window::Draw);
+            assert!(!f.ledger.is_history_full(), "round {} never closes", f.open());
+        }
+        f.each(&ALL, Federation::receipt);
+        f.close();
+        assert!(f.open() - f.ledger.history_start() <= most);
+    }
 }
 
 #[test]

@@ -55,6 +55,10 @@ fn a_tick_waits_while_the_timeouts_grow_but_not_forever() {
     let f = Federation::new(&rules(4));
     let rotations = |successful: &[usize]| {
         let mut node = replica(0, f.ledger.clone());
+        // Its own timeouts are at their longest, but another node may just have restarted.
+        for _ in 0..4 {
+            rotate(&f, &mut node, &[3]);
+        }
         node.state(SECOND, vec![f.late(0).1]).unwrap();
         let tick = Payload::Tick { window: Window::Draw, ticks: 0 };
         assert_eq!(node.state(NOW, vec![tick]).unwrap(), []);
@@ -63,7 +67,7 @@ fn a_tick_waits_while_the_timeouts_grow_but_not_forever() {
             !node.state(NOW, Vec::new()).unwrap().is_empty()
         })
     };
-    assert_eq!([rotations(&ALL), rotations(&[3])], [Some(3), Some(4 + 3)]);
+    assert_eq!([rotations(&ALL), rotations(&[3])], [Some(3), Some(8)]);
 }
 
 #[test]

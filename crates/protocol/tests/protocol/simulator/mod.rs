@@ -53,7 +53,7 @@ const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receip
     hostile receipt replaced, rollbacks across a growth, runs resumed after their end";
 /// Cheap seeds that together cover [`EXPECTED`]. A change of the rules or of the simulator may need
 /// others: `cargo xtask simulate seeds 1 SEED` prints what a seed covers.
-const SAMPLE: [u64; 13] = [1, 40, 63, 67, 253, 294, 325, 355, 418, 456, 606, 1167, 1183];
+const SAMPLE: [u64; 14] = [1, 32, 40, 63, 67, 253, 294, 325, 355, 418, 456, 606, 1167, 1183];
 /// A search gives up after this many violations.
 const MAX_VIOLATIONS: u32 = 20;
 
