@@ -77,41 +77,49 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
     let grows_to =
         genesis.model_sizes().ok().and_then(|sizes| sizes.into_iter().skip(1).next_back());
     let mut optim = genesis.optim.fitted(genesis.train.extent(&dims, grows_to), is_open);
-    if is_open("lr") && optim.kind == InnerOptimizer::Muon {
+    let is_muon = optim.kind == InnerOptimizer::Muon;
+    if is_open("lr") {
         // The gain of one member offsets the inner rate. More members then get longer outer steps,
         // as a synchronous trainer with more data gets a higher rate.
-        let factor = (MUON_GAIN / outer.gain(1, genesis.rounds())).clamp(MIN_LR_FACTOR, 1.0);
-        let factor = factor * long_run_factor(genesis.rounds());
+        let best_gain = if is_muon { MUON_GAIN } else { ADAMW_GAIN };
+        let factor = (best_gain / outer.gain(1, genesis.rounds())).min(1.0);
+        let factor = factor * if is_muon { long_round_factor(outer.inner_steps) } else { 1.0 };
         optim.lr = two_digits(optim.lr * factor);
         if is_open("min_lr") {
             optim.min_lr *= factor;
         }
     }
+    let gain = outer.gain(genesis.trainers(), genesis.rounds()).max(1.0);
+    if is_open("min_lr") && genesis.outer.momentum.is_none() {
+        // The default momentum decays, which does most of the annealing.
+        optim.min_lr = two_digits(optim.lr * FINAL_LR_SHARE * (1.0 - 1.0 / gain));
+    }
     if is_open("weight_decay") {
         // All members decay alike, so the outer step amplifies the decay in full.
-        let gain = outer.gain(genesis.trainers(), genesis.rounds()).max(1.0);
         optim.weight_decay = two_digits(optim.weight_decay / gain);
     }
-    if is_open("betas") && optim.kind == InnerOptimizer::Muon {
-        optim.betas[0] = MUON_BETA1;
+    if is_open("betas") && outer.has_momentum() {
+        optim.betas[0] = BETA1;
+    }
+    if is_open("muon_momentum") && is_muon && outer.has_momentum() {
+        optim.muon_momentum = Some(MUON_MOMENTUM);
     }
     genesis.optim = optim;
 }
 
-/// Lowers Muon's rate in runs of more than [`DEFAULT_ROUNDS`] rounds, in which the outer momentum
-/// adds up the noise of many updates. It is fitted at 4,000 rounds (docs/results/speedup.md), and
-/// not extrapolated beyond 8,000.
-fn long_run_factor(rounds: u64) -> f64 {
-    let excess = (rounds as f64 / DEFAULT_ROUNDS as f64).clamp(1.0, 8.0);
-    libm::cbrt(excess * excess).recip()
+/// Lowers Muon's rate in rounds of more than 50 steps, so that members drift no further apart in
+/// one. It is fitted at 200 steps (docs/results/speedup.md), and not extrapolated beyond 800.
+fn long_round_factor(inner_steps: u64) -> f64 {
+    (50.0 / inner_steps.clamp(50, 800) as f64).sqrt()
 }
 
 /// The number of rounds if the length of the run is not set.
 const DEFAULT_ROUNDS: u64 = 1000;
-/// The best product of a single member's outer gain and Muon's rate, in units of its default rate.
-const MUON_GAIN: f64 = 1.5;
-/// The lowest inner rate, in the same units, for runs of up to [`DEFAULT_ROUNDS`] rounds.
-const MIN_LR_FACTOR: f64 = 0.4;
-/// For the weights that use AdamW beside Muon. The outer momentum already smooths their steps, and
-/// a second delay makes them oscillate.
-const MUON_BETA1: f64 = 0.5;
+/// The best product of a single member's peak gain and its learning rate, in units of the default.
+const MUON_GAIN: f64 = 2.0;
+const ADAMW_GAIN: f64 = 4.0;
+/// The final learning rate of a run with a high gain, relative to the peak.
+const FINAL_LR_SHARE: f64 = 0.35;
+/// The outer momentum already smooths the steps, and a second long delay makes them oscillate.
+const BETA1: f64 = 0.5;
+const MUON_MOMENTUM: f64 = 0.92;

@@ -46,6 +46,7 @@ fn each_invalid_value_is_reported() {
         ("device.level=sse9", &["device.level", "portable", "auto"]),
         ("device.threads=999999", &["device.threads"]),
         ("optim.betas=[0.9,1.5]", &["optim.betas"]),
+        ("optim.muon_momentum=1", &["optim.muon_momentum", "[0, 1)"]),
         ("optim.kind=sgd", &["optim.kind", "adamw", "muon"]),
         ("optim.embedding_scale=-1", &["optim.embedding_scale", "positive"]),
         ("optim.newton_schulz_steps=4", &["optim.newton_schulz_steps", "neither 2 nor 5"]),

@@ -172,6 +172,9 @@ fn defaults_adapt_to_explicit_settings() {
     let new = pair_in(temp.path());
     for (set, kept) in [
         ("optim.min_lr=1e-3", "min_lr = 0.001\n"),
+        ("optim.lr=1e-2", "min_lr = 0.0032\n"),
+        ("outer.momentum=0.9", "min_lr = 0.0\n"),
+        ("optim.muon_momentum=0.8", "muon_momentum = 0.8\n"),
         ("optim.lr=1e-5", "\nlr = 0.00001\n"),
         ("codec.kind=sign", "kind = \"sign\"\n"),
         ("outer.momentum=0.5", "momentum = 0.5\n"),
@@ -185,9 +188,10 @@ fn defaults_adapt_to_explicit_settings() {
     // The outer momentum lengthens the steps, more so in a longer run. The inner rates offset it.
     for (set, momentum, lr, weight_decay) in [
         ("outer.momentum=0", "0.00,", 0.0048, 0.1),
-        ("train.steps=500", "0.21 (follows amendments)", 0.0048, 0.079),
-        ("train.steps=50000", "0.83 (follows amendments)", 0.0019, 0.017),
-        ("train.steps=200000", "0.89 (follows amendments)", 0.00076, 0.011),
+        ("train.steps=500", "0.51 at its peak", 0.0048, 0.049),
+        ("train.steps=50000", "0.91 at its peak", 0.0013, 0.0094),
+        ("train.steps=200000", "0.94 at its peak", 0.00081, 0.0059),
+        ("outer.inner_steps=200", "0.91 at its peak", 0.00064, 0.0094),
     ] {
         let (ran, genesis) = new(&["--set", set]);
         assert!(ran.stdout.contains(&format!("momentum {momentum}")), "{set}: {}", ran.stdout);

@@ -287,8 +287,9 @@ fn show_training(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
         optim.lr, optim.warmup_steps
     ))?;
     let weights = genesis.members.iter().map(|member| member.batches.into());
-    let rates = genesis.outer_settings()?.rates(genesis.rounds(), genesis.rounds(), weights);
-    let follows = if genesis.outer.momentum.is_none() { " (follows amendments)" } else { "" };
+    let rates = genesis.outer_settings()?.peak_rates(genesis.rounds(), weights);
+    let follows =
+        if genesis.outer.momentum.is_none() { " at its peak (follows amendments)" } else { "" };
     let codec = toml::Value::try_from(genesis.codec.kind)?;
     out.line(format_args!(
         "outer step  learning rate {}, momentum {:.2}{follows}, codec {}",

@@ -58,13 +58,19 @@ Examples:
 
 /// Runs the command. A run that fails, for example by diverging, does not end a sweep.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
-    let runs = args.runs()?;
+    let mut runs = args.runs()?;
     let kernels = device::open(&args.device.config(args.device.threads))?;
     if args.speedup {
         let scenarios: Vec<_> = runs.into_iter().map(|(_, scenario)| scenario).collect();
         let format = if args.json { speedup::Format::Json } else { speedup::Format::Text };
         let options = speedup::StudyOptions { seeds: &args.seeds, dir: &args.out, format };
         return speedup::run(&scenarios, kernels, &options, out);
+    }
+    if runs.len() > 1 {
+        // A sweep prints only final losses, and evaluations can take longer than the training.
+        for (_, scenario) in &mut runs {
+            scenario.scenario.eval_every = 0;
+        }
     }
     let mut failed = 0;
     for (label, scenario) in &runs {

@@ -42,8 +42,8 @@ pub fn run(
     let runs_dir = options.dir.join("runs").join(program_id()?);
     std::fs::create_dir_all(&runs_dir).map_err(files::Error::new("create", &runs_dir))?;
     print_to_stderr(format_args!(
-        "{:<12}{:>8}{:>9}{:>6}{:>10}{:>8}{:>10}\n",
-        "run", "members", "steps", "seed", "lr", "decay", "held-out"
+        "{:<12}{:>8}{:>9}{:>6}{:>10}{:>8}{:>10}{:>10}\n",
+        "run", "members", "steps", "seed", "lr", "decay", "schedule", "held-out"
     ));
     let mut observe = print_trial;
     let mut study = SpeedupStudy::new(kernels, seeds, &runs_dir, &mut observe);
@@ -128,12 +128,13 @@ fn print_trial(trial: &Trial<'_>) {
         RunKind::Alone => "alone",
     };
     print_to_stderr(format_args!(
-        "{name:<12}{:>8}{:>9}{:>6}{:>10.2e}{:>8}{loss:>10.4}{}\n",
+        "{name:<12}{:>8}{:>9}{:>6}{:>10.2e}{:>8}{:>10}{loss:>10.4}{}\n",
         scenario.members().count(),
         scenario.steps(),
         scenario.scenario.seed,
         scenario.optim.lr,
         scenario.optim.weight_decay,
+        scenario.optim.schedule.name(),
         if is_reused { "  (saved)" } else { "" }
     ));
 }

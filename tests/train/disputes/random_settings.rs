@@ -92,6 +92,7 @@ const OPTIONAL_SETTINGS: &[&[&str]] = &[
     &["optim.embedding_lr_factor=4"],
     &["optim.embedding_scale=10"],
     &["optim.query_key_lr_factor=2"],
+    &["optim.muon_momentum=0.9"],
     &["optim.newton_schulz_steps=2"],
     &["optim.finetune_from=0", "optim.finetune_from=2"],
     &["optim.decay_steps=3"],

@@ -12,8 +12,8 @@ pub struct Config {
     pub inner_steps: u64,
     /// Outer learning rate.
     pub lr: f64,
-    /// Outer momentum, below 1. With 0, snapshots are half as large. Default: up to 0.9, chosen in
-    /// every round from its number of updates and the length of the run, so it follows
+    /// Outer momentum, below 1. With 0, snapshots are half as large. Default: up to 0.95, chosen in
+    /// every round from its number of updates and its position in the run, so it follows
     /// amendments (docs/reference/default-hyperparameters.md).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub momentum: Option<f64>,

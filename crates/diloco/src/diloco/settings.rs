@@ -46,12 +46,17 @@ impl Settings {
         self.momentum != Some(0.0)
     }
 
-    /// How many times as far as the aggregate the outer step moves after its warm-up, for `members`
+    /// How many times as far as the aggregate the outer step moves at its peak, for `members`
     /// equal members and a run of `rounds`: `lr / (1 - momentum)`.
     pub fn gain(&self, members: usize, rounds: u64) -> f64 {
         let weights = std::iter::repeat_n(1, members);
-        let OuterRates { lr, momentum } = self.rates(rounds, rounds, weights);
+        let OuterRates { lr, momentum } = self.peak_rates(rounds, weights);
         f64::from(lr) / (1.0 - f64::from(momentum))
+    }
+
+    /// The rates in the middle of a run of `rounds`, where the default momentum is highest.
+    pub fn peak_rates(&self, rounds: u64, weights: impl IntoIterator<Item = u64>) -> OuterRates {
+        self.rates(rounds / 2, rounds, weights)
     }
 
     /// The rates of the outer step of a closed round.
@@ -73,11 +78,12 @@ impl Settings {
     }
 }
 
-/// The length of the whole run at the pace that `plan` expects. It follows joins, departures and
-/// amendments.
+/// The length of the whole run if it continues at the pace of `plan`. It follows joins, departures
+/// and amendments.
 fn planned_rounds(plan: &RoundPlan) -> u64 {
     let batches_per_round = plan.schedule.batches_per_step.saturating_mul(plan.steps);
-    plan.schedule.total_batches.div_ceil(batches_per_round.max(1))
+    let batches_left = plan.schedule.total_batches.saturating_sub(plan.schedule.batches_before);
+    plan.round.saturating_add(batches_left.div_ceil(batches_per_round.max(1)))
 }
 
 /// The outer momentum mu for `members` equal members, in `round` of a run of `rounds`.
@@ -85,12 +91,14 @@ fn planned_rounds(plan: &RoundPlan) -> u64 {
 /// The mean of more updates has less noise, and so allows a longer step. A learning rate much above
 /// 1 is unstable along the directions in which members converge within a round. Momentum lengthens
 /// the step only along the others, by 1 / (1 - mu), but delays it by as many rounds, which a short
-/// run cannot afford. The first updates are large and alike, and would overshoot, so the momentum
-/// warms up. The constants are fitted (docs/results/speedup.md).
+/// run cannot afford. This gain rises linearly until the middle of the run, because the first
+/// updates are large and alike, and would overshoot. Then it falls to 1, which anneals the noise
+/// like a decay of the learning rate. The constants are fitted (docs/results/speedup.md).
 fn default_momentum(members: f64, round: u64, rounds: u64) -> f64 {
-    let horizon = libm::cbrt(members * rounds as f64 / 10.0);
-    let warm_up = 1.0 + round as f64 / 5.0;
-    1.0 - 1.0 / horizon.min(warm_up).clamp(1.0, MAX_HORIZON_ROUNDS)
+    let peak = 0.75 * members.sqrt() * libm::cbrt(rounds as f64);
+    let rounds_left = rounds.saturating_sub(round).saturating_sub(1);
+    let ramp = 2.0 * round.min(rounds_left) as f64 / rounds.max(1) as f64;
+    1.0 - 1.0 / (1.0 + (peak.clamp(1.0, MAX_GAIN) - 1.0) * ramp)
 }
 
 /// The number of equal updates whose mean has as much noise as the mean with `weights`. Identities
@@ -123,8 +131,8 @@ pub fn lr_sum(plan: &Plan, round: &RoundPlan) -> f64 {
     sum * plan.optim.max_lr_factor()
 }
 
-/// That of a momentum of 0.9, the largest that was measured.
-const MAX_HORIZON_ROUNDS: f64 = 10.0;
+/// That of a momentum of 0.95, the largest that was measured.
+const MAX_GAIN: f64 = 20.0;
 /// Anything larger must be a typo.
 const MAX_INNER_STEPS: u64 = 1 << 32;
 
@@ -135,49 +143,51 @@ mod tests {
 
     use super::*;
 
-    fn momentum(weights: &[u64], rounds: u64) -> f32 {
+    /// To one decimal.
+    fn gain_of(rates: OuterRates) -> f32 {
+        (10.0 / (1.0 - rates.momentum)).round() / 10.0
+    }
+
+    fn peak_gain(weights: &[u64], rounds: u64) -> f32 {
         let settings = Settings::new(&Config::default()).expect("valid");
-        settings.rates(rounds, rounds, weights.iter().copied()).momentum
+        gain_of(settings.peak_rates(rounds, weights.iter().copied()))
     }
 
     #[test]
     fn the_default_momentum_grows_with_the_members_and_the_rounds() {
-        assert_eq!(momentum(&[7; 4], 20), 0.5);
-        assert_eq!(momentum(&[1; 32], 20), 0.75);
-        assert_eq!(momentum(&[1; 4], 160), 0.75);
-        assert_eq!([momentum(&[1], 3), momentum(&[], 100)], [0.0; 2]);
-        assert_eq!(momentum(&[u64::MAX; 256], u64::MAX), 0.9);
+        assert_eq!(peak_gain(&[7], 1000), 7.5);
+        assert_eq!(peak_gain(&[7; 4], 1000), 15.0);
+        assert_eq!(peak_gain(&[1], 8000), 15.0);
+        assert_eq!([peak_gain(&[1], 0), peak_gain(&[1], 2), peak_gain(&[], 100)], [1.0; 3]);
+        assert_eq!(peak_gain(&[u64::MAX; 256], u64::MAX), 20.0);
     }
 
     #[test]
-    fn only_the_default_momentum_warms_up() {
-        let momenta = |momentum| {
+    fn only_the_default_momentum_ramps_up_and_down() {
+        let gains = |momentum| {
             let settings = Settings::new(&Config { momentum, ..Config::default() }).unwrap();
-            [0, 5, 15, 100].map(|round| settings.rates(round, 160, [1; 4]).momentum)
+            [0, 250, 500, 749, 999, 5000].map(|round| gain_of(settings.rates(round, 1000, [1; 4])))
         };
-        assert_eq!(momenta(None), [0.0, 0.5, 0.75, 0.75]);
-        assert_eq!(momenta(Some(0.25)), [0.25; 4]);
+        assert_eq!(gains(None), [1.0, 8.0, 15.0, 8.0, 1.0, 1.0]);
+        assert_eq!(gains(Some(0.5)), [2.0; 6]);
     }
 
     #[test]
     fn members_that_join_shorten_the_run_unless_it_is_extended() {
-        let momentum = |members: u64, total_batches| {
+        let rounds = |batches_per_step, total_batches| {
             let schedule =
-                SchedulePosition { batches_per_step: members, total_batches, ..Default::default() };
+                SchedulePosition { batches_before: 500, batches_per_step, total_batches, lr: None };
             let (first_step, size, sources) = Default::default();
-            let plan = RoundPlan { round: 50, first_step, steps: 10, size, schedule, sources };
-            let rounds = planned_rounds(&plan);
-            let settings = Settings::new(&Config::default()).unwrap();
-            (rounds, settings.rates(plan.round, rounds, vec![1; members as usize]).momentum)
+            planned_rounds(&RoundPlan { round: 50, first_step, steps: 10, size, schedule, sources })
         };
-        assert_eq!([momentum(1, 6400), momentum(4, 6400)], [(640, 0.75), (160, 0.75)]);
-        assert_eq!(momentum(4, 8 * 6400), (1280, 0.875));
+        assert_eq!([rounds(1, 4500), rounds(4, 4500), rounds(4, 8500)], [450, 150, 250]);
+        assert_eq!([rounds(4, 501), rounds(0, 0)], [51, 50]);
     }
 
     #[test]
     fn identities_without_weight_do_not_raise_the_momentum() {
         let with_dust = [[1 << 40; 4].as_slice(), &[1; 60]].concat();
-        assert_eq!(momentum(&with_dust, 20), 0.5);
+        assert_eq!(peak_gain(&with_dust, 1000), 15.0);
     }
 
     #[test]

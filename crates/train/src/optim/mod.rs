@@ -52,6 +52,10 @@ pub struct Config {
     /// (docs/reference/default-hyperparameters.md), otherwise 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub newton_schulz_steps: Option<usize>,
+    /// Decay rate of Muon's momentum, below 1. Default: 0.95; `genesis new` lowers it, because the
+    /// outer step adds a second momentum.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub muon_momentum: Option<f64>,
     /// Decay rates of AdamW's first and second moments, each below 1. Default: 0.9 (0.5 in a short
     /// run), and 0.95 to 0.999, higher for smaller batches
     /// (docs/reference/default-hyperparameters.md); `[0.9, 0.95]` for private runs and in scenario
@@ -121,6 +125,7 @@ impl Default for Config {
             embedding_scale: None,
             query_key_lr_factor: None,
             newton_schulz_steps: None,
+            muon_momentum: None,
             betas: [0.9, 0.95],
             eps: 1e-8,
             weight_decay: 0.1,
@@ -151,6 +156,11 @@ impl Config {
     /// the weights remain those of a plain Llama.
     pub fn embedding_scale(&self) -> f64 {
         self.embedding_scale.unwrap_or(1.0)
+    }
+
+    /// The decay rate of Muon's momentum.
+    pub fn muon_momentum(&self) -> f64 {
+        self.muon_momentum.unwrap_or(0.95)
     }
 
     /// Muon's orthogonalization.
@@ -197,12 +207,10 @@ impl Config {
             "optim.min_lr",
             format!("{} is not between 0 and optim.lr = {}", self.min_lr, self.lr),
         );
-        for beta in self.betas {
-            errors.require(
-                (0.0..1.0).contains(&beta),
-                "optim.betas",
-                format!("{beta} is not in [0, 1)"),
-            );
+        let betas = self.betas.map(|beta| ("optim.betas", beta));
+        for (key, beta) in betas.into_iter().chain([("optim.muon_momentum", self.muon_momentum())])
+        {
+            errors.require((0.0..1.0).contains(&beta), key, format!("{beta} is not in [0, 1)"));
         }
         errors.require_positive("optim.eps", self.eps);
         errors.require(

@@ -21,12 +21,15 @@ pub struct MuonStep {
     lr: f32,
     /// Weights are multiplied by this.
     decay: f32,
+    /// Decay rate of the momentum.
+    momentum: f64,
 }
 
 impl MuonStep {
     /// A step with the learning rate `lr`. Gradients are multiplied by `grad_scale`.
     pub fn new(config: &Config, lr: f64, grad_scale: f32) -> Self {
-        Self { grad_scale, lr: lr as f32, decay: (1.0 - lr * config.weight_decay) as f32 }
+        let decay = (1.0 - lr * config.weight_decay) as f32;
+        Self { grad_scale, lr: lr as f32, decay, momentum: config.muon_momentum() }
     }
 
     /// Some elements of a weight, for [`Self::update_momentum`]: `direction` is a copy of their
@@ -38,7 +41,7 @@ impl MuonStep {
         v: ViewMut<'a>,
         grad: View<'a>,
     ) -> adamw::Tensors<'a> {
-        let decay = ((1.0 - MOMENTUM) * f64::from(self.grad_scale)) as f32;
+        let decay = ((1.0 - self.momentum) * f64::from(self.grad_scale)) as f32;
         adamw::Tensors { param: direction, m, v, grad, copy: None, decay }
     }
 
@@ -50,9 +53,9 @@ impl MuonStep {
     ) -> Result<(), OpError> {
         let scalars = adamw::Scalars {
             grad_scale: self.grad_scale,
-            beta1: MOMENTUM as f32,
-            one_minus_beta1: (1.0 - MOMENTUM) as f32,
-            ..add_multiple(MOMENTUM as f32)
+            beta1: self.momentum as f32,
+            one_minus_beta1: (1.0 - self.momentum) as f32,
+            ..add_multiple(self.momentum as f32)
         };
         adamw::update(kernels, tensors, scalars)
     }
@@ -358,6 +361,3 @@ fn add_multiple(factor: f32) -> adamw::Scalars {
         eps: 1.0,
     }
 }
-
-/// Decay rate of the momentum.
-const MOMENTUM: f64 = 0.95;

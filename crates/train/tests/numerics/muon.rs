@@ -257,17 +257,23 @@ fn view(x: &mut [f32]) -> ViewMut<'_> {
 
 #[test]
 fn momentum_and_weights_match_the_contract() {
+    check_step(&Config::default(), 0.95);
+    check_step(&Config { muon_momentum: Some(0.92), ..Config::default() }, 0.92);
+}
+
+fn check_step(config: &Config, momentum: f64) {
+    let mu = momentum as f32;
     let lr = 4e-3;
     let scale = 0.7f32;
-    let step = MuonStep::new(&Config::default(), lr, scale);
+    let step = MuonStep::new(config, lr, scale);
     let n = 301;
     let grad = paint(n, 241);
     let old_m = paint(n, 239);
     let old = paint(n, 251);
-    let mix = ((1.0 - 0.95) * f64::from(scale)) as f32;
-    let new_m = |i: usize| 0.95f32.mul_add(old_m[i], (1.0 - 0.95f64) as f32 * (grad[i] * scale));
+    let mix = ((1.0 - momentum) * f64::from(scale)) as f32;
+    let new_m = |i: usize| mu.mul_add(old_m[i], (1.0 - momentum) as f32 * (grad[i] * scale));
     let want_m: Vec<_> = (0..n).map(new_m).collect();
-    let want_x: Vec<_> = (0..n).map(|i| 0.95f32.mul_add(want_m[i], grad[i] * mix)).collect();
+    let want_x: Vec<_> = (0..n).map(|i| mu.mul_add(want_m[i], grad[i] * mix)).collect();
     let decay = (1.0 - lr * 0.1) as f32;
     let moved = |i: usize| (-lr as f32).mul_add(want_x[i] + 0.0 * grad[i], old[i] * decay);
     let want: Vec<_> = (0..n).map(moved).collect();

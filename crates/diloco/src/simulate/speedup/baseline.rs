@@ -21,6 +21,9 @@ pub(super) struct Recipe {
     lr_exponent: i32,
     /// Whether the weight decay and the betas are tuned as for a federation.
     has_low_decay: bool,
+    /// Whether the rate stays at its peak for half of the run. A federation's outer momentum peaks
+    /// there, which has a similar effect.
+    has_plateau: bool,
 }
 
 impl Recipe {
@@ -35,9 +38,9 @@ impl Search<'_> {
         if self.members == 1 { RunKind::Alone } else { RunKind::Synchronous }
     }
 
-    /// The baseline with `recipe`. It has the federation's model, data and optimizer, and the
-    /// default schedule of a single trainer, which decays to zero. The outer loop does not enter,
-    /// so that its variants share their baselines.
+    /// The baseline with `recipe`. It has the federation's model, data and optimizer, and a
+    /// learning rate that decays to zero. The outer loop does not enter, so that its variants share
+    /// their baselines.
     pub fn scenario(&self, recipe: Recipe) -> Result<Scenario, Error> {
         let federation = self.federation;
         let train = train::Config { steps: self.steps, stop_after: 0, ..federation.train.clone() };
@@ -45,14 +48,21 @@ impl Search<'_> {
         extent.batch_tokens = extent.batch_tokens.saturating_mul(self.members as u64);
         let is_open = |key: &str| DERIVED_KEYS.contains(&key);
         let weight_decay = optim::Config::default().weight_decay;
-        let inherited = optim::Config { weight_decay, decay_steps: 0, ..federation.optim.clone() };
+        let inherited = optim::Config {
+            weight_decay,
+            decay_steps: 0,
+            muon_momentum: None,
+            ..federation.optim.clone()
+        };
         let mut optim = inherited.fitted(extent, is_open);
         optim.lr *= recipe.lr_factor();
+        if recipe.has_plateau {
+            optim.schedule = optim::Schedule::Wsd;
+            optim.decay_steps = self.steps / 2;
+        }
         if recipe.has_low_decay {
             optim.weight_decay = LOW_WEIGHT_DECAY;
-            if optim.kind == optim::InnerOptimizer::Muon {
-                optim.betas[0] = LOW_BETA1;
-            }
+            optim.betas[0] = LOW_BETA1;
         }
         Ok(Scenario {
             scenario: ScenarioInfo { seed: self.seed, control: true, eval_every: 0 },
@@ -67,16 +77,25 @@ impl Search<'_> {
         })
     }
 
-    /// The better of the two recipes, with its best learning rate.
+    /// The best recipe of a coordinate search: weight decay and betas, learning rate, schedule.
     pub fn best_recipe(&self, runs: &mut Runs<'_>) -> Result<Recipe, Error> {
-        let default = Recipe { lr_exponent: 0, has_low_decay: false };
-        let other = Recipe { has_low_decay: true, ..default };
-        let is_other_better = self.loss(runs, other)? < self.loss(runs, default)?;
-        self.best_lr(runs, if is_other_better { other } else { default })
+        let default = Recipe { lr_exponent: 0, has_low_decay: false, has_plateau: false };
+        let start = self.better(runs, default, Recipe { has_low_decay: true, ..default })?;
+        self.retune(runs, start)
+    }
+
+    /// `start`, with the best learning rate and then the better schedule for this baseline.
+    pub fn retune(&self, runs: &mut Runs<'_>, start: Recipe) -> Result<Recipe, Error> {
+        let tuned = self.best_lr(runs, start)?;
+        self.better(runs, tuned, Recipe { has_plateau: !tuned.has_plateau, ..tuned })
+    }
+
+    fn better(&self, runs: &mut Runs<'_>, first: Recipe, second: Recipe) -> Result<Recipe, Error> {
+        Ok(if self.loss(runs, second)? < self.loss(runs, first)? { second } else { first })
     }
 
     /// `start`, with a learning rate that neither halving nor doubling improves.
-    pub fn best_lr(&self, runs: &mut Runs<'_>, start: Recipe) -> Result<Recipe, Error> {
+    fn best_lr(&self, runs: &mut Runs<'_>, start: Recipe) -> Result<Recipe, Error> {
         let lower = self.lower_lr(runs, start)?;
         if lower.lr_exponent < start.lr_exponent { Ok(lower) } else { self.descend(runs, start, 1) }
     }

@@ -64,8 +64,8 @@ impl<'a> SpeedupStudy<'a> {
         Self { runs: Runs::new(kernels, dir, observe), seeds }
     }
 
-    /// Trains the valid scenario `federation` as it is, and baselines whose learning rate, weight
-    /// decay and betas are tuned on the first seed.
+    /// Trains the valid scenario `federation` as it is, and baselines whose learning rate,
+    /// schedule, weight decay and betas are tuned on the first seed.
     ///
     /// # Errors
     /// [`Error::NoHeldout`]; [`Error::Scenario`] for a baseline or a run that stops early; any
@@ -82,7 +82,7 @@ impl<'a> SpeedupStudy<'a> {
         let (_, alone_loss) = self.final_point(search, recipe)?;
 
         let all = Search { members, ..search };
-        let tuned = all.best_lr(&mut self.runs, recipe)?;
+        let tuned = all.retune(&mut self.runs, recipe)?;
         let synchronous = self.mean(all.kind(), &all.scenario(tuned)?)?;
 
         let losses = [together.final_loss(), synchronous.final_loss()];
