@@ -109,7 +109,7 @@ impl<'a> OverheadBench<'a> {
             Ok(format.snapshot_bytes(0))
         })?;
         costs.measure("hash the snapshot for serving", rounds, || {
-            own.remove(own.move_file(&draft)?)?;
+            own.remove(own.move_file(&draft)?.hash())?;
             Ok(0)
         })?;
         costs.memory_bytes = peak_resident_bytes().unwrap_or(0);
@@ -198,7 +198,7 @@ impl<'a> OverheadBench<'a> {
             for closed in &mut self.rounds {
                 let round = closed.plan.round;
                 let header = codec::header(codec, layout, &format.id(round, member));
-                let hash = self.peers.add_stream(header.chain(File::open(&body)?))?;
+                let hash = self.peers.add_stream(header.chain(File::open(&body)?))?.hash();
                 let update = BlobRef { hash, size_bytes: self.peers.size_bytes(hash).unwrap_or(0) };
                 closed.updates.push(accepted(member, round, update));
             }

@@ -232,6 +232,22 @@ fn a_node_catches_up_after_a_long_absence() {
 }
 
 #[test]
+fn a_departing_validator_serves_its_last_block_even_after_a_crash() {
+    let mut federation = Federation::with_grants(49, &[], &["votes = 3", "votes = 1"]);
+    federation.start_node(0);
+    federation.wait("its status", |this| this.shows(0, |_| true));
+    ok(&["node", "leave", "--yes", "--dir", &federation.dir(0)]);
+    federation.wait("the handover", |this| this.path(0).join("handover").exists());
+    federation.nodes[0] = None;
+    federation.start_node(0);
+    federation.wait("its reason", |this| this.logs().contains("keeps running until"));
+    federation.start_node(1);
+    federation.expect_exit(0, 0, "has left the federation");
+    federation.wait("the last block", |this| this.shows(1, |status| status.members.len() == 1));
+    assert!(!federation.path(0).join("handover").exists());
+}
+
+#[test]
 fn a_node_that_misses_the_end_of_its_membership_stops() {
     let mut federation = Federation::new(9, 4);
     federation.start_all();

@@ -36,6 +36,7 @@ impl Node {
                 ReplicaEffect::AppendLog(entry) => self.store.append_log(entry),
                 ReplicaEffect::Sync => self.store.sync()?,
                 ReplicaEffect::Store { block, certificate } => {
+                    self.begin_handover()?;
                     self.store.store(&block, &certificate, self.replica.previous_ledger())?;
                     self.has_changed = true;
                     self.reporter.note_block(&block);

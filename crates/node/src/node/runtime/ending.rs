@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{Conviction, Ledger, Member, Offence};
 
-use super::Node;
+use super::{Handover, Node};
 use crate::node::{Error, NodeStatus};
 
 impl Node {
@@ -23,7 +23,8 @@ impl Node {
         }
         let now = self.now();
         let ledger = self.replica.ledger();
-        if now < *self.ending_since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor() {
+        let until = *self.ending_since.get_or_insert(now) + LINGER_TIME * ledger.pace_factor();
+        if now < until || self.handover.is_some() {
             return None;
         }
         if self.is_member() {
@@ -48,8 +49,20 @@ impl Node {
     }
 }
 
+/// As [`own_record`], but a former validator may start to finish its handover.
+pub(super) fn starting_record(
+    ledger: &Ledger,
+    id: PeerId,
+    dir: &Path,
+) -> Result<(Member, Option<Handover>), Error> {
+    match Handover::read(dir, id)?.filter(|_| !ledger.members().contains_key(&id)) {
+        Some(handover) => Ok((handover.member, Some(handover))),
+        None => Ok((own_record(ledger, id, dir)?, None)),
+    }
+}
+
 /// The member with the key `id`, or why its node in `dir` cannot start.
-pub(super) fn own_record(ledger: &Ledger, id: PeerId, dir: &Path) -> Result<Member, Error> {
+fn own_record(ledger: &Ledger, id: PeerId, dir: &Path) -> Result<Member, Error> {
     ledger.check_version().map_err(Error::OldProgram)?;
     if let Some(own) = ledger.members().by_key(&id) {
         return Ok(*own);

@@ -20,16 +20,25 @@ impl Node {
             return;
         }
         self.membership.next_check = now + CHECK_INTERVAL;
-        let network = self.network.clone();
-        let request = NodeRequest::MembershipEnded { height: ledger.height() }.encode();
-        let has_ended = is_confirmed(ledger, &self.membership.book, id, move |address| {
-            let network = network.clone();
-            let request = request.clone();
-            async move { network.ask(&address, &request, 1).await.is_ok_and(|reply| reply == [1]) }
-        });
+        let has_ended = self.has_membership_ended_since(ledger.height());
         self.tasks.spawn(async move {
             Ok(if has_ended.await { Done::MembershipEnded } else { Done::Nothing })
         });
+    }
+
+    /// Whether an honest validator has a block after `height` in which this node is not a member.
+    pub(super) fn has_membership_ended_since(
+        &self,
+        height: u64,
+    ) -> impl Future<Output = bool> + use<> {
+        let network = self.network.clone();
+        let request = NodeRequest::MembershipEnded { height }.encode();
+        let id = self.replica.id();
+        is_confirmed(self.replica.ledger(), &self.membership.book, id, move |address| {
+            let network = network.clone();
+            let request = request.clone();
+            async move { network.ask(&address, &request, 1).await.is_ok_and(|reply| reply == [1]) }
+        })
     }
 }
 

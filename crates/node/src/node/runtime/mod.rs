@@ -7,6 +7,7 @@
 //! * `outer_state`: outer steps and snapshots. `spool_reader`, `spool_writer`: the trainer.
 //! * `membership`: members and their addresses. `admission`: this member's invitees.
 //! * `state_sync`: the ledger from other members. `ending`: when the node stops by itself.
+//! * `handover`: a departing validator serves its last block.
 //! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
 //! * `local_requests`: requests from commands.
 
@@ -17,6 +18,7 @@ mod disk_budget;
 mod downloads;
 mod effects;
 mod ending;
+mod handover;
 mod key_check;
 mod local_requests;
 mod membership;
@@ -39,6 +41,7 @@ pub use admission::invite;
 use blobs::BlobCollector;
 use bundles::Bundles;
 use downloads::Downloads;
+use handover::Handover;
 use local_requests::LocalRequests;
 use membership::Membership;
 use neuroshard_base::crypto::{PeerId, SigningKey};
@@ -207,6 +210,7 @@ struct Node {
     is_archive: bool,
     /// Since when the node has been unable to follow the chain any further.
     ending_since: Option<Duration>,
+    handover: Option<Handover>,
     report: Report,
 }
 
@@ -267,6 +271,7 @@ impl Node {
         self.sync_if_behind();
         self.update_bundles()?;
         self.collect_garbage();
+        self.poll_handover();
         self.write_status(None)?;
         self.update_members()?;
         self.serve_commands()?;

@@ -170,6 +170,8 @@ impl OuterJob {
         };
         match self.order {
             OuterOrder::Load(ref rounds) => {
+                // An update that is dropped meanwhile must not make the load start over.
+                let _pins = Vec::from_iter(self.stored.iter().map(|blob| blobs.pin(blob.hash)));
                 for blob in &self.stored {
                     verify_blob(&locate(*blob), *blob)?;
                 }

@@ -42,6 +42,8 @@ pub(super) enum Done {
     Contacts(Vec<SignedContact>),
     /// The validators report that this node's membership has ended.
     MembershipEnded,
+    /// Whether the validators have the block that has ended it.
+    Handover(bool),
     /// The task has nothing to report.
     Nothing,
 }
@@ -104,6 +106,7 @@ impl Node {
                 self.spool.end_membership()?;
                 return Err(Error::MembershipEnded);
             }
+            Done::Handover(is_confirmed) => self.take_handover_poll(is_confirmed),
             Done::Nothing => return Ok(()),
         }
         self.has_changed = true;

@@ -15,7 +15,7 @@ use neuroshard_protocol::{Ledger, Member, Rules};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::ending::own_record;
+use super::ending::starting_record;
 use super::key_check::claim_key;
 use super::{
     AutoBack, BLOBS, CONTACTS, Downloads, Membership, Node, NodeSetup, OuterWorker, Report, SPOOL,
@@ -36,7 +36,7 @@ impl Node {
         let format = outer.format().clone();
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
         let (mut store, restored) = Store::load(&database(&dir), &Ledger::new(&rules))?;
-        let own = own_record(&restored.ledger, key.public_key(), &dir)?;
+        let (own, handover) = starting_record(&restored.ledger, key.public_key(), &dir)?;
         store.kept_blocks = if archive { u64::MAX } else { store.kept_blocks };
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = open_spool(&dir)?;
@@ -74,6 +74,7 @@ impl Node {
             has_trainer: false,
             pool: None,
             ending_since: None,
+            handover,
             is_archive: archive,
             seat: own.seat,
             dir,
