@@ -73,9 +73,6 @@ std::string replay(const trace::Launch& launch, const Options& options) {
     for (const trace::Inner& inner : launch.buffers[i].pointers) {
       const uint64_t word = address(inner.target);
       memcpy(memory[i] + inner.at, &word, 8);
-      // If the kernel did not change the old pointer, the new one is expected there.
-      if (!memcmp(&wanted[i][inner.at], &launch.buffers[i].before[inner.at], 8))
-        memcpy(&wanted[i][inner.at], &word, 8);
     }
   }
   std::vector<uint64_t> words;
@@ -90,6 +87,15 @@ std::string replay(const trace::Launch& launch, const Options& options) {
   cuda_cpu::tensor_core = launch.ampere ? cuda_cpu::AMPERE : cuda_cpu::HOPPER;
   std::string wrong =
       cuda_cpu::run(*kernel, grid, parameters.data(), options.order, options.seed);
+  // What the kernel has left of a pointer has its new value. This goes by bytes, because a result
+  // may overwrite only part of a stale pointer in scratch memory.
+  for (size_t i = 0; i < memory.size(); i++)
+    for (const trace::Inner& inner : launch.buffers[i].pointers) {
+      const uint64_t word = address(inner.target);
+      for (uint64_t byte = 0, at = inner.at; byte < 8; byte++, at++)
+        if (wanted[i][at] == launch.buffers[i].before[at] && memory[i][at] == char(word >> 8 * byte))
+          wanted[i][at] = memory[i][at];
+    }
   for (size_t i = 0; i < memory.size() && wrong.empty(); i++)
     for (size_t at = 0; at < wanted[i].size(); at++)
       if (memory[i][at] != wanted[i][at]) {
