@@ -78,12 +78,11 @@ fn fit_optimizer(genesis: &mut Genesis, given: &BTreeSet<String>) {
         genesis.model_sizes().ok().and_then(|sizes| sizes.into_iter().skip(1).next_back());
     let mut optim = genesis.optim.fitted(genesis.train.extent(&dims, grows_to), is_open);
     let is_muon = optim.kind == InnerOptimizer::Muon;
-    if is_open("lr") {
+    if is_open("lr") && is_muon {
         // The gain of one member offsets the inner rate. More members then get longer outer steps,
         // as a synchronous trainer with more data gets a higher rate.
-        let best_gain = if is_muon { MUON_GAIN } else { ADAMW_GAIN };
-        let factor = (best_gain / outer.gain(1, genesis.rounds())).min(1.0);
-        let factor = factor * if is_muon { long_round_factor(outer.inner_steps) } else { 1.0 };
+        let factor = (MUON_GAIN / outer.gain(1, genesis.rounds())).min(1.0);
+        let factor = factor * long_round_factor(outer.inner_steps);
         optim.lr = two_digits(optim.lr * factor);
         if is_open("min_lr") {
             optim.min_lr *= factor;
@@ -115,9 +114,8 @@ fn long_round_factor(inner_steps: u64) -> f64 {
 
 /// The number of rounds if the length of the run is not set.
 const DEFAULT_ROUNDS: u64 = 1000;
-/// The best product of a single member's peak gain and its learning rate, in units of the default.
+/// The best product of a single member's peak gain and Muon's rate, in units of the default.
 const MUON_GAIN: f64 = 2.0;
-const ADAMW_GAIN: f64 = 4.0;
 /// The final learning rate of a run with a high gain, relative to the peak.
 const FINAL_LR_SHARE: f64 = 0.35;
 /// The outer momentum already smooths the steps, and a second long delay makes them oscillate.

@@ -110,12 +110,14 @@ fn the_updates_of_a_late_cluster_count_in_later_rounds() {
 
 #[test]
 fn the_default_momentum_follows_the_counted_updates() {
-    // The first two rounds have three updates, and plan for three rounds: too few for a momentum.
-    let records = run_scenario(&with_late_cluster(2, &["train.steps=15"]), 1).1;
-    let without = run_scenario(&with_late_cluster(2, &["train.steps=15", "outer.momentum=0"]), 1).1;
-    assert_eq!(records[..2], without[..2]);
-    assert_eq!((records[2].counted, records[2].train_loss), (4, without[2].train_loss));
-    assert_ne!(records[2].eval_loss, without[2].eval_loss);
+    let second_loss = |sets: &[&str]| {
+        let sets = [sets, &["train.steps=15", "protocol.byzantine_fraction=0"]].concat();
+        run_scenario(&with_late_cluster(2, &sets), 1).1[1].eval_loss
+    };
+    // The second round has a momentum, on which the number of late members has no effect.
+    let with_two = second_loss(&["clusters.1.count=2"]);
+    assert_ne!(with_two, second_loss(&["clusters.1.count=2", "outer.momentum=0"]));
+    assert_eq!(with_two, second_loss(&["clusters.1.batches=2"]));
 }
 
 #[test]

@@ -248,6 +248,34 @@ fn a_departing_validator_serves_its_last_block_even_after_a_crash() {
 }
 
 #[test]
+fn a_minority_without_the_old_blocks_can_prove_that_a_node_is_behind() {
+    let mut federation = Federation::with_grants(48, &[], &["votes = 7", "votes = 1", "votes = 1"]);
+    let chain = federation.path(0).join("chain.redb");
+    let backup = fs::read(&chain).unwrap();
+    federation.start_node(0);
+    for epoch in 0..2 {
+        federation.wait("its status", |this| this.shows(0, |status| status.epoch == epoch));
+        let key = SigningKey::from_secret(&[epoch as u8; 32]).public_key();
+        ok(&[
+            "node",
+            "propose",
+            "--yes",
+            "--dir",
+            &federation.dir(0),
+            "--key",
+            &format!("m2={key}"),
+        ]);
+    }
+    // A validator has a key that this member does not know, so it takes the ledger, not the blocks.
+    federation.start_joining(1, &federation.invite(0));
+    federation.wait("the ledger", |this| this.shows(1, |status| status.epoch == 2));
+    federation.nodes[0] = None;
+    fs::write(chain, backup).unwrap();
+    federation.start_node(0);
+    federation.wait("state sync", |this| this.logs().contains("synced the ledger from block 0"));
+}
+
+#[test]
 fn a_node_that_misses_the_end_of_its_membership_stops() {
     let mut federation = Federation::new(9, 4);
     federation.start_all();

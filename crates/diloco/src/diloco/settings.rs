@@ -97,7 +97,8 @@ fn planned_rounds(plan: &RoundPlan) -> u64 {
 fn default_momentum(members: f64, round: u64, rounds: u64) -> f64 {
     let peak = 0.75 * members.sqrt() * libm::cbrt(rounds as f64);
     let rounds_left = rounds.saturating_sub(round).saturating_sub(1);
-    let ramp = 2.0 * round.min(rounds_left) as f64 / rounds.max(1) as f64;
+    let half = rounds.max(1) as f64 / 2.0;
+    let ramp = (round as f64 / half.min(MAX_RISE_ROUNDS)).min(rounds_left as f64 / half).min(1.0);
     1.0 - 1.0 / (1.0 + (peak.clamp(1.0, MAX_GAIN) - 1.0) * ramp)
 }
 
@@ -133,6 +134,8 @@ pub fn lr_sum(plan: &Plan, round: &RoundPlan) -> f64 {
 
 /// That of a momentum of 0.95, the largest that was measured.
 const MAX_GAIN: f64 = 20.0;
+/// An open-ended run plans far more rounds than it will have, and must not spend them warming up.
+const MAX_RISE_ROUNDS: f64 = 500.0;
 /// Anything larger must be a typo.
 const MAX_INNER_STEPS: u64 = 1 << 32;
 
@@ -170,6 +173,13 @@ mod tests {
         };
         assert_eq!(gains(None), [1.0, 8.0, 15.0, 8.0, 1.0, 1.0]);
         assert_eq!(gains(Some(0.5)), [2.0; 6]);
+    }
+
+    #[test]
+    fn an_open_ended_run_reaches_its_peak_gain() {
+        let settings = Settings::new(&Config::default()).unwrap();
+        let gains = [250, 500, 5000].map(|round| gain_of(settings.rates(round, 1 << 30, [1; 4])));
+        assert_eq!(gains, [10.5, 20.0, 20.0]);
     }
 
     #[test]

@@ -104,6 +104,12 @@ impl BlockSync {
 }
 
 impl<O: Consensus> Replica<O> {
+    /// The members that have offered blocks which this replica lacks. All of them may be lying.
+    pub fn members_ahead(&self) -> impl Iterator<Item = PeerId> {
+        let sources = self.block_sync.sources.iter();
+        sources.filter(|(_, source)| source.offer > self.ledger().height()).map(|(id, _)| *id)
+    }
+
     /// Tells the next proposer that the last block is decided. A hostile proposer may have sent it
     /// to all others, so that this one misses its turn.
     pub(super) fn prompt_next_proposer(&self) -> Option<ReplicaEffect> {

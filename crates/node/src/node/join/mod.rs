@@ -262,7 +262,7 @@ impl Invitee {
                 Ok(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
                     let is_signed_by = |set: &[Validator]| certified.verify(rules, set).is_ok();
                     let is_verified = is_signed_by(&known.members().validators());
-                    let can_catch_up = known.members().contains_key(&id) && is_verified;
+                    let can_catch_up = is_verified && knows_all_keys(&known, &ledger, id);
                     if ledger.height() > known.height() && !can_catch_up {
                         // Other members show the current validators. But a forged block can seat
                         // the true ones, so their fingerprint counts only if they have signed.
@@ -324,6 +324,13 @@ impl Invitee {
             borsh::from_slice(&response).map_err(|_| JoinError::Other("a malformed response"))?;
         Ok(response?)
     }
+}
+
+/// Whether the node `id` can start with its `known` ledger, and would then accept a connection from
+/// every validator of the `current` one.
+fn knows_all_keys(known: &Ledger, current: &Ledger, id: PeerId) -> bool {
+    let is_known = |key: &PeerId| known.members().contains_key(key);
+    is_known(&id) && current.members().validators().iter().all(|it| is_known(&it.id))
 }
 
 impl Drop for Invitee {

@@ -4,7 +4,7 @@ use neuroshard_protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 
-use super::Node;
+use super::{Handover, Node};
 use crate::node::Error;
 
 impl Node {
@@ -36,7 +36,12 @@ impl Node {
                 ReplicaEffect::AppendLog(entry) => self.store.append_log(entry),
                 ReplicaEffect::Sync => self.store.sync()?,
                 ReplicaEffect::Store { block, certificate } => {
-                    self.begin_handover()?;
+                    if let Some(before) = self.replica.previous_ledger()
+                        && let Some(handover) =
+                            Handover::between(before, self.replica.ledger(), self.replica.id())
+                    {
+                        self.begin_handover(handover)?;
+                    }
                     self.store.store(&block, &certificate, self.replica.previous_ledger())?;
                     self.has_changed = true;
                     self.reporter.note_block(&block);

@@ -1,53 +1,69 @@
 //! A validator may be the only node to decide the block that ends its membership, and the others
-//! may be unable to decide it alone. So it serves that block, also after a restart, until an honest
-//! validator has it.
+//! may be unable to decide it alone. So it serves that block, also after a restart, until every
+//! validator has it. No threshold would do: a lagging node accepts no connection from a new key.
 
 use std::path::Path;
 use std::time::Duration;
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
-use neuroshard_protocol::Member;
+use neuroshard_protocol::{Ledger, Member};
+use tokio::task::JoinSet;
 
+use super::membership_check::has_membership_ended;
 use super::{Done, Node};
 use crate::node::Error;
 use crate::node::request::encode;
 
 /// A handover that is not confirmed yet.
+#[derive(BorshSerialize, BorshDeserialize)]
 pub(super) struct Handover {
-    /// The node's last record as a member.
+    /// The node's record in its last ledger as a member.
     pub member: Member,
-    /// The last block after which it was one.
+    /// The height and the epoch of that ledger.
     height: u64,
+    epoch: u64,
+    #[borsh(skip)]
     next_poll: Duration,
+    #[borsh(skip)]
     is_reported: bool,
 }
 
 impl Handover {
-    fn new(member: Member, height: u64) -> Self {
-        Self { member, height, next_poll: Duration::ZERO, is_reported: false }
+    /// The handover that the key `id` owes if its ledger changes like this.
+    pub fn between(before: &Ledger, after: &Ledger, id: PeerId) -> Option<Self> {
+        let member = *before.members().by_key(&id)?;
+        (member.is_validator() && !after.members().contains_key(&id)).then(|| Self {
+            member,
+            height: before.height(),
+            epoch: before.epoch().number,
+            next_poll: Duration::ZERO,
+            is_reported: false,
+        })
     }
 
     /// The unfinished handover of the key `id` in a node's directory.
     pub fn read(dir: &Path, id: PeerId) -> Result<Option<Self>, Error> {
         let bytes = files::read(&dir.join(HANDOVER))?.unwrap_or_default();
-        let saved = borsh::from_slice::<(Member, u64)>(&bytes).ok();
-        Ok(saved.filter(|(member, _)| member.key == id).map(|(member, at)| Self::new(member, at)))
+        Ok(borsh::from_slice(&bytes).ok().filter(|saved: &Self| saved.member.key == id))
+    }
+
+    /// The validators to wait for. A new key gets the ledger when it joins, and this node may never
+    /// learn its address, so it counts only if no honest validator could serve it otherwise.
+    fn recipients(&self, ledger: &Ledger) -> Vec<PeerId> {
+        let is_old = |member: &Member| member.key_epoch <= self.epoch;
+        let are_new_served = ledger.members().includes_honest(is_old);
+        let validators = ledger.members().iter().filter(|member| member.is_validator());
+        validators.filter(|it| is_old(it) || !are_new_served).map(|it| it.key).collect()
     }
 }
 
 impl Node {
-    /// Begins a handover if the last block needs one. Must precede storing that block.
-    pub(super) fn begin_handover(&mut self) -> Result<(), Error> {
-        let Some(before) = self.replica.previous_ledger().filter(|_| !self.is_member()) else {
-            return Ok(());
-        };
-        if let Some(own) =
-            before.members().by_key(&self.replica.id()).filter(|it| it.is_validator())
-        {
-            files::replace(&self.dir.join(HANDOVER), &encode(&(own, before.height())))?;
-            self.handover = Some(Handover::new(*own, before.height()));
-        }
+    /// Must precede storing the block or the ledger that ends the membership.
+    pub(super) fn begin_handover(&mut self, handover: Handover) -> Result<(), Error> {
+        files::replace(&self.dir.join(HANDOVER), &encode(&handover))?;
+        self.handover = Some(handover);
         Ok(())
     }
 
@@ -58,9 +74,12 @@ impl Node {
             return;
         };
         handover.next_poll = Duration::MAX;
-        let height = handover.height;
-        let is_confirmed = self.has_membership_ended_since(height);
-        self.tasks.spawn(async move { Ok(Done::Handover(is_confirmed.await)) });
+        let mut replies = JoinSet::new();
+        for validator in handover.recipients(self.replica.ledger()) {
+            let address = self.membership.book.address(validator);
+            replies.spawn(has_membership_ended(self.network.clone(), address, handover.height));
+        }
+        self.tasks.spawn(async { Ok(Done::Handover(!replies.join_all().await.contains(&false))) });
     }
 
     pub(super) fn take_handover_poll(&mut self, is_confirmed: bool) {
@@ -79,6 +98,29 @@ impl Node {
 }
 
 const HANDOVER: &str = "handover";
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const WAITING: &str = "this node's membership has ended; it keeps running until the remaining \
-    validators have its last block, without which they could halt";
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const WAITING: &str = "this node's membership has ended; it keeps running until all remaining \
+    validators have its last block, without which they could halt. If one is gone for \
+    good, stop this node once the others decide blocks";
+
+#[cfg(test)]
+mod tests {
+    use neuroshard_protocol::{Amendment, Seat};
+
+    use super::*;
+    use crate::node::test_ledger::{back, founded, key};
+
+    #[test]
+    fn a_successor_is_awaited_only_if_all_others_could_be_hostile() {
+        for (votes, recipients) in [(1, vec![key(1)]), (2, vec![key(7), key(1)])] {
+            let before = founded(&[(votes, 1), (1, 1)]);
+            let mut replacement = Amendment::default();
+            replacement.members.entry(Seat(0)).or_default().key = Some(key(7));
+            let mut after = before.clone();
+            back(&mut after, &[0, 1], &replacement);
+            assert!(Handover::between(&before, &after, key(1)).is_none());
+            let handover = Handover::between(&before, &after, key(0)).unwrap();
+            assert_eq!(handover.recipients(&after), recipients);
+        }
+    }
+}

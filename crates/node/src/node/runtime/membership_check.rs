@@ -1,11 +1,13 @@
 //! A node that is offline when its membership ends misses that block and receives no later ones. So
 //! a node without a quorum of connections asks its peers whether it is still a member.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::poll::is_confirmed;
 use super::{Done, Node};
 use crate::node::request::NodeRequest;
+use crate::p2p::{Network, PeerAddress};
 
 impl Node {
     /// Polls the validators periodically while the connected ones lack a quorum.
@@ -20,26 +22,24 @@ impl Node {
             return;
         }
         self.membership.next_check = now + CHECK_INTERVAL;
-        let has_ended = self.has_membership_ended_since(ledger.height());
+        let network = self.network.clone();
+        let height = ledger.height();
+        let ask = move |address| has_membership_ended(network.clone(), address, height);
+        let has_ended = is_confirmed(ledger, &self.membership.book, id, ask);
         self.tasks.spawn(async move {
             Ok(if has_ended.await { Done::MembershipEnded } else { Done::Nothing })
         });
     }
+}
 
-    /// Whether an honest validator has a block after `height` in which this node is not a member.
-    pub(super) fn has_membership_ended_since(
-        &self,
-        height: u64,
-    ) -> impl Future<Output = bool> + use<> {
-        let network = self.network.clone();
-        let request = NodeRequest::MembershipEnded { height }.encode();
-        let id = self.replica.id();
-        is_confirmed(self.replica.ledger(), &self.membership.book, id, move |address| {
-            let network = network.clone();
-            let request = request.clone();
-            async move { network.ask(&address, &request, 1).await.is_ok_and(|reply| reply == [1]) }
-        })
-    }
+/// Whether `peer` says that it has a block after `height` in which this node is not a member.
+pub(super) async fn has_membership_ended(
+    network: Arc<Network>,
+    peer: PeerAddress,
+    height: u64,
+) -> bool {
+    let request = NodeRequest::MembershipEnded { height }.encode();
+    network.ask(&peer, &request, 1).await.is_ok_and(|reply| reply == [1])
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);

@@ -269,6 +269,7 @@ impl Node {
     fn poll(&mut self) -> Result<(), Error> {
         self.read_spool();
         self.sync_if_behind();
+        self.probe_offers();
         self.update_bundles()?;
         self.collect_garbage();
         self.poll_handover();

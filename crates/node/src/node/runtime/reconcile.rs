@@ -38,6 +38,8 @@ pub(super) enum Done {
     SpoolWritten(Box<SpoolWriter>, Option<BlobRef>),
     /// Another member's ledger, if a valid one was found.
     Ledger(Result<Box<SyncedLedger>, SyncFailure>),
+    /// The height of such a ledger, or 0.
+    ProvenHeight(u64),
     /// Contacts from another member.
     Contacts(Vec<SignedContact>),
     /// The validators report that this node's membership has ended.
@@ -100,7 +102,10 @@ impl Node {
             }
             Done::SpoolRead(read) => return self.take_spool_news(read.0, read.1),
             Done::Ledger(synced) => return self.adopt_ledger(synced),
+            Done::ProvenHeight(height) => self.take_proven_height(height),
             Done::Contacts(contacts) => return self.take_contacts(contacts),
+            // The block has arrived during the poll.
+            Done::MembershipEnded if !self.is_member() => {}
             Done::MembershipEnded => {
                 // Nothing is removed, so a restart asks again.
                 self.spool.end_membership()?;

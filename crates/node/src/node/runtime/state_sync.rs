@@ -11,7 +11,7 @@ use neuroshard_protocol::{
     CertifiedLedger, CertifiedLedgerError, Ledger, Refusal, Rules, StorageBounds, Validator,
 };
 
-use super::{Done, Node};
+use super::{Done, Handover, Node};
 use crate::node::Error;
 use crate::node::request::{NodeRequest, encode};
 use crate::p2p::{IncomingRequest, Network, PeerAddress};
@@ -22,6 +22,11 @@ pub(super) struct StateSync {
     behind: Option<(u64, Duration)>,
     /// When the next attempt may start.
     not_before: Duration,
+    /// The height of the last ledger that a probe has verified.
+    proven_height: u64,
+    /// When the next probe may start, and this node's height when the last was due.
+    next_probe: Duration,
+    probed_height: Option<u64>,
     /// The last encoded ledger that was served, and its height.
     served: Option<(u64, Vec<u8>)>,
     /// This node's height when it was last offered only ledgers that it cannot trust.
@@ -92,6 +97,37 @@ impl Node {
         }))
     }
 
+    /// Asks members that claim to be ahead for proof, if no block has arrived for a while. After
+    /// departures, the honest ones may hold too few of the known votes to be believed.
+    ///
+    /// Only the height is kept. Otherwise any member could make this node discard its blocks.
+    pub(super) fn probe_offers(&mut self) {
+        if self.now() < self.sync.next_probe {
+            return;
+        }
+        self.sync.next_probe = self.now() + STALL_TIMEOUT;
+        let ledger = self.replica.ledger();
+        let height = ledger.height();
+        let is_stalled = self.sync.probed_height.replace(height) == Some(height);
+        let members = Vec::from_iter(self.replica.members_ahead().map(address));
+        if !is_stalled || members.is_empty() || self.sync.behind.is_some() {
+            return;
+        }
+        self.sync.next_probe = Duration::MAX;
+        let network = self.network.clone();
+        let rules = ledger.rules().clone();
+        let trusted = ledger.members().validators();
+        self.tasks.spawn(async move {
+            let synced = fetch_ledger(&network, &members, &rules, &trusted, height).await;
+            Ok(Done::ProvenHeight(synced.map_or(0, |synced| synced.ledger.height())))
+        });
+    }
+
+    pub(super) fn take_proven_height(&mut self, height: u64) {
+        self.sync.proven_height = height;
+        self.sync.next_probe = self.now() + STALL_TIMEOUT;
+    }
+
     /// Starts fetching the ledger if block sync is too slow or stuck.
     pub(super) fn sync_if_behind(&mut self) {
         let now = self.now();
@@ -101,7 +137,8 @@ impl Node {
         // members that it reaches may still have a ledger with enough trusted signatures.
         let connected = self.network.connected();
         let is_isolated = !self.replica.is_current() && !connected.is_empty();
-        let behind = self.replica.blocks_behind().max(is_isolated.into());
+        let proven = self.sync.proven_height.saturating_sub(height);
+        let behind = self.replica.blocks_behind().max(proven).max(is_isolated.into());
         let since = self.sync.behind.filter(|(at, _)| *at == height).map_or(now, |(_, at)| at);
         self.sync.behind = (behind > 0).then_some((height, since));
         // State sync leaves a gap in an archive.
@@ -148,6 +185,10 @@ impl Node {
         (self.report)(&format!("synced the ledger from block {height} to {}", ledger.height()));
         if self.is_archive {
             (self.report)("THE ARCHIVE HAS A GAP: no member has sent the blocks in between");
+        }
+        if let Some(handover) = Handover::between(self.replica.ledger(), &ledger, self.replica.id())
+        {
+            self.begin_handover(handover)?;
         }
         self.store.adopt(&certified)?;
         self.has_changed = true;

@@ -165,6 +165,7 @@ fn one_member_alone_is_not_believed_to_be_far_ahead() {
     let ids = [0, 1, 2].map(|index| replica(index, ledgers[1].clone()).id());
     behind.receive(SECOND, ids[0], &height(u64::MAX)).unwrap();
     assert_eq!(behind.blocks_behind(), 0);
+    assert!(behind.members_ahead().eq([ids[0]]));
     behind.receive(SECOND, ids[1], &height(2000)).unwrap();
     assert_eq!(behind.blocks_behind(), 1999);
 }
