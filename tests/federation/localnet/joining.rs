@@ -256,15 +256,8 @@ fn a_minority_without_the_old_blocks_can_prove_that_a_node_is_behind() {
     for epoch in 0..2 {
         federation.wait("its status", |this| this.shows(0, |status| status.epoch == epoch));
         let key = SigningKey::from_secret(&[epoch as u8; 32]).public_key();
-        ok(&[
-            "node",
-            "propose",
-            "--yes",
-            "--dir",
-            &federation.dir(0),
-            "--key",
-            &format!("m2={key}"),
-        ]);
+        let change = format!("{}={key}", std::mem::replace(&mut federation.keys[2], key));
+        ok(&["node", "propose", "--yes", "--dir", &federation.dir(0), "--key", &change]);
     }
     // A validator has a key that this member does not know, so it takes the ledger, not the blocks.
     federation.start_joining(1, &federation.invite(0));
