@@ -98,7 +98,7 @@ pub fn print_expected(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure
     if steps > MEASURED_ROUND_STEPS {
         out.line(format_args!(
             "            expect less in rounds of {steps} steps; with 200 steps and one bit per \
-             weight, four members measured 1.6"
+             weight, four members measured 2.5"
         ))?;
     }
     Ok(())
@@ -217,7 +217,7 @@ fn speedup_chart(reports: &[SpeedupReport]) -> Chart {
 const MEASURED_ROUND_STEPS: u64 = 50;
 /// Members, and the lowest and highest speedup with the defaults (docs/results/speedup.md).
 const MEASURED: [(usize, [f64; 2]); 4] =
-    [(2, [1.6, 1.7]), (4, [2.3, 3.0]), (16, [5.6, 6.4]), (64, [8.8, 8.8])];
+    [(2, [1.6, 1.9]), (4, [2.7, 3.1]), (16, [6.3, 7.7]), (64, [8.8, 8.8])];
 
 #[cfg(test)]
 mod tests {

@@ -91,7 +91,8 @@ pub enum Error {
     #[error(
         "an amendment has replaced this member's key with {new_key}, so this node cannot run any \
          more; ask a validator that you trust for an invitation, and start the node that has the \
-         new key with `--join FILE`. Keep this directory: its key may own NEURO"
+         new key with `--join FILE`. A seat with a third of the votes must reuse this directory \
+         instead (docs/how-to/join-a-federation.md). Keep the old key: it may own NEURO"
     )]
     KeyReplaced { new_key: PeerId },
     /// Only a validator can invite.

@@ -109,7 +109,7 @@ impl Node {
         let ledger = self.replica.ledger();
         let height = ledger.height();
         let is_stalled = self.sync.probed_height.replace(height) == Some(height);
-        let members = Vec::from_iter(self.replica.members_ahead().map(address));
+        let members = in_asking_order(self.replica.members_ahead(), ledger);
         if !is_stalled || members.is_empty() || self.sync.behind.is_some() {
             return;
         }
@@ -149,14 +149,8 @@ impl Node {
         if behind == 0 || !is_needed || now < self.sync.not_before {
             return;
         }
-        let mut members: Vec<_> = connected.into_iter().map(address).collect();
+        let members = in_asking_order(connected, ledger);
         let trusted = ledger.members().validators();
-        // Each member that trickles its response costs minutes, and those without votes may be
-        // many. So validators are asked first, in an order that nobody can choose.
-        members.sort_by_cached_key(|member| {
-            let is_validator = trusted.iter().any(|validator| validator.id == member.peer);
-            (!is_validator, random_bytes().ok())
-        });
         self.sync.not_before = Duration::MAX;
         let network = self.network.clone();
         let rules = ledger.rules().clone();
@@ -195,6 +189,18 @@ impl Node {
         let effects = self.replica.adopt(self.now(), ledger)?;
         self.perform(effects)
     }
+}
+
+/// Each member that trickles its response costs minutes, and those without votes may be many. So
+/// validators are asked first, in an order that nobody can choose.
+fn in_asking_order(members: impl IntoIterator<Item = PeerId>, ledger: &Ledger) -> Vec<PeerAddress> {
+    let mut members = Vec::from_iter(members.into_iter().map(address));
+    members.sort_by_cached_key(|member| {
+        let is_validator =
+            ledger.members().by_key(&member.peer).is_some_and(|it| it.is_validator());
+        (!is_validator, random_bytes().ok())
+    });
+    members
 }
 
 /// The first ledger of these members that has a valid proof and is higher than `above`.
