@@ -217,7 +217,7 @@ fn speedup_chart(reports: &[SpeedupReport]) -> Chart {
 const MEASURED_ROUND_STEPS: u64 = 50;
 /// Members, and the lowest and highest speedup with the defaults (docs/results/speedup.md).
 const MEASURED: [(usize, [f64; 2]); 4] =
-    [(2, [1.6, 1.9]), (4, [2.7, 3.1]), (16, [6.3, 7.7]), (64, [8.8, 8.8])];
+    [(2, [1.6, 1.9]), (4, [2.7, 3.1]), (16, [6.3, 7.7]), (64, [9.3, 9.3])];
 
 #[cfg(test)]
 mod tests {

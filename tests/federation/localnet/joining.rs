@@ -249,20 +249,22 @@ fn a_departing_validator_serves_its_last_block_even_after_a_crash() {
 
 #[test]
 fn a_minority_without_the_old_blocks_can_prove_that_a_node_is_behind() {
-    let mut federation = Federation::with_grants(48, &[], &["votes = 7", "votes = 1", "votes = 1"]);
+    // The first two are a quorum. The first alone is not, or it would fork from its old chain.
+    let grants = ["votes = 8", "votes = 1", "votes = 2", "votes = 1"];
+    let mut federation = Federation::with_grants(48, &[], &grants);
     let chain = federation.path(0).join("chain.redb");
     let backup = fs::read(&chain).unwrap();
     federation.start_node(0);
-    for epoch in 0..2 {
-        federation.wait("its status", |this| this.shows(0, |status| status.epoch == epoch));
-        let key = SigningKey::from_secret(&[epoch as u8; 32]).public_key();
-        let change = format!("{}={key}", std::mem::replace(&mut federation.keys[2], key));
-        ok(&["node", "propose", "--yes", "--dir", &federation.dir(0), "--key", &change]);
-    }
+    federation.start_node(2);
+    federation.wait("their status", |this| this.shows(0, |_| true) && this.shows(2, |_| true));
+    let change = format!("m3={}", SigningKey::from_secret(&[1; 32]).public_key());
+    federation.pass_amendment(&[0, 2], &["--key", &change]);
+    federation.wait("the amendment", |this| this.shows(0, |status| status.epoch == 1));
     // A validator has a key that this member does not know, so it takes the ledger, not the blocks.
     federation.start_joining(1, &federation.invite(0));
-    federation.wait("the ledger", |this| this.shows(1, |status| status.epoch == 2));
+    federation.wait("the ledger", |this| this.shows(1, |status| status.epoch == 1));
     federation.nodes[0] = None;
+    federation.nodes[2] = None;
     fs::write(chain, backup).unwrap();
     federation.start_node(0);
     federation.wait("state sync", |this| this.logs().contains("synced the ledger from block 0"));
