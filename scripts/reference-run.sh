@@ -17,7 +17,7 @@ project=$(realpath "$(dirname "$0")/..")
 . "$project/scripts/requirements.sh"
 
 # The members vote on the end when the time is nearly up, so `train.steps` is only an upper bound.
-# The default outer momentum would take half of that bound to rise, so it is set.
+# The default outer momentum would take 500 rounds to rise, so it is set.
 SETTINGS="optim.schedule=wsd optim.warmup_steps=20 model.cut_every=1 parallel.shards=2 codec.kind=sign
   numerics.profile=bf16 federation.max_growths=1 federation.snapshot_rounds=4"
 if [[ ${1:-} = short && $# -le 2 ]]; then

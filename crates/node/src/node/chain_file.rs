@@ -93,7 +93,7 @@ impl ChainFile {
             return Err(damaged("not a chain file that this program can read"));
         }
         let genesis = read_part(&mut reader, MAX_GENESIS_BYTES).map_err(damaged)?;
-        // The rules do not limit a ledger to a fixed size, but the file has one.
+        // A ledger has no fixed maximum size. The file's length bounds the allocation.
         let (root, base): (_, Vec<u8>) = read_part(&mut reader, usize::MAX).map_err(damaged)?;
         let base = Ledger::from_snapshot(&base, root)?;
         Ok(Self { path: path.to_owned(), reader, genesis, base })

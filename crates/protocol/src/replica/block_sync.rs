@@ -2,8 +2,8 @@
 //!
 //! A member may offer blocks and then send none, invalid ones, or a trickle, and no timeout tells
 //! it from an honest one on a slow link. So there is one rule: **ask those who offer the next block
-//! until the open requests for it include an honest validator.** Hostile members then have no
-//! influence on the time, at the price of duplicate blocks. Timeouts only recover lost requests.
+//! until the open requests for it include an honest validator.** Hostile members then cannot
+//! stall that block, at the price of duplicate blocks. Timeouts only recover lost requests.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
