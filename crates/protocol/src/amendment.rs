@@ -65,6 +65,8 @@ pub struct Amendment {
     pub reinstate: Seats,
     /// The share of the weight whose updates may be adversarial (f).
     pub byzantine_fraction: Option<ByzantineFraction>,
+    /// The volunteers' largest share of a round's weight, in percent.
+    pub volunteer_percent: Option<u8>,
     /// The next model size.
     pub model_size: Option<u8>,
     /// The peak learning rate. The whole schedule scales with it.
@@ -96,6 +98,7 @@ pub struct MemberChange {
     pub arithmetic: Option<ArithmeticId>,
     pub replays: Option<ArithmeticSet>,
     pub is_private: Option<bool>,
+    pub places: Option<u16>,
 }
 
 impl MemberChange {
@@ -107,6 +110,7 @@ impl MemberChange {
             arithmetic: self.arithmetic.unwrap_or(grant.arithmetic),
             replays: self.replays.unwrap_or(grant.replays),
             is_private: self.is_private.unwrap_or(grant.is_private),
+            places: self.places.unwrap_or(grant.places),
         }
     }
 
@@ -119,6 +123,7 @@ impl MemberChange {
             arithmetic: Some(grant.arithmetic).filter(|it| *it != default.arithmetic),
             replays: Some(grant.replays).filter(|it| *it != default.replays),
             is_private: grant.is_private.then_some(true),
+            places: Some(grant.places).filter(|places| *places > 0),
         }
     }
 
@@ -130,6 +135,7 @@ impl MemberChange {
         fields.extend(self.arithmetic.map(|it| format!("arithmetic = {}", it.name())));
         fields.extend(self.replays.map(|replays| format!("replays = [{replays}]")));
         fields.extend(self.is_private.map(|is_private| format!("private = {is_private}")));
+        fields.extend(self.places.map(|places| format!("places = {places}")));
         fields.join(", ")
     }
 }
@@ -181,6 +187,7 @@ impl Amendment {
         lines.extend(tokens.map(|tokens| format!("federation.tokens = {tokens}")));
         lines.extend(self.inner_steps.map(|steps| format!("outer.inner_steps = {steps}")));
         lines.extend(self.audit_percent.map(|it| format!("federation.audit_percent = {it}")));
+        lines.extend(self.volunteer_percent.map(|it| format!("volunteers.percent = {it}")));
         let sources = self.sources.as_deref().unwrap_or_default();
         let all: u64 = sources.iter().map(|source| u64::from(source.weight)).sum();
         for DataSource { bundle, weight, contributor } in sources {

@@ -10,7 +10,8 @@ use super::{
     MAX_ROUND_STEPS, MAX_SOURCES, Member, Members, Rules, RulesError, Seat,
 };
 
-/// The configuration in force. Only an accepted [`Amendment`] replaces it.
+/// The configuration in force. Only an accepted [`Amendment`] replaces it. Within it,
+/// volunteers come and go on the places that it grants.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Epoch {
     /// The number of amendments so far.
@@ -20,6 +21,8 @@ pub struct Epoch {
     pub members: Members,
     /// The share of the weight whose updates may be adversarial (f).
     pub byzantine_fraction: ByzantineFraction,
+    /// The volunteers' largest share of a round's aggregation weight, in percent.
+    pub volunteer_percent: u8,
     /// How often the model has grown.
     pub model_size: u8,
     /// The peak learning rate, if it is not that of the genesis file.
@@ -50,6 +53,7 @@ impl Epoch {
         next.number = self.number.saturating_add(1);
         next.amend_members(amendment)?;
         next.byzantine_fraction = amendment.byzantine_fraction.unwrap_or(self.byzantine_fraction);
+        next.volunteer_percent = amendment.volunteer_percent.unwrap_or(self.volunteer_percent);
         next.model_size = amendment.model_size.unwrap_or(self.model_size);
         next.lr = amendment.lr.or(self.lr);
         next.total_batches = amendment.total_batches.unwrap_or(self.total_batches);
@@ -71,6 +75,11 @@ impl Epoch {
         let number = self.number;
         for (seat, change) in &amendment.members {
             let member = self.active_member(*seat)?;
+            if member.is_volunteer() {
+                return Err(RulesError::Invalid(
+                    "a volunteer's grant and key are fixed; invite it with a new key instead",
+                ));
+            }
             member.grant = change.applied_to(member.grant);
             if let Some(key) = change.key.filter(|key| *key != member.key) {
                 member.key = key;
@@ -81,16 +90,16 @@ impl Epoch {
             }
         }
         for seat in &amendment.remove {
-            let member = self.active_member(*seat)?;
-            member.grant.votes = 0;
-            member.grant.batches = 0;
+            self.active_member(*seat)?.remove();
         }
         for (key, grant) in &amendment.join {
             if grant.is_empty() {
                 return Err(NO_GRANT);
             }
-            self.members.add(*key, *grant, number);
+            self.members.add(*key, *grant, None, number);
         }
+        let hosts = self.members.clone();
+        self.members.remove_volunteers(|it| it.place.is_some_and(|it| !hosts.is_granted(it)));
         let new_keys = self.members.iter().filter(|member| member.key_epoch == number);
         match new_keys.map(|member| member.key).find(|key| !key.is_valid_key()) {
             Some(key) => Err(RulesError::NoKey(key)),
@@ -142,13 +151,29 @@ impl Epoch {
                 return Err(RulesError::MemberTwice(*key));
             }
         }
+        self.check_places(rules)
+    }
+
+    fn check_places(&self, rules: &Rules) -> Result<(), RulesError> {
+        let places = self.members.total_places();
+        let seats = self.members.invited().count() as u64 + places;
+        require_range("the number of members and places", seats, 1..=rules.max_members.into())?;
+        require_range("volunteers.percent", self.volunteer_percent.into(), 10..=90)?;
+        if self.members.iter().any(|member| member.grant.places > 0 && !member.is_validator()) {
+            return Err(RulesError::Invalid("only a member with votes can have places"));
+        }
+        if places > 0 && self.byzantine_fraction != ByzantineFraction::THIRD {
+            return Err(RulesError::Invalid(
+                "places for volunteers need federation.byzantine_fraction = 0.3333",
+            ));
+        }
         Ok(())
     }
 
-    /// Whether the ledger accepts this member's receipts: another trainer must be able to audit
-    /// them, unless there is no other trainer or nothing to audit.
+    /// Whether the ledger accepts this member's receipts: another invited trainer must be able to
+    /// audit them, unless there is none or nothing to audit.
     pub fn is_auditable(&self, author: &Member) -> bool {
-        let mut others = self.members.iter().filter(|it| it.seat != author.seat && it.is_trainer());
+        let mut others = self.members.iter().filter(|it| it.seat != author.seat && it.weight() > 0);
         self.audit_percent == 0
             || author.grant.is_private
             || others.clone().next().is_none()

@@ -8,7 +8,7 @@ use neuroshard_base::crypto::PeerId;
 use serde::{Deserialize, Serialize};
 
 use super::quorum::{has_two_thirds, includes_honest};
-use super::{ArithmeticId, ArithmeticSet};
+use super::{ArithmeticId, ArithmeticSet, Place};
 
 /// A member's identity. It survives a change of key, and is never reused. Founders have the seats
 /// from 0 on, in the order of the genesis file.
@@ -54,6 +54,8 @@ pub struct Grant {
     pub replays: ArithmeticSet,
     /// Whether it trains on its own text. Such training is neither audited nor paid.
     pub is_private: bool,
+    /// How many volunteers it may seat. A validator with places is a *host*.
+    pub places: u16,
 }
 
 impl Grant {
@@ -61,12 +63,17 @@ impl Grant {
     /// cannot halt the chain.
     pub fn trainer(arithmetic: ArithmeticId) -> Self {
         let replays = [arithmetic].into_iter().collect();
-        Self { votes: 0, batches: 1, arithmetic, replays, is_private: false }
+        Self { votes: 0, batches: 1, arithmetic, replays, is_private: false, places: 0 }
     }
 
     /// The default grant of a founder: one batch and one vote.
     pub fn founder(arithmetic: ArithmeticId) -> Self {
         Self { votes: 1, ..Self::trainer(arithmetic) }
+    }
+
+    /// The grant of a volunteer, which audits nobody.
+    pub fn volunteer(arithmetic: ArithmeticId) -> Self {
+        Self { replays: ArithmeticSet::default(), ..Self::trainer(arithmetic) }
     }
 
     /// Whether it has neither votes nor batches, as after a removal.
@@ -85,6 +92,8 @@ pub struct Member {
     /// one.
     pub key_epoch: u64,
     pub grant: Grant,
+    /// The place of a volunteer. `None` for an invited member.
+    pub place: Option<Place>,
 }
 
 impl Member {
@@ -98,7 +107,22 @@ impl Member {
         self.grant.batches > 0
     }
 
-    /// Whether an amendment has removed it. It stays connected while an audit involves it.
+    pub fn is_volunteer(&self) -> bool {
+        self.place.is_some()
+    }
+
+    /// Its part in the quorum of a round and in the audit lottery: its granted batches, or 0 for a
+    /// volunteer.
+    pub fn weight(&self) -> u64 {
+        if self.is_volunteer() { 0 } else { self.grant.batches.into() }
+    }
+
+    /// Sets its grant to zero.
+    pub(crate) fn remove(&mut self) {
+        self.grant = Grant { votes: 0, batches: 0, places: 0, ..self.grant };
+    }
+
+    /// Whether it was removed. It stays connected while an audit involves it.
     pub fn is_removed(&self) -> bool {
         self.grant.is_empty()
     }
@@ -125,7 +149,7 @@ impl Members {
     pub fn founders(founders: impl IntoIterator<Item = (PeerId, Grant)>) -> Self {
         let mut members = Self::default();
         for (key, grant) in founders {
-            members.add(key, grant, 0);
+            members.add(key, grant, None, 0);
         }
         members
     }
@@ -135,7 +159,40 @@ impl Members {
         self.seated.values()
     }
 
-    /// Their keys, in seat order.
+    /// The members that are not volunteers, in seat order.
+    pub fn invited(&self) -> impl Iterator<Item = &Member> + Clone {
+        self.iter().filter(|member| !member.is_volunteer())
+    }
+
+    /// The volunteers of one host, including removed ones that still hold their places.
+    pub fn hosted_by(&self, host: Seat) -> impl Iterator<Item = &Member> + Clone {
+        self.iter().filter(move |member| member.place.is_some_and(|place| place.host == host))
+    }
+
+    /// Whether its host's grant includes this place.
+    pub fn is_granted(&self, place: Place) -> bool {
+        self.get(place.host).is_some_and(|host| place.index < host.grant.places)
+    }
+
+    /// Whether a volunteer can take this place: it is granted, and its last holder has settled.
+    pub fn is_free(&self, place: Place) -> bool {
+        self.is_granted(place) && self.iter().all(|member| member.place != Some(place))
+    }
+
+    pub fn total_places(&self) -> u64 {
+        self.iter().map(|member| u64::from(member.grant.places)).sum()
+    }
+
+    /// A trainer's first data slot. The places follow the invited members, whether taken or not.
+    pub(crate) fn slot(&self, member: &Member) -> u64 {
+        let Some(Place { host, index }) = member.place else {
+            return self.weight_where(|other| other.seat < member.seat);
+        };
+        let earlier = self.seated.range(..host).map(|(_, it)| u64::from(it.grant.places));
+        self.total_weight() + earlier.sum::<u64>() + u64::from(index)
+    }
+
+    /// All keys, in seat order.
     pub fn keys(&self) -> impl Iterator<Item = PeerId> + Clone {
         self.iter().map(|member| member.key)
     }
@@ -172,9 +229,9 @@ impl Members {
         self.iter().filter(|it| counts(it)).map(|it| u64::from(it.grant.votes)).sum()
     }
 
-    /// The granted batches of the members that satisfy `counts`.
+    /// The granted batches of the invited members that satisfy `counts`.
     pub fn weight_where(&self, counts: impl Fn(&Member) -> bool) -> u64 {
-        self.iter().filter(|it| counts(it)).map(|it| u64::from(it.grant.batches)).sum()
+        self.iter().filter(|it| counts(it)).map(Member::weight).sum()
     }
 
     pub fn total_votes(&self) -> u64 {
@@ -196,10 +253,30 @@ impl Members {
     }
 
     /// Seats a member from `epoch` on.
-    pub(crate) fn add(&mut self, key: PeerId, grant: Grant, epoch: u64) {
+    pub(crate) fn add(
+        &mut self,
+        key: PeerId,
+        grant: Grant,
+        place: Option<Place>,
+        epoch: u64,
+    ) -> Member {
         let seat = self.next_seat;
         self.next_seat = Seat(seat.0.saturating_add(1));
-        self.seated.insert(seat, Member { seat, key, key_epoch: epoch, grant });
+        let member = Member { seat, key, key_epoch: epoch, grant, place };
+        self.seated.insert(seat, member);
+        member
+    }
+
+    /// Removes the volunteers that satisfy `leaves`, and returns them.
+    pub(crate) fn remove_volunteers(&mut self, leaves: impl Fn(&Member) -> bool) -> Vec<Member> {
+        let mut removed = Vec::new();
+        for member in self.seated.values_mut() {
+            if member.is_volunteer() && !member.is_removed() && leaves(member) {
+                member.remove();
+                removed.push(*member);
+            }
+        }
+        removed
     }
 
     pub(crate) fn get_mut(&mut self, seat: Seat) -> Option<&mut Member> {

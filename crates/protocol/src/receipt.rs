@@ -7,7 +7,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
-use super::{DataSource, LearningRate, MAX_ROUND_STEPS, Seat};
+use super::{DataSource, LearningRate, MAX_ROUND_STEPS, Place, Seat};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
 #[derive(
@@ -234,10 +234,12 @@ pub struct ClosedRound {
     pub plan: RoundPlan,
     /// Whether the model grows right after its outer step.
     pub grows: bool,
-    /// The weight that aggregation must tolerate as Byzantine: f times the weight of all grants.
+    /// The weight that aggregation must tolerate as Byzantine: f times the weight of all invited
+    /// members and of the accepted volunteers.
     pub byzantine_weight: u64,
     /// The accepted updates, ordered by their authors' keys. A round that an amendment has closed
-    /// has none, and leaves the outer state as it is.
+    /// has none, and leaves the outer state as it is. A *late* update has a receipt for the
+    /// previous round.
     pub updates: Vec<AcceptedUpdate>,
 }
 
@@ -251,8 +253,11 @@ pub struct AcceptedUpdate {
     pub member: PeerId,
     /// Its author.
     pub seat: Seat,
+    /// Its author's place, if that is a volunteer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub place: Option<Place>,
     /// Its weight in aggregation, in units of [`BATCH_WEIGHT`] per batch: the granted batches, or
-    /// the trained ones if f = 0.
+    /// the trained ones if f = 0. A volunteer's may be scaled down.
     pub weight: u64,
     /// What the outer step multiplies it by. This affects neither quorums nor pay.
     pub scale: UpdateScale,
@@ -285,11 +290,18 @@ impl UpdateScale {
 }
 
 impl ClosedRound {
-    /// The hash of the outer state that all its updates name. `None` without updates.
+    /// The hash of the outer state that its timely updates name. `None` without updates.
     pub fn outer_state(&self) -> Option<Hash> {
-        self.updates.first().map(|update| update.receipt.outer_state)
+        let timely = self.updates.iter().find(|update| update.receipt.round == self.plan.round);
+        timely.map(|update| update.receipt.outer_state)
     }
 
+    /// A member's update, if that was computed for `round`.
+    pub fn update_for(&self, member: &PeerId, round: u64) -> Option<&AcceptedUpdate> {
+        self.update_from(member).filter(|update| update.receipt.round == round)
+    }
+
+    /// A member's update, timely or late.
     pub fn update_from(&self, member: &PeerId) -> Option<&AcceptedUpdate> {
         self.updates.iter().find(|update| update.member == *member)
     }

@@ -8,7 +8,7 @@ use super::{Epoch, Member, Seats};
 pub struct Tolerance {
     /// For blocks and amendments. Members without votes never matter here.
     pub consensus: FaultMargin,
-    /// For closing rounds and aggregating their updates. Only members with batches matter.
+    /// For closing rounds and aggregating their updates. Only invited trainers matter.
     pub training: FaultMargin,
 }
 
@@ -81,7 +81,7 @@ impl Epoch {
             ),
             training: FaultMargin::new(
                 self,
-                |member| member.grant.batches.into(),
+                Member::weight,
                 |online| fraction.is_quorum(online, weight),
                 |faulty| !fraction.is_exceeded_by(faulty, weight),
             ),

@@ -1,12 +1,14 @@
 //! Transactions: the signed statements of members and accounts.
 
+use std::collections::BTreeMap;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, VrfProof};
 
 use super::consensus::convict;
 use super::{
-    Amendment, Amount, BlobRef, DisputeId, Move, Receipt, Seat, SnapshotRef, SpanId, Testimony,
-    UpdateScale, Window, signature_cache,
+    Amendment, Amount, Application, BlobRef, DisputeId, Move, Receipt, Seat, Seats, SnapshotRef,
+    SpanId, Testimony, UpdateScale, Window, signature_cache,
 };
 
 /// The content of a transaction. The last two are payments, which any account can sign. The others
@@ -20,7 +22,7 @@ pub enum Payload {
         /// Whether it is training.
         is_running: bool,
     },
-    /// Publishes the member's update for the open round.
+    /// Publishes the member's update for the open round, or a late one for the previous round.
     Receipt(Receipt),
     /// The validator has the bytes of these updates, and they are well-formed.
     Held {
@@ -77,6 +79,14 @@ pub enum Payload {
         /// Whether it convicts the author.
         is_fraud: bool,
     },
+    /// A host's changes to its places, which take effect when `round` closes with updates.
+    Host {
+        round: u64,
+        /// The applicants to seat, by the index of their place.
+        admit: BTreeMap<u16, Application>,
+        /// Its volunteers to remove. They keep their pay.
+        dismiss: Seats,
+    },
     /// Transfers NEURO from the signer's account.
     Transfer {
         to: Recipient,
@@ -119,6 +129,7 @@ impl Payload {
             Self::DoubleVote { offender, height, evidence } => {
                 convict(federation, evidence) == Some((*offender, *height))
             }
+            Self::Host { admit, .. } => admit.values().all(|it| it.verify(federation, signer)),
             _ => true,
         }
     }

@@ -78,7 +78,10 @@ impl<'a> MemberPrinter<'a> {
             TrainingEvent::Abandoned(round) => {
                 format!("round {round:>4}  abandoned: it closed before this trainer had finished")
             }
-            TrainingEvent::Reloading(round) => {
+            TrainingEvent::Late(round) => {
+format!("round {round:>4}  late: its update can count in the next round")
+}
+TrainingEvent::Reloading(round) => {
                 format!("round {round:>4}  other members name another outer state; reloading it")
             }
             TrainingEvent::SpanRefused(reason) => format!("cannot start a span: {reason}"),

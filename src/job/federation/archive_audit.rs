@@ -129,7 +129,8 @@ impl<'a> ArchiveAudit<'a> {
             } => {
                 let what = rank.on_rank_zero(|| {
                     let closed = self.history.require_closed(round)?;
-                    let claim = closed.update_from(&id.author).map(|it| &it.receipt.result);
+                    let update = self.history.counted_update(&id.author, round)?;
+let claim = update.as_ref().map(|it| &it.receipt.result);
                     Ok(difference(claim.unwrap_or(&result), &result, closed.plan.first_step))
                 })?;
                 SpanVerdict::Different { round, what }

@@ -69,6 +69,8 @@ pub enum Domain {
     Invitation,
     /// An invitee's permission to reach its inviter through a relay.
     RelayPass,
+    /// A key's consent to being seated as a volunteer.
+    Application,
     /// A list of validators.
     Validators,
     /// A node's height, in response to a challenge.
@@ -134,6 +136,7 @@ impl Domain {
             Self::Contact => "neuroshard 2026 v1 contact",
             Self::Invitation => "neuroshard 2026 v1 invitation",
             Self::RelayPass => "neuroshard 2026 v1 relay pass",
+            Self::Application => "neuroshard 2026 v1 application",
             Self::Validators => "neuroshard 2026 v1 validators",
             Self::Height => "neuroshard 2026 v1 height",
             Self::Progress => "neuroshard 2026 v1 progress",

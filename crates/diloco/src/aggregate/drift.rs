@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{ClosedRound, Ledger, Seat, UpdateScale};
+use neuroshard_protocol::{ClosedRound, Ledger, Place, Seat, UpdateScale};
 
 use super::{Clip, Config};
 use crate::codec::{self, Layout, UpdateReader};
@@ -89,7 +89,7 @@ pub struct DriftMonitor {
     is_enabled: bool,
     /// The first round that the sums do not include yet.
     next: u64,
-    /// The samples of the updates for that round.
+    /// The samples of the updates that may count in that round.
     pending: BTreeMap<UpdateKey, UpdateSample>,
     /// `None` before the first update.
     sums: Option<MemberSums>,
@@ -103,10 +103,22 @@ struct MemberSums {
     since: u64,
     /// The `presence` of a member that has counted fully in every round since.
     rounds: f64,
-    /// The seats that counted in the last round, and their weights, of which most is honest.
-    weights: Vec<(Seat, u64)>,
-    /// By seat, so that a new key does not start afresh.
-    members: BTreeMap<Seat, MovingSum>,
+    /// The authors that counted in the last round, and their weights, of which most is honest.
+    weights: Vec<(Author, u64)>,
+    members: BTreeMap<Author, MovingSum>,
+}
+
+/// Whose sum an update goes into. Neither a new key nor a new volunteer starts afresh.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Author {
+    Invited(Seat),
+    Volunteer(Place),
+}
+
+impl Author {
+    fn new(seat: Seat, place: Option<Place>) -> Self {
+        place.map_or(Self::Invited(seat), Self::Volunteer)
+    }
 }
 
 /// The moving sum of one member's scaled samples.
@@ -134,7 +146,7 @@ impl DriftMonitor {
         Self { is_enabled, next: 0, pending: BTreeMap::new(), sums: None }
     }
 
-    /// Records a valid update, and returns this node's vote if its round is open. An update
+    /// Records a valid update, and returns this node's vote if it can still count. An update
     /// that arrives later still counts, so its author gains nothing by delaying it.
     pub fn observe(
         &mut self,
@@ -146,14 +158,14 @@ impl DriftMonitor {
             return UpdateScale::FULL;
         }
         self.follow(ledger);
-        if key.round != self.next {
+        if !self.may_count(ledger, &key) {
             self.add(ledger, &key, &sample);
             return UpdateScale::FULL;
         }
         let Some(author) = ledger.members().by_key(&key.author) else { return UpdateScale::FULL };
         self.sums.take_if(|sums| sums.layout != sample.layout);
         let sums = self.sums.get_or_insert_with(|| MemberSums::new(sample.layout, key.round));
-        let scale = sums.scale(author.seat, &sample);
+        let scale = sums.scale(Author::new(author.seat, author.place), &sample);
         self.pending.insert(key, sample);
         UpdateScale((scale * f64::from(UpdateScale::FULL.0)).round() as u8)
     }
@@ -167,19 +179,31 @@ impl DriftMonitor {
         let ended = std::mem::replace(&mut self.next, open)..open;
         if let Some(sums) = &mut self.sums {
             trained_rounds(ledger, ended).for_each(|closed| sums.close(closed));
-            sums.members.retain(|seat, _| ledger.members().get(*seat).is_some());
+            sums.members.retain(|author, _| match *author {
+                Author::Invited(seat) => ledger.members().get(seat).is_some(),
+                Author::Volunteer(place) => ledger.members().is_granted(place),
+            });
         }
         for (key, sample) in std::mem::take(&mut self.pending) {
-            self.add(ledger, &key, &sample);
+            if self.may_count(ledger, &key) {
+                self.pending.insert(key, sample);
+            } else {
+                self.add(ledger, &key, &sample);
+            }
         }
+    }
+
+    /// Whether the open round may accept an update, as timely or as late.
+    fn may_count(&self, ledger: &Ledger, key: &UpdateKey) -> bool {
+        (self.next.saturating_sub(1)..=self.next).contains(&key.round)
+            && ledger.rounds().counted(&key.author, key.round).is_none()
     }
 
     /// Adds an update of a closed round with its agreed scale, if it has counted.
     fn add(&mut self, ledger: &Ledger, key: &UpdateKey, sample: &UpdateSample) -> Option<()> {
-        let round = key.round;
-        let accepted = ledger.rounds().closed(round)?.update_from(&key.author)?;
+        let (round, accepted) = ledger.rounds().counted(&key.author, key.round)?;
         let sums = self.sums.as_mut()?;
-        let sum = sums.members.entry(accepted.seat).or_default();
+        let sum = sums.members.entry(Author::new(accepted.seat, accepted.place)).or_default();
         let is_new = (sums.since.max(sum.next)..self.next).contains(&round);
         if is_new && sums.layout == sample.layout && UpdateKey::from_accepted(accepted) == *key {
             let age = trained_rounds(ledger, round + 1..self.next).count();
@@ -196,7 +220,8 @@ impl MemberSums {
     }
 
     fn close(&mut self, closed: &ClosedRound) {
-        self.weights = closed.updates.iter().map(|update| (update.seat, update.weight)).collect();
+        let updates = closed.updates.iter();
+        self.weights = updates.map(|it| (Author::new(it.seat, it.place), it.weight)).collect();
         self.rounds = DECAY * self.rounds + 1.0;
         for sum in self.members.values_mut() {
             sum.presence *= DECAY;
@@ -209,8 +234,8 @@ impl MemberSums {
 
     /// The largest scale, at most 1, with which a member's next sum is within the limit in every
     /// tensor. If there is none, the scale that comes closest.
-    fn scale(&self, seat: Seat, sample: &UpdateSample) -> f64 {
-        let sums = self.members.get(&seat).into_iter().flat_map(|sum| &sum.tensors);
+    fn scale(&self, author: Author, sample: &UpdateSample) -> f64 {
+        let sums = self.members.get(&author).into_iter().flat_map(|sum| &sum.tensors);
         let scales = sums.zip(&sample.tensors).enumerate().map(|(tensor, (sum, new))| {
             // The larger root of |DECAY sum + scale new|^2 = limit^2, where |new| = 1.
             let along = DECAY * dot(&sum.values, new);
@@ -224,22 +249,24 @@ impl MemberSums {
 
     /// The longest moving sum that a tensor may have after the open round.
     fn limit(&self, tensor: usize) -> f64 {
-        let sum = |seat| self.members.get(&seat).and_then(|it| Some((it, it.tensors.get(tensor)?)));
+        let sum =
+            |author| self.members.get(&author).and_then(|it| Some((it, it.tensors.get(tensor)?)));
         // A member that has missed rounds counts with the longest sum that it could have had.
         // Otherwise members that come and go would set the limit for those that stay.
-        let typical = self.median(|seat| {
-            sum(seat).map_or(self.rounds, |(all, own)| own.norm + self.rounds - all.presence)
+        let typical = self.median(|author| {
+            sum(author).map_or(self.rounds, |(all, own)| own.norm + self.rounds - all.presence)
         });
         // A sample can miss all nonzero elements, so allow at least the sum of orthogonal updates.
         let typical = typical.max((self.rounds / 2.0).sqrt());
-        let error = self.median(|seat| sum(seat).map_or(1.0, |(_, own)| own.error));
+        let error = self.median(|author| sum(author).map_or(1.0, |(_, own)| own.error));
         // The second term matters in the first rounds, while all sums still grow.
         (typical * (TOLERANCE + 2.0 * error)).max(DECAY * typical * (1.0 + error) + 1.0)
     }
 
     /// The weighted median over the members of the last round, which lies between honest values.
-    fn median(&self, value: impl Fn(Seat) -> f64) -> f64 {
-        let mut values: Vec<_> = self.weights.iter().map(|(seat, w)| (value(*seat), *w)).collect();
+    fn median(&self, value: impl Fn(Author) -> f64) -> f64 {
+        let mut values: Vec<_> =
+            self.weights.iter().map(|(author, w)| (value(*author), *w)).collect();
         values.sort_by(|a, b| a.0.total_cmp(&b.0));
         let all = values.iter().map(|it| u128::from(it.1)).sum::<u128>();
         let mut sum = 0;

@@ -1,7 +1,7 @@
 //! Derives the ledger's rules from a genesis file.
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::{ByzantineFraction, Epoch, Rules};
+use neuroshard_protocol::{ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Epoch, Rules};
 
 use super::Genesis;
 
@@ -45,6 +45,7 @@ impl Genesis {
             total_batches: self.total_batches(),
             inner_steps: self.outer.inner_steps,
             audit_percent: self.federation.audit_percent,
+            volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
             sources: Vec::new(),
             economy: self.economy,
             version: FIRST_RULES_VERSION,

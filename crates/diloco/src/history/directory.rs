@@ -5,9 +5,9 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files::{self, Storage};
-use neuroshard_protocol::{BlobRef, ClosedRound};
+use neuroshard_protocol::{AcceptedUpdate, BlobRef, ClosedRound};
 
 use super::replay::Replay;
 use super::{Error, OuterModel, OuterSetup, ReplayInputs};
@@ -127,7 +127,16 @@ impl History {
         Replay::new(setup, ReplayInputs { first, snapshot, rounds, locate }, place)
     }
 
-    /// The whole state after `rounds`, from the snapshot before them.
+    /// The update that `author` has computed for `round`, from that round's record or, if it was
+/// late, from the next. Fails if a record that it needs is missing.
+pub fn counted_update(&self, author: &PeerId, round: u64) -> Result<Option<AcceptedUpdate>, Error> {
+if let Some(timely) = self.require_closed(round)?.update_for(author, round) {
+return Ok(Some(timely.clone()));
+}
+Ok(self.require_closed(round.saturating_add(1))?.update_for(author, round).cloned())
+}
+
+/// The whole state after `rounds`, from the snapshot before them.
     pub fn load(&self, setup: &OuterSetup, rounds: Range<u64>) -> Result<OuterModel, Error> {
         let mut slot = None;
         let path = self.snapshot_path(rounds.start);
@@ -238,6 +247,6 @@ pub(super) fn remove(path: &Path) -> Result<(), Error> {
 const ROUNDS: &str = "rounds";
 const UPDATES: &str = "updates";
 const SNAPSHOTS: &str = "snapshots";
-const FORMAT: [u8; 4] = *b"NSX3";
+const FORMAT: [u8; 4] = *b"NSX4";
 /// Above the losses of the longest round in the largest federation (32 MiB).
 const MAX_RECORD_BYTES: u64 = 1 << 26;

@@ -45,14 +45,14 @@ impl OpenRound {
         place: RankPlace,
     ) -> Result<Self, Error> {
         let format = &setup.format;
-        let round = closed.plan.round;
+
         let size = closed.plan.size.into();
         let layout = format.layout(size);
         let share = setup.storage.reader_share(place.rank, place.ranks);
         let open = |(index, update): (usize, &AcceptedUpdate)| {
             let blob = update.receipt.result.update;
             let path = locate(blob);
-            let id = format.id(round, update.member);
+            let id = format.id(update.receipt.round, update.member);
             if share.is_some_and(|(reader, readers)| index % readers == reader) {
                 verify_blob(&path, blob)?;
             }

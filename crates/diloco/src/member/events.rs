@@ -34,6 +34,8 @@ pub enum TrainingEvent {
     Round(RoundReport),
     /// The steps taken for this round were wasted, usually because it closed without them.
     Abandoned(u64),
+    /// This round has closed, and its update was published to count late in the next one.
+    Late(u64),
     /// Other members support another outer state before this round, so the trainer reloads its own.
     Reloading(u64),
     /// The ledger would refuse a new span for this reason, so the trainer waits. Not repeated until

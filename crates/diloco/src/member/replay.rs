@@ -1,5 +1,7 @@
 //! Audit replay: recomputes a span from the public history, and compares it with its receipts.
 
+use std::ops::Range;
+
 use neuroshard_base::crypto::SigningKey;
 use neuroshard_protocol::participant::{AuditOrder, WorkAssignment};
 use neuroshard_protocol::{AuditFinding, Receipt, SpanId};
@@ -46,7 +48,7 @@ impl SpanEngine<'_> {
         }
         let mut previous = None;
         let mut finding = AuditFinding::Correct;
-        for round in span.first..order.end {
+        for round in self.trained_rounds(span, order.end)? {
             if !from_rank_zero(self.world(), || Ok(proceed()))? {
                 return Ok(ReplayOutcome::Interrupted(StopReasons::NONE));
             }
@@ -86,12 +88,21 @@ impl SpanEngine<'_> {
     /// Fails if the ranks lack the memory to replay a span up to the round `end`. Running out of it
     /// during a step would end the trainer. Collective.
     pub(super) fn check_memory(&self, span: SpanId, end: u64) -> Result<(), Error> {
-        for round in span.first..end {
+        for round in self.trained_rounds(span, end)? {
             let (work, receipt) = self.claim(span, round)?;
             let spec = JobSpec::for_replay(&work.plan, &receipt);
             self.setup.jobs.check_memory(spec, receipt.batches).map_err(Error::Job)?;
         }
         Ok(())
+    }
+
+    /// The rounds for which a span that has counted up to `end` was computed. A late update is a
+    /// span of one round that counts in the next. Collective.
+    fn trained_rounds(&self, span: SpanId, end: u64) -> Result<Range<u64>, Error> {
+        let is_late = self.read_history(span.first, |history| {
+            Ok(history.require_closed(span.first)?.update_for(&span.author, span.first).is_none())
+        })?;
+        Ok(span.first..if is_late { span.first + 1 } else { end })
     }
 
     /// What a public span's author was assigned in a round, and what it has claimed. Collective.
@@ -102,9 +113,9 @@ impl SpanEngine<'_> {
     ) -> Result<(WorkAssignment, Receipt), Error> {
         let claim = self.read_history(round, |history| {
             let closed = history.require_closed(round)?;
-            let update = closed.update_from(&span.author);
+            let update = history.counted_update(&span.author, round)?;
             let work = |data| WorkAssignment { plan: closed.plan.clone(), data };
-            Ok(update.map(|update| (work(update.data), update.receipt.clone())))
+            Ok(update.map(|update| (work(update.data), update.receipt)))
         })?;
         let belongs = |(work, receipt): &(WorkAssignment, Receipt)| {
             receipt.span_start == span.first

@@ -199,7 +199,7 @@ impl MemberTrainer<'_> {
         let mut run = self.engine.begin_round(work.clone(), batches);
         let mut busy = Duration::ZERO;
         let update = loop {
-            if self.is_in_vain(work) || self.reload_if_contradicted(report)? {
+            if !self.is_worth_finishing(&run) || self.reload_if_contradicted(report)? {
                 break None;
             }
             if let Some(order) = self.order.as_ref().filter(|_| self.outstanding.is_none()) {
@@ -223,7 +223,7 @@ impl MemberTrainer<'_> {
             }
         };
         self.choice.add(busy, run.losses.len() as u64, batches);
-        match update.filter(|_| !self.is_in_vain(work)) {
+        match update.filter(|_| self.is_worth_finishing(&run)) {
             Some((result, bytes)) => Ok(self.publish(&run, result, bytes, busy, report)?),
             None => {
                 if !run.losses.is_empty() {
@@ -234,7 +234,22 @@ impl MemberTrainer<'_> {
         }
     }
 
-    /// Whether the ledger can no longer accept the update for `work` in the current span.
+    /// Whether a round's update can count, as timely or as late. With less than half of its steps
+    /// done at the close, it would also miss the next round. Two late updates in a row would keep a
+    /// fast trainer out of phase, whereas a restart at the close makes it timely.
+    fn is_worth_finishing(&self, run: &RoundRun) -> bool {
+        let plan = &run.work.plan;
+        let may_be_late = self.order.as_ref().is_some_and(|order| {
+            order.open == plan.round + 1 && order.accepts_late && order.span_refusal.is_none()
+        });
+        !self.is_in_vain(&run.work)
+            || (may_be_late
+                && plan.round == self.engine.cluster().span().first
+                && 2 * run.losses.len() as u64 >= plan.steps
+                && self.late.is_none_or(|late| late + 1 < plan.round))
+    }
+
+    /// Whether the ledger can no longer accept a timely update for `work` in the current span.
     fn is_in_vain(&self, work: &WorkAssignment) -> bool {
         let (round, Some(order)) = (work.plan.round, &self.order) else { return true };
         let is_linked = round == self.engine.cluster().span().first
@@ -286,7 +301,7 @@ impl MemberTrainer<'_> {
         })
     }
 
-    /// Hands the node an update and its receipt. Returns `false` if it was withheld.
+    /// Hands the node an update and its receipt. Returns `false` if it was withheld or is late.
     fn publish(
         &mut self,
         run: &RoundRun,
@@ -325,6 +340,11 @@ impl MemberTrainer<'_> {
             report(&TrainingEvent::LeftOut(round));
             return Ok(false);
         };
+        if self.is_in_vain(&run.work) {
+            self.late = Some(round);
+            report(&TrainingEvent::Late(round));
+            return Ok(false);
+        }
         let step = plan.first_step + plan.steps;
         let loss = receipt.result.mean_loss();
         let report =

@@ -74,6 +74,8 @@ pub struct MemberTrainer<'a> {
     pub(super) outstanding: Option<Outstanding>,
     /// The last round that has accepted this process's update.
     pub(super) accepted: Option<u64>,
+    /// The last round for which it has published a late update.
+    pub(super) late: Option<u64>,
     /// The first round for which it may still publish.
     pub(super) not_before: u64,
     /// The time spent waiting since the last update.
@@ -141,6 +143,7 @@ impl<'a> MemberTrainer<'a> {
             is_order_current: false,
             outstanding: None,
             accepted: None,
+            late: None,
             not_before: 0,
             waited: Duration::ZERO,
             training: Duration::ZERO,

@@ -145,7 +145,7 @@ impl<'a> Simulation<'a> {
     }
 
     /// Queues a cluster's update, and returns the one that is due in this round, if any. It is
-    /// relabeled as this round's, since the ledger accepts no other.
+    /// relabeled as this round's, since the ledger accepts none that is two rounds late.
     fn delay(&mut self, member: Member<'_>, plan: &RoundPlan, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let id = self.update_id(plan, member.cluster);
         let queue = self.delayed.entry(member.cluster).or_default();
@@ -162,7 +162,10 @@ impl<'a> Simulation<'a> {
     /// Takes a cluster's inner steps, and returns their mean loss.
     fn train(&mut self, number: usize, plan: &RoundPlan) -> Result<f64, Error> {
         let id = self.update_id(plan, number);
-        let first = self.chain.span_start(number);
+        // A straggler has missed the previous round, which has ended its span.
+        let is_late =
+            self.scenario.members().nth(number).is_some_and(|it| it.config.late_rounds > 0);
+        let first = if is_late { plan.round } else { self.chain.span_start(number) };
         let ledger = self.chain.ledger();
         let member = self.chain.member(number);
         let data = ledger.rounds().data_share(plan.round, ledger.members(), member);

@@ -2,8 +2,8 @@
 
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::{
-    Amendment, ArithmeticId, ByzantineFraction, Economy, Epoch, Grant, GrowthRules, Ledger,
-    Members, Payload, RULES_VERSION, Rules,
+    Amendment, ArithmeticId, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant,
+    GrowthRules, Ledger, Members, Payload, RULES_VERSION, Rules,
 };
 
 /// The key of the founder on a seat, or of an outsider.
@@ -27,6 +27,7 @@ pub(super) fn founded(grants: &[(u32, u16)]) -> Ledger {
         total_batches: 100,
         inner_steps: 1,
         audit_percent: 5,
+        volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
         sources: Vec::new(),
         economy: Economy::default(),
         version: RULES_VERSION,

@@ -45,7 +45,7 @@ impl Ledger {
     /// The amendment that admits `key`. From the fourth trainer on it also sets f to a third,
     /// unless the founders have chosen f.
     pub fn invitation(&self, key: PeerId, grant: Grant) -> Amendment {
-        let trainers = self.members().iter().filter(|member| member.is_trainer()).count();
+        let trainers = self.members().iter().filter(|member| member.weight() > 0).count();
         let raises_fraction = grant.batches > 0
             && trainers + 1 >= TRAINERS_FOR_A_THIRD
             && self.epoch.byzantine_fraction == ByzantineFraction::ZERO
@@ -103,20 +103,11 @@ impl Ledger {
         amendment: &Amendment,
         events: &mut Vec<LedgerEvent>,
     ) {
-        for member in self.epoch.members.iter() {
+        for member in self.members().clone().iter() {
             let Member { seat, key, .. } = *member;
-            let old_key = before.members.get(seat).map(|old| old.key);
-            self.deposits.follow(member, old_key, self.height);
-            if old_key != Some(key) {
-                self.trainers.note_key(seat, self.height);
-                self.proposals.note_key(seat, self.height);
-                self.convictions.note_key(seat, self.height);
-                events.push(match old_key {
-                    Some(old_key) => LedgerEvent::KeyReplaced { old_key, member: key },
-                    None => LedgerEvent::MemberJoined { seat, member: key },
-                });
-            }
-            if amendment.remove.contains(&seat) {
+            let old = before.members.get(seat);
+            self.follow_member(member, old.map(|old| old.key), events);
+            if member.is_removed() && old.is_some_and(|old| !old.is_removed()) {
                 events.push(LedgerEvent::MemberRemoved { member: key });
             }
             if amendment.reinstate.contains(&seat) {
@@ -124,6 +115,27 @@ impl Ledger {
                 events.push(LedgerEvent::Reinstated { member: key });
             }
         }
+    }
+
+    /// Opens or updates the records of a member that has had `old_key`, or no seat.
+    pub(super) fn follow_member(
+        &mut self,
+        member: &Member,
+        old_key: Option<PeerId>,
+        events: &mut Vec<LedgerEvent>,
+    ) {
+        let Member { seat, key, .. } = *member;
+        self.deposits.follow(member, old_key, self.height);
+        if old_key == Some(key) {
+            return;
+        }
+        self.trainers.note_key(seat, self.height);
+        self.proposals.note_key(seat, self.height);
+        self.convictions.note_key(seat, self.height);
+        events.push(match old_key {
+            Some(old_key) => LedgerEvent::KeyReplaced { old_key, member: key },
+            None => LedgerEvent::MemberJoined { seat, member: key },
+        });
     }
 
     /// Ends the open round and all spans, so that nothing runs under two epochs. An amendment

@@ -60,13 +60,13 @@ pub enum LedgerEvent {
         /// The first round of the new epoch.
         from: u64,
     },
-    /// An amendment has seated a member.
+    /// An amendment has seated a member, or a host a volunteer.
     MemberJoined { seat: Seat, member: PeerId },
     /// An amendment has given a member a new key.
     KeyReplaced { old_key: PeerId, member: PeerId },
     /// An amendment has ended a suspension.
     Reinstated { member: PeerId },
-    /// An amendment has set a member's grant to zero.
+    /// A member's grant has become zero: by an amendment, unless it is a volunteer.
     MemberRemoved { member: PeerId },
     /// The deposit of a removed member is paid out, and its record deleted.
     MemberLeft { member: PeerId },

@@ -7,8 +7,8 @@ use super::RefusalReason::{self, *};
 use super::{Ledger, MAX_BACKINGS};
 use crate::signature_cache::verify_vrf;
 use crate::{
-    Amendment, AuditFinding, DisputeId, Member, Move, MoveError, Party, Payload, Receipt,
-    Recipient, RoundPlan, RulesError, Seat, SpanId, Testimony, UpdateScale, WorkResult,
+    Amendment, AuditFinding, ClaimedRound, DisputeId, Member, Move, MoveError, Party, Payload,
+    Receipt, Recipient, RoundPlan, RulesError, Seat, SpanId, Testimony, UpdateScale, WorkResult,
 };
 
 type Examined = Result<(), RefusalReason>;
@@ -55,10 +55,7 @@ impl Ledger {
                 Ok(dispute.examine_verdict(seat, *proof)?)
             }
             Payload::DoubleVote { offender, height, .. } => {
-                member()?;
-                let seat = self.members().by_key(offender).ok_or(NotMember)?.seat;
-                self.examine_height(self.convictions.settled_height(seat), *height)?;
-                require(!self.convictions.double_votes.contains(&seat), Repeated)
+                member().and_then(|_| self.examine_double_vote(offender, *height))
             }
             Payload::Back { amendment, is_backed, height } => {
                 let member = member()?;
@@ -67,6 +64,10 @@ impl Ledger {
                     true => self.examine_backing(member, amendment, *height),
                     false => self.examine_withdrawal(member.seat, amendment),
                 }
+            }
+            Payload::Host { round, admit, dismiss } => {
+                let seat = validator()?;
+                self.examine_open(*round).and_then(|()| self.examine_places(seat, admit, dismiss))
             }
             Payload::Transfer { to, amount, height } => {
                 self.examine_transfer(signer, *to, amount.0, *height)
@@ -93,8 +94,10 @@ impl Ledger {
 
     fn examine_receipt(&self, author: &Member, receipt: &Receipt) -> Examined {
         let Receipt { round, span_start, batches, result, .. } = receipt;
-        self.examine_open(*round)?;
-        if let Some(published) = self.pending.get(author.seat) {
+        if !self.accepts_late(author, receipt) {
+            self.examine_open(*round)?;
+        }
+        if let Some(published) = self.pending.timely(author.seat) {
             // Only toward a supported state, or anybody could replay the faulty receipt.
             let is_correction = published.receipt.outer_state != receipt.outer_state
                 && self.supported_states().contains(&receipt.outer_state);
@@ -113,6 +116,18 @@ impl Ledger {
         }
         let running = self.spans.running(author.seat).map(|(span, _)| span.first);
         require(running == Some(*span_start), SpanStart { start: *span_start })
+    }
+
+    /// Whether a receipt for the previous round can count in the open one. Missing a round has
+    /// ended its author's span, so it must be a span of its own.
+    fn accepts_late(&self, author: &Member, receipt: &Receipt) -> bool {
+        self.late_round().is_some_and(|previous| {
+            receipt.round == previous.plan.round
+                && receipt.span_start == receipt.round
+                && Some(receipt.outer_state) == previous.outer_state()
+                && previous.update_for(&author.key, receipt.round).is_none()
+                && self.pending.get(author.seat).is_none()
+        })
     }
 
     fn examine_size(&self, plan: &RoundPlan, result: &WorkResult, min: u64) -> Examined {
@@ -169,26 +184,25 @@ impl Ledger {
         if !span.is_replayed_by(auditor.seat) {
             return Err(if span.audits.contains_key(&auditor.seat) { Repeated } else { NotDrawn });
         }
-        let claim = |round| {
-            let closed =
-                self.rounds.closed(round).filter(|_| (id.first..span.end).contains(&round))?;
-            Some((&closed.plan, &closed.update_from(&id.author)?.receipt.result))
-        };
-        let result = match finding {
-            AuditFinding::Correct => claim(span.end.saturating_sub(1)).ok_or(UnknownSpan)?.1,
+        let claim = |round| self.rounds.claimed_round(id, round);
+        let execution_key = match finding {
+            AuditFinding::Correct => {
+                let last = (id.first..span.end).rev().find_map(claim).ok_or(UnknownSpan)?;
+                last.receipt.result.execution_key
+            }
             AuditFinding::Differs { round, result } => {
-                let (plan, claimed) = claim(*round).ok_or(NoDifference)?;
+                let ClaimedRound { plan, receipt, .. } = &claim(*round).ok_or(NoDifference)?;
                 // Another member may have had this key.
                 let dispute = DisputeId { span: *id, challenger: auditor.key };
                 require(self.spans.dispute(&dispute).is_none(), Repeated)?;
                 require(self.spans.has_room_for_dispute(auditor.seat), TooManyDisputes)?;
                 self.examine_size(plan, result, 0)?;
                 require(is_public(plan, result), ResultForm)?;
-                require(result != claimed, NoDifference)?;
-                result
+                require(*result != receipt.result, NoDifference)?;
+                result.execution_key
             }
         };
-        require(result.execution_key == Some(proof.signer), ExecutionKey)
+        require(execution_key == Some(proof.signer), ExecutionKey)
     }
 
     fn examine_move(&self, seat: Seat, next: &Move) -> Examined {
@@ -196,6 +210,12 @@ impl Ledger {
         let mut parties = [Party::Author, Party::Challenger].into_iter();
         let party = parties.find(|it| self.spans.party_seat(&next.dispute, *it) == Some(seat));
         Ok(dispute.examine_move(party.ok_or(MoveError::OutOfTurn)?, next)?)
+    }
+
+    fn examine_double_vote(&self, offender: &PeerId, height: u64) -> Examined {
+        let seat = self.members().by_key(offender).ok_or(NotMember)?.seat;
+        self.examine_height(self.convictions.settled_height(seat), height)?;
+        require(!self.convictions.double_votes.contains(&seat), Repeated)
     }
 
     fn examine_backing(&self, member: &Member, amendment: &Amendment, height: u64) -> Examined {

@@ -1,10 +1,11 @@
 //! The end of a block, which decides everything that its transactions have made true.
 
+use super::volunteers::cap_weights;
 use super::{AuditState, Conviction, Ledger, LedgerEvent, MissingPart, SpanPhase, Window};
 use crate::quorum::honest_level;
 use crate::{
     AcceptedUpdate, BATCH_WEIGHT, BlobRef, ByzantineFraction, ClosedRound, DisputeId,
-    DisputeRecord, Member, Members, Offence, Party, Seat, SpanId,
+    DisputeRecord, Member, Members, Offence, Party, Seat, Seats, SpanId,
 };
 
 /// The reason for a slashing.
@@ -21,6 +22,7 @@ struct Fault {
 impl Ledger {
     pub(super) fn finish_block(&mut self, events: &mut Vec<LedgerEvent>) {
         self.height = self.next_height();
+        self.last_validators = self.members().validators();
         // New grants can complete a tally, and no transaction may follow to reveal that.
         loop {
             self.apply_tallies(events);
@@ -28,6 +30,7 @@ impl Ledger {
                 break;
             }
         }
+        self.remove_volunteers(&Seats::new(), events);
         self.close_round(events);
         self.release_deposits(events);
         self.spans.pause_queued_moves();
@@ -101,7 +104,8 @@ impl Ledger {
     /// disputes, and is suspended. Its grant stays.
     fn slash(&mut self, fault: Fault, events: &mut Vec<LedgerEvent>) {
         let Fault { seat, offence, round, .. } = fault;
-        let Some(member) = self.members().get(seat).map(|member| member.key) else { return };
+        let Some(&Member { key: member, place, .. }) = self.members().get(seat) else { return };
+        let place = place.map(|place| (place, self.open_round()));
         let is_convicting = offence != Offence::FalseChallenge;
         if let Some((dispute, proof)) = fault.dispute.zip(fault.proof) {
             events.push(match is_convicting {
@@ -111,7 +115,7 @@ impl Ledger {
         }
         let forfeited = self.deposits.get(seat).map_or(0, |deposit| deposit.balance);
         let proof = fault.proof.filter(|_| is_convicting);
-        let conviction = Conviction { seat, member, round, offence, proof, forfeited };
+        let conviction = Conviction { seat, place, member, round, offence, proof, forfeited };
         self.convictions.add(conviction, self.height);
         events.push(LedgerEvent::Convicted(conviction));
         // Its reinstatement was backed for an earlier offence.
@@ -139,21 +143,28 @@ impl Ledger {
         let round = closed.plan.round;
         for (seat, update) in self.pending.iter() {
             let is_outside = Some(update.receipt.outer_state) != closed.outer_state();
-            if is_outside && self.pending.missing_part(seat, self.members()) != MissingPart::Bytes {
+            if is_outside
+                && self.pending.missing_part(seat, self.members()) == MissingPart::OuterState
+            {
                 events.push(LedgerEvent::OuterStateDiffers { round, member: update.author });
             }
         }
         events.push(LedgerEvent::RoundClosed { round });
-        self.pending = Default::default();
+        let places = std::mem::take(&mut self.pending).places;
         for seat in missing {
             self.trainers.note_miss(seat, round);
         }
         for update in &closed.updates {
-            self.trainers.note_accepted(update.seat, &update.receipt);
             self.extend_span(&closed.plan, update, events);
+            if update.receipt.round == round {
+                self.trainers.note_accepted(update.seat, &update.receipt);
+            } else {
+                self.spans.end(&self.clocks, |_, span| span.seat == update.seat);
+            }
         }
         let batches_per_step = counted_batches(&closed, self.members());
         self.rounds.close(&self.rules, &self.epoch, closed, batches_per_step);
+        self.change_places(places, events);
         let is_finished = self.is_finished();
         let length = self.rules.span_rounds;
         self.spans.end(&self.clocks, |id: &SpanId, span| {
@@ -186,19 +197,25 @@ impl Ledger {
             Some(AcceptedUpdate {
                 member: member.key,
                 seat,
+                place: member.place,
                 weight: u64::from(batches) * BATCH_WEIGHT,
                 scale: update.agreed_scale(&self.epoch),
-                data: self.rounds.data_share(open, members, member)?,
+                data: self.rounds.data_share(update.receipt.round, members, member)?,
                 receipt: update.receipt.clone(),
             })
         };
-        let group = self.pending.heaviest_group(members);
+        let mut group = self.pending.heaviest_group(members);
+        if self.late_round().is_some() {
+            let late = self.pending.iter().filter(|(_, it)| it.is_late && it.is_ready(members));
+            group.extend(late.map(|(seat, _)| seat));
+        }
         let mut updates: Vec<_> = group.into_iter().map(accept).collect::<Option<_>>()?;
         updates.sort_by_key(|update| update.member);
+        let volunteers = cap_weights(&mut updates, self.epoch.volunteer_percent);
         Some(ClosedRound {
             plan: self.rounds.get(open)?.plan.clone(),
             grows: false,
-            byzantine_weight: fraction.times(members.total_weight() * BATCH_WEIGHT),
+            byzantine_weight: fraction.times(members.total_weight() * BATCH_WEIGHT + volunteers),
             updates,
         })
     }
@@ -241,17 +258,18 @@ fn is_vouched_for(game: &DisputeRecord, members: &Members) -> bool {
 ///
 /// A member's work counts up to twice what an honest member has trained with as much weight. More
 /// would add no weight, and would let unaudited claims use up the run. With f = 0 the weights are
-/// the batches, so nothing is capped.
+/// the batches, so nothing is capped. Volunteers do not count, so they cannot shorten the run.
 fn counted_batches(closed: &ClosedRound, members: &Members) -> u64 {
     let rate = |update: &AcceptedUpdate| {
         (u128::from(update.receipt.batches) << 64) / u128::from(update.weight.max(1))
     };
-    let rates = closed.updates.iter().map(|update| (rate(update), update.data.batches.into()));
+    let invited = closed.updates.iter().filter(|update| update.place.is_none());
+    let rates = invited.clone().map(|update| (rate(update), update.data.batches.into()));
     let honest = honest_level(rates, members.total_weight());
-    let honest = honest.or_else(|| closed.updates.iter().map(rate).min()).unwrap_or(0);
+    let honest = honest.or_else(|| invited.clone().map(rate).min()).unwrap_or(0);
     let credit = |update: &AcceptedUpdate| {
         let most = (2 * honest).saturating_mul(update.weight.into()).div_ceil(1 << 64);
         u128::from(update.receipt.batches).min(most) as u64
     };
-    closed.updates.iter().map(credit).sum()
+    invited.map(credit).sum()
 }

@@ -10,7 +10,7 @@
 //!
 //! * `examine` validates a transaction, and `record` stores it. Neither decides anything.
 //! * `finish` ends the block: it settles spans, slashes, and closes the round.
-//! * `amend` accepts an amendment, and `pay` moves funds.
+//! * `amend` accepts an amendment, `volunteers` fills the places, and `pay` moves funds.
 //!
 //! `block_building` fills a block as an honest proposer does, and `snapshot` encodes the state.
 
@@ -27,6 +27,7 @@ mod record;
 mod refusal;
 mod snapshot;
 mod state;
+mod volunteers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,8 +57,9 @@ use super::consensus::pace_factor;
 use super::economy::share;
 use super::transaction::encode;
 use super::{
-    AuditLot, BlobRef, Block, DataSource, DisputeId, Epoch, MAX_BLOCK_BYTES, MAX_TRANSACTIONS,
-    Member, Members, Payload, RULES_VERSION, Rules, Seat, SpanId, Transaction, Transcript,
+    AuditLot, BlobRef, Block, ClosedRound, DataSource, DisputeId, Epoch, MAX_BLOCK_BYTES,
+    MAX_TRANSACTIONS, Member, Members, Payload, RULES_VERSION, Rules, Seat, SpanId, Transaction,
+    Transcript, Validator,
 };
 
 /// The state that all members share, after a block.
@@ -67,6 +69,7 @@ pub struct Ledger {
     /// Height of the last block; 0 before the first.
     height: u64,
     last_block: Hash,
+    last_validators: Vec<Validator>,
     epoch: Epoch,
     rounds: Rounds,
     pending: PendingRound,
@@ -88,6 +91,7 @@ impl Ledger {
             rules: rules.without_balances(),
             height: 0,
             last_block: rules.federation,
+            last_validators: epoch.members.validators(),
             epoch: epoch.clone(),
             rounds: Rounds::new(rules),
             pending: PendingRound::default(),
@@ -218,6 +222,12 @@ impl Ledger {
         self.last_block
     }
 
+    /// The validators that have decided the last block. If that has accepted an amendment, the
+    /// current ones may not have signed anything yet.
+    pub fn last_validators(&self) -> &[Validator] {
+        &self.last_validators
+    }
+
     /// The configuration in force.
     pub fn epoch(&self) -> &Epoch {
         &self.epoch
@@ -336,6 +346,14 @@ impl Ledger {
             || open - self.history_start() >= self.rules.max_history()
     }
 
+    /// The previous round, if the open one accepts late updates for it: both belong to one epoch,
+    /// and the nodes still have the history for a replay.
+    pub fn late_round(&self) -> Option<&ClosedRound> {
+        let previous = self.open_round().checked_sub(1)?;
+        let oldest = self.epoch.first_round.max(self.history_start());
+        self.rounds.closed(previous).filter(|_| previous >= oldest && !self.is_finished())
+    }
+
     /// Whether a member may start a span now, and if not, why.
     pub fn may_start_span(&self, member: &Member) -> Result<(), RefusalReason> {
         if self.convictions.is_suspended(member.seat) {
@@ -353,7 +371,7 @@ impl Ledger {
     pub fn missing(&self) -> Vec<(&Member, MissingPart)> {
         let accepted = self.pending.heaviest_group(self.members());
         let is_awaited = |member: &&Member| {
-            let may_publish = self.pending.get(member.seat).is_some()
+            let may_publish = self.pending.timely(member.seat).is_some()
                 || self.spans.running(member.seat).is_some()
                 || self.may_start_span(member).is_ok();
             member.is_trainer()
@@ -371,7 +389,7 @@ impl Ledger {
         let span = self.spans.get(id)?;
         let is_auditor = |member: &Member| {
             member.seat != span.seat
-                && member.is_trainer()
+                && member.weight() > 0
                 && member.key_epoch <= span.epoch
                 && member.grant.replays.contains(span.arithmetic)
                 && !self.convictions.is_suspended(member.seat)

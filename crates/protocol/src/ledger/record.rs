@@ -59,7 +59,7 @@ impl Ledger {
             Payload::Receipt(receipt) => {
                 self.trainers.get_mut(seat).is_running = true;
                 let id = transaction_id(&member, payload);
-                self.pending.publish(seat, member, id, receipt.clone());
+                self.pending.publish(seat, member, id, receipt.clone(), self.rounds.open());
                 events.push(LedgerEvent::ReceiptAdded { round: receipt.round, member });
             }
             Payload::Held { receipts, scales, .. } => self.pending.hold(seat, receipts, scales),
@@ -91,6 +91,7 @@ impl Ledger {
             Payload::Back { amendment, is_backed: false, .. } => {
                 self.proposals.withdraw(seat, amendment, height);
             }
+            Payload::Host { admit, dismiss, .. } => self.record_places(seat, admit, dismiss),
             Payload::Transfer { .. } | Payload::SetOwner { .. } => {}
         }
     }

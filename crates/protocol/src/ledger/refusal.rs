@@ -215,6 +215,9 @@ pub enum RefusalReason {
     /// An amendment is invalid, or a seat has no member.
     #[error(transparent)]
     Rules(#[from] RulesError),
+    /// A host can change only its own places.
+    #[error("a place is taken or not granted, or a dismissed seat is not this host's volunteer")]
+    Places,
     /// A validator backs a fixed number of amendments at most.
     #[error("the member backs {MAX_BACKINGS} amendments already; withdraw one of these backings")]
     TooManyBackings,

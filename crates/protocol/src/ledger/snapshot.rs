@@ -7,7 +7,7 @@ use thiserror::Error;
 use super::Ledger;
 use crate::transaction::encode;
 
-const VERSION: u32 = 18;
+const VERSION: u32 = 19;
 
 /// Why a snapshot is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -36,6 +36,7 @@ impl Ledger {
             rules,
             height,
             last_block,
+            last_validators,
             epoch,
             rounds,
             pending,
@@ -49,7 +50,7 @@ impl Ledger {
             accounts,
         } = self;
         digest(&(
-            (digest(rules), height, last_block, digest(epoch)),
+            (digest(rules), height, last_block, last_validators, digest(epoch)),
             (digest(rounds), digest(pending), digest(trainers), digest(spans), clocks),
             (digest(proposals), digest(restore_points), digest(convictions)),
             (digest(deposits), accounts.commitment()),
@@ -69,6 +70,7 @@ impl Ledger {
             rules: _,
             height: _,
             last_block: _,
+            last_validators: _,
             epoch,
             rounds,
             pending,

@@ -8,6 +8,7 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod audits;
+mod host;
 mod orders;
 mod policy;
 mod storage;
@@ -17,6 +18,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use host::Host;
+pub use host::may_volunteer;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 pub use orders::{
     AuditOrder, Inventory, Orders, OuterOrder, ProofOrder, StoredUpdate, TrainerOffer,
@@ -36,6 +39,7 @@ pub struct Participant {
     /// Statements on their way into a block, and when they were made.
     in_flight: Vec<(Payload, Duration)>,
     stragglers: StragglerTimer,
+    host: Host,
     /// Since when this node has had updates that it has not stated yet.
     held_since: Option<Duration>,
     /// The value of each clock, and when this node first saw it.
@@ -54,6 +58,7 @@ impl Participant {
             key,
             in_flight: Vec::new(),
             stragglers: StragglerTimer::default(),
+            host: Host::default(),
             held_since: None,
             clocks: BTreeMap::new(),
             lots: BTreeMap::new(),
@@ -77,6 +82,10 @@ impl Participant {
             wanted.extend(self.timed_statements(now, ledger, own, inventory, &mut orders));
             wanted.extend(snapshots(inventory).filter(|_| !storage.has_diverged));
             wanted.extend(audits::order_verdicts(own.seat, &storage, &mut orders));
+            let places = self.host.statement(now, ledger, own, &inventory.policy);
+            if !self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Host { .. })) {
+                wanted.extend(places);
+            }
             // A block takes one `Back` per member.
             if !self.in_flight.iter().any(|(sent, _)| matches!(sent, Payload::Back { .. })) {
                 wanted.extend(inventory.policy.next_backing(ledger, own.seat));
@@ -157,7 +166,8 @@ impl Participant {
         self.held_since = (held.is_some() && now < held_at).then_some(since);
         let mut timed = Vec::from_iter(held.map(|held| (held_at, held)));
         let is_malformed = |seat: Seat| {
-            let key = ledger.pending().get(seat).map(|it| UpdateKey::new(it.author, &it.receipt));
+            let key =
+                ledger.pending().timely(seat).map(|it| UpdateKey::new(it.author, &it.receipt));
             key.and_then(|key| inventory.updates.get(&key)) == Some(&StoredUpdate::Invalid)
         };
         let late_at = self.stragglers.deadline(now, ledger, is_malformed);
@@ -208,12 +218,13 @@ fn training_order(ledger: &Ledger, own: &Member, snapshot: u64) -> TrainingOrder
     let open = ledger.open_round();
     let rounds = ledger.rounds();
     let may_train = !ledger.is_finished() && !ledger.convictions().is_suspended(own.seat);
-    let assignments = rounds.iter().filter(|_| may_train).filter_map(|(round, record)| {
+    let planned = rounds.iter().filter(|(round, _)| may_train && *round >= open);
+    let assignments = planned.filter_map(|(round, record)| {
         let data = rounds.data_share(round, ledger.members(), own)?;
         Some((round, WorkAssignment { plan: record.plan.clone(), data }))
     });
     let supported_states = ledger.supported_states();
-    let published = ledger.pending().get(own.seat).filter(|update| {
+    let published = ledger.pending().timely(own.seat).filter(|update| {
         update.is_replacement || supported_states.iter().all(|it| *it == update.receipt.outer_state)
     });
     TrainingOrder {
@@ -224,6 +235,7 @@ fn training_order(ledger: &Ledger, own: &Member, snapshot: u64) -> TrainingOrder
         supported_states,
         grant: own.grant,
         span_refusal: ledger.may_start_span(own).err().map(|reason| reason.to_string()),
+        accepts_late: ledger.late_round().is_some(),
         assignments: assignments.collect(),
     }
 }

@@ -148,6 +148,8 @@ pub struct TrainingOrder {
     pub grant: Grant,
     /// Why the ledger would refuse a receipt that starts a span now, if it would.
     pub span_refusal: Option<String>,
+    /// Whether `open` accepts a late update: a span of one round, for the round before it.
+    pub accepts_late: bool,
     /// The member's work in `open` and in the next round, unless it has none there.
     pub assignments: BTreeMap<u64, WorkAssignment>,
 }
@@ -164,7 +166,7 @@ pub struct WorkAssignment {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditOrder {
     pub span: SpanId,
-    /// The round after its last.
+    /// The round after the last one that has counted an update of it.
     pub end: u64,
     /// The snapshot from which to reach its start; 0: the initial state.
     pub snapshot: u64,

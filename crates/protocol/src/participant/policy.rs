@@ -4,11 +4,12 @@
 //! rank them alike, so that their backings meet.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::economy::share;
 use crate::{
-    Amendment, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
-    RULES_VERSION, Seat,
+    Amendment, Application, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence,
+    Payload, RULES_VERSION, Seat,
 };
 
 /// What an operator allows its node to back. Whatever this says, a node backs requests to leave, a
@@ -23,12 +24,16 @@ pub struct Policy {
     pub backs_invitations: bool,
     /// Whether it backs a growth of the model once enough trainers report the capacity for it.
     pub backs_growth: bool,
+    /// A host's applicants that are online, the first in line first.
+    pub applicants: Vec<Application>,
+    /// How long a new volunteer may download before the rounds that it misses count against it.
+    pub download_time: Duration,
 }
 
 impl Policy {
     /// The valid amendments that this policy backs now, most urgent first.
     pub fn wanted(&self, ledger: &Ledger) -> Vec<Amendment> {
-        let members = ledger.members().iter();
+        let members = ledger.members().invited();
         let mut wanted = Vec::from_iter(members.clone().filter_map(|it| sanction(ledger, it.seat)));
         let proposed = ledger.proposals().iter();
         let leaving = proposed.clone().filter(|proposal| {

@@ -5,13 +5,15 @@ use std::ops::Range;
 use neuroshard_base::crypto::PeerId;
 
 use super::{AuditOrder, Inventory, Orders, OuterOrder, StoredUpdate, UpdateKey};
-use crate::{Ledger, SpanId, SpanRecord, Transcript};
+use crate::{Ledger, Seat, SpanId, SpanRecord, Transcript};
 
 /// A node's files, seen against the ledger.
 pub(super) struct Storage<'a> {
     pub id: PeerId,
     pub ledger: &'a Ledger,
     pub inventory: &'a Inventory,
+    /// The node's seat, if it is a volunteer's.
+    volunteer: Option<Seat>,
     /// [`Ledger::history_start`].
     start: u64,
     /// Whether one of the node's outer states is not the agreed one.
@@ -27,7 +29,10 @@ impl<'a> Storage<'a> {
             ledger.agreed_state(*round).is_some_and(|agreed| &agreed != hash)
         };
         let has_diverged = inventory.states.iter().any(differs);
-        let mut storage = Self { id, ledger, inventory, start, has_diverged, complete: Vec::new() };
+        let volunteer =
+            ledger.members().by_key(&id).filter(|it| it.is_volunteer()).map(|it| it.seat);
+        let mut storage =
+            Self { id, volunteer, ledger, inventory, start, has_diverged, complete: Vec::new() };
         let closed = ledger.rounds().iter().filter(|(_, it)| it.closed.is_some()).map(|(n, _)| n);
         let is_complete = |n: &u64| storage.missing(*n).next().is_none();
         storage.complete = closed.filter(is_complete).collect();
@@ -130,9 +135,16 @@ impl<'a> Storage<'a> {
         }
     }
 
-    /// Every node keeps all that the ledger does. The parties to an audit would not be enough: an
-    /// author whose node lags may never have had the agreed snapshot before its span.
+    /// An invited node keeps all that the ledger does. The parties to an audit would not be enough:
+    /// an author whose node lags may never have had the agreed snapshot before its span. A
+    /// volunteer keeps the recent history, and that of its own spans.
     fn keeps(&self, round: u64) -> bool {
+        if let Some(seat) = self.volunteer {
+            let rounds = self.ledger.rounds();
+            let mut own = self.ledger.spans().by_author(seat);
+            return round >= self.start
+                || own.any(|(id, span)| rounds.replay_range(id.first, span.end).contains(&round));
+        }
         self.ledger.rounds().get(round).is_some()
             || self.ledger.restore_points().contains_key(&round)
     }
@@ -150,17 +162,17 @@ impl<'a> Storage<'a> {
     }
 
     fn needs(&self, key: &UpdateKey, stored: &StoredUpdate) -> bool {
-        if key.round < self.ledger.open_round() {
+        if let Some((round, counted)) = self.ledger.rounds().counted(&key.author, key.round) {
             // A counted update that seems invalid was damaged here, and is fetched again.
-            let counted =
-                self.ledger.rounds().closed(key.round).and_then(|it| it.update_from(&key.author));
             return *stored != StoredUpdate::Invalid
-                && counted.is_some_and(|it| UpdateKey::from_accepted(it) == *key);
+                && self.keeps(round)
+                && UpdateKey::from_accepted(counted) == *key;
         }
         // A restarted trainer may replace a receipt that is already on its way to the ledger. If
         // that one's bytes were gone, a round that needs this member could never close.
         let mut published = self.ledger.pending().iter();
-        key.author == self.id
+        let may_count = key.round.saturating_add(1) >= self.ledger.open_round();
+        (key.author == self.id && may_count)
             || published.any(|(_, it)| UpdateKey::new(it.author, &it.receipt) == *key)
     }
 }

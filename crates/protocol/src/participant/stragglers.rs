@@ -55,10 +55,15 @@ impl StragglerTimer {
         }
         // Nobody can stretch a round beyond this, by slowing down or by announcing itself late.
         let slack = slack(ledger);
-        let limit = *self.quorum_at.get_or_insert(now) + 2 * slack + self.usual(ledger) * MAX_DELAY;
+        let quorum_at = *self.quorum_at.get_or_insert(now);
+        let usual = self.usual(ledger);
+        let limit = quorum_at + 2 * slack + usual * MAX_DELAY;
         let deadlines = self.awaited.iter().map(|(seat, since)| {
             if is_malformed(*seat) {
                 return now;
+            }
+            if is_volunteer(ledger, *seat) {
+                return quorum_at + usual / VOLUNTEER_DIVISOR;
             }
             let expected = self.expected(*seat, ledger);
             expected.map_or(limit, |time| (*since + time * OWN_DELAY + slack).min(limit))
@@ -71,7 +76,8 @@ impl StragglerTimer {
         let closed = ledger.rounds().closed(self.round).filter(|it| !it.updates.is_empty());
         let awaited = self.awaited.keys().copied().filter(|_| closed.is_some());
         for seat in awaited.collect::<Vec<_>>() {
-            match closed.and_then(|closed| closed.updates.iter().find(|it| it.seat == seat)) {
+            let update = closed.and_then(|closed| closed.updates.iter().find(|it| it.seat == seat));
+            match update.filter(|update| update.receipt.round == self.round) {
                 Some(update) => self.measure(now, seat, update.receipt.batches, ledger),
                 // It may have become slower, so it gets the longest wait next time.
                 None => _ = self.recent.remove(&seat),
@@ -93,6 +99,9 @@ impl StragglerTimer {
 
     fn measure(&mut self, now: Duration, seat: Seat, batches: u16, ledger: &Ledger) {
         let Some(since) = self.awaited.remove(&seat) else { return };
+        if is_volunteer(ledger, seat) {
+            return;
+        }
         // One sample must not set the estimate. A node that catches up sees rounds in quick
         // succession, and a network outage would be waited for again several times over.
         let before = self.recent.get(&seat).map_or(Duration::ZERO, |before| before.time);
@@ -124,11 +133,17 @@ impl StragglerTimer {
     }
 }
 
+fn is_volunteer(ledger: &Ledger, seat: Seat) -> bool {
+    ledger.members().get(seat).is_some_and(Member::is_volunteer)
+}
+
 /// Covers blocks, polling and scheduling noise, which dominate very short rounds.
 fn slack(ledger: &Ledger) -> Duration {
     Duration::from_secs(3) + Duration::from_secs(2) * ledger.pace_factor()
 }
 
+/// A round with a quorum waits for volunteers for this fraction of a usual round.
+const VOLUNTEER_DIVISOR: u32 = 4;
 /// A member is a straggler after this many times its own recent time.
 const OWN_DELAY: u32 = 2;
 /// A round with a quorum waits for at most this many usual rounds.

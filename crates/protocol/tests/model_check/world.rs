@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amount, ArithmeticId, AuditFinding, AuditLot, BlobRef, ByzantineFraction, DataSource, Economy,
-    Epoch, Grant, GrowthRules, Ledger, Members, Payload, RULES_VERSION, Receipt, Rules, Seat,
-    SnapshotRef, SpanId, Testimony, WorkResult,
+    Amount, ArithmeticId, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
+    DEFAULT_VOLUNTEER_PERCENT, DataSource, Economy, Epoch, Grant, GrowthRules, Ledger, Members,
+    Payload, RULES_VERSION, Receipt, Rules, Seat, SnapshotRef, SpanId, Testimony, WorkResult,
 };
 
 use crate::scope::{FAULTY, Letter, Scope, Seating, Ticket};
@@ -163,6 +163,7 @@ fn rules(scope: &Scope, federation: Hash) -> Rules {
         total_batches: 1000,
         inner_steps: 1,
         audit_percent: 100,
+        volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
         sources: Vec::new(),
         // One snapshot fills a reserve, so that funds flow within two rounds.
         economy: Economy {

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, SigningKey, VrfProof};
 use neuroshard_protocol::consensus::{SignedVote, Vote, VoteStep};
 use neuroshard_protocol::{
-    Amendment, Amount, ArithmeticId, AuditFinding, AuditLot, BlobRef, ByzantineFraction, Economy,
-    Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member, MemberChange, MemberFunds, Members,
-    Offence, Payload, RULES_VERSION, Receipt, RefusalReason, RoundPlan, Rules, Seat, SnapshotRef,
-    SpanId, Supply, Testimony, Transaction, Window, WorkResult,
+    Amendment, Amount, ArithmeticId, AuditFinding, AuditLot, BlobRef, ByzantineFraction,
+    DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules, Ledger, LedgerEvent, Member,
+    MemberChange, MemberFunds, Members, Offence, Payload, RULES_VERSION, Receipt, RefusalReason,
+    RoundPlan, Rules, Seat, SnapshotRef, SpanId, Supply, Testimony, Transaction, Window,
+    WorkResult,
 };
 
 pub const GENESIS: Hash = Hash([7; 32]);
@@ -44,6 +45,7 @@ pub fn rules_with(grants: &[Grant]) -> Rules {
         total_batches: 1 << 40,
         inner_steps: 2,
         audit_percent: 20,
+        volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
         sources: Vec::new(),
         economy: Economy {
             round_pay: Amount(1000),

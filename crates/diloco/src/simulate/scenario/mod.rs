@@ -76,8 +76,8 @@ pub struct ClusterGroup {
     /// Batches that each cluster trains per inner step, 1 to 4096. This is its weight in the quorum
     /// of a round and in aggregation.
     pub batches: u16,
-    /// Counts each of the group's updates this many rounds after its own, up to 16. This is for
-    /// experiments: real nodes discard a late update.
+    /// Counts each of the group's updates this many rounds after its own, up to 16. Each is a
+    /// span of its own. Real nodes count an update that is one round late, and no older one.
     pub late_rounds: u64,
     /// Makes the group's clusters Byzantine. Default: they are honest.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::validation::ValidationErrors;
 use neuroshard_protocol::{
-    ArithmeticId, ByzantineFraction, Economy, Epoch, Grant, GrowthRules, MAX_MEMBERS, Members,
-    RULES_VERSION, Rules,
+    ArithmeticId, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch, Grant, GrowthRules,
+    MAX_MEMBERS, Members, RULES_VERSION, Rules,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -87,6 +87,7 @@ impl Scenario {
             total_batches: self.train.steps.saturating_mul(members.total_weight()),
             inner_steps: self.outer.inner_steps,
             audit_percent: 0,
+            volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
             sources: Vec::new(),
             economy: Economy::default(),
             version: RULES_VERSION,

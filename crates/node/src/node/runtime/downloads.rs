@@ -95,7 +95,7 @@ impl Node {
         let ledger = self.replica.ledger();
         // A rollback can shrink the model, so only the round's own plan has its size.
         let size = ledger.rounds().get(key.round).map_or(0, |record| record.plan.size.into());
-        let is_closed = key.round < ledger.open_round();
+        let is_closed = ledger.rounds().counted(&key.author, key.round).is_some();
         let sampler = self.sampler;
         let backlog = self.downloads.backlog.clone();
         let checks = self.downloads.checks.clone();
@@ -149,7 +149,8 @@ impl Node {
                 let ledger = self.replica.ledger();
                 let scales = &mut self.inventory.scales;
                 let scale = self.drift.observe(ledger, key, sample);
-                scales.retain(|key, _| key.round >= ledger.open_round());
+                // An update of the previous round may still count late.
+                scales.retain(|other, _| *other != key && other.round + 1 >= ledger.open_round());
                 if scale < UpdateScale::FULL {
                     scales.insert(key, scale);
                 }

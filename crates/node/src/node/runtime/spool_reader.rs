@@ -63,6 +63,8 @@ struct OwnUpdate {
 /// The update that a poll looks for.
 struct WantedUpdate {
     round: u64,
+    /// The previous round, if an update for it can count late.
+    late_round: Option<u64>,
     size: usize,
     max_bytes: u64,
     sampler: DriftSampler,
@@ -141,7 +143,10 @@ impl SpoolReader {
     }
 
     fn read_update(&mut self, wanted: &WantedUpdate) -> Result<Option<OwnUpdate>, Error> {
-        let is_new = |it: &Receipt| it.round == wanted.round && wanted.known.as_ref() != Some(it);
+        let is_new = |it: &Receipt| {
+            (it.round == wanted.round || Some(it.round) == wanted.late_round)
+                && wanted.known.as_ref() != Some(it)
+        };
         let update =
             if Instant::now() < self.update_at { None } else { self.spool.open_update()? };
         let Some(SpooledUpdate { receipt, work, bytes }) = update.filter(|it| is_new(&it.receipt))
@@ -177,7 +182,10 @@ impl Node {
         let known = inventory.receipt.clone().filter(is_stored);
         let max_bytes = ledger.rules().max_update_bytes(size);
         let sampler = self.sampler;
-        let wanted = WantedUpdate { round, size: size.into(), max_bytes, sampler, known };
+        let late_round = ledger.late_round().map(|previous| previous.plan.round);
+        let late_round = late_round.filter(|late| ledger.rounds().counted(&id, *late).is_none());
+        let wanted =
+            WantedUpdate { round, late_round, size: size.into(), max_bytes, sampler, known };
         self.tasks.spawn_blocking(move || {
             let news = reader.poll(&wanted)?;
             Ok(Done::SpoolRead(Box::new((reader, news))))

@@ -9,7 +9,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::quorum::honest_level;
-use crate::{ByzantineFraction, Epoch, Members, Receipt, Seat, Seats, UpdateScale};
+use crate::{ByzantineFraction, Epoch, Members, Place, Receipt, Seat, Seats, UpdateScale};
 
 /// An update for the open round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -22,6 +22,9 @@ pub struct PendingUpdate {
     pub receipt: Receipt,
     /// Whether it has replaced a receipt with another outer state. A member can do that once.
     pub is_replacement: bool,
+    /// Whether it was computed for the previous round. It then adds nothing to the quorum, and its
+    /// author's timely update replaces it.
+    pub is_late: bool,
     /// The validators that have the bytes, with their votes for its scale.
     holders: BTreeMap<Seat, UpdateScale>,
 }
@@ -67,6 +70,16 @@ pub struct PendingRound {
     updates: BTreeMap<Seat, PendingUpdate>,
     /// The validators that see no straggler worth waiting for.
     pub(crate) late: Seats,
+    pub(crate) places: PlaceChanges,
+}
+
+/// What the hosts have stated for the close of the open round.
+#[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(crate) struct PlaceChanges {
+    /// Each host has one statement per round.
+    pub hosts: Seats,
+    pub admitted: BTreeMap<Place, PeerId>,
+    pub dismissed: Seats,
 }
 
 impl PendingRound {
@@ -74,12 +87,17 @@ impl PendingRound {
         self.updates.get(&author)
     }
 
+    /// A member's update, unless that is late.
+    pub fn timely(&self, author: Seat) -> Option<&PendingUpdate> {
+        self.get(author).filter(|update| !update.is_late)
+    }
+
     /// The published updates, in seat order.
     pub fn iter(&self) -> impl Iterator<Item = (Seat, &PendingUpdate)> + Clone {
         self.updates.iter().map(|(seat, update)| (*seat, update))
     }
 
-    /// The authors whose updates the round would accept if it closed now: of the ready updates that
+    /// The authors whose timely updates the round would accept now: of the ready updates that
     /// name one outer state, the group with the most weight. A tie goes to the lowest seat.
     pub fn heaviest_group(&self, members: &Members) -> Seats {
         let groups = self.groups(|update| update.is_ready(members)).into_values();
@@ -107,17 +125,26 @@ impl PendingRound {
 
     /// Why a member is not in the heaviest group.
     pub(crate) fn missing_part(&self, seat: Seat, members: &Members) -> MissingPart {
-        match self.get(seat) {
+        match self.timely(seat) {
             None => MissingPart::Receipt,
             Some(update) if update.is_ready(members) => MissingPart::OuterState,
             Some(_) => MissingPart::Bytes,
         }
     }
 
-    pub(crate) fn publish(&mut self, seat: Seat, author: PeerId, id: Hash, receipt: Receipt) {
-        let is_replacement = self.updates.contains_key(&seat);
+    pub(crate) fn publish(
+        &mut self,
+        seat: Seat,
+        author: PeerId,
+        id: Hash,
+        receipt: Receipt,
+        open: u64,
+    ) {
+        let is_late = receipt.round < open;
+        let is_replacement = self.timely(seat).is_some();
         let holders = BTreeMap::new();
-        self.updates.insert(seat, PendingUpdate { id, author, receipt, is_replacement, holders });
+        self.updates
+            .insert(seat, PendingUpdate { id, author, receipt, is_replacement, is_late, holders });
     }
 
     /// Records that a validator holds the updates of the sorted `receipts`. Its first vote for the
@@ -136,7 +163,7 @@ impl PendingRound {
 
     fn groups(&self, counts: impl Fn(&PendingUpdate) -> bool) -> BTreeMap<Hash, Seats> {
         let mut groups = BTreeMap::<Hash, Seats>::new();
-        for (seat, update) in self.iter().filter(|(_, update)| counts(update)) {
+        for (seat, update) in self.iter().filter(|(_, update)| !update.is_late && counts(update)) {
             groups.entry(update.receipt.outer_state).or_default().insert(seat);
         }
         groups

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use neuroshard_base::crypto::Hash;
+use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::{
-    BlobRef, ClaimedRound, ClosedRound, DataShare, Epoch, Member, Members, RoundPlan, Rules,
-    SchedulePosition, Seat, SpanId,
+    AcceptedUpdate, BlobRef, ClaimedRound, ClosedRound, DataShare, Epoch, Member, Members,
+    RoundPlan, Rules, SchedulePosition, Seat, SpanId,
 };
 
 /// A snapshot of the outer state.
@@ -38,7 +38,7 @@ pub struct RoundRecord {
     pub(crate) counted_before: u64,
     /// The loader steps that earlier rounds have used.
     first_batch: u64,
-    /// The loader steps of each of its inner steps: the weight of its epoch.
+    /// The loader steps of each of its inner steps: the weight and the places of its epoch.
     slots: u64,
 }
 
@@ -107,26 +107,34 @@ impl Rounds {
         self.snapshot_before(first)..end
     }
 
-    /// A trainer's data in the open or the next round, both of which follow the current `members`.
+    /// A trainer's data in a round of the current epoch, which has these `members`.
     pub fn data_share(&self, round: u64, members: &Members, member: &Member) -> Option<DataShare> {
-        let record = self.get(round).filter(|_| round >= self.open && member.is_trainer())?;
+        let record = self.get(round).filter(|_| member.is_trainer())?;
         Some(DataShare {
-            slot: members.weight_where(|other| other.seat < member.seat),
+            slot: members.slot(member),
             batches: member.grant.batches,
             slots: record.slots,
             first: record.first_batch,
         })
     }
 
-    /// The rounds of a span up to `last`: what its author was assigned, and what it claims.
+    /// The update that `author` has computed for `round`, with the round that has counted it: that
+    /// one, or the next if it was late.
+    pub fn counted(&self, author: &PeerId, round: u64) -> Option<(u64, &AcceptedUpdate)> {
+        (round..=round.saturating_add(1))
+            .find_map(|n| Some((n, self.closed(n)?.update_for(author, round)?)))
+    }
+
+    /// A round of a span: what its author was assigned, and what it claims.
+    pub fn claimed_round(&self, span: &SpanId, round: u64) -> Option<ClaimedRound> {
+        let (_, AcceptedUpdate { data, receipt, .. }) = self.counted(&span.author, round)?;
+        let plan = self.get(round).filter(|_| receipt.span_start == span.first)?.plan.clone();
+        Some(ClaimedRound { plan, data: *data, receipt: receipt.clone() })
+    }
+
+    /// The rounds of a span up to `last`.
     pub fn claimed_rounds(&self, span: &SpanId, last: u64) -> Option<Vec<ClaimedRound>> {
-        let claimed = |round| {
-            let closed = self.closed(round)?;
-            let update = closed.update_from(&span.author)?;
-            let plan = closed.plan.clone();
-            Some(ClaimedRound { plan, data: update.data, receipt: update.receipt.clone() })
-        };
-        (span.first..=last).map(claimed).collect()
+        (span.first..=last).map(|round| self.claimed_round(span, round)).collect()
     }
 
     pub(crate) fn get_mut(&mut self, round: u64) -> Option<&mut RoundRecord> {
@@ -235,7 +243,7 @@ impl Rounds {
             first_batch: before.map_or(0, |before| {
                 before.first_batch.saturating_add(before.slots.saturating_mul(before.plan.steps))
             }),
-            slots: epoch.members.total_weight(),
+            slots: epoch.members.total_weight() + epoch.members.total_places(),
         };
         self.records.insert(round, record);
     }

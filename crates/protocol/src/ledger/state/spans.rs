@@ -76,7 +76,7 @@ pub struct SpanRecord {
     pub seat: Seat,
     /// The number of its epoch.
     pub epoch: u64,
-    /// The round after its last.
+    /// The round after the last one that has counted an update of it.
     pub end: u64,
     pub arithmetic: ArithmeticId,
     pub phase: SpanPhase,

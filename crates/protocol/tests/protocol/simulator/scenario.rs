@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    ArithmeticId, ArithmeticSet, ByzantineFraction, Economy, Epoch, Grant, GrowthRules, Members,
-    ModelSize, Payload, RULES_VERSION, Rules,
+    ArithmeticId, ArithmeticSet, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, Economy, Epoch,
+    Grant, GrowthRules, Members, ModelSize, Payload, RULES_VERSION, Rules,
 };
 
 use super::adversary::{Lie, Move, Strategy};
@@ -123,6 +123,7 @@ pub fn default_rules(trainers: usize) -> Rules {
         total_batches: 12 * 4 * trainers as u64,
         inner_steps: 4,
         audit_percent: 100,
+        volunteer_percent: DEFAULT_VOLUNTEER_PERCENT,
         sources: Vec::new(),
         economy: Economy::default(),
         version: RULES_VERSION,

@@ -1,0 +1,57 @@
+//! Volunteers: members that a host seats without an amendment.
+//!
+//! A volunteer has no vote, no part in a quorum and no draws, and its data slot belongs to its
+//! place. So it changes no threshold and nobody else's work, and can come and go at any close.
+//! Keys are free: every rule must hold if an attacker has all places.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
+use serde::{Deserialize, Serialize};
+
+use super::transaction::encode;
+use super::{Seat, signature_cache};
+
+/// The default of [`Epoch::volunteer_percent`](super::Epoch::volunteer_percent). Up to this share,
+/// aggregation tolerates the volunteers even if all of them are Byzantine.
+pub const DEFAULT_VOLUNTEER_PERCENT: u8 = 25;
+
+/// Room for one volunteer, which an amendment has granted to a validator.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    BorshSerialize,
+    BorshDeserialize,
+    Serialize,
+    Deserialize,
+)]
+pub struct Place {
+    pub host: Seat,
+    /// From 0, below the host's [`Grant::places`](super::Grant::places).
+    pub index: u16,
+}
+
+/// A key's consent to being seated by one host. Without it, a host could seat the key of a pending
+/// invitation or key replacement, and so invalidate that amendment.
+#[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Application(PeerSignature);
+
+impl Application {
+    /// Applies to the host with the node key `host`.
+    pub fn new(key: &SigningKey, federation: Hash, host: PeerId) -> Self {
+        Self(PeerSignature::new(key, Domain::Application, &encode(&(federation, host))))
+    }
+
+    pub fn applicant(&self) -> PeerId {
+        self.0.signer
+    }
+
+    /// Whether the applicant has signed it for this federation and host.
+    pub fn verify(&self, federation: Hash, host: PeerId) -> bool {
+        signature_cache::verify(&self.0, Domain::Application, &encode(&(federation, host)))
+    }
+}
