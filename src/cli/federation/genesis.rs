@@ -319,7 +319,7 @@ fn show_membership(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
 fn show_members(genesis: &Genesis, out: &mut Stdout) -> Result<(), Failure> {
     let default = Grant::founder(genesis.arithmetic());
     for member in &genesis.members {
-        let Grant { votes, batches, arithmetic, replays, is_private } = genesis.grant(member);
+        let Grant { votes, batches, arithmetic, replays, is_private, .. } = genesis.grant(member);
         out.line(format_args!(
             "member      {}  votes {votes}  batches {batches}  {}  {}",
             member.name,

@@ -109,6 +109,10 @@ pub fn print_checks(
     out.line(format_args!(
         "port    good  UDP {port} is free; open it in your firewall if you can"
     ))?;
+    print_readiness(checks, out)
+}
+
+pub fn print_readiness(checks: &[(&str, Readiness)], out: &mut Stdout) -> Result<(), Failure> {
     for (name, check) in checks {
         let (verdict, what, remedy) = match check {
             Readiness::Good(what) => ("good", what, None),

@@ -4,6 +4,7 @@ pub mod audit;
 mod datasets;
 mod genesis;
 mod genesis_plan;
+mod host;
 mod join;
 mod ledger;
 mod localnet;
@@ -21,6 +22,7 @@ mod tolerance;
 mod train;
 mod train_report;
 pub mod verify;
+mod volunteer;
 
 pub use pool::LeaderArgs;
 pub use serve::ServeArgs;
@@ -33,6 +35,8 @@ use super::{CommandStatus, Failure};
 pub enum Command {
     /// Run a local federation, including one Byzantine member.
     Localnet(localnet::Args),
+    /// Lend this machine to a public run, and earn NEURO.
+    Volunteer(volunteer::Args),
     /// Run a member's node: networking, consensus and aggregation.
     Node(Box<node::Args>),
     /// Create, plan or show a federation's genesis file.
@@ -53,6 +57,7 @@ pub enum Command {
 pub fn run(command: Command, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     match command {
         Command::Localnet(args) => localnet::run(&args, out),
+        Command::Volunteer(args) => volunteer::run(&args, out),
         Command::Node(args) => node::run(&args, out),
         Command::Genesis(command) => genesis::run(&command, out),
         Command::Ledger(command) => ledger::run(&command, out),

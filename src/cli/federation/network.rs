@@ -41,6 +41,7 @@ impl NetworkArgs {
             relay: self.relay.map(Option::unwrap_or_default),
             dashboard: self.page.map(Dashboard::At).or(disabled),
             reset: self.reset_network,
+            ..NodeNetwork::default()
         }
     }
 }

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use neuroshard_base::address::NodeAddress;
 
 use super::network::NetworkArgs;
-use super::{join, node_status, steer};
+use super::{host, join, node_status, steer};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure};
@@ -107,6 +107,8 @@ pub enum Command {
     },
     /// Print a single-use invitation to join the federation. Treat it like a password.
     Invite(join::InviteArgs),
+    /// Open places for volunteers, and print the address with which they join.
+    Host(host::Args),
     /// Propose an amendment: new settings, grants or keys, a removal, a growth, or a rollback. It
     /// takes effect once more than two thirds of the votes back it.
     Propose(Box<steer::ProposeArgs>),
@@ -136,6 +138,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         Command::Key { dir } => out.line(NodeDir::new(dir).create_key()?)?,
         Command::Model { dir, out: run } => model(&NodeDir::new(dir), run, out)?,
         Command::Invite(args) => join::invite(args, out)?,
+        Command::Host(args) => host::run(args, out)?,
         Command::Propose(args) => steer::propose(args, out)?,
         Command::Vote(args) => steer::vote(args, out)?,
         Command::Leave(args) => steer::leave(args, out)?,

@@ -24,7 +24,8 @@ All changes of one command form one amendment. MEMBER is a name, a public key, o
 flag with a MEMBER can be repeated.
 
 Settings that can be amended: optim.lr, federation.tokens (which ends or extends the run),
-outer.inner_steps, federation.audit_percent, federation.byzantine_fraction, and all of [economy]."
+outer.inner_steps, federation.audit_percent, federation.byzantine_fraction, volunteers.percent, and
+all of [economy]."
 )]
 pub struct ProposeArgs {
     /// The directory of a running node.
@@ -52,6 +53,9 @@ pub struct ProposeArgs {
     /// Set the batches that a member trains per inner step, which are also its weight.
     #[arg(long, value_name = "MEMBER=N", group = "change")]
     batches: Vec<String>,
+    /// Set how many volunteers a validator may seat. `node host` does that for this member.
+    #[arg(long, value_name = "MEMBER=N", group = "change")]
+    places: Vec<String>,
     /// Set the arithmetic in which a member trains: bf16, f32, hopper, ampere or amx. Another
     /// trainer must replay it.
     #[arg(long, value_name = "MEMBER=A", group = "change")]
@@ -120,6 +124,9 @@ pub fn propose(args: &ProposeArgs, out: &mut Stdout) -> Result<(), Failure> {
     let datasets = DatasetPrinter::default();
     let dir = NodeDir::new(&args.dir);
     let ballot = dir.draft_proposal(&changes, &StopSignal::new(), |event| datasets.print(event))?;
+    if changes.settings.iter().any(|setting| setting.starts_with("volunteers.")) {
+        ballot.risks.iter().for_each(|risk| tracing::warn!("this amendment {risk}"));
+    }
     print_outcome(&cast(ballot, &[], &args.consent, out)?, out)
 }
 
@@ -162,6 +169,10 @@ impl ProposeArgs {
         for text in &self.batches {
             let (member, batches) = assignment("--batches", text, "N, such as jena=2", parse)?;
             changes.push((member, MemberChange { batches: Some(batches), ..none }));
+        }
+        for text in &self.places {
+            let (member, places) = assignment("--places", text, "N, such as jena=4", parse)?;
+            changes.push((member, MemberChange { places: Some(places), ..none }));
         }
         for text in &self.arithmetic {
             let expected = format!("A, {arithmetics}");
@@ -209,7 +220,7 @@ fn parse_arithmetics(text: &str) -> Option<ArithmeticSet> {
 }
 
 /// Shows a ballot, asks if it lowers the fault tolerance or has `risks`, and casts it.
-fn cast(
+pub fn cast(
     ballot: Ballot,
     risks: &[&str],
     consent: &ConsentArgs,
@@ -225,7 +236,7 @@ fn cast(
     Ok(outcome)
 }
 
-fn print_outcome(outcome: &VoteOutcome, out: &mut Stdout) -> Result<(), Failure> {
+pub fn print_outcome(outcome: &VoteOutcome, out: &mut Stdout) -> Result<(), Failure> {
     let Some(proposal) = &outcome.open else { return out.line("accepted") };
     print_backers(proposal, out)?;
     let vote = command_line(["node", "vote", "--dir", "DIR", &proposal.id]);

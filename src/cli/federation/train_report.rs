@@ -79,9 +79,9 @@ impl<'a> MemberPrinter<'a> {
                 format!("round {round:>4}  abandoned: it closed before this trainer had finished")
             }
             TrainingEvent::Late(round) => {
-format!("round {round:>4}  late: its update can count in the next round")
-}
-TrainingEvent::Reloading(round) => {
+                format!("round {round:>4}  late: its update can count in the next round")
+            }
+            TrainingEvent::Reloading(round) => {
                 format!("round {round:>4}  other members name another outer state; reloading it")
             }
             TrainingEvent::SpanRefused(reason) => format!("cannot start a span: {reason}"),

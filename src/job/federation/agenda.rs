@@ -128,6 +128,8 @@ impl<'a> LedgerView<'a> {
             total_batches: Some(epoch.total_batches),
             inner_steps: Some(epoch.inner_steps),
             audit_percent: Some(epoch.audit_percent),
+            volunteer_percent: (epoch.members.total_places() > 0)
+                .then_some(epoch.volunteer_percent),
             sources: Some(ledger.sources().to_vec()),
             ..Amendment::default()
         };

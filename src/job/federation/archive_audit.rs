@@ -130,7 +130,7 @@ impl<'a> ArchiveAudit<'a> {
                 let what = rank.on_rank_zero(|| {
                     let closed = self.history.require_closed(round)?;
                     let update = self.history.counted_update(&id.author, round)?;
-let claim = update.as_ref().map(|it| &it.receipt.result);
+                    let claim = update.as_ref().map(|it| &it.receipt.result);
                     Ok(difference(claim.unwrap_or(&result), &result, closed.plan.first_step))
                 })?;
                 SpanVerdict::Different { round, what }

@@ -18,7 +18,8 @@ use crate::job::Error;
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     /// Settings as `section.key=value`: `optim.lr`, `federation.tokens`, `outer.inner_steps`,
-    /// `federation.audit_percent`, `federation.byzantine_fraction`, and all of `[economy]`.
+    /// `federation.audit_percent`, `federation.byzantine_fraction`, `volunteers.percent`, and all of
+    /// `[economy]`.
     pub settings: Vec<String>,
     /// Changes to the grants and keys of members. A member may occur several times.
     pub members: Vec<(String, MemberChange)>,
@@ -77,7 +78,14 @@ impl Changes {
                 arithmetic: change.arithmetic.or(merged.arithmetic),
                 replays: change.replays.or(merged.replays),
                 is_private: change.is_private.or(merged.is_private),
+                places: change.places.or(merged.places),
             };
+        }
+        // Places need f = 1/3.
+        if amendment.members.values().any(|change| change.places > Some(0))
+            && ledger.epoch().byzantine_fraction != ByzantineFraction::THIRD
+        {
+            amendment.byzantine_fraction.get_or_insert(ByzantineFraction::THIRD);
         }
         Ok(amendment)
     }
@@ -117,6 +125,7 @@ fn add_setting(amendment: &mut Amendment, setting: &str, ledger: &Ledger) -> Res
             let units = setting.number(0.0..=0.3334)? * f64::from(ByzantineFraction::ONE);
             amendment.byzantine_fraction = Some(ByzantineFraction(units.round() as u16));
         }
+        "volunteers.percent" => amendment.volunteer_percent = Some(setting.parse("10 to 90")?),
         "train.steps" => {
             let reason = "the length of a running federation is federation.tokens";
             return Err(Error::invalid(key, reason));
@@ -162,7 +171,8 @@ impl Setting<'_> {
             let keys = economy.values().map(|(key, _)| format!("economy.{key}")).join(", ");
             let reason = format!(
                 "only these can be amended: optim.lr, federation.tokens, outer.inner_steps, \
-                 federation.audit_percent, federation.byzantine_fraction, {keys}"
+                 federation.audit_percent, federation.byzantine_fraction, volunteers.percent, \
+                 {keys}"
             );
             return Err(Error::invalid(self.key, reason));
         };

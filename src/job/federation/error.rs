@@ -69,6 +69,15 @@ pub enum FederationError {
         .0.join(", ")
     )]
     NotReady(Vec<&'static str>),
+    /// This machine has failed these checks for a volunteer.
+    #[error("this machine cannot volunteer for this run: {}; see above", .0.join(", "))]
+    CannotVolunteer(Vec<&'static str>),
+    /// A volunteer trusts its host with its key's seat, so it must not use another member's.
+    #[error("{0} has files that are not a volunteer's; name a new or an empty --dir")]
+    NotAVolunteer(PathBuf),
+    /// A volunteer's directory has nearly reached its limit.
+    #[error("the directory has reached {0}, close to its limit; raise --disk, and start again")]
+    DiskLimit(String),
     /// The node has failed, is not running, or has rejected a transaction.
     #[error(transparent)]
     Node(Box<node::Error>),

@@ -1,8 +1,8 @@
-//! Invites a new member to a running federation.
+//! Invites a new member or volunteers to a running federation.
 
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
-use neuroshard_node::node::{self, InvitationTerms};
+use neuroshard_node::node::{self, InvitationTerms, JoinAddress, JoinCodes, MemberList};
 use neuroshard_protocol::{ArithmeticId, Grant};
 
 use super::agenda::LedgerView;
@@ -87,5 +87,39 @@ impl NodeDir {
             );
         }
         Ok(invitation.to_text(&key))
+    }
+
+    /// The join address for `neuroshard volunteer`, with the revocable code of this name. Its users
+    /// wait until an amendment has granted this member [places](super::MemberChange::places).
+    ///
+    /// # Errors
+    /// [`FederationError::Node`] if the name is invalid, or the node has never run.
+    pub fn join_address(&self, code: &str) -> Result<String, Error> {
+        node::access::deny_writes_by_others();
+        let mut addresses =
+            MemberList::read(self.path()).ok_or(node::Error::NotStarted)?.own_addresses;
+        if addresses.iter().all(NodeAddress::is_private) {
+            tracing::warn!(
+                "this node has only private addresses; for volunteers in other networks, restart \
+                 it with --advertise HOST:PORT --relay 443"
+            );
+        } else {
+            addresses.retain(|address| !address.is_private());
+        }
+        let address = JoinAddress {
+            addresses: NodeAddress::bounded(addresses),
+            host: self.signing_key()?.public_key(),
+            federation: self.genesis()?.hash(),
+            code: JoinCodes::new(self.path()).get_or_create(code)?,
+        };
+        Ok(address.to_string())
+    }
+
+    /// Revokes the join address with this code. Seated volunteers keep their places.
+    ///
+    /// # Errors
+    /// [`FederationError::Node`] if there is no such code.
+    pub fn revoke_join_address(&self, code: &str) -> Result<(), Error> {
+        Ok(JoinCodes::new(self.path()).revoke(code)?)
     }
 }

@@ -1,6 +1,6 @@
 //! Joins a running federation with an invitation.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl Joiner<'_> {
         let welcome = invitee.ask_for_welcome()?;
         let genesis = match stored {
             Some(genesis) => genesis,
-            None => self.received_genesis(&welcome, federation)?,
+            None => received_genesis(&welcome, federation, self.config.data.clone())?,
         };
         let format = UpdateFormat::new(&genesis)?;
         let checks = check_machine(dir, &genesis, &format, &welcome)?;
@@ -95,18 +95,6 @@ impl Joiner<'_> {
         let members = ledger.members().len();
         (self.observer)(NodeEvent::Joined { height: ledger.height(), members });
         self.config.dir.set_genesis(&genesis)?;
-        Ok(genesis)
-    }
-
-    /// The genesis file that the inviting member sent, if it has the hash in the invitation.
-    fn received_genesis(&self, welcome: &Welcome, federation: Hash) -> Result<Genesis, Error> {
-        let file = ScenarioFile::from_text("the genesis file of the federation", &welcome.genesis);
-        let mut genesis = load_genesis(&file, &[])?;
-        if genesis.hash() != federation {
-            return Err(FederationError::OtherGenesis.into());
-        }
-        // A path in the file refers to another machine.
-        genesis.data.dir = self.config.data.clone();
         Ok(genesis)
     }
 
@@ -134,6 +122,22 @@ impl Joiner<'_> {
         }
         Err(FederationError::Stopped.into())
     }
+}
+
+/// The genesis file that a member sent, if it has the expected hash. `data` is a local dataset.
+pub(super) fn received_genesis(
+    welcome: &Welcome,
+    federation: Hash,
+    data: Option<PathBuf>,
+) -> Result<Genesis, Error> {
+    let file = ScenarioFile::from_text("the genesis file of the federation", &welcome.genesis);
+    let mut genesis = load_genesis(&file, &[])?;
+    if genesis.hash() != federation {
+        return Err(FederationError::OtherGenesis.into());
+    }
+    // A path in the file refers to another machine.
+    genesis.data.dir = data;
+    Ok(genesis)
 }
 
 fn check_machine(

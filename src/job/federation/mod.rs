@@ -42,6 +42,7 @@ mod predecessor;
 mod slashings;
 mod tolerance;
 mod trainer;
+mod volunteer;
 mod voting;
 
 pub use agenda::{Agenda, OpenProposal};
@@ -85,6 +86,7 @@ pub use predecessor::Predecessor;
 pub(crate) use slashings::Slashings;
 pub use tolerance::{FaultTolerance, ToleranceChange, ToleratedFaults};
 pub use trainer::{IdleLimit, TrainerConfig, TrainerJob};
+pub(crate) use volunteer::{Activity, Costs, Limits, VolunteerConfig, VolunteerEvent, volunteer};
 pub use voting::{Ballot, VoteOutcome, Withdrawal};
 
 /// The errors within a [`FederationError`], and those of parsing an argument.
@@ -118,9 +120,9 @@ pub mod errors {
 pub mod status {
     pub use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
     pub use neuroshard_node::node::{
-        AuditLogEntry, AuditsStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, KeptProof,
-        MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus, OpenAudit,
-        OpenDispute, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait, Severity,
-        Standing, StartCommands, Suggestion, ToleranceStatus, Topic, unix_time,
+        AuditLogEntry, AuditsStatus, ConvictionStatus, Fact, FundsStatus, HeldoutLoss, HostStatus,
+        KeptProof, MarginStatus, MemberStatus, NodeHealth, NodePhase, NodeProcess, NodeStatus,
+        OpenAudit, OpenDispute, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait,
+        Severity, Standing, StartCommands, Suggestion, ToleranceStatus, Topic, unix_time,
     };
 }

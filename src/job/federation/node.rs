@@ -1,6 +1,7 @@
 //! [`Node`]: starts a member's node, and stops it.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU64;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -72,6 +73,11 @@ pub struct NodeNetwork {
     pub relay: Option<BindAddress>,
     /// The web dashboard. Default: port 4920 on localhost, or a free port if that is taken.
     pub dashboard: Option<Dashboard>,
+    /// The bandwidth limit in each direction. Later starts do not remember it.
+    pub bytes_per_second: Option<NonZeroU64>,
+    /// The most bytes of updates, snapshots and datasets to download and keep. Later starts do not
+    /// remember it.
+    pub max_store_bytes: Option<u64>,
     /// Forgets the choices of earlier starts.
     pub reset: bool,
 }
@@ -395,11 +401,13 @@ impl NodeConfig {
 
 impl NodeNetwork {
     /// These choices, and the remembered ones that they do not replace.
-    fn resolve(&self, dir: &Path) -> Result<NetworkOptions, Error> {
+    pub(super) fn resolve(&self, dir: &Path) -> Result<NetworkOptions, Error> {
         let mut options =
             if self.reset { NetworkOptions::default() } else { NetworkOptions::read(dir)? };
         options.listen = self.listen.or(options.listen);
         options.relay = self.relay.or(options.relay);
+        options.bytes_per_second = self.bytes_per_second;
+        options.max_store_bytes = self.max_store_bytes;
         if !self.advertise.is_empty() {
             options.advertise = self.advertise.clone();
         }
@@ -448,6 +456,7 @@ fn bind_dashboard(options: &NetworkOptions, dir: &NodeDir) -> Option<PageServer>
 }
 
 const ARCHIVE_MARKER: &str = "archive";
-const DASHBOARD_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);
+pub(super) const DASHBOARD_ADDRESS: SocketAddr =
+    SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4920);
 /// That of a main thread, because the event loop's state lives on the stack.
 const STACK_BYTES: usize = 8 << 20;

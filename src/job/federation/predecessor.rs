@@ -123,7 +123,7 @@ impl Predecessor {
     /// founder chooses the members, and may know later blocks than this node.
     pub(super) fn warn_of_differences(&self, successor: &Genesis) -> Result<(), Error> {
         let own = self.dir.signing_key()?.public_key();
-        let members = self.ledger.members().iter().filter(|member| !member.is_removed());
+        let members = self.ledger.members().invited().filter(|member| !member.is_removed());
         let members = Vec::from_iter(members.map(|member| self.describe(member)));
         let balances = balance_differences(&self.ledger.final_balances(), successor, &own);
         for line in grant_differences(&members, &successor.members).into_iter().chain(balances) {

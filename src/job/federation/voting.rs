@@ -7,7 +7,8 @@ use neuroshard_diloco::aggregate::Clip;
 use neuroshard_node::node;
 use neuroshard_protocol::participant::Policy;
 use neuroshard_protocol::{
-    Amendment, ByzantineFraction, DataSource, Ledger, Payload, RULES_VERSION, Seat, Transaction,
+    Amendment, ByzantineFraction, DEFAULT_VOLUNTEER_PERCENT, DataSource, Ledger, Payload,
+    RULES_VERSION, Seat, Transaction,
 };
 use neuroshard_train::train::StopSignal;
 
@@ -218,7 +219,13 @@ impl Ballot {
     fn outcome(&self, view: &LedgerView<'_>, height: Option<u64>) -> Option<VoteOutcome> {
         let id = self.id.clone();
         let amendments_since = view.ledger.epoch().number.saturating_sub(self.epoch);
-        if view.has_accepted(&id, amendments_since as usize) {
+        // A volunteer's request to leave needs no amendment.
+        let is_gone =
+            |seat: &Seat| view.ledger.members().get(*seat).is_none_or(|it| it.is_removed());
+        let has_left = self.amendment.as_ref().is_some_and(|it| {
+            it.remove.iter().any(|seat| *it == Amendment::removal(*seat) && is_gone(seat))
+        });
+        if has_left || view.has_accepted(&id, amendments_since as usize) {
             return Some(VoteOutcome { id, height, open: None });
         }
         let seat = view.own_seat().ok()?;
@@ -278,7 +285,13 @@ fn risks(ledger: &Ledger, amendment: &Amendment) -> Vec<&'static str> {
         || amendment.members.values().any(|change| change.votes.is_some());
     let lowers_audits = amendment.audit_percent.is_some_and(|it| it < epoch.audit_percent);
     let lowers_f = amendment.byzantine_fraction.is_some_and(|it| it < epoch.byzantine_fraction);
+    let opens_places = ledger
+        .epoch_after(amendment)
+        .is_ok_and(|next| next.members.total_places() > epoch.members.total_places());
+    let raises_cap = amendment.volunteer_percent > Some(DEFAULT_VOLUNTEER_PERCENT);
     let risks = [
+        (opens_places, "lets strangers train the model, who could plant a backdoor"),
+        (raises_cap, "gives volunteers more weight than aggregation is sure to tolerate"),
         (replaces_key, "replaces a key"),
         (changes_votes, "grants or changes votes"),
         (lowers_audits, "lowers the audit rate"),

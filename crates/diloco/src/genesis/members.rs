@@ -94,6 +94,7 @@ impl Genesis {
             arithmetic: arithmetic.unwrap_or(default.arithmetic),
             replays: replays.unwrap_or(default.replays),
             is_private: member.private,
+            places: 0,
         }
     }
 

@@ -128,15 +128,19 @@ impl History {
     }
 
     /// The update that `author` has computed for `round`, from that round's record or, if it was
-/// late, from the next. Fails if a record that it needs is missing.
-pub fn counted_update(&self, author: &PeerId, round: u64) -> Result<Option<AcceptedUpdate>, Error> {
-if let Some(timely) = self.require_closed(round)?.update_for(author, round) {
-return Ok(Some(timely.clone()));
-}
-Ok(self.require_closed(round.saturating_add(1))?.update_for(author, round).cloned())
-}
+    /// late, from the next. Fails if a record that it needs is missing.
+    pub fn counted_update(
+        &self,
+        author: &PeerId,
+        round: u64,
+    ) -> Result<Option<AcceptedUpdate>, Error> {
+        if let Some(timely) = self.require_closed(round)?.update_for(author, round) {
+            return Ok(Some(timely.clone()));
+        }
+        Ok(self.require_closed(round.saturating_add(1))?.update_for(author, round).cloned())
+    }
 
-/// The whole state after `rounds`, from the snapshot before them.
+    /// The whole state after `rounds`, from the snapshot before them.
     pub fn load(&self, setup: &OuterSetup, rounds: Range<u64>) -> Result<OuterModel, Error> {
         let mut slot = None;
         let path = self.snapshot_path(rounds.start);

@@ -66,6 +66,8 @@ pub(super) struct AddressBook {
     /// The keys that have replaced those of founders, with their indices in `founders`.
     successors: BTreeMap<PeerId, usize>,
     contacts: BTreeMap<PeerId, SignedContact>,
+    /// They choose no name, and nobody dials them.
+    volunteers: BTreeSet<PeerId>,
     /// Other members' current invitees. They are neither stored nor passed on, because one member
     /// can invite any number of keys in turn.
     invitees: BTreeMap<PeerId, SignedContact>,
@@ -82,6 +84,7 @@ impl AddressBook {
             successors: BTreeMap::new(),
             contacts: BTreeMap::new(),
             invitees: BTreeMap::new(),
+            volunteers: BTreeSet::new(),
         };
         if let Some(bytes) = files::read(&book.path)? {
             // Damaged entries are fetched again from peers.
@@ -90,8 +93,10 @@ impl AddressBook {
         Ok(book)
     }
 
-    /// Lets a founder keep its name and its addresses when its key is replaced.
+    /// Lets a founder keep its name and its addresses when its key is replaced, and notes who is
+    /// a volunteer.
     pub fn follow(&mut self, members: &Members) {
+        self.volunteers = members.iter().filter(|it| it.is_volunteer()).map(|it| it.key).collect();
         let seats = members.iter().map(|member| (member.key, member.seat.0 as usize));
         self.successors = seats
             .filter(|(key, seat)| self.founders.get(*seat).is_some_and(|it| it.key != *key))
@@ -156,6 +161,7 @@ impl AddressBook {
     pub fn name(&self, id: &PeerId) -> String {
         let is_reserved = |name: &str| self.founders.iter().any(|founder| founder.name == name);
         match (self.founder(id), self.contact(id)) {
+            _ if self.volunteers.contains(id) => volunteer_name(id),
             (Some(member), _) => member.name.clone(),
             (None, Some(Contact { name, .. })) if is_reserved(name) => {
                 format!("{name:.50}-{}", short_id(id))
@@ -178,8 +184,12 @@ impl AddressBook {
 
     /// Whether any member's contact is missing.
     pub fn is_incomplete(&self, ledger: &Ledger) -> bool {
-        ledger.members().keys().any(|id| !self.contacts.contains_key(&id))
+        ledger.members().invited().any(|member| !self.contacts.contains_key(&member.key))
     }
+}
+
+pub(super) fn volunteer_name(id: &PeerId) -> String {
+    format!("volunteer-{}", short_id(id))
 }
 
 /// The keys that the open proposals would admit.

@@ -91,13 +91,15 @@ pub enum Error {
     #[error(
         "an amendment has replaced this member's key with {new_key}, so this node cannot run any \
          more; ask a validator that you trust for an invitation, and start the node that has the \
-         new key with `--join FILE`. A seat with a third of the votes must reuse this directory \
-         instead (docs/how-to/join-a-federation.md). Keep the old key: it may own NEURO"
+         new key with `--join FILE`. Keep the old key: it may own NEURO"
     )]
     KeyReplaced { new_key: PeerId },
     /// Only a validator can invite.
     #[error("this member has no votes, so it cannot invite; ask a validator for the invitation")]
     NotValidator,
+    /// The name of a join code is not a file name.
+    #[error("the name of a code has 1 to 64 letters, digits, `-`, `_` and `.`")]
+    CodeName,
     /// An invitation would grant nothing.
     #[error("an invitation must grant at least one vote or one batch")]
     EmptyGrant,

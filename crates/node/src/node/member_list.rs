@@ -6,7 +6,7 @@ use std::path::Path;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
-use neuroshard_protocol::{Grant, Ledger, Seat, Validator};
+use neuroshard_protocol::{Grant, Ledger, Seat};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
@@ -17,6 +17,8 @@ use super::address_book::{AddressBook, proposed_keys};
 pub struct MemberList {
     /// Height of the block.
     pub height: u64,
+    /// The addresses of this node, which may no longer be a member.
+    pub own_addresses: Vec<NodeAddress>,
     /// All members, in seat order.
     pub members: Vec<ListedMember>,
     /// The keys that open proposals would admit, with their chosen names, once these are known.
@@ -35,7 +37,7 @@ pub struct ListedMember {
 }
 
 impl MemberList {
-    pub(super) fn new(ledger: &Ledger, book: &AddressBook) -> Self {
+    pub(super) fn new(ledger: &Ledger, book: &AddressBook, own: PeerId) -> Self {
         let members = ledger.members().iter().map(|member| ListedMember {
             key: member.key,
             seat: member.seat,
@@ -45,13 +47,8 @@ impl MemberList {
         });
         let invited = proposed_keys(ledger).into_iter();
         let invited = invited.map(|id| (id, book.contact(&id).map(|_| book.name(&id)))).collect();
-        Self { height: ledger.height(), members: members.collect(), invited }
-    }
-
-    /// The members with votes, in seat order.
-    pub fn validators(&self) -> Vec<Validator> {
-        let validators = self.members.iter().filter(|member| member.grant.votes > 0);
-        validators.map(|it| Validator { id: it.key, votes: it.grant.votes.into() }).collect()
+        let own_addresses = book.address(own).addresses;
+        Self { height: ledger.height(), own_addresses, members: members.collect(), invited }
     }
 
     /// Reads the file in the directory of a node. `None` if the node has not run yet.

@@ -5,7 +5,7 @@
 //! [network](crate::p2p), disk and clock. The member's trainer is a separate process without key or
 //! socket: it exchanges orders and updates through a [`Spool`](neuroshard_diloco::spool::Spool).
 //!
-//! * [`Invitation`], [`Invitee`]: joining a running federation.
+//! * [`Invitation`], [`Invitee`]: joining a running federation. [`JoinAddress`]: as a volunteer.
 //! * `store`: the chain on disk. [`ChainFile`]: its export.
 //! * [`NodeStatus`]: the node's status. [`PageServer`]: its dashboard.
 
@@ -32,8 +32,12 @@ pub use chain_file::{ChainFile, ChainFileError, append_proofs};
 pub use directory::{KEY_FILE, check_directory, load_or_create_key};
 pub use error::Error;
 pub use fingerprint::validator_fingerprint;
-pub use join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
+pub use join::address::{JoinAddress, JoinAddressError, JoinCodes};
+pub use join::admission::{
+    AdmissionProgress, AdmissionRefusal, LineProgress, VolunteerOffer, Welcome,
+};
 pub use join::invitation::{Invitation, InvitationError, InvitationTerms};
+pub use join::line::asking_interval;
 pub use join::preflight::Readiness;
 pub use join::{Invitee, JoinError, TrustCheck, check_trusted_validators};
 pub use local_request::{export_chain, read_ledger, require_running, submit_transaction};
@@ -46,9 +50,11 @@ pub use status::audits::{
 };
 pub use status::curves::HeldoutLoss;
 pub use status::health::{NodeHealth, NodeProcess};
-pub use status::members::{FundsStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus};
+pub use status::members::{
+    FundsStatus, HostStatus, MarginStatus, MemberStatus, Standing, ToleranceStatus,
+};
 pub use status::overview::{Fact, Severity, StartCommands, Topic, round_amount};
-pub use status::page::PageServer;
+pub use status::page::{PageServer, WaitingPage};
 pub use status::suggestions::Suggestion;
 pub use status::{
     NodePhase, NodeStatus, OwnContribution, OwnWork, ProposalStatus, RoundStatus, RoundWait,

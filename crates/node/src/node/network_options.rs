@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::num::NonZeroU64;
 use std::path::Path;
 use std::str::FromStr;
 
@@ -27,6 +28,12 @@ pub struct NetworkOptions {
     pub page: Option<SocketAddr>,
     /// Whether the dashboard is disabled.
     pub no_page: bool,
+    /// The bandwidth limit in each direction. It is not remembered.
+    #[serde(skip)]
+    pub bytes_per_second: Option<NonZeroU64>,
+    /// The limit on stored updates, snapshots and datasets. It is not remembered.
+    #[serde(skip)]
+    pub max_store_bytes: Option<u64>,
 }
 
 /// A local `[ADDRESS:]PORT`. Absent parts have defaults.
@@ -57,6 +64,9 @@ impl FromStr for BindAddress {
 }
 
 impl BindAddress {
+    /// Any free port, on all addresses.
+    pub const ANY_PORT: Self = Self { ip: None, port: Some(0) };
+
     fn or(self, ip: IpAddr, port: u16) -> SocketAddr {
         SocketAddr::new(self.ip.unwrap_or(ip), self.port.unwrap_or(port))
     }
@@ -87,7 +97,15 @@ impl NetworkOptions {
         // A node that advertises a relay must run one.
         let relay = self.relay.or(tcp.map(|_| BindAddress::default()));
         let relay = relay.map(|relay| relay.or(listen.ip(), tcp.unwrap_or(listen.port())));
-        p2p::Config { advertised, relay, ..p2p::Config::new(federation, listen) }
+        let defaults = p2p::Config::new(federation, listen);
+        p2p::Config {
+            advertised,
+            relay,
+            upload_bytes_per_second: self.bytes_per_second,
+            download_bytes_per_second: self.bytes_per_second,
+            max_store_bytes: self.max_store_bytes.unwrap_or(defaults.max_store_bytes),
+            ..defaults
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
+use neuroshard_protocol::Application;
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -15,7 +16,7 @@ pub enum NodeRequest {
     Contacts,
     /// The federation's [`Welcome`](super::Welcome), or a refusal. For invitees.
     Welcome {
-        /// The invitation's ID.
+        /// The invitation's ID, or the code in a join address.
         invitation: Hash,
     },
     /// Admission. The response is an [`AdmissionProgress`](super::AdmissionProgress) or a refusal.
@@ -29,6 +30,13 @@ pub enum NodeRequest {
     MembershipEnded {
         /// A height at which it was a member. A node that is not past it responds `false`.
         height: u64,
+    },
+    /// A place as a volunteer. The response is a [`LineProgress`](super::LineProgress) or a
+    /// refusal.
+    Apply {
+        /// The code in the join address.
+        code: Hash,
+        application: Application,
     },
 }
 

@@ -32,10 +32,12 @@ pub struct Config {
     pub queue_bytes: usize,
     /// The inbound queue, in messages. When it is full, senders block.
     pub inbox_messages: usize,
-    /// The largest blob that this node fetches.
-    pub max_blob_bytes: u64,
-    /// The total upload rate limit for blobs, if any. It should be below the link's capacity.
+    /// The node fetches no blob with which its store would exceed this size.
+    pub max_store_bytes: u64,
+    /// The total upload rate limit, if any. It should be below the link's capacity.
     pub upload_bytes_per_second: Option<NonZeroU64>,
+    /// The total download rate limit, if any.
+    pub download_bytes_per_second: Option<NonZeroU64>,
     /// Receives requests from other nodes, including non-members. `None` rejects all requests.
     pub requests: Option<mpsc::Sender<IncomingRequest>>,
 }
@@ -53,9 +55,10 @@ impl Config {
             max_message_bytes: 2 << 20,
             queue_bytes: 16 << 20,
             inbox_messages: 256,
-            // The snapshot of a trillion parameters.
-            max_blob_bytes: 1 << 43,
+            // A hundred snapshots of a trillion parameters.
+            max_store_bytes: 1 << 50,
             upload_bytes_per_second: None,
+            download_bytes_per_second: None,
             requests: None,
         }
     }

@@ -116,7 +116,7 @@ impl Members {
     fn start(&self, peer: Arc<Peer>) -> Member {
         let mut tasks = JoinSet::new();
         tasks.spawn_on(keep_connected(self.messages.clone(), peer.clone()), &self.runtime);
-        tasks.spawn_on(send_queued(peer.clone()), &self.runtime);
+        tasks.spawn_on(send_queued(self.messages.clone(), peer.clone()), &self.runtime);
         Member { peer, _tasks: tasks }
     }
 }

@@ -128,13 +128,14 @@ async fn welcome(connection: &Connection) -> Result<(), WriteError> {
 }
 
 /// Sends the peer's queued messages. Never returns.
-pub(super) async fn send_queued(peer: Arc<Peer>) {
+pub(super) async fn send_queued(messages: Arc<Messages>, peer: Arc<Peer>) {
     let mut current = peer.current();
     loop {
         if current.wait_for(Option::is_some).await.is_err() {
             return;
         }
         let message = peer.queue.next().await;
+        messages.blobs.upload_limit.wait(message.len()).await;
         // Unsent messages go over the next connection.
         loop {
             let Ok(connection) = current.wait_for(Option::is_some).await.map(|now| now.clone())
@@ -200,6 +201,7 @@ async fn receive_one(
     match stream.read_to_end(messages.max_message_bytes).await {
         Ok(message) => {
             peer.add_received(message.len());
+            messages.blobs.download_limit.wait(message.len()).await;
             // Fails only if the node does not listen any more.
             _ = messages.inbox.send((peer.id, message)).await;
         }

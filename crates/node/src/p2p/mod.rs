@@ -25,6 +25,7 @@ mod message_queue;
 mod messages;
 mod names;
 mod peer;
+mod rate_limit;
 mod relay;
 mod requests;
 mod routes;
@@ -158,13 +159,8 @@ impl Network {
         let routes = Arc::new(Routes::new(switch, dialer, runtime.clone()));
         let exposure = Exposure::start(&config, &endpoint, &routes, tls).await?;
         let (inbox, received) = mpsc::channel(config.inbox_messages.max(1));
-        let blobs = Arc::new(BlobProvider::new(
-            endpoint.clone(),
-            name(BLOB_PROTOCOL),
-            store,
-            config.max_blob_bytes,
-            config.upload_bytes_per_second,
-        ));
+        let blobs =
+            Arc::new(BlobProvider::new(endpoint.clone(), name(BLOB_PROTOCOL), store, &config));
         let messages = Arc::new(Messages {
             endpoint: endpoint.clone(),
             own_id: key.public_key(),
@@ -203,8 +199,7 @@ impl Network {
         request: &[u8],
         limit: usize,
     ) -> Result<Vec<u8>, RequestError> {
-        requests::ask(&self.endpoint, &self.routes, &self.request_protocol, to, request, limit)
-            .await
+        requests::ask(self, to, request, limit).await
     }
 
     /// Whether a node with this node's key is connected to a member. False without a response.

@@ -3,10 +3,10 @@
 //! Each request opens its own connection, so this is for rare calls. Unlike messages and blobs it
 //! is open to non-members, so request size and concurrency are tightly bounded.
 
-use std::sync::{Arc, Weak};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use iroh::Endpoint;
 use iroh::endpoint::{Connection, VarInt};
 use iroh::protocol::{AcceptError, ProtocolHandler};
 use neuroshard_base::crypto::PeerId;
@@ -14,12 +14,12 @@ use neuroshard_base::error_chain::one_line;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::PeerAddress;
 use super::endpoint::CloseReason;
 use super::members::Members;
 use super::messages::CONNECT_TIMEOUT;
 use super::peer::describe;
-use super::routes::Routes;
+use super::rate_limit::RateLimit;
+use super::{Network, PeerAddress, lock};
 
 /// The maximum size of a request.
 pub const MAX_REQUEST_BYTES: usize = 4096;
@@ -54,7 +54,8 @@ pub(super) struct RequestHandler {
     members: Weak<Members>,
     inbox: mpsc::Sender<IncomingRequest>,
     of_members: Semaphore,
-    of_strangers: Semaphore,
+    /// The requests of non-members, oldest first. Dropping a sender ends its request.
+    of_strangers: Mutex<VecDeque<oneshot::Sender<()>>>,
 }
 
 impl RequestHandler {
@@ -63,7 +64,7 @@ impl RequestHandler {
             members: Arc::downgrade(members),
             inbox,
             of_members: Semaphore::new(MEMBERS_AT_ONCE),
-            of_strangers: Semaphore::new(STRANGERS_AT_ONCE),
+            of_strangers: Mutex::default(),
         }
     }
 
@@ -71,6 +72,23 @@ impl RequestHandler {
     fn is_connected(&self, id: PeerId) -> bool {
         let peer = self.members.upgrade().and_then(|members| members.find(id));
         peer.is_some_and(|peer| peer.is_connected())
+    }
+
+    /// Evicts the oldest request if there are too many, so that slow ones lock nobody out.
+    async fn respond_to_stranger(&self, from: PeerId, connection: &Connection) {
+        let (slot, evicted) = oneshot::channel();
+        {
+            let mut slots = lock(&self.of_strangers);
+            slots.retain(|slot| !slot.is_closed());
+            if slots.len() >= STRANGERS_AT_ONCE {
+                slots.pop_front();
+            }
+            slots.push_back(slot);
+        }
+        tokio::select! {
+            _ = timeout(MAX_STRANGER_RESPONSE_TIME, self.respond(from, connection)) => {}
+            _ = evicted => CloseReason::BUSY.close(connection),
+        }
     }
 
     async fn respond(&self, from: PeerId, connection: &Connection) -> Option<()> {
@@ -97,30 +115,29 @@ impl RequestHandler {
 impl ProtocolHandler for RequestHandler {
     async fn accept(&self, connection: Connection) -> Result<(), AcceptError> {
         let from = PeerId(*connection.remote_id().as_bytes());
-        let member = self.members.upgrade().and_then(|members| members.find(from));
-        let is_member = member.is_some();
-        let reserved = member.as_ref().and_then(|peer| peer.reserved_request.try_acquire().ok());
-        let shared = if is_member { &self.of_members } else { &self.of_strangers };
-        let Some(_slot) = reserved.or_else(|| shared.try_acquire().ok()) else {
+        let Some(member) = self.members.upgrade().and_then(|members| members.find(from)) else {
+            self.respond_to_stranger(from, &connection).await;
+            return Ok(());
+        };
+        let reserved = member.reserved_request.try_acquire();
+        let Ok(_slot) = reserved.or_else(|_| self.of_members.try_acquire()) else {
             CloseReason::BUSY.close(&connection);
             return Ok(());
         };
-        let longest = if is_member { MAX_RESPONSE_TIME } else { MAX_STRANGER_RESPONSE_TIME };
         // Without a response the connection is closed, which the peer sees.
-        _ = timeout(longest, self.respond(from, &connection)).await;
+        _ = timeout(MAX_RESPONSE_TIME, self.respond(from, &connection)).await;
         Ok(())
     }
 }
 
 /// Sends a request and awaits a response of at most `limit` bytes.
 pub(super) async fn ask(
-    endpoint: &Endpoint,
-    routes: &Arc<Routes>,
-    protocol: &[u8],
+    network: &Network,
     to: &PeerAddress,
     request: &[u8],
     limit: usize,
 ) -> Result<Vec<u8>, RequestError> {
+    let Network { endpoint, routes, request_protocol: protocol, blobs, .. } = network;
     let unreachable = |why: &str| RequestError::Unreachable(why.to_owned());
     let id = to.endpoint_id().ok_or_else(|| unreachable("its key is not a public key"))?;
     routes.add(to);
@@ -128,8 +145,8 @@ pub(super) async fn ask(
     let connection = timeout(CONNECT_TIMEOUT, endpoint.connect(address, protocol)).await;
     let connection = connection.map_err(|_| unreachable(&routes.note_silence(to.peer)))?;
     let connection = connection.map_err(|error| unreachable(&one_line(&error)))?;
-    let response = timeout(response_time(limit), receive_response(&connection, request, limit));
-    let response = response.await;
+    let response = receive_response(&connection, request, limit, &blobs.download_limit);
+    let response = timeout(response_time(limit), response).await;
     connection.close(VarInt::from_u32(0), b"answered");
     response.map_err(|elapsed| RequestError::NoResponse(one_line(&elapsed)))?
 }
@@ -145,6 +162,7 @@ async fn receive_response(
     connection: &Connection,
     request: &[u8],
     limit: usize,
+    rate: &RateLimit,
 ) -> Result<Vec<u8>, RequestError> {
     // The peer's close reason is more informative than a broken stream.
     let failed = |error: &dyn std::error::Error| {
@@ -162,7 +180,10 @@ async fn receive_response(
             Some(part) if response.len() + part.len() > limit => {
                 return Err(RequestError::TooLong { limit });
             }
-            Some(part) => response.extend_from_slice(&part),
+            Some(part) => {
+                rate.wait(part.len()).await;
+                response.extend_from_slice(&part);
+            }
         }
     }
 }
@@ -170,7 +191,7 @@ async fn receive_response(
 /// Concurrent requests from members, besides the one that is reserved for each.
 const MEMBERS_AT_ONCE: usize = 16;
 /// Concurrent requests from non-members.
-const STRANGERS_AT_ONCE: usize = 4;
+const STRANGERS_AT_ONCE: usize = 16;
 /// Deadline for a request and its response.
 const MAX_RESPONSE_TIME: Duration = Duration::from_secs(300);
 const MAX_STRANGER_RESPONSE_TIME: Duration = Duration::from_secs(20);

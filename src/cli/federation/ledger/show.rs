@@ -50,6 +50,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     out.line(format_args!("rules       version {}{remedy}", ledger.epoch().version))?;
     let fingerprint = node::validator_fingerprint(&ledger.members().validators());
     out.line(format_args!("validators' fingerprint: {fingerprint}"))?;
+    let signers = node::validator_fingerprint(ledger.last_validators());
+    if signers != fingerprint {
+        out.line(format_args!("that of the last block's signers: {signers}"))?;
+    }
     out.line("\nNEURO")?;
     for (what, atoms) in [
         ("minted", supply.minted),
@@ -74,14 +78,14 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
 
 fn print_members(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
     out.line(format_args!(
-        "\n{:16} {:>4} {:>5} {:>7} {:>14} {:>14} {:>10}  state",
+        "\n{:18} {:>4} {:>5} {:>7} {:>14} {:>14} {:>10}  state",
         "member", "seat", "votes", "batches", "deposit", "reserve", "audit rate"
     ))?;
     for member in ledger.members().iter() {
         let Grant { votes, batches, .. } = member.grant;
         let funds = ledger.member_funds(member.seat).unwrap_or_default();
         out.line(format_args!(
-            "{:16} {:>4} {votes:>5} {batches:>7} {:>14} {:>14} {:>9.1}%  {}",
+            "{:18} {:>4} {votes:>5} {batches:>7} {:>14} {:>14} {:>9.1}%  {}",
             names.name(&member.key),
             member.seat.0,
             Amount(funds.deposit),
@@ -124,7 +128,7 @@ fn print_slashings(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(
     let convictions = ledger.convictions().recent();
     if !convictions.is_empty() {
         out.line(format_args!(
-            "\n{:16} {:>4} {:>8} {:>14}  reason",
+            "\n{:18} {:>4} {:>8} {:>14}  reason",
             "slashed", "seat", "round", "forfeited"
         ))?;
     }
@@ -186,6 +190,7 @@ fn member_json(ledger: &Ledger, member: &Member, names: &Names) -> serde_json::V
     json!({
         "seat": seat, "key": key, "name": names.name(&key), "state": state(ledger, member),
         "votes": grant.votes, "batches": grant.batches, "private": grant.is_private,
+        "places": grant.places, "place": member.place,
         "arithmetic": grant.arithmetic.name(), "replays": grant.replays.to_string(),
         "owner": ledger.deposit(seat).map(|deposit| deposit.owner),
         "deposit": Amount(funds.deposit), "unsettled": Amount(funds.unsettled),

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use clap::builder::RangedU64ValueParser;
+use clap::builder::{ArgPredicate, RangedU64ValueParser};
 use neuroshard_base::crypto::PeerId;
 use neuroshard_base::files;
 use neuroshard_data::Manifest;
@@ -36,9 +36,10 @@ pub struct Args {
     #[arg(long, value_name = "N",
           value_parser = RangedU64ValueParser::<usize>::new().range(1..=MOST_MEMBERS))]
     members: Option<usize>,
-    /// Number of Byzantine members: the last ones. With --pool, the default is 0.
+    /// Number of Byzantine members: the last ones. With --pool or --volunteers, the default is 0.
     #[arg(long = "liars", value_name = "N", default_value = DEFAULT_BYZANTINE,
-          default_value_if("pool", "true", "0"))]
+          default_value_if("pool", "true", "0"),
+        default_value_if("volunteers", ArgPredicate::IsPresent, "0"))]
     byzantine: usize,
     /// Their attack. Poisoned updates (docs/reference/simulated-attacks.md): sign_flip, noise,
     /// fixed_direction, norm_inflation, zero, stale_replay, burst, wire, copy, hidden_spike,
@@ -76,6 +77,11 @@ pub struct Args {
     /// one after another, and the model grows.
     #[arg(long, conflicts_with_all = ["grow", "private_text"])]
     pub pool: bool,
+    /// Let the first member host this many volunteers, which come and go. The third and every
+    /// eighth after it cheats.
+    #[arg(long, value_name = "N", conflicts_with = "pool")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=48))]
+    pub volunteers: Option<u16>,
     /// Let the first member keep every round, for `neuroshard audit federation DIR/anna`.
     #[arg(long)]
     pub archive: bool,
@@ -164,6 +170,7 @@ impl Args {
         if self.pool {
             words.push("--pool".to_owned());
         }
+        words.extend(self.volunteers.map(|count| format!("--volunteers={count}")));
         for PrivateText { name, dir } in &self.private_text {
             words.push(format!("--private-text={name}={}", dir.display()));
         }

@@ -29,7 +29,7 @@ pub struct Member {
 }
 
 /// A child process and its log.
-struct Process {
+pub struct Process {
     child: Child,
     log: PathBuf,
     arguments: Vec<String>,
@@ -142,20 +142,9 @@ impl Member {
         Ok(())
     }
 
-    /// Asks all processes to stop, and kills those that have not after a timeout.
     pub fn stop_all(members: Vec<Self>) {
         let processes = |it: Self| [it.trainer, it.node].into_iter().chain(it.machines);
-        let mut processes: Vec<_> = members.into_iter().flat_map(processes).collect();
-        // The PID of an exited process may have been reused.
-        processes.retain_mut(Process::is_running);
-        for it in processes.iter() {
-            _ = kill_process(Pid::from_child(&it.child), Signal::TERM);
-        }
-        let end = Instant::now() + STOP_TIMEOUT;
-        while !processes.is_empty() && Instant::now() < end {
-            sleep(Duration::from_millis(20));
-            processes.retain_mut(Process::is_running);
-        }
+        Process::stop_all(members.into_iter().flat_map(processes).collect());
     }
 }
 
@@ -172,7 +161,7 @@ fn has_failed(status: ExitStatus) -> bool {
 
 impl Process {
     /// Spawns this program, with its output redirected to a file.
-    fn start(log: PathBuf, arguments: Vec<String>) -> Result<Self, Failure> {
+    pub fn start(log: PathBuf, arguments: Vec<String>) -> Result<Self, Failure> {
         let file = File::options().create(true).append(true).open(&log);
         let file = file.map_err(|e| format!("cannot write {}: {e}", log.display()))?;
         let mut command = Command::new(std::env::current_exe()?);
@@ -182,7 +171,26 @@ impl Process {
         Ok(Self { child: command.spawn()?, log, arguments, restart_at: None })
     }
 
-    fn is_running(&mut self) -> bool {
+    pub fn signal(&mut self, signal: Signal) {
+        // The PID of an exited process may have been reused.
+        if self.is_running() {
+            _ = kill_process(Pid::from_child(&self.child), signal);
+        }
+    }
+
+    /// Asks processes to stop, and kills those that have not after a timeout.
+    pub fn stop_all(mut processes: Vec<Self>) {
+        for process in &mut processes {
+            process.signal(Signal::TERM);
+        }
+        let end = Instant::now() + STOP_TIMEOUT;
+        while !processes.is_empty() && Instant::now() < end {
+            sleep(Duration::from_millis(20));
+            processes.retain_mut(Self::is_running);
+        }
+    }
+
+    pub fn is_running(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 

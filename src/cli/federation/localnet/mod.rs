@@ -5,6 +5,7 @@ mod member;
 mod outcome;
 mod pools;
 mod progress;
+mod volunteers;
 
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -22,6 +23,7 @@ use neuroshard_train::train::StopSignal;
 use outcome::Outcome;
 use pools::Pools;
 use progress::RoundPrinter;
+use volunteers::Volunteers;
 
 use super::genesis;
 use crate::cli::output::Stdout;
@@ -65,14 +67,31 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         overtime: Some(time),
         attackers: detectable_attackers(&genesis, honest, args.lie),
     };
-    let last = watch(&mut members, &mut model, pools.as_mut(), &mut times, &stop, out)?;
+    let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, count));
+    let last = watch(
+        &mut members,
+        &mut model,
+        pools.as_mut(),
+        volunteers.as_mut(),
+        &mut times,
+        &stop,
+        out,
+    )?;
     out.line("\nstopping all members")?;
+    if let Some(volunteers) = &mut volunteers {
+        volunteers.stop();
+    }
     let is_present = |member: &&Member| {
         member.is_node_running() && !last.as_ref().is_some_and(|last| last.is_removed(member.id))
     };
     let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
     Member::stop_all(members);
-    Outcome::find(&dirs, model, pools)?.print(&dir, args.command(&dir), args.json, out)
+    Outcome::find(&dirs, model, pools, volunteers.as_ref())?.print(
+        &dir,
+        args.command(&dir),
+        args.json,
+        out,
+    )
 }
 
 /// With `limit_bytes`, the trainer leads a pool.
@@ -161,6 +180,7 @@ fn watch(
     members: &mut [Member],
     model: &mut AgreedModel,
     mut pools: Option<&mut Pools>,
+    mut volunteers: Option<&mut Volunteers>,
     times: &mut Times,
     stop: &StopSignal,
     out: &mut Stdout,
@@ -192,6 +212,9 @@ fn watch(
         }
         if let Some(pools) = &mut pools {
             pools.observe(&status);
+        }
+        if let Some(volunteers) = &mut volunteers {
+            volunteers.follow(members, &status, out)?;
         }
         let is_finished = |status: NodeStatus| status.phase == NodePhase::Finished;
         let mut is_over = status.phase == NodePhase::Finished
@@ -237,8 +260,18 @@ fn vote_for_removal<'a>(
          --remove {name}` for each honest member"
     ))?;
     let changes = Changes { remove: vec![staller.to_string()], ..Changes::default() };
-    for member in honest {
-        let ballot = NodeDir::new(&member.dir).draft_proposal(&changes, stop, |_| {});
+    vote(honest, &changes, stop, out)
+}
+
+/// Has the members back an amendment, until it is accepted.
+fn vote<'a>(
+    members: impl Iterator<Item = &'a Member>,
+    changes: &Changes,
+    stop: &StopSignal,
+    out: &mut Stdout,
+) -> Result<(), Failure> {
+    for member in members {
+        let ballot = NodeDir::new(&member.dir).draft_proposal(changes, stop, |_| {});
         match ballot.and_then(Ballot::cast) {
             Ok(outcome) if outcome.is_accepted() => break,
             Ok(_) => {}

@@ -13,6 +13,7 @@ use neuroshard_train::train::{Evaluation, StopSignal};
 use serde_json::json;
 
 use super::pools::Pools;
+use super::volunteers::{VolunteerSummary, Volunteers};
 use crate::cli::next::{command_line, next_commands};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, summary};
@@ -35,6 +36,7 @@ pub struct Outcome {
     model: AgreedModel,
     evaluation: Option<Evaluation>,
     pools: Option<Pools>,
+    volunteers: Option<VolunteerSummary>,
 }
 
 impl Outcome {
@@ -43,6 +45,7 @@ impl Outcome {
         dirs: &[PathBuf],
         mut model: AgreedModel,
         pools: Option<Pools>,
+        volunteers: Option<&Volunteers>,
     ) -> Result<Self, Failure> {
         let observer = dirs.first().ok_or("no node is running; the same command resumes")?;
         let statuses: Vec<_> = dirs.iter().map(|dir| NodeStatus::read(dir)).collect();
@@ -79,6 +82,7 @@ impl Outcome {
             model,
             evaluation,
             pools,
+            volunteers: volunteers.map(|it| it.summarize(observer)).transpose()?,
         })
     }
 
@@ -159,6 +163,14 @@ impl Outcome {
             let earned = Vec::from_iter(self.members.iter().map(describe)).join(", ");
             out.line(format_args!("NEURO earned   {earned}; pay goes into a deposit first"))?;
         }
+        if let Some(VolunteerSummary { seated, counted_updates, slashed, paid, earned, .. }) =
+            self.volunteers
+        {
+            out.line(format_args!(
+                "volunteers     {seated} seated, {counted_updates} updates counted, {slashed} \
+                 slashed; {paid} have earned {earned} NEURO"
+            ))?;
+        }
         for (index, conviction) in self.convictions.iter().enumerate() {
             let ConvictionStatus { name, round, offence, lost, proof, .. } = conviction;
             if let Some(KeptProof { path, finding }) = proof {
@@ -171,6 +183,7 @@ impl Outcome {
             ))?;
             let (what, how) = match self.standing_after(index) {
                 Standing::Active => ("reinstated", "by a vote, as after any first concession"),
+                Standing::Removed if name.starts_with("volunteer-") => ("removed", "at once"),
                 Standing::Removed => ("removed", "by a vote of the nodes"),
                 Standing::Suspended => ("suspended", "until the nodes have voted"),
             };
@@ -216,6 +229,9 @@ impl Outcome {
             "refused": self.refused.values().sum::<u64>(),
             "refused_members": self.refused,
         });
+        if let Some(volunteers) = &self.volunteers {
+            result["volunteers"] = json!(volunteers);
+        }
         if let Some(pools) = &self.pools {
             result["growths"] = pools.growths().into();
         }

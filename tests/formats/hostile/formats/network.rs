@@ -96,7 +96,7 @@ pub fn blob_range(path: &Path) -> Outcome {
     let range = request.range().ok_or("no range")?;
     let sink = || File::create("/dev/null");
     let RangeRequest { hash, size_bytes, .. } = request;
-    // A node fetches no blob above `max_blob_bytes`.
+    // A node fetches no blob above `max_store_bytes`.
     ensure(size_bytes < 1 << 50)?;
     Ok(VerifiedFile { hash, size_bytes, data: sink()?, tree: sink()? }.decode(&range, bytes)?)
 }

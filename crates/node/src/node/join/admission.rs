@@ -2,17 +2,22 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Amendment, ByzantineFraction, Grant, MemberChange, Validator};
+use neuroshard_protocol::{
+    Amendment, Amount, ArithmeticId, ByzantineFraction, Grant, MemberChange, Validator,
+};
 
 use crate::node::address_book::SignedContact;
 
-/// What an invitee needs before it joins. It trusts only what its invitation commits to.
+/// What an invitee needs before it joins. Only the genesis file is verifiable: the rest is the
+/// inviter's word.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Welcome {
     /// The text of the genesis file.
     pub genesis: String,
-    /// The validators when the invitation was created.
+    /// The current validators.
     pub validators: Vec<Validator>,
+    /// Those that have decided the last block.
+    pub last_validators: Vec<Validator>,
     /// Names and addresses of the members.
     pub contacts: Vec<SignedContact>,
     /// The member's Unix time.
@@ -22,6 +27,38 @@ pub struct Welcome {
     /// What the invitation grants. `None` if the invitee needs no new seat, because its key has one
     /// or the inviter backs it as the replacement of a member's key.
     pub grant: Option<Grant>,
+    /// The work of a volunteer, in response to a join address.
+    pub offer: Option<VolunteerOffer>,
+}
+
+/// What a host tells an applicant about the run, before anything is downloaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct VolunteerOffer {
+    /// The arithmetic in which its volunteers train.
+    pub arithmetic: ArithmeticId,
+    /// Inner steps of a round (H).
+    pub inner_steps: u64,
+    /// The recent duration of a round in milliseconds; 0 if unknown.
+    pub round_ms: u64,
+    /// The updates per round if all places are taken.
+    pub updates: u16,
+    /// The size of the datasets in use.
+    pub dataset_bytes: u64,
+    /// The pay for one counted update.
+    pub pay: Amount,
+}
+
+/// The state of an application for a place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum LineProgress {
+    /// The applicant has a seat.
+    Seated,
+    /// It waits at this position, from 1, for one of the host's places.
+    Waiting { position: u16, places: u16 },
+    /// The line has no room. The applicant may ask again.
+    Full,
+    /// The run has finished.
+    Finished,
 }
 
 /// The state of an admission.
@@ -58,7 +95,7 @@ pub(super) fn only_seats(amendment: &Amendment, key: PeerId) -> bool {
 /// Why an inviter rejects an invitee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum AdmissionRefusal {
-    #[error("the member does not know this invitation; ask for a new one")]
+    #[error("the member does not know this invitation, or has revoked it; ask for a new one")]
     Unknown,
     #[error("the invitation expired or was withdrawn {} min ago; ask for a new one", .seconds / 60)]
     Expired {
@@ -83,6 +120,9 @@ pub enum AdmissionRefusal {
         /// The number of members.
         members: u64,
     },
+    /// The applicant's key was slashed.
+    #[error("this key was slashed; test this machine's hardware before you use a new --dir")]
+    Slashed,
     /// The invitation names another key.
     #[error(
         "this invitation is for another key; use the directory in which `neuroshard node key` \

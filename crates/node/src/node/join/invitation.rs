@@ -1,7 +1,7 @@
 //! Invitations: single-use tokens for joining.
 //!
-//! An invitation carries addresses and a trust anchor: the federation's hash and its validators. It
-//! expires after some hours. Unless it names a key, it is a bearer token like a password.
+//! An invitation carries addresses and a trust anchor: the federation's hash and the inviter's key.
+//! It expires after some hours. Unless it names a key, it is a bearer token like a password.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use data_encoding::BASE32_NOPAD;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey};
 use neuroshard_base::files;
-use neuroshard_protocol::{Grant, Validator};
+use neuroshard_protocol::Grant;
 
 use crate::node::Error;
 use crate::node::request::encode;
@@ -25,14 +25,13 @@ pub struct Invitation {
     pub id: Hash,
     /// Expiry, as Unix time on the member's clock.
     pub expires: u64,
-    /// Hash of the validators that the invitation names.
-    pub validators: Hash,
+
     /// Where the inviting member can be reached.
     pub addresses: Vec<NodeAddress>,
     /// Relays of other members, through which it can be reached too.
     pub relays: Vec<PeerAddress>,
     /// The credential that those relays require.
-    pub pass: RelayPass,
+    pub pass: Option<RelayPass>,
 }
 
 /// What an invitation offers, to whom, and for how long.
@@ -104,13 +103,8 @@ impl Invitation {
     }
 }
 
-/// The hash of a list of validators.
-pub fn hash_validators(validators: &[Validator]) -> Hash {
-    Hash::digest(Domain::Validators, &encode(&validators))
-}
-
 /// The prefix of every invitation, with the format version.
-const PREFIX: &str = "neuroshard2";
+const PREFIX: &str = "neuroshard3";
 const MAX_CHARS: usize = 8192;
 /// The most relays of other members in an invitation.
 pub(crate) const MAX_RELAYS: usize = 3;

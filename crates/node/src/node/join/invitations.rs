@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId, random_bytes};
 use neuroshard_base::files;
-use neuroshard_protocol::{Amendment, Grant, Ledger, Seat, Validator};
+use neuroshard_protocol::{Amendment, Grant, Ledger, Seat};
 
 use crate::node::Error;
 use crate::node::request::encode;
@@ -15,7 +15,7 @@ use crate::node::request::encode;
 pub(crate) struct InvitationRecord {
     /// Unix time.
     pub expires: u64,
-    pub validators: Vec<Validator>,
+
     pub grant: Grant,
     /// The only node that may use it.
     pub only_for: Option<PeerId>,
@@ -148,7 +148,7 @@ pub(crate) fn key_replacement(ledger: &Ledger, inviter: Seat, key: PeerId) -> Op
 }
 
 /// The version of a record's file.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// A backing that was on its way when the invitation expired has reached a block after this time.
 const CLOSE_SECONDS: u64 = 60;
 /// How long an expired invitation is kept, to report that it has expired.

@@ -1,18 +1,20 @@
 //! Joins a running federation with an invitation.
 //!
 //! The invitee asks its inviter to describe the federation, then requests admission. It trusts only
-//! what the invitation commits to. Once admitted it fetches the ledger; its node then starts
-//! normally and fetches the weights.
+//! the key and the genesis hash in the invitation. Once admitted it fetches the ledger; its node
+//! then starts normally and fetches the weights. A volunteer does the same with a join address.
 //!
 //! A key that has a seat joins in the same way, without an amendment. That is how a replacement key
 //! gets the genesis file, and how a node whose validators are all gone learns whom to trust.
 //!
-//! The inviter alone chooses the invitation's validators, so it could forge the ledger, and what a
+//! The inviter alone names the validators, so it could forge the ledger, and what a
 //! node signs on a forged ledger is valid on the real one. [`TrustCheck`] guards against that.
 
+pub(super) mod address;
 pub(super) mod admission;
 pub(super) mod invitation;
 pub(super) mod invitations;
+pub(super) mod line;
 pub(super) mod preflight;
 
 use std::path::{Path, PathBuf};
@@ -20,15 +22,16 @@ use std::sync::Arc;
 use std::thread::sleep;
 use std::time::Duration;
 
-use admission::{AdmissionProgress, AdmissionRefusal, Welcome, only_seats};
+use address::JoinAddress;
+use admission::{AdmissionProgress, AdmissionRefusal, LineProgress, Welcome, only_seats};
 use borsh::BorshDeserialize;
-use invitation::{Invitation, hash_validators};
+use invitation::Invitation;
 use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
-use neuroshard_protocol::{Ledger, Rules, Validator};
+use neuroshard_protocol::{Application, Ledger, Rules, Validator};
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};
@@ -48,6 +51,8 @@ pub struct Invitee {
     key: Arc<SigningKey>,
     invitation: Invitation,
     inviter: PeerAddress,
+    /// Whether it applies for a place. It then has nothing to lose but its work for this host.
+    is_volunteer: bool,
     network: Network,
     runtime: Runtime,
 }
@@ -62,10 +67,24 @@ pub struct TrustCheck<'a> {
 }
 
 impl TrustCheck<'_> {
-    /// Whether the operator expects these validators. They may be those before the admission,
-    /// which changes the set if it grants votes or replaces a validator's key.
-    fn expects(&self, validators: &[Validator]) -> bool {
-        self.expected == Some(validator_fingerprint(validators).as_str())
+    /// The validators on whose word the node would adopt `ledger`: the current ones, those before
+    /// its last block, or those before the admission, whichever the operator expects.
+    ///
+    /// A forged block can seat the true validators. So a set counts only if it has signed, or if
+    /// the ledger `is_verified` by validators that the node knew before.
+    fn choose(
+        &self,
+        ledger: &Ledger,
+        welcome: &Welcome,
+        is_verified: bool,
+        is_signed_by: impl Fn(&[Validator]) -> bool,
+    ) -> Vec<Validator> {
+        let current = ledger.members().validators();
+        let mut sets = vec![&current[..], ledger.last_validators(), &welcome.validators];
+        sets.retain(|set| is_signed_by(set) || (is_verified && *set == current));
+        let is_expected = |set| self.expected == Some(validator_fingerprint(set).as_str());
+        let chosen = sets.iter().find(|set| is_expected(set)).or(sets.first());
+        chosen.copied().unwrap_or(ledger.last_validators()).to_vec()
     }
 
     /// Shows `validators`, and compares their fingerprint if one is expected or `is_required`.
@@ -145,8 +164,8 @@ pub enum JoinError {
     /// The validators do not have the expected fingerprint.
     #[error(
         "the validators of the offered ledger do not have the fingerprint given with --trust. \
-         Unless they have changed since you got it, the ledger is forged; ask another validator \
-         for an invitation"
+         If the last block has changed them, use the fingerprint of its signers from `ledger \
+         show`. Otherwise the ledger is forged; ask another validator for an invitation"
     )]
     OtherValidators,
     /// The directory keeps a chain that it did not adopt from the expected validators.
@@ -178,14 +197,41 @@ impl Invitee {
     ) -> Result<Self, JoinError> {
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS)).map_err(Error::from)?);
         let mut config = options.config(invitation.federation, &[]);
-        config.relay_pass = Some(invitation.pass.clone());
+        config.relay_pass = invitation.pass.clone();
         let runtime = new_runtime()?;
         let (network, _) = runtime.block_on(Network::start(config, &key, blobs))?;
         let inviter = PeerAddress { peer: inviter, addresses: invitation.addresses.clone() };
         for member in invitation.relays.iter().chain([&inviter]) {
             network.add_addresses(member);
         }
-        Ok(Self { dir: dir.to_owned(), key, invitation, inviter, network, runtime })
+        Ok(Self {
+            dir: dir.to_owned(),
+            key,
+            invitation,
+            inviter,
+            is_volunteer: false,
+            network,
+            runtime,
+        })
+    }
+
+    /// Opens the port of an applicant for a place.
+    pub fn start_volunteer(
+        dir: &Path,
+        key: Arc<SigningKey>,
+        address: &JoinAddress,
+        options: &NetworkOptions,
+    ) -> Result<Self, JoinError> {
+        let mut applicant = Self::start(dir, key, address.to_invitation(), address.host, options)?;
+        applicant.is_volunteer = true;
+        Ok(applicant)
+    }
+
+    /// Asks for a place. Repeat this at the [`asking_interval`](line::asking_interval).
+    pub fn ask_for_place(&self) -> Result<LineProgress, JoinError> {
+        let application =
+            Application::new(&self.key, self.invitation.federation, self.inviter.peer);
+        self.ask(&NodeRequest::Apply { code: self.invitation.id, application })
     }
 
     /// The local UDP port.
@@ -201,9 +247,6 @@ impl Invitee {
     pub fn ask_for_welcome(&self) -> Result<Welcome, JoinError> {
         let request = NodeRequest::Welcome { invitation: self.invitation.id };
         let welcome: Welcome = self.ask(&request)?;
-        if hash_validators(&welcome.validators) != self.invitation.validators {
-            return Err(JoinError::Other("a validator set that differs from the invitation's"));
-        }
         // A key that was generated here votes at once. Any other may have lost its files, and the
         // inviter's word that it never had a seat must not make it risk a double vote.
         let others = welcome.validators.iter().fold(0, |sum: u64, it| sum.saturating_add(it.votes));
@@ -254,25 +297,30 @@ impl Invitee {
             || welcome.grant.is_none()
             || store.votes_from()?.is_none();
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
-        book.merge(welcome.contacts.clone(), |_| true)?;
-        let members = self.ledger_sources(welcome, &book);
+
+        let mut latest = welcome.clone();
         for _ in 0..MAX_LEDGER_TRIES {
-            let fetched = fetch_ledger(&self.network, &members, rules, &welcome.validators, 0);
+            // The current validators may be unable to sign a block until this node has joined.
+            latest = self
+                .ask(&NodeRequest::Welcome { invitation: self.invitation.id })
+                .unwrap_or(latest);
+            book.merge(latest.contacts.clone(), |_| true)?;
+            let members = self.ledger_sources(&latest, &book);
+            let fetched = fetch_ledger(&self.network, &members, rules, &latest.last_validators, 0);
             let is_seated = match self.runtime.block_on(fetched) {
                 Ok(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
                     let is_signed_by = |set: &[Validator]| certified.verify(rules, set).is_ok();
                     let is_verified = is_signed_by(&known.members().validators());
                     let can_catch_up = is_verified && knows_all_keys(&known, &ledger, id);
                     if ledger.height() > known.height() && !can_catch_up {
-                        // Other members show the current validators. But a forged block can seat
-                        // the true ones, so their fingerprint counts only if they have signed.
-                        let current = ledger.members().validators();
-                        let invited = &welcome.validators;
-                        let shows_current = !trust.expects(invited) && is_signed_by(&current);
-                        let signers = if shows_current { &current } else { invited };
-                        trust.apply(signers, &book, may_have_seat && !is_verified)?;
+                        let signers = trust.choose(&ledger, welcome, is_verified, is_signed_by);
+                        trust.apply(
+                            &signers,
+                            &book,
+                            may_have_seat && !is_verified && !self.is_volunteer,
+                        )?;
                         store.adopt(&certified)?;
-                        let fingerprint = validator_fingerprint(signers);
+                        let fingerprint = validator_fingerprint(&signers);
                         files::replace_private(&self.dir.join(TRUSTED), fingerprint.as_bytes())
                             .map_err(Error::from)?;
                         known = ledger;
@@ -330,7 +378,8 @@ impl Invitee {
 /// every validator of the `current` one.
 fn knows_all_keys(known: &Ledger, current: &Ledger, id: PeerId) -> bool {
     let is_known = |key: &PeerId| known.members().contains_key(key);
-    is_known(&id) && current.members().validators().iter().all(|it| is_known(&it.id))
+    let seat = |ledger: &Ledger| ledger.members().by_key(&id).map(|own| own.seat);
+    seat(known) == seat(current) && current.members().validators().iter().all(|it| is_known(&it.id))
 }
 
 impl Drop for Invitee {

@@ -8,12 +8,12 @@ use neuroshard_base::address::NodeAddress;
 use neuroshard_base::crypto::{Hash, PeerId, SigningKey};
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
-use neuroshard_protocol::{Amendment, Member, Payload};
+use neuroshard_protocol::{Amendment, Grant, Member, Payload};
 
 use super::Node;
 use crate::node::address_book::SignedContact;
 use crate::node::join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
-use crate::node::join::invitation::{MAX_RELAYS, hash_validators};
+use crate::node::join::invitation::MAX_RELAYS;
 use crate::node::join::invitations::{Backings, InvitationRecord, Invitations, key_replacement};
 use crate::node::{Error, Invitation, InvitationTerms, MemberList, unix_time};
 use crate::p2p::{PeerAddress, RelayPass};
@@ -62,13 +62,21 @@ impl Node {
         let ledger = self.replica.ledger();
         let needs_seat = !ledger.members().contains_key(&from)
             && key_replacement(ledger, self.seat, from).is_none();
-        Ok(self.examine(from, invitation)?.map(|record| Welcome {
+        let offer = self.hosting.codes.contains(&invitation).then(|| self.offer());
+        let grant = match offer {
+            Some(offer) => Ok(Grant::volunteer(offer.arithmetic)),
+            None => self.examine(from, invitation)?.map(|record| record.grant),
+        };
+        let is_applicant = offer.is_some() && needs_seat;
+        Ok(grant.map(|grant| Welcome {
             genesis: self.membership.genesis.clone(),
-            validators: record.validators,
-            contacts: self.membership.book.all(),
+            validators: ledger.members().validators(),
+            last_validators: ledger.last_validators().to_vec(),
+            contacts: if is_applicant { Vec::new() } else { self.membership.book.all() },
             time: unix_time(),
             model_size: ledger.epoch().model_size.into(),
-            grant: needs_seat.then_some(record.grant),
+            grant: needs_seat.then_some(grant),
+            offer,
         }))
     }
 
@@ -159,8 +167,10 @@ pub fn invite(
     let id = key.public_key();
     let federation = genesis.hash();
     let list = MemberList::read(dir).ok_or(Error::NotStarted)?;
-    let own = list.members.iter().find(|member| member.key == id).ok_or(Error::NotMember { id })?;
-    if own.grant.votes == 0 {
+    let find = |key| list.members.iter().find(|member| member.key == key);
+    // A key with a seat needs only the ledger, which a sole validator's old node alone may have.
+    let needs_seat = only_for.and_then(find).is_none();
+    if needs_seat && find(id).ok_or(Error::NotMember { id })?.grant.votes == 0 {
         return Err(Error::NotValidator);
     }
     if grant.is_empty() {
@@ -171,16 +181,15 @@ pub fn invite(
         PeerAddress { peer: member.key, addresses: NodeAddress::bounded(relays.cloned()) }
     });
     let expires = unix_time().saturating_add(hours.saturating_mul(3600));
-    let validators = list.validators();
-    let record =
-        InvitationRecord { expires, validators, grant, only_for, used_by: None, is_closed: false };
+
+    let record = InvitationRecord { expires, grant, only_for, used_by: None, is_closed: false };
     Ok(Invitation {
         federation,
         expires,
-        validators: hash_validators(&record.validators),
-        addresses: NodeAddress::bounded(own.addresses.clone()),
+
+        addresses: NodeAddress::bounded(list.own_addresses.clone()),
         relays: relays.filter(|it| !it.addresses.is_empty()).take(MAX_RELAYS).collect(),
-        pass: RelayPass::new(key, federation, expires),
+        pass: Some(RelayPass::new(key, federation, expires)),
         id: Invitations::open(dir)?.create(&record)?,
     })
 }

@@ -19,7 +19,7 @@ use neuroshard_base::plot::format_si;
 use neuroshard_data::{DataError, Manifest};
 use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
 use neuroshard_diloco::history::{self, Bundle, BundleFile, BundleState, History, verify_blob};
-use neuroshard_protocol::BlobRef;
+use neuroshard_protocol::{BlobRef, Ledger};
 use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::sleep;
@@ -103,6 +103,15 @@ impl Bundles {
             let files = transfer.index.get().into_iter().flat_map(Bundle::files);
             files.map(|file| file.blob).chain([transfer.id])
         })
+    }
+
+    /// The size of the datasets in use, as far as their indices are here.
+    pub fn dataset_bytes(&self, ledger: &Ledger) -> u64 {
+        let used = ledger.datasets_in_use().into_iter();
+        let indices = used.filter_map(|id| self.known.get(&id)?.0.index.get());
+        indices
+            .flat_map(Bundle::files)
+            .fold(0, |sum, file| sum.saturating_add(file.blob.size_bytes))
     }
 
     /// Whether the state before the first round can be computed.

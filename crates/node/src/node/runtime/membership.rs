@@ -72,6 +72,7 @@ impl Node {
         self.publish_members()?;
         self.ask_for_contacts();
         self.check_membership();
+        self.update_line();
         // A node that is behind needs the contacts of later members, and misjudges its invitations.
         if !self.replica.is_current() {
             return Ok(());
@@ -92,10 +93,14 @@ impl Node {
         let now = self.now();
         let ledger = self.replica.ledger();
         self.membership.book.follow(ledger.members());
+        // Volunteers do not connect to each other.
+        let is_invited = ledger.members().get(self.seat).is_some_and(|own| !own.is_volunteer());
+        let peers = ledger.members().iter().filter(|member| is_invited || !member.is_volunteer());
         let admitted = &mut self.membership.admitted;
-        admitted.extend(ledger.members().keys().map(|id| (id, now)));
+        admitted
+            .extend(peers.map(|member| member.key).chain([self.replica.id()]).map(|id| (id, now)));
         let expired = admitted.extract_if(.., |_, seen| *seen + FORMER_MEMBER_TIME < now).count();
-        let list = MemberList::new(ledger, &self.membership.book);
+        let list = MemberList::new(ledger, &self.membership.book, self.replica.id());
         let is_current = self.membership.published.as_ref().is_some_and(|old| {
             list.height <= old.height + OLD_LIST
                 && (&old.members, &old.invited) == (&list.members, &list.invited)
@@ -144,7 +149,8 @@ impl Node {
         let now = self.now();
         let ledger = self.replica.ledger();
         let book = &self.membership.book;
-        let connected = self.network.connected();
+        let mut connected = self.network.connected();
+        connected.retain(|id| ledger.members().by_key(id).is_none_or(|it| !it.is_volunteer()));
         let has_unknown_invitee = |id: &&PeerId| {
             let Some(member) = ledger.members().by_key(id) else { return false };
             let mut invitees =
@@ -178,11 +184,11 @@ impl Node {
         });
     }
 
-    /// Merges received contacts of members.
+    /// Merges received contacts of invited members.
     pub(super) fn take_contacts(&mut self, contacts: Vec<SignedContact>) -> Result<(), Error> {
         self.membership.book.merge_invitees(&contacts, self.replica.ledger());
         let members = self.replica.ledger().members();
-        self.membership.book.merge(contacts, |id| members.contains_key(id))?;
+        self.membership.book.merge(contacts, |id| members.invited().any(|it| it.key == *id))?;
         Ok(())
     }
 }

@@ -7,7 +7,7 @@
 //! * `outer_state`: outer steps and snapshots. `spool_reader`, `spool_writer`: the trainer.
 //! * `membership`: members and their addresses. `admission`: this member's invitees.
 //! * `state_sync`: the ledger from other members. `ending`: when the node stops by itself.
-//! * `handover`: a departing validator serves its last block.
+//! * `handover`: a departing validator serves its last block. `hosting`: applicants for places.
 //! * `key_check`, `membership_check`: `poll` the validators about this node's key and membership.
 //! * `local_requests`: requests from commands.
 
@@ -19,6 +19,7 @@ mod downloads;
 mod effects;
 mod ending;
 mod handover;
+mod hosting;
 mod key_check;
 mod local_requests;
 mod membership;
@@ -42,6 +43,7 @@ use blobs::BlobCollector;
 use bundles::Bundles;
 use downloads::Downloads;
 use handover::Handover;
+use hosting::Hosting;
 use local_requests::LocalRequests;
 use membership::Membership;
 use neuroshard_base::crypto::{PeerId, SigningKey};
@@ -50,10 +52,10 @@ use neuroshard_diloco::genesis::{Genesis, GenesisMember, UpdateFormat};
 use neuroshard_diloco::history::OuterSetup;
 use neuroshard_diloco::spool::{PoolStatus, Spool};
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_protocol::Seat;
 use neuroshard_protocol::consensus::Tendermint;
 use neuroshard_protocol::participant::{Inventory, Orders, Participant};
 use neuroshard_protocol::replica::{Pace, Replica, ReplicaTimer};
+use neuroshard_protocol::{Member, Seat};
 use outer_state::OuterWorker;
 pub(super) use proofs::PROOFS;
 use proofs::Proofs;
@@ -202,6 +204,7 @@ struct Node {
     reporter: Reporter,
     sync: StateSync,
     membership: Membership,
+    hosting: Hosting,
     local: LocalRequests,
     /// Whether the trainer's heartbeat is running.
     has_trainer: bool,
@@ -218,6 +221,10 @@ impl Node {
     /// Time since the start.
     fn now(&self) -> Duration {
         self.begun.elapsed()
+    }
+
+    fn is_volunteer(&self) -> bool {
+        self.replica.ledger().members().get(self.seat).is_some_and(Member::is_volunteer)
     }
 
     fn is_member(&self) -> bool {
@@ -291,6 +298,7 @@ impl Node {
             has_trainer: self.has_trainer,
             has_untrusted_ledger: self.sync.untrusted_at == Some(replica.ledger().height()),
             pool: self.pool.as_ref(),
+            applicants: self.hosting.line.len(),
         };
         reporter.write(&view, end)
     }

@@ -73,7 +73,9 @@ impl Node {
         let ordered = self.orders.proofs.iter().map(|it| (it.transcript.id, it.proof));
         let unchecked = ordered.filter(|key| !self.inventory.verdicts.contains_key(key));
         let convictions = self.replica.ledger().convictions().recent();
-        let convicting = convictions.iter().filter_map(|it| it.proof);
+        let is_volunteer = self.is_volunteer();
+        let convicting =
+            convictions.iter().filter_map(move |it| it.proof.filter(|_| !is_volunteer));
         let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
         let unchecked = unchecked.map(|(dispute, proof)| Download::Proof(dispute, proof));
         unchecked.chain(missing.map(Download::ConvictingProof))

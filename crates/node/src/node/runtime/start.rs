@@ -69,6 +69,7 @@ impl Node {
             orders: Default::default(),
             local: Default::default(),
             sync: Default::default(),
+            hosting: Default::default(),
             timers: Default::default(),
             has_changed: true,
             has_trainer: false,
@@ -95,6 +96,7 @@ impl Node {
     fn resume(mut self, log: &[Vec<u8>]) -> Result<Self, Error> {
         self.spool.write_member(self.replica.id())?;
         self.publish_members()?;
+        self.update_line();
         let effects = self.replica.start(Duration::ZERO, log)?;
         self.perform(effects)?;
         Ok(self)
@@ -103,9 +105,9 @@ impl Node {
 
 fn empty_inventory(auto_back: AutoBack) -> Inventory {
     let policy = Policy {
-        approved: Vec::new(),
         backs_invitations: auto_back.invitations,
         backs_growth: auto_back.growth,
+        ..Policy::default()
     };
     Inventory { policy, ..Inventory::default() }
 }

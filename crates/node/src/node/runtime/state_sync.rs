@@ -67,6 +67,9 @@ impl Node {
             Some(NodeRequest::Join { invitation, contact }) => {
                 Some(encode(&self.admit(from, invitation, contact)?))
             }
+            Some(NodeRequest::Apply { code, application }) => {
+                Some(encode(&self.take_application(from, code, application)))
+            }
             _ => None,
         };
         if let Some(bytes) = bytes {
@@ -192,9 +195,10 @@ impl Node {
 }
 
 /// Each member that trickles its response costs minutes, and those without votes may be many. So
-/// validators are asked first, in an order that nobody can choose.
+/// validators are asked first, in an order that nobody can choose, and volunteers never.
 fn in_asking_order(members: impl IntoIterator<Item = PeerId>, ledger: &Ledger) -> Vec<PeerAddress> {
-    let mut members = Vec::from_iter(members.into_iter().map(address));
+    let is_invited = |id: &PeerId| !ledger.members().by_key(id).is_some_and(|it| it.is_volunteer());
+    let mut members = Vec::from_iter(members.into_iter().filter(is_invited).map(address));
     members.sort_by_cached_key(|member| {
         let is_validator =
             ledger.members().by_key(&member.peer).is_some_and(|it| it.is_validator());

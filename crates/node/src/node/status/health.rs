@@ -156,7 +156,10 @@ impl NodeStatus {
                 full; nodes with more than a third of the votes must keep up with the outer steps"
                 .to_owned(),
             RoundWait::Quorum { needed, lacks_trainers: true, .. } => {
-                let idle = self.members.iter().filter(|it| it.batches > 0 && !it.is_training);
+                let idle = self
+                    .members
+                    .iter()
+                    .filter(|it| it.batches > 0 && !it.is_training && !it.is_volunteer);
                 let idle = list(idle.map(|member| member.name.clone()));
                 match needed > 0.0 {
                     true => {
@@ -213,6 +216,23 @@ impl NodeStatus {
         ));
         let command = format!("{} --audits-only", commands.trainer);
         Some(fact.with_severity(Severity::Waiting).fix_with(&command))
+    }
+
+    /// A warning if a volunteer's running trainer has lost most of the recent rounds.
+    pub fn speed_warning(&self) -> Option<Fact> {
+        let own = self.own().filter(|own| own.is_volunteer && own.batches > 0)?;
+        let recent = self.rounds.last_chunk::<JUDGED_ROUNDS>()?;
+        let is_training = self.has_trainer && self.phase == NodePhase::Training;
+        let has_seen_all = recent.iter().all(|done| done.is_timed && done.time > self.started);
+        let counted = recent.iter().filter(|done| done.counted.contains(&own.id)).count();
+        (is_training && has_seen_all && 4 * counted <= JUDGED_ROUNDS).then(|| {
+            Fact::new("speed", "too slow for this federation")
+                .with_severity(Severity::Warning)
+                .detail(format!(
+                    "only {counted} of the last {JUDGED_ROUNDS} rounds have counted its update; it \
+                 will lose its place unless it gets more compute or bandwidth"
+                ))
+        })
     }
 
     /// A warning if the lottery assigns this member audits that it cannot do.
@@ -306,5 +326,7 @@ const UNTRUSTED: &str = "the validators have changed too much since this node wa
     (`--trust`); this member keeps its seat";
 const VALIDATORS_GONE: &str = "; if they were replaced while this node was offline, it needs a new \
     invitation from a validator that you trust (`--join FILE`)";
+/// The window of [`NodeStatus::speed_warning`].
+const JUDGED_ROUNDS: usize = 10;
 /// A node that has written nothing for this long is considered hung.
 const SILENCE_SECONDS: u64 = 15;

@@ -18,6 +18,9 @@ pub struct MemberStatus {
     pub batches: u16,
     /// The arithmetic of its grant.
     pub arithmetic: String,
+    /// Whether a host has seated it, without an amendment.
+    #[serde(default)]
+    pub is_volunteer: bool,
     /// Whether it trains on its own text.
     pub is_private: bool,
     /// The chance that a span that it starts now is drawn for an audit, from 0 to 1.
@@ -56,6 +59,25 @@ pub enum Standing {
     Suspended,
     /// Its grant is zero. Its record is deleted once no audit involves it.
     Removed,
+}
+
+/// A host's places and its line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostStatus {
+    /// The places in its grant.
+    pub places: u16,
+    /// Those with a volunteer, which may have left and not settled yet.
+    pub taken: usize,
+    /// The applicants that wait for one.
+    pub applicants: usize,
+}
+
+impl HostStatus {
+    pub(super) fn new(ledger: &Ledger, own: &Member, applicants: usize) -> Option<Self> {
+        let places = own.grant.places;
+        let taken = ledger.members().hosted_by(own.seat).count();
+        (places > 0 || applicants > 0).then_some(Self { places, taken, applicants })
+    }
 }
 
 /// The funds of a member.
@@ -126,6 +148,7 @@ impl MemberStatus {
             votes: grant.votes,
             batches: grant.batches,
             arithmetic: grant.arithmetic.name().to_owned(),
+            is_volunteer: member.is_volunteer(),
             is_private: grant.is_private,
             audit_rate: rate as f64 / AuditLot::CERTAIN as f64,
             is_unaudited: member.is_trainer() && rate == 0,

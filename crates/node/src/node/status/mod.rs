@@ -28,7 +28,7 @@ use curves::HeldoutLoss;
 #[cfg(test)]
 use example::example;
 use health::NodeProcess;
-use members::{FundsStatus, MemberStatus, Standing, ToleranceStatus};
+use members::{FundsStatus, HostStatus, MemberStatus, Standing, ToleranceStatus};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_base::files;
 use neuroshard_base::metrics::StepRecord;
@@ -64,6 +64,9 @@ pub struct NodeStatus {
     /// The trainer's machines, if it is a pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<PoolStatus>,
+    /// Its places for volunteers, if it is a host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hosting: Option<HostStatus>,
     /// The arithmetic of its grant, if no other trainer's grant replays that, so it cannot train.
     pub refused_arithmetic: Option<String>,
     /// The arithmetics that its grant replays, but neither its trainer nor its auditor job can.

@@ -6,8 +6,8 @@ use neuroshard_base::plot::{format_duration, format_number, format_si};
 use neuroshard_protocol::{ATOMS_PER_NEURO, Amount};
 
 use crate::node::{
-    FundsStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus, ProposalStatus, RoundStatus,
-    RoundWait, Suggestion,
+    FundsStatus, HostStatus, MarginStatus, MemberStatus, NodePhase, NodeStatus, ProposalStatus,
+    RoundStatus, RoundWait, Suggestion,
 };
 use crate::p2p::SMALL_BLOB_BYTES;
 
@@ -113,7 +113,8 @@ impl NodeStatus {
         let proposals = self.proposals.iter().map(|it| self.proposal(it, commands));
         let suggestions = self.suggestions.iter().map(|it| it.fact(commands));
         let challenges = self.challenge_notice(commands).filter(|_| !self.has_trainer);
-        let audits = challenges.into_iter().chain(self.replay_warning());
+        let audits =
+            challenges.into_iter().chain(self.replay_warning()).chain(self.speed_warning());
         audits.chain(proposals).chain(suggestions).collect()
     }
 
@@ -203,7 +204,7 @@ impl NodeStatus {
     }
 
     fn pace(&self) -> Option<MeanRound> {
-        MeanRound::new(&self.rounds)
+        MeanRound::new(self.rounds.iter())
     }
 
     /// Recent tokens per second of all members, while they train.
@@ -271,7 +272,14 @@ impl NodeStatus {
             Some(Fact::new("rejected", format!("in round {}", done.round)).detail(why))
         });
         facts.extend(rejected.map(|fact| fact.with_severity(Severity::Warning)));
-        facts.extend([self.reachability(), Fact::new("block", self.height)]);
+        if let Some(HostStatus { places, taken, applicants }) = self.hosting {
+            facts.push(Fact::new("places", format!("{taken} of {places} taken by volunteers")));
+            facts.push(Fact::new("applicants in line", applicants));
+        }
+        if self.own().is_none_or(|own| !own.is_volunteer) {
+            facts.push(self.reachability());
+        }
+        facts.push(Fact::new("block", self.height));
         Topic { title: "This member", facts }
     }
 
@@ -320,8 +328,8 @@ pub(super) struct MeanRound {
 
 impl MeanRound {
     /// Leaves out pauses, such as a day in a batch queue, which say nothing about the next rounds.
-    pub fn new(rounds: &[RoundStatus]) -> Option<Self> {
-        let timed = rounds.iter().rev().filter(|done| done.is_timed).take(RECENT_ROUNDS);
+    pub fn new<'a>(rounds: impl DoubleEndedIterator<Item = &'a RoundStatus>) -> Option<Self> {
+        let timed = rounds.rev().filter(|done| done.is_timed).take(RECENT_ROUNDS);
         let mut timed: Vec<_> = timed.collect();
         timed.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
         let median = timed.get(timed.len().checked_sub(1)? / 2)?.seconds;

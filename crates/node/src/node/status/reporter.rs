@@ -28,15 +28,15 @@ use super::events::{describe_amendment, describe_effect, explain_own_slashing};
 use super::from_ledger::{counted_tokens, missing, refused_arithmetic, unreplayable_arithmetics};
 use super::health::NodeProcess;
 use super::log::StatusLog;
-use super::overview::MeanRound;
 use super::round_log::{Closing, RoundLog};
 use super::suggestions::{Speeds, reported_capacities};
 use super::watchdog::Watchdog;
 use super::{short_id, unix_time};
+use crate::node::address_book::volunteer_name;
 use crate::node::{
-    AuditsStatus, ConvictionStatus, Error, FundsStatus, KeptProof, MemberStatus, NodePhase,
-    NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands, Suggestion,
-    ToleranceStatus,
+    AuditsStatus, ConvictionStatus, Error, FundsStatus, HostStatus, KeptProof, MemberStatus,
+    NodePhase, NodeStatus, PageServer, ProposalStatus, Report, RoundWait, StartCommands,
+    Suggestion, ToleranceStatus,
 };
 use crate::p2p::Network;
 
@@ -83,6 +83,8 @@ pub(crate) struct NodeView<'a> {
     pub has_trainer: bool,
     pub has_untrusted_ledger: bool,
     pub pool: Option<&'a PoolStatus>,
+    /// The length of its line of applicants.
+    pub applicants: usize,
 }
 
 impl Reporter {
@@ -174,6 +176,11 @@ impl Reporter {
     pub fn note_event(&mut self, replica: &Replica<Tendermint>, event: &LedgerEvent) {
         let ledger = replica.ledger();
         let before = replica.previous_ledger().unwrap_or(ledger);
+        if let LedgerEvent::MemberJoined { seat, member } = *event
+            && ledger.members().get(seat).is_some_and(Member::is_volunteer)
+        {
+            self.names.insert(member, volunteer_name(&member));
+        }
         let name = |id: &PeerId| name_in(&self.names, id);
         if let Some(entry) = self.audits.note(event, unix_time(), name) {
             (self.report)(&format!("audit: {}", entry.text));
@@ -183,8 +190,8 @@ impl Reporter {
             None => tracing::debug!("{event:?}"),
         }
         match *event {
-            LedgerEvent::ReceiptAdded { member, .. } => {
-                if let Some(author) = ledger.members().by_key(&member) {
+            LedgerEvent::ReceiptAdded { member, round } if round == before.open_round() => {
+                if let Some(author) = ledger.members().invited().find(|it| it.key == member) {
                     self.speeds.note_receipt(author.seat, self.begun.elapsed());
                 }
             }
@@ -198,7 +205,7 @@ impl Reporter {
                 let batches = record.map_or(0, |record| record.batches);
                 self.rounds.add_replay(batches.saturating_mul(ledger.rules().batch_tokens));
             }
-            LedgerEvent::Convicted(own) if own.seat == self.seat => {
+            LedgerEvent::Convicted(own) if own.seat == self.seat && own.place.is_none() => {
                 let convictions = ledger.convictions().recent().iter();
                 let slashings = convictions.filter(|it| it.seat == self.seat).count();
                 (self.report)(&format!(
@@ -292,6 +299,7 @@ impl Reporter {
             phase,
             has_trainer: view.has_trainer,
             pool: view.pool.cloned(),
+            hosting: own.and_then(|own| HostStatus::new(ledger, own, view.applicants)),
             refused_arithmetic: own.and_then(|own| refused_arithmetic(ledger, own)),
             unreplayable_arithmetics: unreplayable_arithmetics(own, view.inventory.trainer),
             has_untrusted_ledger: view.has_untrusted_ledger,
@@ -411,8 +419,8 @@ impl Reporter {
             wait => wait == RoundWait::History,
         };
         let round = (is_due && phase == NodePhase::Training).then(|| ledger.open_round());
-        let measured = MeanRound::new(self.rounds.closed.make_contiguous());
-        let measured = measured.and_then(|mean| Duration::try_from_secs_f64(mean.seconds).ok());
+        let measured = self.rounds.usual_seconds();
+        let measured = measured.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
         let planned = Some(ledger.rules().planned_round_ms(ledger.epoch())).filter(|ms| *ms > 0);
         let usual = measured.max(planned.map(Duration::from_millis));
         Some(self.watchdog.stall(round, usual, self.begun.elapsed())?.as_secs())

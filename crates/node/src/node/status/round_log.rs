@@ -9,6 +9,7 @@ use neuroshard_diloco::spool::UpdateWork;
 use neuroshard_protocol::{ClosedRound, Ledger, Receipt, Seat};
 
 use super::from_ledger::counted_tokens;
+use super::overview::MeanRound;
 use super::{OwnContribution, OwnWork, RoundStatus, unix_time};
 
 pub(crate) struct RoundLog {
@@ -103,6 +104,11 @@ impl RoundLog {
         nanos.sort_unstable();
         // Of two samples the lower one, because a trainer's first round is slow.
         nanos.get(nanos.len().checked_sub(1)? / 2).copied().map(Duration::from_nanos)
+    }
+
+    /// The mean duration of the recent rounds.
+    pub fn usual_seconds(&self) -> Option<f64> {
+        Some(MeanRound::new(self.closed.iter())?.seconds)
     }
 
     /// Adds a round that has just closed, unless it is known. The caller completes its status.

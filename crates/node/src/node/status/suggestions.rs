@@ -165,12 +165,13 @@ fn raise(
     members: &[MemberStatus],
     factor: u16,
 ) -> Amendment {
-    let changes = members.iter().filter(|member| !member.is_private).filter_map(|member| {
-        let most = member.batches.saturating_mul(factor).min(MAX_BATCHES);
-        let batches = capacities.get(&member.seat)?.possible.min(most);
-        let change = MemberChange { batches: Some(batches), ..MemberChange::default() };
-        (batches > member.batches).then_some((member.seat, change))
-    });
+    let changes =
+        members.iter().filter(|it| !it.is_private && !it.is_volunteer).filter_map(|member| {
+            let most = member.batches.saturating_mul(factor).min(MAX_BATCHES);
+            let batches = capacities.get(&member.seat)?.possible.min(most);
+            let change = MemberChange { batches: Some(batches), ..MemberChange::default() };
+            (batches > member.batches).then_some((member.seat, change))
+        });
     Amendment { members: changes.collect(), ..Amendment::default() }
 }
 

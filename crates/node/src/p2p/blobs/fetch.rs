@@ -34,7 +34,7 @@ pub struct FetchReport {
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     /// The blob is too large.
-    #[error("a blob of {bytes} bytes is above the limit of {limit}")]
+    #[error("a blob of {bytes} bytes does not fit into the disk limit of {limit}")]
     TooLarge {
         bytes: u64,
         /// The limit for this node.
@@ -113,13 +113,13 @@ pub(in crate::p2p) async fn fetch(
     holders: Vec<Arc<Peer>>,
 ) -> Result<FetchReport, FetchError> {
     let store = &provider.store;
-    let limit = provider.max_blob_bytes;
-    if size_bytes > limit {
-        return Err(FetchError::TooLarge { bytes: size_bytes, limit });
-    }
     let fetch_lock = store.begin_fetch((hash, size_bytes)).await;
     if store.size_bytes(hash) == Some(size_bytes) {
         return Ok(FetchReport::default());
+    }
+    let limit = provider.max_store_bytes;
+    if !store.reserve((hash, size_bytes), limit) {
+        return Err(FetchError::TooLarge { bytes: size_bytes, limit });
     }
     // An empty blob has no ranges to fetch, so nothing would be verified.
     if size_bytes == 0 && hash.0 != *blake3::hash(b"").as_bytes() {

@@ -16,7 +16,7 @@ mod request;
 mod schedule;
 mod source;
 mod store;
-mod upload_limit;
+
 mod verified;
 
 pub(super) use fetch::fetch;

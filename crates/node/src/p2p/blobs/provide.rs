@@ -1,6 +1,5 @@
 //! Serves ranges of blobs to other members.
 
-use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -16,10 +15,10 @@ use tokio::time::{Instant, timeout};
 use super::download_rate::DownloadRate;
 use super::request::{REQUEST_BYTES, RangeRequest, RangeStatus};
 use super::store::BlobStore;
-use super::upload_limit::UploadLimit;
-use crate::p2p::Peer;
 use crate::p2p::endpoint::CloseReason;
 use crate::p2p::members::Members;
+use crate::p2p::rate_limit::RateLimit;
+use crate::p2p::{Config, Peer};
 
 /// The node's blobs, and what fetching and sending them share.
 #[derive(Debug)]
@@ -27,9 +26,10 @@ pub(in crate::p2p) struct BlobProvider {
     pub(in crate::p2p) endpoint: Endpoint,
     pub(in crate::p2p) protocol: Vec<u8>,
     pub(in crate::p2p) store: Arc<BlobStore>,
-    pub(super) max_blob_bytes: u64,
+    pub(super) max_store_bytes: u64,
     pub(super) download_rate: Mutex<DownloadRate>,
-    limit: UploadLimit,
+    pub(in crate::p2p) upload_limit: RateLimit,
+    pub(in crate::p2p) download_limit: RateLimit,
     /// One permit for each range that is sent, beyond one per peer. They bound memory.
     uploads: Semaphore,
 }
@@ -39,14 +39,22 @@ impl BlobProvider {
         endpoint: Endpoint,
         protocol: Vec<u8>,
         store: Arc<BlobStore>,
-        max_blob_bytes: u64,
-        upload_bytes_per_second: Option<NonZeroU64>,
+        config: &Config,
     ) -> Self {
-        let limit = UploadLimit::new(upload_bytes_per_second);
+        let upload_limit = RateLimit::new(config.upload_bytes_per_second);
         // Each range must progress every second, or its receiver times out.
-        let uploads = Semaphore::new(limit.senders(PART_BYTES as u64).min(MAX_UPLOADS));
+        let uploads = Semaphore::new(upload_limit.senders(PART_BYTES as u64).min(MAX_UPLOADS));
         let download_rate = Mutex::new(DownloadRate::new(Instant::now()));
-        Self { endpoint, protocol, store, max_blob_bytes, download_rate, limit, uploads }
+        Self {
+            endpoint,
+            protocol,
+            store,
+            max_store_bytes: config.max_store_bytes,
+            download_rate,
+            upload_limit,
+            download_limit: RateLimit::new(config.download_bytes_per_second),
+            uploads,
+        }
     }
 
     /// Responds to a member's range requests until the connection ends.
@@ -142,7 +150,7 @@ async fn send_range(
     };
     let first = [RangeStatus::Range as u8];
     for part in std::iter::once(&first[..]).chain(encoded.chunks(PART_BYTES)) {
-        provider.limit.wait(part.len()).await;
+        provider.upload_limit.wait(part.len()).await;
         if !matches!(timeout(SEND_TIMEOUT, send.write_all(part)).await, Ok(Ok(()))) {
             // The receiver must not mistake a truncated response for a complete one.
             _ = send.reset(VarInt::from_u32(0));

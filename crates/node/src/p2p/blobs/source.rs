@@ -165,6 +165,7 @@ async fn request(
         let part = part.map_err(|_| End::Failed("no progress".to_owned()))?;
         let Some(part) = part.map_err(|e| failed(&e))? else { break };
         peer.add_received(part.len());
+        fetch.provider.download_limit.wait(part.len()).await;
         lock(&fetch.provider.download_rate).add(part.len(), Instant::now());
         let mut part = &part[..];
         if response.is_none()

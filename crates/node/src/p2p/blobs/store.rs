@@ -103,6 +103,18 @@ impl BlobStore {
         })
     }
 
+    /// Counts a fetch toward the size of the store, unless that would then exceed `limit` bytes.
+    pub(super) fn reserve(&self, key: FetchKey, limit: u64) -> bool {
+        let stored: u64 = lock(&self.complete).values().map(BlobPin::size_bytes).sum();
+        let mut partial = lock(&self.partial);
+        let sizes = partial.iter().filter(|other| **other != key).chain([&key]).map(|it| it.1);
+        let fits = sizes.fold(stored, u64::saturating_add) <= limit;
+        if fits {
+            partial.insert(key);
+        }
+        fits
+    }
+
     /// Adds bytes.
     pub fn add_bytes(&self, bytes: &[u8]) -> Result<BlobPin, Error> {
         self.add_stream(bytes)

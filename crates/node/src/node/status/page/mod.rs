@@ -4,10 +4,12 @@
 //! `routes` rejects DNS rebinding.
 //!
 //! * `content`: the status as HTML. `metrics`: the status for Prometheus.
+//! * `waiting`: the page of a volunteer that has no node yet.
 
 mod content;
 mod metrics;
 mod routes;
+mod waiting;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -16,6 +18,7 @@ use std::time::Duration;
 
 use routes::Site;
 use tokio::sync::watch;
+pub use waiting::WaitingPage;
 
 use super::curves::Curves;
 use crate::http;

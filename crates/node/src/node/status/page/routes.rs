@@ -82,7 +82,7 @@ fn plain(status: StatusCode, text: impl Into<String>) -> HttpResponse {
     respond(status, "text/plain; charset=utf-8", text.into())
 }
 
-fn respond(status: StatusCode, kind: &'static str, text: String) -> HttpResponse {
+pub(super) fn respond(status: StatusCode, kind: &'static str, text: String) -> HttpResponse {
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
     let headers = response.headers_mut();
@@ -105,4 +105,4 @@ const HEADERS: &[(&str, &str)] = &[
     ("cache-control", "no-store"),
 ];
 
-const HTML: &str = "text/html; charset=utf-8";
+pub(super) const HTML: &str = "text/html; charset=utf-8";

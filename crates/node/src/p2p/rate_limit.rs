@@ -1,4 +1,4 @@
-//! Upload rate limiting.
+//! Limits the bandwidth of one direction.
 
 use std::num::NonZeroU64;
 use std::sync::Mutex;
@@ -10,18 +10,18 @@ use crate::p2p::lock;
 
 /// A token bucket, represented by the time at which it is full again.
 #[derive(Debug)]
-pub(super) struct UploadLimit {
+pub(super) struct RateLimit {
     bytes_per_second: Option<NonZeroU64>,
     full_at: Mutex<Instant>,
 }
 
-impl UploadLimit {
+impl RateLimit {
     /// A full bucket. `None` means no limit.
     pub(super) fn new(bytes_per_second: Option<NonZeroU64>) -> Self {
         Self { bytes_per_second, full_at: Mutex::new(Instant::now()) }
     }
 
-    /// Waits until `bytes` may be sent. Callers are served in FIFO order.
+    /// Waits until `bytes` may pass. Callers are served in FIFO order.
     pub(super) async fn wait(&self, bytes: usize) {
         let Some(rate) = self.bytes_per_second else { return };
         let full_at = {
@@ -48,7 +48,7 @@ mod tests {
 
     #[tokio::test]
     async fn uploads_respect_the_rate_limit() {
-        let limit = UploadLimit::new(NonZeroU64::new(1_000_000));
+        let limit = RateLimit::new(NonZeroU64::new(1_000_000));
         let started = Instant::now();
         for _ in 0..20 {
             limit.wait(10_000).await;
@@ -56,6 +56,6 @@ mod tests {
         let elapsed = started.elapsed();
         assert!(elapsed >= Duration::from_millis(140), "{elapsed:?}");
         assert_eq!((limit.senders(300_000), limit.senders(u64::MAX)), (3, 1));
-        UploadLimit::new(None).wait(usize::MAX).await;
+        RateLimit::new(None).wait(usize::MAX).await;
     }
 }

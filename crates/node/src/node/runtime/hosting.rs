@@ -1,0 +1,95 @@
+//! A host's side of volunteering: describes the run to applicants, and keeps their line. The
+//! participant decides whom to seat and to dismiss.
+
+use std::time::Duration;
+
+use neuroshard_base::crypto::{Hash, PeerId};
+use neuroshard_protocol::participant::may_volunteer;
+use neuroshard_protocol::{Amount, Application};
+
+use super::Node;
+use crate::node::join::line::Line;
+use crate::node::{AdmissionRefusal, JoinCodes, LineProgress, VolunteerOffer};
+
+#[derive(Debug, Default)]
+pub(super) struct Hosting {
+    /// The IDs of the valid codes.
+    pub codes: Vec<Hash>,
+    pub line: Line,
+}
+
+impl Node {
+    /// Reloads the codes, and hands the head of the line to the participant.
+    pub(super) fn update_line(&mut self) {
+        let now = self.now();
+        let places = self.places();
+        let ledger = self.replica.ledger();
+        let Hosting { codes, line } = &mut self.hosting;
+        *codes = JoinCodes::new(&self.dir).ids();
+        line.prune(codes, |key| ledger.members().contains_key(key), now);
+        let applicants = Vec::from_iter(line.online(now).take(places.into()).cloned());
+        let snapshot_bytes = self.format.snapshot_bytes(ledger.epoch().model_size.into());
+        let bytes = snapshot_bytes.saturating_add(self.bundles.dataset_bytes(ledger));
+        let policy = &mut self.inventory.policy;
+        self.has_changed |= policy.applicants != applicants;
+        policy.applicants = applicants;
+        policy.download_time = START_TIME + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND);
+    }
+
+    pub(super) fn offer(&self) -> VolunteerOffer {
+        let ledger = self.replica.ledger();
+        let epoch = ledger.epoch();
+        let trainers = epoch.members.invited().filter(|member| member.is_trainer()).count() as u64;
+        let measured = self.reporter.rounds.usual_seconds().map(|seconds| (1e3 * seconds) as u64);
+        VolunteerOffer {
+            arithmetic: epoch
+                .members
+                .get(self.seat)
+                .map_or(ledger.rules().arithmetic, |own| own.grant.arithmetic),
+            inner_steps: epoch.inner_steps,
+            round_ms: measured.unwrap_or(ledger.rules().planned_round_ms(epoch)),
+            updates: (trainers + epoch.members.total_places()) as u16,
+            dataset_bytes: self.bundles.dataset_bytes(ledger),
+            pay: Amount(if epoch.audit_percent > 0 { ledger.pay_for(1, 1) } else { 0 }),
+        }
+    }
+
+    /// Serves a request for a place. It touches no file, and verifies at most one signature.
+    pub(super) fn take_application(
+        &mut self,
+        from: PeerId,
+        code: Hash,
+        application: Application,
+    ) -> Result<LineProgress, AdmissionRefusal> {
+        let ledger = self.replica.ledger();
+        if !self.hosting.codes.contains(&code) {
+            return Err(AdmissionRefusal::Unknown);
+        }
+        if ledger.members().contains_key(&from) {
+            return Ok(LineProgress::Seated);
+        }
+        if !may_volunteer(ledger, from) {
+            return Err(AdmissionRefusal::Slashed);
+        }
+        if ledger.is_finished() {
+            return Ok(LineProgress::Finished);
+        }
+        if application.applicant() != from
+            || !application.verify(ledger.rules().federation, self.replica.id())
+        {
+            return Err(AdmissionRefusal::OtherKey);
+        }
+        let places = self.places();
+        let position = self.hosting.line.ask(application, code, self.now());
+        Ok(position
+            .map_or(LineProgress::Full, |position| LineProgress::Waiting { position, places }))
+    }
+
+    fn places(&self) -> u16 {
+        self.replica.ledger().members().get(self.seat).map_or(0, |own| own.grant.places)
+    }
+}
+
+/// A new volunteer has this long to start, plus the time of its download at 8 Mbit/s.
+const START_TIME: Duration = Duration::from_secs(30);
+const SLOW_BYTES_PER_SECOND: u64 = 1_000_000;

@@ -1,0 +1,174 @@
+//! `neuroshard volunteer`.
+
+use std::io::{self, IsTerminal};
+use std::mem::discriminant;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use neuroshard_base::plot::{format_bytes, format_si};
+use neuroshard_diloco::member::MemberAttack;
+use neuroshard_node::node::{JoinAddress, KEY_FILE};
+use neuroshard_train::parallel::available_bytes;
+
+use super::join::print_readiness;
+use super::node_status::log_line;
+use crate::cli::output::{Stdout, printable};
+use crate::cli::values::{parse_size, positive};
+use crate::cli::{CommandStatus, Failure, limits};
+use crate::job::StopSignal;
+use crate::job::federation::{
+    Activity, Costs, Limits, NodeDir, VolunteerConfig, VolunteerEvent, volunteer,
+};
+
+/// Arguments of `volunteer`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+It describes the run, checks this machine, waits for a place, downloads the model and trains. It
+needs no account and no open port. Ctrl-C leaves, and the pay settles without you; the same command
+returns. See docs/how-to/volunteer.md.")]
+pub struct Args {
+    /// The join address that the host has published.
+    #[arg(value_name = "ADDRESS")]
+    address: JoinAddress,
+    /// The directory for the key, which owns the pay, and for all downloads. Default: one for this
+    /// federation in runs/.
+    #[arg(long, value_name = "DIR")]
+    dir: Option<PathBuf>,
+    /// Use at most this many cores. Default: all.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    threads: Option<u16>,
+    /// Use at most this much host memory, such as 6GiB. Default: all that is free.
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    memory: Option<u64>,
+    /// Use at most this much disk space. Default: half of what is free.
+    #[arg(long, value_name = "SIZE", value_parser = size)]
+    disk: Option<u64>,
+    /// Use at most this many Mbit/s in each direction. Default: no limit.
+    #[arg(long, value_name = "N", value_parser = positive)]
+    mbit: Option<f64>,
+    /// How much to lower the CPU priority, from 0 to 19.
+    #[arg(long, value_name = "N", default_value_t = 10)]
+    #[arg(value_parser = clap::value_parser!(i32).range(0..=19))]
+    nice: i32,
+    /// Cheat, to test a federation.
+    #[arg(long, value_name = "KIND", hide = true)]
+    lie: Option<MemberAttack>,
+}
+
+/// Runs the command.
+pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
+    let free = available_bytes().unwrap_or(u64::MAX);
+    let limits = Limits {
+        threads: args.threads.map_or(0, usize::from),
+        memory_bytes: args.memory.unwrap_or(free).min(free),
+        disk_bytes: args.disk,
+        bytes_per_second: args
+            .mbit
+            .and_then(|mbit| NonZeroU64::new((mbit * PAYLOAD_BYTES_PER_MBIT).ceil() as u64)),
+    };
+    limits::confine(limits.threads, args.nice, limits.memory_bytes)
+        .map_err(|error| format!("cannot set this process's limits: {error}"))?;
+    let default = format!("runs/volunteer-{:.8}", args.address.federation.to_string());
+    let dir = NodeDir::new(args.dir.clone().unwrap_or(default.into()));
+    out.line(format_args!(
+        "key     {}: it owns your pay; back it up",
+        dir.path().join(KEY_FILE).display()
+    ))?;
+    let config = VolunteerConfig { dir, address: args.address.clone(), limits, attack: args.lie };
+    let printer = Mutex::new(Printer {
+        bar: io::stderr().is_terminal().then(ProgressBar::no_length),
+        logged: None,
+    });
+    volunteer(&config, &StopSignal::with_signal_handlers()?, move |event| {
+        printer.lock().unwrap_or_else(PoisonError::into_inner).print(&event);
+    })?;
+    Ok(CommandStatus::Done)
+}
+
+/// Keeps one live line on a terminal. Elsewhere it logs changes of state, and progress at times.
+struct Printer {
+    bar: Option<ProgressBar>,
+    logged: Option<(Activity, Instant)>,
+}
+
+impl Printer {
+    fn print(&mut self, event: &VolunteerEvent<'_>) {
+        // A closed terminal must not stop the volunteer.
+        let print = || _ = print_event(event, &mut Stdout::new());
+        match (event, &self.bar) {
+            (VolunteerEvent::Doing(activity), Some(bar)) => draw(bar, activity),
+            (VolunteerEvent::Doing(activity), None) if self.is_news(activity) => {
+                self.logged = Some((Activity::clone(activity), Instant::now()));
+                print();
+            }
+            (VolunteerEvent::Doing(_), None) => {}
+            (_, Some(bar)) => bar.suspend(print),
+            (_, None) => print(),
+        }
+    }
+
+    fn is_news(&self, activity: &Activity) -> bool {
+        self.logged.as_ref().is_none_or(|(last, at)| {
+            let is_progress = discriminant(last) == discriminant(activity)
+                && !matches!(last, Activity::Waiting(_));
+            last != activity && (!is_progress || at.elapsed() >= LOG_INTERVAL)
+        })
+    }
+}
+
+fn draw(bar: &ProgressBar, activity: &Activity) {
+    let mut template = "{wide_msg}";
+    if let Activity::Downloading { bytes, total_bytes } = activity {
+        template = "{msg} {wide_bar}";
+        bar.set_length(*total_bytes);
+        bar.set_position(*bytes);
+    }
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
+    bar.set_message(printable(&activity.to_string()).replace('\n', " "));
+}
+
+fn print_event(event: &VolunteerEvent<'_>, out: &mut Stdout) -> Result<(), Failure> {
+    match event {
+        VolunteerEvent::Page(address) => out.line(format_args!("page    http://{address}"))?,
+        VolunteerEvent::Described(costs) => print_costs(costs, out)?,
+        VolunteerEvent::Checked(checks) => print_readiness(checks, out)?,
+        VolunteerEvent::Doing(activity) => log_line(&activity.to_string()),
+        VolunteerEvent::Notice(text) => log_line(text),
+    }
+    Ok(())
+}
+
+fn print_costs(costs: &Costs, out: &mut Stdout) -> Result<(), Failure> {
+    let Costs { name, plan, offer, .. } = costs;
+    let parameters = format_si(plan.dims.parameters() as f64, "");
+    let steps = offer.inner_steps;
+    out.line(format_args!("run     {name}: {parameters} parameters, rounds of {steps} steps"))?;
+    out.line(format_args!("pay     {} NEURO for each update that counts", offer.pay))?;
+    let memory = format_bytes(costs.device_bytes.saturating_add(costs.host_bytes));
+    out.line(format_args!(
+        "needs   {memory} of memory, {} of disk",
+        format_bytes(costs.disk_bytes)
+    ))?;
+    let hourly = costs.round_bytes.saturating_mul(3_600_000).checked_div(offer.round_ms);
+    out.line(format_args!(
+        "traffic {} at first, then up to {} each way per round{}",
+        format_bytes(costs.download_bytes),
+        format_bytes(costs.round_bytes),
+        hourly.map(|bytes| format!(" ({} per hour)", format_bytes(bytes))).unwrap_or_default()
+    ))
+}
+
+fn size(text: &str) -> Result<u64, &'static str> {
+    parse_size(text)
+        .filter(|bytes| *bytes >= 128 << 20)
+        .ok_or("expected a size of at least 128MiB, with MiB, GiB, MB or GB")
+}
+
+/// A tenth is left for packet headers and acknowledgements.
+const PAYLOAD_BYTES_PER_MBIT: f64 = 0.9e6 / 8.0;
+const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,0 +1,156 @@
+//! From a join address to a seat and its ledger.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::error_chain::one_line;
+use neuroshard_diloco::genesis::{Genesis, UpdateFormat};
+use neuroshard_node::node::{
+    self, Invitee, JoinError, LineProgress, TrustCheck, WaitingPage, Welcome, asking_interval,
+};
+
+use super::{Activity, Costs, Volunteer, VolunteerEvent};
+use crate::job::Error;
+use crate::job::federation::joining::received_genesis;
+use crate::job::federation::{FederationError, Readiness};
+
+pub(super) struct Applicant<'a> {
+    volunteer: &'a Volunteer<'a>,
+    page: Option<WaitingPage>,
+    /// Whether an operator is probably watching. Later, a failed check is retried.
+    is_first: bool,
+    /// Whether the stored ledger has a seat for this key, which may then owe a move in a dispute.
+    had_seat: bool,
+    /// The run, once this machine has been checked for it.
+    run: Option<(Genesis, Welcome)>,
+}
+
+enum Step {
+    Seated,
+    Finished,
+    Wait(String, Duration),
+}
+
+impl<'a> Applicant<'a> {
+    /// Starts the local page, on another port if the volunteer's is taken.
+    pub fn new(volunteer: &'a mut Volunteer<'_>, is_first: bool) -> Result<Self, Error> {
+        let any_port = SocketAddr::new(volunteer.page.ip(), 0);
+        let page =
+            WaitingPage::start(volunteer.page).or_else(|_| WaitingPage::start(any_port)).ok();
+        if let Some(page) =
+            page.as_ref().filter(|page| is_first || page.address() != volunteer.page)
+        {
+            volunteer.page = page.address();
+            (volunteer.observer)(VolunteerEvent::Page(page.address()));
+        }
+        let dir = &volunteer.config.dir;
+        let key = dir.signing_key()?.public_key();
+        let had_seat = is_first && dir.has_genesis() && dir.ledger()?.members().contains_key(&key);
+        Ok(Self { volunteer, page, is_first, had_seat, run: None })
+    }
+
+    /// Returns whether the node can start: `false` after a stop request or the end of the run.
+    pub fn wait_for_place(mut self) -> Result<bool, Error> {
+        let volunteer = self.volunteer;
+        let _lock = node::access::claim(volunteer.config.dir.path())?;
+        self.show("contacting the host".into());
+        while !volunteer.stop.is_requested() {
+            let step = match self.step() {
+                Err(Error::Federation(FederationError::Join(error))) => match *error {
+                    // The other validators can serve a seated volunteer.
+                    _ if self.had_seat => Step::Seated,
+                    JoinError::Unreachable { .. } | JoinError::NoLedger => {
+                        Step::Wait(format!("retrying: {}", one_line(&*error)), RETRY_INTERVAL)
+                    }
+                    error => return Err(error.into()),
+                },
+                step => step?,
+            };
+            match step {
+                Step::Seated => return Ok(true),
+                Step::Finished => {
+                    volunteer.notify("the run has finished");
+                    break;
+                }
+                Step::Wait(why, time) => {
+                    self.show(why);
+                    volunteer.sleep(time);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// Asks the host once. The port closes in between, because a relay has few links for strangers.
+    fn step(&mut self) -> Result<Step, Error> {
+        let config = self.volunteer.config;
+        let dir = config.dir.path();
+        let options = self.volunteer.network().resolve(dir)?;
+        let host = Invitee::start_volunteer(
+            dir,
+            Arc::new(config.dir.signing_key()?),
+            &config.address,
+            &options,
+        )?;
+        if self.run.is_none() {
+            self.run = self.check(host.ask_for_welcome()?)?;
+        }
+        let Some((genesis, welcome)) = &self.run else {
+            return Ok(Step::Wait("this machine will be checked again".into(), RECHECK_INTERVAL));
+        };
+        Ok(match host.ask_for_place()? {
+            LineProgress::Finished => Step::Finished,
+            LineProgress::Full => Step::Wait("the line is full".into(), asking_interval(u16::MAX)),
+            LineProgress::Waiting { position, places } => {
+                let plural = if places == 1 { "" } else { "s" };
+                Step::Wait(
+                    format!("number {position} in line for {places} place{plural}"),
+                    asking_interval(position),
+                )
+            }
+            LineProgress::Seated => {
+                let format = UpdateFormat::new(genesis)?;
+                let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
+                host.fetch_ledger(
+                    genesis,
+                    &rules,
+                    welcome,
+                    TrustCheck { expected: None, show: &|_, _| () },
+                )?;
+                config.dir.set_genesis(genesis)?;
+                Step::Seated
+            }
+        })
+    }
+
+    /// Describes the run, and returns it if this machine can take part.
+    fn check(&self, welcome: Welcome) -> Result<Option<(Genesis, Welcome)>, Error> {
+        let Volunteer { config, observer, .. } = self.volunteer;
+        let genesis = received_genesis(&welcome, config.address.federation, None)?;
+        let costs = Costs::new(&genesis, &welcome)?;
+        observer(VolunteerEvent::Described(&costs));
+        if self.had_seat && welcome.grant.is_none() {
+            return Ok(Some((genesis, welcome)));
+        }
+        self.show("checking this machine".into());
+        let checks = costs.check(&config.limits, self.volunteer.disk_bytes)?;
+        observer(VolunteerEvent::Checked(&checks));
+        let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
+        let failed = Vec::from_iter(failed.map(|(name, _)| *name));
+        if self.is_first && !failed.is_empty() {
+            return Err(FederationError::CannotVolunteer(failed).into());
+        }
+        Ok(failed.is_empty().then_some((genesis, welcome)))
+    }
+
+    fn show(&self, text: String) {
+        if let Some(page) = &self.page {
+            page.show(text.clone());
+        }
+        (self.volunteer.observer)(VolunteerEvent::Doing(&Activity::Waiting(text)));
+    }
+}
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);

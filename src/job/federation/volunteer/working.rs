@@ -1,0 +1,184 @@
+//! Runs a seated volunteer's node and trainer, watches its disk, and leaves.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use neuroshard_base::plot::format_bytes;
+use neuroshard_diloco::genesis::Genesis;
+use neuroshard_diloco::history::BundleState;
+use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity, unix_time};
+use neuroshard_train::train::StopSignal;
+use walkdir::WalkDir;
+
+use super::{Activity, Volunteer, VolunteerEvent};
+use crate::job::federation::{
+    Ballot, FederationError, IdleLimit, MemberEnding, Node, NodeConfig, TrainerConfig, TrainerJob,
+    node_history,
+};
+use crate::job::{Error, JobOptions};
+
+impl Volunteer<'_> {
+    /// Works until it loses its place (`true`), the run finishes or a stop is requested. Unless it
+    /// has lost the place, it then gives it up, also after a failure.
+    pub(super) fn work(&self) -> Result<bool, Error> {
+        let config = NodeConfig { network: self.network(), ..NodeConfig::new(&self.config.dir) };
+        // The node outlasts a stop request, to send the request to leave.
+        let node = Node::start(&config, &StopSignal::new(), |_| ())?;
+        self.notify("seated");
+        let stop_trainer = StopSignal::new();
+        let worked = thread::scope(|scope| {
+            let trainer = scope.spawn(|| self.train(&stop_trainer));
+            let watched = self.watch(|| node.is_running() && !trainer.is_finished());
+            stop_trainer.request();
+            let trained = trainer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            watched.and(trained)
+        });
+        let has_place = node.is_running() && !matches!(worked, Ok(MemberEnding::NoMember));
+        if has_place {
+            self.leave();
+        }
+        match node.stop() {
+            Err(Error::Federation(FederationError::Node(error)))
+                if matches!(*error, node::Error::MembershipEnded) => {}
+            stopped => stopped?,
+        }
+        self.report_pay();
+        worked.map(|_| !has_place && !self.stop.is_requested())
+    }
+
+    /// A challenge can come after the last round, so the trainer stays until it is stopped.
+    fn train(&self, stop: &StopSignal) -> Result<MemberEnding, Error> {
+        let config =
+            TrainerConfig { idle: IdleLimit::Unlimited, ..TrainerConfig::new(&self.config.dir) };
+        let config = config.set("device.threads", self.config.limits.threads);
+        loop {
+            let mut job = TrainerJob::open(
+                &config,
+                JobOptions { stop: stop.clone(), ..JobOptions::default() },
+            )?;
+            job.run.attack = self.config.attack;
+            match job.train(|_| ())? {
+                MemberEnding::Finished => {}
+                ending => return Ok(ending),
+            }
+            while !self.config.dir.status().is_ok_and(|status| status.audits.own_pending > 0) {
+                if stop.is_requested() {
+                    return Ok(MemberEnding::Finished);
+                }
+                thread::sleep(POLL_PERIOD);
+            }
+        }
+    }
+
+    /// Reports the node's status until the run has finished and this volunteer is paid.
+    fn watch(&self, is_running: impl Fn() -> bool) -> Result<(), Error> {
+        let dir = &self.config.dir;
+        let genesis = dir.genesis()?;
+        let mut snapshot_bytes = 0;
+        while is_running() && !self.stop.is_requested() {
+            let used = used_bytes(dir.path());
+            if used > self.usable_disk_bytes() {
+                return Err(FederationError::DiskLimit(format_bytes(used)).into());
+            }
+            if let Some(status) = dir.status().ok().filter(|status| status.is_alive(unix_time())) {
+                let is_over = matches!(status.phase, NodePhase::Auditing | NodePhase::Finished);
+                if is_over && status.funds.deposit.0 == 0 {
+                    self.notify("the run has finished");
+                    break;
+                }
+                snapshot_bytes = status.missing_snapshot_bytes.max(snapshot_bytes);
+                (self.observer)(VolunteerEvent::Doing(&self.activity(
+                    &status,
+                    &genesis,
+                    snapshot_bytes,
+                )));
+            }
+            self.sleep(POLL_PERIOD);
+        }
+        Ok(())
+    }
+
+    fn activity(&self, status: &NodeStatus, genesis: &Genesis, snapshot_bytes: u64) -> Activity {
+        let history = node_history(self.config.dir.path());
+        let mut total_bytes = snapshot_bytes;
+        let mut bytes = snapshot_bytes - status.missing_snapshot_bytes;
+        for bundle in [genesis.federation.data_bundle, genesis.federation.initial_weights]
+            .into_iter()
+            .flatten()
+        {
+            if let BundleState::Fetching(done, total) = history.bundle_state(bundle) {
+                bytes = bytes.saturating_add(done);
+                total_bytes = total_bytes.saturating_add(total);
+            }
+        }
+        let state = status.state(&self.config.dir.start_commands(), unix_time());
+        if bytes < total_bytes {
+            Activity::Downloading { bytes, total_bytes }
+        } else if let Some(warning) = status.speed_warning() {
+            Activity::Waiting(warning.text())
+        } else if status.phase == NodePhase::Removed {
+            Activity::Waiting("dismissed; waiting until its last spans have settled".into())
+        } else if state.severity > Severity::Good {
+            Activity::Waiting(state.value)
+        } else {
+            Activity::Training {
+                round: status.round,
+                counted: status.contribution.updates,
+                funds: status.funds,
+            }
+        }
+    }
+
+    /// Asks to leave, without keeping the operator waiting if the chain has no quorum.
+    fn leave(&self) {
+        let dir = self.config.dir.clone();
+        let (done, is_done) = mpsc::channel();
+        thread::spawn(move || {
+            // If this fails, the host dismisses the absent volunteer.
+            _ = dir.draft_leave().and_then(Ballot::cast);
+            _ = done.send(());
+        });
+        _ = is_done.recv_timeout(LEAVE_TIMEOUT);
+    }
+
+    /// Says what has become of the place and the pay, from the stopped node's last status.
+    fn report_pay(&self) {
+        let Ok(status) = self.config.dir.status() else { return };
+        let NodeStatus { member, funds, .. } = status;
+        if let Some(conviction) = status.convictions.iter().rfind(|it| it.id == member) {
+            self.notify(&format!("slashed: {}", conviction.offence));
+        }
+        self.notify(&format!(
+            "{} updates have counted; {} NEURO are spendable",
+            status.contribution.updates, funds.balance
+        ));
+        let is_challenged = status
+            .audits
+            .open
+            .iter()
+            .any(|it| it.span.author == member && !it.challenging.is_empty());
+        let when = if is_challenged {
+            "only if you start this volunteer again: it must answer a challenge"
+        } else if status.is_removed(member) {
+            "once the last spans have settled; this machine can be off"
+        } else {
+            "once the host has noticed the absence; this machine can be off"
+        };
+        if funds.deposit.0 > 0 {
+            self.notify(&format!("another {} NEURO are paid {when}", funds.deposit));
+        }
+    }
+}
+
+/// The disk space of a directory, in which files have several hard links.
+pub(super) fn used_bytes(dir: &Path) -> u64 {
+    let files = WalkDir::new(dir).into_iter().filter_map(|entry| entry.ok()?.metadata().ok());
+    BTreeMap::from_iter(files.map(|file| (file.ino(), 512 * file.blocks()))).values().sum()
+}
+
+const POLL_PERIOD: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
