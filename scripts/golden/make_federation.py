@@ -107,22 +107,23 @@ def write_messages():
     requests = [b"\0", b"\1", b"\2" + ONES, b"\3" + ONES + first_contact(contacts), b"\4" + u64(2)]
     (NODE / "requests").write_bytes(b"".join(map(sized, requests)))
 
-    # Votes, batches, arithmetic, the set of replayed arithmetics, and whether it is private.
-    grant = struct.pack("<IHBI?", 5, 6, 2, 1 << 2, False)
-    welcome = sized(b"[federation]") + u32(1) + ONES + u64(2) + contacts + u64(3) + u32(4) + b"\1" + grant
-    (NODE / "welcome").write_bytes(b"\1" + welcome)
+    # Votes, batches, arithmetic, the set of replayed arithmetics, whether it is private, and places.
+    grant = struct.pack("<IHBI?H", 5, 6, 2, 1 << 2, False, 7)
+    offer = struct.pack("<BQQHQQ", 2, 3, 4, 5, 6, 7)
+    welcome = sized(b"[federation]") + u32(1) + ONES + u64(2) + u32(0) + contacts + u64(3) + u32(4) + b"\1" + grant
+    (NODE / "welcome").write_bytes(b"\1" + welcome + b"\1" + offer)
 
-    # One joining member, three empty collections and ten absent settings.
-    amendment = u32(1) + ONES + grant + 3 * u32(0) + bytes(10)
+    # One joining member, three empty collections and eleven absent settings.
+    amendment = u32(1) + ONES + grant + 3 * u32(0) + bytes(11)
     progress = [b"\0", b"\1", b"\2" + amendment + u64(2, 3)]
-    refusals = [b"\0", b"\1" + u64(4), b"\2", b"\3", b"\4", b"\5" + u64(5), b"\6"]
+    refusals = [b"\0", b"\1" + u64(4), b"\2", b"\3", b"\4", b"\5" + u64(5), b"\6", b"\7"]
     responses = [b"\1" + it for it in progress] + [b"\0" + it for it in refusals]
     (NODE / "admissions").write_bytes(b"".join(map(sized, responses)))
 
 
 def write_relay_pass():
     """Replaces the pass in the first frame of a relay link. An invitation ends with one, and with its own signature."""
-    digits = (NODE / "invitation").read_text().strip().removeprefix("neuroshard2").upper()
+    digits = (NODE / "invitation").read_text().strip().removeprefix("neuroshard3").upper()
     invitation = base64.b32decode(digits + "=" * (-len(digits) % 8))[:-SIGNATURE_BYTES]
     relay_pass = invitation[-(8 + SIGNATURE_BYTES):]
     path = GOLDEN / "formats/p2p/relay"

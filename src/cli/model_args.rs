@@ -15,7 +15,7 @@ pub struct ModelArgs {
     #[arg(long, value_name = "RUN", conflicts_with = "run")]
     checkpoint: Option<PathBuf>,
     #[command(flatten)]
-    device: DeviceArgs,
+    pub device: DeviceArgs,
 }
 
 impl ModelArgs {

@@ -1,15 +1,15 @@
 //! `neuroshard serve`: an OpenAI-compatible inference server.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 
 use neuroshard_node::http;
-use neuroshard_node::serve::{AccessPolicy, Server, ServerOptions, parse_origin};
+use neuroshard_node::serve::{AccessPolicy, ServedModel, Server, ServerOptions, parse_origin};
 use neuroshard_train::train::StopSignal;
 
 use super::model_args::ModelArgs;
 use super::output::{Stdout, print_to_stderr};
 use super::{CommandStatus, Failure};
-use crate::job::{MAX_TOKENS, free_bytes};
+use crate::job::{MAX_TOKENS, Model, free_bytes};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLE)]
@@ -40,6 +40,9 @@ pub struct Args {
     #[cfg(feature = "federation")]
     #[command(flatten)]
     federation: super::federation::ServeArgs,
+    #[cfg(feature = "federation")]
+    #[command(flatten)]
+    pool: super::federation::ServingArgs,
 }
 
 const EXAMPLE: &str = "\
@@ -62,15 +65,41 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // Fail early, before loading the weights.
     let listener = http::listen(args.address)
         .map_err(|error| format!("--address {}: {error}; choose another port", args.address))?;
-    let (listener, address) = listener;
-    let mut model = saved.load_served(context)?;
+    let (listener, _) = listener;
+    let stop = StopSignal::with_signal_handlers()?;
+    #[cfg(feature = "federation")]
+    if let Some(leader) = args.pool.start(args.model.device.model_options().device, &stop, out)? {
+        let (pool, model) = crate::job::federation::ServingPool::open(leader, &saved, context)?;
+        return std::thread::scope(|scope| {
+            let stages = scope.spawn(|| pool.run().inspect_err(|_| stop.request()));
+            let served = serve(args, &saved, model, pool.cache_bytes, listener, &stop, out);
+            stop.request();
+            stages.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            served
+        });
+    }
+    let model = saved.load_served(context)?;
+    // Leave memory for other programs.
+    let cache_bytes = free_bytes(model.kernels.as_ref()) / 2;
+    serve(args, &saved, model, cache_bytes, listener, &stop, out)
+}
+
+fn serve(
+    args: &Args,
+    saved: &Model,
+    mut model: ServedModel,
+    cache_bytes: u64,
+    listener: TcpListener,
+    stop: &StopSignal,
+    out: &mut Stdout,
+) -> Result<CommandStatus, Failure> {
+    let address = listener.local_addr()?;
     if let Some(name) = &args.name {
         model.name.clone_from(name);
     }
     let options = ServerOptions {
         max_completions: args.max_answers as usize,
-        // Leave memory for other programs.
-        cache_bytes: free_bytes(model.kernels.as_ref()) / 2,
+        cache_bytes,
         access: AccessPolicy { host_names: args.host_names.clone(), origins: args.origins.clone() },
         billing: None,
         charge_all: false,
@@ -89,7 +118,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
              completions{who}. Use --encrypted instead of --address\n"
         ));
     }
-    let stop = StopSignal::with_signal_handlers()?;
+
     out.line(format_args!("model    {}, {} tokens of context", model.name, model.context))?;
     out.line(format_args!("hash     {}", model.hash))?;
     out.line(format_args!("profile  {} on {}", saved.profile(), saved.device()))?;

@@ -61,7 +61,7 @@ fn fit_length(genesis: &mut Genesis, given: &BTreeSet<String>, mut rounds: u64) 
 }
 
 fn fit_overlap(genesis: &mut Genesis, given: &BTreeSet<String>) {
-    if !given.contains("outer.overlap_steps") && genesis.max_growths() == 0 {
+    if !given.contains("outer.overlap_steps") {
         genesis.outer.overlap_steps = genesis.outer.inner_steps / 10;
     }
 }

@@ -122,6 +122,12 @@ impl Rank {
         host_state: HostState,
     ) -> Result<Option<Placement>, Error> {
         let Some(pool) = &self.pool else { return Ok(None) };
+        let stages = pool.pipeline.machines.len();
+        if stages > plan.dims.layers {
+            let reason =
+                format!("{} layers cannot be split over {stages} machines", plan.dims.layers);
+            return Err(Error::invalid("--pool", reason));
+        }
         let placed = pool.pipeline.place(&TrainingJob { host_state, ..plan.job() });
         let placed = placed.map_err(Box::new)?;
         plan.pipeline_slack = placed.slack;

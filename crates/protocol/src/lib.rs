@@ -73,4 +73,4 @@ pub use rules::{
 };
 pub use tolerance::{FaultMargin, Tolerance};
 pub use transaction::{Payload, Recipient, Transaction};
-pub use volunteer::{Application, DEFAULT_VOLUNTEER_PERCENT, Place};
+pub use volunteer::{Application, DEFAULT_VOLUNTEER_PERCENT, MAX_ADMISSIONS, Place};

@@ -1,14 +1,16 @@
 //! How many faulty members an epoch survives.
 
 use super::quorum::has_two_thirds;
-use super::{Epoch, Member, Seats};
+use super::economy::share;
+use super::{BATCH_WEIGHT, Epoch, Member, Seats};
 
 /// The faults that an epoch survives, whichever members they hit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tolerance {
     /// For blocks and amendments. Members without votes never matter here.
     pub consensus: FaultMargin,
-    /// For closing rounds and aggregating their updates. Only invited trainers matter.
+    /// For closing rounds and aggregating their updates. It counts the invited trainers, and
+/// assumes that all volunteers are Byzantine.
     pub training: FaultMargin,
 }
 
@@ -72,7 +74,12 @@ impl Epoch {
         let votes = self.members.total_votes();
         let weight = self.members.total_weight();
         let fraction = self.byzantine_fraction;
-        Tolerance {
+        // An attacker may hold every place.
+let percent = u64::from(self.volunteer_percent);
+let cap = share(weight * BATCH_WEIGHT, percent, 100_u64.saturating_sub(percent));
+let volunteers = cap.min(self.members.total_places() * BATCH_WEIGHT);
+let with_volunteers = |batches| batches * BATCH_WEIGHT + volunteers;
+Tolerance {
             consensus: FaultMargin::new(
                 self,
                 |member| member.grant.votes.into(),
@@ -83,7 +90,7 @@ impl Epoch {
                 self,
                 Member::weight,
                 |online| fraction.is_quorum(online, weight),
-                |faulty| !fraction.is_exceeded_by(faulty, weight),
+                |faulty| !fraction.is_exceeded_by(with_volunteers(faulty), with_volunteers(weight)),
             ),
         }
     }

@@ -15,6 +15,9 @@ use super::{Seat, signature_cache};
 /// aggregation tolerates the volunteers even if all of them are Byzantine.
 pub const DEFAULT_VOLUNTEER_PERCENT: u8 = 25;
 
+/// The most applicants in one `Host` statement. Each costs every node a signature check.
+pub const MAX_ADMISSIONS: usize = 4;
+
 /// Room for one volunteer, which an amendment has granted to a validator.
 #[derive(
     Clone,

@@ -24,7 +24,7 @@ mod train_report;
 pub mod verify;
 mod volunteer;
 
-pub use pool::LeaderArgs;
+pub use pool::{LeaderArgs, ServingArgs};
 pub use serve::ServeArgs;
 pub use train::{MemberArgs, member_config};
 

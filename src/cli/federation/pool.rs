@@ -1,4 +1,4 @@
-//! `neuroshard pool join`, and the flags with which `train` leads a pool.
+//! `neuroshard pool join`, and the flags with which `train` and `serve` lead a pool.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub enum Command {
 #[derive(Debug, clap::Args)]
 #[command(after_help = JOIN_HELP)]
 pub struct JoinArgs {
-    /// The invitation file that `neuroshard train --pool` writes, or its text.
+    /// The invitation file that `neuroshard train --pool` or `serve --pool` writes, or its text.
     invitation: String,
     #[command(flatten)]
     machine: MachineArgs,
@@ -65,6 +65,30 @@ pub struct LeaderArgs {
     pool: bool,
     #[command(flatten)]
     machine: MachineArgs,
+    #[command(flatten)]
+    ports: PortArgs,
+}
+
+/// The flags with which `serve` leads a pool.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Pool (docs/how-to/serve-a-model.md)")]
+pub struct ServingArgs {
+    /// Lead a pool: write an invitation, and spread the layers and the KV cache that do not fit
+    /// here over the machines that join with `neuroshard pool join`.
+    #[arg(long)]
+    pool: bool,
+    /// This machine's memory budget, such as 6GiB. Default: all that is free.
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory, requires = "pool")]
+    memory: Option<u64>,
+    /// The directory for the pool's key and its invitation.
+    #[arg(long, value_name = "DIR", default_value = "serving-pool", requires = "pool")]
+    pool_dir: PathBuf,
+    #[command(flatten)]
+    ports: PortArgs,
+}
+
+#[derive(Debug, clap::Args)]
+struct PortArgs {
     /// The pool's port, for UDP and for the TCP relay. Default: that of --advertise, or 4921.
     #[arg(long, value_name = "[ADDRESS:]PORT", requires = "pool")]
     listen: Option<BindAddress>,
@@ -98,6 +122,33 @@ impl LeaderArgs {
         stop: &StopSignal,
         out: &mut Stdout,
     ) -> Result<PoolLeader, Failure> {
+        self.ports.lead(self.machine.open(device)?, dir, stop, out)
+    }
+}
+
+impl ServingArgs {
+    /// As [`LeaderArgs::start`]. `None` without `--pool`.
+    pub fn start(
+        &self,
+        device: DeviceConfig,
+        stop: &StopSignal,
+        out: &mut Stdout,
+    ) -> Result<Option<PoolLeader>, Failure> {
+        let machine = MachineArgs { memory: self.memory, name: None };
+        self.pool
+            .then(|| self.ports.lead(machine.open(device)?, &self.pool_dir, stop, out))
+            .transpose()
+    }
+}
+
+impl PortArgs {
+    fn lead(
+        &self,
+        local: LocalMachine,
+        dir: &Path,
+        stop: &StopSignal,
+        out: &mut Stdout,
+    ) -> Result<PoolLeader, Failure> {
         let is_direct = |address: &NodeAddress| !address.is_relay();
         let default = (!self.advertise.iter().any(is_direct)).then(|| DEFAULT_PORT.parse().ok());
         let options = NetworkOptions {
@@ -106,7 +157,7 @@ impl LeaderArgs {
             relay: Some(BindAddress::default()),
             ..NetworkOptions::default()
         };
-        let local = self.machine.open(device)?;
+
         let network = options.config(Hash([0; 32]), &[]);
         let leader = PoolLeader::start(local, dir, network, stop, Arc::new(print_event))?;
         let addresses = NodeAddress::list(&leader.invitation().leader.addresses);

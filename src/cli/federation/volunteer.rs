@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
-use neuroshard_base::plot::{format_bytes, format_si};
+use neuroshard_base::plot::format_si;
 use neuroshard_diloco::member::MemberAttack;
 use neuroshard_node::node::{JoinAddress, KEY_FILE};
 use neuroshard_train::parallel::available_bytes;
@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(value_name = "ADDRESS")]
     address: JoinAddress,
     /// The directory for the key, which owns the pay, and for all downloads. Default: one for this
-    /// federation in runs/.
+    /// federation and host in runs/.
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Use at most this many cores. Default: all.
@@ -71,7 +71,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     limits::confine(limits.threads, args.nice, limits.memory_bytes)
         .map_err(|error| format!("cannot set this process's limits: {error}"))?;
-    let default = format!("runs/volunteer-{:.8}", args.address.federation.to_string());
+    let JoinAddress { federation, host, .. } = args.address;
+let default = format!("runs/volunteer-{:.6}-{:.6}", federation.to_string(), host.to_string());
     let dir = NodeDir::new(args.dir.clone().unwrap_or(default.into()));
     out.line(format_args!(
         "key     {}: it owns your pay; back it up",
@@ -146,7 +147,8 @@ fn print_event(event: &VolunteerEvent<'_>, out: &mut Stdout) -> Result<(), Failu
 fn print_costs(costs: &Costs, out: &mut Stdout) -> Result<(), Failure> {
     let Costs { name, plan, offer, .. } = costs;
     let parameters = format_si(plan.dims.parameters() as f64, "");
-    let steps = offer.inner_steps;
+    let format_bytes = |bytes: u64| format_si(bytes as f64, "B");
+let steps = offer.inner_steps;
     out.line(format_args!("run     {name}: {parameters} parameters, rounds of {steps} steps"))?;
     out.line(format_args!("pay     {} NEURO for each update that counts", offer.pay))?;
     let memory = format_bytes(costs.device_bytes.saturating_add(costs.host_bytes));

@@ -156,7 +156,7 @@ impl<'a> JobCatalog<'a> {
             return Ok(());
         }
         let fast = arithmetic_id(&Numerics { profile: Profile::Tc, tensor_core });
-        let remedy = match self.place(public_job(0, fast)) {
+        let remedy = match self.place(public_job(self.smallest_size(), fast)) {
             Ok(_) => format!(
                 "a validator can run `neuroshard node propose --arithmetic {name}={}`, with \
                  --replays for a member that can audit it",
@@ -177,16 +177,23 @@ impl<'a> JobCatalog<'a> {
         self.kernels.describe()
     }
 
+    /// The smallest model size that has a layer for each machine of a pool; 0 for a cluster.
+    pub fn smallest_size(&self) -> u8 {
+        let stages = if self.rank.is_in_pool() { self.rank.world.size() } else { 1 };
+        let sizes = self.genesis.model_sizes().unwrap_or_default();
+        sizes.iter().position(|dims| dims.layers >= stages).unwrap_or(0) as u8
+    }
+
     /// The largest model size at which these ranks can compute `own`, and still replay those of the
     /// `audited` arithmetics that they can replay at all.
     pub fn largest_size(&self, own: JobSpec, audited: ArithmeticSet) -> u8 {
-        let audited = ArithmeticSet(audited.0 & self.replays(0).0);
+        let audited = ArithmeticSet(audited.0 & self.replays(own.size).0);
         let fits = |size: &u8| {
             self.place(JobSpec { size: *size, ..own }).is_ok()
                 && audited.0 & !self.replays(*size).0 == 0
         };
-        let larger = 1..=self.genesis.federation.max_growths.unwrap_or(0);
-        larger.take_while(fits).last().unwrap_or(0)
+        let larger = own.size + 1..=self.genesis.federation.max_growths.unwrap_or(0);
+        larger.take_while(fits).last().unwrap_or(own.size)
     }
 
     /// The arithmetics in which these ranks can compute the model up to this size.

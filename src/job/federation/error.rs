@@ -73,7 +73,7 @@ pub enum FederationError {
     #[error("this machine cannot volunteer for this run: {}; see above", .0.join(", "))]
     CannotVolunteer(Vec<&'static str>),
     /// A volunteer trusts its host with its key's seat, so it must not use another member's.
-    #[error("{0} has files that are not a volunteer's; name a new or an empty --dir")]
+    #[error("{0} is not the directory of a volunteer of this host; name a new or an empty --dir")]
     NotAVolunteer(PathBuf),
     /// A volunteer's directory has nearly reached its limit.
     #[error("the directory has reached {0}, close to its limit; raise --disk, and start again")]

@@ -173,7 +173,8 @@ impl MemberRun {
         if is_trainer {
             self.open_private_text(&mut catalog, peer, grant, spool, rank)?;
         }
-        let mut spec = JobSpec { size: 0, arithmetic: arithmetic_id(&config.numerics), is_private };
+        let size = catalog.smallest_size();
+        let mut spec = JobSpec { size, arithmetic: arithmetic_id(&config.numerics), is_private };
         if is_trainer && !self.has_numerics() {
             spec.arithmetic = grant.arithmetic;
         }
@@ -261,7 +262,7 @@ impl MemberRun {
                 let (_, placement) = catalog.place(JobSpec { size, arithmetic, ..spec })?;
                 Ok(if placement.fits_accumulation() { allowed } else { 1 })
             };
-            (0..=largest_size).map(at_size).collect()
+            (0..=largest_size).map(|size| at_size(size.max(spec.size))).collect()
         };
         let max_batches = batches_in(spec.arithmetic)?;
         if let Some(size) = max_batches.iter().position(|most| *most < allowed) {

@@ -81,7 +81,7 @@ pub use node_dir::NodeDir;
 pub(crate) use node_dir::{GENESIS_FILE, read_genesis};
 #[doc(hidden)]
 pub use pool::Task;
-pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader};
+pub(crate) use pool::{LocalMachine, MachineOptions, PoolLeader, ServingPool};
 pub use predecessor::Predecessor;
 pub(crate) use slashings::Slashings;
 pub use tolerance::{FaultTolerance, ToleranceChange, ToleratedFaults};

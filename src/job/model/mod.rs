@@ -47,9 +47,9 @@ use crate::config::RunConfig;
 /// then cached, which is why the methods that compute take `&mut self`. Results are bitwise
 /// identical on every device.
 pub struct Model {
-    checkpoint: SavedCheckpoint,
-    kernels: Arc<dyn Kernels>,
-    config: RunConfig,
+    pub(super) checkpoint: SavedCheckpoint,
+    pub(super) kernels: Arc<dyn Kernels>,
+    pub(super) config: RunConfig,
     dims: Dims,
     codec: OnceLock<TextCodec>,
     /// The weights, laid out for whole sequences.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use neuroshard_node::serve::{ModelIdentity, ServedModel, read_generation_config};
-use neuroshard_train::model::Sampling;
+use neuroshard_train::model::{PackedModel, Sampling};
 
 use super::{Model, ModelError, run_of};
 
@@ -11,6 +11,15 @@ impl Model {
     /// Loads the model for at most `context` tokens of prompt and completion together.
     #[doc(hidden)]
     pub fn load_served(&self, context: usize) -> Result<ServedModel, ModelError> {
+        self.served(self.load_packed(context)?, context)
+    }
+
+    /// The model for serving, with these weights.
+    pub(crate) fn served(
+        &self,
+        packed: PackedModel,
+        context: usize,
+    ) -> Result<ServedModel, ModelError> {
         let stop_tokens = self.stop_tokens()?;
         let codec = self.read_codec()?;
         let identity = ModelIdentity {
@@ -23,7 +32,7 @@ impl Model {
         Ok(ServedModel {
             name: default_name(self.path()),
             hash: identity.hash(),
-            packed: self.load_packed(context)?,
+            packed,
             kernels: self.kernels.clone(),
             chat: self.chat_template()?,
             sampling: self.recommended_sampling()?.unwrap_or_default(),

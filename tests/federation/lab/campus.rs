@@ -146,7 +146,7 @@ fn wait_for_route(lab: &Lab, from: Site, to: Site, route: &str) {
 }
 
 /// A firewall that drops every outgoing packet but these.
-fn allow_only(site: Site, packets: &str) {
+pub(super) fn allow_only(site: Site, packets: &str) {
     let chain = "type filter hook output priority 0; policy drop; meta l4proto ipv6-icmp accept";
     site.run(&[
         "nft",

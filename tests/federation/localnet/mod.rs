@@ -13,6 +13,7 @@ mod pool;
 mod rewards;
 mod steering;
 mod supervision;
+mod volunteers;
 
 use std::collections::BTreeMap;
 use std::fs;

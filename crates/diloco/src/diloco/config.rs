@@ -19,7 +19,7 @@ pub struct Config {
     pub momentum: Option<f64>,
     /// Inner steps (tau) between an update and its outer step, so that transfers overlap with
     /// training. They count toward the next update. Below `inner_steps`. `genesis new` writes a
-    /// tenth of that, or with `--mbit` enough for the transfers, unless the model may grow.
+    /// tenth of that, or with `--mbit` enough for the transfers.
     pub overlap_steps: u64,
 }
 

@@ -135,7 +135,7 @@ pub(super) async fn send_queued(messages: Arc<Messages>, peer: Arc<Peer>) {
             return;
         }
         let message = peer.queue.next().await;
-        messages.blobs.upload_limit.wait(message.len()).await;
+        
         // Unsent messages go over the next connection.
         loop {
             let Ok(connection) = current.wait_for(Option::is_some).await.map(|now| now.clone())
@@ -143,7 +143,8 @@ pub(super) async fn send_queued(messages: Arc<Messages>, peer: Arc<Peer>) {
                 return;
             };
             let Some(connection) = connection else { continue };
-            match send(&connection, &message).await {
+            messages.blobs.upload_limit.wait(message.len()).await;
+match send(&connection, &message).await {
                 Ok(()) => peer.add_sent(message.len()),
                 Err(WriteError::ConnectionLost(_)) => {
                     let lost = connection.stable_id();
@@ -198,10 +199,10 @@ async fn receive_one(
     connection: &Connection,
     mut stream: RecvStream,
 ) {
-    match stream.read_to_end(messages.max_message_bytes).await {
+    match read_message(messages, peer, &mut stream).await {
         Ok(message) => {
             peer.add_received(message.len());
-            messages.blobs.download_limit.wait(message.len()).await;
+            
             // Fails only if the node does not listen any more.
             _ = messages.inbox.send((peer.id, message)).await;
         }
@@ -214,6 +215,24 @@ async fn receive_one(
     }
 }
 
+/// Charges the rate limits as the bytes arrive, because the sender may never finish the stream.
+async fn read_message(messages: &Messages, peer: &Peer, stream: &mut RecvStream) -> Result<Vec<u8>, ReadToEndError> {
+peer.throttle(MESSAGE_COST_BYTES).await;
+let mut message = Vec::new();
+while let Some(part) = stream.read_chunk(PART_BYTES).await? {
+messages.blobs.download_limit.wait(part.len()).await;
+peer.throttle(part.len()).await;
+if message.len() + part.len() > messages.max_message_bytes {
+return Err(ReadToEndError::TooLong);
+}
+message.extend_from_slice(&part);
+}
+Ok(message)
+}
+
+const PART_BYTES: usize = 16 << 10;
+/// What a guest is charged for a message besides its bytes.
+const MESSAGE_COST_BYTES: usize = 256;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(5);

@@ -2,7 +2,8 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -15,6 +16,7 @@ use super::endpoint::CloseReason;
 use super::lock;
 use super::message_queue::MessageQueue;
 use super::relay::RelayPath;
+use super::rate_limit::RateLimit;
 use super::routes::Routes;
 
 /// A member as this node sees it.
@@ -70,6 +72,9 @@ pub(super) struct Peer {
     pub(super) reserved_upload: Semaphore,
     /// Likewise, one request from the peer.
     pub(super) reserved_request: Semaphore,
+/// See [`Network::set_guest`](super::Network::set_guest).
+pub(super) is_guest: AtomicBool,
+guest_limit: RateLimit,
     /// The connection for fetching blobs, as long as a fetch uses it.
     pub(super) blob_connection: tokio::sync::Mutex<Option<WeakConnectionHandle>>,
     received_bytes: AtomicU64,
@@ -105,7 +110,7 @@ impl Peer {
             downloads: Semaphore::new(RANGES_IN_FLIGHT),
             uploads: Semaphore::new(2 * RANGES_IN_FLIGHT),
             reserved_upload: Semaphore::new(1),
-            reserved_request: Semaphore::new(1),
+            reserved_request: Semaphore::new(1), is_guest: false.into(), guest_limit: RateLimit::new(NonZeroU64::new(GUEST_BYTES_PER_SECOND)),
             blob_connection: tokio::sync::Mutex::default(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
@@ -179,7 +184,12 @@ impl Peer {
         self.current.borrow().as_ref().is_some_and(is_open)
     }
 
-    pub(super) fn add_received(&self, bytes: usize) {
+    /// Waits until `bytes` of a guest's messages may pass.
+pub(super) async fn throttle(&self, bytes: usize) {
+if self.is_guest.load(Ordering::Relaxed) { self.guest_limit.wait(bytes).await; }
+}
+
+pub(super) fn add_received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -295,3 +305,5 @@ mod tests {
         assert_eq!(printable(&"é".repeat(1000)).chars().count(), MAX_ERROR_CHARS);
     }
 }
+/// At most 300 signatures, which take 2% of a core. The largest answer in a dispute takes 4 s.
+const GUEST_BYTES_PER_SECOND: u64 = 32 << 10;

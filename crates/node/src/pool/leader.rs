@@ -144,6 +144,12 @@ impl Leader {
         Ok(Formation(link))
     }
 
+    /// Whether all other machines of a formation are still connected, and at work in it.
+    pub fn are_working(&self, placed: &[Candidate]) -> bool {
+        let mut roster = lock(&self.shared.roster);
+        placed[1..].iter().all(|machine| roster.find(machine.id).is_some_and(|it| it.is_busy))
+    }
+
     /// Ends the formation of `placed`. If the leader's part `has_failed`, the others are cut short.
     /// Returns the failures of the others. One that is lost or does not report has failed too.
     pub fn end(&self, placed: &[Candidate], has_failed: bool) -> Vec<(Candidate, StageFailure)> {

@@ -1,4 +1,4 @@
-//! Pools: machines anywhere on the internet that add their memory to train one model.
+//! Pools: machines anywhere on the internet that add their memory to train or serve one model.
 //!
 //! The machines of a pool trust each other. One is the [`Leader`]: it has the files, admits the
 //! others by [`PoolInvitation`], and forms them into a pipeline. Each [`Formation`] is a group of

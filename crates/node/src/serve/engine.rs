@@ -1,4 +1,5 @@
-//! The decoding thread, which serves all requests by continuous batching.
+//! The decoding thread, which serves all requests by continuous batching. A model on a pipeline has
+//! one such thread per stage, so that the stages work on different batches at the same time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
@@ -13,11 +14,21 @@ use super::completion_text::{CompletionText, FinishReason};
 use super::request::CompletionRequest;
 use super::{ApiError, ServedModel};
 
-/// A handle to the decoding thread, which exits when this is dropped.
+/// The most batches that travel through a pipeline at once. Each needs its own KV cache budget.
+pub const PIPELINE_LANES: usize = 4;
+
+/// A handle to the decoding threads, which exit when this is dropped.
 pub struct Engine {
-    inbox: mpsc::Sender<NewSequence>,
+    lanes: Vec<Lane>,
     permits: Arc<Semaphore>,
+}
+
+/// A decoding thread with its own batch.
+struct Lane {
+    inbox: mpsc::Sender<NewSequence>,
     thread: thread::JoinHandle<()>,
+    /// Each of its sequences holds a clone.
+    load: Arc<()>,
 }
 
 /// Admission for the completions of one request.
@@ -58,24 +69,31 @@ struct Sequence {
     /// Closed when the client disconnects. Holds at most the completion's tokens.
     events: UnboundedSender<Result<CompletionEvent, ApiError>>,
     _permit: OwnedSemaphorePermit,
+    _load: Arc<()>,
 }
 
 impl Engine {
-    /// Starts the thread. `cache_bytes` is the memory budget of the KV cache.
+    /// Starts the threads. `cache_bytes` is the memory budget of the KV cache.
     pub fn start(
         model: Arc<ServedModel>,
         max_completions: usize,
         cache_bytes: u64,
     ) -> io::Result<Self> {
-        let (inbox, new) = mpsc::channel();
-        let work = move || run_engine(&model, cache_bytes, &new);
-        let thread = thread::Builder::new().name("engine".into()).spawn(work)?;
-        Ok(Self { inbox, permits: Arc::new(Semaphore::new(max_completions)), thread })
+        let count = if model.packed.pipeline().is_some() { PIPELINE_LANES } else { 1 };
+        let mut lanes = Vec::new();
+        for model in std::iter::repeat_n(model, count) {
+            let (inbox, new) = mpsc::channel();
+            let work = move || run_engine(&model, cache_bytes / count as u64, &new);
+            let thread = thread::Builder::new().name("engine".into()).spawn(work)?;
+            lanes.push(Lane { inbox, thread, load: Arc::default() });
+        }
+        Ok(Self { lanes, permits: Arc::new(Semaphore::new(max_completions)) })
     }
 
-    /// Checks that the thread is running.
+    /// Checks that the threads are running.
     pub fn check(&self) -> Result<(), ApiError> {
-        if self.thread.is_finished() { Err(engine_failed()) } else { Ok(()) }
+        let has_failed = self.lanes.iter().any(|lane| lane.thread.is_finished());
+        if has_failed { Err(engine_failed()) } else { Ok(()) }
     }
 
     /// Admission control: reserves capacity for a valid request before any work is done.
@@ -98,6 +116,10 @@ impl Engine {
         model: &ServedModel,
     ) -> Result<CompletionEvents, ApiError> {
         let (events, received) = unbounded_channel();
+        let stages = model.packed.pipeline().map_or(1, |pipeline| pipeline.stages().max(1));
+        let lanes = self.lanes.iter().take(stages);
+        let lane =
+            lanes.min_by_key(|lane| Arc::strong_count(&lane.load)).ok_or_else(engine_failed)?;
         for (choice, decoding) in request.receipt.requests().enumerate() {
             let text = CompletionText::new(&model.codec, &decoding.prompt, request.stop.clone());
             let text = text.map_err(|error| ApiError::internal(&error))?;
@@ -105,9 +127,18 @@ impl Engine {
             let max_tokens = decoding.max_tokens;
             let logprobs = Vec::new();
             let events = events.clone();
-            let text = Sequence { choice, text, count: 0, max_tokens, logprobs, events, _permit };
+            let text = Sequence {
+                choice,
+                text,
+                count: 0,
+                max_tokens,
+                logprobs,
+                events,
+                _permit,
+                _load: lane.load.clone(),
+            };
             // If the thread has exited, the receiver reports it.
-            _ = self.inbox.send(NewSequence { request: decoding, text });
+            _ = lane.inbox.send(NewSequence { request: decoding, text });
         }
         Ok(received)
     }

@@ -33,6 +33,7 @@ mod verify;
 
 pub use access::{AccessPolicy, parse_origin};
 pub use api::{Billing, Charge};
+pub use engine::PIPELINE_LANES;
 pub use error::{ApiError, Error};
 pub use fields::read_generation_config;
 pub use model::{ModelIdentity, ServedModel};

@@ -11,9 +11,9 @@ use crate::{
     Receipt, Recipient, RoundPlan, RulesError, Seat, SpanId, Testimony, UpdateScale, WorkResult,
 };
 
-type Examined = Result<(), RefusalReason>;
+pub(super) type Examined = Result<(), RefusalReason>;
 
-fn require(holds: bool, otherwise: RefusalReason) -> Examined {
+pub(super) fn require(holds: bool, otherwise: RefusalReason) -> Examined {
     if holds { Ok(()) } else { Err(otherwise) }
 }
 
@@ -66,8 +66,7 @@ impl Ledger {
                 }
             }
             Payload::Host { round, admit, dismiss } => {
-                let seat = validator()?;
-                self.examine_open(*round).and_then(|()| self.examine_places(seat, admit, dismiss))
+                self.examine_places(validator()?, *round, admit, dismiss)
             }
             Payload::Transfer { to, amount, height } => {
                 self.examine_transfer(signer, *to, amount.0, *height)
@@ -87,7 +86,7 @@ impl Ledger {
     }
 
     /// Checks that a statement is about the open round.
-    fn examine_open(&self, round: u64) -> Examined {
+    pub(super) fn examine_open(&self, round: u64) -> Examined {
         require(!self.is_finished(), Finished)?;
         RefusalReason::unless_current("round", round, self.open_round())
     }
@@ -126,7 +125,7 @@ impl Ledger {
                 && receipt.span_start == receipt.round
                 && Some(receipt.outer_state) == previous.outer_state()
                 && previous.update_for(&author.key, receipt.round).is_none()
-                && self.pending.get(author.seat).is_none()
+                && self.pending.get(author.seat).is_none() && !self.pending.places.newcomers.contains(&author.seat)
         })
     }
 
@@ -171,10 +170,9 @@ impl Ledger {
         // An author that stalls must not tie up its auditors: their disputes leave room for draws,
         // but not for further ones on that author.
         let is_in_dispute = self.spans.challenged_by(auditor.seat).any(|it| it.seat == span.seat);
-        let drawn = self.spans.replayed_by(auditor.seat).chain([(id, span)]);
-        let rounds: u64 = drawn.map(|(id, span)| span.end.saturating_sub(id.first)).sum();
-        require(!is_in_dispute && rounds <= self.rules.max_drawn_rounds(), NoRoomForDraw)?;
-        let output = verify_vrf(proof, &auditor.key, &lot.input);
+        let has_room = self.spans.has_room_for_draw(auditor.seat, span, self.rules.max_drawn_rounds());
+require(!is_in_dispute && has_room, NoRoomForDraw)?;
+let output = verify_vrf(proof, &auditor.key, &lot.input);
         require(output.is_some_and(|output| lot.is_drawn_by(&output)), NotDrawn)
     }
 
@@ -195,7 +193,7 @@ impl Ledger {
                 // Another member may have had this key.
                 let dispute = DisputeId { span: *id, challenger: auditor.key };
                 require(self.spans.dispute(&dispute).is_none(), Repeated)?;
-                require(self.spans.has_room_for_dispute(auditor.seat), TooManyDisputes)?;
+                require(self.spans.has_room_for_dispute(auditor.seat, span), TooManyDisputes)?;
                 self.examine_size(plan, result, 0)?;
                 require(is_public(plan, result), ResultForm)?;
                 require(*result != receipt.result, NoDifference)?;

@@ -193,8 +193,8 @@ pub enum RefusalReason {
     NotDrawn,
     /// The auditor has too much to finish.
     #[error(
-        "the member's open draws would cover more than two full spans, or it is in a dispute with \
-         this author"
+        "the member's open draws would cover more than two full spans, or one of volunteers, or it \
+         is in a dispute with this author"
     )]
     NoRoomForDraw,
     /// A challenge must differ from a receipt of the span.
@@ -216,7 +216,7 @@ pub enum RefusalReason {
     #[error(transparent)]
     Rules(#[from] RulesError),
     /// A host can change only its own places.
-    #[error("a place is taken or not granted, or a dismissed seat is not this host's volunteer")]
+    #[error("a host fills at most four of its open places at once, and dismisses only its own")]
     Places,
     /// A validator backs a fixed number of amendments at most.
     #[error("the member backs {MAX_BACKINGS} amendments already; withdraw one of these backings")]

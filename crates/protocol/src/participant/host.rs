@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 
 use super::Policy;
-use crate::{Ledger, Member, Payload, Place, Seat, Seats};
+use crate::{Ledger, MAX_ADMISSIONS, Offence, Member, Payload, Place, Seat, Seats};
 
 /// What a host has seen of its volunteers. A restart gives each of them a new start.
 #[derive(Debug, Default)]
@@ -43,12 +43,14 @@ impl Host {
             }
         }
         let open =
-            (0..own.grant.places).filter(|&index| is_open(ledger, Place { host: own.seat, index }));
+            (0..own.grant.places).filter(|&index| ledger.is_place_open( Place { host: own.seat, index }));
         let applicants = policy.applicants.iter().filter(|it| {
-            !ledger.members().contains_key(&it.applicant()) && may_volunteer(ledger, it.applicant())
+            let key = it.applicant();
+let is_admitted = ledger.pending().places.admitted.values().any(|other| *other == key);
+!is_admitted && !ledger.members().contains_key(&key) && may_volunteer(ledger, key)
         });
         let admit =
-            BTreeMap::from_iter(applicants.zip(open).map(|(it, index)| (index, it.clone())));
+            BTreeMap::from_iter(applicants.take(MAX_ADMISSIONS).zip(open).map(|(it, index)| (index, it.clone())));
         let round = ledger.open_round();
         (!admit.is_empty() || !dismiss.is_empty()).then_some(Payload::Host {
             round,
@@ -80,21 +82,12 @@ impl Host {
     }
 }
 
-/// Whether hosts seat this key. A cheater can make another, but faulty hardware stays out.
+/// Whether hosts seat this key. A cheater can make another, but faulty hardware stays out. A
+/// timeout may only mean that a laptop was asleep.
 pub fn may_volunteer(ledger: &Ledger, key: PeerId) -> bool {
-    ledger.convictions().recent().iter().all(|conviction| conviction.member != key)
-}
-
-/// Whether a place is free, and has cooled down. A dispute costs an auditor about ten spans of
-/// work and the cheater nothing, so only time limits how much of that a place can cause.
-fn is_open(ledger: &Ledger, place: Place) -> bool {
-    let cooldown = COOLDOWN_SPANS * ledger.rules().span_rounds;
-    let mut slashings = ledger.convictions().recent().iter().filter_map(|it| it.place);
-    ledger.members().is_free(place)
-        && slashings
-            .all(|(at, round)| at != place || ledger.open_round() >= round.saturating_add(cooldown))
+    ledger.convictions().recent().iter().all(|it| it.member != key || it.offence == Offence::TimedOut)
 }
 
 /// Of 16 rounds. A slow volunteer whose updates are all late misses half of them.
 const MAX_MISSES: u32 = 12;
-const COOLDOWN_SPANS: u64 = 30;
+

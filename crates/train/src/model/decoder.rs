@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use neuroshard_kernels::ops::{
-    Kernels, OpError, attention, elementwise, embedding, matmul, rope, swiglu,
+    Kernels, OpError, attention, elementwise, embedding, matmul, rope, run_in_pool, swiglu,
 };
 use neuroshard_kernels::tensor::{DType, Tensor, View};
 
@@ -63,19 +63,18 @@ pub(super) fn decode(
     pieces: &mut [Piece<'_>],
 ) -> Result<Vec<f32>, ModelError> {
     let tokens: Vec<_> = pieces.iter().flat_map(|piece| piece.tokens).copied().collect();
-    let context = &model.context;
-    let qkv = QkvScratch::new(kernels, context.dims(), context.precision(), tokens.len());
-    let qkv = qkv.with_context(|| "decoding".into())?;
-    let mut decoder = Decoder { kernels, model, pieces, qkv, next_cache: 0 };
-    let mut stream = decoder.embed(&tokens).with_context(|| "embedding".into())?;
-    decoder.blocks(&mut stream)?;
-    for piece in decoder.pieces.iter_mut() {
-        piece.sequence.position += piece.rows.len();
+    if let Some(pipeline) = &model.pipeline {
+        return pipeline.decode(kernels, model, pieces, &tokens);
     }
-    decoder.head(&stream).with_context(|| "logits".into())
+    run_in_pool(kernels, || {
+        let mut decoder = Decoder::new(kernels, model, pieces)?;
+        let mut stream = decoder.embed(&tokens).with_context(|| "embedding".into())?;
+        decoder.blocks(&mut stream)?;
+        decoder.head(&stream).with_context(|| "logits".into())
+    })
 }
 
-struct Decoder<'a, 'p> {
+pub(super) struct Decoder<'a, 'p> {
     kernels: &'a dyn Kernels,
     model: &'a PackedModel,
     pieces: &'a mut [Piece<'p>],
@@ -84,9 +83,21 @@ struct Decoder<'a, 'p> {
     next_cache: usize,
 }
 
-impl Decoder<'_, '_> {
+impl<'a, 'p> Decoder<'a, 'p> {
+    pub fn new(
+        kernels: &'a dyn Kernels,
+        model: &'a PackedModel,
+        pieces: &'a mut [Piece<'p>],
+    ) -> Result<Self, ModelError> {
+        let rows = pieces.last().map_or(1, |piece| piece.rows.end);
+        let qkv = QkvScratch::new(kernels, model.context.dims(), model.context.precision(), rows);
+        let qkv = qkv.with_context(|| "decoding".into())?;
+        Ok(Self { kernels, model, pieces, qkv, next_cache: 0 })
+    }
+
     /// The residual stream `(N, C)` before the first block.
-    fn embed(&self, tokens: &[u32]) -> Result<Tensor, OpError> {
+    pub fn embed(&self, tokens: &[u32]) -> Result<Tensor, OpError> {
+        let Some(table) = &self.model.embedding else { unreachable!("a stage gets no tokens") };
         let n = tokens.len();
         let mut stream = self.new_stream(n)?;
         let mut on_device = self.kernels.zeros(DType::U32, &[n])?;
@@ -94,14 +105,14 @@ impl Decoder<'_, '_> {
         let args = embedding::Forward {
             out: stream.view_mut(),
             tokens: on_device.view(),
-            table: self.model.embedding.view(),
+            table: table.view(),
         };
         embedding::forward(self.kernels, args)?;
         Ok(stream)
     }
 
-    /// Runs all blocks on `stream (N, C)`.
-    fn blocks(&mut self, stream: &mut Tensor) -> Result<(), ModelError> {
+    /// Runs the model's blocks on `stream (N, C)`, which advances the sequences.
+    pub fn blocks(&mut self, stream: &mut Tensor) -> Result<(), ModelError> {
         let model = self.model;
         let list = &model.context.program().block;
         let temporaries = self.temporaries(&model.block_buffers, stream.shape()[0]);
@@ -112,11 +123,14 @@ impl Decoder<'_, '_> {
                 .and_then(|()| workspace.move_to(list.output, BufferId::Input))
                 .with_context(|| format!("block {layer}, decoding"))?;
         }
+        for piece in self.pieces.iter_mut() {
+            piece.sequence.position += piece.rows.len();
+        }
         Ok(())
     }
 
     /// The logits of the requested rows of `stream (N, C)`.
-    fn head(&mut self, stream: &Tensor) -> Result<Vec<f32>, OpError> {
+    pub fn head(&mut self, stream: &Tensor) -> Result<Vec<f32>, OpError> {
         let count = self.pieces.iter().map(|piece| piece.wanted.len()).sum();
         if count == 0 {
             return Ok(Vec::new());

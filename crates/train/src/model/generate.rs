@@ -1,11 +1,12 @@
 //! Batched inference with a KV cache. The logits are bitwise identical to those of the training
 //! forward pass, whatever else is in the batch.
 
-use neuroshard_kernels::ops::{Kernels, OpError, elementwise, run_in_pool};
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::decoder::{Piece, decode};
 use super::packed::PackedModel;
+use super::pipeline::RemoteSequence;
 use super::program::OpKind;
 use super::{ModelError, WithContext};
 
@@ -15,6 +16,10 @@ pub struct KvCache {
     /// `(P, 2·K·D)` per attention operation: keys, then values.
     pub(super) cache: Vec<Tensor>,
     pub(super) position: usize,
+    /// The capacity in tokens.
+    pub(super) room: usize,
+    /// Stands in for `cache` if a pipeline computes the blocks.
+    pub(super) remote: RemoteSequence,
 }
 
 /// New tokens of a sequence, for [`PackedModel::append`].
@@ -30,7 +35,7 @@ impl NewTokens<'_> {
     /// Checks that there is at least one token, and that the cache has room.
     fn check(&self) -> Result<(), ModelError> {
         let tokens = self.sequence.position + self.tokens.len();
-        let room = self.sequence.room();
+        let room = self.sequence.room;
         if self.tokens.is_empty() {
             return Err(ModelError::NoTokens);
         }
@@ -50,18 +55,18 @@ impl KvCache {
             return Err(ModelError::TooLong { tokens: positions, room });
         }
         let shape = [positions, cache_width(model)];
-        let cache = (0..cache_count(model))
+        let cache = (0..caches_per_block(model) * model.blocks.len())
             .map(|_| kernels.zeros(model.context.precision().activation_dtype(), &shape))
             .collect::<Result<_, _>>()
             .with_context(|| "key/value cache".into())?;
-        Ok(Self { cache, position: 0 })
+        Ok(Self { cache, position: 0, room: positions, remote: RemoteSequence::default() })
     }
 
-    /// The memory that [`Self::new`] takes.
+    /// The memory that [`Self::new`] takes, on all stages of a pipeline together.
     pub fn size_bytes(model: &PackedModel, positions: usize) -> u64 {
         let element = model.context.precision().activation_dtype().size_bytes();
         let layer = positions as u64 * (cache_width(model) * element) as u64;
-        layer * cache_count(model) as u64
+        layer * (caches_per_block(model) * model.context.dims().layers) as u64
     }
 
     /// A copy with the same capacity, so that several completions can share one prefill.
@@ -74,17 +79,13 @@ impl KvCache {
             Ok(copy)
         };
         let cache = self.cache.iter().map(copy).collect::<Result<_, OpError>>();
-        Ok(Self { cache: cache.with_context(|| "key/value cache".into())?, ..*self })
+        let cache = cache.with_context(|| "key/value cache".into())?;
+        Ok(Self { cache, remote: self.remote.duplicate(), ..*self })
     }
 
     /// Number of tokens so far.
     pub fn position(&self) -> usize {
         self.position
-    }
-
-    /// The capacity in tokens.
-    fn room(&self) -> usize {
-        self.cache.first().map_or(usize::MAX, |cache| cache.shape()[0])
     }
 }
 
@@ -123,7 +124,7 @@ impl PackedModel {
                 ended += 1;
                 done = 0;
             }
-            logits.extend(run_in_pool(kernels, || decode(kernels, self, &mut pieces))?);
+            logits.extend(decode(kernels, self, &mut pieces)?);
         }
         Ok(logits)
     }
@@ -141,17 +142,16 @@ impl PackedModel {
         for tokens in tokens.chunks(MAX_ROWS) {
             let rows = 0..tokens.len();
             let piece = Piece { sequence, tokens, wanted: rows.clone(), rows };
-            logits.extend(run_in_pool(kernels, || decode(kernels, self, &mut [piece]))?);
+            logits.extend(decode(kernels, self, &mut [piece])?);
         }
         Ok(logits)
     }
 }
 
-/// Tensors in a [`KvCache`].
-fn cache_count(model: &PackedModel) -> usize {
+/// The tensors of one block in a [`KvCache`].
+fn caches_per_block(model: &PackedModel) -> usize {
     let block = &model.context.program().block;
-    let per_block = block.forward.iter().filter(|op| op.kind == OpKind::Attention).count();
-    per_block * model.context.dims().layers
+    block.forward.iter().filter(|op| op.kind == OpKind::Attention).count()
 }
 
 /// Elements of a position in the cache of a block.
@@ -161,4 +161,4 @@ fn cache_width(model: &PackedModel) -> usize {
 }
 
 /// Rows per chunk. More would only cost memory.
-const MAX_ROWS: usize = 1024;
+pub(super) const MAX_ROWS: usize = 1024;

@@ -21,6 +21,7 @@ mod neurollm;
 mod packed;
 mod params;
 mod pass;
+mod pipeline;
 mod program;
 mod qkv;
 mod rope_scaling;
@@ -48,6 +49,7 @@ pub use params::{
 };
 pub(crate) use pass::ModelContext;
 pub use pass::rotary_tables;
+pub use pipeline::{DecodingPipeline, DecodingStage, StageBatch, StageRing, WeightReader};
 pub use program::{BackwardOp, ModelProgram, Op, OpGradient, OpKind, OpList, ValueId, WeightId};
 pub use rope_scaling::RopeScaling;
 pub(crate) use sampling::sample_token;
@@ -87,6 +89,9 @@ pub enum ModelError {
     /// An append had no tokens.
     #[error("a sequence needs at least one new token")]
     NoTokens,
+    /// A pipeline stage has received a batch that does not fit its model.
+    #[error("the previous stage has sent a malformed batch")]
+    MalformedBatch,
 }
 
 /// Adds the part of the model to an error of an operation.

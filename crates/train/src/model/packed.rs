@@ -10,20 +10,23 @@ use super::decoder::DecodingBuffers;
 use super::neurollm::NeuroLlm;
 use super::params::HeadParams;
 use super::pass::ModelContext;
+use super::pipeline::DecodingPipeline;
 use super::{ModelError, WithContext};
 
 /// A model whose weights are packed for matmuls of few rows. Any number of sequences can use it.
 #[derive(Debug)]
 pub struct PackedModel {
     pub(super) context: ModelContext,
-    /// `(V, C)`: a row per token.
-    pub(super) embedding: Arc<Tensor>,
+    /// `(V, C)`: a row per token. A pipeline stage has neither this nor the head.
+    pub(super) embedding: Option<Arc<Tensor>>,
     /// The weights of each block, by [`WeightId`](super::WeightId).
     pub(super) blocks: Vec<Vec<PackedParam>>,
     /// The weights of the head. They include the LM head, also if it is tied.
     pub(super) head: Vec<PackedParam>,
     pub(super) block_buffers: DecodingBuffers,
     pub(super) head_buffers: DecodingBuffers,
+    /// Computes the blocks, if they are not here.
+    pub(super) pipeline: Option<Arc<DecodingPipeline>>,
 }
 
 /// A weight as decoding reads it.
@@ -64,9 +67,24 @@ impl PackedModel {
         let packed = pack(kernels, groups, context.precision());
         let mut blocks = packed.with_context(|| "packing".into())?;
         let Some(head) = blocks.pop() else { unreachable!("the last group is the head") };
-        let block_buffers = DecodingBuffers::new(&context.program().block);
-        let head_buffers = DecodingBuffers::new(&context.program().head);
-        Ok(Self { context, embedding, blocks, head, block_buffers, head_buffers })
+        Ok(Self { embedding: Some(embedding), blocks, head, ..Self::without_weights(context) })
+    }
+
+    pub(super) fn without_weights(context: ModelContext) -> Self {
+        Self {
+            embedding: None,
+            blocks: Vec::new(),
+            head: Vec::new(),
+            block_buffers: DecodingBuffers::new(&context.program().block),
+            head_buffers: DecodingBuffers::new(&context.program().head),
+            pipeline: None,
+            context,
+        }
+    }
+
+    /// The pipeline that computes its blocks, if they are not here.
+    pub fn pipeline(&self) -> Option<&Arc<DecodingPipeline>> {
+        self.pipeline.as_ref()
     }
 
     /// Vocabulary size (V).
@@ -77,7 +95,7 @@ impl PackedModel {
 
 /// Packs the matrices among `groups` in one call. Their canonical order is the order of use, so
 /// the device reads them sequentially.
-fn pack(
+pub(super) fn pack(
     kernels: &dyn Kernels,
     groups: Vec<Vec<Arc<Tensor>>>,
     precision: Precision,

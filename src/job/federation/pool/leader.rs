@@ -35,8 +35,10 @@ pub(super) struct Demand {
     /// What every machine must support.
     pub arithmetic: ArithmeticId,
     pub access: FileAccess,
-    /// The spool of a member, which knows the model's size and takes the pool's status.
+    /// The spool of a member, which knows the model's size.
     pub spool: Option<Spool>,
+    /// Whether the spool takes the pool's status, which an auditor job must not overwrite.
+    pub is_trainer: bool,
     /// When to stop waiting for memory.
     pub deadline: Option<Instant>,
 }
@@ -82,7 +84,7 @@ impl PoolLeader {
     fn await_machines(&self, demand: &Demand) -> Option<Vec<Candidate>> {
         let mut seen = None;
         while !self.stop.is_requested() {
-            let machines = self.machines(demand, &[]);
+            let machines = self.machines(demand.arithmetic, &[]);
             let size = demand.size();
             if seen.replace((ids(&machines), size)) != seen {
                 let placed = demand.sizes.select(&machines, size);
@@ -101,14 +103,18 @@ impl PoolLeader {
     }
 
     /// The usable machines. Dismisses those that cannot compute the pool's arithmetic.
-    fn machines(&self, demand: &Demand, placed: &[Candidate]) -> Vec<Candidate> {
+    pub(super) fn machines(
+        &self,
+        arithmetic: ArithmeticId,
+        placed: &[Candidate],
+    ) -> Vec<Candidate> {
         let mut machines = self.leader.machines(&ids(placed));
-        let lacks = |it: &mut Candidate| !it.offer.arithmetics.contains(demand.arithmetic);
+        let lacks = |it: &mut Candidate| !it.offer.arithmetics.contains(arithmetic);
         for machine in machines.extract_if(1.., lacks) {
             let reason = format!(
                 "its device cannot compute the pool's arithmetic, {}; join with a GPU that has \
                  these tensor cores, or with --set device.kind=cpu",
-                demand.arithmetic.name()
+                arithmetic.name()
             );
             self.leader.dismiss(machine.id, &reason);
         }
@@ -137,7 +143,7 @@ impl PoolLeader {
             Ok(result) => return Ok(result),
             Err(failed) => *failed,
         };
-        let is_outgrown = !demand.sizes.fits(placed, demand.size());
+        let is_outgrown = !demand.sizes.fits(placed, demand.training_size());
         let is_own = own.origin == FailureOrigin::Own && !is_outgrown;
         failures.push((placed[0].clone(), own));
         let first = |origin| failures.iter().find(|(_, failure)| failure.origin == origin);
@@ -167,7 +173,7 @@ impl PoolLeader {
     fn watch(&self, demand: &Demand, placed: &[Candidate], ended: &mpsc::Receiver<()>) {
         let mut seen = None;
         while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
-            let machines = self.machines(demand, placed);
+            let machines = self.machines(demand.arithmetic, placed);
             let size = demand.size();
             if seen.replace((ids(&machines), size)) != seen {
                 let best = demand.sizes.select(&machines, size);
@@ -180,10 +186,22 @@ impl PoolLeader {
 }
 
 impl Demand {
-    /// How often the model has grown.
+    /// The smallest model size that the next formation must compute. Audits come first: a span from
+    /// before a growth may have fewer layers than the pool now has stages.
     fn size(&self) -> usize {
-        let order = self.spool.as_ref().and_then(|spool| spool.training_order().ok()?);
-        let size = order.and_then(|order| Some(order.assignments.get(&order.open)?.plan.size));
+        let Some(spool) = &self.spool else { return 0 };
+        let audits = spool.pending_audits().unwrap_or_default().into_iter();
+        let rounds = audits.filter_map(|audit| spool.history().closed(audit.span.first).ok()?);
+        rounds.map(|closed| usize::from(closed.plan.size)).fold(self.training_size(), usize::min)
+    }
+
+    /// How often the model has grown.
+    fn training_size(&self) -> usize {
+        let size = self.spool.as_ref().and_then(|spool| {
+            let order = spool.training_order().ok()??;
+            let last = || Some(spool.history().closed(order.open.checked_sub(1)?).ok()??.plan.size);
+            order.assignments.get(&order.open).map(|work| work.plan.size).or_else(last)
+        });
         size.map_or(0, usize::from).min(self.sizes.0.len() - 1)
     }
 
@@ -191,11 +209,11 @@ impl Demand {
     fn publish(&self, machines: &[Candidate], placed: &[Candidate], size: usize) -> String {
         let status = self.sizes.status(machines, placed, size);
         // The trainer's own writes report a broken file system.
-        if let Some(spool) = &self.spool {
+        if let Some(spool) = self.spool.as_ref().filter(|_| self.is_trainer) {
             _ = spool.write_pool_status(Some(&status));
         }
         describe(&status)
     }
 }
 
-const POLL_PERIOD: Duration = Duration::from_millis(200);
+pub(super) const POLL_PERIOD: Duration = Duration::from_millis(200);

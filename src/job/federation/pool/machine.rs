@@ -16,6 +16,7 @@ use neuroshard_train::collective;
 use neuroshard_train::parallel::{MemoryBudget, available_bytes};
 use neuroshard_train::train::StopSignal;
 
+use super::serving::HeldStage;
 use super::{Task, TaskKind};
 use crate::config::RunConfig;
 use crate::job::federation::{FederationError, MemberRun};
@@ -93,8 +94,10 @@ impl LocalMachine {
         let offer = Offer { keeps_backup: backups.is_some(), ..self.offer.clone() };
         let backups = backups.unwrap_or_default();
         let machine = Machine { invitation, offer, backups, stop: stop.clone(), observer };
+        let mut held = HeldStage::new(self.kernels.clone());
         let mut work = |formation: &Formation| {
-            let worked = self.rank_in(formation).and_then(|rank| work(formation, rank, stop));
+            let worked =
+                self.rank_in(formation).and_then(|rank| work(formation, rank, &mut held, stop));
             worked.err().map(|error| failure(formation, &error))
         };
         Ok(machine.run(&mut work).map_err(FederationError::from)?)
@@ -115,7 +118,12 @@ pub(super) fn failure(formation: &Formation, error: &Error) -> StageFailure {
 }
 
 /// Runs a rank other than the leader's. Collective.
-fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Error> {
+fn work(
+    formation: &Formation,
+    rank: Rank,
+    held: &mut HeldStage,
+    stop: &StopSignal,
+) -> Result<(), Error> {
     let task = serde_json::from_value(formation.task().clone());
     let Task { mut config, given, kind } =
         task.map_err(|why| Error::invalid("the pool's task", why))?;
@@ -125,6 +133,7 @@ fn work(formation: &Formation, rank: Rank, stop: &StopSignal) -> Result<(), Erro
     let stop = stop.clone();
     let started = Instant::now();
     match kind {
+        TaskKind::Serve(task) => held.serve(&task, &config, rank.world.as_ref(), &stop),
         TaskKind::Run(source) => {
             let start = Start::from_source(config, source)?;
             let job = Job::from_start(start, JobOptions { rank, stop, started: Some(started) })?;

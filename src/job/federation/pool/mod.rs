@@ -1,10 +1,12 @@
-//! Trains a run, or for a member of a federation, on the machines of a pool.
+//! Trains a run, trains for a member of a federation, or serves a model on the machines of a pool.
 //!
 //! `leader` decides when to form a pipeline and of which machines, `workloads` starts the leader's
-//! own rank of a run or a member's trainer, and `machine` the ranks of the others.
+//! own rank of a run or a member's trainer, and `machine` the ranks of the others. `serving`
+//! splits a model for inference instead.
 
 mod leader;
 mod machine;
+mod serving;
 mod sizes;
 mod workloads;
 
@@ -16,6 +18,7 @@ pub use leader::PoolLeader;
 pub use machine::{LocalMachine, MachineOptions};
 use neuroshard_diloco::genesis::Genesis;
 use serde::{Deserialize, Serialize};
+pub use serving::ServingPool;
 
 use crate::config::RunConfig;
 use crate::job::start::StateSource;
@@ -33,6 +36,7 @@ pub struct Task {
 #[derive(Serialize, Deserialize)]
 enum TaskKind {
     Run(StateSource),
+    Serve(serving::ServingTask),
     Member { dir: PathBuf, genesis: Box<Genesis>, is_auditor: bool, idle: Option<Duration> },
 }
 

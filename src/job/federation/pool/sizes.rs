@@ -11,11 +11,13 @@ use neuroshard_train::parallel::{MachineProfile, Pipeline, TrainingJob};
 pub(super) struct ModelSizes(pub Vec<Vec<TrainingJob>>);
 
 impl ModelSizes {
-    /// The machines that fit the most sizes and then are the fastest at the `current` one, in the
-    /// order of their stages. `None` if that does not fit.
+    /// The machines that fit the most sizes from the `current` one on, and then are the fastest at
+    /// that, in the order of their stages. `None` if that does not fit.
     pub fn select(&self, machines: &[Candidate], current: usize) -> Option<Vec<Candidate>> {
         let profiles = profiles(machines);
-        let select = |size| Pipeline::select(&profiles, &self.up_to(size), &self.0[current][0]);
+        let select = |size| {
+            Pipeline::select(&profiles, &self.0[current..=size].concat(), &self.0[current][0])
+        };
         let order = (current..self.0.len()).map_while(select).last()?;
         Some(order.into_iter().map(|index| machines[index].clone()).collect())
     }
@@ -24,12 +26,13 @@ impl ModelSizes {
     pub fn is_better(&self, new: &[Candidate], old: &[Candidate], current: usize) -> bool {
         let [new, old] = [new, old].map(|machines| Pipeline::new(profiles(machines)));
         let step_s = |it: &Pipeline| it.place(&self.0[current][0]).map_or(f64::MAX, |it| it.step_s);
-        self.fitting(&new) > self.fitting(&old) || step_s(&new) < MIN_GAIN * step_s(&old)
+        self.fitting(&new, current) > self.fitting(&old, current)
+            || step_s(&new) < MIN_GAIN * step_s(&old)
     }
 
     /// Whether `placed` can train the model at this size.
     pub fn fits(&self, placed: &[Candidate], size: usize) -> bool {
-        self.fitting(&Pipeline::new(profiles(placed))) > size
+        self.fitting(&Pipeline::new(profiles(placed)), size) > size
     }
 
     /// The state of a pool of `machines`, of which `placed` train, if any.
@@ -41,7 +44,7 @@ impl ModelSizes {
     ) -> PoolStatus {
         let pipeline = Pipeline::new(profiles(placed));
         let job = &self.0[current][0];
-        let fitting = if placed.is_empty() { 0 } else { self.fitting(&pipeline) };
+        let fitting = if placed.is_empty() { 0 } else { self.fitting(&pipeline, current) };
         let placement = (fitting > current).then(|| pipeline.place(job).ok()).flatten();
         let mut stages = placement.into_iter().flat_map(|it| it.placement.stages);
         let spare = machines.iter().filter(|it| !ids(placed).contains(&it.id));
@@ -56,11 +59,17 @@ impl ModelSizes {
         };
         let parameters = |size: usize| self.0[size][0].dims.parameters();
         let next = Some(fitting.max(current)).filter(|size| *size < self.0.len()).map(|size| {
-            let missing_bytes = match self.select(machines, size) {
+            let missing_bytes = match Pipeline::select(
+                &profiles(machines),
+                &self.0[current..=size].concat(),
+                job,
+            ) {
                 // The pool takes in a new machine at its next span.
                 Some(_) => Some(0),
-                None => Pipeline::missing_bytes(&profiles(machines), &self.up_to(size))
-                    .map(|bytes| bytes + NETWORK_BYTES),
+                None => {
+                    Pipeline::missing_bytes(&profiles(machines), &self.0[current..=size].concat())
+                        .map(|bytes| bytes + NETWORK_BYTES)
+                }
             };
             NextSize { parameters: parameters(size), missing_bytes }
         });
@@ -72,13 +81,14 @@ impl ModelSizes {
         }
     }
 
-    /// The number of sizes that fit.
-    fn fitting(&self, pipeline: &Pipeline) -> usize {
-        self.0.iter().take_while(|jobs| jobs.iter().all(|job| pipeline.fits(job))).count()
-    }
-
-    fn up_to(&self, size: usize) -> Vec<TrainingJob> {
-        self.0[..=size].concat()
+    /// The first size from `current` on that does not fit. Smaller ones do not matter, or the
+    /// layers of the initial model would limit the number of machines for good.
+    fn fitting(&self, pipeline: &Pipeline, current: usize) -> usize {
+        current
+            + self.0[current..]
+                .iter()
+                .take_while(|jobs| jobs.iter().all(|job| pipeline.fits(job)))
+                .count()
     }
 }
 

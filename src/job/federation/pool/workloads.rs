@@ -93,6 +93,7 @@ impl PoolLeader {
             arithmetic: arithmetic_id(&config.numerics),
             access: FileAccess { readable, checkpoints: Some(checkpoints) },
             spool: None,
+            is_trainer: true,
             deadline: deadline(config.train.wall_clock_s, started),
         };
         Ok((demand, start))
@@ -162,7 +163,8 @@ fn member_demand(member: &MemberRun, spool: &Spool) -> Result<Demand, Error> {
         sizes,
         arithmetic: arithmetic_id(&config.numerics),
         access: FileAccess { readable, checkpoints: None },
-        spool: (*role == TrainerRole::Trainer).then(|| spool.clone()),
+        spool: Some(spool.clone()),
+        is_trainer: *role == TrainerRole::Trainer,
         deadline: idle_end.into_iter().chain(deadline(config.train.wall_clock_s, *started)).min(),
     })
 }

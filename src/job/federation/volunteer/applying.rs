@@ -18,8 +18,7 @@ use crate::job::federation::{FederationError, Readiness};
 pub(super) struct Applicant<'a> {
     volunteer: &'a Volunteer<'a>,
     page: Option<WaitingPage>,
-    /// Whether an operator is probably watching. Later, a failed check is retried.
-    is_first: bool,
+    
     /// Whether the stored ledger has a seat for this key, which may then owe a move in a dispute.
     had_seat: bool,
     /// The run, once this machine has been checked for it.
@@ -47,7 +46,7 @@ impl<'a> Applicant<'a> {
         let dir = &volunteer.config.dir;
         let key = dir.signing_key()?.public_key();
         let had_seat = is_first && dir.has_genesis() && dir.ledger()?.members().contains_key(&key);
-        Ok(Self { volunteer, page, is_first, had_seat, run: None })
+        Ok(Self { volunteer, page, had_seat, run: None })
     }
 
     /// Returns whether the node can start: `false` after a stop request or the end of the run.
@@ -56,11 +55,13 @@ impl<'a> Applicant<'a> {
         let _lock = node::access::claim(volunteer.config.dir.path())?;
         self.show("contacting the host".into());
         while !volunteer.stop.is_requested() {
-            let step = match self.step() {
+            volunteer.check_disk()?;
+let step = match self.step() {
                 Err(Error::Federation(FederationError::Join(error))) => match *error {
                     // The other validators can serve a seated volunteer.
                     _ if self.had_seat => Step::Seated,
-                    JoinError::Unreachable { .. } | JoinError::NoLedger => {
+                    JoinError::NoLedger => Step::Wait("fetching the ledger".into(), RETRY_INTERVAL),
+JoinError::Unreachable { .. } => {
                         Step::Wait(format!("retrying: {}", one_line(&*error)), RETRY_INTERVAL)
                     }
                     error => return Err(error.into()),
@@ -68,7 +69,7 @@ impl<'a> Applicant<'a> {
                 step => step?,
             };
             match step {
-                Step::Seated => return Ok(true),
+                Step::Seated => return Ok(!volunteer.stop.is_requested()),
                 Step::Finished => {
                     volunteer.notify("the run has finished");
                     break;
@@ -138,7 +139,8 @@ impl<'a> Applicant<'a> {
         observer(VolunteerEvent::Checked(&checks));
         let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
         let failed = Vec::from_iter(failed.map(|(name, _)| *name));
-        if self.is_first && !failed.is_empty() {
+        // Once it has worked, its operator may be away, and the cause may pass.
+if !config.dir.has_genesis() && !failed.is_empty() {
             return Err(FederationError::CannotVolunteer(failed).into());
         }
         Ok(failed.is_empty().then_some((genesis, welcome)))

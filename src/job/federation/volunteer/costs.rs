@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::plot::{format_bytes, format_duration};
+use neuroshard_base::plot::{format_si, format_duration};
 use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, replayable_arithmetics};
 use neuroshard_kernels::backend;
@@ -111,7 +111,7 @@ impl Costs {
         checks.push((
             "exact",
             match first == second {
-                true => Readiness::Good(format!("{device} repeats its bits in {arithmetic}")),
+                true => Readiness::Good(format!("two trials in {arithmetic} agree on {device}")),
                 false => Readiness::Bad(
                     format!("{device} gave {first} and {second} for the same steps"),
                     "it would be slashed; test its memory, and undo any overclocking",
@@ -170,7 +170,8 @@ impl Costs {
 }
 
 fn fits(needed: u64, limit: u64, remedy: &'static str) -> Readiness {
-    let what = format!("needs {}, may use {}", format_bytes(needed), format_bytes(limit));
+    let size = |bytes| format_si(bytes as f64, "B");
+let what = format!("needs {}, may use {}", size(needed), size(limit));
     if needed <= limit { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }
 }
 

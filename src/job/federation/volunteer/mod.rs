@@ -133,7 +133,14 @@ fn claim(config: &VolunteerConfig) -> Result<DirLock, Error> {
     files::create_dir(&marker, 0o700)?;
     let lock = DirLock::take(&marker)?
         .map_err(|held| node::Error::Locked { path, owner: held.owner.to_string() })?;
-    config.dir.create_key()?;
+    // Anybody can make an address for this federation, and would be trusted with the ledger.
+let host = config.address.host.to_string();
+match files::read(&marker.join(HOST_FILE))? {
+Some(known) if known != host.as_bytes() => return Err(FederationError::NotAVolunteer(config.dir.path().into()).into()),
+Some(_) => {}
+None => files::replace(&marker.join(HOST_FILE), host.as_bytes())?,
+}
+config.dir.create_key()?;
     Ok(lock)
 }
 
@@ -190,4 +197,6 @@ impl fmt::Display for Activity {
 
 /// The subdirectory that marks and locks a volunteer's directory.
 const MARKER: &str = "volunteer";
+/// The file in it with the key of the host.
+const HOST_FILE: &str = "host";
 const REAPPLY_DELAY: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use neuroshard_base::plot::format_bytes;
+use neuroshard_base::plot::format_si;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_diloco::history::BundleState;
 use neuroshard_node::node::{self, NodePhase, NodeStatus, Severity, unix_time};
@@ -80,11 +80,8 @@ impl Volunteer<'_> {
         let genesis = dir.genesis()?;
         let mut snapshot_bytes = 0;
         while is_running() && !self.stop.is_requested() {
-            let used = used_bytes(dir.path());
-            if used > self.usable_disk_bytes() {
-                return Err(FederationError::DiskLimit(format_bytes(used)).into());
-            }
-            if let Some(status) = dir.status().ok().filter(|status| status.is_alive(unix_time())) {
+            self.check_disk()?;
+if let Some(status) = dir.status().ok().filter(|status| status.is_alive(unix_time())) {
                 let is_over = matches!(status.phase, NodePhase::Auditing | NodePhase::Finished);
                 if is_over && status.funds.deposit.0 == 0 {
                     self.notify("the run has finished");
@@ -102,7 +99,15 @@ impl Volunteer<'_> {
         Ok(())
     }
 
-    fn activity(&self, status: &NodeStatus, genesis: &Genesis, snapshot_bytes: u64) -> Activity {
+    pub(super) fn check_disk(&self) -> Result<(), Error> {
+let used = used_bytes(self.config.dir.path());
+if used > self.usable_disk_bytes() {
+return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
+}
+Ok(())
+}
+
+fn activity(&self, status: &NodeStatus, genesis: &Genesis, snapshot_bytes: u64) -> Activity {
         let history = node_history(self.config.dir.path());
         let mut total_bytes = snapshot_bytes;
         let mut bytes = snapshot_bytes - status.missing_snapshot_bytes;
@@ -122,7 +127,9 @@ impl Volunteer<'_> {
             Activity::Waiting(warning.text())
         } else if status.phase == NodePhase::Removed {
             Activity::Waiting("dismissed; waiting until its last spans have settled".into())
-        } else if state.severity > Severity::Good {
+        } else if status.phase == NodePhase::TooFewMembers {
+Activity::Waiting("connecting to the validators".into())
+} else if state.severity > Severity::Good {
             Activity::Waiting(state.value)
         } else {
             Activity::Training {

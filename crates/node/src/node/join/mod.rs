@@ -70,18 +70,17 @@ impl TrustCheck<'_> {
     /// The validators on whose word the node would adopt `ledger`: the current ones, those before
     /// its last block, or those before the admission, whichever the operator expects.
     ///
-    /// A forged block can seat the true validators. So a set counts only if it has signed, or if
-    /// the ledger `is_verified` by validators that the node knew before.
+    /// A forged block can seat the true validators. So a set counts only if it has signed.
     fn choose(
         &self,
         ledger: &Ledger,
         welcome: &Welcome,
-        is_verified: bool,
+        
         is_signed_by: impl Fn(&[Validator]) -> bool,
     ) -> Vec<Validator> {
         let current = ledger.members().validators();
         let mut sets = vec![&current[..], ledger.last_validators(), &welcome.validators];
-        sets.retain(|set| is_signed_by(set) || (is_verified && *set == current));
+        sets.retain(|set| is_signed_by(set) );
         let is_expected = |set| self.expected == Some(validator_fingerprint(set).as_str());
         let chosen = sets.iter().find(|set| is_expected(set)).or(sets.first());
         chosen.copied().unwrap_or(ledger.last_validators()).to_vec()
@@ -165,7 +164,7 @@ pub enum JoinError {
     #[error(
         "the validators of the offered ledger do not have the fingerprint given with --trust. \
          If the last block has changed them, use the fingerprint of its signers from `ledger \
-         show`. Otherwise the ledger is forged; ask another validator for an invitation"
+         show`, and an inviter that you trust. Otherwise the ledger is forged"
     )]
     OtherValidators,
     /// The directory keeps a chain that it did not adopt from the expected validators.
@@ -298,12 +297,11 @@ impl Invitee {
             || store.votes_from()?.is_none();
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
 
-        let mut latest = welcome.clone();
-        for _ in 0..MAX_LEDGER_TRIES {
+        book.retain(|key| known.members().contains_key(key))?;
+
+        for _ in 0..self.tries(MAX_LEDGER_TRIES) {
             // The current validators may be unable to sign a block until this node has joined.
-            latest = self
-                .ask(&NodeRequest::Welcome { invitation: self.invitation.id })
-                .unwrap_or(latest);
+            let latest: Welcome = self.ask(&NodeRequest::Welcome { invitation: self.invitation.id })?;
             book.merge(latest.contacts.clone(), |_| true)?;
             let members = self.ledger_sources(&latest, &book);
             let fetched = fetch_ledger(&self.network, &members, rules, &latest.last_validators, 0);
@@ -313,7 +311,7 @@ impl Invitee {
                     let is_verified = is_signed_by(&known.members().validators());
                     let can_catch_up = is_verified && knows_all_keys(&known, &ledger, id);
                     if ledger.height() > known.height() && !can_catch_up {
-                        let signers = trust.choose(&ledger, welcome, is_verified, is_signed_by);
+                        let signers = trust.choose(&ledger, welcome, is_signed_by);
                         trust.apply(
                             &signers,
                             &book,
@@ -349,18 +347,23 @@ impl Invitee {
         let skipped = [self.inviter.peer, self.key.public_key()];
         let others = welcome.validators.iter().filter(|it| !skipped.contains(&it.id));
         let mut members = vec![self.inviter.clone()];
-        members.extend(others.map(|validator| book.address(validator.id)));
+        members.extend(others.take(MAX_OTHER_SOURCES).map(|validator| book.address(validator.id)));
         members
     }
 
-    fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
+    /// A volunteer's caller retries by itself, so that it can stop in between.
+fn tries(&self, most: u32) -> u32 {
+if self.is_volunteer { 1 } else { most }
+}
+
+fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
         let request = request.encode();
-        let mut tries = 0;
+        let mut tries = 1;
         let response = loop {
             let response = self.network.ask(&self.inviter, &request, MAX_RESPONSE_BYTES);
             match self.runtime.block_on(response) {
                 Ok(response) => break response,
-                Err(source) if tries >= MAX_TRIES => {
+                Err(source) if tries >= self.tries(MAX_TRIES) => {
                     let addresses = self.inviter.addresses.clone();
                     return Err(JoinError::Unreachable { addresses, source });
                 }
@@ -391,7 +394,9 @@ impl Drop for Invitee {
 }
 
 const PAUSE: Duration = Duration::from_secs(1);
-const MAX_TRIES: usize = 5;
+const MAX_TRIES: u32 = 6;
+/// An inviter could name any number of silent validators.
+const MAX_OTHER_SOURCES: usize = 4;
 /// How often all members are asked for the ledger.
 const MAX_LEDGER_TRIES: u32 = 30;
 /// The file with the fingerprint of the validators whose ledger a node has adopted last.

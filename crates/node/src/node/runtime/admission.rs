@@ -15,7 +15,7 @@ use crate::node::address_book::SignedContact;
 use crate::node::join::admission::{AdmissionProgress, AdmissionRefusal, Welcome};
 use crate::node::join::invitation::MAX_RELAYS;
 use crate::node::join::invitations::{Backings, InvitationRecord, Invitations, key_replacement};
-use crate::node::{Error, Invitation, InvitationTerms, MemberList, unix_time};
+use crate::node::{Error, Invitation, InvitationTerms, JoinCodes, MemberList, unix_time};
 use crate::p2p::{PeerAddress, RelayPass};
 
 impl Node {
@@ -55,11 +55,13 @@ impl Node {
 
     /// Serves a request for the federation's description.
     pub(super) fn welcome(
-        &self,
-        from: PeerId,
-        invitation: Hash,
+        &mut self, from: PeerId, invitation: Hash,
     ) -> Result<Result<Welcome, AdmissionRefusal>, Error> {
-        let ledger = self.replica.ledger();
+        if !self.hosting.codes.contains(&invitation) {
+// The code may be newer than the last poll.
+self.hosting.codes = JoinCodes::new(&self.dir).ids();
+}
+let ledger = self.replica.ledger();
         let needs_seat = !ledger.members().contains_key(&from)
             && key_replacement(ledger, self.seat, from).is_none();
         let offer = self.hosting.codes.contains(&invitation).then(|| self.offer());

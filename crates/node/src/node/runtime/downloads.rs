@@ -93,9 +93,12 @@ impl Node {
         let network = self.network.clone();
         let format = self.format.clone();
         let ledger = self.replica.ledger();
-        // A rollback can shrink the model, so only the round's own plan has its size.
-        let size = ledger.rounds().get(key.round).map_or(0, |record| record.plan.size.into());
-        let is_closed = ledger.rounds().counted(&key.author, key.round).is_some();
+        // A rollback can shrink the model, so only the round's own plan has its size. The round
+// before the one that has counted a late update may be pruned already.
+let counted_in = ledger.rounds().counted(&key.author, key.round).map(|(round, _)| round);
+let round = counted_in.unwrap_or(ledger.open_round());
+        let size = ledger.rounds().get(round).map_or(0, |record| record.plan.size.into());
+        let is_closed = counted_in.is_some();
         let sampler = self.sampler;
         let backlog = self.downloads.backlog.clone();
         let checks = self.downloads.checks.clone();
@@ -207,8 +210,7 @@ pub(super) async fn fetch(
             None => None,
         };
         // Waiting for disconnected holders to time out would be slow.
-        let mut holders = Vec::from_iter(network.connected());
-        holders.sort_by_key(|holder| Some(*holder) != author);
+        let holders = network.holders(author);
         let fetched = network.fetch(blob.hash, blob.size_bytes, &holders).await;
         drop(turn);
         match &fetched {

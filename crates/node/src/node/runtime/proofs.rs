@@ -72,11 +72,10 @@ impl Node {
     pub(super) fn wanted_proofs(&self) -> impl Iterator<Item = Download> {
         let ordered = self.orders.proofs.iter().map(|it| (it.transcript.id, it.proof));
         let unchecked = ordered.filter(|key| !self.inventory.verdicts.contains_key(key));
-        let convictions = self.replica.ledger().convictions().recent();
-        let is_volunteer = self.is_volunteer();
-        let convicting =
-            convictions.iter().filter_map(move |it| it.proof.filter(|_| !is_volunteer));
-        let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
+        let convictions = if self.is_volunteer() { &[] } else { self.replica.ledger().convictions().recent() };
+let proofs = |of_volunteers| convictions.iter().filter(move |it| it.place.is_some() == of_volunteers).filter_map(|it| it.proof);
+let convicting = proofs(false).chain(proofs(true).take(KEPT_VOLUNTEER_PROOFS));
+let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
         let unchecked = unchecked.map(|(dispute, proof)| Download::Proof(dispute, proof));
         unchecked.chain(missing.map(Download::ConvictingProof))
     }
@@ -209,4 +208,6 @@ fn read_intact(blobs: &BlobStore, blob: BlobRef) -> Result<Option<Vec<u8>>, file
     Ok(bytes)
 }
 
+/// Volunteers' keys are free, and a proof can exceed 128 MiB.
+const KEPT_VOLUNTEER_PROOFS: usize = 8;
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);

@@ -4,11 +4,12 @@
 //! blocks, because the others have pruned them. The ledger is verified against a block that known
 //! members have signed. It names the snapshots and updates that the node then fetches by hash.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, random_bytes};
 use neuroshard_protocol::{
-    CertifiedLedger, CertifiedLedgerError, Ledger, Refusal, Rules, StorageBounds, Validator,
+    CertifiedLedger, CertifiedLedgerError, Ledger, Place, Refusal, Rules, StorageBounds, Validator,
 };
 
 use super::{Done, Handover, Node};
@@ -29,6 +30,8 @@ pub(super) struct StateSync {
     probed_height: Option<u64>,
     /// The last encoded ledger that was served, and its height.
     served: Option<(u64, Vec<u8>)>,
+/// When each volunteer may ask for it again.
+next_turns: BTreeMap<Place, Duration>,
     /// This node's height when it was last offered only ledgers that it cannot trust.
     pub untrusted_at: Option<u64>,
 }
@@ -56,7 +59,7 @@ impl Node {
         let IncomingRequest { from, request, response } = request;
         let is_member = self.replica.ledger().members().contains_key(&from);
         let bytes = match NodeRequest::decode(&request) {
-            Some(NodeRequest::Ledger) if is_member => self.encoded_ledger()?,
+            Some(NodeRequest::Ledger) if is_member && self.take_ledger_turn(from) => self.encoded_ledger()?,
             Some(NodeRequest::Contacts) if is_member => Some(encode(&self.membership.book.all())),
             Some(NodeRequest::MembershipEnded { height }) => {
                 Some(encode(&(!is_member && self.replica.ledger().height() > height)))
@@ -79,7 +82,19 @@ impl Node {
         Ok(())
     }
 
-    /// The response to a request for the ledger. It is encoded once per height, because that
+    /// Whether to serve a member's request for the ledger. Volunteers have a rate limit, because
+/// each response is encoded or copied on the event loop.
+fn take_ledger_turn(&mut self, member: PeerId) -> bool {
+let now = self.now();
+let members = self.replica.ledger().members();
+let Some(place) = members.by_key(&member).and_then(|it| it.place) else { return true };
+let next = self.sync.next_turns.entry(place).or_default();
+let is_due = now >= *next;
+if is_due { *next = now + VOLUNTEER_INTERVAL; }
+is_due
+}
+
+/// The response to a request for the ledger. It is encoded once per height, because that
     /// blocks the event loop.
     fn encoded_ledger(&mut self) -> Result<Option<Vec<u8>>, Error> {
         let height = self.replica.ledger().height();
@@ -251,4 +266,5 @@ pub(super) fn address(peer: PeerId) -> PeerAddress {
 const MANY_BLOCKS: u64 = 1024;
 /// How long a node that is behind waits for its next block.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+const VOLUNTEER_INTERVAL: Duration = Duration::from_secs(10);
 const ARCHIVE_STALL_TIMEOUT: Duration = Duration::from_secs(120);

@@ -76,8 +76,9 @@ pub struct PendingRound {
 /// What the hosts have stated for the close of the open round.
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct PlaceChanges {
-    /// Each host has one statement per round.
-    pub hosts: Seats,
+    /// The volunteers that the last close has seated. They had no data in that round, so they
+/// cannot be late for it.
+pub newcomers: Seats,
     pub admitted: BTreeMap<Place, PeerId>,
     pub dismissed: Seats,
 }

@@ -1,0 +1,175 @@
+//! Serves a model whose layers are spread over a pool.
+//!
+//! The leader runs the HTTP server, the embedding, the head and the first stage. This module keeps
+//! a ring of stages for it: `placement` assigns the layers, and `ring` carries the batches.
+
+mod placement;
+mod ring;
+
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use neuroshard_base::crypto::Hash;
+use neuroshard_base::error_chain::one_line;
+use neuroshard_diloco::genesis::arithmetic_id;
+use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation};
+use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
+use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
+use placement::ServingCosts;
+pub(super) use ring::HeldStage;
+use ring::{Ring, lock, read_weight};
+use serde::{Deserialize, Serialize};
+
+use super::leader::POLL_PERIOD;
+use super::sizes::ids;
+use super::{PoolLeader, Task, TaskKind};
+use crate::job::federation::FederationError;
+use crate::job::{Error, Model};
+
+/// What the machines of a formation serve.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ServingTask {
+    checkpoint: PathBuf,
+    /// The model's hash. A machine keeps its layers while this and the context stay the same.
+    model: Hash,
+    context: usize,
+    /// By rank.
+    layers: Vec<Range<usize>>,
+}
+
+/// A pool that computes the blocks of a served model.
+pub struct ServingPool<'a> {
+    pool: PoolLeader,
+    model: &'a Model,
+    task: ServingTask,
+    costs: ServingCosts,
+    pipeline: Arc<DecodingPipeline>,
+    own: Arc<Mutex<HeldStage>>,
+    /// The KV cache for which the stages have room together.
+    pub cache_bytes: u64,
+}
+
+impl<'a> ServingPool<'a> {
+    /// Loads the embedding and the head. Requests to the returned model wait for [`Self::run`].
+    pub fn open(
+        pool: PoolLeader,
+        model: &'a Model,
+        context: usize,
+    ) -> Result<(Self, ServedModel), Error> {
+        let kernels = model.kernels.as_ref();
+        let dims = *model.dims();
+        let precision = model.config.numerics.precision();
+        let tokens = PIPELINE_LANES * CONTEXTS_PER_LANE * context;
+        let costs = ServingCosts::new(&dims, precision, tokens);
+        costs.check_leader(pool.local.offer.budget.bytes)?;
+        let read =
+            |name: &str, shape: &[usize]| read_weight(&model.checkpoint, kernels, name, shape);
+        let packed = PackedModel::with_pipeline(kernels, dims, precision, context, &read)?;
+        let pipeline = packed.pipeline().cloned().unwrap_or_default();
+        let cache_bytes = KvCache::size_bytes(&packed, tokens);
+        let served = model.served(packed, context)?;
+        let checkpoint = model.path().to_owned();
+        pool.leader
+            .set_access(FileAccess { readable: vec![checkpoint.clone()], checkpoints: None });
+        let task = ServingTask { checkpoint, model: served.hash, context, layers: Vec::new() };
+        let own = Arc::new(Mutex::new(HeldStage::new(model.kernels.clone())));
+        Ok((Self { pool, model, task, costs, pipeline, own, cache_bytes }, served))
+    }
+
+    /// Forms one ring after another, until a stop is requested. The machines then wait for the
+    /// leader to start again.
+    ///
+    /// # Errors
+    /// If the leader cannot load or compute its own layers.
+    pub fn run(&self) -> Result<(), Error> {
+        let mut placed = Vec::new();
+        let mut announced = String::new();
+        while !self.pool.stop.is_requested() {
+            let machines = self.machines(&[]);
+            let placement = self.costs.place(&machines, &ids(&placed));
+            let text = self.costs.describe(&machines, placement.as_deref());
+            if text != announced {
+                self.pool.leader.announce(&text);
+                announced = text;
+            }
+            if let Some(placement) = placement {
+                let layers;
+                (placed, layers) = placement.into_iter().unzip();
+                self.attempt(&placed, ServingTask { layers, ..self.task.clone() })?;
+            }
+            thread::sleep(POLL_PERIOD);
+        }
+        Ok(())
+    }
+
+    fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
+        self.pool.machines(arithmetic_id(&self.model.config.numerics), placed)
+    }
+
+    /// Runs one formation, until it fails or one of its machines leaves.
+    fn attempt(&self, placed: &[Candidate], task: ServingTask) -> Result<(), Error> {
+        let leader = &self.pool.leader;
+        let sent =
+            serde_json::to_value(Task::new(&self.model.config, TaskKind::Serve(task.clone())));
+        let sent = sent.map_err(|why| Error::invalid("--pool", why))?;
+        let formation = leader.begin(placed, sent).map_err(FederationError::from)?;
+        let is_over = AtomicBool::new(false);
+        let (failures, led) = thread::scope(|scope| {
+            let leading = scope.spawn(|| self.lead(&formation, &task, &is_over));
+            while !leading.is_finished()
+                && !self.pool.stop.is_requested()
+                && leader.are_working(placed)
+            {
+                thread::sleep(POLL_PERIOD);
+            }
+            is_over.store(true, Ordering::Relaxed);
+            // This closes the links, which ends every wait for a batch.
+            (leader.end(placed, true), leading.join())
+        });
+        self.pipeline.set_ring(None);
+        for (machine, failure) in failures {
+            match failure.origin {
+                FailureOrigin::Own => leader.dismiss(machine.id, &failure.message),
+                FailureOrigin::Network => leader.announce(&format!(
+                    "interrupted by {}: {}",
+                    machine.offer.name, failure.message
+                )),
+                FailureOrigin::Consequence => {}
+            }
+        }
+        led.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    /// Hands the server the ring once all stages have their layers. Empty batches then reveal a
+    /// broken link, and let idle stages notice a stop request.
+    fn lead(
+        &self,
+        formation: &Formation,
+        task: &ServingTask,
+        is_over: &AtomicBool,
+    ) -> Result<(), Error> {
+        let world = match formation.connect() {
+            Ok((world, _)) => world,
+            Err(error) => {
+                tracing::warn!("the pool forms anew: {}", one_line(&error));
+                return Ok(());
+            }
+        };
+        lock(&self.own).load(task, &self.model.config, &self.model.checkpoint, 0)?;
+        let ring = Arc::new(Ring::new(world, self.own.clone(), self.pipeline.clone()));
+        if ring.await_stages() {
+            self.pipeline.set_ring(Some(ring.clone()));
+            self.pool.leader.announce("all layers are loaded; serving");
+            while !is_over.load(Ordering::Relaxed) && ring.pass(StageBatch::default()).is_some() {
+                thread::sleep(2 * POLL_PERIOD);
+            }
+        }
+        Ok(ring.close()?)
+    }
+}
+
+/// Each batch has a KV cache for this many completions of full length, or more shorter ones.
+const CONTEXTS_PER_LANE: usize = 4;
