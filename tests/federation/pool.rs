@@ -70,10 +70,10 @@ impl Pool {
     }
 
     fn join(&self, name: &str) -> Process {
-self.join_with(name, MEMORY)
-}
+        self.join_with(name, MEMORY)
+    }
 
-fn join_with(&self, name: &str, memory: &str) -> Process {
+    fn join_with(&self, name: &str, memory: &str) -> Process {
         let invitation = "../leader/run.pool/invitation";
         let machine = self.start(
             name,
@@ -247,57 +247,57 @@ fn an_error_of_the_run_reaches_every_machine() {
 
 /// Streams a completion from the server that `machine` runs, without the fields that vary.
 fn completion(pool: &Pool, machine: &str, request: &Value) -> impl Iterator<Item = Value> + use<> {
-pool.wait(machine, "/v1\n", 1);
-let log = pool.log(machine);
-let address = log.split_once("http://").unwrap().1.split_once('/').unwrap().0;
-let mut stream = TcpStream::connect(address).unwrap();
-stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-let body = request.to_string();
-let head = format!("Host: {address}\r\nContent-Length: {}", body.len());
-write!(stream, "POST /v1/completions HTTP/1.0\r\n{head}\r\n\r\n{body}").unwrap();
-BufReader::new(stream).lines().filter_map(|line| {
-let mut chunk: Value = serde_json::from_str(line.unwrap().strip_prefix("data: ")?).ok()?;
-chunk.as_object_mut()?.retain(|key, _| key != "id" && key != "created");
-Some(chunk)
-})
+    pool.wait(machine, "/v1\n", 1);
+    let log = pool.log(machine);
+    let address = log.split_once("http://").unwrap().1.split_once('/').unwrap().0;
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let body = request.to_string();
+    let head = format!("Host: {address}\r\nContent-Length: {}", body.len());
+    write!(stream, "POST /v1/completions HTTP/1.0\r\n{head}\r\n\r\n{body}").unwrap();
+    BufReader::new(stream).lines().filter_map(|line| {
+        let mut chunk: Value = serde_json::from_str(line.unwrap().strip_prefix("data: ")?).ok()?;
+        chunk.as_object_mut()?.retain(|key, _| key != "id" && key != "created");
+        Some(chunk)
+    })
 }
 
 #[test]
 fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
-let pool = Pool::new();
-pool.run("train run --config run.toml --set train.stop_after=5");
-let serve = "serve ../leader/run --address 127.0.0.1:0 --context 2048 --threads 1";
-let _alone = pool.start("alone", serve);
-// The KV cache of a layer takes 8 MiB, so each machine has two.
-let memory = "56MiB";
-let lead = format!("--pool --pool-dir run.pool --memory {memory} --listen {}", pool.port);
-let leader = pool.start("leader", &format!("{serve} {lead}"));
-pool.wait("leader", "4 of 6 layers do not fit", 1);
-let [a, b] = ["a", "b"].map(|name| pool.join_with(name, memory));
-pool.wait("leader", "serving", 1);
-let _spares = ["c", "d"].map(|name| pool.join_with(name, memory));
+    let pool = Pool::new();
+    pool.run("train run --config run.toml --set train.stop_after=5");
+    let serve = "serve ../leader/run --address 127.0.0.1:0 --context 2048 --threads 1";
+    let _alone = pool.start("alone", serve);
+    // The KV cache of a layer takes 8 MiB, so each machine has two.
+    let memory = "56MiB";
+    let lead = format!("--pool --pool-dir run.pool --memory {memory} --listen {}", pool.port);
+    let leader = pool.start("leader", &format!("{serve} {lead}"));
+    pool.wait("leader", "4 of 6 layers do not fit", 1);
+    let [a, b] = ["a", "b"].map(|name| pool.join_with(name, memory));
+    pool.wait("leader", "serving", 1);
+    let _spares = ["c", "d"].map(|name| pool.join_with(name, memory));
 
-let requests = [
-json!({"prompt": "1 4 9", "max_tokens": 1500, "temperature": 0, "stream": true}),
-json!({"prompt": "16 25", "max_tokens": 40, "seed": 1, "n": 3, "stream": true}),
-json!({"prompt": "36 49 64", "seed": 2, "echo": true, "logprobs": 2, "stream": true}),
-];
-let mut streams = requests.each_ref().map(|it| completion(&pool, "leader", it).peekable());
-streams[0].peek().unwrap();
-drop(a);
-pool.wait("leader", "serving", 2);
-b.signal(Signal::TERM);
-assert_eq!(pool.exit_code(b), 85);
-for (request, stream) in requests.iter().zip(streams) {
-// Choices interleave in any order.
-let sorted = |mut chunks: Vec<Value>| {
-chunks.sort_by_key(|chunk| chunk["choices"][0]["index"].as_u64());
-chunks
-};
-let expected = sorted(completion(&pool, "alone", request).collect());
-assert!(expected.iter().any(|chunk| chunk.to_string().contains("output_tokens")));
-assert_eq!(sorted(stream.collect()), expected);
-}
-leader.signal(Signal::TERM);
-assert_eq!(pool.exit_code(leader), 0);
+    let requests = [
+        json!({"prompt": "1 4 9", "max_tokens": 1500, "temperature": 0, "stream": true}),
+        json!({"prompt": "16 25", "max_tokens": 40, "seed": 1, "n": 3, "stream": true}),
+        json!({"prompt": "36 49 64", "seed": 2, "echo": true, "logprobs": 2, "stream": true}),
+    ];
+    let mut streams = requests.each_ref().map(|it| completion(&pool, "leader", it).peekable());
+    streams[0].peek().unwrap();
+    drop(a);
+    pool.wait("leader", "serving", 2);
+    b.signal(Signal::TERM);
+    assert_eq!(pool.exit_code(b), 85);
+    for (request, stream) in requests.iter().zip(streams) {
+        // Choices interleave in any order.
+        let sorted = |mut chunks: Vec<Value>| {
+            chunks.sort_by_key(|chunk| chunk["choices"][0]["index"].as_u64());
+            chunks
+        };
+        let expected = sorted(completion(&pool, "alone", request).collect());
+        assert!(expected.iter().any(|chunk| chunk.to_string().contains("output_tokens")));
+        assert_eq!(sorted(stream.collect()), expected);
+    }
+    leader.signal(Signal::TERM);
+    assert_eq!(pool.exit_code(leader), 0);
 }

@@ -1,7 +1,7 @@
 //! How many faulty members an epoch survives.
 
-use super::quorum::has_two_thirds;
 use super::economy::share;
+use super::quorum::has_two_thirds;
 use super::{BATCH_WEIGHT, Epoch, Member, Seats};
 
 /// The faults that an epoch survives, whichever members they hit.
@@ -10,7 +10,7 @@ pub struct Tolerance {
     /// For blocks and amendments. Members without votes never matter here.
     pub consensus: FaultMargin,
     /// For closing rounds and aggregating their updates. It counts the invited trainers, and
-/// assumes that all volunteers are Byzantine.
+    /// assumes that all volunteers are Byzantine.
     pub training: FaultMargin,
 }
 
@@ -75,11 +75,11 @@ impl Epoch {
         let weight = self.members.total_weight();
         let fraction = self.byzantine_fraction;
         // An attacker may hold every place.
-let percent = u64::from(self.volunteer_percent);
-let cap = share(weight * BATCH_WEIGHT, percent, 100_u64.saturating_sub(percent));
-let volunteers = cap.min(self.members.total_places() * BATCH_WEIGHT);
-let with_volunteers = |batches| batches * BATCH_WEIGHT + volunteers;
-Tolerance {
+        let percent = u64::from(self.volunteer_percent);
+        let cap = share(weight * BATCH_WEIGHT, percent, 100_u64.saturating_sub(percent));
+        let volunteers = cap.min(self.members.total_places() * BATCH_WEIGHT);
+        let with_volunteers = |batches| batches * BATCH_WEIGHT + volunteers;
+        Tolerance {
             consensus: FaultMargin::new(
                 self,
                 |member| member.grant.votes.into(),

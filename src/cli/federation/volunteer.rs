@@ -72,7 +72,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     limits::confine(limits.threads, args.nice, limits.memory_bytes)
         .map_err(|error| format!("cannot set this process's limits: {error}"))?;
     let JoinAddress { federation, host, .. } = args.address;
-let default = format!("runs/volunteer-{:.6}-{:.6}", federation.to_string(), host.to_string());
+    let default = format!("runs/volunteer-{:.6}-{:.6}", federation.to_string(), host.to_string());
     let dir = NodeDir::new(args.dir.clone().unwrap_or(default.into()));
     out.line(format_args!(
         "key     {}: it owns your pay; back it up",
@@ -148,7 +148,7 @@ fn print_costs(costs: &Costs, out: &mut Stdout) -> Result<(), Failure> {
     let Costs { name, plan, offer, .. } = costs;
     let parameters = format_si(plan.dims.parameters() as f64, "");
     let format_bytes = |bytes: u64| format_si(bytes as f64, "B");
-let steps = offer.inner_steps;
+    let steps = offer.inner_steps;
     out.line(format_args!("run     {name}: {parameters} parameters, rounds of {steps} steps"))?;
     out.line(format_args!("pay     {} NEURO for each update that counts", offer.pay))?;
     let memory = format_bytes(costs.device_bytes.saturating_add(costs.host_bytes));

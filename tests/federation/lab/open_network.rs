@@ -1,9 +1,9 @@
 //! Measurements of a volunteer's start and of serving from a pool: scripts/lab/open_network.sh.
 
+use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Instant;
-use std::fs;
 
 use neuroshard_node::node::read_ledger;
 use rustix::process::Signal;
@@ -16,73 +16,93 @@ use super::{GENESIS, Lab, Site, succeed, switch};
 const HOST: Site = Site { name: "host", host: "n1" };
 /// Is behind the gateway n2.
 const LAPTOP: Site = Site { name: "laptop", host: "home" };
-const MACHINES: [Site; 2] = [Site { name: "second", host: "n2" }, Site { name: "third", host: "n3" }];
+const MACHINES: [Site; 2] =
+    [Site { name: "second", host: "n2" }, Site { name: "third", host: "n3" }];
 
 #[test]
 #[ignore = "needs the network lab: scripts/lab/open_network.sh volunteer"]
 fn volunteer() {
-let lab = &Lab::new(&[HOST, LAPTOP]);
-let sites = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/sites.sh");
-succeed(Command::new("bash").args(["-c", ". $0 && add_home home n2 192.168.9"]).arg(sites));
-allow_only(LAPTOP, "tcp dport 443");
-switch(&["set", "all", "delay=25", "rate=50"]);
-let member = format!("--member=host={}@10.77.0.1:4919", HOST.key());
-HOST.neuroshard(&["genesis", "new", GENESIS, &member, "--set=model.preset=nano"]);
-lab.start(HOST, Node, &["node", "--dir=member", "--genesis", GENESIS, "--relay=443"]);
-lab.start(HOST, Trainer, &["train", "--node=member", "--threads=1"]);
-lab.wait(600, "two rounds", || HOST.status().is_some_and(|status| status.round >= 2));
-let printed = HOST.neuroshard(&["node", "host", "--dir=member"]);
-let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
-lab.step("from the command to a counted update, behind NAT with only TCP 443", || {
-lab.start(LAPTOP, Node, &["volunteer", address, "--dir=member", "--threads=1"]);
-lab.wait(600, "an update", || LAPTOP.status().is_some_and(|it| it.contribution.updates > 0));
-});
-lab.step("it leaves, and is paid", || {
-assert!(lab.stop(LAPTOP, Node, Signal::INT).success());
-let key = LAPTOP.key();
-lab.wait(900, "its pay", || read_ledger(&HOST.path("member")).unwrap().accounts().balance(&key) > 0);
-});
-print!("{}", LAPTOP.log(Node));
+    let lab = &Lab::new(&[HOST, LAPTOP]);
+    let sites = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/sites.sh");
+    succeed(Command::new("bash").args(["-c", ". $0 && add_home home n2 192.168.9"]).arg(sites));
+    allow_only(LAPTOP, "tcp dport 443");
+    switch(&["set", "all", "delay=25", "rate=50"]);
+    let member = format!("--member=host={}@10.77.0.1:4919", HOST.key());
+    HOST.neuroshard(&["genesis", "new", GENESIS, &member, "--set=model.preset=nano"]);
+    lab.start(HOST, Node, &["node", "--dir=member", "--genesis", GENESIS, "--relay=443"]);
+    lab.start(HOST, Trainer, &["train", "--node=member", "--threads=1"]);
+    lab.wait(600, "two rounds", || HOST.status().is_some_and(|status| status.round >= 2));
+    let printed = HOST.neuroshard(&["node", "host", "--dir=member"]);
+    let address = printed.split_whitespace().last().unwrap().trim_matches('\'');
+    lab.step("from the command to a counted update, behind NAT with only TCP 443", || {
+        lab.start(LAPTOP, Node, &["volunteer", address, "--dir=member", "--threads=1"]);
+        lab.wait(600, "an update", || {
+            LAPTOP.status().is_some_and(|it| it.contribution.updates > 0)
+        });
+    });
+    lab.step("it leaves, and is paid", || {
+        assert!(lab.stop(LAPTOP, Node, Signal::INT).success());
+        let key = LAPTOP.key();
+        lab.wait(900, "its pay", || {
+            read_ledger(&HOST.path("member")).unwrap().accounts().balance(&key) > 0
+        });
+    });
+    print!("{}", LAPTOP.log(Node));
 }
 
 #[test]
 #[ignore = "needs the network lab: scripts/lab/open_network.sh serving"]
 fn serving() {
-let lab = &Lab::new(&[HOST, MACHINES[0], MACHINES[1]]);
-let sets = ["model.preset=125m", "train.stop_after=1", "train.seq_len=16", "train.batch_sequences=1", "train.eval_sequences=1", "parallel.shards=1", "optim.kind=adamw"];
-let sets = sets.iter().flat_map(|set| ["--set", set]);
-HOST.neuroshard(&Vec::from_iter(["train", "run"].into_iter().chain(sets)));
-lab.start(HOST, Node, &["serve", "run", "--context=128", "--threads=1", "--pool", "--memory=350MiB"]);
-lab.wait(120, "the server", || HOST.log(Node).contains("/v1"));
-for site in MACHINES {
-fs::copy(HOST.path("serving-pool/invitation"), site.path("invitation")).unwrap();
-lab.start(site, Node, &["pool", "join", "invitation", "--threads=1", "--memory=260MiB"]);
-}
-lab.wait(300, "the layers", || HOST.log(Node).contains("are loaded"));
-print!("{}", HOST.log(Node));
-let delays = [0, 25, 50];
-let trials = [(); 3].map(|()| delays.map(|delay| {
-switch(&["set", "all", &format!("delay={delay}")]);
-tokens_per_second()
-}));
-for (index, delay) in delays.iter().enumerate() {
-let mut speeds = trials.map(|trial| trial[index]);
-speeds.sort_by(f64::total_cmp);
-println!("{delay} ms each way: {speeds:.1?} tokens/s");
-}
+    let lab = &Lab::new(&[HOST, MACHINES[0], MACHINES[1]]);
+    let sets = [
+        "model.preset=125m",
+        "train.stop_after=1",
+        "train.seq_len=16",
+        "train.batch_sequences=1",
+        "train.eval_sequences=1",
+        "parallel.shards=1",
+        "optim.kind=adamw",
+    ];
+    let sets = sets.iter().flat_map(|set| ["--set", set]);
+    HOST.neuroshard(&Vec::from_iter(["train", "run"].into_iter().chain(sets)));
+    lab.start(
+        HOST,
+        Node,
+        &["serve", "run", "--context=128", "--threads=1", "--pool", "--memory=350MiB"],
+    );
+    lab.wait(120, "the server", || HOST.log(Node).contains("/v1"));
+    for site in MACHINES {
+        fs::copy(HOST.path("serving-pool/invitation"), site.path("invitation")).unwrap();
+        lab.start(site, Node, &["pool", "join", "invitation", "--threads=1", "--memory=260MiB"]);
+    }
+    lab.wait(300, "the layers", || HOST.log(Node).contains("are loaded"));
+    print!("{}", HOST.log(Node));
+    let delays = [0, 25, 50];
+    let trials = [(); 3].map(|()| {
+        delays.map(|delay| {
+            switch(&["set", "all", &format!("delay={delay}")]);
+            tokens_per_second()
+        })
+    });
+    for (index, delay) in delays.iter().enumerate() {
+        let mut speeds = trials.map(|trial| trial[index]);
+        speeds.sort_by(f64::total_cmp);
+        println!("{delay} ms each way: {speeds:.1?} tokens/s");
+    }
 }
 
 /// The throughput of 16 concurrent requests.
 fn tokens_per_second() -> f64 {
-let begun = Instant::now();
-let clients = Vec::from_iter((0..16).map(|seed| {
-let body = json!({"prompt": vec![seed + 1; 8], "max_tokens": 48, "seed": seed}).to_string();
-let curl = ["curl", "-s", "--noproxy", "*", "127.0.0.1:8000/v1/completions", "-d", &body];
-HOST.command(&curl).stdout(Stdio::piped()).spawn().unwrap()
-}));
-let tokens = clients.into_iter().map(|client| {
-let response: Value = serde_json::from_slice(&client.wait_with_output().unwrap().stdout).unwrap();
-response["usage"]["completion_tokens"].as_f64().unwrap()
-});
-tokens.sum::<f64>() / begun.elapsed().as_secs_f64()
+    let begun = Instant::now();
+    let clients = Vec::from_iter((0..16).map(|seed| {
+        let body = json!({"prompt": vec![seed + 1; 8], "max_tokens": 48, "seed": seed}).to_string();
+        let curl = ["curl", "-s", "--noproxy", "*", "127.0.0.1:8000/v1/completions", "-d", &body];
+        HOST.command(&curl).stdout(Stdio::piped()).spawn().unwrap()
+    }));
+    let tokens = clients.into_iter().map(|client| {
+        let response: Value =
+            serde_json::from_slice(&client.wait_with_output().unwrap().stdout).unwrap();
+        response["usage"]["completion_tokens"].as_f64().unwrap()
+    });
+    tokens.sum::<f64>() / begun.elapsed().as_secs_f64()
 }

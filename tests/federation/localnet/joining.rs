@@ -347,26 +347,27 @@ fn a_new_validator_and_a_replaced_key_vote_at_once() {
 /// The new key has signed nothing, and no block can follow without it.
 #[test]
 fn the_new_key_of_a_sole_validator_joins_from_the_old_node() {
-let mut federation = Federation::new(12, 1);
-federation.start_node(0);
-federation.wait("its status", |this| this.shows(0, |_| true));
-let signers = federation.fingerprint(0);
-let successor = federation.add_dir();
-let key = federation.keys[successor];
-federation.pass_amendment(&[0], &["--key", &format!("m0={key}")]);
-federation.wait("the new key", |this| {
-MemberList::read(&this.path(0)).unwrap().members[0].key == key && this.shows(0, |status| status.epoch == 1)
-});
-assert!(ok(&["ledger", "show", "--dir", &federation.dir(0)]).contains(&signers));
-let invitation = federation.invite_with(0, &[&key.to_string()]);
+    let mut federation = Federation::new(12, 1);
+    federation.start_node(0);
+    federation.wait("its status", |this| this.shows(0, |_| true));
+    let signers = federation.fingerprint(0);
+    let successor = federation.add_dir();
+    let key = federation.keys[successor];
+    federation.pass_amendment(&[0], &["--key", &format!("m0={key}")]);
+    federation.wait("the new key", |this| {
+        MemberList::read(&this.path(0)).unwrap().members[0].key == key
+            && this.shows(0, |status| status.epoch == 1)
+    });
+    assert!(ok(&["ledger", "show", "--dir", &federation.dir(0)]).contains(&signers));
+    let invitation = federation.invite_with(0, &[&key.to_string()]);
 
-// A retired key could forge a last block that seats the true validators.
-federation.start_joining_with(successor, &invitation, &["--trust", &federation.fingerprint(0)]);
-federation.expect_exit(successor, 1, "do not have the fingerprint");
-federation.start_joining_with(successor, &invitation, &["--trust", &signers]);
-federation.expect_exit(0, 1, "has replaced this member's key");
-federation.start_trainer(successor);
-federation.wait_until_counted(successor);
+    // A retired key could forge a last block that seats the true validators.
+    federation.start_joining_with(successor, &invitation, &["--trust", &federation.fingerprint(0)]);
+    federation.expect_exit(successor, 1, "do not have the fingerprint");
+    federation.start_joining_with(successor, &invitation, &["--trust", &signers]);
+    federation.expect_exit(0, 1, "has replaced this member's key");
+    federation.start_trainer(successor);
+    federation.wait_until_counted(successor);
 }
 
 /// To the absent member, this is the same as a ledger that its inviter has forged.

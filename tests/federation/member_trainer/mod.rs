@@ -84,8 +84,8 @@ struct Member {
     spool: Spool,
     /// The snapshot that orders name.
     snapshot: u64,
-/// The rounds of the updates that have counted late.
-late: Vec<u64>,
+    /// The rounds of the updates that have counted late.
+    late: Vec<u64>,
     /// The member's accepted receipts.
     receipts: Vec<Receipt>,
 }
@@ -123,7 +123,18 @@ impl Member {
         let setup = OuterSetup::new(&genesis, &genesis.plan(dataset.hash()).unwrap()).unwrap();
         let model = spool.history().load(&setup, 0..0).unwrap();
         let grant = genesis.grant(&genesis.members[0]);
-        Self { temp, key, grant, genesis, setup, model, spool, snapshot: 0, late: Vec::new(), receipts: Vec::new() }
+        Self {
+            temp,
+            key,
+            grant,
+            genesis,
+            setup,
+            model,
+            spool,
+            snapshot: 0,
+            late: Vec::new(),
+            receipts: Vec::new(),
+        }
     }
 
     fn dir(&self) -> PathBuf {
@@ -234,7 +245,8 @@ impl Member {
             supported_states: [self.model.hash()].into(),
             published: None,
             grant: self.grant,
-            span_refusal: None, accepts_late: false,
+            span_refusal: None,
+            accepts_late: false,
             assignments: [open, open + 1].map(|round| (round, self.work(round))).into(),
         };
         change(&mut order);
@@ -243,10 +255,10 @@ impl Member {
 
     /// The trainer's update for the open round, if it is there.
     fn spooled(&self) -> Option<SpooledUpdate> {
-self.spooled_for(self.model.next())
-}
+        self.spooled_for(self.model.next())
+    }
 
-fn spooled_for(&self, round: u64) -> Option<SpooledUpdate> {
+    fn spooled_for(&self, round: u64) -> Option<SpooledUpdate> {
         let spool::SpooledUpdate { receipt, work, bytes: mut file } =
             self.spool.open_update().unwrap()?;
         let mut bytes = Vec::new();
@@ -295,12 +307,20 @@ fn spooled_for(&self, round: u64) -> Option<SpooledUpdate> {
         let plan = self.work(round).plan;
         let accept = |SpooledUpdate { receipt, bytes, .. }| {
             assert_eq!(receipt.outer_state, self.model.hash());
-let data = self.work(receipt.round).data;
+            let data = self.work(receipt.round).data;
             fs::write(&file, bytes).unwrap();
             self.receipts.push(receipt.clone());
             self.late.extend((receipt.round < round).then_some(receipt.round));
-let scale = UpdateScale::FULL;
-            AcceptedUpdate { member: self.key, seat: Seat(0), place: None, weight: 1, scale, data, receipt }
+            let scale = UpdateScale::FULL;
+            AcceptedUpdate {
+                member: self.key,
+                seat: Seat(0),
+                place: None,
+                weight: 1,
+                scale,
+                data,
+                receipt,
+            }
         };
         let updates = Vec::from_iter(update.map(accept));
         let closed = ClosedRound { plan, grows, byzantine_weight: 0, updates };
@@ -349,7 +369,8 @@ let scale = UpdateScale::FULL;
     fn order_audits(&self) -> Vec<AuditOrder> {
         let order = |span: &[Receipt]| AuditOrder {
             span: SpanId { first: span[0].span_start, author: self.key },
-            end: span[span.len() - 1].round + 1 + u64::from(self.late.contains(&span[0].round)), snapshot: Some(self.snapshot).filter(|at| *at <= span[0].span_start).unwrap_or(0),
+            end: span[span.len() - 1].round + 1 + u64::from(self.late.contains(&span[0].round)),
+            snapshot: Some(self.snapshot).filter(|at| *at <= span[0].span_start).unwrap_or(0),
             arithmetic: span[0].arithmetic,
             dispute: None,
         };

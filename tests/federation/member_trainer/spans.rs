@@ -314,29 +314,29 @@ fn a_trainer_waits_until_its_node_starts_for_the_first_time() {
 
 #[test]
 fn a_round_that_is_half_done_at_its_close_is_published_late_and_replayed() {
-let mut member = Member::new(&["outer.inner_steps=60", "federation.span_steps=60"]);
-let trainer = member.start_ranks(1, &[]);
-member.round(1);
-// The close must fall into the second half of a round, which may take several attempts.
-let late = (0..50).find_map(|_| {
-let timely = member.update();
-let computed = Duration::from_millis(timely.work.computed_ms);
-member.close(Some(timely));
-let round = member.model.next();
-sleep(computed * 3 / 4);
-member.close_quietly(None);
-member.order(|order| {
-order.accepts_late = true;
-order.assignments.clear();
-});
-sleep(computed * 2);
-let is_late = member.count_words(&format!("{round}  late")) > 0;
-let update = member.spooled_for(round).filter(|_| is_late);
-member.order(|_| ());
-update
-});
-drop(trainer);
-member.close(Some(late.expect("no update was late")));
-assert_eq!(member.late.len(), 1);
-member.assert_correct(&[]);
+    let mut member = Member::new(&["outer.inner_steps=60", "federation.span_steps=60"]);
+    let trainer = member.start_ranks(1, &[]);
+    member.round(1);
+    // The close must fall into the second half of a round, which may take several attempts.
+    let late = (0..50).find_map(|_| {
+        let timely = member.update();
+        let computed = Duration::from_millis(timely.work.computed_ms);
+        member.close(Some(timely));
+        let round = member.model.next();
+        sleep(computed * 3 / 4);
+        member.close_quietly(None);
+        member.order(|order| {
+            order.accepts_late = true;
+            order.assignments.clear();
+        });
+        sleep(computed * 2);
+        let is_late = member.count_words(&format!("{round}  late")) > 0;
+        let update = member.spooled_for(round).filter(|_| is_late);
+        member.order(|_| ());
+        update
+    });
+    drop(trainer);
+    member.close(Some(late.expect("no update was late")));
+    assert_eq!(member.late.len(), 1);
+    member.assert_correct(&[]);
 }

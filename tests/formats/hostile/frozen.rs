@@ -12,10 +12,11 @@ use neuroshard::job::{ChainError, verify_chain};
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_diloco::history::{History, ReplayInputs};
 use neuroshard_diloco::spool::{Spool, TrainerMonitor};
-use neuroshard_node::node::{VolunteerOffer, 
-    AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, Welcome,
+use neuroshard_node::node::{
+    AdmissionProgress, AdmissionRefusal, ChainFile, NodeRequest, SignedContact, VolunteerOffer,
+    Welcome,
 };
-use neuroshard_protocol::{Amount, Amendment, ArithmeticId, BlobRef, Grant, Validator};
+use neuroshard_protocol::{Amendment, Amount, ArithmeticId, BlobRef, Grant, Validator};
 
 use super::formats::federation::{GENESIS, SETUP};
 use super::formats::{GOLDEN, write_examples};
@@ -48,9 +49,25 @@ fn request_and_response_encodings_are_stable() {
     let validators = vec![Validator { id: PeerId([1; 32]), votes: 2 }];
     let genesis = "[federation]".into();
     let grant = Grant { votes: 5, batches: 6, places: 7, ..Grant::trainer(ArithmeticId(2)) };
-let offer = VolunteerOffer { arithmetic: ArithmeticId(2), inner_steps: 3, round_ms: 4, updates: 5, dataset_bytes: 6, pay: Amount(7) };
-let welcome = Welcome { genesis, validators, last_validators: Vec::new(), contacts, time: 3, model_size: 4, grant: Some(grant), offer: Some(offer) };
-assert_eq!(borsh::to_vec(&Ok::<_, ()>(welcome)).unwrap(), golden("node/welcome"));
+    let offer = VolunteerOffer {
+        arithmetic: ArithmeticId(2),
+        inner_steps: 3,
+        round_ms: 4,
+        updates: 5,
+        dataset_bytes: 6,
+        pay: Amount(7),
+    };
+    let welcome = Welcome {
+        genesis,
+        validators,
+        last_validators: Vec::new(),
+        contacts,
+        time: 3,
+        model_size: 4,
+        grant: Some(grant),
+        offer: Some(offer),
+    };
+    assert_eq!(borsh::to_vec(&Ok::<_, ()>(welcome)).unwrap(), golden("node/welcome"));
 
     let amendment = Amendment { join: [(PeerId([1; 32]), grant)].into(), ..Amendment::default() };
     let waiting = Waiting { amendment: Box::new(amendment), votes: 2, total_votes: 3 };

@@ -135,7 +135,7 @@ pub(super) async fn send_queued(messages: Arc<Messages>, peer: Arc<Peer>) {
             return;
         }
         let message = peer.queue.next().await;
-        
+
         // Unsent messages go over the next connection.
         loop {
             let Ok(connection) = current.wait_for(Option::is_some).await.map(|now| now.clone())
@@ -144,7 +144,7 @@ pub(super) async fn send_queued(messages: Arc<Messages>, peer: Arc<Peer>) {
             };
             let Some(connection) = connection else { continue };
             messages.blobs.upload_limit.wait(message.len()).await;
-match send(&connection, &message).await {
+            match send(&connection, &message).await {
                 Ok(()) => peer.add_sent(message.len()),
                 Err(WriteError::ConnectionLost(_)) => {
                     let lost = connection.stable_id();
@@ -202,7 +202,7 @@ async fn receive_one(
     match read_message(messages, peer, &mut stream).await {
         Ok(message) => {
             peer.add_received(message.len());
-            
+
             // Fails only if the node does not listen any more.
             _ = messages.inbox.send((peer.id, message)).await;
         }
@@ -216,18 +216,22 @@ async fn receive_one(
 }
 
 /// Charges the rate limits as the bytes arrive, because the sender may never finish the stream.
-async fn read_message(messages: &Messages, peer: &Peer, stream: &mut RecvStream) -> Result<Vec<u8>, ReadToEndError> {
-peer.throttle(MESSAGE_COST_BYTES).await;
-let mut message = Vec::new();
-while let Some(part) = stream.read_chunk(PART_BYTES).await? {
-messages.blobs.download_limit.wait(part.len()).await;
-peer.throttle(part.len()).await;
-if message.len() + part.len() > messages.max_message_bytes {
-return Err(ReadToEndError::TooLong);
-}
-message.extend_from_slice(&part);
-}
-Ok(message)
+async fn read_message(
+    messages: &Messages,
+    peer: &Peer,
+    stream: &mut RecvStream,
+) -> Result<Vec<u8>, ReadToEndError> {
+    peer.throttle(MESSAGE_COST_BYTES).await;
+    let mut message = Vec::new();
+    while let Some(part) = stream.read_chunk(PART_BYTES).await? {
+        messages.blobs.download_limit.wait(part.len()).await;
+        peer.throttle(part.len()).await;
+        if message.len() + part.len() > messages.max_message_bytes {
+            return Err(ReadToEndError::TooLong);
+        }
+        message.extend_from_slice(&part);
+    }
+    Ok(message)
 }
 
 const PART_BYTES: usize = 16 << 10;

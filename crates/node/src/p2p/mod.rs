@@ -233,22 +233,25 @@ impl Network {
     }
 
     /// Marks a member as one that nobody has vouched for. Its messages are rate-limited, and it is
-/// asked only for its own blobs.
-pub fn set_guest(&self, member: PeerId, is_guest: bool) {
-if let Some(peer) = self.members.find(member) {
-peer.is_guest.store(is_guest, Ordering::Relaxed);
-}
-}
+    /// asked only for its own blobs.
+    pub fn set_guest(&self, member: PeerId, is_guest: bool) {
+        if let Some(peer) = self.members.find(member) {
+            peer.is_guest.store(is_guest, Ordering::Relaxed);
+        }
+    }
 
-/// The connected members that are worth asking for a blob, its `author` first.
-pub fn holders(&self, author: Option<PeerId>) -> Vec<PeerId> {
-let mut peers = self.members.all();
-peers.retain(|peer| peer.is_connected() && (Some(peer.id) == author || !peer.is_guest.load(Ordering::Relaxed)));
-peers.sort_by_key(|peer| Some(peer.id) != author);
-peers.iter().map(|peer| peer.id).collect()
-}
+    /// The connected members that are worth asking for a blob, its `author` first.
+    pub fn holders(&self, author: Option<PeerId>) -> Vec<PeerId> {
+        let mut peers = self.members.all();
+        peers.retain(|peer| {
+            peer.is_connected()
+                && (Some(peer.id) == author || !peer.is_guest.load(Ordering::Relaxed))
+        });
+        peers.sort_by_key(|peer| Some(peer.id) != author);
+        peers.iter().map(|peer| peer.id).collect()
+    }
 
-/// Queues a message for a member. It is lost if the connection breaks during the send, or if
+    /// Queues a message for a member. It is lost if the connection breaks during the send, or if
     /// [`Config::queue_bytes`] of newer ones are queued. Messages may be reordered.
     pub fn send(&self, to: PeerId, message: Vec<u8>) -> Result<(), SendError> {
         self.enqueue(Origin::Own, to, message)

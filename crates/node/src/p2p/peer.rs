@@ -15,8 +15,8 @@ use tokio::sync::{Semaphore, watch};
 use super::endpoint::CloseReason;
 use super::lock;
 use super::message_queue::MessageQueue;
-use super::relay::RelayPath;
 use super::rate_limit::RateLimit;
+use super::relay::RelayPath;
 use super::routes::Routes;
 
 /// A member as this node sees it.
@@ -72,9 +72,9 @@ pub(super) struct Peer {
     pub(super) reserved_upload: Semaphore,
     /// Likewise, one request from the peer.
     pub(super) reserved_request: Semaphore,
-/// See [`Network::set_guest`](super::Network::set_guest).
-pub(super) is_guest: AtomicBool,
-guest_limit: RateLimit,
+    /// See [`Network::set_guest`](super::Network::set_guest).
+    pub(super) is_guest: AtomicBool,
+    guest_limit: RateLimit,
     /// The connection for fetching blobs, as long as a fetch uses it.
     pub(super) blob_connection: tokio::sync::Mutex<Option<WeakConnectionHandle>>,
     received_bytes: AtomicU64,
@@ -110,7 +110,9 @@ impl Peer {
             downloads: Semaphore::new(RANGES_IN_FLIGHT),
             uploads: Semaphore::new(2 * RANGES_IN_FLIGHT),
             reserved_upload: Semaphore::new(1),
-            reserved_request: Semaphore::new(1), is_guest: false.into(), guest_limit: RateLimit::new(NonZeroU64::new(GUEST_BYTES_PER_SECOND)),
+            reserved_request: Semaphore::new(1),
+            is_guest: false.into(),
+            guest_limit: RateLimit::new(NonZeroU64::new(GUEST_BYTES_PER_SECOND)),
             blob_connection: tokio::sync::Mutex::default(),
             received_bytes: AtomicU64::new(0),
             sent_bytes: AtomicU64::new(0),
@@ -185,11 +187,13 @@ impl Peer {
     }
 
     /// Waits until `bytes` of a guest's messages may pass.
-pub(super) async fn throttle(&self, bytes: usize) {
-if self.is_guest.load(Ordering::Relaxed) { self.guest_limit.wait(bytes).await; }
-}
+    pub(super) async fn throttle(&self, bytes: usize) {
+        if self.is_guest.load(Ordering::Relaxed) {
+            self.guest_limit.wait(bytes).await;
+        }
+    }
 
-pub(super) fn add_received(&self, bytes: usize) {
+    pub(super) fn add_received(&self, bytes: usize) {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 

@@ -76,14 +76,16 @@ async fn one_member_cannot_take_all_request_slots() {
 
 #[tokio::test]
 async fn idle_strangers_cannot_lock_out_an_applicant() {
-let (asked, mut requests) = mpsc::channel::<IncomingRequest>(1);
-let server = Node::start_with(1, |config| config.requests = Some(asked)).await;
-let applicant = Node::start(2).await;
-let hostile = raw_endpoint(3, &[]).await;
-tokio::spawn(async move { requests.recv().await.unwrap().response.send(vec![7]) });
-let mut idle = Vec::new();
-for _ in 0..40 { idle.push(connect(&hostile, &server, &protocol("requests")).await); }
-assert_eq!(applicant.network.ask(&server.network.address(), b"?", 1).await, Ok(vec![7]));
+    let (asked, mut requests) = mpsc::channel::<IncomingRequest>(1);
+    let server = Node::start_with(1, |config| config.requests = Some(asked)).await;
+    let applicant = Node::start(2).await;
+    let hostile = raw_endpoint(3, &[]).await;
+    tokio::spawn(async move { requests.recv().await.unwrap().response.send(vec![7]) });
+    let mut idle = Vec::new();
+    for _ in 0..40 {
+        idle.push(connect(&hostile, &server, &protocol("requests")).await);
+    }
+    assert_eq!(applicant.network.ask(&server.network.address(), b"?", 1).await, Ok(vec![7]));
 }
 
 /// State sync asks one member at a time, so a response without an end would stop it for good.

@@ -125,7 +125,8 @@ impl Ledger {
                 && receipt.span_start == receipt.round
                 && Some(receipt.outer_state) == previous.outer_state()
                 && previous.update_for(&author.key, receipt.round).is_none()
-                && self.pending.get(author.seat).is_none() && !self.pending.places.newcomers.contains(&author.seat)
+                && self.pending.get(author.seat).is_none()
+                && !self.pending.places.newcomers.contains(&author.seat)
         })
     }
 
@@ -170,9 +171,10 @@ impl Ledger {
         // An author that stalls must not tie up its auditors: their disputes leave room for draws,
         // but not for further ones on that author.
         let is_in_dispute = self.spans.challenged_by(auditor.seat).any(|it| it.seat == span.seat);
-        let has_room = self.spans.has_room_for_draw(auditor.seat, span, self.rules.max_drawn_rounds());
-require(!is_in_dispute && has_room, NoRoomForDraw)?;
-let output = verify_vrf(proof, &auditor.key, &lot.input);
+        let has_room =
+            self.spans.has_room_for_draw(auditor.seat, span, self.rules.max_drawn_rounds());
+        require(!is_in_dispute && has_room, NoRoomForDraw)?;
+        let output = verify_vrf(proof, &auditor.key, &lot.input);
         require(output.is_some_and(|output| lot.is_drawn_by(&output)), NotDrawn)
     }
 

@@ -135,7 +135,9 @@ impl Ledger {
         let new = SpanRecord {
             seat: *seat,
             epoch: self.epoch.number,
-            end: 0, rounds: 0, is_by_volunteer: author.is_volunteer(),
+            end: 0,
+            rounds: 0,
+            is_by_volunteer: author.is_volunteer(),
             arithmetic: receipt.arithmetic,
             phase: SpanPhase::Running,
             audit_rate,
@@ -149,7 +151,7 @@ impl Ledger {
         let pay = self.mint_pay(*seat, PayReason::Training { round: plan.round }, pay, events);
         let span = self.spans.get_or_insert(id, new);
         span.end = plan.round.saturating_add(1);
-span.rounds += 1;
+        span.rounds += 1;
         span.batches = span.batches.saturating_add(u64::from(receipt.batches) * plan.steps);
         span.pay = span.pay.saturating_add(pay);
     }

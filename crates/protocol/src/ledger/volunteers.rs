@@ -6,42 +6,52 @@ use super::examine::{Examined, require};
 use super::state::pending::PlaceChanges;
 use super::{Ledger, LedgerEvent, RefusalReason};
 use crate::economy::share;
-use crate::{AcceptedUpdate, Amendment, Application, Grant, MAX_ADMISSIONS, Member, Place, Seat, Seats};
+use crate::{
+    AcceptedUpdate, Amendment, Application, Grant, MAX_ADMISSIONS, Member, Place, Seat, Seats,
+};
 
 /// A place stays empty for this many times K rounds after a slashing.
 const COOLDOWN_SPANS: u64 = 30;
 
 impl Ledger {
     /// Whether its host can admit an applicant to a place: it is free, and has cooled down. A
-/// dispute costs an auditor about ten spans of work and the cheater nothing, so only time limits
-/// how much of that a place can cause.
-pub fn is_place_open(&self, place: Place) -> bool {
-let cooldown = COOLDOWN_SPANS * self.rules.span_rounds;
-let mut slashings = self.convictions.recent().iter().filter_map(|it| it.place);
-self.members().is_free(place)
-&& !self.pending.places.admitted.contains_key(&place)
-&& slashings.all(|(at, round)| at != place || self.open_round() >= round.saturating_add(cooldown))
-}
+    /// dispute costs an auditor about ten spans of work and the cheater nothing, so only time limits
+    /// how much of that a place can cause.
+    pub fn is_place_open(&self, place: Place) -> bool {
+        let cooldown = COOLDOWN_SPANS * self.rules.span_rounds;
+        let mut slashings = self.convictions.recent().iter().filter_map(|it| it.place);
+        self.members().is_free(place)
+            && !self.pending.places.admitted.contains_key(&place)
+            && slashings.all(|(at, round)| {
+                at != place || self.open_round() >= round.saturating_add(cooldown)
+            })
+    }
 
-pub(super) fn examine_places(&self, host: Seat, round: u64, admit: &BTreeMap<u16, Application>, dismiss: &Seats) -> Examined {
-// First, because the mempool verifies the signatures of a statement that is only early.
-require(admit.len() <= MAX_ADMISSIONS, RefusalReason::Places)?;
-self.examine_open(round)?;
-let is_news = !admit.is_empty() || !dismiss.is_subset(&self.pending.places.dismissed);
-require(is_news, RefusalReason::Repeated)?;
-let own = Seats::from_iter(self.members().hosted_by(host).map(|volunteer| volunteer.seat));
-let are_open = admit.keys().all(|&index| self.is_place_open(Place { host, index }));
-require(are_open && dismiss.is_subset(&own), RefusalReason::Places)
-}
+    pub(super) fn examine_places(
+        &self,
+        host: Seat,
+        round: u64,
+        admit: &BTreeMap<u16, Application>,
+        dismiss: &Seats,
+    ) -> Examined {
+        // First, because the mempool verifies the signatures of a statement that is only early.
+        require(admit.len() <= MAX_ADMISSIONS, RefusalReason::Places)?;
+        self.examine_open(round)?;
+        let is_news = !admit.is_empty() || !dismiss.is_subset(&self.pending.places.dismissed);
+        require(is_news, RefusalReason::Repeated)?;
+        let own = Seats::from_iter(self.members().hosted_by(host).map(|volunteer| volunteer.seat));
+        let are_open = admit.keys().all(|&index| self.is_place_open(Place { host, index }));
+        require(are_open && dismiss.is_subset(&own), RefusalReason::Places)
+    }
 
-pub(super) fn record_places(
+    pub(super) fn record_places(
         &mut self,
         host: Seat,
         admit: &BTreeMap<u16, Application>,
         dismiss: &Seats,
     ) {
         let changes = &mut self.pending.places;
-        
+
         changes.dismissed.extend(dismiss);
         for (&index, application) in admit {
             changes.admitted.insert(Place { host, index }, application.applicant());
@@ -55,13 +65,14 @@ pub(super) fn record_places(
         for (place, key) in changes.admitted {
             let members = &mut self.epoch.members;
             // A key may have applied to two hosts, and withdrawn places may not have settled yet.
-            let has_room = members.len() < self.rules.max_members as usize && self.accounts.has_room_for(&key);
+            let has_room =
+                members.len() < self.rules.max_members as usize && self.accounts.has_room_for(&key);
             let Some(host) = members.get(place.host) else { continue };
             if has_room && !members.contains_key(&key) {
                 let grant = Grant::volunteer(host.grant.arithmetic);
                 let member = members.add(key, grant, Some(place), self.epoch.number);
                 self.follow_member(&member, None, events);
-self.pending.places.newcomers.insert(member.seat);
+                self.pending.places.newcomers.insert(member.seat);
             }
         }
     }

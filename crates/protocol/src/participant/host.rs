@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 
 use super::Policy;
-use crate::{Ledger, MAX_ADMISSIONS, Offence, Member, Payload, Place, Seat, Seats};
+use crate::{Ledger, MAX_ADMISSIONS, Member, Offence, Payload, Place, Seat, Seats};
 
 /// What a host has seen of its volunteers. A restart gives each of them a new start.
 #[derive(Debug, Default)]
@@ -42,15 +42,16 @@ impl Host {
                 dismiss.insert(seat);
             }
         }
-        let open =
-            (0..own.grant.places).filter(|&index| ledger.is_place_open( Place { host: own.seat, index }));
+        let open = (0..own.grant.places)
+            .filter(|&index| ledger.is_place_open(Place { host: own.seat, index }));
         let applicants = policy.applicants.iter().filter(|it| {
             let key = it.applicant();
-let is_admitted = ledger.pending().places.admitted.values().any(|other| *other == key);
-!is_admitted && !ledger.members().contains_key(&key) && may_volunteer(ledger, key)
+            let is_admitted = ledger.pending().places.admitted.values().any(|other| *other == key);
+            !is_admitted && !ledger.members().contains_key(&key) && may_volunteer(ledger, key)
         });
-        let admit =
-            BTreeMap::from_iter(applicants.take(MAX_ADMISSIONS).zip(open).map(|(it, index)| (index, it.clone())));
+        let admit = BTreeMap::from_iter(
+            applicants.take(MAX_ADMISSIONS).zip(open).map(|(it, index)| (index, it.clone())),
+        );
         let round = ledger.open_round();
         (!admit.is_empty() || !dismiss.is_empty()).then_some(Payload::Host {
             round,
@@ -85,9 +86,12 @@ let is_admitted = ledger.pending().places.admitted.values().any(|other| *other =
 /// Whether hosts seat this key. A cheater can make another, but faulty hardware stays out. A
 /// timeout may only mean that a laptop was asleep.
 pub fn may_volunteer(ledger: &Ledger, key: PeerId) -> bool {
-    ledger.convictions().recent().iter().all(|it| it.member != key || it.offence == Offence::TimedOut)
+    ledger
+        .convictions()
+        .recent()
+        .iter()
+        .all(|it| it.member != key || it.offence == Offence::TimedOut)
 }
 
 /// Of 16 rounds. A slow volunteer whose updates are all late misses half of them.
 const MAX_MISSES: u32 = 12;
-

@@ -158,8 +158,9 @@ impl Participant {
     ) -> Vec<Payload> {
         let round = ledger.open_round();
         let held = self.held(ledger, own, inventory);
-        let mut published = ledger.pending().iter().map(|(_, it)| UpdateKey::new(it.author, &it.receipt));
-let is_fetching = published.any(|key| !inventory.updates.contains_key(&key));
+        let mut published =
+            ledger.pending().iter().map(|(_, it)| UpdateKey::new(it.author, &it.receipt));
+        let is_fetching = published.any(|key| !inventory.updates.contains_key(&key));
         // While further updates are on their way, a large federation batches its `Held` statements:
         // n statements of n members, each sent to all, would be n³ messages.
         let since = self.held_since.unwrap_or(now);

@@ -18,7 +18,7 @@ use crate::job::federation::{FederationError, Readiness};
 pub(super) struct Applicant<'a> {
     volunteer: &'a Volunteer<'a>,
     page: Option<WaitingPage>,
-    
+
     /// Whether the stored ledger has a seat for this key, which may then owe a move in a dispute.
     had_seat: bool,
     /// The run, once this machine has been checked for it.
@@ -56,12 +56,12 @@ impl<'a> Applicant<'a> {
         self.show("contacting the host".into());
         while !volunteer.stop.is_requested() {
             volunteer.check_disk()?;
-let step = match self.step() {
+            let step = match self.step() {
                 Err(Error::Federation(FederationError::Join(error))) => match *error {
                     // The other validators can serve a seated volunteer.
                     _ if self.had_seat => Step::Seated,
                     JoinError::NoLedger => Step::Wait("fetching the ledger".into(), RETRY_INTERVAL),
-JoinError::Unreachable { .. } => {
+                    JoinError::Unreachable { .. } => {
                         Step::Wait(format!("retrying: {}", one_line(&*error)), RETRY_INTERVAL)
                     }
                     error => return Err(error.into()),
@@ -140,7 +140,7 @@ JoinError::Unreachable { .. } => {
         let failed = checks.iter().filter(|(_, check)| matches!(check, Readiness::Bad(..)));
         let failed = Vec::from_iter(failed.map(|(name, _)| *name));
         // Once it has worked, its operator may be away, and the cause may pass.
-if !config.dir.has_genesis() && !failed.is_empty() {
+        if !config.dir.has_genesis() && !failed.is_empty() {
             return Err(FederationError::CannotVolunteer(failed).into());
         }
         Ok(failed.is_empty().then_some((genesis, welcome)))

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use neuroshard_base::crypto::Hash;
-use neuroshard_base::plot::{format_si, format_duration};
+use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_data::Batch;
 use neuroshard_diloco::genesis::{Genesis, NodeFootprint, TrafficForecast, replayable_arithmetics};
 use neuroshard_kernels::backend;
@@ -171,7 +171,7 @@ impl Costs {
 
 fn fits(needed: u64, limit: u64, remedy: &'static str) -> Readiness {
     let size = |bytes| format_si(bytes as f64, "B");
-let what = format!("needs {}, may use {}", size(needed), size(limit));
+    let what = format!("needs {}, may use {}", size(needed), size(limit));
     if needed <= limit { Readiness::Good(what) } else { Readiness::Bad(what, remedy) }
 }
 

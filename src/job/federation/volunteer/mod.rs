@@ -134,13 +134,15 @@ fn claim(config: &VolunteerConfig) -> Result<DirLock, Error> {
     let lock = DirLock::take(&marker)?
         .map_err(|held| node::Error::Locked { path, owner: held.owner.to_string() })?;
     // Anybody can make an address for this federation, and would be trusted with the ledger.
-let host = config.address.host.to_string();
-match files::read(&marker.join(HOST_FILE))? {
-Some(known) if known != host.as_bytes() => return Err(FederationError::NotAVolunteer(config.dir.path().into()).into()),
-Some(_) => {}
-None => files::replace(&marker.join(HOST_FILE), host.as_bytes())?,
-}
-config.dir.create_key()?;
+    let host = config.address.host.to_string();
+    match files::read(&marker.join(HOST_FILE))? {
+        Some(known) if known != host.as_bytes() => {
+            return Err(FederationError::NotAVolunteer(config.dir.path().into()).into());
+        }
+        Some(_) => {}
+        None => files::replace(&marker.join(HOST_FILE), host.as_bytes())?,
+    }
+    config.dir.create_key()?;
     Ok(lock)
 }
 

@@ -81,7 +81,7 @@ impl Volunteer<'_> {
         let mut snapshot_bytes = 0;
         while is_running() && !self.stop.is_requested() {
             self.check_disk()?;
-if let Some(status) = dir.status().ok().filter(|status| status.is_alive(unix_time())) {
+            if let Some(status) = dir.status().ok().filter(|status| status.is_alive(unix_time())) {
                 let is_over = matches!(status.phase, NodePhase::Auditing | NodePhase::Finished);
                 if is_over && status.funds.deposit.0 == 0 {
                     self.notify("the run has finished");
@@ -100,14 +100,14 @@ if let Some(status) = dir.status().ok().filter(|status| status.is_alive(unix_tim
     }
 
     pub(super) fn check_disk(&self) -> Result<(), Error> {
-let used = used_bytes(self.config.dir.path());
-if used > self.usable_disk_bytes() {
-return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
-}
-Ok(())
-}
+        let used = used_bytes(self.config.dir.path());
+        if used > self.usable_disk_bytes() {
+            return Err(FederationError::DiskLimit(format_si(used as f64, "B")).into());
+        }
+        Ok(())
+    }
 
-fn activity(&self, status: &NodeStatus, genesis: &Genesis, snapshot_bytes: u64) -> Activity {
+    fn activity(&self, status: &NodeStatus, genesis: &Genesis, snapshot_bytes: u64) -> Activity {
         let history = node_history(self.config.dir.path());
         let mut total_bytes = snapshot_bytes;
         let mut bytes = snapshot_bytes - status.missing_snapshot_bytes;
@@ -128,8 +128,8 @@ fn activity(&self, status: &NodeStatus, genesis: &Genesis, snapshot_bytes: u64) 
         } else if status.phase == NodePhase::Removed {
             Activity::Waiting("dismissed; waiting until its last spans have settled".into())
         } else if status.phase == NodePhase::TooFewMembers {
-Activity::Waiting("connecting to the validators".into())
-} else if state.severity > Severity::Good {
+            Activity::Waiting("connecting to the validators".into())
+        } else if state.severity > Severity::Good {
             Activity::Waiting(state.value)
         } else {
             Activity::Training {

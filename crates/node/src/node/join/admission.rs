@@ -120,16 +120,16 @@ pub enum AdmissionRefusal {
         /// The number of members.
         members: u64,
     },
-    
+
     /// The invitation names another key.
     #[error(
         "this invitation is for another key; use the directory in which `neuroshard node key` \
          printed that key, or ask for a new one"
     )]
     OtherKey,
-/// The applicant's key was slashed.
-#[error("this key was slashed; test this machine's hardware before you use a new --dir")]
-Slashed,
+    /// The applicant's key was slashed.
+    #[error("this key was slashed; test this machine's hardware before you use a new --dir")]
+    Slashed,
 }
 
 #[cfg(test)]

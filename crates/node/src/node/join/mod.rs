@@ -75,12 +75,12 @@ impl TrustCheck<'_> {
         &self,
         ledger: &Ledger,
         welcome: &Welcome,
-        
+
         is_signed_by: impl Fn(&[Validator]) -> bool,
     ) -> Vec<Validator> {
         let current = ledger.members().validators();
         let mut sets = vec![&current[..], ledger.last_validators(), &welcome.validators];
-        sets.retain(|set| is_signed_by(set) );
+        sets.retain(|set| is_signed_by(set));
         let is_expected = |set| self.expected == Some(validator_fingerprint(set).as_str());
         let chosen = sets.iter().find(|set| is_expected(set)).or(sets.first());
         chosen.copied().unwrap_or(ledger.last_validators()).to_vec()
@@ -301,7 +301,8 @@ impl Invitee {
 
         for _ in 0..self.tries(MAX_LEDGER_TRIES) {
             // The current validators may be unable to sign a block until this node has joined.
-            let latest: Welcome = self.ask(&NodeRequest::Welcome { invitation: self.invitation.id })?;
+            let latest: Welcome =
+                self.ask(&NodeRequest::Welcome { invitation: self.invitation.id })?;
             book.merge(latest.contacts.clone(), |_| true)?;
             let members = self.ledger_sources(&latest, &book);
             let fetched = fetch_ledger(&self.network, &members, rules, &latest.last_validators, 0);
@@ -352,11 +353,11 @@ impl Invitee {
     }
 
     /// A volunteer's caller retries by itself, so that it can stop in between.
-fn tries(&self, most: u32) -> u32 {
-if self.is_volunteer { 1 } else { most }
-}
+    fn tries(&self, most: u32) -> u32 {
+        if self.is_volunteer { 1 } else { most }
+    }
 
-fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
+    fn ask<T: BorshDeserialize>(&self, request: &NodeRequest) -> Result<T, JoinError> {
         let request = request.encode();
         let mut tries = 1;
         let response = loop {

@@ -55,13 +55,15 @@ impl Node {
 
     /// Serves a request for the federation's description.
     pub(super) fn welcome(
-        &mut self, from: PeerId, invitation: Hash,
+        &mut self,
+        from: PeerId,
+        invitation: Hash,
     ) -> Result<Result<Welcome, AdmissionRefusal>, Error> {
         if !self.hosting.codes.contains(&invitation) {
-// The code may be newer than the last poll.
-self.hosting.codes = JoinCodes::new(&self.dir).ids();
-}
-let ledger = self.replica.ledger();
+            // The code may be newer than the last poll.
+            self.hosting.codes = JoinCodes::new(&self.dir).ids();
+        }
+        let ledger = self.replica.ledger();
         let needs_seat = !ledger.members().contains_key(&from)
             && key_replacement(ledger, self.seat, from).is_none();
         let offer = self.hosting.codes.contains(&invitation).then(|| self.offer());

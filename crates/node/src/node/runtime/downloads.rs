@@ -94,9 +94,9 @@ impl Node {
         let format = self.format.clone();
         let ledger = self.replica.ledger();
         // A rollback can shrink the model, so only the round's own plan has its size. The round
-// before the one that has counted a late update may be pruned already.
-let counted_in = ledger.rounds().counted(&key.author, key.round).map(|(round, _)| round);
-let round = counted_in.unwrap_or(ledger.open_round());
+        // before the one that has counted a late update may be pruned already.
+        let counted_in = ledger.rounds().counted(&key.author, key.round).map(|(round, _)| round);
+        let round = counted_in.unwrap_or(ledger.open_round());
         let size = ledger.rounds().get(round).map_or(0, |record| record.plan.size.into());
         let is_closed = counted_in.is_some();
         let sampler = self.sampler;

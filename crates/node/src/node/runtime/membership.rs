@@ -109,8 +109,10 @@ impl Node {
             let address = |id: &PeerId| self.membership.book.address(*id);
             self.network
                 .set_members(&self.membership.admitted.keys().map(address).collect::<Vec<_>>());
-            for member in ledger.members().iter() { self.network.set_guest(member.key, member.is_volunteer()); }
-list.write(&self.dir)?;
+            for member in ledger.members().iter() {
+                self.network.set_guest(member.key, member.is_volunteer());
+            }
+            list.write(&self.dir)?;
             let invitees = list.invited.iter().filter_map(|(id, name)| Some((*id, name.clone()?)));
             let members = list.members.iter().map(|member| (member.key, member.name.clone()));
             self.reporter.set_names(invitees.chain(members));

@@ -72,10 +72,16 @@ impl Node {
     pub(super) fn wanted_proofs(&self) -> impl Iterator<Item = Download> {
         let ordered = self.orders.proofs.iter().map(|it| (it.transcript.id, it.proof));
         let unchecked = ordered.filter(|key| !self.inventory.verdicts.contains_key(key));
-        let convictions = if self.is_volunteer() { &[] } else { self.replica.ledger().convictions().recent() };
-let proofs = |of_volunteers| convictions.iter().filter(move |it| it.place.is_some() == of_volunteers).filter_map(|it| it.proof);
-let convicting = proofs(false).chain(proofs(true).take(KEPT_VOLUNTEER_PROOFS));
-let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
+        let convictions =
+            if self.is_volunteer() { &[] } else { self.replica.ledger().convictions().recent() };
+        let proofs = |of_volunteers| {
+            convictions
+                .iter()
+                .filter(move |it| it.place.is_some() == of_volunteers)
+                .filter_map(|it| it.proof)
+        };
+        let convicting = proofs(false).chain(proofs(true).take(KEPT_VOLUNTEER_PROOFS));
+        let missing = convicting.filter(|proof| !self.proofs.kept.contains_key(proof));
         let unchecked = unchecked.map(|(dispute, proof)| Download::Proof(dispute, proof));
         unchecked.chain(missing.map(Download::ConvictingProof))
     }

@@ -30,8 +30,8 @@ pub(super) struct StateSync {
     probed_height: Option<u64>,
     /// The last encoded ledger that was served, and its height.
     served: Option<(u64, Vec<u8>)>,
-/// When each volunteer may ask for it again.
-next_turns: BTreeMap<Place, Duration>,
+    /// When each volunteer may ask for it again.
+    next_turns: BTreeMap<Place, Duration>,
     /// This node's height when it was last offered only ledgers that it cannot trust.
     pub untrusted_at: Option<u64>,
 }
@@ -59,7 +59,9 @@ impl Node {
         let IncomingRequest { from, request, response } = request;
         let is_member = self.replica.ledger().members().contains_key(&from);
         let bytes = match NodeRequest::decode(&request) {
-            Some(NodeRequest::Ledger) if is_member && self.take_ledger_turn(from) => self.encoded_ledger()?,
+            Some(NodeRequest::Ledger) if is_member && self.take_ledger_turn(from) => {
+                self.encoded_ledger()?
+            }
             Some(NodeRequest::Contacts) if is_member => Some(encode(&self.membership.book.all())),
             Some(NodeRequest::MembershipEnded { height }) => {
                 Some(encode(&(!is_member && self.replica.ledger().height() > height)))
@@ -83,18 +85,20 @@ impl Node {
     }
 
     /// Whether to serve a member's request for the ledger. Volunteers have a rate limit, because
-/// each response is encoded or copied on the event loop.
-fn take_ledger_turn(&mut self, member: PeerId) -> bool {
-let now = self.now();
-let members = self.replica.ledger().members();
-let Some(place) = members.by_key(&member).and_then(|it| it.place) else { return true };
-let next = self.sync.next_turns.entry(place).or_default();
-let is_due = now >= *next;
-if is_due { *next = now + VOLUNTEER_INTERVAL; }
-is_due
-}
+    /// each response is encoded or copied on the event loop.
+    fn take_ledger_turn(&mut self, member: PeerId) -> bool {
+        let now = self.now();
+        let members = self.replica.ledger().members();
+        let Some(place) = members.by_key(&member).and_then(|it| it.place) else { return true };
+        let next = self.sync.next_turns.entry(place).or_default();
+        let is_due = now >= *next;
+        if is_due {
+            *next = now + VOLUNTEER_INTERVAL;
+        }
+        is_due
+    }
 
-/// The response to a request for the ledger. It is encoded once per height, because that
+    /// The response to a request for the ledger. It is encoded once per height, because that
     /// blocks the event loop.
     fn encoded_ledger(&mut self) -> Result<Option<Vec<u8>>, Error> {
         let height = self.replica.ledger().height();

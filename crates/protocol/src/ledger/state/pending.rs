@@ -77,8 +77,8 @@ pub struct PendingRound {
 #[derive(Clone, Debug, Default, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct PlaceChanges {
     /// The volunteers that the last close has seated. They had no data in that round, so they
-/// cannot be late for it.
-pub newcomers: Seats,
+    /// cannot be late for it.
+    pub newcomers: Seats,
     pub admitted: BTreeMap<Place, PeerId>,
     pub dismissed: Seats,
 }
