@@ -127,6 +127,7 @@ impl Ledger {
                 && Some(receipt.outer_state) == previous.outer_state()
                 && previous.update_for(&author.key, receipt.round).is_none()
                 && self.pending.get(author.seat).is_none()
+                && !self.pending.newcomers.contains(&author.seat)
         })
     }
 

@@ -49,6 +49,7 @@ impl Ledger {
             if has_room && !members.contains_key(&key) {
                 let grant = Grant::volunteer(host.grant.arithmetic);
                 let member = members.add(key, grant, Some(place), self.epoch.number);
+                self.pending.newcomers.insert(member.seat);
                 self.follow_member(&member, None, events);
             }
         }

@@ -71,6 +71,9 @@ pub struct PendingRound {
     /// The validators that see no straggler worth waiting for.
     pub(crate) late: Seats,
     pub(crate) places: PlaceChanges,
+    /// The volunteers that the last close has seated. They had no work in the previous round: a
+    /// receipt that one has signed on another place would be false on this one's data.
+    pub(crate) newcomers: Seats,
 }
 
 /// What the hosts have stated for the close of the open round.
