@@ -145,8 +145,10 @@ pub fn replay(ledger: &Ledger, auditor: PeerId, span: SpanId, variant: u8) -> Op
     let mut outcome = None;
     for round in span.first..ledger.spans().get(&span)?.end {
         let closed = ledger.rounds().closed(round).expect("an unsettled span keeps its history");
+        // A late span has no work in its second round.
+        let Some(claimed) = ledger.rounds().claimed_round(&span, round) else { break };
         let (result, key) = compute(span.author, &closed.plan, variant);
-        if result != closed.update_from(&span.author)?.receipt.result {
+        if result != claimed.receipt.result {
             outcome = Some((AuditFinding::Differs { round, result }, key));
             break;
         }

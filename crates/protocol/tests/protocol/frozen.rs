@@ -10,9 +10,9 @@ use neuroshard_protocol::replica::{
     ReplicaEffect, ReplicaTimer, decided_message, separated_message,
 };
 use neuroshard_protocol::{
-    Action, Amendment, Amount, ArithmeticId, ArithmeticSet, AuditFinding, Block, ByzantineFraction,
-    CertifiedLedger, DisputeId, LearningRate, MemberChange, Move, Payload, Recipient, Seat,
-    Testimony, UpdateScale, Window,
+    Action, Amendment, Amount, Application, ArithmeticId, ArithmeticSet, AuditFinding, Block,
+    ByzantineFraction, CertifiedLedger, DisputeId, LearningRate, MemberChange, Move, Payload,
+    Recipient, Seat, Testimony, UpdateScale, Window,
 };
 
 use crate::federation::{Federation, GENESIS, compute, grant, hash, rules, snapshot};
@@ -36,12 +36,14 @@ fn large_amendment(f: &Federation) -> Amendment {
         arithmetic: Some(ArithmeticId(1)),
         replays: Some(ArithmeticSet(3)),
         is_private: Some(false),
+        places: Some(2),
     };
     Amendment {
         join: [4, 6].map(|member| (f.id(member), grant(0, 2))).into(),
         members: [(Seat(1), change)].into(),
         remove: [Seat(2), Seat(3)].into(),
-        byzantine_fraction: Some(ByzantineFraction(500)),
+        byzantine_fraction: Some(ByzantineFraction::THIRD),
+        volunteer_percent: Some(30),
         model_size: Some(0),
         lr: Some(LearningRate::new(1e-3)),
         total_batches: Some(900),
@@ -69,6 +71,7 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
     let dispute = DisputeId { span, challenger: member };
     let play = |action| Payload::Move(Move { dispute, after: hash(2), action });
     let ticks = f.ledger.clocks().ticks(Window::Draw);
+    let admit = [(1, Application::new(&f.keys[7], GENESIS, member))].into();
     vec![
         ("trainer", Payload::Trainer { sequence: 0, is_running: false }),
         ("receipt", f.receipt(3).1),
@@ -87,6 +90,7 @@ pub fn payloads(f: &Federation) -> Vec<(&'static str, Payload)> {
         ("prove", play(Action::Prove(snapshot(1)))),
         ("concede", play(Action::Concede)),
         ("verdict", Payload::Verdict { dispute, proof: snapshot(1), is_fraud: true }),
+        ("host", Payload::Host { round, admit, dismiss: [Seat(4)].into() }),
         ("transfer", transfer(Recipient::Account(f.id(4)))),
         ("pay_member", transfer(Recipient::Member(Seat(2)))),
         ("set_owner", Payload::SetOwner { seat: Seat(1), owner: f.id(4), height }),

@@ -141,8 +141,8 @@ fn an_amendment_has_one_encoding() {
     let joiners = [4, 5].map(|m| (f.id(m), grant(0, 1)));
     // Each with the offset and the size of its two entries.
     for (valid, offset, size) in [
-        (amendment(|it| it.join = joiners.into()), 4, 44),
-        (amendment(|it| it.members = changes.into()), 8, 10),
+        (amendment(|it| it.join = joiners.into()), 4, 46),
+        (amendment(|it| it.members = changes.into()), 8, 11),
         (amendment(|it| it.remove = both.into()), 12, 4),
         (amendment(|it| it.reinstate = both.into()), 16, 4),
     ] {

@@ -238,3 +238,14 @@ fn an_announcement_is_valid_once_and_must_change_something() {
     f.block([f.announce(3, true)]);
     assert!(matches!(f.examine(&stopped), Err(RefusalReason::TooLate { .. })));
 }
+
+#[test]
+fn the_last_validators_are_those_that_have_decided_the_last_block() {
+    let mut f = Federation::new(&rules(4));
+    let founders = f.ledger.members().validators();
+    assert_eq!(f.ledger.last_validators(), founders);
+    f.replace_key(1, 5);
+    assert_eq!(f.ledger.last_validators(), founders);
+    f.block([]);
+    assert_eq!(f.ledger.last_validators(), f.ledger.members().validators());
+}

@@ -1,7 +1,7 @@
 //! The ledger's rules, each at its boundary, in the order of their specification.
 //!
 //! * Configuration: [`members`], [`amendments`], [`rollbacks`], [`tolerance`] and local [`policy`].
-//! * Training: [`blocks`], [`rounds`] and [`history`].
+//! * Training: [`blocks`], [`rounds`], [`late`] updates, [`volunteers`] and [`history`].
 //! * Audits and funds: [`audits`], [`pay`], [`payments`], and the incentives of [`agents`].
 //! * Fraud: [`disputes`], the [`game`] of a single one, and the [`penalty`].
 //! * [`properties`]: what holds after any transactions.
@@ -13,6 +13,7 @@ mod blocks;
 mod disputes;
 mod game;
 mod history;
+mod late;
 mod members;
 mod pay;
 mod payments;
@@ -22,6 +23,7 @@ mod properties;
 mod rollbacks;
 mod rounds;
 mod tolerance;
+mod volunteers;
 
 use neuroshard_base::crypto::PeerId;
 use neuroshard_protocol::{

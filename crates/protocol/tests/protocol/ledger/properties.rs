@@ -10,7 +10,9 @@ use neuroshard_protocol::{
 use proptest::prelude::*;
 
 use super::{SIX, amendment, audited, drawn, growing, growth, rollback, source, steps, with_f};
-use crate::federation::{ALL, Federation, Statement, check_supply, grant, hash, replay, snapshot};
+use crate::federation::{
+    ALL, Federation, Statement, check_supply, compute, grant, hash, replay, snapshot,
+};
 use crate::network::Random;
 use crate::sweep::cases;
 
@@ -18,7 +20,7 @@ use crate::sweep::cases;
 type Choice = (usize, u8, usize);
 
 const SIGNERS: usize = 6;
-const KINDS: u8 = 22;
+const KINDS: u8 = 25;
 const NUMBERS: usize = 240;
 
 fn blocks(count: Range<usize>) -> impl Strategy<Value = Vec<Vec<Choice>>> {
@@ -72,6 +74,18 @@ fn any_audit(f: &Federation, member: usize, kind: u8, number: usize) -> Option<P
     })
 }
 
+fn late_receipt(f: &Federation, member: usize) -> Option<Payload> {
+    let previous = f.ledger.rounds().closed(f.open().checked_sub(1)?)?;
+    let outer_state = previous.outer_state()?;
+    let (_, payload) = f.receipt_with(member, |receipt| {
+        receipt.round = previous.plan.round;
+        receipt.span_start = receipt.round;
+        receipt.outer_state = outer_state;
+        receipt.result = compute(f.id(member), &previous.plan, f.variants[member]).0;
+    });
+    Some(payload)
+}
+
 /// Mostly plausible statements, because purely random ones are almost always refused.
 fn any_statement(f: &Federation, (member, kind, number): Choice) -> Option<Statement> {
     let window = Window::ALL[number % 2];
@@ -100,7 +114,10 @@ fn any_statement(f: &Federation, (member, kind, number): Choice) -> Option<State
         12 => f.transfer(member, f.id(number % 7), amount).1,
         13 => f.pay_member(member, seat, amount).1,
         14 => f.set_owner(member, seat, f.id(number % 7)).1,
-        _ => any_audit(f, member, kind.checked_sub(15)?, number)?,
+        15 => f.host(member, &[(number as u16 % 2, 4 + number / 2 % 2)], &[]).1,
+        16 => Payload::Host { round: f.open(), admit: [].into(), dismiss: [Seat(3 + seat)].into() },
+        17 => late_receipt(f, member)?,
+        _ => any_audit(f, member, kind.checked_sub(18)?, number)?,
     };
     Some((member, payload))
 }
@@ -140,7 +157,7 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
     }
     if before.epoch().number == after.epoch().number {
         let grants = |ledger: &Ledger| {
-            Vec::from_iter(ledger.members().iter().filter(|it| !it.is_removed()).copied())
+            Vec::from_iter(ledger.members().invited().filter(|it| !it.is_removed()).copied())
         };
         assert_eq!(grants(before), grants(after), "only an amendment changes a grant");
     }
@@ -150,7 +167,8 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
     for (id, span) in after.spans().iter() {
         let mut needed = rounds.replay_range(id.first, span.end);
         assert!(needed.all(|n| rounds.closed(n).is_some()), "{id:?} cannot be replayed");
-        assert!(rounds.claimed_rounds(id, span.end - 1).is_some());
+        let is_late = rounds.counted(&id.author, id.first).unwrap().0 > id.first;
+        assert!(rounds.claimed_rounds(id, span.end - 1 - u64::from(is_late)).is_some());
         assert!(span.phase != SpanPhase::Running || span.end == after.open_round());
         for seat in span.open_draws().chain([span.seat]) {
             assert!(after.members().get(seat).is_some() && !after.convictions().is_suspended(seat));
@@ -168,6 +186,9 @@ fn check_invariants(before: &Ledger, after: &Ledger) {
 fn run(blocks: Vec<Vec<Choice>>, fraction: u16) -> BTreeSet<u8> {
     let rules = Rules { data: Some(source(1, 1)), ..growing(with_f(fraction, audited(4))) };
     let mut f = Federation::new(&rules);
+    if ByzantineFraction(fraction) == ByzantineFraction::THIRD {
+        f.amend(&f.change(0, |it| it.places = Some(2)));
+    }
     f.run_to(8);
     f.variants[3] = 1;
     f.train_to(13, &ALL);
@@ -213,8 +234,8 @@ fn arbitrary_blocks_contain_every_kind_of_transaction() {
         let mut choice = |_| (below(SIGNERS), below(KINDS.into()) as u8, below(NUMBERS));
         kinds.extend(run((0..24).map(|_| (0..10).map(&mut choice).collect()).collect(), 1000));
     }
-    assert_eq!(kinds, BTreeSet::from_iter(0..14));
-    let beyond = [14].into_iter().chain([0; 200]).collect::<Vec<u8>>();
+    assert_eq!(kinds, BTreeSet::from_iter(0..15));
+    let beyond = [15].into_iter().chain([0; 200]).collect::<Vec<u8>>();
     let unknown = <Payload as borsh::BorshDeserialize>::deserialize(&mut &beyond[..]);
     assert!(unknown.is_err(), "there is a new kind");
 }

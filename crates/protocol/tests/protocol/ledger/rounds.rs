@@ -35,7 +35,8 @@ fn a_round_closes_when_more_than_two_thirds_hold_every_expected_update() {
     assert_eq!(f.ledger.rounds().closed(0).unwrap().byzantine_weight, 4 * BATCH_WEIGHT / 3);
     assert!(matches!(f.examine(&late), Err(RefusalReason::TooLate { .. })));
     assert!(f.ledger.rounds().closed(0).unwrap().updates.is_sorted_by_key(|it| it.member));
-    assert_eq!(f.ledger.rounds().data_share(0, f.ledger.members(), f.member(0)), None);
+    let (_, update) = f.ledger.rounds().counted(&f.id(0), 0).unwrap();
+    assert_eq!(f.ledger.rounds().data_share(0, f.ledger.members(), f.member(0)), Some(update.data));
 }
 
 #[test]
