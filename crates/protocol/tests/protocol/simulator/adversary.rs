@@ -41,6 +41,8 @@ pub struct Strategy {
     pub tactics: Vec<Tactic>,
     /// The probability that an identity adds an arbitrary transaction to a block.
     pub noise: f64,
+    /// The probability that a host adds an arbitrary change of its places to a block.
+    pub place_changes: f64,
     /// Whether it abstains from consensus, so that blocks need all the more honest votes.
     pub abstains: bool,
     /// The honest transactions that its proposers leave out.
@@ -108,6 +110,8 @@ pub enum Move {
     Back,
     /// A false challenge in the last tick before its draw expires.
     LateChallenge,
+    /// A forged update for the previous round, whether or not it has had one there.
+    LateReceipt,
     Withdraw,
     Transfer,
     SetOwner,
@@ -199,6 +203,7 @@ impl Strategy {
             habits,
             escapes: some(random, &Move::ESCAPES, 0.15),
             noise: pick(random, &[0.0, 0.1, 0.5]),
+            place_changes: 0.0,
             abstains: random.chance(0.2),
             censors: censorships.get(random.below(6) as usize).copied(),
             tricks: some(random, &Trick::ALL, 0.15),
@@ -360,7 +365,10 @@ impl Identity<'_, '_> {
                 let trainer = ledger.trainer(seat);
                 Payload::Trainer { sequence: trainer.sequence, is_running: !trainer.is_running }
             }
-            Move::Receipt => Payload::Receipt(self.receipt()?),
+            Move::Receipt => Payload::Receipt(self.receipt(ledger.open_round())?),
+            Move::LateReceipt => {
+                Payload::Receipt(self.receipt(ledger.open_round().checked_sub(1)?)?)
+            }
             Move::Held => self.held(),
             Move::Late => Payload::Late { round: ledger.open_round() },
             Move::Snapshot => self.snapshot()?,
@@ -429,11 +437,10 @@ impl Identity<'_, '_> {
     }
 
     /// A forged update whose receipt has arbitrary fields. It may replace an earlier one.
-    fn receipt(&mut self) -> Option<Receipt> {
+    fn receipt(&mut self, round: u64) -> Option<Receipt> {
         let ledger = self.ledger;
         let Member { seat, key, grant, .. } = *self.member;
         let random = &mut *self.context.random;
-        let round = ledger.open_round();
         if ledger.pending().get(seat).is_some() && random.chance(0.7) {
             return None;
         }
@@ -520,10 +527,10 @@ impl Identity<'_, '_> {
         }
         let state = InnerState(digest(&("challenge", span)));
         let round = span.first + u64::from(state.0.0[0]) % (end - span.first);
-        let closed = &truth.closed[round as usize];
+        // The second round of a late span has no claim, so the ledger must refuse that challenge.
         let work = WorkAssignment {
-            plan: closed.plan.clone(),
-            data: closed.update_from(&span.author)?.data,
+            plan: truth.closed[round as usize].plan.clone(),
+            data: ledger.rounds().counted(&span.author, round)?.1.data,
         };
         let result = truth.result(span.author, &work, state, false);
         let finding = AuditFinding::Differs { round, result };

@@ -6,6 +6,7 @@ use neuroshard_protocol::{ByzantineFraction, LedgerEvent, Offence, Seat};
 use super::adversary::{Lie, Move, Serving, SpanChoice, Strategy};
 use super::scenario::{BatchQueue, DAY, HOUR, MINUTE, MemberSetup, Millis, Scenario};
 use super::tactics::Tactic;
+use super::volunteers::{Applicant, Conduct};
 use super::world::World;
 use crate::sweep;
 
@@ -305,4 +306,16 @@ fn members_in_batch_queues_finish_the_budget() {
             );
         }
     }
+}
+
+#[test]
+fn a_slow_volunteer_counts_late_in_every_other_round_and_keeps_its_place() {
+    let mut scenario = Scenario::new(4);
+    scenario.members[0].grant.places = 1;
+    scenario.applicants = vec![Applicant { host: 0, conduct: Conduct::Honest, speed: 0.6 }];
+    scenario.rules.first_epoch.audit_percent = 0;
+    scenario.rules.first_epoch.total_batches = 4 * 4 * 21;
+    let world = World::run(scenario);
+    assert_eq!((world.counted(4), world.coverage["honest late updates"]), (10, 10));
+    assert!(!world.is_removed(4));
 }

@@ -110,15 +110,8 @@ pub struct Commit {
 
 impl Chain {
     pub fn new(scenario: &Scenario, ledger: &Rc<Ledger>) -> Self {
-        let host = |index: usize| Host {
-            id: first_id(index),
-            is_honest: scenario.members[index].is_honest,
-            replica: None,
-            timers: BTreeMap::new(),
-            has_reported: false,
-            ledger: Ledger::clone(ledger),
-            log: Vec::new(),
-        };
+        let host =
+            |index: usize| Host::new(first_id(index), scenario.members[index].is_honest, ledger);
         Self {
             coalition: Rc::new(RefCell::new(Coalition::new(scenario, ledger.clone()))),
             riders: Vec::new(),
@@ -182,6 +175,19 @@ impl Chain {
             self.disturbed_at = self.disturbed_at.max(Some(now));
         }
         self.schedule(now, node, Event::Start);
+    }
+
+    /// Adds a node that does not run yet.
+    pub fn add_node(&mut self, id: PeerId, is_honest: bool) {
+        self.hosts.push(Host::new(id, is_honest, &self.ledger));
+    }
+
+    /// Starts a volunteer with the newest ledger. Unlike a restart, that excuses no delay.
+    pub fn join(&mut self, now: Millis, node: usize, key: Arc<SigningKey>) {
+        let disturbed_at = self.disturbed_at;
+        self.reinstall(node);
+        self.start(now, node, key);
+        self.disturbed_at = disturbed_at;
     }
 
     /// Stops a node. Its mempool and the messages on their way to it are lost.
@@ -509,6 +515,18 @@ impl Chain {
 }
 
 impl Host {
+    fn new(id: PeerId, is_honest: bool, ledger: &Ledger) -> Self {
+        Self {
+            id,
+            is_honest,
+            replica: None,
+            timers: BTreeMap::new(),
+            has_reported: false,
+            ledger: ledger.clone(),
+            log: Vec::new(),
+        }
+    }
+
     /// The height of its last block, if it runs.
     fn height(&self) -> Option<u64> {
         self.replica.as_ref().map(|replica| replica.ledger().height())

@@ -21,8 +21,10 @@ mod recovery;
 mod routing;
 mod scenario;
 mod steering;
+mod sybils;
 mod tactics;
 mod trainer;
+mod volunteers;
 mod work;
 mod world;
 
@@ -47,13 +49,18 @@ const EXPECTED: &str = "SpanAttested, DrawExpired, FraudProved, ProofRejected, O
     blocks below quorum with nobody to wait for, hostile FalseTraining, hostile FalseUpdate, \
     hostile FalseChallenge, hostile TimedOut, hostile Conceded, hostile DoubleVote, \
     hostile Reinstated, hostile MemberLeft, honest Conceded, honest Reinstated, \
-    fault: lost disk, fault: node crash, fault: preemption, fault: congestion, forwarded messages";
+    fault: lost disk, fault: node crash, fault: preemption, fault: congestion, forwarded messages, \
+    honest late updates, hostile late updates, late receipt replaced, late spans attested, \
+    late spans challenged, volunteers seated: Absent, volunteers seated again, \
+    honest volunteer updates, hostile volunteer updates, capped volunteer updates, \
+    honest volunteer left, hostile volunteer slashed, coalition signed Host";
 /// Further events that a long search must cover.
 const EXPECTED_RARELY: &str = "honest TimedOut, honest MemberLeft, honest receipt replaced, \
-    hostile receipt replaced, rollbacks across a growth, runs resumed after their end";
+    hostile receipt replaced, rollbacks across a growth, runs resumed after their end, \
+    places withdrawn";
 /// Cheap seeds that together cover [`EXPECTED`]. A change of the rules or of the simulator may need
 /// others: `cargo xtask simulate seeds 1 SEED` prints what a seed covers.
-const SAMPLE: [u64; 14] = [1, 32, 40, 63, 67, 253, 294, 325, 355, 418, 456, 606, 1167, 1183];
+const SAMPLE: [u64; 9] = [15, 30, 44, 107, 627, 737, 797, 877, 1022];
 /// A search gives up after this many violations.
 const MAX_VIOLATIONS: u32 = 20;
 

@@ -59,8 +59,12 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn new(scenario: &Scenario, index: usize, ledger: &Rc<Ledger>) -> Self {
-        let key = Arc::new(node_key(index, 0));
+    pub fn new(
+        scenario: &Scenario,
+        index: usize,
+        key: Arc<SigningKey>,
+        ledger: &Rc<Ledger>,
+    ) -> Self {
         Self {
             index,
             is_honest: scenario.members[index].is_honest,

@@ -13,6 +13,7 @@ use super::adversary::{Lie, Move, Strategy};
 use super::proposer::{Censorship, Trick};
 use super::routing::Routing;
 use super::tactics::Tactic;
+use super::volunteers::Applicant;
 use super::work::digest;
 use crate::network::Random;
 
@@ -35,8 +36,10 @@ pub struct Scenario {
     pub seed: u64,
     /// Complete apart from the founders, which [`Scenario::rules`] adds.
     pub rules: Rules,
-    /// The founders in seat order, and then the invitees.
+    /// The founders in seat order, then the invitees, and then the volunteers seated so far.
     pub members: Vec<MemberSetup>,
+    /// The line for the places.
+    pub applicants: Vec<Applicant>,
     pub parameters: u64,
     /// How long a member of speed 1 computes for a round with one batch per step.
     pub compute_time: Millis,
@@ -64,6 +67,7 @@ pub struct Scenario {
 pub struct MemberSetup {
     pub is_honest: bool,
     pub is_founder: bool,
+    pub is_volunteer: bool,
     /// Its first grant.
     pub grant: Grant,
     /// Of its trainer, relative to [`Scenario::compute_time`].
@@ -90,6 +94,7 @@ impl MemberSetup {
         Self {
             is_honest: true,
             is_founder: true,
+            is_volunteer: false,
             grant: Grant { votes, batches, ..Grant::founder(ArithmeticId::default()) },
             speed: 1.0,
             mbit: 100.0,
@@ -158,6 +163,7 @@ impl Scenario {
             seed: 0,
             rules: default_rules(founders),
             members: vec![MemberSetup::founder(1, 1); founders],
+            applicants: Vec::new(),
             parameters: 1_000_000_000,
             compute_time: 10 * MINUTE,
             overlap: 0.0,
@@ -203,6 +209,13 @@ impl Scenario {
         scenario.routing = Routing::random(random, &scenario.members);
         if scenario.routing.claimed_lead.is_some() && random.chance(0.7) {
             scenario.strategy.tricks.push(Trick::Isolate);
+        }
+        if !scenario.is_large() && random.chance(0.2) {
+            scenario.strategy.habits.push(Move::LateReceipt);
+            scenario.strategy.silences.extend(random.chance(0.5).then_some(Move::Receipt));
+        }
+        if seed % 5 == 2 {
+            scenario.draw_places(random);
         }
         scenario
     }
@@ -299,7 +312,7 @@ impl Scenario {
     /// A time in which a timely federation reacts to a block with a statement in another block,
     /// even if every proposer of a rotation times out.
     pub fn max_delay(&self) -> Millis {
-        let members = self.members.len() as u64;
+        let members = self.seats();
         self.max_lag + members * (members / 8).max(1) * 3 * SECOND
     }
 

@@ -127,7 +127,8 @@ impl World {
             })
         };
         let mut invited = self.scenario.members.iter().take(self.operators.invited).enumerate();
-        let (index, setup) = invited.find(|(index, it)| !it.is_founder && !has_joined(*index))?;
+        let (index, setup) = invited
+            .find(|(index, it)| !it.is_founder && !it.is_volunteer && !has_joined(*index))?;
         let invitation = self.ledger.invitation(self.nodes[index].id, setup.grant);
         self.is_acceptable(&invitation).then_some(invitation)
     }
@@ -140,6 +141,13 @@ impl World {
         let member = pick(&mut self.random, &members);
         let mut amendment = Amendment { rollback: self.draw_rollback(), ..Amendment::default() };
         let random = &mut self.random;
+        let places = self.scenario.members[self.node_of[&member.key]].grant.places;
+        if places > 0 && random.chance(0.5) {
+            let places = Some(random.below(u64::from(places) + 1) as u16);
+            amendment.members.entry(member.seat).or_default().places = places;
+            amendment.volunteer_percent = Some(pick(random, &[10, 25]));
+            return amendment;
+        }
         let kind = if ledger.is_finished() && random.chance(0.5) { 0 } else { random.below(16) };
         match kind {
             0 | 1 => amendment.total_batches = Some(1 + random.below(2 * first.total_batches)),

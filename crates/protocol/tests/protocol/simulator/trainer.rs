@@ -41,6 +41,8 @@ struct Job {
     loaded: Option<u64>,
     /// Its newest receipt, and the state in which that left it.
     last: Option<(Receipt, InnerState)>,
+    /// The last round that it has finished late.
+    late: Option<u64>,
     task: Task,
     since: Millis,
     /// When the task ends. While it waits: when it next looks for other work.
@@ -114,6 +116,7 @@ impl Trainer {
                 ends_at: queue.map(|it| now + exponential(context.random, it.mean_allocation)),
                 loaded: None,
                 last: None,
+                late: None,
                 task: Task::Wait,
                 since: now,
                 until: None,
@@ -125,9 +128,8 @@ impl Trainer {
 impl Job {
     fn run(&mut self, node: &mut Node, context: &mut Context) {
         let now = context.now;
-        let open = node.orders.training.as_ref().map(|order| order.open);
         let is_cancelled = match &self.task {
-            Task::Train(receipt, _) => open.is_some_and(|open| open != receipt.round),
+            Task::Train(receipt, _) => !self.is_worth_finishing(receipt, node, context),
             Task::Audit(order) => node
                 .orders
                 .audits
@@ -160,11 +162,34 @@ impl Job {
         }
     }
 
+    /// The real trainer's rule. The coalition finishes whatever the ledger would accept.
+    fn is_worth_finishing(&self, receipt: &Receipt, node: &Node, context: &Context) -> bool {
+        let round = receipt.round;
+        let Some(order) = node.orders.training.as_ref().filter(|it| it.open != round) else {
+            return true;
+        };
+        let may_be_late = order.open == round + 1
+            && order.accepts_late
+            && order.span_refusal.is_none()
+            && receipt.span_start == round;
+        if !may_be_late || !node.is_honest {
+            return may_be_late;
+        }
+        // A trainer sees the close at the end of its current step.
+        let steps = context.truth.closed[round as usize].plan.steps;
+        let time = (self.until.unwrap() - self.since).max(1);
+        let done = (steps * (context.now - self.since)).div_ceil(time);
+        2 * done >= steps && self.late.is_none_or(|late| late + 1 < round)
+    }
+
     fn finish(&mut self, task: Task, node: &mut Node, context: &mut Context) {
         match task {
             Task::Wait => {}
             Task::Load(round) => self.loaded = Some(round),
             Task::Train(receipt, state) => {
+                if node.orders.training.as_ref().is_some_and(|order| order.open > receipt.round) {
+                    self.late = Some(receipt.round);
+                }
                 let key = UpdateKey::new(node.id, &receipt);
                 let inventory = node.change_inventory();
                 if key.blob.hash != Lie::MISSING_BYTES {

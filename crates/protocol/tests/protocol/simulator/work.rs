@@ -136,6 +136,11 @@ impl Truth {
         matches!(finding, AuditFinding::Differs { round, .. } if *round <= last)
     }
 
+    /// Whether a counted span has missed the round for which it was computed.
+    pub fn is_late(&self, span: &SpanId) -> bool {
+        self.closed[span.first as usize].update_for(&span.author, span.first).is_none()
+    }
+
     /// The model's size before a round.
     pub fn size(&self, round: u64) -> u8 {
         self.sizes[round as usize]
@@ -150,7 +155,9 @@ impl Truth {
     pub fn close(&mut self, closed: &ClosedRound) {
         let before = self.states[self.closed.len()];
         for update in &closed.updates {
-            self.replay(closed, update, before);
+            let round = update.receipt.round as usize;
+            let plan = self.closed.get(round).unwrap_or(closed).plan.clone();
+            self.replay(&plan, update, self.states[round]);
         }
         let counted: Vec<_> =
             closed.updates.iter().map(|it| (it.weight, it.receipt.result.update)).collect();
@@ -172,8 +179,7 @@ impl Truth {
         self.closed.push(ClosedRound { plan, grows: false, byzantine_weight: 0, updates });
     }
 
-    fn replay(&mut self, closed: &ClosedRound, update: &AcceptedUpdate, outer_state: Hash) {
-        let plan = &closed.plan;
+    fn replay(&mut self, plan: &RoundPlan, update: &AcceptedUpdate, outer_state: Hash) {
         let receipt = &update.receipt;
         let span = SpanId { first: receipt.span_start, author: update.member };
         let mut replay = self.replays.remove(&span).unwrap_or(Replay {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
-use neuroshard_protocol::{Epoch, Ledger, LedgerEvent, Payload, Transaction};
+use neuroshard_protocol::{BATCH_WEIGHT, Epoch, Ledger, LedgerEvent, Payload, Transaction};
 
 use super::adversary::flood;
 use super::chain::{Chain, Commit};
@@ -14,9 +14,10 @@ use super::inclusion::{Inclusion, Wait};
 use super::invariants::Checker;
 use super::links::Links;
 use super::node::{Context, Node};
-use super::scenario::{Millis, Scenario, log_uniform, pick};
+use super::scenario::{Millis, Scenario, log_uniform, node_key, pick};
 use super::steering::Operators;
 use super::trainer::Usage;
+use super::volunteers::Entry;
 use super::work::Truth;
 use crate::network::Random;
 
@@ -48,6 +49,7 @@ pub struct World {
     /// What the trainers had used when the last round closed.
     pub usage: Vec<Usage>,
     pub operators: Operators,
+    pub line: Vec<Entry>,
     pub random: Random,
     keys: BTreeMap<PeerId, Arc<SigningKey>>,
     /// The height for which the coalition has last signed transactions.
@@ -102,8 +104,8 @@ impl World {
         let rules = scenario.rules();
         rules.check().unwrap();
         let ledger = Rc::new(Ledger::new(&rules));
-        let nodes: Vec<_> =
-            (0..scenario.members.len()).map(|index| Node::new(&scenario, index, &ledger)).collect();
+        let node = |index| Node::new(&scenario, index, Arc::new(node_key(index, 0)), &ledger);
+        let nodes: Vec<_> = (0..scenario.members.len()).map(node).collect();
         let mut world = Self {
             now: 0,
             chain: Chain::new(&scenario, &ledger),
@@ -125,17 +127,19 @@ impl World {
             coalition_blocks: 0,
             faults: 0,
             operators: Operators::default(),
+            line: Vec::new(),
             scenario,
         };
         for index in 0..world.nodes.len() {
             world.register_keys(index);
         }
         assert!(world.is_sound(world.ledger.epoch()), "the coalition is too large");
+        world.open_line();
         world.start_needed_trainers();
         world
     }
 
-    fn register_keys(&mut self, index: usize) {
+    pub fn register_keys(&mut self, index: usize) {
         let node = &self.nodes[index];
         let mut coalition = self.chain.coalition.borrow_mut();
         for key in [node.key().clone(), node.next_key()] {
@@ -175,6 +179,10 @@ impl World {
 
     pub fn is_honest(&self, id: &PeerId) -> bool {
         self.node(id).is_honest
+    }
+
+    pub fn is_volunteer(&self, id: &PeerId) -> bool {
+        self.scenario.members[self.node_of[id]].is_volunteer
     }
 
     pub fn coalition_weight(&self, epoch: &Epoch) -> u64 {
@@ -301,7 +309,9 @@ impl World {
                     self.nodes[index].replace_key(self.now);
                     self.register_keys(index);
                     self.chain.reinstall(index);
+                    self.renew_applications(index);
                 }
+                LedgerEvent::MemberJoined { member, .. } => self.start_volunteer(member),
                 _ => {}
             }
         }
@@ -331,6 +341,7 @@ impl World {
                 }
             }
         }
+        statements.extend(self.hostile_place_changes());
         self.coalition_height = self.ledger.height() + 1;
         let mut transactions = Vec::new();
         for (signer, payload) in statements {
@@ -366,6 +377,7 @@ impl World {
             self.usage = self.nodes.iter().map(|node| node.trainer.usage).collect();
         }
         self.steer(events);
+        self.steer_volunteers(events);
         self.start_needed_trainers();
         self.keep_faults_tolerable();
         if self.faults < self.scenario.faults && self.is_time_to_disturb(0.08) {
@@ -402,10 +414,40 @@ impl World {
         if before.is_finished() && !ledger.is_finished() {
             self.count("runs resumed after their end");
         }
+        if ledger.members().total_places() < before.members().total_places() {
+            self.count("places withdrawn");
+        }
         for event in events {
+            self.count_late_and_volunteer_work(event);
             if let Some(what) = self.describe(before, event) {
                 self.count(&what);
             }
+        }
+    }
+
+    fn count_late_and_volunteer_work(&mut self, event: &LedgerEvent) {
+        match *event {
+            LedgerEvent::SpanAttested { span, .. } if self.truth.is_late(&span) => {
+                self.count("late spans attested");
+            }
+            LedgerEvent::SpanChallenged { span, .. } if self.truth.is_late(&span) => {
+                self.count("late spans challenged");
+            }
+            LedgerEvent::RoundClosed { round } => {
+                for update in self.truth.closed[round as usize].updates.clone() {
+                    let whose = if self.is_honest(&update.member) { "honest" } else { "hostile" };
+                    if update.receipt.round < round {
+                        self.count(&format!("{whose} late updates"));
+                    }
+                    if update.place.is_some() {
+                        self.count(&format!("{whose} volunteer updates"));
+                    }
+                    if update.weight < BATCH_WEIGHT {
+                        self.count("capped volunteer updates");
+                    }
+                }
+            }
+            _ => {}
         }
     }
 
@@ -413,10 +455,17 @@ impl World {
     fn describe(&self, before: &Ledger, event: &LedgerEvent) -> Option<String> {
         let whose = |id: &PeerId| if self.is_honest(id) { "honest" } else { "hostile" };
         Some(match event {
+            LedgerEvent::Convicted(it) if it.place.is_some() => {
+                format!("{} volunteer slashed", whose(&it.member))
+            }
+            LedgerEvent::MemberLeft { member } if self.is_volunteer(member) => {
+                format!("{} volunteer left", whose(member))
+            }
+            LedgerEvent::MemberJoined { member, .. } if self.is_volunteer(member) => return None,
             LedgerEvent::Convicted(it) => format!("{} {:?}", whose(&it.member), it.offence),
             LedgerEvent::ReceiptAdded { member, .. } => {
-                before.pending().get(before.members().by_key(member)?.seat)?;
-                format!("{} receipt replaced", whose(member))
+                let old = before.pending().get(before.members().by_key(member)?.seat)?;
+                format!("{} receipt replaced", if old.is_late { "late" } else { whose(member) })
             }
             LedgerEvent::Reinstated { member } => format!("{} Reinstated", whose(member)),
             LedgerEvent::MemberLeft { member } => format!("{} MemberLeft", whose(member)),

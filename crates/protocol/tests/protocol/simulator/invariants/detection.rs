@@ -66,7 +66,11 @@ impl Detection {
         }
         for (id, record) in spans.iter() {
             let rounds = record.end - id.first;
-            assert!(rounds <= world.scenario.rules.span_rounds, "I2: {id:?} has {rounds} rounds");
+            let is_short = match world.truth.is_late(id) {
+                true => rounds == 2 && record.phase != SpanPhase::Running,
+                false => rounds <= world.scenario.rules.span_rounds,
+            };
+            assert!(is_short, "I2: {id:?} has {rounds} rounds");
             let Some(rate) = books.audit_rate(id) else { continue };
             check_lots(world, id, record, rate);
             if record.phase != SpanPhase::Running {

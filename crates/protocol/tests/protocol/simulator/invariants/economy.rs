@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{ClosedRound, Ledger, LedgerEvent, PayReason, Seat, SpanId};
+use neuroshard_protocol::{ClosedRound, DataShare, Ledger, LedgerEvent, PayReason, Seat, SpanId};
 
 use super::super::world::World;
 
@@ -18,6 +18,8 @@ pub struct Books {
     spans: BTreeMap<SpanId, PaidSpan>,
     /// The loader steps that closed rounds have used.
     used_data: u64,
+    /// The first loader step and the unused slots of the last two rounds.
+    assigned: BTreeMap<u64, (u64, BTreeSet<u64>)>,
 }
 
 struct PaidSpan {
@@ -43,8 +45,8 @@ impl Books {
             match *event {
                 LedgerEvent::RoundClosed { round } => {
                     let closed = &world.truth.closed[round as usize];
-                    self.check_assignments(world, closed);
-                    self.pay_round(world, closed);
+                    self.check_assignments(before, closed);
+                    self.pay_round(world, before, closed);
                 }
                 // `pay_round` has booked what it must be.
                 LedgerEvent::Paid { reason: PayReason::Training { .. }, .. } => {}
@@ -60,6 +62,9 @@ impl Books {
                     *self.deposit(world, &member) -= amount;
                     self.check_release(world, &member);
                 }
+                LedgerEvent::MemberLeft { member } => {
+                    assert_eq!(*self.deposit(world, &member), 0, "I1: a member has left unpaid");
+                }
                 _ => {}
             }
         }
@@ -73,25 +78,30 @@ impl Books {
     }
 
     /// An update has at most the granted batches, on data that nobody else was assigned.
-    fn check_assignments(&mut self, world: &World, closed: &ClosedRound) {
-        let mut slots = BTreeSet::new();
+    fn check_assignments(&mut self, before: &Ledger, closed: &ClosedRound) {
+        let round = closed.plan.round;
+        self.assigned.retain(|earlier, _| earlier + 1 == round);
+        if let Some(update) = closed.updates.iter().find(|it| it.receipt.round == round) {
+            let DataShare { first, slots, .. } = update.data;
+            assert!(first >= self.used_data, "I5: data was assigned twice");
+            self.used_data = first + slots * closed.plan.steps;
+            self.assigned.insert(round, (first, (0..slots).collect()));
+        }
         for update in &closed.updates {
             let data = update.data;
-            let granted = world.ledger.members().get(update.seat).unwrap().grant.batches;
+            let granted = before.members().get(update.seat).unwrap().grant.batches;
             let batches = update.receipt.batches;
             assert!(batches <= granted, "I5: {batches} batches count, of {granted}");
+            let (first, free) = self.assigned.get_mut(&update.receipt.round).expect("I5: old data");
             let mut own = data.slot..data.slot + u64::from(granted);
-            let is_own = own.end <= data.slots && own.all(|slot| slots.insert(slot));
-            assert!(is_own && data.first >= self.used_data, "I5: data was assigned twice");
-        }
-        if let Some(update) = closed.updates.first() {
-            self.used_data = update.data.first + update.data.slots * closed.plan.steps;
+            let is_own = own.end <= data.slots && own.all(|slot| free.remove(&slot));
+            assert!(is_own && data.first == *first, "I5: data was assigned twice");
         }
     }
 
     /// Every public update earns the price of its batches, unless there are no audits.
-    fn pay_round(&mut self, world: &World, closed: &ClosedRound) {
-        let epoch = world.ledger.epoch();
+    fn pay_round(&mut self, world: &World, before: &Ledger, closed: &ClosedRound) {
+        let epoch = before.epoch();
         let price = epoch.economy.round_pay.0 * world.scenario.scale(closed.plan.size);
         let percent = u64::from(epoch.audit_percent);
         for update in &closed.updates {

@@ -2,37 +2,44 @@
 //! f > 0, weights are grants, and the aggregation's Byzantine weight is less than half of the
 //! counted weight. If the coalition has at most f of all weight, its weight is at most that
 //! Byzantine weight. The aggregation rule's bound on every chunk, which
-//! crates/diloco/tests/aggregate checks, needs exactly this.
+//! crates/diloco/tests/aggregate checks, needs exactly this. With places, the coalition must leave
+//! room for two thirds of the most that volunteers can weigh.
 
 use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{BATCH_WEIGHT, ByzantineFraction, ClosedRound, LedgerEvent, UpdateScale};
+use neuroshard_protocol::{
+    BATCH_WEIGHT, ByzantineFraction, ClosedRound, Epoch, Ledger, LedgerEvent, UpdateScale,
+};
 
 use super::super::links::Item;
 use super::super::world::World;
 
-pub fn check_block(world: &World, events: &[LedgerEvent]) {
+pub fn check_block(world: &World, before: &Ledger, events: &[LedgerEvent]) {
     for event in events {
         if let LedgerEvent::RoundClosed { round } = event {
             let closed = &world.truth.closed[*round as usize];
             if !closed.updates.is_empty() {
-                check_round(world, closed);
+                check_round(world, before.epoch(), closed);
             }
         }
     }
     check_snapshots(world);
 }
 
-fn check_round(world: &World, closed: &ClosedRound) {
-    let epoch = world.ledger.epoch();
+fn check_round(world: &World, epoch: &Epoch, closed: &ClosedRound) {
     let fraction = epoch.byzantine_fraction;
+    let volunteer_weight = check_weights(world, epoch, closed);
     let mut all = 0;
     let mut coalition = 0;
     for update in &closed.updates {
         let key = UpdateKey::from_accepted(update);
         assert!(world.truth.is_well_formed(&key), "I3: a malformed update counts: {key:?}");
-        let is_held = world.nodes.iter().any(|it| it.is_honest && it.has(&Item::Update(key)));
+        let mut invited = world.nodes.iter().filter(|node| !world.is_volunteer(&node.id));
+        let is_held = invited.any(|it| it.is_honest && it.has(&Item::Update(key)));
         assert!(is_held, "I3: no honest node has {key:?}");
-        assert_eq!(Some(update.receipt.outer_state), closed.outer_state(), "I3: two outer states");
+        let oldest = closed.plan.round.saturating_sub(1).max(epoch.first_round);
+        assert!(key.round >= oldest, "I3: a stale update counts: {key:?}");
+        let state = world.truth.closed[key.round as usize].outer_state();
+        assert_eq!(Some(update.receipt.outer_state), state, "I3: two outer states");
         // Honest nodes vote for the full scale here.
         assert_eq!(update.scale, UpdateScale::FULL, "I3: a scale is below every honest vote");
         let grant = epoch.members.get(update.seat).unwrap().grant;
@@ -40,16 +47,46 @@ fn check_round(world: &World, closed: &ClosedRound) {
             ByzantineFraction::ZERO => update.receipt.batches,
             _ => grant.batches,
         };
-        assert_eq!(update.weight, u64::from(batches) * BATCH_WEIGHT, "I3: a wrong weight");
+        let weight = match world.is_volunteer(&update.member) {
+            true => volunteer_weight,
+            false => u64::from(batches) * BATCH_WEIGHT,
+        };
+        assert_eq!(update.weight, weight, "I3: a wrong weight");
         assert_eq!(update.receipt.arithmetic, grant.arithmetic, "I3: a wrong arithmetic");
         all += update.weight;
         coalition += if world.is_honest(&update.member) { 0 } else { update.weight };
     }
     let tolerated = closed.byzantine_weight;
     assert!(2 * tolerated < all, "I3: {tolerated} of the counted weight {all} may be Byzantine");
-    if !fraction.is_exceeded_by(world.coalition_weight(epoch), epoch.members.total_weight()) {
+    if is_within_bound(world, epoch) {
         assert!(coalition <= tolerated, "I3: the coalition has weight {coalition} > {tolerated}");
     }
+}
+
+/// The most that volunteers may add to this weight of invited members.
+fn cap(epoch: &Epoch, invited: u64) -> u64 {
+    let percent = u64::from(epoch.volunteer_percent);
+    invited * percent / (100 - percent)
+}
+
+/// Whether the coalition would have at most f of the weight if it held every place.
+fn is_within_bound(world: &World, epoch: &Epoch) -> bool {
+    let invited = epoch.members.total_weight() * BATCH_WEIGHT;
+    let places = cap(epoch, invited).min(epoch.members.total_places() * BATCH_WEIGHT);
+    let hostile = world.coalition_weight(epoch) * BATCH_WEIGHT + places;
+    !epoch.byzantine_fraction.is_exceeded_by(hostile, invited + places)
+}
+
+/// The timely updates of invited members are a quorum. Returns what a volunteer must weigh.
+fn check_weights(world: &World, epoch: &Epoch, closed: &ClosedRound) -> u64 {
+    let is_timely = |key| closed.update_for(&key, closed.plan.round).is_some();
+    let timely = epoch.members.weight_where(|it| is_timely(it.key) && !world.is_volunteer(&it.key));
+    let all = epoch.members.total_weight();
+    assert!(epoch.byzantine_fraction.is_quorum(timely, all), "I3: {timely} of {all} is no quorum");
+    let (volunteers, invited): (Vec<_>, Vec<_>) =
+        closed.updates.iter().partition(|update| world.is_volunteer(&update.member));
+    let cap = cap(epoch, invited.iter().map(|update| update.weight).sum());
+    BATCH_WEIGHT.min(cap / volunteers.len().max(1) as u64)
 }
 
 /// Every agreed snapshot is the true one, also after a rollback, and the model has its true size.

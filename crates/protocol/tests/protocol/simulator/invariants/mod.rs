@@ -8,6 +8,7 @@
 mod detection;
 mod economy;
 mod harm;
+mod places;
 mod progress;
 mod safety;
 mod storage;
@@ -15,6 +16,7 @@ mod storage;
 use detection::Detection;
 use economy::Books;
 use neuroshard_protocol::{Ledger, LedgerEvent};
+use places::Places;
 use progress::Progress;
 use safety::Safety;
 
@@ -24,6 +26,7 @@ use super::world::World;
 #[derive(Default)]
 pub struct Checker {
     safety: Safety,
+    places: Places,
     detection: Detection,
     progress: Progress,
     books: Books,
@@ -33,7 +36,7 @@ impl Checker {
     /// Checks the newest block, which has led from `before` to the world's ledger.
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         self.check_safety(world, before, events);
-        harm::check_block(world, events);
+        harm::check_block(world, before, events);
         self.progress.check_block(world, before, events);
         self.books.check_block(world, before, events);
         self.detection.check_block(world, before, events, &self.books);
@@ -43,6 +46,7 @@ impl Checker {
     /// Checks only I1.
     pub fn check_safety(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         self.safety.check_block(world, before, events);
+        self.places.check_block(world, before, events);
     }
 
     /// Checks that the run can wait until `next_event`.

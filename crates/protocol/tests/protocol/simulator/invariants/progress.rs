@@ -63,8 +63,8 @@ impl Progress {
     }
 }
 
-/// A block consumes at most the batches that it accepts. Only an amendment closes a round without
-/// updates, or changes a plan.
+/// A block consumes at most the batches that it accepts from invited members. Only an amendment
+/// closes a round without updates, or changes a plan.
 fn check_schedule(world: &World, before: &Ledger, events: &[LedgerEvent]) {
     let rounds = world.ledger.rounds();
     assert_eq!(rounds.open(), world.truth.closed.len() as u64, "I4: a round has passed silently");
@@ -73,7 +73,11 @@ fn check_schedule(world: &World, before: &Ledger, events: &[LedgerEvent]) {
     }
     let closed = &world.truth.closed[before.open_round() as usize..];
     let trained = closed.iter().flat_map(|closed| {
-        closed.updates.iter().map(|update| u64::from(update.receipt.batches) * closed.plan.steps)
+        let invited = closed.updates.iter().filter(|update| !world.is_volunteer(&update.member));
+        invited.map(|update| {
+            let plan = &world.truth.closed[update.receipt.round as usize].plan;
+            u64::from(update.receipt.batches) * plan.steps
+        })
     });
     let trained: u64 = trained.sum();
     let counted = rounds.counted_batches() - before.rounds().counted_batches();
@@ -90,7 +94,7 @@ fn check_schedule(world: &World, before: &Ledger, events: &[LedgerEvent]) {
 fn patience(world: &World) -> Millis {
     let scenario = &world.scenario;
     let rules = &scenario.rules;
-    let nodes = world.nodes.len() as u64;
+    let nodes = scenario.seats();
     let rounds = world.ledger.rounds().iter();
     let size = rounds.clone().map(|(_, record)| record.plan.size).max().unwrap();
     let history = rounds.count() as u64;

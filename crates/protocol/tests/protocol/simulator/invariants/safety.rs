@@ -1,11 +1,12 @@
 //! **I1 (safety).** A member with correct software and hardware that makes each move in time loses
-//! nothing. Only an amendment removes anybody.
+//! nothing. Only an amendment removes an invited member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::{
-    Amendment, Conviction, DisputeId, DisputeRecord, Epoch, Ledger, LedgerEvent, Offence, Seat,
+    Amendment, Conviction, DisputeId, DisputeRecord, Epoch, Ledger, LedgerEvent, Offence, Payload,
+    Seat,
 };
 
 use super::super::scenario::{Millis, SECOND};
@@ -19,14 +20,20 @@ pub struct Safety {
     /// The amendments that local policy may back: sanctions and requests to leave.
     automatic: BTreeSet<Hash>,
     slashed: BTreeSet<Seat>,
-    /// The IDs of all transactions in the chain.
-    included: BTreeSet<Hash>,
+    /// The IDs of all transactions in the chain, and whether each was a late receipt. A receipt
+    /// that has not counted may return once; I5 checks that no work counts twice.
+    included: BTreeSet<(Hash, bool)>,
 }
 
 impl Safety {
     pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
         for transaction in &world.chain.last_block().transactions {
-            assert!(self.included.insert(transaction.id()), "I1: {transaction:?} was replayed");
+            let is_late = match &transaction.payload {
+                Payload::Receipt(receipt) => receipt.round + 1 == before.open_round(),
+                _ => false,
+            };
+            let is_new = self.included.insert((transaction.id(), is_late));
+            assert!(is_new, "I1: {transaction:?} was replayed");
         }
         for event in events {
             match *event {
@@ -67,7 +74,7 @@ impl Safety {
         let Conviction { seat, offence, .. } = *conviction;
         let is_forgiven = self.slashed.insert(seat) && offence == Offence::Conceded;
         let sanction = if is_forgiven { Amendment::reinstatement } else { Amendment::removal };
-        if offence != Offence::TimedOut {
+        if offence != Offence::TimedOut && !world.is_volunteer(&conviction.member) {
             self.automatic.insert(sanction(seat).id());
         }
 
@@ -112,10 +119,10 @@ impl Safety {
     }
 }
 
-/// Without an amendment, the epoch loses only the records of removed members.
+/// Without an amendment, only volunteers and the records of removed members change in the epoch.
 fn check_same_epoch(before: &Epoch, after: &Epoch) {
     let granted = |epoch: &Epoch| {
-        Vec::from_iter(epoch.members.iter().filter(|member| !member.is_removed()).copied())
+        Vec::from_iter(epoch.members.invited().filter(|member| !member.is_removed()).copied())
     };
     let is_same = granted(before) == granted(after)
         && Epoch { members: before.members.clone(), ..after.clone() } == *before;

@@ -9,13 +9,13 @@ use super::super::world::World;
 
 fn worst(world: &World) -> StorageBounds {
     let scenario = &world.scenario;
-    StorageBounds::worst(&scenario.rules, &scenario.widest_epoch(), world.nodes.len() as u64)
+    StorageBounds::worst(&scenario.rules, &scenario.widest_epoch(), world.scenario.seats())
 }
 
 /// An honest node never stores more than [`StorageBounds::worst`] allows.
 pub fn check_nodes(world: &World) {
     let rules = &world.scenario.rules;
-    let bounds = StorageBounds::worst(rules, &rules.first_epoch, world.nodes.len() as u64);
+    let bounds = StorageBounds::worst(rules, &rules.first_epoch, world.scenario.seats());
     for node in world.nodes.iter().filter(|node| node.is_honest) {
         check_node(node, bounds);
     }
@@ -27,7 +27,7 @@ pub fn check_end(world: &World) {
     let ledger = &world.ledger;
     let scenario = &world.scenario;
     if ledger.rounds().snapshot_before(ledger.open_round()) == ledger.open_round() {
-        let nodes = world.nodes.len() as u64;
+        let nodes = world.scenario.seats();
         let bounds = StorageBounds::usual(&scenario.rules, &scenario.widest_epoch(), nodes);
         // The last snapshot of a run may follow closely on a regular one.
         let bounds = StorageBounds { snapshots: bounds.snapshots + 1, ..bounds };
@@ -46,7 +46,7 @@ pub fn check_ledger(world: &World) {
     let spans = ledger.spans();
     let recent = ledger.open_round() - ledger.history_start();
     assert!(recent <= rules.max_history(), "I6: the recent history has {recent} rounds");
-    let nodes = world.nodes.len() as u64;
+    let nodes = world.scenario.seats();
     let disputes = StorageBounds::disputes(nodes) as usize;
     assert!(spans.disputes().count() <= disputes, "I6: too many disputes are open");
     for seat in ledger.members().iter().map(|member| member.seat) {

@@ -1,0 +1,70 @@
+//! **I1 for volunteers.** Only its host seats a volunteer, at a close and on a place of its own. It
+//! is removed only by its host, at its own request, after a slashing, or by an amendment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use neuroshard_base::crypto::PeerId;
+use neuroshard_protocol::{Amendment, Grant, Ledger, LedgerEvent, Member, Payload, Place, Seat};
+
+use super::super::world::World;
+
+/// What the hosts have stated in the open round.
+#[derive(Default)]
+pub struct Places {
+    admitted: BTreeMap<Place, PeerId>,
+    /// Pairs of a host and a volunteer.
+    dismissed: BTreeSet<(Seat, Seat)>,
+}
+
+impl Places {
+    pub fn check_block(&mut self, world: &World, before: &Ledger, events: &[LedgerEvent]) {
+        self.record(world, before);
+        let members = world.ledger.members();
+        let is_amended = world.ledger.epoch().number > before.epoch().number;
+        let has_passed = world.ledger.open_round() > before.open_round();
+        let stated = if has_passed { std::mem::take(self) } else { Self::default() };
+        for old in before.members().iter().filter(|member| !member.is_removed()) {
+            let Some(place) = old.place else { continue };
+            let must_go = events.iter().any(|event| ends_membership(event, old))
+                || !members.is_granted(place)
+                || (!is_amended && stated.dismissed.contains(&(place.host, old.seat)));
+            match members.get(old.seat).filter(|member| !member.is_removed()) {
+                Some(new) => assert!(new == old && !must_go, "I1: {old:?} stays as {new:?}"),
+                None => assert!(must_go || is_amended, "I1: {old:?} has lost its place"),
+            }
+        }
+        let mut taken = BTreeSet::new();
+        for member in members.iter() {
+            let Some(place) = member.place else { continue };
+            assert!(taken.insert(place), "I1: {place:?} has two volunteers");
+            if before.members().get(member.seat).is_none() {
+                let grant = Grant::volunteer(members.get(place.host).unwrap().grant.arithmetic);
+                let is_admitted = stated.admitted.get(&place) == Some(&member.key)
+                    && members.is_granted(place)
+                    && member.grant == grant;
+                assert!(is_admitted, "I1: no host has seated {member:?}");
+            }
+        }
+    }
+
+    fn record(&mut self, world: &World, before: &Ledger) {
+        for transaction in &world.chain.last_block().transactions {
+            let Payload::Host { admit, dismiss, .. } = &transaction.payload else { continue };
+            let host = before.members().by_key(&transaction.member()).unwrap().seat;
+            self.dismissed.extend(dismiss.iter().map(|seat| (host, *seat)));
+            for (&index, application) in admit {
+                self.admitted.insert(Place { host, index }, application.applicant());
+            }
+        }
+    }
+}
+
+fn ends_membership(event: &LedgerEvent, volunteer: &Member) -> bool {
+    match *event {
+        LedgerEvent::Convicted(conviction) => conviction.seat == volunteer.seat,
+        LedgerEvent::Backed { member, id } => {
+            member == volunteer.key && id == Amendment::removal(volunteer.seat).id()
+        }
+        _ => false,
+    }
+}

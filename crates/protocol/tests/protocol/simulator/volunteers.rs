@@ -1,0 +1,207 @@
+//! The line of applicants, volunteers that come and go, and hostile hosts. An applicant has a node
+//! only while it has a seat.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use neuroshard_base::crypto::{PeerId, SigningKey};
+use neuroshard_protocol::{
+    Amendment, Application, ByzantineFraction, LedgerEvent, Member, Payload, Place,
+};
+
+use super::adversary::back;
+use super::node::Node;
+use super::scenario::{MemberSetup, Millis, Scenario, pick};
+use super::work::digest;
+use super::world::World;
+use crate::network::Random;
+
+const NEVER: Millis = Millis::MAX / 2;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Applicant {
+    /// The index of the member to which it applies. It has the same link and disk.
+    pub host: usize,
+    pub conduct: Conduct,
+    pub speed: f64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conduct {
+    Honest,
+    /// Honest, but it soon asks to leave, and then applies again with the same key.
+    Visiting,
+    /// A key of the coalition that never starts a node.
+    Absent,
+    /// It follows the coalition's strategy.
+    Hostile,
+}
+
+/// An applicant in the line, or one that has been in it.
+pub struct Entry {
+    applicant: Applicant,
+    key: Arc<SigningKey>,
+    application: Application,
+    is_waiting: bool,
+}
+
+impl Scenario {
+    /// The most members that there are at a time.
+    pub fn seats(&self) -> u64 {
+        let invited = self.members.iter().filter(|member| !member.is_volunteer);
+        invited.map(|member| 1 + u64::from(member.grant.places)).sum()
+    }
+
+    /// Grants places, and enough honest weight that aggregation tolerates the coalition with all
+    /// of them.
+    pub fn draw_places(&mut self, random: &mut Random) {
+        let founders = self.rules().first_epoch.members;
+        let hosts = Vec::from_iter(founders.iter().filter(|it| it.is_validator()));
+        let places = 1 + random.below(3);
+        for _ in 0..places {
+            let host = pick(random, &hosts).seat.0 as usize;
+            self.members[host].grant.places += 1;
+            for _ in 0..3 {
+                use Conduct::{Absent, Honest, Hostile, Visiting};
+                let conduct = pick(random, &[Honest, Visiting, Visiting, Absent, Hostile, Hostile]);
+                let speed = pick(random, &[0.5, 0.7, 1.0, 4.0]);
+                self.applicants.push(Applicant { host, conduct, speed });
+            }
+        }
+        let hostile = founders.weight_where(|it| !self.members[it.seat.0 as usize].is_honest);
+        let lacking = (3 * hostile + 2 * places).saturating_sub(founders.total_weight());
+        self.members[0].grant.batches += lacking as u16;
+        self.rules.has_explicit_fraction = true;
+        self.rules.first_epoch.byzantine_fraction = ByzantineFraction::THIRD;
+        self.rules.first_epoch.volunteer_percent = pick(random, &[10, 10, 25, 90]);
+        self.policy.download_time = Duration::from_millis(pick(random, &[0, self.compute_time]));
+        self.strategy.place_changes = pick(random, &[0.0, 0.1, 0.5]);
+    }
+}
+
+impl World {
+    pub fn open_line(&mut self) {
+        for (position, &applicant) in self.scenario.applicants.iter().enumerate() {
+            let key = Arc::new(SigningKey::from_secret(&digest(&("applicant", position)).0));
+            let host = self.nodes[applicant.host].id;
+            let application = Application::new(&key, self.scenario.rules.federation, host);
+            self.line.push(Entry { applicant, key, application, is_waiting: true });
+        }
+        self.tell_hosts();
+    }
+
+    /// The applicants of a host with a new key apply again.
+    pub fn renew_applications(&mut self, host: usize) {
+        let federation = self.scenario.rules.federation;
+        for entry in self.line.iter_mut().filter(|entry| entry.applicant.host == host) {
+            entry.application = Application::new(&entry.key, federation, self.nodes[host].id);
+        }
+        self.tell_hosts();
+    }
+
+    fn tell_hosts(&mut self) {
+        for node in &mut self.nodes {
+            let own = self.line.iter().filter(|it| it.applicant.host == node.index);
+            let waiting = own.filter(|entry| entry.is_waiting);
+            let applicants = Vec::from_iter(waiting.map(|entry| entry.application.clone()));
+            if node.inventory.policy.applicants != applicants {
+                node.change_inventory().policy.applicants = applicants;
+            }
+        }
+    }
+
+    fn entry(&mut self, id: PeerId) -> Option<&mut Entry> {
+        self.line.iter_mut().find(|entry| entry.application.applicant() == id)
+    }
+
+    /// Gives a new member a node with an empty disk, if it is an applicant.
+    pub fn start_volunteer(&mut self, id: PeerId) {
+        let Some(entry) = self.entry(id) else { return };
+        entry.is_waiting = false;
+        let Applicant { host, conduct, speed } = entry.applicant;
+        let key = entry.key.clone();
+        let is_honest = matches!(conduct, Conduct::Honest | Conduct::Visiting);
+        if let Some(&index) = self.node_of.get(&id) {
+            self.count("volunteers seated again");
+            self.nodes[index] = Node::new(&self.scenario, index, key.clone(), &self.ledger);
+        } else {
+            let index = self.nodes.len();
+            self.scenario.members.push(MemberSetup {
+                is_honest,
+                is_founder: false,
+                is_volunteer: true,
+                grant: self.ledger.members().by_key(&id).unwrap().grant,
+                speed,
+                first_wait: Some(0),
+                ..self.scenario.members[host]
+            });
+            self.nodes.push(Node::new(&self.scenario, index, key.clone(), &self.ledger));
+            self.chain.add_node(id, is_honest);
+            self.register_keys(index);
+        }
+        let index = self.node_of[&id];
+        match conduct {
+            Conduct::Absent => self.nodes[index].crash(NEVER),
+            _ => self.chain.join(self.now, index, key),
+        }
+        self.count(&format!("volunteers seated: {conduct:?}"));
+        self.tell_hosts();
+    }
+
+    /// Stops the nodes of former volunteers, and lets visitors leave.
+    pub fn steer_volunteers(&mut self, events: &[LedgerEvent]) {
+        for event in events {
+            if let LedgerEvent::MemberLeft { member } = *event
+                && let Some(entry) = self.entry(member)
+            {
+                entry.is_waiting = entry.applicant.conduct == Conduct::Visiting;
+                let index = self.node_of[&member];
+                self.nodes[index].lose_disk(self.now, NEVER);
+                self.chain.crash(index);
+                self.tell_hosts();
+            }
+        }
+        let ledger = self.ledger.clone();
+        for member in ledger.members().iter().filter(|member| member.is_volunteer()) {
+            let conduct = self.entry(member.key).unwrap().applicant.conduct;
+            if conduct == Conduct::Visiting && self.random.chance(0.05) {
+                self.submit(member.key, back(&ledger, Amendment::removal(member.seat), true));
+            }
+        }
+    }
+
+    /// What the hostile hosts sign for the next block.
+    pub fn hostile_place_changes(&mut self) -> Vec<(PeerId, Payload)> {
+        let ledger = self.ledger.clone();
+        let mut statements = Vec::new();
+        for host in ledger.members().iter().filter(|member| member.grant.places > 0) {
+            if !self.is_honest(&host.key)
+                && self.random.chance(self.scenario.strategy.place_changes)
+            {
+                statements.push((host.key, self.arbitrary_places(host)));
+            }
+        }
+        statements
+    }
+
+    /// Seats any keys that have ever applied, and dismisses anybody. Most of that is valid.
+    fn arbitrary_places(&mut self, host: &Member) -> Payload {
+        let Self { ledger, line, random, node_of, .. } = self;
+        let members = ledger.members();
+        let is_known = |it: &&Entry| it.applicant.host == node_of[&host.key] || random.chance(0.05);
+        let known = Vec::from_iter(line.iter().filter(is_known));
+        let mut admit = BTreeMap::new();
+        for index in 0..=host.grant.places {
+            if members.is_free(Place { host: host.seat, index }) || random.chance(0.05) {
+                admit.insert(index, pick(random, &known).application.clone());
+            }
+        }
+        let dismissed = members.iter().filter(|member| {
+            let is_own = member.place.is_some_and(|place| place.host == host.seat);
+            random.chance(if is_own { 0.3 } else { 0.02 })
+        });
+        let dismiss = dismissed.map(|member| member.seat).collect();
+        Payload::Host { round: ledger.open_round(), admit, dismiss }
+    }
+}
