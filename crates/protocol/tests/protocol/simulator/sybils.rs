@@ -39,8 +39,7 @@ fn honest_updates_per_hour(world: &World) -> f64 {
     honest as f64 * HOUR as f64 / world.time_of(LedgerEvent::Finished) as f64
 }
 
-/// Prints the honest updates per hour, relative to a run without places. A short run has the first
-/// disputes, but not the cooldown that makes up for them.
+/// Prints the honest updates per hour, relative to a run without places.
 #[test]
 fn a_line_of_hostile_applicants_leaves_most_of_the_honest_work() {
     let rounds = sweep::cases(600, 24) as u64;
@@ -51,10 +50,10 @@ fn a_line_of_hostile_applicants_leaves_most_of_the_honest_work() {
     println!("| volunteers | honest updates per hour | keys seated | slashed |");
     for (name, conduct, strategy, least) in [
         ("honest", Conduct::Honest, Strategy::default(), 1.1),
-        ("absent", Conduct::Absent, Strategy::default(), 0.7),
-        ("absent, but announced", Conduct::Hostile, announcing, 0.7),
-        ("cheating and playing", Conduct::Hostile, playing, 0.7),
-        ("cheating and stalling", Conduct::Hostile, stalling, 0.7),
+        ("absent", Conduct::Absent, Strategy::default(), 0.8),
+        ("absent, but announced", Conduct::Hostile, announcing, 0.8),
+        ("cheating and playing", Conduct::Hostile, playing, 0.8),
+        ("cheating and stalling", Conduct::Hostile, stalling, 0.8),
     ] {
         let cheats = !strategy.lies.is_empty();
         let world = World::run(with_line(rounds, conduct, strategy));
