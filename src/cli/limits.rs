@@ -31,29 +31,6 @@ pub fn adapt() {
     report_failed_spawns();
 }
 
-/// Has the kernel confine this thread, and those that it starts, to `cores` cores (0: all), a
-/// `nice` value, and `memory_bytes` of private writable memory for the whole process.
-#[cfg(feature = "federation")]
-pub fn confine(cores: usize, nice: i32, memory_bytes: u64) -> std::io::Result<()> {
-    use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-
-    if cores > 0 {
-        let allowed = sched_getaffinity(None)?;
-        let cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
-        // Several such processes should not all choose the same cores.
-        let first = (process::id() % allowed.count()) as usize;
-        let mut chosen = CpuSet::new();
-        cpus.cycle().skip(first).take(cores.min(CpuSet::MAX_CPU)).for_each(|cpu| chosen.set(cpu));
-        sched_setaffinity(None, &chosen)?;
-    }
-    rustix::process::nice(nice)?;
-    let data = getrlimit(Resource::Data);
-    let current = Some(memory_bytes.min(data.current.unwrap_or(u64::MAX)));
-    setrlimit(Resource::Data, Rlimit { current, ..data })?;
-    malloc::exit_on_abort("error: aborted, probably at the limit of --memory\n", FAILED.into());
-    Ok(())
-}
-
 /// The standard library, rayon and tokio panic if they cannot start a thread. This is not a bug, so
 /// it ends the process like any other error.
 fn report_failed_spawns() {

@@ -9,7 +9,7 @@
 //!   that a window has passed, what a replay found. Thresholds are fractions of all grants.
 //! * [`DisputeRecord`]: the bisection game between the author of a span and its challenger.
 //! * [`Epoch`]: the members, their grants and every other setting that can change. [`Amendment`]:
-//!   the only way to change it, except that hosts fill their own [`Place`]s with volunteers.
+//!   the only way to change it, except that hosts fill their own [`PlaceId`]s with volunteers.
 //!   [`Rules`]: what the genesis file fixes for good.
 //! * [`participant`]: what a node states, fetches, keeps and asks of its trainer, given the ledger.
 //! * [`consensus`]: Byzantine fault tolerant agreement on the next block (Tendermint).
@@ -73,4 +73,4 @@ pub use rules::{
 };
 pub use tolerance::{FaultMargin, Tolerance};
 pub use transaction::{Payload, Recipient, Transaction};
-pub use volunteer::{Application, DEFAULT_VOLUNTEER_PERCENT, MAX_ADMISSIONS, Place};
+pub use volunteer::{DEFAULT_VOLUNTEER_PERCENT, MAX_ADMISSIONS, PlaceApplication, PlaceId};

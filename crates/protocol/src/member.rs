@@ -8,7 +8,7 @@ use neuroshard_base::crypto::PeerId;
 use serde::{Deserialize, Serialize};
 
 use super::quorum::{has_two_thirds, includes_honest};
-use super::{ArithmeticId, ArithmeticSet, Place};
+use super::{ArithmeticId, ArithmeticSet, PlaceId};
 
 /// A member's identity. It survives a change of key, and is never reused. Founders have the seats
 /// from 0 on, in the order of the genesis file.
@@ -93,7 +93,7 @@ pub struct Member {
     pub key_epoch: u64,
     pub grant: Grant,
     /// The place of a volunteer. `None` for an invited member.
-    pub place: Option<Place>,
+    pub place: Option<PlaceId>,
 }
 
 impl Member {
@@ -170,12 +170,12 @@ impl Members {
     }
 
     /// Whether its host's grant includes this place.
-    pub fn is_granted(&self, place: Place) -> bool {
+    pub fn is_granted(&self, place: PlaceId) -> bool {
         self.get(place.host).is_some_and(|host| place.index < host.grant.places)
     }
 
     /// Whether a volunteer can take this place: it is granted, and its last holder has settled.
-    pub fn is_free(&self, place: Place) -> bool {
+    pub fn is_free(&self, place: PlaceId) -> bool {
         self.is_granted(place) && self.iter().all(|member| member.place != Some(place))
     }
 
@@ -185,7 +185,7 @@ impl Members {
 
     /// A trainer's first data slot. The places follow the invited members, whether taken or not.
     pub(crate) fn slot(&self, member: &Member) -> u64 {
-        let Some(Place { host, index }) = member.place else {
+        let Some(PlaceId { host, index }) = member.place else {
             return self.weight_where(|other| other.seat < member.seat);
         };
         let earlier = self.seated.range(..host).map(|(_, it)| u64::from(it.grant.places));
@@ -257,7 +257,7 @@ impl Members {
         &mut self,
         key: PeerId,
         grant: Grant,
-        place: Option<Place>,
+        place: Option<PlaceId>,
         epoch: u64,
     ) -> Member {
         let seat = self.next_seat;

@@ -7,7 +7,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 use serde::{Deserialize, Serialize};
 
-use super::{DataSource, LearningRate, MAX_ROUND_STEPS, Place, Seat};
+use super::{DataSource, LearningRate, MAX_ROUND_STEPS, PlaceId, Seat};
 
 /// A reference to an update or a snapshot, whose bytes travel outside of blocks.
 #[derive(
@@ -255,7 +255,7 @@ pub struct AcceptedUpdate {
     pub seat: Seat,
     /// Its author's place, if that is a volunteer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub place: Option<Place>,
+    pub place: Option<PlaceId>,
     /// Its weight in aggregation, in units of [`BATCH_WEIGHT`] per batch: the granted batches, or
     /// the trained ones if f = 0. A volunteer's may be scaled down.
     pub weight: u64,

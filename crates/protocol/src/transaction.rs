@@ -7,8 +7,8 @@ use neuroshard_base::crypto::{Domain, Hash, PeerId, PeerSignature, SigningKey, V
 
 use super::consensus::convict;
 use super::{
-    Amendment, Amount, Application, BlobRef, DisputeId, Move, Receipt, Seat, Seats, SnapshotRef,
-    SpanId, Testimony, UpdateScale, Window, signature_cache,
+    Amendment, Amount, BlobRef, DisputeId, Move, PlaceApplication, Receipt, Seat, Seats,
+    SnapshotRef, SpanId, Testimony, UpdateScale, Window, signature_cache,
 };
 
 /// The content of a transaction. The last two are payments, which any account can sign. The others
@@ -79,14 +79,6 @@ pub enum Payload {
         /// Whether it convicts the author.
         is_fraud: bool,
     },
-    /// A host's changes to its places, which take effect when `round` closes with updates.
-    Host {
-        round: u64,
-        /// The applicants to seat, by the index of their place.
-        admit: BTreeMap<u16, Application>,
-        /// Its volunteers to remove. They keep their pay.
-        dismiss: Seats,
-    },
     /// Transfers NEURO from the signer's account.
     Transfer {
         to: Recipient,
@@ -101,6 +93,14 @@ pub enum Payload {
         owner: PeerId,
         /// The next height, for replay protection.
         height: u64,
+    },
+    /// A host's changes to its places, which take effect when `round` closes with updates.
+    Host {
+        round: u64,
+        /// The applicants to seat, by the index of their place.
+        admit: BTreeMap<u16, PlaceApplication>,
+        /// Its volunteers to remove. They keep their pay.
+        dismiss: Seats,
     },
 }
 

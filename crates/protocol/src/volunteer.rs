@@ -32,7 +32,7 @@ pub const MAX_ADMISSIONS: usize = 4;
     Serialize,
     Deserialize,
 )]
-pub struct Place {
+pub struct PlaceId {
     pub host: Seat,
     /// From 0, below the host's [`Grant::places`](super::Grant::places).
     pub index: u16,
@@ -41,9 +41,9 @@ pub struct Place {
 /// A key's consent to being seated by one host. Without it, a host could seat the key of a pending
 /// invitation or key replacement, and so invalidate that amendment.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub struct Application(PeerSignature);
+pub struct PlaceApplication(PeerSignature);
 
-impl Application {
+impl PlaceApplication {
     /// Applies to the host with the node key `host`.
     pub fn new(key: &SigningKey, federation: Hash, host: PeerId) -> Self {
         Self(PeerSignature::new(key, Domain::Application, &encode(&(federation, host))))

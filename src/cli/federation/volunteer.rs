@@ -10,17 +10,21 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressStyle};
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::member::MemberAttack;
+use neuroshard_kernels::backend::malloc;
 use neuroshard_node::node::{JoinAddress, KEY_FILE};
 use neuroshard_train::parallel::available_bytes;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+#[cfg(target_os = "linux")]
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use super::join::print_readiness;
 use super::node_status::log_line;
 use crate::cli::output::{Stdout, printable};
 use crate::cli::values::{parse_size, positive};
-use crate::cli::{CommandStatus, Failure, limits};
+use crate::cli::{CommandStatus, FAILED, Failure};
 use crate::job::StopSignal;
 use crate::job::federation::{
-    Activity, Costs, Limits, NodeDir, VolunteerConfig, VolunteerEvent, volunteer,
+    Activity, Costs, NodeDir, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
 };
 
 /// Arguments of `volunteer`.
@@ -61,7 +65,7 @@ pub struct Args {
 /// Runs the command.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let free = available_bytes().unwrap_or(u64::MAX);
-    let limits = Limits {
+    let limits = ResourceLimits {
         threads: args.threads.map_or(0, usize::from),
         memory_bytes: args.memory.unwrap_or(free).min(free),
         disk_bytes: args.disk,
@@ -69,7 +73,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
             .mbit
             .and_then(|mbit| NonZeroU64::new((mbit * PAYLOAD_BYTES_PER_MBIT).ceil() as u64)),
     };
-    limits::confine(limits.threads, args.nice, limits.memory_bytes)
+    confine(limits.threads, args.nice, limits.memory_bytes)
         .map_err(|error| format!("cannot set this process's limits: {error}"))?;
     let JoinAddress { federation, host, .. } = args.address;
     let default = format!("runs/volunteer-{:.6}-{:.6}", federation.to_string(), host.to_string());
@@ -87,6 +91,30 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         printer.lock().unwrap_or_else(PoisonError::into_inner).print(&event);
     })?;
     Ok(CommandStatus::Done)
+}
+
+/// Has the kernel confine this thread, and those that it starts, to `cores` cores (0: all), a
+/// `nice` value, and `memory_bytes` of private writable memory for the whole process.
+fn confine(cores: usize, nice: i32, memory_bytes: u64) -> std::io::Result<()> {
+    // Elsewhere, only the number of compute threads is limited.
+    #[cfg(not(target_os = "linux"))]
+    let _ = cores;
+    #[cfg(target_os = "linux")]
+    if cores > 0 {
+        let allowed = sched_getaffinity(None)?;
+        let cpus = (0..CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu));
+        // Several such processes should not all choose the same cores.
+        let first = (std::process::id() % allowed.count()) as usize;
+        let mut chosen = CpuSet::new();
+        cpus.cycle().skip(first).take(cores.min(CpuSet::MAX_CPU)).for_each(|cpu| chosen.set(cpu));
+        sched_setaffinity(None, &chosen)?;
+    }
+    rustix::process::nice(nice)?;
+    let data = getrlimit(Resource::Data);
+    let current = Some(memory_bytes.min(data.current.unwrap_or(u64::MAX)));
+    setrlimit(Resource::Data, Rlimit { current, ..data })?;
+    malloc::exit_on_abort("error: aborted, probably at the limit of --memory\n", FAILED.into());
+    Ok(())
 }
 
 /// Keeps one live line on a terminal. Elsewhere it logs changes of state, and progress at times.

@@ -18,8 +18,8 @@ use crate::job::Error;
 #[derive(Clone, Debug, Default)]
 pub struct Changes {
     /// Settings as `section.key=value`: `optim.lr`, `federation.tokens`, `outer.inner_steps`,
-    /// `federation.audit_percent`, `federation.byzantine_fraction`, `volunteers.percent`, and all of
-    /// `[economy]`.
+    /// `federation.audit_percent`, `federation.byzantine_fraction`, `volunteers.percent`, and all
+    /// of `[economy]`.
     pub settings: Vec<String>,
     /// Changes to the grants and keys of members. A member may occur several times.
     pub members: Vec<(String, MemberChange)>,

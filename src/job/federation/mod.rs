@@ -86,7 +86,9 @@ pub use predecessor::Predecessor;
 pub(crate) use slashings::Slashings;
 pub use tolerance::{FaultTolerance, ToleranceChange, ToleratedFaults};
 pub use trainer::{IdleLimit, TrainerConfig, TrainerJob};
-pub(crate) use volunteer::{Activity, Costs, Limits, VolunteerConfig, VolunteerEvent, volunteer};
+pub(crate) use volunteer::{
+    Activity, Costs, ResourceLimits, VolunteerConfig, VolunteerEvent, volunteer,
+};
 pub use voting::{Ballot, VoteOutcome, Withdrawal};
 
 /// The errors within a [`FederationError`], and those of parsing an argument.

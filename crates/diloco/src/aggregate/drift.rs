@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{ClosedRound, Ledger, Place, Seat, UpdateScale};
+use neuroshard_protocol::{ClosedRound, Ledger, PlaceId, Seat, UpdateScale};
 
 use super::{Clip, Config};
 use crate::codec::{self, Layout, UpdateReader};
@@ -112,11 +112,11 @@ struct MemberSums {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Author {
     Invited(Seat),
-    Volunteer(Place),
+    Volunteer(PlaceId),
 }
 
 impl Author {
-    fn new(seat: Seat, place: Option<Place>) -> Self {
+    fn new(seat: Seat, place: Option<PlaceId>) -> Self {
         place.map_or(Self::Invited(seat), Self::Volunteer)
     }
 }

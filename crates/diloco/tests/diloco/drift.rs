@@ -7,9 +7,11 @@ use neuroshard_diloco::aggregate::{
 };
 use neuroshard_diloco::codec::{self, CodecKind, Layout, Update, UpdateId, UpdateReader};
 use neuroshard_protocol::participant::UpdateKey;
-use neuroshard_protocol::{Amendment, Payload, RefusalReason, Rules, UpdateScale, Window};
+use neuroshard_protocol::{
+    Amendment, Grant, Payload, PlaceApplication, RefusalReason, Rules, UpdateScale, Window,
+};
 
-use crate::federation::{ALL, Federation, GENESIS, Statement, hash, rules};
+use crate::federation::{ALL, Federation, GENESIS, Statement, grant, hash, rules, rules_with};
 
 /// A member's `Held` with the same vote for the updates of all `authors`.
 fn vote(f: &Federation, member: usize, authors: &[usize], scale: u8) -> Statement {
@@ -234,4 +236,30 @@ fn the_aggregate_of_equal_updates_is_proportional_to_their_scale() {
         aggregator.aggregate(limits, &layout, &inputs, &mut out).unwrap();
         assert_eq!(out, [0.2; 100]);
     }
+}
+
+#[test]
+fn a_new_volunteer_inherits_the_drift_of_its_place_even_from_late_updates() {
+    let mut w = Watched::new(CodecKind::Int2, 2.0);
+    w.f = Federation::new(&rules_with(&[1, 0, 0, 0].map(|places| Grant { places, ..grant(1, 1) })));
+    let mut votes = Vec::new();
+    for volunteer in [4, 5] {
+        let application =
+            PlaceApplication::new(&w.f.keys[volunteer], w.f.ledger.rules().federation, w.f.id(0));
+        let admit = [(0, application)].into();
+        w.f.block([(0, Payload::Host { round: w.f.open(), admit, dismiss: [].into() })]);
+        w.run(1, &[0, 1, 2]);
+        for _ in 0..20 {
+            let late = w.f.receipt(volunteer);
+            let Payload::Receipt(receipt) = &late.1 else { unreachable!() };
+            let key = UpdateKey::new(w.f.id(volunteer), receipt);
+            w.run(1, &[0, 1, 2]);
+            w.f.block([late]);
+            votes.push(w.observe(key, 3));
+            w.run(1, &[0, 1, 2]);
+        }
+        w.f.block([w.f.back(volunteer, &Amendment::removal(w.f.seat(volunteer)))]);
+        w.f.pass(Window::Draw);
+    }
+    assert!(votes[0] == 255 && votes[19] < 255 && votes[20] < 255, "{votes:?}");
 }

@@ -142,7 +142,7 @@ impl Run {
             },
         };
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
-        AcceptedUpdate {
+        AcceptedUpdate { place: None,
             member: received.peer,
             seat: Seat(0),
             weight: received.weight,

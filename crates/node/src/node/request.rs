@@ -2,7 +2,7 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::Hash;
-use neuroshard_protocol::Application;
+use neuroshard_protocol::PlaceApplication;
 
 use super::address_book::SignedContact;
 use crate::p2p::MAX_REQUEST_BYTES;
@@ -36,7 +36,7 @@ pub enum NodeRequest {
     Apply {
         /// The code in the join address.
         code: Hash,
-        application: Application,
+        application: PlaceApplication,
     },
 }
 

@@ -545,3 +545,25 @@ async fn a_restarted_node_continues_a_fetch() {
     store.remove(hash).unwrap();
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn downloads_stay_within_the_disk_quota_and_the_rate_limit() {
+    let holder = Node::start_with(1, |_| {}).await;
+    let limits = |config: &mut Config| {
+        config.max_store_bytes = 5 * MIB as u64;
+        config.download_bytes_per_second = NonZeroU64::new(2 * MIB as u64);
+    };
+    let node = Node::start_with(2, limits).await;
+    let members = [holder.network.address(), node.network.address()];
+    holder.network.set_members(&members);
+    node.network.set_members(&members);
+    let large = holder.add_blob(&blob(4 * MIB)).await;
+    let small = holder.add_blob(&blob(2 * MIB)).await;
+    let begun = std::time::Instant::now();
+    node.network.fetch(large, 4 * MIB as u64, &[holder.id]).await.unwrap();
+    // A lower bound, which a busy machine cannot break.
+    assert!(begun.elapsed() > Duration::from_secs(1));
+    let refused = node.network.fetch(small, 2 * MIB as u64, &[holder.id]).await.unwrap_err();
+    assert!(refused.to_string().contains("disk limit"), "{refused}");
+    assert!(node.network.blobs().list_partial().is_empty());
+}

@@ -7,7 +7,8 @@ use super::state::pending::PlaceChanges;
 use super::{Ledger, LedgerEvent, RefusalReason};
 use crate::economy::share;
 use crate::{
-    AcceptedUpdate, Amendment, Application, Grant, MAX_ADMISSIONS, Member, Place, Seat, Seats,
+    AcceptedUpdate, Amendment, Grant, MAX_ADMISSIONS, Member, PlaceApplication, PlaceId, Seat,
+    Seats,
 };
 
 /// A place stays empty for this many times K rounds after a slashing.
@@ -15,9 +16,9 @@ const COOLDOWN_SPANS: u64 = 30;
 
 impl Ledger {
     /// Whether its host can admit an applicant to a place: it is free, and has cooled down. A
-    /// dispute costs an auditor about ten spans of work and the cheater nothing, so only time limits
-    /// how much of that a place can cause.
-    pub fn is_place_open(&self, place: Place) -> bool {
+    /// dispute costs an auditor about ten spans of work and the cheater nothing, so only time
+    /// limits how much of that a place can cause.
+    pub fn is_place_open(&self, place: PlaceId) -> bool {
         let cooldown = COOLDOWN_SPANS * self.rules.span_rounds;
         let mut slashings = self.convictions.recent().iter().filter_map(|it| it.place);
         self.members().is_free(place)
@@ -31,7 +32,7 @@ impl Ledger {
         &self,
         host: Seat,
         round: u64,
-        admit: &BTreeMap<u16, Application>,
+        admit: &BTreeMap<u16, PlaceApplication>,
         dismiss: &Seats,
     ) -> Examined {
         // First, because the mempool verifies the signatures of a statement that is only early.
@@ -40,21 +41,20 @@ impl Ledger {
         let is_news = !admit.is_empty() || !dismiss.is_subset(&self.pending.places.dismissed);
         require(is_news, RefusalReason::Repeated)?;
         let own = Seats::from_iter(self.members().hosted_by(host).map(|volunteer| volunteer.seat));
-        let are_open = admit.keys().all(|&index| self.is_place_open(Place { host, index }));
+        let are_open = admit.keys().all(|&index| self.is_place_open(PlaceId { host, index }));
         require(are_open && dismiss.is_subset(&own), RefusalReason::Places)
     }
 
     pub(super) fn record_places(
         &mut self,
         host: Seat,
-        admit: &BTreeMap<u16, Application>,
+        admit: &BTreeMap<u16, PlaceApplication>,
         dismiss: &Seats,
     ) {
         let changes = &mut self.pending.places;
-
         changes.dismissed.extend(dismiss);
         for (&index, application) in admit {
-            changes.admitted.insert(Place { host, index }, application.applicant());
+            changes.admitted.insert(PlaceId { host, index }, application.applicant());
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use neuroshard_base::crypto::PeerId;
 
 use super::Policy;
-use crate::{Ledger, MAX_ADMISSIONS, Member, Offence, Payload, Place, Seat, Seats};
+use crate::{Ledger, MAX_ADMISSIONS, Member, Offence, Payload, PlaceId, Seat, Seats};
 
 /// What a host has seen of its volunteers. A restart gives each of them a new start.
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ impl Host {
             }
         }
         let open = (0..own.grant.places)
-            .filter(|&index| ledger.is_place_open(Place { host: own.seat, index }));
+            .filter(|&index| ledger.is_place_open(PlaceId { host: own.seat, index }));
         let applicants = policy.applicants.iter().filter(|it| {
             let key = it.applicant();
             let is_admitted = ledger.pending().places.admitted.values().any(|other| *other == key);

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::economy::share;
 use crate::{
-    Amendment, Application, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence,
-    Payload, RULES_VERSION, Seat,
+    Amendment, ByzantineFraction, Grant, Ledger, MAX_BACKINGS, Member, Offence, Payload,
+    PlaceApplication, RULES_VERSION, Seat,
 };
 
 /// What an operator allows its node to back. Whatever this says, a node backs requests to leave, a
@@ -25,7 +25,7 @@ pub struct Policy {
     /// Whether it backs a growth of the model once enough trainers report the capacity for it.
     pub backs_growth: bool,
     /// A host's applicants that are online, the first in line first.
-    pub applicants: Vec<Application>,
+    pub applicants: Vec<PlaceApplication>,
     /// How long a new volunteer may download before the rounds that it misses count against it.
     pub download_time: Duration,
 }

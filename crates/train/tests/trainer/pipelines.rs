@@ -80,17 +80,21 @@ fn the_missing_memory_is_exactly_enough() {
     assert_eq!(Pipeline::missing_bytes(&[machine(1 << 20), machine(1 << 40)], &job), None);
 }
 
-#[test]
-fn gaming_gpu_predictions_match_the_planner() {
-    let job = |name| TrainingJob {
+fn gaming_job(dims: Dims) -> TrainingJob {
+    TrainingJob {
         batch_sequences: 512,
         seq_len: 2048,
         shards: 1,
         activation_mode: ActivationMode::Recomputed,
         precision: Precision::Tc(TensorCore::Ampere),
         optimizer: InnerOptimizer::Muon,
-        ..job(Dims { cut_every: 1, ..preset(name) })
-    };
+        ..job(Dims { cut_every: 1, ..dims })
+    }
+}
+
+#[test]
+fn gaming_gpu_predictions_match_the_planner() {
+    let job = |name| gaming_job(preset(name));
     let budget = MemoryBudget { bytes: 24_000_000_000, host_bytes: Some(64_000_000_000) };
     let row = |count: usize| {
         let pipeline = |job: &TrainingJob, bytes_per_s| {
@@ -121,4 +125,22 @@ fn a_members_pool_keeps_memory_for_accumulation_whatever_its_speeds_and_links() 
         let placed = Pipeline::new(machines).place(&job).unwrap();
         assert!(placed.placement.fits_accumulation(), "{flops_per_s} {latency_s}");
     }
+}
+
+/// A pool qualifies for the next size with the machines that hold the current one.
+#[test]
+fn a_pool_of_gaming_gpus_grows_beyond_one_machine_per_initial_layer() {
+    let budget = MemoryBudget { bytes: 24_000_000_000, host_bytes: Some(64_000_000_000) };
+    let fits = |dims, machines| {
+        let job = TrainingJob { host_state: HostState::StageOuterState(12), ..gaming_job(dims) };
+        Pipeline::new(vec![MachineProfile { budget, ..machine(0) }; machines]).fits(&job)
+    };
+    let billions = |max_machines: usize| {
+        let mut dims = preset("125m");
+        while fits(dims.next_larger(), dims.layers.min(max_machines)) {
+            dims = dims.next_larger();
+        }
+        format!("{:.1}", dims.parameters() as f64 / 1e9)
+    };
+    assert_eq!([preset("125m").layers, 64].map(billions), ["12.8", "?"]);
 }

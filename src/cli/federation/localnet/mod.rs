@@ -58,15 +58,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
         _ => "sample",
     };
     print_sample(before, &model, out)?;
-    let time = Duration::from_secs_f64(args.minutes * 60.0);
-    let mut times = Times {
-        started,
-        middle: begun + time / 3,
-        // The final report takes a few seconds.
-        end: begun + time.saturating_sub(END_TIME.min(time / 10)),
-        overtime: Some(time),
-        attackers: detectable_attackers(&genesis, honest, args.lie),
-    };
+    let attackers = detectable_attackers(&genesis, honest, args.lie);
+    let mut times = Times::new(started, begun, args.minutes, attackers);
     let mut volunteers = args.volunteers.map(|count| Volunteers::new(&dir, count));
     let last = watch(
         &mut members,
@@ -86,12 +79,8 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     };
     let dirs: Vec<_> = members.iter().filter(is_present).map(|member| member.dir.clone()).collect();
     Member::stop_all(members);
-    Outcome::find(&dirs, model, pools, volunteers.as_ref())?.print(
-        &dir,
-        args.command(&dir),
-        args.json,
-        out,
-    )
+    let outcome = Outcome::find(&dirs, model, pools, volunteers.as_ref())?;
+    outcome.print(&dir, args.command(&dir), args.json, out)
 }
 
 /// With `limit_bytes`, the trainer leads a pool.
@@ -143,6 +132,18 @@ struct Times {
 }
 
 impl Times {
+    fn new(started: u64, begun: Instant, minutes: f64, attackers: Vec<PeerId>) -> Self {
+        let time = Duration::from_secs_f64(minutes * 60.0);
+        Self {
+            started,
+            middle: begun + time / 3,
+            // The final report takes a few seconds.
+            end: begun + time.saturating_sub(END_TIME.min(time / 10)),
+            overtime: Some(time),
+            attackers,
+        }
+    }
+
     /// Postpones the end until the attackers are removed, because the audit lottery can be slow.
     fn follow(&mut self, status: &NodeStatus, out: &mut Stdout) -> Result<(), Failure> {
         let now = Instant::now();
@@ -200,7 +201,7 @@ fn watch(
             }
         }
         // Every node sees the same events, so use the first one that is running.
-        let mut remaining = members.iter().filter(|member| is_member(member));
+        let remaining = members.iter().filter(|member| is_member(member));
         let observed = remaining.clone().find_map(|it| Some((it, it.status(times.started)?)));
         let Some((observer, status)) = observed else { continue };
         printer.print(&status, out)?;
@@ -216,9 +217,7 @@ fn watch(
         if let Some(volunteers) = &mut volunteers {
             volunteers.follow(members, &status, out)?;
         }
-        let is_finished = |status: NodeStatus| status.phase == NodePhase::Finished;
-        let mut is_over = status.phase == NodePhase::Finished
-            && remaining.all(|member| member.status(times.started).is_some_and(is_finished));
+        let mut is_over = status.phase == NodePhase::Finished && have_finished(remaining, times);
         times.follow(&status, out)?;
         if Instant::now() >= times.end {
             // Training continues, so wait only for the spans that have already ended.
@@ -237,6 +236,12 @@ fn watch(
         }
     }
     Ok(last)
+}
+
+fn have_finished<'a>(mut members: impl Iterator<Item = &'a Member>, times: &Times) -> bool {
+    members.all(|member| {
+        member.status(times.started).is_some_and(|it| it.phase == NodePhase::Finished)
+    })
 }
 
 /// Whether a member is suspended for a timeout.

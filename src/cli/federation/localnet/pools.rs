@@ -86,11 +86,10 @@ impl Pools {
         let is_due =
             rounds.iter().rev().take_while(|it| it.grown_to.is_none()).count() >= ROUNDS_PER_SIZE;
         let is_needed = pool.largest_parameters.is_none_or(|it| is_due && it == pool.parameters);
-        // The last machine has joined, and the model has a layer for another.
         let machines = pool.machines.len();
-        let has_room = member.machines() == Some(machines) && machines < self.job.dims.layers;
-        let next = pool.next.filter(|next| next.missing_bytes != Some(0));
-        let Some(next) = next.filter(|_| is_needed && has_room) else { return Ok(()) };
+        let has_last_joined = member.machines() == Some(machines);
+        let next = pool.next.filter(|next| next.missing_bytes > Some(0));
+        let Some(next) = next.filter(|_| is_needed && has_last_joined) else { return Ok(()) };
         member.add_machine(self.limit_bytes)?;
         out.line(format_args!(
             "pool        machine {} joins {}'s pool, which cannot hold {} parameters yet",

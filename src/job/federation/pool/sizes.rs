@@ -59,17 +59,12 @@ impl ModelSizes {
         };
         let parameters = |size: usize| self.0[size][0].dims.parameters();
         let next = Some(fitting.max(current)).filter(|size| *size < self.0.len()).map(|size| {
-            let missing_bytes = match Pipeline::select(
-                &profiles(machines),
-                &self.0[current..=size].concat(),
-                job,
-            ) {
+            let profiles = profiles(machines);
+            let jobs = self.0[current..=size].concat();
+            let missing_bytes = match Pipeline::select(&profiles, &jobs, job) {
                 // The pool takes in a new machine at its next span.
                 Some(_) => Some(0),
-                None => {
-                    Pipeline::missing_bytes(&profiles(machines), &self.0[current..=size].concat())
-                        .map(|bytes| bytes + NETWORK_BYTES)
-                }
+                None => Pipeline::missing_bytes(&profiles, &jobs).map(|it| it + NETWORK_BYTES),
             };
             NextSize { parameters: parameters(size), missing_bytes }
         });
@@ -84,11 +79,8 @@ impl ModelSizes {
     /// The first size from `current` on that does not fit. Smaller ones do not matter, or the
     /// layers of the initial model would limit the number of machines for good.
     fn fitting(&self, pipeline: &Pipeline, current: usize) -> usize {
-        current
-            + self.0[current..]
-                .iter()
-                .take_while(|jobs| jobs.iter().all(|job| pipeline.fits(job)))
-                .count()
+        let fits = |jobs: &&Vec<TrainingJob>| jobs.iter().all(|job| pipeline.fits(job));
+        current + self.0[current..].iter().take_while(fits).count()
     }
 }
 

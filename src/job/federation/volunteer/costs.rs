@@ -14,7 +14,7 @@ use neuroshard_protocol::{MAX_MEMBERS, MAX_ROUND_STEPS, StorageBounds};
 use neuroshard_train::parallel::{Mesh, RankMemory, RankPosition};
 use neuroshard_train::train::{self, Plan, StopReasons, Trainer};
 
-use super::Limits;
+use super::ResourceLimits;
 use crate::job::{Error, open_device};
 
 /// A forecast from the genesis file and the host's offer, with all places taken.
@@ -77,7 +77,7 @@ impl Costs {
     /// Checks this machine. It trains a few steps, but only if the model fits.
     pub(super) fn check(
         &self,
-        limits: &Limits,
+        limits: &ResourceLimits,
         disk_bytes: u64,
     ) -> Result<Vec<(&'static str, Readiness)>, Error> {
         let kernels =
@@ -144,7 +144,7 @@ impl Costs {
         Ok((trainer.gradient_digest(), fastest))
     }
 
-    fn judge_speed(&self, step_s: f64, limits: &Limits) -> Readiness {
+    fn judge_speed(&self, step_s: f64, limits: &ResourceLimits) -> Readiness {
         let compute_s = step_s * self.offer.inner_steps as f64;
         let transfer_s =
             limits.bytes_per_second.map_or(0.0, |rate| self.round_bytes as f64 / rate.get() as f64);

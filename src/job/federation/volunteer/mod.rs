@@ -30,13 +30,13 @@ use crate::job::Error;
 pub struct VolunteerConfig {
     pub dir: NodeDir,
     pub address: JoinAddress,
-    pub limits: Limits,
+    pub limits: ResourceLimits,
     pub attack: Option<MemberAttack>,
 }
 
 /// What a volunteer may use. The caller has the operating system enforce the first two.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct ResourceLimits {
     /// Compute threads; 0 for all cores.
     pub threads: usize,
     pub memory_bytes: u64,

@@ -122,10 +122,9 @@ mod tests {
             federation: Hash([1; 32]),
             id: Hash([2; 32]),
             expires: 1 << 40,
-            validators: hash_validators(&[]),
             addresses: vec!["a.org:4919".parse().unwrap(), "tcp://[::1]:1".parse().unwrap()],
             relays: Vec::new(),
-            pass: RelayPass::new(&key, Hash([1; 32]), 1 << 40),
+            pass: Some(RelayPass::new(&key, Hash([1; 32]), 1 << 40)),
         };
         let text = invitation.to_text(&key);
         let wrapped = format!(" {}\n{} ", &text[..80], &text[80..]);

@@ -179,7 +179,6 @@ mod tests {
             let grant = Grant { votes, ..Grant::trainer(ArithmeticId(0)) };
             let record = InvitationRecord {
                 expires: EXPIRES,
-                validators: Vec::new(),
                 grant,
                 only_for: None,
                 used_by: Some(key(9)),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId};
-use neuroshard_protocol::Application;
+use neuroshard_protocol::PlaceApplication;
 
 /// The applicants in the order of their arrival. Times are on the node's monotonic clock.
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub(crate) struct Line(Vec<Applicant>);
 
 #[derive(Debug)]
 struct Applicant {
-    application: Application,
+    application: PlaceApplication,
     code: Hash,
     asked_at: Duration,
 }
@@ -21,7 +21,7 @@ impl Line {
     /// Notes a request. Returns the applicant's position from 1, or `None` if the line is full.
     /// A full line makes room at the expense of the most used code, so a leaked one locks out only
     /// its own users.
-    pub fn ask(&mut self, application: Application, code: Hash, now: Duration) -> Option<u16> {
+    pub fn ask(&mut self, application: PlaceApplication, code: Hash, now: Duration) -> Option<u16> {
         let key = application.applicant();
         let applicant = Applicant { application, code, asked_at: now };
         if let Some(index) = self.0.iter().position(|it| it.application.applicant() == key) {
@@ -51,7 +51,7 @@ impl Line {
     }
 
     /// The applicants that have asked so recently that a place would not be wasted on them.
-    pub fn online(&self, now: Duration) -> impl Iterator<Item = &Application> {
+    pub fn online(&self, now: Duration) -> impl Iterator<Item = &PlaceApplication> {
         self.0.iter().filter(move |it| now < it.asked_at + ONLINE_TIME).map(|it| &it.application)
     }
 
@@ -80,9 +80,9 @@ mod tests {
     const LEAKED: Hash = Hash([1; 32]);
     const SECRET: Hash = Hash([2; 32]);
 
-    fn application(number: u64) -> Application {
+    fn application(number: u64) -> PlaceApplication {
         let key = SigningKey::from_secret(&PeerId::from_index(number).0);
-        Application::new(&key, Hash([0; 32]), PeerId([0; 32]))
+        PlaceApplication::new(&key, Hash([0; 32]), PeerId([0; 32]))
     }
 
     #[test]

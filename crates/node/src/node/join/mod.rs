@@ -31,7 +31,7 @@ use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
-use neuroshard_protocol::{Application, Ledger, Rules, Validator};
+use neuroshard_protocol::{Ledger, PlaceApplication, Rules, Validator};
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};
@@ -229,7 +229,7 @@ impl Invitee {
     /// Asks for a place. Repeat this at the [`asking_interval`](line::asking_interval).
     pub fn ask_for_place(&self) -> Result<LineProgress, JoinError> {
         let application =
-            Application::new(&self.key, self.invitation.federation, self.inviter.peer);
+            PlaceApplication::new(&self.key, self.invitation.federation, self.inviter.peer);
         self.ask(&NodeRequest::Apply { code: self.invitation.id, application })
     }
 
@@ -296,7 +296,6 @@ impl Invitee {
             || welcome.grant.is_none()
             || store.votes_from()?.is_none();
         let mut book = AddressBook::open(self.dir.join(CONTACTS), genesis)?;
-
         book.retain(|key| known.members().contains_key(key))?;
 
         for _ in 0..self.tries(MAX_LEDGER_TRIES) {
@@ -313,11 +312,8 @@ impl Invitee {
                     let can_catch_up = is_verified && knows_all_keys(&known, &ledger, id);
                     if ledger.height() > known.height() && !can_catch_up {
                         let signers = trust.choose(&ledger, welcome, is_signed_by);
-                        trust.apply(
-                            &signers,
-                            &book,
-                            may_have_seat && !is_verified && !self.is_volunteer,
-                        )?;
+                        let is_at_risk = may_have_seat && !is_verified && !self.is_volunteer;
+                        trust.apply(&signers, &book, is_at_risk)?;
                         store.adopt(&certified)?;
                         let fingerprint = validator_fingerprint(&signers);
                         files::replace_private(&self.dir.join(TRUSTED), fingerprint.as_bytes())

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{Hash, PeerId};
 use neuroshard_protocol::participant::may_volunteer;
-use neuroshard_protocol::{Amount, Application};
+use neuroshard_protocol::{Amount, PlaceApplication};
 
 use super::Node;
 use crate::node::join::line::Line;
@@ -59,7 +59,7 @@ impl Node {
         &mut self,
         from: PeerId,
         code: Hash,
-        application: Application,
+        application: PlaceApplication,
     ) -> Result<LineProgress, AdmissionRefusal> {
         let ledger = self.replica.ledger();
         if !self.hosting.codes.contains(&code) {

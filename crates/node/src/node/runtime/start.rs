@@ -26,12 +26,13 @@ use crate::node::address_book::AddressBook;
 use crate::node::join::invitations::Invitations;
 use crate::node::status::reporter::Reporter;
 use crate::node::store::{Restored, Store};
-use crate::p2p::{BlobStore, Network};
+use crate::p2p::{BlobStore, Config, Network};
 
 impl Node {
     /// Opens everything and starts the replica.
     pub(super) async fn start(setup: NodeSetup) -> Result<Self, Error> {
-        let mut config = setup.network_config();
+        let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
+        let config = Config { requests: Some(asked), ..setup.network_config() };
         let NodeSetup { dir, genesis, outer, cpu, key, pace, name, report, archive, .. } = setup;
         let format = outer.format().clone();
         let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
@@ -41,8 +42,6 @@ impl Node {
         let blobs = Arc::new(BlobStore::open(&dir.join(BLOBS))?);
         let spool = open_spool(&dir)?;
         let book = AddressBook::open(dir.join(CONTACTS), &genesis)?;
-        let (asked, requests) = mpsc::channel(WAITING_REQUESTS);
-        config.requests = Some(asked);
         let (network, inbox) = Network::start(config, &key, blobs.clone()).await?;
         let network = claim_key(network, &restored.ledger, &book, own.key).await?;
         setup.network.write(&dir)?;

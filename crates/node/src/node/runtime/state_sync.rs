@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, random_bytes};
 use neuroshard_protocol::{
-    CertifiedLedger, CertifiedLedgerError, Ledger, Place, Refusal, Rules, StorageBounds, Validator,
+    CertifiedLedger, CertifiedLedgerError, Ledger, PlaceId, Refusal, Rules, StorageBounds,
+    Validator,
 };
 
 use super::{Done, Handover, Node};
@@ -31,7 +32,7 @@ pub(super) struct StateSync {
     /// The last encoded ledger that was served, and its height.
     served: Option<(u64, Vec<u8>)>,
     /// When each volunteer may ask for it again.
-    next_turns: BTreeMap<Place, Duration>,
+    next_turns: BTreeMap<PlaceId, Duration>,
     /// This node's height when it was last offered only ledgers that it cannot trust.
     pub untrusted_at: Option<u64>,
 }

@@ -9,7 +9,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Hash, PeerId};
 
 use crate::quorum::honest_level;
-use crate::{ByzantineFraction, Epoch, Members, Place, Receipt, Seat, Seats, UpdateScale};
+use crate::{ByzantineFraction, Epoch, Members, PlaceId, Receipt, Seat, Seats, UpdateScale};
 
 /// An update for the open round.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -79,7 +79,7 @@ pub(crate) struct PlaceChanges {
     /// The volunteers that the last close has seated. They had no data in that round, so they
     /// cannot be late for it.
     pub newcomers: Seats,
-    pub admitted: BTreeMap<Place, PeerId>,
+    pub admitted: BTreeMap<PlaceId, PeerId>,
     pub dismissed: Seats,
 }
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy};
 use neuroshard_protocol::{
-    Amendment, Application, ArithmeticId, BATCH_WEIGHT, ByzantineFraction, Grant, LedgerEvent,
-    Offence, Payload, Place, RefusalReason, Rules, Seat, SpanId, Window,
+    Amendment, ArithmeticId, BATCH_WEIGHT, ByzantineFraction, Grant, LedgerEvent, MAX_ADMISSIONS,
+    MAX_CHALLENGES, Offence, Payload, PlaceApplication, PlaceId, RefusalReason, Rules, Seat,
+    SpanId, Window,
 };
 
 use super::late::assert_too_late;
@@ -42,8 +43,8 @@ fn drawn(variant: u8) -> (Federation, SpanId) {
 }
 
 impl Federation {
-    fn application(&self, applicant: usize, host: usize) -> Application {
-        Application::new(&self.keys[applicant], self.ledger.rules().federation, self.id(host))
+    fn application(&self, applicant: usize, host: usize) -> PlaceApplication {
+        PlaceApplication::new(&self.keys[applicant], self.ledger.rules().federation, self.id(host))
     }
 
     /// Admits each `(place, applicant)`, and dismisses members.
@@ -85,7 +86,7 @@ fn a_host_seats_an_applicant_at_the_next_close_without_ending_any_span() {
     f.block([f.host(1, &[(1, 4)], &[])]);
     assert!(!f.is_member(4));
     assert!(f.round(&ALL).contains(&LedgerEvent::MemberJoined { seat: Seat(4), member: f.id(4) }));
-    assert_eq!(f.member(4).place, Some(Place { host: Seat(1), index: 1 }));
+    assert_eq!(f.member(4).place, Some(PlaceId { host: Seat(1), index: 1 }));
     assert_eq!(f.member(4).grant, Grant::volunteer(ArithmeticId(0)));
     assert_eq!((f.ledger.epoch().number, f.ledger.members().total_weight()), (0, 4));
     assert!(f.ledger.spans().running(Seat(0)).is_some());
@@ -106,13 +107,14 @@ fn a_host_changes_only_its_own_places() {
 }
 
 #[test]
-fn a_host_has_one_statement_per_round_which_an_amendment_voids() {
+fn a_host_changes_a_place_once_per_round_unless_an_amendment_voids_that() {
     let mut f = seated();
     let first = f.host(0, &[(1, 5)], &[4]);
     f.block([first.clone()]);
     for again in [first.clone(), f.host(0, &[(1, 6)], &[])] {
-        assert_eq!(f.examine(&again), Err(RefusalReason::Repeated));
+        assert_eq!(f.examine(&again), Err(RefusalReason::Places));
     }
+    assert_eq!(f.examine(&f.host(0, &[], &[4])), Err(RefusalReason::Repeated));
     f.amend(&steps(3));
     assert_too_late(&f, &first);
     f.round(&FIVE);
@@ -122,7 +124,7 @@ fn a_host_has_one_statement_per_round_which_an_amendment_voids() {
 #[test]
 fn an_application_holds_for_one_host_and_federation() {
     let f = Federation::new(&hosting());
-    let foreign = Application::new(&f.keys[4], hash(9), f.id(0));
+    let foreign = PlaceApplication::new(&f.keys[4], hash(9), f.id(0));
     let accepted = [f.application(4, 0), f.application(4, 1), foreign].map(|application| {
         let host = Payload::Host { round: 0, admit: [(0, application)].into(), dismiss: [].into() };
         f.ledger.check(&f.sign((0, host))).is_ok()
@@ -313,6 +315,7 @@ fn a_slashing_bars_the_key_and_closes_its_place_for_thirty_spans() {
     let mut node = Node::new(0);
     node.inventory.policy.applicants = [4, 5, 6].map(|m| f.application(m, 0)).into();
     f.run_to(3 + 59);
+    assert_eq!(f.examine(&f.host(0, &[(0, 5)], &[])), Err(RefusalReason::Places));
     assert_eq!(node.places(&f), Some(f.host(0, &[(1, 5)], &[]).1));
     f.run_to(3 + 60);
     assert_eq!(node.places(&f), Some(f.host(0, &[(0, 5), (1, 6)], &[]).1));
@@ -371,4 +374,39 @@ fn a_volunteer_keeps_old_history_only_for_its_own_spans() {
         });
         assert_eq!(drops, [vec![8], dropped]);
     }
+}
+
+#[test]
+fn a_statement_with_too_many_applications_is_invalid_even_if_it_is_early() {
+    let f = seated();
+    let admit = (0..=MAX_ADMISSIONS as u16).map(|index| (index, f.application(5, 0))).collect();
+    let early = Payload::Host { round: f.open() + 1, admit, dismiss: [].into() };
+    assert_eq!(f.examine(&(0, early)), Err(RefusalReason::Places));
+}
+
+#[test]
+fn volunteers_leave_an_auditor_room_to_draw_and_challenge_an_invited_member() {
+    let draws = [(1, 4, 1), (1, 5, 1), (1, 6, 1), (1, 7, 1), (1, 0, 0)];
+    let mut f = Federation::with_draws(&hosting(), &draws);
+    f.variants.fill(1);
+    f.block([f.host(0, &[(0, 4), (1, 5)], &[]), f.host(1, &[(0, 6), (1, 7)], &[])]);
+    f.round(&ALL);
+    f.train_to(3, &Vec::from_iter(0..8));
+    let last = 3 + MAX_CHALLENGES;
+    for volunteer in 4..last {
+        f.block([f.draw(1, f.span(volunteer, 1))]);
+        assert_eq!(f.examine(&f.draw(1, f.span(last, 1))), Err(RefusalReason::NoRoomForDraw));
+        f.challenge(1, f.span(volunteer, 1), 0);
+    }
+    f.block([f.draw(1, f.span(last, 1)), f.draw(1, f.span(0, 0))]);
+    assert_eq!(f.examine(&f.testimony(1, f.span(last, 1), 0)), Err(RefusalReason::TooManyDisputes));
+    f.challenge(1, f.span(0, 0), 0);
+}
+
+#[test]
+fn the_reported_tolerance_assumes_that_every_volunteer_is_byzantine() {
+    let tolerated = |rules: Rules| rules.first_epoch.tolerance().training.byzantine;
+    assert_eq!(tolerated(rules_with(&[grant(1, 1); 4])), 1);
+    assert_eq!(tolerated(hosting()), 0);
+    assert_eq!(tolerated(with_epoch(hosting(), |it| it.volunteer_percent = 10)), 1);
 }

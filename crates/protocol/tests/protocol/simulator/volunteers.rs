@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_protocol::{
-    Amendment, Application, ByzantineFraction, LedgerEvent, Member, Payload, Place,
+    Amendment, ByzantineFraction, LedgerEvent, Member, Payload, PlaceApplication, PlaceId,
 };
 
 use super::adversary::back;
@@ -42,7 +42,7 @@ pub enum Conduct {
 pub struct Entry {
     applicant: Applicant,
     key: Arc<SigningKey>,
-    application: Application,
+    application: PlaceApplication,
     is_waiting: bool,
 }
 
@@ -85,7 +85,7 @@ impl World {
         for (position, &applicant) in self.scenario.applicants.iter().enumerate() {
             let key = Arc::new(SigningKey::from_secret(&digest(&("applicant", position)).0));
             let host = self.nodes[applicant.host].id;
-            let application = Application::new(&key, self.scenario.rules.federation, host);
+            let application = PlaceApplication::new(&key, self.scenario.rules.federation, host);
             self.line.push(Entry { applicant, key, application, is_waiting: true });
         }
         self.tell_hosts();
@@ -95,7 +95,7 @@ impl World {
     pub fn renew_applications(&mut self, host: usize) {
         let federation = self.scenario.rules.federation;
         for entry in self.line.iter_mut().filter(|entry| entry.applicant.host == host) {
-            entry.application = Application::new(&entry.key, federation, self.nodes[host].id);
+            entry.application = PlaceApplication::new(&entry.key, federation, self.nodes[host].id);
         }
         self.tell_hosts();
     }
@@ -193,7 +193,7 @@ impl World {
         let known = Vec::from_iter(line.iter().filter(is_known));
         let mut admit = BTreeMap::new();
         for index in 0..=host.grant.places {
-            if members.is_free(Place { host: host.seat, index }) || random.chance(0.05) {
+            if members.is_free(PlaceId { host: host.seat, index }) || random.chance(0.05) {
                 admit.insert(index, pick(random, &known).application.clone());
             }
         }

@@ -1,6 +1,7 @@
 //! The model: gradients against finite differences, and results that must stay bitwise identical.
 
 mod growth;
+mod pipeline;
 
 use neuroshard_base::rng;
 use neuroshard_kernels::backend::cpu::{Cpu, SimdLevel};

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use neuroshard_base::crypto::PeerId;
-use neuroshard_protocol::{Amendment, Grant, Ledger, LedgerEvent, Member, Payload, Place, Seat};
+use neuroshard_protocol::{Amendment, Grant, Ledger, LedgerEvent, Member, Payload, PlaceId, Seat};
 
 use super::super::world::World;
 
 /// What the hosts have stated in the open round.
 #[derive(Default)]
 pub struct Places {
-    admitted: BTreeMap<Place, PeerId>,
+    admitted: BTreeMap<PlaceId, PeerId>,
     /// Pairs of a host and a volunteer.
     dismissed: BTreeSet<(Seat, Seat)>,
 }
@@ -53,7 +53,7 @@ impl Places {
             let host = before.members().by_key(&transaction.member()).unwrap().seat;
             self.dismissed.extend(dismiss.iter().map(|seat| (host, *seat)));
             for (&index, application) in admit {
-                self.admitted.insert(Place { host, index }, application.applicant());
+                self.admitted.insert(PlaceId { host, index }, application.applicant());
             }
         }
     }
