@@ -224,7 +224,15 @@ fn accepted(member: PeerId, round: u64, update: BlobRef) -> AcceptedUpdate {
         },
     };
     let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
-    AcceptedUpdate { place: None, member, seat: Seat(0), weight: 1, scale: UpdateScale::FULL, data, receipt }
+    AcceptedUpdate {
+        place: None,
+        member,
+        seat: Seat(0),
+        weight: 1,
+        scale: UpdateScale::FULL,
+        data,
+        receipt,
+    }
 }
 
 impl ProcessCosts {

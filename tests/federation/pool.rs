@@ -275,6 +275,9 @@ fn a_pool_serves_the_completions_of_one_machine_although_stages_are_lost() {
     pool.wait("leader", "4 of 6 layers do not fit", 1);
     let [a, b] = ["a", "b"].map(|name| pool.join_with(name, memory));
     pool.wait("leader", "serving", 1);
+    // As a trainer would prune the checkpoint.
+    pool.wait("alone", "/v1\n", 1);
+    fs::remove_dir_all(pool.path("leader", "run")).unwrap();
     let _spares = ["c", "d"].map(|name| pool.join_with(name, memory));
 
     let requests = [

@@ -11,8 +11,11 @@ use serde_json::Value;
 
 use super::{Federation, Process, TIMEOUT, program};
 
-/// The proportions of the default model, with a sixteenth of its weights.
+/// Two layers, so that the pool comes to have more stages than the initial model could use.
 const SETTINGS: &[&str] = &[
+    "model.layers=2",
+    "outer.overlap_steps=1",
+    "federation.audit_percent=100",
     "model.width=32",
     "model.ffn=64",
     "model.vocab=256",
@@ -42,7 +45,7 @@ fn the_model_outgrows_every_machine() {
         sleep(Duration::from_millis(50));
     }
     let pool = NodeStatus::read(&dir.join("anna")).unwrap().pool.unwrap();
-    assert!(pool.machines.iter().all(|it| (1..6).contains(&it.layers.len())), "{pool:?}");
+    assert!(pool.machines.iter().filter(|it| !it.layers.is_empty()).count() > 2, "{pool:?}");
     localnet.signal(Signal::TERM);
     assert_eq!(localnet.0.wait().unwrap().code(), Some(0), "{}", printed());
 

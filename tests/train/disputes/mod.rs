@@ -323,8 +323,15 @@ impl Span {
         fs::write(&file, bytes).unwrap();
         let member = self.key.public_key();
         let scale = UpdateScale::FULL;
-        let accept =
-            |receipt| AcceptedUpdate { place: None, member, seat: Seat(0), weight: 1, scale, data, receipt };
+        let accept = |receipt| AcceptedUpdate {
+            place: None,
+            member,
+            seat: Seat(0),
+            weight: 1,
+            scale,
+            data,
+            receipt,
+        };
         let updates = Vec::from_iter(receipt.map(accept));
         let closed = ClosedRound { plan: plan.clone(), grows, byzantine_weight: 0, updates };
         self.history.add_round(&closed, |_| Some(file.clone())).unwrap();

@@ -181,10 +181,11 @@ impl<'a> MemberTrainer<'a> {
             if self.run_audits(report)? {
                 continue;
             }
+            self.observe(report)?;
+            self.yield_to_replacement()?;
             if !self.has_disputes()? {
                 return Ok(());
             }
-            self.observe(report)?;
             self.pause(Some(AUDITOR_IDLE), report)?;
         }
     }
@@ -202,6 +203,7 @@ impl<'a> MemberTrainer<'a> {
         loop {
             self.run_audits(report)?;
             self.observe(report)?;
+            self.yield_to_replacement()?;
             if self.order.as_ref().is_some_and(|order| order.is_finished) {
                 // The node draws the last spans only after the run has finished.
                 let since = self.busy_at.max(*finished_at.get_or_insert(self.now));
@@ -216,12 +218,18 @@ impl<'a> MemberTrainer<'a> {
                 } else {
                     thread::sleep(POLL_PERIOD);
                 }
-            } else if self.wants_replacement {
-                return Err(Exit::Ended(MemberEnding::Stopped(StopReasons::REPLACEMENT)));
             } else if !self.train_span(report)? {
                 self.pause(self.setup.idle, report)?;
             }
         }
+    }
+
+    /// Unwinds if a pool wants to form anew.
+    fn yield_to_replacement(&self) -> Result<(), Exit> {
+        if self.wants_replacement {
+            return Err(Exit::Ended(MemberEnding::Stopped(StopReasons::REPLACEMENT)));
+        }
+        Ok(())
     }
 
     /// Tells the other members whether to wait for this one's updates.

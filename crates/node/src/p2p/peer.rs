@@ -299,6 +299,9 @@ pub(super) const RANGES_IN_FLIGHT: usize = 8;
 /// The maximum number of connections of one kind with one peer.
 const MAX_CONNECTIONS: usize = 4;
 
+/// At most 300 signatures, which take 2% of a core. The largest answer in a dispute takes 4 s.
+const GUEST_BYTES_PER_SECOND: u64 = 32 << 10;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -309,5 +312,3 @@ mod tests {
         assert_eq!(printable(&"é".repeat(1000)).chars().count(), MAX_ERROR_CHARS);
     }
 }
-/// At most 300 signatures, which take 2% of a core. The largest answer in a dispute takes 4 s.
-const GUEST_BYTES_PER_SECOND: u64 = 32 << 10;

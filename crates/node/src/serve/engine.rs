@@ -6,7 +6,9 @@ use std::sync::{Arc, mpsc};
 use std::{io, mem, thread};
 
 use hyper::StatusCode;
-use neuroshard_train::model::{DecodingBatch, DecodingRequest, ModelError, TokenLogprobs};
+use neuroshard_train::model::{
+    DecodingBatch, DecodingPipeline, DecodingRequest, ModelError, TokenLogprobs,
+};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -21,6 +23,7 @@ pub const PIPELINE_LANES: usize = 4;
 pub struct Engine {
     lanes: Vec<Lane>,
     permits: Arc<Semaphore>,
+    pipeline: Option<Arc<DecodingPipeline>>,
 }
 
 /// A decoding thread with its own batch.
@@ -79,7 +82,8 @@ impl Engine {
         max_completions: usize,
         cache_bytes: u64,
     ) -> io::Result<Self> {
-        let count = if model.packed.pipeline().is_some() { PIPELINE_LANES } else { 1 };
+        let pipeline = model.packed.pipeline().cloned();
+        let count = if pipeline.is_some() { PIPELINE_LANES } else { 1 };
         let mut lanes = Vec::new();
         for model in std::iter::repeat_n(model, count) {
             let (inbox, new) = mpsc::channel();
@@ -87,11 +91,15 @@ impl Engine {
             let thread = thread::Builder::new().name("engine".into()).spawn(work)?;
             lanes.push(Lane { inbox, thread, load: Arc::default() });
         }
-        Ok(Self { lanes, permits: Arc::new(Semaphore::new(max_completions)) })
+        Ok(Self { lanes, permits: Arc::new(Semaphore::new(max_completions)), pipeline })
     }
 
-    /// Checks that the threads are running.
+    /// Checks that the threads are running, and that a pool has all layers.
     pub fn check(&self) -> Result<(), ApiError> {
+        if self.pipeline.as_ref().is_some_and(|pipeline| pipeline.stages() == 0) {
+            let message = "the pool is waiting for machines, or loading their layers";
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, message));
+        }
         let has_failed = self.lanes.iter().any(|lane| lane.thread.is_finished());
         if has_failed { Err(engine_failed()) } else { Ok(()) }
     }
@@ -102,6 +110,7 @@ impl Engine {
         match self.permits.clone().try_acquire_many_owned(count as u32) {
             Ok(permits) => Ok(Permits(permits)),
             Err(_) => {
+                self.check()?;
                 let message = "the server is at capacity; try again in a moment";
                 Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, message))
             }

@@ -195,7 +195,8 @@ impl Ledger {
                 // Another member may have had this key.
                 let dispute = DisputeId { span: *id, challenger: auditor.key };
                 require(self.spans.dispute(&dispute).is_none(), Repeated)?;
-                require(self.spans.has_room_for_dispute(auditor.seat, span), TooManyDisputes)?;
+                let has_room = self.spans.has_room_for_dispute(auditor.seat, span.is_by_volunteer);
+                require(has_room, TooManyDisputes)?;
                 self.examine_size(plan, result, 0)?;
                 require(is_public(plan, result), ResultForm)?;
                 require(*result != receipt.result, NoDifference)?;

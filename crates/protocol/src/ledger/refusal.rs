@@ -204,7 +204,7 @@ pub enum RefusalReason {
     #[error("the finding is not signed with the execution key of its result")]
     ExecutionKey,
     /// The ledger has room for a fixed number of disputes.
-    #[error("too many disputes are open; the draw stays open until there is room for another")]
+    #[error("too many disputes are open; challenges and volunteers wait until there is room")]
     TooManyDisputes,
     /// The dispute has ended, or never existed.
     #[error("there is no such open dispute")]

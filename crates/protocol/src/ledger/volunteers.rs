@@ -28,6 +28,18 @@ impl Ledger {
             })
     }
 
+    /// Whether at least half of a volunteer's auditors, by weight, have room to challenge it.
+    /// Otherwise a few volunteers that stall their disputes would let all others cheat freely.
+    pub(super) fn can_be_challenged(&self, volunteer: &Member) -> bool {
+        let is_auditor = |it: &Member| {
+            it.grant.replays.contains(volunteer.grant.arithmetic)
+                && !self.convictions.is_suspended(it.seat)
+        };
+        let has_room =
+            |it: &Member| is_auditor(it) && self.spans.has_room_for_dispute(it.seat, true);
+        2 * self.members().weight_where(has_room) >= self.members().weight_where(is_auditor)
+    }
+
     pub(super) fn examine_places(
         &self,
         host: Seat,

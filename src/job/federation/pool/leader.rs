@@ -1,7 +1,7 @@
 //! The loop of a pool's leader: wait for memory, form a pipeline, run it, and decide what its end
 //! means.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,9 +13,11 @@ use neuroshard_node::pool::{
     Candidate, FailureOrigin, FileAccess, Leader, PoolInvitation, PoolObserver, StageFailure,
 };
 use neuroshard_protocol::ArithmeticId;
+use neuroshard_protocol::participant::AuditOrder;
 use neuroshard_train::train::StopSignal;
 
 use super::Task;
+use super::detours::{Detour, Detours};
 use super::machine::{LocalMachine, failure};
 use super::sizes::{ModelSizes, describe, ids};
 use crate::job::federation::FederationError;
@@ -26,6 +28,7 @@ pub struct PoolLeader {
     pub(super) local: LocalMachine,
     pub(super) leader: Leader,
     pub(super) stop: StopSignal,
+    pub(super) dir: PathBuf,
 }
 
 /// What the next formation has to do.
@@ -53,7 +56,12 @@ impl PoolLeader {
         observer: PoolObserver,
     ) -> Result<Self, Error> {
         let leader = Leader::start(dir, network, local.offer.clone(), observer);
-        Ok(Self { leader: leader.map_err(FederationError::from)?, local, stop: stop.clone() })
+        Ok(Self {
+            leader: leader.map_err(FederationError::from)?,
+            local,
+            stop: stop.clone(),
+            dir: dir.to_owned(),
+        })
     }
 
     /// The invitation with which machines join.
@@ -68,31 +76,52 @@ impl PoolLeader {
         mut demand: impl FnMut() -> Result<(Demand, D), Error>,
         mut run: impl FnMut(Rank, D) -> Result<Option<T>, Error>,
     ) -> Result<Option<T>, Error> {
+        let mut detours = Detours::default();
         let mut attempts = || loop {
             let (demand, input) = demand()?;
             self.leader.set_access(demand.access.clone());
-            let Some(placed) = self.await_machines(&demand) else { return Ok(None) };
-            if let Some(result) = self.attempt(&demand, &placed, |rank| run(rank, input))? {
+            let Some((placed, detour)) = self.await_machines(&demand, &detours) else {
+                return Ok(None);
+            };
+            let watched = detour.is_none().then_some(&detours);
+            if let Some(result) =
+                self.attempt(&demand, &placed, watched, |rank| run(rank, input))?
+            {
                 return Ok(Some(result));
+            }
+            if let Some(order) = detour {
+                detours.record(order);
             }
         };
         attempts().inspect_err(|error: &Error| self.leader.finish(Some(&one_line(error))))
     }
 
-    /// Waits until the model fits. Returns the machines of its stages, or `None` after a stop
-    /// request.
-    fn await_machines(&self, demand: &Demand) -> Option<Vec<Candidate>> {
+    /// Waits until the model fits. Returns the machines of its stages, with the order if it is a
+    /// detour, or `None` after a stop request.
+    fn await_machines(
+        &self,
+        demand: &Demand,
+        detours: &Detours,
+    ) -> Option<(Vec<Candidate>, Option<AuditOrder>)> {
         let mut seen = None;
         while !self.stop.is_requested() {
             let machines = self.machines(demand.arithmetic, &[]);
             let size = demand.size();
+            let mut placed = Vec::new();
             if seen.replace((ids(&machines), size)) != seen {
-                let placed = demand.sizes.select(&machines, size);
-                let stages = placed.as_deref().unwrap_or_default();
-                self.leader.announce(&demand.publish(&machines, stages, size));
-                if placed.is_some() {
-                    return placed;
-                }
+                placed = demand.sizes.select(&machines, size).unwrap_or_default();
+                self.leader.announce(&demand.publish(&machines, &placed, size));
+            }
+            if let Some(Detour { order, placed }) = detours.next(demand, &machines, &placed) {
+                self.leader.announce(&format!(
+                    "first, {} of the machines replay the model of round {}",
+                    placed.len(),
+                    order.span.first
+                ));
+                return Some((placed, Some(order)));
+            }
+            if !placed.is_empty() {
+                return Some((placed, None));
             }
             if demand.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 self.stop.request_for_time_limit();
@@ -121,20 +150,24 @@ impl PoolLeader {
         machines
     }
 
-    /// Runs one formation. `None` if another should follow.
+    /// Runs one formation. `None` if another should follow. Without `detours` it is a detour
+    /// itself, and ends after its audits.
     fn attempt<T>(
         &self,
         demand: &Demand,
         placed: &[Candidate],
+        detours: Option<&Detours>,
         run: impl FnOnce(Rank) -> Result<Option<T>, Error>,
     ) -> Result<Option<T>, Error> {
         let task =
             serde_json::to_value(&demand.task).map_err(|why| Error::invalid("--pool", why))?;
-        self.stop.set_replacement(false);
+        self.stop.set_replacement(detours.is_none());
         let formation = self.leader.begin(placed, task).map_err(FederationError::from)?;
         let outcome = thread::scope(|scope| {
             let (_running, ended) = mpsc::channel();
-            scope.spawn(move || self.watch(demand, placed, &ended));
+            if let Some(detours) = detours {
+                scope.spawn(move || self.watch(demand, placed, detours, &ended));
+            }
             let outcome = self.local.rank_in(&formation).and_then(run);
             outcome.map_err(|error| Box::new((failure(&formation, &error), error)))
         });
@@ -143,7 +176,7 @@ impl PoolLeader {
             Ok(result) => return Ok(result),
             Err(failed) => *failed,
         };
-        let is_outgrown = !demand.sizes.fits(placed, demand.training_size());
+        let is_outgrown = !demand.sizes.fits(placed, demand.size());
         let is_own = own.origin == FailureOrigin::Own && !is_outgrown;
         failures.push((placed[0].clone(), own));
         let first = |origin| failures.iter().find(|(_, failure)| failure.origin == origin);
@@ -169,8 +202,15 @@ impl PoolLeader {
     }
 
     /// Until `ended` is disconnected, keeps the status current, and asks the formation to make way
-    /// for a better one.
-    fn watch(&self, demand: &Demand, placed: &[Candidate], ended: &mpsc::Receiver<()>) {
+    /// for a better one or a detour.
+    fn watch(
+        &self,
+        demand: &Demand,
+        placed: &[Candidate],
+        detours: &Detours,
+        ended: &mpsc::Receiver<()>,
+    ) {
+        let mut has_better = false;
         let mut seen = None;
         while ended.recv_timeout(POLL_PERIOD) == Err(RecvTimeoutError::Timeout) {
             let machines = self.machines(demand.arithmetic, placed);
@@ -178,25 +218,18 @@ impl PoolLeader {
             if seen.replace((ids(&machines), size)) != seen {
                 let best = demand.sizes.select(&machines, size);
                 let is_better = |best: Vec<_>| demand.sizes.is_better(&best, placed, size);
-                self.stop.set_replacement(best.is_some_and(is_better));
+                has_better = best.is_some_and(is_better);
                 demand.publish(&machines, placed, size);
             }
+            let has_detour = detours.next(demand, &machines, placed).is_some();
+            self.stop.set_replacement(has_better || has_detour);
         }
     }
 }
 
 impl Demand {
-    /// The smallest model size that the next formation must compute. Audits come first: a span from
-    /// before a growth may have fewer layers than the pool now has stages.
-    fn size(&self) -> usize {
-        let Some(spool) = &self.spool else { return 0 };
-        let audits = spool.pending_audits().unwrap_or_default().into_iter();
-        let rounds = audits.filter_map(|audit| spool.history().closed(audit.span.first).ok()?);
-        rounds.map(|closed| usize::from(closed.plan.size)).fold(self.training_size(), usize::min)
-    }
-
     /// How often the model has grown.
-    fn training_size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let size = self.spool.as_ref().and_then(|spool| {
             let order = spool.training_order().ok()??;
             let last = || Some(spool.history().closed(order.open.checked_sub(1)?).ok()??.plan.size);

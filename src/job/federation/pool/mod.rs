@@ -4,6 +4,7 @@
 //! own rank of a run or a member's trainer, and `machine` the ranks of the others. `serving`
 //! splits a model for inference instead.
 
+mod detours;
 mod leader;
 mod machine;
 mod serving;

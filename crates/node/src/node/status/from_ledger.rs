@@ -146,7 +146,8 @@ mod tests {
             result: WorkResult { update, losses, execution_key: None, epsilon_millionths: None },
         };
         let data = DataShare { slot: 0, batches: 1, slots: 1, first: 0 };
-        AcceptedUpdate { place: None,
+        AcceptedUpdate {
+            place: None,
             member: PeerId::from_index(0),
             seat: Seat(0),
             weight,

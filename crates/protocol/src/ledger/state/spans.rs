@@ -203,11 +203,11 @@ impl Spans {
         drawn().map(|it| it.rounds).sum::<u64>() <= max_rounds && 2 * of_volunteers <= max_rounds
     }
 
-    /// Whether an auditor can open a dispute about `span` now. Volunteers stall for free, so they
+    /// Whether an auditor can open a dispute about a span now. Volunteers stall for free, so they
     /// never get an auditor's last challenge, nor the last quarter of the shared ones.
-    pub fn has_room_for_dispute(&self, auditor: Seat, span: &SpanRecord) -> bool {
+    pub fn has_room_for_dispute(&self, auditor: Seat, is_by_volunteer: bool) -> bool {
         let own = self.challenged_by(auditor).count();
-        if span.is_by_volunteer {
+        if is_by_volunteer {
             return own + 1 < MAX_CHALLENGES && self.disputes().count() < SHARED_DISPUTES / 4 * 3;
         }
         let most = if own == 0 { MAX_DISPUTES } else { SHARED_DISPUTES };
@@ -308,7 +308,9 @@ impl Spans {
     pub(crate) fn expire_draws(&mut self, clocks: &Clocks) -> Vec<(SpanId, Seat)> {
         let mut blocked = BTreeSet::new();
         for (id, span) in &self.0 {
-            let auditors = span.open_draws().filter(|it| !self.has_room_for_dispute(*it, span));
+            let auditors = span
+                .open_draws()
+                .filter(|it| !self.has_room_for_dispute(*it, span.is_by_volunteer));
             blocked.extend(auditors.map(|auditor| (*id, auditor)));
         }
         let mut expired = Vec::new();

@@ -410,3 +410,42 @@ fn the_reported_tolerance_assumes_that_every_volunteer_is_byzantine() {
     assert_eq!(tolerated(hosting()), 0);
     assert_eq!(tolerated(with_epoch(hosting(), |it| it.volunteer_percent = 10)), 1);
 }
+
+#[test]
+fn volunteers_start_no_span_while_stalled_disputes_keep_them_from_being_challenged() {
+    let rules = rules_with(&[Grant { places: 4, ..grant(1, 1) }]);
+    let mut f = Federation::new(&with_epoch(rules, |epoch| {
+        epoch.audit_percent = 100;
+        epoch.byzantine_fraction = ByzantineFraction::THIRD;
+    }));
+    f.variants[1..].fill(1);
+    f.block([f.host(0, &[(0, 1), (1, 2), (2, 3), (3, 4)], &[])]);
+    f.round(&[0]);
+    f.train_to(3, &FIVE);
+    let disputes = [1, 2, 3].map(|staller| {
+        assert_eq!(f.examine(&f.receipt(4)), Ok(()));
+        f.block([f.draw(0, f.span(staller, 1))]);
+        f.challenge(0, f.span(staller, 1), 0)
+    });
+    assert_eq!(f.examine(&f.receipt(4)), Err(RefusalReason::TooManyDisputes));
+    f.round(&[0]);
+    f.concede(1, &disputes[0]);
+    f.round(&[0, 4]);
+}
+
+#[test]
+fn an_auditor_draws_a_volunteer_only_with_time_left_for_an_invited_member() {
+    let mut f = seated();
+    f.round(&FIVE);
+    // Only the volunteer's span is left to draw.
+    f.pass(Window::Draw);
+    f.round(&FIVE);
+    let span = f.ledger.spans().get(&f.span(4, 1)).unwrap().batches as f64;
+    let window = f.ledger.rules().audit_window_s as f64;
+    let draws = [1.5, 9.0].map(|spans| {
+        let mut node = Node::new(1);
+        node.inventory.batch_time = Some(Duration::from_secs_f64(window / (2.0 * spans * span)));
+        node.step(&f, 0).statements.contains(&f.draw(1, f.span(4, 1)).1)
+    });
+    assert_eq!(draws, [false, true]);
+}

@@ -7,13 +7,14 @@ mod placement;
 mod ring;
 
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread;
+use std::{fs, thread};
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_base::error_chain::one_line;
+use neuroshard_base::files;
 use neuroshard_diloco::genesis::arithmetic_id;
 use neuroshard_node::pool::{Candidate, FailureOrigin, FileAccess, Formation};
 use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
@@ -71,7 +72,7 @@ impl<'a> ServingPool<'a> {
         let pipeline = packed.pipeline().cloned().unwrap_or_default();
         let cache_bytes = KvCache::size_bytes(&packed, tokens);
         let served = model.served(packed, context)?;
-        let checkpoint = model.path().to_owned();
+        let checkpoint = pin_checkpoint(model.path(), &pool.dir.join(PINNED))?;
         pool.leader
             .set_access(FileAccess { readable: vec![checkpoint.clone()], checkpoints: None });
         let task = ServingTask { checkpoint, model: served.hash, context, layers: Vec::new() };
@@ -102,7 +103,7 @@ impl<'a> ServingPool<'a> {
             }
             thread::sleep(POLL_PERIOD);
         }
-        Ok(())
+        Ok(files::remove_dir(&self.pool.dir.join(PINNED))?)
     }
 
     fn machines(&self, placed: &[Candidate]) -> Vec<Candidate> {
@@ -158,7 +159,7 @@ impl<'a> ServingPool<'a> {
                 return Ok(());
             }
         };
-        lock(&self.own).load(task, &self.model.config, &self.model.checkpoint, 0)?;
+        lock(&self.own).load(task, &self.model.config, world.as_ref())?;
         let ring = Arc::new(Ring::new(world, self.own.clone(), self.pipeline.clone()));
         if ring.await_stages() {
             self.pipeline.set_ring(Some(ring.clone()));
@@ -171,5 +172,27 @@ impl<'a> ServingPool<'a> {
     }
 }
 
+/// Hard-links a checkpoint's files into `pinned`, because spares need them after a running trainer
+/// has pruned it. Returns the directory to serve.
+fn pin_checkpoint(checkpoint: &Path, pinned: &Path) -> Result<PathBuf, Error> {
+    files::remove_dir(pinned)?;
+    files::create_dir(pinned, 0o700)?;
+    for name in files::list_names(checkpoint)? {
+        let source = files::follow_link(&checkpoint.join(&name));
+        if source.is_file()
+            && let Err(why) = fs::hard_link(source, pinned.join(name))
+        {
+            tracing::warn!(
+                "cannot link {} into --pool-dir ({why}); it must stay while the pool serves",
+                checkpoint.display()
+            );
+            return Ok(checkpoint.to_owned());
+        }
+    }
+    Ok(pinned.to_owned())
+}
+
+/// The subdirectory of the pool's directory for [`pin_checkpoint`].
+const PINNED: &str = ".served-checkpoint";
 /// Each batch has a KV cache for this many completions of full length, or more shorter ones.
 const CONTEXTS_PER_LANE: usize = 4;

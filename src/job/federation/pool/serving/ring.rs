@@ -40,9 +40,7 @@ impl HeldStage {
         world: &dyn Communicator,
         stop: &StopSignal,
     ) -> Result<(), Error> {
-        let saved =
-            SavedCheckpoint::open_in(&world.storage(), &task.checkpoint, &[TensorGroup::Weights])?;
-        self.load(task, config, &saved, world.rank())?;
+        self.load(task, config, world)?;
         while !stop.is_requested() {
             let mut batch = receive(world)?;
             self.forward(&mut batch)?;
@@ -55,9 +53,10 @@ impl HeldStage {
         &mut self,
         task: &ServingTask,
         config: &RunConfig,
-        saved: &SavedCheckpoint,
-        rank: usize,
+        world: &dyn Communicator,
     ) -> Result<(), ModelError> {
+        let saved =
+            &SavedCheckpoint::open_in(&world.storage(), &task.checkpoint, &[TensorGroup::Weights])?;
         let kernels = self.kernels.as_ref();
         let id = (task.model, task.context);
         let stage = match self.stage.take().filter(|(held, _)| *held == id) {
@@ -70,7 +69,7 @@ impl HeldStage {
             )?,
         };
         let (_, stage) = self.stage.insert((id, stage));
-        let layers = task.layers.get(rank).cloned().unwrap_or_default();
+        let layers = task.layers.get(world.rank()).cloned().unwrap_or_default();
         stage.load(kernels, layers, &|name, shape| read_weight(saved, kernels, name, shape))
     }
 

@@ -1,0 +1,58 @@
+//! Audits and dispute moves about a model size that the training pipeline cannot compute.
+//!
+//! A span from before a growth may have fewer layers than the pool has stages, and one from before
+//! a rollback may need more machines. The pool then makes a detour: one formation for that size,
+//! which runs the pending audits and ends.
+
+use std::time::{Duration, Instant};
+
+use neuroshard_node::pool::Candidate;
+use neuroshard_protocol::participant::AuditOrder;
+
+use super::leader::Demand;
+
+/// A formation for one order.
+pub(super) struct Detour {
+    pub order: AuditOrder,
+    pub placed: Vec<Candidate>,
+}
+
+/// The recent detours and their ends. An order that has failed, or that another job has claimed,
+/// must not keep the pool from training.
+#[derive(Default)]
+pub(super) struct Detours(Vec<(AuditOrder, Instant)>);
+
+impl Detours {
+    /// For the most urgent order that fits on the `machines`, but not on those `placed` to train.
+    pub fn next(
+        &self,
+        demand: &Demand,
+        machines: &[Candidate],
+        placed: &[Candidate],
+    ) -> Option<Detour> {
+        let spool = demand.spool.as_ref()?;
+        let orders = spool.pending_audits().ok()?.into_iter();
+        orders.filter(|order| !self.is_recent(order)).find_map(|order| {
+            let size = usize::from(spool.history().closed(order.span.first).ok()??.plan.size);
+            let is_other = size != demand.size() && size < demand.sizes.0.len();
+            if !is_other || (!placed.is_empty() && demand.sizes.fits(placed, size)) {
+                return None;
+            }
+            Some(Detour { order, placed: demand.sizes.select(machines, size)? })
+        })
+    }
+
+    /// Notes the end of a detour.
+    pub fn record(&mut self, order: AuditOrder) {
+        self.0.retain(|(_, at)| at.elapsed() < RETRY_DELAY);
+        self.0.push((order, Instant::now()));
+    }
+
+    fn is_recent(&self, order: &AuditOrder) -> bool {
+        self.0.iter().any(|(tried, at)| {
+            tried.span == order.span && tried.dispute == order.dispute && at.elapsed() < RETRY_DELAY
+        })
+    }
+}
+
+const RETRY_DELAY: Duration = Duration::from_secs(120);
