@@ -179,6 +179,9 @@ fn print_costs(costs: &Costs, out: &mut Stdout) -> Result<(), Failure> {
     let steps = offer.inner_steps;
     out.line(format_args!("run     {name}: {parameters} parameters, rounds of {steps} steps"))?;
     out.line(format_args!("pay     {} NEURO for each update that counts", offer.pay))?;
+    if offer.balance.0 > 0 {
+        out.line(format_args!("paid    this key has {} NEURO to spend", offer.balance))?;
+    }
     let memory = format_bytes(costs.device_bytes.saturating_add(costs.host_bytes));
     out.line(format_args!(
         "needs   {memory} of memory, {} of disk",

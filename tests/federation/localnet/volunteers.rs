@@ -69,6 +69,9 @@ fn volunteers_take_turns_return_after_sleep_and_are_paid_in_their_absence() {
     federation.wait_for_update(2);
     first.signal(Signal::CONT);
     federation.wait_for_volunteer(1, "applies again");
+    // In line, it shows the pay that has settled, and does not block other commands.
+    federation.wait_for_volunteer(1, "NEURO spendable");
+    ok(&["ledger", "balance", "--dir", &federation.dir(1)]);
     second.signal(Signal::INT);
     assert!(second.0.wait().unwrap().success());
     federation.wait_for_update(1);

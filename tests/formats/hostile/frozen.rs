@@ -50,6 +50,7 @@ fn request_and_response_encodings_are_stable() {
     let genesis = "[federation]".into();
     let grant = Grant { votes: 5, batches: 6, places: 7, ..Grant::trainer(ArithmeticId(2)) };
     let offer = VolunteerOffer {
+        balance: Amount(8),
         arithmetic: ArithmeticId(2),
         inner_steps: 3,
         round_ms: 4,

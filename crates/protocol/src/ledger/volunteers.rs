@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use neuroshard_base::crypto::PeerId;
+
 use super::examine::{Examined, require};
 use super::state::pending::PlaceChanges;
 use super::{Ledger, LedgerEvent, RefusalReason};
@@ -26,6 +28,11 @@ impl Ledger {
             && slashings.all(|(at, round)| {
                 at != place || self.open_round() >= round.saturating_add(cooldown)
             })
+    }
+
+    /// Whether a host has admitted this key for the close of the open round.
+    pub fn is_admitted(&self, key: PeerId) -> bool {
+        self.pending.places.admitted.values().any(|admitted| *admitted == key)
     }
 
     /// Whether at least half of a volunteer's auditors, by weight, have room to challenge it.

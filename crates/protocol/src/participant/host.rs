@@ -46,8 +46,9 @@ impl Host {
             .filter(|&index| ledger.is_place_open(PlaceId { host: own.seat, index }));
         let applicants = policy.applicants.iter().filter(|it| {
             let key = it.applicant();
-            let is_admitted = ledger.pending().places.admitted.values().any(|other| *other == key);
-            !is_admitted && !ledger.members().contains_key(&key) && may_volunteer(ledger, key)
+            !ledger.is_admitted(key)
+                && !ledger.members().contains_key(&key)
+                && may_volunteer(ledger, key)
         });
         let admit = BTreeMap::from_iter(
             applicants.take(MAX_ADMISSIONS).zip(open).map(|(it, index)| (index, it.clone())),

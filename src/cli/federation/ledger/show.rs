@@ -116,10 +116,10 @@ fn state(ledger: &Ledger, member: &Member) -> &'static str {
 
 fn print_accounts(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
     if ledger.accounts().iter().next().is_some() {
-        out.line(format_args!("\n{:16} {:>16}", "account", "NEURO"))?;
+        out.line(format_args!("\n{:18} {:>16}", "account", "NEURO"))?;
     }
     for (key, account) in ledger.accounts().iter() {
-        out.line(format_args!("{:16} {:>16}", names.name(&key), Amount(account.balance)))?;
+        out.line(format_args!("{:18} {:>16}", names.name(&key), Amount(account.balance)))?;
     }
     Ok(())
 }
@@ -135,7 +135,7 @@ fn print_slashings(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(
     for Conviction { seat, member, round, offence, forfeited, .. } in convictions {
         let name = names.name(ledger.members().get(*seat).map_or(member, |now| &now.key));
         let forfeited = Amount(*forfeited);
-        out.line(format_args!("{name:16} {:>4} {round:>8} {forfeited:>14}  {offence}", seat.0))?;
+        out.line(format_args!("{name:18} {:>4} {round:>8} {forfeited:>14}  {offence}", seat.0))?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use crate::cli::output::Stdout;
 pub fn print(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Failure> {
     if ledger.spans().iter().next().is_some() {
         out.line(format_args!(
-            "\n{:16} {:>16} {:>14} {:>10}  state",
+            "\n{:18} {:>16} {:>14} {:>10}  state",
             "span of", "rounds", "pay", "audit rate"
         ))?;
     }
@@ -23,7 +23,7 @@ pub fn print(ledger: &Ledger, names: &Names, out: &mut Stdout) -> Result<(), Fai
         let pay = Amount(record.pay);
         let percent = 100.0 * probability(record.audit_rate);
         let state = state(span, record, &audits, names);
-        out.line(format_args!("{author:16} {rounds:>16} {pay:>14} {percent:>9.1}%  {state}"))?;
+        out.line(format_args!("{author:18} {rounds:>16} {pay:>14} {percent:>9.1}%  {state}"))?;
     }
     Ok(())
 }

@@ -18,7 +18,6 @@ use crate::job::federation::{FederationError, Readiness};
 pub(super) struct Applicant<'a> {
     volunteer: &'a Volunteer<'a>,
     page: Option<WaitingPage>,
-
     /// Whether the stored ledger has a seat for this key, which may then owe a move in a dispute.
     had_seat: bool,
     /// The run, once this machine has been checked for it.
@@ -52,7 +51,8 @@ impl<'a> Applicant<'a> {
     /// Returns whether the node can start: `false` after a stop request or the end of the run.
     pub fn wait_for_place(mut self) -> Result<bool, Error> {
         let volunteer = self.volunteer;
-        let _lock = node::access::claim(volunteer.config.dir.path())?;
+        // Commands take whoever holds this lock for a running node, and wait for its answer.
+        drop(node::access::claim(volunteer.config.dir.path())?);
         self.show("contacting the host".into());
         while !volunteer.stop.is_requested() {
             volunteer.check_disk()?;
@@ -102,6 +102,10 @@ impl<'a> Applicant<'a> {
         };
         Ok(match host.ask_for_place()? {
             LineProgress::Finished => Step::Finished,
+            LineProgress::Next => Step::Wait(
+                "admitted; waiting for the open round to close".into(),
+                asking_interval(1),
+            ),
             LineProgress::Full => Step::Wait("the line is full".into(), asking_interval(u16::MAX)),
             LineProgress::Waiting { position, places } => {
                 let plural = if places == 1 { "" } else { "s" };
@@ -111,6 +115,7 @@ impl<'a> Applicant<'a> {
                 )
             }
             LineProgress::Seated => {
+                let _lock = node::access::claim(dir)?;
                 let format = UpdateFormat::new(genesis)?;
                 let rules = genesis.rules(format.initial_state(), &format.max_update_bytes());
                 host.fetch_ledger(
@@ -146,7 +151,11 @@ impl<'a> Applicant<'a> {
         Ok(failed.is_empty().then_some((genesis, welcome)))
     }
 
-    fn show(&self, text: String) {
+    fn show(&self, mut text: String) {
+        let offer = self.run.as_ref().and_then(|(_, welcome)| welcome.offer);
+        if let Some(offer) = offer.filter(|offer| offer.balance.0 > 0) {
+            text += &format!("; {} NEURO spendable", offer.balance);
+        }
         if let Some(page) = &self.page {
             page.show(text.clone());
         }

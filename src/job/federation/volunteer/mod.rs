@@ -114,7 +114,7 @@ pub fn volunteer(
             break;
         }
         is_first = false;
-        volunteer.notify("this volunteer has lost its place, and applies again");
+        volunteer.notify("this volunteer no longer has a place, and applies again");
         volunteer.sleep(REAPPLY_DELAY);
     }
     Ok(())

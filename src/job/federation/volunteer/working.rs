@@ -26,9 +26,12 @@ impl Volunteer<'_> {
     /// has lost the place, it then gives it up, also after a failure.
     pub(super) fn work(&self) -> Result<bool, Error> {
         let config = NodeConfig { network: self.network(), ..NodeConfig::new(&self.config.dir) };
+        let key = self.config.dir.signing_key()?.public_key();
+        if self.config.dir.ledger()?.members().by_key(&key).is_some_and(|own| !own.is_removed()) {
+            self.notify("seated");
+        }
         // The node outlasts a stop request, to send the request to leave.
         let node = Node::start(&config, &StopSignal::new(), |_| ())?;
-        self.notify("seated");
         let stop_trainer = StopSignal::new();
         let worked = thread::scope(|scope| {
             let trainer = scope.spawn(|| self.train(&stop_trainer));
@@ -121,22 +124,25 @@ impl Volunteer<'_> {
             }
         }
         let state = status.state(&self.config.dir.start_commands(), unix_time());
+        let training = Activity::Training {
+            round: status.round,
+            counted: status.contribution.updates,
+            funds: status.funds,
+        };
         if bytes < total_bytes {
             Activity::Downloading { bytes, total_bytes }
         } else if let Some(warning) = status.speed_warning() {
             Activity::Waiting(warning.text())
         } else if status.phase == NodePhase::Removed {
-            Activity::Waiting("dismissed; waiting until its last spans have settled".into())
+            Activity::Waiting(
+                "without a place; applies again once its last spans have settled".into(),
+            )
         } else if status.phase == NodePhase::TooFewMembers {
             Activity::Waiting("connecting to the validators".into())
         } else if state.severity > Severity::Good {
-            Activity::Waiting(state.value)
+            Activity::Waiting(format!("{}; {training}", state.value))
         } else {
-            Activity::Training {
-                round: status.round,
-                counted: status.contribution.updates,
-                funds: status.funds,
-            }
+            training
         }
     }
 

@@ -46,6 +46,8 @@ pub struct VolunteerOffer {
     pub dataset_bytes: u64,
     /// The pay for one counted update.
     pub pay: Amount,
+    /// The applicant's spendable balance.
+    pub balance: Amount,
 }
 
 /// The state of an application for a place.
@@ -59,6 +61,8 @@ pub enum LineProgress {
     Full,
     /// The run has finished.
     Finished,
+    /// The applicant is seated when the open round closes.
+    Next,
 }
 
 /// The state of an admission.

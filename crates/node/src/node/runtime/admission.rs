@@ -66,7 +66,7 @@ impl Node {
         let ledger = self.replica.ledger();
         let needs_seat = !ledger.members().contains_key(&from)
             && key_replacement(ledger, self.seat, from).is_none();
-        let offer = self.hosting.codes.contains(&invitation).then(|| self.offer());
+        let offer = self.hosting.codes.contains(&invitation).then(|| self.offer(from));
         let grant = match offer {
             Some(offer) => Ok(Grant::volunteer(offer.arithmetic)),
             None => self.examine(from, invitation)?.map(|record| record.grant),

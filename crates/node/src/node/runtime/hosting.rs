@@ -36,7 +36,7 @@ impl Node {
         policy.download_time = START_TIME + Duration::from_secs(bytes / SLOW_BYTES_PER_SECOND);
     }
 
-    pub(super) fn offer(&self) -> VolunteerOffer {
+    pub(super) fn offer(&self, applicant: PeerId) -> VolunteerOffer {
         let ledger = self.replica.ledger();
         let epoch = ledger.epoch();
         let trainers = epoch.members.invited().filter(|member| member.is_trainer()).count() as u64;
@@ -51,6 +51,7 @@ impl Node {
             updates: (trainers + epoch.members.total_places()) as u16,
             dataset_bytes: self.bundles.dataset_bytes(ledger),
             pay: Amount(if epoch.audit_percent > 0 { ledger.pay_for(1, 1) } else { 0 }),
+            balance: Amount(ledger.accounts().balance(&applicant)),
         }
     }
 
@@ -79,10 +80,14 @@ impl Node {
         {
             return Err(AdmissionRefusal::OtherKey);
         }
+        let is_admitted = ledger.is_admitted(from);
         let places = self.places();
         let position = self.hosting.line.ask(application, code, self.now());
-        Ok(position
-            .map_or(LineProgress::Full, |position| LineProgress::Waiting { position, places }))
+        Ok(match position {
+            _ if is_admitted => LineProgress::Next,
+            Some(position) => LineProgress::Waiting { position, places },
+            None => LineProgress::Full,
+        })
     }
 
     fn places(&self) -> u16 {

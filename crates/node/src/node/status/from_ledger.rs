@@ -53,8 +53,8 @@ impl ProposalStatus {
 impl RoundStatus {
     /// A round that has closed at Unix time `time`, without what only this node knows.
     pub(super) fn new(ledger: &Ledger, closed: &ClosedRound, time: u64) -> Self {
-        let batches: u64 =
-            closed.updates.iter().map(|update| u64::from(update.receipt.batches)).sum();
+        let invited = closed.updates.iter().filter(|update| update.place.is_none());
+        let batches: u64 = invited.map(|update| u64::from(update.receipt.batches)).sum();
         let per_batch = closed.plan.steps.saturating_mul(ledger.rules().batch_tokens);
         Self {
             round: closed.plan.round,

@@ -209,7 +209,11 @@ impl NodeStatus {
     /// What an operator must know while its member can be challenged and no trainer runs.
     pub fn challenge_notice(&self, commands: &StartCommands) -> Option<Fact> {
         let time = format_duration(self.audits.answer_seconds? as f64);
-        let fact = Fact::new("challenges", "may still come").detail(format!(
+        let fact = Fact::new("challenges", "may still come");
+        if self.is_volunteer() {
+            return Some(fact.detail(format!("to answer one, volunteer again within {time}")));
+        }
+        let fact = fact.detail(format!(
             "until this member's spans have settled; keep its node running and watch `node \
              status`. It is slashed unless a trainer or an auditor job answers within {time} of a \
              challenge"

@@ -212,7 +212,7 @@ pub struct RoundStatus {
     pub lr: f64,
     /// Weighted median of the counted updates' losses, in nats per token.
     pub loss: Option<f64>,
-    /// Training tokens in the counted updates.
+    /// Training tokens in the invited members' counted updates, which advance the schedule.
     pub tokens: u64,
     /// What the trainer of this member did for it.
     pub own: Option<OwnWork>,

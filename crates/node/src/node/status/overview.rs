@@ -177,7 +177,7 @@ impl NodeStatus {
         });
         let loss = |loss: Option<f64>| loss.map(|loss| format!("{loss:.4}"));
         let round_time = pace.map(|it| format!("{} per round", format_duration(it.seconds)));
-        vec![
+        let mut facts = vec![
             progress.detail(format!("{counted} of {total} tokens")),
             fact("time left", self.seconds_left().map(format_duration)).detail(rounds),
             fact("training loss", loss(trained.map(|it| it.1))).detail(median.unwrap_or_default()),
@@ -186,7 +186,14 @@ impl NodeStatus {
             fact("learning rate", self.rounds.last().map(|done| format!("{:.2e}", done.lr))),
             fact("throughput", self.throughput().map(|it| format_si(it, "") + " tokens/s"))
                 .detail(round_time.unwrap_or_default()),
-        ]
+        ];
+        // A volunteer looks for its own work and pay first.
+        if self.is_volunteer() {
+            facts.truncate(2);
+            facts.push(Fact::new("your updates", self.contribution.updates).detail("have counted"));
+            facts.extend(self.reward_topic().facts);
+        }
+        facts
     }
 
     /// The share of the run that is done, from 0 to 1.
@@ -276,7 +283,7 @@ impl NodeStatus {
             facts.push(Fact::new("places", format!("{taken} of {places} taken by volunteers")));
             facts.push(Fact::new("applicants in line", applicants));
         }
-        if self.own().is_none_or(|own| !own.is_volunteer) {
+        if !self.is_volunteer() {
             facts.push(self.reachability());
         }
         facts.push(Fact::new("block", self.height));
@@ -298,9 +305,22 @@ impl NodeStatus {
         }
     }
 
+    pub(super) fn is_volunteer(&self) -> bool {
+        self.own().is_some_and(|own| own.is_volunteer)
+    }
+
     pub(super) fn reward_topic(&self) -> Topic {
         let FundsStatus { deposit, unsettled, reserve, balance } = self.funds;
         let fact = |name, amount| Fact::new(name, format!("{} NEURO", round_amount(amount)));
+        if self.is_volunteer() {
+            let held = Amount(deposit.0.saturating_sub(unsettled.0));
+            let facts = vec![
+                fact("pending", unsettled).detail("can still be audited"),
+                fact("in reserve", held).detail("paid out when you leave"),
+                fact("spendable", balance),
+            ];
+            return Topic { title: "Rewards", facts };
+        }
         let facts = vec![
             fact("balance", balance),
             fact("deposit", deposit).detail("all pay goes here first, and a slashing takes it"),

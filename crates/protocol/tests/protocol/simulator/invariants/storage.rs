@@ -1,7 +1,7 @@
 //! **I6 (storage).** A node's updates, snapshots and ledger stay within [`StorageBounds`].
 
 use neuroshard_protocol::{
-    Ledger, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_BACKINGS, MAX_CHALLENGES, StorageBounds,
+    Ledger, MAX_ANSWER_HASHES, MAX_ANSWERS, MAX_BACKINGS, MAX_CHALLENGES, SpanId, StorageBounds,
 };
 
 use super::super::node::Node;
@@ -50,7 +50,14 @@ pub fn check_ledger(world: &World) {
     let disputes = StorageBounds::disputes(nodes) as usize;
     assert!(spans.disputes().count() <= disputes, "I6: too many disputes are open");
     for seat in ledger.members().iter().map(|member| member.seat) {
-        let drawn: u64 = spans.replayed_by(seat).map(|(id, span)| span.end - id.first).sum();
+        // A late span has one round of work, although it ends two rounds after its start.
+        let is_late = |id: &SpanId| {
+            world.truth.closed[id.first as usize].update_for(&id.author, id.first).is_none()
+        };
+        let drawn: u64 = spans
+            .replayed_by(seat)
+            .map(|(id, span)| span.end - id.first - u64::from(is_late(id)))
+            .sum();
         let is_bounded = drawn <= 2 * rules.span_rounds
             && spans.challenged_by(seat).count() <= MAX_CHALLENGES
             && ledger.proposals().backed_by(seat).count() <= MAX_BACKINGS;
