@@ -71,24 +71,27 @@ fn serving() {
         &["serve", "run", "--context=128", "--threads=1", "--pool", "--memory=350MiB"],
     );
     lab.wait(120, "the server", || HOST.log(Node).contains("/v1"));
-    for site in MACHINES {
-        fs::copy(HOST.path("serving-pool/invitation"), site.path("invitation")).unwrap();
-        lab.start(site, Node, &["pool", "join", "invitation", "--threads=1", "--memory=260MiB"]);
-    }
-    lab.wait(300, "the layers", || HOST.log(Node).contains("are loaded"));
-    print!("{}", HOST.log(Node));
-    let delays = [0, 25, 50];
-    let trials = [(); 3].map(|()| {
-        delays.map(|delay| {
-            switch(&["set", "all", &format!("delay={delay}")]);
-            tokens_per_second()
-        })
-    });
-    for (index, delay) in delays.iter().enumerate() {
-        let mut speeds = trials.map(|trial| trial[index]);
+    for (earlier, round_trip_ms) in [0.0, 50.0, 100.0].into_iter().enumerate() {
+        // A packet passes two ports in each direction.
+        switch(&["set", "all", &format!("delay={}", round_trip_ms / 4.0)]);
+        // New connections, because congestion control remembers the shortest round trip.
+        for site in MACHINES {
+            fs::copy(HOST.path("serving-pool/invitation"), site.path("invitation")).unwrap();
+            lab.start(
+                site,
+                Node,
+                &["pool", "join", "invitation", "--threads=1", "--memory=260MiB"],
+            );
+        }
+        lab.wait(300, "the layers", || HOST.log(Node).matches("are loaded").count() > earlier);
+        let mut speeds = [(); 3].map(|()| tokens_per_second());
         speeds.sort_by(f64::total_cmp);
-        println!("{delay} ms each way: {speeds:.1?} tokens/s");
+        println!("round trip {round_trip_ms} ms: {speeds:.1?} tokens/s");
+        for site in MACHINES {
+            lab.stop(site, Node, Signal::TERM);
+        }
     }
+    print!("{}", HOST.log(Node));
 }
 
 /// The throughput of 16 concurrent requests.

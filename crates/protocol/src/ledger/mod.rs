@@ -362,7 +362,7 @@ impl Ledger {
             Err(RefusalReason::OwesMove)
         } else if !self.epoch.is_auditable(member) {
             Err(RefusalReason::Unauditable(member.grant.arithmetic.name()))
-        } else if member.is_volunteer() && !self.can_be_challenged(member) {
+        } else if member.is_volunteer() && !self.can_challenge_volunteers() {
             Err(RefusalReason::TooManyDisputes)
         } else {
             Ok(())

@@ -35,16 +35,11 @@ impl Ledger {
         self.pending.places.admitted.values().any(|admitted| *admitted == key)
     }
 
-    /// Whether at least half of a volunteer's auditors, by weight, have room to challenge it.
-    /// Otherwise a few volunteers that stall their disputes would let all others cheat freely.
-    pub(super) fn can_be_challenged(&self, volunteer: &Member) -> bool {
-        let is_auditor = |it: &Member| {
-            it.grant.replays.contains(volunteer.grant.arithmetic)
-                && !self.convictions.is_suspended(it.seat)
-        };
-        let has_room =
-            |it: &Member| is_auditor(it) && self.spans.has_room_for_dispute(it.seat, true);
-        2 * self.members().weight_where(has_room) >= self.members().weight_where(is_auditor)
+    /// Whether every auditor has room to challenge a volunteer. Otherwise a few that stall their
+    /// disputes with the most active auditors would let all others cheat freely.
+    pub(super) fn can_challenge_volunteers(&self) -> bool {
+        let mut auditors = self.members().iter().filter(|member| member.weight() > 0);
+        auditors.all(|auditor| self.spans.has_room_for_dispute(auditor.seat, true))
     }
 
     pub(super) fn examine_places(

@@ -1,8 +1,11 @@
 //! A member's part in audits: replays, moves in disputes, and verdicts on fraud proofs.
 
+use std::time::Duration;
+
+use super::Inventory;
 use super::storage::Storage;
 use super::{Orders, ProofOrder};
-use crate::{Payload, Seat};
+use crate::{Ledger, Payload, Seat, SpanRecord};
 
 /// Orders a move in each dispute that waits for this member, the oldest first, because only
 /// its clock runs. Returns the moves that its trainer has computed.
@@ -35,11 +38,55 @@ pub(super) fn order_verdicts(seat: Seat, storage: &Storage, orders: &mut Orders)
     verdicts
 }
 
-/// Orders the replay of the spans that this member has drawn.
+/// Orders the replay of the spans that this member has drawn. If time is short, those of invited
+/// members preempt those of volunteers.
 pub(super) fn order_replays(seat: Seat, storage: &Storage, orders: &mut Orders) {
-    for (span, _) in storage.ledger.spans().replayed_by(seat) {
-        if !storage.inventory.testimonies.contains_key(span) {
-            storage.order_audit(*span, None, orders);
+    let Storage { ledger, inventory, .. } = storage;
+    let budget = ReplayBudget::new(ledger, seat, inventory);
+    let is_short = budget.invited > 0 && budget.all > budget.capacity;
+    for (id, span) in ledger.spans().replayed_by(seat) {
+        let is_preempted = is_short && span.is_by_volunteer;
+        if !is_preempted && !inventory.testimonies.contains_key(id) {
+            storage.order_audit(*id, None, orders);
         }
     }
 }
+
+/// The batches that an auditor can replay in an audit window, and those that it still owes.
+pub(super) struct ReplayBudget {
+    capacity: u128,
+    all: u128,
+    /// The part of `all` in spans of invited members.
+    invited: u128,
+}
+
+impl ReplayBudget {
+    pub fn new(ledger: &Ledger, seat: Seat, inventory: &Inventory) -> Self {
+        let window = Duration::from_secs(ledger.rules().audit_window_s).as_nanos();
+        let batch = inventory.batch_time.unwrap_or_default().as_nanos();
+        let capacity = window.checked_div(REPLAYS_PER_DRAW * batch).unwrap_or(u128::MAX);
+        let mut budget = Self { capacity, all: 0, invited: 0 };
+        for (id, span) in ledger.spans().replayed_by(seat) {
+            if !inventory.testimonies.contains_key(id) {
+                budget.add(span);
+            }
+        }
+        budget
+    }
+
+    /// Volunteers never keep an auditor from drawing an invited member.
+    pub fn fits(&self, span: &SpanRecord) -> bool {
+        let owed = if span.is_by_volunteer { self.all } else { self.invited };
+        owed + u128::from(span.batches) <= self.capacity
+    }
+
+    pub fn add(&mut self, span: &SpanRecord) {
+        self.all += u128::from(span.batches);
+        if !span.is_by_volunteer {
+            self.invited += u128::from(span.batches);
+        }
+    }
+}
+
+/// A trainer confirms a difference with a second replay before it challenges.
+const REPLAYS_PER_DRAW: u128 = 2;

@@ -194,27 +194,19 @@ impl Participant {
     fn draws(&mut self, ledger: &Ledger, own: &Member, inventory: &Inventory) -> Vec<Payload> {
         let spans = ledger.spans();
         self.lots.retain(|span, _| spans.get(span).is_some());
-        let window = Duration::from_secs(ledger.rules().audit_window_s).as_nanos();
-        let batch = inventory.batch_time.unwrap_or_default().as_nanos();
-        let capacity = window.checked_div(REPLAYS_PER_DRAW * batch).unwrap_or(u128::MAX);
-        let mut owed: u128 =
-            spans.replayed_by(own.seat).map(|(_, it)| u128::from(it.batches)).sum();
-        // Volunteers must not keep an auditor too busy for a span of an invited member.
-        let others = ledger.members().invited().filter(|member| member.seat != own.seat);
-        let steps = ledger.rules().span_rounds.saturating_mul(ledger.epoch().inner_steps);
-        let full_spans = others.map(|it| u128::from(it.grant.batches) * u128::from(steps));
-        let reserved = full_spans.filter(|batches| *batches <= capacity).max().unwrap_or(0);
+        let mut budget = audits::ReplayBudget::new(ledger, own.seat, inventory);
         let mut draws = Vec::new();
         for (id, span) in spans.iter().filter(|(_, span)| !span.audits.contains_key(&own.seat)) {
             let Some(lot) = ledger.audit_lot(own, id) else { continue };
             let (proof, output) =
                 self.lots.entry(*id).or_insert_with(|| VrfProof::new(&self.key, &lot.input));
             let draw = Payload::Draw { span: *id, proof: *proof };
-            let room = if span.is_by_volunteer { capacity - reserved } else { capacity };
-            let fits = owed + u128::from(span.batches) <= room;
             // A draw that the ledger refuses must not use up the time for others.
-            if lot.is_drawn_by(output) && fits && ledger.examine(&own.key, &draw).is_ok() {
-                owed += u128::from(span.batches);
+            if lot.is_drawn_by(output)
+                && budget.fits(span)
+                && ledger.examine(&own.key, &draw).is_ok()
+            {
+                budget.add(span);
                 draws.push(draw);
             }
         }
@@ -265,8 +257,6 @@ fn snapshots(inventory: &Inventory) -> impl Iterator<Item = Payload> {
     })
 }
 
-/// A trainer confirms a difference with a second replay before it challenges.
-const REPLAYS_PER_DRAW: u128 = 2;
 /// A statement that no block has included for this long is made again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 /// How much longer `Held` statements are batched for each step of the pace factor.

@@ -98,9 +98,13 @@ impl Pipeline {
         let timed = candidates(machines).into_iter().filter_map(|order| {
             let pipeline = Self::from_order(machines, &order);
             let fits = jobs.iter().chain([timed]).all(|job| pipeline.fits(job));
-            Some((fits.then(|| pipeline.place(timed))?.ok()?.step_s, order))
+            let placed = fits.then(|| pipeline.place(timed))?.ok()?;
+            // A member must not trade the memory for a replay that it may owe for speed.
+            let is_member = matches!(timed.host_state, HostState::StageOuterState(_));
+            let is_tight = is_member && !placed.placement.fits_accumulation();
+            Some((is_tight, placed.step_s, order))
         });
-        timed.min_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, order)| order)
+        timed.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(.., order)| order)
     }
 
     /// The memory of the smallest additional machine with which all `jobs` would fit, to a MiB.

@@ -144,3 +144,24 @@ fn a_pool_of_gaming_gpus_grows_beyond_one_machine_per_initial_layer() {
     };
     assert_eq!([preset("125m").layers, 64].map(billions), ["12.8", "49.8"]);
 }
+
+#[test]
+fn a_members_pool_prefers_memory_for_accumulation_to_a_faster_machine() {
+    let job = TrainingJob { host_state: HostState::StageOuterState(12), ..job(preset("125m")) };
+    let slow = MachineProfile { flops_per_s: 1e9, ..machine(64 * GIB) };
+    let mut refused = 0;
+    for percent in 30..80 {
+        let fast = machine(memory_alone(&job) * percent / 100);
+        let accumulates = |other| {
+            Pipeline::new(vec![fast, other])
+                .place(&job)
+                .ok()
+                .map(|it| it.placement.fits_accumulation())
+        };
+        if (accumulates(slow), accumulates(fast)) == (Some(true), Some(false)) {
+            assert!(Pipeline::select(&[fast, slow, fast], &[], &job).unwrap().contains(&1));
+            refused += 1;
+        }
+    }
+    assert!(refused > 0);
+}

@@ -31,15 +31,25 @@ impl Detours {
         placed: &[Candidate],
     ) -> Option<Detour> {
         let spool = demand.spool.as_ref()?;
-        let orders = spool.pending_audits().ok()?.into_iter();
-        orders.filter(|order| !self.is_recent(order)).find_map(|order| {
-            let size = usize::from(spool.history().closed(order.span.first).ok()??.plan.size);
-            let is_other = size != demand.size() && size < demand.sizes.0.len();
-            if !is_other || (!placed.is_empty() && demand.sizes.fits(placed, size)) {
-                return None;
+        let orders = spool.pending_audits().ok()?;
+        let has_failed = orders.iter().any(|order| self.is_recent(order));
+        for order in orders {
+            let Ok(Some(closed)) = spool.history().closed(order.span.first) else { continue };
+            let size = usize::from(closed.plan.size).min(demand.sizes.0.len() - 1);
+            let is_move = order.dispute.is_some();
+            if size == demand.size() || (!placed.is_empty() && demand.sizes.fits(placed, size)) {
+                if is_move {
+                    // It is more urgent than all that follows.
+                    return None;
+                }
+            } else if !self.is_recent(&order)
+                && (is_move || !has_failed)
+                && let Some(placed) = demand.sizes.select(machines, size)
+            {
+                return Some(Detour { order, placed });
             }
-            Some(Detour { order, placed: demand.sizes.select(machines, size)? })
-        })
+        }
+        None
     }
 
     /// Notes the end of a detour.

@@ -176,7 +176,7 @@ impl PoolLeader {
             Ok(result) => return Ok(result),
             Err(failed) => *failed,
         };
-        let is_outgrown = !demand.sizes.fits(placed, demand.size());
+        let is_outgrown = detours.is_some() && !demand.sizes.fits(placed, demand.size());
         let is_own = own.origin == FailureOrigin::Own && !is_outgrown;
         failures.push((placed[0].clone(), own));
         let first = |origin| failures.iter().find(|(_, failure)| failure.origin == origin);

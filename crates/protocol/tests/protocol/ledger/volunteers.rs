@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy};
+use neuroshard_protocol::participant::{Inventory, Orders, Participant, Policy, StoredUpdate};
 use neuroshard_protocol::{
     Amendment, ArithmeticId, BATCH_WEIGHT, ByzantineFraction, Grant, LedgerEvent, MAX_ADMISSIONS,
     MAX_CHALLENGES, Offence, Payload, PlaceApplication, PlaceId, RefusalReason, Rules, Seat,
@@ -401,6 +401,7 @@ fn volunteers_leave_an_auditor_room_to_draw_and_challenge_an_invited_member() {
     f.block([f.draw(1, f.span(last, 1)), f.draw(1, f.span(0, 0))]);
     assert_eq!(f.examine(&f.testimony(1, f.span(last, 1), 0)), Err(RefusalReason::TooManyDisputes));
     f.challenge(1, f.span(0, 0), 0);
+    assert_eq!(f.examine(&f.receipt(last)), Err(RefusalReason::TooManyDisputes));
 }
 
 #[test]
@@ -434,18 +435,22 @@ fn volunteers_start_no_span_while_stalled_disputes_keep_them_from_being_challeng
 }
 
 #[test]
-fn an_auditor_draws_a_volunteer_only_with_time_left_for_an_invited_member() {
-    let mut f = seated();
+fn an_invited_members_span_preempts_a_volunteers_if_the_auditor_is_short_of_time() {
+    let mut f = Federation::with_draws(&hosting(), &[(1, 4, 1), (1, 0, 2)]);
+    f.block([f.host(0, &[(0, 4)], &[])]);
+    f.round(&ALL);
     f.round(&FIVE);
-    // Only the volunteer's span is left to draw.
     f.pass(Window::Draw);
-    f.round(&FIVE);
-    let span = f.ledger.spans().get(&f.span(4, 1)).unwrap().batches as f64;
-    let window = f.ledger.rules().audit_window_s as f64;
-    let draws = [1.5, 9.0].map(|spans| {
-        let mut node = Node::new(1);
-        node.inventory.batch_time = Some(Duration::from_secs_f64(window / (2.0 * spans * span)));
-        node.step(&f, 0).statements.contains(&f.draw(1, f.span(4, 1)).1)
-    });
-    assert_eq!(draws, [false, true]);
+    let spans = [f.span(4, 1), f.span(0, 2)];
+    // It has time for one and a half spans of four batches.
+    let mut node = Node::new(1);
+    node.inventory.batch_time = Some(Duration::from_secs(f.ledger.rules().audit_window_s) / 12);
+    for (span, trainers) in spans.into_iter().zip([&[0, 1, 2, 3, 4][..], &[0, 1, 2]]) {
+        f.round(trainers);
+        assert!(node.step(&f, 0).statements.contains(&f.draw(1, span).1), "{span:?}");
+        f.block([f.draw(1, span)]);
+        let keys = node.step(&f, 0).fetch_updates;
+        node.inventory.updates.extend(keys.into_iter().map(|key| (key, StoredUpdate::Valid)));
+        assert_eq!(Vec::from_iter(node.step(&f, 0).audits.iter().map(|it| it.span)), [span]);
+    }
 }
