@@ -95,6 +95,12 @@ impl NodeDir {
     /// # Errors
     /// [`FederationError::Node`] if the name is invalid, or the node has never run.
     pub fn join_address(&self, code: &str) -> Result<String, Error> {
+        let genesis = self.genesis()?;
+        if genesis.data.dir.is_some() && genesis.federation.data_bundle.is_none() {
+            let reason = "is not set, so volunteers could not download the dataset; found the \
+                federation with `genesis new` or `localnet --volunteers`";
+            return Err(Error::invalid("federation.data_bundle", reason));
+        }
         node::access::deny_writes_by_others();
         let mut addresses =
             MemberList::read(self.path()).ok_or(node::Error::NotStarted)?.own_addresses;

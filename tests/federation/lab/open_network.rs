@@ -28,7 +28,9 @@ fn volunteer() {
     allow_only(LAPTOP, "tcp dport 443");
     switch(&["set", "all", "delay=25", "rate=50"]);
     let member = format!("--member=host={}@10.77.0.1:4919", HOST.key());
-    HOST.neuroshard(&["genesis", "new", GENESIS, &member, "--set=model.preset=nano"]);
+    // The wait is up to two rounds. With this batch, one core takes as long as eight by default.
+    let batch = "--set=train.batch_sequences=2";
+    HOST.neuroshard(&["genesis", "new", GENESIS, &member, "--set=model.preset=nano", batch]);
     lab.start(HOST, Node, &["node", "--dir=member", "--genesis", GENESIS, "--relay=443"]);
     lab.start(HOST, Trainer, &["train", "--node=member", "--threads=1"]);
     lab.wait(600, "two rounds", || HOST.status().is_some_and(|status| status.round >= 2));

@@ -37,7 +37,7 @@ impl Ledger {
 
     /// Whether every auditor has room to challenge a volunteer. Otherwise a few that stall their
     /// disputes with the most active auditors would let all others cheat freely.
-    pub(super) fn can_challenge_volunteers(&self) -> bool {
+    pub(crate) fn can_challenge_volunteers(&self) -> bool {
         let mut auditors = self.members().iter().filter(|member| member.weight() > 0);
         auditors.all(|auditor| self.spans.has_room_for_dispute(auditor.seat, true))
     }

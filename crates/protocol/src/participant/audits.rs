@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Inventory;
 use super::storage::Storage;
 use super::{Orders, ProofOrder};
-use crate::{Ledger, Payload, Seat, SpanRecord};
+use crate::{Ledger, Payload, Seat, SpanId, SpanRecord};
 
 /// Orders a move in each dispute that waits for this member, the oldest first, because only
 /// its clock runs. Returns the moves that its trainer has computed.
@@ -38,13 +38,15 @@ pub(super) fn order_verdicts(seat: Seat, storage: &Storage, orders: &mut Orders)
     verdicts
 }
 
-/// Orders the replay of the spans that this member has drawn. If time is short, those of invited
-/// members preempt those of volunteers.
+/// Orders the replay of the spans that this member has drawn. Those of invited members come first,
+/// and preempt those of volunteers if time is short.
 pub(super) fn order_replays(seat: Seat, storage: &Storage, orders: &mut Orders) {
     let Storage { ledger, inventory, .. } = storage;
     let budget = ReplayBudget::new(ledger, seat, inventory);
     let is_short = budget.invited > 0 && budget.all > budget.capacity;
-    for (id, span) in ledger.spans().replayed_by(seat) {
+    let mut drawn = Vec::from_iter(ledger.spans().replayed_by(seat));
+    drawn.sort_by_key(|(_, span)| span.is_by_volunteer);
+    for (id, span) in drawn {
         let is_preempted = is_short && span.is_by_volunteer;
         if !is_preempted && !inventory.testimonies.contains_key(id) {
             storage.order_audit(*id, None, orders);
@@ -53,37 +55,45 @@ pub(super) fn order_replays(seat: Seat, storage: &Storage, orders: &mut Orders) 
 }
 
 /// The batches that an auditor can replay in an audit window, and those that it still owes.
-pub(super) struct ReplayBudget {
+pub(super) struct ReplayBudget<'a> {
+    ledger: &'a Ledger,
     capacity: u128,
     all: u128,
     /// The part of `all` in spans of invited members.
     invited: u128,
 }
 
-impl ReplayBudget {
-    pub fn new(ledger: &Ledger, seat: Seat, inventory: &Inventory) -> Self {
+impl<'a> ReplayBudget<'a> {
+    pub fn new(ledger: &'a Ledger, seat: Seat, inventory: &Inventory) -> Self {
         let window = Duration::from_secs(ledger.rules().audit_window_s).as_nanos();
         let batch = inventory.batch_time.unwrap_or_default().as_nanos();
         let capacity = window.checked_div(REPLAYS_PER_DRAW * batch).unwrap_or(u128::MAX);
-        let mut budget = Self { capacity, all: 0, invited: 0 };
+        let mut budget = Self { ledger, capacity, all: 0, invited: 0 };
         for (id, span) in ledger.spans().replayed_by(seat) {
             if !inventory.testimonies.contains_key(id) {
-                budget.add(span);
+                budget.add(id, span);
             }
         }
         budget
     }
 
-    /// Volunteers never keep an auditor from drawing an invited member.
-    pub fn fits(&self, span: &SpanRecord) -> bool {
-        let owed = if span.is_by_volunteer { self.all } else { self.invited };
-        owed + u128::from(span.batches) <= self.capacity
+    /// In batches of the current model, which may have grown or been rolled back since the span.
+    fn cost(&self, id: &SpanId, span: &SpanRecord) -> u128 {
+        let current = self.ledger.epoch().model_size;
+        let size = self.ledger.rounds().get(id.first).map_or(current, |round| round.plan.size);
+        self.ledger.rules().scale_work(span.batches, size, current).into()
     }
 
-    pub fn add(&mut self, span: &SpanRecord) {
-        self.all += u128::from(span.batches);
+    /// Volunteers never keep an auditor from drawing an invited member.
+    pub fn fits(&self, id: &SpanId, span: &SpanRecord) -> bool {
+        let owed = if span.is_by_volunteer { self.all } else { self.invited };
+        owed + self.cost(id, span) <= self.capacity
+    }
+
+    pub fn add(&mut self, id: &SpanId, span: &SpanRecord) {
+        self.all += self.cost(id, span);
         if !span.is_by_volunteer {
-            self.invited += u128::from(span.batches);
+            self.invited += self.cost(id, span);
         }
     }
 }

@@ -65,6 +65,8 @@ impl Host {
         let members = ledger.members();
         self.attendance.retain(|seat, _| members.get(*seat).is_some_and(|it| !it.is_removed()));
         let first = std::mem::replace(&mut self.next_round, ledger.open_round());
+        // Nobody misses a round while the ledger has paused all volunteers.
+        let is_paused = !ledger.can_challenge_volunteers();
         for (seat, attendance) in &mut self.attendance {
             let closed = (first..self.next_round).filter_map(|round| ledger.rounds().closed(round));
             for round in closed.filter(|round| !round.updates.is_empty()) {
@@ -72,7 +74,7 @@ impl Host {
                 attendance.downloading_since.take_if(|since| {
                     has_counted || now.saturating_sub(*since) >= policy.download_time
                 });
-                if attendance.downloading_since.is_none() {
+                if attendance.downloading_since.is_none() && !is_paused {
                     attendance.misses = attendance.misses << 1 | u16::from(!has_counted);
                 }
             }

@@ -203,10 +203,10 @@ impl Participant {
             let draw = Payload::Draw { span: *id, proof: *proof };
             // A draw that the ledger refuses must not use up the time for others.
             if lot.is_drawn_by(output)
-                && budget.fits(span)
+                && budget.fits(id, span)
                 && ledger.examine(&own.key, &draw).is_ok()
             {
-                budget.add(span);
+                budget.add(id, span);
                 draws.push(draw);
             }
         }

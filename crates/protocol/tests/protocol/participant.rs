@@ -10,7 +10,7 @@ use neuroshard_protocol::participant::{
 use neuroshard_protocol::{Amendment, BlobRef, Payload, Window};
 
 use crate::federation::{ALL, Federation, grant, hash, key, rules, rules_with, snapshot, state};
-use crate::ledger::{amendment, audited};
+use crate::ledger::{amendment, audited, growing};
 
 /// Member 0's node, which has no files.
 struct Node(Participant);
@@ -170,6 +170,14 @@ fn a_node_posts_no_draw_that_it_cannot_replay_twice_in_one_audit_window() {
     assert_eq!([25, 26, 51].map(|percent| draws(&f, percent).len()), [2, 1, 0]);
     f.block([f.draw(0, f.span(1, 0))]);
     assert_eq!([25, 26].map(|percent| draws(&f, percent)), [vec![(1, 2)], vec![]]);
+}
+
+#[test]
+fn a_span_from_before_a_growth_costs_an_auditor_only_the_time_of_its_own_size() {
+    let mut f = Federation::new(&growing(audited(2)));
+    f.train_to(2, &[0, 1]);
+    f.amend(&amendment(|it| it.model_size = Some(1)));
+    assert_eq!([100, 101].map(|percent| draws(&f, percent).len()), [1, 0]);
 }
 
 #[test]

@@ -85,6 +85,12 @@ impl Pipeline {
         self.machines.len() <= job.dims.layers && self.input(job, 0.0).fitting().is_some()
     }
 
+    /// Whether `job` fits with several batches per step.
+    pub fn fits_accumulation(&self, job: &TrainingJob) -> bool {
+        self.machines.len() <= job.dims.layers
+            && self.input(job, 0.0).fitting_accumulation().is_some()
+    }
+
     /// The fastest pipeline for `timed` in which all `jobs` fit, as indices into `machines`. It
     /// starts with the first machine. `None` if no choice fits.
     ///
@@ -101,7 +107,8 @@ impl Pipeline {
             let placed = fits.then(|| pipeline.place(timed))?.ok()?;
             // A member must not trade the memory for a replay that it may owe for speed.
             let is_member = matches!(timed.host_state, HostState::StageOuterState(_));
-            let is_tight = is_member && !placed.placement.fits_accumulation();
+            let mut replayed = jobs.iter().chain([timed]).filter(|job| job.dims == timed.dims);
+            let is_tight = is_member && !replayed.all(|job| pipeline.fits_accumulation(job));
             Some((is_tight, placed.step_s, order))
         });
         timed.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(.., order)| order)

@@ -19,7 +19,7 @@ use crate::cli::next::command_line;
 use crate::cli::settings::key_of;
 use crate::cli::values::positive;
 use crate::config::{ScenarioFile, load_genesis, load_new_genesis, load_untuned_genesis};
-use crate::job::federation::{FederatedJob, NodeDir, read_genesis, with_members};
+use crate::job::federation::{FederatedJob, NodeDir, read_genesis, set_dataset, with_members};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -210,6 +210,10 @@ impl Args {
         self.check(&genesis)?;
         check_memory(&genesis)?;
         FederatedJob::open(&genesis)?;
+        if self.volunteers.is_some() {
+            // They download the dataset by its hash.
+            set_dataset(&mut genesis, None, None)?;
+        }
         for member in &mut genesis.members {
             member.key = NodeDir::new(dir.join(&member.name)).create_key()?;
         }

@@ -83,11 +83,13 @@ impl Volunteers {
         for (index, volunteer) in self.all.iter_mut().enumerate() {
             let phase = opened.elapsed().div_duration_f64(PERIOD) + index as f64 / count;
             let is_online = volunteer.is_cheating || phase.fract() < 0.5;
-            match (
-                std::mem::replace(&mut volunteer.is_online, is_online),
-                is_online,
-                &mut volunteer.process,
-            ) {
+            let was_online = std::mem::replace(&mut volunteer.is_online, is_online);
+            if let Some(ended) = volunteer.process.take_if(|it| was_online && !it.is_running()) {
+                let words = ended.last_words();
+                let last = words.lines().last().unwrap_or_default().trim();
+                out.line(format_args!("volunteers  number {} has ended: {last}", index + 1))?;
+            }
+            match (was_online, is_online, &mut volunteer.process) {
                 (false, true, _) => volunteer.start(address)?,
                 // Some say goodbye, and others just vanish.
                 (true, false, Some(process)) => {

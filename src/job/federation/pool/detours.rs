@@ -1,4 +1,4 @@
-//! Audits and dispute moves about a model size that the training pipeline cannot compute.
+//! Audits and dispute moves that the training pipeline cannot compute.
 //!
 //! A span from before a growth may have fewer layers than the pool has stages, and one from before
 //! a rollback may need more machines. The pool then makes a detour: one formation for that size,
@@ -10,6 +10,7 @@ use neuroshard_node::pool::Candidate;
 use neuroshard_protocol::participant::AuditOrder;
 
 use super::leader::Demand;
+use super::sizes::ReplayRoom;
 
 /// A formation for one order.
 pub(super) struct Detour {
@@ -31,22 +32,27 @@ impl Detours {
         placed: &[Candidate],
     ) -> Option<Detour> {
         let spool = demand.spool.as_ref()?;
+        let sizes = &demand.sizes;
         let orders = spool.pending_audits().ok()?;
         let has_failed = orders.iter().any(|order| self.is_recent(order));
         for order in orders {
             let Ok(Some(closed)) = spool.history().closed(order.span.first) else { continue };
-            let size = usize::from(closed.plan.size).min(demand.sizes.0.len() - 1);
+            let size = usize::from(closed.plan.size).min(sizes.0.len() - 1);
             let is_move = order.dispute.is_some();
-            if size == demand.size() || (!placed.is_empty() && demand.sizes.fits(placed, size)) {
-                if is_move {
-                    // It is more urgent than all that follows.
-                    return None;
-                }
-            } else if !self.is_recent(&order)
+            let room = sizes.room(placed, size);
+            // A missed move is slashed, so it gets the most room that the machines have.
+            let wanted = if is_move { ReplayRoom::AnyBatches } else { ReplayRoom::OneBatch };
+            if room < wanted
+                && !self.is_recent(&order)
                 && (is_move || !has_failed)
-                && let Some(placed) = demand.sizes.select(machines, size)
+                && let Some(placed) = sizes.select_for(machines, size)
+                && sizes.room(&placed, size) > room
             {
                 return Some(Detour { order, placed });
+            }
+            // This move is more urgent than all that follows.
+            if is_move && room > ReplayRoom::Nothing {
+                break;
             }
         }
         None

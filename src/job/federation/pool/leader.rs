@@ -229,7 +229,7 @@ impl PoolLeader {
 
 impl Demand {
     /// How often the model has grown.
-    pub fn size(&self) -> usize {
+    fn size(&self) -> usize {
         let size = self.spool.as_ref().and_then(|spool| {
             let order = spool.training_order().ok()??;
             let last = || Some(spool.history().closed(order.open.checked_sub(1)?).ok()??.plan.size);

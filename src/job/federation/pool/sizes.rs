@@ -4,11 +4,20 @@ use neuroshard_base::crypto::PeerId;
 use neuroshard_base::plot::format_si;
 use neuroshard_diloco::spool::{NextSize, PoolMachine, PoolStatus};
 use neuroshard_node::pool::{Candidate, NETWORK_BYTES};
-use neuroshard_train::parallel::{MachineProfile, Pipeline, TrainingJob};
+use neuroshard_train::parallel::{HostState, MachineProfile, Pipeline, TrainingJob};
 
 /// For each size that the model may have, from the initial one on, the jobs that a pool must fit to
 /// train and to audit it. The first of each is the pool's own.
 pub(super) struct ModelSizes(pub Vec<Vec<TrainingJob>>);
+
+/// The batches per step for which a pipeline has memory. Several need a second copy of the
+/// gradients.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ReplayRoom {
+    Nothing,
+    OneBatch,
+    AnyBatches,
+}
 
 impl ModelSizes {
     /// The machines that fit the most sizes from the `current` one on, and then are the fastest at
@@ -24,10 +33,30 @@ impl ModelSizes {
 
     /// Whether `new` is worth the checkpoint, or the pause between two spans, that a change takes.
     pub fn is_better(&self, new: &[Candidate], old: &[Candidate], current: usize) -> bool {
+        let is_member = matches!(self.0[current][0].host_state, HostState::StageOuterState(_));
+        let has_more_room = is_member && self.room(new, current) > self.room(old, current);
         let [new, old] = [new, old].map(|machines| Pipeline::new(profiles(machines)));
         let step_s = |it: &Pipeline| it.place(&self.0[current][0]).map_or(f64::MAX, |it| it.step_s);
         self.fitting(&new, current) > self.fitting(&old, current)
+            || has_more_room
             || step_s(&new) < MIN_GAIN * step_s(&old)
+    }
+
+    /// The machines for this size alone, whatever the larger ones need.
+    pub fn select_for(&self, machines: &[Candidate], size: usize) -> Option<Vec<Candidate>> {
+        Self(vec![self.0[size].clone()]).select(machines, 0)
+    }
+
+    /// Which spans of this size `placed` can replay.
+    pub fn room(&self, placed: &[Candidate], size: usize) -> ReplayRoom {
+        if placed.is_empty() || !self.fits(placed, size) {
+            return ReplayRoom::Nothing;
+        }
+        let pipeline = Pipeline::new(profiles(placed));
+        match self.0[size].iter().all(|job| pipeline.fits_accumulation(job)) {
+            true => ReplayRoom::AnyBatches,
+            false => ReplayRoom::OneBatch,
+        }
     }
 
     /// Whether `placed` can train the model at this size.

@@ -160,7 +160,10 @@ impl NodeStatus {
                     .members
                     .iter()
                     .filter(|it| it.batches > 0 && !it.is_training && !it.is_volunteer);
-                let idle = list(idle.map(|member| member.name.clone()));
+                let mut idle = list(idle.map(|member| member.name.clone()));
+                if self.round == 0 && self.has_trainer {
+                    idle += "; a founder's trainer shows only with its first update";
+                }
                 match needed > 0.0 {
                     true => {
                         format!(

@@ -429,7 +429,13 @@ fn volunteers_start_no_span_while_stalled_disputes_keep_them_from_being_challeng
         f.challenge(0, f.span(staller, 1), 0)
     });
     assert_eq!(f.examine(&f.receipt(4)), Err(RefusalReason::TooManyDisputes));
-    f.round(&[0]);
+    let mut host = Node::new(0);
+    for _ in 0..16 {
+        // It dismisses only the stallers.
+        let statement = host.places(&f);
+        f.offer(statement.map(|payload| (0, payload)));
+        f.round(&[0]);
+    }
     f.concede(1, &disputes[0]);
     f.round(&[0, 4]);
 }
