@@ -43,7 +43,8 @@ pub(super) fn order_verdicts(seat: Seat, storage: &Storage, orders: &mut Orders)
 pub(super) fn order_replays(seat: Seat, storage: &Storage, orders: &mut Orders) {
     let Storage { ledger, inventory, .. } = storage;
     let budget = ReplayBudget::new(ledger, seat, inventory);
-    let is_short = budget.invited > 0 && budget.all > budget.capacity;
+    // The other half of the window is for a span of its own, which may come between two replays.
+    let is_short = budget.invited > 0 && budget.all > budget.capacity / 2;
     let mut drawn = Vec::from_iter(ledger.spans().replayed_by(seat));
     drawn.sort_by_key(|(_, span)| span.is_by_volunteer);
     for (id, span) in drawn {

@@ -314,10 +314,10 @@ impl Invitee {
                         let signers = trust.choose(&ledger, welcome, is_signed_by);
                         let is_at_risk = may_have_seat && !is_verified && !self.is_volunteer;
                         trust.apply(&signers, &book, is_at_risk)?;
+                        // After a crash, no fingerprint may vouch for another ledger.
+                        self.record_trust("")?;
                         store.adopt(&certified)?;
-                        let fingerprint = validator_fingerprint(&signers);
-                        files::replace_private(&self.dir.join(TRUSTED), fingerprint.as_bytes())
-                            .map_err(Error::from)?;
+                        self.record_trust(&validator_fingerprint(&signers))?;
                         known = ledger;
                     }
                     known.members().contains_key(&id)
@@ -337,6 +337,10 @@ impl Invitee {
             sleep(PAUSE);
         }
         Err(JoinError::NoLedger)
+    }
+
+    fn record_trust(&self, fingerprint: &str) -> Result<(), Error> {
+        Ok(files::replace_private(&self.dir.join(TRUSTED), fingerprint.as_bytes())?)
     }
 
     /// The inviter, and then the other validators that it has named.

@@ -448,9 +448,9 @@ fn an_invited_members_span_preempts_a_volunteers_if_the_auditor_is_short_of_time
     f.round(&FIVE);
     f.pass(Window::Draw);
     let spans = [f.span(4, 1), f.span(0, 2)];
-    // It has time for one and a half spans of four batches.
+    // It has time for two spans of four batches, but not for one of its own in between.
     let mut node = Node::new(1);
-    node.inventory.batch_time = Some(Duration::from_secs(f.ledger.rules().audit_window_s) / 12);
+    node.inventory.batch_time = Some(Duration::from_secs(f.ledger.rules().audit_window_s) / 16);
     for (span, trainers) in spans.into_iter().zip([&[0, 1, 2, 3, 4][..], &[0, 1, 2]]) {
         f.round(trainers);
         assert!(node.step(&f, 0).statements.contains(&f.draw(1, span).1), "{span:?}");
