@@ -182,6 +182,13 @@ impl DisputeRecord {
         }
     }
 
+    /// The time for the verdict starts anew, because this one may have stopped the clock.
+    pub(crate) fn withdraw_verdict(&mut self, seat: Seat) {
+        if self.verdicts.remove(&seat).is_some() {
+            self.ticks_left = MOVE_TICKS;
+        }
+    }
+
     /// Whether the mover has run out of time.
     pub fn has_timed_out(&self) -> bool {
         self.ticks_left == 0

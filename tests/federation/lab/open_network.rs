@@ -28,7 +28,7 @@ fn volunteer() {
     allow_only(LAPTOP, "tcp dport 443");
     switch(&["set", "all", "delay=25", "rate=50"]);
     let member = format!("--member=host={}@10.77.0.1:4919", HOST.key());
-    // The wait is up to two rounds. With this batch, one core takes as long as eight by default.
+    // The wait is up to three rounds. With this batch, one core is as fast as eight by default.
     let batch = "--set=train.batch_sequences=2";
     HOST.neuroshard(&["genesis", "new", GENESIS, &member, "--set=model.preset=nano", batch]);
     lab.start(HOST, Node, &["node", "--dir=member", "--genesis", GENESIS, "--relay=443"]);

@@ -132,6 +132,12 @@ impl Ledger {
         self.trainers.note_key(seat, self.height);
         self.proposals.note_key(seat, self.height);
         self.convictions.note_key(seat, self.height);
+        if old_key.is_some() {
+            // A thief's statements must not add up with those of later coalitions.
+            self.spans.withdraw_verdicts(seat);
+            self.rounds.withdraw_snapshot_votes(seat);
+            self.clocks.withdraw_ticks(seat);
+        }
         events.push(match old_key {
             Some(old_key) => LedgerEvent::KeyReplaced { old_key, member: key },
             None => LedgerEvent::MemberJoined { seat, member: key },

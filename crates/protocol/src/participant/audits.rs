@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use super::Inventory;
 use super::storage::Storage;
-use super::{Orders, ProofOrder};
+use super::{Inventory, Orders, ProofOrder};
 use crate::{Ledger, Payload, Seat, SpanId, SpanRecord};
 
 /// Orders a move in each dispute that waits for this member, the oldest first, because only

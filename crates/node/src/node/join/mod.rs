@@ -309,7 +309,10 @@ impl Invitee {
                 Ok(SyncedLedger { ledger, certified }) if ledger.members().contains_key(&id) => {
                     let is_signed_by = |set: &[Validator]| certified.verify(rules, set).is_ok();
                     let is_verified = is_signed_by(&known.members().validators());
-                    let can_catch_up = is_verified && knows_all_keys(&known, &ledger, id);
+                    // The validators that it knows may have left, so `--trust` replaces them.
+                    let can_catch_up = trust.expected.is_none()
+                        && is_verified
+                        && knows_all_keys(&known, &ledger, id);
                     if ledger.height() > known.height() && !can_catch_up {
                         let signers = trust.choose(&ledger, welcome, is_signed_by);
                         let is_at_risk = may_have_seat && !is_verified && !self.is_volunteer;

@@ -86,6 +86,11 @@ impl Clocks {
         self.clock_mut(window).stated.insert(seat);
     }
 
+    pub(crate) fn withdraw_ticks(&mut self, seat: Seat) {
+        self.draw.stated.remove(&seat);
+        self.audit.stated.remove(&seat);
+    }
+
     /// Advances a clock if enough validators have stated its tick. Returns whether it did.
     pub(crate) fn advance(&mut self, window: Window, members: &Members) -> bool {
         let clock = self.clock_mut(window);

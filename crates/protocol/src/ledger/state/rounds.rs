@@ -57,6 +57,13 @@ impl Rounds {
         rounds
     }
 
+    /// Keeps those for agreed snapshots, which have been paid.
+    pub(crate) fn withdraw_snapshot_votes(&mut self, seat: Seat) {
+        for record in self.records.values_mut().filter(|record| record.snapshot.is_none()) {
+            record.snapshot_votes.remove(&seat);
+        }
+    }
+
     /// The round that accepts updates. All earlier ones are closed or cancelled.
     pub fn open(&self) -> u64 {
         self.open

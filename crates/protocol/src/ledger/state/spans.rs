@@ -297,6 +297,13 @@ impl Spans {
         }
     }
 
+    pub(crate) fn withdraw_verdicts(&mut self, seat: Seat) {
+        let audits = self.0.values_mut().flat_map(|span| span.audits.values_mut());
+        for game in audits.filter_map(AuditState::dispute_mut) {
+            game.withdraw_verdict(seat);
+        }
+    }
+
     /// Charges a tick of the audit clock to every dispute.
     pub(crate) fn tick_disputes(&mut self) {
         let audits = self.0.values_mut().flat_map(|span| span.audits.values_mut());

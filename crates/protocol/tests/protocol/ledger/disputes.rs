@@ -77,6 +77,31 @@ fn a_challenger_does_not_time_out_once_more_than_a_third_has_confirmed_its_proof
 }
 
 #[test]
+fn the_statements_of_a_replaced_key_no_longer_count() {
+    let (mut f, dispute) = with_proof([2, 1, 1]);
+    let proof = f.ledger.spans().dispute(&dispute).unwrap().proof.unwrap();
+    let lie = Payload::Verdict { dispute, proof, is_fraud: false };
+    let window = Window::Audit;
+    let tick = Payload::Tick { window, ticks: f.ledger.clocks().ticks(window) };
+    f.block([(1, lie.clone()), (1, tick.clone())]);
+    f.replace_key(1, 5);
+    f.block([(2, lie), (5, tick)]);
+    assert_eq!(f.convictions(), []);
+    f.each(&[0, 5], |f, m| f.verdict(m, &dispute).unwrap());
+    assert_eq!(f.convictions(), [(2, Offence::FalseTraining)]);
+}
+
+#[test]
+fn a_withdrawn_verdict_does_not_time_out_the_challenger() {
+    let (mut f, id) = with_proof([1, 4, 1]);
+    f.block(f.verdict(1, &id));
+    f.tick(Window::Audit, 2 * TIMEOUT);
+    f.replace_key(1, 5);
+    f.tick(Window::Audit, 1);
+    assert_eq!(f.convictions(), []);
+}
+
+#[test]
 fn the_verdict_of_a_member_that_has_lost_its_votes_is_no_second_verdict() {
     let (mut f, id) = with_proof([4, 1, 2]);
     f.block(f.verdict(1, &id));
