@@ -182,11 +182,17 @@ impl DisputeRecord {
         }
     }
 
-    /// The time for the verdict starts anew, because this one may have stopped the clock.
+    /// The time for the verdict starts anew, because the new key must check the proof again.
     pub(crate) fn withdraw_verdict(&mut self, seat: Seat) {
         if self.verdicts.remove(&seat).is_some() {
-            self.ticks_left = MOVE_TICKS;
+            self.restart_clock();
         }
+    }
+
+    /// Gives two full audit windows, after the tick in progress.
+    pub(crate) fn restart_clock(&mut self) {
+        self.ticks_left = MOVE_TICKS;
+        self.is_paused = true;
     }
 
     /// Whether the mover has run out of time.

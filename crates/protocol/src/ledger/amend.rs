@@ -134,7 +134,7 @@ impl Ledger {
         self.convictions.note_key(seat, self.height);
         if old_key.is_some() {
             // A thief's statements must not add up with those of later coalitions.
-            self.spans.withdraw_verdicts(seat);
+            self.spans.disputes_mut().for_each(|game| game.withdraw_verdict(seat));
             self.rounds.withdraw_snapshot_votes(seat);
             self.clocks.withdraw_ticks(seat);
         }

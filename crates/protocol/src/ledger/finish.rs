@@ -69,6 +69,10 @@ impl Ledger {
     /// The faults that this block has established. Timeouts and concessions come last: they do not
     /// lead to a removal, so they must not preempt a verdict.
     fn take_faults(&mut self) -> Vec<Fault> {
+        // The time must be whole if an amendment takes the votes that vouch for a proof.
+        let vouched =
+            self.spans.disputes_mut().filter(|it| is_vouched_for(it, &self.epoch.members));
+        vouched.for_each(DisputeRecord::restart_clock);
         let mut faults = Vec::new();
         for (_, span) in self.spans.iter() {
             for (challenger, audit) in &span.audits {
@@ -81,7 +85,6 @@ impl Ledger {
                         (Party::Author, Offence::Conceded)
                     }
                     (None, mover) if game.has_conceded => (mover, Offence::FalseChallenge),
-                    (None, _) if is_vouched_for(game, self.members()) => continue,
                     (None, mover) if game.has_timed_out() => (mover, Offence::TimedOut),
                     (None, _) => continue,
                 };

@@ -68,18 +68,20 @@ pub struct TrustCheck<'a> {
 
 impl TrustCheck<'_> {
     /// The validators on whose word the node would adopt `ledger`: the current ones, those before
-    /// its last block, or those before the admission, whichever the operator expects.
+    /// its last block, or those besides its `own` key, whichever the operator expects. All come from
+    /// the ledger, or the true fingerprint could vouch for an old one with retired keys.
     ///
     /// A forged block can seat the true validators. So a set counts only if it has signed.
     fn choose(
         &self,
         ledger: &Ledger,
-        welcome: &Welcome,
-
+        own: PeerId,
         is_signed_by: impl Fn(&[Validator]) -> bool,
     ) -> Vec<Validator> {
         let current = ledger.members().validators();
-        let mut sets = vec![&current[..], ledger.last_validators(), &welcome.validators];
+        let mut others = current.clone();
+        others.retain(|validator| validator.id != own);
+        let mut sets = vec![&current[..], ledger.last_validators(), &others];
         sets.retain(|set| is_signed_by(set));
         let is_expected = |set| self.expected == Some(validator_fingerprint(set).as_str());
         let chosen = sets.iter().find(|set| is_expected(set)).or(sets.first());
@@ -170,7 +172,8 @@ pub enum JoinError {
     /// The directory keeps a chain that it did not adopt from the expected validators.
     #[error(
         "this directory keeps its chain, which it did not get from validators with the fingerprint \
-         given with --trust. If you doubt that chain, join with a new --dir; otherwise omit --trust"
+         given with --trust. Join with a new invitation from another member; omit --trust only if \
+         you do not doubt that chain"
     )]
     UncheckedTrust,
     /// The inviter asks for votes for an amendment that does more than seat this key.
@@ -314,7 +317,7 @@ impl Invitee {
                         && is_verified
                         && knows_all_keys(&known, &ledger, id);
                     if ledger.height() > known.height() && !can_catch_up {
-                        let signers = trust.choose(&ledger, welcome, is_signed_by);
+                        let signers = trust.choose(&ledger, id, is_signed_by);
                         let is_at_risk = may_have_seat && !is_verified && !self.is_volunteer;
                         trust.apply(&signers, &book, is_at_risk)?;
                         // After a crash, no fingerprint may vouch for another ledger.

@@ -297,17 +297,14 @@ impl Spans {
         }
     }
 
-    pub(crate) fn withdraw_verdicts(&mut self, seat: Seat) {
+    pub(crate) fn disputes_mut(&mut self) -> impl Iterator<Item = &mut DisputeRecord> {
         let audits = self.0.values_mut().flat_map(|span| span.audits.values_mut());
-        for game in audits.filter_map(AuditState::dispute_mut) {
-            game.withdraw_verdict(seat);
-        }
+        audits.filter_map(AuditState::dispute_mut)
     }
 
     /// Charges a tick of the audit clock to every dispute.
     pub(crate) fn tick_disputes(&mut self) {
-        let audits = self.0.values_mut().flat_map(|span| span.audits.values_mut());
-        audits.filter_map(AuditState::dispute_mut).for_each(DisputeRecord::tick);
+        self.disputes_mut().for_each(DisputeRecord::tick);
     }
 
     /// Drops the draws that are out of time, and returns them. A coalition can use up the room for

@@ -92,13 +92,16 @@ fn the_statements_of_a_replaced_key_no_longer_count() {
 }
 
 #[test]
-fn a_withdrawn_verdict_does_not_time_out_the_challenger() {
+fn a_verdict_that_loses_its_key_or_its_votes_leaves_the_challenger_its_full_time() {
     let (mut f, id) = with_proof([1, 4, 1]);
     f.block(f.verdict(1, &id));
     f.tick(Window::Audit, 2 * TIMEOUT);
-    f.replace_key(1, 5);
-    f.tick(Window::Audit, 1);
-    assert_eq!(f.convictions(), []);
+    for change in [f.change(1, |it| it.key = Some(f.id(5))), f.change(1, |it| it.votes = Some(1))] {
+        let mut f = f.clone();
+        f.amend(&change);
+        f.tick(Window::Audit, MOVE_TICKS as usize);
+        assert_eq!(f.convictions(), []);
+    }
 }
 
 #[test]

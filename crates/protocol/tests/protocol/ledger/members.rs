@@ -82,6 +82,8 @@ fn statements_are_kept_by_seat_and_counted_by_the_current_grants() {
     f.block([(0, tick.clone()), f.snapshot(0, 4)]);
     f.replace_key(0, 7);
     for statement in [(7, tick), f.snapshot(7, 4)] {
+        // The old key's were withdrawn.
+        f.block([statement.clone()]);
         assert_eq!(f.examine(&statement), Err(RefusalReason::Repeated));
     }
     let tallies = |f: &Federation| {
