@@ -3,11 +3,13 @@
 use std::fs;
 use std::io::{self, Write};
 use std::net::TcpStream;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use neuroshard_node::node::{JoinAddress, NodeStatus, read_ledger};
 use rustix::process::Signal;
 
-use super::{Federation, Process, ok, program, refused};
+use super::{Federation, Process, TIMEOUT, ok, program, refused};
 
 impl Federation {
     /// One member that trains, and has one place. Returns its join address too.
@@ -112,4 +114,31 @@ fn a_cheater_is_slashed_and_unfit_applicants_are_told_why() {
     federation.wait_for_volunteer(2, "number 1 in line");
     ok(&["node", "host", "--dir", &federation.dir(0), "--revoke=club"]);
     federation.wait_for_volunteer(2, "has revoked it");
+}
+
+#[test]
+fn the_volunteers_of_localnet_fetch_its_dataset_and_are_reported() {
+    let temp = tempfile::tempdir().unwrap();
+    let [text, data, dir, log] =
+        ["text.txt", "data", "f", "log"].map(|name| temp.path().join(name).display().to_string());
+    fs::write(&text, String::from_iter((0..20_000_u64).map(|n| format!("{}\n\n", n * n)))).unwrap();
+    ok(&["data", "prepare", &text, "--out", &data, "--vocab-size=300"]);
+    let mut localnet =
+        program(&["localnet", "--members=2", "--volunteers=1", "--json", "--dir", &dir]);
+    let sets = ["model.width=32", "model.layers=1", "train.seq_len=8", "outer.inner_steps=2"];
+    localnet.args(sets.map(|set| format!("--set={set}"))).arg(format!("--set=data.dir={data}"));
+    let mut localnet = Process::start(log.as_ref(), localnet);
+    let begun = Instant::now();
+    let printed = || fs::read_to_string(&log).unwrap_or_default();
+    while !printed().lines().any(|line| line.starts_with("round") && line.contains("volunteer-")) {
+        assert!(begun.elapsed() < TIMEOUT, "no update of a volunteer in\n{}", printed());
+        sleep(Duration::from_millis(50));
+    }
+    localnet.signal(Signal::TERM);
+    assert!(localnet.0.wait().unwrap().success(), "{}", printed());
+    let result: serde_json::Value =
+        serde_json::from_str(printed().lines().last().unwrap()).unwrap();
+    let count = |key| result["volunteers"][key].as_u64().unwrap();
+    assert_eq!(["seated", "slashed", "paid"].map(count), [1, 0, 1]);
+    assert!(count("counted_updates") > 0);
 }

@@ -31,7 +31,7 @@ use neuroshard_base::crypto::{PeerId, SigningKey};
 use neuroshard_base::files;
 use neuroshard_diloco::genesis::Genesis;
 use neuroshard_protocol::quorum::has_two_thirds;
-use neuroshard_protocol::{Ledger, PlaceApplication, Rules, Validator};
+use neuroshard_protocol::{CertifiedLedger, Ledger, PlaceApplication, Rules, Validator};
 use tokio::runtime::Runtime;
 
 use super::address_book::{AddressBook, Contact, SignedContact};
@@ -68,8 +68,8 @@ pub struct TrustCheck<'a> {
 
 impl TrustCheck<'_> {
     /// The validators on whose word the node would adopt `ledger`: the current ones, those before
-    /// its last block, or those besides its `own` key, whichever the operator expects. All come from
-    /// the ledger, or the true fingerprint could vouch for an old one with retired keys.
+    /// its last block, or those besides its `own` key, whichever the operator expects. All come
+    /// from the ledger, or the true fingerprint would vouch for any old one with retired keys.
     ///
     /// A forged block can seat the true validators. So a set counts only if it has signed.
     fn choose(
@@ -320,10 +320,7 @@ impl Invitee {
                         let signers = trust.choose(&ledger, id, is_signed_by);
                         let is_at_risk = may_have_seat && !is_verified && !self.is_volunteer;
                         trust.apply(&signers, &book, is_at_risk)?;
-                        // After a crash, no fingerprint may vouch for another ledger.
-                        self.record_trust("")?;
-                        store.adopt(&certified)?;
-                        self.record_trust(&validator_fingerprint(&signers))?;
+                        self.adopt(&mut store, &certified, &signers)?;
                         known = ledger;
                     }
                     known.members().contains_key(&id)
@@ -345,8 +342,18 @@ impl Invitee {
         Err(JoinError::NoLedger)
     }
 
-    fn record_trust(&self, fingerprint: &str) -> Result<(), Error> {
-        Ok(files::replace_private(&self.dir.join(TRUSTED), fingerprint.as_bytes())?)
+    /// Stores a ledger, and the fingerprint of the `signers` on whose word it is trusted.
+    fn adopt(
+        &self,
+        store: &mut Store,
+        ledger: &CertifiedLedger,
+        signers: &[Validator],
+    ) -> Result<(), Error> {
+        let path = self.dir.join(TRUSTED);
+        // After a crash, no fingerprint may vouch for another ledger.
+        files::replace_private(&path, b"")?;
+        store.adopt(ledger)?;
+        Ok(files::replace_private(&path, validator_fingerprint(signers).as_bytes())?)
     }
 
     /// The inviter, and then the other validators that it has named.

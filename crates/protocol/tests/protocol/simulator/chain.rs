@@ -270,7 +270,12 @@ impl Chain {
     pub fn step(&mut self) -> Option<Step> {
         let ((now, _), (node, event)) = self.queue.pop_first()?;
         self.events_since_block += 1;
-        assert!(self.events_since_block < MAX_EVENTS_PER_BLOCK, "I4: consensus does not decide");
+        assert!(
+            self.events_since_block < MAX_EVENTS_PER_BLOCK,
+            "I4: consensus does not decide at {now} ms; live: {}, heights: {:?}",
+            self.is_live,
+            Vec::from_iter(self.hosts.iter().map(|host| host.height()))
+        );
         if let Event::Timer(timer) = event {
             self.hosts[node].timers.remove(&timer);
             if !self.is_live || (timer == ReplicaTimer::Announce && self.is_idle(now)) {
