@@ -326,7 +326,9 @@ impl Chain {
         let mut replicas = self.hosts.iter().filter_map(|host| host.replica.as_ref());
         now > self.stored_at + pause.as_millis() as Millis
             && replicas.all(|it| {
-                it.ledger().height() == self.ledger.height() && it.is_current() && !it.is_deciding()
+                // Nobody forwards for a node without a seat, so it may never hear enough heights.
+                let is_ready = it.is_current() || !self.ledger.members().contains_key(&it.id());
+                it.ledger().height() == self.ledger.height() && is_ready && !it.is_deciding()
             })
     }
 
