@@ -20,7 +20,7 @@ const MACHINES: [Site; 2] =
     [Site { name: "second", host: "n2" }, Site { name: "third", host: "n3" }];
 
 #[test]
-#[ignore = "needs the network lab: scripts/lab/open_network.sh volunteer"]
+#[ignore = "measurement: takes minutes; run scripts/lab/open_network.sh volunteer"]
 fn volunteer() {
     let lab = &Lab::new(&[HOST, LAPTOP]);
     let sites = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/sites.sh");
@@ -53,7 +53,7 @@ fn volunteer() {
 }
 
 #[test]
-#[ignore = "needs the network lab: scripts/lab/open_network.sh serving"]
+#[ignore = "measurement: takes minutes; run scripts/lab/open_network.sh serving"]
 fn serving() {
     let lab = &Lab::new(&[HOST, MACHINES[0], MACHINES[1]]);
     let sets = [
