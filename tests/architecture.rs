@@ -312,7 +312,7 @@ fn kernels_have_the_constants_of_the_contract() {
         ("kernels/attention.cu", format!("KEYS = {KEY_TILE},")),
         ("kernels/attention_tc.cuh", format!("KEYS = {KEY_TILE}, QUERIES = {QUERY_TILE};")),
         ("kernels/digest.cu", format!("CHUNKS = {chunks},")),
-        ("emulator/scheduler.h", tensor_cores.join(", ")),
+        ("emulator/sass/tensor_core.h", tensor_cores.join(", ")),
     ] {
         let text = read(Path::new(file));
         assert!(text.contains(&copy), "{file} lacks `{copy}`");

@@ -9,9 +9,8 @@
 #include <sstream>
 #include <utility>
 
+#include "sass/sass.h"
 #include "standin.h"
-// After cuda.h: it redefines keywords.
-#include "scheduler.h"
 
 // Newer headers map this name to a function that CUDA 12.0 lacks.
 #undef cuEventElapsedTime
@@ -48,6 +47,7 @@ constexpr Model MODELS[] = {
 };
 constexpr unsigned DEFAULT_SHARED_BYTES = 48 << 10, REGISTERS_PER_BLOCK = 64 << 10;
 constexpr int POISON = 0xff;
+constexpr uint64_t FIRST_DRY_ADDRESS = 1ull << 56;
 
 const Model& model() {
   static const std::string key = setting("STANDIN_GPU", "h100");
@@ -79,7 +79,7 @@ std::vector<Context>& contexts() {
 
 struct Function {
   std::string name;
-  KernelInfo info;
+  sass::KernelInfo info;
   Context* context;
   unsigned max_dynamic_bytes;
 };
@@ -132,10 +132,10 @@ void log_once(const std::string& line) {
 }
 
 // The limit of the GPU or of the kernel that a launch exceeds. Empty if there is none.
-std::string exceeded_limit(const Function& function, const cuda_cpu::Grid& grid) {
-  const dim3 &blocks = grid.blocks, &block = grid.threads;
+std::string exceeded_limit(const Function& function, const sass::Grid& grid) {
+  const sass::Dim3 &blocks = grid.blocks, &block = grid.threads;
   const uint64_t threads = uint64_t(block.x) * block.y * block.z;
-  const KernelInfo& info = function.info;
+  const sass::KernelInfo& info = function.info;
   if (!blocks.x || !blocks.y || !blocks.z || blocks.x >> 31 || blocks.y > 65535 || blocks.z > 65535)
     return "an invalid grid";
   if (!threads || threads > (info.max_threads ? info.max_threads : 1024) || block.z > 64)
@@ -150,17 +150,17 @@ std::string exceeded_limit(const Function& function, const cuda_cpu::Grid& grid)
 }
 
 // Runs a kernel on the emulator. Returns why it failed, or an empty string.
-std::string run(const Function& function, const cuda_cpu::Kernel& kernel, const cuda_cpu::Grid& grid,
-                std::vector<uint64_t> words) {
-  std::vector<void*> parameters;
-  for (size_t i = 0; i < words.size(); i++) {
-    if (kernel.signature[i] == 'p' && words[i] && !function.context->owns(words[i], 1))
-      return "argument " + std::to_string(i) + " is not allocated on this GPU when the kernel runs";
-    parameters.push_back(&words[i]);
+std::string run(const Function& function, const sass::Grid& grid, const std::vector<uint64_t>& words) {
+  if (is_dry()) {
+    // A cubin does not say which parameters are pointers, but no other argument looks like one.
+    for (size_t i = 0; i < words.size(); i++)
+      if (words[i] >> 48 == FIRST_DRY_ADDRESS >> 48 && !function.context->owns(words[i], 1))
+        return "argument " + std::to_string(i) + " is not allocated on this GPU when the kernel runs";
+    return "";
   }
-  if (is_dry()) return "";
-  cuda_cpu::tensor_core = model().capability < 90 ? cuda_cpu::AMPERE : cuda_cpu::HOPPER;
-  const std::string failure = cuda_cpu::run(kernel, grid, parameters.data(), cuda_cpu::Order::Ascending, 1);
+  sass::Launch launch{function.name, model().capability, grid, words, &function.context->allocations};
+  launch.counts_path = getenv("STANDIN_COUNTS");
+  const std::string failure = sass::run(launch);
   static const auto& corrupt = *new std::vector<std::string>(split(setting("STANDIN_CORRUPT")));
   if (std::count(corrupt.begin(), corrupt.end(), function.name)) *(char*)words[0] ^= 1;
   return failure;
@@ -256,7 +256,7 @@ CUresult cuCtxSetCurrent(CUcontext context) { return current = (Context*)context
 
 CUresult cuModuleLoadData(CUmodule* handle, const void* fatbin) {
   OUTSIDE_CAPTURE;
-  const auto image = read_fatbin((const char*)fatbin, model().capability);
+  const auto image = sass::load_module((const char*)fatbin, model().capability);
   REQUIRE(image, CUDA_ERROR_NO_BINARY_FOR_GPU);
   REQUIRE(image->driver_version <= driver_version(), CUDA_ERROR_UNSUPPORTED_PTX_VERSION);
   auto* module = new Module;
@@ -296,24 +296,21 @@ CUresult cuLaunchKernel(CUfunction handle, unsigned gx, unsigned gy, unsigned gz
   IN_CONTEXT;
   const Function* function = (Function*)handle;
   const auto refuse = [=](CUresult error, const std::string& why) { return violation(error, function->name + ": " + why); };
-  const cuda_cpu::Grid grid{{gx, gy, gz}, {bx, by, bz}, shared_bytes};
-  const cuda_cpu::Kernel* kernel = cuda_cpu::find_kernel(function->name);
-  const std::vector<unsigned>& sizes = function->info.parameter_bytes;
+  const sass::Grid grid{{gx, gy, gz}, {bx, by, bz}, shared_bytes};
+  const auto& declared = function->info.parameters;
   REQUIRE(function->context == current, CUDA_ERROR_INVALID_HANDLE);
   if (const std::string limit = exceeded_limit(*function, grid); !limit.empty())
     return refuse(CUDA_ERROR_INVALID_VALUE, limit);
-  if (!kernel || kernel->signature.size() != sizes.size())
-    return refuse(CUDA_ERROR_INVALID_VALUE, "the emulator and the cubin have different sources");
-  std::vector<uint64_t> words(sizes.size());
-  for (size_t i = 0; i < sizes.size(); i++) {
+  std::vector<uint64_t> words(declared.size());
+  for (size_t i = 0; i < declared.size(); i++) {
     // The program passes each argument as a zero-extended word, so a truncation is visible.
     memcpy(&words[i], parameters[i], sizeof(uint64_t));
-    if (sizes[i] < 8 && words[i] >> 8 * sizes[i])
+    if (declared[i].bytes < 8 && words[i] >> 8 * declared[i].bytes)
       return refuse(CUDA_ERROR_INVALID_VALUE, "argument " + std::to_string(i) + " is wider than its parameter");
   }
   log_once("launched " + function->name);
   return enqueue(stream, [=] {
-    const std::string failure = function->context->sticky ? "" : run(*function, *kernel, grid, words);
+    const std::string failure = function->context->sticky ? "" : run(*function, grid, words);
     if (!failure.empty()) function->context->sticky = refuse(CUDA_ERROR_LAUNCH_FAILED, failure);
     return true;
   });
@@ -330,7 +327,7 @@ CUresult cuMemAlloc(CUdeviceptr* address, size_t bytes) {
   VALID(bytes > 0);
   if (bytes > total_bytes() - current->used_bytes) return CUDA_ERROR_OUT_OF_MEMORY;
   // Addresses that no process can map, with gaps between the allocations.
-  static uint64_t next_dry = 1ull << 56;
+  static uint64_t next_dry = FIRST_DRY_ADDRESS;
   void* memory = (void*)next_dry;
   if (is_dry()) next_dry += (bytes / 256 + 2) * 256;
   else if (posix_memalign(&memory, 256, bytes)) return CUDA_ERROR_OUT_OF_MEMORY;

@@ -11,6 +11,7 @@
 //   STANDIN_DRIVER=13000   the driver's CUDA version: 1000 * major + 10 * minor
 //   STANDIN_DRY=1          no kernel runs; memory is unlimited and not allocated, and reads as zeros
 //   STANDIN_MEMORY=BYTES   the memory of each GPU, instead of its model's
+//   STANDIN_COUNTS=FILE    appends the counted work of each launch; tensor cores compute nothing
 //   STANDIN_CORRUPT=a,b    these kernels flip a bit of their first output
 //   STANDIN_DROP_WAITS=1   cuStreamWaitEvent does nothing
 //   STANDIN_LOG=FILE       appends `loaded KERNEL` and `launched KERNEL`, once for each
@@ -60,23 +61,5 @@ CUresult violation(CUresult error, const std::string& what);
 
 // Whether this is a dry run.
 bool is_dry();
-
-// What a cubin declares about a kernel.
-struct KernelInfo {
-  std::vector<unsigned> parameter_bytes;
-  unsigned registers = 0, static_shared_bytes = 0;
-  // From __launch_bounds__; 0 without them.
-  unsigned max_threads = 0;
-};
-
-// The part of a fatbin that a GPU would load.
-struct Image {
-  std::map<std::string, KernelInfo> kernels;
-  // The CUDA version that a driver needs for it.
-  int driver_version = 0;
-};
-
-// Nothing if the fatbin has no code for the compute capability (10 * major + minor).
-std::optional<Image> read_fatbin(const char* fatbin, int capability);
 
 }  // namespace standin

@@ -1,107 +1,28 @@
 #!/usr/bin/env bash
-# Builds the emulator: kernels/*.cu compiled by g++, with emulator/ as the GPU.
+# Builds libneuroshard_emulator.so, the interpreter of the kernels' machine code (emulator/sass/sass.h), unless it is
+# up to date. It needs g++, and at run time the disassembler of scripts/setup-cuda.sh.
 #
-#   scripts/cuda/build-emulator.sh [--kernels FOLDER] [--out FOLDER] [TARGET...]
-#
-# Targets: library (the default; libneuroshard_emulator.so, a CUDA device for `neuroshard` and
-# the `cuda` tests), and replay, replay_asan, replay_tsan, which replay recorded launches. Needs g++ and
-# CUDA's headers (scripts/setup-cuda.sh). Compiles only what has changed.
+# An argument replaces the directory target/emulator.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-
-kernels=kernels out=target/emulator targets=()
-while [ $# -gt 0 ]; do
-  case $1 in
-    --kernels) kernels=$2; shift 2 ;;
-    --out) out=$2; shift 2 ;;
-    library | replay | replay_asan | replay_tsan) targets+=("$1"); shift ;;
-    *) echo "unknown argument $1; see the comment at the top of $0" >&2; exit 2 ;;
-  esac
-done
-[ ${#targets[@]} -gt 0 ] || targets=(library)
-
-include=${CUDA_HOME:-}/include
-[ -f "$include/cuda_bf16.h" ] || include=target/cuda/nvidia/cu13/include
-if [ ! -f "$include/cuda_bf16.h" ]; then
-  echo "CUDA's headers are missing: run scripts/setup-cuda.sh, or set CUDA_HOME" >&2
-  exit 1
-fi
+out=${1:-target/emulator}
+library=$out/libneuroshard_emulator.so
 command -v g++ >/dev/null || { echo "g++ is missing: apt install g++" >&2; exit 1; }
-mkdir -p "$out"
 
-# No contraction: a product and a sum are two roundings. Device code reads memory as other types.
-COMMON=(-std=c++17 -g1 -fPIC -ffp-contract=off -fno-strict-aliasing -Wall -Wextra
-  -Wno-unknown-pragmas -Wno-unused-function -Wno-unused-parameter -Wno-sign-compare -isystem "$include" -isystem "$include/cccl"
-  -I emulator)
-SOURCES=(scheduler warp hopper tensor_core)
+# No contraction: a product and a sum are two roundings. Kernels read memory as any type.
+flags=(-std=c++17 -O2 -ftree-vectorize -g1 -fPIC -fno-semantic-interposition -shared -ffp-contract=off -fno-math-errno
+  -fno-trapping-math -fno-strict-aliasing -Wall -Wextra -Wno-missing-field-initializers
+  "-DDISASSEMBLE_SCRIPT=\"$PWD/scripts/cuda/disassemble.sh\"")
+if [[ $(g++ -dumpmachine) = x86_64* ]] && grep -qw avx2 /proc/cpuinfo; then
+  flags+=(-march=haswell)
+fi
 
-# Flags of a kernel and of the emulator's own files. The library and `replay` have the same objects.
-flags() {
-  case $1 in
-    library | replay) objects_of=plain kernel=(-O1) own=(-O2) ;;
-    replay_asan) objects_of=asan kernel=(-O1 -fsanitize=address,undefined -fno-sanitize-recover=undefined)
-      own=(-O1 -fsanitize=address) ;;
-    replay_tsan) objects_of=tsan kernel=(-O1 -fsanitize=thread) own=(-O2 -DCUDA_CPU_TSAN) ;;
-  esac
-}
-
-# Whether the file $1 is missing or older than one of the others.
-stale() {
-  local made=$1 source
-  shift
-  [ -f "$made" ] || return 0
-  for source; do [ "$source" -nt "$made" ] && return 0; done
-  return 1
-}
-
-# A C++ file that includes a .cu file, in its own namespace (on a GPU, each .cu file is a separate
-# module), and registers its kernels.
-wrap() {
-  local file=$1 wrapped=$2 stem names name
-  stem=$(basename "$file" .cu)
-  names=$(g++ "${COMMON[@]}" -w -E -P -DCUDA_CPU_LIST_KERNELS -include cuda_cpu.h -x c++ "$file" |
-    tr '\n' ' ' | grep -oE 'extern "C" +__global__ +void +[A-Za-z_0-9]+' | sed 's/.* //' | sort)
-  {
-    echo "namespace kernels_$stem {"
-    echo "#include \"$(realpath "$file")\""
-    for name in $names; do echo "CUDA_CPU_KERNEL($name)"; done
-    echo "}"
-  } >"$wrapped"
-}
-
-build() {
-  local target=$1 folder objects=() objects_of kernel own headers file object
-  flags "$target"
-  folder=$out/$objects_of.objects
-  mkdir -p "$folder"
-  headers=(emulator/*.h "$0")
-  for file in "$kernels"/*.cu; do
-    object=$folder/$(basename "$file" .cu).kernel.o
-    objects+=("$object")
-    if stale "$object" "$file" "$kernels"/*.cuh "${headers[@]}"; then
-      wrap "$file" "${object%.o}.cc"
-      echo "g++ ${COMMON[*]} ${kernel[*]} -include cuda_cpu.h -c ${object%.o}.cc -o $object"
-    fi
-  done >"$folder/commands"
-  local own_files=("${SOURCES[@]}" trace)
-  [ "$target" = library ] && own_files+=(library) || own_files+=(replay)
-  for file in "${own_files[@]}"; do
-    object=$folder/$file.own.o
-    objects+=("$object")
-    if stale "$object" "emulator/$file.cc" "${headers[@]}"; then
-      echo "g++ ${COMMON[*]} ${own[*]} -c emulator/$file.cc -o $object" >>"$folder/commands"
-    fi
-  done
-  xargs -r -P "${JOBS:-2}" -I{} sh -c '{}' <"$folder/commands"
-  local made=$out/$target link=()
-  [ "$target" = library ] && made=$out/libneuroshard_emulator.so link=(-shared -Wl,-Bsymbolic)
-  [[ $target = replay_asan ]] && link=(-fsanitize=address,undefined)
-  [[ $target = replay_tsan ]] && link=(-fsanitize=thread)
-  if stale "$made" "${objects[@]}"; then
-    g++ "${objects[@]}" "${link[@]}" -o "$made.new"
-    mv "$made.new" "$made"
-  fi
-  echo "built $made"
-}
-
-for target in "${targets[@]}"; do build "$target"; done
+wanted="${flags[*]} $(cat emulator/library.cc emulator/sass/* | cksum)"
+if [ ! -f "$library" ] || [ "$(cat "$out/built" 2>/dev/null)" != "$wanted" ]; then
+  mkdir -p "$out"
+  # As one translation unit it compiles faster, and register accesses are inlined.
+  printf '#include "%s"\n' emulator/sass/*.cc emulator/library.cc | g++ "${flags[@]}" -x c++ - -o "$library.new"
+  mv "$library.new" "$library"
+  echo "$wanted" >"$out/built"
+fi
+echo "built $library"

@@ -7,14 +7,14 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 emulator=${1:-target/emulator}
-scripts/cuda/build-emulator.sh --out "$emulator" library
+scripts/cuda/build-emulator.sh "$emulator"
 
 include=${CUDA_HOME:-}/include
 [ -f "$include/cuda.h" ] || include=target/cuda/nvidia/cu13/include
 out=$emulator/standin
 library=$out/libcuda.so
 mkdir -p $out
-if [ ! -f $library ] || [ -n "$(find emulator/standin emulator/*.h "$0" -newer $library)" ]; then
+if [ ! -f $library ] || [ -n "$(find emulator/standin emulator/sass/sass.h "$0" -newer $library)" ]; then
   g++ -std=c++17 -O1 -g1 -fPIC -shared -Wall -Wextra -Wno-missing-field-initializers -Wno-unknown-pragmas \
     -Wno-unused-parameter -isystem "$include" -isystem "$include/cccl" -I emulator emulator/standin/*.cc \
     -L "$emulator" -lneuroshard_emulator -Wl,-rpath,'$ORIGIN/..' -o $library.new

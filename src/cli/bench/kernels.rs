@@ -12,7 +12,7 @@ use neuroshard_train::bench::{
 use serde::Serialize;
 
 use super::sweep::SweepOutcome;
-use super::{Common, models, shapes, sweep};
+use super::{Common, counts, models, shapes, sweep};
 use crate::cli::output::Stdout;
 use crate::cli::{CommandStatus, Failure, device};
 
@@ -23,7 +23,7 @@ pub struct Args {
     /// Benchmark the shapes of these presets. Default: the model of the config file.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     model: Vec<String>,
-    /// Tokens per call. Default: 2048 on a CPU, 16384 on a GPU and 64 in the emulator.
+    /// Tokens per call. Default: 2048 on a CPU, 16384 on a GPU, and 256 if work is counted.
     #[arg(long, value_name = "N")]
     tokens: Option<usize>,
     /// Sequence length, for attention and RoPE.
@@ -51,9 +51,11 @@ pub struct Args {
 /// Runs the command. It fails at the end if a case could not be measured.
 pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let config = args.common.settings.load()?;
+    let counts_file = std::env::var_os(counts::VARIABLE).map(PathBuf::from);
     let tokens = match (args.tokens, config.device.kind) {
         (Some(tokens), _) => tokens.max(1),
         (None, _) if args.quick => 16,
+        (None, _) if counts_file.is_some() => 256,
         (None, DeviceKind::Cpu | DeviceKind::Auto) => 2048,
         (None, DeviceKind::Cuda) => 16_384,
     };
@@ -69,6 +71,12 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let effort = if args.quick { Effort::QUICK } else { Effort::FULL };
     let mut json = args.json.as_deref().map(create).transpose()?;
     let mut device = config.device.clone();
+    if let Some(path) = counts_file {
+        if args.sweep {
+            return Err(format!("--sweep needs timings; unset {}", counts::VARIABLE).into());
+        }
+        return counts::run(device::open(&device)?.as_ref(), &cases, &path, &mut json, out);
+    }
     if args.sweep
         && sweep::run(&device, &cases, &effort, &args.table, out)? == SweepOutcome::Written
     {
@@ -145,7 +153,10 @@ fn table_row(row: &BenchRow) -> String {
     )
 }
 
-fn append(json: &mut Option<BufWriter<File>>, row: &impl Serialize) -> Result<(), Failure> {
+pub(super) fn append(
+    json: &mut Option<BufWriter<File>>,
+    row: &impl Serialize,
+) -> Result<(), Failure> {
     if let Some(file) = json {
         serde_json::to_writer(&mut *file, row)?;
         file.write_all(b"\n")?;

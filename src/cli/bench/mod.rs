@@ -1,5 +1,6 @@
 //! `neuroshard bench`: benchmarks the kernels and checks that they are bitwise deterministic.
 
+mod counts;
 mod equal;
 mod kernels;
 mod sweep;
@@ -21,6 +22,9 @@ use crate::config::RunConfig;
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Benchmark every kernel against the measured roofline of the device.
+    ///
+    /// Without a GPU, on the stand-in driver with STANDIN_COUNTS set, it reports instructions, bank
+    /// conflicts and cache lines instead of times: see docs/how-to/write-a-kernel.md.
     Kernels(kernels::Args),
     /// Check that kernels are bitwise deterministic and match the CPU, on ragged shapes.
     Equal(equal::Args),

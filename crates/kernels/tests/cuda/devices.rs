@@ -29,11 +29,11 @@ pub fn each_device(test: impl Fn(&Cuda, &str)) {
     }
 }
 
-/// The emulator with both kinds of tensor cores, and with two orders of threads.
+/// The emulator for both architectures, in two orders of warps. The stand-in has a third.
 fn emulators() -> Vec<(Cuda, String)> {
     let open = |core, order| Emulator::open(&Emulator::default_path(), core, order);
     let kinds =
-        [(TensorCore::Hopper, ThreadOrder::Ascending), (TensorCore::Ampere, ThreadOrder::Random)];
+        [(TensorCore::Hopper, ThreadOrder::Descending), (TensorCore::Ampere, ThreadOrder::Random)];
     let mut found = Vec::new();
     for (core, order) in kinds {
         match open(core, order) {

@@ -1,12 +1,7 @@
 //! Runs the CUDA kernels on the CPU, with the emulator of `emulator/`. It is loaded at run time.
 //!
-//! It runs the same `.cu` files, compiled by g++ (`scripts/cuda/build-emulator.sh`), one thread at
-//! a time, with bitwise identical results. It is slow and meant for tests.
-//!
-//! Threads are fibers. Barriers, shuffles, asynchronous copies and `mma.sync` are C++ functions.
-//! Shared memory starts as NaN, and a copy arrives only when the kernel waits for it, so a missing
-//! barrier or wait changes the result. docs/how-to/write-a-kernel.md lists what the emulator cannot
-//! show.
+//! It interprets the embedded machine code, and fails a launch for a data race, a deadlock or an
+//! access out of bounds. docs/results/gpu-status.md lists what it cannot show.
 
 #![allow(unsafe_code, reason = "calls a C++ library")]
 
@@ -18,6 +13,7 @@ use libloading::Library;
 use neuroshard_kernels::backend::cuda::device::{
     Arg, CudaDevice, CudaError, DeviceAddress, Launch, Memory,
 };
+use neuroshard_kernels::backend::cuda::embedded;
 use neuroshard_kernels::library_calls;
 use neuroshard_kernels::ops::TensorCore;
 
@@ -29,11 +25,10 @@ pub struct Emulator {
     order: ThreadOrder,
 }
 
-/// The order of threads in a block, and of blocks in a grid, where CUDA does not define one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The order of warps in a block, and of blocks in a grid, where CUDA does not define one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadOrder {
-    #[default]
-    Ascending,
+    Descending = 1,
     Random = 2,
 }
 
@@ -50,18 +45,20 @@ impl Emulator {
         workspace.unwrap_or(&current).join(DEFAULT_PATH)
     }
 
-    /// Opens the library at `path`. If NEUROSHARD_EMULATOR_TRACE names a file, every launch is
-    /// recorded there, for `replay` of `emulator/`.
+    /// Opens the library at `path`, and loads the kernels into it.
     pub fn open(path: &Path, core: TensorCore, order: ThreadOrder) -> Result<Self, CudaError> {
         let refused = |cause| failure(path, cause);
         if core == TensorCore::Amx {
             return Err(refused("no GPU has the tensor core of `amx`".into()));
         }
+        if embedded::FATBINS.is_empty() {
+            return Err(refused("built without kernels; run scripts/setup-cuda.sh".into()));
+        }
         // For a name without a slash, dlopen would search the system's directories.
         let file = path
             .canonicalize()
             .map_err(|e| refused(format!("{e}; build it with scripts/cuda/build-emulator.sh")))?;
-        // SAFETY: the library's initializers only fill its own table of kernels.
+        // SAFETY: the library's initializers only fill its own tables.
         let library = unsafe { Library::new(&file) }.map_err(|e| refused(e.to_string()))?;
         // SAFETY: the types are those of library.cc, whose version is checked before any other
         // call.
@@ -77,20 +74,18 @@ impl Emulator {
         // Never unload it: `calls` point into it, and other threads may run its code.
         std::mem::forget(library);
         let emulator = Self { calls, path: path.to_owned(), core, order };
-        if let Some(trace) = env::var_os("NEUROSHARD_EMULATOR_TRACE") {
-            emulator.record_trace(Path::new(&trace))?;
+        for (file, fatbin) in embedded::FATBINS {
+            // SAFETY: the compiler wrote this fatbin, and it is static.
+            if unsafe { (calls.load)(fatbin.as_ptr(), emulator.capability()) } != 0 {
+                return Err(refused(format!("kernels/{file}.cu has no machine code for {core:?}")));
+            }
         }
         Ok(emulator)
     }
 
-    /// Appends all later launches of this process to the trace at `path`.
-    pub fn record_trace(&self, path: &Path) -> Result<(), CudaError> {
-        let name = CString::new(path.as_os_str().as_encoded_bytes())
-            .map_err(|_| self.error("a file name with a NUL byte".into()))?;
-        let mut words = MessageBuffer::new();
-        // SAFETY: the string ends with a zero, and there is space for a message of this length.
-        let failed = unsafe { (self.calls.record)(name.as_ptr(), words.as_mut_ptr(), words.len()) };
-        self.outcome(failed, words)
+    fn capability(&self) -> u32 {
+        let (major, minor) = self.compute_capability();
+        10 * major + minor
     }
 
     fn error(&self, cause: String) -> CudaError {
@@ -175,23 +170,21 @@ impl CudaDevice for Emulator {
         let kernel = CString::new(launch.kernel)
             .map_err(|_| CudaError::NoKernel(launch.kernel.escape_default().to_string()))?;
         let words: Vec<u64> = launch.args.iter().map(|arg| arg.word()).collect();
-        let kinds: Vec<u8> = launch.args.iter().map(kind).collect();
+        let bytes: Vec<u8> = launch.args.iter().map(size_bytes).collect();
         let request = LaunchRequest {
             kernel: kernel.as_ptr(),
             blocks: launch.grid,
             threads: launch.block,
             shared_bytes: launch.shared_bytes,
-            ampere: (self.core == TensorCore::Ampere).into(),
+            capability: self.capability(),
             order: self.order as u32,
-            seed: 1,
             argument_count: words.len() as u64,
             words: words.as_ptr(),
-            kinds: kinds.as_ptr().cast(),
+            bytes: bytes.as_ptr(),
         };
         let mut message = MessageBuffer::new();
         // SAFETY: the arrays live during the call and have these lengths. The library compares the
-        // arguments with the kernel's parameters. As on a GPU, launchers and kernels must ensure
-        // that all accesses are in live allocations.
+        // arguments with the kernel's parameters, and checks every access.
         match unsafe { (self.calls.launch)(&request, message.as_mut_ptr(), message.len()) } {
             0 => Ok(()),
             2 => Err(CudaError::NoKernel(launch.kernel.into())),
@@ -205,13 +198,10 @@ impl CudaDevice for Emulator {
     }
 }
 
-/// The letter of an argument in a kernel's signature; see `emulator/cuda_cpu.h`.
-fn kind(arg: &Arg) -> u8 {
+fn size_bytes(arg: &Arg) -> u8 {
     match arg {
-        Arg::Pointer(_) => b'p',
-        Arg::U32(_) | Arg::I32(_) => b'u',
-        Arg::U64(_) => b'U',
-        Arg::F32(_) => b'f',
+        Arg::Pointer(_) | Arg::U64(_) => 8,
+        Arg::U32(_) | Arg::I32(_) | Arg::F32(_) => 4,
     }
 }
 
@@ -231,12 +221,11 @@ struct LaunchRequest {
     blocks: [u32; 3],
     threads: [u32; 3],
     shared_bytes: u32,
-    ampere: u32,
+    capability: u32,
     order: u32,
-    seed: u32,
     argument_count: u64,
     words: *const u64,
-    kinds: *const c_char,
+    bytes: *const u8,
 }
 
 // See `emulator/library.cc`.
@@ -245,7 +234,7 @@ library_calls! {
     version = "neuroshard_emulator_version": fn() -> u32;
     alloc = "neuroshard_emulator_alloc": fn(u64) -> u64;
     free = "neuroshard_emulator_free": fn(u64);
-    record = "neuroshard_emulator_record": fn(*const c_char, *mut c_char, u64) -> i32;
+    load = "neuroshard_emulator_load": fn(*const u8, u32) -> i32;
     transfer = "neuroshard_emulator_transfer": fn(u32, u64, u64, u64, *mut c_char, u64) -> i32;
     launch = "neuroshard_emulator_launch": fn(*const LaunchRequest, *mut c_char, u64) -> i32;
 }
@@ -270,6 +259,6 @@ impl MessageBuffer {
 }
 
 /// Version of the functions in library.cc.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const DEFAULT_PATH: &str = "target/emulator/libneuroshard_emulator.so";
 const MEMORY_BYTES: u64 = 64 << 30;

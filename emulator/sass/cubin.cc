@@ -5,9 +5,9 @@
 #include <algorithm>
 #include <cstring>
 
-#include "standin.h"
+#include "sass.h"
 
-namespace standin {
+namespace sass {
 namespace {
 
 template <typename T> T load(const char* at) {
@@ -48,8 +48,8 @@ void read_kernel_attribute(KernelInfo& kernel, uint8_t attribute, const char* va
     kernel.max_threads = load<uint32_t>(value) * load<uint32_t>(value + 4) * load<uint32_t>(value + 8);
   if (attribute != PARAMETER) return;
   const size_t ordinal = load<uint16_t>(value + 4);
-  kernel.parameter_bytes.resize(std::max(kernel.parameter_bytes.size(), ordinal + 1));
-  kernel.parameter_bytes[ordinal] = load<uint32_t>(value + 8) >> 18;
+  kernel.parameters.resize(std::max(kernel.parameters.size(), ordinal + 1));
+  kernel.parameters[ordinal] = {load<uint16_t>(value + 6), load<uint32_t>(value + 8) >> 18};
 }
 
 std::map<std::string, KernelInfo> read_cubin(const char* elf, unsigned architecture) {
@@ -71,6 +71,8 @@ std::map<std::string, KernelInfo> read_cubin(const char* elf, unsigned architect
       KernelInfo& kernel = kernels[name.substr(strlen(".nv.info."))];
       for_each_attribute(elf + it.sh_offset, it.sh_size,
                          [&](uint8_t attribute, const char* value) { read_kernel_attribute(kernel, attribute, value); });
+    } else if (name.rfind(".nv.constant2.", 0) == 0) {
+      kernels[name.substr(strlen(".nv.constant2."))].literals.assign(elf + it.sh_offset, it.sh_size);
     } else if (name.rfind(".nv.shared.", 0) == 0 && name.rfind(".nv.shared.reserved", 0) != 0) {
       const unsigned reserved = architecture >= 90 && it.sh_size ? RESERVED_SHARED_BYTES : 0;
       kernels[name.substr(strlen(".nv.shared."))].static_shared_bytes = it.sh_size - reserved;
@@ -87,26 +89,32 @@ int cuda_version(const Entry& ptx) {
 
 }  // namespace
 
+uint64_t fatbin_bytes(const char* fatbin) {
+  return load<uint16_t>(fatbin + 6) + load<uint64_t>(fatbin + 8);
+}
+
 std::optional<Image> read_fatbin(const char* fatbin, int capability) {
   if (load<uint32_t>(fatbin) != 0xba55ed50) return {};
   const char* at = fatbin + load<uint16_t>(fatbin + 6);
   std::map<unsigned, const char*> cubins;
   std::optional<Entry> ptx;
-  for (const char* end = at + load<uint64_t>(fatbin + 8); at < end;) {
+  for (const char* end = fatbin + fatbin_bytes(fatbin); at < end;) {
     const auto entry = load<Entry>(at);
     const char* payload = at + entry.header_bytes;
     if (entry.kind == CUBIN && !memcmp(payload, ELFMAG, SELFMAG)) cubins[entry.architecture] = payload;
     if (entry.kind == PTX && int(entry.architecture) <= capability) ptx = entry;
     at = payload + entry.payload_bytes;
   }
-  if (!ptx) return {};
+  const auto image = [&](int architecture, int driver_version) {
+    return Image{read_cubin(cubins[architecture], architecture), architecture, driver_version};
+  };
   // Machine code runs on later GPUs of its major version, and on any driver of its compiler's.
   const auto next = cubins.upper_bound(capability);
   if (next != cubins.begin() && int(std::prev(next)->first) / 10 == capability / 10)
-    return Image{read_cubin(std::prev(next)->second, std::prev(next)->first), cuda_version(*ptx) / 1000 * 1000};
+    return image(std::prev(next)->first, ptx ? cuda_version(*ptx) / 1000 * 1000 : 0);
   // The driver compiles the PTX. The cubin of the same source stands for the result.
-  if (!cubins.count(ptx->architecture)) return {};
-  return Image{read_cubin(cubins[ptx->architecture], ptx->architecture), cuda_version(*ptx)};
+  if (!ptx || !cubins.count(ptx->architecture)) return {};
+  return image(ptx->architecture, cuda_version(*ptx));
 }
 
-}  // namespace standin
+}  // namespace sass
