@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub use link::FakeDeviceGroup;
 use neuroshard_kernels::backend::cpu::Cpu;
 use neuroshard_kernels::ops::{
-    Kernels, OpError, Precision, adamw, attention, cross_entropy, cut, digest, elementwise,
-    embedding, matmul, norm, rmsnorm, rope, swiglu,
+    Kernels, OpError, Precision, adamw, attention, blas, cross_entropy, cut, digest, elementwise,
+    embedding, matmul, norm, quantize, rmsnorm, rope, swiglu,
 };
 use neuroshard_kernels::tensor::{
     DType, DeviceBuffer, HostBuffer, Mem, MemMut, Tensor, View, ViewMut,
@@ -93,6 +93,38 @@ impl elementwise::Kernel for FakeDevice {
     }
     fn elementwise_first_non_finite(&self, inp: View<'_>) -> Result<Option<usize>, OpError> {
         self.0.elementwise_first_non_finite(open(inp))
+    }
+}
+
+impl blas::Kernel for FakeDevice {
+    fn blas_scale(&self, out: ViewMut<'_>, factor: f32) -> Result<(), OpError> {
+        self.0.blas_scale(open_mut(out), factor)
+    }
+    fn blas_add_scaled(&self, out: ViewMut<'_>, inp: View<'_>, factor: f32) -> Result<(), OpError> {
+        self.0.blas_add_scaled(open_mut(out), open(inp), factor)
+    }
+    fn blas_copy_strided(&self, args: blas::StridedCopy<'_>) -> Result<(), OpError> {
+        let out = open_mut(args.out);
+        let inp = open(args.inp);
+        self.0.blas_copy_strided(blas::StridedCopy { out, inp, ..args })
+    }
+}
+
+impl quantize::Kernel for FakeDevice {
+    fn quantize_group_sums(
+        &self,
+        sums: &mut [f64],
+        inp: View<'_>,
+        quantizer: quantize::Quantizer,
+    ) -> Result<(), OpError> {
+        self.0.quantize_group_sums(sums, open(inp), quantizer)
+    }
+    fn quantize_pack(
+        &self,
+        codes: &mut [u8],
+        args: quantize::PackCodes<'_>,
+    ) -> Result<(), OpError> {
+        self.0.quantize_pack(codes, quantize::PackCodes { values: open_mut(args.values), ..args })
     }
 }
 

@@ -4,7 +4,7 @@
 //! even, and subnormals are preserved.
 
 use super::{Kernels, OpError, expect_activation, expect_dtype, expect_shape};
-use crate::tensor::{DType, HostBuffer, MemMut, View, ViewMut};
+use crate::tensor::{DType, HostBuffer, MemMut, Tensor, View, ViewMut};
 
 /// Sets every element to `value`, rounded if the tensor is bf16. `out` is f32 or bf16.
 pub fn fill(kernels: &dyn Kernels, out: ViewMut<'_>, value: f32) -> Result<(), OpError> {
@@ -17,6 +17,20 @@ pub fn copy(kernels: &dyn Kernels, out: ViewMut<'_>, inp: View<'_>) -> Result<()
     expect_shape("elementwise::copy inp", &inp.shape(), &out.shape())?;
     expect_dtype("elementwise::copy inp", inp.dtype(), out.dtype())?;
     kernels.elementwise_copy(out, inp)
+}
+
+/// A copy of `inp`, from either memory, in the memory of `kernels`.
+pub fn to_device(kernels: &dyn Kernels, inp: View<'_>) -> Result<Tensor, OpError> {
+    let mut out = kernels.zeros(inp.dtype(), &inp.shape())?;
+    copy(kernels, out.view_mut(), inp)?;
+    Ok(out)
+}
+
+/// A copy of `inp`, which is in the memory of `kernels`, in host memory.
+pub fn to_host(kernels: &dyn Kernels, inp: View<'_>) -> Result<Tensor, OpError> {
+    let mut out = Tensor::zeros(inp.dtype(), &inp.shape());
+    copy(kernels, out.view_mut(), inp)?;
+    Ok(out)
 }
 
 /// The bytes of `inp` in host memory. If they are on a device, they are copied to `buffer`, which

@@ -9,6 +9,7 @@
 
 pub mod adamw;
 pub mod attention;
+pub mod blas;
 pub mod cross_entropy;
 pub mod cut;
 pub mod digest;
@@ -16,6 +17,7 @@ pub mod elementwise;
 pub mod embedding;
 pub mod matmul;
 pub mod norm;
+pub mod quantize;
 pub mod rmsnorm;
 pub mod rope;
 pub mod swiglu;
@@ -38,6 +40,7 @@ pub trait Kernels:
     + Sync
     + adamw::Kernel
     + attention::Kernel
+    + blas::Kernel
     + cross_entropy::Kernel
     + cut::Kernel
     + digest::Kernel
@@ -45,6 +48,7 @@ pub trait Kernels:
     + embedding::Kernel
     + matmul::Kernel
     + norm::Kernel
+    + quantize::Kernel
     + rmsnorm::Kernel
     + rope::Kernel
     + swiglu::Kernel

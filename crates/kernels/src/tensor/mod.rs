@@ -78,6 +78,11 @@ impl Tensor {
         self.shape.len() * self.dtype.size_bytes()
     }
 
+    /// Whether the elements are in host memory.
+    pub fn is_on_host(&self) -> bool {
+        matches!(self.buffer, Buffer::Host(_))
+    }
+
     /// The whole tensor, to read.
     pub fn view(&self) -> View<'_> {
         let mem = match &self.buffer {

@@ -5,6 +5,7 @@
 //! another one, which must then exist.
 
 mod attention;
+mod blas;
 mod case;
 mod devices;
 mod elementwise;
@@ -12,6 +13,7 @@ mod emulator;
 #[path = "../../../../tests/support/golden_sums.rs"]
 mod golden_sums;
 mod matmul;
+mod quantize;
 mod rows;
 mod tensors;
 mod warp_groups;

@@ -12,6 +12,7 @@
 
 mod adamw;
 mod attention;
+mod blas;
 mod case;
 mod cross_entropy;
 mod cut;
@@ -22,6 +23,7 @@ pub mod equal;
 mod matmul;
 mod measure;
 mod norm;
+mod quantize;
 mod rmsnorm;
 mod rope;
 mod row;

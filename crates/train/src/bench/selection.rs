@@ -3,8 +3,8 @@
 use neuroshard_kernels::ops::{Precision, TensorCore};
 
 use super::{
-    Case, adamw, attention, cross_entropy, cut, digest, elementwise, embedding, matmul, norm,
-    rmsnorm, rope, swiglu,
+    Case, adamw, attention, blas, cross_entropy, cut, digest, elementwise, embedding, matmul, norm,
+    quantize, rmsnorm, rope, swiglu,
 };
 use crate::model::Dims;
 
@@ -28,7 +28,7 @@ pub struct Selection {
 /// An operation: its name, the meaning of its `--shape`, and its cases.
 type Operation = (&'static str, &'static str, fn(&Selection) -> Vec<Case>);
 
-pub const OPERATIONS: [Operation; 12] = [
+pub const OPERATIONS: [Operation; 14] = [
     ("embedding", "NxCxV", embedding::cases),
     ("rmsnorm", "NxC", rmsnorm::cases),
     ("matmul", "NxIxO", matmul::cases),
@@ -41,6 +41,8 @@ pub const OPERATIONS: [Operation; 12] = [
     ("norm", "N", norm::cases),
     ("elementwise", "N", elementwise::cases),
     ("digest", "N", digest::cases),
+    ("blas", "NxC", blas::cases),
+    ("quantize", "N", quantize::cases),
 ];
 
 /// Why a selection has no cases.

@@ -11,6 +11,7 @@
 mod activation;
 mod adamw;
 mod attention;
+mod blas;
 mod copy_rate;
 mod cross_entropy;
 pub(super) mod cut;
@@ -24,6 +25,7 @@ pub mod math;
 mod matmul;
 mod norm;
 mod peak;
+mod quantize;
 mod rmsnorm;
 mod rope;
 mod scratch;

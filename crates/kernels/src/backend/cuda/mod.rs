@@ -14,6 +14,7 @@
 
 mod adamw;
 mod attention;
+mod blas;
 mod buffer;
 mod ceiling;
 mod comm_stream;
@@ -29,6 +30,7 @@ pub mod graphs;
 mod launch;
 mod matmul;
 mod norm;
+mod quantize;
 mod rmsnorm;
 mod rope;
 mod scratch;
