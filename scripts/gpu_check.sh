@@ -133,6 +133,11 @@ tests() {
     # The other modules of `numerics` do not touch a device, and need the repository.
     only=()
     [ "$(basename "$test")" != numerics ] || only=(bench::)
+    # Rounds, private steps and disputes. These tests fail without a GPU.
+    if [ "$(basename "$test")" = train ]; then
+      [ "$kind" = cuda ] || continue
+      only=(--ignored gpu::)
+    fi
     (cd "$here" && "$test" --nocapture "${only[@]}") || bad=1
   done
   [ -n "$found" ] || skip "no test executables here (scripts/gpu_pack.sh packs them)"
@@ -157,6 +162,19 @@ hashes() {
     if [ "$here" = "$there" ]; then echo "equal   $profile $here"; else echo "DIFFERS $profile $here $there"; bad=1; fi
   done
   return $bad
+}
+
+# Decoding gives the CPU's tokens, and scoring its loss.
+inference() {
+  local work=$out/inference side on
+  mkdir -p "$work"
+  train_hash "$work/run" "${device[@]}" --set numerics.profile=tc --set train.steps=$STEPS || return 1
+  for side in "here $kind" "there cpu"; do
+    read -r side on <<<"$side"
+    "$bin" generate "$work/run" --device "$on" --samples 3 --tokens $((10 * STEPS)) >"$work/$side" || return 1
+    "$bin" eval "$work/run" --device "$on" --sequences 2 --json | grep -oE '"loss": ?[^,]*' >>"$work/$side" || return 1
+  done
+  diff "$work/here" "$work/there"
 }
 
 # A run that is killed and resumed ends in the same state as an uninterrupted one.
@@ -276,6 +294,7 @@ part tests 900 tests
 part equal 900 equal
 part tensor_core 1000 tensor_core
 part hashes 600 hashes
+part inference 300 inference
 part resume 300 resume
 part two_ranks 300 two_ranks
 part kernels 900 kernels

@@ -11,7 +11,7 @@ require_rust
 require_cc
 tar=${1:-target/neuroshard-gpu-check.tar.gz}
 # The tests of devices, collectives and the benchmark harness.
-TESTS=(cuda gpu collective communicators numerics)
+TESTS=(cuda gpu collective communicators numerics train)
 
 NEUROSHARD_COMMIT=$(git rev-parse HEAD 2>/dev/null || echo unknown)
 git diff --quiet HEAD 2>/dev/null || NEUROSHARD_COMMIT+="-modified"

@@ -18,6 +18,9 @@ use neuroshard_diloco::genesis::{Genesis, NodeFootprint};
 use neuroshard_diloco::history::{History, OuterSetup, ReplayInputs, SnapshotWriter, verify_blob};
 use neuroshard_diloco::member::JobFailure;
 use neuroshard_diloco::spool::{Spool, UpdateWork};
+use neuroshard_kernels::backend;
+use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::{View, ViewMut};
 use neuroshard_node::p2p::BlobStore;
 use neuroshard_protocol::{
     AcceptedUpdate, BlobRef, ClosedRound, DataShare, Receipt, RoundPlan, SchedulePosition, Seat,
@@ -123,7 +126,9 @@ impl<'a> OverheadBench<'a> {
         let mut costs = ProcessCosts::default();
         let mut model = None;
         let mut bytes = Vec::new();
-        let trainer = NoTraining { dims: *format.dims(0), place, weights: self.noise.clone() };
+        let kernels = backend::select(&backend::Config::cpu())?;
+        let trainer =
+            NoTraining { kernels, dims: *format.dims(0), place, weights: self.noise.clone() };
         let before = train::resident_bytes().unwrap_or(0);
         let settings = self.genesis.outer_settings()?;
         let codec = format.codec.clone();
@@ -256,6 +261,7 @@ impl ProcessCosts {
 
 /// A trainer all of whose slabs share one buffer.
 struct NoTraining {
+    kernels: Arc<dyn Kernels>,
     dims: Dims,
     place: RankPlace,
     weights: Vec<f32>,
@@ -264,6 +270,10 @@ struct NoTraining {
 impl InnerTrainer for NoTraining {
     fn dims(&self) -> &Dims {
         &self.dims
+    }
+
+    fn kernels(&self) -> &dyn Kernels {
+        self.kernels.as_ref()
     }
 
     fn place(&self) -> RankPlace {
@@ -276,14 +286,14 @@ impl InnerTrainer for NoTraining {
 
     fn skip(&mut self, _: u64) {}
 
-    fn read_ranges(&self, _: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error> {
-        own.copy_from_slice(&self.weights[1..][..own.len()]);
-        Ok(())
+    fn read_ranges(&self, _: &[WeightRange], own: ViewMut<'_>) -> Result<(), train::Error> {
+        let weights = View::from_slice(&self.weights[1..][..own.shape().len()], &own.shape());
+        Ok(elementwise::copy(self.kernels.as_ref(), own, weights)?)
     }
 
-    fn write_ranges(&mut self, _: &[WeightRange], own: &[f32]) -> Result<(), train::Error> {
-        self.weights[..own.len()].copy_from_slice(own);
-        Ok(())
+    fn write_ranges(&mut self, _: &[WeightRange], own: ViewMut<'_>) -> Result<(), train::Error> {
+        let weights = ViewMut::from_slice(&mut self.weights[..own.shape().len()], &own.shape());
+        Ok(elementwise::copy(self.kernels.as_ref(), weights, own.as_view())?)
     }
 
     fn restart(&mut self, _: u64) -> Result<(), train::Error> {

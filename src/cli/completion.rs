@@ -8,7 +8,7 @@ use std::time::Instant;
 use neuroshard_node::serve::{CompletionMismatch, SavedCompletion, Usage, verify};
 use serde_json::json;
 
-use super::device::DeviceArgs;
+use super::model_args::InferenceDeviceArgs;
 use super::output::{Stdout, printable};
 use super::{CommandStatus, Failure};
 use crate::job::{MAX_TOKENS, Model};
@@ -23,7 +23,7 @@ pub struct Args {
     #[arg(long, value_name = "MODEL")]
     model: PathBuf,
     #[command(flatten)]
-    device: DeviceArgs,
+    device: InferenceDeviceArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,

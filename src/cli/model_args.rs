@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use neuroshard_kernels::backend::{self, DeviceKind};
+
 use super::Failure;
 use super::device::DeviceArgs;
 use crate::job::{Model, ModelOptions};
@@ -15,7 +17,7 @@ pub struct ModelArgs {
     #[arg(long, value_name = "RUN", conflicts_with = "run")]
     checkpoint: Option<PathBuf>,
     #[command(flatten)]
-    pub device: DeviceArgs,
+    pub device: InferenceDeviceArgs,
 }
 
 impl ModelArgs {
@@ -25,9 +27,32 @@ impl ModelArgs {
     }
 }
 
-impl DeviceArgs {
+/// The device flags of the commands that run a trained model.
+#[derive(Clone, Debug, clap::Args)]
+pub struct InferenceDeviceArgs {
+    /// auto, cpu, cuda, or cuda:N for GPU number N. auto uses a GPU if it can compute the model's
+    /// profile and hold the model, and otherwise says why not. Does not affect results.
+    #[arg(long, value_name = "DEVICE", default_value = "auto", value_parser = parse_device)]
+    device: (DeviceKind, Option<usize>),
+    #[command(flatten)]
+    cpu: DeviceArgs,
+}
+
+impl InferenceDeviceArgs {
     /// The latest checkpoint on this device.
     pub fn model_options(&self) -> ModelOptions {
-        ModelOptions { step: None, device: self.config(self.threads) }
+        let (kind, index) = self.device;
+        let device = backend::Config { kind, index, ..self.cpu.config(self.cpu.threads) };
+        ModelOptions { step: None, device }
+    }
+}
+
+fn parse_device(text: &str) -> Result<(DeviceKind, Option<usize>), &'static str> {
+    match (text, text.strip_prefix("cuda:").map(str::parse)) {
+        ("auto", _) => Ok((DeviceKind::Auto, None)),
+        ("cpu", _) => Ok((DeviceKind::Cpu, None)),
+        ("cuda", _) => Ok((DeviceKind::Cuda, None)),
+        (_, Some(Ok(index))) => Ok((DeviceKind::Cuda, Some(index))),
+        _ => Err("use auto, cpu, cuda, or cuda:N with the number of a GPU"),
     }
 }

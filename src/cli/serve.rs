@@ -68,7 +68,7 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let (listener, _) = listener;
     let stop = StopSignal::with_signal_handlers()?;
     #[cfg(feature = "federation")]
-    if let Some(leader) = args.pool.start(args.model.device.model_options().device, &stop, out)? {
+    if let Some(leader) = args.pool.start(pool_device(args, &saved), &stop, out)? {
         let (pool, model) = crate::job::federation::ServingPool::open(leader, &saved, context)?;
         return std::thread::scope(|scope| {
             let stages = scope.spawn(|| pool.run().inspect_err(|_| stop.request()));
@@ -82,6 +82,13 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     // Leave memory for other programs.
     let cache_bytes = free_bytes(model.kernels.as_ref()) / 2;
     serve(args, &saved, model, cache_bytes, listener, &stop, out)
+}
+
+/// A pool's leader must offer the device that the model was opened on.
+#[cfg(feature = "federation")]
+fn pool_device(args: &Args, model: &Model) -> neuroshard_kernels::backend::Config {
+    let device = args.model.device.model_options().device;
+    if model.is_on_gpu() { device } else { device.with_gpu(None) }
 }
 
 fn serve(

@@ -12,7 +12,14 @@ use super::self_test;
 /// Opens the device that `config` names. A GPU must pass its self-test. Hashing uses the same
 /// number of threads.
 pub fn open_device(config: &backend::Config) -> Result<Arc<dyn Kernels>, backend::Unavailable> {
-    let kernels = backend::select(config)?;
+    verify_device(backend::select(config)?, config)
+}
+
+/// The rest of [`open_device`], for the `kernels` that `config` has selected.
+pub(super) fn verify_device(
+    kernels: Arc<dyn Kernels>,
+    config: &backend::Config,
+) -> Result<Arc<dyn Kernels>, backend::Unavailable> {
     let threads = if config.threads == 0 { limits::default_threads() } else { config.threads };
     // Only the first call in a process sizes the thread pool; later calls fail harmlessly.
     let _ = rayon::ThreadPoolBuilder::new().num_threads(threads).build_global();

@@ -136,7 +136,7 @@ impl Job {
             core.is_some_and(|core| choose_arithmetic(&mut config, core, start.is_from_scratch()));
         let replicas = if rank.is_in_pool() { 1 } else { rank.world.size() };
         let dataset = rank.agree(open_dataset(&start, &mut config, replicas))?;
-        rank.agree(fit_privacy(&start, &mut config, &dataset, kernels))?;
+        rank.agree(fit_privacy(&start, &mut config, &dataset))?;
 
         let mut plan = rank.agree(start.plan(&config, &dataset))?;
         rank.agree(check_device(&plan, kernels))?;
@@ -338,22 +338,13 @@ fn open_validation(
 }
 
 /// Checks the `[privacy]` settings, and calibrates the noise.
-fn fit_privacy(
-    start: &Start,
-    config: &mut RunConfig,
-    dataset: &Dataset,
-    kernels: &dyn Kernels,
-) -> Result<(), Error> {
+fn fit_privacy(start: &Start, config: &mut RunConfig, dataset: &Dataset) -> Result<(), Error> {
     if config.privacy.update_noise.is_some() {
         let reason = "only members of a federation send updates; leave it out";
         return Err(Error::invalid("privacy.update_noise", reason));
     }
     if !config.privacy.is_on() {
         return Ok(());
-    }
-    if kernels.is_gpu() {
-        let reason = "private training runs on CPUs only; set device.kind = \"cpu\"";
-        return Err(Error::invalid("privacy.epsilon", reason));
     }
     if !dataset.sources().is_empty() {
         let reason = "private training samples all sequences alike; prepare one dataset of them";

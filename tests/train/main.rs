@@ -12,6 +12,7 @@ mod simulate;
 mod spmd;
 mod traffic;
 
+mod counted_gpu;
 mod fake_device;
 mod run_metrics;
 mod stages;

@@ -107,9 +107,6 @@ impl<'a> JobCatalog<'a> {
     pub fn add_private_text(&mut self, member: PrivateMember<'_>) -> Result<(), Error> {
         let genesis = self.genesis;
         let rank = self.rank;
-        let on_gpu = genesis.privacy.is_on() && self.kernels.is_gpu();
-        let reason = "differentially private steps run on CPUs only; set device.kind = \"cpu\"";
-        rank.agree(if on_gpu { Err(Error::invalid("--private-text", reason)) } else { Ok(()) })?;
         let mut job = rank.agree(self.public.on_private_text(genesis, member.text))?;
         if genesis.privacy.is_on() {
             let file = RunDir::new(member.dir).privacy_secret();

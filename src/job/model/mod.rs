@@ -4,6 +4,7 @@
 //! * `generate`, `score`, `evaluate`, `serve`: generation, log-probabilities, loss, serving.
 //! * `import`, `export`: the Hugging Face format. `diff`: compares two checkpoints.
 
+mod device;
 mod error;
 mod evaluate;
 mod export;
@@ -28,17 +29,18 @@ pub(crate) use locate::{
 use neuroshard_data::{ChatTemplate, Dataset, SyntheticLanguage, TextCodec, Tokenizer};
 use neuroshard_kernels::backend;
 use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
 use neuroshard_train::export::{
     CONFIG_FILE, GENERATION_CONFIG, KeptFile, TOKENIZER_FILE, end_tokens,
 };
-use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params};
+use neuroshard_train::model::{Dims, NeuroLlm, PackedModel, Params, to_compute_dtype};
 use neuroshard_train::train::{context_length, expected_weights, saved_dims};
 use neuroshard_train::{checkpoint, collective};
 pub use score::Score;
 pub(crate) use score::check_tokenizer_of;
 
-use super::open_device;
+use self::device::DeviceNeeds;
 use crate::config::RunConfig;
 
 /// A trained model on a device, for inference.
@@ -63,7 +65,8 @@ pub struct Model {
 pub struct ModelOptions {
     /// The step of the run's checkpoint. Default: the latest complete checkpoint.
     pub step: Option<u64>,
-    /// The device. Default: the CPU, with all cores.
+    /// The device. Default: the CPU, with all cores. The kind `auto` takes a GPU if it can
+    /// compute and hold the model.
     pub device: backend::Config,
 }
 
@@ -97,7 +100,6 @@ impl Model {
         if let Some(step) = options.step.filter(|&s| s != checkpoint.manifest().progress.step) {
             return Err(ModelError::NoSuchStep(path.to_owned(), step));
         }
-        let kernels = open_device(&options.device)?;
         let name = format!("{} (its run config)", checkpoint.path().display());
         let mut config = RunConfig::from_text(&name, &checkpoint.manifest().config, &[])?;
         if let Some(run) = run_of(checkpoint.path()) {
@@ -105,6 +107,9 @@ impl Model {
         }
         let dims = saved_dims(&checkpoint)?;
         checkpoint.check_tensors(&[TensorGroup::Weights], &expected_weights(&dims))?;
+        let precision = config.numerics.precision();
+        let context = context_length(&checkpoint)?;
+        let kernels = DeviceNeeds { dims: &dims, precision, context }.open(&options.device)?;
         let codec = OnceLock::new();
         Ok(Self { checkpoint, kernels, config, dims, codec, dense: None, decoder: None })
     }
@@ -132,6 +137,11 @@ impl Model {
     /// A description of the device. It does not affect the results.
     pub fn device(&self) -> String {
         self.kernels.describe()
+    }
+
+    /// Whether it computes on a GPU.
+    pub fn is_on_gpu(&self) -> bool {
+        self.kernels.is_gpu()
     }
 
     /// The longest sequence that the model was trained on, in this run or before it, in tokens.
@@ -245,15 +255,27 @@ impl Model {
     /// Reads and verifies the weights, for sequences of at most `positions` tokens.
     fn load(&self, positions: usize) -> Result<NeuroLlm, ModelError> {
         let kernels = self.kernels.as_ref();
-        let mut params = Params::zeros(kernels, &self.dims)?;
-        let mut targets = Vec::new();
-        for (name, tensor) in params.as_mut().into_named() {
-            targets.push(TensorSliceMut::whole(TensorGroup::Weights, name, tensor.view_mut()));
-        }
-        self.checkpoint.read_into(kernels, targets, collective::single_rank().as_ref())?;
         let precision = self.config.numerics.precision();
+        // Each weight is rounded before the next is read, so that `7b` loads on a GPU with 24 GB.
+        let params = Params::shapes(&self.dims).try_map(|name, shape| {
+            let weight = read_weight(&self.checkpoint, kernels, name, &shape)?;
+            Ok::<_, ModelError>(to_compute_dtype(kernels, precision, name, weight)?)
+        })?;
         Ok(NeuroLlm::new(kernels, self.dims, precision, params, positions)?)
     }
+}
+
+/// Reads and verifies one f32 weight, into the memory of `kernels`.
+pub(crate) fn read_weight(
+    saved: &SavedCheckpoint,
+    kernels: &dyn Kernels,
+    name: &str,
+    shape: &[usize],
+) -> Result<Tensor, ModelError> {
+    let mut weight = kernels.zeros(DType::F32, shape)?;
+    let target = TensorSliceMut::whole(TensorGroup::Weights, name.to_owned(), weight.view_mut());
+    saved.read_into(kernels, vec![target], collective::single_rank().as_ref())?;
+    Ok(weight)
 }
 
 /// Cached weights are sized to a multiple of this many positions, so that a slightly longer input

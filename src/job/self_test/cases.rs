@@ -1,9 +1,11 @@
-//! The cases of the self-test, which together launch every training kernel.
+//! The cases of the self-test, which together launch every kernel of training and decoding.
 
+use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_kernels::backend::cuda::device::CudaError;
 use neuroshard_kernels::backend::cuda::{CommStream, Cuda, InPlaceAdd};
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
-use neuroshard_kernels::tensor::Tensor;
+use neuroshard_kernels::ops::quantize::{self, PackCodes, Quantizer};
+use neuroshard_kernels::ops::{Kernels, OpError, Precision, digest, elementwise, norm};
+use neuroshard_kernels::tensor::{DType, Tensor, View};
 use neuroshard_train::bench::{Case, CaseTensor, Fill, Selection, Traffic};
 use neuroshard_train::model;
 
@@ -26,9 +28,60 @@ pub fn cases(op: &str, tc: Precision) -> Vec<Case> {
             add_case("add_unaligned", tc, add_unaligned),
             add_case("add_between_ranks", Precision::F32, add_between_ranks),
         ],
+        "blas" => Vec::new(),
         _ => select(&[tc], TC_SHAPES),
     };
-    select(&all, SHAPES).into_iter().chain(more).collect()
+    let special = match op {
+        "attention" => super::decoding::cases(tc),
+        "norm" => vec![host_result_case("norm", "sums", LEN, block_sums)],
+        "digest" => vec![host_result_case("digest", "values", digest::SUBTREE_BYTES / 4, subtree)],
+        "quantize" => vec![
+            host_result_case("quantize", "sign_codes", LEN, |k, x| encode(k, x, Quantizer::Sign)),
+            host_result_case("quantize", "int2_codes", LEN, |k, x| encode(k, x, Quantizer::Int2)),
+        ],
+        _ => Vec::new(),
+    };
+    select(&all, SHAPES).into_iter().chain(more).chain(special).collect()
+}
+
+/// A tensor of numbers between -1 and 1.
+pub fn numbers(dtype: DType, shape: &[usize]) -> CaseTensor {
+    CaseTensor { dtype, shape: shape.to_vec(), fill: Fill::Numbers, traffic: Traffic::Both }
+}
+
+type HostResult = Result<Vec<u8>, OpError>;
+
+/// A case on `len` numbers whose result goes to the host. Only tensors are compared, so it stores
+/// the hash of that result in one.
+fn host_result_case(
+    op: &'static str,
+    name: &'static str,
+    len: usize,
+    call: fn(&dyn Kernels, &mut Tensor) -> HostResult,
+) -> Case {
+    let tensors = [numbers(DType::F32, &[len]), numbers(DType::U32, &[32])];
+    Case::new(op, name, Precision::F32, &[len], tensors, move |kernels, [inp, result]| {
+        let hash = Hash::digest(Domain::Bench, &call(kernels, inp)?).0.map(u32::from);
+        elementwise::copy(kernels, result.view_mut(), View::from_slice(&hash, &[32]))
+    })
+}
+
+fn block_sums(kernels: &dyn Kernels, inp: &mut Tensor) -> HostResult {
+    Ok(norm::sum_squares(kernels, 0.0, inp.view())?.to_le_bytes().into())
+}
+
+fn subtree(kernels: &dyn Kernels, inp: &mut Tensor) -> HostResult {
+    let values = &mut [[0; 32]];
+    let offset = digest::SUBTREE_BYTES as u64;
+    digest::subtrees(kernels, digest::Subtrees { values, inp: inp.view(), key: &[7; 32], offset })?;
+    Ok(values[0].into())
+}
+
+fn encode(kernels: &dyn Kernels, values: &mut Tensor, quantizer: Quantizer) -> HostResult {
+    let sums = quantize::group_sums(kernels, values.view(), quantizer)?;
+    let steps = &Vec::from_iter([0.3, 0.0, 0.1].into_iter().cycle().take(sums.len()));
+    let codes = quantize::pack(kernels, PackCodes { values: values.view_mut(), steps, quantizer })?;
+    Ok(sums.into_iter().flat_map(f64::to_le_bytes).chain(codes).collect())
 }
 
 fn small_model() -> Option<model::Dims> {
@@ -40,14 +93,12 @@ fn small_model() -> Option<model::Dims> {
 type Add = fn(&dyn Kernels, [&mut Tensor; 2]) -> Result<(), OpError>;
 
 fn add_case(name: &'static str, precision: Precision, add: Add) -> Case {
-    let dtype = precision.activation_dtype();
-    let shape = vec![ADD_LEN];
-    let tensor = CaseTensor { dtype, shape, fill: Fill::Numbers, traffic: Traffic::Both };
-    Case::new("elementwise", name, precision, &[ADD_LEN], [tensor.clone(), tensor], add)
+    let tensor = numbers(precision.activation_dtype(), &[LEN]);
+    Case::new("elementwise", name, precision, &[LEN], [tensor.clone(), tensor], add)
 }
 
 fn add_unaligned(kernels: &dyn Kernels, [out, inp]: [&mut Tensor; 2]) -> Result<(), OpError> {
-    elementwise::add(kernels, out.view_mut().rows(1..ADD_LEN), inp.view().rows(1..ADD_LEN))
+    elementwise::add(kernels, out.view_mut().rows(1..LEN), inp.view().rows(1..LEN))
 }
 
 /// The sum of a reduce-scatter, which on a GPU has its own kernel and stream.
@@ -60,11 +111,11 @@ fn add_between_ranks(kernels: &dyn Kernels, [out, inp]: [&mut Tensor; 2]) -> Res
     let out = stream.tensor_address(out.view_mut())?;
     let inp = stream.tensor_address(inp.view_mut())?;
     gpu.synchronize()?;
-    stream.add(&[InPlaceAdd { out, inp, count: ADD_LEN }])?;
+    stream.add(&[InPlaceAdd { out, inp, count: LEN }])?;
     stream.device().synchronize().map_err(failed)
 }
 
-const ADD_LEN: usize = 4097;
+const LEN: usize = 4097;
 /// Shapes for every profile, in the format of `bench kernels --shape`. Rows are aligned and
 /// unaligned, and no size is a multiple of a tile.
 const SHAPES: &[&[usize]] = &[&[4097], &[7, 40], &[9, 1027], &[67, 51, 69], &[1, 70, 2, 1, 32]];

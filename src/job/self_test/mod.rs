@@ -5,6 +5,7 @@
 //! be transient. A failure is not.
 
 mod cases;
+mod decoding;
 
 use std::path::PathBuf;
 use std::{env, fmt, fs};

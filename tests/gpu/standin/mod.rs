@@ -3,7 +3,9 @@
 
 mod defaults;
 mod dry_run;
+mod inference;
 mod machines;
+mod private;
 mod self_test;
 
 use std::collections::BTreeSet;

@@ -15,8 +15,8 @@ fn a_faulty_fast_kernel_is_replaced_and_the_result_is_cached() {
     host.run(&format!("{faulty} neuroshard doctor --gpu")).expect(0, &report);
     let loaded = host.kernels("loaded");
     let launched = host.kernels("launched");
-    let is_in_training = |it: &&String| !NOT_IN_TRAINING.iter().any(|name| it.starts_with(name));
-    let untested: Vec<_> = loaded.difference(&launched).filter(is_in_training).collect();
+    let has_results = |it: &&String| !it.starts_with("ceiling_");
+    let untested: Vec<_> = loaded.difference(&launched).filter(has_results).collect();
     // An H100 needs these only as a fallback, and tests them then.
     let fallbacks = ["matmul_backward_input_tc", "matmul_backward_weight_tc", "matmul_forward_tc"];
     assert_eq!(untested, fallbacks);
@@ -29,6 +29,8 @@ fn a_faulty_fast_kernel_is_replaced_and_the_result_is_cached() {
     );
     let hash = ran.expect(0, &["warning: the fastest attention kernels"]).state_hash();
     assert_eq!(hash, host.cpu_hash("hopper", TESTED));
+    // Inference cannot skip the self-test, which is too slow to run again.
+    super::inference::assert_matches_cpu(&host, "cpu");
 }
 
 #[test]
@@ -58,6 +60,3 @@ fn out_of_memory_is_not_reported_as_a_faulty_gpu() {
     ran.expect(1, &phrases).without("does not reproduce");
     assert!(!host.dir.path().join("neuroshard").exists(), "the result is cached");
 }
-
-/// The kernels of benchmarks and of generation.
-const NOT_IN_TRAINING: &[&str] = &["ceiling_", "attention_decode", "attention_append"];

@@ -3,6 +3,7 @@
 
 mod federation;
 mod golden;
+mod gpu;
 mod ranks;
 mod reference;
 mod restart;

@@ -84,7 +84,7 @@ fn any_rank_reads_whole_weights_moments_and_anchors() {
                 cluster.inner().read_weights(&mut weights).unwrap();
                 assert!(owned.iter().filter(|it| it.0 == 0).flat_map(|it| &it.2).eq(&weights));
                 let anchor = owned.iter().filter(|it| it.0 == 3).flat_map(|it| &it.2);
-                assert!(anchor.eq(cluster.anchor()));
+                assert!(anchor.eq(&cluster.anchor().unwrap()));
             }
             owned
         };

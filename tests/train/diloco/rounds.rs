@@ -58,7 +58,8 @@ fn updates_carry_earlier_quantization_errors_and_overlapped_steps() {
         let progress = federation.progress.as_ref().unwrap();
         let unsent: Vec<_> = progress.iter().zip(&sent).map(|(all, sent)| all - sent).collect();
         let local = flat_weights(cluster.inner());
-        let lost = |i: usize| unsent[i] - f64::from(cluster.anchor()[i] - local[i]);
+        let anchor = cluster.anchor().unwrap();
+        let lost = |i: usize| unsent[i] - f64::from(anchor[i] - local[i]);
         let lost: Vec<_> = (0..local.len()).map(lost).collect();
         assert!(norm(&lost) < 1e-4 * norm(progress), "round {round}: {}", norm(&lost));
         unsent_shares.push(norm(&unsent) / norm(progress));
@@ -71,7 +72,7 @@ fn a_span_is_independent_of_its_clusters_earlier_work() {
     let job = Job { codec: codec_of(Sign), ..Job::new(&[]) };
     let mut used = Federation { span: 2, batches: 2, ..Federation::new(&job, &averaging(3), 2) };
     used.run(2);
-    assert!(used.clusters[1].anchor().iter().any(|value| *value != 0.0));
+    assert!(used.clusters[1].anchor().unwrap().iter().any(|value| *value != 0.0));
     let mut new = Federation { span: 2, batches: 2, ..Federation::new(&job, &averaging(3), 2) };
     new.outer = used.outer.clone();
     used.run(1);

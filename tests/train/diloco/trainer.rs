@@ -1,6 +1,7 @@
 //! A trainer's state as flat vectors.
 
 use neuroshard_diloco::diloco::{SlabPartition, weights_layout};
+use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_train::collective;
 use neuroshard_train::parallel::Mesh;
 use neuroshard_train::train::{StopReasons, Trainer, WeightRange};
@@ -114,10 +115,11 @@ fn every_rank_reads_and_writes_the_whole_model() {
             let tensor_len = layout.tensors()[last].range.len();
             let range = [WeightRange { tensor: last, tensor_len, range: 4000..4200, owner: 0 }];
             let mut own = vec![f32::NAN; if mesh.is_rank_zero() { 200 } else { 0 }];
-            trainer.read_ranges(&range, &mut own).unwrap();
+            let shape = [own.len()];
+            trainer.read_ranges(&range, ViewMut::from_slice(&mut own, &shape)).unwrap();
             assert_eq!(own, doubled[start + 4000..][..own.len()], "{sets:?}");
             own.fill(7.0);
-            trainer.write_ranges(&range, &own).unwrap();
+            trainer.write_ranges(&range, ViewMut::from_slice(&mut own, &shape)).unwrap();
             trainer.finish_writes().unwrap();
             doubled[start + 4000..][..200].fill(7.0);
             assert_eq!(read(&trainer), doubled, "{sets:?}");

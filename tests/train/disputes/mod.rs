@@ -1,6 +1,7 @@
 //! Disputes: the program against the trainer, whole games, and forged proofs.
 
 mod games;
+mod gpu;
 mod program;
 mod proofs;
 mod random_settings;

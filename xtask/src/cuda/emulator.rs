@@ -137,13 +137,13 @@ fn run_on_standin() -> Result {
     let ranks = if is_full_run() { "4" } else { "2" };
     with_eight_a100s("collective")?.args(["nccl", "--ranks", ranks]).run()?;
 
+    println!("-- rounds, private steps and disputes");
+    with_eight_a100s("train")?.args(["--ignored", "--show-output", "gpu::"]).run()?;
+
     println!("-- a member of a federation");
-    // Private steps run only on CPUs. The emulator is slow, so most tests wait for a full run.
-    let filter: &[&str] = if is_full_run() {
-        &["member_trainer::", "--skip", "private::"]
-    } else {
-        &["member_trainer::a_gpu_member"]
-    };
+    // The emulator is slow, so most tests wait for a full run.
+    let filter: &[&str] =
+        if is_full_run() { &["member_trainer::"] } else { &["member_trainer::a_gpu_member"] };
     with_eight_a100s("federation")?.args(["--include-ignored", "--show-output"]).args(filter).run()
 }
 

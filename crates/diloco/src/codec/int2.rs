@@ -105,32 +105,43 @@ impl Codec for Int2 {
 
 /// Appends the bytes of a chunk.
 fn encode_chunk(chunk: &[f32], out: &mut Vec<u8>) {
+    let runs = chunk.len().div_ceil(RUN);
+    let mut sums = [0.0; CHUNK / RUN];
+    for (sum, run) in sums.iter_mut().zip(chunk.chunks(RUN)) {
+        *sum = sum_of_squares(run);
+    }
     let mut steps = [0.0; CHUNK / RUN];
-    let steps = &mut steps[..chunk.len().div_ceil(RUN)];
-    for (step, run) in steps.iter_mut().zip(chunk.chunks(RUN)) {
-        *step = STEP_PER_RMS * root_mean_square(run);
+    encode_steps(&sums[..runs], chunk.len(), &mut steps[..runs], out);
+    for (run, step) in chunk.chunks(RUN).zip(steps) {
+        let packed = if step == 0.0 { [0; RUN / 4] } else { pack_run(run, 2.0 * step) };
+        out.extend_from_slice(&packed[..run.len().div_ceil(4)]);
+    }
+}
+
+/// Appends the exponent and the multipliers of a chunk of `elements`, whose runs have these `sums`
+/// of squares. Writes the step size of each run to `steps`.
+pub(super) fn encode_steps(sums: &[f64], elements: usize, steps: &mut [f32], out: &mut Vec<u8>) {
+    let mut ideal = [0.0; CHUNK / RUN];
+    for (run, (step, sum)) in ideal.iter_mut().zip(sums).enumerate() {
+        *step = STEP_PER_RMS * (sum / RUN.min(elements - run * RUN) as f64).sqrt();
     }
     // The largest multiplier is 128 to 255, unless the exponent is clamped.
-    let largest = steps.iter().copied().fold(0.0, f64::max);
+    let largest = ideal.iter().copied().fold(0.0, f64::max);
     let binade = (largest.to_bits() >> 52) as i32 - 1023;
     let exponent = (binade - 7).clamp(MIN_EXPONENT, MAX_EXPONENT);
     out.push(exponent as i8 as u8);
 
     let inverse = f64::from(power_of_two(-exponent));
-    let first = out.len();
-    // The conversion rounds down and saturates at 255.
-    out.extend(steps.iter().map(|step| (step * inverse + 0.5) as u8));
-    for (index, run) in chunk.chunks(RUN).enumerate() {
-        let packed = match out[first + index] {
-            0 => [0; RUN / 4],
-            multiplier => pack_run(run, 2.0 * f32::from(multiplier) * power_of_two(exponent)),
-        };
-        out.extend_from_slice(&packed[..run.len().div_ceil(4)]);
+    for (step, ideal) in steps.iter_mut().zip(ideal) {
+        // The conversion rounds down and saturates at 255.
+        let multiplier = (ideal * inverse + 0.5) as u8;
+        out.push(multiplier);
+        *step = f32::from(multiplier) * power_of_two(exponent);
     }
 }
 
 /// Eight interleaved f64 sums, added in order. Squares of f32 numbers are exact in f64.
-fn root_mean_square(run: &[f32]) -> f64 {
+fn sum_of_squares(run: &[f32]) -> f64 {
     let mut sums = [0.0f64; 8];
     for lane in padded(run).as_chunks::<8>().0 {
         for (sum, x) in sums.iter_mut().zip(lane) {
@@ -138,7 +149,7 @@ fn root_mean_square(run: &[f32]) -> f64 {
             *sum += x * x;
         }
     }
-    (sums.iter().sum::<f64>() / run.len() as f64).sqrt()
+    sums.iter().sum()
 }
 
 /// The levels of a run, four per byte. Magnitudes above `threshold` become 3.

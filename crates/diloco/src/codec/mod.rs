@@ -7,6 +7,7 @@
 
 mod codes;
 mod config;
+mod device;
 mod error;
 mod file;
 mod float;
@@ -22,6 +23,7 @@ use std::fmt;
 pub(crate) use codes::Chunk;
 pub use codes::{Codes, MAX_CODE, MAX_EXPONENT, MIN_EXPONENT};
 pub use config::{CodecKind, Config};
+pub use device::encode_tensor;
 pub use error::Error;
 pub use file::UpdateFile;
 pub(crate) use int2::{Int2Chunk, LEVELS as INT2_LEVELS, RUN as INT2_RUN};

@@ -32,8 +32,7 @@ impl SignChunk<'_> {
 /// Appends the block of `values` to `out`, and subtracts its decoded values from `values`.
 pub(super) fn encode_and_subtract(values: &mut [f32], out: &mut Vec<u8>) {
     for chunk in values.chunks_mut(CHUNK) {
-        let Some(exponent) = encode_chunk(chunk, out) else { continue };
-        let magnitude = power_of_two(exponent);
+        let Some(magnitude) = encode_chunk(chunk, out) else { continue };
         for x in chunk {
             *x -= if is_negative(*x) { -magnitude } else { magnitude };
         }
@@ -56,20 +55,19 @@ pub(super) fn check(bytes: &[u8], elements: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Appends the bytes of a chunk, and returns its exponent. `None` if it decodes to zeros.
-fn encode_chunk(chunk: &[f32], out: &mut Vec<u8>) -> Option<i32> {
-    let Some(exponent) = exponent(chunk) else {
-        out.push(ZEROS);
+/// Appends the bytes of a chunk, and returns its scale. `None` if it decodes to zeros.
+fn encode_chunk(chunk: &[f32], out: &mut Vec<u8>) -> Option<f32> {
+    let step = encode_step(sum_of_magnitudes(chunk), chunk.len(), out);
+    if step == 0.0 {
         out.resize(out.len() + chunk.len().div_ceil(8), 0);
         return None;
-    };
-    out.push(exponent as i8 as u8);
+    }
     let bit = |(i, x): (usize, &f32)| u8::from(is_negative(*x)) << i;
     let pack = |eight: &[f32]| eight.iter().enumerate().map(bit).fold(0, |a, b| a | b);
     let (whole, rest) = chunk.as_chunks::<8>();
     out.extend(whole.iter().map(|eight| pack(eight)));
     out.extend((!rest.is_empty()).then(|| pack(rest)));
-    Some(exponent)
+    Some(step)
 }
 
 /// Chunk number `index` of a valid block of `elements` elements.
@@ -126,9 +124,18 @@ impl Codec for Sign {
     }
 }
 
-/// Exponent of the power of two nearest to the mean magnitude (8 interleaved f64 sums, added in
-/// order). On a tie, the lower one. `None` if it is below all exponents.
-fn exponent(chunk: &[f32]) -> Option<i32> {
+/// Appends the exponent of a chunk of `elements` with this `sum` of magnitudes, and returns its
+/// scale: the power of two nearest to the mean, on a tie the lower one, or 0 below all exponents.
+pub(super) fn encode_step(sum: f64, elements: usize, out: &mut Vec<u8>) -> f32 {
+    let mean = sum / elements as f64;
+    let binade = ((mean.to_bits() + ((1 << 51) - 1)) >> 52) as i32 - 1023;
+    let exponent = (binade >= MIN_EXPONENT).then_some(binade.min(MAX_EXPONENT));
+    out.push(exponent.map_or(ZEROS, |exponent| exponent as i8 as u8));
+    exponent.map_or(0.0, power_of_two)
+}
+
+/// Eight interleaved f64 sums, added in order.
+fn sum_of_magnitudes(chunk: &[f32]) -> f64 {
     let mut sums = [0.0f64; 8];
     let mut add = |lane: &[f32]| {
         sums.iter_mut().zip(lane).for_each(|(sum, x)| *sum += f64::from(flushed(*x).abs()));
@@ -136,7 +143,5 @@ fn exponent(chunk: &[f32]) -> Option<i32> {
     let (lanes, rest) = chunk.as_chunks::<8>();
     lanes.iter().for_each(|lane| add(lane));
     add(rest);
-    let mean = sums.iter().sum::<f64>() / chunk.len() as f64;
-    let binade = ((mean.to_bits() + ((1 << 51) - 1)) >> 52) as i32 - 1023;
-    (binade >= MIN_EXPONENT).then_some(binade.min(MAX_EXPONENT))
+    sums.iter().sum()
 }

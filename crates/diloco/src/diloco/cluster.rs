@@ -4,16 +4,17 @@ use std::sync::Arc;
 
 use neuroshard_base::crypto::{Domain, Hash, PeerId, ResumableHasher, SigningKey};
 use neuroshard_data::Loader;
+use neuroshard_kernels::ops::{Kernels, OpError, elementwise};
+use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_protocol::{SchedulePosition, SpanId};
 use neuroshard_train::train::{self, PrivateTraining, StepOutcome, StopReasons, Trainer};
-use rayon::prelude::*;
 
-use super::partition::SlabGroup;
+use super::anchor::Anchor;
 use super::{
     Error, InnerTrainer, OuterState, RankPlace, Settings, SlabPartition, StepAssignment,
     scheduled_lr,
 };
-use crate::codec::{self, BLOCK, Codec, UpdateId};
+use crate::codec::{self, Codec, UpdateId};
 
 /// A DiLoCo worker, without network or clock.
 ///
@@ -27,7 +28,8 @@ use crate::codec::{self, BLOCK, Codec, UpdateId};
 /// the next update carries them. This is error feedback (Karimireddy et al. 2019,
 /// arXiv:1901.09847), with the error kept in the local weights.
 ///
-/// The caller owns the outer state, and passes this rank's slice of it as `outer`.
+/// The caller owns the outer state, and passes this rank's slice of it as `outer`. An update must
+/// get the same as the restart or follow before it, of which a GPU may have kept a copy.
 #[derive(Debug)]
 pub struct Cluster<I = Trainer> {
     trainer: I,
@@ -35,8 +37,9 @@ pub struct Cluster<I = Trainer> {
     codec: Arc<dyn Codec>,
     job: Hash,
     partition: SlabPartition,
-    /// This rank's slice of the anchor; zeros before the first update of a span.
-    anchor: Vec<f32>,
+    anchor: Anchor,
+    /// The most batches that a step has had.
+    most_batches: u64,
     span: SpanId,
     assignment: StepAssignment,
     schedule: SchedulePosition,
@@ -63,7 +66,8 @@ impl<I: InnerTrainer> Cluster<I> {
         let ClusterSetup { trainer, settings, codec, job } = setup;
         Self {
             partition: SlabPartition::new(trainer.dims()),
-            anchor: Vec::new(),
+            anchor: Anchor::zeros(0),
+            most_batches: 0,
             span: SpanId { first: 0, author: PeerId([0; 32]) },
             assignment: StepAssignment::default(),
             schedule: SchedulePosition::default(),
@@ -92,15 +96,13 @@ impl<I: InnerTrainer> Cluster<I> {
         self.span = span;
         self.trainer.restart(first_step)?;
         self.load_weights(outer)?;
-        self.anchor.clear();
-        self.anchor.resize(outer.weights.len(), 0.0);
         self.execution = execution_hasher(self.job, span);
         Ok(())
     }
 
     /// Overwrites the local weights with the outer ones, outside of a span. Collective.
     pub fn load_weights(&mut self, outer: &OuterState) -> Result<(), Error> {
-        Ok(self.partition.write(&mut self.trainer, &outer.weights)?)
+        Ok(self.anchor.restart(&mut self.trainer, &self.partition, &outer.weights)?)
     }
 
     /// Sets the data and the learning rates of the round that begins at `assignment.since`.
@@ -113,11 +115,9 @@ impl<I: InnerTrainer> Cluster<I> {
     /// ranks, in order, are the update. Collective, but [`Error::NonFinite`] is this rank's alone.
     pub fn contribute(&mut self, round: u64, outer: &OuterState) -> Result<Vec<u8>, Error> {
         let mut encoder = self.encoder(round);
-        self.for_each_delta(outer, |anchor, delta| {
-            // Encoding leaves the quantization error in `delta`.
-            encoder.add(delta);
-            combine(anchor, delta, |local, error| local + error);
-        })?;
+        let Self { anchor, trainer, partition, .. } = self;
+        anchor
+            .advance(trainer, partition, &outer.weights, |it| encoder.add(trainer.kernels(), it))?;
         encoder.bytes.ok_or(Error::NonFinite { round })
     }
 
@@ -126,7 +126,12 @@ impl<I: InnerTrainer> Cluster<I> {
     /// They get no error feedback: the anchor becomes the local weights. Collective.
     pub fn pseudo_gradient(&mut self, outer: &OuterState) -> Result<Vec<f32>, Error> {
         let mut slice = Vec::with_capacity(outer.weights.len());
-        self.for_each_delta(outer, |_, delta| slice.extend_from_slice(delta))?;
+        let kernels = self.trainer.kernels();
+        self.anchor.advance(&self.trainer, &self.partition, &outer.weights, |delta| {
+            slice.extend_from_slice(elementwise::to_host(kernels, delta.as_view())?.host());
+            // Adding -0 changes no weight.
+            elementwise::fill(kernels, delta, -0.0)
+        })?;
         Ok(slice)
     }
 
@@ -134,7 +139,8 @@ impl<I: InnerTrainer> Cluster<I> {
     pub fn contribute_delta(&self, round: u64, delta: &mut [f32]) -> Result<Vec<u8>, Error> {
         let mut encoder = self.encoder(round);
         for (_, own) in self.partition.owned_slabs(self.trainer.place()) {
-            encoder.add(&mut delta[own]);
+            let slab = ViewMut::from_slice(&mut delta[own.clone()], &[own.len()]);
+            encoder.add(self.trainer.kernels(), slab).map_err(train::Error::from)?;
         }
         encoder.bytes.ok_or(Error::NonFinite { round })
     }
@@ -147,36 +153,10 @@ impl<I: InnerTrainer> Cluster<I> {
         Encoder { codec, bytes }
     }
 
-    /// Sets the anchor to the local weights, and calls `visit` with the anchor and the
-    /// pseudo-gradient of each of this rank's slabs.
-    fn for_each_delta(
-        &mut self,
-        outer: &OuterState,
-        mut visit: impl FnMut(&mut [f32], &mut [f32]),
-    ) -> Result<(), Error> {
-        let mut delta = Vec::new();
-        for SlabGroup { ranges, own } in self.partition.groups(self.trainer.place()) {
-            let local = &mut self.anchor[own.clone()];
-            self.trainer.read_ranges(&ranges, local)?;
-            outer.weights[own].clone_into(&mut delta);
-            combine(&mut delta, local, |outer, local| outer - local);
-            visit(local, &mut delta);
-        }
-        Ok(())
-    }
-
     /// Follows the outer step that has just been taken: `local = outer + (local - anchor)`.
     /// Collective.
     pub fn follow(&mut self, outer: &OuterState) -> Result<(), Error> {
-        let mut slab = Vec::new();
-        for SlabGroup { ranges, own } in self.partition.groups(self.trainer.place()) {
-            slab.resize(own.len(), 0.0);
-            self.trainer.read_ranges(&ranges, &mut slab)?;
-            combine(&mut slab, &self.anchor[own.clone()], |local, anchor| local - anchor);
-            combine(&mut slab, &outer.weights[own], |unsent, outer| outer + unsent);
-            self.trainer.write_ranges(&ranges, &slab)?;
-        }
-        Ok(self.trainer.finish_writes()?)
+        Ok(self.anchor.follow(&mut self.trainer, &self.partition, &outer.weights)?)
     }
 
     /// Counts `steps` inner steps without computing them.
@@ -199,9 +179,10 @@ impl<I: InnerTrainer> Cluster<I> {
         &self.partition
     }
 
-    /// This rank's slice of the anchor.
-    pub fn anchor(&self) -> &[f32] {
-        &self.anchor
+    /// A copy of this rank's slice of the anchor, within a span.
+    pub fn anchor(&self) -> Result<Vec<f32>, Error> {
+        let len = self.partition.owned_elements(self.trainer.place()).len();
+        Ok(self.anchor.read(self.trainer.kernels(), 0..len)?)
     }
 
     /// The settings.
@@ -250,6 +231,11 @@ impl Cluster {
         let first = assignment.loader_step(step).ok_or_else(unassigned)?;
         let read =
             |index: u64| loader.sequences(first.saturating_add(index), mine.start, mine.len());
+        if assignment.batches > self.most_batches {
+            // Accumulating gradients takes more memory, and training has precedence.
+            self.most_batches = assignment.batches;
+            self.anchor.offload(self.trainer.kernels())?;
+        }
         self.set_lr();
         let outcome = self.trainer.accumulated_step(assignment.batches, &read, stop)?;
         self.execution.update(self.trainer.gradient_digest().as_bytes());
@@ -292,10 +278,13 @@ impl Cluster {
             for (_, own) in slabs.filter(|(slab, _)| tensor_of(*slab) == tensor) {
                 let first = whole.len();
                 whole.resize(if me == owner { first + own.len() } else { 0 }, 0.0);
-                let held = || bytemuck::cast_slice::<f32, u8>(&anchor[own.clone()]).to_vec();
+                let held = || {
+                    let values = anchor.read(self.trainer.kernels(), own.clone());
+                    values.map(|values| bytemuck::cast_slice::<f32, u8>(&values).to_vec())
+                };
                 let bytes = match (me == rank, me == owner) {
-                    (true, true) => Ok(held()),
-                    (true, false) => world.send(owner, TAG, held()).wait(world.timeout()),
+                    (true, true) => Ok(held()?),
+                    (true, false) => world.send(owner, TAG, held()?).wait(world.timeout()),
                     (false, true) => world.receive(rank, TAG, 4 * own.len()).wait(world.timeout()),
                     (false, false) => continue,
                 };
@@ -334,16 +323,12 @@ struct Encoder {
 
 impl Encoder {
     /// Encodes `values`, and replaces them by the quantization error.
-    fn add(&mut self, values: &mut [f32]) {
-        self.bytes.take_if(|_| codec::check_finite(values, 0).is_err());
-        if let Some(bytes) = &mut self.bytes {
-            codec::encode_slab(self.codec.as_ref(), values, bytes);
+    fn add(&mut self, kernels: &dyn Kernels, values: ViewMut<'_>) -> Result<(), OpError> {
+        let Some(bytes) = &mut self.bytes else { return Ok(()) };
+        match codec::encode_tensor(kernels, self.codec.as_ref(), values)? {
+            Some(blocks) => bytes.extend(blocks),
+            None => self.bytes = None,
         }
+        Ok(())
     }
-}
-
-/// `x = f(x, y)`, element by element.
-fn combine(x: &mut [f32], y: &[f32], f: impl Fn(f32, f32) -> f32 + Sync) {
-    let blocks = x.par_chunks_mut(BLOCK).zip(y.par_chunks(BLOCK));
-    blocks.for_each(|(x, y)| x.iter_mut().zip(y).for_each(|(x, y)| *x = f(*x, *y)));
 }

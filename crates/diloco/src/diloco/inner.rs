@@ -1,5 +1,7 @@
 //! The trainer interface of the outer loop.
 
+use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_train::model::Dims;
 use neuroshard_train::train;
 use neuroshard_train::train::{Trainer, WeightRange};
@@ -10,6 +12,9 @@ use neuroshard_train::train::{Trainer, WeightRange};
 pub trait InnerTrainer {
     /// The dimensions of its model.
     fn dims(&self) -> &Dims;
+
+    /// Its device.
+    fn kernels(&self) -> &dyn Kernels;
 
     /// This rank's place among the trainer's ranks.
     fn place(&self) -> RankPlace {
@@ -23,10 +28,14 @@ pub trait InnerTrainer {
     fn skip(&mut self, steps: u64);
 
     /// See [`Trainer::read_ranges`].
-    fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error>;
+    fn read_ranges(&self, ranges: &[WeightRange], own: ViewMut<'_>) -> Result<(), train::Error>;
 
     /// See [`Trainer::write_ranges`].
-    fn write_ranges(&mut self, ranges: &[WeightRange], own: &[f32]) -> Result<(), train::Error>;
+    fn write_ranges(
+        &mut self,
+        ranges: &[WeightRange],
+        own: ViewMut<'_>,
+    ) -> Result<(), train::Error>;
 
     /// See [`Trainer::finish_writes`].
     fn finish_writes(&mut self) -> Result<(), train::Error> {
@@ -56,6 +65,10 @@ impl InnerTrainer for Trainer {
         &self.plan().dims
     }
 
+    fn kernels(&self) -> &dyn Kernels {
+        Self::kernels(self)
+    }
+
     fn place(&self) -> RankPlace {
         let world = self.mesh().world();
         RankPlace { rank: world.rank(), ranks: world.size() }
@@ -69,11 +82,15 @@ impl InnerTrainer for Trainer {
         Self::skip(self, steps);
     }
 
-    fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), train::Error> {
+    fn read_ranges(&self, ranges: &[WeightRange], own: ViewMut<'_>) -> Result<(), train::Error> {
         Self::read_ranges(self, ranges, own)
     }
 
-    fn write_ranges(&mut self, ranges: &[WeightRange], own: &[f32]) -> Result<(), train::Error> {
+    fn write_ranges(
+        &mut self,
+        ranges: &[WeightRange],
+        own: ViewMut<'_>,
+    ) -> Result<(), train::Error> {
         Self::write_ranges(self, ranges, own)
     }
 

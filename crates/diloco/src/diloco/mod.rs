@@ -12,6 +12,7 @@
 //! and audits, and the simulator drives many.
 
 mod aggregate_round;
+mod anchor;
 mod assignment;
 mod cluster;
 mod config;

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::tensor::ViewMut;
 use neuroshard_train::model::{Bucket, Dims, Params, TiedHead};
 use neuroshard_train::train::{self, WeightRange};
 
@@ -69,7 +70,8 @@ impl SlabPartition {
     pub fn read(&self, trainer: &impl InnerTrainer) -> Result<Vec<f32>, train::Error> {
         let mut slice = vec![0.0; self.owned_elements(trainer.place()).len()];
         for SlabGroup { ranges, own } in self.groups(trainer.place()) {
-            trainer.read_ranges(&ranges, &mut slice[own])?;
+            let shape = [own.len()];
+            trainer.read_ranges(&ranges, ViewMut::from_slice(&mut slice[own], &shape))?;
         }
         Ok(slice)
     }
@@ -81,7 +83,8 @@ impl SlabPartition {
         slice: &[f32],
     ) -> Result<(), train::Error> {
         for SlabGroup { ranges, own } in self.groups(trainer.place()) {
-            trainer.write_ranges(&ranges, &slice[own])?;
+            let mut slab = slice[own.clone()].to_vec();
+            trainer.write_ranges(&ranges, ViewMut::from_slice(&mut slab, &[own.len()]))?;
         }
         trainer.finish_writes()
     }

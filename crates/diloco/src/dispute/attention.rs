@@ -1,7 +1,6 @@
 //! Attention. Its smallest problem is one sequence and one key/value head with its query heads.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use neuroshard_kernels::ops::attention::{self, Extents};
 use neuroshard_kernels::tensor::{DType, Tensor};
@@ -9,8 +8,7 @@ use neuroshard_train::train::Plan;
 
 use super::Error;
 use super::cell::{Cell, Operands, Value};
-use super::kernels::run;
-use super::value::{Format, Window, covering, crop, scaled, shifted, side_by_side};
+use super::value::{Format, Window, covering, scaled, shifted};
 
 /// Some sequences and key/value heads of a micro-batch.
 struct Subproblem<'a> {
@@ -54,19 +52,14 @@ impl<'a> Subproblem<'a> {
         scaled(&shifted(&self.heads(), sequence * self.plan.dims.heads), self.plan.train.seq_len)
     }
 
-    fn read_qkv(&self, io: &mut dyn Operands, qkv: Value) -> Result<Tensor, Error> {
-        let [q, k, v] = self.windows();
-        Ok(side_by_side(&[&*io.read(qkv, &q)?, &*io.read(qkv, &k)?, &*io.read(qkv, &v)?]))
-    }
-
     /// The output and `lse`.
     fn forward(&self, io: &mut dyn Operands, qkv: Value) -> Result<[Tensor; 2], Error> {
-        let qkv = self.read_qkv(io, qkv)?;
+        let qkv = io.side_by_side(qkv, &self.windows())?;
         let extents = self.extents();
         let precision = self.plan.precision;
-        let out = Tensor::zeros(qkv.dtype(), &self.windows()[0].shape());
-        let lse = Tensor::zeros(DType::F32, &[extents.sequences, extents.heads, extents.seq_len]);
-        run(io, [&qkv], [out, lse], |k, [qkv], [out, lse]| {
+        let out = io.zeros(qkv.dtype(), &self.windows()[0].shape())?;
+        let lse = io.zeros(DType::F32, &[extents.sequences, extents.heads, extents.seq_len])?;
+        io.run([&qkv], [out, lse], |k, [qkv], [out, lse]| {
             attention::forward(k, attention::Forward { out, lse, qkv, extents, precision })
         })
     }
@@ -75,17 +68,16 @@ impl<'a> Subproblem<'a> {
     fn backward(&self, io: &mut dyn Operands, operands: [Value; 4]) -> Result<Tensor, Error> {
         let [qkv, out, lse, dout] = operands;
         let [at, ..] = self.windows();
-        let qkv = self.read_qkv(io, qkv)?;
+        let qkv = io.side_by_side(qkv, &self.windows())?;
         let out = io.read(out, &at)?;
         let dout = io.read(dout, &at)?;
-        let parts = self.sequences.clone().map(|index| lse.columns(io, &self.lse_range(index)));
-        let parts: Vec<_> = parts.collect::<Result<_, _>>()?;
-        let lse = side_by_side(&Vec::from_iter(parts.iter().map(Arc::as_ref)));
+        let parts = self.sequences.clone().map(|index| Window::new(0..1, self.lse_range(index)));
+        let lse = io.side_by_side(lse, &Vec::from_iter(parts))?;
         let extents = self.extents();
         let precision = self.plan.precision;
-        let dqkv = Tensor::zeros(qkv.dtype(), &qkv.shape());
+        let dqkv = io.zeros(qkv.dtype(), &qkv.shape())?;
         let inputs = [&qkv, &out, &lse, &dout];
-        let [dqkv] = run(io, inputs, [dqkv], |k, [qkv, out, lse, dout], [dqkv]| {
+        let [dqkv] = io.run(inputs, [dqkv], |k, [qkv, out, lse, dout], [dqkv]| {
             let lse = lse.reshape(&[extents.sequences, extents.heads, extents.seq_len]);
             let args = attention::Backward { dqkv, dout, out, lse, qkv, extents, precision };
             attention::backward(k, args)
@@ -101,7 +93,7 @@ impl Cell<'_> {
         self.add("attention", format, move |io, window| {
             let problem = Subproblem::from_output(plan, window);
             let [out, _] = problem.forward(io, qkv)?;
-            Ok(crop(&out, &problem.windows()[0], window))
+            io.crop(&out, &problem.windows()[0], window)
         })
     }
 
@@ -130,7 +122,7 @@ impl Cell<'_> {
             let before: usize = windows[..part].iter().map(|at| at.columns.len()).sum();
             let first = windows[part].columns.start - before;
             let held = Window::new(windows[0].rows.clone(), first..first + dqkv.shape()[1]);
-            Ok(crop(&dqkv, &held, window))
+            io.crop(&dqkv, &held, window)
         })
     }
 
@@ -150,7 +142,7 @@ impl Cell<'_> {
             let problem = Subproblem { plan, sequences, groups };
             let [_, lse] = problem.forward(io, qkv)?;
             let first = problem.lse_range(problem.sequences.start).start;
-            Ok(crop(&lse, &Window::new(0..1, first..first + lse.shape().len()), window))
+            io.crop(&lse, &Window::new(0..1, first..first + lse.shape().len()), window)
         })
     }
 }

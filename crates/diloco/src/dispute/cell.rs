@@ -17,8 +17,7 @@ use super::Error;
 use super::program::{Slot, TraceProgram};
 use super::state::{EMPTY, state_hash};
 use super::value::{
-    Format, Window, bytes, canonicalize_nans, copy_overlap, crop, decode_record, encode_record,
-    shifted, shifted_down,
+    Format, Window, canonicalize_nans, crop, decode_record, encode_record, shifted, shifted_down,
 };
 
 /// A cell, and its builder.
@@ -58,6 +57,8 @@ pub(super) enum Source {
 pub(super) trait Operands {
     fn kernels(&self) -> Arc<dyn Kernels>;
     /// A window, as a matrix in host memory.
+    fn read_on_host(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error>;
+    /// The same in the memory of the kernels.
     fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error>;
     /// Flat elements of a tensor of the outer weights before a round of the span.
     fn outer_weights(
@@ -71,10 +72,13 @@ pub(super) trait Operands {
 }
 
 impl Operation<'_> {
+    /// A window of the output, on the host or in the memory of the kernels.
     pub fn compute(&self, operands: &mut dyn Operands, window: &Window) -> Result<Tensor, Error> {
         let mut out = (self.compute)(operands, window)?;
         debug_assert_eq!((out.dtype(), &out.shape()[..]), (self.format.dtype, &window.shape()[..]));
-        canonicalize_nans(&mut out);
+        if out.is_on_host() {
+            canonicalize_nans(&mut out);
+        }
         Ok(out)
     }
 }
@@ -82,7 +86,12 @@ impl Operation<'_> {
 impl Value {
     /// A window that the caller may overwrite.
     pub fn copy(self, io: &mut dyn Operands, window: &Window) -> Result<Tensor, Error> {
-        io.read(self, window).map(Arc::unwrap_or_clone)
+        Arc::try_unwrap(io.read(self, window)?).or_else(|shared| io.duplicate(&shared))
+    }
+
+    /// All of it, for host code.
+    pub fn on_host(self, io: &mut dyn Operands) -> Result<Arc<Tensor>, Error> {
+        io.read_on_host(self, &self.format.whole())
     }
 
     pub fn rows(self, io: &mut dyn Operands, rows: &Range<usize>) -> Result<Arc<Tensor>, Error> {
@@ -101,11 +110,12 @@ impl Value {
     pub fn elements(self, io: &mut dyn Operands, at: &Range<usize>) -> Result<Tensor, Error> {
         let rows = self.format.rows_with(at);
         let held = Window::new(0..1, self.format.elements_in(&rows.rows));
-        Ok(crop(&*io.read(self, &rows)?, &held, &Window::new(0..1, at.clone())))
+        let rows = io.read(self, &rows)?;
+        io.crop(&rows, &held, &Window::new(0..1, at.clone()))
     }
 
     pub fn record<T: BorshDeserialize>(self, io: &mut dyn Operands) -> Result<T, Error> {
-        decode_record(&*self.whole(io)?)
+        decode_record(&*self.on_host(io)?)
     }
 }
 
@@ -167,7 +177,7 @@ impl<'a> Cell<'a> {
     }
 
     pub fn zeros(&mut self, format: Format) -> Value {
-        self.add("zeros", format, move |_, window| Ok(Tensor::zeros(format.dtype, &window.shape())))
+        self.add("zeros", format, move |io, window| io.zeros(format.dtype, &window.shape()))
     }
 
     pub fn slice(&mut self, value: Value, part: Window) -> Value {
@@ -199,12 +209,12 @@ impl<'a> Cell<'a> {
         let (last, at) = &placed[placed.len() - 1];
         let format = Format::matrix(last.format.dtype, at.rows.end, at.columns.end);
         self.add("a concatenation", format, move |io, window| {
-            let mut out = Tensor::zeros(format.dtype, &window.shape());
+            let mut out = io.zeros(format.dtype, &window.shape())?;
             for (part, at) in &placed {
                 let both = at.intersect(window);
                 if !both.is_empty() {
                     let own = io.read(*part, &both.relative_to(at.rows.start, at.columns.start))?;
-                    copy_overlap(&mut out, window, bytes(&own), &both);
+                    io.copy_overlap(&mut out, window, &own, &both)?;
                 }
             }
             Ok(out)
@@ -216,11 +226,11 @@ impl<'a> Cell<'a> {
         let format = Format::matrix(value.format.dtype, value.format.len() / columns, columns);
         self.add("a reshape", format, move |io, window| {
             let elements = value.elements(io, &format.elements_in(&window.rows))?;
-            Ok(crop(&elements, &Window::new(window.rows.clone(), 0..columns), window))
+            io.crop(&elements, &Window::new(window.rows.clone(), 0..columns), window)
         })
     }
 
-    /// `f(a, b)`, element by element, in f32.
+    /// `f(a, b)`, element by element, in f32 on the host.
     pub fn zip(
         &mut self,
         name: &str,
@@ -228,8 +238,8 @@ impl<'a> Cell<'a> {
         f: impl Fn(f32, f32) -> f32 + 'a,
     ) -> Value {
         self.add(name, a.format, move |io, window| {
-            let mut out = a.copy(io, window)?;
-            let b = io.read(b, window)?;
+            let mut out = Arc::unwrap_or_clone(io.read_on_host(a, window)?);
+            let b = io.read_on_host(b, window)?;
             out.host_mut().iter_mut().zip(b.host()).for_each(|(a, b)| *a = f(*a, *b));
             Ok(out)
         })

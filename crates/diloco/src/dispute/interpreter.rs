@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use borsh::BorshSerialize;
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::{Batch, Loader};
-use neuroshard_kernels::ops::Kernels;
+use neuroshard_kernels::ops::{Kernels, OpError};
 use neuroshard_kernels::tensor::Tensor;
 
 use super::bisection::{Disputed, Level};
 use super::cell::{Cell, Operands, Operation, Source, Value};
+use super::device::Copies;
 use super::program::{Slot, TraceProgram};
 use super::proof::Judge;
 use super::state::{TraceState, state_hash};
@@ -37,7 +38,7 @@ pub struct OperationId {
 /// The inputs of an [`Interpreter`].
 pub struct InterpreterSetup<'a> {
     pub program: &'a TraceProgram,
-    /// The device. It needs memory for the operands of one operation.
+    /// The device. It needs memory for the operands of one operation, and keeps what else fits.
     pub kernels: Arc<dyn Kernels>,
     pub loader: &'a Loader,
     /// The closed rounds from `snapshot` on.
@@ -45,15 +46,20 @@ pub struct InterpreterSetup<'a> {
     /// The snapshot from which the outer weights derive; 0: the initial state.
     pub snapshot: u64,
     /// Called with the output of every operation. It may cancel, or corrupt it to simulate a fault.
+    /// With a GPU, most outputs are in its memory.
     pub inspect: &'a mut dyn FnMut(OperationId, &mut Tensor) -> Result<(), Error>,
 }
 
 /// A [`TraceProgram`] in execution.
 pub struct Interpreter<'a> {
     setup: InterpreterSetup<'a>,
+    is_gpu: bool,
+    /// A cell begins with this much free GPU memory, or with nothing on the GPU. The driver
+    /// allocates too, and its failures cannot be retried.
+    reserve_bytes: u64,
     state: TraceState,
     /// The outputs of the current cell, and the slots that it has read.
-    values: BTreeMap<Source, Arc<Tensor>>,
+    values: BTreeMap<Source, Copies>,
     /// The outer weights that were read last, with their round.
     outer: Option<(usize, OuterReader)>,
     /// The openings of everything that is read, while a proof is made.
@@ -63,7 +69,17 @@ pub struct Interpreter<'a> {
 impl<'a> Interpreter<'a> {
     /// An interpreter that continues from the state between two stages.
     pub fn new(setup: InterpreterSetup<'a>, state: TraceState) -> Self {
-        Self { setup, state, values: BTreeMap::new(), outer: None, witness: None }
+        let is_gpu = setup.kernels.is_gpu();
+        let reserve_bytes = setup.kernels.memory().map_or(0, |memory| memory.free_bytes / 8);
+        Self {
+            setup,
+            is_gpu,
+            reserve_bytes,
+            state,
+            values: BTreeMap::new(),
+            outer: None,
+            witness: None,
+        }
     }
 
     /// Runs the next stage, and returns the hash of the state after it.
@@ -87,11 +103,11 @@ impl<'a> Interpreter<'a> {
         }
         let cell = self.compute_cell(stage, cell)?;
         if level == Level::Operations {
-            let mut answer = self.output_roots(&cell);
+            let mut answer = self.output_roots(&cell)?;
             answer.push(cell.next_state(roots, &answer));
             return Ok(answer);
         }
-        let output = &self.values[&Source::Output(operation)];
+        let output = &self.output(operation)?;
         let format = cell.operations[operation].format;
         Ok(disputed.parts().map(|part| tiles::subtree_hash(output, &format, part)).collect())
     }
@@ -123,8 +139,9 @@ impl<'a> Interpreter<'a> {
         for index in 0..program.cells(stage) {
             let slots = &self.state.roots()?;
             let cell = self.compute_cell(stage, index)?;
-            let outputs = &self.output_roots(&cell);
+            let outputs = &self.output_roots(&cell)?;
             for (number, operation) in cell.operations.iter().enumerate() {
+                let output = &self.output(number)?;
                 for tile in (0..operation.format.tiles()).step_by(stride) {
                     let witness = &self.open_operands(operation, tile)?;
                     let kernels = self.kernels();
@@ -132,7 +149,7 @@ impl<'a> Interpreter<'a> {
                     let begun = Instant::now();
                     let hash = judge.tile_hash(operation, &operation.format.tile_window(tile))?;
                     report(&operation.name, 32 * slots.len() + witness.len(), begun.elapsed());
-                    let output = &self.values[&Source::Output(number)];
+
                     if hash != tiles::subtree_hash(output, &operation.format, tile..tile + 1) {
                         return Err(Error::Inconsistent);
                     }
@@ -145,14 +162,19 @@ impl<'a> Interpreter<'a> {
 
     fn open_operands(&mut self, operation: &Operation<'_>, tile: usize) -> Result<Vec<u8>, Error> {
         self.witness = Some(Vec::new());
-        let computed = operation.compute(self, &operation.format.tile_window(tile));
+        let computed = self.compute(operation, &operation.format.tile_window(tile));
         let witness = self.witness.take().unwrap_or_default();
         computed.map(|_| witness)
     }
 
-    fn output_roots(&self, cell: &Cell<'_>) -> Vec<Hash> {
+    /// An output of the current cell, in host memory.
+    fn output(&self, operation: usize) -> Result<Arc<Tensor>, Error> {
+        self.values[&Source::Output(operation)].on_host()
+    }
+
+    fn output_roots(&self, cell: &Cell<'_>) -> Result<Vec<Hash>, Error> {
         let outputs = cell.operations.iter().enumerate();
-        outputs.map(|(at, it)| tiles::root(&self.values[&Source::Output(at)], &it.format)).collect()
+        outputs.map(|(at, it)| Ok(tiles::root(&*self.output(at)?, &it.format))).collect()
     }
 
     fn run_cells(&mut self, stage: usize, cells: Range<usize>) -> Result<(), Error> {
@@ -173,15 +195,52 @@ impl<'a> Interpreter<'a> {
     fn compute_cell(&mut self, stage: usize, index: usize) -> Result<Cell<'a>, Error> {
         let cell = self.setup.program.cell(stage, index);
         self.values.clear();
+        if self.setup.kernels.memory().is_some_and(|memory| memory.free_bytes < self.reserve_bytes)
+        {
+            self.offload()?;
+        }
         for (number, operation) in cell.operations.iter().enumerate() {
-            let mut output = operation.compute(self, &operation.format.whole())?;
+            let mut output = self.compute(operation, &operation.format.whole())?;
             (self.setup.inspect)(
                 OperationId { stage, cell: index, operation: number },
                 &mut output,
             )?;
-            self.values.insert(Source::Output(number), Arc::new(output));
+            self.values.insert(Source::Output(number), Copies::new(&self.setup.kernels, output));
         }
         Ok(cell)
+    }
+
+    /// Computes a window of an operation's output. If the GPU is full, it makes room and retries.
+    fn compute(&mut self, operation: &Operation<'_>, window: &Window) -> Result<Tensor, Error> {
+        match operation.compute(self, window) {
+            Err(Error::Op(OpError::Memory { .. })) if self.is_gpu => {
+                self.offload()?;
+                if let Some(witness) = &mut self.witness {
+                    witness.clear();
+                }
+                operation.compute(self, window)
+            }
+            computed => computed,
+        }
+    }
+
+    /// Moves all values off the GPU.
+    fn offload(&mut self) -> Result<(), Error> {
+        self.values.retain(|source, _| matches!(source, Source::Output(_)));
+        self.values.values_mut().try_for_each(Copies::offload)?;
+        self.state.offload()
+    }
+
+    /// The copies of an operand. While a proof is made, this opens `window` in it.
+    fn operand(&mut self, value: Value, window: &Window) -> Result<Copies, Error> {
+        if let (Source::Slot(slot), None) = (value.source, self.values.get(&value.source)) {
+            self.values.insert(value.source, self.state.get(slot)?);
+        }
+        let copies = &self.values[&value.source];
+        if let Some(witness) = &mut self.witness {
+            tiles::open(&*copies.on_host()?, &value.format, window, witness);
+        }
+        Ok(copies.clone())
     }
 }
 
@@ -190,16 +249,27 @@ impl Operands for Interpreter<'_> {
         self.setup.kernels.clone()
     }
 
-    fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
-        if let (Source::Slot(slot), None) = (value.source, self.values.get(&value.source)) {
-            self.values.insert(value.source, self.state.get(slot)?);
-        }
-        let tensor = &self.values[&value.source];
+    fn read_on_host(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
+        let tensor = self.operand(value, window)?.on_host()?;
         let whole = value.format.whole();
-        if let Some(witness) = &mut self.witness {
-            tiles::open(tensor, &value.format, window, witness);
+        Ok(if *window == whole { tensor } else { Arc::new(crop(&tensor, &whole, window)) })
+    }
+
+    fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
+        if !self.is_gpu {
+            return self.read_on_host(value, window);
         }
-        Ok(if *window == whole { tensor.clone() } else { Arc::new(crop(tensor, &whole, window)) })
+        let mut copies = self.operand(value, window)?;
+        let tensor = copies.on_gpu(&self.setup.kernels)?;
+        if let Source::Slot(slot) = value.source {
+            self.state.keep_upload(slot, &copies);
+        }
+        self.values.insert(value.source, copies);
+        let whole = value.format.whole();
+        if *window == whole {
+            return Ok(tensor);
+        }
+        <dyn Operands>::crop(self, &tensor, &whole, window).map(Arc::new)
     }
 
     fn outer_weights(

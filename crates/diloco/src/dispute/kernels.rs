@@ -1,58 +1,17 @@
 //! The operations that run a kernel. For a window, each runs the same kernel on the smallest
 //! problem that contains it: by the arithmetic contract, an output does not depend on the others.
 
-use std::sync::Arc;
-
 use neuroshard_kernels::ops::matmul::AccumulatorInit;
 use neuroshard_kernels::ops::{
-    Kernels, OpError, cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope,
-    swiglu,
+    cross_entropy, cut, elementwise, embedding, matmul, norm, rmsnorm, rope, swiglu,
 };
-use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
+use neuroshard_kernels::tensor::{DType, Tensor};
 use neuroshard_train::model::rotary_tables;
 
 use super::Error;
 use super::cell::{Cell, Operands, Value};
-use super::value::{
-    Format, Window, bytes, copy_overlap, covering, crop, scaled, shifted, shifted_down,
-    side_by_side,
-};
-
-/// Runs a kernel on host tensors, which a GPU first receives. `outputs` have their initial values.
-pub(super) fn run<const I: usize, const O: usize>(
-    io: &dyn Operands,
-    inputs: [&Tensor; I],
-    mut outputs: [Tensor; O],
-    kernel: impl FnOnce(&dyn Kernels, [View<'_>; I], [ViewMut<'_>; O]) -> Result<(), OpError>,
-) -> Result<[Tensor; O], Error> {
-    let k = &*io.kernels();
-    if !k.is_gpu() {
-        kernel(k, inputs.map(Tensor::view), outputs.each_mut().map(Tensor::view_mut))?;
-        return Ok(outputs);
-    }
-    let upload = |host: &Tensor| {
-        let mut tensor = k.zeros(host.dtype(), &host.shape())?;
-        elementwise::copy(k, tensor.view_mut(), host.view()).map(|()| tensor)
-    };
-    let all: Result<Vec<_>, _> = inputs.into_iter().chain(&outputs).map(upload).collect();
-    let mut all = all?;
-    let (read, written) = all.split_at_mut(I);
-    let Ok(written) = <&mut [Tensor; O]>::try_from(written) else { unreachable!("there are O") };
-    kernel(k, std::array::from_fn(|i| read[i].view()), written.each_mut().map(Tensor::view_mut))?;
-    for (host, tensor) in outputs.iter_mut().zip(written) {
-        elementwise::copy(k, host.view_mut(), tensor.view())?;
-    }
-    Ok(outputs)
-}
-
-pub(super) fn flat(view: View<'_>) -> View<'_> {
-    view.reshape(&[view.shape().len()])
-}
-
-pub(super) fn flat_mut(view: ViewMut<'_>) -> ViewMut<'_> {
-    let len = view.shape().len();
-    view.reshape(&[len])
-}
+use super::device::{flat, flat_mut};
+use super::value::{Format, Window, covering, scaled, shifted, shifted_down};
 
 /// A window of an accumulator, or zeros where the accumulation begins.
 fn accumulator(
@@ -63,7 +22,7 @@ fn accumulator(
 ) -> Result<Tensor, Error> {
     match existing {
         Some(value) => value.copy(io, window),
-        None => Ok(Tensor::zeros(dtype, &window.shape())),
+        None => io.zeros(dtype, &window.shape()),
     }
 }
 
@@ -83,9 +42,9 @@ impl Cell<'_> {
         }
         self.add("a conversion", Format { dtype, ..value.format }, move |io, window| {
             let inp = io.read(value, window)?;
-            let out = Tensor::zeros(dtype, &window.shape());
+            let out = io.zeros(dtype, &window.shape())?;
             let convert = if dtype == DType::F32 { elementwise::widen } else { elementwise::round };
-            let [out] = run(io, [&inp], [out], |k, [inp], [out]| convert(k, out, inp))?;
+            let [out] = io.run([&inp], [out], |k, [inp], [out]| convert(k, out, inp))?;
             Ok(out)
         })
     }
@@ -94,7 +53,7 @@ impl Cell<'_> {
         self.add(name, a.format, move |io, window| {
             let a = a.copy(io, window)?;
             let b = io.read(b, window)?;
-            let [out] = run(io, [&b], [a], |k, [b], [a]| elementwise::add(k, a, b))?;
+            let [out] = io.run([&b], [a], |k, [b], [a]| elementwise::add(k, a, b))?;
             Ok(out)
         })
     }
@@ -108,8 +67,8 @@ impl Cell<'_> {
             let groups = scaled(&covering(&window.columns, cut::GROUP), cut::GROUP);
             let at = Window::new(window.rows.clone(), groups).intersect(&value.format.whole());
             let x = value.copy(io, &at)?;
-            let [x] = run(io, [], [x], |k, [], [x]| cut::round(k, x))?;
-            Ok(crop(&x, &at, window))
+            let [x] = io.run([], [x], |k, [], [x]| cut::round(k, x))?;
+            io.crop(&x, &at, window)
         })
     }
 
@@ -121,8 +80,8 @@ impl Cell<'_> {
         self.add(format!("the {name} matmul"), format, move |io, window| {
             let inp = inp.rows(io, &window.rows)?;
             let weight = weight.rows(io, &window.columns)?;
-            let out = Tensor::zeros(dtype, &window.shape());
-            let [out] = run(io, [&inp, &weight], [out], |k, [inp, weight], [out]| {
+            let out = io.zeros(dtype, &window.shape())?;
+            let [out] = io.run([&inp, &weight], [out], |k, [inp, weight], [out]| {
                 matmul::forward(k, matmul::Forward { out, inp, weight, precision })
             })?;
             Ok(out)
@@ -142,8 +101,8 @@ impl Cell<'_> {
         self.add(format!("the input gradient of the {name} matmul"), format, move |io, window| {
             let dout = dout.rows(io, &window.rows)?;
             let weight = weight.columns(io, &window.columns)?;
-            let dinp = Tensor::zeros(dtype, &window.shape());
-            let [dinp] = run(io, [&dout, &weight], [dinp], |k, [dout, weight], [dinp]| {
+            let dinp = io.zeros(dtype, &window.shape())?;
+            let [dinp] = io.run([&dout, &weight], [dinp], |k, [dout, weight], [dinp]| {
                 matmul::backward_input(k, matmul::BackwardInput { dinp, dout, weight, precision })
             })?;
             Ok(dinp)
@@ -165,7 +124,7 @@ impl Cell<'_> {
             let dout = dout.columns(io, &window.rows)?;
             let inp = inp.columns(io, &window.columns)?;
             let dweight = accumulator(io, existing, DType::F32, window)?;
-            let [dweight] = run(io, [&dout, &inp], [dweight], |k, [dout, inp], [dweight]| {
+            let [dweight] = io.run([&dout, &inp], [dweight], |k, [dout, inp], [dweight]| {
                 let args = matmul::BackwardWeight { dweight, dout, inp, precision, start };
                 matmul::backward_weight(k, args)
             })?;
@@ -179,9 +138,8 @@ impl Cell<'_> {
         let forward = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
             let inp = inp.rows(io, rows)?;
             let weight = weight.whole(io)?;
-            let outputs =
-                [Tensor::zeros(dtype, &inp.shape()), Tensor::zeros(DType::F32, &[1, rows.len()])];
-            run(io, [&inp, &weight], outputs, |k, [inp, weight], [out, rstd]| {
+            let outputs = [io.zeros(dtype, &inp.shape())?, io.zeros(DType::F32, &[1, rows.len()])?];
+            io.run([&inp, &weight], outputs, |k, [inp, weight], [out, rstd]| {
                 let weight = flat(weight);
                 let rstd = flat_mut(rstd);
                 rmsnorm::forward(k, rmsnorm::Forward { out, rstd, inp, weight, eps })
@@ -189,7 +147,7 @@ impl Cell<'_> {
         };
         let out = self.add(name, inp.format, move |io, window| {
             let [out, _] = forward(io, &window.rows)?;
-            Ok(crop(&out, &Window::new(window.rows.clone(), 0..columns), window))
+            io.crop(&out, &Window::new(window.rows.clone(), 0..columns), window)
         });
         let format = Format::matrix(DType::F32, 1, rows);
         let rstd = self.add(format!("the rstd of {name}"), format, move |io, window| {
@@ -217,7 +175,7 @@ impl Cell<'_> {
             let vector = Window::new(0..1, at.columns.clone());
             let outputs = [dinp, accumulator(io, existing[1], DType::F32, &vector)?];
             let inputs = [&*dout, &inp, &weight, &rstd];
-            run(io, inputs, outputs, |k, [dout, inp, weight, rstd], [dinp, dweight]| {
+            io.run(inputs, outputs, |k, [dout, inp, weight, rstd], [dinp, dweight]| {
                 let weight = flat(weight);
                 let rstd = flat(rstd);
                 let dweight = flat_mut(dweight);
@@ -227,7 +185,7 @@ impl Cell<'_> {
         let dinp = self.add(format!("the input gradient of {name}"), format, move |io, window| {
             let rows = Window::new(window.rows.clone(), 0..format.columns);
             let [dinp, _] = backward(io, &rows, [existing[0], None])?;
-            Ok(crop(&dinp, &rows, window))
+            io.crop(&dinp, &rows, window)
         });
         // A weight's gradient depends only on its own column.
         let name = format!("the weight gradient of {name}");
@@ -249,19 +207,20 @@ impl Cell<'_> {
             let x = qkv.copy(io, &at)?;
             let heads = (all.start..all.end.min(dims.heads + dims.kv_heads)).len();
             if heads == 0 {
-                return Ok(crop(&x, &at, window));
+                return io.crop(&x, &at, window);
             }
             // A part of a sequence gets a table of its own positions.
             let seq_len = if rows.len().is_multiple_of(full) { full } else { rows.len() };
             let (cos, sin) = rotary_tables(&dims, rows.clone().take(seq_len).map(|row| row % full));
-            let [x] = run(io, [&cos, &sin], [x], |k, [cos, sin], [x]| {
-                let first_position = 0;
-                rope::rotate(
-                    k,
-                    rope::Rotate { x, cos, sin, heads, seq_len, first_position, direction },
-                )
-            })?;
-            Ok(crop(&x, &at, window))
+            let [x] =
+                io.run([&io.duplicate(&cos)?, &io.duplicate(&sin)?], [x], |k, [cos, sin], [x]| {
+                    let first_position = 0;
+                    rope::rotate(
+                        k,
+                        rope::Rotate { x, cos, sin, heads, seq_len, first_position, direction },
+                    )
+                })?;
+            io.crop(&x, &at, window)
         })
     }
 
@@ -269,8 +228,8 @@ impl Cell<'_> {
         let format = Format { columns: inp.format.columns / 2, ..inp.format };
         self.add("SwiGLU", format, move |io, window| {
             let inp = gate_and_up(io, inp, window)?;
-            let out = Tensor::zeros(format.dtype, &window.shape());
-            let [out] = run(io, [&inp], [out], |k, [inp], [out]| {
+            let out = io.zeros(format.dtype, &window.shape())?;
+            let [out] = io.run([&inp], [out], |k, [inp], [out]| {
                 swiglu::forward(k, swiglu::Forward { out, inp })
             })?;
             Ok(out)
@@ -291,12 +250,12 @@ impl Cell<'_> {
             let at = Window::new(rows.clone(), columns);
             let inp = gate_and_up(io, inp, &at)?;
             let dout = io.read(dout, &at)?;
-            let dinp = Tensor::zeros(inp.dtype(), &inp.shape());
-            let [dinp] = run(io, [&inp, &dout], [dinp], |k, [inp, dout], [dinp]| {
+            let dinp = io.zeros(inp.dtype(), &inp.shape())?;
+            let [dinp] = io.run([&inp, &dout], [dinp], |k, [inp, dout], [dinp]| {
                 swiglu::backward(k, swiglu::Backward { dinp, dout, inp })
             })?;
             let held = Window::new(rows.clone(), 0..2 * at.columns.len());
-            Ok(crop(&dinp, &held, &Window::new(rows, first..first + wanted.len())))
+            io.crop(&dinp, &held, &Window::new(rows, first..first + wanted.len()))
         })
     }
 
@@ -308,11 +267,10 @@ impl Cell<'_> {
         scale: f32,
     ) -> [Value; 2] {
         let both = move |io: &mut dyn Operands, rows: &std::ops::Range<usize>| {
-            let logits = logits.rows(io, rows)?;
+            let logits = logits.copy(io, &Window::new(rows.clone(), 0..logits.format.columns))?;
             let targets = targets.columns(io, rows)?;
-            let outputs =
-                [Tensor::zeros(DType::F32, &[1, rows.len()]), Arc::unwrap_or_clone(logits)];
-            run(io, [&targets], outputs, |k, [targets], [losses, logits]| {
+            let outputs = [io.zeros(DType::F32, &[1, rows.len()])?, logits];
+            io.run([&targets], outputs, |k, [targets], [losses, logits]| {
                 let targets = flat(targets);
                 let losses = flat_mut(losses);
                 let args = cross_entropy::ForwardBackward { losses, logits, targets, scale };
@@ -325,7 +283,7 @@ impl Cell<'_> {
         });
         let dlogits = self.add("the gradient of the logits", logits.format, move |io, window| {
             let [_, dlogits] = both(io, &window.rows)?;
-            Ok(crop(&dlogits, &Window::new(window.rows.clone(), 0..logits.format.columns), window))
+            io.crop(&dlogits, &Window::new(window.rows.clone(), 0..logits.format.columns), window)
         });
         [losses, dlogits]
     }
@@ -334,15 +292,23 @@ impl Cell<'_> {
     pub(super) fn embedding(&mut self, name: &str, table: Value, tokens: Value) -> Value {
         let format = Format { rows: tokens.format.columns, ..table.format };
         self.add(name, format, move |io, window| {
-            let mut out = Tensor::zeros(format.dtype, &window.shape());
-            let tokens = tokens.columns(io, &window.rows)?;
-            for (row, &token) in window.rows.clone().zip(tokens.host::<u32>()) {
+            let mut out = io.zeros(format.dtype, &window.shape())?;
+            let indices = io.read_on_host(tokens, &Window::new(0..1, window.rows.clone()))?;
+            if indices.host::<u32>().iter().any(|token| *token as usize >= table.format.rows) {
+                return Err(Error::Invalid("a token is outside the vocabulary"));
+            }
+            // A party gathers all rows at once. The proof for a tile opens only its own.
+            if *window == format.whole() && format.tiles() > 1 {
+                let inputs = [&*tokens.whole(io)?, &*table.whole(io)?];
+                let [out] = io.run(inputs, [out], |k, [tokens, table], [out]| {
+                    embedding::forward(k, embedding::Forward { out, tokens: flat(tokens), table })
+                })?;
+                return Ok(out);
+            }
+            for (row, &token) in window.rows.clone().zip(indices.host::<u32>()) {
                 let at = |row| Window::new(row..row + 1, window.columns.clone());
-                if token as usize >= table.format.rows {
-                    return Err(Error::Invalid("a token is outside the vocabulary"));
-                }
                 let own = io.read(table, &at(token as usize))?;
-                copy_overlap(&mut out, window, bytes(&own), &at(row));
+                io.copy_overlap(&mut out, window, &own, &at(row))?;
             }
             Ok(out)
         })
@@ -359,15 +325,17 @@ impl Cell<'_> {
             // Tokens outside the window go to a spare row.
             let spare = window.rows.len();
             let row = |token: &u32| (*token as usize).wrapping_sub(window.rows.start).min(spare);
-            let mut tokens = Arc::unwrap_or_clone(tokens.whole(io)?);
+            let mut tokens = Tensor::clone(&*tokens.on_host(io)?);
             tokens.host_mut::<u32>().iter_mut().for_each(|token| *token = row(token) as u32);
+            let tokens = io.duplicate(&tokens)?;
             let dout = dout.columns(io, &window.columns)?;
             let held = Window::new(window.rows.start..window.rows.end + 1, window.columns.clone());
-            let dtable = crop(&accumulator(io, existing, DType::F32, window)?, window, &held);
-            let [dtable] = run(io, [&tokens, &dout], [dtable], |k, [tokens, dout], [dtable]| {
+            let dtable = accumulator(io, existing, DType::F32, window)?;
+            let dtable = io.crop(&dtable, window, &held)?;
+            let [dtable] = io.run([&tokens, &dout], [dtable], |k, [tokens, dout], [dtable]| {
                 embedding::backward(k, embedding::Backward { dtable, tokens: flat(tokens), dout })
             })?;
-            Ok(crop(&dtable, &held, window))
+            io.crop(&dtable, &held, window)
         })
     }
 
@@ -379,7 +347,7 @@ impl Cell<'_> {
             let blocks = scaled(&window.columns, norm::BLOCK);
             let elements = value.elements(io, &(blocks.start..blocks.end.min(len)))?;
             let mut sums = Tensor::zeros(DType::F32, &window.shape());
-            run(io, [&elements], [], |k, [elements], []| {
+            io.run([&elements], [], |k, [elements], []| {
                 norm::block_sums(k, sums.host_mut(), &[flat(elements)])
             })?;
             Ok(sums)
@@ -390,5 +358,5 @@ impl Cell<'_> {
 /// The input of SwiGLU for a window of its output.
 fn gate_and_up(io: &mut dyn Operands, inp: Value, window: &Window) -> Result<Tensor, Error> {
     let up = Window::new(window.rows.clone(), shifted(&window.columns, inp.format.columns / 2));
-    Ok(side_by_side(&[&*io.read(inp, window)?, &*io.read(inp, &up)?]))
+    io.side_by_side(inp, &[window.clone(), up])
 }

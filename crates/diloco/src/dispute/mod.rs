@@ -13,6 +13,7 @@
 mod attention;
 mod bisection;
 mod cell;
+mod device;
 mod error;
 mod interpreter;
 mod kernels;

@@ -358,8 +358,8 @@ impl MicroBatchCell<'_> {
         self.cell.add_record("the sum of the losses", Slot::LossSums, move |io| {
             let mut sums: LossSums =
                 earlier.map(|it| it.record(io)).transpose()?.unwrap_or_default();
-            let losses = losses.whole(io)?;
-            let targets = targets.whole(io)?;
+            let losses = losses.on_host(io)?;
+            let targets = targets.on_host(io)?;
             let counted = targets.host::<u32>().iter().filter(|target| **target != IGNORE_INDEX);
             sums.targets = sums.targets.wrapping_add(counted.count() as u64);
             let add = |sum, loss: &f32| sum + f64::from(*loss);

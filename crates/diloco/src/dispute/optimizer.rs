@@ -3,8 +3,8 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use neuroshard_base::crypto::{Domain, ResumableHasher};
-use neuroshard_kernels::ops::norm;
-use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_kernels::ops::{blas, norm};
+use neuroshard_kernels::tensor::DType;
 use neuroshard_train::model::BlockMatrix;
 use neuroshard_train::optim::{GradNorm, MuonStep, NewtonSchulzOp, ScaleAndShift};
 use neuroshard_train::parallel::tree_sum;
@@ -14,7 +14,6 @@ use neuroshard_train::train::{
 
 use super::Error;
 use super::cell::{Axis, Cell, Operands, Value};
-use super::kernels::run;
 use super::model::{LossSums, canonical_bits};
 use super::program::{Slot, StepSpec};
 use super::value::{Window, bytes};
@@ -136,7 +135,7 @@ impl<'a> Cell<'a> {
                 Some(GradientSquares { sum, digest }) => (f64::from_bits(sum), key_hasher(&digest)),
                 None => (0.0, ResumableHasher::new(Some(Domain::ExecutionKey))),
             };
-            let sums = sums.whole(io)?;
+            let sums = sums.on_host(io)?;
             digest.update(bytes(&sums));
             let sum = canonical_bits(norm::add_in_order(sum, sums.host()));
             Ok(GradientSquares { sum, digest: digest.to_bytes() })
@@ -185,7 +184,7 @@ impl<'a> Cell<'a> {
                 let mut state = [param.copy(io, at)?, m.copy(io, at)?, v.copy(io, at)?];
                 if let Some(step) = scalars.read(io)?.as_ref().and_then(|steps| steps.adamw(name)) {
                     let grad = io.read(grad, at)?;
-                    state = run(io, [&grad], state, |k, [grad], [param, m, v]| {
+                    state = io.run([&grad], state, |k, [grad], [param, m, v]| {
                         step.apply(k, &mut [step.tensors(name, param, m, v, grad, None)])
                     })?;
                 }
@@ -201,17 +200,16 @@ impl<'a> Cell<'a> {
         // A layer that growth has added has its own learning rate. `qkv` is a block's first matrix.
         let blocks = &self.program.weights.blocks;
         let layer = blocks.partition_point(|block| block.qkv <= tensor).saturating_sub(1);
-        let zeros = |at: &Window| Tensor::zeros(DType::F32, &at.shape());
+        let zeros = |io: &dyn Operands, at: &Window| io.zeros(DType::F32, &at.shape());
         let momentum = move |io: &mut dyn Operands, at: &Window| {
             let m = m.copy(io, at)?;
             let Some(step) = scalars.read_muon(io, layer)? else {
-                return Ok([zeros(at), m, zeros(at)]);
+                return Ok([zeros(io, at)?, m, zeros(io, at)?]);
             };
             let grad = io.read(grad, at)?;
-            run(
-                io,
+            io.run(
                 [&grad],
-                [Tensor::clone(&grad), m, zeros(at)],
+                [io.duplicate(&grad)?, m, zeros(io, at)?],
                 |k, [grad], [direction, m, v]| {
                     step.update_momentum(k, &mut [step.momentum_tensors(direction, m, v, grad)])
                 },
@@ -233,8 +231,8 @@ impl<'a> Cell<'a> {
             let param = param.copy(io, at)?;
             let Some(step) = scalars.read_muon(io, layer)? else { return Ok(param) };
             let grad = io.read(grad, at)?;
-            let outputs = [param, direction.copy(io, at)?, zeros(at)];
-            let [param, ..] = run(io, [&grad], outputs, |k, [grad], [param, direction, v]| {
+            let outputs = [param, direction.copy(io, at)?, zeros(io, at)?];
+            let [param, ..] = io.run([&grad], outputs, |k, [grad], [param, direction, v]| {
                 step.update_weights(k, &mut [step.weight_tensors(param, direction, v, grad, None)])
             })?;
             Ok(param)
@@ -275,15 +273,14 @@ impl<'a> Cell<'a> {
     fn scale_and_shift(&mut self, square: Value, op: ScaleAndShift, sums: Value) -> Value {
         let square = self.cast(square, DType::F32);
         self.add("a Newton-Schulz polynomial", square.format, move |io, at| {
-            let norm = norm::add_in_order(0.0, sums.whole(io)?.host()).sqrt();
+            let norm = norm::add_in_order(0.0, sums.on_host(io)?.host()).sqrt();
             let [scale, shift] = op.scalars(norm);
-            let mut out = square.copy(io, at)?;
-            let rows = out.host_mut::<f32>().chunks_mut(at.columns.len());
-            for (row, i) in rows.zip(at.rows.clone()) {
-                for (x, j) in row.iter_mut().zip(at.columns.clone()) {
-                    *x = shift.mul_add(f32::from(i == j), *x * scale);
-                }
-            }
+            let out = square.copy(io, at)?;
+            // The product with 0 or 1 is exact, so this has the bits of the trainer's FMA.
+            let [out] = io.run([&io.identity(at)?], [out], |k, [identity], [mut out]| {
+                blas::scale(k, out.reborrow(), scale)?;
+                blas::add_scaled(k, out, identity, shift)
+            })?;
             Ok(out)
         })
     }

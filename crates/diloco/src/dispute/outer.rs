@@ -1,6 +1,6 @@
 //! The cells of the outer loop, as in `diloco/cluster.rs`: the start of a span, following an outer
 //! step, and the encoding of an update up to its receipt (docs/reference/arithmetic.md, section
-//! 17).
+//! 17). They run on the host, where the outer weights come from and the update goes.
 
 use std::ops::Range;
 
@@ -64,7 +64,7 @@ impl Cell<'_> {
         let progress = self.load(Slot::Progress);
         let weights = self.add("the new local weights", local.format, move |io, window| {
             let has_diverged = progress.record::<SpanProgress>(io)?.has_diverged;
-            Ok(Tensor::clone(&*io.read(if has_diverged { local } else { new }, window)?))
+            Ok(Tensor::clone(&*io.read_on_host(if has_diverged { local } else { new }, window)?))
         });
         self.store(Slot::Weight(tensor), weights);
     }
@@ -121,7 +121,8 @@ impl Cell<'_> {
             update = self.add_record("the hash of its update", Slot::Update, move |io| {
                 let UpdateHash { hasher, mut is_finite } = update.record(io)?;
                 let mut hasher = ResumableHasher::from_bytes(None, &hasher);
-                let rows = blocks.rows(io, &(first..count.min(first + at_once)))?;
+                let rows = Window::new(first..count.min(first + at_once), 0..columns);
+                let rows = io.read_on_host(blocks, &rows)?;
                 for (row, words) in
                     bytes(&rows).chunks(4 * columns).zip(rows.host::<u32>().chunks(columns))
                 {
@@ -183,7 +184,10 @@ fn encode_blocks(
     blocks: &Range<usize>,
 ) -> Result<(Tensor, Vec<Vec<u8>>), Error> {
     let Range { start, end } = scaled(blocks, BLOCK);
-    let mut values = delta.elements(io, &(start..end.min(delta.format.len())))?;
+    let wanted = Window::new(0..1, start..end.min(delta.format.len()));
+    let rows = delta.format.rows_with(&wanted.columns);
+    let held = Window::new(0..1, delta.format.elements_in(&rows.rows));
+    let mut values = crop(&*io.read_on_host(delta, &rows)?, &held, &wanted);
     let encoded = values.host_mut().par_chunks_mut(BLOCK).map(|block| {
         let mut bytes = Vec::new();
         match codec::check_finite(block, 0) {

@@ -17,6 +17,7 @@ use neuroshard_train::model::Dims;
 
 use super::bisection::Disputed;
 use super::cell::{Operands, Operation, Source, Value};
+use super::device::Copies;
 use super::state::state_hash;
 use super::value::{Window, bytes, decode_record};
 use super::{Error, TraceProgram, tiles};
@@ -238,7 +239,8 @@ impl Judge<'_> {
     }
 
     pub fn tile_hash(mut self, operation: &Operation<'_>, tile: &Window) -> Result<Hash, Error> {
-        let hash = tiles::tile_hash(bytes(&operation.compute(&mut self, tile)?));
+        let output = operation.compute(&mut self, tile)?;
+        let hash = tiles::tile_hash(bytes(&*Copies::new(&self.kernels, output).on_host()?));
         if self.witness.is_empty() { Ok(hash) } else { Err(Error::TRAILING) }
     }
 }
@@ -249,6 +251,11 @@ impl Operands for Judge<'_> {
     }
 
     fn read(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
+        let opened = self.read_on_host(value, window)?;
+        <dyn Operands>::duplicate(self, &opened).map(Arc::new)
+    }
+
+    fn read_on_host(&mut self, value: Value, window: &Window) -> Result<Arc<Tensor>, Error> {
         let root = match value.source {
             Source::Slot(slot) => self.slots[slot],
             Source::Output(operation) => self.outputs[operation],

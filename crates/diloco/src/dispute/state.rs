@@ -3,13 +3,14 @@
 use std::fs::{self, File};
 use std::io::Read;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use neuroshard_base::crypto::{Domain, Hash};
 use neuroshard_base::files;
 use neuroshard_kernels::tensor::Tensor;
 use neuroshard_protocol::WorkResult;
 
+use super::device::Copies;
 use super::optimizer::SpanProgress;
 use super::program::{Slot, TraceProgram};
 use super::value::{Format, bytes, bytes_mut, encode_record};
@@ -26,8 +27,9 @@ pub struct TraceState {
 #[derive(Debug)]
 struct Entry {
     format: Format,
-    /// `None` if it is in the scratch directory.
-    tensor: Option<Arc<Tensor>>,
+    copies: Copies,
+    /// Whether a file in the scratch directory replaces the copy on the host.
+    is_in_file: bool,
     /// Hashes are computed lazily: most values are overwritten before theirs is needed.
     root: OnceLock<Hash>,
 }
@@ -53,7 +55,7 @@ impl TraceState {
         values: &[f32],
     ) -> Result<(), Error> {
         let format = program.format(slot);
-        self.set(program.index(slot), Some((format, Arc::new(matrix(values, &format)))))
+        self.set(program.index(slot), Some((format, Copies::from_host(matrix(values, &format)))))
     }
 
     /// Fills `Slot::Progress`.
@@ -63,39 +65,67 @@ impl TraceState {
         progress: &SpanProgress,
     ) -> Result<(), Error> {
         let format = program.format(Slot::Progress);
-        let record = Arc::new(encode_record(progress, &format));
+        let record = Copies::from_host(encode_record(progress, &format));
         self.set(program.index(Slot::Progress), Some((format, record)))
     }
 
     pub(super) fn set(
         &mut self,
         slot: usize,
-        value: Option<(Format, Arc<Tensor>)>,
+        value: Option<(Format, Copies)>,
     ) -> Result<(), Error> {
-        if let (Some(Entry { tensor: None, .. }), Some(path)) =
+        if let (Some(Entry { is_in_file: true, .. }), Some(path)) =
             (self.slots[slot].take(), self.path(slot))
         {
             fs::remove_file(&path).map_err(files::Error::new("remove", &path))?;
         }
-        let Some((format, tensor)) = value else { return Ok(()) };
-        let path = self.path(slot).filter(|_| tensor.size_bytes() > 1 << 20);
-        if let Some(path) = &path {
-            fs::write(path, bytes(&tensor)).map_err(files::Error::new("write", path))?;
+        let Some((format, copies)) = value else { return Ok(()) };
+        self.slots[slot] = Some(Entry { format, copies, is_in_file: false, root: OnceLock::new() });
+        self.spill(slot)
+    }
+
+    /// Moves a large value from host memory to the scratch directory, if there is one.
+    fn spill(&mut self, slot: usize) -> Result<(), Error> {
+        if let (Some(path), Some(entry)) = (self.path(slot), &mut self.slots[slot])
+            && let Some(tensor) = entry.copies.host.take_if(|it| it.size_bytes() > 1 << 20)
+        {
+            fs::write(&path, bytes(&tensor)).map_err(files::Error::new("write", &path))?;
+            entry.is_in_file = true;
         }
-        let tensor = path.is_none().then_some(tensor);
-        self.slots[slot] = Some(Entry { format, tensor, root: OnceLock::new() });
         Ok(())
     }
 
-    pub(super) fn get(&self, slot: usize) -> Result<Arc<Tensor>, Error> {
+    /// Keeps the upload of a slot's value for later cells.
+    pub(super) fn keep_upload(&mut self, slot: usize, copies: &Copies) {
+        if let Some(entry) = &mut self.slots[slot] {
+            entry.copies.gpu.clone_from(&copies.gpu);
+        }
+    }
+
+    /// Moves all values off the GPU.
+    pub(super) fn offload(&mut self) -> Result<(), Error> {
+        for slot in 0..self.slots.len() {
+            match &mut self.slots[slot] {
+                Some(entry) if entry.is_in_file => entry.copies.gpu = None,
+                Some(entry) => entry.copies.offload()?,
+                None => {}
+            }
+            self.spill(slot)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn get(&self, slot: usize) -> Result<Copies, Error> {
         match (&self.slots[slot], self.path(slot)) {
-            (Some(Entry { tensor: Some(tensor), .. }), _) => Ok(tensor.clone()),
+            (Some(entry), _) if !entry.is_in_file || entry.copies.gpu.is_some() => {
+                Ok(entry.copies.clone())
+            }
             (Some(Entry { format, .. }), Some(path)) => {
                 let mut tensor = Tensor::zeros(format.dtype, &[format.rows, format.columns]);
                 let read =
                     File::open(&path).and_then(|mut it| it.read_exact(bytes_mut(&mut tensor)));
                 read.map_err(files::Error::new("read", &path))?;
-                Ok(Arc::new(tensor))
+                Ok(Copies::from_host(tensor))
             }
             _ => unreachable!("a cell reads the empty slot {slot}"),
         }
@@ -109,7 +139,7 @@ impl TraceState {
                 if let Some(root) = root.get() {
                     return Ok(*root);
                 }
-                let tensor = self.get(slot)?;
+                let tensor = self.get(slot)?.on_host()?;
                 Ok(*root.get_or_init(|| tiles::root(&tensor, format)))
             }
         };

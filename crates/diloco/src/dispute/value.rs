@@ -1,4 +1,4 @@
-//! The values of a trace: matrices in host memory, and records stored in them.
+//! The values of a trace: matrices, and records stored in them. Tensors here are in host memory.
 
 use std::ops::Range;
 
@@ -151,20 +151,6 @@ pub(super) fn copy_overlap(to: &mut Tensor, at: &Window, from: &[u8], held: &Win
 pub(super) fn crop(tensor: &Tensor, held: &Window, wanted: &Window) -> Tensor {
     let mut out = Tensor::zeros(tensor.dtype(), &wanted.shape());
     copy_overlap(&mut out, wanted, bytes(tensor), held);
-    out
-}
-
-/// Matrices of the same height, side by side.
-pub(super) fn side_by_side(parts: &[&Tensor]) -> Tensor {
-    let rows = parts[0].shape()[0];
-    let width = parts.iter().map(|part| part.shape()[1]).sum();
-    let mut out = Tensor::zeros(parts[0].dtype(), &[rows, width]);
-    let mut first = 0;
-    for part in parts {
-        let held = Window::new(0..rows, first..first + part.shape()[1]);
-        copy_overlap(&mut out, &Window::new(0..rows, 0..width), bytes(part), &held);
-        first = held.columns.end;
-    }
     out
 }
 

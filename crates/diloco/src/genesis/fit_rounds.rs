@@ -20,7 +20,7 @@ pub fn fit_rounds<E: From<ValidationErrors>>(
     let mut steps = default_times.inner_steps();
     let one_bit = ["codec.kind=sign".to_owned()];
     let one_bit_times = times(&one_bit)?;
-    // Where the host's work sets the length of a round, smaller updates hardly shorten it.
+    // Where merging the outer step sets the length of a round, smaller updates hardly shorten it.
     let is_link_bound = one_bit_times.needed_steps() < 0.75 * default_times.needed_steps();
     if steps > MAX_DEFAULT_CODEC_STEPS && is_link_bound {
         settings.extend(one_bit);
@@ -53,7 +53,7 @@ fn timing(
     let compute_s = times.compute_s(genesis);
     let sync_s = times.sync_s;
     let rounds = traffic.snapshot_rounds(bits_per_s, compute_s).max(federation.snapshot_rounds);
-    let round_s = (compute_s + sync_s + times.host_s).ceil().min(MAX_ROUND_S);
+    let round_s = (compute_s + sync_s + times.exposed_s).ceil().min(MAX_ROUND_S);
     if sync_s > compute_s {
         tracing::warn!(
             "a round computes for {compute_s:.0} s, but synchronizes for {sync_s:.0} s, so \

@@ -4,22 +4,23 @@
 use neuroshard_base::validation::ValidationErrors;
 
 use super::{Genesis, TrafficForecast};
-use crate::codec::CodecKind;
+use crate::codec::{CHUNK, CodecKind, INT2_RUN, SLAB};
 
 /// The parts of a member's round, in seconds.
 #[derive(Clone, Copy, Debug)]
 pub struct RoundTimes {
     /// One inner step.
     pub step_s: f64,
-    /// Synchronization: transfers, consensus and aggregation, which can overlap with inner steps.
+    /// Writing the update, transfers, consensus and aggregation, which overlap with inner steps.
     pub sync_s: f64,
     /// Encoding the update and merging the outer step, which cannot.
-    pub host_s: f64,
+    pub exposed_s: f64,
 }
 
 impl RoundTimes {
-    /// For a member with this bandwidth in each direction, and this throughput. The host work is
-    /// divided among the fewest GPUs that could reach that throughput.
+    /// For a member with this bandwidth in each direction, and this throughput. Its work is divided
+    /// among the fewest GPUs that could reach that throughput. They are assumed to have NCCL, and
+    /// room for the anchor.
     pub fn new(
         genesis: &Genesis,
         bits_per_s: f64,
@@ -32,10 +33,15 @@ impl RoundTimes {
         let billions = dims.parameters() as f64 / 1e9;
         let members = traffic.members as f64;
         let aggregate_s = billions * aggregate_s(genesis.codec.kind, members) * members / ranks;
+        let codec = genesis.codec.kind;
+        let update_bytes = genesis.codec.codec().max_bytes(CHUNK) as f64 / CHUNK as f64;
+        let on_gpus = gpu_passes_s(codec, update_bytes).filter(|_| flops >= SLOWEST_GPU_FLOPS);
+        let passes_s = on_gpus.map_or(HOST_PASSES_S / ranks, |sliced| sliced / ranks + GATHER_S);
+        let update_gb = billions * update_bytes;
         Ok(Self {
             step_s: genesis.tokens_per_batch() as f64 / tokens_per_s,
-            sync_s: traffic.transfer_s(bits_per_s) + aggregate_s,
-            host_s: billions * (SLICED_HOST_S / ranks + PUBLISH_S),
+            sync_s: update_gb * WRITE_S + traffic.transfer_s(bits_per_s) + aggregate_s,
+            exposed_s: billions * passes_s + update_gb * COLLECT_S,
         })
     }
 
@@ -48,8 +54,8 @@ impl RoundTimes {
 
     /// [`Self::inner_steps`] before it is rounded and limited.
     pub(super) fn needed_steps(&self) -> f64 {
-        let waiting = (self.sync_s + self.host_s) / (HOST_SHARE + SPAN_END_SHARE);
-        let overlapping = (3.0 * self.sync_s).max(self.host_s / HOST_SHARE);
+        let waiting = (self.sync_s + self.exposed_s) / (EXPOSED_SHARE + SPAN_END_SHARE);
+        let overlapping = (3.0 * self.sync_s).max(self.exposed_s / EXPOSED_SHARE);
         overlapping.min(waiting) / self.step_s
     }
 
@@ -79,7 +85,7 @@ impl RoundTimes {
         let steps = (outer.overlap_steps as f64).min(self.sync_steps(genesis));
         let overlapping = 1.0 - 1.0 / genesis.span_rounds().max(1) as f64;
         let hidden_s = overlapping * steps * compute_s / outer.inner_steps as f64;
-        compute_s / (compute_s + self.host_s + self.sync_s - hidden_s)
+        compute_s / (compute_s + self.exposed_s + self.sync_s - hidden_s)
     }
 
     /// The inner steps during synchronization.
@@ -87,6 +93,23 @@ impl RoundTimes {
         let rounds = self.sync_s / self.compute_s(genesis);
         rounds * genesis.outer.inner_steps as f64
     }
+}
+
+/// Seconds per billion parameters of a GPU's slice for the passes in `diloco/anchor.rs`, if the
+/// codec has kernels. `tests/train/diloco/gpu.rs` counts the bytes on the bus; rates are assumed.
+fn gpu_passes_s(codec: CodecKind, update_bytes: f64) -> Option<f64> {
+    let group = match codec {
+        CodecKind::Int2 => INT2_RUN,
+        CodecKind::Sign => CHUNK,
+        CodecKind::F32 => return None,
+    };
+    // The outer weights go up and the codes down. Each group has an f64 sum and an f32 step size.
+    let bus_s = (4.0 + update_bytes + 12.0 / group as f64) / BUS_GB_PER_S;
+    // Master weights go to the owner of their slab twice, and back once.
+    let link_s = 3.0 * 4.0 / LINK_GB_PER_S;
+    // The host waits for these three exchanges, and for two downloads.
+    let waits_s = 5.0 * WAIT_S * 1e9 / SLAB as f64;
+    Some(bus_s + link_s + waits_s + KERNELS_S + update_bytes * FRAMING_S)
 }
 
 /// Seconds per billion parameters for each member's update in the aggregation and outer step
@@ -104,26 +127,42 @@ pub(super) const SHORTEST_ROUND: u64 = 10;
 const LONGEST_ROUND: u64 = 500;
 /// Longer spans would make audits and the nodes' history too long.
 const LONGEST_SPAN_ROUNDS: u64 = 20;
-/// The shares of a trainer's time that are planned for host work, and for the ends of spans.
-const HOST_SHARE: f64 = 0.02;
+/// The shares of a trainer's time that are planned for exposed work, and for the ends of spans.
+const EXPOSED_SHARE: f64 = 0.02;
 const SPAN_END_SHARE: f64 = 0.01;
 /// The training throughput of an H100, in FLOP/s.
 const GPU_FLOPS: f64 = 500e12;
-/// Seconds per billion parameters for the work that ranks divide: 5.3 measured for encoding and
-/// merging (`benches/round`), and five copies of the weights at an assumed 5 GB/s.
-const SLICED_HOST_S: f64 = 9.3;
-/// The same for collecting, hashing and writing the update on rank 0.
-const PUBLISH_S: f64 = 0.25;
+/// A member with a lower throughput is taken to have CPUs.
+const SLOWEST_GPU_FLOPS: f64 = 20e12;
+/// Seconds per billion parameters if the host encodes: 5.3 measured for encoding and merging
+/// (`benches/round`), and five copies of the weights at an assumed 5 GB/s.
+const HOST_PASSES_S: f64 = 9.3;
+/// Between a GPU and pageable host memory, while all ranks copy.
+const BUS_GB_PER_S: f64 = 5.0;
+/// Between GPUs: one NDR port, or NVLink if eight ranks read from the same one.
+const LINK_GB_PER_S: f64 = 45.0;
+/// The latency of waiting for a GPU.
+const WAIT_S: f64 = 100e-6;
+/// Seconds per billion parameters for the kernels and copies: 100 bytes each, at 2 TB/s.
+const KERNELS_S: f64 = 0.05;
+/// The same for the all-gather of the bf16 weights, at 180 GB/s.
+const GATHER_S: f64 = 0.011;
+/// Seconds per GB of an update for choosing step sizes and assembling blocks, on one core.
+const FRAMING_S: f64 = 1.0;
+/// The same on rank 0 for collecting it at 2 GB/s, and hashing it.
+const COLLECT_S: f64 = 0.8;
+/// The same for writing it, in the background. With hashing, `benches/round` measures 0.8 to 1.6.
+const WRITE_S: f64 = 1.2;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn rounds_outlast_their_synchronization_and_their_host_work() {
-        let steps = |step_s, host_s| RoundTimes { step_s, sync_s: 3.7, host_s }.inner_steps();
-        let without_host = [0.1, 1.0, 7.0, 100.0, 1e-6].map(|step_s| steps(step_s, 0.0));
-        assert_eq!(without_host, [120, 20, 10, 10, LONGEST_ROUND]);
+    fn rounds_outlast_their_synchronization_and_their_exposed_work() {
+        let steps = |step_s, exposed_s| RoundTimes { step_s, sync_s: 3.7, exposed_s }.inner_steps();
+        let only_sync = [0.1, 1.0, 7.0, 100.0, 1e-6].map(|step_s| steps(step_s, 0.0));
+        assert_eq!(only_sync, [120, 20, 10, 10, LONGEST_ROUND]);
         assert_eq!([0.1, 1.0, 7.0, 100.0].map(|step_s| steps(step_s, 0.9)), [450, 50, 10, 10]);
     }
 }

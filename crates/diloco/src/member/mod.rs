@@ -26,6 +26,7 @@ mod rank_zero;
 mod replay;
 mod spans;
 mod trainer;
+mod update_writer;
 
 pub use begun_rounds::BegunRounds;
 pub(crate) use behavior::OutgoingUpdate;

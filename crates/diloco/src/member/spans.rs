@@ -30,6 +30,7 @@ impl MemberTrainer<'_> {
                 _ => break,
             }
         }
+        self.finish_writing()?;
         Ok(true)
     }
 
@@ -326,14 +327,15 @@ impl MemberTrainer<'_> {
             largest_size: (self.setup.max_batches.len().saturating_sub(1) as u8).max(plan.size),
             result,
         };
-        // The device also waits while the host encodes the update and merges the outer step.
+        // Encoding the update and merging the outer step also count as waiting.
         let computed = from_rank_zero(self.engine.world(), || Ok(run.step_time))?;
         let waited = std::mem::take(&mut self.waited) + busy.saturating_sub(computed);
         let work = UpdateWork {
             computed_ms: computed.as_millis() as u64,
             waited_ms: waited.as_millis() as u64,
         };
-        let receipt = from_rank_zero(self.engine.world(), || self.release(receipt, work, bytes))?;
+        let world = self.engine.setup.world.clone();
+        let receipt = from_rank_zero(world.as_ref(), || self.release(receipt, work, bytes))?;
         self.not_before = round + 1;
         let Some(receipt) = receipt else {
             self.announce(false);
@@ -341,6 +343,7 @@ impl MemberTrainer<'_> {
             return Ok(false);
         };
         if self.is_in_vain(&run.work) {
+            self.finish_writing()?;
             self.late = Some(round);
             report(&TrainingEvent::Late(round));
             return Ok(false);
@@ -353,9 +356,9 @@ impl MemberTrainer<'_> {
         Ok(true)
     }
 
-    /// Writes an update to the spool, on rank 0. Returns its receipt, unless it was withheld.
+    /// Starts to write an update, on rank 0. Returns its receipt, unless it was withheld.
     fn release(
-        &self,
+        &mut self,
         receipt: Receipt,
         work: UpdateWork,
         bytes: Vec<u8>,
@@ -375,7 +378,7 @@ impl MemberTrainer<'_> {
                 return Ok(None);
             }
         }
-        self.setup.spool.write_update(&receipt, work, &sent)?;
+        self.writer.start(self.setup.spool.clone(), receipt.clone(), work, sent)?;
         Ok(Some(receipt))
     }
 }

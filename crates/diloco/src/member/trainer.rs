@@ -11,6 +11,7 @@ use neuroshard_train::train::StopReasons;
 use serde::{Deserialize, Serialize};
 
 use super::batch_choice::BatchChoice;
+use super::update_writer::UpdateWriter;
 use super::{
     BegunRounds, Behavior, Error, JobSpec, MemberEnding, RoundReport, SpanEngine, TrainingEvent,
     from_rank_zero,
@@ -60,6 +61,7 @@ pub struct MemberTrainer<'a> {
     pub(super) engine: SpanEngine<'a>,
     /// On rank 0 of a trainer.
     heartbeat: Option<Heartbeat>,
+    pub(super) writer: UpdateWriter,
     started: Instant,
     /// Rank 0's clock at the last [`Self::observe`].
     pub(super) now: Duration,
@@ -135,6 +137,7 @@ impl<'a> MemberTrainer<'a> {
         let round_s = genesis.federation.round_s.unwrap_or(0);
         Self {
             heartbeat: None,
+            writer: UpdateWriter::default(),
             started: Instant::now(),
             now: Duration::ZERO,
             wants_replacement: false,
@@ -171,6 +174,7 @@ impl<'a> MemberTrainer<'a> {
             Err(Exit::Ended(ending)) => ending,
             Err(Exit::Failed(error)) => return Err(error),
         };
+        self.finish_writing()?;
         let published = self.outstanding.map(|own| own.receipt.round);
         report(&TrainingEvent::Ended { training: self.training, published });
         Ok(ending)
@@ -224,6 +228,11 @@ impl<'a> MemberTrainer<'a> {
         }
     }
 
+    /// Waits until the node can see the last update. Collective.
+    pub(super) fn finish_writing(&mut self) -> Result<(), Error> {
+        from_rank_zero(self.engine.world(), || Ok(self.writer.wait()?))
+    }
+
     /// Unwinds if a pool wants to form anew.
     fn yield_to_replacement(&self) -> Result<(), Exit> {
         if self.wants_replacement {
@@ -242,8 +251,11 @@ impl<'a> MemberTrainer<'a> {
     /// Reads the clock and the spool, settles the outstanding update, and unwinds if the trainer
     /// must end. Collective.
     pub(super) fn observe(&mut self, report: Report<'_>) -> Result<(), Exit> {
-        let world = self.engine.world();
-        let seen = from_rank_zero(world, || self.look())?;
+        let world = &*self.engine.setup.world.clone();
+        let seen = from_rank_zero(world, || {
+            self.writer.check()?;
+            self.look()
+        })?;
         let stop = self.engine.stop_request().gather(world).map_err(Error::from)?;
         self.now = seen.now;
         self.is_order_current = seen.order.is_some();

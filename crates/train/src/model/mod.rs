@@ -45,7 +45,7 @@ pub use packed::PackedModel;
 pub(crate) use params::is_embedding;
 pub use params::{
     BlockMatrix, BlockParams, HeadParams, Initialization, Params, compute_dtype,
-    fill_initial_weight, is_block_matrix, is_vector,
+    fill_initial_weight, is_block_matrix, is_vector, to_compute_dtype,
 };
 pub(crate) use pass::ModelContext;
 pub use pass::rotary_tables;

@@ -3,13 +3,14 @@
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_data::Batch;
 use neuroshard_kernels::ops;
 use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::tensor::Tensor;
 
 use super::communication::comm::Comm;
 use super::communication::step_reduction::StepReduction;
@@ -49,6 +50,8 @@ pub struct Trainer {
     heldout: Option<ForwardOnly>,
     pub(super) comm: Comm,
     pub(super) step_reduction: StepReduction,
+    /// For the parts of weight ranges on their way between GPUs, allocated on first use.
+    pub(super) range_buffer: Mutex<Option<Tensor>>,
     /// Replaces the plan's schedule.
     pub(super) span_lr: Option<f64>,
     /// Hash of the per-block gradient norms of the last step.
@@ -159,6 +162,7 @@ impl Trainer {
             ),
             guard: LossSpikeDetector::new(train.guard_deviations, train.guard_after),
             heldout: None,
+            range_buffer: Mutex::default(),
             span_lr: None,
             gradient_digest: Hash([0; 32]),
             done: 0,

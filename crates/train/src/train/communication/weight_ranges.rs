@@ -1,12 +1,17 @@
 //! Moves ranges of weights between the ranks that hold them for training, and the rank that owns
 //! them in the DiLoCo outer loop.
+//!
+//! Device memory moves in an all-to-all between the GPUs, if they are linked and form one pipeline
+//! stage. Everything else goes through the hosts.
 
 use std::ops::Range;
+use std::sync::{Arc, PoisonError};
 
 use neuroshard_kernels::ops::elementwise;
-use neuroshard_kernels::tensor::{View, ViewMut};
+use neuroshard_kernels::tensor::{DType, HostBuffer, Tensor, View, ViewMut};
 
 use crate::checkpoint::TensorGroup;
+use crate::collective::{DeviceCommunicator, Partition, PartitionedTensor};
 use crate::model::{Bucket, Params, TiedHead};
 use crate::parallel::{Zero, ZeroLayout};
 use crate::train::{Error, Trainer};
@@ -30,11 +35,37 @@ struct Holder {
     part: Range<usize>,
 }
 
+/// What this rank exchanges with the others in an all-to-all.
+struct RangeExchange<'a> {
+    /// The parts of the ranges that it holds.
+    held: Vec<(&'a WeightRange, Range<usize>)>,
+    /// Their places in a buffer, by owner.
+    by_owner: Partition,
+    /// The parts of its own range, by holder.
+    by_holder: Partition,
+}
+
 impl Trainer {
     /// Copies each range to its owner's `own`. A rank may own at most one. Ranks that hold their
-    /// own range send nothing. Collective.
-    pub fn read_ranges(&self, ranges: &[WeightRange], own: &mut [f32]) -> Result<(), Error> {
-        self.read_group(TensorGroup::Weights, ranges, own)
+    /// own range send nothing. `own` is flat f32, on all ranks in host memory or on all in that of
+    /// the kernels. Collective.
+    pub fn read_ranges(&self, ranges: &[WeightRange], own: ViewMut<'_>) -> Result<(), Error> {
+        let devices = self.devices_for(own.as_view());
+        let Some(devices) = devices.filter(|_| !self.state.division.has_whole_masters()) else {
+            return self.read_group(TensorGroup::Weights, ranges, own);
+        };
+        let RangeExchange { held, by_owner, by_holder } = self.plan_exchange(ranges);
+        let mut buffer = self.take_range_buffer(by_owner.len())?;
+        for (range, part) in held {
+            let to = buffer.view_mut().rows(by_owner.range_of(range.owner));
+            self.copy_out(TensorGroup::Weights, range, &part, to)?;
+        }
+        let data = buffer.view_mut().rows(0..by_owner.len());
+        let send = PartitionedTensor { data, parts: by_owner };
+        let receive = PartitionedTensor { data: own, parts: by_holder };
+        devices.all_to_all(&devices.record_event()?, send, receive)?;
+        self.swap_range_buffer(Some(buffer));
+        Ok(())
     }
 
     /// The whole weight or moment with the canonical index `tensor` on rank `owner`, and `None` on
@@ -56,6 +87,8 @@ impl Trainer {
             for first in (0..tensor_len).step_by(MESSAGE_ELEMENTS) {
                 let range = first..tensor_len.min(first + MESSAGE_ELEMENTS);
                 let own = whole.get_mut(range.clone()).unwrap_or_default();
+                let shape = [own.len()];
+                let own = ViewMut::from_slice(own, &shape);
                 self.read_group(group, &[WeightRange { tensor, tensor_len, range, owner }], own)?;
             }
         }
@@ -66,7 +99,7 @@ impl Trainer {
         &self,
         group: TensorGroup,
         ranges: &[WeightRange],
-        own: &mut [f32],
+        mut own: ViewMut<'_>,
     ) -> Result<(), Error> {
         let world = self.mesh.world();
         let mut sent = Vec::new();
@@ -74,10 +107,17 @@ impl Trainer {
         for range in ranges {
             for Holder { rank, part } in self.sources(group, range) {
                 match (rank == world.rank(), range.owner == world.rank()) {
-                    (true, true) => self.copy_out(group, range, &part, &mut own[part.clone()])?,
+                    (true, true) => {
+                        self.copy_out(group, range, &part, own.reborrow().rows(part.clone()))?
+                    }
                     (true, false) => {
                         let mut values = vec![0.0; part.len()];
-                        self.copy_out(group, range, &part, &mut values)?;
+                        self.copy_out(
+                            group,
+                            range,
+                            &part,
+                            ViewMut::from_slice(&mut values, &[part.len()]),
+                        )?;
                         let bytes = bytemuck::cast_slice(&values).to_vec();
                         sent.push(world.send(range.owner, TAG, bytes));
                     }
@@ -87,8 +127,16 @@ impl Trainer {
             }
         }
         for (request, part) in awaited {
-            let bytes = request.wait(world.timeout())?;
-            bytemuck::cast_slice_mut(&mut own[part]).copy_from_slice(&bytes);
+            let values: Vec<f32> = bytemuck::pod_collect_to_vec(&request.wait(world.timeout())?);
+            let mut to = own.reborrow().rows(part);
+            match to.reborrow().host() {
+                Some(to) => to.copy_from_slice(&values),
+                None => elementwise::copy(
+                    self.kernels(),
+                    to,
+                    View::from_slice(&values, &[values.len()]),
+                )?,
+            }
         }
         for request in sent {
             request.wait(world.timeout())?;
@@ -97,8 +145,14 @@ impl Trainer {
     }
 
     /// Copies each range from its owner's `own` into the ZeRO partitions that contain it. A rank
-    /// may own at most one. Call [`Self::finish_writes`] after the last. Collective.
-    pub fn write_ranges(&mut self, ranges: &[WeightRange], own: &[f32]) -> Result<(), Error> {
+    /// may own at most one. `own` is as in [`Self::read_ranges`], and does not change.
+    /// Call [`Self::finish_writes`] after the last. Collective.
+    pub fn write_ranges(&mut self, ranges: &[WeightRange], own: ViewMut<'_>) -> Result<(), Error> {
+        if let Some(devices) = self.devices_for(own.as_view()) {
+            return self.write_between_devices(devices.as_ref(), ranges, own);
+        }
+        let own = own.as_view();
+        let mut downloaded = HostBuffer::zeroed(0);
         let world = self.mesh.world().clone();
         let mut values = Vec::new();
         let mut sent = Vec::new();
@@ -106,12 +160,15 @@ impl Trainer {
         for range in ranges {
             for Holder { rank, part } in self.targets(range) {
                 match (rank == world.rank(), range.owner == world.rank()) {
-                    (true, true) => self.copy_in(range, &part, &own[part.clone()])?,
+                    (true, true) => self.copy_in(range, &part, own.rows(part.clone()))?,
                     (true, false) => {
                         awaited.push((world.receive(range.owner, TAG, 4 * part.len()), range, part))
                     }
                     (false, true) => {
-                        sent.push(world.send(rank, TAG, bytemuck::cast_slice(&own[part]).to_vec()))
+                        let part = own.rows(part);
+                        let bytes =
+                            elementwise::copy_to_host(self.kernels(), part, &mut downloaded)?;
+                        sent.push(world.send(rank, TAG, bytes.to_vec()))
                     }
                     (false, false) => {}
                 }
@@ -120,12 +177,70 @@ impl Trainer {
         for (request, range, part) in awaited {
             values.resize(part.len(), 0.0);
             bytemuck::cast_slice_mut(&mut values).copy_from_slice(&request.wait(world.timeout())?);
-            self.copy_in(range, &part, &values)?;
+            self.copy_in(range, &part, View::from_slice(&values, &[part.len()]))?;
         }
         for request in sent {
             request.wait(world.timeout())?;
         }
         Ok(())
+    }
+
+    fn write_between_devices(
+        &mut self,
+        devices: &dyn DeviceCommunicator,
+        ranges: &[WeightRange],
+        own: ViewMut<'_>,
+    ) -> Result<(), Error> {
+        let RangeExchange { held, by_owner, by_holder } = self.plan_exchange(ranges);
+        let mut buffer = self.take_range_buffer(by_owner.len())?;
+        let data = buffer.view_mut().rows(0..by_owner.len());
+        let send = PartitionedTensor { data: own, parts: by_holder };
+        let receive = PartitionedTensor { data, parts: by_owner.clone() };
+        devices.all_to_all(&devices.record_event()?, send, receive)?;
+        for (range, part) in held {
+            self.copy_in(range, &part, buffer.view().rows(by_owner.range_of(range.owner)))?;
+        }
+        self.swap_range_buffer(Some(buffer));
+        Ok(())
+    }
+
+    /// The link between the devices of all ranks, if there is one and `own` is on a device.
+    fn devices_for(&self, own: View<'_>) -> Option<Arc<dyn DeviceCommunicator>> {
+        self.mesh
+            .devices()
+            .filter(|_| self.stages.len() == 1 && own.host_bytes().is_none())
+            .cloned()
+    }
+
+    fn plan_exchange<'a>(&self, ranges: &'a [WeightRange]) -> RangeExchange<'a> {
+        let division = self.state.division;
+        let mut held = Vec::new();
+        let mut by_owner = vec![0; division.ranks];
+        let mut by_holder = vec![0; division.ranks];
+        for range in ranges {
+            for Holder { rank, part } in self.partitions(0, range) {
+                if range.owner == division.rank {
+                    by_holder[rank] = part.len();
+                }
+                if rank == division.rank {
+                    by_owner[range.owner] = part.len();
+                    held.push((range, part));
+                }
+            }
+        }
+        let [by_owner, by_holder] = [by_owner, by_holder].map(Partition::from_lengths);
+        RangeExchange { held, by_owner, by_holder }
+    }
+
+    /// Device memory for at least `len` weights. Allocating it anew would outlast the exchange.
+    fn take_range_buffer(&self, len: usize) -> Result<Tensor, Error> {
+        let kept = self.swap_range_buffer(None).filter(|buffer| buffer.shape().len() >= len);
+        Ok(kept.map_or_else(|| self.kernels.zeros(DType::F32, &[len]), Ok)?)
+    }
+
+    fn swap_range_buffer(&self, buffer: Option<Tensor>) -> Option<Tensor> {
+        let mut kept = self.range_buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut kept, buffer)
     }
 
     /// All-gathers the written partitions where ranks hold full weights, and refreshes the rounded
@@ -167,6 +282,9 @@ impl Trainer {
     }
 
     fn stage_of(&self, tensor: usize) -> usize {
+        if self.stages.len() == 1 {
+            return 0;
+        }
         let mut end = 0;
         let contains = |layers: &Range<usize>| {
             let buckets = Bucket::shapes(&self.plan.dims, layers.clone(), TiedHead::Shared);
@@ -196,7 +314,7 @@ impl Trainer {
         group: TensorGroup,
         range: &WeightRange,
         part: &Range<usize>,
-        out: &mut [f32],
+        mut out: ViewMut<'_>,
     ) -> Result<(), Error> {
         let buckets = match group {
             TensorGroup::Weights => &self.state.weights,
@@ -206,7 +324,7 @@ impl Trainer {
         let held = self.numbered(buckets.iter().map(Bucket::as_ref));
         for (_, tensor) in held.into_iter().filter(|(number, _)| *number == range.tensor) {
             let from = tensor.view().reshape(&[tensor.shape().len()]);
-            let to = ViewMut::from_slice(out, &[part.len()]);
+            let to = out.reborrow();
             elementwise::copy(self.kernels(), to, from.rows(self.held_rows(group, range, part)))?;
         }
         Ok(())
@@ -216,7 +334,7 @@ impl Trainer {
         &mut self,
         range: &WeightRange,
         part: &Range<usize>,
-        values: &[f32],
+        values: View<'_>,
     ) -> Result<(), Error> {
         let rows = self.held_rows(TensorGroup::Weights, range, part);
         let mut weights = std::mem::take(&mut self.state.weights);
@@ -225,7 +343,7 @@ impl Trainer {
         let copied = held.try_for_each(|(_, tensor)| {
             let len = tensor.shape().len();
             let to = tensor.view_mut().reshape(&[len]).rows(rows.clone());
-            elementwise::copy(self.kernels(), to, View::from_slice(values, &[part.len()]))
+            elementwise::copy(self.kernels(), to, values)
         });
         self.state.weights = weights;
         Ok(copied?)

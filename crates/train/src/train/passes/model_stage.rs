@@ -175,8 +175,7 @@ impl ModelStage {
         let rows = micro * acts.rows()..(micro + 1) * acts.rows();
         let losses = losses.view_mut().rows(rows);
         elementwise::copy(self.kernels.as_ref(), losses, acts.losses.view())?;
-        self.gradients.keep_head_rows(state.layout.head(), micro, &acts.tokens);
-        Ok(())
+        self.gradients.keep_head_rows(state.layout.head(), micro, &acts.tokens)
     }
 
     /// Block `layer`, backward.

@@ -1,8 +1,7 @@
 //! Per-sequence gradient clipping, which bounds what one sequence adds to a step.
 
-use neuroshard_kernels::ops::{Kernels, norm};
-use neuroshard_kernels::tensor::{Tensor, View, ViewMut};
-use rayon::prelude::*;
+use neuroshard_kernels::ops::{Kernels, blas, elementwise, embedding, norm};
+use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use crate::model::Bucket;
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
@@ -15,8 +14,8 @@ pub(in crate::train) struct Clipping {
     clip: f64,
     /// The expected batch size, which the sum is divided by.
     batch: usize,
-    /// Whether the head is tied to the embedding table.
-    is_tied: bool,
+    /// If the head is tied to the embedding table: a buffer `(T, C)` of f32 on the device.
+    rows: Option<Tensor>,
     pub pass: ClippingPass,
     /// One per sequence of this rank.
     norms: Vec<SequenceNorm>,
@@ -49,21 +48,28 @@ struct SequenceNorm {
 
 impl Clipping {
     /// For this many `sequences` on this rank, each with gradients in `buckets` buckets.
-    pub fn new(plan: &Plan, pass: ClippingPass, sequences: usize, buckets: usize) -> Self {
+    pub fn new(
+        kernels: &dyn Kernels,
+        plan: &Plan,
+        pass: ClippingPass,
+        sequences: usize,
+        buckets: usize,
+    ) -> Result<Self, Error> {
+        let rows = || kernels.zeros(DType::F32, &[plan.train.seq_len, plan.dims.width]);
         let norm = SequenceNorm { sums: vec![Vec::new(); buckets], ..SequenceNorm::default() };
-        Self {
+        Ok(Self {
             clip: plan.privacy.clip(),
             batch: plan.train.batch_sequences,
-            is_tied: plan.dims.tied,
+            rows: plan.dims.tied.then(rows).transpose()?,
             pass,
             norms: vec![norm; sequences],
             factors: vec![0.0; sequences],
-        }
+        })
     }
 
-    /// Whether the dot product of the gradients of embedding and head must be known.
-    pub fn needs_rows(&self) -> bool {
-        self.is_tied && self.pass != ClippingPass::Add
+    /// The buffer for rows, if the dot product of the gradients of embedding and head is needed.
+    fn row_buffer(&mut self) -> Option<&mut Tensor> {
+        self.rows.as_mut().filter(|_| self.pass != ClippingPass::Add)
     }
 
     /// Measures the gradient of a sequence in bucket `b`.
@@ -82,14 +88,38 @@ impl Clipping {
         Ok(norm::block_sums(kernels, sums, &views)?)
     }
 
-    /// The buffer for the rows of a tied head's gradient.
-    pub fn head_rows(&mut self, sequence: usize) -> &mut Vec<f32> {
-        &mut self.norms[sequence].head_rows
+    /// Keeps the rows `tokens (T)` of the gradient `head (V, C)`, if the norm needs them.
+    pub fn keep_head_rows(
+        &mut self,
+        kernels: &dyn Kernels,
+        sequence: usize,
+        head: &Tensor,
+        tokens: &Tensor,
+    ) -> Result<(), Error> {
+        let Some(rows) = self.row_buffer() else { return Ok(()) };
+        let args =
+            embedding::Forward { out: rows.view_mut(), tokens: tokens.view(), table: head.view() };
+        embedding::forward(kernels, args)?;
+        self.norms[sequence].head_rows = download(kernels, rows)?;
+        Ok(())
     }
 
-    /// The buffer for the gradient of the embedding's output, if the head is tied.
-    pub fn embedding_rows(&mut self, sequence: usize) -> &mut Vec<f32> {
-        &mut self.norms[sequence].embedding_rows
+    /// Keeps the `gradient (T, C)` of the embedding's output, if the norm needs it.
+    pub fn keep_embedding_rows(
+        &mut self,
+        kernels: &dyn Kernels,
+        sequence: usize,
+        gradient: &Tensor,
+    ) -> Result<(), Error> {
+        let Some(rows) = self.row_buffer() else { return Ok(()) };
+        let widened = if gradient.dtype() == DType::Bf16 {
+            elementwise::widen(kernels, rows.view_mut(), gradient.view())?;
+            rows
+        } else {
+            gradient
+        };
+        self.norms[sequence].embedding_rows = download(kernels, widened)?;
+        Ok(())
     }
 
     /// Finishes the norm of a sequence whose whole gradient has been measured.
@@ -160,23 +190,23 @@ impl Clipping {
     /// if its memory is not needed any more.
     pub fn add(
         &self,
+        kernels: &dyn Kernels,
         sequence: usize,
         sum: &mut Option<Bucket<Tensor>>,
         mut gradient: Bucket<Tensor>,
-    ) -> Option<Bucket<Tensor>> {
+    ) -> Result<Option<Bucket<Tensor>>, Error> {
         let factor = self.factors[sequence];
         let Some(sum) = sum else {
             for (_, tensor) in gradient.as_mut().into_named() {
-                tensor.host_mut::<f32>().par_iter_mut().for_each(|x| *x *= factor);
+                blas::scale(kernels, tensor.view_mut(), factor)?;
             }
             *sum = Some(gradient);
-            return None;
+            return Ok(None);
         };
         for (_, (sum, tensor)) in sum.as_mut().zip(gradient.as_ref()).into_named() {
-            let pairs = sum.host_mut::<f32>().par_iter_mut().zip(tensor.host::<f32>());
-            pairs.for_each(|(sum, x)| *sum += factor * x);
+            blas::add_scaled(kernels, sum.view_mut(), tensor.view(), factor)?;
         }
-        Some(gradient)
+        Ok(Some(gradient))
     }
 }
 
@@ -185,6 +215,13 @@ impl SequenceNorm {
     fn add_to(&self, before: f64) -> f64 {
         self.sums.iter().map(Vec::as_slice).fold(before, norm::add_in_order)
     }
+}
+
+/// The elements of an f32 tensor, in host memory.
+fn download(kernels: &dyn Kernels, tensor: &Tensor) -> Result<Vec<f32>, Error> {
+    let mut values = vec![0.0; tensor.shape().len()];
+    elementwise::copy(kernels, ViewMut::from_slice(&mut values, &tensor.shape()), tensor.view())?;
+    Ok(values)
 }
 
 /// Accumulated sequentially in f64.

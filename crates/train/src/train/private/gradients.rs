@@ -1,12 +1,13 @@
 //! Gradient accumulation in a private step: each sequence's gradient is clipped before it is added.
 
 use neuroshard_kernels::ops::elementwise;
-use neuroshard_kernels::tensor::{DType, Tensor, ViewMut};
+use neuroshard_kernels::tensor::{DType, Tensor, View};
 
 use super::{Clipping, ClippingPass, PrivacySecret};
 use crate::model::Bucket;
 use crate::train::Error;
 use crate::train::communication::bucket_comm::BucketComm;
+use crate::train::optimizer::state::slice_mut;
 use crate::train::passes::gradients::GradAccumulator;
 
 impl GradAccumulator {
@@ -46,7 +47,8 @@ impl GradAccumulator {
         buckets: &mut BucketComm,
     ) -> Result<(), Error> {
         if let Some(gradient) = self.current[b].take() {
-            let unused = clipping.add(sequence, &mut self.shard_sums[b], gradient);
+            let unused =
+                clipping.add(self.kernels.as_ref(), sequence, &mut self.shard_sums[b], gradient)?;
             self.pools[self.pool_of[b]].extend(unused);
         }
         if !(sequence + 1).is_multiple_of(self.micro_batches.per_shard) {
@@ -55,24 +57,34 @@ impl GradAccumulator {
         let sum = match self.shard_sums[b].take() {
             Some(sum) => sum,
             // All its slots are empty.
-            None => Bucket::zeros(self.kernels.as_ref(), self.shapes[b].clone())?,
+            None => self.zero_gradient(b)?,
         };
         self.finish_shard(b, sequence, sum, buckets)
     }
 
+    /// A buffer from the pool of bucket `b`, cleared.
+    fn zero_gradient(&mut self, b: usize) -> Result<Bucket<Tensor>, Error> {
+        self.current(b)?;
+        let Some(mut zeros) = self.current[b].take() else { unreachable!("just opened") };
+        for (_, tensor) in zeros.as_mut().into_named() {
+            elementwise::fill(self.kernels.as_ref(), tensor.view_mut(), 0.0)?;
+        }
+        Ok(zeros)
+    }
+
     /// Keeps the rows of a tied head's gradient that belong to the `tokens` of a sequence, if its
     /// norm is measured.
-    pub(in crate::train) fn keep_head_rows(&mut self, b: usize, sequence: usize, tokens: &Tensor) {
-        let Some(clipping) = self.clipping.as_mut().filter(|clipping| clipping.needs_rows()) else {
-            return;
+    pub(in crate::train) fn keep_head_rows(
+        &mut self,
+        b: usize,
+        sequence: usize,
+        tokens: &Tensor,
+    ) -> Result<(), Error> {
+        let Some(clipping) = &mut self.clipping else { return Ok(()) };
+        let Some(Bucket::Head { lm_head: Some(head), .. }) = &self.current[b] else {
+            return Ok(());
         };
-        let Some(Bucket::Head { lm_head: Some(head), .. }) = &self.current[b] else { return };
-        let width = head.shape().len() / head.shape()[0];
-        let rows = clipping.head_rows(sequence);
-        rows.clear();
-        for &token in tokens.host::<u32>() {
-            rows.extend_from_slice(&head.host()[token as usize * width..][..width]);
-        }
+        clipping.keep_head_rows(self.kernels.as_ref(), sequence, head, tokens)
     }
 
     /// Keeps the gradient of the embedding's output, if the head is tied and the norm is measured.
@@ -81,39 +93,60 @@ impl GradAccumulator {
         sequence: usize,
         gradient: &Tensor,
     ) -> Result<(), Error> {
-        let kernels = self.kernels.clone();
-        let Some(clipping) = self.clipping.as_mut().filter(|clipping| clipping.needs_rows()) else {
-            return Ok(());
-        };
-        let rows = clipping.embedding_rows(sequence);
-        let shape = gradient.shape();
-        rows.resize(shape.len(), 0.0);
-        let out = ViewMut::from_slice(rows, &shape);
-        match gradient.dtype() {
-            DType::Bf16 => elementwise::widen(kernels.as_ref(), out, gradient.view())?,
-            _ => elementwise::copy(kernels.as_ref(), out, gradient.view())?,
-        }
-        Ok(())
+        let Some(clipping) = &mut self.clipping else { return Ok(()) };
+        clipping.keep_embedding_rows(self.kernels.as_ref(), sequence, gradient)
     }
 
     /// Adds the noise of a private step to this rank's part of the sums. The gradient of a tied
-    /// head is part of the embedding's.
+    /// head is part of the embedding's. The host draws it, so the secret never reaches a GPU.
     pub(in crate::train) fn add_noise(
         &mut self,
         secret: PrivacySecret,
         step: u64,
         std: f64,
         is_tied: bool,
-    ) {
+    ) -> Result<(), Error> {
+        let kernels = self.kernels.as_ref();
+        let mut noise = Vec::new();
+        let mut staged =
+            kernels.is_gpu().then(|| kernels.zeros(DType::F32, &[NOISE_ELEMENTS])).transpose()?;
         for (total, shapes) in self.total.iter_mut().zip(&self.shapes) {
             let Some(total) = total else { unreachable!("every bucket has been summed") };
             for (name, (sum, shape)) in total.as_mut().zip(shapes.as_ref()).into_named() {
                 if is_tied && name == "lm_head" {
                     continue;
                 }
-                let range = self.division.gradient(shape.iter().product());
-                secret.add_noise(step, &name, std, range, sum.host_mut());
+                let held = self.division.gradient(shape.iter().product());
+                let updated = self.division.updated(shape.iter().product());
+                for first in updated.clone().step_by(NOISE_ELEMENTS) {
+                    let part = first..updated.end.min(first + NOISE_ELEMENTS);
+                    let len = part.len();
+                    let Some(staged) = &mut staged else {
+                        let values = &mut sum.host_mut()[first - held.start..][..len];
+                        secret.add_noise(step, &name, std, part, values);
+                        continue;
+                    };
+                    // Adding to -0 preserves every number, even -0.
+                    noise.clear();
+                    noise.resize(len, -0.0);
+                    secret.add_noise(step, &name, std, part.clone(), &mut noise);
+                    let mut staged = staged.view_mut().rows(0..len);
+                    elementwise::copy(
+                        kernels,
+                        staged.reborrow(),
+                        View::from_slice(&noise, &[len]),
+                    )?;
+                    elementwise::add(
+                        kernels,
+                        slice_mut(sum.view_mut(), &held, &part),
+                        staged.as_view(),
+                    )?;
+                }
             }
         }
+        Ok(())
     }
 }
+
+/// Noise is drawn and uploaded in parts of this many elements (4 MiB).
+const NOISE_ELEMENTS: usize = 1 << 20;

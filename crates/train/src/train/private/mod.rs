@@ -8,6 +8,9 @@
 //! a CPU this costs little: matmuls over a few hundred tokens are as efficient as larger ones. If a
 //! rank never holds a full gradient (pipeline stages, ZeRO-2 and 3), a first pass measures the
 //! norms and a second one accumulates.
+//!
+//! On a GPU, gradients stay on the device. The host receives one sum of squares per 4,096 weights
+//! and, with a tied head, two rows per token. It uploads the noise once per step.
 
 mod clipping;
 mod config;

@@ -98,7 +98,8 @@ impl Trainer {
                 _ => &[ClippingPass::Measure, ClippingPass::Add],
             };
             let buckets = stage.gradients.shapes.len();
-            let mut clipping = Clipping::new(plan, passes[0], micro_batches.count, buckets);
+            let mut clipping =
+                Clipping::new(kernels.as_ref(), plan, passes[0], micro_batches.count, buckets)?;
             for pass in passes {
                 clipping.pass = *pass;
                 stage.gradients.clipping = Some(clipping);
@@ -117,7 +118,7 @@ impl Trainer {
             let privacy = plan.privacy;
             let average = plan.train.batch_sequences;
             let std = privacy.noise.unwrap_or(0.0) * privacy.clip() / average as f64;
-            stage.gradients.add_noise(secret, self.done, std, state.layout.is_tied);
+            stage.gradients.add_noise(secret, self.done, std, state.layout.is_tied)?;
             stage.gradients.add_tied_head(state, &mut comm.peers)?;
             let losses = self.stage.shard_losses()?;
             self.finish_step(&batch.tokens, batch.tokens.unmasked_targets(), &losses, stop, started)

@@ -21,13 +21,14 @@ use neuroshard_node::serve::{PIPELINE_LANES, ServedModel};
 use neuroshard_train::model::{DecodingPipeline, KvCache, PackedModel, StageBatch, StageRing};
 use placement::ServingCosts;
 pub(super) use ring::HeldStage;
-use ring::{Ring, lock, read_weight};
+use ring::{Ring, lock};
 use serde::{Deserialize, Serialize};
 
 use super::leader::POLL_PERIOD;
 use super::sizes::ids;
 use super::{PoolLeader, Task, TaskKind};
 use crate::job::federation::FederationError;
+use crate::job::model::read_weight;
 use crate::job::{Error, Model};
 
 /// What the machines of a formation serve.

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use neuroshard_base::crypto::Hash;
 use neuroshard_kernels::ops::Kernels;
-use neuroshard_kernels::tensor::{DType, Tensor};
-use neuroshard_train::checkpoint::{SavedCheckpoint, TensorGroup, TensorSliceMut};
+use neuroshard_train::checkpoint::SavedCheckpoint;
 use neuroshard_train::collective::{self, Communicator};
 use neuroshard_train::model::{self, DecodingPipeline, DecodingStage, StageBatch, StageRing};
 use neuroshard_train::train::{StopSignal, saved_dims};
 
 use super::ServingTask;
 use crate::config::RunConfig;
+use crate::job::model::read_weight;
 use crate::job::{Error, ModelError};
 
 /// This machine's stage, which outlasts a formation so that its layers are downloaded only once.
@@ -175,19 +175,6 @@ fn receive(world: &dyn Communicator) -> Result<StageBatch, Error> {
         .map_err(|_| ModelError::from(model::ModelError::MalformedBatch))?;
     batch.hidden = hidden;
     Ok(batch)
-}
-
-/// Reads and verifies one weight of a checkpoint.
-pub(super) fn read_weight(
-    saved: &SavedCheckpoint,
-    kernels: &dyn Kernels,
-    name: &str,
-    shape: &[usize],
-) -> Result<Tensor, ModelError> {
-    let mut weight = kernels.zeros(DType::F32, shape)?;
-    let target = TensorSliceMut::whole(TensorGroup::Weights, name.to_owned(), weight.view_mut());
-    saved.read_into(kernels, vec![target], collective::single_rank().as_ref())?;
-    Ok(weight)
 }
 
 /// Ignores poisoning: a panic ends the server anyway.

@@ -1,0 +1,80 @@
+//! Chooses the device for inference.
+
+use std::sync::Arc;
+
+use neuroshard_kernels::backend::{self, DeviceKind, Unavailable};
+use neuroshard_kernels::ops::{Kernels, Precision};
+use neuroshard_train::model::{ActivationSizes, Dims, Params};
+
+use crate::job::arithmetic::check_head_dim;
+use crate::job::device::{open_device, verify_device};
+
+/// What a model asks of a device.
+pub(super) struct DeviceNeeds<'a> {
+    pub dims: &'a Dims,
+    pub precision: Precision,
+    /// The model's context length, in tokens.
+    pub context: usize,
+}
+
+impl DeviceNeeds<'_> {
+    /// Opens the device of `config`. With `auto`, that is a GPU if it can compute the model, hold
+    /// it and pass the self-test; otherwise the CPU, with a warning.
+    pub fn open(&self, config: &backend::Config) -> Result<Arc<dyn Kernels>, Unavailable> {
+        match self.open_gpu(config) {
+            Ok(Some(gpu)) => return Ok(gpu),
+            Ok(None) => {}
+            Err(why) if config.kind == DeviceKind::Auto => tracing::warn!(
+                "running on the CPU although there is a GPU: {}. To insist, use --device cuda",
+                why.reason
+            ),
+            Err(why) => {
+                let reason = format!("{}; --device cpu gives the same results", why.reason);
+                return Err(Unavailable { reason, ..why });
+            }
+        }
+        open_device(&config.with_gpu(None))
+    }
+
+    fn open_gpu(&self, config: &backend::Config) -> Result<Option<Arc<dyn Kernels>>, Unavailable> {
+        let Some(found) = config.find_gpu(0)? else { return Ok(None) };
+        let gpu = backend::select(&config.with_gpu(Some(&found)))?;
+        let profile = self.precision.describe();
+        let free_bytes = super::free_bytes(gpu.as_ref());
+        let obstacle = if !gpu.supports(self.precision) {
+            format!("cannot reproduce the model's profile, {profile}")
+        } else if check_head_dim(self.precision, self.dims.head_dim).is_err() {
+            format!("has no kernels for heads of {} in {profile}", self.dims.head_dim)
+        } else if config.kind == DeviceKind::Auto && u128::from(free_bytes) < self.bytes() {
+            // Whoever insists may need less: short prompts, or only some layers in a pool.
+            let needed = self.bytes().div_ceil(1 << 20);
+            format!("has {} MiB free, and the model needs {needed} MiB", free_bytes >> 20)
+        } else {
+            return verify_device(gpu, config).map(Some);
+        };
+        Err(Unavailable { key: "device.kind", reason: format!("{} {obstacle}", gpu.describe()) })
+    }
+
+    /// Device memory for the weights, and for the largest of loading, scoring and decoding.
+    fn bytes(&self) -> u128 {
+        let Self { dims, precision, context } = *self;
+        let context = context.min(MAX_PLANNED_CONTEXT);
+        let element = precision.activation_dtype().size_bytes() as u128;
+        let shapes = Params::shapes(dims).into_named();
+        let largest = shapes.iter().map(|(_, shape)| shape.iter().product::<usize>()).max();
+        let loading = 4 * largest.unwrap_or(0) as u128;
+        let sizes = ActivationSizes::new(dims, precision, 1, context);
+        let activations = sizes.block
+            + sizes.head
+            + sizes.temporaries
+            + sizes.qkv_scratch
+            + 2 * sizes.residual
+            + sizes.logits;
+        let cache = element * (2 * dims.layers * dims.kv_heads * dims.head_dim * context) as u128;
+        // A server gives its KV caches half of the free memory.
+        element * u128::from(dims.parameters()) + loading.max(cache + activations.max(cache))
+    }
+}
+
+/// Imported models allow far longer contexts than most requests have.
+const MAX_PLANNED_CONTEXT: usize = 4096;
