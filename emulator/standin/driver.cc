@@ -213,6 +213,7 @@ using namespace standin;
 #define OUTSIDE_CAPTURE \
   IN_CONTEXT;           \
   REQUIRE(!is_capturing, CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED)
+#define OUTSIDE_COLLECTIVES REQUIRE(queued_nccl_groups == 0, CUDA_ERROR_NOT_PERMITTED)
 
 extern "C" {
 
@@ -256,6 +257,7 @@ CUresult cuCtxSetCurrent(CUcontext context) { return current = (Context*)context
 
 CUresult cuModuleLoadData(CUmodule* handle, const void* fatbin) {
   OUTSIDE_CAPTURE;
+  OUTSIDE_COLLECTIVES;
   const auto image = read_fatbin((const char*)fatbin, model().capability);
   REQUIRE(image, CUDA_ERROR_NO_BINARY_FOR_GPU);
   REQUIRE(image->driver_version <= driver_version(), CUDA_ERROR_UNSUPPORTED_PTX_VERSION);
@@ -272,6 +274,7 @@ CUresult cuModuleUnload(CUmodule) { return CUDA_SUCCESS; }
 
 CUresult cuModuleGetFunction(CUfunction* function, CUmodule handle, const char* name) {
   OUTSIDE_CAPTURE;
+  OUTSIDE_COLLECTIVES;
   Module& module = *(Module*)handle;
   if (!module.count(name)) return CUDA_ERROR_NOT_FOUND;
   return *function = (CUfunction)&module.at(name), CUDA_SUCCESS;
@@ -327,6 +330,7 @@ CUresult cuMemGetInfo(size_t* free_bytes, size_t* total) {
 
 CUresult cuMemAlloc(CUdeviceptr* address, size_t bytes) {
   OUTSIDE_CAPTURE;
+  OUTSIDE_COLLECTIVES;
   VALID(bytes > 0);
   if (bytes > total_bytes() - current->used_bytes) return CUDA_ERROR_OUT_OF_MEMORY;
   // Addresses that no process can map, with gaps between the allocations.
@@ -341,6 +345,7 @@ CUresult cuMemAlloc(CUdeviceptr* address, size_t bytes) {
 
 CUresult cuMemFree(CUdeviceptr address) {
   OUTSIDE_CAPTURE;
+  OUTSIDE_COLLECTIVES;
   VALID(current->allocations.count(address));
   // It synchronizes the device. Other threads may change the list of streams meanwhile.
   for (const auto& [_, stream] : std::map(streams))
@@ -352,12 +357,14 @@ CUresult cuMemFree(CUdeviceptr address) {
 
 CUresult cuMemHostAlloc(void** memory, size_t bytes, unsigned) {
   OUTSIDE_CAPTURE;
+  OUTSIDE_COLLECTIVES;
   *memory = memset(malloc(bytes), POISON, bytes);
   return pinned[(uint64_t)*memory] = bytes, CUDA_SUCCESS;
 }
 
 CUresult cuMemFreeHost(void* memory) {
   Lock lock(global_mutex);
+  OUTSIDE_COLLECTIVES;
   VALID(pinned.erase((uint64_t)memory));
   return free(memory), CUDA_SUCCESS;
 }
@@ -388,8 +395,9 @@ CUresult cuMemcpyDtoHAsync(void* to, CUdeviceptr from, size_t bytes, CUstream st
   return enqueue_copy(to, (void*)from, bytes, stream);
 }
 
-CUresult cuStreamCreate(CUstream* handle, unsigned) {
+CUresult cuStreamCreateWithPriority(CUstream* handle, unsigned, int priority) {
   IN_CONTEXT;
+  log_once(priority < 0 ? "stream high priority" : "stream default priority");
   const auto stream = std::make_shared<Stream>(Stream{current});
   return streams[*handle = (CUstream)stream.get()] = stream, CUDA_SUCCESS;
 }
@@ -469,6 +477,7 @@ CUresult cuStreamEndCapture(CUstream handle, CUgraph* graph) {
 
 CUresult cuGraphInstantiateWithFlags(CUgraphExec* executable, CUgraph graph, unsigned long long) {
   OUTSIDE_CAPTURE;
+  OUTSIDE_COLLECTIVES;
   return *executable = (CUgraphExec) new Graph(*(Graph*)graph), CUDA_SUCCESS;
 }
 

@@ -15,6 +15,8 @@
 using namespace standin;
 namespace fs = std::filesystem;
 
+int standin::queued_nccl_groups = 0;
+
 namespace {
 
 enum Result { SUCCESS = 0, SYSTEM_ERROR = 2, INVALID_ARGUMENT = 4, INVALID_USAGE = 5, IN_PROGRESS = 7 };
@@ -42,6 +44,7 @@ struct Communicator {
   int pending_polls = 1;
   Result error = SUCCESS;
   bool is_aborted = false;
+  int queued_groups = 0;
 
   fs::path rank_file(int of) const { return directory / ("rank-" + std::to_string(of)); }
   fs::path message_file(int from, int to, uint64_t number) const {
@@ -164,10 +167,16 @@ int ncclGroupEnd() {
   Group ended = *std::exchange(group, std::nullopt);
   if (!ended.communicator) return SUCCESS;
   ended.communicator->pending_polls = 2;
+  ended.communicator->queued_groups++;
+  queued_nccl_groups++;
   const auto advance_all = [ended]() mutable {
     if (ended.communicator->is_aborted) return true;
     bool is_complete = true;
     for (Transfer& transfer : ended.transfers) is_complete &= advance(*ended.communicator, transfer);
+    if (is_complete) {
+      ended.communicator->queued_groups--;
+      queued_nccl_groups--;
+    }
     return is_complete;
   };
   return enqueue(ended.stream, advance_all) ? INVALID_ARGUMENT : IN_PROGRESS;
@@ -184,6 +193,7 @@ int ncclCommDestroy(Communicator* it) {
 
 int ncclCommAbort(Communicator* it) {
   Lock lock(global_mutex);
+  queued_nccl_groups -= std::exchange(it->queued_groups, 0);
   return it->is_aborted = true, ncclCommDestroy(it);
 }
 

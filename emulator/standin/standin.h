@@ -58,6 +58,10 @@ CUresult enqueue(CUstream stream, Operation operation);
 // Prints a violated rule, and returns `error`.
 CUresult violation(CUresult error, const std::string& what);
 
+// The NCCL groups that are enqueued and unfinished, on all GPUs of this process. While there are any, a call that
+// allocates, frees or loads code could deadlock a real driver, and is refused.
+extern int queued_nccl_groups;
+
 // Whether this is a dry run.
 bool is_dry();
 

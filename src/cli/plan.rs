@@ -7,6 +7,7 @@ use std::sync::Arc;
 use neuroshard_base::plot::{format_duration, format_si};
 use neuroshard_kernels::backend::DeviceKind;
 use neuroshard_kernels::ops::{Kernels, TensorCore};
+use neuroshard_train::collective::DeviceTransport;
 use neuroshard_train::parallel;
 use neuroshard_train::parallel::{
     FastestPlacement, MachineSpeeds, MemoryBudget, Zero, find_fastest,
@@ -99,7 +100,10 @@ pub fn run(args: &Args, out: &mut Stdout) -> Result<CommandStatus, Failure> {
     let host_bytes = args.host_bytes(has_gpus, kernels.as_deref())?;
     let budget = |bytes| MemoryBudget { bytes, host_bytes };
     let budgets: Vec<_> = memory_bytes.into_iter().map(budget).collect();
-    let machine = args.machine(kernels.as_ref(), &config.numerics)?;
+    let mut machine = args.machine(kernels.as_ref(), &config.numerics)?;
+    if has_gpus && config.parallel.device_link == DeviceTransport::Host {
+        machine = machine.staged_through_host();
+    }
     let choice = find_fastest(&job, &budgets, &stages, &zeros, &machine);
     let choice = choice.map_err(|error| match kernels {
         Some(_) => format!("{error}\nThis plan is for this machine; for another, use --memory"),
@@ -332,15 +336,16 @@ fn print(choice: &FastestPlacement, out: &mut Stdout) -> Result<(), Failure> {
         return Ok(());
     }
     out.line(format_args!(
-        "  {:20} {:>14} {:>14} {:>14}",
-        "bytes sent per rank", "reduce-scatter", "all-gather", "activations"
+        "  {:20} {:>14} {:>14} {:>14} {:>14}",
+        "bytes sent per rank", "reduce-scatter", "all-gather", "all-to-all", "activations"
     ))?;
     for (stage, traffic) in forecast.traffic.iter().enumerate() {
         let gigabytes = |bytes: u64| format!("{:.3} GB", bytes as f64 / 1e9);
         out.line(format_args!(
-            "  stage {stage:14} {:>14} {:>14} {:>14}",
+            "  stage {stage:14} {:>14} {:>14} {:>14} {:>14}",
             gigabytes(traffic.reduce_scatter),
             gigabytes(traffic.all_gather),
+            gigabytes(traffic.all_to_all),
             gigabytes(traffic.pipeline)
         ))?;
     }

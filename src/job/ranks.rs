@@ -292,13 +292,23 @@ impl Rank {
         let kernels = device.kernels.as_ref();
         let devices =
             self.agree(collective::connect_devices(group, kernels, parallel.device_link, me))?;
+        let mut mesh = mesh.with_devices(devices.group);
+        let mut link = devices.description;
+        // The machines of a pool meet over the internet, which NCCL does not cross.
+        if !self.is_in_pool() {
+            mesh = self.agree(mesh.with_stage_links(|pair| {
+                let devices = collective::connect_devices(pair, kernels, parallel.device_link, me)?;
+                link = link.take().or(devices.description);
+                Ok(devices.group)
+            }))?;
+        }
         let mut mine = device.binding.clone().into_bytes();
         mine.resize(BINDING_BYTES, b' ');
         let mut all = vec![0; BINDING_BYTES * self.world.size()];
         self.world.all_gather(&mine, &mut all)?;
         let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
         let bindings = all.chunks_exact(BINDING_BYTES).map(text).collect();
-        Ok(RankMesh { mesh: mesh.with_devices(devices.group), link: devices.description, bindings })
+        Ok(RankMesh { mesh, link, bindings })
     }
 
     /// The peak memory of every process. Collective.

@@ -60,7 +60,8 @@ fn add_between_ranks(kernels: &dyn Kernels, [out, inp]: [&mut Tensor; 2]) -> Res
     let out = stream.tensor_address(out.view_mut())?;
     let inp = stream.tensor_address(inp.view_mut())?;
     gpu.synchronize()?;
-    stream.add(&[InPlaceAdd { out, inp, count: ADD_LEN }])?;
+    let prepared = stream.prepare(&[&[InPlaceAdd { out, inp, count: ADD_LEN }]])?;
+    stream.add(&prepared[0])?;
     stream.device().synchronize().map_err(failed)
 }
 

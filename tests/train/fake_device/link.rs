@@ -96,6 +96,22 @@ impl DeviceCommunicator for FakeDeviceGroup {
         })
     }
 
+    fn all_to_all(
+        &self,
+        _: &DeviceEvent,
+        send: PartitionedTensor<'_>,
+        receive: PartitionedTensor<'_>,
+    ) -> Result<(), Error> {
+        let width = send.data.dtype().size_bytes();
+        let mut buffer = HostBuffer::zeroed(0);
+        let sent =
+            elementwise::copy_to_host(self.kernels.as_ref(), send.data.as_view(), &mut buffer)
+                .unwrap();
+        self.each(vec![receive], |bytes, _, share| {
+            self.comm.all_to_all(sent, &send.parts.times(width), bytes, &share.parts.times(width))
+        })
+    }
+
     fn all_reduce(
         &self,
         _: &DeviceEvent,

@@ -62,6 +62,15 @@ pub fn widen(kernels: &dyn Kernels, out: ViewMut<'_>, inp: View<'_>) -> Result<(
     kernels.elementwise_widen(out, inp)
 }
 
+/// Copies, rounds or widens `inp`, as the types require.
+pub fn convert(kernels: &dyn Kernels, out: ViewMut<'_>, inp: View<'_>) -> Result<(), OpError> {
+    match (inp.dtype(), out.dtype()) {
+        (DType::F32, DType::Bf16) => round(kernels, out, inp),
+        (DType::Bf16, DType::F32) => widen(kernels, out, inp),
+        _ => copy(kernels, out, inp),
+    }
+}
+
 /// Index of the first element that is infinite or NaN. `inp` is f32 or bf16.
 pub fn first_non_finite(kernels: &dyn Kernels, inp: View<'_>) -> Result<Option<usize>, OpError> {
     expect_activation("elementwise::first_non_finite inp", inp.dtype())?;

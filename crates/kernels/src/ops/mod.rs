@@ -76,6 +76,11 @@ pub trait Kernels:
     fn run_in_pool(&self, work: &mut (dyn FnMut() + Send)) {
         work();
     }
+    /// Starts deferred work without waiting for it. Call it before waiting for another rank, or a
+    /// GPU idles meanwhile.
+    fn flush(&self) -> Result<(), OpError> {
+        Ok(())
+    }
     /// Waits until all work is done.
     fn synchronize(&self) -> Result<(), OpError> {
         Ok(())

@@ -33,6 +33,7 @@ pub(super) enum Operation {
     AllGatherParts = 5,
     AllReduce = 6,
     NewGroup = 7,
+    AllToAll = 8,
 }
 
 impl Operation {
@@ -45,6 +46,7 @@ impl Operation {
             (Self::AllGatherParts, "all-gather of parts"),
             (Self::AllReduce, "all-reduce"),
             (Self::NewGroup, "group creation"),
+            (Self::AllToAll, "all-to-all"),
         ];
         names.iter().find(|(op, _)| *op as u32 == number).map_or("unknown", |(_, name)| name)
     }

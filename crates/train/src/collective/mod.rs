@@ -53,7 +53,8 @@ pub use channels::thread_links;
 pub use comm_thread::CommThread;
 pub(crate) use comm_thread::PendingResult;
 pub use device::{
-    DeviceCommunicator, DeviceEvent, DeviceTransport, PartitionedTensor, connect_devices,
+    DeviceCommunicator, DeviceEvent, DeviceLink, DeviceRange, DeviceTransport, PartitionedTensor,
+    SendRecv, connect_devices, new_device_group,
 };
 pub use error::Error;
 pub(crate) use failure::agree_after_io;
@@ -102,6 +103,36 @@ pub trait Communicator: Debug + Send + Sync {
         self.reduce_scatter(data, &parts)?;
         self.all_gather_parts(data, &parts)
     }
+    /// Sends part r of `send` to rank r, and receives part r of `receive` from it. Parts are ranges
+    /// of bytes, and the two ranks of a pair must agree on their lengths.
+    fn all_to_all(
+        &self,
+        send: &[u8],
+        send_parts: &Partition,
+        receive: &mut [u8],
+        receive_parts: &Partition,
+    ) -> Result<(), Error> {
+        let mut sent = Vec::new();
+        let mut awaited = Vec::new();
+        for peer in 0..self.size() {
+            let outgoing = &send[send_parts.range_of(peer)];
+            let incoming = receive_parts.range_of(peer);
+            if peer == self.rank() {
+                receive[incoming].copy_from_slice(outgoing);
+                continue;
+            }
+            if !incoming.is_empty() {
+                awaited.push((self.receive(peer, ALL_TO_ALL_TAG, incoming.len()), incoming));
+            }
+            if !outgoing.is_empty() {
+                sent.push(self.send(peer, ALL_TO_ALL_TAG, outgoing.to_vec()));
+            }
+        }
+        for (request, incoming) in awaited {
+            receive[incoming].copy_from_slice(&request.wait(self.timeout())?);
+        }
+        sent.into_iter().try_for_each(|request| request.wait(self.timeout()).map(drop))
+    }
     /// Starts sending `bytes` to rank `to`. Messages with the same sender, receiver and tag arrive
     /// in the order in which they were sent. Tags are below 4,088.
     fn send(&self, to: usize, tag: u32, bytes: Vec<u8>) -> Request;
@@ -144,3 +175,6 @@ pub trait Link: Debug + Send + Sync {
     /// Terminates every rank of the job now, on a best-effort basis.
     fn abort(&self, code: i32) -> !;
 }
+
+/// The tag of the messages of [`Communicator::all_to_all`].
+const ALL_TO_ALL_TAG: u32 = 4_080;

@@ -17,10 +17,24 @@ impl Partition {
     /// If `ranks` or `block` is 0 (a caller bug).
     pub fn even(len: usize, ranks: usize, block: usize) -> Self {
         assert!(ranks > 0 && block > 0, "ranks and block size must be positive");
-        let blocks = len.div_ceil(block);
-        let start =
-            |r: usize| ((blocks as u128 * r as u128 / ranks as u128) as usize * block).min(len);
-        Self { starts: (0..=ranks).map(start).collect() }
+        Self { starts: (0..=ranks).map(|rank| Self::even_start(len, ranks, block, rank)).collect() }
+    }
+
+    /// The first element of `rank` in [`Self::even`], in constant time.
+    pub(crate) fn even_start(len: usize, ranks: usize, block: usize, rank: usize) -> usize {
+        let blocks = len.div_ceil(block) as u128 * rank as u128 / ranks as u128;
+        (blocks as usize * block).min(len)
+    }
+
+    /// Rank r owns the next `lengths[r]` elements.
+    pub fn from_lengths(lengths: impl IntoIterator<Item = usize>) -> Self {
+        let mut starts = vec![0];
+        let mut end = 0;
+        for len in lengths {
+            end += len;
+            starts.push(end);
+        }
+        Self { starts }
     }
 
     /// The same division when every element becomes `count` elements, for example bytes.

@@ -148,16 +148,16 @@ impl Orthogonalizer {
         NewtonSchulz::JORDAN.steps() as u128 * 2 * short * short * (2 * long + short)
     }
 
-    /// Approximately orthogonalizes `matrix` (f32, with Frobenius norm `norm`): its singular values
+    /// Approximately orthogonalizes `matrix` (with Frobenius norm `norm`): its singular values
     /// become about 1. Then scales it by `0.2 * sqrt(longer side)`, to match AdamW's update RMS,
-    /// and by `lr_factor`.
+    /// and by `lr_factor`. It is f32, or has already been rounded to the matmul input type.
     ///
     /// # Panics
     /// If `matrix` has none of the shapes that [`Self::new`] was given.
     pub fn orthogonalize(
         &mut self,
         kernels: &dyn Kernels,
-        mut matrix: ViewMut<'_>,
+        matrix: ViewMut<'_>,
         norm: f64,
         lr_factor: f64,
     ) -> Result<(), OpError> {
@@ -172,10 +172,7 @@ impl Orthogonalizer {
         let [from, to] = &mut self.iterates;
         let mut from = from.view_mut().rows(0..rows * columns).reshape(&shape);
         let mut to = to.view_mut().rows(0..rows * columns).reshape(&shape);
-        match from.dtype() {
-            DType::F32 => elementwise::copy(kernels, from.reborrow(), matrix.as_view())?,
-            _ => elementwise::round(kernels, from.reborrow(), matrix.as_view())?,
-        }
+        elementwise::convert(kernels, from.reborrow(), matrix.as_view())?;
         factor.reset(kernels)?;
         for op in self.iteration.ops([rows, columns], lr_factor) {
             let x = from.as_view();
@@ -209,10 +206,7 @@ impl Orthogonalizer {
                 }
             }
         }
-        match from.dtype() {
-            DType::F32 => elementwise::copy(kernels, matrix.reborrow(), from.as_view()),
-            _ => elementwise::widen(kernels, matrix.reborrow(), from.as_view()),
-        }
+        elementwise::convert(kernels, matrix, from.as_view())
     }
 }
 

@@ -1,6 +1,8 @@
 //! The `[parallel]` table of a config file.
 
 use neuroshard_base::validation::ValidationErrors;
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::tensor::DType;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -19,8 +21,9 @@ pub struct Config {
     /// layers with its own ranks.
     pub stages: usize,
     /// ZeRO stage, that is, what the data-parallel ranks partition: 0 nothing, 1 the optimizer
-    /// state, 2 also the gradients, 3 also the weights (like FSDP). Higher stages need less memory
-    /// per rank. 2 and 3 require `stages = 1` (docs/reference/cost-model.md).
+    /// state (in `tc`, with the f32 master weights), 2 also the gradients, 3 also the weights (like
+    /// FSDP). Higher stages need less memory per rank. 2 and 3 require `stages = 1`
+    /// (docs/reference/cost-model.md).
     pub zero: Zero,
     /// Memory per rank, in GiB: one value for all, or one per pipeline stage. Stages get as many
     /// layers as fit. For a rank with a GPU, this is the GPU's memory. Empty: the ranks on a GPU or
@@ -32,7 +35,7 @@ pub struct Config {
     pub oversubscribe: bool,
     /// Whether to pin the ranks of a host to disjoint cores.
     pub bind: bool,
-    /// The transport for gradients and weights between GPUs.
+    /// The transport for gradients, weights and activations between GPUs.
     pub device_link: DeviceTransport,
 }
 
@@ -70,6 +73,13 @@ pub enum Zero {
 impl Zero {
     /// All levels, in ascending order.
     pub const ALL: [Self; 4] = [Self::Nothing, Self::Moments, Self::Gradients, Self::Weights];
+
+    /// Whether ranks partition the f32 master weights. If the passes read a rounded copy, a rank
+    /// needs only the masters that it updates.
+    pub fn partitions_masters(self, precision: Precision) -> bool {
+        let has_rounded_copy = precision.activation_dtype() != DType::F32;
+        self >= if has_rounded_copy { Self::Moments } else { Self::Weights }
+    }
 }
 
 /// A number that is not a ZeRO stage.

@@ -11,7 +11,7 @@ use super::config::Zero;
 use super::matrices::{muon_flops, muon_traffic};
 use super::memory::{Buckets, RankPosition, TensorKind};
 use super::placement::{Placement, PlacementInput, StageCosts};
-use crate::model::ActivationMode;
+use crate::model::{ActivationMode, BlockMatrix};
 
 /// Speeds of the machines that execute a run.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -28,6 +28,9 @@ pub struct MachineSpeeds {
     pub latency_s: f64,
     /// Number of ranks per host. Ranks with consecutive numbers share a host.
     pub host_ranks: usize,
+    /// Bytes/s between a GPU and its host, if tensors are staged there instead of going over NCCL.
+    /// The copies run on the compute stream, so communication then overlaps with nothing.
+    pub staging_bytes_per_s: Option<f64>,
 }
 
 impl MachineSpeeds {
@@ -39,7 +42,13 @@ impl MachineSpeeds {
         host_bytes_per_s: 3.6e11,
         latency_s: 1e-5,
         host_ranks: 8,
+        staging_bytes_per_s: None,
     };
+
+    /// The same GPUs without NCCL. One thread copies through pinned memory, at about 10 GB/s.
+    pub fn staged_through_host(self) -> Self {
+        Self { staging_bytes_per_s: Some(1e10), ..self }
+    }
 
     /// The same ranks on one host, where a transfer is one write and one read of its memory.
     pub fn on_one_host(self, host_ranks: usize) -> Self {
@@ -54,6 +63,8 @@ pub struct StageTraffic {
     pub reduce_scatter: u64,
     /// To copy summed gradients (ZeRO-0) or updated weights from their owners to all: all-gather.
     pub all_gather: u64,
+    /// Muon's directions, to the ranks that orthogonalize them and back: all-to-all.
+    pub all_to_all: u64,
     /// The residual stream to the next stage, and its gradient to the previous one.
     pub pipeline: u64,
 }
@@ -85,17 +96,18 @@ pub struct Forecast {
 impl Forecast {
     /// Predicts `placement` of `input` on ranks with the speeds of `machine`.
     pub fn new(input: &PlacementInput, placement: &Placement, machine: &MachineSpeeds) -> Self {
-        let stages: Vec<Stage<'_>> = (0..input.stages)
-            .map(|stage| Stage::new(input, machine, stage, placement.stages[stage].len()))
-            .collect();
+        let stages: Vec<Stage<'_>> =
+            (0..input.stages).map(|stage| Stage::new(input, machine, placement, stage)).collect();
         let job = &input.job;
         let micro_batches = job.micro_batches(input.dp_size()) as f64;
         let times: Vec<f64> = stages.iter().map(Stage::micro_batch_s).collect();
         let all: f64 = times.iter().sum();
         let slowest = times.iter().copied().fold(0.0, f64::max);
         // The first micro-batch passes all stages. The others follow at the speed of the slowest
-        // stage.
-        let mut passes_s = all + (micro_batches - 1.0) * slowest;
+        // stage, unless 1F1B, with one micro-batch per stage in flight, waits for the round trip.
+        let hops_s = 2.0 * (input.stages - 1) as f64 * stages[0].hop_s();
+        let period_s = slowest.max((all + hops_s) / input.stages as f64);
+        let mut passes_s = all + (micro_batches - 1.0) * period_s;
         if job.is_breadth_first() {
             // A stage sends its results only after its last layer, so only this layer overlaps with
             // the next stage.
@@ -105,11 +117,11 @@ impl Forecast {
             let chain = before.map(|(t, n)| t * (micro_batches * (1.0 - 1.0 / n) + 1.0 / n));
             passes_s = passes_s.max(chain.sum::<f64>() + last);
         }
-        let compute_s = passes_s + 2.0 * (input.stages - 1) as f64 * stages[0].hop_s();
+        let compute_s = passes_s + hops_s;
         let busy = micro_batches * all / (input.stages as f64 * compute_s);
         let longest =
             |seconds: fn(&Stage<'_>) -> f64| stages.iter().map(seconds).fold(0.0, f64::max);
-        let exposed_s = longest(|stage| stage.exposed_s() + stage.directions_s());
+        let exposed_s = longest(|stage| stage.exposed_s() + stage.exposed_directions_s());
         let update_s = longest(|stage| stage.update_s());
         let step_s = compute_s + exposed_s + update_s;
         let tokens = job.batch_sequences as f64 * job.seq_len as f64;
@@ -141,29 +153,40 @@ struct Stage<'a> {
     gathered: f64,
     /// Number of buckets, which are exchanged one by one.
     buckets: f64,
-    /// Bytes of the directions that Muon sums and gathers in a step.
+    /// The share of the gradients that is complete only when backward ends.
+    last_bucket: f64,
+    /// Bytes of Muon's directions. They travel twice in a step.
     directions: f64,
+    /// [`MachineSpeeds::staging_bytes_per_s`] among the data-parallel ranks.
+    staging: Option<f64>,
 }
 
 impl<'a> Stage<'a> {
     fn new(
         input: &'a PlacementInput,
         machine: &'a MachineSpeeds,
+        placement: &Placement,
         stage: usize,
-        layers: usize,
     ) -> Self {
+        let layers = placement.stages[stage].len();
         let position = input.position_of(stage, layers);
         let dims = &input.job.dims;
         let weights = Buckets::new(dims, &position, TensorKind::Weights);
         let gradients = Buckets::new(dims, &position, TensorKind::Gradients);
+        let precision = input.job.precision;
+        let compute_weights = weights.compute_weight_bytes(dims, precision, |count| count);
+        let directions = muon_traffic(&input.job, &position);
+        let lacks_nccl = placement.has_gpus() && !position.dp_size.is_power_of_two();
+        let among_ranks = if lacks_nccl { machine.staged_through_host() } else { *machine };
+        let embedding = if stage == 0 { dims.vocab as u128 * dims.width as u128 } else { 0 };
         let gathered = match input.job.zero {
+            Zero::Nothing if directions > 0 => 4 * (gradients.elements() + weights.elements()),
             Zero::Nothing => 4 * gradients.elements(),
-            Zero::Moments | Zero::Gradients => 4 * weights.elements(),
+            Zero::Moments | Zero::Gradients => compute_weights,
             Zero::Weights => {
-                let precision = input.job.precision;
                 let blocks =
                     layers as u128 * weights.compute_weight_bytes_of_block(dims, precision);
-                weights.compute_weight_bytes(dims, precision, |count| count) + blocks
+                compute_weights + blocks
             }
         };
         Self {
@@ -174,7 +197,9 @@ impl<'a> Stage<'a> {
             gradients: gradients.elements() as f64,
             gathered: gathered as f64,
             buckets: gradients.len() as f64,
-            directions: 4.0 * muon_traffic(&input.job, &position) as f64,
+            last_bucket: (embedding + gradients.block()) as f64 / gradients.elements() as f64,
+            directions: directions as f64,
+            staging: among_ranks.staging_bytes_per_s.filter(|_| position.dp_size > 1),
         }
     }
 
@@ -189,13 +214,18 @@ impl<'a> Stage<'a> {
     fn traffic(&self) -> StageTraffic {
         let ranks = self.position.dp_size as f64;
         let others = (ranks - 1.0) / ranks;
-        let boundaries = usize::from(self.position.stage > 0)
-            + usize::from(self.position.stage + 1 < self.position.stages);
+
         StageTraffic {
-            reduce_scatter: (others * (4.0 * self.gradients + self.directions)) as u64,
-            all_gather: (others * (self.gathered + self.directions)) as u64,
-            pipeline: (boundaries as f64 * self.micro_batches() * self.boundary_bytes()) as u64,
+            reduce_scatter: (others * 4.0 * self.gradients) as u64,
+            all_gather: (others * self.gathered) as u64,
+            all_to_all: (others * 2.0 * self.directions / ranks) as u64,
+            pipeline: (self.boundaries() * self.micro_batches() * self.boundary_bytes()) as u64,
         }
+    }
+
+    /// The number of neighboring stages.
+    fn boundaries(&self) -> f64 {
+        f64::from(u8::from(self.position.stage > 0) + u8::from(!self.position.is_last()))
     }
 
     /// Bytes of the residual stream for one micro-batch.
@@ -213,7 +243,9 @@ impl<'a> Stage<'a> {
     fn micro_batch_s(&self) -> f64 {
         let costs = StageCosts::from_job(&self.input.job);
         let flops = costs.stage(self.position.stage, self.position.stages, self.position.layers);
-        flops as f64 * self.input.job.rows() as f64 / self.machine.flops_per_s
+        let staged_bytes = 2.0 * self.boundaries() * self.input.job.stream_bytes() as f64;
+        let staging_s = self.machine.staging_bytes_per_s.map_or(0.0, |rate| staged_bytes / rate);
+        flops as f64 * self.input.job.rows() as f64 / self.machine.flops_per_s + staging_s
     }
 
     /// Seconds to sum the gradients of all data-parallel ranks. Each level halves what a rank
@@ -227,14 +259,34 @@ impl<'a> Stage<'a> {
         self.communication_s(self.gathered)
     }
 
-    /// Seconds for Muon's directions, which nothing overlaps with: one gather and one sum.
+    /// The number of matrices that Muon orthogonalizes, and the number of their groups.
+    fn matrices_and_groups(&self) -> (f64, f64) {
+        let matrices = BlockMatrix::all(&self.input.job.dims).len() * self.position.layers;
+        (matrices as f64, matrices.div_ceil(self.position.dp_size) as f64)
+    }
+
+    /// Seconds for Muon's all-to-alls. For each group, a rank receives and returns one matrix.
     fn directions_s(&self) -> f64 {
-        if self.directions > 0.0 { 2.0 * self.communication_s(self.directions) } else { 0.0 }
+        if self.directions == 0.0 || self.position.dp_size == 1 {
+            return 0.0;
+        }
+        let (matrices, groups) = self.matrices_and_groups();
+        let bytes = self.directions / matrices;
+        let bandwidth = self.machine.bandwidth(self.position.dp_size <= self.machine.host_ranks);
+        let staging_s = self.staging.map_or(0.0, |rate| 2.0 * bytes / rate);
+        2.0 * groups * (self.machine.latency_s + bytes / bandwidth + staging_s)
+    }
+
+    /// The first and the last all-to-all have no orthogonalization to overlap with.
+    fn exposed_directions_s(&self) -> f64 {
+        let seconds = self.directions_s();
+        let window = if self.staging.is_some() { 0.0 } else { self.muon_s() };
+        (seconds - window).max(seconds / self.matrices_and_groups().1)
     }
 
     fn communication_s(&self, mut bytes: f64) -> f64 {
         let mut distance = 1;
-        let mut seconds = 0.0;
+        let mut seconds = self.staging.map_or(0.0, |rate| bytes / rate);
         while distance < self.position.dp_size {
             bytes /= 2.0;
             let inside = 2 * distance <= self.machine.host_ranks;
@@ -249,6 +301,9 @@ impl<'a> Stage<'a> {
     fn exposed_s(&self) -> f64 {
         let reduce = self.reduce_s();
         let gather = self.gather_s();
+        if self.staging.is_some() {
+            return reduce + gather;
+        }
         let backward_part = if self.input.job.activation_mode == ActivationMode::Recomputed {
             0.75
         } else {
@@ -260,10 +315,11 @@ impl<'a> Stage<'a> {
         let breadth_first = self.input.job.is_breadth_first();
         let window = backward_part * if breadth_first { all } else { self.micro_batch_s() };
         // What is still being sent when the last layer is done cannot overlap with anything.
-        let tail = reduce / self.buckets;
+        let tail = reduce * self.last_bucket;
         let hidden = |seconds: f64, window: f64| (seconds - window).max(0.0);
         match self.zero() {
-            Zero::Nothing => hidden(reduce + gather, window).max(2.0 * tail),
+            // Gathering the gradients takes as long as summing them. The rest are weights.
+            Zero::Nothing => hidden(2.0 * reduce, window).max(2.0 * tail) + (gather - reduce),
             Zero::Moments | Zero::Gradients => hidden(reduce, window).max(tail) + gather,
             Zero::Weights => {
                 let backward = backward_part * all;
@@ -284,8 +340,11 @@ impl<'a> Stage<'a> {
             dtype => dtype.size_bytes() as f64,
         };
         let bytes = 12.0 * sums * self.gradients + (28.0 + rounded) * self.weights / owned;
-        let matmul_flops = muon_flops(&self.input.job, &self.position) as f64;
-        bytes / self.machine.memory_bytes_per_s + matmul_flops / self.machine.flops_per_s
+        bytes / self.machine.memory_bytes_per_s + self.muon_s()
+    }
+
+    fn muon_s(&self) -> f64 {
+        muon_flops(&self.input.job, &self.position) as f64 / self.machine.flops_per_s
     }
 }
 

@@ -1,23 +1,76 @@
 //! Distributed Muon: which data-parallel rank orthogonalizes which matrix, and at what cost.
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
+use neuroshard_kernels::ops::Precision;
+use neuroshard_kernels::tensor::DType;
+
+use super::config::Zero;
 use super::memory::{RankPosition, TrainingJob};
-use crate::model::{BlockMatrix, Dims, WeightSizes};
+use super::zero::BLOCK_ELEMENTS;
+use crate::model::{BlockMatrix, BlockParams, Dims};
 use crate::optim::{InnerOptimizer, Orthogonalizer};
 
-/// The matrices of a block, each with the data-parallel rank that orthogonalizes it.
-pub fn matrix_owners(dims: &Dims, dp_size: usize) -> Vec<(BlockMatrix, usize)> {
-    let mut matrices = BlockMatrix::all(dims);
-    // Greedy balancing: largest first, each to the least loaded rank.
-    matrices.sort_by_key(|matrix| Reverse(Orthogonalizer::flops(matrix.shape())));
-    let mut flops = vec![0; dp_size];
-    let with_owner = |matrix: BlockMatrix| {
-        let owner = (0..dp_size).min_by_key(|&rank| flops[rank]).unwrap_or(0);
-        flops[owner] += Orthogonalizer::flops(matrix.shape());
-        (matrix, owner)
+/// A matrix of one layer.
+#[derive(Clone, Debug)]
+pub struct LayerMatrix {
+    pub layer: usize,
+    pub matrix: BlockMatrix,
+    /// The number of elements of the weight that contains it.
+    pub weight_len: usize,
+}
+
+impl LayerMatrix {
+    /// Its elements within the weight.
+    pub fn elements(&self) -> Range<usize> {
+        let BlockMatrix { rows, columns, .. } = &self.matrix;
+        rows.start * columns..rows.end * columns
+    }
+
+    /// Those of its elements that lie in `range` of the weight. Even if there are none, the result
+    /// is within `range`.
+    pub fn overlap(&self, range: Range<usize>) -> Range<usize> {
+        let Range { start, end } = self.elements();
+        start.clamp(range.start, range.end)..end.clamp(range.start, range.end)
+    }
+}
+
+/// The matrices of `layers`, in the groups that are orthogonalized together.
+///
+/// With several ranks, rank r takes matrix r of each group. Matrices are sorted by cost, so the
+/// ranks finish a group at about the same time. A single rank takes one layer at a time.
+pub fn matrix_groups(dims: &Dims, layers: Range<usize>, dp_size: usize) -> Vec<Vec<LayerMatrix>> {
+    let shapes = BlockParams::shapes(dims);
+    let of_block = BlockMatrix::all(dims);
+    let mut all = Vec::new();
+    for layer in layers {
+        for matrix in &of_block {
+            let weight_len = matrix.weight.select(shapes.as_ref()).iter().product();
+            all.push(LayerMatrix { layer, matrix: matrix.clone(), weight_len });
+        }
+    }
+    if dp_size == 1 {
+        return all.chunks(of_block.len()).map(<[_]>::to_vec).collect();
+    }
+    all.sort_by_key(|it| Reverse(Orthogonalizer::flops(it.matrix.shape())));
+    all.chunks(dp_size).map(<[_]>::to_vec).collect()
+}
+
+/// The type in which update directions travel between ranks.
+///
+/// The iteration reads and writes the matmul input type, but needs the norm of the f32 direction.
+/// Senders can compute its block sums if every matrix starts at a block of the ZeRO partition, as
+/// it does if all extents are multiples of 64. Otherwise the receiver needs the f32 values.
+pub(crate) fn direction_dtype(dims: &Dims, precision: Precision) -> DType {
+    let is_aligned = |matrix: &BlockMatrix| {
+        (matrix.rows.start as u128 * matrix.columns as u128).is_multiple_of(BLOCK_ELEMENTS as u128)
     };
-    matrices.into_iter().map(with_owner).collect()
+    if BlockMatrix::all(dims).iter().all(is_aligned) {
+        precision.activation_dtype()
+    } else {
+        DType::F32
+    }
 }
 
 /// Muon's FLOPs per step on the most loaded rank. 0 without Muon.
@@ -25,30 +78,47 @@ pub(super) fn muon_flops(job: &TrainingJob, position: &RankPosition) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;
     }
-    let mut flops = vec![0; position.dp_size];
-    for (matrix, owner) in matrix_owners(&job.dims, position.dp_size) {
-        flops[owner] += Orthogonalizer::flops(matrix.shape());
-    }
-    position.layers as u128 * flops.into_iter().max().unwrap_or(0)
+    let mut flops: Vec<_> = shapes(&job.dims).into_iter().map(Orthogonalizer::flops).collect();
+    flops.sort_by_key(|&flops| Reverse(flops));
+    // Rank 0 has the most expensive matrix of every group.
+    let sorted = (0..flops.len() * position.layers).map(|nth| flops[nth / position.layers]);
+    sorted.step_by(position.dp_size).sum()
 }
 
-/// Elements of Muon's directions that the ranks of a stage communicate per step. 0 without Muon.
+/// Bytes of the directions of a stage, as they travel one way. 0 without Muon.
 pub(super) fn muon_traffic(job: &TrainingJob, position: &RankPosition) -> u128 {
-    match job.optimizer {
-        InnerOptimizer::AdamW => 0,
-        InnerOptimizer::Muon => position.layers as u128 * block_elements(&job.dims),
-    }
-}
-
-/// Muon's extra memory in bytes: the directions of a block, and the orthogonalizer's scratch.
-pub(super) fn muon_bytes(job: &TrainingJob) -> u128 {
     if job.optimizer != InnerOptimizer::Muon {
         return 0;
     }
-    let shapes: Vec<_> = BlockMatrix::all(&job.dims).iter().map(BlockMatrix::shape).collect();
-    4 * block_elements(&job.dims) + Orthogonalizer::bytes(job.precision, &shapes)
+    let width = direction_dtype(&job.dims, job.precision).size_bytes() as u128;
+    width * position.layers as u128 * sizes(&job.dims).sum::<u128>()
 }
 
-fn block_elements(dims: &Dims) -> u128 {
-    WeightSizes::new(dims).block.iter().sum()
+/// Muon's extra memory in bytes: directions, transfer buffers and the orthogonalizer's scratch.
+pub(super) fn muon_bytes(job: &TrainingJob, position: &RankPosition) -> u128 {
+    if job.optimizer != InnerOptimizer::Muon {
+        return 0;
+    }
+    let scratch = Orthogonalizer::bytes(job.precision, &shapes(&job.dims));
+    let largest = sizes(&job.dims).max().unwrap_or(0);
+    if position.dp_size == 1 {
+        return scratch + 4 * (sizes(&job.dims).sum::<u128>() + largest);
+    }
+    // A weight stacks up to three matrices, so a rank's piece of one can exceed the even share.
+    let piece = largest.min(3 * largest / position.dp_size as u128);
+    let pieces = largest + piece / 2;
+    let zeros = if job.zero == Zero::Nothing { largest } else { piece };
+    let width = direction_dtype(&job.dims, job.precision).size_bytes() as u128;
+    scratch + 4 * (pieces + zeros) + GROUPS_IN_FLIGHT as u128 * width * (pieces + largest)
 }
+
+fn shapes(dims: &Dims) -> Vec<[usize; 2]> {
+    BlockMatrix::all(dims).iter().map(BlockMatrix::shape).collect()
+}
+
+fn sizes(dims: &Dims) -> impl Iterator<Item = u128> {
+    shapes(dims).into_iter().map(|[rows, columns]| rows as u128 * columns as u128)
+}
+
+/// One group travels to its owners, one is orthogonalized, and one travels back.
+pub(crate) const GROUPS_IN_FLIGHT: usize = 3;

@@ -88,7 +88,7 @@ pub struct RankMemory {
     pub tree: u64,
     /// Two f32 moments per weight, but only one for Muon's matrices.
     pub moments: u64,
-    /// With Muon, a block's directions and scratch memory.
+    /// With Muon, directions, transfer buffers and scratch memory.
     pub muon: u64,
     /// Activations that forward keeps for all micro-batches in flight.
     pub activations: u64,
@@ -333,7 +333,8 @@ impl RankMemory {
             if divided { buckets.slices(ranks) } else { buckets.elements() }
         };
         let weights = buckets(TensorKind::Weights);
-        self.weights = bytes(held(&weights, Zero::Weights));
+        let sharing = if job.zero.partitions_masters(job.precision) { ranks } else { 1 };
+        self.weights = bytes(weights.slices(sharing));
         if job.zero == Zero::Weights && ranks > 1 {
             // One bucket computes while the next is prefetched, and each kind has its own buffer. A
             // stage with one block and no head needs that block twice in a row.
@@ -384,11 +385,9 @@ impl RankMemory {
         };
         let moments = |ranks| 2 * all.slices(ranks) - with_muon(ranks);
         let ranks = position.dp_size;
-        let layers = position.layers.max(1) as u128;
         let dividing = if job.zero >= Zero::Moments { ranks } else { 1 };
         self.moments = bytes(moments(dividing));
-        // One block of zeros stands in for the second moments of all blocks.
-        self.muon = bounded(muon_bytes(job) + 4 * with_muon(dividing) / layers);
+        self.muon = bounded(muon_bytes(job, position));
         match job.host_state {
             HostState::CheckpointCopy => {
                 self.checkpoint = bytes(all.slices(ranks) + moments(ranks))

@@ -14,6 +14,17 @@ pub struct Mesh {
     stages: usize,
     shards: usize,
     devices: Option<Arc<dyn DeviceCommunicator>>,
+    /// With the previous stage and with the next.
+    stage_links: [Option<StageLink>; 2],
+}
+
+/// Direct links between the devices of two neighboring stages, of which the earlier is rank 0.
+/// Each direction has its own, so that neither waits for the other.
+#[derive(Clone, Debug)]
+pub(crate) struct StageLink {
+    pub pair: Arc<dyn Communicator>,
+    pub activations: Arc<dyn DeviceCommunicator>,
+    pub gradients: Arc<dyn DeviceCommunicator>,
 }
 
 impl Mesh {
@@ -25,13 +36,20 @@ impl Mesh {
             .map_err(|e| Error::Group { what: e.to_string() })?;
         let dp_group =
             if stages == 1 { world.clone() } else { world.split(world.rank() / dp_size)? };
-        Ok(Self { world, dp_group, stages, shards, devices: None })
+        Ok(Self { world, dp_group, stages, shards, devices: None, stage_links: [None, None] })
     }
 
     /// A mesh with one rank, which computes `shards` shards.
     pub fn single(shards: usize) -> Self {
         let world = crate::collective::single_rank();
-        Self { dp_group: world.clone(), world, stages: 1, shards, devices: None }
+        Self {
+            dp_group: world.clone(),
+            world,
+            stages: 1,
+            shards,
+            devices: None,
+            stage_links: [None, None],
+        }
     }
 
     /// All ranks.
@@ -54,6 +72,38 @@ impl Mesh {
     /// memory.
     pub fn devices(&self) -> Option<&Arc<dyn DeviceCommunicator>> {
         self.devices.as_ref()
+    }
+
+    /// Links this rank's device to those of the neighboring stages. `connect` links a pair of
+    /// ranks, or returns `None` on both if they must go through host memory. Collective.
+    pub fn with_stage_links(
+        mut self,
+        mut connect: impl FnMut(&dyn Communicator) -> Result<Option<Arc<dyn DeviceCommunicator>>, Error>,
+    ) -> Result<Self, Error> {
+        // First the pairs of stages (0, 1), (2, 3), ..., then (1, 2), (3, 4), ...
+        let mut pairs = Vec::new();
+        for shift in 0..(self.stages - 1).min(2) {
+            let color = self.counterpart((self.stage() + shift) / 2);
+            pairs.push(self.world.split(color)?);
+        }
+        // A rank that fails must still answer its other neighbor.
+        let mut outcome = Ok(());
+        for pair in pairs.into_iter().filter(|pair| pair.size() == 2) {
+            match (connect(pair.as_ref()), connect(pair.as_ref())) {
+                (Ok(Some(activations)), Ok(Some(gradients))) => {
+                    let side = 1 - pair.rank();
+                    self.stage_links[side] = Some(StageLink { pair, activations, gradients });
+                }
+                (Err(error), _) | (_, Err(error)) => outcome = Err(error),
+                _ => {}
+            }
+        }
+        outcome.map(|()| self)
+    }
+
+    /// The links with the previous stage and with the next.
+    pub(crate) fn stage_links(&self) -> &[Option<StageLink>; 2] {
+        &self.stage_links
     }
 
     pub fn stages(&self) -> usize {

@@ -7,6 +7,7 @@ use neuroshard_kernels::ops::Precision;
 
 use super::budget::MemoryBudget;
 use super::config::Zero;
+use super::forecast::{Forecast, MachineSpeeds};
 use super::memory::{RankMemory, TrainingJob};
 use super::placement::{Placement, PlacementInput};
 use crate::model::ActivationMode;
@@ -16,12 +17,20 @@ use crate::model::ActivationMode;
 pub struct DoesNotFit {
     /// The fastest split, with what each stage needs and has.
     pub table: Placement,
-    /// Changes that make it fit. Each one alone is enough. Only those with the fewest settings are
-    /// listed.
-    pub remedies: Vec<String>,
+    /// Changes that make it fit. Each one alone is enough. The fastest come first.
+    pub remedies: Vec<Remedy>,
     /// Memory per rank, in bytes, with which the job fits without changes, if every rank has it.
     /// Of a rank with a GPU, this is the memory of the GPU.
     pub needed_bytes: u64,
+}
+
+/// Changes with which a job fits.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Remedy {
+    /// Each is a setting with its value, or a number of ranks.
+    pub changes: Vec<String>,
+    /// The predicted seconds of a step on a typical machine. Only the ratios are meaningful.
+    pub step_s: f64,
 }
 
 impl std::error::Error for DoesNotFit {}
@@ -31,7 +40,13 @@ impl fmt::Display for DoesNotFit {
         writeln!(f, "the run does not fit in the memory of its ranks")?;
         write!(f, "{}", self.table)?;
         for (nth, remedy) in self.remedies.iter().enumerate() {
-            writeln!(f, "{} {remedy}", if nth == 0 { "it would fit with" } else { "or with" })?;
+            let changes = remedy.changes.join(", ");
+            let percent = 100.0 * (remedy.step_s / self.remedies[0].step_s - 1.0);
+            if nth == 0 {
+                writeln!(f, "it would fit with {changes}")?;
+            } else {
+                writeln!(f, "or with {changes} (steps predicted {percent:.0}% longer)")?;
+            }
         }
         if self.remedies.is_empty() {
             writeln!(f, "no choice of stages, zero, recompute and micro-batch fits these ranks")?;
@@ -53,28 +68,33 @@ pub(super) fn explain(input: &PlacementInput) -> DoesNotFit {
         memory: Vec::new(),
         available: Vec::new(),
     });
-    let mut remedies = fewest(input, 1);
+    let mut remedies = fastest(input, 1);
     // If no change is enough for these ranks, try more ranks with the smallest memory of these.
     let mut more = 2;
     while remedies.is_empty() && more * input.budgets.len() <= MOST_RANKS {
-        remedies = fewest(input, more);
+        remedies = fastest(input, more);
         more *= 2;
     }
     DoesNotFit { table, remedies, needed_bytes: needed(input) }
 }
 
-/// The changes with the fewest settings that make `input` fit on `times` as many ranks.
-fn fewest(input: &PlacementInput, times: usize) -> Vec<String> {
-    let mut found: Vec<(usize, String)> = Vec::new();
+/// The fastest changes that make `input` fit on `times` as many ranks.
+fn fastest(input: &PlacementInput, times: usize) -> Vec<Remedy> {
+    let mut all = Vec::new();
     for candidate in candidates(input, times) {
-        let changes = changes(input, &candidate);
-        let fewest = found.first().map_or(usize::MAX, |(count, _)| *count);
-        if changes.len() <= fewest && candidate.fitting().is_some() {
-            found.retain(|(count, _)| *count <= changes.len());
-            found.push((changes.len(), changes.join(", ")));
-        }
+        let Some(placement) = candidate.fitting() else { continue };
+        let machine = if placement.has_gpus() { MachineSpeeds::GPU_CLUSTER } else { CPU_CLUSTER };
+        let step_s = Forecast::new(&candidate, &placement, &machine).step_s;
+        all.push(Remedy { changes: changes(input, &candidate), step_s });
     }
-    found.into_iter().map(|(_, text)| text).take(MOST_REMEDIES).collect()
+    let has_simpler_equal = |remedy: &Remedy| {
+        let mut simpler = all.iter().filter(|other| other.changes.len() < remedy.changes.len());
+        simpler.any(|other| other.step_s <= remedy.step_s * (1.0 + NEGLIGIBLE_GAIN))
+    };
+    let mut kept: Vec<_> = all.iter().filter(|it| !has_simpler_equal(it)).cloned().collect();
+    kept.sort_by(|a, b| a.step_s.total_cmp(&b.step_s));
+    kept.truncate(MOST_REMEDIES);
+    kept
 }
 
 /// Every combination of stages, zero, recompute and micro-batch, with the smallest changes first.
@@ -165,3 +185,14 @@ fn needed(input: &PlacementInput) -> u64 {
 const MOST_RANKS: usize = 4096;
 /// Maximum number of suggestions.
 const MOST_REMEDIES: usize = 4;
+/// A relative gain in speed that is not worth changing another setting.
+const NEGLIGIBLE_GAIN: f64 = 0.03;
+/// One rank per socket, and 100 Gbit/s per host.
+const CPU_CLUSTER: MachineSpeeds = MachineSpeeds {
+    flops_per_s: 1e12,
+    memory_bytes_per_s: 1e11,
+    network_bytes_per_s: 5e9,
+    host_bytes_per_s: 5e10,
+    host_ranks: 2,
+    ..MachineSpeeds::GPU_CLUSTER
+};

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use neuroshard_kernels::ops::Precision;
+
 use super::config::Zero;
 use crate::collective::Partition;
 
@@ -9,6 +11,7 @@ use crate::collective::Partition;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ZeroLayout {
     pub zero: Zero,
+    pub precision: Precision,
     /// Number of data-parallel ranks.
     pub ranks: usize,
     /// This data-parallel rank.
@@ -23,7 +26,8 @@ impl ZeroLayout {
 
     /// The elements that this rank owns. It saves them and adds them to the norm.
     pub fn owned(&self, len: usize) -> Range<usize> {
-        self.parts(len).range_of(self.rank)
+        let start = |rank| Partition::even_start(len, self.ranks, BLOCK_ELEMENTS, rank);
+        start(self.rank)..start(self.rank + 1)
     }
 
     /// The elements whose moments this rank stores. It updates these elements.
@@ -36,12 +40,17 @@ impl ZeroLayout {
         if self.zero >= Zero::Gradients { self.owned(len) } else { 0..len }
     }
 
-    /// The elements whose weights this rank stores between steps.
+    /// The elements whose f32 master weights this rank stores between steps.
     pub fn weights(&self, len: usize) -> Range<usize> {
-        if self.zero >= Zero::Weights { self.owned(len) } else { 0..len }
+        if self.has_whole_masters() { 0..len } else { self.owned(len) }
     }
 
-    /// Whether every rank stores all weights of its stage.
+    /// Whether every rank stores all f32 master weights of its stage.
+    pub fn has_whole_masters(&self) -> bool {
+        !self.zero.partitions_masters(self.precision) || self.ranks == 1
+    }
+
+    /// Whether every rank stores all weights of its stage, as the passes read them.
     pub fn has_whole_weights(&self) -> bool {
         self.zero < Zero::Weights || self.ranks == 1
     }

@@ -131,8 +131,12 @@ impl Trainer {
         let train = &plan.train;
         let zero = plan.parallel.zero;
         let stages = all_stages(mesh, dims.layers, &layers)?;
-        let division =
-            ZeroLayout { zero, ranks: mesh.dp_group().size(), rank: mesh.dp_group().rank() };
+        let division = ZeroLayout {
+            zero,
+            precision: plan.precision,
+            ranks: mesh.dp_group().size(),
+            rank: mesh.dp_group().rank(),
+        };
         let micro_batches = MicroBatches::new(plan, mesh, 1);
         let stage = mesh.stage();
         let dp_size = division.ranks;
@@ -221,7 +225,7 @@ impl Trainer {
         self.state.weights_hash(self.kernels.as_ref())
     }
 
-    /// A copy of the model, if this rank holds all of it.
+    /// A copy of the model, if this rank holds all of it, and a GPU has memory to spare.
     pub fn model(&self) -> Result<Option<NeuroLlm>, Error> {
         let whole = self.mesh.stages() == 1 && self.state.division.has_whole_weights();
         if !whole {
@@ -229,8 +233,15 @@ impl Trainer {
         }
         let k = self.kernels.as_ref();
         let plan = &self.plan;
-        let mut params = Params::zeros(k, &plan.dims)?;
-        let here = self.state.weights.iter().flat_map(|bucket| bucket.as_ref().into_named());
+        let buckets = (0..self.state.layout.len()).map(|b| self.state.compute_weights(b));
+        let here: Vec<_> = buckets.flat_map(|bucket| bucket.as_ref().into_named()).collect();
+        let bytes: usize = here.iter().map(|(_, weight)| weight.size_bytes()).sum();
+        // Decoding also needs packed weights and a KV cache.
+        if k.memory().is_some_and(|memory| memory.free_bytes < 2 * bytes as u64) {
+            return Ok(None);
+        }
+        let mut params = Params::shapes(&plan.dims)
+            .try_map(|name, shape| k.zeros(self.state.compute_dtype(name), &shape))?;
         for ((_, to), (_, from)) in params.as_mut().into_named().into_iter().zip(here) {
             elementwise::copy(k, to.view_mut(), from.view())?;
         }

@@ -28,7 +28,10 @@ impl Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        self.device.free(self.address);
+        // Freeing flushes deferred work, which an empty tensor has no reason to do.
+        if self.address != DeviceAddress::default() {
+            self.device.free(self.address);
+        }
     }
 }
 

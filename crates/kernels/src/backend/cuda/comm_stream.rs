@@ -3,11 +3,12 @@
 //! Its tensors belong to the compute stream. An event signals when they are ready.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::Cuda;
 use super::device::{CudaDevice, CudaError, DeviceAddress};
-use super::elementwise::InPlaceAdd;
+
 use crate::ops::OpError;
 use crate::tensor::ViewMut;
 
@@ -37,9 +38,42 @@ impl CommStream {
         self.compute.tensor_address_mut("communication between ranks", &mut view, dtype)
     }
 
-    /// Runs all `sums` in one launch, on the second stream.
-    pub fn add(&self, sums: &[InPlaceAdd]) -> Result<(), OpError> {
-        self.comm.add_all(sums)
+    /// Uploads the tables of several launches of sums, and loads their kernel. This may allocate
+    /// and wait, so it comes before a collective's first transfer. It invalidates earlier tables.
+    pub fn prepare(&self, launches: &[&[InPlaceAdd]]) -> Result<Vec<PreparedSums>, OpError> {
+        let mut table = Vec::new();
+        let mut prepared = Vec::new();
+        for sums in launches {
+            let first_part = table.len();
+            let mut blocks = 0;
+            for &InPlaceAdd { out, inp, count } in sums.iter().filter(|sum| sum.count > 0) {
+                let first = blocks as u32;
+                table.push(Part { out: out.0, inp: inp.0, count: count as u64, first, unused: 0 });
+                blocks += count.div_ceil(PART_BLOCK);
+            }
+            prepared.push(PreparedSums { parts: first_part..table.len(), blocks });
+        }
+        if !table.is_empty() {
+            let failed = |error| self.comm.op_error(OP, error);
+            let bytes: &[u8] = bytemuck::cast_slice(&table);
+            let upload = |at| self.comm.device.write(at, bytes).map_err(failed);
+            self.comm.with_scratch(OP, bytes.len(), upload)?;
+            // Asking for a kernel's limits loads it.
+            self.comm.device.max_shared_bytes(KERNEL).map_err(failed)?;
+        }
+        Ok(prepared)
+    }
+
+    /// Launches `sums` on the second stream. It neither allocates nor waits.
+    pub fn add(&self, sums: &PreparedSums) -> Result<(), OpError> {
+        if sums.parts.is_empty() {
+            return Ok(());
+        }
+        self.comm.with_scratch(OP, sums.parts.end * size_of::<Part>(), |tables| {
+            let table = tables.plus(sums.parts.start * size_of::<Part>());
+            let call = self.comm.kernel(OP, KERNEL).grid([sums.blocks, 1, 1]);
+            call.block([THREADS, 1, 1]).pointer(table).extent(sums.parts.len()).launch()
+        })
     }
 
     /// Returns memory for `bytes` bytes of received data, aligned to 256 bytes. The content from
@@ -74,3 +108,39 @@ impl fmt::Debug for CommStream {
         )
     }
 }
+
+/// One launch of sums, whose table is on the device.
+#[derive(Debug)]
+pub struct PreparedSums {
+    /// Its entries in the table.
+    parts: Range<usize>,
+    blocks: usize,
+}
+
+/// A sum of two f32 arrays that overwrites the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InPlaceAdd {
+    /// The accumulator.
+    pub out: DeviceAddress,
+    /// The other array.
+    pub inp: DeviceAddress,
+    pub count: usize,
+}
+
+/// An entry of the table: `Part` of kernels/elementwise.cu.
+#[derive(Clone, Copy, bytemuck::Pod, bytemuck::Zeroable)]
+#[repr(C)]
+struct Part {
+    out: u64,
+    inp: u64,
+    count: u64,
+    /// Number of the part's first block.
+    first: u32,
+    unused: u32,
+}
+
+/// `BLOCK` of kernels/table.cuh.
+const PART_BLOCK: usize = 4096;
+const THREADS: usize = 256;
+const OP: &str = "elementwise::add";
+const KERNEL: &str = "elementwise_add_parts_f32";

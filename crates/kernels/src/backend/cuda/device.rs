@@ -135,6 +135,10 @@ pub trait CudaDevice: Debug + Send + Sync {
     fn max_shared_bytes(&self, _kernel: &'static str) -> Result<usize, CudaError> {
         Ok(227 << 10)
     }
+    /// Submits work that has been deferred, without waiting for it.
+    fn flush(&self) -> Result<(), CudaError> {
+        Ok(())
+    }
     /// Waits until all work is done. Returns an error if any of it failed.
     fn synchronize(&self) -> Result<(), CudaError>;
     /// Runs recorded calls in order.
@@ -163,8 +167,8 @@ pub trait CudaDevice: Debug + Send + Sync {
         let _ = graph;
     }
     /// The same device and memory with a second stream. Work of the two streams runs at the same
-    /// time, and only [`Self::wait_event`] orders it. It is an error if the device has no second
-    /// stream.
+    /// time, and only [`Self::wait_event`] orders it. It has the highest priority, so that its
+    /// short kernels do not queue behind a whole matmul. It is an error if the device has none.
     fn new_stream(&self) -> Result<Arc<dyn CudaDevice>, CudaError> {
         let cause = "this device has no second stream".to_owned();
         Err(CudaError::Driver { call: "new_stream", cause })

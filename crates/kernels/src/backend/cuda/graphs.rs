@@ -55,11 +55,11 @@ impl GraphDevice {
     fn add(&self, work: Work) -> Result<(), CudaError> {
         let mut state = self.state();
         state.pending.push(work);
-        if state.pending.len() >= MAX_BATCH_LEN { self.flush(&mut state) } else { Ok(()) }
+        if state.pending.len() >= MAX_BATCH_LEN { self.submit(&mut state) } else { Ok(()) }
     }
 
     /// Runs the pending work.
-    fn flush(&self, state: &mut State) -> Result<(), CudaError> {
+    fn submit(&self, state: &mut State) -> Result<(), CudaError> {
         let work = std::mem::take(&mut state.pending);
         state.deferred_error.take().map_or(Ok(()), Err)?;
         if work.len() < MIN_BATCH_LEN {
@@ -122,24 +122,24 @@ impl CudaDevice for GraphDevice {
 
     fn alloc(&self, bytes: usize) -> Result<DeviceAddress, CudaError> {
         // Memory is filled with zeros, so the allocation must come after all earlier work.
-        self.flush(&mut self.state())?;
+        self.submit(&mut self.state())?;
         self.device.alloc(bytes)
     }
 
     fn free(&self, address: DeviceAddress) {
         let mut state = self.state();
         // Pending work may still use it.
-        state.deferred_error = self.flush(&mut state).err();
+        state.deferred_error = self.submit(&mut state).err();
         self.device.free(address);
     }
 
     fn write(&self, to: DeviceAddress, from: &[u8]) -> Result<(), CudaError> {
-        self.flush(&mut self.state())?;
+        self.submit(&mut self.state())?;
         self.device.write(to, from)
     }
 
     fn read(&self, to: &mut [u8], from: DeviceAddress) -> Result<(), CudaError> {
-        self.flush(&mut self.state())?;
+        self.submit(&mut self.state())?;
         self.device.read(to, from)
     }
 
@@ -160,8 +160,13 @@ impl CudaDevice for GraphDevice {
         self.device.max_shared_bytes(kernel)
     }
 
+    fn flush(&self) -> Result<(), CudaError> {
+        self.submit(&mut self.state())?;
+        self.device.flush()
+    }
+
     fn synchronize(&self) -> Result<(), CudaError> {
-        self.flush(&mut self.state())?;
+        self.submit(&mut self.state())?;
         self.device.synchronize()
     }
 
@@ -172,12 +177,12 @@ impl CudaDevice for GraphDevice {
 
     fn record_event(&self) -> Result<Event, CudaError> {
         // Another stream may wait for the event, even if this one gets no more work.
-        self.flush(&mut self.state())?;
+        self.submit(&mut self.state())?;
         self.device.record_event()
     }
 
     fn wait_event(&self, event: &Event) -> Result<(), CudaError> {
-        self.flush(&mut self.state())?;
+        self.submit(&mut self.state())?;
         self.device.wait_event(event)
     }
 
@@ -186,11 +191,11 @@ impl CudaDevice for GraphDevice {
     }
 
     fn time(&self, work: &mut dyn FnMut()) -> Result<Duration, CudaError> {
-        self.flush(&mut self.state())?;
+        self.submit(&mut self.state())?;
         let mut flushed = Ok(());
         let took = self.device.time(&mut || {
             work();
-            flushed = self.flush(&mut self.state());
+            flushed = self.submit(&mut self.state());
         });
         flushed.and(took)
     }
@@ -211,7 +216,7 @@ impl CudaDevice for GraphDevice {
 impl Drop for GraphDevice {
     fn drop(&mut self) {
         let mut state = self.state();
-        let _ = self.flush(&mut state);
+        let _ = self.submit(&mut state);
         let graphs: Vec<_> = state.known.drain().filter_map(|(_, batch)| batch.graph).collect();
         drop(state);
         for graph in graphs {

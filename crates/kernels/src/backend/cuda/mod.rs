@@ -41,9 +41,9 @@ use std::time::Duration;
 
 pub use attention::{MAX_HEAD, TC_HEAD_DIMS};
 use buffer::Buffer;
-pub use comm_stream::CommStream;
+pub use comm_stream::{CommStream, InPlaceAdd, PreparedSums};
 use device::CudaDevice;
-pub use elementwise::InPlaceAdd;
+
 use scratch::Scratch;
 use tensor_maps::TensorMaps;
 
@@ -159,6 +159,10 @@ impl Kernels for Cuda {
 
     fn as_any_device(&self) -> Option<&dyn Any> {
         Some(self)
+    }
+
+    fn flush(&self) -> Result<(), OpError> {
+        self.device.flush().map_err(|error| self.op_error("flush", error))
     }
 
     fn synchronize(&self) -> Result<(), OpError> {

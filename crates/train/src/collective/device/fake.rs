@@ -72,18 +72,22 @@ impl DeviceLink for FakeLink {
         "threads of one process".into()
     }
 
-    fn exchange(&self, stream: &dyn CudaDevice, exchange: &SendRecv<'_>) -> Result<(), Error> {
+    fn exchange(&self, stream: &dyn CudaDevice, exchanges: &[SendRecv]) -> Result<(), Error> {
         if self.loses.load(Ordering::Relaxed) {
             return stream.synchronize().map_err(|error| super::tree::failed(&error));
         }
-        for span in exchange.sends {
-            let mut bytes = vec![0; span.bytes];
-            stream.read(&mut bytes, span.at).unwrap();
-            self.comm.send(exchange.peer, 0, bytes).wait(TIMEOUT)?;
+        for exchange in exchanges {
+            for span in &exchange.sends {
+                let mut bytes = vec![0; span.bytes];
+                stream.read(&mut bytes, span.at).unwrap();
+                self.comm.send(exchange.peer, 0, bytes).wait(TIMEOUT)?;
+            }
         }
-        for span in exchange.receives {
-            let bytes = self.comm.receive(exchange.peer, 0, span.bytes).wait(TIMEOUT)?;
-            stream.write(span.at, &bytes).unwrap();
+        for exchange in exchanges {
+            for span in &exchange.receives {
+                let bytes = self.comm.receive(exchange.peer, 0, span.bytes).wait(TIMEOUT)?;
+                stream.write(span.at, &bytes).unwrap();
+            }
         }
         Ok(())
     }

@@ -1,13 +1,14 @@
 //! Collectives over a link between devices. The ranks compare every call, and every wait has a
 //! timeout.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use neuroshard_kernels::backend::cuda::{CommStream, Cuda};
+use neuroshard_kernels::backend::cuda::{CommStream, Cuda, PreparedSums, driver};
 use neuroshard_kernels::tensor::DType;
 
-use super::tree::{self, DeviceTensor, failed};
+use super::tree::{self, DeviceTensor, TransferStep, failed};
 use super::{DeviceCommunicator, DeviceEvent, DeviceLink, PartitionedTensor};
 use crate::collective::call::{Call, Operation};
 use crate::collective::{Communicator, Error};
@@ -70,7 +71,7 @@ impl Group {
         operation: Operation,
         after: &DeviceEvent,
         tensors: Vec<PartitionedTensor<'_>>,
-        work: impl FnOnce(&mut CommStream, &[DeviceTensor]) -> Result<(), Error>,
+        plan: impl FnOnce(&mut CommStream, &[DeviceTensor]) -> Result<Vec<TransferStep>, Error>,
     ) -> Result<(), Error> {
         // A panic while the lock is held is a bug here. The sequence number is still right.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -83,11 +84,20 @@ impl Group {
         let placed = placed.collect::<Result<Vec<_>, _>>()?;
         let sequence = state.sequence;
         state.sequence += 1;
-        let outcome = self.agree(operation, sequence, &placed).and_then(|()| {
-            let comm_stream = &mut state.comm_stream;
-            comm_stream.device().wait_event(&after.0).map_err(|error| failed(&error))?;
-            work(comm_stream, &placed)?;
-            self.wait(comm_stream)
+        let comm_stream = &mut state.comm_stream;
+        // Outlives the abort below, which ends a failed transfer.
+        let mut _gate = None;
+        let ordered = comm_stream.device().wait_event(&after.0).map_err(|error| failed(&error));
+        let outcome = ordered.and_then(|()| {
+            let mut steps = plan(comm_stream, &placed)?;
+            for step in &mut steps {
+                step.exchanges.retain(|it| !it.sends.is_empty() || !it.receives.is_empty());
+            }
+            let sums: Vec<_> = steps.iter().map(|step| &step.sums[..]).collect();
+            let sums = comm_stream.prepare(&sums).map_err(|error| failed(&error))?;
+            self.agree(operation, sequence, &placed)?;
+            _gate = Some(driver::begin_transfer());
+            self.run(comm_stream, &steps, &sums)
         });
         outcome.inspect_err(|error| {
             self.link.abort();
@@ -114,7 +124,9 @@ impl Group {
             );
             return Err(Error::Group { what });
         }
-        if operation != Operation::AllGatherParts && dtype != DType::F32 {
+        if matches!(operation, Operation::ReduceScatter | Operation::AllReduce)
+            && dtype != DType::F32
+        {
             let what = format!("a sum between ranks needs f32, not {dtype:?}");
             return Err(Error::Group { what });
         }
@@ -130,17 +142,68 @@ impl Group {
         sequence: u64,
         placed: &[DeviceTensor],
     ) -> Result<(), Error> {
+        if let (Operation::AllToAll, [send, receive]) = (operation, placed) {
+            return self.agree_on_all_to_all(sequence, send, receive);
+        }
         let bytes =
             placed.iter().flat_map(|tensor| tensor.ranges.last()).map(|last| last.end).sum();
         let ranges = placed.iter().flat_map(|tensor| tensor.ranges.iter().cloned());
         let mine = Call { sequence, ..Call::new(operation, bytes).with_ranges(ranges) };
-        let mut all = vec![mine; self.names.len()];
-        self.control.all_gather(bytemuck::bytes_of(&mine), bytemuck::cast_slice_mut(&mut all))?;
+        let all = self.gather_calls(mine)?;
         all.iter().zip(&self.names).try_for_each(|(theirs, name)| mine.check(*name, theirs))
     }
 
+    /// In an all-to-all every rank has its own lengths. Each transfer enters the digest of its
+    /// sender and of its receiver, so the digests cancel out if all pairs agree.
+    fn agree_on_all_to_all(
+        &self,
+        sequence: u64,
+        send: &DeviceTensor,
+        receive: &DeviceTensor,
+    ) -> Result<(), Error> {
+        let call = Call { sequence, ..Call::new(Operation::AllToAll, 0) };
+        let digest = |from, to, bytes| call.with_ranges([from..to, 0..bytes].into_iter()).shape;
+        let mut mine = call;
+        for peer in 0..self.size() {
+            mine.shape ^= digest(self.rank(), peer, send.part(peer).bytes);
+            mine.shape ^= digest(peer, self.rank(), receive.part(peer).bytes);
+        }
+        let mut balance = 0;
+        for (theirs, name) in self.gather_calls(mine)?.into_iter().zip(&self.names) {
+            call.check(*name, &Call { shape: 0, ..theirs })?;
+            balance ^= theirs.shape;
+        }
+        if balance != 0 {
+            let what = format!("ranks {:?} disagree on the lengths of an all-to-all", self.names);
+            return Err(Error::Group { what });
+        }
+        Ok(())
+    }
+
+    fn gather_calls(&self, mine: Call) -> Result<Vec<Call>, Error> {
+        let mut calls = vec![mine; self.names.len()];
+        self.control.all_gather(bytemuck::bytes_of(&mine), bytemuck::cast_slice_mut(&mut calls))?;
+        Ok(calls)
+    }
+
+    /// Enqueues the steps, and waits for them.
+    fn run(
+        &self,
+        comm_stream: &CommStream,
+        steps: &[TransferStep],
+        sums: &[PreparedSums],
+    ) -> Result<(), Error> {
+        for (step, sums) in steps.iter().zip(sums) {
+            if !step.exchanges.is_empty() {
+                self.link.exchange(comm_stream.device().as_ref(), &step.exchanges)?;
+            }
+            comm_stream.add(sums).map_err(|error| failed(&error))?;
+        }
+        self.wait(comm_stream, steps)
+    }
+
     /// Waits until the device has finished the work of this call.
-    fn wait(&self, comm_stream: &CommStream) -> Result<(), Error> {
+    fn wait(&self, comm_stream: &CommStream, steps: &[TransferStep]) -> Result<(), Error> {
         let device = comm_stream.device();
         let end = device.record_event().map_err(|error| failed(&error))?;
         let started = Instant::now();
@@ -154,7 +217,7 @@ impl Group {
             let waited = started.elapsed();
             let timeout = self.control.timeout();
             if waited > timeout {
-                return Err(Error::Silent { ranks: self.partners(), waited });
+                return Err(Error::Silent { ranks: self.partners(steps), waited });
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -163,10 +226,10 @@ impl Group {
 
     /// The ranks with which this one exchanges data. If data is missing, it should have come from
     /// one of them.
-    fn partners(&self) -> Vec<usize> {
-        let rank = self.link.rank();
-        let size = self.names.len();
-        (0..size.ilog2()).map(|level| self.names[rank ^ (1 << level)]).collect()
+    fn partners(&self, steps: &[TransferStep]) -> Vec<usize> {
+        let exchanges = steps.iter().flat_map(|step| &step.exchanges);
+        let names: BTreeSet<_> = exchanges.map(|exchange| self.names[exchange.peer]).collect();
+        names.into_iter().collect()
     }
 }
 
@@ -202,8 +265,8 @@ impl DeviceCommunicator for Group {
         after: &DeviceEvent,
         tensors: Vec<PartitionedTensor<'_>>,
     ) -> Result<(), Error> {
-        self.make(Operation::AllGatherParts, after, tensors, |comm_stream, all| {
-            tree::all_gather(self.link.as_ref(), comm_stream, all)
+        self.make(Operation::AllGatherParts, after, tensors, |_, all| {
+            Ok(tree::all_gather(self.link.as_ref(), all))
         })
     }
 
@@ -213,8 +276,25 @@ impl DeviceCommunicator for Group {
         tensors: Vec<PartitionedTensor<'_>>,
     ) -> Result<(), Error> {
         self.make(Operation::AllReduce, after, tensors, |comm_stream, all| {
-            tree::reduce_scatter(self.link.as_ref(), comm_stream, all)?;
-            tree::all_gather(self.link.as_ref(), comm_stream, all)
+            let mut steps = tree::reduce_scatter(self.link.as_ref(), comm_stream, all)?;
+            steps.extend(tree::all_gather(self.link.as_ref(), all));
+            Ok(steps)
+        })
+    }
+
+    fn all_to_all(
+        &self,
+        after: &DeviceEvent,
+        send: PartitionedTensor<'_>,
+        receive: PartitionedTensor<'_>,
+    ) -> Result<(), Error> {
+        self.make(Operation::AllToAll, after, vec![send, receive], |comm_stream, both| {
+            let from = both[0].part(self.rank());
+            let to = both[1].part(self.rank());
+            // If the lengths differ, the comparison of the calls fails next.
+            let copied = comm_stream.device().copy(to.at, from.at, from.bytes.min(to.bytes));
+            copied.map_err(|error| failed(&error))?;
+            Ok(vec![tree::all_to_all(self.link.as_ref(), &both[0], &both[1])])
         })
     }
 }

@@ -5,7 +5,8 @@
 //! All of this runs on a second stream, overlapped with computation.
 //!
 //! The ranks compare each call on the host before any device sends. A rank that is slow, dead or in
-//! a different call is thus named in an error, and no GPU waits for it.
+//! a different call is thus named in an error, and no GPU waits for it. Everything that allocates
+//! comes before that comparison, and no thread allocates while a transfer is queued.
 //!
 //! Without a GPU, tests run the same code on devices in host memory. Their streams run their work
 //! as late as possible, so a missing wait changes the result.
@@ -59,6 +60,14 @@ pub trait DeviceCommunicator: Debug + Send + Sync {
         after: &DeviceEvent,
         tensors: Vec<PartitionedTensor<'_>>,
     ) -> Result<(), Error>;
+    /// After the event `after`: sends part r of `send` to rank r, and receives part r of `receive`
+    /// from it. Elements may have any type. The two ranks of a pair must agree on the lengths.
+    fn all_to_all(
+        &self,
+        after: &DeviceEvent,
+        send: PartitionedTensor<'_>,
+        receive: PartitionedTensor<'_>,
+    ) -> Result<(), Error>;
 }
 
 /// A tensor, and which rank owns which elements.
@@ -81,10 +90,9 @@ pub trait DeviceLink: Debug + Send + Sync {
     fn size(&self) -> usize;
     /// Its name, for logs.
     fn describe(&self) -> String;
-    /// Adds an exchange to `stream`: sends all of `exchange.sends` to a rank and receives all of
-    /// `exchange.receives` from it, at the same time. The i-th send of one rank is the i-th receive
-    /// of the other, with the same length. No range is empty.
-    fn exchange(&self, stream: &dyn CudaDevice, exchange: &SendRecv<'_>) -> Result<(), Error>;
+    /// Adds `exchanges` to `stream`. All their transfers run at the same time. The i-th send of one
+    /// rank is the i-th receive of its peer, with the same length. No range is empty.
+    fn exchange(&self, stream: &dyn CudaDevice, exchanges: &[SendRecv]) -> Result<(), Error>;
     /// Returns a failure that happened since the last call and was not yet reported.
     fn check(&self) -> Result<(), Error>;
     /// Aborts all transfers in flight. This frees the stream and makes the link unusable.
@@ -92,13 +100,13 @@ pub trait DeviceLink: Debug + Send + Sync {
 }
 
 /// What one rank exchanges with another.
-#[derive(Clone, Copy, Debug)]
-pub struct SendRecv<'a> {
+#[derive(Clone, Debug)]
+pub struct SendRecv {
     pub peer: usize,
     /// Sent to the other rank.
-    pub sends: &'a [DeviceRange],
+    pub sends: Vec<DeviceRange>,
     /// Received from the other rank.
-    pub receives: &'a [DeviceRange],
+    pub receives: Vec<DeviceRange>,
 }
 
 /// A range of device memory.

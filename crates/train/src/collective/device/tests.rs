@@ -210,3 +210,34 @@ fn rank_counts_without_a_reduction_tree_are_rejected() {
         }
     });
 }
+
+#[test]
+fn all_to_all_delivers_uneven_parts_and_rejects_mismatched_lengths() {
+    let part = |from: usize, to: usize| vec![(10 * from + to) as f32; (from + 2 * to) % 4];
+    on_devices(4, |rank| {
+        let me = rank.comm.rank();
+        let outgoing: Vec<_> = (0..4).map(|to| part(me, to)).collect();
+        let mut incoming: Vec<_> = (0..4).map(|from| part(from, me)).collect();
+        let exchange = |incoming: &[Vec<f32>]| {
+            let mut send = rank.upload(&outgoing.concat());
+            let mut receive = rank.upload(&vec![-1.0f32; incoming.concat().len()]);
+            let split = |data, parts: &[Vec<f32>]| PartitionedTensor {
+                data,
+                parts: Partition::from_lengths(parts.iter().map(Vec::len)),
+            };
+            let after = rank.devices.record_event()?;
+            rank.devices.all_to_all(
+                &after,
+                split(send.view_mut(), &outgoing),
+                split(receive.view_mut(), incoming),
+            )?;
+            Ok::<_, Error>(rank.download::<f32>(&receive))
+        };
+        assert_eq!(exchange(&incoming).unwrap(), incoming.concat());
+        if me == 2 {
+            incoming[1].push(0.0);
+        }
+        let error = exchange(&incoming).unwrap_err();
+        assert!(error.to_string().contains("disagree on the lengths"), "{error}");
+    });
+}

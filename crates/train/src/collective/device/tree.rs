@@ -12,7 +12,6 @@ use std::ops::Range;
 
 use neuroshard_kernels::backend::cuda::device::DeviceAddress;
 use neuroshard_kernels::backend::cuda::{CommStream, InPlaceAdd};
-use neuroshard_kernels::ops::OpError;
 
 use super::{DeviceLink, DeviceRange, SendRecv};
 use crate::collective::Error;
@@ -24,83 +23,85 @@ pub(super) struct DeviceTensor {
     pub ranges: Vec<Range<usize>>,
 }
 
-/// The parts of this rank, which are f32, become their sums over all ranks.
+impl DeviceTensor {
+    /// The part of rank `rank`.
+    pub fn part(&self, rank: usize) -> DeviceRange {
+        let range = &self.ranges[rank];
+        DeviceRange { at: self.at.plus(range.start), bytes: range.len() }
+    }
+}
+
+/// Transfers that run together, and then sums.
+#[derive(Debug)]
+pub(super) struct TransferStep {
+    pub exchanges: Vec<SendRecv>,
+    pub sums: Vec<InPlaceAdd>,
+}
+
+/// The steps after which the parts of this rank, which are f32, are their sums over all ranks.
 pub(super) fn reduce_scatter(
     link: &dyn DeviceLink,
     comm_stream: &mut CommStream,
     all: &[DeviceTensor],
-) -> Result<(), Error> {
+) -> Result<Vec<TransferStep>, Error> {
     let rank = link.rank();
-    let size = link.size();
-    // Allocate once, up front: allocation synchronizes the stream, which is not yet waiting for any
-    // rank. The first level needs the most.
+    // The first level needs the most.
     let bytes = aligned_ranges(&matching_parts(all, rank, 0)).1.min(ROOM_BYTES);
     let room = comm_stream.recv_buffer(bytes).map_err(|error| failed(&error))?;
-    for level in 0..size.ilog2() {
-        let partner = rank ^ (1 << level);
-        let sends = matching_parts(all, partner, level);
-        let keep = matching_parts(all, rank, level);
+    let mut steps = Vec::new();
+    for level in 0..link.size().ilog2() {
+        let peer = rank ^ (1 << level);
         // Both ranks split in the same way: what one sends is what the other keeps.
-        let sends = pieces(&sends, ROOM_BYTES);
-        let keep = pieces(&keep, ROOM_BYTES);
+        let sends = pieces(&matching_parts(all, peer, level), ROOM_BYTES);
+        let keep = pieces(&matching_parts(all, rank, level), ROOM_BYTES);
         for piece in 0..sends.len().max(keep.len()) {
-            let of = |pieces: &[Vec<DeviceRange>]| pieces.get(piece).cloned().unwrap_or_default();
-            let sends = of(&sends);
-            let keep = of(&keep);
+            let sends = sends.get(piece).cloned().unwrap_or_default();
+            let keep = keep.get(piece).cloned().unwrap_or_default();
             let (places, needed) = aligned_ranges(&keep);
             debug_assert!(needed <= bytes, "a piece of {needed} bytes in a buffer of {bytes}");
-            let came = |place: Range<usize>| DeviceRange {
-                at: room.plus(place.start),
-                bytes: place.len(),
-            };
-            let receives: Vec<DeviceRange> = places.into_iter().map(came).collect();
-            exchange(
-                link,
-                comm_stream,
-                &SendRecv { peer: partner, sends: &sends, receives: &receives },
-            )?;
-            let sums = keep.iter().zip(&receives).map(|(sum, came)| {
-                let out = sum.at;
-                let inp = came.at;
-                let count = sum.bytes / size_of::<f32>();
-                InPlaceAdd { out, inp, count }
-            });
-            comm_stream.add(&sums.collect::<Vec<_>>()).map_err(refused)?;
+            let mut receives = Vec::new();
+            let mut sums = Vec::new();
+            for (kept, place) in keep.iter().zip(places) {
+                let at = room.plus(place.start);
+                receives.push(DeviceRange { at, bytes: kept.bytes });
+                sums.push(InPlaceAdd {
+                    out: kept.at,
+                    inp: at,
+                    count: kept.bytes / size_of::<f32>(),
+                });
+            }
+            steps.push(TransferStep { exchanges: vec![SendRecv { peer, sends, receives }], sums });
         }
     }
-    Ok(())
+    Ok(steps)
 }
 
-/// Copies every rank's part to all ranks: the same steps backwards.
-pub(super) fn all_gather(
-    link: &dyn DeviceLink,
-    comm_stream: &CommStream,
-    all: &[DeviceTensor],
-) -> Result<(), Error> {
+/// The steps that copy every rank's part to all ranks: the same levels backwards.
+pub(super) fn all_gather(link: &dyn DeviceLink, all: &[DeviceTensor]) -> Vec<TransferStep> {
     let rank = link.rank();
-    let size = link.size();
-    for level in (0..size.ilog2()).rev() {
-        let partner = rank ^ (1 << level);
+    let step = |level: u32| {
+        let peer = rank ^ (1 << level);
         let sends = matching_parts(all, rank, level);
-        let receives = matching_parts(all, partner, level);
-        exchange(
-            link,
-            comm_stream,
-            &SendRecv { peer: partner, sends: &sends, receives: &receives },
-        )?;
-    }
-    Ok(())
+        let receives = matching_parts(all, peer, level);
+        TransferStep { exchanges: vec![SendRecv { peer, sends, receives }], sums: Vec::new() }
+    };
+    (0..link.size().ilog2()).rev().map(step).collect()
 }
 
-fn exchange(
+/// The single step of an all-to-all, without this rank's own part.
+pub(super) fn all_to_all(
     link: &dyn DeviceLink,
-    comm_stream: &CommStream,
-    exchange: &SendRecv<'_>,
-) -> Result<(), Error> {
-    if exchange.sends.is_empty() && exchange.receives.is_empty() {
-        return Ok(());
-    }
-    link.exchange(comm_stream.device().as_ref(), exchange)
+    send: &DeviceTensor,
+    receive: &DeviceTensor,
+) -> TransferStep {
+    let ranges = |part: DeviceRange| if part.bytes > 0 { vec![part] } else { Vec::new() };
+    let exchange = |peer| SendRecv {
+        peer,
+        sends: ranges(send.part(peer)),
+        receives: ranges(receive.part(peer)),
+    };
+    let peers = (0..link.size()).filter(|&peer| peer != link.rank());
+    TransferStep { exchanges: peers.map(exchange).collect(), sums: Vec::new() }
 }
 
 /// The parts of every tensor whose index agrees with `of` in the bits 0 to `level`. Without empty
@@ -152,10 +153,6 @@ fn aligned_ranges(spans: &[DeviceRange]) -> (Vec<Range<usize>>, usize) {
 /// Converts an error of the device.
 pub(super) fn failed(error: &dyn std::error::Error) -> Error {
     Error::Transport { what: "a transfer on the device".into(), cause: error.to_string() }
-}
-
-fn refused(error: OpError) -> Error {
-    failed(&error)
 }
 
 /// Alignment of received data: more than the widest load of a kernel.

@@ -73,7 +73,7 @@ impl NcclCommunicator {
     pub fn exchange(
         &self,
         device: &dyn CudaDevice,
-        exchange: &SendRecv<'_>,
+        exchanges: &[SendRecv],
         timeout: Duration,
     ) -> Result<(), Error> {
         device.bind_thread().map_err(|error| Error::Device(error.to_string()))?;
@@ -82,23 +82,26 @@ impl NcclCommunicator {
         };
         let calls = &self.nccl.calls;
         let stream = pointer(stream.handle);
-        let peer = c_int::try_from(exchange.peer).map_err(|_| Error::Ranks("too many".into()))?;
         let handle = self.lock();
         let comm = handle.alive()?;
         // SAFETY: allowed at any time; every group start is matched by an end below.
         let mut outcome = self.nccl.check("ncclGroupStart", comm, unsafe { (calls.group_start)() });
-        for span in exchange.sends {
-            let at = pointer(span.at.0).cast_const();
-            // SAFETY: the span is live device memory, which the caller keeps, unchanged, until the
-            // stream is past this; `comm` is alive and `stream` is of its device.
-            let rc = || unsafe { (calls.send)(at, span.bytes, UINT8, peer, comm, stream) };
-            outcome = outcome.and_then(|()| self.nccl.check("ncclSend", comm, rc()));
-        }
-        for span in exchange.receives {
-            let at = pointer(span.at.0);
-            // SAFETY: as above; nothing else accesses the receive buffer.
-            let rc = || unsafe { (calls.receive)(at, span.bytes, UINT8, peer, comm, stream) };
-            outcome = outcome.and_then(|()| self.nccl.check("ncclRecv", comm, rc()));
+        for exchange in exchanges {
+            // `start` has checked that all ranks fit.
+            let peer = exchange.peer as c_int;
+            for span in &exchange.sends {
+                let at = pointer(span.at.0).cast_const();
+                // SAFETY: the span is live device memory, which the caller keeps, unchanged, until
+                // the stream is past this; `comm` is alive and `stream` is of its device.
+                let rc = || unsafe { (calls.send)(at, span.bytes, UINT8, peer, comm, stream) };
+                outcome = outcome.and_then(|()| self.nccl.check("ncclSend", comm, rc()));
+            }
+            for span in &exchange.receives {
+                let at = pointer(span.at.0);
+                // SAFETY: as above; nothing else accesses the receive buffer.
+                let rc = || unsafe { (calls.receive)(at, span.bytes, UINT8, peer, comm, stream) };
+                outcome = outcome.and_then(|()| self.nccl.check("ncclRecv", comm, rc()));
+            }
         }
         // SAFETY: ends the group begun above, on the same thread.
         let ended = self.nccl.check("ncclGroupEnd", comm, unsafe { (calls.group_end)() });

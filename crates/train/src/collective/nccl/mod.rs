@@ -115,9 +115,9 @@ impl DeviceLink for Nccl {
     fn exchange(
         &self,
         stream: &dyn CudaDevice,
-        exchange: &SendRecv<'_>,
+        exchanges: &[SendRecv],
     ) -> Result<(), super::Error> {
-        let begun = self.communicator.exchange(stream, exchange, self.timeout);
+        let begun = self.communicator.exchange(stream, exchanges, self.timeout);
         begun.map_err(|error| error.on_rank(self.name))
     }
 

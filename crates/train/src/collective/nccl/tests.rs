@@ -64,8 +64,9 @@ fn device_to_device_transfer_works() {
             assert_eq!(link.describe(), "NCCL 2.30.3");
             let sends = [span(0, 1), span(2, 3)];
             let receives = [span(8, 1), span(10, 3)];
-            let exchange = SendRecv { peer: 1 - comm.rank(), sends: &sends, receives: &receives };
-            link.exchange(gpu.as_ref(), &exchange).unwrap();
+            let exchange =
+                SendRecv { peer: 1 - comm.rank(), sends: sends.into(), receives: receives.into() };
+            link.exchange(gpu.as_ref(), &[exchange]).unwrap();
             link.check().unwrap();
             let mut bytes = [0; 16];
             gpu.read(&mut bytes, DeviceAddress(0)).unwrap();
@@ -91,8 +92,9 @@ fn init_times_out() {
 fn a_rejected_send_ends_its_group_and_reports_why() {
     let communicator = alone(FakeBehavior::SendFails).unwrap();
     let gpu = fake_gpu(vec![0; 64], "0");
-    let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
-    let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
+    let exchange = SendRecv { peer: 0, sends: vec![span(0, 4)], receives: vec![] };
+    let error =
+        communicator.exchange(gpu.as_ref(), &[exchange], Duration::from_secs(1)).unwrap_err();
     let want = "ncclSend: invalid argument (code 4): net.cc:12 the other end has closed";
     assert_eq!(error.to_string(), want);
     assert!(was_called("end"));
@@ -102,8 +104,9 @@ fn a_rejected_send_ends_its_group_and_reports_why() {
 fn async_error_is_reported_and_aborts() {
     let communicator = alone(FakeBehavior::FailsLater).unwrap();
     let gpu = fake_gpu(vec![0; 64], "0");
-    let exchange = SendRecv { peer: 0, sends: &[span(0, 4)], receives: &[] };
-    let error = communicator.exchange(gpu.as_ref(), &exchange, Duration::from_secs(1)).unwrap_err();
+    let exchange = SendRecv { peer: 0, sends: vec![span(0, 4)], receives: vec![] };
+    let error =
+        communicator.exchange(gpu.as_ref(), &[exchange], Duration::from_secs(1)).unwrap_err();
     assert!(error.to_string().contains("remote process exited"), "{error}");
     assert!(communicator.check().is_err());
     communicator.abort();

@@ -107,17 +107,49 @@ impl BucketComm {
         })
     }
 
+    /// Runs [`Self::gather`] on all `buckets`, and waits for them.
+    pub fn gather_all(&mut self, buckets: &mut Vec<Bucket<Tensor>>) -> Result<(), Error> {
+        let pending: Vec<_> = buckets.drain(..).map(|bucket| self.gather(bucket)).collect();
+        for bucket in pending {
+            buckets.push(self.wait(bucket)?);
+        }
+        Ok(())
+    }
+
     /// Waits for the bucket.
     pub fn wait(&mut self, pending: PendingBucket) -> Result<Bucket<Tensor>, Error> {
         match pending {
             PendingBucket::Ready(bucket) => Ok(*bucket),
-            PendingBucket::InFlight(result) => {
-                let started = Instant::now();
-                let bucket = result.wait();
-                self.waited += started.elapsed();
-                Ok(bucket?)
-            }
+            PendingBucket::InFlight(result) => self.wait_for_job(result),
         }
+    }
+
+    /// Starts `job` on the communication thread. Its transfers follow the work that is on the
+    /// compute stream now.
+    ///
+    /// # Panics
+    /// On a single rank, which has no such thread.
+    pub fn start_job<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&TensorExchange<'_>) -> Result<T, collective::Error> + Send + 'static,
+    ) -> Result<PendingResult<T>, Error> {
+        let Some(comm_thread) = &self.comm_thread else { panic!("a single rank has no peers") };
+        let kernels = self.kernels.clone();
+        let devices = match &self.devices {
+            Some(devices) => Some((devices.clone(), devices.record_event()?)),
+            None => None,
+        };
+        Ok(comm_thread
+            .submit(move |comm| job(&TensorExchange { comm, kernels: kernels.as_ref(), devices })))
+    }
+
+    /// Waits for a job, while the device runs all work that it has been given.
+    pub fn wait_for_job<T>(&mut self, job: PendingResult<T>) -> Result<T, Error> {
+        self.kernels.flush()?;
+        let started = Instant::now();
+        let result = job.wait();
+        self.waited += started.elapsed();
+        Ok(result?)
     }
 
     fn submit(
@@ -178,6 +210,46 @@ impl BucketComm {
     }
 }
 
+/// What a job on the communication thread uses to reach the other ranks.
+pub(crate) struct TensorExchange<'a> {
+    /// For data in host memory.
+    pub comm: &'a dyn Communicator,
+    kernels: &'a dyn Kernels,
+    devices: Option<(Arc<dyn DeviceCommunicator>, DeviceEvent)>,
+}
+
+impl TensorExchange<'_> {
+    /// Sends part r of `send` to rank r, and receives part r of `receive` from it.
+    pub fn all_to_all(
+        &self,
+        send: PartitionedTensor<'_>,
+        mut receive: PartitionedTensor<'_>,
+    ) -> Result<(), collective::Error> {
+        if let Some((devices, after)) = &self.devices {
+            return devices.all_to_all(after, send, receive);
+        }
+        let dtype = send.data.dtype();
+        let send_parts = send.parts.times(dtype.size_bytes());
+        let receive_parts = receive.parts.times(dtype.size_bytes());
+        let mut buffer = HostBuffer::zeroed(0);
+        let sent = elementwise::copy_to_host(self.kernels, send.data.as_view(), &mut buffer)
+            .map_err(failed)?;
+        if let MemMut::Host(bytes) = receive.data.mem() {
+            return self.comm.all_to_all(sent, &send_parts, bytes, &receive_parts);
+        }
+        let mut staged = HostBuffer::zeroed(receive_parts.len());
+        let bytes = &mut staged.bytes_mut()[..receive_parts.len()];
+        self.comm.all_to_all(sent, &send_parts, bytes, &receive_parts)?;
+        let received = View::new(Mem::Host(bytes), dtype, receive.data.shape());
+        elementwise::copy(self.kernels, receive.data, received).map_err(failed)
+    }
+}
+
+fn failed(error: OpError) -> collective::Error {
+    let what = "a copy between a device and its host".into();
+    collective::Error::Transport { what, cause: error.to_string() }
+}
+
 /// A tensor that is staged through host memory.
 struct StagedTensor<'a> {
     kernels: &'a dyn Kernels,
@@ -210,10 +282,6 @@ impl StagedTensor<'_> {
             *host_buffer = HostBuffer::zeroed(size_bytes);
         }
         let host_buffer = &mut host_buffer.bytes_mut()[..size_bytes];
-        let failed = |error: OpError| collective::Error::Transport {
-            what: "a copy between a device and its host".into(),
-            cause: error.to_string(),
-        };
         let here = MemMut::Host(&mut *host_buffer);
         let here = ViewMut::new(here, dtype, Shape::new(&[len])).rows(out.clone());
         let there = tensor.view().reshape(&[len]).rows(out);

@@ -32,7 +32,7 @@ impl Comm {
     ) -> Result<Self, Error> {
         Ok(Self {
             buckets: BucketComm::new(kernels.clone(), mesh, division)?,
-            peers: PipelinePeers::new(kernels, mesh.clone(), FIRST_TIMEOUT),
+            peers: PipelinePeers::new(kernels, mesh.clone(), FIRST_TIMEOUT)?,
             gatherer: WeightGatherer::default(),
         })
     }

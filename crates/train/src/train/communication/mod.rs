@@ -4,6 +4,7 @@ pub(crate) mod agree;
 pub(crate) mod bucket_comm;
 pub(crate) mod comm;
 pub(crate) mod pipeline_peers;
+mod stage_channel;
 pub(crate) mod step_reduction;
 pub(crate) mod timeouts;
 pub(crate) mod weight_gatherer;

@@ -1,19 +1,21 @@
 //! Point-to-point traffic between pipeline stages: activations forward, their gradients back.
 //!
-//! Stages that meet at a cut exchange the packed form of [`cut`], which loses nothing more.
+//! With a direct link, they go from device to device. Otherwise they pass through host memory, and
+//! stages that meet at a cut exchange the packed form of [`cut`], which loses nothing more.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use neuroshard_kernels::ops::{Kernels, OpError, cut, elementwise};
 use neuroshard_kernels::tensor::{DType, HostBuffer, Mem, MemMut, Tensor, View, ViewMut};
 
+use super::stage_channel::{ChannelEnd, StageChannel};
 use crate::collective::{Communicator, Request};
 use crate::parallel::Mesh;
 use crate::train::Error;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MessageKind {
     /// The residual stream, to the next stage.
     Activations = 1,
@@ -33,9 +35,19 @@ pub(crate) enum MessageKind {
     ClippingFactors = 8,
 }
 
+/// The residual stream of a micro-batch, where it enters and leaves a stage.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StageBoundaries {
+    pub dtype: DType,
+    /// `(N, C)`.
+    pub shape: [usize; 2],
+    /// Whether the stage begins at a cut, and whether it ends at one.
+    pub is_cut: [bool; 2],
+}
+
 /// How a micro-batch's residual stream and its gradient travel between two stages.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Boundary {
+struct Boundary {
     /// Size of a message.
     bytes: usize,
     /// Whether a message is the packed form.
@@ -44,7 +56,7 @@ pub(crate) struct Boundary {
 
 impl Boundary {
     /// For a residual stream of `dtype` and of the shape `(N, C)`.
-    pub fn new(dtype: DType, [n, c]: [usize; 2], is_cut: bool) -> Self {
+    fn new(dtype: DType, [n, c]: [usize; 2], is_cut: bool) -> Self {
         let bytes = if is_cut { cut::packed_bytes(n, c) } else { n * c * dtype.size_bytes() };
         Self { bytes, is_cut }
     }
@@ -59,10 +71,10 @@ pub(crate) struct PipelinePeers {
     sent: VecDeque<Request>,
     /// With the previous stage and with the next.
     boundaries: [Boundary; 2],
-    /// Receives from the previous stage, if there is one.
-    activations: Option<Inbox>,
-    /// Receives from the next stage, if there is one.
-    gradients: Option<Inbox>,
+    /// Receives from the neighboring stages to which there is no direct channel.
+    inboxes: BTreeMap<usize, Inbox>,
+    /// Direct channels, by the neighboring stage and the kind of message.
+    channels: BTreeMap<(usize, MessageKind), StageChannel>,
     /// Time spent waiting for others.
     pub waited: Duration,
 }
@@ -80,18 +92,34 @@ struct Inbox {
 
 impl PipelinePeers {
     /// The pipeline peers in `mesh`. `timeout` bounds each wait for a peer.
-    pub fn new(kernels: Arc<dyn Kernels>, mesh: Mesh, timeout: Duration) -> Self {
+    pub fn new(kernels: Arc<dyn Kernels>, mesh: Mesh, timeout: Duration) -> Result<Self, Error> {
+        use ChannelEnd::{Receiver, Sender};
+        let mut channels = BTreeMap::new();
+        for link in mesh.stage_links().iter().flatten() {
+            let (stage, forward, backward) = match link.pair.rank() {
+                0 => (mesh.stage() + 1, Sender, Receiver),
+                _ => (mesh.stage() - 1, Receiver, Sender),
+            };
+            for (kind, devices, end) in [
+                (MessageKind::Activations, &link.activations, forward),
+                (MessageKind::ActivationGradients, &link.gradients, backward),
+            ] {
+                let channel =
+                    StageChannel::new(kernels.clone(), link.pair.clone(), devices.clone(), end)?;
+                channels.insert((stage, kind), channel);
+            }
+        }
         let (sent, boundaries, waited) = Default::default();
-        Self {
+        Ok(Self {
             kernels,
             mesh,
             timeout,
             sent,
             boundaries,
-            activations: None,
-            gradients: None,
+            inboxes: BTreeMap::new(),
+            channels,
             waited,
-        }
+        })
     }
 
     /// Sets the timeout for waiting on a peer.
@@ -106,17 +134,27 @@ impl PipelinePeers {
 
     /// Starts to receive what the neighbours send in a step of `micro_batches` micro-batches, over
     /// the `boundaries` before and after this stage.
-    pub fn start_step(&mut self, boundaries: [Boundary; 2], micro_batches: usize) {
-        self.boundaries = boundaries;
+    pub fn start_step(
+        &mut self,
+        boundaries: StageBoundaries,
+        micro_batches: usize,
+    ) -> Result<(), Error> {
+        let StageBoundaries { dtype, shape, is_cut } = boundaries;
+        self.boundaries = is_cut.map(|is_cut| Boundary::new(dtype, shape, is_cut));
+        for channel in self.channels.values_mut() {
+            channel.start_step(dtype, &shape, micro_batches)?;
+        }
         let (stage, stages) = self.stage();
-        let from = |other: usize, kind| {
-            self.start_receiving(other, kind, self.boundary_with(other), micro_batches)
-        };
-        let activations = stage.checked_sub(1).map(|before| from(before, MessageKind::Activations));
-        let next = (stage + 1 < stages).then_some(stage + 1);
-        let gradients = next.map(|next| from(next, MessageKind::ActivationGradients));
-        self.activations = activations;
-        self.gradients = gradients;
+        let previous = stage.checked_sub(1).map(|stage| (stage, MessageKind::Activations));
+        let next = (stage + 1 < stages).then_some((stage + 1, MessageKind::ActivationGradients));
+        for (from, kind) in [previous, next].into_iter().flatten() {
+            if !self.channels.contains_key(&(from, kind)) {
+                let inbox =
+                    self.start_receiving(from, kind, self.boundary_with(from), micro_batches);
+                self.inboxes.insert(from, inbox);
+            }
+        }
+        Ok(())
     }
 
     /// Sends the residual stream after this stage to the next one.
@@ -126,8 +164,7 @@ impl PipelinePeers {
 
     /// The residual stream of the next micro-batch, from the previous stage.
     pub fn receive_activations(&mut self, stream: &mut Tensor) -> Result<(), Error> {
-        let Some(inbox) = &mut self.activations else { unreachable!("not the first stage") };
-        inbox.receive(self.kernels.as_ref(), stream.view_mut(), self.timeout, &mut self.waited)
+        self.receive_stream(self.mesh.stage() - 1, MessageKind::Activations, stream)
     }
 
     /// Sends the gradient of the residual stream before this stage to the previous stage.
@@ -137,8 +174,7 @@ impl PipelinePeers {
 
     /// The gradient of the residual stream after this stage, from the next one.
     pub fn receive_gradient(&mut self, gradient: &mut Tensor) -> Result<(), Error> {
-        let Some(inbox) = &mut self.gradients else { unreachable!("not the last stage") };
-        inbox.receive(self.kernels.as_ref(), gradient.view_mut(), self.timeout, &mut self.waited)
+        self.receive_stream(self.mesh.stage() + 1, MessageKind::ActivationGradients, gradient)
     }
 
     /// Starts sending elements to the counterpart in `stage`, as raw bytes.
@@ -157,6 +193,9 @@ impl PipelinePeers {
 
     /// Starts to send a residual stream or its gradient to a neighbouring stage.
     fn send_stream(&mut self, stage: usize, kind: MessageKind, x: &Tensor) -> Result<(), Error> {
+        if let Some(channel) = self.channels.get_mut(&(stage, kind)) {
+            return channel.send(x);
+        }
         if !self.boundary_with(stage).is_cut {
             return self.send(stage, kind, x.view());
         }
@@ -164,6 +203,22 @@ impl PipelinePeers {
         let mut buffer = HostBuffer::zeroed(0);
         let host = Mem::Host(elementwise::copy_to_host(kernels, x.view(), &mut buffer)?);
         self.send_bytes(stage, kind, cut::pack(kernels, View::new(host, x.dtype(), x.shape()))?)
+    }
+
+    fn receive_stream(
+        &mut self,
+        stage: usize,
+        kind: MessageKind,
+        x: &mut Tensor,
+    ) -> Result<(), Error> {
+        if let Some(channel) = self.channels.get_mut(&(stage, kind)) {
+            let started = Instant::now();
+            channel.receive(x)?;
+            self.waited += started.elapsed();
+            return Ok(());
+        }
+        let Some(inbox) = self.inboxes.get_mut(&stage) else { unreachable!("not a neighbor") };
+        inbox.receive(self.kernels.as_ref(), x.view_mut(), self.timeout, &mut self.waited)
     }
 
     fn send_bytes(&mut self, stage: usize, kind: MessageKind, bytes: Vec<u8>) -> Result<(), Error> {
@@ -199,6 +254,7 @@ impl PipelinePeers {
         while let Some(request) = self.sent.pop_front() {
             request.wait(self.timeout)?;
         }
+        self.channels.values_mut().try_for_each(StageChannel::flush)?;
         self.waited += started.elapsed();
         Ok(())
     }
@@ -233,6 +289,7 @@ impl Inbox {
         let Some(request) = self.started.pop_front() else {
             unreachable!("more receives than were announced")
         };
+        kernels.flush()?;
         let started = Instant::now();
         let bytes = request.wait(timeout);
         *waited += started.elapsed();

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use neuroshard_kernels::ops::{Kernels, elementwise};
-use neuroshard_kernels::tensor::{DType, Tensor};
+use neuroshard_kernels::tensor::Tensor;
 
 use super::bucket_comm::{BucketComm, PendingBucket};
 use crate::model::Bucket;
@@ -68,14 +68,10 @@ impl WeightGatherer {
         let division = state.division;
         whole.as_mut().zip(slices.as_ref()).try_map(|_, (whole, slice)| {
             let len = whole.shape().len();
-            let dtype = whole.dtype();
             let range = division.weights(len);
             let to = whole.view_mut().reshape(&[len]).rows(range.clone());
             let from = slice.view().reshape(&[range.len()]);
-            match dtype {
-                DType::F32 => elementwise::copy(kernels, to, from),
-                _ => elementwise::round(kernels, to, from),
-            }
+            elementwise::convert(kernels, to, from)
         })?;
         Ok(buckets.gather(whole))
     }

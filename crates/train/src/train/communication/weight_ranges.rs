@@ -9,6 +9,7 @@ use neuroshard_kernels::tensor::{View, ViewMut};
 use crate::checkpoint::TensorGroup;
 use crate::model::{Bucket, Params, TiedHead};
 use crate::parallel::{Zero, ZeroLayout};
+use crate::train::optimizer::state::Rounding;
 use crate::train::{Error, Trainer};
 
 /// Consecutive elements of a weight, and the rank that reads or writes them.
@@ -131,7 +132,7 @@ impl Trainer {
     /// All-gathers the written partitions where ranks hold full weights, and refreshes the rounded
     /// copies. With GPUs this uses NCCL, so each weight passes through one host only. Collective.
     pub fn finish_writes(&mut self) -> Result<(), Error> {
-        self.state.share_partitions(self.kernels.as_ref(), &mut self.comm.buckets)
+        self.state.share_partitions(self.kernels.as_ref(), &mut self.comm.buckets, Rounding::All)
     }
 
     /// The ranks whose partitions have a part of a range, including the copy of a tied embedding.
@@ -147,8 +148,11 @@ impl Trainer {
         let stage = self.stage_of(range.tensor);
         let division = self.state.division;
         // Not this rank's own share: all ranks must agree, and one may own all of a small tensor.
-        let partitioned = if group == TensorGroup::Weights { Zero::Weights } else { Zero::Moments };
-        if division.zero >= partitioned {
+        let is_partitioned = match group {
+            TensorGroup::Weights => !division.has_whole_masters(),
+            _ => division.zero >= Zero::Moments,
+        };
+        if is_partitioned {
             return self.partitions(stage, range);
         }
         let rank = stage * division.ranks + range.owner % division.ranks;

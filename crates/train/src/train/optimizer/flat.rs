@@ -23,7 +23,7 @@ impl Trainer {
         for (tensor, place) in places.into_iter().enumerate() {
             self.scatter(tensor, &values[place])?;
         }
-        Ok(self.state.round(self.kernels.as_ref(), Rounding::All)?)
+        self.state.round(self.kernels.as_ref(), &mut self.comm.buckets, Rounding::All)
     }
 
     /// Copies all weights to `out`, flat.
@@ -38,7 +38,7 @@ impl Trainer {
             let part = division.weights(place.len());
             let to = ViewMut::from_slice(&mut all[part.clone()], &[part.len()]);
             elementwise::copy(kernels, to, tensor.view().reshape(&[part.len()]))?;
-            if !division.has_whole_weights() {
+            if !division.has_whole_masters() {
                 self.mesh.dp_group().all_gather_parts(all, &division.parts(place.len()))?;
             }
         }

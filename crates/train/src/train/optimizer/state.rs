@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use neuroshard_kernels::ops::{Kernels, OpError, Precision, elementwise};
+use neuroshard_kernels::ops::{Kernels, Precision, elementwise};
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
 use super::muon::MuonMemory;
@@ -24,7 +24,7 @@ pub(crate) struct StageLayout {
 /// What a rank keeps between steps. Full tensors have their own shapes; partitions are flat.
 #[derive(Debug)]
 pub(crate) struct State {
-    /// The weights, f32; a tied head in a different stage from the embedding holds a copy.
+    /// The f32 master weights. A tied head in another stage than the embedding holds a copy.
     pub weights: Vec<Bucket<Tensor>>,
     /// The rounded copies that forward and backward read, if this rank holds full weights.
     pub rounded: Option<Vec<Bucket<Tensor>>>,
@@ -146,18 +146,18 @@ impl State {
             };
             Ok(shapes.iter().map(zeros).collect::<Result<_, _>>()?)
         };
-        let weights = Bucket::shapes(dims, layout.layers(), shared)
-            .into_iter()
+        let weight_shapes = Bucket::shapes(dims, layout.layers(), shared);
+        let weights = weight_shapes
+            .iter()
+            .cloned()
             .map(|bucket| bucket.try_map(weight))
             .collect::<Result<Vec<_>, _>>()?;
         let precision = plan.precision;
         let is_rounded = precision.activation_dtype() != DType::F32 && division.has_whole_weights();
-        let zeros = |bucket: &Bucket<Tensor>| {
-            bucket.as_ref().try_map(|name, weight| {
-                kernels.zeros(compute_dtype(precision, name), &weight.shape())
-            })
+        let zeros = |bucket: Bucket<Vec<usize>>| {
+            bucket.try_map(|name, shape| kernels.zeros(compute_dtype(precision, name), &shape))
         };
-        let rounded = is_rounded.then(|| weights.iter().map(zeros).collect());
+        let rounded = is_rounded.then(|| weight_shapes.into_iter().map(zeros).collect());
         Ok(Self {
             gathered: weights.iter().map(|_| None).collect(),
             weights,
@@ -165,7 +165,7 @@ impl State {
             precision,
             m: moments(&|_| true)?,
             v: moments(&|name| plan.has_second_moments(name))?,
-            muon: MuonMemory::new(kernels, plan, &division)?,
+            muon: MuonMemory::new(kernels, plan, layout.layers(), division)?,
             shapes,
             table_shape: [dims.vocab, dims.width],
             layout,
@@ -199,22 +199,22 @@ impl State {
                 }
             }
         }
-        self.share_partitions(kernels, comm)
+        self.share_partitions(kernels, comm, Rounding::All)
     }
 
-    /// After each rank has written its partition: all-gathers the weights if ranks hold all of
+    /// After each rank has written its partition: all-gathers the masters if ranks hold all of
     /// them, and refreshes the rounded copies. Collective over the data-parallel ranks.
     pub fn share_partitions(
         &mut self,
         kernels: &dyn Kernels,
         comm: &mut BucketComm,
+        which: Rounding,
     ) -> Result<(), Error> {
-        if self.division.has_whole_weights() {
-            let pending: Vec<_> = self.weights.drain(..).map(|one| comm.gather(one)).collect();
-            let gathered = pending.into_iter().map(|one| comm.wait(one));
-            self.weights = gathered.collect::<Result<_, _>>()?;
+        if self.division.has_whole_masters() && self.division.ranks > 1 {
+            comm.gather_all(&mut self.weights)?;
+            return self.round(kernels, comm, Rounding::All);
         }
-        Ok(self.round(kernels, Rounding::All)?)
+        self.round(kernels, comm, which)
     }
 
     /// The full weights of bucket `b`, as the passes read them. Partitioned weights must have been
@@ -241,19 +241,32 @@ impl State {
         compute_dtype(self.precision, name)
     }
 
-    /// Refreshes the rounded copies after the weights have changed.
-    pub fn round(&mut self, kernels: &dyn Kernels, which: Rounding) -> Result<(), OpError> {
+    /// Refreshes the rounded copies after the masters have changed. If those are partitioned, this
+    /// all-gathers the copies, and is collective over the data-parallel ranks.
+    pub fn round(
+        &mut self,
+        kernels: &dyn Kernels,
+        comm: &mut BucketComm,
+        which: Rounding,
+    ) -> Result<(), Error> {
         let Some(rounded) = &mut self.rounded else { return Ok(()) };
         for ((to, from), shapes) in rounded.iter_mut().zip(&self.weights).zip(&self.shapes) {
             let has_moments = |name: &str| match shapes {
                 Bucket::Head { lm_head: None, .. } => name != "lm_head",
                 _ => true,
             };
-            to.as_mut().zip(from.as_ref()).try_map(|name, (to, from)| match to.dtype() {
-                DType::F32 => elementwise::copy(kernels, to.view_mut(), from.view()),
-                _ if which == Rounding::NotUpdated && has_moments(name) => Ok(()),
-                _ => elementwise::round(kernels, to.view_mut(), from.view()),
+            to.as_mut().zip(from.as_ref()).try_map(|name, (to, from)| {
+                if which == Rounding::NotUpdated && to.dtype() != DType::F32 && has_moments(name) {
+                    return Ok(());
+                }
+                let whole = 0..to.shape().len();
+                let held = self.division.weights(whole.end);
+                let to = slice_mut(to.view_mut(), &whole, &held);
+                elementwise::convert(kernels, to, from.view().reshape(&[held.len()]))
             })?;
+        }
+        if !self.division.has_whole_masters() {
+            comm.gather_all(rounded)?;
         }
         Ok(())
     }

@@ -1,7 +1,5 @@
 //! The optimizer update: from reduced gradients to new weights.
 
-use std::ops::Range;
-
 use neuroshard_kernels::ops::Kernels;
 use neuroshard_kernels::tensor::{DType, Tensor, View, ViewMut};
 
@@ -11,7 +9,7 @@ use crate::model::{Bucket, Growth, is_block_matrix, is_embedding};
 use crate::optim;
 use crate::optim::{AdamWStep, InnerOptimizer, MuonStep};
 use crate::parallel::{Zero, ZeroLayout};
-use crate::train::communication::bucket_comm::PendingBucket;
+
 use crate::train::communication::comm::Comm;
 use crate::train::communication::pipeline_peers::{MessageKind, PipelinePeers};
 use crate::train::passes::gradients::GradAccumulator;
@@ -124,10 +122,9 @@ impl WeightSteps {
 
 /// The elements of a weight that this rank updates, with their moments and gradients.
 #[derive(Debug)]
-pub(crate) struct WeightSlice<'a> {
+struct WeightSlice<'a> {
     pub name: String,
-    /// Their position in the weight.
-    pub range: Range<usize>,
+
     pub weight: ViewMut<'a>,
     pub m: ViewMut<'a>,
     /// Empty for a weight that uses Muon.
@@ -172,8 +169,7 @@ impl<'a> WeightSlice<'a> {
                 m: m.view_mut().reshape(&flat),
                 v: v.view_mut().reshape(&[second_moments]),
                 grad: slice(grad.view(), &division.gradient(len), &range),
-                copy: copy.map(|copy| slice_mut(copy.view_mut(), &held, &range)),
-                range,
+                copy: copy.map(|copy| slice_mut(copy.view_mut(), &(0..len), &range)),
             });
         }
         slices
@@ -190,65 +186,36 @@ impl State {
         comm: &mut Comm,
     ) -> Result<(), Error> {
         self.update_with_muon(kernels, steps, gradients, &mut comm.buckets)?;
-        let complete = matches!(self.division.zero, Zero::Moments | Zero::Gradients);
-        let mut pending = Vec::new();
-        let mut weights = std::mem::take(&mut self.weights);
-        // Buckets that are all-gathered are updated one by one. Otherwise all are updated and
-        // rounded in one call.
-        let mut rounded = self.rounded.take();
-        if !complete {
-            self.update_buckets(
-                kernels,
-                steps,
-                gradients,
-                0,
-                &mut weights,
-                rounded.as_deref_mut(),
-            )?;
+        self.update_with_adamw(kernels, steps, gradients)?;
+        if self.layout.is_tied {
+            self.copy_tied_table(&mut comm.peers)?;
         }
-        self.rounded = rounded;
-        for (b, mut bucket) in weights.into_iter().enumerate() {
-            if complete {
-                let one = std::slice::from_mut(&mut bucket);
-                self.update_buckets(kernels, steps, gradients, b, one, None)?;
-            }
-            if self.layout.is_tied {
-                self.copy_tied_table(&mut bucket, &mut comm.peers)?;
-            }
-            pending.push(if complete {
-                comm.buckets.gather(bucket)
-            } else {
-                PendingBucket::Ready(Box::new(bucket))
-            });
+        // Muon divides its work among the ranks even without ZeRO.
+        if self.division.zero == Zero::Nothing && self.muon.is_none() {
+            self.round(kernels, &mut comm.buckets, Rounding::NotUpdated)?;
+        } else {
+            self.share_partitions(kernels, &mut comm.buckets, Rounding::NotUpdated)?;
         }
-        for pending in pending {
-            self.weights.push(comm.buckets.wait(pending)?);
-        }
-        let which = if complete { Rounding::All } else { Rounding::NotUpdated };
-        self.round(kernels, which)?;
         comm.peers.flush()
     }
 
-    /// Updates `buckets`, which start at index `first`, with one call per learning rate. Also
-    /// writes the new weights to `rounded`, except those that are read in f32.
-    fn update_buckets(
+    /// Updates the weights that use AdamW, with one call per learning rate. Also writes their
+    /// rounded copies, except those that are read in f32.
+    fn update_with_adamw(
         &mut self,
         kernels: &dyn Kernels,
         steps: &WeightSteps,
         gradients: &GradAccumulator,
-        first: usize,
-        buckets: &mut [Bucket<Tensor>],
-        rounded: Option<&mut [Bucket<Tensor>]>,
     ) -> Result<(), Error> {
         let moments = self.m.iter_mut().zip(&mut self.v);
-        let all = gradients.total.iter().zip(moments).zip(&self.shapes).skip(first);
-        let mut rounded = rounded.into_iter().flatten();
+        let all = gradients.total.iter().zip(moments).zip(&self.shapes);
+        let mut rounded = self.rounded.iter_mut().flatten();
         let mut moved: Vec<(&AdamWStep, Vec<_>)> = Vec::new();
-        for (bucket, ((grads, (m, v)), shapes)) in buckets.iter_mut().zip(all) {
+        for (bucket, ((grads, (m, v)), shapes)) in self.weights.iter_mut().zip(all) {
             let copies = rounded.next();
             let slices =
                 WeightSlice::from_bucket(&self.division, bucket, copies, m, v, grads, shapes);
-            for WeightSlice { name, weight, m, v, grad, copy, .. } in slices {
+            for WeightSlice { name, weight, m, v, grad, copy } in slices {
                 let Some(step) = steps.adamw(&name) else { continue };
                 let tensors = step.tensors(&name, weight, m, v, grad, copy);
                 match moved.iter_mut().find(|(other, _)| *other == step) {
@@ -265,15 +232,12 @@ impl State {
 
     /// If embedding and tied head are in different stages, sends the table's new elements from the
     /// first stage to the copy in the last.
-    fn copy_tied_table(
-        &self,
-        bucket: &mut Bucket<Tensor>,
-        peers: &mut PipelinePeers,
-    ) -> Result<(), Error> {
+    fn copy_tied_table(&mut self, peers: &mut PipelinePeers) -> Result<(), Error> {
         let len = self.table_shape.iter().product();
         let held = self.division.weights(len);
         let range = self.division.updated(len);
-        match bucket {
+        let b = if self.layout.has_embedding() { 0 } else { self.layout.head() };
+        match &mut self.weights[b] {
             Bucket::Embedding(table) if !self.layout.has_head() => {
                 let last_stage = peers.stage().1 - 1;
                 let new = slice(table.view(), &held, &range);

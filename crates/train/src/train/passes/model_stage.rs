@@ -15,7 +15,7 @@ use crate::model::{
     Scratch,
 };
 use crate::parallel::Wave;
-use crate::train::communication::pipeline_peers::Boundary;
+use crate::train::communication::pipeline_peers::StageBoundaries;
 use crate::train::optimizer::state::State;
 use crate::train::{Error, Plan};
 
@@ -211,12 +211,13 @@ impl ModelStage {
     }
 
     /// The boundaries before and after this stage.
-    pub fn boundaries(&self) -> [Boundary; 2] {
+    pub fn boundaries(&self) -> StageBoundaries {
         let ActivationSpec { sequences, seq_len, ref layers, precision, .. } = self.spec;
         let dims = self.context.dims();
         let shape = [sequences * seq_len, dims.width];
         let dtype = precision.activation_dtype();
-        [layers.start, layers.end].map(|at| Boundary::new(dtype, shape, dims.is_cut(at)))
+        let is_cut = [layers.start, layers.end].map(|at| dims.is_cut(at));
+        StageBoundaries { dtype, shape, is_cut }
     }
 
     /// The residual stream before the first block.

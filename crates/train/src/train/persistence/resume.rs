@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use neuroshard_base::crypto::{Domain, Hash, Hasher};
-use neuroshard_kernels::ops::{Kernels, elementwise};
+use neuroshard_kernels::ops::{Kernels, digest, elementwise};
 use neuroshard_kernels::tensor::{HostBuffer, Shape};
 
 use crate::checkpoint;
@@ -155,7 +155,7 @@ impl Trainer {
         let mut slices = self.state.held_slices_mut(&self.plan.dims);
         slices.retain(|slice| saved.has(slice.group) && groups.contains(&slice.group));
         saved.read_into(kernels, slices, world)?;
-        self.state.round(kernels, Rounding::All)?;
+        self.state.round(kernels, &mut self.comm.buckets, Rounding::All)?;
         self.done = saved.manifest().progress.step;
         Ok(())
     }
@@ -180,16 +180,28 @@ impl Trainer {
 }
 
 impl State {
-    /// Hash of a stage's weights, if this rank holds them in full.
+    /// Hash of the weights that a stage's ranks replicate: the masters, or else their rounded copy.
+    /// The device hashes all but the last 128 KiB of each tensor.
     pub fn weights_hash(&self, kernels: &dyn Kernels) -> Result<Option<Hash>, Error> {
-        if !self.division.has_whole_weights() {
-            return Ok(None);
-        }
-        let mut room = HostBuffer::zeroed(0);
+        let replicas = match &self.rounded {
+            _ if self.division.has_whole_masters() => &self.weights,
+            Some(rounded) => rounded,
+            None => return Ok(None),
+        };
+        let mut buffer = HostBuffer::zeroed(0);
         let mut hasher = Hasher::new(Domain::TrainingState);
-        for (_, tensor) in self.weights.iter().flat_map(|b| b.as_ref().into_named()) {
-            let bytes = elementwise::copy_to_host(kernels, tensor.view(), &mut room)?;
-            hasher.update(checkpoint::hash_bytes(bytes).as_bytes());
+        for (_, tensor) in replicas.iter().flat_map(|b| b.as_ref().into_named()) {
+            let len = tensor.shape().len();
+            let flat = tensor.view().reshape(&[len]);
+            let mut values = vec![[0; 32]; tensor.size_bytes() / digest::SUBTREE_BYTES];
+            let hashed = values.len() * digest::SUBTREE_BYTES / tensor.dtype().size_bytes();
+            let inp = flat.rows(0..hashed);
+            digest::subtrees(
+                kernels,
+                digest::Subtrees { values: &mut values, inp, key: &[0; 32], offset: 0 },
+            )?;
+            hasher.update(values.as_flattened());
+            hasher.update(elementwise::copy_to_host(kernels, flat.rows(hashed..len), &mut buffer)?);
         }
         Ok(Some(hasher.finish()))
     }

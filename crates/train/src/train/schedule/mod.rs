@@ -66,7 +66,7 @@ impl Schedule {
         comm: &mut Comm,
     ) -> Result<(), Error> {
         stage.gradients.reset();
-        comm.peers.start_step(stage.boundaries(), stage.micro_batches.count);
+        comm.peers.start_step(stage.boundaries(), stage.micro_batches.count)?;
         match self {
             Self::DepthFirst(wave) => {
                 depth_first::forward_backward(wave, batch, state, stage, comm)

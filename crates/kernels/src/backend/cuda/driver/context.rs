@@ -9,6 +9,7 @@ use cudarc::driver::{result, sys};
 
 use super::detect::{GpuInfo, device, error_without_context, usable_gpu};
 use super::error::{error_text, lock};
+use super::gate;
 use crate::backend::cuda::device::CudaError;
 use crate::backend::cuda::embedded;
 
@@ -42,6 +43,7 @@ impl Context {
     pub fn open(index: usize) -> Result<Self, CudaError> {
         let gpu = usable_gpu(index)?;
         let device = device(index)?;
+        let _gate = gate::begin_allocation();
         // SAFETY: the driver has returned this device.
         let context = unsafe { result::primary_ctx::retain(device) };
         let context = context.map_err(|e| error_without_context("cuDevicePrimaryCtxRetain", e))?;
@@ -78,8 +80,9 @@ impl Context {
         name: &'static str,
         shared_bytes: u32,
     ) -> Result<sys::CUfunction, CudaError> {
+        let loaded = self.load(name)?;
         let mut functions = lock(&self.functions);
-        let function = self.load(&mut functions, name)?;
+        let function = *functions.entry(name).or_insert(loaded);
         if shared_bytes > function.allowed_bytes {
             let limit = Attribute::CU_FUNC_ATTRIBUTE_MAX_DYNAMIC_SHARED_SIZE_BYTES;
             // SAFETY: the function belongs to a loaded module.
@@ -98,26 +101,25 @@ impl Context {
 
     /// The most dynamic shared memory that a block of the kernel `name` can have, in bytes.
     pub fn max_shared_bytes(&self, name: &'static str) -> Result<usize, CudaError> {
-        let function = self.load(&mut lock(&self.functions), name)?;
+        let function = self.load(name)?;
         Ok(self.gpu.shared_bytes.saturating_sub(function.static_bytes) as usize)
     }
 
-    /// The kernel `name`: from `functions`, or from the driver at its first use.
-    fn load(
-        &self,
-        functions: &mut HashMap<&'static str, Function>,
-        name: &'static str,
-    ) -> Result<Function, CudaError> {
-        if let Some(&function) = functions.get(name) {
+    /// The kernel `name`, which the driver loads at its first use.
+    fn load(&self, name: &'static str) -> Result<Function, CudaError> {
+        if let Some(&function) = lock(&self.functions).get(name) {
             return Ok(function);
         }
+        // The table must not be locked here: a running transfer needs it for its sums.
+        let _gate = gate::begin_allocation();
         let handle = self.find(name)?;
         let size = Attribute::CU_FUNC_ATTRIBUTE_SHARED_SIZE_BYTES;
         // SAFETY: the function belongs to a loaded module.
         let bytes = unsafe { result::function::get_function_attribute(handle, size) };
         let static_bytes = bytes.map_err(|e| self.error("cuFuncGetAttribute", e))?.max(0) as u32;
         let allowed_bytes = DEFAULT_SHARED_BYTES.saturating_sub(static_bytes);
-        Ok(*functions.entry(name).or_insert(Function { handle, static_bytes, allowed_bytes }))
+        let function = Function { handle, static_bytes, allowed_bytes };
+        Ok(*lock(&self.functions).entry(name).or_insert(function))
     }
 
     fn find(&self, name: &'static str) -> Result<sys::CUfunction, CudaError> {
@@ -146,6 +148,7 @@ impl Context {
 impl Drop for Context {
     fn drop(&mut self) {
         let bound = self.bind();
+        let _gate = gate::begin_allocation();
         // SAFETY: all users of modules and context held `self`. It fails only if the device has
         // failed, which was already reported.
         unsafe {

@@ -2,8 +2,8 @@
 
 use cudarc::driver::{result, sys};
 
-use super::Gpu;
 use super::context::Context;
+use super::{Gpu, gate};
 use crate::backend::cuda::device::{CudaDevice, CudaError, Work};
 
 /// A graph that can be launched.
@@ -35,6 +35,7 @@ impl Graph {
         outcome?;
         let graph = captured.map_err(|e| context.error("cuStreamEndCapture", e))?;
         let mut exec = std::ptr::null_mut();
+        let _gate = gate::begin_allocation();
         // SAFETY: there is space for one handle, and the graph exists. It is not needed afterwards.
         let made = unsafe {
             let made = sys::cuGraphInstantiateWithFlags(&mut exec, graph, 0).result();
@@ -57,6 +58,7 @@ impl Graph {
 
 impl Drop for Graph {
     fn drop(&mut self) {
+        let _gate = gate::begin_allocation();
         // SAFETY: `capture` made it, and it is not used again. The driver finishes a running
         // launch.
         let _ = unsafe { result::graph::exec_destroy(self.0) };

@@ -7,6 +7,7 @@
 mod context;
 mod detect;
 mod error;
+mod gate;
 mod graph;
 mod staging;
 mod tensor_map;
@@ -18,11 +19,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use context::Context;
-use cudarc::driver::result::stream::StreamKind;
+
 use cudarc::driver::{result, sys};
 pub use detect::{GpuInfo, detect_gpus};
 pub(crate) use detect::{is_gpu_present, usable_gpu};
 use error::lock;
+pub use gate::{GateGuard, begin_transfer};
 use graph::Graph;
 use staging::StagingBuffers;
 
@@ -60,14 +62,18 @@ impl Drop for DriverStream {
 impl Gpu {
     /// Opens GPU `index` of those that this process can see.
     pub fn open(index: usize) -> Result<Self, CudaError> {
-        Self::with_context(Arc::new(Context::open(index)?))
+        Self::with_context(Arc::new(Context::open(index)?), DEFAULT_PRIORITY)
     }
 
-    /// A new stream in `context`.
-    fn with_context(context: Arc<Context>) -> Result<Self, CudaError> {
+    /// A new stream in `context`. Lower numbers have higher `priority`.
+    fn with_context(context: Arc<Context>, priority: i32) -> Result<Self, CudaError> {
         context.bind()?;
-        let stream = result::stream::create(StreamKind::NonBlocking);
-        let stream = DriverStream(stream.map_err(|e| context.error("cuStreamCreate", e))?);
+        let flags = sys::CUstream_flags::CU_STREAM_NON_BLOCKING as u32;
+        let mut handle = std::ptr::null_mut();
+        // SAFETY: there is space for one handle, and the context is bound.
+        let created = unsafe { sys::cuStreamCreateWithPriority(&mut handle, flags, priority) };
+        created.result().map_err(|e| context.error("cuStreamCreateWithPriority", e))?;
+        let stream = DriverStream(handle);
         Ok(Self {
             context,
             stream,
@@ -108,6 +114,7 @@ impl CudaDevice for Gpu {
             return Ok(DeviceAddress::default());
         }
         self.context.bind()?;
+        let _gate = gate::begin_allocation();
         // SAFETY: the memory is cleared before anyone can read it.
         let address = match unsafe { result::malloc_sync(bytes) } {
             Ok(address) => DeviceAddress(address),
@@ -129,6 +136,7 @@ impl CudaDevice for Gpu {
         if address == DeviceAddress::default() || self.context.bind().is_err() {
             return;
         }
+        let _gate = gate::begin_allocation();
         // SAFETY: `alloc` returned it, its owner frees it once, and the driver waits for work that
         // uses it. The next call returns an error if this failed.
         let _ = unsafe { result::free_sync(address.0) };
@@ -237,7 +245,7 @@ impl CudaDevice for Gpu {
     }
 
     fn new_stream(&self) -> Result<Arc<dyn CudaDevice>, CudaError> {
-        Ok(Arc::new(Self::with_context(self.context.clone())?))
+        Ok(Arc::new(Self::with_context(self.context.clone(), HIGHEST_PRIORITY)?))
     }
 
     fn record_event(&self) -> Result<Event, CudaError> {
@@ -324,3 +332,7 @@ impl Drop for DriverEvent {
         let _ = unsafe { result::event::destroy(self.0) };
     }
 }
+
+const DEFAULT_PRIORITY: i32 = 0;
+/// The driver clamps priorities to the device's range, which has a handful of levels.
+const HIGHEST_PRIORITY: i32 = -100;

@@ -4,8 +4,8 @@ use std::ffi::c_void;
 
 use cudarc::driver::{result, sys};
 
-use super::DriverEvent;
 use super::context::Context;
+use super::{DriverEvent, gate};
 use crate::backend::cuda::device::{CudaError, DeviceAddress};
 
 /// The two buffers of a stream, allocated at the first use.
@@ -83,6 +83,7 @@ impl StagingBuffers {
     /// The next buffer, after the copy that used it.
     fn next_buffer(&mut self, context: &Context) -> Result<&mut PinnedBuffer, CudaError> {
         if self.buffers.len() < 2 {
+            let _gate = gate::begin_allocation();
             // SAFETY: plain memory, which is written before it is read.
             let memory = unsafe { result::malloc_host(BUFFER_BYTES, 0) };
             let memory = memory.map_err(|e| context.error("cuMemAllocHost", e))?;
@@ -105,6 +106,7 @@ impl StagingBuffers {
     /// Frees the buffers. No copy may be running.
     pub fn free(&mut self) {
         for buffer in self.buffers.drain(..) {
+            let _gate = gate::begin_allocation();
             // SAFETY: `next_buffer` allocated it, and it is not used again.
             let _ = unsafe { result::free_host(buffer.memory) };
         }
